@@ -43,6 +43,14 @@ pub struct Profile {
     pub started: Wall,
 }
 
+impl Profile {
+    /// Whether its tasks can be on networks of the cluster. Plain processes share the network of their host. The runtime travels
+    /// as text, so that a member can read the profile of one whose runtime it does not know.
+    pub fn has_networks(&self) -> bool {
+        self.runtime != "process"
+    }
+}
+
 /// What the member's container engine is doing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EngineState {

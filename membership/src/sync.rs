@@ -57,12 +57,12 @@ pub struct KeyRange {
     pub after: Option<Key>,
     /// The range ends with this key; `None` ends with the bucket.
     pub until: Option<Key>,
-    pub held: Vec<Held>,
+    pub held: Vec<Holding>,
 }
 
 /// What the sender holds under one key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Held {
+pub struct Holding {
     pub key: Key,
     pub stamp: Stamp,
     pub writer: NodeId,
@@ -139,7 +139,7 @@ fn differing_keys(registers: &Registers, theirs: &[(u8, Digest)]) -> Vec<Message
 }
 
 /// A bucket as ranges of at most [`MAX_KEYS`] keys that together cover all of it.
-fn split(bucket: u8, held: &[Held]) -> Vec<KeyRange> {
+fn split(bucket: u8, held: &[Holding]) -> Vec<KeyRange> {
     let mut ranges: Vec<KeyRange> = held
         .chunks(MAX_KEYS)
         .map(|chunk| KeyRange {
@@ -168,7 +168,7 @@ fn fill_in(registers: &Registers, ranges: &[KeyRange]) -> Vec<Message> {
     let mut batches = Batches::default();
     let mut wanted = BTreeSet::new();
     for range in ranges {
-        let theirs: BTreeMap<Key, &Held> = range.held.iter().map(|h| (h.key, h)).collect();
+        let theirs: BTreeMap<Key, &Holding> = range.held.iter().map(|h| (h.key, h)).collect();
         for their in theirs.values() {
             let Some(ours) = registers.held(&their.key) else {
                 wanted.insert(their.key);

@@ -19,7 +19,7 @@ use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 
 use crate::agenda::Agenda;
-use crate::certificates::Turn;
+use crate::certificates::Issuing;
 use crate::desired::services::Service;
 use crate::hosts::Keeping;
 use crate::io::network::picture::Wireguard;
@@ -27,7 +27,7 @@ use crate::io::runtime::{ActionResult, RuntimeEvent};
 use crate::io::{Effect, Entry, Input, Notice};
 use crate::network::networking::Networking;
 use crate::peers::clocks::Clocks;
-use crate::peers::impostor::Double;
+use crate::peers::impostor::Impostor;
 use crate::peers::settling::Settling;
 use crate::records::queue::Writes;
 use crate::scale::Scaling;
@@ -37,7 +37,7 @@ use crate::slots::misplaced::is_forbidden;
 use crate::slots::once::Unread;
 use crate::slots::rollout;
 use crate::slots::setbacks::Takeovers;
-use crate::tasks::Local;
+use crate::tasks::Tasks;
 use crate::tasks::start::Starter;
 use crate::view::View;
 use crate::view::facts::{Published, Sign};
@@ -80,7 +80,7 @@ pub struct Node {
     pub(crate) detector: Detector,
     /// What it says about itself.
     pub(crate) facts: Published,
-    pub(crate) local: Local,
+    pub(crate) tasks: Tasks,
     pub(crate) writes: Writes,
     pub(crate) settling: Settling,
     pub(crate) takeovers: Takeovers,
@@ -96,7 +96,7 @@ pub struct Node {
     pub(crate) unread: Unread,
     /// A new incarnation was asked for and has not come yet.
     pub(crate) raising: bool,
-    pub(crate) double: Double,
+    pub(crate) impostor: Impostor,
     /// Why takeovers are held back, as operators were told.
     pub(crate) held_back: Option<String>,
     pub(crate) connected: BTreeSet<NodeId>,
@@ -112,7 +112,7 @@ pub struct Node {
     /// As `parts`, of what it says of its tasks' addresses.
     pub(crate) endpoint_parts: BTreeMap<(ServiceId, u16), Vec<u8>>,
     pub(crate) networking: Networking,
-    pub(crate) turn: Turn,
+    pub(crate) issuing: Issuing,
     pub(crate) scaling: Scaling,
     pub(crate) keeping: Keeping,
     pub(crate) volumes: Volumes,
@@ -178,7 +178,7 @@ impl Node {
             view,
             detector: Detector::new(start.me, start.settings.timing),
             facts: Published::new(start.me, start.cell, start.incarnation, signer),
-            local: Local::new(start.settings.clone(), starter),
+            tasks: Tasks::new(start.settings.clone(), starter),
             writes: Writes::default(),
             settling: Settling::at_start(now.at, start.settings.settle),
             takeovers: Takeovers::default(),
@@ -189,7 +189,7 @@ impl Node {
             doubt: Doubt::at(now.at),
             unread: Unread::default(),
             raising: false,
-            double: Double::default(),
+            impostor: Impostor::default(),
             held_back: None,
             connected: BTreeSet::new(),
             profile: start.profile,
@@ -211,7 +211,7 @@ impl Node {
             parts: BTreeMap::new(),
             endpoint_parts: BTreeMap::new(),
             networking: Networking::default(),
-            turn: Turn::default(),
+            issuing: Issuing::default(),
             scaling: Scaling::at_start(),
             keeping: Keeping::default(),
             volumes: Volumes::at_start(),
@@ -227,11 +227,11 @@ impl Node {
         if self.view.misses_an_execution() {
             self.doubt.behind = Some(now.at);
         }
-        self.local.list(now.at);
+        self.tasks.list(now.at);
         self.retention_changed();
         self.members_changed(now);
         self.view.refresh(now.at);
-        self.hear_news();
+        self.mark_news();
         self.pass(now);
         if !self.view.is_shared() {
             self.timers.tick_wanted = self.work_out_wake();
@@ -258,8 +258,8 @@ impl Node {
             self.work(now);
             // Readers between two inputs find everything in step.
             self.view.refresh(now.at);
-            self.hear_news();
-            self.local.note_due();
+            self.mark_news();
+            self.tasks.note_due();
         }
         if stirred || was_probing && !self.detector.is_probing() {
             self.timers.tick_wanted = self.work_out_wake();
@@ -294,7 +294,7 @@ impl Node {
                     }
                     _ => {}
                 }
-                self.local.done(id, result, &self.view.services, now);
+                self.tasks.done(id, result, &self.view.services, now);
                 if listed {
                     self.settling.listed = true;
                 }
@@ -321,7 +321,7 @@ impl Node {
 
     fn work_out_wake(&self) -> Instant {
         let pass_due = self.timers.last_pass + self.settings.pass_interval;
-        let dirty = (!self.dirty.is_empty() || !self.local.changed.is_empty()).then_some(pass_due);
+        let dirty = (!self.dirty.is_empty() || !self.tasks.changed.is_empty()).then_some(pass_due);
         let regular = [
             self.detector.next_wake(),
             self.timers.sync,
@@ -332,18 +332,18 @@ impl Node {
             .into_iter()
             .chain(dirty)
             .chain(self.view.jury.next_look())
-            .chain(self.local.next_wake())
+            .chain(self.tasks.next_wake())
             .chain(self.writes.next_wake())
             .chain(self.settling.next_wake())
             .chain(self.timers.look_again.next())
             .chain(self.view.forgetting.values().map(|(_, at)| *at))
             .chain(self.leaving.as_ref().map(|l| l.look_at))
             .chain(self.networking.wake)
-            .chain(self.turn.wake)
+            .chain(self.issuing.wake)
             .chain(self.scaling.wake)
             .chain(self.keeping.wake)
             .chain(self.volumes.lending.wake)
-            .chain(self.double.next_wake().filter(|_| !self.raising))
+            .chain(self.impostor.next_wake().filter(|_| !self.raising))
             .min()
             .unwrap_or(pass_due)
             .max(pass_due)
@@ -359,7 +359,7 @@ impl Node {
         }
         self.probe(now);
         self.judge(now);
-        self.outdo_double(now);
+        self.outdo_impostor(now);
         self.advance_writes(now);
         self.regular(now);
         if self.settling.advance(self.me, &self.view.members, now.at) {
@@ -367,18 +367,18 @@ impl Node {
         }
         self.dirty.extend(self.timers.look_again.take_due(now.at));
         self.notice_holding_back(now);
-        self.local.expire_starts(&self.view.services, now);
-        self.local.push_stops(now.at);
-        let delays: Vec<ServiceId> = self.local.due_services(now.at);
+        self.tasks.expire_starts(&self.view.services, now);
+        self.tasks.push_stops(now.at);
+        let delays: Vec<ServiceId> = self.tasks.due_services(now.at);
         self.dirty.extend(delays);
         self.advance_leave(now);
         self.advance_scaling(now);
         self.advance_hosts(now);
         self.view.refresh(now.at);
-        self.hear_news();
+        self.mark_news();
         self.advance_networks(now);
         let pass_due = self.timers.last_pass + self.settings.pass_interval;
-        let something = !self.dirty.is_empty() || !self.local.changed.is_empty();
+        let something = !self.dirty.is_empty() || !self.tasks.changed.is_empty();
         if something && now.at >= pass_due {
             self.pass(now);
             // What was just claimed may need a network.
@@ -392,7 +392,7 @@ impl Node {
     }
 
     /// Marks what the news concerns.
-    fn hear_news(&mut self) {
+    fn mark_news(&mut self) {
         if self.view.is_shared() {
             // Whoever keeps it tells each node what concerns it.
             return;
@@ -408,7 +408,7 @@ impl Node {
     /// Whether this node has anything to do with a service: it holds some of it, others need somebody, or
     /// what is remembered of it must go.
     fn concerns(&self, id: ServiceId) -> bool {
-        self.view.is_restless(id) || self.local.holds(id) || self.view.services.get(id).is_none()
+        self.view.is_restless(id) || self.tasks.holds(id) || self.view.services.get(id).is_none()
     }
 
     /// Something that any service may depend on changed: all that concern this node are looked at.
@@ -416,13 +416,13 @@ impl Node {
         if !self.view.is_shared() {
             self.dirty.extend(self.view.restless());
         }
-        self.dirty.extend(self.local.held.keys().map(|place| place.service));
+        self.dirty.extend(self.tasks.slots.keys().map(|place| place.service));
     }
 
     /// One planning pass.
     fn pass(&mut self, now: Now) {
         self.timers.last_pass = now.at;
-        self.dirty.extend(self.local.changed.iter().copied());
+        self.dirty.extend(self.tasks.changed.iter().copied());
         for id in std::mem::take(&mut self.dirty) {
             self.reconcile(id, now);
         }
@@ -433,20 +433,20 @@ impl Node {
         let may =
             |service: &&Service| !waiting.contains(&service.id) && !is_forbidden(view, service, me);
         let service = |id| view.services.get(id).filter(may).cloned();
-        self.local.start_queued(now, &self.view.assets, &mut handout, service);
+        self.tasks.start_queued(now, &self.view.assets, &mut handout, service);
         self.publish_changes();
         self.flush_local();
     }
 
     fn flush_local(&mut self) {
-        for (id, action) in std::mem::take(&mut self.local.out) {
+        for (id, action) in std::mem::take(&mut self.tasks.out) {
             self.out.push(Effect::Runtime { id, action });
         }
-        for change in std::mem::take(&mut self.local.changes) {
+        for change in std::mem::take(&mut self.tasks.changes) {
             let id = change.place.service;
             let named = self.view.services.get(id).map(|s| s.name().to_owned());
             let service_name =
-                named.or_else(|| self.local.names.get(&id).cloned()).unwrap_or_default();
+                named.or_else(|| self.tasks.names.get(&id).cloned()).unwrap_or_default();
             self.out.push(Effect::Notice(Notice::Task {
                 service: change.place.service,
                 service_name,
@@ -461,14 +461,14 @@ impl Node {
     fn on_runtime(&mut self, event: RuntimeEvent, now: Now) {
         match event {
             RuntimeEvent::Container(found) => {
-                self.local.container(&found, &self.view.services, now)
+                self.tasks.container(&found, &self.view.services, now)
             }
             RuntimeEvent::Removed { task, .. } => {
-                self.local.removed(task, &self.view.services, now)
+                self.tasks.removed(task, &self.view.services, now)
             }
             RuntimeEvent::Plain(containers) => self.plain_found(containers, now),
             RuntimeEvent::EngineLost { reason } => {
-                self.local.engine_ok = false;
+                self.tasks.engine_ok = false;
                 if self.engine == EngineState::Ok {
                     self.engine =
                         EngineState::Unavailable { since: now.wall, reason: reason.clone() };
@@ -485,7 +485,7 @@ impl Node {
                 let about = ENGINE.to_owned();
                 self.out.push(Effect::Notice(Notice::Trouble { about, texts: Vec::new() }));
                 self.ask_networks_again(now.at);
-                self.local.engine_back(now.at);
+                self.tasks.engine_back(now.at);
                 self.engine = EngineState::Ok;
                 self.profile.engine_version = version;
                 self.publish_profile(now);
@@ -499,7 +499,7 @@ impl Node {
                     self.look_at_all();
                 }
             }
-            RuntimeEvent::Fetching { task, text } => self.local.fetching(task, &text, now),
+            RuntimeEvent::Fetching { task, text } => self.tasks.fetching(task, &text, now),
         }
     }
 
@@ -512,7 +512,7 @@ impl Node {
         }
         if now.at >= self.timers.resync {
             self.timers.resync = now.at + self.settings.resync;
-            self.local.list(now.at);
+            self.tasks.list(now.at);
             self.ask_networks_again(now.at);
             self.look_at_all();
         }
@@ -522,7 +522,7 @@ impl Node {
             self.forget_removed();
             self.forget_tombstones(now);
             self.returned.retain(|_, until| now.at < *until);
-            self.local.forget_gone(now.at);
+            self.tasks.forget_gone(now.at);
             self.ensure_admitted(now);
         }
         let every = self.settings.rebalance_every;

@@ -15,7 +15,7 @@ use crate::desired::assets::asset_of;
 use crate::desired::job::Job;
 use crate::desired::services::{Service, ServiceBody, without_secrets};
 use crate::desired::tenures::Aside;
-use crate::io::answers::{ConflictView, DesiredState, JobView, MemberView, ServiceView, TaskView};
+use crate::io::answers::{ConflictInfo, DesiredState, JobInfo, MemberInfo, ServiceInfo, TaskInfo};
 use crate::node::Node;
 use crate::slot::{Claim, Phase, Place, Slot, TaskState, TaskStatus};
 use crate::spec::Mode;
@@ -49,20 +49,20 @@ impl Node {
         self.view.registers.root()
     }
 
-    pub fn services(&self) -> Vec<ServiceView> {
+    pub fn services(&self) -> Vec<ServiceInfo> {
         self.view.services.iter().map(|service| self.service_view(service)).collect()
     }
 
-    pub fn service(&self, id: ServiceId) -> Option<ServiceView> {
+    pub fn service(&self, id: ServiceId) -> Option<ServiceInfo> {
         self.view.services.get(id).map(|service| self.service_view(service))
     }
 
-    fn service_view(&self, service: &Service) -> ServiceView {
+    fn service_view(&self, service: &Service) -> ServiceInfo {
         let (running, completed, desired) = match &service.job {
             Some(job) => self.count_job(service, job),
             None => self.count(service),
         };
-        ServiceView {
+        ServiceInfo {
             id: service.id,
             version: service.version(),
             created: Wall(service.created.ms),
@@ -77,7 +77,7 @@ impl Node {
             job: service
                 .job
                 .as_ref()
-                .map(|job| JobView { iteration: job.iteration, executed: job.executed }),
+                .map(|job| JobInfo { iteration: job.iteration, executed: job.executed }),
             shadowed_by: service.shadowed_by,
             published: service.spec.as_ref().map_or(Vec::new(), |s| s.ingress_ports.clone()),
         }
@@ -134,7 +134,7 @@ impl Node {
     }
 
     /// Every task that this node knows of: held slots, what is still pending, and what ended.
-    pub fn tasks(&self) -> Vec<TaskView> {
+    pub fn tasks(&self) -> Vec<TaskInfo> {
         let mut tasks = Vec::new();
         let removed =
             self.view.claims.services().filter(|id| self.view.services.get(*id).is_none());
@@ -144,7 +144,7 @@ impl Node {
         tasks
     }
 
-    pub fn tasks_of(&self, id: ServiceId, tasks: &mut Vec<TaskView>) {
+    pub fn tasks_of(&self, id: ServiceId, tasks: &mut Vec<TaskInfo>) {
         let service = self.view.services.get(id);
         let first = tasks.len();
         for (_, holders) in self.view.claims.slots(id) {
@@ -160,7 +160,7 @@ impl Node {
         self.pending_of(id, service, tasks);
         self.recorded_of(id, service, first, tasks);
         self.untold_of(id, service, first, tasks);
-        let mine = self.local.history.get(&id).into_iter().flatten().map(|t| (self.me, t));
+        let mine = self.tasks.history.get(&id).into_iter().flatten().map(|t| (self.me, t));
         let others = self
             .view
             .histories
@@ -183,7 +183,7 @@ impl Node {
         for (node, task) in ended {
             let shown = shown.entry(task.slot).or_default();
             *shown += 1;
-            if *shown <= self.local.retention {
+            if *shown <= self.tasks.retention {
                 let desired = DesiredState::Shutdown;
                 tasks.push(self.task_view(id, service, Some(node), task.clone(), desired));
             }
@@ -196,7 +196,7 @@ impl Node {
         id: ServiceId,
         service: Option<&Service>,
         first: usize,
-        tasks: &mut Vec<TaskView>,
+        tasks: &mut Vec<TaskInfo>,
     ) {
         let Some(service) = service else { return };
         let mut told: BTreeSet<TaskId> = tasks[first..].iter().map(|t| t.status.id).collect();
@@ -215,13 +215,13 @@ impl Node {
         id: ServiceId,
         service: Option<&Service>,
         first: usize,
-        tasks: &mut Vec<TaskView>,
+        tasks: &mut Vec<TaskInfo>,
     ) {
         let Some(service) = service else { return };
         let (ended, Some(spec)) = (service.ended(), service.active()) else { return };
         let present = tasks[first..].iter().filter(|t| t.status.template == spec.template);
         let over = present.filter(|t| t.state().is_over());
-        let told: BTreeSet<Slot> = over.map(TaskView::slot).collect();
+        let told: BTreeSet<Slot> = over.map(TaskInfo::slot).collect();
         let done = ended.done.slots().map(|slot| (slot, TaskState::Complete));
         let failed = ended.failed.slots().map(|slot| (slot, TaskState::Failed));
         for (slot, state) in done.chain(failed).filter(|(slot, _)| !told.contains(slot)) {
@@ -236,7 +236,7 @@ impl Node {
         }
     }
 
-    fn pending_of(&self, id: ServiceId, service: Option<&Service>, tasks: &mut Vec<TaskView>) {
+    fn pending_of(&self, id: ServiceId, service: Option<&Service>, tasks: &mut Vec<TaskInfo>) {
         let Some(service) = service else { return };
         let slots: Vec<u32> = match (service.active(), &service.job) {
             (Some(spec), None) if spec.mode == Mode::Replicated => (1..=spec.replicas).collect(),
@@ -271,10 +271,10 @@ impl Node {
         node: Option<NodeId>,
         status: TaskStatus,
         desired: DesiredState,
-    ) -> TaskView {
+    ) -> TaskInfo {
         let template = service.and_then(Service::active).map(|s| s.template);
         let job = service.and_then(|service| service.job.as_ref());
-        TaskView {
+        TaskInfo {
             iteration: job.map(|job| job.iteration_of(status.template)),
             service: id,
             service_name: service.map(|s| s.name().to_owned()).unwrap_or_default(),
@@ -293,13 +293,13 @@ impl Node {
     }
 
     /// All but those that were removed: nobody wants to hear of them again.
-    pub fn members(&self) -> Vec<MemberView> {
+    pub fn members(&self) -> Vec<MemberInfo> {
         let all = self.view.members.iter();
         let stays = all.filter(|(id, known)| *id == self.me || !known.is_removed());
         stays.map(|(id, known)| self.member_view(id, known)).collect()
     }
 
-    fn member_view(&self, id: NodeId, known: &Known) -> MemberView {
+    fn member_view(&self, id: NodeId, known: &Known) -> MemberInfo {
         let runs = |place: &Place| {
             let mut holders = self.view.claims.on(*place).iter();
             holders.any(|(node, claim)| *node == id && !claim.is_farewell())
@@ -308,7 +308,7 @@ impl Node {
         let since = known.admission.as_ref().map_or(0, |a| a.since_ms);
         // What it is called itself a node knows before it tells anybody.
         let own = (id == self.me).then(|| self.profile.name.clone());
-        MemberView {
+        MemberInfo {
             id,
             is_me: id == self.me,
             state: known.state,
@@ -330,14 +330,14 @@ impl Node {
     }
 
     /// Losing concurrent edits that nobody has dismissed, and services whose name another one bears.
-    pub fn conflicts(&self) -> Vec<ConflictView> {
+    pub fn conflicts(&self) -> Vec<ConflictInfo> {
         let edits = self.view.registers.conflicts().into_iter().map(|c| self.conflict_view(&c));
         let asides =
             Aside::all(&self.view.registers).map(|(id, aside)| self.aside_view(id, &aside));
         edits.chain(asides).collect()
     }
 
-    fn aside_view(&self, id: u128, aside: &Aside) -> ConflictView {
+    fn aside_view(&self, id: u128, aside: &Aside) -> ConflictInfo {
         let text = format!(
             "VOLUME {}: what {} had written to volume {} and no other host has is kept there. Look at it, then remove it there with docker volume rm, and dismiss this",
             aside.kept,
@@ -345,10 +345,10 @@ impl Node {
             aside.of,
         );
         let when = Wall(aside.since_ms);
-        ConflictView { id, text, service: None, writer: aside.host, when, body: None }
+        ConflictInfo { id, text, service: None, writer: aside.host, when, body: None }
     }
 
-    fn conflict_view(&self, conflict: &membership::registers::Conflict) -> ConflictView {
+    fn conflict_view(&self, conflict: &membership::registers::Conflict) -> ConflictInfo {
         let loser = &conflict.loser;
         let about = matches!(conflict.key.kind, Kind::Service | Kind::Scale);
         let service = about.then_some(ServiceId(conflict.key.id));
@@ -373,7 +373,7 @@ impl Node {
             self.node_name(loser.writer),
             winner.unwrap_or_else(|| "another node".to_owned()),
         );
-        ConflictView {
+        ConflictInfo {
             id: conflict.id.id,
             text,
             service,

@@ -15,8 +15,8 @@ use divan::{Bencher, black_box};
 use membership::id::{NodeId, ServiceId};
 use membership::member::Resources;
 use placement::{
-    Accepts, Closed, Cluster, Held, Host, Part, Request, Roster, plan, plan_mine, plan_my_orphans,
-    plan_orphans, plan_together,
+    Accepts, Closed, Cluster, Holder, Host, Part, Request, Roster, plan, plan_mine,
+    plan_my_orphans, plan_orphans, plan_together,
 };
 
 /// How large a cluster is.
@@ -51,7 +51,7 @@ impl Draws {
 struct Service {
     request: Request,
     replicas: u32,
-    held: BTreeMap<u32, Held>,
+    held: BTreeMap<u32, Holder>,
 }
 
 struct World {
@@ -113,7 +113,7 @@ fn place(cluster: &mut Cluster, services: &mut [Service]) -> usize {
         pending += plan.pending.len();
         for (slot, candidates) in plan.choices {
             cluster.add_load(candidates[0], &service.request);
-            service.held.insert(slot, Held { node: candidates[0], settled: true });
+            service.held.insert(slot, Holder { node: candidates[0], settled: true });
         }
     }
     pending
@@ -164,7 +164,7 @@ fn quality(cluster: &Cluster) -> String {
 struct Dirty {
     request: &'static Request,
     /// Who holds the rest, slot by slot and counted.
-    held: BTreeMap<u32, Held>,
+    held: BTreeMap<u32, Holder>,
     roster: Roster,
     lost: Vec<u32>,
 }

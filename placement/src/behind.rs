@@ -103,7 +103,7 @@ mod tests {
 
     use super::*;
     use crate::tests::worlds::{equal_hosts, host, request, worlds};
-    use crate::{Held, HostVerdict, Verdict, explain};
+    use crate::{Holder, HostVerdict, Verdict, explain};
 
     fn ranked(why: &crate::Explanation) -> Vec<HostVerdict> {
         let candidate = |h: &&HostVerdict| matches!(h.verdict, Verdict::Candidate { .. });
@@ -137,7 +137,7 @@ mod tests {
         let mut hosts = equal_hosts(3);
         hosts.push(host(3, "b", 4, 8));
         let request = request(1);
-        let on = |at: usize| Held { node: hosts[at].id, settled: true };
+        let on = |at: usize| Holder { node: hosts[at].id, settled: true };
         let held = BTreeMap::from([(1, on(0)), (2, on(3)), (3, on(1))]);
         let mut cluster = Cluster::new(hosts.clone());
         held.values().for_each(|held| _ = cluster.add_load(held.node, &request));

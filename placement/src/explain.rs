@@ -9,7 +9,7 @@ use crate::batch::{Batch, Step};
 use crate::cluster::{Cluster, Index, plus, shifted};
 use crate::eligible::{reserved, verdict};
 use crate::hash::race;
-use crate::plan::Held;
+use crate::plan::Holder;
 use crate::refusal::Refusal;
 use crate::request::Request;
 use crate::roster::Roster;
@@ -21,7 +21,7 @@ pub struct Explanation {
     pub slot: u32,
     /// Who holds it now. It stays there whatever the rest says: a running replica does not move
     /// because another host would be better.
-    pub holder: Option<Held>,
+    pub holder: Option<Holder>,
     /// Candidates first, in rank order; then the others that could take it, by race; then the refused.
     pub hosts: Vec<HostVerdict>,
 }
@@ -64,7 +64,7 @@ pub enum Verdict {
 pub fn explain(
     cluster: &Cluster,
     request: &Request,
-    held: &BTreeMap<u32, Held>,
+    held: &BTreeMap<u32, Holder>,
     orphans: &[u32],
     slot: u32,
 ) -> Explanation {
@@ -154,11 +154,11 @@ impl fmt::Display for Explanation {
             host.map_or_else(|| node.to_string(), |host| host.name.clone())
         };
         match self.holder {
-            Some(Held { node, settled: true }) => {
+            Some(Holder { node, settled: true }) => {
                 writeln!(f, "slot {} runs on {} and stays there", self.slot, name(node))?;
                 writeln!(f, "if it had to be placed now:")?;
             }
-            Some(Held { node, settled: false }) => {
+            Some(Holder { node, settled: false }) => {
                 writeln!(f, "slot {} is being started by {}", self.slot, name(node))?;
                 writeln!(f, "if that fails:")?;
             }

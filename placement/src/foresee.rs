@@ -17,7 +17,7 @@ use membership::id::{NodeId, ServiceId};
 use crate::cluster::Cluster;
 use crate::eligible::eligible;
 use crate::pending::Pending;
-use crate::plan::{Held, plan};
+use crate::plan::{Holder, plan};
 use crate::rebalance::{misplaced, next_pull};
 use crate::refusal::Refusal;
 use crate::request::Request;
@@ -40,7 +40,7 @@ pub struct Work {
 pub enum Seats {
     /// The slots that are wanted; for each who claims it, the best claim first, the others by id. Others
     /// that are held are given up.
-    Slots { wanted: BTreeSet<u32>, held: BTreeMap<u32, Vec<Held>> },
+    Slots { wanted: BTreeSet<u32>, held: BTreeMap<u32, Vec<Holder>> },
     /// One on each host that suits, or on each of `only` these.
     EachHost { on: BTreeSet<NodeId>, only: Option<BTreeSet<NodeId>> },
 }
@@ -157,7 +157,7 @@ fn slots(
     cluster: &Cluster,
     work: &Work,
     wanted: &BTreeSet<u32>,
-    claims: &BTreeMap<u32, Vec<Held>>,
+    claims: &BTreeMap<u32, Vec<Holder>>,
 ) -> Outlook {
     let mut outlook = Outlook::default();
     let (mut open, mut held) = (Vec::new(), BTreeMap::new());
@@ -173,7 +173,7 @@ fn slots(
             }
             (Some(_), Some(relief)) => {
                 outlook.relieving.insert(slot, (best.node, relief.node));
-                held.insert(slot, Held { node: relief.node, settled: false });
+                held.insert(slot, Holder { node: relief.node, settled: false });
             }
             (Some(refusal), None) => {
                 outlook.leaving.insert(slot, (best.node, refusal));
@@ -231,13 +231,13 @@ fn settle(cluster: &mut Cluster, work: &mut Work, outlook: &Outlook) {
                 for old in claims.iter().filter(|old| Some(old.node) != stays) {
                     cluster.remove_load(old.node, &work.request);
                 }
-                *claims = stays.map(|node| Held { node, settled: true }).into_iter().collect();
+                *claims = stays.map(|node| Holder { node, settled: true }).into_iter().collect();
             }
             for (slot, candidates) in &outlook.chosen {
                 let node = candidates.first().copied();
                 held.insert(
                     *slot,
-                    node.map(|node| Held { node, settled: true }).into_iter().collect(),
+                    node.map(|node| Holder { node, settled: true }).into_iter().collect(),
                 );
             }
         }
@@ -271,7 +271,7 @@ pub fn even_out(
             {
                 cluster.add_load(to, &work.request);
                 cluster.remove_load(pull.from, &work.request);
-                held.insert(pull.slot, Held { node: to, settled: true });
+                held.insert(pull.slot, Holder { node: to, settled: true });
                 moves.push(Evening { service: *service, slot: pull.slot, from: pull.from, to });
             }
             *claims = held.into_iter().map(|(slot, held)| (slot, vec![held])).collect();
@@ -283,8 +283,11 @@ pub fn even_out(
 }
 
 /// The holders of a service that has each slot once.
-fn whole(wanted: &BTreeSet<u32>, claims: &BTreeMap<u32, Vec<Held>>) -> Option<BTreeMap<u32, Held>> {
-    let held: BTreeMap<u32, Held> = claims
+fn whole(
+    wanted: &BTreeSet<u32>,
+    claims: &BTreeMap<u32, Vec<Holder>>,
+) -> Option<BTreeMap<u32, Holder>> {
+    let held: BTreeMap<u32, Holder> = claims
         .iter()
         .filter_map(|(slot, claims)| match claims.as_slice() {
             [one] if one.settled && wanted.contains(slot) => Some((*slot, *one)),

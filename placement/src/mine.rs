@@ -21,7 +21,7 @@ use crate::cluster::{Cluster, Index};
 use crate::eligible::has_room;
 use crate::floor::Shelf;
 use crate::hash::{Race, draw, slot_seed};
-use crate::plan::{CHOICES, Held, plan_orphans};
+use crate::plan::{CHOICES, Holder, plan_orphans};
 use crate::request::{MaxPerNode, Request};
 use crate::roster::Roster;
 
@@ -30,7 +30,7 @@ use crate::roster::Roster;
 pub fn plan_mine(
     cluster: &Cluster,
     request: &Request,
-    held: &BTreeMap<u32, Held>,
+    held: &BTreeMap<u32, Holder>,
     orphans: &[u32],
     me: NodeId,
 ) -> BTreeMap<u32, Vec<NodeId>> {

@@ -30,7 +30,7 @@ pub const CHOICES: usize = 8;
 
 /// Who holds a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Held {
+pub struct Holder {
     pub node: NodeId,
     /// True once it is ready; false while it is claimed and still starting.
     pub settled: bool,
@@ -64,7 +64,7 @@ impl Plan {
 pub fn plan(
     cluster: &Cluster,
     request: &Request,
-    held: &BTreeMap<u32, Held>,
+    held: &BTreeMap<u32, Holder>,
     orphans: &[u32],
 ) -> Plan {
     let settled = |slot: &u32| held.get(slot).is_some_and(|held| held.settled);

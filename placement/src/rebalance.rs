@@ -21,7 +21,7 @@ use crate::cluster::{Cluster, Index};
 use crate::eligible::{Own, fixed, suits};
 use crate::hash::race;
 use crate::host::{Accepts, Closed};
-use crate::plan::Held;
+use crate::plan::Holder;
 use crate::refusal::Refusal;
 use crate::request::Request;
 use crate::roster::Roster;
@@ -64,7 +64,7 @@ pub fn misplaced(cluster: &Cluster, request: &Request, node: NodeId) -> Option<R
 pub fn pull(
     cluster: &Cluster,
     request: &Request,
-    held: &BTreeMap<u32, Held>,
+    held: &BTreeMap<u32, Holder>,
     me: NodeId,
 ) -> Option<Pull> {
     let me = cluster.index(me)?;
@@ -82,7 +82,7 @@ pub fn pull(
 pub fn next_pull(
     cluster: &Cluster,
     request: &Request,
-    held: &BTreeMap<u32, Held>,
+    held: &BTreeMap<u32, Holder>,
 ) -> Option<(NodeId, Pull)> {
     let roster = all_settled(cluster, held);
     let table = Table::new(cluster, request, held, &roster);
@@ -103,8 +103,8 @@ pub fn next_pull(
 }
 
 /// Counts replicas that are still starting like those that are ready.
-fn all_settled(cluster: &Cluster, held: &BTreeMap<u32, Held>) -> Roster {
-    let settled = held.iter().map(|(slot, held)| (*slot, Held { settled: true, ..*held }));
+fn all_settled(cluster: &Cluster, held: &BTreeMap<u32, Holder>) -> Roster {
+    let settled = held.iter().map(|(slot, held)| (*slot, Holder { settled: true, ..*held }));
     Roster::of(cluster, &settled.collect())
 }
 
@@ -127,7 +127,7 @@ impl<'c> Table<'c> {
     fn new(
         cluster: &'c Cluster,
         request: &'c Request,
-        held: &BTreeMap<u32, Held>,
+        held: &BTreeMap<u32, Holder>,
         roster: &'c Roster,
     ) -> Self {
         let batch = Batch::whole(cluster, request, roster, &[]);

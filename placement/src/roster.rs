@@ -8,7 +8,7 @@ use membership::id::NodeId;
 use crate::cluster::{Cluster, Index};
 use crate::hash::name_key;
 use crate::host::Host;
-use crate::plan::Held;
+use crate::plan::Holder;
 
 /// The held slots of one service. Equal rosters give equal plans.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -30,7 +30,7 @@ struct Count {
 
 impl Roster {
     /// From scratch. What is held outside `cluster` is left out, as nothing can be counted there.
-    pub fn of(cluster: &Cluster, held: &BTreeMap<u32, Held>) -> Self {
+    pub fn of(cluster: &Cluster, held: &BTreeMap<u32, Holder>) -> Self {
         let mut roster = Self::default();
         let mut counts = vec![0u32; cluster.keys.len()];
         for (slot, held) in held {

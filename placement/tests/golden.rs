@@ -7,7 +7,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use membership::id::{NodeId, ServiceId};
 use membership::member::Resources;
 use placement::{
-    Accepts, Cluster, Held, Host, PLACEMENT_VERSION, Preference, Request, plan, race, steward,
+    Accepts, Cluster, Holder, Host, PLACEMENT_VERSION, Preference, Request, plan, race, steward,
 };
 
 const NODE: NodeId = NodeId(0x0123_4567_89ab_cdef_0011_2233_4455_6677);
@@ -97,8 +97,10 @@ fn candidates(request: &Request) -> Vec<String> {
     for at in [0, 0, 0, 3, 3, 7, 9, 9, 9, 9, 9, 13] {
         assert!(cluster.add_load(hosts[at].id, &other));
     }
-    let held: BTreeMap<u32, Held> = [(20, 1, true), (21, 4, true), (22, 4, true), (5, 6, false)]
-        .map(|(slot, at, settled): (u32, usize, bool)| (slot, Held { node: hosts[at].id, settled }))
+    let held: BTreeMap<u32, Holder> = [(20, 1, true), (21, 4, true), (22, 4, true), (5, 6, false)]
+        .map(|(slot, at, settled): (u32, usize, bool)| {
+            (slot, Holder { node: hosts[at].id, settled })
+        })
         .into();
     for held in held.values() {
         assert!(cluster.add_load(held.node, request));

@@ -9,11 +9,11 @@ use std::sync::Arc;
 use membership::id::NodeId;
 use membership::time::{Instant, Now};
 use node::Node;
-use node::foresight::Picture;
-use node::io::answers::{AssetView, ConflictView, MemberView, ServiceView, TaskView};
+use node::foresight::Snapshot;
+use node::io::answers::{AssetInfo, ConflictInfo, MemberInfo, ServiceInfo, TaskInfo};
 use node::io::network::picture::Picture as NetworkPicture;
 use node::io::{Effect, Input};
-use node::query::networks::NetworkView;
+use node::query::networks::NetworkInfo;
 use node::slot::Place;
 use node::spec::files::AssetKind;
 
@@ -24,15 +24,15 @@ pub trait Core: std::fmt::Debug {
         inputs.into_iter().flat_map(|input| self.handle(now, input)).collect()
     }
     fn next_wake(&self) -> Instant;
-    fn services(&self) -> Vec<ServiceView>;
-    fn members(&self) -> Vec<MemberView>;
-    fn tasks(&self) -> Vec<TaskView>;
-    fn conflicts(&self) -> Vec<ConflictView>;
+    fn services(&self) -> Vec<ServiceInfo>;
+    fn members(&self) -> Vec<MemberInfo>;
+    fn tasks(&self) -> Vec<TaskInfo>;
+    fn conflicts(&self) -> Vec<ConflictInfo>;
     /// Secrets, then configs.
-    fn assets(&self) -> Vec<AssetView>;
-    fn picture(&self) -> Picture;
+    fn assets(&self) -> Vec<AssetInfo>;
+    fn snapshot(&self) -> Snapshot;
     fn kept_away(&self) -> BTreeSet<Place>;
-    fn networks(&self) -> Vec<NetworkView>;
+    fn networks(&self) -> Vec<NetworkInfo>;
     fn network_picture(&self) -> Arc<NetworkPicture>;
     /// Whom it asks for images.
     fn givers(&self) -> Vec<NodeId>;
@@ -51,36 +51,36 @@ impl Core for Node {
         Self::next_wake(self)
     }
 
-    fn services(&self) -> Vec<ServiceView> {
+    fn services(&self) -> Vec<ServiceInfo> {
         Self::services(self)
     }
 
-    fn members(&self) -> Vec<MemberView> {
+    fn members(&self) -> Vec<MemberInfo> {
         Self::members(self)
     }
 
-    fn tasks(&self) -> Vec<TaskView> {
+    fn tasks(&self) -> Vec<TaskInfo> {
         Self::tasks(self)
     }
 
-    fn conflicts(&self) -> Vec<ConflictView> {
+    fn conflicts(&self) -> Vec<ConflictInfo> {
         Self::conflicts(self)
     }
 
-    fn assets(&self) -> Vec<AssetView> {
+    fn assets(&self) -> Vec<AssetInfo> {
         let kinds = [AssetKind::Secret, AssetKind::Config];
         kinds.into_iter().flat_map(|kind| Self::assets(self, kind)).collect()
     }
 
-    fn picture(&self) -> Picture {
-        Self::picture(self)
+    fn snapshot(&self) -> Snapshot {
+        Self::snapshot(self)
     }
 
     fn kept_away(&self) -> BTreeSet<Place> {
         Self::kept_away(self)
     }
 
-    fn networks(&self) -> Vec<NetworkView> {
+    fn networks(&self) -> Vec<NetworkInfo> {
         Self::networks(self)
     }
 

@@ -17,14 +17,14 @@ use membership::record::{Kind, Record};
 use membership::time::{Instant, Millis, Now};
 use membership::wire;
 use node::Settings;
-use node::foresight::Picture;
-use node::io::answers::{AssetView, ConflictView, MemberView, ServiceView, TaskView};
+use node::foresight::Snapshot;
+use node::io::answers::{AssetInfo, ConflictInfo, MemberInfo, ServiceInfo, TaskInfo};
 use node::io::command::Command;
 use node::io::hosts::Lists;
 use node::io::network::picture::Picture as NetworkPicture;
 use node::io::runtime::{ActionId, ActionResult, RuntimeAction, StartTask};
 use node::io::{Effect, Input, Notice};
-use node::query::networks::NetworkView;
+use node::query::networks::NetworkInfo;
 use node::slot::{ClaimPart, Epoch, Phase, Place, TaskState};
 use node::spec::PARTITION_LABEL;
 use serde_json::{Value, json};
@@ -367,7 +367,7 @@ impl Mutant {
         let others = self.core.members().into_iter().filter(|member| !member.is_me);
         let alive = others.filter(|member| member.state == MemberState::Alive);
         let alive: BTreeSet<_> = alive.map(|member| member.id).collect();
-        let theirs = |task: &TaskView| {
+        let theirs = |task: &TaskInfo| {
             let place = Place { service: task.service, slot: task.slot() };
             task.node.is_some_and(|node| alive.contains(&node))
                 && task.state() == TaskState::Running
@@ -389,7 +389,7 @@ impl Mutant {
             return None;
         }
         self.fidgeted = now.at;
-        let done = |task: &TaskView| task.state() == TaskState::Complete;
+        let done = |task: &TaskInfo| task.state() == TaskState::Complete;
         let task = self.core.tasks().into_iter().find(|task| {
             let place = Place { service: task.service, slot: task.slot() };
             done(task) && self.ran.contains(&place)
@@ -421,7 +421,7 @@ impl Mutant {
         }
         self.fidgeted = now.at;
         let me = self.core.members().into_iter().find(|member| member.is_me)?.id;
-        let mine = |task: &TaskView| task.node == Some(me) && task.status.container.is_some();
+        let mine = |task: &TaskInfo| task.node == Some(me) && task.status.container.is_some();
         let task = self.core.tasks().into_iter().find(mine)?;
         let container = task.status.container.clone()?;
         let action = RuntimeAction::Stop { task: task.id(), container, grace: Millis(0) };
@@ -493,7 +493,7 @@ impl Core for Mutant {
         self.core.next_wake()
     }
 
-    fn services(&self) -> Vec<ServiceView> {
+    fn services(&self) -> Vec<ServiceInfo> {
         let mut services = self.core.services();
         for view in &mut services {
             let overlooked = self.overlooked.borrow();
@@ -508,31 +508,31 @@ impl Core for Mutant {
         services
     }
 
-    fn members(&self) -> Vec<MemberView> {
+    fn members(&self) -> Vec<MemberInfo> {
         self.core.members()
     }
 
-    fn tasks(&self) -> Vec<TaskView> {
+    fn tasks(&self) -> Vec<TaskInfo> {
         self.core.tasks()
     }
 
-    fn conflicts(&self) -> Vec<ConflictView> {
+    fn conflicts(&self) -> Vec<ConflictInfo> {
         self.core.conflicts()
     }
 
-    fn assets(&self) -> Vec<AssetView> {
+    fn assets(&self) -> Vec<AssetInfo> {
         self.core.assets()
     }
 
-    fn picture(&self) -> Picture {
-        self.core.picture()
+    fn snapshot(&self) -> Snapshot {
+        self.core.snapshot()
     }
 
     fn kept_away(&self) -> BTreeSet<Place> {
         self.core.kept_away()
     }
 
-    fn networks(&self) -> Vec<NetworkView> {
+    fn networks(&self) -> Vec<NetworkInfo> {
         self.core.networks()
     }
 

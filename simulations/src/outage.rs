@@ -148,13 +148,13 @@ fn per_node_second(before: Traffic, after: Traffic, hosts: usize, secs: u64) -> 
 impl Run {
     /// Slots that are ready somewhere.
     pub fn ready(&self) -> u64 {
-        self.checks.picture.ready.len() as u64
+        self.checks.truth.ready.len() as u64
     }
 
     fn ready_outside(&self, lost: &[HostIx]) -> u64 {
         let outside =
-            |place| self.checks.picture.holders(place).iter().any(|host| !lost.contains(host));
-        self.checks.picture.ready.keys().filter(|place| outside(**place)).count() as u64
+            |place| self.checks.truth.holders(place).iter().any(|host| !lost.contains(host));
+        self.checks.truth.ready.keys().filter(|place| outside(**place)).count() as u64
     }
 
     /// Least and most replicas on a host.

@@ -270,7 +270,7 @@ impl Run {
                     continue;
                 }
                 self.checks.see(self.world.now, &seen);
-                self.figures.see(self.world.now, &seen, &self.checks.picture);
+                self.figures.see(self.world.now, &seen, &self.checks.truth);
             }
         }
         for replied in std::mem::take(&mut self.world.replies) {
@@ -279,7 +279,7 @@ impl Run {
                     self.world.expelled.insert(*id);
                 }
                 self.checks.see(self.world.now, &seen);
-                self.figures.see(self.world.now, &seen, &self.checks.picture);
+                self.figures.see(self.world.now, &seen, &self.checks.truth);
             }
             self.answers.insert(replied.command, replied.result);
         }
@@ -298,7 +298,7 @@ impl Run {
                 self.world.write_volumes();
                 self.checks.second(self.world.now);
                 let wanted = self.wanted();
-                self.figures.second(self.world.now, &self.checks.picture, wanted);
+                self.figures.second(self.world.now, &self.checks.truth, wanted);
                 let following = self.world.following();
                 self.figures.follows(self.world.now, &following);
                 self.world.seen.extend(following.into_iter().map(Seen::Follows));

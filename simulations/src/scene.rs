@@ -99,7 +99,7 @@ impl State {
     ];
 
     pub fn of(run: &Run, host: &Host) -> Self {
-        let part = &run.checks.picture;
+        let part = &run.checks.truth;
         let largest = part.part_sizes.iter().max().copied().unwrap_or(0);
         let cut_off = part.part.get(&host.ix).is_some_and(|part_of| {
             let size = part.part_sizes.get(*part_of).copied().unwrap_or(0);
@@ -141,7 +141,7 @@ pub(crate) struct Told {
 
 impl Run {
     pub(crate) fn scene(&self, told: &mut Told) -> Scene<'_> {
-        let ready = &self.checks.picture.ready;
+        let ready = &self.checks.truth.ready;
         let sight = |host| Sight::of(self, host);
         Scene {
             sample: Sample {

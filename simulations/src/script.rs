@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use membership::id::{NodeId, ServiceId, TaskId};
 use membership::member::MemberState;
 use node::Settings;
-use node::io::answers::{MemberView, TaskView};
+use node::io::answers::{MemberInfo, TaskInfo};
 use node::io::command::{Command, CommandError, Reply};
 use node::slot::Slot;
 use serde_json::Value;
@@ -235,7 +235,7 @@ impl Script {
         self.run.world.hosts[host.i()].id
     }
 
-    pub fn members(&self, on: HostIx) -> Vec<MemberView> {
+    pub fn members(&self, on: HostIx) -> Vec<MemberInfo> {
         let process = self.run.world.hosts[on.i()].process.as_ref();
         process.map(|process| process.core.members()).unwrap_or_default()
     }
@@ -277,7 +277,7 @@ impl Script {
         containers.filter(|c| c.service == id && c.is_ready()).map(|c| c.slot).collect()
     }
 
-    pub fn tasks(&self, on: HostIx) -> Vec<TaskView> {
+    pub fn tasks(&self, on: HostIx) -> Vec<TaskInfo> {
         let process = self.run.world.hosts[on.i()].process.as_ref();
         process.map(|process| process.core.tasks()).unwrap_or_default()
     }

@@ -184,11 +184,11 @@ pub fn https(
 /// A door that holds whoever comes until it is told where they go: port 80 of the authority's host.
 #[derive(Debug)]
 pub struct Door {
-    held: Arc<Mutex<Held>>,
+    held: Arc<Mutex<HeldBack>>,
 }
 
 #[derive(Debug, Default)]
-struct Held {
+struct HeldBack {
     came: Vec<TcpStream>,
     to: Option<(i32, SocketAddr)>,
 }
@@ -198,7 +198,7 @@ impl Door {
         let address = SocketAddr::new(authority.address.parse()?, 80);
         let listener = inside(authority.pid, move || TcpListener::bind(address))?;
         let listener = listener.join().map_err(|_| anyhow!("no door can be made"))??;
-        let held = Arc::new(Mutex::new(Held::default()));
+        let held = Arc::new(Mutex::new(HeldBack::default()));
         let door = Door { held: Arc::clone(&held) };
         // It ends with the test's process: nothing waits for it.
         std::thread::spawn(move || {

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use super::Registers;
 use crate::record::{Digest, Key};
-use crate::sync::Held;
+use crate::sync::Holding;
 
 /// How many buckets there are: one for each value of a byte.
 pub const BUCKETS: usize = 256;
@@ -67,7 +67,7 @@ impl Registers {
     }
 
     /// What is held in one bucket, old tombstones too, in order of key.
-    pub(crate) fn held_in(&self, bucket: u8) -> impl Iterator<Item = Held> + use<'_> {
+    pub(crate) fn held_in(&self, bucket: u8) -> impl Iterator<Item = Holding> + use<'_> {
         self.buckets.buckets[usize::from(bucket)].keys.keys().filter_map(|key| self.held(key))
     }
 
@@ -77,8 +77,8 @@ impl Registers {
         keys.iter().filter(|(_, counted)| counted.is_some()).map(|(key, _)| *key)
     }
 
-    pub(crate) fn held(&self, key: &Key) -> Option<Held> {
-        self.entries.get(key).map(|entry| Held {
+    pub(crate) fn held(&self, key: &Key) -> Option<Holding> {
+        self.entries.get(key).map(|entry| Holding {
             key: *key,
             stamp: entry.record.stamp,
             writer: entry.record.writer,

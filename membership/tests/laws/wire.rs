@@ -13,7 +13,7 @@ use membership::id::{CellId, Incarnation, NetworkId, NodeId, ServiceId};
 use membership::member::{EngineState, Health, Profile, Resources};
 use membership::message::{Envelope, Message, Reading, Wish};
 use membership::record::{Digest, Key, Kind, Record};
-use membership::sync::{Held, KeyRange, SyncMessage};
+use membership::sync::{Holding, KeyRange, SyncMessage};
 use membership::time::Wall;
 use membership::wire::{self, Versioned, WireError};
 use proptest::prelude::*;
@@ -155,7 +155,7 @@ fn facts_about_a_member() {
 
 #[test]
 fn messages() {
-    let held = Held {
+    let held = Holding {
         key: record().key,
         stamp: record().stamp,
         writer: record().writer,

@@ -55,7 +55,7 @@ pub(crate) async fn run(client: &Client, flags: &TopFlags) -> Outcome {
         tokio::time::sleep(pause).await;
         let now = client.get("/shoal/v1/load").await?;
         let services = client.get("/services?status=true").await?;
-        let picture = Picture::of(&before, &now, &services);
+        let picture = Screen::of(&before, &now, &services);
         if live {
             // To the upper left corner, and everything below is new.
             write!(io::stdout().lock(), "\x1b[H\x1b[J").map_err(|e| Failure::of_output(&e))?;
@@ -104,7 +104,7 @@ struct Service {
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
-struct Picture {
+struct Screen {
     hosts: Vec<Host>,
     services: BTreeMap<String, Service>,
     silent: Vec<(String, String)>,
@@ -127,7 +127,7 @@ fn rate(before: u64, now: u64, ms: u64) -> u64 {
     now.saturating_sub(before).saturating_mul(1_000) / ms.max(1)
 }
 
-impl Picture {
+impl Screen {
     fn of(before: &Value, now: &Value, services: &Value) -> Self {
         let mut picture = Self::default();
         for service in services.as_array().into_iter().flatten() {
@@ -324,14 +324,14 @@ mod tests {
             "Spec": { "Name": "web", "TaskTemplate": { "Resources": { "Limits": { "NanoCPUs": 500_000_000 } } } },
             "ServiceStatus": { "RunningTasks": 2, "DesiredTasks": 2 },
         }]);
-        let picture = Picture::of(&load(1_000, 0, 0), &load(3_000, 1_000_000, 50), &services);
+        let picture = Screen::of(&load(1_000, 0, 0), &load(3_000, 1_000_000, 50), &services);
         let web = &picture.services["web"];
         assert_eq!((web.used, web.most, web.memory), (500, 500, 2048));
         assert_eq!((web.requests, web.errors), (Some(2_500), 250));
         assert_eq!(web.remark(), "one replica at its limit, others are not");
         assert_eq!(picture.hosts[0].row()[..4], ["a", "75%", "2 cores", "25%"]);
         assert_eq!(picture.silent.len(), 1);
-        let first = Picture::of(&json!({}), &load(1_000, 9, 9), &services);
+        let first = Screen::of(&json!({}), &load(1_000, 9, 9), &services);
         assert_eq!((first.hosts[0].used, first.services["web"].requests), (0, Some(0)));
     }
 
@@ -339,7 +339,7 @@ mod tests {
     fn a_live_picture_fits_into_the_terminal() {
         let host = Host { name: "a-host".to_owned(), ..Host::default() };
         let service = |n: u64| (format!("s{n:03}"), Service { used: n, ..Service::default() });
-        let picture = Picture {
+        let picture = Screen {
             hosts: vec![host; 30],
             services: (0..300).map(service).collect(),
             silent: Vec::new(),

@@ -41,7 +41,7 @@ pub enum FreezeError {
 }
 
 /// What is frozen now. Whoever takes it out thaws it.
-type Held = Arc<Mutex<Vec<Group>>>;
+type FrozenGroups = Arc<Mutex<Vec<Group>>>;
 
 /// Freezes control groups and sees that they thaw, whoever is killed.
 #[derive(Debug)]
@@ -57,10 +57,10 @@ struct Guard {
     /// One for each order to guard something; not empty if it cannot. Ends with the process, after what it guarded was thawed.
     answers: Receiver<String>,
     /// What is thawed here when it ends.
-    held: Held,
+    held: FrozenGroups,
 }
 
-fn lock(held: &Held) -> MutexGuard<'_, Vec<Group>> {
+fn lock(held: &FrozenGroups) -> MutexGuard<'_, Vec<Group>> {
     held.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -104,7 +104,7 @@ impl Freezer {
         let pipes = process.stdin.take().zip(process.stdout.take());
         let (orders, output) = pipes.ok_or(io::ErrorKind::BrokenPipe)?;
         let (answer, answers) = channel();
-        let (held, list) = (Held::default(), self.list.clone());
+        let (held, list) = (FrozenGroups::default(), self.list.clone());
         let watched = held.clone();
         thread::Builder::new().name("freezer".into()).spawn(move || {
             for line in BufReader::new(output).lines().map_while(Result::ok) {

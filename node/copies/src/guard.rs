@@ -34,13 +34,13 @@ pub(crate) fn order(list: &Path, at_most: Duration, groups: &[Group]) -> Vec<u8>
 
 /// What is or will be frozen.
 #[derive(Debug, PartialEq, Eq)]
-struct Held {
+struct Guarded {
     until: Instant,
     list: PathBuf,
     groups: Vec<PathBuf>,
 }
 
-impl Held {
+impl Guarded {
     /// None if nothing is.
     fn read(line: &[u8], now: Instant) -> Option<Self> {
         let mut parts = line.trim_ascii_end().split(|byte| *byte == 0);
@@ -110,7 +110,7 @@ pub fn guard_main() -> ExitCode {
 }
 
 fn guard(orders: &Receiver<Vec<u8>>, answers: &mut dyn Write) -> Result<(), FreezeError> {
-    let mut held: Option<Held> = None;
+    let mut held: Option<Guarded> = None;
     loop {
         let order = match &held {
             Some(held) => orders.recv_timeout(held.until.saturating_duration_since(Instant::now())),
@@ -125,7 +125,7 @@ fn guard(orders: &Receiver<Vec<u8>>, answers: &mut dyn Write) -> Result<(), Free
             }
         }
         match order {
-            Ok(line) => held = Held::read(&line, Instant::now()),
+            Ok(line) => held = Guarded::read(&line, Instant::now()),
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => return Ok(()),
         }

@@ -91,7 +91,7 @@ fn hear(connection: UnixStream, send: &Sender<Told>) {
 }
 
 #[derive(Debug, Default)]
-struct Kept {
+struct Leased {
     until: Option<Duration>,
     ends: bool,
     groups: BTreeSet<PathBuf>,
@@ -102,7 +102,7 @@ struct Kept {
 struct Keeping {
     /// Somebody has said what is lent.
     is_told: bool,
-    volumes: BTreeMap<String, Kept>,
+    volumes: BTreeMap<String, Leased>,
     /// Groups that stand still because of it.
     still: BTreeSet<PathBuf>,
 }

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use membership::record::Digest;
 use membership::time::{Millis, Wall};
 
-use crate::certificates::stored::Kept;
+use crate::certificates::stored::CertificateRecords;
 use crate::io::certificates::{Errand, Issued, Order};
 
 /// How long is waited after so many failures in a row, in minutes; after more, as after the last.
@@ -91,7 +91,7 @@ impl Due {
 /// `ready`: whether everybody who may be asked knows an order's answer. Of several names each gets its turn: an order that
 /// has begun goes first.
 pub(super) fn due(
-    kept: &Kept,
+    kept: &CertificateRecords,
     directory: &str,
     names: &BTreeSet<&str>,
     registers: bool,
@@ -172,8 +172,8 @@ mod tests {
         Issued { directory, chain, key: Content::default(), from: Wall(from), until: Wall(until) }
     }
 
-    fn with_account() -> Kept {
-        let mut kept = Kept::default();
+    fn with_account() -> CertificateRecords {
+        let mut kept = CertificateRecords::default();
         let got = Some(Content::new([1].as_slice()));
         kept.accounts.insert("ca".to_owned(), Progress { got, trouble: None });
         kept
@@ -185,13 +185,13 @@ mod tests {
     }
 
     /// The authority said that it has nothing to say of renewals.
-    fn told(kept: &Kept) -> Told {
+    fn told(kept: &CertificateRecords) -> Told {
         let said = |until| Renewal { until, between: None, again: Wall(u64::MAX) };
         let renewals = kept.issued.iter().map(|(name, one)| (name.clone(), said(one.until)));
         Told { renewals: renewals.collect(), ..Told::default() }
     }
 
-    fn look(kept: &Kept, names: &[&str], wall: u64) -> Due {
+    fn look(kept: &CertificateRecords, names: &[&str], wall: u64) -> Due {
         let names = names.iter().copied().collect();
         due(kept, "ca", &names, true, &told(kept), Wall(wall), |_, _| true)
     }
@@ -248,13 +248,13 @@ mod tests {
 
     #[test]
     fn an_account_comes_first_and_one_node_makes_it() {
-        let kept = Kept::default();
+        let kept = CertificateRecords::default();
         let register = Errand::Register { directory: "ca".to_owned(), tries: 0 };
         assert_eq!(look(&kept, &["a"], 5).errand, Some(register));
         let nothing = Told::default();
         let others = due(&kept, "ca", &["a"].into(), false, &nothing, Wall(5), |_, _| true);
         assert_eq!(others, Due::default());
-        let mut failed = Kept::default();
+        let mut failed = CertificateRecords::default();
         let trouble = Trouble { tries: 1, why: String::new(), again: Wall(9) };
         let progress = Progress { got: None, trouble: Some(trouble) };
         failed.accounts.insert("ca".to_owned(), progress);

@@ -17,4 +17,4 @@ mod due;
 mod order;
 mod stored;
 
-pub(crate) use order::Turn;
+pub(crate) use order::Issuing;

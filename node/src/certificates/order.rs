@@ -15,8 +15,10 @@ use membership::wire;
 use rand::RngExt;
 
 use crate::certificates::due::{Renewal, Told, due, pause};
-use crate::certificates::stored::{Body, Kept, Trouble, account_key, certificate_key, order_key};
-use crate::io::certificates::{CertificateView, Certificates, Errand, LABEL, News, Order};
+use crate::certificates::stored::{
+    Body, CertificateRecords, Trouble, account_key, certificate_key, order_key,
+};
+use crate::io::certificates::{CertificateInfo, Certificates, Errand, LABEL, News, Order};
 use crate::io::command::Refused;
 use crate::io::command::{Outcome, done, refused};
 use crate::io::{Effect, Notice};
@@ -41,10 +43,10 @@ const LOOK: Millis = Millis(600_000);
 
 /// What a node remembers about certificates. Losing it costs a moment.
 #[derive(Debug)]
-pub(crate) struct Turn {
+pub(crate) struct Issuing {
     pub stale: bool,
     pub wake: Option<Instant>,
-    kept: Kept,
+    kept: CertificateRecords,
     told: Told,
     handed: Arc<Certificates>,
     /// Who has confirmed the answers of the orders that are this node's to finish.
@@ -59,12 +61,12 @@ struct Spread {
     offer_at: Instant,
 }
 
-impl Default for Turn {
+impl Default for Issuing {
     fn default() -> Self {
         Self {
             stale: true,
             wake: None,
-            kept: Kept::default(),
+            kept: CertificateRecords::default(),
             told: Told::default(),
             handed: Arc::default(),
             spread: BTreeMap::new(),
@@ -72,7 +74,7 @@ impl Default for Turn {
     }
 }
 
-impl Turn {
+impl Issuing {
     /// A peer has these records on its disk.
     pub(crate) fn confirmed(&mut self, from: NodeId, names: &[RecordName]) {
         for spread in self.spread.values_mut().filter(|spread| names.contains(&spread.record)) {
@@ -84,29 +86,29 @@ impl Turn {
 impl Node {
     /// Brings what is served, answered and ordered in step with what is asked for.
     pub(crate) fn advance_certificates(&mut self, now: Now) {
-        let is_due = self.turn.wake.is_some_and(|at| at <= now.at);
-        if self.view.is_shared() || !(self.turn.stale || is_due) {
+        let is_due = self.issuing.wake.is_some_and(|at| at <= now.at);
+        if self.view.is_shared() || !(self.issuing.stale || is_due) {
             return;
         }
-        self.turn.stale = self.settling.on();
-        self.turn.wake = None;
-        self.turn.kept = Kept::read(&self.view.registers);
+        self.issuing.stale = self.settling.on();
+        self.issuing.wake = None;
+        self.issuing.kept = CertificateRecords::read(&self.view.registers);
         let errand = self.next_errand(now);
-        let kept = &self.turn.kept;
+        let kept = &self.issuing.kept;
         let orders = kept.orders.values().filter_map(|progress| progress.got.as_ref());
         // The authority does not always ask.
         let orders = orders.filter(|order| !order.token.is_empty());
         let answers = orders.map(|order| (order.token.clone(), order.answer.clone()));
         let certificates =
             Certificates { issued: kept.issued.clone(), answers: answers.collect(), errand };
-        if certificates != *self.turn.handed {
-            self.turn.handed = Arc::new(certificates);
-            self.out.push(Effect::Certificates(Arc::clone(&self.turn.handed)));
+        if certificates != *self.issuing.handed {
+            self.issuing.handed = Arc::new(certificates);
+            self.out.push(Effect::Certificates(Arc::clone(&self.issuing.handed)));
         }
     }
 
     fn wake_for_certificates(&mut self, at: Instant) {
-        self.turn.wake = Some(self.turn.wake.map_or(at, |wake| wake.min(at)));
+        self.issuing.wake = Some(self.issuing.wake.map_or(at, |wake| wake.min(at)));
     }
 
     /// The names that routes ask certificates for.
@@ -148,7 +150,7 @@ impl Node {
         self.spread_answers(&mine, now);
         let registers = !asked.is_empty() && self.orderer(account_key(&directory)) == Some(self.me);
         let ready = |name: &str, _: &Order| self.is_spread(name, now.at);
-        let Turn { kept, told, .. } = &self.turn;
+        let Issuing { kept, told, .. } = &self.issuing;
         let due = due(kept, &directory, &mine, registers, told, now.wall, ready);
         if let Some(next) = due.next {
             self.wake_for_certificates(now.at + next.since(now.wall).min(LOOK));
@@ -167,13 +169,13 @@ impl Node {
     fn spread_answers(&mut self, mine: &BTreeSet<&str>, now: Now) {
         let others: Vec<NodeId> = self.view.members.other_live(self.me).collect();
         let begun = |name: &str| {
-            let progress = self.turn.kept.orders.get(name)?;
+            let progress = self.issuing.kept.orders.get(name)?;
             progress.got.as_ref()?;
             self.view.registers.get(&order_key(name)).cloned()
         };
         let records: BTreeMap<String, Record> =
             mine.iter().filter_map(|name| Some(((*name).to_owned(), begun(name)?))).collect();
-        self.turn.spread.retain(|name, _| records.contains_key(name));
+        self.issuing.spread.retain(|name, _| records.contains_key(name));
         for (name, record) in records {
             let fresh = || Spread {
                 record: name_of(&record),
@@ -181,7 +183,7 @@ impl Node {
                 since: now.at,
                 offer_at: now.at,
             };
-            let spread = self.turn.spread.entry(name).or_insert_with(fresh);
+            let spread = self.issuing.spread.entry(name).or_insert_with(fresh);
             if spread.record != name_of(&record) {
                 *spread = fresh();
             }
@@ -204,7 +206,7 @@ impl Node {
     }
 
     fn is_spread(&self, name: &str, at: Instant) -> bool {
-        self.turn.spread.get(name).is_some_and(|spread| {
+        self.issuing.spread.get(name).is_some_and(|spread| {
             let mut others = self.view.members.other_live(self.me);
             others.all(|id| spread.confirmed.contains(&id)) || at.since(spread.since) >= WAITED_FOR
         })
@@ -213,7 +215,7 @@ impl Node {
     /// Forgets orders, and what went wrong with them, for names that nobody asks for any more, and their certificates once
     /// they are of no use.
     fn drop_unasked(&mut self, asked: &BTreeSet<String>, now: Now) {
-        let kept = &self.turn.kept;
+        let kept = &self.issuing.kept;
         let orders = kept.orders.keys().map(|name| (name, order_key(name)));
         let over = kept.issued.iter().filter(|(_, issued)| issued.until <= now.wall);
         let over = over.map(|(name, _)| (name, certificate_key(name)));
@@ -234,7 +236,7 @@ impl Node {
 
     /// What came of an errand, as records.
     pub(crate) fn certificate_news(&mut self, news: News, now: Now) -> Outcome {
-        let kept = Kept::read(&self.view.registers);
+        let kept = CertificateRecords::read(&self.view.registers);
         let mut records = Vec::new();
         let Some(news) = self.hear_of_times(news, now) else { return Ok((records, done())) };
         let body = match news {
@@ -299,26 +301,26 @@ impl Node {
                     return Some(News::Failed { directory, name: Some(name), why, wait: None });
                 }
                 let again = Wall(now.wall.0.saturating_add(wait.0));
-                self.turn.told.unfinished.insert(name, (order.url, again));
+                self.issuing.told.unfinished.insert(name, (order.url, again));
             }
             News::Renewal { name, until, between, wait } => {
                 let wait = wait.clamp(ASKED_AFTER, ASKED_BEFORE);
                 let again = Wall(now.wall.0.saturating_add(wait.0));
-                self.turn.told.renewals.insert(name, Renewal { until, between, again });
+                self.issuing.told.renewals.insert(name, Renewal { until, between, again });
             }
             other => return Some(other),
         }
         // What was said of names that nobody asks for any more is of no use.
         let asked = self.asked_names();
-        self.turn.told.unfinished.retain(|name, _| asked.contains(name));
-        self.turn.told.renewals.retain(|name, _| asked.contains(name));
-        self.turn.stale = true;
+        self.issuing.told.unfinished.retain(|name, _| asked.contains(name));
+        self.issuing.told.renewals.retain(|name, _| asked.contains(name));
+        self.issuing.stale = true;
         None
     }
 
     /// How it stands with each name that has a certificate or is to get one.
-    pub fn certificates(&self, wall: Wall) -> Vec<CertificateView> {
-        let kept = Kept::read(&self.view.registers);
+    pub fn certificates(&self, wall: Wall) -> Vec<CertificateInfo> {
+        let kept = CertificateRecords::read(&self.view.registers);
         // Where nobody orders the labels are for a Traefik beside shoal.
         let asked = self.asked_names().into_iter();
         let mut names: BTreeSet<String> =
@@ -331,7 +333,7 @@ impl Node {
             let until = kept.issued.get(&name).map(|issued| issued.until);
             let trouble = order.and_then(|order| order.trouble.as_ref());
             let trouble = trouble.or(account.filter(|_| until.is_none()));
-            CertificateView {
+            CertificateInfo {
                 until,
                 orders: self.orderer(order_key(&name)),
                 under_way: order.is_some_and(|order| order.got.is_some()),
@@ -343,7 +345,7 @@ impl Node {
     }
 }
 
-fn told(body: &Body, kept: &Kept, wall: Wall) -> Option<String> {
+fn told(body: &Body, kept: &CertificateRecords, wall: Wall) -> Option<String> {
     match body {
         Body::Account { directory, trouble: Some(trouble), .. } => {
             let again = trouble.again.since(wall);

@@ -122,7 +122,7 @@ impl<T> Progress<T> {
 
 /// All of it, read.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Kept {
+pub(super) struct CertificateRecords {
     /// By directory.
     pub accounts: BTreeMap<String, Progress<Content>>,
     /// By name.
@@ -132,7 +132,7 @@ pub(super) struct Kept {
     pub came: BTreeMap<String, Wall>,
 }
 
-impl Kept {
+impl CertificateRecords {
     pub(super) fn read(registers: &Registers) -> Self {
         let mut kept = Self::default();
         for (_, record) in registers.live(Kind::Certificate) {

@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use crate::desired::assets;
 use crate::desired::assets::{Asset, AssetBody, MAX_SPEC_BYTES, SEAL_BYTES, changed_fields, users};
-use crate::io::answers::AssetView;
+use crate::io::answers::AssetInfo;
 use crate::io::command::{CommandError, Refused, Reply};
 use crate::io::command::{Outcome, done, refused};
 use crate::io::{AssetChange, Effect, Notice};
@@ -148,7 +148,7 @@ impl Node {
     }
 
     /// All secrets, or all configs.
-    pub fn assets(&self, kind: AssetKind) -> Vec<AssetView> {
+    pub fn assets(&self, kind: AssetKind) -> Vec<AssetInfo> {
         self.view.assets.of_kind(kind).map(Asset::view).collect()
     }
 }

@@ -76,7 +76,7 @@ impl Node {
         if self.leaving.is_some() || self.writes.busy() {
             return refuse(Refused::Busy, "this node is writing a change or leaving: try again");
         }
-        if !self.local.held.is_empty() || !self.local.leaving.is_empty() {
+        if !self.tasks.slots.is_empty() || !self.tasks.stopping.is_empty() {
             return refuse(
                 Refused::Busy,
                 "tasks are still being stopped here: try again in a moment",
@@ -136,7 +136,7 @@ impl Node {
         match goodbye {
             Some(at) if now.at >= at || !self.writes.busy() => self.go(command),
             Some(_) => {}
-            None if self.local.held.is_empty() && self.local.leaving.is_empty() => {
+            None if self.tasks.slots.is_empty() && self.tasks.stopping.is_empty() => {
                 self.say_goodbye(now);
             }
             None if now.at >= until => self.stay(command, now),
@@ -164,7 +164,7 @@ impl Node {
 
     fn stay(&mut self, command: CommandId, now: Now) {
         self.leaving = None;
-        let left = self.local.held.len();
+        let left = self.tasks.slots.len();
         let text = format!(
             "{left} replicas could not be handed over within {}: this node stays and goes on running them; `shoal service ps` says why no other node takes them",
             self.settings.leave_timeout

@@ -123,22 +123,9 @@ impl Node {
 
     fn parse(spec: &Value) -> Result<ServiceSpec, CommandError> {
         check_templates(spec).map_err(|e| refused(Refused::Invalid, e.to_string()))?;
-        let parsed = ServiceSpec::parse(spec);
-        parsed.and_then(|spec| spec.check_following().map(|()| spec)).map_err(|e| {
-            let kind = if e.0.contains("not supported") {
-                Refused::NotSupported
-            } else {
-                Refused::Invalid
-            };
-            refused(kind, e.to_string())
-        })
-    }
-
-    fn check_assets(&self, spec: &Value) -> Result<(), CommandError> {
-        self.view.assets.check(spec).map_err(|why| {
-            let unsupported = why.contains("not supported");
-            refused(if unsupported { Refused::NotSupported } else { Refused::Invalid }, why)
-        })
+        let parsed = ServiceSpec::parse(spec)?;
+        parsed.check_following()?;
+        Ok(parsed)
     }
 
     pub(crate) fn body<T: serde::Serialize>(value: &T) -> Result<Option<Vec<u8>>, CommandError> {
@@ -147,7 +134,7 @@ impl Node {
 
     fn create_service(&mut self, spec: Value, auth: Option<RegistryAuth>, now: Now) -> Outcome {
         let mut parsed = Self::parse(&spec)?;
-        self.check_assets(&spec)?;
+        self.view.assets.check(&spec)?;
         if let Some(other) = self.view.services.named(&parsed.name) {
             let text = format!(
                 "name conflicts with an existing object: service {} already exists ({})",
@@ -199,7 +186,7 @@ impl Node {
         now: Now,
     ) -> Outcome {
         let mut parsed = Self::parse(&spec)?;
-        self.check_assets(&spec)?;
+        self.view.assets.check(&spec)?;
         if parsed.name != service.name() {
             return Err(refused(Refused::NotSupported, "renaming services is not supported"));
         }
@@ -305,7 +292,7 @@ impl Node {
             return Err(refused(Refused::Invalid, text));
         };
         let mut parsed = Self::parse(&previous)?;
-        self.check_assets(&previous)?;
+        self.view.assets.check(&previous)?;
         let chosen = self.choose_for(service.id, &mut parsed, &service.body.chosen)?;
         follow_on(&mut parsed, service.spec.as_ref().ok(), &previous);
         let body = ServiceBody {

@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use crate::desired::tenures::Tenure;
 use crate::desired::volumes::{self, Body};
-use crate::io::answers::VolumeView;
+use crate::io::answers::VolumeInfo;
 use crate::io::command::{CommandError, Outcome, Refused, done, refused};
 use crate::node::Node;
 use crate::spec::{PARTITION_LABEL, ServiceSpec};
@@ -115,7 +115,7 @@ impl Node {
     }
 
     /// Volumes that are the same on every host.
-    pub fn volumes(&self) -> Vec<VolumeView> {
+    pub fn volumes(&self) -> Vec<VolumeInfo> {
         volumes::all(&self.view.registers)
     }
 }

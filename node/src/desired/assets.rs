@@ -18,8 +18,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::desired::services::Services;
-use crate::io::answers::AssetView;
+use crate::io::answers::AssetInfo;
 use crate::spec::files::{AssetKind, Content, Reference};
+use crate::spec::{SpecError, wrong};
 
 /// How much longer a sealed secret may be than what it holds.
 pub const SEAL_BYTES: usize = 64;
@@ -116,8 +117,8 @@ impl Asset {
         }
     }
 
-    pub(crate) fn view(&self) -> AssetView {
-        AssetView {
+    pub(crate) fn view(&self) -> AssetInfo {
+        AssetInfo {
             kind: self.kind,
             id: self.id,
             version: self.version(),
@@ -196,7 +197,7 @@ impl Assets {
     ///
     /// # Errors
     /// In Swarm's words: which are not, or what is wrong with the reference.
-    pub(crate) fn check(&self, spec: &Value) -> Result<(), String> {
+    pub(crate) fn check(&self, spec: &Value) -> Result<(), SpecError> {
         let wanted = Reference::all(spec.get("TaskTemplate").unwrap_or(&Value::Null))?;
         for kind in [AssetKind::Secret, AssetKind::Config] {
             let missing: Vec<&str> = wanted
@@ -206,7 +207,11 @@ impl Assets {
                 .collect();
             if !missing.is_empty() {
                 let plural = if missing.len() == 1 { "" } else { "s" };
-                return Err(format!("{}{plural} not found: {}", kind.name(), missing.join(", ")));
+                return Err(wrong(format!(
+                    "{}{plural} not found: {}",
+                    kind.name(),
+                    missing.join(", ")
+                )));
             }
         }
         Ok(())

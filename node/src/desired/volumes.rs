@@ -10,7 +10,7 @@ use membership::registers::Registers;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::io::answers::VolumeView;
+use crate::io::answers::VolumeInfo;
 
 /// The label that makes a volume one of the cluster's.
 pub const SHARED: &str = "shoal.shared";
@@ -33,12 +33,12 @@ pub(crate) fn read(registers: &Registers, name: &str) -> Option<Value> {
     serde_json::from_slice::<Body>(body).ok().map(|body| body.spec)
 }
 
-pub(crate) fn all(registers: &Registers) -> Vec<VolumeView> {
+pub(crate) fn all(registers: &Registers) -> Vec<VolumeInfo> {
     let records = registers.live(Kind::Volume).filter_map(|(_, record)| record.body.as_deref());
     let specs = records.filter_map(|body| serde_json::from_slice::<Body>(body).ok());
     let view = |spec: Value| {
         let name = spec["Name"].as_str().unwrap_or_default().to_owned();
-        VolumeView { name, spec }
+        VolumeInfo { name, spec }
     };
     specs.map(|body| view(body.spec)).collect()
 }

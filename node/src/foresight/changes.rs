@@ -1,5 +1,5 @@
 //! What may be supposed: hosts lost, drained, added, labels and replica counts changed. Each makes of
-//! a picture the one that every node would have a moment after it really happened.
+//! a snapshot the one that every node would have a moment after it really happened.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use membership::id::{NodeId, ServiceId};
 use membership::member::{MemberState, Resources};
 use placement::{Accepts, Closed, Host};
 
-use crate::foresight::{Picture, PicturedMember};
+use crate::foresight::{MemberSnapshot, Snapshot};
 use crate::io::answers::Availability;
 use crate::spec::MAX_JOB_SLOTS;
 use crate::spec::MAX_REPLICAS;
@@ -76,8 +76,8 @@ pub enum ChangeError {
     NothingToCopy,
 }
 
-impl Picture {
-    /// The picture a moment after `changes`, all of them at one instant.
+impl Snapshot {
+    /// The snapshot a moment after `changes`, all of them at one instant.
     ///
     /// # Errors
     /// [`ChangeError`] for the first change that makes no sense.
@@ -109,7 +109,7 @@ impl Picture {
         Ok(after)
     }
 
-    fn member_mut(&mut self, node: NodeId) -> Result<&mut PicturedMember, ChangeError> {
+    fn member_mut(&mut self, node: NodeId) -> Result<&mut MemberSnapshot, ChangeError> {
         self.members.get_mut(&node).ok_or(ChangeError::UnknownNode(node))
     }
 
@@ -256,7 +256,7 @@ impl Picture {
             host.engine_labels.insert(key.clone(), value.clone());
         }
         host.accepts = Accepts::Yes;
-        let member = PicturedMember {
+        let member = MemberSnapshot {
             name: new.name.clone(),
             state: MemberState::Alive,
             reason: "supposed to be added".to_owned(),
@@ -288,7 +288,7 @@ fn plain(id: NodeId) -> Host {
 }
 
 /// For the head line of an answer: what was supposed, with the names people know.
-pub fn describe(picture: &Picture, changes: &[Change]) -> String {
+pub fn describe(snapshot: &Snapshot, changes: &[Change]) -> String {
     let mut parts: Vec<String> = Vec::new();
     let mut group = |verb: &str, names: Vec<String>| {
         if !names.is_empty() {
@@ -296,7 +296,7 @@ pub fn describe(picture: &Picture, changes: &[Change]) -> String {
         }
     };
     let nodes = |of: fn(&Change) -> Option<NodeId>| -> Vec<String> {
-        changes.iter().filter_map(of).map(|node| picture.name(node)).collect()
+        changes.iter().filter_map(of).map(|node| snapshot.name(node)).collect()
     };
     group("lose", nodes(|c| if let Change::Kill(node) = c { Some(*node) } else { None }));
     group("drain", nodes(|c| if let Change::Drain(node) = c { Some(*node) } else { None }));
@@ -310,10 +310,10 @@ pub fn describe(picture: &Picture, changes: &[Change]) -> String {
         "label",
         texts(&|change| match change {
             Change::SetLabel { node, key, value } => {
-                Some(format!("{} with {key}={value}", picture.name(*node)))
+                Some(format!("{} with {key}={value}", snapshot.name(*node)))
             }
             Change::RemoveLabel { node, key } => {
-                Some(format!("{} without {key}", picture.name(*node)))
+                Some(format!("{} without {key}", snapshot.name(*node)))
             }
             _ => None,
         }),
@@ -322,7 +322,7 @@ pub fn describe(picture: &Picture, changes: &[Change]) -> String {
         "scale",
         texts(&|change| {
             let Change::Scale { service, replicas } = change else { return None };
-            let name = picture.services.get(service).map_or("", |service| &service.name);
+            let name = snapshot.services.get(service).map_or("", |service| &service.name);
             Some(format!("{name} to {replicas}"))
         }),
     );

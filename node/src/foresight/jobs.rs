@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use membership::id::NodeId;
 
 use crate::desired::job::Job;
-use crate::foresight::{Picture, PicturedService, Wants};
+use crate::foresight::{ServiceSnapshot, Snapshot, Wants};
 use crate::node::Node;
 use crate::slot::{Phase, Slot};
 use crate::spec::{Mode, ServiceSpec};
@@ -18,7 +18,7 @@ use crate::foresight::why::Fate;
 
 /// The present execution of a job, as one node sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct PicturedJob {
+pub struct JobSnapshot {
     /// The slots that should run now. Of a global job: the nodes it was executed for that have not ended.
     pub due: BTreeSet<Slot>,
     /// Ran to their end.
@@ -34,12 +34,12 @@ pub struct PicturedJob {
 }
 
 impl Node {
-    pub(super) fn picture_job(
+    pub(super) fn snapshot_job(
         &self,
         job: &Job,
         spec: &ServiceSpec,
-        service: &PicturedService,
-    ) -> PicturedJob {
+        service: &ServiceSnapshot,
+    ) -> JobSnapshot {
         let mut done: BTreeSet<Slot> = job.ended.done.slots().collect();
         // Told by a claim, and not recorded yet.
         done.extend(service.claims.iter().filter_map(|(slot, claims)| {
@@ -61,7 +61,7 @@ impl Node {
         let end = |task: &crate::desired::completions::EndedTask| {
             (task.status.slot, (task.node, task.status.error.clone()))
         };
-        PicturedJob {
+        JobSnapshot {
             due,
             done,
             failed,
@@ -72,7 +72,7 @@ impl Node {
     }
 }
 
-impl PicturedJob {
+impl JobSnapshot {
     /// The next execution, of so many slots.
     pub(super) fn execute_anew(&mut self, slots: u32) {
         let due = (0..slots.min(self.at_once)).map(Slot::Index).collect();
@@ -120,9 +120,9 @@ impl PicturedJob {
     }
 
     /// What there is to say of a slot that is not due.
-    pub(super) fn explain(&self, slot: Slot, wants: &Wants, picture: &Picture) -> (Fate, String) {
+    pub(super) fn explain(&self, slot: Slot, wants: &Wants, snapshot: &Snapshot) -> (Fate, String) {
         let ended = self.ends.get(&slot);
-        let place = ended.map(|(node, _)| format!(" on {}", picture.name(*node)));
+        let place = ended.map(|(node, _)| format!(" on {}", snapshot.name(*node)));
         let place = place.unwrap_or_default();
         if self.done.contains(&slot) {
             let text = format!(
@@ -150,7 +150,7 @@ impl PicturedJob {
                 (Fate::Later, text)
             }
             Slot::Node(node) if wants.mode.is_global() => {
-                let name = picture.name(node);
+                let name = snapshot.name(node);
                 let text = format!("the job was executed before {name} was there");
                 (Fate::Unwanted, text)
             }
@@ -179,8 +179,8 @@ mod tests {
     }
 
     /// Ten slots, three at a time: 0 and 1 are done, 2 has failed, 3 to 5 run on h0 to h2.
-    fn picture() -> Picture {
-        let job = PicturedJob {
+    fn snapshot() -> Snapshot {
+        let job = JobSnapshot {
             due: slots(3..6),
             done: slots([0, 1]),
             failed: slots([2]),
@@ -189,13 +189,13 @@ mod tests {
             anew: false,
         };
         let wants = Wants { mode: Mode::ReplicatedJob, once: true, job: Some(job), ..wants(1, 10) };
-        let mut picture = with_web(hosts(3), wants, &[]);
-        let claims = &mut picture.services.get_mut(&ServiceId(1)).unwrap().claims;
+        let mut snapshot = with_web(hosts(3), wants, &[]);
+        let claims = &mut snapshot.services.get_mut(&ServiceId(1)).unwrap().claims;
         claims.extend((3..6).map(|slot| (Slot::Index(slot), vec![holding(slot - 3)])));
         // Its claim shields what is done from being run again, and runs nothing.
         let done = crate::foresight::Holding { phase: Phase::Complete, ..holding(0) };
         claims.insert(Slot::Index(1), vec![done]);
-        picture
+        snapshot
     }
 
     fn kinds(found: &Foresight) -> Vec<(Slot, MoveKind)> {
@@ -204,19 +204,19 @@ mod tests {
 
     #[test]
     fn what_is_due_begins_anew_elsewhere_and_what_is_done_does_not() {
-        let lost = foresee(&picture(), &[Change::Kill(node(0))]);
+        let lost = foresee(&snapshot(), &[Change::Kill(node(0))]);
         assert_eq!(kinds(&lost), [(Slot::Index(3), MoveKind::Replaces)]);
         let job = &lost.services[0];
         assert_eq!((job.wanted, job.running, job.stops.len()), ((3, 3), (3, 3), 0));
         assert!(job.remarks[0].contains("2 of 10 slots are done; 1 failed"), "{:?}", job.remarks);
         assert!(job.remarks[0].contains("4 more follow"), "{:?}", job.remarks);
         assert_eq!(lost.hosts[0].loads[0].tasks, 1, "what is done takes no room");
-        let drained = foresee(&picture(), &[Change::Drain(node(1))]);
+        let drained = foresee(&snapshot(), &[Change::Drain(node(1))]);
         assert_eq!(kinds(&drained), [(Slot::Index(4), MoveKind::Restarts)]);
         assert!(drained.summary().contains("1 replica would stop and begin anew"));
         // With nowhere to go it stops all the same.
         let all: Vec<Change> = (0..3).map(|n| Change::Drain(node(n))).collect();
-        let nowhere = foresee(&picture(), &all);
+        let nowhere = foresee(&snapshot(), &all);
         assert_eq!((nowhere.services[0].running, nowhere.pending().0), ((3, 0), 3));
         assert!(nowhere.services[0].pending.iter().all(|waiting| waiting.stays_on.is_none()));
     }
@@ -224,7 +224,7 @@ mod tests {
     #[test]
     fn another_count_executes_it_anew_and_the_same_one_does_nothing() {
         let scale = |replicas| Change::Scale { service: ServiceId(1), replicas };
-        let found = foresee(&picture(), &[scale(2)]);
+        let found = foresee(&snapshot(), &[scale(2)]);
         assert_eq!(kinds(&found), [0, 1].map(|slot| (Slot::Index(slot), MoveKind::Starts)));
         let job = &found.services[0];
         let stops: Vec<Slot> = job.stops.iter().map(|stop| stop.slot).collect();
@@ -232,45 +232,45 @@ mod tests {
         assert!(job.stops.iter().all(|stop| stop.why == "the job is executed anew"));
         assert_eq!((job.wanted, job.running), ((3, 2), (3, 2)));
         assert!(job.remarks[0].contains("executed anew"), "{:?}", job.remarks);
-        assert_eq!(foresee(&picture(), &[scale(10)]).summary(), "nothing would move");
-        let refused = picture().foresee(&[scale(1 << 20)]).unwrap_err().to_string();
+        assert_eq!(foresee(&snapshot(), &[scale(10)]).summary(), "nothing would move");
+        let refused = snapshot().foresee(&[scale(1 << 20)]).unwrap_err().to_string();
         assert!(refused.contains("100000 slots at most"), "{refused}");
     }
 
     #[test]
     fn each_slot_is_explained_by_how_far_it_is() {
-        let mut picture = picture();
-        assert_eq!(picture.slots(ServiceId(1)).len(), 10);
-        let why = |picture: &Picture, slot| {
-            let why = picture.explainer().why(ServiceId(1), Slot::Index(slot)).unwrap();
+        let mut snapshot = snapshot();
+        assert_eq!(snapshot.slots(ServiceId(1)).len(), 10);
+        let why = |snapshot: &Snapshot, slot| {
+            let why = snapshot.explainer().why(ServiceId(1), Slot::Index(slot)).unwrap();
             (why.fate, why.text)
         };
-        assert_eq!(why(&picture, 0).0, Fate::Done);
-        let (fate, text) = why(&picture, 2);
+        assert_eq!(why(&snapshot, 0).0, Fate::Done);
+        let (fate, text) = why(&snapshot, 2);
         assert!(fate == Fate::Failed && text.contains("failed on h1 as often"), "{text}");
-        assert!(matches!(why(&picture, 3).0, Fate::StaysFirst | Fate::StaysSticky));
-        let (fate, text) = why(&picture, 7);
+        assert!(matches!(why(&snapshot, 3).0, Fate::StaysFirst | Fate::StaysSticky));
+        let (fate, text) = why(&snapshot, 7);
         assert!(fate == Fate::Later && text.contains("4 of the 7 before it"), "{text}");
-        assert_eq!(why(&picture, 10).0, Fate::Unwanted);
-        picture = picture.after(&[Change::Drain(node(0))]).unwrap();
-        let (fate, text) = why(&picture, 3);
+        assert_eq!(why(&snapshot, 10).0, Fate::Unwanted);
+        snapshot = snapshot.after(&[Change::Drain(node(0))]).unwrap();
+        let (fate, text) = why(&snapshot, 3);
         assert!(matches!(fate, Fate::Leaves { .. }) && text.contains("from the start"), "{text}");
     }
 
     #[test]
     fn a_global_job_is_done_host_by_host() {
-        let job = PicturedJob {
+        let job = JobSnapshot {
             due: BTreeSet::from([Slot::Node(node(1))]),
             done: BTreeSet::from([Slot::Node(node(0))]),
-            ..PicturedJob::default()
+            ..JobSnapshot::default()
         };
         let wants = Wants { mode: Mode::GlobalJob, once: true, job: Some(job), ..wants(1, 0) };
-        let picture = with_web(hosts(3), wants, &[1]);
-        let lost = foresee(&picture, &[Change::Kill(node(1))]);
+        let snapshot = with_web(hosts(3), wants, &[1]);
+        let lost = foresee(&snapshot, &[Change::Kill(node(1))]);
         assert!(lost.services[0].moves.is_empty() && lost.services[0].stops.len() == 1);
         let add = Change::Add(Box::default());
-        assert!(foresee(&picture, &[add]).services[0].moves.is_empty(), "it came too late");
-        let fate = |n| picture.explainer().why(ServiceId(1), Slot::Node(node(n))).unwrap().fate;
+        assert!(foresee(&snapshot, &[add]).services[0].moves.is_empty(), "it came too late");
+        let fate = |n| snapshot.explainer().why(ServiceId(1), Slot::Node(node(n))).unwrap().fate;
         assert_eq!([fate(0), fate(1), fate(2)], [Fate::Done, Fate::StaysFirst, Fate::Unwanted]);
     }
 }

@@ -1,7 +1,7 @@
 //! Foresight: what the cluster would do, and why things are where they are, asked without touching
 //! anything.
 //!
-//! [`Node::picture`] copies what this node believes of members, services and claims; it is quick, so
+//! [`Node::snapshot`] copies what this node believes of members, services and claims; it is quick, so
 //! that the loop is not held up, and the rest is worked out on the copy, in any thread. The same rules
 //! are used as in a pass (`reconcile`), so the answer is what every node would plan if the world
 //! changed at this instant: [`changes`] says what may be supposed, [`outlook`] what follows, [`why`] why
@@ -18,7 +18,7 @@ pub mod why;
 mod tests;
 
 pub use changes::{Change, ChangeError, NewHost};
-pub use jobs::PicturedJob;
+pub use jobs::JobSnapshot;
 pub use outlook::{Foresight, HostOutlook, Move, MoveKind, ServiceOutlook, Stop, Waiting};
 pub use room::Further;
 
@@ -28,7 +28,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use membership::id::{NodeId, ServiceId, TaskId};
 use membership::member::MemberState;
 use membership::time::{Millis, Wall};
-use placement::{Cluster, Held, Host, Request, race};
+use placement::{Cluster, Holder, Host, Request, race};
 
 use crate::desired::rollout::Rollout;
 use crate::desired::services::Service;
@@ -41,12 +41,12 @@ use crate::view::to_placement::{host, request, weight_of};
 
 /// What one node believes, at one moment.
 #[derive(Clone, Debug)]
-pub struct Picture {
+pub struct Snapshot {
     /// The node that believes it.
     pub me: NodeId,
-    pub members: BTreeMap<NodeId, PicturedMember>,
-    pub services: BTreeMap<ServiceId, PicturedService>,
-    /// Members that were lost within the brake's window before the picture was taken.
+    pub members: BTreeMap<NodeId, MemberSnapshot>,
+    pub services: BTreeMap<ServiceId, ServiceSnapshot>,
+    /// Members that were lost within the brake's window before the snapshot was taken.
     pub lost: usize,
     pub patience: Patience,
     /// What makes this view less than whole just now, in the operator's words.
@@ -66,7 +66,7 @@ pub struct Patience {
 }
 
 #[derive(Clone, Debug)]
-pub struct PicturedMember {
+pub struct MemberSnapshot {
     pub name: String,
     pub state: MemberState,
     pub reason: String,
@@ -81,7 +81,7 @@ pub struct PicturedMember {
 }
 
 #[derive(Clone, Debug)]
-pub struct PicturedService {
+pub struct ServiceSnapshot {
     pub name: String,
     /// `None` for a service that this node does not run on its reading; `idle` then says why.
     pub wants: Option<Wants>,
@@ -112,7 +112,7 @@ pub struct Wants {
     pub follows: Option<String>,
     /// Of a service that is no job: slots whose work is done for good.
     pub finished: BTreeSet<Slot>,
-    pub job: Option<PicturedJob>,
+    pub job: Option<JobSnapshot>,
 }
 
 /// One claim on a slot.
@@ -142,14 +142,14 @@ impl Holding {
 
 impl Node {
     /// Copies what foresight needs. Costs one step for each claim of the cluster.
-    pub fn picture(&self) -> Picture {
-        let members: BTreeMap<NodeId, PicturedMember> = self
+    pub fn snapshot(&self) -> Snapshot {
+        let members: BTreeMap<NodeId, MemberSnapshot> = self
             .view
             .members
             .iter()
             .map(|(id, known)| {
                 let counted = id == self.me || known.profile.is_some();
-                let member = PicturedMember {
+                let member = MemberSnapshot {
                     name: known.settings.name.clone().unwrap_or_else(|| known.name()),
                     state: known.state,
                     reason: known.reason.clone(),
@@ -162,7 +162,7 @@ impl Node {
                 (id, member)
             })
             .collect();
-        let mut picture = Picture {
+        let mut snapshot = Snapshot {
             me: self.me,
             members,
             services: BTreeMap::new(),
@@ -177,17 +177,17 @@ impl Node {
             },
             caveats: self.caveats(),
         };
-        let cluster = picture.empty_cluster();
-        picture.services = self
+        let cluster = snapshot.empty_cluster();
+        snapshot.services = self
             .view
             .services
             .iter()
-            .map(|service| (service.id, self.picture_service(service, &cluster)))
+            .map(|service| (service.id, self.snapshot_service(service, &cluster)))
             .collect();
-        picture
+        snapshot
     }
 
-    fn picture_service(&self, service: &Service, cluster: &Cluster) -> PicturedService {
+    fn snapshot_service(&self, service: &Service, cluster: &Cluster) -> ServiceSnapshot {
         let spec = service.active();
         let wants = spec.map(|spec| Wants {
             request: self
@@ -227,7 +227,7 @@ impl Node {
             let holding = |(node, claim): (NodeId, &Claim)| holding(node, live(node), claim);
             (slot, all.into_iter().map(holding).collect())
         });
-        let mut pictured = PicturedService {
+        let mut pictured = ServiceSnapshot {
             name: service.name().to_owned(),
             wants,
             idle,
@@ -240,7 +240,7 @@ impl Node {
             count: spec.and_then(|spec| self.why_so_many(service, spec)),
         };
         let job = service.job.as_ref().zip(spec);
-        let job = job.map(|(job, spec)| self.picture_job(job, spec, &pictured));
+        let job = job.map(|(job, spec)| self.snapshot_job(job, spec, &pictured));
         if let Some(wants) = &mut pictured.wants {
             wants.job = job;
         }
@@ -291,7 +291,7 @@ fn holding(node: NodeId, live: bool, claim: &Claim) -> Holding {
     }
 }
 
-impl Picture {
+impl Snapshot {
     /// What people call a node.
     pub fn name(&self, node: NodeId) -> String {
         match self.members.get(&node) {
@@ -329,18 +329,18 @@ impl Picture {
     }
 }
 
-impl PicturedService {
+impl ServiceSnapshot {
     /// The best live claim on a slot.
     pub fn holder(&self, slot: Slot) -> Option<&Holding> {
         self.claims.get(&slot)?.first().filter(|claim| claim.live)
     }
 
     /// The live claims on each numbered slot, the best first.
-    fn held(&self) -> BTreeMap<u32, Vec<Held>> {
+    fn held(&self) -> BTreeMap<u32, Vec<Holder>> {
         let runs = |claim: &&Holding| self.wants.as_ref().is_some_and(|wants| wants.runs(claim));
-        let live = |claims: &[Holding]| -> Vec<Held> {
+        let live = |claims: &[Holding]| -> Vec<Holder> {
             let live = claims.iter().filter(runs);
-            live.map(|claim| Held { node: claim.node, settled: claim.serves() }).collect()
+            live.map(|claim| Holder { node: claim.node, settled: claim.serves() }).collect()
         };
         self.claims
             .iter()

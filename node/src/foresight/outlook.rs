@@ -7,7 +7,7 @@ use membership::member::{MemberState, Resources};
 use placement::Load;
 
 use crate::foresight::report::compare;
-use crate::foresight::{Change, ChangeError, Picture};
+use crate::foresight::{Change, ChangeError, Snapshot};
 use crate::slot::Slot;
 
 /// The answer to "what if".
@@ -171,7 +171,7 @@ impl Foresight {
     }
 }
 
-impl Picture {
+impl Snapshot {
     /// What would follow if all of `changes` happened at this instant.
     ///
     /// Costs what planning the services concerned costs: milliseconds for hundreds of hosts, so not to

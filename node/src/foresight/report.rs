@@ -10,7 +10,7 @@ use crate::foresight::changes::describe;
 use crate::foresight::outlook::{
     Foresight, HostOutlook, Move, MoveKind, ServiceOutlook, Stop, Waiting,
 };
-use crate::foresight::{Change, Holding, Picture, PicturedJob, PicturedService, Wants};
+use crate::foresight::{Change, Holding, JobSnapshot, ServiceSnapshot, Snapshot, Wants};
 use crate::slot::{Phase, Slot};
 use crate::spec::{Mode, Partition};
 use crate::view::losses::brakes;
@@ -23,12 +23,12 @@ const TIGHT: (u128, u128) = (9, 10);
 
 /// Both pictures, and the later one planned.
 struct Comparison<'p> {
-    before: &'p Picture,
-    after: &'p Picture,
+    before: &'p Snapshot,
+    after: &'p Snapshot,
     majority: bool,
 }
 
-pub(super) fn compare(before: &Picture, after: Picture, changes: &[Change]) -> Foresight {
+pub(super) fn compare(before: &Snapshot, after: Snapshot, changes: &[Change]) -> Foresight {
     let this = Comparison { before, after: &after, majority: after.has_majority() };
     let mut works = this.works();
     let mut cluster = after.cluster();
@@ -91,7 +91,7 @@ fn spread(work: &Work) -> BTreeMap<NodeId, u32> {
     counted(nodes)
 }
 
-fn spread_now(service: &PicturedService) -> BTreeMap<NodeId, u32> {
+fn spread_now(service: &ServiceSnapshot) -> BTreeMap<NodeId, u32> {
     let Some(wants) = &service.wants else { return BTreeMap::new() };
     let slots = service.claims.keys().filter(|slot| wants.has(**slot));
     counted(slots.filter_map(|slot| service.holder(*slot)).map(|claim| claim.node))
@@ -157,14 +157,14 @@ impl Wants {
     }
 }
 
-impl Picture {
-    /// What of the picture placement works on.
+impl Snapshot {
+    /// What of the snapshot placement works on.
     fn works_where(&self, majority: bool) -> BTreeMap<ServiceId, Work> {
-        let work = |service: &PicturedService| {
+        let work = |service: &ServiceSnapshot| {
             let wants = service.wants.as_ref()?;
             let seats = if wants.mode.is_global() {
                 let live = service.claims.values().flatten().filter(|claim| wants.runs(claim));
-                let only = wants.job.as_ref().map(PicturedJob::nodes);
+                let only = wants.job.as_ref().map(JobSnapshot::nodes);
                 Seats::EachHost { on: live.map(|claim| claim.node).collect(), only }
             } else {
                 Seats::Slots { wanted: wants.numbered(), held: service.held() }
@@ -187,7 +187,7 @@ impl Comparison<'_> {
         self.after.works_where(self.majority)
     }
 
-    fn is_fenced_off(&self, service: &PicturedService) -> bool {
+    fn is_fenced_off(&self, service: &ServiceSnapshot) -> bool {
         let fenced = |wants: &Wants| wants.partition == Partition::Fenced;
         !self.majority && service.wants.as_ref().is_some_and(fenced)
     }
@@ -211,7 +211,7 @@ impl Comparison<'_> {
     fn service(
         &self,
         id: ServiceId,
-        service: &PicturedService,
+        service: &ServiceSnapshot,
         outlook: &Outlook,
     ) -> ServiceOutlook {
         let was = self.before.services.get(&id).unwrap_or(service);
@@ -250,8 +250,8 @@ impl Comparison<'_> {
 
     fn moves(
         &self,
-        was: &PicturedService,
-        service: &PicturedService,
+        was: &ServiceSnapshot,
+        service: &ServiceSnapshot,
         outlook: &Outlook,
         found: &mut ServiceOutlook,
     ) {
@@ -287,8 +287,8 @@ impl Comparison<'_> {
 
     fn waiting(
         &self,
-        was: &PicturedService,
-        service: &PicturedService,
+        was: &ServiceSnapshot,
+        service: &ServiceSnapshot,
         outlook: &Outlook,
         found: &mut ServiceOutlook,
     ) {
@@ -329,7 +329,7 @@ impl Comparison<'_> {
         found.pending.sort_by_key(|waiting| waiting.slot);
     }
 
-    fn global(&self, service: &PicturedService, outlook: &Outlook, found: &mut ServiceOutlook) {
+    fn global(&self, service: &ServiceSnapshot, outlook: &Outlook, found: &mut ServiceOutlook) {
         found.moves.extend(outlook.starts_on.iter().map(|node| Move {
             slot: Slot::Node(*node),
             kind: MoveKind::Starts,
@@ -359,8 +359,8 @@ impl Comparison<'_> {
     /// What is not wanted any more, and what a fenced service gives up.
     fn stops(
         &self,
-        was: &PicturedService,
-        service: &PicturedService,
+        was: &ServiceSnapshot,
+        service: &ServiceSnapshot,
         wants: &Wants,
         found: &mut ServiceOutlook,
     ) {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use membership::id::NodeId;
 
-use crate::foresight::{Change, ChangeError, NewHost, Picture};
+use crate::foresight::{Change, ChangeError, NewHost, Snapshot};
 use crate::io::hosts::{Question, Room};
 use crate::slot::Slot;
 
@@ -22,7 +22,7 @@ pub struct Further {
     pub left: usize,
 }
 
-impl Picture {
+impl Snapshot {
     /// What further hosts like one would do after `changes`; no more than `most` are tried out.
     ///
     /// # Errors

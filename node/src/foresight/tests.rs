@@ -19,9 +19,9 @@ pub(super) fn node(number: u32) -> NodeId {
     NodeId(u128::from(number + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835))
 }
 
-fn member(number: u32, zone: &str) -> PicturedMember {
+fn member(number: u32, zone: &str) -> MemberSnapshot {
     let name = format!("h{number}");
-    PicturedMember {
+    MemberSnapshot {
         name: name.clone(),
         state: MemberState::Alive,
         reason: String::new(),
@@ -46,9 +46,9 @@ fn member(number: u32, zone: &str) -> PicturedMember {
 }
 
 /// So many equal hosts, in zones a and b in turn.
-pub(super) fn hosts(count: u32) -> Picture {
+pub(super) fn hosts(count: u32) -> Snapshot {
     let members = (0..count).map(|n| (node(n), member(n, ["a", "b"][n as usize % 2])));
-    Picture {
+    Snapshot {
         me: node(0),
         members: members.collect(),
         services: BTreeMap::new(),
@@ -94,12 +94,12 @@ pub(super) fn wants(id: u128, replicas: u32) -> Wants {
 }
 
 /// A service whose slots are held by these hosts, in turn.
-pub(super) fn service(name: &str, wants: Wants, on: &[u32]) -> PicturedService {
+pub(super) fn service(name: &str, wants: Wants, on: &[u32]) -> ServiceSnapshot {
     let slot = |place: usize, host: u32| match wants.mode {
         mode if mode.is_global() => Slot::Node(node(host)),
         _ => Slot::Index(place as u32 + 1),
     };
-    PicturedService {
+    ServiceSnapshot {
         name: name.to_owned(),
         claims: on
             .iter()
@@ -114,22 +114,22 @@ pub(super) fn service(name: &str, wants: Wants, on: &[u32]) -> PicturedService {
 }
 
 /// `web`, of service id 1.
-pub(super) fn with_web(mut picture: Picture, wants: Wants, on: &[u32]) -> Picture {
-    picture.services.insert(ServiceId(1), service("web", wants, on));
-    picture
+pub(super) fn with_web(mut snapshot: Snapshot, wants: Wants, on: &[u32]) -> Snapshot {
+    snapshot.services.insert(ServiceId(1), service("web", wants, on));
+    snapshot
 }
 
-pub(super) fn foresee(picture: &Picture, changes: &[Change]) -> Foresight {
-    picture.foresee(changes).expect("it makes sense")
+pub(super) fn foresee(snapshot: &Snapshot, changes: &[Change]) -> Foresight {
+    snapshot.foresee(changes).expect("it makes sense")
 }
 
 #[test]
 fn a_lost_host_is_replaced_and_the_answer_says_so() {
-    let picture = with_web(hosts(4), wants(1, 8), &[0, 1, 2, 3, 0, 1, 2, 3]);
+    let snapshot = with_web(hosts(4), wants(1, 8), &[0, 1, 2, 3, 0, 1, 2, 3]);
     // Also asked of the host that is lost itself.
     for me in [0, 2] {
-        let picture = Picture { me: node(me), ..picture.clone() };
-        let found = foresee(&picture, &[Change::Kill(node(2))]);
+        let snapshot = Snapshot { me: node(me), ..snapshot.clone() };
+        let found = foresee(&snapshot, &[Change::Kill(node(2))]);
         assert_eq!(found.supposed, "lose h2");
         assert_eq!(
             found.summary(),
@@ -153,10 +153,10 @@ fn a_lost_host_is_replaced_and_the_answer_says_so() {
 fn what_has_no_room_waits_with_the_reason_and_what_waits_already_is_told_apart() {
     let mut wants = wants(1, 4);
     wants.request.resources.memory_bytes = 5 * GIB;
-    let picture = with_web(hosts(3), wants, &[0, 1, 2]);
-    let now = foresee(&picture, &[Change::Pause(node(0))]);
+    let snapshot = with_web(hosts(3), wants, &[0, 1, 2]);
+    let now = foresee(&snapshot, &[Change::Pause(node(0))]);
     assert_eq!(now.pending(), (1, 1));
-    let found = foresee(&picture, &[Change::Kill(node(1))]);
+    let found = foresee(&snapshot, &[Change::Kill(node(1))]);
     assert_eq!(found.pending(), (2, 1));
     assert!(!found.is_whole());
     let waiting = &found.services[0].pending[0];
@@ -165,14 +165,14 @@ fn what_has_no_room_waits_with_the_reason_and_what_waits_already_is_told_apart()
     assert!(waiting.why.contains("h1 is down"), "{}", waiting.why);
     assert!(found.summary().ends_with("2 replicas would wait for a host; 1 of these wait already"));
     // Draining instead: what finds no other host runs on.
-    let found = foresee(&picture, &[Change::Drain(node(1))]);
+    let found = foresee(&snapshot, &[Change::Drain(node(1))]);
     let stays = found.services[0].pending.iter().find(|w| w.stays_on.is_some()).unwrap();
     assert_eq!((stays.slot, stays.stays_on), (Slot::Index(2), Some(node(1))));
     assert!(stays.why.starts_with("h1 is draining: no suitable node"), "{}", stays.why);
     assert_eq!(found.services[0].running, (3, 3));
     // One host like another has room for one of them.
     let new = NewHost { like: Some(node(1)), name: "new-1".to_owned(), ..NewHost::default() };
-    let found = foresee(&picture, &[Change::Add(Box::new(new))]);
+    let found = foresee(&snapshot, &[Change::Add(Box::new(new))]);
     assert_eq!(found.pending(), (0, 0));
     assert!(found.hosts.iter().any(|host| host.name == "new-1" && !host.tight));
 }
@@ -180,15 +180,15 @@ fn what_has_no_room_waits_with_the_reason_and_what_waits_already_is_told_apart()
 #[test]
 fn without_a_majority_nothing_that_asks_for_one_starts_and_fenced_services_stop() {
     let kinds = [Partition::Available, Partition::Majority, Partition::Fenced];
-    let mut picture = hosts(5);
+    let mut snapshot = hosts(5);
     for (number, partition) in kinds.into_iter().enumerate() {
         let id = number as u128 + 1;
         let wants = Wants { partition, ..wants(id, 5) };
-        picture
+        snapshot
             .services
             .insert(ServiceId(id), service(["a", "m", "f"][number], wants, &[0, 1, 2, 3, 4]));
     }
-    let found = foresee(&picture, &[0, 1, 2].map(|n| Change::Kill(node(n))));
+    let found = foresee(&snapshot, &[0, 1, 2].map(|n| Change::Kill(node(n))));
     let by = |name: &str| found.services.iter().find(|s| s.name == name).unwrap();
     assert_eq!((by("a").moves.len(), by("a").pending.len(), by("a").running), (3, 0, (5, 5)));
     assert_eq!((by("m").moves.len(), by("m").pending.len(), by("m").running), (0, 3, (5, 2)));
@@ -197,7 +197,7 @@ fn without_a_majority_nothing_that_asks_for_one_starts_and_fenced_services_stop(
     assert!(by("f").stops[0].why.contains("it stops after 20.0 s"), "{:?}", by("f").stops);
     assert!(found.notes.iter().any(|note| note.starts_with("no majority")), "{:?}", found.notes);
     // With one more alive there is one, and the fenced service waits before it takes over.
-    let found = foresee(&picture, &[0, 1].map(|n| Change::Kill(node(n))));
+    let found = foresee(&snapshot, &[0, 1].map(|n| Change::Kill(node(n))));
     let fenced = found.services.iter().find(|s| s.name == "f").unwrap();
     assert_eq!((fenced.moves.len(), fenced.stops.len()), (2, 0));
     assert!(fenced.remarks[0].contains("only after 40.0 s"), "{:?}", fenced.remarks);
@@ -205,40 +205,40 @@ fn without_a_majority_nothing_that_asks_for_one_starts_and_fenced_services_stop(
 
 #[test]
 fn data_that_stays_behind_is_said_and_its_replicas_are_not_moved_for_evenness() {
-    let mut picture = hosts(3);
+    let mut snapshot = hosts(3);
     let wants = Wants { left_behind: vec!["db".to_owned()], ..wants(1, 4) };
-    picture.services.insert(ServiceId(1), service("data", wants, &[0, 0, 1, 1]));
-    let idle = foresee(&picture, &[]);
+    snapshot.services.insert(ServiceId(1), service("data", wants, &[0, 0, 1, 1]));
+    let idle = foresee(&snapshot, &[]);
     assert!(idle.services[0].later.is_empty() && idle.services[0].remarks.is_empty());
-    let lost = foresee(&picture, &[Change::Kill(node(0))]);
+    let lost = foresee(&snapshot, &[Change::Kill(node(0))]);
     assert_eq!(lost.services[0].moves.len(), 2);
     let remarks = &lost.services[0].remarks;
     assert!(remarks[0].contains("the data of volume db stays on"), "{remarks:?}");
-    let why = picture.explainer().why(ServiceId(1), Slot::Index(1)).unwrap();
+    let why = snapshot.explainer().why(ServiceId(1), Slot::Index(1)).unwrap();
     assert!(why.text.contains("the data of volume db stays on"), "{}", why.text);
     // Unless it follows.
-    if let Some(wants) = picture.services.get_mut(&ServiceId(1)).and_then(|s| s.wants.as_mut()) {
+    if let Some(wants) = snapshot.services.get_mut(&ServiceId(1)).and_then(|s| s.wants.as_mut()) {
         wants.follows = Some("db".to_owned());
     }
-    let lost = foresee(&picture, &[Change::Kill(node(0))]);
+    let lost = foresee(&snapshot, &[Change::Kill(node(0))]);
     let remarks = &lost.services[0].remarks;
     assert!(remarks[0].contains("the data of volume db goes along"), "{remarks:?}");
-    if let Some(wants) = picture.services.get_mut(&ServiceId(1)).and_then(|s| s.wants.as_mut()) {
+    if let Some(wants) = snapshot.services.get_mut(&ServiceId(1)).and_then(|s| s.wants.as_mut()) {
         wants.partition = Partition::Fenced;
     }
-    let lost = foresee(&picture, &[Change::Kill(node(0))]);
+    let lost = foresee(&snapshot, &[Change::Kill(node(0))]);
     let remarks = &lost.services[0].remarks;
     assert!(remarks[0].contains("only after 5.0 s"), "{remarks:?}");
-    let why = picture.explainer().why(ServiceId(1), Slot::Index(1)).unwrap();
+    let why = snapshot.explainer().why(ServiceId(1), Slot::Index(1)).unwrap();
     assert!(!why.text.contains("stays on"), "{}", why.text);
 }
 
 #[test]
 fn the_brake_is_foreseen_in_large_clusters_only() {
     let brakes = |hosts_there: u32, lost: u32, lately: usize| {
-        let picture = Picture { lost: lately, ..hosts(hosts_there) };
+        let snapshot = Snapshot { lost: lately, ..hosts(hosts_there) };
         let killed: Vec<Change> = (0..lost).map(|n| Change::Kill(node(n))).collect();
-        foresee(&picture, &killed)
+        foresee(&snapshot, &killed)
             .notes
             .iter()
             .any(|note| note.contains("would be started gradually"))
@@ -251,28 +251,28 @@ fn the_brake_is_foreseen_in_large_clusters_only() {
 
 #[test]
 fn scaling_labels_and_global_services() {
-    let mut picture = with_web(hosts(3), wants(1, 3), &[0, 1, 2]);
+    let mut snapshot = with_web(hosts(3), wants(1, 3), &[0, 1, 2]);
     let fast = Constraint::parse("node.labels.disk==ssd").unwrap();
     let mut global = Wants { mode: Mode::Global, ..wants(2, 0) };
     global.request.constraints = vec![fast];
-    let host = |picture: &mut Picture, n: u32| {
-        let host = picture.members.get_mut(&node(n)).unwrap().host.as_mut().unwrap();
+    let host = |snapshot: &mut Snapshot, n: u32| {
+        let host = snapshot.members.get_mut(&node(n)).unwrap().host.as_mut().unwrap();
         host.node_labels.insert("disk".to_owned(), "ssd".to_owned());
     };
-    host(&mut picture, 0);
-    picture.services.insert(ServiceId(2), service("agent", global, &[0]));
+    host(&mut snapshot, 0);
+    snapshot.services.insert(ServiceId(2), service("agent", global, &[0]));
     let web = |found: &Foresight| found.services.iter().find(|s| s.name == "web").unwrap().clone();
-    let found = foresee(&picture, &[Change::Scale { service: ServiceId(1), replicas: 1 }]);
+    let found = foresee(&snapshot, &[Change::Scale { service: ServiceId(1), replicas: 1 }]);
     let stops: Vec<Slot> = web(&found).stops.iter().map(|stop| stop.slot).collect();
     assert_eq!(stops, [Slot::Index(2), Slot::Index(3)]);
     assert_eq!((web(&found).wanted, web(&found).running), ((3, 1), (3, 1)));
-    let found = foresee(&picture, &[Change::Scale { service: ServiceId(1), replicas: 5 }]);
+    let found = foresee(&snapshot, &[Change::Scale { service: ServiceId(1), replicas: 5 }]);
     assert_eq!(web(&found).moves.iter().filter(|m| m.kind == MoveKind::Starts).count(), 2);
 
     let label = |key: &str| ("disk".to_owned(), key.to_owned());
     let (key, value) = label("ssd");
     let found = foresee(
-        &picture,
+        &snapshot,
         &[
             Change::SetLabel { node: node(1), key: key.clone(), value },
             Change::RemoveLabel { node: node(0), key },
@@ -282,7 +282,7 @@ fn scaling_labels_and_global_services() {
     assert_eq!(agent.moves.iter().map(|m| m.to).collect::<Vec<_>>(), [node(1)]);
     assert_eq!(agent.stops.iter().map(|s| s.node).collect::<Vec<_>>(), [node(0)]);
     assert!(agent.stops[0].why.contains("does not satisfy node.labels.disk==ssd"));
-    let found = foresee(&picture, &[Change::Kill(node(0))]);
+    let found = foresee(&snapshot, &[Change::Kill(node(0))]);
     let agent = found.services.iter().find(|s| s.name == "agent").unwrap();
     assert!(agent.stops[0].why.contains("lost with its host"), "{:?}", agent.stops);
     assert_eq!(agent.running, (1, 0));
@@ -291,26 +291,26 @@ fn scaling_labels_and_global_services() {
 
 #[test]
 fn a_host_that_is_active_again_is_filled_later_if_that_is_switched_on() {
-    let mut picture = with_web(hosts(3), wants(1, 8), &[0, 1, 0, 1, 0, 1, 0, 1]);
-    let empty = picture.members.get_mut(&node(2)).unwrap();
+    let mut snapshot = with_web(hosts(3), wants(1, 8), &[0, 1, 0, 1, 0, 1, 0, 1]);
+    let empty = snapshot.members.get_mut(&node(2)).unwrap();
     (empty.state, empty.availability) = (MemberState::Draining, Availability::Drain);
     empty.host.as_mut().unwrap().accepts = Accepts::No(Closed::Draining);
-    let found = foresee(&picture, &[Change::Activate(node(2))]);
+    let found = foresee(&snapshot, &[Change::Activate(node(2))]);
     assert!(found.services[0].moves.is_empty());
     assert!(found.services[0].later.iter().all(|m| m.to == node(2) && m.kind == MoveKind::Evens));
     assert!(found.moves(MoveKind::Evens) >= 2, "{}", found.summary());
-    picture.patience.even_after = None;
-    let found = foresee(&picture, &[Change::Activate(node(2))]);
+    snapshot.patience.even_after = None;
+    let found = foresee(&snapshot, &[Change::Activate(node(2))]);
     assert_eq!(found.moves(MoveKind::Evens), 0);
     assert!(found.notes.iter().any(|note| note.contains("switched off")), "{:?}", found.notes);
 }
 
 #[test]
 fn senseless_suppositions_are_refused() {
-    let mut picture = with_web(hosts(3), wants(1, 3), &[0, 1, 2]);
-    picture.members.get_mut(&node(1)).unwrap().state = MemberState::Unstable;
-    picture.members.get_mut(&node(2)).unwrap().host = None;
-    let refused = |change: Change| picture.foresee(&[change]).unwrap_err().to_string();
+    let mut snapshot = with_web(hosts(3), wants(1, 3), &[0, 1, 2]);
+    snapshot.members.get_mut(&node(1)).unwrap().state = MemberState::Unstable;
+    snapshot.members.get_mut(&node(2)).unwrap().host = None;
+    let refused = |change: Change| snapshot.foresee(&[change]).unwrap_err().to_string();
     assert!(refused(Change::Kill(NodeId(7))).ends_with("is not a member"));
     assert!(refused(Change::Drain(node(1))).starts_with("node h1 is unstable"));
     let key = "rack".to_owned();
@@ -322,34 +322,34 @@ fn senseless_suppositions_are_refused() {
     let (service, replicas) = (ServiceId(1), 1 << 40);
     assert!(refused(Change::Scale { service, replicas }).contains("is the most"));
     let many = vec![Change::Add(Box::default()); MAX_ADDED + 1];
-    assert_eq!(picture.foresee(&many).unwrap_err(), ChangeError::TooManyHosts);
+    assert_eq!(snapshot.foresee(&many).unwrap_err(), ChangeError::TooManyHosts);
 }
 
 #[test]
 fn a_replica_is_explained_by_what_becomes_of_it() {
-    let mut picture = with_web(hosts(4), wants(1, 5), &[0, 1, 2, 3]);
-    let fate = |picture: &Picture, slot| {
-        let why = picture.explainer().why(ServiceId(1), Slot::Index(slot)).unwrap();
+    let mut snapshot = with_web(hosts(4), wants(1, 5), &[0, 1, 2, 3]);
+    let fate = |snapshot: &Snapshot, slot| {
+        let why = snapshot.explainer().why(ServiceId(1), Slot::Index(slot)).unwrap();
         (why.fate, why.text)
     };
-    assert!(matches!(fate(&picture, 1).0, Fate::StaysFirst));
-    assert!(matches!(fate(&picture, 5).0, Fate::Due { .. }));
-    assert_eq!(fate(&picture, 6).0, Fate::Unwanted);
-    assert_eq!(picture.slots(ServiceId(1)).len(), 5);
+    assert!(matches!(fate(&snapshot, 1).0, Fate::StaysFirst));
+    assert!(matches!(fate(&snapshot, 5).0, Fate::Due { .. }));
+    assert_eq!(fate(&snapshot, 6).0, Fate::Unwanted);
+    assert_eq!(snapshot.slots(ServiceId(1)).len(), 5);
 
-    picture.members.get_mut(&node(0)).unwrap().host.as_mut().unwrap().accepts =
+    snapshot.members.get_mut(&node(0)).unwrap().host.as_mut().unwrap().accepts =
         Accepts::No(Closed::Draining);
-    let (drained, text) = fate(&picture, 1);
+    let (drained, text) = fate(&snapshot, 1);
     assert!(matches!(drained, Fate::Leaves { to } if to != node(0)), "{text}");
     assert!(text.contains("h0 is draining, so it leaves"), "{text}");
-    let why = picture.explainer().why(ServiceId(1), Slot::Index(1)).unwrap();
+    let why = snapshot.explainer().why(ServiceId(1), Slot::Index(1)).unwrap();
     let here = why.hosts.iter().find(|host| host.holds_it).unwrap();
     assert_eq!((here.rank, here.reason.as_str()), (None, "is draining"));
     assert_eq!(why.hosts[0].reason, "is first");
 
-    let claims = picture.services.get_mut(&ServiceId(1)).unwrap().claims.get_mut(&Slot::Index(1));
+    let claims = snapshot.services.get_mut(&ServiceId(1)).unwrap().claims.get_mut(&Slot::Index(1));
     claims.unwrap().push(Holding { phase: Phase::Starting, ..holding(3) });
-    assert_eq!(fate(&picture, 1).0, Fate::HandedOver { to: node(3) });
+    assert_eq!(fate(&snapshot, 1).0, Fate::HandedOver { to: node(3) });
 
     let uneven = with_web(hosts(2), wants(1, 4), &[0, 0, 0, 0]);
     let pulled = (1..=4).filter(|s| matches!(fate(&uneven, *s).0, Fate::Pulled { .. })).count();
@@ -362,14 +362,14 @@ fn a_replica_is_explained_by_what_becomes_of_it() {
 fn a_global_service_is_explained_on_each_host() {
     let mut global = Wants { mode: Mode::Global, ..wants(1, 0) };
     global.request.constraints = vec![Constraint::parse("node.hostname!=h2").unwrap()];
-    let picture = with_web(hosts(3), global, &[0]);
-    let fate = |n: u32| picture.explainer().why(ServiceId(1), Slot::Node(node(n))).unwrap().fate;
+    let snapshot = with_web(hosts(3), global, &[0]);
+    let fate = |n: u32| snapshot.explainer().why(ServiceId(1), Slot::Node(node(n))).unwrap().fate;
     assert_eq!(fate(0), Fate::StaysFirst);
     assert_eq!(fate(1), Fate::Due { to: node(1) });
     assert_eq!(fate(2), Fate::Waits);
-    let why = picture.explainer().why(ServiceId(1), Slot::Node(node(2))).unwrap();
+    let why = snapshot.explainer().why(ServiceId(1), Slot::Node(node(2))).unwrap();
     assert!(why.text.contains("h2 does not satisfy node.hostname!=h2"), "{}", why.text);
-    let asked = picture.explainer().why(ServiceId(1), Slot::Index(3)).unwrap();
+    let asked = snapshot.explainer().why(ServiceId(1), Slot::Index(3)).unwrap();
     assert_eq!(asked.fate, Fate::Unwanted);
-    assert!(picture.explainer().why(ServiceId(7), Slot::Index(1)).is_none());
+    assert!(snapshot.explainer().why(ServiceId(7), Slot::Index(1)).is_none());
 }

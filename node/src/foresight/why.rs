@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 
 use membership::id::{NodeId, ServiceId};
 use placement::{
-    Behind, Cluster, Held, HostVerdict, Verdict, behind, eligible, explain, misplaced, next_pull,
+    Behind, Cluster, Holder, HostVerdict, Verdict, behind, eligible, explain, misplaced, next_pull,
 };
 
-use crate::foresight::{Holding, Picture, PicturedService, Wants};
+use crate::foresight::{Holding, ServiceSnapshot, Snapshot, Wants};
 use crate::slot::{Phase, Slot};
 use crate::spec::{Mode, Partition};
 
@@ -106,7 +106,7 @@ pub struct HostWhy {
     pub reason: String,
 }
 
-impl Picture {
+impl Snapshot {
     /// The slots of a service that are wanted or held, in order.
     pub fn slots(&self, service: ServiceId) -> Vec<Slot> {
         let Some(service) = self.services.get(&service) else { return Vec::new() };
@@ -127,14 +127,14 @@ impl Picture {
 
     /// For explaining slots: counts the loads once, for all of them.
     pub fn explainer(&self) -> Explainer<'_> {
-        Explainer { picture: self, cluster: self.cluster() }
+        Explainer { snapshot: self, cluster: self.cluster() }
     }
 }
 
-/// Explains slots of one picture.
+/// Explains slots of one snapshot.
 #[derive(Debug)]
 pub struct Explainer<'p> {
-    picture: &'p Picture,
+    snapshot: &'p Snapshot,
     cluster: Cluster,
 }
 
@@ -142,7 +142,7 @@ impl Explainer<'_> {
     /// Explains one slot; `None` if there is no such service. A slot that the service does not have is
     /// explained as not wanted. Costs one step for each host and each replica of the service.
     pub fn why(&self, service: ServiceId, slot: Slot) -> Option<Why> {
-        let pictured = self.picture.services.get(&service)?;
+        let pictured = self.snapshot.services.get(&service)?;
         let mut why = Why {
             service,
             service_name: pictured.name.clone(),
@@ -153,8 +153,8 @@ impl Explainer<'_> {
             hosts: Vec::new(),
         };
         let Some(wants) = &pictured.wants else { return Some(why) };
-        let (picture, cluster) = (self.picture, &self.cluster);
-        let asking = Asking { picture, service: pictured, wants, cluster };
+        let (snapshot, cluster) = (self.snapshot, &self.cluster);
+        let asking = Asking { snapshot, service: pictured, wants, cluster };
         match slot {
             Slot::Index(index) => asking.replica(index, &mut why),
             Slot::Node(node) => asking.on_host(node, &mut why),
@@ -165,19 +165,19 @@ impl Explainer<'_> {
 
 /// One question about one service.
 struct Asking<'p> {
-    picture: &'p Picture,
-    service: &'p PicturedService,
+    snapshot: &'p Snapshot,
+    service: &'p ServiceSnapshot,
     wants: &'p Wants,
     cluster: &'p Cluster,
 }
 
 impl Asking<'_> {
     fn name(&self, node: NodeId) -> String {
-        self.picture.name(node)
+        self.snapshot.name(node)
     }
 
     /// Wanted slots that are in good hands, and those that are not.
-    fn split(&self) -> (BTreeMap<u32, Held>, Vec<u32>) {
+    fn split(&self) -> (BTreeMap<u32, Holder>, Vec<u32>) {
         let mut held = BTreeMap::new();
         let claims = self.service.held();
         let mut open = Vec::new();
@@ -236,7 +236,7 @@ impl Asking<'_> {
     /// Of a slot that nobody should run now.
     fn not_due(&self, slot: Slot) -> (Fate, String) {
         if let Some(job) = &self.wants.job {
-            return job.explain(slot, self.wants, self.picture);
+            return job.explain(slot, self.wants, self.snapshot);
         }
         if self.wants.finished.contains(&slot) {
             let text =
@@ -279,7 +279,7 @@ impl Asking<'_> {
         index: u32,
         holder: &Holding,
         first: Option<NodeId>,
-        held: &BTreeMap<u32, Held>,
+        held: &BTreeMap<u32, Holder>,
     ) -> (Fate, String) {
         let here = self.name(holder.node);
         let others: Vec<&Holding> =
@@ -353,13 +353,13 @@ impl Asking<'_> {
     }
 
     /// Who would pull this slot next, of all that would be evened out of this service.
-    fn pulled(&self, index: u32, held: &BTreeMap<u32, Held>) -> Option<NodeId> {
+    fn pulled(&self, index: u32, held: &BTreeMap<u32, Holder>) -> Option<NodeId> {
         let whole = held.len() == self.wants.replicas as usize && held.values().all(|h| h.settled);
         if self.wants.once
             || !self.wants.left_behind.is_empty()
             || !whole
             || self.wants.rolling
-            || self.picture.patience.even_after.is_none()
+            || self.snapshot.patience.even_after.is_none()
         {
             return None;
         }
@@ -372,7 +372,7 @@ impl Asking<'_> {
             }
             cluster.add_load(to, &self.wants.request);
             cluster.remove_load(pull.from, &self.wants.request);
-            held.insert(pull.slot, Held { node: to, settled: true });
+            held.insert(pull.slot, Holder { node: to, settled: true });
         }
         None
     }
@@ -380,7 +380,7 @@ impl Asking<'_> {
     fn of_orphan(&self, index: u32, first: Option<NodeId>) -> (Fate, String) {
         let told = self.service.pending.get(&Slot::Index(index)).cloned();
         let no_majority =
-            self.wants.partition != Partition::Available && !self.picture.has_majority();
+            self.wants.partition != Partition::Available && !self.snapshot.has_majority();
         match first {
             Some(_) if no_majority => (Fate::Waits, told.unwrap_or_default()),
             Some(to) => {
@@ -388,7 +388,7 @@ impl Asking<'_> {
                     format!(
                         "nobody runs it; {} is first in line, and each next host waits {} longer before it steps in",
                         self.name(to),
-                        self.picture.patience.stagger
+                        self.snapshot.patience.stagger
                     )
                 });
                 (Fate::Due { to }, text)
@@ -431,7 +431,7 @@ impl Asking<'_> {
             }
         };
         why.hosts = self
-            .picture
+            .snapshot
             .members
             .iter()
             .filter(|(_, member)| member.belongs)

@@ -24,7 +24,7 @@ use rand::RngExt;
 
 use crate::io::answers::Availability;
 use crate::io::command::{Outcome, done};
-use crate::io::hosts::{Called, HostsView, LABEL, Lists, OrderedView, Question, Room};
+use crate::io::hosts::{Called, HostsInfo, LABEL, Lists, OrderedInfo, Question, Room};
 use crate::io::{Effect, HostChange, Measured, Notice, ToMeasure};
 use crate::node::Node;
 use crate::records::queue::{Batch, Origin};
@@ -349,9 +349,9 @@ impl Node {
 
     /// Asks what the replicas here use.
     fn measure_host(&mut self) {
-        let runs = self.local.held.values().filter_map(|held| held.run.as_ref());
+        let runs = self.tasks.slots.values().filter_map(|held| held.run.as_ref());
         let ready = runs.filter(|run| run.is_ready());
-        let task = |run: &crate::tasks::held::Run| {
+        let task = |run: &crate::tasks::own_slot::Run| {
             (run.id(), run.status.container.clone(), run.status.pid)
         };
         let tasks = ready.map(task).collect();
@@ -419,12 +419,12 @@ impl Node {
     }
 
     /// How it stands with ordering hosts, for operators.
-    pub fn ordered_hosts(&self) -> HostsView {
+    pub fn ordered_hosts(&self) -> HostsInfo {
         let body = Body::read(&self.view.registers);
         let keeper = self.keeper();
         let known = keeper.and_then(|id| self.view.members.get(id));
         let label = known.and_then(|known| known.profile.as_ref()?.labels.get(LABEL).cloned());
-        let view = |(name, entry): (&String, &stored::Entry)| OrderedView {
+        let view = |(name, entry): (&String, &stored::Entry)| OrderedInfo {
             name: name.clone(),
             state: match entry.stage {
                 Stage::Wanted if self.member_named(name).is_some() => "here",
@@ -436,6 +436,6 @@ impl Node {
             why: entry.why.clone(),
         };
         let hosts = body.hosts.iter().map(view).collect();
-        HostsView { keeper, range: label, hosts, trouble: body.trouble }
+        HostsInfo { keeper, range: label, hosts, trouble: body.trouble }
     }
 }

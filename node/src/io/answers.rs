@@ -15,7 +15,7 @@ use crate::spec::files::AssetKind;
 use crate::spec::files::Content;
 
 #[derive(Clone, Debug, PartialEq)]
-pub struct ServiceView {
+pub struct ServiceInfo {
     pub id: ServiceId,
     /// Docker's `Version.Index`: rises with every accepted write, as any node sees it.
     pub version: u64,
@@ -30,7 +30,7 @@ pub struct ServiceView {
     pub desired: u64,
     /// Of a job: slots of its present execution that ran to their end. Else: slots whose work is done.
     pub completed: u64,
-    pub job: Option<JobView>,
+    pub job: Option<JobInfo>,
     /// Set when another service of this name, created earlier, keeps this one from running.
     pub shadowed_by: Option<ServiceId>,
     /// Ports that are open on every node, with what was chosen where the spec leaves it open.
@@ -39,7 +39,7 @@ pub struct ServiceView {
 
 /// Which execution of a job a service is at.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct JobView {
+pub struct JobInfo {
     /// 0, and one more with each execution.
     pub iteration: u64,
     /// When this one was asked for.
@@ -79,7 +79,7 @@ impl DesiredState {
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub struct TaskView {
+pub struct TaskInfo {
     pub service: ServiceId,
     pub service_name: String,
     /// `None` while pending.
@@ -95,7 +95,7 @@ pub struct TaskView {
     pub version: u64,
 }
 
-impl TaskView {
+impl TaskInfo {
     pub fn id(&self) -> TaskId {
         self.status.id
     }
@@ -120,7 +120,7 @@ pub enum Availability {
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub struct MemberView {
+pub struct MemberInfo {
     pub id: NodeId,
     pub is_me: bool,
     pub state: MemberState,
@@ -145,7 +145,7 @@ pub struct MemberView {
 
 /// A secret or config.
 #[derive(Clone, Debug, PartialEq)]
-pub struct AssetView {
+pub struct AssetInfo {
     pub kind: AssetKind,
     pub id: AssetId,
     pub version: u64,
@@ -162,7 +162,7 @@ pub struct AssetView {
 
 /// A losing concurrent edit that waits to be looked at.
 #[derive(Clone, Debug, PartialEq)]
-pub struct ConflictView {
+pub struct ConflictInfo {
     pub id: u128,
     /// "CONFLICT web: the edit of 14:02:11 by host-a was superseded by host-b's of 14:02:12 ..."
     pub text: String,
@@ -175,7 +175,7 @@ pub struct ConflictView {
 
 /// A volume whose data follows its replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct TenureView {
+pub struct TenureInfo {
     pub volume: String,
     /// Who writes it, or wrote it last.
     pub writer: String,
@@ -188,7 +188,7 @@ pub struct TenureView {
 
 /// A volume that is the same on every host.
 #[derive(Clone, Debug, PartialEq)]
-pub struct VolumeView {
+pub struct VolumeInfo {
     pub name: String,
     /// As it was created.
     pub spec: Value,

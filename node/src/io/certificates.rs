@@ -110,7 +110,7 @@ pub enum News {
 
 /// How it stands with the certificate for one name, for operators.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct CertificateView {
+pub struct CertificateInfo {
     pub name: String,
     /// Until when the present one lasts.
     pub until: Option<Wall>,

@@ -9,6 +9,7 @@ use serde_json::Value;
 use crate::io::certificates::News;
 use crate::io::hosts::Called;
 use crate::io::volumes::News as VolumeNews;
+use crate::spec::SpecError;
 use crate::spec::files::AssetKind;
 use crate::spec::files::Content;
 use crate::spec::registry_auth::{AuthChange, RegistryAuth};
@@ -180,4 +181,13 @@ pub(crate) fn refused(kind: Refused, message: impl Into<String>) -> CommandError
 
 pub(crate) fn done() -> Reply {
     Reply::Done { warnings: Vec::new() }
+}
+
+impl From<SpecError> for CommandError {
+    fn from(error: SpecError) -> Self {
+        match error {
+            SpecError::Invalid(text) => Self::new(Refused::Invalid, text),
+            SpecError::Unsupported(text) => Self::new(Refused::NotSupported, text),
+        }
+    }
 }

@@ -53,7 +53,7 @@ pub struct Room {
 
 /// A host that was ordered, for operators.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct OrderedView {
+pub struct OrderedInfo {
     pub name: String,
     /// `ordered`, `here`, `leaving` or `gone`.
     pub state: &'static str,
@@ -63,12 +63,12 @@ pub struct OrderedView {
 
 /// How it stands with ordering hosts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct HostsView {
+pub struct HostsInfo {
     /// The member that sees to it; none where no member has a program for hosts.
     pub keeper: Option<NodeId>,
     /// Between which numbers, in that member's words.
     pub range: Option<String>,
-    pub hosts: Vec<OrderedView>,
+    pub hosts: Vec<OrderedInfo>,
     /// What the program failed with last.
     pub trouble: Option<String>,
 }

@@ -156,7 +156,7 @@ pub enum Effect {
     Volumes(Arc<Duties>),
     /// Until when such volumes may be written here; whole, in place of the one before.
     Leases(Arc<Leases>),
-    /// Work out what further hosts would do ([`crate::foresight::Picture::room`]), beside the loop. Answered by [`Input::Room`].
+    /// Work out what further hosts would do ([`crate::foresight::Snapshot::room`]), beside the loop. Answered by [`Input::Room`].
     LookForRoom(Question),
     /// Something that operators and API clients want to hear of.
     Notice(Notice),

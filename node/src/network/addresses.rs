@@ -23,7 +23,7 @@ pub(crate) enum Trouble {
 
 impl Node {
     pub(crate) fn handout(&self) -> Handout {
-        if self.profile.runtime == "process" {
+        if !self.profile.has_networks() {
             let why = "this node runs plain processes (the process runtime), which cannot be on networks of the cluster or publish ports on every node: run the service on nodes with Docker, or leave networks and ports out";
             return Handout { none: Some(why.to_owned()), ..Handout::default() };
         }

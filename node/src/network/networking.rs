@@ -24,7 +24,7 @@ use crate::io::{Effect, Notice};
 use crate::network::blocks::{Mine, Theirs, choose, is_lost};
 use crate::node::Node;
 use crate::tasks::Doing;
-use crate::tasks::held::Held;
+use crate::tasks::own_slot::OwnSlot;
 use crate::view::networks::{Block, Blocks};
 
 /// How long a network is kept for a plain container that was announced and may not be there yet.
@@ -82,7 +82,7 @@ impl Node {
         // the last container on one may go after its service and the network itself were removed.
         let left = self.networking.found.as_ref().is_none_or(|found| !found.is_empty());
         // A runtime without networks takes no part in them.
-        self.profile.runtime != "process"
+        self.profile.has_networks()
             && (left
                 || !self.view.attached.is_empty()
                 || self.view.networks.iter().nth(1).is_some()
@@ -99,7 +99,7 @@ impl Node {
         }
         let due = self.networking.wake.is_some_and(|at| at <= now.at);
         let news = std::mem::take(&mut self.view.network_news);
-        if !due && !news && !self.networking.stale && !self.local.is_touched() {
+        if !due && !news && !self.networking.stale && !self.tasks.is_touched() {
             return;
         }
         self.networking.stale = true;
@@ -131,13 +131,13 @@ impl Node {
         if self.view.attached.is_reached_by_all() {
             needed.extend(self.view.networks.ingress().map(|network| network.id));
         }
-        for (place, held) in self.local.held.iter() {
+        for (place, held) in self.tasks.slots.iter() {
             let service = self.view.services.get(place.service);
             let spec = service.and_then(|service| service.active());
             needed.extend(spec.iter().flat_map(|spec| &spec.networks).map(|a| a.network));
             needed.extend(held.runs().flat_map(|run| &run.addresses).map(|(id, _)| *id));
         }
-        let leaving = self.local.leaving.values().flat_map(|leaving| &leaving.addresses);
+        let leaving = self.tasks.stopping.values().flat_map(|leaving| &leaving.addresses);
         needed.extend(leaving.map(|(id, _)| *id));
         needed.retain(|id| self.view.networks.get(*id).is_some_and(|n| n.unusable.is_none()));
         needed
@@ -211,7 +211,7 @@ impl Node {
 
     fn look_at_users_of(&mut self, network: NetworkId) {
         let on = self.view.attached.on.get(&network);
-        let on = on.into_iter().flatten().filter(|service| self.local.holds(**service));
+        let on = on.into_iter().flatten().filter(|service| self.tasks.holds(**service));
         self.dirty.extend(on.copied());
     }
 
@@ -332,8 +332,8 @@ impl Node {
 
     /// What tasks have, and since when they do not any more.
     fn note_addresses(&mut self, at: Instant) {
-        let held = self.local.held.values().flat_map(Held::runs).flat_map(|run| &run.addresses);
-        let leaving = self.local.leaving.values().flat_map(|leaving| &leaving.addresses);
+        let held = self.tasks.slots.values().flat_map(OwnSlot::runs).flat_map(|run| &run.addresses);
+        let leaving = self.tasks.stopping.values().flat_map(|leaving| &leaving.addresses);
         let taken: BTreeSet<(NetworkId, Ipv4Addr)> = held.chain(leaving).copied().collect();
         let networking = &mut self.networking;
         let cooling = networking.cooling.len();
@@ -400,7 +400,7 @@ impl Node {
     }
 
     fn ask_engine(&mut self, wanted: Option<Vec<EngineNetwork>>, at: Instant) {
-        if self.networking.asking || !self.local.engine_ok {
+        if self.networking.asking || !self.tasks.engine_ok {
             return;
         }
         if at < self.networking.ask_at {
@@ -409,7 +409,7 @@ impl Node {
         }
         self.networking.asking = true;
         self.networking.ordered.clone_from(&wanted);
-        self.local.act(Doing::Networks, RuntimeAction::Networks { wanted });
+        self.tasks.act(Doing::Networks, RuntimeAction::Networks { wanted });
     }
 
     /// The engine said what it has.

@@ -55,7 +55,7 @@ impl Cohort {
     /// # Errors
     /// When its value cannot be read; what its owner said before stands.
     pub fn hear(&mut self, fact: &SignedFact, now: Now) -> Result<(), WireError> {
-        if self.view.facts.hear(fact) {
+        if self.view.facts.keep_if_newer(fact) {
             self.view.take_fact(fact, now)?;
         }
         Ok(())
@@ -183,7 +183,7 @@ impl Node {
 
     /// How many slots it holds.
     pub fn holds(&self) -> usize {
-        self.local.held.len()
+        self.tasks.slots.len()
     }
 
     fn in_cohort<T>(&mut self, cohort: &mut Cohort, f: impl FnOnce(&mut Self) -> T) -> T {

@@ -13,26 +13,26 @@ use crate::view::networks::{Endpoint, EndpointPhase, Endpoints};
 impl Node {
     /// The tasks of a service that have addresses here, those on their way out included.
     fn endpoints_here(&self, service: ServiceId) -> Vec<Endpoint> {
-        let held = self
-            .local
+        let own = self
+            .tasks
             .places(service)
             .into_iter()
-            .filter_map(|place| self.local.held.get(&place).map(|held| (place.slot, held)));
-        let held = held.flat_map(|(slot, held)| held.runs().map(move |run| (slot, run)));
-        let runs = held.filter(|(_, run)| !run.addresses.is_empty()).map(|(slot, run)| Endpoint {
+            .filter_map(|place| self.tasks.slots.get(&place).map(|own| (place.slot, own)));
+        let own = own.flat_map(|(slot, own)| own.runs().map(move |run| (slot, run)));
+        let runs = own.filter(|(_, run)| !run.addresses.is_empty()).map(|(slot, run)| Endpoint {
             task: run.id(),
             slot,
             phase: if run.is_ready() { EndpointPhase::Ready } else { EndpointPhase::Starting },
             addresses: run.addresses.clone(),
         });
-        let leaving = self.local.leaving.values().filter(|l| l.place.service == service);
-        let leaving = leaving.filter(|l| !l.addresses.is_empty()).map(|leaving| Endpoint {
-            task: leaving.status.id,
-            slot: leaving.place.slot,
+        let stopping = self.tasks.stopping.values().filter(|l| l.place.service == service);
+        let stopping = stopping.filter(|l| !l.addresses.is_empty()).map(|stopping| Endpoint {
+            task: stopping.status.id,
+            slot: stopping.place.slot,
             phase: EndpointPhase::Draining,
-            addresses: leaving.addresses.clone(),
+            addresses: stopping.addresses.clone(),
         });
-        runs.chain(leaving).collect()
+        runs.chain(stopping).collect()
     }
 
     pub(crate) fn publish_endpoints(&mut self, service: ServiceId, facts: &mut Vec<SignedFact>) {
@@ -47,7 +47,7 @@ impl Node {
             .collect();
         for part in before.into_iter().filter(|part| !parts.contains_key(part)) {
             self.endpoint_parts.remove(&(service, part));
-            self.hear_own_endpoints(service, part, Vec::new());
+            self.take_own_endpoints(service, part, Vec::new());
             facts.extend(self.facts.publish(FactKey::Endpoints { service, part }, None));
         }
         for (part, mut endpoints) in parts {
@@ -60,13 +60,13 @@ impl Node {
             };
             if self.endpoint_parts.get(&(service, part)) != Some(&bytes) {
                 self.endpoint_parts.insert((service, part), bytes.clone());
-                self.hear_own_endpoints(service, part, endpoints);
+                self.take_own_endpoints(service, part, endpoints);
                 facts.extend(self.facts.publish(FactKey::Endpoints { service, part }, Some(bytes)));
             }
         }
     }
 
-    fn hear_own_endpoints(&mut self, service: ServiceId, part: u16, endpoints: Vec<Endpoint>) {
+    fn take_own_endpoints(&mut self, service: ServiceId, part: u16, endpoints: Vec<Endpoint>) {
         if !self.view.is_shared() {
             self.view.set_endpoints(self.me, service, part, endpoints);
         }

@@ -16,14 +16,14 @@ const QUIET: Millis = Millis(180_000);
 
 /// What is heard of another process with this node's key.
 #[derive(Debug, Default)]
-pub(crate) struct Double {
+pub(crate) struct Impostor {
     /// The highest incarnation that it spoke under and that is not outdone yet, and when it is to be.
     due: Option<(Incarnation, Instant)>,
     /// When this node last outdid it, and the pause after that.
     last: Option<(Instant, Millis)>,
 }
 
-impl Double {
+impl Impostor {
     /// It spoke under this incarnation. `chance` is any number, drawn for this.
     pub(crate) fn heard(&mut self, incarnation: Incarnation, chance: u64, at: Instant) {
         if let Some((highest, _)) = &mut self.due {
@@ -65,26 +65,26 @@ mod tests {
 
     #[test]
     fn a_word_from_an_earlier_life_is_outdone_at_once_and_by_the_highest() {
-        let mut double = Double::default();
-        assert_eq!(double.take_due(Instant(5)), None);
-        double.heard(Incarnation(7), 3, Instant(10));
-        double.heard(Incarnation(9), 3, Instant(10));
-        double.heard(Incarnation(8), 3, Instant(10));
-        assert_eq!(double.next_wake(), Some(Instant(10)));
-        assert_eq!(double.take_due(Instant(10)), Some(Incarnation(9)));
-        assert_eq!((double.take_due(Instant(99)), double.next_wake()), (None, None));
+        let mut impostor = Impostor::default();
+        assert_eq!(impostor.take_due(Instant(5)), None);
+        impostor.heard(Incarnation(7), 3, Instant(10));
+        impostor.heard(Incarnation(9), 3, Instant(10));
+        impostor.heard(Incarnation(8), 3, Instant(10));
+        assert_eq!(impostor.next_wake(), Some(Instant(10)));
+        assert_eq!(impostor.take_due(Instant(10)), Some(Incarnation(9)));
+        assert_eq!((impostor.take_due(Instant(99)), impostor.next_wake()), (None, None));
     }
 
     proptest! {
         #[test]
         fn one_that_answers_every_time_costs_a_draw_in_half_a_minute(chances: [u64; 60]) {
-            let mut double = Double::default();
+            let mut impostor = Impostor::default();
             let mut draws = Vec::new();
             let mut at = Instant(1_000);
             for (n, chance) in (1u64..).zip(chances) {
-                double.heard(Incarnation(n), chance, at);
-                at = at.max(double.next_wake().unwrap());
-                assert_eq!(double.take_due(at), Some(Incarnation(n)));
+                impostor.heard(Incarnation(n), chance, at);
+                at = at.max(impostor.next_wake().unwrap());
+                assert_eq!(impostor.take_due(at), Some(Incarnation(n)));
                 draws.push(at.0);
                 at += Millis(5);
             }
@@ -93,8 +93,8 @@ mod tests {
             prop_assert!(pauses[7..].iter().all(|p| (30_000..=60_000).contains(p)), "{pauses:?}");
             // After minutes without one the next is drawn at once.
             let later = at + QUIET;
-            double.heard(Incarnation(99), 1, later);
-            prop_assert_eq!(double.next_wake(), Some(later));
+            impostor.heard(Incarnation(99), 1, later);
+            prop_assert_eq!(impostor.next_wake(), Some(later));
         }
     }
 }

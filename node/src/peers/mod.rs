@@ -88,7 +88,7 @@ impl Node {
             }
             Message::Records { records, confirm } => self.on_records(from, records, confirm, now),
             Message::Stored(names) => {
-                self.turn.confirmed(from, &names);
+                self.issuing.confirmed(from, &names);
                 let safe = self.writes.confirmed(&names);
                 self.acknowledge(safe);
             }
@@ -168,7 +168,7 @@ impl Node {
         if self.view.misses_an_execution() {
             self.doubt.behind = Some(now.at);
         }
-        self.local.look_anew(now.at);
+        self.tasks.look_anew(now.at);
         self.publish_health(now);
     }
 
@@ -255,7 +255,7 @@ impl Node {
             self.on_own_fact(&fact, now);
             return true;
         }
-        if !self.view.facts.hear(&fact) {
+        if !self.view.facts.keep_if_newer(&fact) {
             return false;
         }
         if from.is_some() && self.passes_on() {
@@ -295,16 +295,16 @@ impl Node {
         // The slots that it held in an earlier life it may have forgotten, and their epochs.
         self.view.claims.remember_epochs(fact.key, fact.value.as_deref());
         if !self.facts.said(fact) {
-            self.double.heard(fact.incarnation, self.rng.random(), now.at);
+            self.impostor.heard(fact.incarnation, self.rng.random(), now.at);
         }
     }
 
     /// Draws a new incarnation where another process speaks with this node's key, unless one is on its way.
-    pub(crate) fn outdo_double(&mut self, now: Now) {
+    pub(crate) fn outdo_impostor(&mut self, now: Now) {
         if self.raising {
             return;
         }
-        let Some(heard) = self.double.take_due(now.at) else { return };
+        let Some(heard) = self.impostor.take_due(now.at) else { return };
         let own = self.facts.incarnation();
         if heard < own {
             // Outdone meanwhile for another reason.

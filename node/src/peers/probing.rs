@@ -103,7 +103,7 @@ impl Node {
     pub(crate) fn judge(&mut self, now: Now) {
         let Some(turns) = self.view.judge(now) else { return };
         if !turns.is_empty() {
-            self.turn.stale = true;
+            self.issuing.stale = true;
             self.doubt_records(now);
         }
         for turn in turns {
@@ -129,7 +129,7 @@ impl Node {
         if self.view.is_shared() {
             return;
         }
-        self.turn.stale = true;
+        self.issuing.stale = true;
         self.view.seat_jury();
         self.detector.follow(&mut self.view.jury);
         self.forget_clocks();

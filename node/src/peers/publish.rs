@@ -87,16 +87,16 @@ impl Node {
 
     /// Tells the others which of this node's claims and ended tasks changed.
     pub(crate) fn publish_changes(&mut self) {
-        let changed = std::mem::take(&mut self.local.changed);
+        let changed = std::mem::take(&mut self.tasks.changed);
         let mut facts = Vec::new();
         for service in changed {
-            let claims = self.local.claims(service);
+            let claims = self.tasks.claims(service);
             if !self.view.is_shared() {
                 self.view.set_claims(self.me, service, &claims);
             }
             self.publish_claims(service, claims, &mut facts);
             self.publish_endpoints(service, &mut facts);
-            let ended = self.local.history.get(&service).cloned().unwrap_or_default();
+            let ended = self.tasks.history.get(&service).cloned().unwrap_or_default();
             if let Some(fact) = self.publish_history(service, ended) {
                 facts.push(fact);
             }

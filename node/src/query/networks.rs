@@ -16,7 +16,7 @@ use crate::node::Node;
 
 /// A network of the whole cluster.
 #[derive(Clone, Debug, PartialEq)]
-pub struct NetworkView {
+pub struct NetworkInfo {
     pub id: NetworkId,
     pub version: u64,
     pub created: Wall,
@@ -43,8 +43,8 @@ pub struct NetworkView {
 }
 
 /// One that engines make for themselves: of addresses and packets there is nothing to say.
-fn apart_view(apart: &Apart) -> NetworkView {
-    NetworkView {
+fn apart_view(apart: &Apart) -> NetworkInfo {
+    NetworkInfo {
         id: apart.id,
         version: apart.stamp.index().max(1),
         created: Wall(apart.created.ms),
@@ -63,7 +63,7 @@ fn apart_view(apart: &Apart) -> NetworkView {
     }
 }
 
-impl NetworkView {
+impl NetworkInfo {
     /// Every engine makes it for itself: it has no range of the cluster's.
     pub fn is_apart(&self) -> bool {
         is_apart(&self.spec)
@@ -72,12 +72,12 @@ impl NetworkView {
 
 impl Node {
     /// All networks of the cluster.
-    pub fn networks(&self) -> Vec<NetworkView> {
+    pub fn networks(&self) -> Vec<NetworkInfo> {
         let ours = self.view.networks.iter().map(|network| self.network_view(network));
         ours.chain(self.view.networks.apart().values().map(apart_view)).collect()
     }
 
-    fn network_view(&self, network: &Network) -> NetworkView {
+    fn network_view(&self, network: &Network) -> NetworkInfo {
         // Replicas that HTTP requests are routed to are on the ingress network too, which is shoal's own business: whoever
         // looks for their addresses (a Traefik, mostly) would take any one of them.
         let is_shown = |service: &&ServiceId| {
@@ -90,7 +90,7 @@ impl Node {
             let on = endpoint.addresses.iter().find(|(id, _)| *id == network.id)?;
             Some((endpoint.task, (node, on.1)))
         });
-        NetworkView {
+        NetworkInfo {
             id: network.id,
             version: network.stamp.index().max(1),
             created: Wall(network.created.ms),

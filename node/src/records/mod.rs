@@ -237,7 +237,7 @@ impl Node {
         let mut services: BTreeMap<ServiceId, Kind> = BTreeMap::new();
         // Routes ask for certificates.
         let about = |key: &Key| matches!(key.kind, Kind::Certificate | Kind::Service);
-        self.turn.stale |= keys.iter().any(about);
+        self.issuing.stale |= keys.iter().any(about);
         self.scaling.stale |= keys.iter().any(|key| key.kind == Kind::Service);
         for key in keys {
             match key.kind {

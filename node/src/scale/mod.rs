@@ -86,7 +86,7 @@ impl Node {
     fn measure(&mut self, now: Now) {
         let mut asked = ToMeasure::default();
         let mut ready = BTreeMap::new();
-        for (place, held) in self.local.held.iter() {
+        for (place, held) in self.tasks.slots.iter() {
             if !self.scaling.services.contains(&place.service) {
                 continue;
             }
@@ -111,7 +111,7 @@ impl Node {
     pub(crate) fn measured(&mut self, measured: &Measured, now: Now) {
         let mut readings: BTreeMap<ServiceId, Reading> = BTreeMap::new();
         let known = &mut self.scaling;
-        for (place, held) in self.local.held.iter() {
+        for (place, held) in self.tasks.slots.iter() {
             let Some(run) = held.run.as_ref().filter(|run| run.is_ready()) else { continue };
             let Some(since) = known.ready.get(&run.id()) else { continue };
             let reading = readings.entry(place.service).or_insert_with(|| none(place.service));

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use membership::id::ServiceId;
 use membership::member::MemberState;
 use membership::time::Now;
-use placement::{Held as Holder, next_pull, plan};
+use placement::{Holder, next_pull, plan};
 
 use crate::desired::services::Service;
 use crate::node::Node;
@@ -59,7 +59,7 @@ impl Node {
                     continue;
                 }
                 let spec = self.view.services.get(id).and_then(Service::active);
-                let undecided = self.local.is_undecided(place);
+                let undecided = self.tasks.is_undecided(place);
                 if undecided || spec.is_none_or(|spec| !self.has_room(place, spec)) {
                     // What is being stopped here still takes it up, or what runs here for good: the others do
                     // not wait for that.
@@ -108,7 +108,7 @@ impl Node {
             };
             self.volumes.hands_over = Some((place, since));
             let quiet = self.settings.rebalance_after;
-            let run = self.local.held.get(&place).and_then(|held| held.run.as_ref());
+            let run = self.tasks.slots.get(&place).and_then(|held| held.run.as_ref());
             let settled =
                 run.and_then(|run| run.running_since).map(|since| since + quiet * SETTLED);
             if settled.is_none_or(|settled| now.at < settled.max(since + quiet * before)) {
@@ -123,7 +123,7 @@ impl Node {
             if taker != Some(&to) {
                 continue;
             }
-            if let Some(held) = self.local.held.get_mut(&place) {
+            if let Some(held) = self.tasks.slots.get_mut(&place) {
                 held.hands_over = true;
             }
             self.volumes.hands_over = None;
@@ -136,8 +136,8 @@ impl Node {
 
     /// Stops what is to be handed over, and lets go of it once it has stopped.
     pub(crate) fn hand_over(&mut self, service: &Service, spec: &ServiceSpec, now: Now) {
-        for place in self.local.places(service.id) {
-            if self.local.held.get(&place).is_some_and(|held| held.hands_over) {
+        for place in self.tasks.places(service.id) {
+            if self.tasks.slots.get(&place).is_some_and(|held| held.hands_over) {
                 self.leave_job_slot(place, "hands it over to even out load", spec, now);
             }
         }

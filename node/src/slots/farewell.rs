@@ -9,7 +9,7 @@ use membership::time::{Millis, Now};
 
 use crate::node::Node;
 use crate::slot::{Claim, Phase, Place, Slot, TaskState, TaskStatus};
-use crate::tasks::held::Farewell;
+use crate::tasks::own_slot::Farewell;
 use crate::view::standing::is_wanted;
 
 /// After so long it is said no more, whatever the others have: in a busy cluster records are hardly ever equal.
@@ -20,8 +20,8 @@ const LOOK_EVERY: Millis = Millis(1_000);
 impl Node {
     /// Gives up a slot that no node is to run.
     pub(crate) fn dismiss(&mut self, place: Place, now: Now, why: &str, grace: Millis) {
-        let claim = self.local.held.get(&place).and_then(|held| held.claim(place.slot));
-        self.local.release(place, now, why, grace);
+        let claim = self.tasks.slots.get(&place).and_then(|held| held.claim(place.slot));
+        self.tasks.release(place, now, why, grace);
         let shared = matches!(place.slot, Slot::Index(_));
         let Some(claim) = claim.filter(|_| shared) else { return };
         if self.view.members.other_live(self.me).next().is_none() {
@@ -37,13 +37,13 @@ impl Node {
             ..claim.task
         };
         let claim = Claim { phase: Phase::Starting, failures: 0, task, ..claim };
-        self.local.farewells.insert(place, Farewell { claim, until: now.at + AT_MOST });
+        self.tasks.farewells.insert(place, Farewell { claim, until: now.at + AT_MOST });
         self.look_again(place.service, now.at + LOOK_EVERY);
     }
 
     /// Ceases to speak of slots that were let go of, once the others know why or want them again.
     pub(crate) fn end_farewells(&mut self, id: ServiceId, now: Now) {
-        let said = self.local.farewells_of(id);
+        let said = self.tasks.farewells_of(id);
         if said.is_empty() {
             return;
         }
@@ -53,9 +53,9 @@ impl Node {
         let known = !self.writes.busy() && self.all_have_the_same_records();
         for (place, wanted) in said.into_iter().zip(wanted) {
             let over = |farewell: &Farewell| farewell.until <= now.at;
-            if known || wanted || self.local.farewells.get(&place).is_some_and(over) {
-                self.local.farewells.remove(&place);
-                self.local.changed.insert(id);
+            if known || wanted || self.tasks.farewells.get(&place).is_some_and(over) {
+                self.tasks.farewells.remove(&place);
+                self.tasks.changed.insert(id);
             } else {
                 self.look_again(id, now.at + LOOK_EVERY);
             }

@@ -127,7 +127,8 @@ impl Node {
         if !self.writes.busy() {
             return BTreeSet::new();
         }
-        let held: BTreeSet<ServiceId> = self.local.held.keys().map(|place| place.service).collect();
+        let held: BTreeSet<ServiceId> =
+            self.tasks.slots.keys().map(|place| place.service).collect();
         let ends = |id: &ServiceId| self.view.services.get(*id).is_some_and(Service::has_ends);
         let jobs = held.into_iter().filter(ends);
         let with_news: BTreeSet<ServiceId> =
@@ -159,7 +160,7 @@ impl Node {
     pub(crate) fn reconcile_job(&mut self, service: &Service, spec: &ServiceSpec, now: Now) {
         let Some(job) = service.job.clone() else { return };
         self.record_ends(service, spec, Vec::new(), now);
-        for place in self.local.places(service.id) {
+        for place in self.tasks.places(service.id) {
             self.review_job_slot(place, &job, spec, now);
         }
         self.tidy_earlier(service.id, spec.template);
@@ -175,14 +176,14 @@ impl Node {
     /// What is held of a job and should not be any more is let go of.
     fn review_job_slot(&mut self, place: Place, job: &Job, spec: &ServiceSpec, now: Now) {
         let leaving = self.leaving.is_some();
-        let Some(held) = self.local.held.get_mut(&place) else { return };
+        let Some(held) = self.tasks.slots.get_mut(&place) else { return };
         if let Some(outcome) = &held.outcome {
             if outcome.template != spec.template {
-                self.local.retire(place);
+                self.tasks.retire(place);
             } else if job.ended.contains(place.slot) {
                 let until = *held.recorded.get_or_insert(now.at) + SHIELD;
                 if now.at >= until || leaving {
-                    self.local.retire(place);
+                    self.tasks.retire(place);
                 } else {
                     self.look_again(place.service, until);
                 }
@@ -192,13 +193,13 @@ impl Node {
         if !job.wants(place.slot) {
             let ended = job.ended.contains(place.slot);
             let why = if ended { "its work is done" } else { "not wanted any more: scaled down" };
-            return self.local.release(place, now, why, spec.stop_grace);
+            return self.tasks.release(place, now, why, spec.stop_grace);
         }
         let present = held.run.as_ref().map(|run| run.recipe.template);
         let present = present.or(held.last.as_ref().map(|last| last.template));
         if present.is_some_and(|template| template != spec.template) {
             let why = "the job is executed anew";
-            return self.local.release(place, now, why, spec.stop_grace);
+            return self.tasks.release(place, now, why, spec.stop_grace);
         }
         if let Some(reason) = misplaced(&self.view.cluster, &request(place.service, spec), self.me)
         {
@@ -216,21 +217,21 @@ impl Node {
         now: Now,
     ) {
         let why = format!("this node {reason}");
-        let Some(held) = self.local.held.get_mut(&place) else { return };
+        let Some(held) = self.tasks.slots.get_mut(&place) else { return };
         let begun = held.run.take_if(|run| !run.is_ahead());
         if let Some(run) = begun {
             held.waits_for = Some(run.id());
             held.last = Some(run.status.clone());
-            self.local.stop_run(place, run, now, &why, spec.stop_grace);
+            self.tasks.stop_run(place, run, now, &why, spec.stop_grace);
         } else if held.waits_for.is_none() {
-            self.local.release(place, now, &why, spec.stop_grace);
+            self.tasks.release(place, now, &why, spec.stop_grace);
         }
     }
 
     /// A global job runs on every node that was there when it was executed and that fits.
     fn take_own(&mut self, service: &Service, job: &Job, spec: &ServiceSpec, now: Now) {
         let place = Place { service: service.id, slot: Slot::Node(self.me) };
-        if self.local.held.contains_key(&place) || !job.wants(place.slot) {
+        if self.tasks.slots.contains_key(&place) || !job.wants(place.slot) {
             return;
         }
         let admitted = self.view.members.get(self.me).and_then(|known| known.admission.as_ref());
@@ -239,7 +240,7 @@ impl Node {
         }
         let minority = spec.partition != Partition::Available && !self.view.members.has_majority();
         let waits = self.settling.on() || self.leaving.is_some() || minority;
-        if waits || self.local.is_undecided(place) || !self.knows_what_ended(now) {
+        if waits || self.tasks.is_undecided(place) || !self.knows_what_ended(now) {
             self.look_again(service.id, now.at + LOOK_AGAIN);
             return;
         }
@@ -259,7 +260,7 @@ impl Node {
             return;
         }
         let at = now.at + Millis(self.settings.stagger.0 / 2);
-        if let Some(held) = self.local.held.get_mut(&place) {
+        if let Some(held) = self.tasks.slots.get_mut(&place) {
             held.settles_at = Some(at);
         }
         self.look_again(place.service, at);
@@ -288,8 +289,8 @@ impl Node {
         now: Now,
     ) {
         let is_job = service.job.is_some();
-        let here = self.local.places(service.id).into_iter().filter_map(|place| {
-            let outcome = self.local.held.get(&place)?.outcome.as_ref()?;
+        let here = self.tasks.places(service.id).into_iter().filter_map(|place| {
+            let outcome = self.tasks.slots.get(&place)?.outcome.as_ref()?;
             let counts = is_job || self.ends_service_slot(place, outcome, spec, now);
             (outcome.template == spec.template && counts)
                 .then(|| EndedTask { node: self.me, status: outcome.clone() })
@@ -337,10 +338,10 @@ impl Node {
 
     /// Containers that are kept of earlier executions, in slots that this node does not hold now.
     fn tidy_earlier(&mut self, service: ServiceId, template: TemplateId) {
-        for place in self.local.kept_places(service) {
-            let earlier = self.local.kept.get(&place).is_some_and(|kept| kept.template != template);
-            if earlier && !self.local.held.contains_key(&place) {
-                self.local.tidy_kept(place);
+        for place in self.tasks.kept_places(service) {
+            let earlier = self.tasks.kept.get(&place).is_some_and(|kept| kept.template != template);
+            if earlier && !self.tasks.slots.contains_key(&place) {
+                self.tasks.tidy_kept(place);
             }
         }
     }

@@ -16,7 +16,7 @@ use crate::node::Node;
 use crate::slot::{Place, Slot};
 use crate::slots::reconcile::LOOK_AGAIN;
 use crate::spec::{Mode, ServiceSpec};
-use crate::tasks::held::NO_HOST;
+use crate::tasks::own_slot::NO_HOST;
 use crate::view::View;
 use crate::view::standing::Open;
 use crate::view::to_placement::request;
@@ -37,15 +37,15 @@ impl Node {
         let request = standing.wanted.request.clone();
         let Some(refusal) = misplaced(&self.view.cluster, &request, self.me) else {
             if self.excused.remove(&service.id).is_some() {
-                for place in self.local.places(service.id) {
-                    self.local.remark(place, NO_HOST, false);
+                for place in self.tasks.places(service.id) {
+                    self.tasks.remark(place, NO_HOST, false);
                 }
             }
             return;
         };
         if spec.runs_once() {
-            for place in self.local.places(service.id) {
-                if self.local.held.get(&place).is_some_and(|held| held.outcome.is_none()) {
+            for place in self.tasks.places(service.id) {
+                if self.tasks.slots.get(&place).is_some_and(|held| held.outcome.is_none()) {
                     self.leave_job_slot(place, &refusal.to_string(), spec, now);
                 }
             }
@@ -78,9 +78,9 @@ impl Node {
             }
             let place = Place { service: service.id, slot: Slot::Index(open.index) };
             if self.is_excused(service) {
-                self.local.remark(place, NO_HOST, true);
+                self.tasks.remark(place, NO_HOST, true);
             } else {
-                self.local.release(place, now, &why, spec.stop_grace);
+                self.tasks.release(place, now, &why, spec.stop_grace);
             }
         }
     }
@@ -141,7 +141,7 @@ impl Node {
         let some_fit = cluster.hosts().any(|host| fits(host.id) && belongs(host.id));
         let copies = spec.follows.as_ref().is_some_and(|follows| follows.copies > 0);
         let waits = matches!(refusal, Refusal::Closed(_)) || copies && some_fit;
-        for place in self.local.places(service.id) {
+        for place in self.tasks.places(service.id) {
             let Slot::Index(index) = place.slot else { continue };
             let mut request = wanted.clone();
             request.passed_over.insert((index, self.me));

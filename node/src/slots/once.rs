@@ -46,18 +46,17 @@ impl Node {
         }
         self.record_ends(service, spec, Vec::new(), now);
         let leaving = self.leaving.is_some();
-        for place in self.local.places(service.id) {
-            let Some(held) = self.local.held.get(&place) else { continue };
+        for place in self.tasks.places(service.id) {
+            let Some(own) = self.tasks.slots.get(&place) else { continue };
             if !service.finished.contains(place.slot) {
                 continue;
             }
             // Another node has done the work that is wanted now. What is here is of the work before, and not to be followed by it.
             let is_past = |task: &TaskStatus| task.template != spec.template;
-            if held.outcome.as_ref().is_some_and(|outcome| leaving || is_past(outcome)) {
-                self.local.retire(place);
-            } else if !held.is_taken() || held.run.as_ref().is_some_and(|run| is_past(&run.status))
-            {
-                self.local.release(place, now, "its work is done", spec.stop_grace);
+            if own.outcome.as_ref().is_some_and(|outcome| leaving || is_past(outcome)) {
+                self.tasks.retire(place);
+            } else if !own.is_taken() || own.run.as_ref().is_some_and(|run| is_past(&run.status)) {
+                self.tasks.release(place, now, "its work is done", spec.stop_grace);
             }
         }
     }

@@ -17,7 +17,7 @@ use crate::node::Node;
 use crate::slot::{Claim, Place, Slot};
 use crate::slots::misplaced::is_forbidden;
 use crate::spec::{Mode, Partition, ServiceSpec};
-use crate::tasks::held::{Run, Stage};
+use crate::tasks::own_slot::{Run, Stage};
 use crate::view::standing::{is_wanted, serves, strongest};
 use crate::view::to_placement::request;
 
@@ -52,7 +52,7 @@ impl Node {
             Mode::Global => self.reconcile_global(&service, &spec, now),
             Mode::ReplicatedJob | Mode::GlobalJob => self.reconcile_job(&service, &spec, now),
         }
-        for place in self.local.places(id) {
+        for place in self.tasks.places(id) {
             self.ensure_runs(place, &service, &spec, now);
         }
         self.see_to_volumes(&service, &spec, now);
@@ -66,7 +66,7 @@ impl Node {
     /// No node is to run any of it.
     fn dismiss_all(&mut self, id: ServiceId, now: Now, why: &str) {
         let grace = self.grace(id);
-        for place in self.local.places(id) {
+        for place in self.tasks.places(id) {
             self.dismiss(place, now, why, grace);
         }
         self.release_all(id, now, why);
@@ -74,11 +74,11 @@ impl Node {
 
     fn release_all(&mut self, id: ServiceId, now: Now, why: &str) {
         let grace = self.grace(id);
-        for place in self.local.places(id) {
-            self.local.release(place, now, why, grace);
+        for place in self.tasks.places(id) {
+            self.tasks.release(place, now, why, grace);
         }
-        for place in self.local.kept_places(id) {
-            self.local.tidy_kept(place);
+        for place in self.tasks.kept_places(id) {
+            self.tasks.tidy_kept(place);
         }
     }
 
@@ -89,8 +89,8 @@ impl Node {
         self.view.claims.forget_service(id);
         self.timers.look_again.forget(id);
         // The others keep what it tells of removed services no longer than this node does.
-        if self.local.history.remove(&id).is_some() {
-            self.local.changed.insert(id);
+        if self.tasks.history.remove(&id).is_some() {
+            self.tasks.changed.insert(id);
         }
     }
 
@@ -104,7 +104,7 @@ impl Node {
 
     /// `fenced`: the smaller side of a partition stops its own after a fixed time.
     fn fence(&mut self, id: ServiceId, spec: &ServiceSpec, now: Now) {
-        if spec.partition != Partition::Fenced || self.local.places(id).is_empty() {
+        if spec.partition != Partition::Fenced || self.tasks.places(id).is_empty() {
             return;
         }
         let Some(since) = self.view.minority_since else { return };
@@ -125,7 +125,7 @@ impl Node {
     }
 
     fn reconcile_replicated(&mut self, service: &Service, spec: &ServiceSpec, now: Now) {
-        for place in self.local.places(service.id) {
+        for place in self.tasks.places(service.id) {
             if !is_wanted(spec, place.slot) {
                 self.dismiss(place, now, "not wanted any more: scaled down", spec.stop_grace);
             }
@@ -140,12 +140,12 @@ impl Node {
     /// Drops what somebody else holds better: at once what does not serve yet, and what serves only
     /// when the better one serves too.
     pub(crate) fn give_way(&mut self, id: ServiceId, spec: &ServiceSpec, now: Now) {
-        for place in self.local.places(id) {
+        for place in self.tasks.places(id) {
             let better = self.better_claim(place);
             let (in_vain, no_address) = (self.waits_in_vain(place), self.waits_for_address(place));
-            let Some(held) = self.local.held.get_mut(&place) else { continue };
+            let Some(own) = self.tasks.slots.get_mut(&place) else { continue };
             // The end of a job's slot is worth more than any attempt at it.
-            if spec.mode.is_job() && held.outcome.is_some() {
+            if spec.mode.is_job() && own.outcome.is_some() {
                 continue;
             }
             let Some((node, claim)) = better else {
@@ -153,51 +153,51 @@ impl Node {
                 let live = |(n, _): &&(NodeId, Arc<Claim>)| {
                     *n != self.me && self.view.members.holds_claims(*n)
                 };
-                if held.is_ready() || !self.view.claims.on(place).iter().any(|c| live(&c)) {
-                    held.relieves = None;
+                if own.is_ready() || !self.view.claims.on(place).iter().any(|c| live(&c)) {
+                    own.relieves = None;
                 }
                 continue;
             };
             // What is known of the other may be as old as this node's pause or the other's absence: nothing
             // that serves is stopped for it until it has been asked again.
             let absent_until = self.returned.get(&node).copied().filter(|until| now.at < *until);
-            if held.is_ready() && (self.settling.on() || absent_until.is_some()) {
+            if own.is_ready() && (self.settling.on() || absent_until.is_some()) {
                 if let Some(until) = absent_until {
                     self.look_again(id, until);
                 }
                 continue;
             }
-            if held.relieves == Some(node) && serves(&claim) && !in_vain {
-                if held.failures == 0 && !no_address {
+            if own.relieves == Some(node) && serves(&claim) && !in_vain {
+                if own.failures == 0 && !no_address {
                     continue;
                 }
-                let failures = held.failures;
+                let failures = own.failures;
                 self.takeovers.give_up(place, failures, &self.settings, now.at);
             }
             // Also where it had not begun to serve: two that take it from each other may never get so far.
             self.takeovers.taken(place, now.at);
             let why = format!("its slot is held by {}", self.node_name(node));
-            self.local.release(place, now, &why, spec.stop_grace);
+            self.tasks.release(place, now, &why, spec.stop_grace);
         }
     }
 
     /// This node claimed the slot to relieve another one and has begun nothing yet. Since then what it needs went, a constraint
     /// keeps it from here, or the other one may go on with it: a drain was taken back, say.
     fn waits_in_vain(&self, place: Place) -> bool {
-        let Some(held) = self.local.held.get(&place) else { return false };
-        let Some(other) = held.relieves else { return false };
+        let Some(own) = self.tasks.slots.get(&place) else { return false };
+        let Some(other) = own.relieves else { return false };
         let service = self.view.services.get(place.service);
-        held.runs().all(|run| run.stage == Stage::Queued)
+        own.runs().all(|run| run.stage == Stage::Queued)
             && (!self.has_what_it_needs(place.service)
                 || service.is_some_and(|service| is_forbidden(&self.view, service, self.me))
-                || held.rescues && !self.must_let_go(place.service, other))
+                || own.rescues && !self.must_let_go(place.service, other))
     }
 
     /// It was claimed to relieve another node, and there is no address left for it here: that is tried again later, and less
     /// and less often, as what failed.
     fn waits_for_address(&self, place: Place) -> bool {
-        let held = self.local.held.get(&place).filter(|held| held.relieves.is_some());
-        held.and_then(|held| held.run.as_ref())
+        let own = self.tasks.slots.get(&place).filter(|own| own.relieves.is_some());
+        own.and_then(|own| own.run.as_ref())
             .is_some_and(|run| run.stage == Stage::Queued && self.has_no_address_for(&run.recipe))
     }
 
@@ -210,7 +210,7 @@ impl Node {
             holders.filter(|(n, _)| *n != self.me && self.view.members.holds_claims(*n))
         };
         others().next()?;
-        let mine = self.local.held.get(&place).and_then(|held| held.claim(place.slot));
+        let mine = self.tasks.slots.get(&place).and_then(|own| own.claim(place.slot));
         let claims = others().map(|(node, claim)| (*node, claim.as_ref()));
         let claims = claims.chain(mine.as_ref().map(|claim| (self.me, claim)));
         let writer = self.view.standing(place.service).and_then(|standing| standing.writer(index));
@@ -221,22 +221,22 @@ impl Node {
     fn reconcile_global(&mut self, service: &Service, spec: &ServiceSpec, now: Now) {
         let id = service.id;
         let mine = Place { service: id, slot: Slot::Node(self.me) };
-        for place in self.local.places(id) {
+        for place in self.tasks.places(id) {
             if place != mine {
-                self.local.release(place, now, "not wanted any more", spec.stop_grace);
+                self.tasks.release(place, now, "not wanted any more", spec.stop_grace);
             }
         }
         self.review_ends(service, spec, now);
         let request = request(id, spec);
-        if let Some(held) = self.local.held.get(&mine) {
-            let over = held.outcome.as_ref().is_some_and(|end| spec.restart.is_final(end.state));
+        if let Some(own) = self.tasks.slots.get(&mine) {
+            let over = own.outcome.as_ref().is_some_and(|end| spec.restart.is_final(end.state));
             if let Some(reason) = misplaced(&self.view.cluster, &request, self.me).filter(|_| !over)
             {
-                self.local.release(mine, now, &format!("this node {reason}"), spec.stop_grace);
+                self.tasks.release(mine, now, &format!("this node {reason}"), spec.stop_grace);
             }
         } else if service.finished.contains(mine.slot) {
             // Once, whatever has become of its container.
-        } else if !self.may_start_global(spec) || self.local.is_undecided(mine) {
+        } else if !self.may_start_global(spec) || self.tasks.is_undecided(mine) {
             self.look_again(id, now.at + LOOK_AGAIN);
         } else if placement::eligible(&self.view.cluster, &request, self.me).is_ok()
             && self.has_room(mine, spec)
@@ -255,8 +255,8 @@ impl Node {
     fn ensure_runs(&mut self, place: Place, service: &Service, spec: &ServiceSpec, now: Now) {
         let permitted =
             service.rollout.as_ref().is_some_and(|r| r.permits(spec.template, place.slot));
-        let Some(held) = self.local.held.get_mut(&place) else { return };
-        if let Some(outcome) = &held.outcome {
+        let Some(own) = self.tasks.slots.get_mut(&place) else { return };
+        if let Some(outcome) = &own.outcome {
             // By another restart policy than the one that it ended under it may be followed by another attempt.
             let restart = spec.restart;
             let stands =
@@ -265,12 +265,12 @@ impl Node {
             if !anew {
                 return;
             }
-            held.outcome = None;
-            held.failures = 0;
+            own.outcome = None;
+            own.failures = 0;
         }
-        if let Some(run) = &held.run {
-            if run.stage == Stage::Queued && now.at < held.not_before {
-                self.timers.look_again.no_later_than(place.service, held.not_before);
+        if let Some(run) = &own.run {
+            if run.stage == Stage::Queued && now.at < own.not_before {
+                self.timers.look_again.no_later_than(place.service, own.not_before);
             }
             if self.readdress(place, service, spec, now) {
                 return;
@@ -278,21 +278,21 @@ impl Node {
             self.replace_outdated(place, service, spec, permitted, now);
             return;
         }
-        if let Some(next) = held.next.take_if(|next| next.recipe.template == spec.template) {
+        if let Some(next) = own.next.take_if(|next| next.recipe.template == spec.template) {
             // The old task ended by itself while its successor was being made.
             let stage = if next.is_ahead() { Stage::Queued } else { next.stage };
-            held.run = Some(Run { stage, ..next });
-            self.local.changed.insert(place.service);
+            own.run = Some(Run { stage, ..next });
+            self.tasks.changed.insert(place.service);
             return;
         }
-        if held.last.as_ref().is_some_and(|last| last.template != spec.template) {
+        if own.last.as_ref().is_some_and(|last| last.template != spec.template) {
             // `last` stays until there is a new attempt: without either the slot would have no claim, its
             // steward would count it as done, and somebody else would take it.
-            held.failures = 0;
-            held.failed_at.clear();
-            held.not_before = now.at;
+            own.failures = 0;
+            own.failed_at.clear();
+            own.not_before = now.at;
         }
-        if held.waits_for.is_some() || now.at < held.not_before {
+        if own.waits_for.is_some() || now.at < own.not_before {
             return;
         }
         let minority = spec.partition != Partition::Available && !self.view.members.has_majority();
@@ -302,8 +302,8 @@ impl Node {
         let forbidden = is_forbidden(&self.view, service, self.me);
         let elsewhere = self.may_run_elsewhere(place, now);
         if self.settling.on() || minority || unknown || forbidden || elsewhere {
-            if let Some(held) = self.local.held.get_mut(&place) {
-                held.not_before = now.at + LOOK_AGAIN;
+            if let Some(own) = self.tasks.slots.get_mut(&place) {
+                own.not_before = now.at + LOOK_AGAIN;
             }
             return;
         }
@@ -311,18 +311,18 @@ impl Node {
             return;
         }
         let restated =
-            self.local.held.get_mut(&place).map(|held| std::mem::take(&mut held.restated));
+            self.tasks.slots.get_mut(&place).map(|own| std::mem::take(&mut own.restated));
         if restated == Some(true) {
             self.claim(place, None, now);
         }
-        self.local.attempt(place, service, now, &mut self.rng, false);
+        self.tasks.attempt(place, service, now, &mut self.rng, false);
     }
 
     /// What had ended, or was being stopped, when this process found it: the slot may have been given to another
     /// node since, and some node has not said yet what it runs. As for what looks like an orphan, see
     /// [`Node::take_open`].
     pub(crate) fn may_run_elsewhere(&self, place: Place, now: Now) -> bool {
-        let restated = self.local.held.get(&place).is_some_and(|held| held.restated);
+        let restated = self.tasks.slots.get(&place).is_some_and(|own| own.restated);
         let shared = matches!(place.slot, Slot::Index(_));
         restated && shared && self.view.members.unheard(self.me, now.at).next().is_some()
     }
@@ -334,12 +334,12 @@ impl Node {
             return false;
         }
         if self.will_have_room(place, spec) {
-            if let Some(held) = self.local.held.get_mut(&place) {
-                held.not_before = now.at + LOOK_AGAIN;
+            if let Some(own) = self.tasks.slots.get_mut(&place) {
+                own.not_before = now.at + LOOK_AGAIN;
             }
             return true;
         }
-        self.local.release(place, now, "this node has no room for it", spec.stop_grace);
+        self.tasks.release(place, now, "this node has no room for it", spec.stop_grace);
         self.dirty.insert(place.service);
         true
     }
@@ -347,9 +347,9 @@ impl Node {
     /// A slot that fails here again and again, or whose node is draining, goes back to the others if
     /// one of them could run it.
     fn gives_up(&mut self, place: Place, spec: &ServiceSpec, now: Now) -> bool {
-        let Some(held) = self.local.held.get(&place) else { return false };
+        let Some(own) = self.tasks.slots.get(&place) else { return false };
         let draining = self.view.members.state(self.me) == Some(MemberState::Draining);
-        let failures = held.failures;
+        let failures = own.failures;
         // Every `give_up_after` failures, so that a crash loop goes round rather than back and forth.
         // Where the attempts of a job are counted, they are counted in one place. What writes data stays with it.
         let counted = spec.mode.is_job() && spec.restart.max_attempts > 0 || spec.follows.is_some();
@@ -364,7 +364,7 @@ impl Node {
         let why =
             if draining { "this node is draining" } else { "it failed here too often in a row" };
         self.takeovers.give_up(place, failures + 1, &self.settings, now.at);
-        self.local.release(place, now, why, spec.stop_grace);
+        self.tasks.release(place, now, why, spec.stop_grace);
         self.dirty.insert(place.service);
         true
     }

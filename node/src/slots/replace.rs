@@ -10,7 +10,7 @@ use crate::node::Node;
 use crate::slot::Place;
 use crate::slots::reconcile::LOOK_AGAIN;
 use crate::spec::{Partition, ServiceSpec, reservation_of};
-use crate::tasks::held::{NO_ROOM, Run, Stage};
+use crate::tasks::own_slot::{NO_ROOM, Run, Stage};
 
 /// How soon it is looked again whether some host has room for an update.
 const ROOM_AGAIN: Millis = Millis(5_000);
@@ -25,29 +25,29 @@ impl Node {
         spec: &ServiceSpec,
         now: Now,
     ) -> bool {
-        let Some(held) = self.local.held.get(&place) else { return false };
-        let Some(run) = held.run.as_ref().filter(|_| held.next.is_none()) else { return false };
+        let Some(own) = self.tasks.slots.get(&place) else { return false };
+        let Some(run) = own.run.as_ref().filter(|_| own.next.is_none()) else { return false };
         // The work of a job is not begun anew for it.
         let Some(trouble) = self.trouble(&run.addresses).filter(|_| !spec.mode.is_job()) else {
             return false;
         };
-        if now.at < held.not_before {
+        if now.at < own.not_before {
             return true;
         }
         let beside = spec.host_ports.iter().all(|port| port.published == 0);
         if trouble == Trouble::Lost && beside && !run.is_ahead() {
-            self.local.attempt(place, service, now, &mut self.rng, true);
+            self.tasks.attempt(place, service, now, &mut self.rng, true);
             return true;
         }
-        let Some(held) = self.local.held.get_mut(&place) else { return false };
-        let Some(run) = held.run.take() else { return false };
-        held.unready_since = now.at;
+        let Some(own) = self.tasks.slots.get_mut(&place) else { return false };
+        let Some(run) = own.run.take() else { return false };
+        own.unready_since = now.at;
         if !run.is_ahead() {
-            held.waits_for = Some(run.id());
-            held.last = Some(run.status.clone());
+            own.waits_for = Some(run.id());
+            own.last = Some(run.status.clone());
         }
         let why = "its address is used by another node too";
-        self.local.stop_run(place, run, now, why, spec.stop_grace);
+        self.tasks.stop_run(place, run, now, why, spec.stop_grace);
         self.dirty.insert(place.service);
         true
     }
@@ -55,10 +55,10 @@ impl Node {
     /// What the service asks for since its update may be more than is left here beside all else: another node takes the slot
     /// then. Where none can, the old task runs on, and says why.
     fn has_no_room_for_new(&mut self, place: Place, spec: &ServiceSpec, now: Now) -> bool {
-        let Some(held) = self.local.held.get(&place).filter(|held| held.next.is_none()) else {
+        let Some(own) = self.tasks.slots.get(&place).filter(|own| own.next.is_none()) else {
             return false;
         };
-        let Some(run) = &held.run else { return false };
+        let Some(run) = &own.run else { return false };
         let mut asks = spec.clone();
         // Where more runs already than the node says that it holds, what asks for no more than before is not to blame.
         let before = reservation_of(&run.recipe.template_json);
@@ -75,7 +75,7 @@ impl Node {
             return true;
         }
         if begun && !self.others_could_run(place, spec) {
-            self.local.remark(place, NO_ROOM, true);
+            self.tasks.remark(place, NO_ROOM, true);
             self.look_again(place.service, now.at + ROOM_AGAIN);
             return true;
         }
@@ -84,7 +84,7 @@ impl Node {
             // It stops before it begins elsewhere, for both write the same data.
             self.leave_job_slot(place, reason, spec, now);
         } else {
-            self.local.release(place, now, &format!("this node {reason}"), spec.stop_grace);
+            self.tasks.release(place, now, &format!("this node {reason}"), spec.stop_grace);
         }
         self.dirty.insert(place.service);
         true
@@ -99,14 +99,14 @@ impl Node {
         permitted: bool,
         now: Now,
     ) {
-        let Some(held) = self.local.held.get_mut(&place) else { return };
+        let Some(own) = self.tasks.slots.get_mut(&place) else { return };
         let outdated = |run: &Run| run.recipe.template != spec.template;
-        if let Some(next) = held.next.take_if(|next| outdated(next)) {
-            self.local.stop_run(place, next, now, "overtaken by a newer update", spec.stop_grace);
+        if let Some(next) = own.next.take_if(|next| outdated(next)) {
+            self.tasks.stop_run(place, next, now, "overtaken by a newer update", spec.stop_grace);
         }
-        let Some(held) = self.local.held.get_mut(&place) else { return };
-        if !permitted || !held.run.as_ref().is_some_and(outdated) {
-            self.local.remark(place, NO_ROOM, false);
+        let Some(own) = self.tasks.slots.get_mut(&place) else { return };
+        if !permitted || !own.run.as_ref().is_some_and(outdated) {
+            self.tasks.remark(place, NO_ROOM, false);
             return;
         }
         // Where it may not be started anew it is not stopped for something new either.
@@ -116,49 +116,48 @@ impl Node {
         if self.has_no_room_for_new(place, spec, now) {
             return;
         }
-        let Some(held) = self.local.held.get_mut(&place) else { return };
-        let back = service.rollout.as_ref().is_some_and(|r| r.state.name().starts_with("rollback"));
+        let Some(own) = self.tasks.slots.get_mut(&place) else { return };
+        let back = service.rollout.as_ref().is_some_and(|r| r.state.is_back());
         let config = if back { spec.rollback } else { spec.update };
         let beside = config.start_first && spec.host_ports.iter().all(|p| p.published == 0);
-        let runs = held.run.as_ref().is_some_and(|run| !run.is_ahead());
+        let runs = own.run.as_ref().is_some_and(|run| !run.is_ahead());
         if runs {
             // Failures of the old template neither delay the first attempt of the new nor count against it.
-            let failed_before = held.last.as_ref().is_some_and(|l| l.template == spec.template);
-            if held.next.is_none() && !failed_before {
-                held.failures = 0;
-                held.failed_at.clear();
-                held.not_before = now.at;
+            let failed_before = own.last.as_ref().is_some_and(|l| l.template == spec.template);
+            if own.next.is_none() && !failed_before {
+                own.failures = 0;
+                own.failed_at.clear();
+                own.not_before = now.at;
             }
-            if held.next.is_none() && now.at >= held.not_before && (beside || self.local.engine_ok)
-            {
-                self.local.attempt(place, service, now, &mut self.rng, true);
+            if own.next.is_none() && now.at >= own.not_before && (beside || self.tasks.engine_ok) {
+                self.tasks.attempt(place, service, now, &mut self.rng, true);
                 if !beside {
-                    self.local.prepare(place, service, now);
+                    self.tasks.prepare(place, service, now);
                 }
             }
         }
-        let Some(held) = self.local.held.get_mut(&place) else { return };
+        let Some(own) = self.tasks.slots.get_mut(&place) else { return };
         if beside && runs {
             // The spec may have turned from stop-first meanwhile.
-            if let Some(next) = held.next.as_mut().filter(|next| next.is_ahead()) {
+            if let Some(next) = own.next.as_mut().filter(|next| next.is_ahead()) {
                 next.stage = Stage::Queued;
             }
             return;
         }
         // Stop-first: not before what the new one needs is here. What was never started is replaced at once.
-        let prepared = held.next.as_ref().is_some_and(|next| next.stage == Stage::Prepared);
+        let prepared = own.next.as_ref().is_some_and(|next| next.stage == Stage::Prepared);
         if runs && !prepared {
             return;
         }
-        let Some(run) = held.run.take() else { return };
-        held.failures = 0;
-        held.unready_since = now.at;
+        let Some(run) = own.run.take() else { return };
+        own.failures = 0;
+        own.unready_since = now.at;
         if runs {
-            held.waits_for = Some(run.id());
-            held.last = Some(run.status.clone());
+            own.waits_for = Some(run.id());
+            own.last = Some(run.status.clone());
         }
-        held.run = held.next.take().map(|next| Run { stage: Stage::Queued, ..next });
-        self.local.stop_run(place, run, now, "replaced by a newer task", spec.stop_grace);
+        own.run = own.next.take().map(|next| Run { stage: Stage::Queued, ..next });
+        self.tasks.stop_run(place, run, now, "replaced by a newer task", spec.stop_grace);
         self.dirty.insert(place.service);
     }
 }

@@ -238,7 +238,7 @@ impl Node {
         node: NodeId,
     ) -> Option<&TaskStatus> {
         let told = if node == self.me {
-            self.local.history.get(&service)
+            self.tasks.history.get(&service)
         } else {
             self.view.histories.get(&(service, node))
         };

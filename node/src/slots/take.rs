@@ -17,7 +17,7 @@ use crate::slot::{Epoch, Place, Slot};
 use crate::slots::reconcile::LOOK_AGAIN;
 use crate::spec::files::Reference;
 use crate::spec::{Partition, ServiceSpec};
-use crate::tasks::held::Held;
+use crate::tasks::own_slot::OwnSlot;
 use crate::view::losses::braked;
 use crate::view::standing::Open;
 
@@ -31,7 +31,9 @@ impl Node {
             return;
         }
         let unknown = spec.runs_once() && !self.knows_what_ended(now);
-        if unknown || self.hears_of_change(id) || self.may_take_over(service, spec, now.at).is_err()
+        if unknown
+            || self.is_being_changed(id)
+            || self.may_take_over(service, spec, now.at).is_err()
         {
             self.look_again(id, now.at + LOOK_AGAIN);
             return;
@@ -50,7 +52,7 @@ impl Node {
                 continue;
             }
             // What it has claimed and the view has not heard of yet.
-            if self.local.held.contains_key(&place) {
+            if self.tasks.slots.contains_key(&place) {
                 continue;
             }
             let Some(choices) = mine.get(&slot.index) else { continue };
@@ -65,7 +67,7 @@ impl Node {
             let busy =
                 slot.relieves.is_some() && self.reliefs_under_way() >= self.settings.max_starting;
             let in_vain = slot.relieves.is_some() && !self.has_what_it_needs(id);
-            if busy || in_vain || self.local.is_undecided(place) || !self.has_room(place, spec) {
+            if busy || in_vain || self.tasks.is_undecided(place) || !self.has_room(place, spec) {
                 self.look_again(id, now.at + LOOK_AGAIN);
                 continue;
             }
@@ -81,7 +83,7 @@ impl Node {
 
     /// A record about the service is on its way to the disk. It may say that the slots are not wanted any more, which is why
     /// nobody holds them.
-    fn hears_of_change(&self, id: ServiceId) -> bool {
+    fn is_being_changed(&self, id: ServiceId) -> bool {
         let about = |kind| self.writes.hold(kind, &(id.0..=id.0));
         about(Kind::Service) || about(Kind::Scale)
     }
@@ -119,13 +121,13 @@ impl Node {
         };
         files.iter().all(|file| self.view.assets.get(file.kind, file.id).is_some())
             && spec.networks.iter().all(|attachment| usable(attachment.network))
-            && !(on_networks && self.profile.runtime == "process")
+            && (!on_networks || self.profile.has_networks())
     }
 
     /// This node's own last word, on its exact load beside this place: what it claimed a moment ago is in it,
     /// whatever the view has heard, and so is what is still being stopped.
     pub(crate) fn has_room(&self, place: Place, spec: &ServiceSpec) -> bool {
-        let leaving = self.local.leaving.values().map(|leaving| leaving.place);
+        let leaving = self.tasks.stopping.values().map(|task| task.place);
         let others = self.occupied().chain(leaving);
         self.fits_beside(others.filter(|other| *other != place).collect(), place, spec)
     }
@@ -164,38 +166,38 @@ impl Node {
 
     /// The slots held here that take room: those whose work is done for good take none.
     pub(crate) fn occupied(&self) -> impl Iterator<Item = Place> + '_ {
-        let ended = |place: &Place, held: &Held| {
-            held.outcome.as_ref().is_some_and(|end| {
+        let ended = |place: &Place, own: &OwnSlot| {
+            own.outcome.as_ref().is_some_and(|end| {
                 let spec = self.view.services.get(place.service).and_then(Service::active);
                 spec.is_some_and(|s| s.mode.is_job() || s.restart.is_final(end.state))
             })
         };
-        self.local
-            .held
+        self.tasks
+            .slots
             .iter()
-            .filter(move |(place, held)| !ended(place, held))
+            .filter(move |(place, own)| !ended(place, own))
             .map(|(place, _)| *place)
     }
 
     pub(crate) fn reliefs_under_way(&self) -> usize {
-        self.local.held.values().filter(|h| h.relieves.is_some() && !h.is_ready()).count()
+        self.tasks.slots.values().filter(|h| h.relieves.is_some() && !h.is_ready()).count()
     }
 
     pub(crate) fn claim(&mut self, place: Place, relieves: Option<NodeId>, now: Now) {
         let wall = self.wall(now);
         let drawn = self.clock.rise(wall);
         let epoch = Epoch(drawn.max(self.view.claims.highest(place).0 + 1));
-        self.local.hold(place, epoch, now.at, relieves);
+        self.tasks.hold(place, epoch, now.at, relieves);
         let rescues = relieves.is_some_and(|node| self.must_let_go(place.service, node));
-        if let Some(held) = self.local.held.get_mut(&place) {
-            held.rescues = rescues;
+        if let Some(own) = self.tasks.slots.get_mut(&place) {
+            own.rescues = rescues;
         }
         // Beside one that serves it is tried in earnest: what failed before must not end it before it begins.
         if relieves.is_none()
             && let Some(failures) = self.takeovers.failures_before(place, now.at)
-            && let Some(held) = self.local.held.get_mut(&place)
+            && let Some(own) = self.tasks.slots.get_mut(&place)
         {
-            held.failures = failures;
+            own.failures = failures;
         }
     }
 

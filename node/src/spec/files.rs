@@ -14,6 +14,8 @@ use std::sync::Arc;
 use membership::id::AssetId;
 use serde_json::Value;
 
+use crate::spec::{SpecError, wrong};
+
 /// The largest secret that is taken, in bytes, and one more: Swarm's limit.
 pub const SECRET_LIMIT: usize = 500 * 1024;
 /// The largest config that is taken, in bytes, and one more: Swarm's limit.
@@ -92,7 +94,7 @@ impl Reference {
     ///
     /// # Errors
     /// What is wrong with one of them, in Swarm's words where it has them.
-    pub(crate) fn all(template: &Value) -> Result<Vec<Self>, String> {
+    pub(crate) fn all(template: &Value) -> Result<Vec<Self>, SpecError> {
         let container = template.get("ContainerSpec").unwrap_or(&Value::Null);
         let mut all = Vec::new();
         let mut paths: BTreeMap<String, String> = BTreeMap::new();
@@ -101,15 +103,22 @@ impl Reference {
             (AssetKind::Config, "Configs", "ConfigID", "ConfigName"),
         ] {
             for item in container.get(list).and_then(Value::as_array).into_iter().flatten() {
-                let reference = Self::read(kind, item, id, name)?;
+                if !item["Runtime"].is_null() {
+                    return Err(SpecError::Unsupported(format!(
+                        "{} {}: a runtime target is not supported: it exists for credential specs on Windows hosts; give it a File target",
+                        kind.name(),
+                        item[name].as_str().unwrap_or_default()
+                    )));
+                }
+                let reference = Self::read(kind, item, id, name).map_err(wrong)?;
                 let path = reference.path();
                 if let Some(other) = paths.insert(path, reference.name.clone()) {
-                    return Err(format!(
+                    return Err(wrong(format!(
                         "{} references '{other}' and '{}' have a conflicting target: '{}'",
                         kind.name(),
                         reference.name,
                         reference.target
-                    ));
+                    )));
                 }
                 all.push(reference);
             }
@@ -121,11 +130,6 @@ impl Reference {
         let word = kind.name();
         let text = |field: &str| item.get(field).and_then(Value::as_str).unwrap_or_default();
         let name = text(name).to_owned();
-        if item.get("Runtime").is_some_and(|runtime| !runtime.is_null()) {
-            return Err(format!(
-                "{word} {name}: a runtime target is not supported: it exists for credential specs on Windows hosts; give it a File target"
-            ));
-        }
         let id = text(id)
             .parse()
             .map_err(|_| format!("malformed {word} reference: {word} '{name}' has no id"))?;
@@ -264,7 +268,7 @@ mod tests {
                 "config references 'a' and 'b' have a conflicting target: 'x'",
             ),
         ] {
-            let error = Reference::all(&template(container)).unwrap_err();
+            let error = Reference::all(&template(container)).unwrap_err().to_string();
             assert!(error.contains(says), "{error}");
         }
     }

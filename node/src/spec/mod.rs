@@ -38,11 +38,17 @@ pub const MAX_REPLICAS: u64 = 1_000_000;
 pub const MAX_JOB_SLOTS: u64 = 100_000;
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct SpecError(pub String);
+pub enum SpecError {
+    /// No orchestrator could run it.
+    #[error("{0}")]
+    Invalid(String),
+    /// Swarm has it, and shoal does not.
+    #[error("{0}")]
+    Unsupported(String),
+}
 
 pub(crate) fn wrong(text: impl Into<String>) -> SpecError {
-    SpecError(text.into())
+    SpecError::Invalid(text.into())
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -194,8 +194,8 @@ pub(crate) fn ports(spec: &Value) -> Result<Ports, SpecError> {
         match raw.publish_mode.as_deref() {
             Some("host") => ports.host.push(port),
             None | Some("" | "ingress") if protocol == Protocol::Sctp => {
-                return Err(wrong(
-                    "EndpointSpec.Ports: publishing an sctp port on every node is not supported: publish it with mode=host",
+                return Err(SpecError::Unsupported(
+                    "EndpointSpec.Ports: publishing an sctp port on every node is not supported: publish it with mode=host".to_owned(),
                 ));
             }
             None | Some("" | "ingress") => ports.ingress.push(port),

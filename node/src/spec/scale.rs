@@ -254,12 +254,13 @@ mod tests {
             labels[label] = json!(text);
             let error = read(labels, Value::Null).unwrap_err();
             assert!(
-                error.0.starts_with(&format!("label {label}: ")) && error.0.contains(text),
+                error.to_string().starts_with(&format!("label {label}: "))
+                    && error.to_string().contains(text),
                 "{error}"
             );
         }
         let global =
             asked(&json!({ "Labels": { "shoal.scale": "1..2" } }), &Value::Null, Mode::Global);
-        assert!(global.unwrap_err().0.contains("replicated"));
+        assert!(global.unwrap_err().to_string().contains("replicated"));
     }
 }

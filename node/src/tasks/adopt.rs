@@ -16,17 +16,17 @@ use membership::time::{Instant, Now};
 use crate::desired::services::{Service, Services};
 use crate::io::runtime::{ContainerHealth, ContainerState, Found};
 use crate::slot::{Place, TaskState, TaskStatus};
-use crate::tasks::Local;
+use crate::tasks::Tasks;
 use crate::tasks::containers::grace_of;
-use crate::tasks::held::{Held, Kept, Leaving, Run, Stage};
+use crate::tasks::own_slot::{KeptContainer, OwnSlot, Run, Stage, Stopping};
 use crate::tasks::start::Recipe;
 
-impl Local {
+impl Tasks {
     /// The engine answers (again): everything may have changed meanwhile.
     pub(crate) fn engine_back(&mut self, at: Instant) {
         self.engine_ok = true;
-        for leaving in self.leaving.values_mut().filter(|l| l.is_waiting()) {
-            leaving.decide_again = true;
+        for stopping in self.stopping.values_mut().filter(|l| l.is_waiting()) {
+            stopping.decide_again = true;
         }
         self.look_anew(at);
     }
@@ -48,9 +48,9 @@ impl Local {
     ) {
         let present: BTreeSet<TaskId> = found.iter().map(|f| f.task).collect();
         let lost: Vec<TaskId> = self
-            .held
+            .slots
             .values()
-            .flat_map(Held::runs)
+            .flat_map(OwnSlot::runs)
             .filter(|run| matches!(run.stage, Stage::Warming | Stage::Ready) && run.since < asked)
             .map(Run::id)
             .filter(|task| !present.contains(task))
@@ -59,9 +59,9 @@ impl Local {
             self.removed(task, services, now);
         }
         let vanished: Vec<TaskId> = self
-            .leaving
+            .stopping
             .iter()
-            .filter(|(task, leaving)| leaving.decide_again && !present.contains(task))
+            .filter(|(task, stopping)| stopping.decide_again && !present.contains(task))
             .map(|(task, _)| *task)
             .collect();
         for task in vanished {
@@ -95,9 +95,13 @@ impl Local {
             Some(since) if asked < since => self.list(now.at),
             Some(_) => {
                 self.look_since = None;
-                let waiting = |held: &Held| held.next.as_ref().is_some_and(Run::is_ready);
-                let places: Vec<Place> =
-                    self.held.iter().filter(|(_, h)| waiting(h)).map(|(place, _)| *place).collect();
+                let waiting = |own: &OwnSlot| own.next.as_ref().is_some_and(Run::is_ready);
+                let places: Vec<Place> = self
+                    .slots
+                    .iter()
+                    .filter(|(_, h)| waiting(h))
+                    .map(|(place, _)| *place)
+                    .collect();
                 for place in places {
                     self.settle_start_first(place, services, now);
                 }
@@ -114,7 +118,7 @@ impl Local {
             return;
         }
         let wanted = services.get(found.service).filter(|s| s.active().is_some());
-        let taken = self.held.get(&place).is_some_and(Held::is_taken);
+        let taken = self.slots.get(&place).is_some_and(OwnSlot::is_taken);
         // The work that is wanted now is done, and this is of the work before: no reason to begin either again.
         let is_past = wanted.is_some_and(|service| {
             let outdated = service.active().is_some_and(|spec| spec.template != found.template);
@@ -164,10 +168,10 @@ impl Local {
                 self.adopt(place, found, service, now);
                 self.exited(place, found, code, out_of_memory, services, now);
                 // It ended while nobody looked (most likely with its host): that is no crash loop.
-                if let Some(held) = self.held.get_mut(&place) {
-                    held.failures = 0;
-                    held.not_before = now.at;
-                    held.restated = true;
+                if let Some(own) = self.slots.get_mut(&place) {
+                    own.failures = 0;
+                    own.not_before = now.at;
+                    own.restated = true;
                 }
             }
             (_, ContainerState::Exited { .. }) => {
@@ -185,8 +189,8 @@ impl Local {
 
     /// The slot was held under this epoch once: what is claimed now must not be older.
     fn raise_epoch(&mut self, place: Place, found: &Found) {
-        if let Some(held) = self.held.get_mut(&place).filter(|held| held.epoch < found.epoch) {
-            held.epoch = found.epoch;
+        if let Some(own) = self.slots.get_mut(&place).filter(|own| own.epoch < found.epoch) {
+            own.epoch = found.epoch;
             self.changed.insert(place.service);
         }
     }
@@ -208,9 +212,9 @@ impl Local {
             addresses: found.addresses.clone(),
             remark: None,
         };
-        if let Some(held) = self.held.get_mut(&place) {
-            held.run = Some(run);
-            held.waits_for.take_if(|task| *task == found.task);
+        if let Some(own) = self.slots.get_mut(&place) {
+            own.run = Some(run);
+            own.waits_for.take_if(|task| *task == found.task);
         }
     }
 
@@ -218,41 +222,41 @@ impl Local {
     /// slot stays claimed, as not ready, and whoever has a better claim takes it.
     fn restate(&mut self, place: Place, found: &Found, now: Now) {
         self.hold(place, found.epoch, now.at, None);
-        if let Some(held) = self.held.get_mut(&place) {
-            held.last = Some(status_of(found, TaskState::Shutdown, "being stopped", now));
-            held.waits_for = Some(found.task);
-            held.restated = true;
+        if let Some(own) = self.slots.get_mut(&place) {
+            own.last = Some(status_of(found, TaskState::Shutdown, "being stopped", now));
+            own.waits_for = Some(found.task);
+            own.restated = true;
         }
     }
 
     /// A container that should not be there any more is stopped and removed.
     pub(crate) fn send_off(&mut self, place: Place, found: &Found, services: &Services, now: Now) {
         let status = status_of(found, TaskState::Shutdown, "left over", now);
-        let leaving = Leaving::new(place, status, grace_of(services, place), now.at);
+        let stopping = Stopping::new(place, status, grace_of(services, place), now.at);
         let addresses = found.addresses.clone();
-        self.send_out(Leaving { addresses, ..leaving }, now.at);
+        self.send_out(Stopping { addresses, ..stopping }, now.at);
     }
 
     /// Whether a container of the slot may yet be taken back. It would come with the epoch on its label, which must not be
     /// below that of the claim: a restart finds nothing but the label. So the slot is not claimed anew before.
     pub(crate) fn is_undecided(&self, place: Place) -> bool {
-        self.leaving.values().any(|leaving| leaving.decide_again && leaving.place == place)
+        self.stopping.values().any(|stopping| stopping.decide_again && stopping.place == place)
     }
 
     /// A stop that could not be carried out when it was decided. What still runs, was not begun to be
     /// stopped, and fills a slot that has nothing else here, is taken back; the next pass decides about
     /// it as about everything that is held. The rest is stopped now.
     pub(crate) fn decide_again(&mut self, found: &Found, services: &Services, now: Now) {
-        let Some(leaving) = self.leaving.get_mut(&found.task) else { return };
-        leaving.decide_again = false;
-        leaving.status.container.get_or_insert_with(|| found.container.clone());
-        let place = leaving.place;
+        let Some(stopping) = self.stopping.get_mut(&found.task) else { return };
+        stopping.decide_again = false;
+        stopping.status.container.get_or_insert_with(|| found.container.clone());
+        let place = stopping.place;
         let wanted = services.get(place.service).is_some_and(|s| s.active().is_some());
-        let taken = self.held.get(&place).is_some_and(Held::is_taken);
+        let taken = self.slots.get(&place).is_some_and(OwnSlot::is_taken);
         let healthy = matches!(found.state, ContainerState::Running { health } if health != ContainerHealth::Unhealthy);
         let failed = self.gone.contains_key(&found.task);
         if wanted && !taken && healthy && !failed && !found.stopping {
-            self.leaving.remove(&found.task);
+            self.stopping.remove(&found.task);
             self.unknown(found, services, now);
         } else {
             self.push_stops(now.at);
@@ -260,8 +264,8 @@ impl Local {
     }
 }
 
-fn kept_of(found: &Found) -> Kept {
-    Kept {
+fn kept_of(found: &Found) -> KeptContainer {
+    KeptContainer {
         task: found.task,
         template: found.template,
         container: found.container.clone(),

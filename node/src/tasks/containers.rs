@@ -15,8 +15,8 @@ use crate::io::runtime::{
 };
 use crate::slot::{Place, TaskState, short_text};
 use crate::spec::{Restart, RestartCondition};
-use crate::tasks::held::{Leaving, Run, Stage};
-use crate::tasks::{Doing, End, Local};
+use crate::tasks::own_slot::{Run, Stage, Stopping};
+use crate::tasks::{Doing, End, Tasks};
 
 /// How long a stop that failed waits before it is tried again.
 const STOP_RETRY: Millis = Millis(3_000);
@@ -32,7 +32,7 @@ pub(crate) fn restart_of(services: &Services, place: Place) -> Restart {
     services.get(place.service).and_then(Service::active).map_or(NO_RESTART, |spec| spec.restart)
 }
 
-impl Local {
+impl Tasks {
     /// An action came back.
     pub(crate) fn done(
         &mut self,
@@ -86,11 +86,11 @@ impl Local {
     }
 
     fn started(&mut self, task: TaskId, found: &Found, services: &Services, now: Now) {
-        if let Some(leaving) = self.leaving.get_mut(&task) {
+        if let Some(stopping) = self.stopping.get_mut(&task) {
             // It was given up while it was being started.
-            leaving.starting = false;
-            leaving.status.container = Some(found.container.clone());
-            leaving.retry_at = now.at;
+            stopping.starting = false;
+            stopping.status.container = Some(found.container.clone());
+            stopping.retry_at = now.at;
             self.push_stops(now.at);
             return;
         }
@@ -106,10 +106,10 @@ impl Local {
         services: &Services,
         now: Now,
     ) {
-        if let Some(leaving) = self.leaving.get_mut(&task) {
+        if let Some(stopping) = self.stopping.get_mut(&task) {
             // Nothing runs, but a container may have been created: the stop finds it by name.
-            leaving.starting = false;
-            leaving.retry_at = now.at;
+            stopping.starting = false;
+            stopping.retry_at = now.at;
             self.push_stops(now.at);
             return;
         }
@@ -121,8 +121,8 @@ impl Local {
         }
         if why == StartFailure::EngineUnavailable {
             // That says nothing about the task. Once more in a while: an engine may go on answering other questions.
-            if let Some(held) = self.held.get_mut(&place) {
-                held.not_before = now.at + self.settings.restart_delay;
+            if let Some(own) = self.slots.get_mut(&place) {
+                own.not_before = now.at + self.settings.restart_delay;
             }
             if let Some(run) = self.run_mut(place, task) {
                 run.stage = Stage::Queued;
@@ -142,28 +142,28 @@ impl Local {
     }
 
     pub(crate) fn stopped(&mut self, task: TaskId, at: Instant) {
-        let Some(leaving) = self.leaving.remove(&task) else { return };
+        let Some(stopping) = self.stopping.remove(&task) else { return };
         self.gone.insert(task, at);
-        for (place, held) in self.held.iter_mut() {
-            if held.waits_for == Some(task) {
-                held.waits_for = None;
+        for (place, own) in self.slots.iter_mut() {
+            if own.waits_for == Some(task) {
+                own.waits_for = None;
                 self.changed.insert(place.service);
             }
         }
-        self.remember(leaving.place.service, leaving.status);
+        self.remember(stopping.place.service, stopping.status);
     }
 
     fn stop_failed(&mut self, task: TaskId, at: Instant) {
-        if let Some(leaving) = self.leaving.get_mut(&task) {
-            leaving.action = None;
-            leaving.retry_at = at + STOP_RETRY;
+        if let Some(stopping) = self.stopping.get_mut(&task) {
+            stopping.action = None;
+            stopping.retry_at = at + STOP_RETRY;
         }
     }
 
     /// The present state of one container of ours.
     pub(crate) fn container(&mut self, found: &Found, services: &Services, now: Now) {
-        if let Some(leaving) = self.leaving.get(&found.task) {
-            if leaving.decide_again {
+        if let Some(stopping) = self.stopping.get(&found.task) {
+            if stopping.decide_again {
                 self.decide_again(found, services, now);
             }
             return;
@@ -234,13 +234,13 @@ impl Local {
         if self.look_since.is_some() {
             return;
         }
-        let Some(held) = self.held.get_mut(&place) else { return };
-        if !held.next.as_ref().is_some_and(Run::is_ready) {
+        let Some(own) = self.slots.get_mut(&place) else { return };
+        if !own.next.as_ref().is_some_and(Run::is_ready) {
             return;
         }
-        held.failures = 0;
-        let old = held.run.take();
-        held.run = held.next.take();
+        own.failures = 0;
+        let old = own.run.take();
+        own.run = own.next.take();
         if let Some(old) = old {
             let grace = grace_of(services, place);
             self.stop_run(place, old, now, "replaced by a newer task", grace);
@@ -264,13 +264,13 @@ impl Local {
         status.state = TaskState::Failed;
         status.error = Some(end.text);
         // Its port or volume may be what the next attempt needs.
-        if let Some(held) = self.held.get_mut(&place)
-            && held.run.is_none()
+        if let Some(own) = self.slots.get_mut(&place)
+            && own.run.is_none()
         {
-            held.waits_for = Some(found.task);
+            own.waits_for = Some(found.task);
         }
-        let leaving = Leaving::new(place, status, grace_of(services, place), now.at);
-        self.send_out(Leaving { addresses, ..leaving }, now.at);
+        let stopping = Stopping::new(place, status, grace_of(services, place), now.at);
+        self.send_out(Stopping { addresses, ..stopping }, now.at);
     }
 
     pub(crate) fn exited(
@@ -292,7 +292,7 @@ impl Local {
 
     /// A container of ours vanished: somebody removed it behind our back.
     pub(crate) fn removed(&mut self, task: TaskId, services: &Services, now: Now) {
-        if self.leaving.contains_key(&task) {
+        if self.stopping.contains_key(&task) {
             return;
         }
         let Some(place) = self.place_of(task) else { return };
@@ -314,9 +314,9 @@ impl Local {
     /// Forgets tasks that have been gone for so long that no late answer can speak of them.
     pub(crate) fn forget_gone(&mut self, at: Instant) {
         self.gone.retain(|_, since| at.since(*since) < GONE_MEMORY);
-        let held = self.held.keys().map(|place| place.service);
-        let leaving = self.leaving.values().map(|leaving| leaving.place.service);
-        let spoken_of: BTreeSet<ServiceId> = held.chain(leaving).collect();
+        let own = self.slots.keys().map(|place| place.service);
+        let stopping = self.stopping.values().map(|stopping| stopping.place.service);
+        let spoken_of: BTreeSet<ServiceId> = own.chain(stopping).collect();
         self.names.retain(|service, _| spoken_of.contains(service));
     }
 
@@ -327,9 +327,9 @@ impl Local {
         }
         let limit = self.settings.start_timeout;
         let late: Vec<(Place, TaskId, bool)> = self
-            .held
+            .slots
             .iter()
-            .flat_map(|(place, held)| held.runs().map(|run| (*place, run)))
+            .flat_map(|(place, own)| own.runs().map(|run| (*place, run)))
             .filter(|(_, r)| matches!(r.stage, Stage::Warming | Stage::Starting(_)))
             .filter(|(_, r)| now.at.since(r.since) >= limit)
             .map(|(place, r)| (place, r.id(), matches!(r.stage, Stage::Starting(_))))
@@ -347,9 +347,9 @@ impl Local {
             run.status.container = None;
             self.ended(place, task, &end, restart_of(services, place), now);
             let grace = grace_of(services, place);
-            let leaving = Leaving::new(place, status, grace, now.at);
-            let leaving = Leaving { starting, addresses, ..leaving };
-            self.send_out(leaving, now.at);
+            let stopping = Stopping::new(place, status, grace, now.at);
+            let stopping = Stopping { starting, addresses, ..stopping };
+            self.send_out(stopping, now.at);
         }
     }
 }

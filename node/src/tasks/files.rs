@@ -31,7 +31,7 @@ impl TaskFiles {
                 signal: asset.signal.clone(),
             })
         };
-        Reference::all(template)?.into_iter().map(gather).collect()
+        Reference::all(template).map_err(|e| e.to_string())?.into_iter().map(gather).collect()
     }
 }
 

@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use crate::node::Node;
 use crate::slot::{Slot, TaskStatus};
-use crate::tasks::Local;
+use crate::tasks::Tasks;
 
 /// The most ended tasks of one service that one node tells of: its history has to fit one fact.
 const HISTORY_PER_SERVICE: usize = 40;
@@ -30,13 +30,13 @@ impl Node {
     /// The cluster's settings were read, or changed.
     pub(crate) fn retention_changed(&mut self) {
         let limit = limit(&self.view.registers).unwrap_or(self.settings.history);
-        if limit != self.local.retention {
-            self.local.retain(limit);
+        if limit != self.tasks.retention {
+            self.tasks.retain(limit);
         }
     }
 }
 
-impl Local {
+impl Tasks {
     /// Adds an ended task to the history, newest first, and drops what exceeds the limit of its slot.
     pub(crate) fn remember(&mut self, service: ServiceId, status: TaskStatus) {
         let limit = self.retention;

@@ -1,6 +1,6 @@
 //! The slots this node holds and the containers it runs for them: the transitions.
 //!
-//! `Local` knows nothing of other nodes. The reconciler tells it which slots to hold, refresh and
+//! `Tasks` knows nothing of other nodes. The reconciler tells it which slots to hold, refresh and
 //! release; the runtime tells it what became of containers; it answers with runtime actions and with
 //! the claims and history that the others shall know. A task is one attempt and is never restarted:
 //! when it ends, a new one fills the slot after a delay that grows with each failure in a row.
@@ -9,8 +9,8 @@ pub(crate) mod addresses;
 pub(crate) mod adopt;
 pub(crate) mod containers;
 pub(crate) mod files;
-pub(crate) mod held;
 pub(crate) mod history;
+pub(crate) mod own_slot;
 pub(crate) mod placeholders;
 pub(crate) mod prepare;
 pub(crate) mod refresh;
@@ -35,10 +35,10 @@ use crate::spec::files::TaskFiles;
 use crate::tasks::addresses::Handout;
 use crate::tasks::containers::NO_RESTART;
 use crate::tasks::files::{Editions, editions};
-use crate::tasks::held::{Farewell, Held, Kept, Leaving, Run, Stage};
+use crate::tasks::own_slot::{Farewell, KeptContainer, OwnSlot, Run, Stage, Stopping};
 use crate::tasks::restart::decide_restart;
 use crate::tasks::start::{Recipe, Starter, start_task};
-use crate::tasks::touched::Noted;
+use crate::tasks::touched::Touched;
 
 /// What an action in flight is about.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -81,9 +81,9 @@ pub(crate) struct End {
 }
 
 #[derive(Debug)]
-pub(crate) struct Local {
-    pub(crate) held: Noted<BTreeMap<Place, Held>>,
-    pub(crate) leaving: Noted<BTreeMap<TaskId, Leaving>>,
+pub(crate) struct Tasks {
+    pub(crate) slots: Touched<BTreeMap<Place, OwnSlot>>,
+    pub(crate) stopping: Touched<BTreeMap<TaskId, Stopping>>,
     /// When something of these two is due next, for as long as nobody touches them.
     due: Option<Instant>,
     /// Whether any attempt waits for its turn, for as long.
@@ -91,7 +91,7 @@ pub(crate) struct Local {
     pub(crate) history: BTreeMap<ServiceId, Vec<TaskStatus>>,
     /// How many tasks of a slot are told of, with the one that it has now.
     pub(crate) retention: usize,
-    pub(crate) kept: BTreeMap<Place, Kept>,
+    pub(crate) kept: BTreeMap<Place, KeptContainer>,
     /// Slots that nobody is to run, of which the others may not have read that yet.
     pub(crate) farewells: BTreeMap<Place, Farewell>,
     /// Tasks that ended a short while ago, and when.
@@ -112,11 +112,11 @@ pub(crate) struct Local {
     pub(crate) starter: Starter,
 }
 
-impl Local {
+impl Tasks {
     pub(crate) fn new(settings: Settings, starter: Starter) -> Self {
         Self {
-            held: Noted::default(),
-            leaving: Noted::default(),
+            slots: Touched::default(),
+            stopping: Touched::default(),
             due: None,
             queued: false,
             history: BTreeMap::new(),
@@ -165,16 +165,16 @@ impl Local {
         at: Instant,
         relieves: Option<NodeId>,
     ) {
-        let held = self.held.entry(place).or_insert_with(|| Held::new(epoch, at));
-        held.epoch = held.epoch.max(epoch);
-        held.relieves = relieves;
+        let own = self.slots.entry(place).or_insert_with(|| OwnSlot::new(epoch, at));
+        own.epoch = own.epoch.max(epoch);
+        own.relieves = relieves;
         self.changed.insert(place.service);
     }
 
     /// Gives a slot up: stops what runs for it and forgets the claim.
     pub(crate) fn release(&mut self, place: Place, now: Now, why: &str, grace: Millis) {
-        let Some(held) = self.held.remove(&place) else { return };
-        for run in held.run.into_iter().chain(held.next) {
+        let Some(own) = self.slots.remove(&place) else { return };
+        for run in own.run.into_iter().chain(own.next) {
             self.stop_run(place, run, now, why, grace);
         }
         self.tidy_kept(place);
@@ -183,13 +183,13 @@ impl Local {
 
     /// Forgets the claim on a slot whose work is done. Its container is kept for its logs.
     pub(crate) fn retire(&mut self, place: Place) {
-        self.held.remove(&place);
+        self.slots.remove(&place);
         self.changed.insert(place.service);
     }
 
     /// Removes the container that was kept of a slot.
     pub(crate) fn tidy_kept(&mut self, place: Place) {
-        if let Some(Kept { task, container, .. }) = self.kept.remove(&place) {
+        if let Some(KeptContainer { task, container, .. }) = self.kept.remove(&place) {
             self.tidy(task, container);
         }
     }
@@ -215,20 +215,20 @@ impl Local {
             return;
         }
         self.send_out(
-            Leaving { starting, addresses, ..Leaving::new(place, status, grace, at) },
+            Stopping { starting, addresses, ..Stopping::new(place, status, grace, at) },
             now.at,
         );
     }
 
     /// Stops a container, now or as soon as the engine can be asked to.
-    pub(crate) fn send_out(&mut self, leaving: Leaving, at: Instant) {
-        self.leaving.insert(leaving.status.id, leaving);
+    pub(crate) fn send_out(&mut self, stopping: Stopping, at: Instant) {
+        self.stopping.insert(stopping.status.id, stopping);
         self.push_stops(at);
     }
 
     /// A task of the slot is on its way out, or a start of it that was called off may still be carried out.
     pub(crate) fn is_going(&self, place: Place) -> bool {
-        self.leaving.values().any(|leaving| leaving.place == place)
+        self.stopping.values().any(|stopping| stopping.place == place)
     }
 
     /// Removes what an ended task left behind.
@@ -242,20 +242,20 @@ impl Local {
             return;
         }
         let due: Vec<TaskId> = self
-            .leaving
+            .stopping
             .iter()
             .filter(|(_, l)| l.is_waiting() && l.retry_at <= at)
             .map(|(id, _)| *id)
             .collect();
         for task in due {
-            let Some(leaving) = self.leaving.get(&task) else { continue };
-            let grace = leaving.grace;
+            let Some(stopping) = self.stopping.get(&task) else { continue };
+            let grace = stopping.grace;
             // A start whose answer was lost has no container id; its name and labels find it.
-            let container = leaving.status.container.clone().unwrap_or_default();
+            let container = stopping.status.container.clone().unwrap_or_default();
             let id = self.act(Doing::Stop(task), RuntimeAction::Stop { task, container, grace });
-            if let Some(leaving) = self.leaving.get_mut(&task) {
-                leaving.action = Some(id);
-                leaving.tries += 1;
+            if let Some(stopping) = self.stopping.get_mut(&task) {
+                stopping.action = Some(id);
+                stopping.tries += 1;
             }
         }
     }
@@ -271,7 +271,7 @@ impl Local {
     ) {
         let Some(recipe) = Recipe::of(service) else { return };
         self.names.insert(service.id, service.name().to_owned());
-        let Some(held) = self.held.get_mut(&place) else { return };
+        let Some(own) = self.slots.get_mut(&place) else { return };
         let status = TaskStatus {
             id: TaskId(rng.random()),
             slot: place.slot,
@@ -298,9 +298,9 @@ impl Local {
             remark: None,
         };
         if next {
-            held.next = Some(run);
+            own.next = Some(run);
         } else {
-            held.run = Some(run);
+            own.run = Some(run);
         }
         self.changed.insert(place.service);
     }
@@ -323,14 +323,14 @@ impl Local {
         }
         // What runs in a slot and was to be stopped may yet be what fills it.
         let undecided: BTreeSet<Place> =
-            self.leaving.values().filter(|l| l.decide_again).map(|l| l.place).collect();
+            self.stopping.values().filter(|l| l.decide_again).map(|l| l.place).collect();
         let queued: Vec<(Place, TaskId)> = self
-            .held
+            .slots
             .iter()
             .filter(|(place, _)| !undecided.contains(place))
-            .filter(|(_, held)| held.waits_for.is_none() && !held.lacks_volume)
-            .filter(|(_, held)| held.settles_at.unwrap_or(now.at).max(held.not_before) <= now.at)
-            .flat_map(|(place, held)| held.runs().map(|run| (*place, run)))
+            .filter(|(_, own)| own.waits_for.is_none() && !own.lacks_volume)
+            .filter(|(_, own)| own.settles_at.unwrap_or(now.at).max(own.not_before) <= now.at)
+            .flat_map(|(place, own)| own.runs().map(|run| (*place, run)))
             .filter(|(_, run)| run.stage == Stage::Queued)
             .map(|(place, run)| (place, run.id()))
             .collect();
@@ -360,9 +360,9 @@ impl Local {
         handout: &mut Handout,
         now: Now,
     ) {
-        let Some(held) = self.held.get(&place) else { return };
-        let epoch = held.epoch;
-        let Some(run) = held.runs().find(|r| r.id() == task) else { return };
+        let Some(own) = self.slots.get(&place) else { return };
+        let epoch = own.epoch;
+        let Some(run) = own.runs().find(|r| r.id() == task) else { return };
         let created = run.status.created;
         let template = Arc::clone(&run.recipe.template_json);
         let files = match TaskFiles::gather(&template, assets) {
@@ -407,7 +407,7 @@ impl Local {
             }
         };
         let id = self.act(Doing::Start(place, task), RuntimeAction::Start(Box::new(order)));
-        let found = self.held.get_mut(&place).and_then(|h| h.runs_mut().find(|r| r.id() == task));
+        let found = self.slots.get_mut(&place).and_then(|h| h.runs_mut().find(|r| r.id() == task));
         if let Some(run) = found {
             run.stage = Stage::Starting(id);
             run.since = now.at;
@@ -432,7 +432,7 @@ impl Local {
 
     /// Whether the update of what runs waits for this, which is said of it.
     pub(crate) fn remark(&mut self, place: Place, text: &str, waits: bool) {
-        let Some(run) = self.held.get_mut(&place).and_then(|held| held.run.as_mut()) else {
+        let Some(run) = self.slots.get_mut(&place).and_then(|own| own.run.as_mut()) else {
             return;
         };
         if (run.remark.as_deref() == Some(text)) != waits {
@@ -444,14 +444,14 @@ impl Local {
 
     /// Which slot a present attempt belongs to.
     pub(crate) fn place_of(&self, task: TaskId) -> Option<Place> {
-        self.held
+        self.slots
             .iter()
-            .find(|(_, held)| held.runs().any(|run| run.id() == task))
+            .find(|(_, own)| own.runs().any(|run| run.id() == task))
             .map(|(place, _)| *place)
     }
 
     pub(crate) fn run_mut(&mut self, place: Place, task: TaskId) -> Option<&mut Run> {
-        self.held.get_mut(&place)?.runs_mut().find(|run| run.id() == task)
+        self.slots.get_mut(&place)?.runs_mut().find(|run| run.id() == task)
     }
 
     /// An attempt is over. Decides what follows from the restart policy.
@@ -464,27 +464,27 @@ impl Local {
         now: Now,
     ) {
         let settings = self.settings.clone();
-        let Some(held) = self.held.get_mut(&place) else { return };
-        let was_next = held.next.as_ref().is_some_and(|r| r.id() == task);
-        let run = if was_next { held.next.take() } else { held.run.take_if(|r| r.id() == task) };
+        let Some(own) = self.slots.get_mut(&place) else { return };
+        let was_next = own.next.as_ref().is_some_and(|r| r.id() == task);
+        let run = if was_next { own.next.take() } else { own.run.take_if(|r| r.id() == task) };
         let Some(mut run) = run else { return };
         run.status.exit_code = end.exit_code.or(run.status.exit_code);
         run.set(end.state, "ended", now.wall);
         run.status.error = Some(short_text(&end.text)).filter(|t| !t.is_empty());
         let lived = run.running_since.map_or(Millis::ZERO, |since| now.at.since(since));
         if lived >= settings.stable_after {
-            held.failures = 0;
+            own.failures = 0;
         }
-        let again = decide_restart(held, end, restart, &settings, now);
+        let again = decide_restart(own, end, restart, &settings, now);
         self.gone.insert(task, now.at);
-        held.last = Some(run.status.clone());
+        own.last = Some(run.status.clone());
         if !again && !was_next {
-            held.outcome = Some(run.status.clone());
+            own.outcome = Some(run.status.clone());
         }
         if !was_next {
-            held.unready_since = now.at;
+            own.unready_since = now.at;
         }
-        let epoch = held.epoch;
+        let epoch = own.epoch;
         self.keep_container(place, &run.status, epoch);
         self.remember(place.service, run.status.clone());
         self.log(place, &run.status);
@@ -494,11 +494,11 @@ impl Local {
     fn keep_container(&mut self, place: Place, status: &TaskStatus, epoch: Epoch) {
         let Some(container) = status.container.clone() else { return };
         let (task, template, created) = (status.id, status.template, status.created);
-        self.keep(place, Kept { task, template, container, epoch, created });
+        self.keep(place, KeptContainer { task, template, container, epoch, created });
     }
 
-    pub(crate) fn keep(&mut self, place: Place, kept: Kept) {
-        if let Some(Kept { task, container, .. }) = self.kept.insert(place, kept) {
+    pub(crate) fn keep(&mut self, place: Place, kept: KeptContainer) {
+        if let Some(KeptContainer { task, container, .. }) = self.kept.insert(place, kept) {
             self.tidy(task, container);
         }
     }
@@ -506,9 +506,9 @@ impl Local {
     /// This node's claims on a service.
     pub(crate) fn claims(&self, service: ServiceId) -> BTreeMap<Slot, Claim> {
         let said = self.farewells.range(first_place(service)..=last_place(service));
-        let held = self.held.range(first_place(service)..=last_place(service));
+        let own = self.slots.range(first_place(service)..=last_place(service));
         said.map(|(place, farewell)| (place.slot, farewell.claim.clone()))
-            .chain(held.filter_map(|(place, held)| Some((place.slot, held.claim(place.slot)?))))
+            .chain(own.filter_map(|(place, own)| Some((place.slot, own.claim(place.slot)?))))
             .collect()
     }
 
@@ -519,11 +519,11 @@ impl Local {
 
     /// Whether any slot of a service is held.
     pub(crate) fn holds(&self, service: ServiceId) -> bool {
-        self.held.range(first_place(service)..=last_place(service)).next().is_some()
+        self.slots.range(first_place(service)..=last_place(service)).next().is_some()
     }
 
     pub(crate) fn places(&self, service: ServiceId) -> Vec<Place> {
-        self.held.range(first_place(service)..=last_place(service)).map(|(p, _)| *p).collect()
+        self.slots.range(first_place(service)..=last_place(service)).map(|(p, _)| *p).collect()
     }
 
     /// Services with a slot whose restart delay is over.
@@ -531,11 +531,11 @@ impl Local {
         if self.rests(at) {
             return Vec::new();
         }
-        let due = |h: &Held| {
+        let due = |h: &OwnSlot| {
             h.run.is_none() && h.outcome.is_none() && h.waits_for.is_none() && h.not_before <= at
         };
         let mut services: Vec<ServiceId> =
-            self.held.iter().filter(|(_, h)| due(h)).map(|(place, _)| place.service).collect();
+            self.slots.iter().filter(|(_, h)| due(h)).map(|(place, _)| place.service).collect();
         services.dedup();
         services
     }
@@ -551,7 +551,7 @@ impl Local {
 
     /// What is held or on its way out may have changed.
     pub(crate) fn is_touched(&self) -> bool {
-        self.held.is_touched() || self.leaving.is_touched()
+        self.slots.is_touched() || self.stopping.is_touched()
     }
 
     /// Works out what is due next and keeps it, where something was touched.
@@ -559,9 +559,9 @@ impl Local {
         if !self.is_known() {
             self.due = self.work_out_due();
             self.queued =
-                self.held.values().flat_map(Held::runs).any(|run| run.stage == Stage::Queued);
-            self.held.note();
-            self.leaving.note();
+                self.slots.values().flat_map(OwnSlot::runs).any(|run| run.stage == Stage::Queued);
+            self.slots.note();
+            self.stopping.note();
         }
     }
 
@@ -575,16 +575,16 @@ impl Local {
     }
 
     fn work_out_due(&self) -> Option<Instant> {
-        let stops = self.leaving.values().filter(|l| l.is_waiting()).map(|l| l.retry_at);
+        let stops = self.stopping.values().filter(|l| l.is_waiting()).map(|l| l.retry_at);
         let delays = self
-            .held
+            .slots
             .values()
             .filter(|h| h.run.is_none() && h.outcome.is_none() && h.waits_for.is_none())
             .map(|h| h.not_before);
         let late = self
-            .held
+            .slots
             .values()
-            .flat_map(Held::runs)
+            .flat_map(OwnSlot::runs)
             .filter(|r| matches!(r.stage, Stage::Warming | Stage::Starting(_)))
             .map(|r| r.since + self.settings.start_timeout);
         stops.chain(delays).chain(late).min()

@@ -9,13 +9,13 @@ use crate::desired::services::{Service, Services};
 use crate::io::runtime::{ActionId, RuntimeAction, StartFailure};
 use crate::slot::{Place, TaskState, short_text};
 use crate::tasks::containers::restart_of;
-use crate::tasks::held::{Run, Stage};
-use crate::tasks::{Doing, End, Local};
+use crate::tasks::own_slot::{Run, Stage};
+use crate::tasks::{Doing, End, Tasks};
 
-impl Local {
+impl Tasks {
     /// Has what the next attempt of a slot needs fetched.
     pub(crate) fn prepare(&mut self, place: Place, service: &Service, now: Now) {
-        let Some(next) = self.held.get(&place).and_then(|held| held.next.as_ref()) else { return };
+        let Some(next) = self.slots.get(&place).and_then(|own| own.next.as_ref()) else { return };
         let (task, template_json) = (next.id(), next.recipe.template_json.clone());
         let registry_auth = service.body.registry_auth.clone();
         let order = RuntimeAction::Prepare { task, template_json, registry_auth };
@@ -64,9 +64,9 @@ impl Local {
         if why == StartFailure::EngineUnavailable {
             // That says nothing about the task. Once more in a while.
             let pause = self.settings.restart_delay;
-            if let Some(held) = self.held.get_mut(&place) {
-                held.next = None;
-                held.not_before = now.at + pause;
+            if let Some(own) = self.slots.get_mut(&place) {
+                own.next = None;
+                own.not_before = now.at + pause;
             }
             return;
         }

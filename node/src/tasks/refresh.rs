@@ -18,9 +18,9 @@ use crate::slot::{Place, TemplateId};
 use crate::spec::files::TaskFiles;
 use crate::spec::{ServiceSpec, template_id};
 use crate::tasks::files::{Editions, editions};
-use crate::tasks::held::{Run, Stage};
+use crate::tasks::own_slot::{Run, Stage};
 use crate::tasks::start::filled_template;
-use crate::tasks::{Doing, Local};
+use crate::tasks::{Doing, Tasks};
 
 /// How long a replacement that failed waits before it is tried again.
 const AGAIN: Millis = Millis(5_000);
@@ -34,9 +34,9 @@ impl Node {
         self.refresh_those_of(service, &(spec.template, service.task_template.clone()), now);
         // While an update is under way, or paused, what has not been replaced keeps up as well. What is older
         // than that stays as it is until it is replaced: nobody knows any more what it was started with.
-        let places = self.local.places(service.id);
-        let others = places.iter().filter_map(|place| self.local.held.get(place));
-        if others.flat_map(|held| held.runs()).any(|run| run.status.template != spec.template)
+        let places = self.tasks.places(service.id);
+        let others = places.iter().filter_map(|place| self.tasks.slots.get(place));
+        if others.flat_map(|own| own.runs()).any(|run| run.status.template != spec.template)
             && let Some(previous) = before(service)
         {
             self.refresh_those_of(service, &previous, now);
@@ -49,9 +49,9 @@ impl Node {
         if wanted.is_empty() {
             return;
         }
-        for place in self.local.places(service.id) {
-            let Some(held) = self.local.held.get(&place) else { continue };
-            let behind: Vec<TaskId> = held
+        for place in self.tasks.places(service.id) {
+            let Some(own) = self.tasks.slots.get(&place) else { continue };
+            let behind: Vec<TaskId> = own
                 .runs()
                 .filter(|run| matches!(run.stage, Stage::Warming | Stage::Ready))
                 .filter(|run| run.status.template == *id)
@@ -74,10 +74,10 @@ impl Node {
         now: Now,
     ) {
         let busy = |d: &Doing| matches!(d, Doing::Refresh { task: t, .. } if *t == task);
-        if self.local.doing.values().any(busy) || !self.local.engine_ok {
+        if self.tasks.doing.values().any(busy) || !self.tasks.engine_ok {
             return;
         }
-        let Some(run) = self.local.run_mut(place, task) else { return };
+        let Some(run) = self.tasks.run_mut(place, task) else { return };
         if now.at < run.refresh_at {
             let at = run.refresh_at;
             self.look_again(service.id, at);
@@ -87,13 +87,13 @@ impl Node {
         let Ok(files) = TaskFiles::gather(template, &self.view.assets) else {
             return;
         };
-        let Ok(filled) = filled_template(&self.local.starter, service, place, task, template)
+        let Ok(filled) = filled_template(&self.tasks.starter, service, place, task, template)
         else {
             return;
         };
         let files = Arc::new(TaskFiles { files, ..filled.files });
         let doing = Doing::Refresh { place, task, editions: wanted.clone() };
-        self.local.act(doing, RuntimeAction::Refresh { task, container, files });
+        self.tasks.act(doing, RuntimeAction::Refresh { task, container, files });
     }
 }
 
@@ -104,7 +104,7 @@ fn before(service: &Service) -> Option<Started> {
     Some((template_id(previous), Arc::new(template)))
 }
 
-impl Local {
+impl Tasks {
     pub(crate) fn refreshed(
         &mut self,
         place: Place,

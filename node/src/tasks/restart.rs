@@ -6,34 +6,34 @@ use membership::time::{Millis, Now};
 use crate::settings::Settings;
 use crate::spec::{Restart, RestartCondition};
 use crate::tasks::End;
-use crate::tasks::held::Held;
+use crate::tasks::own_slot::OwnSlot;
 
 /// Whether another attempt follows, and not before when. Counts the failure.
 pub(crate) fn decide_restart(
-    held: &mut Held,
+    own: &mut OwnSlot,
     end: &End,
     restart: Restart,
     settings: &Settings,
     now: Now,
 ) -> bool {
     if end.failed {
-        held.failures = held.failures.saturating_add(1);
+        own.failures = own.failures.saturating_add(1);
     }
     let again = match restart.condition {
         RestartCondition::Any => true,
         RestartCondition::OnFailure => end.failed,
         RestartCondition::Never => false,
     };
-    held.failed_at.push(now.at);
+    own.failed_at.push(now.at);
     if let Some(window) = restart.window {
-        held.failed_at.retain(|at| now.at.since(*at) <= window);
+        own.failed_at.retain(|at| now.at.since(*at) <= window);
     }
     // One attempt is the first start, each further one a restart.
-    let restarts = u64::try_from(held.failed_at.len()).unwrap_or(u64::MAX);
-    if held.failed_at.len() > MAX_COUNTED {
-        held.failed_at.remove(0);
+    let restarts = u64::try_from(own.failed_at.len()).unwrap_or(u64::MAX);
+    if own.failed_at.len() > MAX_COUNTED {
+        own.failed_at.remove(0);
     }
-    held.not_before = now.at + delay(held.failures, restart.delay, settings);
+    own.not_before = now.at + delay(own.failures, restart.delay, settings);
     again && (restart.max_attempts == 0 || restarts <= restart.max_attempts)
 }
 

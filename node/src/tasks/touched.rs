@@ -5,18 +5,18 @@
 use std::ops::{Deref, DerefMut};
 
 #[derive(Clone, Debug)]
-pub(crate) struct Noted<T> {
+pub(crate) struct Touched<T> {
     value: T,
     touched: bool,
 }
 
-impl<T: Default> Default for Noted<T> {
+impl<T: Default> Default for Touched<T> {
     fn default() -> Self {
         Self { value: T::default(), touched: true }
     }
 }
 
-impl<T> Noted<T> {
+impl<T> Touched<T> {
     /// Whether it may have changed since [`Self::note`].
     pub(crate) fn is_touched(&self) -> bool {
         self.touched
@@ -27,7 +27,7 @@ impl<T> Noted<T> {
     }
 }
 
-impl<T> Deref for Noted<T> {
+impl<T> Deref for Touched<T> {
     type Target = T;
 
     fn deref(&self) -> &T {
@@ -35,7 +35,7 @@ impl<T> Deref for Noted<T> {
     }
 }
 
-impl<T> DerefMut for Noted<T> {
+impl<T> DerefMut for Touched<T> {
     fn deref_mut(&mut self) -> &mut T {
         self.touched = true;
         &mut self.value
@@ -48,11 +48,11 @@ mod tests {
 
     #[test]
     fn whoever_may_change_it_is_noted_and_readers_are_not() {
-        let mut noted: Noted<Vec<u32>> = Noted::default();
-        assert!(noted.is_touched(), "nothing has been worked out from it yet");
-        noted.note();
-        assert!(noted.is_empty() && !noted.is_touched());
-        noted.push(1);
-        assert!(noted.is_touched());
+        let mut value: Touched<Vec<u32>> = Touched::default();
+        assert!(value.is_touched(), "nothing has been worked out from it yet");
+        value.note();
+        assert!(value.is_empty() && !value.is_touched());
+        value.push(1);
+        assert!(value.is_touched());
     }
 }

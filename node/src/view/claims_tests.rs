@@ -120,7 +120,7 @@ proptest! {
             let any = order.iter().map(|at| at.get(&facts));
             let rest: BTreeSet<usize> = (0..facts.len()).collect();
             for fact in any.chain(rest.iter().rev().map(|at| &facts[*at])) {
-                if heard.hear(fact) {
+                if heard.keep_if_newer(fact) {
                     table.apply(fact.owner, fact.key, fact.value.as_deref()).unwrap();
                 }
             }

@@ -116,7 +116,7 @@ impl Facts {
     }
 
     /// True if this is later than what was known: act on it, pass it on.
-    pub(crate) fn hear(&mut self, fact: &SignedFact) -> bool {
+    pub(crate) fn keep_if_newer(&mut self, fact: &SignedFact) -> bool {
         if fact.cell != self.cell
             || self.floor.get(&fact.owner).is_some_and(|floor| fact.incarnation < *floor)
         {
@@ -203,14 +203,14 @@ mod tests {
     fn what_a_member_said_in_an_earlier_life_is_refused_even_if_it_comes_after_it_has_settled() {
         let claims = FactKey::Claims { service: ServiceId(1), part: 0 };
         let mut facts = Facts::new(CellId(0));
-        assert!(facts.hear(&fact(2, FactKey::Health)));
+        assert!(facts.keep_if_newer(&fact(2, FactKey::Health)));
         // Nothing earlier is known here; a peer that has not forgotten it may still tell it.
         assert!(facts.takes_earlier(NodeId(7), Incarnation(2)));
-        assert!(facts.hear(&fact(1, claims)), "it has not settled for long enough yet");
+        assert!(facts.keep_if_newer(&fact(1, claims)), "it has not settled for long enough yet");
         assert_eq!(facts.settled(NodeId(7), Incarnation(2)), [claims]);
-        assert!(!facts.hear(&fact(1, claims)), "and is not believed again");
+        assert!(!facts.keep_if_newer(&fact(1, claims)), "and is not believed again");
         assert!(!facts.takes_earlier(NodeId(7), Incarnation(2)));
-        assert!(facts.hear(&fact(2, claims)));
+        assert!(facts.keep_if_newer(&fact(2, claims)));
     }
 
     #[derive(Debug)]

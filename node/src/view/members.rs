@@ -160,7 +160,7 @@ impl Known {
 
 /// A state that changed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Turn {
+pub(crate) struct StateChange {
     pub id: NodeId,
     pub name: String,
     pub from: MemberState,
@@ -333,7 +333,11 @@ impl Members {
     }
 
     /// Computes every state anew. Answers what changed.
-    pub(crate) fn judge(&mut self, verdicts: &BTreeMap<NodeId, Verdict>, now: Now) -> Vec<Turn> {
+    pub(crate) fn judge(
+        &mut self,
+        verdicts: &BTreeMap<NodeId, Verdict>,
+        now: Now,
+    ) -> Vec<StateChange> {
         let mut turns = Vec::new();
         let (whose, grace) = (self.whose, self.engine_grace);
         for (id, known) in &mut self.all {
@@ -353,7 +357,7 @@ impl Members {
             let verdict = if is_me { Some(&Verdict::Up) } else { verdicts.get(id) };
             let (state, reason) = judge_one(known, is_me, verdict, grace, now);
             if state != known.state {
-                turns.push(Turn {
+                turns.push(StateChange {
                     id: *id,
                     name: known.name(),
                     from: known.state,

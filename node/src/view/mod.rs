@@ -1,6 +1,6 @@
 //! What a node believes: all that it has read in records and heard in facts, and what follows from it.
 //!
-//! A view is a function of the news that went into it (`hear`) and of nothing else: not of what its node
+//! A view is a function of the news that went into it (`intake`) and of nothing else: not of what its node
 //! runs, wants or is waiting for. Nodes that have heard the same may therefore share one (`cohort`). What follows (which hosts take replicas, who holds which slot, which slots
 //! need somebody) is brought up to date by [`View::refresh`], which costs what has changed: changes are
 //! only noted when they come in, so that a burst of them is looked at once.
@@ -10,7 +10,7 @@ pub(crate) mod claims;
 mod claims_tests;
 pub(crate) mod ends;
 pub(crate) mod facts;
-pub(crate) mod hear;
+pub(crate) mod intake;
 pub(crate) mod losses;
 pub(crate) mod members;
 pub mod networks;
@@ -40,7 +40,7 @@ use crate::view::facts::Facts;
 use crate::view::losses::Losses;
 use crate::view::members::Members;
 use crate::view::networks::{Block, Endpoint, Named};
-use crate::view::plans::Kept;
+use crate::view::plans::KeptPlan;
 use crate::view::standing::{Standing, Wanted};
 use crate::view::to_placement::host;
 
@@ -89,7 +89,7 @@ pub(crate) struct View {
     /// Services with slots that are open or about to be served: what is planned together.
     pub(crate) moving: BTreeSet<ServiceId>,
     /// Plans that are kept while claims follow them.
-    pub(crate) plans: BTreeMap<ServiceId, Kept>,
+    pub(crate) plans: BTreeMap<ServiceId, KeptPlan>,
     /// Rises when hosts come, open or close.
     pub(crate) hosts_version: u64,
     /// Rises with everything that placement may answer differently after.

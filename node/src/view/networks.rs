@@ -90,7 +90,7 @@ impl View {
     ///
     /// # Errors
     /// When the value cannot be read; what the member said before stands.
-    pub(crate) fn hear_blocks(
+    pub(crate) fn take_blocks(
         &mut self,
         owner: NodeId,
         network: NetworkId,
@@ -112,8 +112,8 @@ impl View {
     /// How a member is reached by WireGuard, as it says.
     ///
     /// # Errors
-    /// As [`Self::hear_blocks`].
-    pub(crate) fn hear_wireguard(
+    /// As [`Self::take_blocks`].
+    pub(crate) fn take_wireguard(
         &mut self,
         owner: NodeId,
         value: Option<&[u8]>,
@@ -129,8 +129,8 @@ impl View {
     /// Which containers of a network on a member no service started, as it says.
     ///
     /// # Errors
-    /// As [`Self::hear_blocks`].
-    pub(crate) fn hear_containers(
+    /// As [`Self::take_blocks`].
+    pub(crate) fn take_containers(
         &mut self,
         owner: NodeId,
         network: NetworkId,
@@ -147,8 +147,8 @@ impl View {
     /// Which of a service's tasks with addresses a member runs, as it says.
     ///
     /// # Errors
-    /// As [`Self::hear_blocks`].
-    pub(crate) fn hear_endpoints(
+    /// As [`Self::take_blocks`].
+    pub(crate) fn take_endpoints(
         &mut self,
         owner: NodeId,
         service: ServiceId,

@@ -34,7 +34,7 @@ pub(crate) type Choices = BTreeMap<u32, Vec<NodeId>>;
 
 /// A plan with what it was made from.
 #[derive(Clone, Debug)]
-pub(crate) struct Kept {
+pub(crate) struct KeptPlan {
     choices: Choices,
     /// The slots of which each node is a candidate.
     by_node: BTreeMap<NodeId, Vec<u32>>,
@@ -47,7 +47,7 @@ pub(crate) struct Kept {
     departed: bool,
 }
 
-impl Kept {
+impl KeptPlan {
     fn new(plan: Plan, view: &View, made: Instant) -> Self {
         let mut by_node: BTreeMap<NodeId, Vec<u32>> = BTreeMap::new();
         for (slot, candidates) in &plan.choices {
@@ -103,7 +103,7 @@ impl View {
     /// What found no host may find one now. It is not looked for while claims are still due: plans that are
     /// made among them come out another way.
     fn may_have_room(&self, id: ServiceId) -> bool {
-        let waits = |kept: &Kept| !kept.pending.is_empty() && kept.version != self.version;
+        let waits = |kept: &KeptPlan| !kept.pending.is_empty() && kept.version != self.version;
         self.plans.get(&id).is_some_and(waits)
             && self.plans.values().all(|kept| kept.choices.is_empty())
     }
@@ -129,7 +129,7 @@ impl View {
             .unzip();
         let plans = plan_together(&mut self.cluster, &parts);
         let kept = ids.into_iter().zip(plans);
-        self.plans = kept.map(|(id, plan)| (id, Kept::new(plan, self, at))).collect();
+        self.plans = kept.map(|(id, plan)| (id, KeptPlan::new(plan, self, at))).collect();
     }
 
     /// The service's slots changed: drops from its plan what was carried out, and notes what departed from it.
@@ -172,7 +172,7 @@ impl View {
         let open: Vec<u32> = standing.open().map(|open| open.index).collect();
         let request = &standing.wanted.request;
         let plan = plan_orphans(&self.cluster, request, standing.roster(), &open);
-        let kept = Kept::new(plan, self, at);
+        let kept = KeptPlan::new(plan, self, at);
         self.plans.insert(id, kept);
     }
 

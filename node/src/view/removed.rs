@@ -44,15 +44,15 @@ impl View {
                 // Without a value there is nothing that could not be read.
                 let _ = match key {
                     FactKey::Endpoints { service, part } => {
-                        self.hear_endpoints(owner, service, part, None)
+                        self.take_endpoints(owner, service, part, None)
                     }
                     FactKey::History { service } => {
                         self.histories.remove(&(service, owner));
                         Ok(())
                     }
-                    FactKey::Blocks { network } => self.hear_blocks(owner, network, None),
-                    FactKey::Containers { network } => self.hear_containers(owner, network, None),
-                    _ => self.hear_claims(owner, key, None),
+                    FactKey::Blocks { network } => self.take_blocks(owner, network, None),
+                    FactKey::Containers { network } => self.take_containers(owner, network, None),
+                    _ => self.take_claims(owner, key, None),
                 };
             }
         }
@@ -88,7 +88,7 @@ mod tests {
         let now = Now { at: Instant(0), wall: Wall(0) };
         let mut view = View::new(Some(NodeId(1)), CellId(0), Vec::new(), &Settings::lan(), now);
         for key in keys {
-            assert!(!view.is_forgotten(key) && view.facts.hear(&said(*key)));
+            assert!(!view.is_forgotten(key) && view.facts.keep_if_newer(&said(*key)));
         }
         view.registers.merge(Record {
             cell: CellId(0),

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use membership::id::{NodeId, ServiceId};
 use membership::time::Instant;
-use placement::{Cluster, Held, Request, Roster, misplaced, race};
+use placement::{Cluster, Holder, Request, Roster, misplaced, race};
 
 use crate::desired::completions::Ended;
 use crate::desired::services::Service;
@@ -130,7 +130,7 @@ struct Seat {
     /// The best of them, if the slot is wanted.
     best: Option<NodeId>,
     /// As it stands in the roster.
-    counted: Option<Held>,
+    counted: Option<Holder>,
 }
 
 /// A wanted slot that somebody must take.
@@ -256,7 +256,7 @@ impl Standing {
         live: &[NodeId],
         cluster: &Cluster,
         at: Instant,
-    ) -> Option<Held> {
+    ) -> Option<Holder> {
         self.open.remove(&index);
         let wanted = self.wanted.index(Slot::Index(index)).is_some();
         let finished = wanted && self.wanted.is_finished(Slot::Index(index), best);
@@ -283,11 +283,11 @@ impl Standing {
             || misplaced(cluster, &self.wanted.request, node).is_none();
         if stays {
             self.needy_since.remove(&index);
-            return Some(Held { node, settled: serves(claim) });
+            return Some(Holder { node, settled: serves(claim) });
         }
         self.needy_since.entry(index).or_insert(at);
         if let Some(relief) = live.iter().find(|other| **other != node) {
-            return Some(Held { node: *relief, settled: false });
+            return Some(Holder { node: *relief, settled: false });
         }
         // What does not serve has nothing to hand over, but is not another node's to judge: its holder
         // lets go when it sees a better claim.
@@ -295,7 +295,7 @@ impl Standing {
         None
     }
 
-    fn recount(&mut self, index: u32, old: Option<Held>, new: Option<Held>, cluster: &Cluster) {
+    fn recount(&mut self, index: u32, old: Option<Holder>, new: Option<Holder>, cluster: &Cluster) {
         if old == new {
             return;
         }

@@ -102,7 +102,7 @@ impl World {
                 let claims = claims.into_iter().map(claim).collect();
                 let bytes = membership::wire::encode(&ClaimPart { claims }).unwrap();
                 let key = FactKey::Claims { service: ServiceId(service), part: 0 };
-                self.view.hear_claims(NodeId(node), key, Some(&bytes)).unwrap();
+                self.view.take_claims(NodeId(node), key, Some(&bytes)).unwrap();
             }
             News::Verdict { node, down } => {
                 let verdict = if down { Verdict::Down } else { Verdict::Up };
@@ -251,7 +251,7 @@ fn who_lets_go_for_a_removal_is_relieved_by_nobody() {
         of_two.task.state = state;
         let bytes = membership::wire::encode(&ClaimPart { claims: vec![of_two] }).unwrap();
         let key = FactKey::Claims { service: ServiceId(1), part: 0 };
-        world.view.hear_claims(NodeId(2), key, Some(&bytes)).unwrap();
+        world.view.take_claims(NodeId(2), key, Some(&bytes)).unwrap();
         world.view.refresh(Instant(2));
         let standing = world.view.standing(ServiceId(1)).unwrap();
         standing.open().map(|open| open.relieves).collect::<Vec<_>>()

@@ -180,7 +180,7 @@ impl Node {
             let is_fenced = service.active()?.partition == Partition::Fenced;
             Some((service.volume_of(place.slot)?, is_fenced))
         };
-        for (place, held) in self.local.held.iter() {
+        for (place, held) in self.tasks.slots.iter() {
             let Some((volume, is_fenced)) = used(*place) else { continue };
             let entry = uses.entry(volume).or_default();
             entry.is_fenced = is_fenced;
@@ -189,7 +189,7 @@ impl Node {
             entry.containers.extend(held.runs().filter_map(|run| run.status.container.clone()));
         }
         // What is being stopped writes still.
-        for leaving in self.local.leaving.values() {
+        for leaving in self.tasks.stopping.values() {
             let Some((volume, is_fenced)) = used(leaving.place) else { continue };
             let tenure = Tenure::read(&self.view.registers, &volume);
             let epoch = tenure.filter(|it| it.writer == self.me).map_or(0, |tenure| tenure.epoch);

@@ -20,14 +20,14 @@ use membership::time::{Instant, Millis, Now, Wall};
 
 use crate::desired::services::Service;
 use crate::desired::tenures::{Aside, Lack, Tenure};
-use crate::io::answers::TenureView;
+use crate::io::answers::TenureInfo;
 use crate::io::command::{Outcome, Refused, Reply, done, refused};
 use crate::io::volumes::{Begins, Duties, Duty, Lost, News, Part};
 use crate::io::{Effect, Notice};
 use crate::node::Node;
 use crate::slot::{Place, Slot, short_text};
 use crate::spec::ServiceSpec;
-use crate::tasks::held::Run;
+use crate::tasks::own_slot::Run;
 use crate::volumes::leases::Lending;
 
 /// Two that both write a volume do not write that down more often than this.
@@ -72,22 +72,22 @@ impl Node {
             return;
         }
         self.volumes.stale = true;
-        for place in self.local.places(service.id) {
+        for place in self.tasks.places(service.id) {
             let Some(volume) = service.volume_of(place.slot) else { continue };
-            let goes = self.local.is_going(place);
-            let Some(held) = self.local.held.get_mut(&place) else { continue };
-            let epoch = held.epoch.0;
-            held.lacks_volume = goes || self.volumes.begun.get(&volume) != Some(&epoch);
-            let waits = held.run.as_ref().filter(|run| held.lacks_volume && run.is_ahead());
+            let goes = self.tasks.is_going(place);
+            let Some(own) = self.tasks.slots.get_mut(&place) else { continue };
+            let epoch = own.epoch.0;
+            own.lacks_volume = goes || self.volumes.begun.get(&volume) != Some(&epoch);
+            let waits = own.run.as_ref().filter(|run| own.lacks_volume && run.is_ahead());
             let waits = waits.map(Run::id).filter(|_| !goes);
             let lost = self.volumes.lost.get(&volume).filter(|(of, _)| *of == epoch);
             let remark = lost.map(|(_, text)| text.clone());
-            let runs = held.runs_mut().filter(|run| !run.waits_for_room());
+            let runs = own.runs_mut().filter(|run| !run.waits_for_room());
             runs.for_each(|run| run.remark.clone_from(&remark));
-            let writes = held.run.as_ref().is_some_and(|run| !run.is_ahead());
+            let writes = own.run.as_ref().is_some_and(|run| !run.is_ahead());
             if let Some(task) = waits.filter(|_| !self.may_write(&volume, spec, now.at)) {
                 let why = format!("until it is certain that no other host writes volume {volume}");
-                self.local.wait_for(place, task, "waiting for its data", &why, now);
+                self.tasks.wait_for(place, task, "waiting for its data", &why, now);
             }
             if writes
                 && self.view.standing(service.id).and_then(|s| s.best(place.slot)) == Some(self.me)
@@ -107,7 +107,7 @@ impl Node {
         volume: &str,
         now: Now,
     ) {
-        let Some(epoch) = self.local.held.get(&place).map(|held| held.epoch.0) else { return };
+        let Some(epoch) = self.tasks.slots.get(&place).map(|own| own.epoch.0) else { return };
         // Who is cut off does not know who began to write it meanwhile.
         if self.settling.on() || self.writes.busy() || !self.may_write(volume, spec, now.at) {
             self.look_again_soon(place, now);
@@ -173,8 +173,8 @@ impl Node {
         }
         if self.volumes.seen != turned {
             // Who keeps copies may have gone for good, and who can keep some may have come.
-            let held = self.local.held.keys().map(|place| place.service);
-            let written = held.filter(|id| {
+            let own = self.tasks.slots.keys().map(|place| place.service);
+            let written = own.filter(|id| {
                 self.view.services.get(*id).is_some_and(|service| !service.tenures.is_empty())
             });
             self.dirty.extend(written);
@@ -209,7 +209,7 @@ impl Node {
             };
             duties.insert(tenure.volume, Duty { epoch: tenure.epoch, part, lacks });
         }
-        for (place, held) in self.local.held.iter().filter(|(_, held)| held.lacks_volume) {
+        for (place, own) in self.tasks.slots.iter().filter(|(_, own)| own.lacks_volume) {
             let Some(service) = self.view.services.get(place.service) else { continue };
             let Some((volume, spec)) = service.volume_of(place.slot).zip(service.active()) else {
                 continue;
@@ -219,9 +219,9 @@ impl Node {
                 continue;
             }
             // What is being stopped here writes still.
-            let Some(run) = held.run.as_ref().filter(|run| run.is_ahead()) else { continue };
-            if held.waits_for.is_none() && !self.local.is_going(*place) {
-                let begins = self.begins(&volume, *place, held.epoch.0, run);
+            let Some(run) = own.run.as_ref().filter(|run| run.is_ahead()) else { continue };
+            if own.waits_for.is_none() && !self.tasks.is_going(*place) {
+                let begins = self.begins(&volume, *place, own.epoch.0, run);
                 let before = duties.remove(&volume);
                 let (epoch, lacks) =
                     before.map(|duty| (duty.epoch, duty.lacks)).unwrap_or_default();
@@ -233,11 +233,11 @@ impl Node {
 
     /// A container here has the volume, or may get it any moment.
     fn writes_volume(&self, volume: &str) -> bool {
-        let running = self.local.held.iter().filter(|(_, held)| {
-            held.waits_for.is_some() || held.runs().any(|run| !run.is_ahead()) || !held.lacks_volume
+        let running = self.tasks.slots.iter().filter(|(_, own)| {
+            own.waits_for.is_some() || own.runs().any(|run| !run.is_ahead()) || !own.lacks_volume
         });
         let places = running.map(|(place, _)| *place);
-        let leaving = self.local.leaving.values().map(|leaving| leaving.place);
+        let leaving = self.tasks.stopping.values().map(|task| task.place);
         places.chain(leaving).any(|place| {
             let service = self.view.services.get(place.service);
             service.and_then(|service| service.volume_of(place.slot)).as_deref() == Some(volume)
@@ -263,12 +263,12 @@ impl Node {
 
     /// Where this node holds a slot with such a volume, under this epoch.
     fn place_of_volume(&self, volume: &str, epoch: u64) -> Option<Place> {
-        let mut held = self.local.held.iter();
+        let mut own = self.tasks.slots.iter();
         let named = |place: &Place| {
             let service = self.view.services.get(place.service);
             service.and_then(|service| service.volume_of(place.slot)).as_deref() == Some(volume)
         };
-        held.find(|(place, held)| held.epoch.0 == epoch && named(place)).map(|(place, _)| *place)
+        own.find(|(place, own)| own.epoch.0 == epoch && named(place)).map(|(place, _)| *place)
     }
 
     /// What the driver says.
@@ -278,9 +278,9 @@ impl Node {
             News::Waits { volume, epoch, why } => {
                 if let Some(place) = self.place_of_volume(&volume, epoch)
                     && let Some(task) =
-                        self.local.held.get(&place).and_then(|h| Some(h.run.as_ref()?.id()))
+                        self.tasks.slots.get(&place).and_then(|h| Some(h.run.as_ref()?.id()))
                 {
-                    self.local.wait_for(place, task, "waiting for its data", &why, now);
+                    self.tasks.wait_for(place, task, "waiting for its data", &why, now);
                 }
                 None
             }
@@ -404,8 +404,8 @@ impl Node {
     }
 
     /// Volumes whose data follows a replica.
-    pub fn following(&self) -> Vec<TenureView> {
-        let view = |tenure: Tenure| TenureView {
+    pub fn following(&self) -> Vec<TenureInfo> {
+        let view = |tenure: Tenure| TenureInfo {
             writer: self.node_name(tenure.writer),
             since: Wall(tenure.since_ms),
             copies: tenure.copies.iter().map(|id| (*id, self.node_name(*id))).collect(),
@@ -413,7 +413,7 @@ impl Node {
             volume: tenure.volume,
         };
         let there = Tenure::all(&self.view.registers).filter(|tenure| !tenure.removed);
-        let mut all: Vec<TenureView> = there.map(view).collect();
+        let mut all: Vec<TenureInfo> = there.map(view).collect();
         all.sort_by(|one, other| one.volume.cmp(&other.volume));
         all
     }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::bench::{SERVICE, core, found, now, records};
 use membership::record::{Key, Kind, Record};
-use node::io::answers::ServiceView;
+use node::io::answers::ServiceInfo;
 use node::io::command::{Command, Reply};
 use node::io::runtime::{
     ActionId, ActionResult, ContainerState, Found, RuntimeAction, RuntimeEvent,
@@ -172,7 +172,7 @@ impl Host {
         self.pass(2_000);
     }
 
-    pub(crate) fn view(&self) -> ServiceView {
+    pub(crate) fn view(&self) -> ServiceInfo {
         self.node.service(SERVICE).expect("it is known")
     }
 

@@ -57,7 +57,7 @@ fn it_is_explained_what_data_a_replica_waits_for() {
     host.update(|spec| spec["Mode"]["Replicated"]["Replicas"] = json!(1));
     host.pass(10_000);
     assert!(host.running().is_empty());
-    let picture = host.node.picture();
+    let picture = host.node.snapshot();
     let why = picture.explainer().why(SERVICE, Slot::Index(1)).unwrap();
     assert!(
         why.text.ends_with("is starting it: host-2 has the newest data of volume data"),

@@ -44,7 +44,7 @@ fn it_reads_well() {
     let mut cluster = Cluster::new(hosts.clone());
     let mut request = request(1);
     request.resources.memory_bytes = 2 * GIB;
-    let held = BTreeMap::from([(0, Held { node: hosts[0].id, settled: true })]);
+    let held = BTreeMap::from([(0, Holder { node: hosts[0].id, settled: true })]);
     for _ in 0..4 {
         cluster.add_load(hosts[3].id, &request);
     }

@@ -12,13 +12,13 @@ use crate::*;
 
 type Works = BTreeMap<ServiceId, Work>;
 
-fn work(request: Request, count: u32, held: BTreeMap<u32, Vec<Held>>) -> (ServiceId, Work) {
+fn work(request: Request, count: u32, held: BTreeMap<u32, Vec<Holder>>) -> (ServiceId, Work) {
     let seats = Seats::Slots { wanted: (1..=count).collect(), held };
     let service = request.service;
     (service, Work { request, seats, may_start: true, may_pull: true, breaks_first: false })
 }
 
-fn slots(work: &Work) -> &BTreeMap<u32, Vec<Held>> {
+fn slots(work: &Work) -> &BTreeMap<u32, Vec<Holder>> {
     match &work.seats {
         Seats::Slots { held, .. } => held,
         Seats::EachHost { .. } => panic!("a global service"),
@@ -52,7 +52,7 @@ fn crowds() -> impl Strategy<Value = (Vec<Host>, Works)> {
         let works = services.into_iter().map(|((cpu, gib, count), on, id)| {
             let resources = Resources { cpu_milli: cpu * 250, memory_bytes: gib * GIB / 4 };
             let request = Request { resources, ..request(id) };
-            let holder = |at: usize| Held { node: hosts[at % hosts.len()].id, settled: true };
+            let holder = |at: usize| Holder { node: hosts[at % hosts.len()].id, settled: true };
             let held = on.iter().zip(1..=count);
             let held = held.filter_map(|(at, slot)| Some((slot, vec![holder((*at)?)])));
             work(request, count, held.collect())
@@ -80,8 +80,8 @@ proptest! {
         let (id, work) = work(world.request.clone(), 45, held);
         let mut works = Works::from([(id, work)]);
         let mut cluster = world.cluster();
-        let misplaced = |held: &Held| misplaced(&cluster, &world.request, held.node).is_some();
-        let stays: BTreeMap<u32, Held> = world.held.iter()
+        let misplaced = |held: &Holder| misplaced(&cluster, &world.request, held.node).is_some();
+        let stays: BTreeMap<u32, Holder> = world.held.iter()
             .filter(|(_, held)| !misplaced(held)).map(|(slot, held)| (*slot + 1, *held)).collect();
         let open: Vec<u32> = (1..=45).filter(|slot| !stays.contains_key(slot)).collect();
         let plan = plan(&cluster, &world.request, &stays, &open);
@@ -109,7 +109,7 @@ proptest! {
             let Seats::Slots { held, .. } = &mut work.seats else { continue };
             for (slot, candidates) in &first[id].chosen {
                 if heard.next().unwrap() {
-                    held.insert(*slot, vec![Held { node: candidates[0], settled: false }]);
+                    held.insert(*slot, vec![Holder { node: candidates[0], settled: false }]);
                 }
             }
         }
@@ -134,7 +134,7 @@ proptest! {
             let Seats::Slots { held, .. } = &mut work.seats else { continue };
             for (slot, candidates) in &first[id].chosen {
                 if heard.next().unwrap() {
-                    held.insert(*slot, vec![Held { node: candidates[0], settled: false }]);
+                    held.insert(*slot, vec![Holder { node: candidates[0], settled: false }]);
                 }
             }
         }
@@ -218,7 +218,7 @@ fn a_drained_host_is_relieved_and_what_finds_no_other_place_stays() {
     let mut hosts = equal_hosts(3);
     let mut request = request(1);
     request.resources.memory_bytes = 4 * GIB;
-    let on = |at: usize| vec![Held { node: hosts[at].id, settled: true }];
+    let on = |at: usize| vec![Holder { node: hosts[at].id, settled: true }];
     // Room for two on each: five of six places are taken.
     let held = BTreeMap::from([(1, on(0)), (2, on(0)), (3, on(1)), (4, on(1)), (5, on(2))]);
     let mut works = Works::from([work(request, 5, held)]);
@@ -236,7 +236,7 @@ fn a_drained_host_is_relieved_and_what_finds_no_other_place_stays() {
 #[test]
 fn fewer_replicas_stop_the_highest_slots_and_without_a_majority_nothing_starts() {
     let hosts = equal_hosts(2);
-    let on = |at: usize| vec![Held { node: hosts[at].id, settled: true }];
+    let on = |at: usize| vec![Holder { node: hosts[at].id, settled: true }];
     let (id, mut web) = work(request(1), 2, BTreeMap::from([(1, on(0)), (4, on(1))]));
     web.may_start = false;
     let mut works = Works::from([(id, web)]);
@@ -251,7 +251,7 @@ fn fewer_replicas_stop_the_highest_slots_and_without_a_majority_nothing_starts()
 #[test]
 fn a_service_scaled_to_nothing_stops_and_is_not_evened_out() {
     let hosts = equal_hosts(2);
-    let on = vec![Held { node: hosts[0].id, settled: true }];
+    let on = vec![Holder { node: hosts[0].id, settled: true }];
     let mut works = Works::from([work(request(1), 0, BTreeMap::from([(1, on.clone()), (2, on)]))]);
     let mut loads = cluster(&hosts, &works);
     assert_eq!(foresee(&mut loads, &mut works)[&ServiceId(1)], Outlook::default());
@@ -265,14 +265,14 @@ fn a_handover_under_way_is_no_second_one() {
     let mut hosts = equal_hosts(3);
     hosts[0].accepts = Accepts::No(Closed::Draining);
     let (old, new) = (hosts[0].id, hosts[1].id);
-    let claims = vec![Held { node: old, settled: true }, Held { node: new, settled: false }];
+    let claims = vec![Holder { node: old, settled: true }, Holder { node: new, settled: false }];
     let (id, web) = work(request(1), 1, BTreeMap::from([(1, claims)]));
     let mut works = Works::from([(id, web)]);
     let mut loads = cluster(&hosts, &works);
     let outlook = foresee(&mut loads, &mut works).remove(&id).unwrap();
     assert_eq!(outlook.relieving, BTreeMap::from([(1, (old, new))]));
     assert!(outlook.chosen.is_empty() && outlook.leaving.is_empty());
-    assert_eq!(slots(&works[&id])[&1], [Held { node: new, settled: true }]);
+    assert_eq!(slots(&works[&id])[&1], [Holder { node: new, settled: true }]);
     assert_eq!(loads.load(old).unwrap().tasks, 0);
 }
 
@@ -299,7 +299,7 @@ fn a_job_stops_before_it_begins_elsewhere_and_has_the_slots_that_are_due() {
     let mut hosts = equal_hosts(2);
     let mut request = request(1);
     request.resources.memory_bytes = 6 * GIB;
-    let on = |at: usize| vec![Held { node: hosts[at].id, settled: true }];
+    let on = |at: usize| vec![Holder { node: hosts[at].id, settled: true }];
     let held = BTreeMap::from([(4, on(0)), (6, on(1)), (2, on(1))]);
     let (id, mut job) = work(request, 0, held);
     job.breaks_first = true;
@@ -332,7 +332,7 @@ fn a_global_job_runs_on_the_hosts_that_it_was_executed_for() {
 #[test]
 fn a_new_host_is_filled_afterwards_and_only_then() {
     let hosts = equal_hosts(3);
-    let on = |at: usize| vec![Held { node: hosts[at].id, settled: true }];
+    let on = |at: usize| vec![Holder { node: hosts[at].id, settled: true }];
     let held = (1..=8).map(|slot| (slot, on(slot as usize % 2))).collect();
     let mut works = Works::from([work(request(1), 8, held)]);
     let mut loads = cluster(&hosts, &works);

@@ -25,7 +25,7 @@ struct Naive<'w> {
 pub(crate) fn naive_plan(
     cluster: &Cluster,
     request: &Request,
-    held: &BTreeMap<u32, Held>,
+    held: &BTreeMap<u32, Holder>,
     orphans: &[u32],
 ) -> BTreeMap<u32, Vec<NodeId>> {
     let suited: Vec<Index> = cluster.indexes().filter(|at| fixed(cluster, request, *at)).collect();

@@ -15,7 +15,7 @@ use crate::*;
 /// Replicas on each host, given who holds what.
 fn counts<'a>(
     hosts: impl IntoIterator<Item = &'a Host>,
-    held: &BTreeMap<u32, Held>,
+    held: &BTreeMap<u32, Holder>,
 ) -> BTreeMap<NodeId, u32> {
     let mut counts: BTreeMap<NodeId, u32> = hosts.into_iter().map(|h| (h.id, 0)).collect();
     for held in held.values() {
@@ -29,13 +29,13 @@ fn gap(counts: &BTreeMap<NodeId, u32>) -> u32 {
 }
 
 /// Carries a plan out.
-fn settle(held: &mut BTreeMap<u32, Held>, plan: &Plan) {
+fn settle(held: &mut BTreeMap<u32, Holder>, plan: &Plan) {
     for (slot, candidates) in &plan.choices {
-        held.insert(*slot, Held { node: candidates[0], settled: true });
+        held.insert(*slot, Holder { node: candidates[0], settled: true });
     }
 }
 
-fn place_all(hosts: &[Host], request: &Request, replicas: u32) -> BTreeMap<u32, Held> {
+fn place_all(hosts: &[Host], request: &Request, replicas: u32) -> BTreeMap<u32, Holder> {
     let cluster = Cluster::new(hosts.to_vec());
     let slots: Vec<u32> = (0..replicas).collect();
     let mut held = BTreeMap::new();
@@ -125,7 +125,7 @@ proptest! {
         let mut later: World = world.clone();
         for slot in claimed {
             if let Some(candidates) = before.choices.get(&slot) {
-                later.held.insert(slot, Held { node: candidates[0], settled: false });
+                later.held.insert(slot, Holder { node: candidates[0], settled: false });
                 later.orphans.retain(|other| *other != slot);
             }
         }
@@ -210,7 +210,7 @@ proptest! {
     }
 }
 
-fn plan_on(hosts: &[Host], request: &Request, held: &BTreeMap<u32, Held>, slots: &[u32]) -> Plan {
+fn plan_on(hosts: &[Host], request: &Request, held: &BTreeMap<u32, Holder>, slots: &[u32]) -> Plan {
     let mut cluster = Cluster::new(hosts.to_vec());
     for held in held.values() {
         cluster.add_load(held.node, request);
@@ -222,10 +222,10 @@ fn plan_on(hosts: &[Host], request: &Request, held: &BTreeMap<u32, Held>, slots:
 fn recover(
     hosts: &[Host],
     request: &Request,
-    before: BTreeMap<u32, Held>,
+    before: BTreeMap<u32, Holder>,
     alive: &BTreeSet<NodeId>,
-) -> Result<BTreeMap<u32, Held>, TestCaseError> {
-    let (mut held, lost): (BTreeMap<u32, Held>, BTreeMap<u32, Held>) =
+) -> Result<BTreeMap<u32, Holder>, TestCaseError> {
+    let (mut held, lost): (BTreeMap<u32, Holder>, BTreeMap<u32, Holder>) =
         before.into_iter().partition(|(_, held)| alive.contains(&held.node));
     let orphans: Vec<u32> = lost.keys().copied().collect();
     let plan = plan_on(hosts, request, &held, &orphans);

@@ -12,7 +12,7 @@ use crate::*;
 /// Services with their holders, over one set of hosts.
 struct Running {
     hosts: Vec<Host>,
-    services: Vec<(Request, BTreeMap<u32, Held>)>,
+    services: Vec<(Request, BTreeMap<u32, Holder>)>,
 }
 
 impl Running {
@@ -38,7 +38,7 @@ impl Running {
                     if let Some(pull) = pull(&cluster, request, held, host.id) {
                         assert_eq!(held[&pull.slot].node, pull.from);
                         assert_ne!(pull.from, host.id);
-                        held.insert(pull.slot, Held { node: host.id, settled: true });
+                        held.insert(pull.slot, Holder { node: host.id, settled: true });
                         moves.push((number, pull.slot, pull.from, host.id));
                         quiet = false;
                         // Loads have changed: look again.
@@ -68,11 +68,11 @@ fn gap(counts: &BTreeMap<NodeId, u32>) -> u32 {
     counts.values().max().unwrap() - counts.values().min().unwrap()
 }
 
-fn held(hosts: &[Host], on: &[usize]) -> BTreeMap<u32, Held> {
+fn held(hosts: &[Host], on: &[usize]) -> BTreeMap<u32, Holder> {
     let node = |at: &usize| hosts[at % hosts.len()].id;
     on.iter()
         .enumerate()
-        .map(|(s, at)| (s as u32, Held { node: node(at), settled: true }))
+        .map(|(s, at)| (s as u32, Holder { node: node(at), settled: true }))
         .collect()
 }
 
@@ -137,7 +137,7 @@ proptest! {
             prop_assert_eq!(admits(&cluster, &world.request, me, pull.slot, holds), Ok(()));
             let from = cluster.host(pull.from).unwrap();
             prop_assert_eq!(&from.accepts, &Accepts::Yes);
-            world.held.insert(pull.slot, Held { node: me, settled: true });
+            world.held.insert(pull.slot, Holder { node: me, settled: true });
             moves += 1;
             prop_assert!(moves < 300, "it does not end");
         }
@@ -150,7 +150,7 @@ proptest! {
         let request = request(service);
         let slots: Vec<u32> = (0..replicas).collect();
         let plan = plan(&Cluster::new(hosts.clone()), &request, &BTreeMap::new(), &slots);
-        let holder = |(slot, c): (&u32, &Vec<NodeId>)| (*slot, Held { node: c[0], settled: true });
+        let holder = |(slot, c): (&u32, &Vec<NodeId>)| (*slot, Holder { node: c[0], settled: true });
         let held = plan.choices.iter().map(holder).collect();
         let mut running = Running { hosts, services: vec![(request, held)] };
         prop_assert_eq!(running.settle(100), Some(vec![]));
@@ -183,7 +183,7 @@ fn moves_under_way_are_counted() {
     let mut pulled = 0;
     while let Some(pull) = pull(&cluster, &request, &held, hosts[1].id) {
         // Claimed, not ready: the old holder still runs it.
-        held.insert(pull.slot, Held { node: hosts[1].id, settled: false });
+        held.insert(pull.slot, Holder { node: hosts[1].id, settled: false });
         cluster.add_load(hosts[1].id, &request);
         pulled += 1;
         assert!(pulled <= 2, "two of four are enough");

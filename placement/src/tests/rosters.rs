@@ -8,7 +8,7 @@ use super::worlds::{World, worlds};
 use crate::*;
 
 /// Slots change hands, one after the other.
-fn kept(world: &World, changes: &[(u32, usize, bool)]) -> (Roster, BTreeMap<u32, Held>) {
+fn kept(world: &World, changes: &[(u32, usize, bool)]) -> (Roster, BTreeMap<u32, Holder>) {
     let cluster = world.cluster();
     let mut held = world.held.clone();
     let mut roster = Roster::of(&cluster, &held);
@@ -18,7 +18,7 @@ fn kept(world: &World, changes: &[(u32, usize, bool)]) -> (Roster, BTreeMap<u32,
         }
         if let Some(host) = world.hosts.get(*at) {
             roster.hold(*slot, host, *settled);
-            held.insert(*slot, Held { node: host.id, settled: *settled });
+            held.insert(*slot, Holder { node: host.id, settled: *settled });
         }
     }
     (roster, held)

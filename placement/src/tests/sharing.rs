@@ -33,11 +33,11 @@ fn large_world(
     let zone = |number: u32| ["a", "b", "c"][number as usize % 3];
     let hosts: Vec<Host> =
         (0..hosts).map(|n| host(n, zone(n), [4, 4, 8][n as usize % 7 % 3], 16)).collect();
-    let held: BTreeMap<u32, Held> = held
+    let held: BTreeMap<u32, Holder> = held
         .iter()
         .enumerate()
         .map(|(slot, (at, settled))| {
-            (2 * slot as u32, Held { node: hosts[at % hosts.len()].id, settled: *settled })
+            (2 * slot as u32, Holder { node: hosts[at % hosts.len()].id, settled: *settled })
         })
         .collect();
     let mut request = request(service);

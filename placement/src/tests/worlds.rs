@@ -49,7 +49,7 @@ pub(crate) struct World {
     /// What other services carry, by place in `hosts`.
     pub(crate) others: Vec<(u64, u64, u32)>,
     pub(crate) request: Request,
-    pub(crate) held: BTreeMap<u32, Held>,
+    pub(crate) held: BTreeMap<u32, Holder>,
     pub(crate) orphans: Vec<u32>,
 }
 
@@ -131,9 +131,9 @@ pub(crate) fn worlds() -> impl Strategy<Value = World> {
         (others, held, passed_over, orphans).prop_map(move |(others, held, passed, orphans)| {
             let id = |place: usize| hosts[place].id;
             let passed: BTreeSet<_> = passed.into_iter().map(|(s, at)| (s, id(at))).collect();
-            let held: BTreeMap<u32, Held> = held
+            let held: BTreeMap<u32, Holder> = held
                 .into_iter()
-                .map(|(slot, (at, settled))| (slot, Held { node: id(at), settled }))
+                .map(|(slot, (at, settled))| (slot, Holder { node: id(at), settled }))
                 .collect();
             World {
                 hosts: hosts.clone(),

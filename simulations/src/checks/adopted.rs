@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use membership::id::TaskId;
 
-use super::{Check, Found, Picture};
+use super::{Check, Found, Truth};
 use crate::seen::Seen;
 use crate::time::{At, Span};
 use crate::world::tell::{ShortPlace, ShortTask};
@@ -21,7 +21,7 @@ pub(super) struct Adopted {
 }
 
 impl Check for Adopted {
-    fn see(&mut self, at: At, seen: &Seen, picture: &Picture, found: &mut Found) {
+    fn see(&mut self, at: At, seen: &Seen, truth: &Truth, found: &mut Found) {
         let (host, place, task, template) = match seen {
             Seen::GivesUp { task, .. } | Seen::Stop { task, .. } => {
                 self.given_up.insert(*task);
@@ -30,14 +30,14 @@ impl Check for Adopted {
             Seen::Start { host, place, task, template, .. } => (host, place, task, template),
             _ => return,
         };
-        let ready = picture.ready.get(place).into_iter().flatten();
+        let ready = truth.ready.get(place).into_iter().flatten();
         let own =
             ready.filter(|other| *other != task && !self.given_up.contains(other)).find(|other| {
-                picture.tasks.get(other).is_some_and(|other| {
+                truth.tasks.get(other).is_some_and(|other| {
                     let heard = at.since(other.since) > HEARD;
                     let same = other.host == *host && other.template == Some(*template);
                     heard && same && other.running
-                }) && !picture.has_lost_its_address(*host, **other)
+                }) && !truth.has_lost_its_address(*host, **other)
             });
         if let Some(own) = own {
             let (place, task, own) = (ShortPlace(*place), ShortTask(*task), ShortTask(*own));

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Check, Found, Picture};
+use super::{Check, Found, Truth};
 use crate::links::HostIx;
 use crate::operators::CommandNo;
 use crate::seen::Seen;
@@ -20,19 +20,19 @@ pub(super) struct Answers {
     clock_was_ahead: bool,
 }
 
-fn calm(at: At, picture: &Picture) -> bool {
-    at.since(picture.disturbed.max(picture.parts_since)) > BOUND
+fn calm(at: At, truth: &Truth) -> bool {
+    at.since(truth.disturbed.max(truth.parts_since)) > BOUND
 }
 
 impl Check for Answers {
-    fn see(&mut self, at: At, seen: &Seen, picture: &Picture, found: &mut Found) {
+    fn see(&mut self, at: At, seen: &Seen, truth: &Truth, found: &mut Found) {
         match seen {
             Seen::Asked { host, command } => {
                 self.open.insert(*command, (*host, at));
             }
             Seen::Answered { host, command, stored } => {
                 self.open.remove(command);
-                if !stored && calm(at, picture) && !self.clock_was_ahead {
+                if !stored && calm(at, truth) && !self.clock_was_ahead {
                     let text = format!("{host} refuses command {} in a calm cluster", command.0);
                     found.push(at, "answers", text);
                 }
@@ -49,14 +49,14 @@ impl Check for Answers {
         }
     }
 
-    fn second(&mut self, at: At, picture: &Picture, found: &mut Found) {
-        if !calm(at, picture) {
+    fn second(&mut self, at: At, truth: &Truth, found: &mut Found) {
+        if !calm(at, truth) {
             return;
         }
         let strained = &self.strained;
         self.open.retain(|command, (host, asked)| {
             let late = at.since(*asked) > BOUND
-                && picture.part.contains_key(host)
+                && truth.part.contains_key(host)
                 && !strained.contains(host);
             if late {
                 let text = format!("{host} has not answered command {} since {asked}", command.0);

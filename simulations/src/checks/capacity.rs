@@ -3,7 +3,7 @@
 
 use membership::member::Resources;
 
-use super::{Check, Found, Picture};
+use super::{Check, Found, Truth};
 use crate::engine::Became;
 use crate::seen::Seen;
 use crate::time::At;
@@ -12,16 +12,15 @@ use crate::time::At;
 pub(super) struct Capacity;
 
 impl Check for Capacity {
-    fn see(&mut self, at: At, seen: &Seen, picture: &Picture, found: &mut Found) {
+    fn see(&mut self, at: At, seen: &Seen, truth: &Truth, found: &mut Found) {
         let Seen::Container { host, task, what: Became::Started, .. } = seen else { return };
-        let Some(capacity) = picture.capacity.get(host) else { return };
+        let Some(capacity) = truth.capacity.get(host) else { return };
         let nothing = Resources::default();
-        let asks =
-            picture.tasks.get(task).is_some_and(|t| t.counts(at) && t.reservation != nothing);
+        let asks = truth.tasks.get(task).is_some_and(|t| t.counts(at) && t.reservation != nothing);
         if !asks {
             return;
         }
-        let running = picture.tasks.values().filter(|task| task.host == *host && task.counts(at));
+        let running = truth.tasks.values().filter(|task| task.host == *host && task.counts(at));
         let used = running.fold(Resources::default(), |sum, task| Resources {
             cpu_milli: sum.cpu_milli + task.reservation.cpu_milli,
             memory_bytes: sum.memory_bytes + task.reservation.memory_bytes,

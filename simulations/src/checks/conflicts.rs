@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use membership::record::{Digest, Kind};
 
-use super::{Check, Found, Picture};
+use super::{Check, Found, Truth};
 use crate::operators::CommandNo;
 use crate::seen::{Lineage, RecordName, Seen};
 use crate::time::At;
@@ -20,7 +20,7 @@ pub(super) struct Conflicts {
 }
 
 impl Check for Conflicts {
-    fn see(&mut self, _: At, seen: &Seen, _: &Picture, _: &mut Found) {
+    fn see(&mut self, _: At, seen: &Seen, _: &Truth, _: &mut Found) {
         match seen {
             Seen::Acked { command, records, .. } => {
                 self.acked.extend(records.iter().map(|record| (*record, *command)));
@@ -35,7 +35,7 @@ impl Check for Conflicts {
         }
     }
 
-    fn end(&mut self, at: At, picture: &Picture, found: &mut Found) {
+    fn end(&mut self, at: At, truth: &Truth, found: &mut Found) {
         for (name, command) in self.acked.iter().filter(|((key, ..), _)| key.kind != Kind::Conflict)
         {
             let Some(lineage) = self.written.get(name) else { continue };
@@ -43,15 +43,15 @@ impl Check for Conflicts {
                 continue;
             }
             let (key, stamp, writer) = *name;
-            for host in picture.processes.keys() {
-                let standing = picture.disks.get(host).and_then(|disk| disk.get(&key));
+            for host in truth.processes.keys() {
+                let standing = truth.disks.get(host).and_then(|disk| disk.get(&key));
                 let Some((now, by)) = standing.filter(|order| **order > (stamp, writer)) else {
                     continue;
                 };
                 // Somebody said the same later: that is no conflict, and what stands may be built on it.
                 let later = self.written.range((key, stamp, writer)..=(key, *now, *by)).skip(1);
                 let same = later.into_iter().any(|(_, later)| later.body == lineage.body);
-                let kept = picture.lost_edits.get(host).is_some_and(|kept| kept.contains(name));
+                let kept = truth.lost_edits.get(host).is_some_and(|kept| kept.contains(name));
                 if !same && !kept {
                     let text = format!(
                         "{host} does not keep the edit {key:?} {stamp:?} of acknowledged command {}, which lost",

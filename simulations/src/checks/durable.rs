@@ -8,7 +8,7 @@ use membership::clock::Stamp;
 use membership::id::NodeId;
 use membership::record::Key;
 
-use super::{Check, Found, Picture};
+use super::{Check, Found, Truth};
 use crate::links::HostIx;
 use crate::operators::CommandNo;
 use crate::seen::{RecordName, Seen};
@@ -27,26 +27,26 @@ pub(super) struct Durable {
 }
 
 impl Durable {
-    fn on_disks(picture: &Picture, record: &RecordName) -> usize {
-        picture.disks.values().filter(|disk| holds(disk, record)).count()
+    fn on_disks(truth: &Truth, record: &RecordName) -> usize {
+        truth.disks.values().filter(|disk| holds(disk, record)).count()
     }
 
     /// As the node that acknowledges can know: of a disk that was lost while its word was on the way it cannot.
-    fn on_disks_lately(at: At, picture: &Picture, record: &RecordName) -> usize {
-        let now = |host: &HostIx| picture.disks.get(host).is_some_and(|disk| holds(disk, record));
-        let lost = picture.lost_disks.iter().filter(|(host, (when, disk))| {
+    fn on_disks_lately(at: At, truth: &Truth, record: &RecordName) -> usize {
+        let now = |host: &HostIx| truth.disks.get(host).is_some_and(|disk| holds(disk, record));
+        let lost = truth.lost_disks.iter().filter(|(host, (when, disk))| {
             !now(host) && at.since(*when) <= ON_THE_WAY && holds(disk, record)
         });
-        Self::on_disks(picture, record) + lost.count()
+        Self::on_disks(truth, record) + lost.count()
     }
 }
 
 impl Check for Durable {
-    fn see(&mut self, at: At, seen: &Seen, picture: &Picture, found: &mut Found) {
+    fn see(&mut self, at: At, seen: &Seen, truth: &Truth, found: &mut Found) {
         match seen {
             Seen::Acked { host, command, records, alive } => {
                 for record in records {
-                    let disks = Self::on_disks_lately(at, picture, record);
+                    let disks = Self::on_disks_lately(at, truth, record);
                     if disks < (*alive).clamp(1, 2) {
                         found.push(at, "durable", format!("{host} acknowledged command {} with {record:?} on {disks} disks, {alive} members alive", command.0));
                     }
@@ -54,7 +54,7 @@ impl Check for Durable {
                 }
             }
             Seen::Told { host, records } => {
-                let disk = picture.disks.get(host);
+                let disk = truth.disks.get(host);
                 for (key, stamp, writer) in records {
                     let held = disk.and_then(|disk| disk.get(key));
                     if held.is_none_or(|order| *order < (*stamp, *writer)) {
@@ -64,16 +64,16 @@ impl Check for Durable {
             }
             // With the last disk that held it gone, nobody can be asked for it.
             Seen::DiskLost { .. } => {
-                self.acked.retain(|record, _| Self::on_disks(picture, record) > 0)
+                self.acked.retain(|record, _| Self::on_disks(truth, record) > 0)
             }
             _ => {}
         }
     }
 
-    fn end(&mut self, at: At, picture: &Picture, found: &mut Found) {
+    fn end(&mut self, at: At, truth: &Truth, found: &mut Found) {
         for ((key, stamp, writer), command) in &self.acked {
-            for host in picture.processes.keys() {
-                let held = picture.disks.get(host).and_then(|disk| disk.get(key));
+            for host in truth.processes.keys() {
+                let held = truth.disks.get(host).and_then(|disk| disk.get(key));
                 if held.is_none_or(|order| *order < (*stamp, *writer)) {
                     found.push(at, "durable", format!("{host} ends without the record {key:?} {stamp:?} of acknowledged command {}: it has {held:?}", command.0));
                 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use membership::id::NodeId;
 
-use super::{Check, Found, Picture};
+use super::{Check, Found, Truth};
 use crate::seen::Seen;
 use crate::time::{At, Span};
 
@@ -17,14 +17,14 @@ pub(super) struct Expelled {
 }
 
 impl Check for Expelled {
-    fn see(&mut self, at: At, seen: &Seen, picture: &Picture, found: &mut Found) {
+    fn see(&mut self, at: At, seen: &Seen, truth: &Truth, found: &mut Found) {
         match seen {
             Seen::Expelled { id } => {
                 self.since.insert(*id, at);
             }
             Seen::ToldExpelled { host, id } => {
                 let since = self.since.get(id).copied().unwrap_or(at);
-                if at.since(since.max(picture.disturbed).max(picture.parts_since)) > NEWS {
+                if at.since(since.max(truth.disturbed).max(truth.parts_since)) > NEWS {
                     found.push(at, "expelled", format!("{host} tells {id}, which was removed"));
                 }
             }

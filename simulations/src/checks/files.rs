@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use membership::id::AssetId;
 use membership::record::Digest;
 
-use super::{Check, Found, Picture};
+use super::{Check, Found, Truth};
 use crate::seen::Seen;
 use crate::time::At;
 use crate::world::tell::ShortPlace;
@@ -17,7 +17,7 @@ pub(super) struct Files {
 }
 
 impl Check for Files {
-    fn see(&mut self, at: At, seen: &Seen, _: &Picture, found: &mut Found) {
+    fn see(&mut self, at: At, seen: &Seen, _: &Truth, found: &mut Found) {
         match seen {
             Seen::Offered { asset, content } => {
                 self.offered.entry(*asset).or_default().insert(*content);

@@ -1,6 +1,6 @@
 //! Hosts that are ordered are no more than there may be, and one that is given back runs nothing any more.
 
-use super::{Check, Found, Picture};
+use super::{Check, Found, Truth};
 use crate::seen::Seen;
 use crate::time::At;
 
@@ -8,7 +8,7 @@ use crate::time::At;
 pub(super) struct Hosts;
 
 impl Check for Hosts {
-    fn see(&mut self, at: At, seen: &Seen, _: &Picture, found: &mut Found) {
+    fn see(&mut self, at: At, seen: &Seen, _: &Truth, found: &mut Found) {
         match seen {
             Seen::HostOrdered { there, most } if there > most => {
                 found.push(at, "hosts", format!("a host is ordered beyond the {most} that may be"));

@@ -1,6 +1,6 @@
 //! No task is refused for want of an image that a member has which could be asked for it all the time.
 
-use super::{Check, Found, Picture};
+use super::{Check, Found, Truth};
 use crate::seen::Seen;
 use crate::time::At;
 
@@ -8,7 +8,7 @@ use crate::time::At;
 pub(super) struct Images;
 
 impl Check for Images {
-    fn see(&mut self, at: At, seen: &Seen, _: &Picture, found: &mut Found) {
+    fn see(&mut self, at: At, seen: &Seen, _: &Truth, found: &mut Found) {
         if let Seen::NoImage { host, image, could } = seen
             && !could.is_empty()
         {

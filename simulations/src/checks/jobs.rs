@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use membership::record::Key;
 use node::slot::{Place, TemplateId};
 
-use super::{Check, Found, Picture};
+use super::{Check, Found, Truth};
 use crate::links::HostIx;
 use crate::seen::{Seen, Stored};
 use crate::time::{At, Span};
@@ -56,14 +56,14 @@ impl Jobs {
         &self,
         at: At,
         (host, place, template): (HostIx, Place, TemplateId),
-        picture: &Picture,
+        truth: &Truth,
         found: &mut Found,
     ) {
         let is_job = self.recorded.keys().any(|(other, _)| other.service == place.service);
-        if !is_job || at.since(picture.disturbed.max(picture.parts_since)) <= LONG {
+        if !is_job || at.since(truth.disturbed.max(truth.parts_since)) <= LONG {
             return;
         }
-        let mut others = picture
+        let mut others = truth
             .tasks
             .values()
             .filter(|task| task.place == place && task.template == Some(template) && task.running);
@@ -75,7 +75,7 @@ impl Jobs {
 }
 
 impl Check for Jobs {
-    fn see(&mut self, at: At, seen: &Seen, picture: &Picture, found: &mut Found) {
+    fn see(&mut self, at: At, seen: &Seen, truth: &Truth, found: &mut Found) {
         match seen {
             Seen::Written { host, records } => {
                 records.iter().for_each(|record| self.written(at, *host, record));
@@ -92,20 +92,20 @@ impl Check for Jobs {
             Seen::Start { host, place, template, view, .. } => {
                 let late = self.late.get(host);
                 if late.is_some_and(|(reasons, since)| *reasons > 0 || at.since(*since) <= NEWS)
-                    || picture.any_double(at)
+                    || truth.any_double(at)
                 {
                     return;
                 }
                 if view.as_ref().is_some_and(|view| view.once) {
-                    self.beside_another(at, (*host, *place, *template), picture, found);
+                    self.beside_another(at, (*host, *place, *template), truth, found);
                 }
                 let Some(disks) = self.recorded.get(&(*place, *template)) else { return };
-                let part = picture.part.get(host);
-                let calm = at.since(picture.disturbed.max(picture.parts_since)) > NEWS;
+                let part = truth.part.get(host);
+                let calm = at.since(truth.disturbed.max(truth.parts_since)) > NEWS;
                 let knew = disks.iter().find(|(other, since)| {
-                    let lives = picture.processes.contains_key(other);
+                    let lives = truth.processes.contains_key(other);
                     let together =
-                        lives && calm && part.is_some_and(|p| picture.part.get(other) == Some(p));
+                        lives && calm && part.is_some_and(|p| truth.part.get(other) == Some(p));
                     let own = *other == host && at.since(**since) > OWN_NEWS;
                     own || (together && at.since(**since) > NEWS)
                 });

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Check, Found, Picture};
+use super::{Check, Found, Truth};
 use crate::engine::Became;
 use crate::seen::Seen;
 use crate::time::At;
@@ -13,7 +13,7 @@ use crate::world::tell::ShortPlace;
 pub(super) struct Limits;
 
 impl Check for Limits {
-    fn see(&mut self, at: At, seen: &Seen, picture: &Picture, found: &mut Found) {
+    fn see(&mut self, at: At, seen: &Seen, truth: &Truth, found: &mut Found) {
         match seen {
             Seen::Start { host, place, view: Some(view), .. } => {
                 if let Some(why) = &view.forbidden {
@@ -22,9 +22,9 @@ impl Check for Limits {
                 }
             }
             Seen::Container { host, place, task, what: Became::Started } => {
-                let started = picture.tasks.get(task).filter(|task| task.counts(at));
+                let started = truth.tasks.get(task).filter(|task| task.counts(at));
                 let Some(most) = started.map(|task| task.per_node) else { return };
-                let slots: BTreeSet<_> = picture
+                let slots: BTreeSet<_> = truth
                     .tasks
                     .values()
                     .filter(|t| t.host == *host && t.counts(at) && t.place.service == place.service)

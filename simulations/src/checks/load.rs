@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Check, Found, Picture};
+use super::{Check, Found, Truth};
 use crate::seen::Seen;
 use crate::time::{At, Span};
 
@@ -16,7 +16,7 @@ pub(super) struct Load {
 }
 
 impl Check for Load {
-    fn see(&mut self, at: At, seen: &Seen, _: &Picture, found: &mut Found) {
+    fn see(&mut self, at: At, seen: &Seen, _: &Truth, found: &mut Found) {
         let Seen::Follows(now) = seen else { return };
         let before = self.wanted.insert(now.service.clone(), now.wanted).unwrap_or(0);
         if now.wanted < before && now.wanted < now.needed && at.since(now.since) > STEADY {

@@ -6,7 +6,7 @@ use membership::id::TaskId;
 use node::slot::{Phase, Place, Slot};
 use node::spec::Partition;
 
-use super::{Check, Found, Picture};
+use super::{Check, Found, Truth};
 use crate::links::HostIx;
 use crate::seen::{OwnView, Seen};
 use crate::time::{At, Span};
@@ -37,16 +37,16 @@ pub(super) struct MakeBeforeBreak {
 /// The place is ready elsewhere, or was until just now.
 fn has_twin(
     at: At,
-    picture: &Picture,
+    truth: &Truth,
     place: Place,
     task: TaskId,
     (host, strained): (HostIx, bool),
 ) -> bool {
     // Just out of a cut, what it hears of the others may be as old as the cut.
     let news =
-        if at.since(picture.disturbed.max(picture.parts_since)) <= NEWS { OLD_NEWS } else { NEWS };
-    let ready = picture.ready.get(&place);
-    let just_gone = picture.last_ready.get(&place);
+        if at.since(truth.disturbed.max(truth.parts_since)) <= NEWS { OLD_NEWS } else { NEWS };
+    let ready = truth.ready.get(&place);
+    let just_gone = truth.last_ready.get(&place);
     ready.is_some_and(|ready| ready.iter().any(|other| *other != task))
         || just_gone.is_some_and(|gone| {
             let hears_late = |other: HostIx| other != host || strained;
@@ -57,25 +57,25 @@ fn has_twin(
 /// Whether stopping a task now breaks the promise, by what its own node believes and all that is true.
 fn breaks(
     at: At,
-    picture: &Picture,
+    truth: &Truth,
     (host, strained): (HostIx, bool),
     task: TaskId,
     view: &OwnView,
 ) -> bool {
-    let Some(own) = picture.tasks.get(&task).filter(|own| own.ready) else { return false };
+    let Some(own) = truth.tasks.get(&task).filter(|own| own.ready) else { return false };
     let wanted = match own.place.slot {
         Slot::Index(index) => !view.global && u64::from(index) <= view.desired,
         // A global service has no other place for this slot.
         Slot::Node(_) => view.global && !view.draining,
     };
     // What its node has not told of as ready is a start being called off, not a replica.
-    let told = picture.claims.get(&own.place).and_then(|claims| claims.get(&host));
+    let told = truth.claims.get(&own.place).and_then(|claims| claims.get(&host));
     let told =
         told.is_some_and(|(_, phase)| *phase == Phase::Ready) && at.since(own.since) >= NOTICED;
     let out_of_date = own.template.is_some_and(|template| template != view.template);
     // Its engine's network may have to go before there can be another one: two containers with one address
     // would be no twins, but in each other's way.
-    let readdressed = picture.has_lost_its_address(host, task);
+    let readdressed = truth.has_lost_its_address(host, task);
     // Where it must not be it is stopped, whether another host can take it or not.
     let forbidden = view.forbidden.is_some();
     let by_design = (out_of_date && view.stop_first)
@@ -83,11 +83,11 @@ fn breaks(
         || forbidden
         || view.partition == Partition::Fenced
         || readdressed;
-    wanted && told && !by_design && !has_twin(at, picture, own.place, task, (host, strained))
+    wanted && told && !by_design && !has_twin(at, truth, own.place, task, (host, strained))
 }
 
 impl Check for MakeBeforeBreak {
-    fn see(&mut self, at: At, seen: &Seen, picture: &Picture, found: &mut Found) {
+    fn see(&mut self, at: At, seen: &Seen, truth: &Truth, found: &mut Found) {
         let of = |host: &HostIx| (*host, self.strained.contains(host));
         match seen {
             Seen::Strained { host, strained: true } => {
@@ -97,14 +97,14 @@ impl Check for MakeBeforeBreak {
                 self.strained.remove(host);
             }
             Seen::GivesUp { host, task, view: Some(view) }
-                if !breaks(at, picture, of(host), *task, view) =>
+                if !breaks(at, truth, of(host), *task, view) =>
             {
                 self.given_up.insert(*task, at);
             }
             Seen::Stop { host, place, task, view: Some(view) } if !self.ordered.contains(task) => {
                 let decided =
                     self.given_up.get(task).is_some_and(|when| at.since(*when) <= DECIDED);
-                if decided || !breaks(at, picture, of(host), *task, view) {
+                if decided || !breaks(at, truth, of(host), *task, view) {
                     self.ordered.insert(*task);
                     return;
                 }

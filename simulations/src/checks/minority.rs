@@ -7,7 +7,7 @@ use membership::id::TaskId;
 use membership::record::Kind;
 use node::spec::Partition;
 
-use super::{Check, Found, Picture};
+use super::{Check, Found, Truth};
 use crate::links::HostIx;
 use crate::seen::Seen;
 use crate::time::{At, Span};
@@ -43,15 +43,15 @@ impl Minority {
 }
 
 impl Check for Minority {
-    fn see(&mut self, at: At, seen: &Seen, picture: &Picture, found: &mut Found) {
+    fn see(&mut self, at: At, seen: &Seen, truth: &Truth, found: &mut Found) {
         match seen {
             Seen::Parts(_) => {
-                let all = picture.capacity.len();
+                let all = truth.capacity.len();
                 let small = |host: &HostIx| {
-                    picture.part.get(host).is_none_or(|part| picture.part_sizes[*part] * 2 <= all)
+                    truth.part.get(host).is_none_or(|part| truth.part_sizes[*part] * 2 <= all)
                 };
                 self.small_since.retain(|host, _| small(host));
-                for host in picture.part.keys().filter(|host| small(host)) {
+                for host in truth.part.keys().filter(|host| small(host)) {
                     self.small_since.entry(*host).or_insert(at);
                 }
             }
@@ -66,7 +66,7 @@ impl Check for Minority {
                 let noticed =
                     self.small_since.get(host).is_some_and(|since| at.since(*since) > NOTICE);
                 let had_it =
-                    picture.claims.get(place).is_some_and(|claims| claims.contains_key(host));
+                    truth.claims.get(place).is_some_and(|claims| claims.contains_key(host));
                 if noticed && !had_it {
                     found.push(
                         at,
@@ -83,15 +83,15 @@ impl Check for Minority {
         }
     }
 
-    fn second(&mut self, at: At, picture: &Picture, found: &mut Found) {
-        for (host, disk) in &picture.disks {
+    fn second(&mut self, at: At, truth: &Truth, found: &mut Found) {
+        for (host, disk) in &truth.disks {
             if disk.keys().filter(|key| key.kind == Kind::Admission).count() == 1 {
                 self.alone.insert(*host, at);
             }
         }
         let small = &self.small_since;
-        let kept = picture.tasks.iter().filter(|(_, task)| task.fenced && task.ready).filter(
-            |(_, task)| {
+        let kept =
+            truth.tasks.iter().filter(|(_, task)| task.fenced && task.ready).filter(|(_, task)| {
                 let well = self.ill.get(&task.host).is_none_or(|count| *count == 0);
                 let started = self.started.get(&task.host).copied().unwrap_or_default();
                 let alone = self.alone.get(&task.host).copied().unwrap_or_default();
@@ -99,9 +99,8 @@ impl Check for Minority {
                     .get(&task.host)
                     .map(|since| (*since).max(task.since).max(started).max(alone));
                 well && since.is_some_and(|since| at.since(since) > FENCED)
-                    && picture.part.contains_key(&task.host)
-            },
-        );
+                    && truth.part.contains_key(&task.host)
+            });
         for (id, task) in kept {
             if self.reported.insert(*id) {
                 let text = format!(

@@ -1,7 +1,7 @@
 //! What must hold. Safety is checked after every observation, what is bounded in time once a second,
 //! liveness after healing ([`crate::run`]).
 //!
-//! A check is a reader of [`Seen`]: it gets each observation with the [`Picture`] that all observations
+//! A check is a reader of [`Seen`]: it gets each observation with the [`Truth`] that all observations
 //! so far make, and reports violations. Each file has a test that plants one.
 
 mod adopted;
@@ -22,16 +22,16 @@ mod minority;
 mod moves;
 mod networks;
 mod outsiders;
-mod picture;
 mod removed;
 mod rising;
 mod silence;
+mod truth;
 mod twins;
 mod verdicts;
 mod volumes;
 
 pub use entries::Entries;
-pub use picture::Picture;
+pub use truth::Truth;
 
 use crate::seen::Seen;
 use crate::time::At;
@@ -77,24 +77,24 @@ impl Found {
 }
 
 pub trait Check: std::fmt::Debug {
-    /// `picture` has the observation in it already.
-    fn see(&mut self, at: At, seen: &Seen, picture: &Picture, found: &mut Found);
+    /// `truth` has the observation in it already.
+    fn see(&mut self, at: At, seen: &Seen, truth: &Truth, found: &mut Found);
 
     /// Called once in a virtual second.
-    fn second(&mut self, at: At, picture: &Picture, found: &mut Found) {
-        let _ = (at, picture, found);
+    fn second(&mut self, at: At, truth: &Truth, found: &mut Found) {
+        let _ = (at, truth, found);
     }
 
     /// Called when the run is over.
-    fn end(&mut self, at: At, picture: &Picture, found: &mut Found) {
-        let _ = (at, picture, found);
+    fn end(&mut self, at: At, truth: &Truth, found: &mut Found) {
+        let _ = (at, truth, found);
     }
 }
 
 /// All checks of a run, with the picture they share.
 #[derive(Debug)]
 pub struct Checks {
-    pub picture: Picture,
+    pub truth: Truth,
     pub found: Found,
     checks: Vec<Box<dyn Check>>,
 }
@@ -102,7 +102,7 @@ pub struct Checks {
 impl Default for Checks {
     fn default() -> Self {
         Self {
-            picture: Picture::default(),
+            truth: Truth::default(),
             found: Found::default(),
             checks: vec![
                 Box::new(twins::Twins::default()),
@@ -135,21 +135,21 @@ impl Default for Checks {
 
 impl Checks {
     pub fn see(&mut self, at: At, seen: &Seen) {
-        self.picture.see(at, seen);
+        self.truth.see(at, seen);
         for check in &mut self.checks {
-            check.see(at, seen, &self.picture, &mut self.found);
+            check.see(at, seen, &self.truth, &mut self.found);
         }
     }
 
     pub fn second(&mut self, at: At) {
         for check in &mut self.checks {
-            check.second(at, &self.picture, &mut self.found);
+            check.second(at, &self.truth, &mut self.found);
         }
     }
 
     pub fn end(&mut self, at: At) {
         for check in &mut self.checks {
-            check.end(at, &self.picture, &mut self.found);
+            check.end(at, &self.truth, &mut self.found);
         }
     }
 }

@@ -11,7 +11,7 @@ use membership::id::{NodeId, TaskId};
 use membership::member::MemberState;
 use node::slot::{Epoch, Place, Slot};
 
-use super::{Check, Found, Picture};
+use super::{Check, Found, Truth};
 use crate::links::HostIx;
 use crate::seen::Seen;
 use crate::time::{At, Span};
@@ -53,7 +53,7 @@ impl Moves {
 }
 
 impl Check for Moves {
-    fn see(&mut self, at: At, seen: &Seen, picture: &Picture, found: &mut Found) {
+    fn see(&mut self, at: At, seen: &Seen, truth: &Truth, found: &mut Found) {
         match seen {
             Seen::Parts(parts) => {
                 let largest = parts.iter().max_by_key(|part| part.len());
@@ -95,17 +95,17 @@ impl Check for Moves {
                 if again || fixed || before || !turned || !self.is_well(at, *host) {
                     return;
                 }
-                let ready = picture.ready.get(place).into_iter().flatten();
+                let ready = truth.ready.get(place).into_iter().flatten();
                 let ready = ready.filter(|task| !self.given_up.contains(task));
-                let holder = ready.filter_map(|task| picture.tasks.get(task)).find(|task| {
-                    let id = picture.processes.get(&task.host);
+                let holder = ready.filter_map(|task| truth.tasks.get(task)).find(|task| {
+                    let id = truth.processes.get(&task.host);
                     let believed = id.and_then(|id| self.beliefs.get(&(*host, *id)));
                     task.host != *host
                         && task.template == Some(*template)
                         && believed.is_none_or(|state| *state == MemberState::Alive)
                         && !id.is_some_and(|id| view.barred.contains(id))
                         && self.is_well(at, task.host)
-                        && !picture.has_double(at, task.host)
+                        && !truth.has_double(at, task.host)
                         && at.since(task.since) > RECENT
                 });
                 if let Some(holder) = holder {

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use membership::id::NodeId;
 
-use super::{Check, Found, Picture};
+use super::{Check, Found, Truth};
 use crate::seen::Seen;
 use crate::time::At;
 
@@ -17,7 +17,7 @@ pub(super) struct Outsiders {
 }
 
 impl Check for Outsiders {
-    fn see(&mut self, at: At, seen: &Seen, _: &Picture, found: &mut Found) {
+    fn see(&mut self, at: At, seen: &Seen, _: &Truth, found: &mut Found) {
         match seen {
             Seen::Outsider { id, .. } => {
                 self.outside.insert(*id);

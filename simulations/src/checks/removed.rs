@@ -14,7 +14,7 @@ use membership::id::ServiceId;
 use membership::record::{Key, Kind};
 use node::slot::{Epoch, Place};
 
-use super::{Check, Found, Picture};
+use super::{Check, Found, Truth};
 use crate::links::HostIx;
 use crate::seen::{RecordName, Seen};
 use crate::time::{At, Span};
@@ -41,16 +41,16 @@ fn key_of(service: ServiceId) -> Key {
 
 /// Whether a disk knows of the removal: a tombstone at least as late stands there, or it lost to what
 /// stands there and is kept.
-fn known_on(picture: &Picture, host: HostIx, tombstone: &RecordName) -> bool {
+fn known_on(truth: &Truth, host: HostIx, tombstone: &RecordName) -> bool {
     let (key, stamp, writer) = *tombstone;
-    let standing = picture.disks.get(&host).and_then(|disk| disk.get(&key));
+    let standing = truth.disks.get(&host).and_then(|disk| disk.get(&key));
     standing.is_some_and(|(now, by)| {
-        (*now, *by) >= (stamp, writer) && picture.tombstones.contains(&(key, *now, *by))
-    }) || lost_on(picture, host, tombstone)
+        (*now, *by) >= (stamp, writer) && truth.tombstones.contains(&(key, *now, *by))
+    }) || lost_on(truth, host, tombstone)
 }
 
-fn lost_on(picture: &Picture, host: HostIx, tombstone: &RecordName) -> bool {
-    picture.lost_edits.get(&host).is_some_and(|kept| kept.contains(tombstone))
+fn lost_on(truth: &Truth, host: HostIx, tombstone: &RecordName) -> bool {
+    truth.lost_edits.get(&host).is_some_and(|kept| kept.contains(tombstone))
 }
 
 impl Removed {
@@ -64,17 +64,17 @@ impl Removed {
     }
 
     /// The host ought to know that the service is gone for good.
-    fn forbids(&self, picture: &Picture, host: HostIx, service: ServiceId) -> bool {
-        self.removed.get(&service).is_some_and(|tombstone| !lost_on(picture, host, tombstone))
+    fn forbids(&self, truth: &Truth, host: HostIx, service: ServiceId) -> bool {
+        self.removed.get(&service).is_some_and(|tombstone| !lost_on(truth, host, tombstone))
     }
 }
 
 impl Check for Removed {
-    fn see(&mut self, at: At, seen: &Seen, picture: &Picture, found: &mut Found) {
+    fn see(&mut self, at: At, seen: &Seen, truth: &Truth, found: &mut Found) {
         match seen {
             Seen::Removed { service } => {
                 let key = key_of(*service);
-                let written = picture.tombstones.iter().filter(|(of, ..)| *of == key);
+                let written = truth.tombstones.iter().filter(|(of, ..)| *of == key);
                 let never = (key, Default::default(), membership::id::NodeId(0));
                 self.removed.insert(*service, written.max().copied().unwrap_or(never));
                 for (when, of, text) in std::mem::take(&mut self.suspects) {
@@ -87,7 +87,7 @@ impl Check for Removed {
             }
             // With the last disk that knew of it, nobody can.
             Seen::DiskLost { .. } => self.removed.retain(|_, tombstone| {
-                picture.disks.keys().any(|host| known_on(picture, *host, tombstone))
+                truth.disks.keys().any(|host| known_on(truth, *host, tombstone))
             }),
             Seen::Claim { host, place, epoch, .. } => {
                 let decided = self.decided.entry((*host, *place)).or_insert((*epoch, at));
@@ -100,10 +100,10 @@ impl Check for Removed {
             }
             Seen::Start { host, place, epoch, .. }
                 if self.taken_from(*host, *place, *epoch).is_some_and(|(other, decided)| {
-                    decided.since(picture.disturbed.max(picture.parts_since)) > NEWS
-                        && picture.part.get(&other) == picture.part.get(host)
+                    decided.since(truth.disturbed.max(truth.parts_since)) > NEWS
+                        && truth.part.get(&other) == truth.part.get(host)
                         // Of two hosts with one key the one is taken to have heard what the other has.
-                        && !picture.has_double(at, *host)
+                        && !truth.has_double(at, *host)
                 }) =>
             {
                 let text = format!(
@@ -117,8 +117,8 @@ impl Check for Removed {
                 }
             }
             Seen::Start { host, place, .. }
-                if self.forbids(picture, *host, place.service)
-                    && picture.healed.is_some_and(|healed| at.since(healed) > NEWS) =>
+                if self.forbids(truth, *host, place.service)
+                    && truth.healed.is_some_and(|healed| at.since(healed) > NEWS) =>
             {
                 let text = format!("{host} starts {} of a removed service", ShortPlace(*place));
                 found.push(at, "removed", text);
@@ -127,11 +127,11 @@ impl Check for Removed {
         }
     }
 
-    fn end(&mut self, at: At, picture: &Picture, found: &mut Found) {
-        let left = picture
+    fn end(&mut self, at: At, truth: &Truth, found: &mut Found) {
+        let left = truth
             .tasks
             .values()
-            .filter(|task| task.running && self.forbids(picture, task.host, task.place.service));
+            .filter(|task| task.running && self.forbids(truth, task.host, task.place.service));
         for task in left {
             found.push(
                 at,

@@ -12,8 +12,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use membership::id::{Incarnation, NodeId};
 use node::slot::{Epoch, Phase, Place};
 
-use super::picture::Task;
-use super::{Check, Found, Picture};
+use super::truth::Task;
+use super::{Check, Found, Truth};
 use crate::engine::Became;
 use crate::links::HostIx;
 use crate::seen::Seen;
@@ -34,7 +34,7 @@ pub(super) struct Rising {
 }
 
 impl Check for Rising {
-    fn see(&mut self, at: At, seen: &Seen, picture: &Picture, found: &mut Found) {
+    fn see(&mut self, at: At, seen: &Seen, truth: &Truth, found: &mut Found) {
         match seen {
             Seen::Process { id, .. } | Seen::Published { id, .. } | Seen::Claim { id, .. }
                 if self.cloned.contains(id) => {}
@@ -50,7 +50,7 @@ impl Check for Rising {
             }
             Seen::Process { host, id, incarnation } => {
                 let set_back = self.set_back.remove(host);
-                let containers = picture.tasks.values();
+                let containers = truth.tasks.values();
                 let containers = containers.filter(|task| task.host == *host && task.made);
                 let kept: BTreeSet<Place> = containers.map(|task| task.place).collect();
                 self.ready.retain(|(of, place), _| of != id || !set_back && kept.contains(place));
@@ -88,7 +88,7 @@ impl Check for Rising {
             Seen::Claim { host, id, place, epoch, phase: Phase::Ready } => {
                 let before = self.ready.insert((*id, *place), *epoch);
                 let here = |task: &&Task| task.place == *place && task.host == *host && task.ready;
-                let late = picture.tasks.values().filter(here).any(|task| task.called_off);
+                let late = truth.tasks.values().filter(here).any(|task| task.called_off);
                 if let Some(before) = before.filter(|before| before > epoch && !late) {
                     let place = ShortPlace(*place);
                     found.push(

@@ -1,7 +1,7 @@
 //! Once everything is as it should be, nothing is started, stopped, moved, written or told: what travels is
 //! heartbeats and comparisons.
 
-use super::{Check, Found, Picture};
+use super::{Check, Found, Truth};
 use crate::seen::{AFTERTHOUGHTS, Data, Seen};
 use crate::time::{At, Span};
 use crate::volumes::NOTHING;
@@ -17,13 +17,13 @@ pub(super) struct Silence {
 }
 
 impl Check for Silence {
-    fn see(&mut self, at: At, seen: &Seen, picture: &Picture, found: &mut Found) {
+    fn see(&mut self, at: At, seen: &Seen, truth: &Truth, found: &mut Found) {
         self.follows |= matches!(seen, Seen::Follows(_) | Seen::HostOrdered { .. });
-        let Some(settled) = picture.settled.filter(|_| !self.follows) else { return };
+        let Some(settled) = truth.settled.filter(|_| !self.follows) else { return };
         match seen {
             // What failed on a node too often is kept from it for up to an hour, and evened out then.
             Seen::Start { place, .. } | Seen::Stop { place, .. }
-                if picture.kept_away.contains(&place.service) => {}
+                if truth.kept_away.contains(&place.service) => {}
             Seen::Start { host, place, .. } => {
                 found.push(
                     at,
@@ -32,7 +32,7 @@ impl Check for Silence {
                 );
             }
             Seen::Stop { host, place, task, .. }
-                if picture.tasks.get(task).is_some_and(|task| task.running) =>
+                if truth.tasks.get(task).is_some_and(|task| task.running) =>
             {
                 found.push(
                     at,
@@ -40,7 +40,7 @@ impl Check for Silence {
                     format!("{host} stops {} in a settled cluster", ShortPlace(*place)),
                 );
             }
-            Seen::Spoke { .. } | Seen::Written { .. } if !picture.kept_away.is_empty() => {}
+            Seen::Spoke { .. } | Seen::Written { .. } if !truth.kept_away.is_empty() => {}
             Seen::Spoke { what: AFTERTHOUGHTS, .. } if at.since(settled) < AFTER => {}
             Seen::Spoke { host, what } => {
                 found.push(at, "silence", format!("{host} tells of {what} in a settled cluster"));

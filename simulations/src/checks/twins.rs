@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use node::slot::Place;
 
-use super::{Check, Found, Picture};
+use super::{Check, Found, Truth};
 use crate::links::HostIx;
 use crate::seen::Seen;
 use crate::time::{At, Span};
@@ -24,7 +24,7 @@ pub(super) struct Twins {
 }
 
 impl Check for Twins {
-    fn see(&mut self, _: At, seen: &Seen, _: &Picture, _: &mut Found) {
+    fn see(&mut self, _: At, seen: &Seen, _: &Truth, _: &mut Found) {
         match seen {
             Seen::Engine { host, well: true } => _ = self.silent.remove(host),
             Seen::Engine { host, well: false } => _ = self.silent.insert(*host),
@@ -32,24 +32,23 @@ impl Check for Twins {
         }
     }
 
-    fn second(&mut self, at: At, picture: &Picture, found: &mut Found) {
-        let doubled: BTreeSet<Place> = picture
+    fn second(&mut self, at: At, truth: &Truth, found: &mut Found) {
+        let doubled: BTreeSet<Place> = truth
             .ready
             .iter()
             .filter(|(_, tasks)| tasks.len() > 1)
             .map(|(place, _)| *place)
             .filter(|place| {
-                let holders = picture.holders(*place);
+                let holders = truth.holders(*place);
                 // Two hosts that bear one key are one node to all others: nobody can tell them apart
                 // until the copy is gone.
                 let mut nodes = BTreeMap::new();
                 // What either says of its slots the others take back when the other one speaks, for as long as a turn.
-                let apart = |host: &&HostIx| {
-                    !picture.has_double(at, **host) && !self.silent.contains(*host)
-                };
+                let apart =
+                    |host: &&HostIx| !truth.has_double(at, **host) && !self.silent.contains(*host);
                 for host in holders.iter().filter(apart) {
                     if let (Some(part), Some(id)) =
-                        (picture.part.get(host), picture.processes.get(host))
+                        (truth.part.get(host), truth.processes.get(host))
                     {
                         nodes.entry(*part).or_insert_with(BTreeSet::new).insert(*id);
                     }
@@ -61,9 +60,9 @@ impl Check for Twins {
         self.reported.retain(|place| doubled.contains(place));
         for place in doubled {
             let since = *self.since.entry(place).or_insert(at);
-            let calm_since = since.max(picture.disturbed).max(picture.parts_since);
+            let calm_since = since.max(truth.disturbed).max(truth.parts_since);
             if at.since(calm_since) > BOUND && self.reported.insert(place) {
-                let hosts = picture.holders(place);
+                let hosts = truth.holders(place);
                 found.push(
                     at,
                     "twins",

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use membership::id::NodeId;
 use membership::member::MemberState;
 
-use super::{Check, Found, Picture};
+use super::{Check, Found, Truth};
 use crate::links::HostIx;
 use crate::seen::Seen;
 use crate::time::{At, Span};
@@ -37,9 +37,9 @@ impl Verdicts {
     }
 
     /// Neither the direct way nor one over a third host is good enough for probes.
-    fn is_out_of_hearing(&self, host: HostIx, target: HostIx, picture: &Picture) -> bool {
-        let part = picture.part.get(&host);
-        let others = picture
+    fn is_out_of_hearing(&self, host: HostIx, target: HostIx, truth: &Truth) -> bool {
+        let part = truth.part.get(&host);
+        let others = truth
             .part
             .iter()
             .filter(|(other, of)| Some(*of) == part && **other != host && **other != target);
@@ -50,7 +50,7 @@ impl Verdicts {
 }
 
 impl Check for Verdicts {
-    fn see(&mut self, at: At, seen: &Seen, picture: &Picture, found: &mut Found) {
+    fn see(&mut self, at: At, seen: &Seen, truth: &Truth, found: &mut Found) {
         match seen {
             Seen::Process { host, id, .. } => {
                 self.up_since.insert(*id, (*host, at));
@@ -67,12 +67,12 @@ impl Check for Verdicts {
             Seen::ProcessGone { host } => self.up_since.retain(|_, (of, _)| of != host),
             Seen::Verdict { host, about, to: MemberState::Down } => {
                 let Some((target, since)) = self.up_since.get(about) else { return };
-                let same_part = picture.part.contains_key(host)
-                    && picture.part.get(host) == picture.part.get(target);
-                let calm_since = picture.disturbed.max(picture.parts_since).max(*since);
+                let same_part =
+                    truth.part.contains_key(host) && truth.part.get(host) == truth.part.get(target);
+                let calm_since = truth.disturbed.max(truth.parts_since).max(*since);
                 let strained = [host, target].into_iter().any(|host| self.strained.contains(host));
-                let two = [host, target].into_iter().any(|one| picture.has_double(at, *one));
-                let fair = !strained && !two && !self.is_out_of_hearing(*host, *target, picture);
+                let two = [host, target].into_iter().any(|one| truth.has_double(at, *one));
+                let fair = !strained && !two && !self.is_out_of_hearing(*host, *target, truth);
                 if same_part && fair && at.since(calm_since) > ECHO {
                     found.push(
                         at,

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use membership::id::{NodeId, TaskId};
 use membership::time::Millis;
 
-use super::{Check, Found, Picture};
+use super::{Check, Found, Truth};
 use crate::links::HostIx;
 use crate::seen::{Data, Seen, Stored};
 use crate::time::{At, Span};
@@ -55,9 +55,9 @@ impl Volumes {
         self.well.insert(host, at);
     }
 
-    fn is_well(&self, at: At, host: HostIx, picture: &Picture) -> bool {
-        picture.part.contains_key(&host)
-            && !picture.has_double(at, host)
+    fn is_well(&self, at: At, host: HostIx, truth: &Truth) -> bool {
+        truth.part.contains_key(&host)
+            && !truth.has_double(at, host)
             && self.was_well(at, host, WELL)
     }
 
@@ -86,7 +86,7 @@ impl Volumes {
         at: At,
         (host, volume): (HostIx, &str),
         what: &Data,
-        picture: &Picture,
+        truth: &Truth,
         found: &mut Found,
     ) {
         let Data::Wrote { task, entry, after, .. } = what else { return };
@@ -95,7 +95,7 @@ impl Volumes {
         let expected = own.or_else(|| self.begun.get(&key).copied());
         // Another container of this host may have written in between: that is one history still.
         let goes_on =
-            expected.is_none_or(|expected| picture.entries.beyond(expected, *after).is_some());
+            expected.is_none_or(|expected| truth.entries.beyond(expected, *after).is_some());
         if !goes_on || own.is_some_and(|own| own != *after) {
             let text = format!(
                 "a container on {host} writes {volume} after entry {after}, and had {expected:?} before it: the data changed beneath it"
@@ -112,7 +112,7 @@ impl Volumes {
         at: At,
         (host, volume): (HostIx, &str),
         task: TaskId,
-        picture: &Picture,
+        truth: &Truth,
         found: &mut Found,
     ) {
         let order = self.order.entry(volume.to_owned()).or_default();
@@ -123,7 +123,7 @@ impl Volumes {
         let mut later = order.iter().skip(turn).map(|(_, other)| *other);
         let Some(other) = later.find(|other| *other != host) else { return };
         let key = (host.min(other), host.max(other), volume.to_owned());
-        if !picture.any_double(at) && self.reported.insert(key) {
+        if !truth.any_double(at) && self.reported.insert(key) {
             let text =
                 format!("{volume} is fenced, and {host} writes on after {other} has begun to");
             found.push(at, "fenced data", text);
@@ -131,15 +131,15 @@ impl Volumes {
     }
 
     /// Two parts must not write at the same time.
-    fn alone(&mut self, at: At, host: HostIx, volume: &str, picture: &Picture, found: &mut Found) {
+    fn alone(&mut self, at: At, host: HostIx, volume: &str, truth: &Truth, found: &mut Found) {
         let writers = self.writers.get(volume).into_iter().flatten();
         let at_once = writers.filter(|(other, when)| {
             **other != host
                 && at.since(**when) <= AT_ONCE
-                && picture.part.get(*other) != picture.part.get(&host)
+                && truth.part.get(*other) != truth.part.get(&host)
         });
         let both =
-            |other: &HostIx| self.is_well(at, *other, picture) && self.is_well(at, host, picture);
+            |other: &HostIx| self.is_well(at, *other, truth) && self.is_well(at, host, truth);
         let at_once: Vec<HostIx> =
             at_once.map(|(other, _)| *other).filter(|other| both(other)).collect();
         for other in at_once {
@@ -160,10 +160,10 @@ impl Volumes {
         host: HostIx,
         volume: &str,
         (lost, reaches): (Option<Millis>, &[HostIx]),
-        picture: &Picture,
+        truth: &Truth,
         found: &mut Found,
     ) {
-        let entries = &picture.entries;
+        let entries = &truth.entries;
         let key = (host, volume.to_owned());
         let mine = entries.last.get(&key).copied().unwrap_or(NOTHING);
         self.begun.insert(key, mine);
@@ -209,10 +209,10 @@ impl Volumes {
         host: HostIx,
         volume: &str,
         (epoch, alive): (u64, usize),
-        picture: &Picture,
+        truth: &Truth,
         found: &mut Found,
     ) {
-        let Some(id) = picture.processes.get(&host) else { return };
+        let Some(id) = truth.processes.get(&host) else { return };
         let disks = self.tenures.get(&(volume.to_owned(), *id, epoch)).map_or(0, BTreeSet::len);
         if disks < alive.clamp(1, 2) {
             let text = format!(
@@ -230,7 +230,7 @@ impl Volumes {
 }
 
 impl Check for Volumes {
-    fn see(&mut self, at: At, seen: &Seen, picture: &Picture, found: &mut Found) {
+    fn see(&mut self, at: At, seen: &Seen, truth: &Truth, found: &mut Found) {
         match seen {
             Seen::Parts(parts) if parts.len() < 100 => self.parts(at, parts),
             Seen::Disturbed => self.disturbed.push(at),
@@ -243,17 +243,17 @@ impl Check for Volumes {
             Seen::VolumesLost { host } => self.begun.retain(|(of, _), _| of != host),
             Seen::Volume { host, volume, what } => match what {
                 Data::Starts { epoch, alive } => {
-                    self.starts(at, *host, volume, (*epoch, *alive), picture, found);
+                    self.starts(at, *host, volume, (*epoch, *alive), truth, found);
                 }
                 Data::Wrote { task, fenced, .. } => {
-                    self.wrote(at, (*host, volume), what, picture, found);
+                    self.wrote(at, (*host, volume), what, truth, found);
                     if *fenced {
-                        self.in_turn(at, (*host, volume), *task, picture, found);
-                        self.alone(at, *host, volume, picture, found);
+                        self.in_turn(at, (*host, volume), *task, truth, found);
+                        self.alone(at, *host, volume, truth, found);
                     }
                 }
                 Data::Begins { lost, reaches } => {
-                    self.begins(at, *host, volume, (*lost, reaches), picture, found);
+                    self.begins(at, *host, volume, (*lost, reaches), truth, found);
                 }
                 Data::Became { .. } | Data::Aside { .. } => {}
             },
@@ -262,8 +262,8 @@ impl Check for Volumes {
     }
 
     /// Everything that was written is somewhere still: in the history that goes on, or in what was set aside.
-    fn end(&mut self, at: At, picture: &Picture, found: &mut Found) {
-        let entries = &picture.entries;
+    fn end(&mut self, at: At, truth: &Truth, found: &mut Found) {
+        let entries = &truth.entries;
         for (volume, missing) in entries.missing() {
             let (count, first) = (missing.len(), missing[0]);
             let when = entries.get(first).map(|written| written.at).unwrap_or_default();

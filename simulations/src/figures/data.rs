@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::checks::Picture;
+use crate::checks::Truth;
 use crate::links::HostIx;
 use crate::seen::{Data, Seen};
 use crate::time::{At, Span};
@@ -31,7 +31,7 @@ pub(super) struct Writers {
 }
 
 impl Writers {
-    pub(super) fn see(&mut self, at: At, seen: &Seen, picture: &Picture) {
+    pub(super) fn see(&mut self, at: At, seen: &Seen, truth: &Truth) {
         let Seen::Volume { host, volume, what } = seen else { return };
         match what {
             Data::Wrote { .. } => {
@@ -43,15 +43,15 @@ impl Writers {
                     self.volumes.longest_ms = self.volumes.longest_ms.max(pause.as_ms());
                 }
             }
-            Data::Begins { .. } => self.volumes.lost += missing(*host, volume, picture),
+            Data::Begins { .. } => self.volumes.lost += missing(*host, volume, truth),
             Data::Starts { .. } | Data::Became { .. } | Data::Aside { .. } => {}
         }
     }
 }
 
 /// How many entries some other host has more than this one.
-fn missing(host: HostIx, volume: &str, picture: &Picture) -> u64 {
-    let entries = &picture.entries;
+fn missing(host: HostIx, volume: &str, truth: &Truth) -> u64 {
+    let entries = &truth.entries;
     let mine = entries.last.get(&(host, volume.to_owned())).copied().unwrap_or(NOTHING);
     let others = entries.last.iter().filter(|((_, of), _)| of == volume);
     let more = others.filter_map(|(_, last)| entries.beyond(mine, *last));

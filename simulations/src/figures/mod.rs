@@ -26,7 +26,7 @@ pub use table::{rows, seconds, table};
 use self::detection::Detection;
 use self::episodes::Episodes;
 use self::moves::Classified;
-use crate::checks::Picture;
+use crate::checks::Truth;
 use crate::engine::Became;
 use crate::history::Mark;
 use crate::seen::Seen;
@@ -79,12 +79,12 @@ pub struct Figures {
 
 impl Figures {
     /// Takes an observation in, which the picture has taken in already.
-    pub fn see(&mut self, at: At, seen: &Seen, picture: &Picture) {
+    pub fn see(&mut self, at: At, seen: &Seen, truth: &Truth) {
         if self.detection.see(at, seen) {
             self.false_verdicts += 1;
         }
-        self.moves.see(seen, picture);
-        self.writers.see(at, seen, picture);
+        self.moves.see(seen, truth);
+        self.writers.see(at, seen, truth);
         match seen {
             Seen::Start { .. } => {
                 self.starts += 1;
@@ -121,7 +121,7 @@ impl Figures {
                 }
             }
             Seen::Container { place, what: Became::NotReady, .. }
-                if self.served.contains(place) && !picture.ready.contains_key(place) =>
+                if self.served.contains(place) && !truth.ready.contains_key(place) =>
             {
                 self.gaps.insert(*place, at);
                 self.episodes.look(at, self.gaps.len());
@@ -131,11 +131,11 @@ impl Figures {
     }
 
     /// Once a virtual second. `wanted`: replicas that a node which can be asked believes are wanted.
-    pub fn second(&mut self, at: At, picture: &Picture, wanted: Option<u64>) {
+    pub fn second(&mut self, at: At, truth: &Truth, wanted: Option<u64>) {
         self.duplicate_seconds +=
-            picture.ready.values().map(|tasks| tasks.len() as u64 - 1).sum::<u64>();
+            truth.ready.values().map(|tasks| tasks.len() as u64 - 1).sum::<u64>();
         self.gap_seconds += self.gaps.len() as u64;
-        let ready = picture.ready.len() as u64;
+        let ready = truth.ready.len() as u64;
         let wanted = wanted.unwrap_or(self.latest.0);
         self.latest = (wanted, ready);
         self.lacking = (ready < wanted).then(|| self.lacking.unwrap_or(at));

@@ -7,7 +7,7 @@ use membership::member::MemberState;
 use node::slot::{Place, TemplateId};
 use serde::{Deserialize, Serialize};
 
-use crate::checks::Picture;
+use crate::checks::Truth;
 use crate::engine::Became;
 use crate::seen::Seen;
 
@@ -50,7 +50,7 @@ pub(super) struct Classified {
 }
 
 impl Classified {
-    pub(super) fn see(&mut self, seen: &Seen, picture: &Picture) {
+    pub(super) fn see(&mut self, seen: &Seen, truth: &Truth) {
         match seen {
             Seen::Verdict { about, to, .. } => {
                 if *to == MemberState::Draining {
@@ -64,10 +64,10 @@ impl Classified {
             }
             Seen::Start { place, template, .. } => {
                 let before = self.templates.insert(*place, *template);
-                let holders = picture.holders(*place);
+                let holders = truth.holders(*place);
                 let moved_on = before.is_some_and(|before| before != *template);
                 let drains = holders.iter().any(|host| {
-                    picture.processes.get(host).is_some_and(|id| self.draining.contains(id))
+                    truth.processes.get(host).is_some_and(|id| self.draining.contains(id))
                 });
                 let again = !self.tried.insert(*place);
                 let count = match before {

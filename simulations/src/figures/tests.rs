@@ -12,7 +12,7 @@ const H: [HostIx; 3] = [HostIx(0), HostIx(1), HostIx(2)];
 #[derive(Default)]
 struct Story {
     figures: Figures,
-    picture: Picture,
+    truth: Truth,
     tasks: u128,
 }
 
@@ -26,8 +26,8 @@ fn secs(at: u64) -> At {
 
 impl Story {
     fn see(&mut self, at: u64, seen: Seen) {
-        self.picture.see(secs(at), &seen);
-        self.figures.see(secs(at), &seen, &self.picture);
+        self.truth.see(secs(at), &seen);
+        self.figures.see(secs(at), &seen, &self.truth);
     }
 
     fn members(&mut self) {
@@ -89,7 +89,7 @@ fn an_outage_is_timed_from_the_loss_to_the_verdicts_and_to_the_replacements() {
     story.see(100, Seen::Parts(vec![H[1..].to_vec()]));
     story.verdict(102, 1, 0, MemberState::Down);
     story.verdict(103, 2, 0, MemberState::Down);
-    story.figures.second(secs(103), &story.picture, Some(2));
+    story.figures.second(secs(103), &story.truth, Some(2));
     story.runs(104, H[1], 1);
     story.runs(106, H[2], 2);
     let figures = &story.figures;
@@ -161,10 +161,10 @@ fn a_slot_that_nobody_wants_is_no_gap() {
 fn shares_that_run_count_from_the_beginning_of_the_timeline() {
     let mut story = Story::default();
     story.members();
-    story.figures.second(secs(1), &story.picture, Some(4));
+    story.figures.second(secs(1), &story.truth, Some(4));
     story.figures.counts_from = Some(secs(2));
     story.runs(2, H[0], 1);
-    story.figures.second(secs(3), &story.picture, Some(4));
+    story.figures.second(secs(3), &story.truth, Some(4));
     assert_eq!(story.figures.running.least_per_mille, 250);
     assert_eq!(Times::of(&[]), Times::default());
     let times = Times::of(&[Span::secs(3), Span::secs(1), Span::secs(2)]);

@@ -10,11 +10,11 @@ use membership::fact::{FactKey, SignedFact};
 use membership::id::NodeId;
 use membership::message::Message;
 use membership::time::{Instant, Now, Wall};
-use node::foresight::Picture;
-use node::io::answers::{AssetView, ConflictView, MemberView, ServiceView, TaskView};
+use node::foresight::Snapshot;
+use node::io::answers::{AssetInfo, ConflictInfo, MemberInfo, ServiceInfo, TaskInfo};
 use node::io::network::picture::Picture as NetworkPicture;
 use node::io::{Effect, Input};
-use node::query::networks::NetworkView;
+use node::query::networks::NetworkInfo;
 use node::slot::Place;
 
 use crate::core::Core;
@@ -82,31 +82,31 @@ impl Core for Overheard {
         self.core.next_wake()
     }
 
-    fn services(&self) -> Vec<ServiceView> {
+    fn services(&self) -> Vec<ServiceInfo> {
         self.core.services()
     }
 
-    fn members(&self) -> Vec<MemberView> {
+    fn members(&self) -> Vec<MemberInfo> {
         self.core.members()
     }
 
-    fn tasks(&self) -> Vec<TaskView> {
+    fn tasks(&self) -> Vec<TaskInfo> {
         self.core.tasks()
     }
 
-    fn conflicts(&self) -> Vec<ConflictView> {
+    fn conflicts(&self) -> Vec<ConflictInfo> {
         self.core.conflicts()
     }
 
-    fn assets(&self) -> Vec<AssetView> {
+    fn assets(&self) -> Vec<AssetInfo> {
         self.core.assets()
     }
 
-    fn picture(&self) -> Picture {
-        self.core.picture()
+    fn snapshot(&self) -> Snapshot {
+        self.core.snapshot()
     }
 
-    fn networks(&self) -> Vec<NetworkView> {
+    fn networks(&self) -> Vec<NetworkInfo> {
         self.core.networks()
     }
 

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use membership::id::{AssetId, NetworkId, NodeId, ServiceId};
 use membership::member::MemberState;
-use node::io::answers::{Availability, MemberView};
+use node::io::answers::{Availability, MemberInfo};
 use node::io::command::{Command, CommandError, Reply};
 use node::spec::files::AssetKind;
 use node::spec::files::Content;
@@ -192,7 +192,7 @@ impl Operators {
         self.send(world, host, Asked::Expel { id }, Command::RemoveNode { id })
     }
 
-    fn members(world: &World, host: HostIx) -> Vec<MemberView> {
+    fn members(world: &World, host: HostIx) -> Vec<MemberInfo> {
         world.hosts[host.i()]
             .process
             .as_ref()

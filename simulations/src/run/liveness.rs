@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use membership::id::{NodeId, ServiceId};
 use membership::member::MemberState;
-use node::io::answers::{DesiredState, TaskView};
+use node::io::answers::{DesiredState, TaskInfo};
 use node::slot::{Place, Slot};
 use node::spec::{Mode, ServiceSpec};
 
@@ -113,14 +113,14 @@ impl Run {
                 }
             }
         }
-        let picture = &self.checks.picture;
+        let truth = &self.checks.truth;
         for place in &places {
-            let holders = picture.holders(*place);
+            let holders = truth.holders(*place);
             if holders.len() != 1 {
                 return Err(format!("{} is ready on {holders:?}", ShortPlace(*place)));
             }
         }
-        for (task, found) in &picture.tasks {
+        for (task, found) in &truth.tasks {
             let wanted = found.ready && places.contains(&found.place);
             if found.running && !wanted && !short_of_room.contains(&found.place.service) {
                 return Err(format!(
@@ -136,7 +136,7 @@ impl Run {
 
     /// Nothing of a service is where its constraints forbid it, whoever could take it; in words where it is.
     fn runs_only_on(&self, service: ServiceId, nodes: &[NodeId]) -> Result<(), String> {
-        let running = self.checks.picture.tasks.values().filter(|task| task.running);
+        let running = self.checks.truth.tasks.values().filter(|task| task.running);
         for task in running.filter(|task| task.place.service == service) {
             if !nodes.contains(&self.world.hosts[task.host.i()].id) {
                 return Err(format!(
@@ -154,7 +154,7 @@ impl Run {
         for host in self.world.hosts.iter().filter(|host| host.acts()) {
             let tasks = host.process.iter().flat_map(|process| process.core.tasks());
             // What a host that is gone for good said last stands for ever, and nobody wants it.
-            let wanted = |task: &TaskView| task.desired != DesiredState::Shutdown;
+            let wanted = |task: &TaskInfo| task.desired != DesiredState::Shutdown;
             let mut open = tasks
                 .filter(|task| task.service == service && wanted(task) && !task.state().is_over());
             if let Some(task) = open.next() {
@@ -313,7 +313,7 @@ impl Run {
         let mut first: Option<(HostIx, Plan)> = None;
         for host in self.world.hosts.iter().filter(|host| host.acts()) {
             let Some(process) = &host.process else { continue };
-            let counts = |task: &TaskView| {
+            let counts = |task: &TaskInfo| {
                 !task.state().is_over()
                     && !matches!(task.desired, DesiredState::Shutdown | DesiredState::Remove)
             };

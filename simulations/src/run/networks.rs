@@ -73,7 +73,7 @@ impl Run {
     pub fn shared_addresses(&self) -> Vec<(NetworkId, Ipv4Addr, Vec<HostIx>)> {
         let mut holders: BTreeMap<(usize, NetworkId, Ipv4Addr), Vec<HostIx>> = BTreeMap::new();
         for host in self.world.hosts.iter().filter(|host| host.acts()) {
-            let Some(part) = self.checks.picture.part.get(&host.ix) else { continue };
+            let Some(part) = self.checks.truth.part.get(&host.ix) else { continue };
             for container in host.engine.containers().filter(|c| c.is_running() && !c.stopping) {
                 for (network, address) in &container.addresses {
                     holders.entry((*part, *network, *address)).or_default().push(host.ix);
@@ -87,7 +87,7 @@ impl Run {
     /// No block of a network's addresses is used by two hosts that can talk; in words where one is.
     fn blocks_are_apart(&self) -> Result<(), String> {
         let mut holders: BTreeMap<(usize, NetworkId, u32), HostIx> = BTreeMap::new();
-        let picture = &self.checks.picture;
+        let picture = &self.checks.truth;
         for (host, networks) in &picture.blocks {
             let Some(part) = picture.part.get(host) else { continue };
             for (network, block) in

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use membership::id::NodeId;
-use node::io::answers::MemberView;
+use node::io::answers::MemberInfo;
 use node::spec::ServiceSpec;
 use placement::{Accepts, Host};
 
@@ -23,7 +23,7 @@ pub(super) struct Suited {
     pub(super) once: bool,
 }
 
-fn host(member: &MemberView) -> Option<Host> {
+fn host(member: &MemberInfo) -> Option<Host> {
     let profile = member.profile.as_ref()?;
     Some(Host {
         id: member.id,

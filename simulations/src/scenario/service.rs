@@ -96,7 +96,7 @@ pub(super) fn spec(service: &Service, place: &str, problems: &mut Problems) -> V
     }
     // The node itself has the last word on what a service may be.
     if let Err(error) = ServiceSpec::parse(&spec) {
-        problems.add(place, "", error.0);
+        problems.add(place, "", error.to_string());
     }
     spec
 }

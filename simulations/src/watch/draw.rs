@@ -6,7 +6,7 @@ use ratatui::style::{Color, Modifier, Style};
 use ratatui::text::{Line, Span};
 use ratatui::widgets::{Block, Gauge, Paragraph, Sparkline};
 
-use super::picture::{Cell, Picture};
+use super::still::{Cell, Still};
 use crate::scene::{News, Sample, State, Tone};
 
 /// Columns of one host where there is room for its name.
@@ -33,7 +33,7 @@ fn colour(state: State) -> Color {
     }
 }
 
-pub(super) fn draw(frame: &mut Frame<'_>, picture: &Picture, pace: Pace) {
+pub(super) fn draw(frame: &mut Frame<'_>, still: &Still, pace: Pace) {
     let [top, bar, middle, bottom] = Layout::vertical([
         Constraint::Length(1),
         Constraint::Length(5),
@@ -43,34 +43,34 @@ pub(super) fn draw(frame: &mut Frame<'_>, picture: &Picture, pace: Pace) {
     .areas(frame.area());
     let [hosts, news] =
         Layout::horizontal([Constraint::Percentage(64), Constraint::Percentage(36)]).areas(middle);
-    title(frame, top, picture);
-    replicas(frame, bar, picture);
-    host_cells(frame, hosts, picture);
-    newest(frame, news, picture);
+    title(frame, top, still);
+    replicas(frame, bar, still);
+    host_cells(frame, hosts, still);
+    newest(frame, news, still);
     let state =
         if pace.paused { "paused".to_owned() } else { format!("{} x real time", pace.speed) };
     let keys = format!(" {state}   space: pause   + -: speed   q: to the end without the picture");
     frame.render_widget(Paragraph::new(keys).style(Style::new().fg(Color::DarkGray)), bottom);
 }
 
-fn title(frame: &mut Frame<'_>, area: Rect, picture: &Picture) {
+fn title(frame: &mut Frame<'_>, area: Rect, still: &Still) {
     let bold = Style::new().add_modifier(Modifier::BOLD);
-    let checks = match picture.violations {
+    let checks = match still.violations {
         0 => Span::styled("every check holds", Style::new().fg(Color::Green)),
         n => Span::styled(format!("{n} violations"), Style::new().fg(Color::Red)),
     };
     let line = Line::from(vec![
-        Span::styled(format!(" {}  ", picture.title), bold),
-        Span::raw(format!("{}  ", Picture::clock(picture.sample.at))),
+        Span::styled(format!(" {}  ", still.title), bold),
+        Span::raw(format!("{}  ", Still::clock(still.sample.at))),
         checks,
     ]);
     frame.render_widget(Paragraph::new(line), area);
 }
 
-fn replicas(frame: &mut Frame<'_>, area: Rect, picture: &Picture) {
+fn replicas(frame: &mut Frame<'_>, area: Rect, still: &Still) {
     let [left, right] =
         Layout::horizontal([Constraint::Percentage(50), Constraint::Percentage(50)]).areas(area);
-    let Sample { wanted, ready, copies, starts, stops, .. } = picture.sample;
+    let Sample { wanted, ready, copies, starts, stops, .. } = still.sample;
     let share = (ready * 100).checked_div(wanted).unwrap_or(0).min(100);
     let all = ready >= wanted;
     let label =
@@ -82,30 +82,26 @@ fn replicas(frame: &mut Frame<'_>, area: Rect, picture: &Picture) {
         .label(label);
     frame.render_widget(gauge, left);
     let width = usize::from(right.width.saturating_sub(2));
-    let from = picture.curve.len().saturating_sub(width);
+    let from = still.curve.len().saturating_sub(width);
     let curve = Sparkline::default()
         .block(Block::bordered().title(" served, by the second "))
         .max(wanted.max(1))
         .style(Style::new().fg(Color::Cyan))
-        .data(&picture.curve[from..]);
+        .data(&still.curve[from..]);
     frame.render_widget(curve, right);
 }
 
-fn host_cells(frame: &mut Frame<'_>, area: Rect, picture: &Picture) {
-    let up = picture.hosts.iter().filter(|host| host.state == State::Up).count();
-    let mut title = format!(" {up} of {} hosts well ", picture.hosts.len());
+fn host_cells(frame: &mut Frame<'_>, area: Rect, still: &Still) {
+    let up = still.hosts.iter().filter(|host| host.state == State::Up).count();
+    let mut title = format!(" {up} of {} hosts well ", still.hosts.len());
     let inner = Block::bordered().inner(area);
     let columns = usize::from((inner.width / CELL).max(1));
-    let named = columns * usize::from(inner.height) >= picture.hosts.len();
+    let named = columns * usize::from(inner.height) >= still.hosts.len();
     let lines: Vec<Line<'_>> = if named {
-        picture
-            .hosts
-            .chunks(columns)
-            .map(|row| Line::from_iter(row.iter().flat_map(cell)))
-            .collect()
+        still.hosts.chunks(columns).map(|row| Line::from_iter(row.iter().flat_map(cell))).collect()
     } else {
         let width = usize::from(inner.width.max(1));
-        let (hosts, together) = merged(&picture.hosts, width * usize::from(inner.height.max(1)));
+        let (hosts, together) = merged(&still.hosts, width * usize::from(inner.height.max(1)));
         // So that the fullest has a digit of its own.
         let most = hosts.iter().map(|host| host.replicas).max().unwrap_or(0);
         let each = most.div_ceil(9).max(1);
@@ -148,13 +144,13 @@ fn digit(host: &Cell, each: u64) -> Span<'static> {
     Span::styled(text, Style::new().fg(colour(host.state)))
 }
 
-fn newest(frame: &mut Frame<'_>, area: Rect, picture: &Picture) {
+fn newest(frame: &mut Frame<'_>, area: Rect, still: &Still) {
     let block = Block::bordered().title(" faults, commands, verdicts ");
     let inner = block.inner(area);
     frame.render_widget(block, area);
     let room = usize::from(inner.height);
-    let from = picture.news.len().saturating_sub(room);
-    let lines: Vec<Line<'_>> = picture.news[from..]
+    let from = still.news.len().saturating_sub(room);
+    let lines: Vec<Line<'_>> = still.news[from..]
         .iter()
         .map(|News { at, tone, text }| {
             let colour = match tone {
@@ -164,7 +160,7 @@ fn newest(frame: &mut Frame<'_>, area: Rect, picture: &Picture) {
                 Tone::Verdict => Color::Yellow,
             };
             let clock = Span::styled(
-                format!("{:>7} ", Picture::clock(*at)),
+                format!("{:>7} ", Still::clock(*at)),
                 Style::new().fg(Color::DarkGray),
             );
             Line::from(vec![clock, Span::styled(text.clone(), Style::new().fg(colour))])
@@ -181,12 +177,12 @@ mod tests {
     use super::*;
     use crate::time::{At, Span as Time};
 
-    fn picture(hosts: usize) -> Picture {
-        let mut picture = Picture::new("rack-loss");
+    fn still(hosts: usize) -> Still {
+        let mut still = Still::new("rack-loss");
         let at = At::ZERO + Time::secs(65);
-        picture.sample = Sample { at, wanted: 20, ready: 15, copies: 1, ..Sample::default() };
-        picture.curve = vec![20; 50];
-        picture.hosts = (0..hosts)
+        still.sample = Sample { at, wanted: 20, ready: 15, copies: 1, ..Sample::default() };
+        still.curve = vec![20; 50];
+        still.hosts = (0..hosts)
             .map(|n| Cell {
                 name: format!("host-{n}"),
                 state: if n == 2 { State::Off } else { State::Up },
@@ -194,14 +190,14 @@ mod tests {
             })
             .collect();
         let (at, text) = (At::ZERO + Time::secs(60), "crash host-2".to_owned());
-        picture.news.push(News { at, tone: Tone::Fault, text });
-        picture
+        still.news.push(News { at, tone: Tone::Fault, text });
+        still
     }
 
-    fn shown(picture: &Picture, width: u16, height: u16) -> (String, Terminal<TestBackend>) {
+    fn shown(still: &Still, width: u16, height: u16) -> (String, Terminal<TestBackend>) {
         let mut terminal = Terminal::new(TestBackend::new(width, height)).unwrap();
         let pace = Pace { speed: 5, paused: false };
-        terminal.draw(|frame| draw(frame, picture, pace)).unwrap();
+        terminal.draw(|frame| draw(frame, still, pace)).unwrap();
         let buffer = terminal.backend().buffer().clone();
         let lines = buffer.content().chunks(usize::from(width));
         let text: Vec<String> =
@@ -211,7 +207,7 @@ mod tests {
 
     #[test]
     fn hosts_replicas_faults_and_the_clock_are_there() {
-        let (text, terminal) = shown(&picture(4), 120, 30);
+        let (text, terminal) = shown(&still(4), 120, 30);
         for wanted in [
             "rack-loss",
             "1:05",
@@ -235,18 +231,18 @@ mod tests {
 
     #[test]
     fn many_hosts_are_digits_and_small_terminals_do_not_panic() {
-        let (text, _) = shown(&picture(900), 120, 30);
+        let (text, _) = shown(&still(900), 120, 30);
         assert!(
             text.contains("55.555") && text.contains("a digit for each, by 1 replicas"),
             "{text}"
         );
         // Two thousand digits fit, at most.
-        let (text, _) = shown(&picture(4_000), 120, 30);
+        let (text, _) = shown(&still(4_000), 120, 30);
         assert!(text.contains("a digit for 3, by 2 replicas"), "{text}");
         assert!(text.contains("588888"), "{text}");
         for (width, height) in [(1, 1), (20, 5), (40, 10), (300, 3)] {
-            shown(&picture(900), width, height);
-            shown(&Picture::new("empty"), width, height);
+            shown(&still(900), width, height);
+            shown(&Still::new("empty"), width, height);
         }
     }
 }

@@ -4,7 +4,7 @@
 //! changes nothing of the run. A run that is watched has the same trace as one that is not.
 
 mod draw;
-mod picture;
+mod still;
 
 use std::io::{self, IsTerminal};
 use std::time::{Duration, Instant};
@@ -13,7 +13,7 @@ use ratatui::DefaultTerminal;
 use ratatui::crossterm::event::{self, Event, KeyCode, KeyEventKind, KeyModifiers};
 
 use self::draw::{Pace, draw};
-use self::picture::Picture;
+use self::still::Still;
 use crate::scene::{Scene, Watcher};
 
 /// Virtual seconds for each real one, least and most.
@@ -28,7 +28,7 @@ const INTERRUPTED: i32 = 130;
 pub struct Watch {
     /// `None` once somebody has seen enough.
     terminal: Option<DefaultTerminal>,
-    picture: Picture,
+    still: Still,
     pace: Pace,
 }
 
@@ -45,7 +45,7 @@ impl Watch {
             format!("the terminal cannot be drawn on: {error}. Nothing was run")
         })?;
         let pace = Pace { speed: speed.clamp(SPEEDS.0, SPEEDS.1), paused: false };
-        Ok(Self { terminal: Some(terminal), picture: Picture::new(title), pace })
+        Ok(Self { terminal: Some(terminal), still: Still::new(title), pace })
     }
 
     /// Gives the terminal back; the run goes on without a picture.
@@ -56,9 +56,9 @@ impl Watch {
     }
 
     fn draw(&mut self) {
-        let (picture, pace) = (&self.picture, self.pace);
+        let (still, pace) = (&self.still, self.pace);
         if let Some(terminal) = &mut self.terminal
-            && terminal.draw(|frame| draw(frame, picture, pace)).is_err()
+            && terminal.draw(|frame| draw(frame, still, pace)).is_err()
         {
             self.leave();
         }
@@ -111,7 +111,7 @@ impl Watch {
 impl Watcher for Watch {
     fn second(&mut self, scene: &Scene<'_>) {
         if self.terminal.is_some() {
-            self.picture.look(scene);
+            self.still.look(scene);
             self.draw();
             self.wait();
         }
@@ -142,7 +142,7 @@ mod tests {
     #[test]
     fn keys_change_the_pace_within_its_bounds() {
         let pace = Pace { speed: 128, paused: false };
-        let mut watch = Watch { terminal: None, picture: Picture::new("x"), pace };
+        let mut watch = Watch { terminal: None, still: Still::new("x"), pace };
         for _ in 0..3 {
             assert!(watch.key(KeyCode::Char('+'), KeyModifiers::NONE));
         }

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use membership::id::{ServiceId, TaskId};
-use node::io::answers::ServiceView;
+use node::io::answers::ServiceInfo;
 use node::io::{Input, Measured, ToMeasure};
 use node::spec::ServiceSpec;
 
@@ -46,7 +46,7 @@ impl World {
         if self.loads.work.is_empty() {
             return Vec::new();
         }
-        let mut latest: BTreeMap<ServiceId, ServiceView> = BTreeMap::new();
+        let mut latest: BTreeMap<ServiceId, ServiceInfo> = BTreeMap::new();
         let acting = self.hosts.iter().filter(|host| host.acts());
         for process in acting.filter_map(|host| host.process.as_ref()) {
             for service in process.core.services() {

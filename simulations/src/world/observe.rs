@@ -8,7 +8,7 @@ use membership::member::MemberState;
 use membership::message::Message;
 use membership::record::Digest;
 use membership::wire;
-use node::io::answers::MemberView;
+use node::io::answers::MemberInfo;
 use node::io::runtime::RuntimeAction;
 use node::io::{Effect, Notice};
 use node::slot::{ClaimPart, Place, TaskState};
@@ -254,7 +254,7 @@ impl World {
     }
 
     /// The member as placement would see it.
-    fn as_host(&self, member: &MemberView) -> Option<Host> {
+    fn as_host(&self, member: &MemberInfo) -> Option<Host> {
         let profile = member.profile.as_ref()?;
         let ix = self.host_of(member.id)?;
         Some(Host {

@@ -103,7 +103,7 @@ impl World {
 
     pub(super) fn look_for_room(&mut self, ix: HostIx, question: &Question) {
         let Some(process) = self.hosts[ix.i()].process.as_ref() else { return };
-        let (boot, room) = (process.boot, process.core.picture().room(question));
+        let (boot, room) = (process.boot, process.core.snapshot().room(question));
         let input = Box::new(Input::Room(room));
         self.later(THINKS, Event::Input { host: ix, boot, input });
     }

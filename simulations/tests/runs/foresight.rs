@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use membership::id::{NodeId, ServiceId};
 use membership::member::Resources;
-use node::foresight::{Change, Foresight, Picture};
+use node::foresight::{Change, Foresight, Snapshot};
 use node::slot::Slot;
 use serde_json::json;
 use simulations::chance::{Chance, Stream};
@@ -86,15 +86,15 @@ impl Drawn {
         h(self.chance.below(u64::from(self.hosts)) as u32)
     }
 
-    fn picture(&self, on: HostIx) -> Picture {
+    fn snapshot(&self, on: HostIx) -> Snapshot {
         let process = self.script.run.world.hosts[on.i()].process.as_ref();
-        process.map(|process| process.core.picture()).expect("its shoal runs")
+        process.map(|process| process.core.snapshot()).expect("its shoal runs")
     }
 
     /// Asks a node that need not be one of those that are concerned.
     fn foresee(&mut self, changes: &[Change]) -> Foresight {
         let on = self.any_host();
-        self.picture(on).foresee(changes).expect("it makes sense")
+        self.snapshot(on).foresee(changes).expect("it makes sense")
     }
 
     /// Waits until what was foreseen has come about, for as long as it may take; gives what runs then.
@@ -200,10 +200,10 @@ fn crash(seed: u64, services: u64, at_once: usize, tally: &mut Tally) {
     tally.add(seed, &before, &foresight, &ids, &found);
     // What waits, waits with the reason that was foreseen.
     let witness = (0..drawn.hosts).map(h).find(|host| !lost.contains(host)).expect("one lives");
-    let picture = drawn.picture(witness);
+    let snapshot = drawn.snapshot(witness);
     for service in &foresight.services {
         for waiting in &service.pending {
-            let said = picture.services[&service.id].pending.get(&waiting.slot);
+            let said = snapshot.services[&service.id].pending.get(&waiting.slot);
             if waiting.stays_on.is_none() {
                 assert_eq!(said, Some(&waiting.why), "seed {seed}");
             }

@@ -3,7 +3,7 @@
 
 use membership::id::ServiceId;
 use membership::record::Kind;
-use node::io::answers::ServiceView;
+use node::io::answers::ServiceInfo;
 use node::slot::{Slot, TaskState};
 use serde_json::{Value, json};
 use simulations::script::{Script, h};
@@ -16,7 +16,7 @@ fn job(image: &str, slots: u64, most: u64) -> Value {
     })
 }
 
-fn view(script: &Script, host: u32, id: ServiceId) -> ServiceView {
+fn view(script: &Script, host: u32, id: ServiceId) -> ServiceInfo {
     let process = script.run.world.hosts[host as usize].process.as_ref().expect("it runs");
     process.core.services().into_iter().find(|view| view.id == id).expect("it knows of it")
 }

@@ -163,7 +163,7 @@ fn what_is_being_stopped_is_not_adopted_after_a_restart() {
     let id = script.id(here);
     for _ in 0..100 {
         script.run.pass(Span::ms(100));
-        let claimed = |task: &node::io::answers::TaskView| {
+        let claimed = |task: &node::io::answers::TaskInfo| {
             task.node == Some(id) && task.state() == TaskState::Running
         };
         let told = script.tasks(there).into_iter().any(|task| claimed(&task));
@@ -219,7 +219,7 @@ fn what_an_engine_starts_late_is_looked_at_before_its_slot_is_claimed_anew() {
     let (here, there) = if script.counts(web)[0] == 1 { (h(0), h(1)) } else { (h(1), h(0)) };
     let id = script.id(there);
     let claims = |script: &Script| {
-        let held = |task: &node::io::answers::TaskView| task.state() != TaskState::Shutdown;
+        let held = |task: &node::io::answers::TaskInfo| task.state() != TaskState::Shutdown;
         script.tasks(there).iter().any(|task| task.node == Some(id) && held(task))
     };
     let cut = script.cut_off(&[here]);

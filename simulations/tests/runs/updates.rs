@@ -37,7 +37,7 @@ fn an_update_to_an_image_that_is_not_to_be_had_stops_nothing_in_either_order() {
         let (before, stops) = (running(&script), script.actions().1);
         script.update(h(0), web, image("sim/missing", order)).expect("nobody knows it yet");
         script.wait("it is seen to fail", 30, |script| {
-            let failed = |task: &node::io::answers::TaskView| {
+            let failed = |task: &node::io::answers::TaskInfo| {
                 task.state() == TaskState::Rejected
                     && task.status.error.as_ref().is_some_and(|e| e.contains("No such image"))
             };
@@ -202,7 +202,7 @@ fn an_update_that_asks_for_more_goes_where_there_is_room_and_waits_where_there_i
     let before = running(&script);
     script.update(h(1), small, asks_for(7.5)).expect("taken");
     script.wait("it is said why nothing happens", 60, |script| {
-        let says = |task: &node::io::answers::TaskView| {
+        let says = |task: &node::io::answers::TaskInfo| {
             task.status.error.as_ref().is_some_and(|error| error.contains("no host has room"))
         };
         script.tasks(h(0)).iter().any(says)

@@ -3,7 +3,7 @@
 use membership::id::NodeId;
 use membership::member::MemberState;
 use membership::time::Wall;
-use node::io::answers::ConflictView;
+use node::io::answers::ConflictInfo;
 use serde_json::json;
 
 use crate::fake::START;
@@ -51,7 +51,7 @@ async fn members_are_listed_with_the_reason() {
 async fn status_says_what_needs_looking_at() {
     let server = Server::start().await;
     server.ok(&["service", "create", "-d", "--name", "web", "--replicas", "4", "x"]).await;
-    server.fake.world().conflicts.push(ConflictView {
+    server.fake.world().conflicts.push(ConflictInfo {
         id: 0xab << 120,
         text: "CONFLICT web: the edit of 14:02:11 by alpha was superseded".to_owned(),
         service: None,

@@ -11,7 +11,7 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use node::io::answers::AssetView;
+use node::io::answers::AssetInfo;
 use node::io::command::{Command, Reply};
 use node::spec::files::AssetKind;
 use node::spec::files::Content;
@@ -53,12 +53,12 @@ both! {
     remove(id: Path<String>) -> Result<StatusCode, ApiError> = remove_one;
 }
 
-async fn find(api: &Api, kind: AssetKind, wanted: &str) -> Result<AssetView, ApiError> {
+async fn find(api: &Api, kind: AssetKind, wanted: &str) -> Result<AssetInfo, ApiError> {
     let assets = api.backend.assets(kind).await;
     lookup::find_as(kind.name(), &assets, wanted).cloned()
 }
 
-fn shown(view: &AssetView) -> Value {
+fn shown(view: &AssetInfo) -> Value {
     let mut spec = (*view.spec).clone();
     if let Some(map) = spec.as_object_mut() {
         if map.get("Labels").is_none_or(Value::is_null) {
@@ -210,7 +210,7 @@ async fn update_one(
     Ok(StatusCode::OK)
 }
 
-fn holds(api: &Api, view: &AssetView, data: &[u8]) -> bool {
+fn holds(api: &Api, view: &AssetInfo, data: &[u8]) -> bool {
     match view.kind {
         AssetKind::Config => view.content.bytes() == data,
         AssetKind::Secret => {

@@ -12,7 +12,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use node::io::command::Command;
 use node::io::network::engine::ApartNetwork;
-use node::query::networks::NetworkView;
+use node::query::networks::NetworkInfo;
 use serde_json::{Value, json};
 
 use super::error::ApiError;
@@ -95,7 +95,7 @@ pub(super) async fn disconnect(
 async fn to_local(
     api: Api,
     mut request: Request,
-    view: &NetworkView,
+    view: &NetworkInfo,
     what: &str,
 ) -> Result<Response, ApiError> {
     let path = format!("/networks/{}/{what}", view.name);
@@ -104,7 +104,7 @@ async fn to_local(
     Ok(passthrough::forward_or_refuse(State(api), request).await)
 }
 
-async fn meant(api: &Api, name: &str) -> Result<Option<NetworkView>, ApiError> {
+async fn meant(api: &Api, name: &str) -> Result<Option<NetworkInfo>, ApiError> {
     let own = matches!(name, "" | "default" | "host" | "bridge" | "none");
     if own || name.starts_with("container:") { Ok(None) } else { find(api, name).await }
 }
@@ -118,7 +118,7 @@ fn rename(endpoints: &mut Value, from: &str, to: &str) {
 }
 
 /// Sees that a network is there that every engine makes for itself.
-async fn made_here(api: &Api, view: &NetworkView) -> Result<(), ApiError> {
+async fn made_here(api: &Api, view: &NetworkInfo) -> Result<(), ApiError> {
     let id = view.id.to_string();
     let there = api.engine.get_json(&format!("/networks/{}", view.name)).await;
     if there.is_ok_and(|there| there["Labels"][label::NETWORK] == id.as_str()) {
@@ -148,7 +148,7 @@ async fn made_here(api: &Api, view: &NetworkView) -> Result<(), ApiError> {
 }
 
 /// Sees that the network is there in the local engine; gives it with this host's own address on it.
-async fn ready(api: &Api, view: &NetworkView) -> Result<NetworkView, ApiError> {
+async fn ready(api: &Api, view: &NetworkInfo) -> Result<NetworkInfo, ApiError> {
     api.backend.command(Command::AttachHere { id: view.id }).await?;
     if view.is_apart() {
         return made_here(api, view).await.map(|()| view.clone());

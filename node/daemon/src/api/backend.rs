@@ -13,15 +13,15 @@ use gossip::Stats;
 use membership::id::{ClusterId, NodeId, ServiceId, TaskId};
 use membership::member::EngineState;
 use membership::time::{Millis, Wall};
-use node::foresight::Picture;
+use node::foresight::Snapshot;
 use node::io::Notice;
 use node::io::answers::{
-    AssetView, ConflictView, MemberView, ServiceView, TaskView, TenureView, VolumeView,
+    AssetInfo, ConflictInfo, MemberInfo, ServiceInfo, TaskInfo, TenureInfo, VolumeInfo,
 };
-use node::io::certificates::CertificateView;
+use node::io::certificates::CertificateInfo;
 use node::io::command::{Command, CommandError, Reply};
-use node::io::hosts::HostsView;
-use node::query::networks::NetworkView;
+use node::io::hosts::HostsInfo;
+use node::query::networks::NetworkInfo;
 use node::spec::files::AssetKind;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -60,41 +60,41 @@ pub trait Backend: Send + Sync + 'static {
     /// Why it stays.
     async fn leave(&self) -> Result<(), CommandError>;
 
-    async fn services(&self) -> Vec<ServiceView>;
+    async fn services(&self) -> Vec<ServiceInfo>;
 
     /// Tasks with their history, in no particular order.
-    async fn tasks(&self, which: TaskQuery) -> Vec<TaskView>;
+    async fn tasks(&self, which: TaskQuery) -> Vec<TaskInfo>;
 
     /// All members, this node among them.
-    async fn members(&self) -> Vec<MemberView>;
+    async fn members(&self) -> Vec<MemberInfo>;
 
     /// All secrets, or all configs.
-    async fn assets(&self, kind: AssetKind) -> Vec<AssetView>;
+    async fn assets(&self, kind: AssetKind) -> Vec<AssetInfo>;
 
     /// All networks of the cluster.
-    async fn networks(&self) -> Vec<NetworkView>;
+    async fn networks(&self) -> Vec<NetworkInfo>;
 
     /// Volumes that are the same on every host.
-    async fn volumes(&self) -> Vec<VolumeView> {
+    async fn volumes(&self) -> Vec<VolumeInfo> {
         Vec::new()
     }
 
     /// Volumes whose data follows a replica, with how far each copy is; `None` of a host that does not say.
-    async fn following(&self) -> Vec<(TenureView, Vec<(String, Option<VolumeState>)>)> {
+    async fn following(&self) -> Vec<(TenureInfo, Vec<(String, Option<VolumeState>)>)> {
         Vec::new()
     }
 
     /// What seals and opens secrets.
     fn vault(&self) -> &Vault;
 
-    async fn conflicts(&self) -> Vec<ConflictView>;
+    async fn conflicts(&self) -> Vec<ConflictInfo>;
 
-    async fn cluster(&self) -> ClusterView;
+    async fn cluster(&self) -> ClusterInfo;
 
     /// A copy of what foresight needs; `None` when the node is stopping.
-    async fn picture(&self) -> Option<Picture>;
+    async fn snapshot(&self) -> Option<Snapshot>;
 
-    async fn status(&self) -> StatusView;
+    async fn status(&self) -> StatusInfo;
 
     /// What `shoal up --token` takes on the next node. A secret: shown to whoever may use the socket.
     fn token(&self) -> String;
@@ -155,8 +155,8 @@ pub trait Backend: Send + Sync + 'static {
     }
 
     /// How it stands with hosts that the cluster orders.
-    async fn ordered_hosts(&self) -> HostsView {
-        HostsView::default()
+    async fn ordered_hosts(&self) -> HostsInfo {
+        HostsInfo::default()
     }
 
     /// What other members' engines have under an image's name.
@@ -179,7 +179,7 @@ pub enum TaskQuery {
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub struct ClusterView {
+pub struct ClusterInfo {
     pub id: ClusterId,
     pub me: NodeId,
     /// Where this node's QUIC endpoint is reached: what `shoal up --join` takes.
@@ -195,7 +195,7 @@ pub struct ClusterView {
 
 /// This node alone, for `shoal status` and the synthesized `/info`.
 #[derive(Clone, Debug, PartialEq)]
-pub struct StatusView {
+pub struct StatusInfo {
     pub name: String,
     pub shoal_version: String,
     pub started: Wall,
@@ -215,7 +215,7 @@ pub struct StatusView {
     /// What an operator should look at, newest last.
     pub warnings: Vec<String>,
     /// Certificates from an authority.
-    pub certificates: Vec<CertificateView>,
+    pub certificates: Vec<CertificateInfo>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -11,8 +11,8 @@ use bytes::Bytes;
 use membership::id::NodeId;
 use membership::time::Wall;
 use node::foresight::why::Explainer;
-use node::foresight::{Change, ChangeError, NewHost, Picture};
-use node::io::answers::{MemberView, TaskView};
+use node::foresight::{Change, ChangeError, NewHost, Snapshot};
+use node::io::answers::{MemberInfo, TaskInfo};
 use node::slot::Slot;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -86,9 +86,9 @@ async fn aside<T: Send + 'static>(
         .map_err(|_| ApiError::unavailable("it could not be worked out; nothing was changed"))
 }
 
-async fn picture(api: &Api) -> Result<Picture, ApiError> {
+async fn snapshot(api: &Api) -> Result<Snapshot, ApiError> {
     let stopping = || ApiError::unavailable("this node is stopping: ask another node");
-    api.backend.picture().await.ok_or_else(stopping)
+    api.backend.snapshot().await.ok_or_else(stopping)
 }
 
 fn now() -> Wall {
@@ -103,8 +103,8 @@ pub(super) async fn plan(State(api): State<Api>, body: Bytes) -> Result<Json<Val
     if more.is_some_and(|factor| !(0.0..=MOST_LOAD).contains(&factor)) {
         return Err(ApiError::bad(format!("load: expected a factor from 0 to {MOST_LOAD}")));
     }
-    let picture = picture(&api).await?;
-    let mut changes = changes(&api, &picture, supposed).await?;
+    let snapshot = snapshot(&api).await?;
+    let mut changes = changes(&api, &snapshot, supposed).await?;
     let mut notes = Vec::new();
     if let Some(factor) = more {
         let scaled;
@@ -123,12 +123,12 @@ pub(super) async fn plan(State(api): State<Api>, body: Bytes) -> Result<Json<Val
     }
     let taken = now();
     let answer = aside(move || {
-        let mut foresight = picture.foresee(&changes)?;
+        let mut foresight = snapshot.foresee(&changes)?;
         if more.is_some() {
-            foresight.notes.extend(more_load::hosts(&picture, &changes, &foresight));
+            foresight.notes.extend(more_load::hosts(&snapshot, &changes, &foresight));
             foresight.notes.extend(notes);
         }
-        Ok::<_, ChangeError>(shown::foresight(&picture, &foresight, taken))
+        Ok::<_, ChangeError>(shown::foresight(&snapshot, &foresight, taken))
     });
     Ok(Json(answer.await??))
 }
@@ -136,7 +136,7 @@ pub(super) async fn plan(State(api): State<Api>, body: Bytes) -> Result<Json<Val
 /// From names to ids.
 async fn changes(
     api: &Api,
-    picture: &Picture,
+    snapshot: &Snapshot,
     supposed: Supposed,
 ) -> Result<Vec<Change>, ApiError> {
     let members = api.backend.members().await;
@@ -146,7 +146,7 @@ async fn changes(
         changes.push(Change::Kill(node(wanted)?));
     }
     for zone in &supposed.kill_zones {
-        changes.extend(in_zone(picture, zone)?.into_iter().map(Change::Kill));
+        changes.extend(in_zone(snapshot, zone)?.into_iter().map(Change::Kill));
     }
     for wanted in &supposed.drain {
         changes.push(Change::Drain(node(wanted)?));
@@ -184,7 +184,7 @@ async fn changes(
     Ok(changes)
 }
 
-fn find_node(members: &[MemberView], wanted: &str) -> Result<NodeId, ApiError> {
+fn find_node(members: &[MemberInfo], wanted: &str) -> Result<NodeId, ApiError> {
     if wanted == "self"
         && let Some(me) = members.iter().find(|member| member.is_me)
     {
@@ -194,9 +194,9 @@ fn find_node(members: &[MemberView], wanted: &str) -> Result<NodeId, ApiError> {
 }
 
 /// The members of a zone that belong to the cluster.
-fn in_zone(picture: &Picture, zone: &str) -> Result<Vec<NodeId>, ApiError> {
-    let members = picture.members.iter().filter(|(_, member)| member.belongs);
-    let zone_of = |member: &node::foresight::PicturedMember| {
+fn in_zone(snapshot: &Snapshot, zone: &str) -> Result<Vec<NodeId>, ApiError> {
+    let members = snapshot.members.iter().filter(|(_, member)| member.belongs);
+    let zone_of = |member: &node::foresight::MemberSnapshot| {
         member.host.as_ref().map(|host| host.zone.clone()).unwrap_or_default()
     };
     let found: Vec<NodeId> =
@@ -218,7 +218,7 @@ fn in_zone(picture: &Picture, zone: &str) -> Result<Vec<NodeId>, ApiError> {
 /// What is asked about: a whole service, one slot, or a task.
 enum Asked {
     Service(membership::id::ServiceId),
-    Slot(membership::id::ServiceId, Slot, Option<Box<TaskView>>),
+    Slot(membership::id::ServiceId, Slot, Option<Box<TaskInfo>>),
 }
 
 pub(super) async fn explain(
@@ -226,16 +226,16 @@ pub(super) async fn explain(
     Path(wanted): Path<String>,
 ) -> Result<Json<Value>, ApiError> {
     let asked = asked(&api, &wanted).await?;
-    let picture = picture(&api).await?;
+    let snapshot = snapshot(&api).await?;
     let gone = ApiError::not_found("service", &wanted);
     let taken = now();
     let answer = aside(move || {
-        let explainer = picture.explainer();
+        let explainer = snapshot.explainer();
         match asked {
-            Asked::Service(service) => whole(&picture, &explainer, service, taken),
+            Asked::Service(service) => whole(&snapshot, &explainer, service, taken),
             Asked::Slot(service, slot, task) => {
                 let why = explainer.why(service, slot)?;
-                Some(shown::why(&picture, &why, task.as_deref(), taken))
+                Some(shown::why(&snapshot, &why, task.as_deref(), taken))
             }
         }
     });
@@ -243,22 +243,22 @@ pub(super) async fn explain(
 }
 
 fn whole(
-    picture: &Picture,
+    snapshot: &Snapshot,
     explainer: &Explainer<'_>,
     service: membership::id::ServiceId,
     taken: Wall,
 ) -> Option<Value> {
-    let pictured = picture.services.get(&service)?;
+    let pictured = snapshot.services.get(&service)?;
     let name = &pictured.name;
     let count = pictured.count.as_ref().map(
         |(text, since)| json!({ "text": text, "since": since.map(super::rfc3339::from_wall) }),
     );
-    let slots = picture.slots(service);
+    let slots = snapshot.slots(service);
     let shown: Vec<Value> = slots
         .iter()
         .take(MOST_SLOTS)
         .filter_map(|slot| explainer.why(service, *slot))
-        .map(|why| shown::why_shortly(picture, &why))
+        .map(|why| shown::why_shortly(snapshot, &why))
         .collect();
     Some(json!({
         "service": { "id": service.to_string(), "name": name },

@@ -6,38 +6,38 @@ use membership::id::NodeId;
 use membership::member::Resources;
 use membership::time::Wall;
 use node::foresight::why::{HostWhy, Why, phase_name};
-use node::foresight::{Foresight, Holding, HostOutlook, Move, MoveKind, Picture, ServiceOutlook};
-use node::io::answers::TaskView;
+use node::foresight::{Foresight, Holding, HostOutlook, Move, MoveKind, ServiceOutlook, Snapshot};
+use node::io::answers::TaskInfo;
 use node::slot::Slot;
 use serde_json::{Value, json};
 
 use super::own::state_name;
 use super::rfc3339;
 
-fn named(picture: &Names<'_>, node: NodeId) -> Value {
-    json!({ "id": node.to_string(), "name": picture.name(node) })
+fn named(snapshot: &Names<'_>, node: NodeId) -> Value {
+    json!({ "id": node.to_string(), "name": snapshot.name(node) })
 }
 
 /// Names of members, and of hosts that are only supposed.
 struct Names<'p> {
-    picture: &'p Picture,
+    snapshot: &'p Snapshot,
     supposed: BTreeMap<NodeId, &'p str>,
 }
 
 impl<'p> Names<'p> {
-    fn of(picture: &'p Picture) -> Self {
-        Self { picture, supposed: BTreeMap::new() }
+    fn of(snapshot: &'p Snapshot) -> Self {
+        Self { snapshot, supposed: BTreeMap::new() }
     }
 
     fn name(&self, node: NodeId) -> String {
         match self.supposed.get(&node) {
             Some(name) => (*name).to_owned(),
-            None => self.picture.name(node),
+            None => self.snapshot.name(node),
         }
     }
 
     fn zone(&self, node: NodeId) -> &str {
-        let host = self.picture.members.get(&node).and_then(|member| member.host.as_ref());
+        let host = self.snapshot.members.get(&node).and_then(|member| member.host.as_ref());
         host.map_or("", |host| host.zone.as_str())
     }
 }
@@ -57,8 +57,8 @@ fn slot_value(slot: Slot) -> Value {
     }
 }
 
-pub(super) fn foresight(picture: &Picture, found: &Foresight, taken: Wall) -> Value {
-    let mut names = Names::of(picture);
+pub(super) fn foresight(snapshot: &Snapshot, found: &Foresight, taken: Wall) -> Value {
+    let mut names = Names::of(snapshot);
     for host in found.hosts.iter().filter(|host| host.state.0.is_none()) {
         names.supposed.insert(host.id, &host.name);
     }
@@ -68,7 +68,7 @@ pub(super) fn foresight(picture: &Picture, found: &Foresight, taken: Wall) -> Va
         "summary": found.summary(),
         "whole": found.is_whole(),
         "taken": rfc3339::from_wall(taken),
-        "asked": named(&names, picture.me),
+        "asked": named(&names, snapshot.me),
         "counts": {
             "replaced": found.moves(MoveKind::Replaces),
             "handed_over": found.moves(MoveKind::Relieves),
@@ -174,12 +174,12 @@ fn resources(resources: Resources) -> Value {
     json!(resources)
 }
 
-pub(super) fn why(picture: &Picture, why: &Why, task: Option<&TaskView>, taken: Wall) -> Value {
-    let names = Names::of(picture);
-    let mut value = why_shortly(picture, why);
+pub(super) fn why(snapshot: &Snapshot, why: &Why, task: Option<&TaskInfo>, taken: Wall) -> Value {
+    let names = Names::of(snapshot);
+    let mut value = why_shortly(snapshot, why);
     value["service"] = json!({ "id": why.service.to_string(), "name": why.service_name });
     value["taken"] = json!(rfc3339::from_wall(taken));
-    value["asked"] = named(&names, picture.me);
+    value["asked"] = named(&names, snapshot.me);
     value["holders"] = why.holders.iter().map(|one| holding(&names, one)).collect();
     value["hosts"] = why.hosts.iter().map(|one| host_why(&names, one)).collect();
     value["task"] = task.map_or(Value::Null, |task| {
@@ -191,13 +191,13 @@ pub(super) fn why(picture: &Picture, why: &Why, task: Option<&TaskView>, taken: 
             "error": task.status.error.as_deref().or(task.status.on_its_way()),
         })
     });
-    value["caveats"] = json!(picture.caveats);
+    value["caveats"] = json!(snapshot.caveats);
     value
 }
 
 /// One slot in one line.
-pub(super) fn why_shortly(picture: &Picture, why: &Why) -> Value {
-    let names = Names::of(picture);
+pub(super) fn why_shortly(snapshot: &Snapshot, why: &Why) -> Value {
+    let names = Names::of(snapshot);
     let holder = why.holders.first().filter(|holder| holder.live);
     let first = why.hosts.iter().find(|host| host.rank == Some(0));
     json!({

@@ -17,7 +17,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::StreamExt;
 use membership::id::{NodeId, TaskId};
 use membership::time::Wall;
-use node::io::answers::TaskView;
+use node::io::answers::TaskInfo;
 use node::slot::TaskState;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
@@ -149,7 +149,7 @@ async fn collect(api: Api, scope: Scope, wanted: Arc<Wanted>, out: mpsc::Sender<
     while pumps.join_next().await.is_some() {}
 }
 
-fn may_have_logs(view: &TaskView) -> bool {
+fn may_have_logs(view: &TaskInfo) -> bool {
     view.node.is_some() && (view.status.container.is_some() || view.state() == TaskState::Running)
 }
 
@@ -165,7 +165,7 @@ impl Excused {
 
 async fn pump(
     api: &Api,
-    view: &TaskView,
+    view: &TaskInfo,
     wanted: &Wanted,
     excused: &Excused,
     out: &mpsc::Sender<Bytes>,
@@ -211,7 +211,7 @@ async fn pump(
 }
 
 /// `[stream, 0, 0, 0, length]` and then `[timestamp ][details ]line`; a terminal's bytes as they are.
-fn encode(frame: &LogFrame, view: &TaskView, wanted: &Wanted) -> Bytes {
+fn encode(frame: &LogFrame, view: &TaskInfo, wanted: &Wanted) -> Bytes {
     let stream = match frame.source {
         LogSource::Console => return Bytes::from(frame.line.clone()),
         LogSource::Stdout => 1,

@@ -1,7 +1,7 @@
 //! From what a person pasted to an object: full id, else exact name, else a prefix of one id.
 
 use axum::http::StatusCode;
-use node::io::answers::{AssetView, MemberView, ServiceView, TaskView};
+use node::io::answers::{AssetInfo, MemberInfo, ServiceInfo, TaskInfo};
 
 use super::error::ApiError;
 
@@ -17,7 +17,7 @@ pub(super) trait Named {
     }
 }
 
-impl Named for ServiceView {
+impl Named for ServiceInfo {
     const KIND: &'static str = "service";
     fn id_text(&self) -> String {
         self.id.to_string()
@@ -30,7 +30,7 @@ impl Named for ServiceView {
     }
 }
 
-impl Named for MemberView {
+impl Named for MemberInfo {
     const KIND: &'static str = "node";
     fn id_text(&self) -> String {
         self.id.to_string()
@@ -40,7 +40,7 @@ impl Named for MemberView {
     }
 }
 
-impl Named for TaskView {
+impl Named for TaskInfo {
     const KIND: &'static str = "task";
     fn id_text(&self) -> String {
         self.id().to_string()
@@ -50,7 +50,7 @@ impl Named for TaskView {
     }
 }
 
-impl Named for AssetView {
+impl Named for AssetInfo {
     const KIND: &'static str = "object";
     fn id_text(&self) -> String {
         self.id.to_string()

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use membership::id::NodeId;
-use node::foresight::{Change, Foresight, NewHost, Picture};
+use node::foresight::{Change, Foresight, NewHost, Snapshot};
 use node::spec::ServiceSpec;
 
 use super::state::Api;
@@ -72,11 +72,11 @@ pub(super) async fn changes(api: &Api, factor: f64) -> (Vec<Change>, Vec<String>
 }
 
 /// How many more hosts it would take for nothing to wait, in words; nothing where nothing waits.
-pub(super) fn hosts(picture: &Picture, changes: &[Change], found: &Foresight) -> Option<String> {
+pub(super) fn hosts(snapshot: &Snapshot, changes: &[Change], found: &Foresight) -> Option<String> {
     if found.is_whole() {
         return None;
     }
-    let further = picture.further(changes, &NewHost::default(), MOST_HOSTS).ok()?;
+    let further = snapshot.further(changes, &NewHost::default(), MOST_HOSTS).ok()?;
     let hosts = match further.hosts {
         0 => {
             return Some(

@@ -13,7 +13,7 @@ use axum::http::{Uri, header};
 use axum::response::Response;
 use http_body_util::BodyExt;
 use node::io::runtime::label;
-use node::query::networks::NetworkView;
+use node::query::networks::NetworkInfo;
 use serde_json::Value;
 
 use super::engine::{Engine, EngineError};
@@ -35,17 +35,17 @@ const ID_BYTES: usize = 64;
 pub(super) struct NetworkIds(RwLock<HashMap<String, Option<String>>>);
 
 /// A network as the local engine has it.
-struct Local {
+struct OnEngine {
     id: String,
     name: String,
     /// The id of the cluster's network that it stands for.
     stands_for: Option<String>,
 }
 
-async fn local(engine: &Engine) -> Result<Vec<Local>, EngineError> {
+async fn local(engine: &Engine) -> Result<Vec<OnEngine>, EngineError> {
     let listed = engine.get_json("/networks").await?;
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let read = |network: &Value| Local {
+    let read = |network: &Value| OnEngine {
         id: text(&network["Id"]),
         name: text(&network["Name"]),
         stands_for: json_label(network.get("Labels"), label::NETWORK).map(str::to_owned),
@@ -83,9 +83,9 @@ impl NetworkIds {
 
 /// The cluster's network that is meant, if it is one: whole names and ids first, of the cluster and of the engine, then
 /// the beginnings of ids.
-pub(super) async fn find(api: &Api, wanted: &str) -> Result<Option<NetworkView>, ApiError> {
+pub(super) async fn find(api: &Api, wanted: &str) -> Result<Option<NetworkInfo>, ApiError> {
     let networks = api.backend.networks().await;
-    if let Some(view) = lookup::whole(NetworkView::KIND, &networks, wanted)? {
+    if let Some(view) = lookup::whole(NetworkInfo::KIND, &networks, wanted)? {
         return Ok(Some(view.clone()));
     }
     if wanted.is_empty() {
@@ -112,7 +112,7 @@ pub(super) async fn find(api: &Api, wanted: &str) -> Result<Option<NetworkView>,
     meant.extend(begun.map(|one| one.stands_for.unwrap_or(one.id)));
     match meant.len() {
         0 | 1 => Ok(meant.first().and_then(|id| of_cluster(id))),
-        several => Err(lookup::ambiguous(NetworkView::KIND, wanted, several)),
+        several => Err(lookup::ambiguous(NetworkInfo::KIND, wanted, several)),
     }
 }
 

@@ -1,8 +1,8 @@
 //! A network of the cluster as Docker's API shows it, and what services and tasks show of theirs.
 
-use node::io::answers::{ServiceView, TaskView};
+use node::io::answers::{ServiceInfo, TaskInfo};
 use node::network::kernel::wireguard::Way;
-use node::query::networks::NetworkView;
+use node::query::networks::NetworkInfo;
 use serde_json::{Map, Value, json};
 
 use super::rfc3339;
@@ -10,7 +10,7 @@ use super::rfc3339;
 /// The option that tells how packets travel between the hosts.
 const WAY_OPTION: &str = "shoal.network.way";
 
-fn way(view: &NetworkView) -> &'static str {
+fn way(view: &NetworkInfo) -> &'static str {
     match view.way {
         Way::Plain => "vxlan",
         Way::Quic => "vxlan over tun and quic",
@@ -24,7 +24,7 @@ pub(super) const NUMBER: &str = "com.docker.network.driver.overlay.vxlanid_list"
 
 /// Echoed as asked for, also what has no effect: clients compare it with what they want, and would make the network anew
 /// each time.
-fn address_config(view: &NetworkView) -> Vec<Value> {
+fn address_config(view: &NetworkInfo) -> Vec<Value> {
     let subnet = view.subnet.to_string();
     let asked = view.spec["IPAM"]["Config"].as_array().cloned().unwrap_or_default();
     let mut configs: Vec<Value> = asked.into_iter().filter(Value::is_object).collect();
@@ -46,11 +46,11 @@ fn address_config(view: &NetworkView) -> Vec<Value> {
     configs
 }
 
-pub(super) fn driver(view: &NetworkView) -> &str {
+pub(super) fn driver(view: &NetworkInfo) -> &str {
     if view.is_apart() { view.spec["Driver"].as_str().unwrap_or_default() } else { "overlay" }
 }
 
-pub(super) fn network(view: &NetworkView) -> Value {
+pub(super) fn network(view: &NetworkInfo) -> Value {
     let spec = &view.spec;
     let mut options = spec["Options"].as_object().cloned().unwrap_or_default();
     if view.is_apart() {
@@ -66,7 +66,7 @@ pub(super) fn network(view: &NetworkView) -> Value {
     shown(view, &json!(address_config(view)), options)
 }
 
-fn shown(view: &NetworkView, config: &Value, options: Map<String, Value>) -> Value {
+fn shown(view: &NetworkInfo, config: &Value, options: Map<String, Value>) -> Value {
     let spec = &view.spec;
     let flag = |name: &str| spec[name].as_bool().unwrap_or(false);
     json!({
@@ -92,9 +92,9 @@ fn shown(view: &NetworkView, config: &Value, options: Map<String, Value>) -> Val
 
 /// `verbose=true`: who is on it.
 pub(super) fn services(
-    view: &NetworkView,
-    services: &[ServiceView],
-    tasks: &[TaskView],
+    view: &NetworkInfo,
+    services: &[ServiceInfo],
+    tasks: &[TaskInfo],
 ) -> Map<String, Value> {
     let on = services.iter().filter(|service| {
         let own = tasks.iter().filter(|task| task.service == service.id);
@@ -127,7 +127,7 @@ pub(super) fn services(
 }
 
 /// A service's `Endpoint.VirtualIPs`.
-pub(super) fn virtual_addresses(view: &ServiceView, networks: &[NetworkView]) -> Vec<Value> {
+pub(super) fn virtual_addresses(view: &ServiceInfo, networks: &[NetworkInfo]) -> Vec<Value> {
     let own = networks.iter().filter_map(|network| {
         let address = network.services.get(&view.id)?;
         let addr = format!("{address}/{}", network.subnet.prefix);
@@ -137,7 +137,7 @@ pub(super) fn virtual_addresses(view: &ServiceView, networks: &[NetworkView]) ->
 }
 
 /// A task's `NetworksAttachments`.
-pub(super) fn attachments(view: &TaskView, networks: &[NetworkView]) -> Vec<Value> {
+pub(super) fn attachments(view: &TaskInfo, networks: &[NetworkInfo]) -> Vec<Value> {
     let own = networks.iter().filter_map(|network| {
         let (_, address) = network.tasks.get(&view.id())?;
         let mut spec = json!({

@@ -15,7 +15,7 @@ use node::desired::apart::{DRIVERS, is_apart};
 use node::desired::networks::INGRESS;
 use node::io::command::{Command, Reply};
 use node::io::runtime::label;
-use node::query::networks::NetworkView;
+use node::query::networks::NetworkInfo;
 use serde_json::{Value, json};
 
 use super::backend::{INGRESS_REMOVED, TaskQuery};
@@ -35,7 +35,7 @@ use crate::predefined;
 
 const FILTERS: &[&str] = &["dangling", "driver", "id", "label", "name", "scope", "type"];
 
-impl Named for NetworkView {
+impl Named for NetworkInfo {
     const KIND: &'static str = "network";
     fn id_text(&self) -> String {
         self.id.to_string()
@@ -74,14 +74,14 @@ pub(super) async fn list(
     });
     let mut networks = api.backend.networks().await;
     networks.sort_by(|a, b| (&a.name, a.id).cmp(&(&b.name, b.id)));
-    let is_meant = |view: &&NetworkView| {
+    let is_meant = |view: &&NetworkInfo| {
         matches(&filters, view) || by_engines_id.contains(&view.id.to_string())
     };
     shown.extend(networks.iter().filter(is_meant).map(network_json::network));
     Ok(Json(shown))
 }
 
-fn matches(filters: &Filters, view: &NetworkView) -> bool {
+fn matches(filters: &Filters, view: &NetworkInfo) -> bool {
     let labels = view.spec.get("Labels");
     let used = !view.services.is_empty() || !view.tasks.is_empty();
     filters.any("id", |id| view.id.to_string().starts_with(id))
@@ -141,13 +141,13 @@ pub(super) async fn inspect(
 }
 
 /// What is attached to it on this host, as the engine says.
-async fn containers_here(api: &Api, view: &NetworkView) -> Option<Value> {
+async fn containers_here(api: &Api, view: &NetworkInfo) -> Option<Value> {
     let there = local(api, view).await?;
     there.get("Containers").filter(|containers| containers.is_object()).cloned()
 }
 
 /// What stands for it in the local engine.
-async fn local(api: &Api, view: &NetworkView) -> Option<Value> {
+async fn local(api: &Api, view: &NetworkInfo) -> Option<Value> {
     if view.gateway.is_none() && !view.is_apart() {
         return None;
     }
@@ -312,7 +312,7 @@ pub(super) fn rebuilt(head: axum::http::request::Parts, bytes: Bytes) -> Request
 /// Puts the ids of networks where a spec names them, as Swarm does. Of networks that every engine has, `normalise` has
 /// done it.
 pub(super) async fn resolve(api: &Api, spec: &mut Value) -> Result<(), ApiError> {
-    let mut known: Option<Vec<NetworkView>> = None;
+    let mut known: Option<Vec<NetworkInfo>> = None;
     for pointer in ["/Networks", "/TaskTemplate/Networks"] {
         let list = spec.pointer_mut(pointer).and_then(Value::as_array_mut);
         for network in list.into_iter().flatten() {

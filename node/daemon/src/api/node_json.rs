@@ -4,13 +4,13 @@
 //! shown as set and counts for constraints, and takes nothing away from the node.
 
 use membership::member::MemberState;
-use node::io::answers::{Availability, MemberView};
+use node::io::answers::{Availability, MemberInfo};
 use serde_json::{Value, json};
 
 use super::rfc3339;
 use crate::plugins;
 
-pub(super) fn node(view: &MemberView) -> Value {
+pub(super) fn node(view: &MemberInfo) -> Value {
     let mut node = json!({
         "ID": view.id.to_string(),
         "Version": { "Index": view.version },
@@ -35,7 +35,7 @@ pub(super) fn node(view: &MemberView) -> Value {
     node
 }
 
-fn status(view: &MemberView) -> Value {
+fn status(view: &MemberInfo) -> Value {
     let mut out = json!({ "State": state(view.state), "Addr": host_part(&view.addr) });
     if !view.reason.is_empty() {
         out["Message"] = json!(view.reason);
@@ -52,7 +52,7 @@ pub(super) fn state(state: MemberState) -> &'static str {
     }
 }
 
-pub(super) fn role(view: &MemberView) -> &str {
+pub(super) fn role(view: &MemberInfo) -> &str {
     if view.role.is_empty() { "manager" } else { &view.role }
 }
 
@@ -70,7 +70,7 @@ pub(super) fn host_part(addr: &str) -> &str {
     host.trim_start_matches('[').trim_end_matches(']')
 }
 
-fn description(view: &MemberView) -> Value {
+fn description(view: &MemberInfo) -> Value {
     let Some(profile) = &view.profile else {
         return json!({
             "Hostname": view.name,

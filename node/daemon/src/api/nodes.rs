@@ -4,7 +4,7 @@ use axum::Json;
 use axum::body::Bytes;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
-use node::io::answers::MemberView;
+use node::io::answers::MemberInfo;
 use node::io::command::Command;
 use serde_json::{Value, json};
 
@@ -34,7 +34,7 @@ pub(super) async fn list(
     Ok(Json(members.iter().map(node).collect()))
 }
 
-fn engine_label<'a>(view: &'a MemberView, name: &str) -> Option<&'a str> {
+fn engine_label<'a>(view: &'a MemberInfo, name: &str) -> Option<&'a str> {
     view.profile.as_ref()?.labels.get(name).map(String::as_str)
 }
 

@@ -7,14 +7,14 @@ use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use axum::response::Response;
 use membership::member::{EngineState, MemberState};
-use node::io::answers::{ConflictView, MemberView, ServiceView};
-use node::io::certificates::CertificateView;
+use node::io::answers::{ConflictInfo, MemberInfo, ServiceInfo};
+use node::io::certificates::CertificateInfo;
 use node::io::command::Command;
-use node::io::hosts::OrderedView;
+use node::io::hosts::OrderedInfo;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::backend::StatusView;
+use super::backend::StatusInfo;
 use super::error::ApiError;
 use super::state::Api;
 use super::{event_log, rfc3339};
@@ -86,7 +86,7 @@ pub(super) async fn metrics(State(api): State<Api>) -> Response {
     metrics::answer(&*api.backend).await
 }
 
-fn certificate(view: &CertificateView, members: &[MemberView]) -> Value {
+fn certificate(view: &CertificateInfo, members: &[MemberInfo]) -> Value {
     let orders = members.iter().find(|member| Some(member.id) == view.orders);
     json!({
         "name": view.name,
@@ -97,7 +97,7 @@ fn certificate(view: &CertificateView, members: &[MemberView]) -> Value {
     })
 }
 
-fn this_node(status: &StatusView, id: &str, addr: &str) -> Value {
+fn this_node(status: &StatusInfo, id: &str, addr: &str) -> Value {
     json!({
         "id": id,
         "name": status.name,
@@ -140,7 +140,7 @@ pub(super) fn state_name(state: MemberState) -> &'static str {
     }
 }
 
-fn member(view: &MemberView) -> Value {
+fn member(view: &MemberInfo) -> Value {
     let profile = view.profile.as_ref();
     let health = view.health.as_ref();
     json!({
@@ -174,9 +174,9 @@ fn member(view: &MemberView) -> Value {
     })
 }
 
-fn totals(services: &[ServiceView]) -> Value {
+fn totals(services: &[ServiceInfo]) -> Value {
     let sum =
-        |count: fn(&ServiceView) -> u64| services.iter().map(count).fold(0, u64::saturating_add);
+        |count: fn(&ServiceInfo) -> u64| services.iter().map(count).fold(0, u64::saturating_add);
     json!({
         "count": services.len(),
         "running": sum(|service| service.running),
@@ -223,7 +223,7 @@ pub(super) async fn ticket(State(api): State<Api>) -> Result<Json<Value>, ApiErr
     Ok(Json(json!({ "ticket": ticket, "join": cluster.my_addr, "minutes": minutes })))
 }
 
-fn conflict(view: &ConflictView) -> Value {
+fn conflict(view: &ConflictInfo) -> Value {
     json!({
         "id": conflict_id(view),
         "text": view.text,
@@ -234,7 +234,7 @@ fn conflict(view: &ConflictView) -> Value {
     })
 }
 
-fn conflict_id(view: &ConflictView) -> String {
+fn conflict_id(view: &ConflictInfo) -> String {
     format!("{:032x}", view.id)
 }
 
@@ -242,7 +242,7 @@ fn conflict_id(view: &ConflictView) -> String {
 pub(super) async fn hosts(State(api): State<Api>) -> Json<Value> {
     let (view, members) = tokio::join!(api.backend.ordered_hosts(), api.backend.members());
     let keeper = members.iter().find(|member| Some(member.id) == view.keeper);
-    let host = |host: &OrderedView| {
+    let host = |host: &OrderedInfo| {
         let since = rfc3339::from_wall(host.since);
         json!({ "name": host.name, "state": host.state, "since": since, "why": host.why })
     };
@@ -259,7 +259,7 @@ pub(super) async fn conflicts(State(api): State<Api>) -> Json<Vec<Value>> {
 }
 
 /// By the id, or the beginning of it.
-async fn find_conflict(api: &Api, wanted: &str) -> Result<ConflictView, ApiError> {
+async fn find_conflict(api: &Api, wanted: &str) -> Result<ConflictInfo, ApiError> {
     let mut found = api.backend.conflicts().await;
     found.retain(|view| !wanted.is_empty() && conflict_id(view).starts_with(wanted));
     match found.len() {

@@ -9,7 +9,7 @@ use axum::http::header::{
 };
 use axum::response::{IntoResponse, Response};
 use membership::id::{NodeId, ServiceId};
-use node::io::answers::{DesiredState, ServiceView, TaskView};
+use node::io::answers::{DesiredState, ServiceInfo, TaskInfo};
 use node::slot::TaskState;
 use serde_json::{Value, json};
 
@@ -58,7 +58,7 @@ pub(super) async fn overview(State(api): State<Api>) -> Json<Value> {
     services.sort_by(|a, b| a.name.cmp(&b.name));
     let known: BTreeMap<ServiceId, usize> =
         services.iter().enumerate().map(|(at, service)| (service.id, at)).collect();
-    let present = |task: &&TaskView| {
+    let present = |task: &&TaskInfo| {
         matches!(task.desired, DesiredState::Ready | DesiredState::Running)
             && !task.state().is_over()
     };
@@ -91,7 +91,7 @@ pub(super) async fn overview(State(api): State<Api>) -> Json<Value> {
     }))
 }
 
-fn service(service: &ServiceView, troubles: &BTreeMap<ServiceId, String>) -> Value {
+fn service(service: &ServiceInfo, troubles: &BTreeMap<ServiceId, String>) -> Value {
     let whole = service.running + service.completed >= service.desired;
     let update =
         service.update_status.as_ref().filter(|update| !update.state.ends_with("completed"));
@@ -107,10 +107,10 @@ fn service(service: &ServiceView, troubles: &BTreeMap<ServiceId, String>) -> Val
 }
 
 /// Why something of a service does not run: what its latest task that should says.
-fn troubles(tasks: &[TaskView]) -> BTreeMap<ServiceId, String> {
-    let mut latest: BTreeMap<ServiceId, &TaskView> = BTreeMap::new();
+fn troubles(tasks: &[TaskInfo]) -> BTreeMap<ServiceId, String> {
+    let mut latest: BTreeMap<ServiceId, &TaskInfo> = BTreeMap::new();
     let amiss =
-        |task: &&TaskView| task.state() != TaskState::Running && task.status.error.is_some();
+        |task: &&TaskInfo| task.state() != TaskState::Running && task.status.error.is_some();
     for task in tasks.iter().filter(amiss) {
         let known = latest.entry(task.service).or_insert(task);
         if known.status.since < task.status.since {

@@ -5,7 +5,7 @@
 //! (`-p 127.0.0.1:8080:80`) are a host's own business.
 
 use axum::http::StatusCode;
-use node::io::answers::ServiceView;
+use node::io::answers::ServiceInfo;
 use serde_json::Value;
 
 use super::error::ApiError;
@@ -52,7 +52,7 @@ fn wanted(container: &Value) -> Vec<(u16, String)> {
 
 fn taken<'a>(
     wanted: &'a [(u16, String)],
-    services: &'a [ServiceView],
+    services: &'a [ServiceInfo],
 ) -> Option<(u16, &'a str, &'a str)> {
     let published = services
         .iter()

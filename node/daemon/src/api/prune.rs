@@ -10,7 +10,7 @@ use axum::extract::{Request, State};
 use node::desired::networks::INGRESS;
 use node::io::command::Command;
 use node::io::runtime::label;
-use node::query::networks::NetworkView;
+use node::query::networks::NetworkInfo;
 use serde_json::{Value, json};
 
 use super::engine::EngineError;
@@ -42,7 +42,7 @@ pub(super) async fn networks(
     Ok(Json(json!({ "NetworksDeleted": deleted })))
 }
 
-fn is_unused(view: &NetworkView, filters: &Filters) -> bool {
+fn is_unused(view: &NetworkInfo, filters: &Filters) -> bool {
     let labels = view.spec.get("Labels");
     let label = |name: &str| json_label(labels, name);
     view.id != INGRESS

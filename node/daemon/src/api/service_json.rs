@@ -1,7 +1,7 @@
 //! A service as Docker's API shows it.
 
-use node::io::answers::{ServiceView, UpdateStatus};
-use node::query::networks::NetworkView;
+use node::io::answers::{ServiceInfo, UpdateStatus};
+use node::query::networks::NetworkInfo;
 use node::slot::PortStatus;
 use serde_json::{Map, Value, json};
 
@@ -18,7 +18,7 @@ pub(super) struct Show {
     pub(super) defaults: bool,
 }
 
-pub(super) fn service(view: &ServiceView, networks: &[NetworkView], show: Show) -> Value {
+pub(super) fn service(view: &ServiceInfo, networks: &[NetworkInfo], show: Show) -> Value {
     let mut spec = (*view.spec).clone();
     if show.defaults {
         insert_defaults(&mut spec);
@@ -60,7 +60,7 @@ pub(super) fn service(view: &ServiceView, networks: &[NetworkView], show: Show) 
 
 /// Empty for a service without ports, as Swarm's. Else the ports as the spec wants them, with Docker's defaults. Ports in host mode that the engine
 /// chooses stay 0 here; the real ones are in each task's `PortStatus`.
-fn endpoint(view: &ServiceView, networks: &[NetworkView]) -> Value {
+fn endpoint(view: &ServiceInfo, networks: &[NetworkInfo]) -> Value {
     let spec = &view.spec["EndpointSpec"];
     let wanted = spec["Ports"].as_array().map(Vec::as_slice).unwrap_or_default();
     let ports: Vec<Value> = wanted.iter().map(|wanted| port(wanted, &view.published)).collect();

@@ -4,9 +4,9 @@ use axum::Json;
 use axum::body::Bytes;
 use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode};
-use node::io::answers::ServiceView;
+use node::io::answers::ServiceInfo;
 use node::io::command::{Command, Reply};
-use node::query::networks::NetworkView;
+use node::query::networks::NetworkInfo;
 use serde_json::{Value, json};
 
 use super::distribution;
@@ -55,8 +55,8 @@ pub(super) async fn inspect(
 }
 
 /// The networks that services may show addresses of: most have none.
-async fn networks_of(api: &Api, services: &[ServiceView]) -> Vec<NetworkView> {
-    let has = |view: &ServiceView| {
+async fn networks_of(api: &Api, services: &[ServiceInfo]) -> Vec<NetworkInfo> {
+    let has = |view: &ServiceInfo| {
         let lists = [
             &view.spec["Networks"],
             &view.spec["TaskTemplate"]["Networks"],
@@ -196,7 +196,7 @@ fn keep_place_of_networks(spec: &mut Value, stored: &Value) {
 }
 
 /// docker-py leaves the name out of an update that does not change it.
-fn keep_name(spec: &mut Value, view: &ServiceView) {
+fn keep_name(spec: &mut Value, view: &ServiceInfo) {
     if let Some(map) = spec.as_object_mut()
         && map.get("Name").is_none_or(|name| name.is_null() || name == "")
     {
@@ -204,7 +204,7 @@ fn keep_name(spec: &mut Value, view: &ServiceView) {
     }
 }
 
-fn keep_identity(spec: &Value, view: &ServiceView) -> Result<(), ApiError> {
+fn keep_identity(spec: &Value, view: &ServiceInfo) -> Result<(), ApiError> {
     let refuse = |message: &str| Err(ApiError::new(StatusCode::NOT_IMPLEMENTED, message));
     if spec["Name"].as_str() != Some(&view.name) {
         return refuse(

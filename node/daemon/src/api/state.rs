@@ -10,7 +10,7 @@ use axum::response::Response;
 use bytes::Bytes;
 use http_body_util::{BodyExt, LengthLimitError, Limited};
 use membership::id::ServiceId;
-use node::io::answers::{MemberView, ServiceView};
+use node::io::answers::{MemberInfo, ServiceInfo};
 use serde_json::Value;
 
 use super::backend::Backend;
@@ -37,13 +37,13 @@ pub(super) struct Shared {
 pub(super) type Api = Arc<Shared>;
 
 impl Shared {
-    pub(super) async fn service(&self, wanted: &str) -> Result<ServiceView, ApiError> {
+    pub(super) async fn service(&self, wanted: &str) -> Result<ServiceInfo, ApiError> {
         let services = self.backend.services().await;
         lookup::find(&services, wanted).cloned()
     }
 
     /// `self` is this node, as the CLI lets people write it.
-    pub(super) async fn member(&self, wanted: &str) -> Result<MemberView, ApiError> {
+    pub(super) async fn member(&self, wanted: &str) -> Result<MemberInfo, ApiError> {
         let members = self.backend.members().await;
         if wanted == "self"
             && let Some(me) = members.iter().find(|member| member.is_me)

@@ -6,10 +6,10 @@
 use axum::http::HeaderMap;
 use axum::http::header::USER_AGENT;
 use node::desired::pools::{self, Pools};
-use node::io::answers::MemberView;
+use node::io::answers::MemberInfo;
 use serde_json::{Value, json};
 
-use super::backend::{ClusterView, INGRESS_REMOVED};
+use super::backend::{ClusterInfo, INGRESS_REMOVED};
 use super::rfc3339;
 
 /// How many ended tasks are kept for each slot, as Swarm's default has it.
@@ -19,7 +19,7 @@ pub(super) const TASK_HISTORY: u64 = 5;
 const SECOND: u64 = 1_000_000_000;
 
 /// The Cluster object, without join tokens.
-pub(super) fn cluster(view: &ClusterView) -> Value {
+pub(super) fn cluster(view: &ClusterInfo) -> Value {
     let mut spec = spec(view);
     let pools = Pools::of_cluster(&spec);
     if let Some(spec) = spec.as_object_mut() {
@@ -42,14 +42,14 @@ pub(super) fn cluster(view: &ClusterView) -> Value {
 }
 
 /// The whole spec: what is stored, over the defaults.
-fn spec(view: &ClusterView) -> Value {
+fn spec(view: &ClusterInfo) -> Value {
     let mut spec = default_spec();
     put_over(&mut spec, view.spec.as_ref().unwrap_or(&Value::Null));
     spec
 }
 
 /// The spec after an update that may name a part of it. As in Swarm what is zero or empty says nothing.
-pub(super) fn changed(view: &ClusterView, given: &Value) -> Value {
+pub(super) fn changed(view: &ClusterInfo, given: &Value) -> Value {
     let mut spec = spec(view);
     put_over(&mut spec, given);
     spec
@@ -117,7 +117,7 @@ impl Asks {
 
 /// What stands under `Swarm` in `/info`. `stack deploy` needs `ControlAvailable`, and `Nodes` is the
 /// number of rows of `docker node ls`. An untouched node is `inactive`, and takes every command nevertheless.
-pub(super) fn swarm_info(view: &ClusterView, members: &[MemberView], asks: Asks) -> Value {
+pub(super) fn swarm_info(view: &ClusterInfo, members: &[MemberInfo], asks: Asks) -> Value {
     let managers: Vec<Value> = members
         .iter()
         .filter(|member| member.state.holds_claims())

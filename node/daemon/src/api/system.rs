@@ -7,7 +7,7 @@ use axum::http::{HeaderMap, HeaderValue, header};
 use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
 
-use super::backend::StatusView;
+use super::backend::StatusInfo;
 use super::rfc3339;
 use super::state::Api;
 use super::swarm_json::{Asks, swarm_info};
@@ -59,7 +59,7 @@ async fn asked(api: &Api, path: &str) -> Option<Value> {
     }
 }
 
-fn own_version(api: &Api, status: &StatusView) -> Value {
+fn own_version(api: &Api, status: &StatusInfo) -> Value {
     let facts = api.engine.facts();
     json!({
         "Platform": { "Name": "shoal" },
@@ -100,7 +100,7 @@ pub(super) async fn info(State(api): State<Api>, headers: HeaderMap) -> Json<Val
     Json(out)
 }
 
-fn own_info(api: &Api, status: &StatusView) -> Value {
+fn own_info(api: &Api, status: &StatusInfo) -> Value {
     let warning = if api.engine.exists() {
         "WARNING: the Docker engine does not answer; only the cluster's part is shown"
     } else {

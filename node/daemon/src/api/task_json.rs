@@ -1,14 +1,14 @@
 //! A task as Docker's API shows it.
 
-use node::io::answers::TaskView;
-use node::query::networks::NetworkView;
+use node::io::answers::TaskInfo;
+use node::query::networks::NetworkInfo;
 use node::slot::{PortStatus, Slot};
 use serde_json::{Map, Value, json};
 
 use super::network_json::attachments;
 use super::rfc3339;
 
-pub(super) fn task(view: &TaskView, networks: &[NetworkView]) -> Value {
+pub(super) fn task(view: &TaskInfo, networks: &[NetworkInfo]) -> Value {
     let mut out = Map::new();
     let status = &view.status;
     out.insert("ID".to_owned(), json!(status.id.to_string()));
@@ -38,7 +38,7 @@ pub(super) fn task(view: &TaskView, networks: &[NetworkView]) -> Value {
 
 /// The node that runs it; for a global service also the one that is to run it, because clients make
 /// the task's name of it.
-fn node_of(view: &TaskView) -> Option<String> {
+fn node_of(view: &TaskInfo) -> Option<String> {
     match (view.node, view.status.slot) {
         (Some(node), _) | (None, Slot::Node(node)) => Some(node.to_string()),
         (None, Slot::Index(_)) => None,
@@ -57,7 +57,7 @@ fn template(template: &Value) -> Value {
     spec
 }
 
-fn task_status(view: &TaskView) -> Value {
+fn task_status(view: &TaskInfo) -> Value {
     let status = &view.status;
     let mut out = Map::new();
     out.insert("Timestamp".to_owned(), json!(rfc3339::from_wall(status.since)));

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use axum::Json;
 use axum::extract::{Path, State};
 use membership::id::{NodeId, ServiceId};
-use node::io::answers::TaskView;
-use node::query::networks::NetworkView;
+use node::io::answers::TaskInfo;
+use node::query::networks::NetworkInfo;
 use serde_json::Value;
 
 use super::backend::TaskQuery;
@@ -30,18 +30,18 @@ pub(super) async fn list(
         }
     }
     let mut tasks = select(&api, &filters).await?;
-    tasks.sort_by_key(TaskView::id);
+    tasks.sort_by_key(TaskInfo::id);
     let networks = networks_of(&api, &tasks).await;
     Ok(Json(tasks.iter().map(|view| task(view, &networks)).collect()))
 }
 
 /// The networks that tasks may show addresses of. Nobody asks for them where there are none: a waiting docker CLI lists
 /// tasks many times a second.
-async fn networks_of(api: &Shared, tasks: &[TaskView]) -> Vec<NetworkView> {
+async fn networks_of(api: &Shared, tasks: &[TaskInfo]) -> Vec<NetworkInfo> {
     if tasks.is_empty() { Vec::new() } else { api.backend.networks().await }
 }
 
-async fn select(api: &Shared, filters: &Filters) -> Result<Vec<TaskView>, ApiError> {
+async fn select(api: &Shared, filters: &Filters) -> Result<Vec<TaskInfo>, ApiError> {
     // Unknown services and nodes are a 404, as in Swarm: an empty list would look like "no tasks".
     let services = api.services_named(filters.values("service")).await?;
     let mut nodes: Vec<NodeId> = Vec::new();
@@ -85,11 +85,11 @@ async fn labelled_services(api: &Shared, filters: &Filters) -> Option<BTreeSet<S
 }
 
 /// `web.3.<task id>`, the name that containers carry.
-fn full_name(view: &TaskView) -> String {
+fn full_name(view: &TaskInfo) -> String {
     format!("{}.{}.{}", view.service_name, view.slot(), view.id())
 }
 
-pub(super) async fn find(api: &Shared, wanted: &str) -> Result<TaskView, ApiError> {
+pub(super) async fn find(api: &Shared, wanted: &str) -> Result<TaskInfo, ApiError> {
     let tasks = match wanted.parse() {
         Ok(id) => api.backend.tasks(TaskQuery::Task(id)).await,
         Err(_) => api.backend.tasks(TaskQuery::All).await,

@@ -14,14 +14,14 @@ use membership::member::EngineState;
 use membership::time::Wall;
 use node::Node;
 use node::desired::networks::INGRESS;
-use node::foresight::Picture;
+use node::foresight::Snapshot;
 use node::io::Notice;
 use node::io::answers::{
-    AssetView, ConflictView, MemberView, ServiceView, TaskView, TenureView, VolumeView,
+    AssetInfo, ConflictInfo, MemberInfo, ServiceInfo, TaskInfo, TenureInfo, VolumeInfo,
 };
 use node::io::command::{Command, CommandError, Refused, Reply};
-use node::io::hosts::HostsView;
-use node::query::networks::NetworkView;
+use node::io::hosts::HostsInfo;
+use node::query::networks::NetworkInfo;
 use node::spec::files::AssetKind;
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep};
@@ -30,7 +30,7 @@ use super::core_loop::{Request, ToAsker, loop_is_gone};
 use super::shown::Shown;
 use super::switch::{Destination, Scout};
 use crate::api::backend::{
-    Backend, ClusterView, INGRESS_REMOVED, LogOptions, LogStream, LogsUnavailable, StatusView,
+    Backend, ClusterInfo, INGRESS_REMOVED, LogOptions, LogStream, LogsUnavailable, StatusInfo,
     TaskQuery,
 };
 use crate::images::{ImageThere, Images};
@@ -191,11 +191,11 @@ impl Backend for LocalNode {
         self.once_settled(Some(there)).await
     }
 
-    async fn services(&self) -> Vec<ServiceView> {
+    async fn services(&self) -> Vec<ServiceInfo> {
         self.read(Node::services).await.unwrap_or_default()
     }
 
-    async fn tasks(&self, which: TaskQuery) -> Vec<TaskView> {
+    async fn tasks(&self, which: TaskQuery) -> Vec<TaskInfo> {
         self.read(move |node| match which {
             TaskQuery::All => node.tasks(),
             TaskQuery::Service(id) => {
@@ -212,19 +212,19 @@ impl Backend for LocalNode {
         .unwrap_or_default()
     }
 
-    async fn members(&self) -> Vec<MemberView> {
+    async fn members(&self) -> Vec<MemberInfo> {
         self.read(Node::members).await.unwrap_or_default()
     }
 
-    async fn assets(&self, kind: AssetKind) -> Vec<AssetView> {
+    async fn assets(&self, kind: AssetKind) -> Vec<AssetInfo> {
         self.read(move |node| node.assets(kind)).await.unwrap_or_default()
     }
 
-    async fn volumes(&self) -> Vec<VolumeView> {
+    async fn volumes(&self) -> Vec<VolumeInfo> {
         self.read(Node::volumes).await.unwrap_or_default()
     }
 
-    async fn networks(&self) -> Vec<NetworkView> {
+    async fn networks(&self) -> Vec<NetworkInfo> {
         let read = |node: &Node| {
             let spec = node.cluster_spec().1;
             (node.networks(), spec.is_some_and(|spec| spec[INGRESS_REMOVED] == true))
@@ -242,19 +242,19 @@ impl Backend for LocalNode {
         &self.vault
     }
 
-    async fn conflicts(&self) -> Vec<ConflictView> {
+    async fn conflicts(&self) -> Vec<ConflictInfo> {
         self.read(Node::conflicts).await.unwrap_or_default()
     }
 
-    async fn ordered_hosts(&self) -> HostsView {
+    async fn ordered_hosts(&self) -> HostsInfo {
         self.read(Node::ordered_hosts).await.unwrap_or_default()
     }
 
-    async fn picture(&self) -> Option<Picture> {
-        self.read(Node::picture).await
+    async fn snapshot(&self) -> Option<Snapshot> {
+        self.read(Node::snapshot).await
     }
 
-    async fn cluster(&self) -> ClusterView {
+    async fn cluster(&self) -> ClusterInfo {
         let read = |node: &Node| {
             let (version, spec) = node.cluster_spec();
             let members = node.members();
@@ -266,7 +266,7 @@ impl Backend for LocalNode {
             self.read(read).await.unwrap_or_else(|| {
                 (Default::default(), self.gossip.node(), 0, None, Wall::default(), false)
             });
-        ClusterView {
+        ClusterInfo {
             id,
             me,
             my_addr: self.gossip.advertised().to_string(),
@@ -278,7 +278,7 @@ impl Backend for LocalNode {
         }
     }
 
-    async fn status(&self) -> StatusView {
+    async fn status(&self) -> StatusInfo {
         let me = self.gossip.node();
         let mine = self.read(move |node| node.members().into_iter().find(|m| m.id == me)).await;
         let mine = mine.flatten();
@@ -287,7 +287,7 @@ impl Backend for LocalNode {
         let closed = self.read(|node| node.closed_routes()).await.unwrap_or_default();
         let shown = self.shown.lock().unwrap_or_else(PoisonError::into_inner);
         let profile = mine.as_ref().and_then(|m| m.profile.as_ref()).unwrap_or(&shown.profile);
-        StatusView {
+        StatusInfo {
             name: profile.name.clone(),
             shoal_version: profile.shoal_version.clone(),
             started: profile.started,
@@ -340,7 +340,7 @@ impl Backend for LocalNode {
 
     async fn loads(&self, hour: bool) -> Vec<(NodeId, Result<HostLoad, String>)> {
         let me = self.gossip.node();
-        let live = |member: &MemberView| member.state.holds_claims();
+        let live = |member: &MemberInfo| member.state.holds_claims();
         let members = self.members().await.into_iter().filter(live).map(|member| member.id);
         let asked = members.map(async |id| {
             if id != me {
@@ -353,7 +353,7 @@ impl Backend for LocalNode {
 
     async fn service_hour(&self, service: &str) -> Vec<ServiceHour> {
         let me = self.gossip.node();
-        let live = |member: &MemberView| member.state.holds_claims() && member.id != me;
+        let live = |member: &MemberInfo| member.state.holds_claims() && member.id != me;
         let members = self.members().await.into_iter().filter(live).map(|member| member.id);
         let asked = members.map(|id| super::remote_logs::hour(&self.gossip, id, service));
         // Who does not say it is left out.
@@ -362,7 +362,7 @@ impl Backend for LocalNode {
         hours
     }
 
-    async fn following(&self) -> Vec<(TenureView, Vec<(String, Option<VolumeState>)>)> {
+    async fn following(&self) -> Vec<(TenureInfo, Vec<(String, Option<VolumeState>)>)> {
         let views = self.read(Node::following).await.unwrap_or_default();
         let me = self.gossip.node();
         let hosts: BTreeSet<NodeId> =
@@ -375,7 +375,7 @@ impl Backend for LocalNode {
         });
         let told: BTreeMap<NodeId, Option<HostVolumes>> =
             join_all(asked).await.into_iter().collect();
-        let state = |host: &NodeId, view: &TenureView| {
+        let state = |host: &NodeId, view: &TenureInfo| {
             let mut state = told.get(host)?.as_ref()?.0.get(&view.volume).cloned()?;
             if !view.whole.contains(host) && state.behind_ms.take().is_some() {
                 "whole, and about to be written down".clone_into(&mut state.why);

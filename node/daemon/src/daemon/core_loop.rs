@@ -391,9 +391,9 @@ impl CoreLoop {
                 Effect::Volumes(duties) => drop(self.volumes.send_replace(duties)),
                 Effect::Leases(leases) => drop(self.leases.send_replace(leases)),
                 Effect::LookForRoom(question) => {
-                    let (picture, answer) = (self.node.picture(), open.to_loop.clone());
+                    let (snapshot, answer) = (self.node.snapshot(), open.to_loop.clone());
                     self.work.spawn(async move {
-                        let found = tokio::task::spawn_blocking(move || picture.room(&question));
+                        let found = tokio::task::spawn_blocking(move || snapshot.room(&question));
                         if let Ok(room) = found.await {
                             let _ = answer.send(Answer::Room(room)).await;
                         }

@@ -35,7 +35,7 @@ struct Blob {
 }
 
 #[derive(Debug, Default)]
-struct Kept {
+struct Shelved {
     blobs: BTreeMap<Content, Blob>,
     manifests: BTreeMap<Content, (Arc<Manifest>, Instant)>,
     /// Which manifest stands for an image.
@@ -47,7 +47,7 @@ struct Kept {
 #[derive(Debug)]
 pub(super) struct Shelf {
     folder: PathBuf,
-    kept: Mutex<Kept>,
+    kept: Mutex<Shelved>,
     next: AtomicU64,
 }
 
@@ -64,7 +64,7 @@ impl Shelf {
         Ok(Self { folder, kept: Mutex::default(), next: AtomicU64::new(0) })
     }
 
-    fn kept(&self) -> MutexGuard<'_, Kept> {
+    fn kept(&self) -> MutexGuard<'_, Shelved> {
         // Nothing panics while it is held.
         self.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -118,7 +118,7 @@ impl Shelf {
             kept.images.insert(image, manifest.content);
         }
         kept.manifests.insert(manifest.content, (manifest, Instant::now()));
-        let Kept { manifests, images, .. } = &mut *kept;
+        let Shelved { manifests, images, .. } = &mut *kept;
         images.retain(|_, manifest| manifests.contains_key(manifest));
     }
 
@@ -164,7 +164,7 @@ impl Shelf {
         }
         let mut kept = self.kept();
         kept.manifests.retain(|_, (_, used)| used.elapsed() <= UNUSED);
-        let Kept { manifests, images, .. } = &mut *kept;
+        let Shelved { manifests, images, .. } = &mut *kept;
         images.retain(|_, manifest| manifests.contains_key(manifest));
     }
 

@@ -37,7 +37,7 @@ impl Versioned for ServiceHour {
 }
 
 #[derive(Debug, Default)]
-struct Kept {
+struct Samples {
     host: VecDeque<Minute>,
     /// A map for each minute, the latest last.
     services: VecDeque<BTreeMap<String, ServiceMinute>>,
@@ -54,10 +54,10 @@ struct Counters {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Hour(Mutex<Kept>);
+pub(crate) struct Hour(Mutex<Samples>);
 
 impl Hour {
-    fn kept(&self) -> MutexGuard<'_, Kept> {
+    fn kept(&self) -> MutexGuard<'_, Samples> {
         // Nothing panics while it is held.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -84,7 +84,7 @@ impl Hour {
     }
 }
 
-impl Kept {
+impl Samples {
     fn take(&mut self, load: &HostLoad) {
         let minute =
             Minute { at_ms: load.at_ms, cpu_us: load.cpu_us, memory_bytes: load.memory_bytes };

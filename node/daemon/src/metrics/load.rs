@@ -6,7 +6,7 @@ use std::path::Path;
 use futures_util::StreamExt;
 use membership::time::{Millis, Wall};
 use membership::wire::Versioned;
-use node::io::answers::TaskView;
+use node::io::answers::TaskInfo;
 use node::slot::TaskState;
 use serde::{Deserialize, Serialize};
 
@@ -61,7 +61,7 @@ impl Versioned for HostLoad {
 
 impl HostLoad {
     /// `tasks`: those of this host, with the ones that ended lately.
-    pub(crate) async fn read(gauges: Gauges, tasks: Vec<TaskView>, now: Wall, hour: bool) -> Self {
+    pub(crate) async fn read(gauges: Gauges, tasks: Vec<TaskInfo>, now: Wall, hour: bool) -> Self {
         let mut failed: BTreeMap<String, u32> = BTreeMap::new();
         for task in &tasks {
             let fell = matches!(task.state(), TaskState::Failed | TaskState::Rejected);
@@ -102,7 +102,7 @@ impl HostLoad {
     }
 }
 
-async fn of_task(engine: Option<&Path>, task: &TaskView) -> Option<Usage> {
+async fn of_task(engine: Option<&Path>, task: &TaskInfo) -> Option<Usage> {
     match (engine, &task.status.container, task.status.pid) {
         (Some(engine), Some(container), _) => usage::of(engine, container).await,
         (None, _, Some(pid)) => usage::of_process(pid),

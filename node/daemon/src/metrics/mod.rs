@@ -20,9 +20,9 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use gossip::{Stats, Traffic};
 use membership::member::{EngineState, MemberState};
-use node::io::answers::{MemberView, ServiceView, TaskView};
+use node::io::answers::{MemberInfo, ServiceInfo, TaskInfo};
 
-use crate::api::backend::{Backend, StatusView, TaskQuery};
+use crate::api::backend::{Backend, StatusInfo, TaskQuery};
 pub(crate) use gauges::Gauges;
 pub(crate) use hour::Hour;
 pub use hour::{Minute, ServiceHour, ServiceMinute};
@@ -80,7 +80,7 @@ pub(crate) async fn page(backend: &dyn Backend) -> String {
     page.finish()
 }
 
-fn of_cluster(page: &mut Page, members: &[MemberView], services: &[ServiceView]) {
+fn of_cluster(page: &mut Page, members: &[MemberInfo], services: &[ServiceInfo]) {
     let mut family =
         page.family(Kind::Gauge, "shoal_members", "Members by state, as this node sees them.");
     for (state, name) in STATES {
@@ -122,7 +122,7 @@ fn of_cluster(page: &mut Page, members: &[MemberView], services: &[ServiceView])
 }
 
 /// Of a job, what is wanted leaves out what has ended already.
-fn due(service: &ServiceView) -> u64 {
+fn due(service: &ServiceInfo) -> u64 {
     let done = if service.job.is_some() { 0 } else { service.completed };
     service.desired.saturating_sub(done)
 }
@@ -141,7 +141,7 @@ async fn used(engine: PathBuf, containers: Vec<String>) -> BTreeMap<String, Usag
     tokio::time::timeout(ENGINE_TIME, asked).await.unwrap_or_default()
 }
 
-fn of_tasks(page: &mut Page, tasks: &[TaskView], used: &BTreeMap<String, Usage>) {
+fn of_tasks(page: &mut Page, tasks: &[TaskInfo], used: &BTreeMap<String, Usage>) {
     let mut states: BTreeMap<(&str, &str), usize> = BTreeMap::new();
     for task in tasks {
         *states.entry((&task.service_name, task.state().name())).or_default() += 1;
@@ -154,7 +154,7 @@ fn of_tasks(page: &mut Page, tasks: &[TaskView], used: &BTreeMap<String, Usage>)
     for ((service, state), count) in states {
         family.sample(&[("service", service), ("state", state)], count);
     }
-    let used: Vec<(&TaskView, String, &Usage)> = tasks
+    let used: Vec<(&TaskInfo, String, &Usage)> = tasks
         .iter()
         .filter_map(|task| {
             Some((task, task.slot().to_string(), used.get(task.status.container.as_ref()?)?))
@@ -197,7 +197,7 @@ fn of_requests(page: &mut Page, answered: &BTreeMap<String, Answered>) {
     );
 }
 
-fn of_connections(page: &mut Page, led: &BTreeMap<String, u64>, services: &[ServiceView]) {
+fn of_connections(page: &mut Page, led: &BTreeMap<String, u64>, services: &[ServiceInfo]) {
     let mut family = page.family(
         Kind::Counter,
         "shoal_service_connections_total",
@@ -210,7 +210,7 @@ fn of_connections(page: &mut Page, led: &BTreeMap<String, u64>, services: &[Serv
     }
 }
 
-fn of_node(page: &mut Page, status: &StatusView) {
+fn of_node(page: &mut Page, status: &StatusInfo) {
     page.family(Kind::Gauge, "shoal_node_info", "What runs on this host.").sample(
         &[
             ("node", &status.name),
@@ -247,7 +247,7 @@ fn of_node(page: &mut Page, status: &StatusView) {
         .sample(&[], status.warnings.len());
 }
 
-fn of_peers(page: &mut Page, stats: &Stats, members: &[MemberView]) {
+fn of_peers(page: &mut Page, stats: &Stats, members: &[MemberInfo]) {
     let classes = [
         ("probes", stats.datagrams),
         ("records", stats.streams),
@@ -330,7 +330,7 @@ mod tests {
 
     #[test]
     fn finished_work_is_not_missed() {
-        let once = ServiceView {
+        let once = ServiceInfo {
             id: ServiceId(1),
             version: 1,
             created: Wall(0),

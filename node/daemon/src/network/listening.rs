@@ -6,7 +6,7 @@ use std::io::{BufRead, BufReader};
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use node::io::network::picture::Picture;
-use node::network::kernel::kept::Listener;
+use node::network::kernel::withheld::Listener;
 use node::slot::Protocol;
 use tokio::task::spawn_blocking;
 

@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use async_trait::async_trait;
 use daemon::api::backend::{
-    Backend, ClusterView, LogFrame, LogOptions, LogSource, LogStream, LogsUnavailable, StatusView,
+    Backend, ClusterInfo, LogFrame, LogOptions, LogSource, LogStream, LogsUnavailable, StatusInfo,
     TaskQuery,
 };
 use daemon::images::ImageThere;
@@ -24,14 +24,14 @@ use membership::id::{ClusterId, NodeId, ServiceId, TaskId};
 use membership::member::{EngineState, Health, MemberState, Profile, Resources};
 use membership::record::Digest;
 use membership::time::{Millis, Wall};
-use node::foresight::{Holding, Patience, Picture, PicturedMember, PicturedService, Wants};
+use node::foresight::{Holding, MemberSnapshot, Patience, ServiceSnapshot, Snapshot, Wants};
 use node::io::answers::{
-    AssetView, Availability, ConflictView, DesiredState, JobView, MemberView, ServiceView,
-    TaskView, UpdateStatus,
+    AssetInfo, Availability, ConflictInfo, DesiredState, JobInfo, MemberInfo, ServiceInfo,
+    TaskInfo, UpdateStatus,
 };
 use node::io::command::{Command, CommandError, Refused, Reply};
 use node::io::{Notice, ServiceChange};
-use node::query::networks::NetworkView;
+use node::query::networks::NetworkInfo;
 use node::slot::{Epoch, Phase, Slot, TaskState, TaskStatus, TemplateId};
 use node::spec::files::AssetKind;
 use node::spec::{Mode, ServiceSpec};
@@ -44,13 +44,13 @@ pub(crate) const START: u64 = 1_769_860_800_000;
 
 pub(crate) struct World {
     pub(crate) ticks: u64,
-    pub(crate) services: BTreeMap<ServiceId, ServiceView>,
-    pub(crate) tasks: Vec<TaskView>,
-    pub(crate) members: Vec<MemberView>,
-    pub(crate) conflicts: Vec<ConflictView>,
-    pub(crate) assets: Vec<AssetView>,
-    pub(crate) networks: Vec<NetworkView>,
-    pub(crate) cluster: ClusterView,
+    pub(crate) services: BTreeMap<ServiceId, ServiceInfo>,
+    pub(crate) tasks: Vec<TaskInfo>,
+    pub(crate) members: Vec<MemberInfo>,
+    pub(crate) conflicts: Vec<ConflictInfo>,
+    pub(crate) assets: Vec<AssetInfo>,
+    pub(crate) networks: Vec<NetworkInfo>,
+    pub(crate) cluster: ClusterInfo,
     pub(crate) commands: Vec<Command>,
     /// Nodes whose logs cannot be read.
     pub(crate) unreachable: Vec<NodeId>,
@@ -67,9 +67,9 @@ pub(crate) struct Fake {
     vault: Vault,
 }
 
-pub(crate) fn member(number: u128, name: &str, state: MemberState) -> MemberView {
+pub(crate) fn member(number: u128, name: &str, state: MemberState) -> MemberInfo {
     let addr: SocketAddr = format!("10.0.0.{number}:7946").parse().unwrap();
-    MemberView {
+    MemberInfo {
         id: NodeId(number << 64),
         is_me: number == 1,
         state,
@@ -110,9 +110,9 @@ pub(crate) fn member(number: u128, name: &str, state: MemberState) -> MemberView
     }
 }
 
-fn pictured(member: &MemberView) -> PicturedMember {
+fn pictured(member: &MemberInfo) -> MemberSnapshot {
     let profile = member.profile.as_ref().unwrap();
-    PicturedMember {
+    MemberSnapshot {
         name: member.name.clone(),
         state: member.state,
         reason: member.reason.clone(),
@@ -155,7 +155,7 @@ impl Fake {
             conflicts: Vec::new(),
             assets: Vec::new(),
             networks: Vec::new(),
-            cluster: ClusterView {
+            cluster: ClusterInfo {
                 id: ClusterId(99),
                 me: NodeId(1 << 64),
                 my_addr: "10.0.0.1:7946".to_owned(),
@@ -238,9 +238,9 @@ impl World {
         (service.running, service.desired) = (running, running);
     }
 
-    fn picture(&self) -> Picture {
+    fn snapshot(&self) -> Snapshot {
         let second = Millis(1_000);
-        Picture {
+        Snapshot {
             me: self.cluster.me,
             members: self.members.iter().map(|member| (member.id, pictured(member))).collect(),
             services: self.services.iter().map(|(id, s)| (*id, self.pictured(*id, s))).collect(),
@@ -256,12 +256,12 @@ impl World {
         }
     }
 
-    fn pictured(&self, id: ServiceId, service: &ServiceView) -> PicturedService {
+    fn pictured(&self, id: ServiceId, service: &ServiceInfo) -> ServiceSnapshot {
         let spec = ServiceSpec::parse(&service.spec).unwrap();
         let running = self.tasks.iter().filter(|task| {
             task.service == id && task.node.is_some() && task.state() == TaskState::Running
         });
-        let holding = |task: &TaskView| Holding {
+        let holding = |task: &TaskInfo| Holding {
             node: task.node.unwrap(),
             live: true,
             epoch: Epoch(7),
@@ -272,7 +272,7 @@ impl World {
             since: task.status.since,
             error: None,
         };
-        PicturedService {
+        ServiceSnapshot {
             name: service.name.clone(),
             claims: running.map(|task| (task.slot(), vec![holding(task)])).collect(),
             pending: BTreeMap::new(),
@@ -300,17 +300,17 @@ impl World {
 
     fn new_task(
         &self,
-        service: &ServiceView,
+        service: &ServiceInfo,
         slot: Slot,
         template: &Arc<Value>,
         now: Wall,
-    ) -> TaskView {
+    ) -> TaskInfo {
         let number = u128::try_from(self.tasks.len()).unwrap() + 1;
         let node = match slot {
             Slot::Node(node) => node,
             Slot::Index(index) => self.members[index as usize % self.members.len()].id,
         };
-        TaskView {
+        TaskInfo {
             service: service.id,
             service_name: service.name.clone(),
             node: (!self.full).then_some(node),
@@ -342,7 +342,7 @@ impl World {
         &mut self,
         id: ServiceId,
         version: u64,
-        edit: impl FnOnce(&mut ServiceView),
+        edit: impl FnOnce(&mut ServiceInfo),
     ) -> Result<Reply, CommandError> {
         let now = self.tick();
         let Some(service) = self.services.get_mut(&id) else {
@@ -354,7 +354,7 @@ impl World {
         service.version += 1;
         service.updated = now;
         if let Some(job) = &mut service.job {
-            *job = JobView { iteration: job.iteration + 1, executed: now };
+            *job = JobInfo { iteration: job.iteration + 1, executed: now };
         }
         edit(service);
         self.settle(id);
@@ -368,7 +368,7 @@ impl World {
                 let id = ServiceId((u128::try_from(self.services.len()).unwrap() + 1) << 96);
                 let parsed = ServiceSpec::parse(&spec).unwrap();
                 let is_job = parsed.mode.is_job();
-                let view = ServiceView {
+                let view = ServiceInfo {
                     id,
                     version: 10,
                     created: now,
@@ -380,7 +380,7 @@ impl World {
                     running: 0,
                     desired: 0,
                     completed: 0,
-                    job: is_job.then_some(JobView { iteration: 0, executed: now }),
+                    job: is_job.then_some(JobInfo { iteration: 0, executed: now }),
                     shadowed_by: None,
                     published: parsed.ingress_ports,
                 };
@@ -477,31 +477,31 @@ impl Backend for Fake {
         Ok(())
     }
 
-    async fn services(&self) -> Vec<ServiceView> {
+    async fn services(&self) -> Vec<ServiceInfo> {
         self.world().services.values().cloned().collect()
     }
 
-    async fn tasks(&self, which: TaskQuery) -> Vec<TaskView> {
-        let wanted = |task: &&TaskView| match which {
+    async fn tasks(&self, which: TaskQuery) -> Vec<TaskInfo> {
+        let wanted = |task: &&TaskInfo| match which {
             TaskQuery::All => true,
             TaskQuery::Service(id) => task.service == id,
             TaskQuery::Node(id) => task.node == Some(id),
             TaskQuery::Task(id) => task.id() == id,
         };
-        let tasks: Vec<TaskView> = self.world().tasks.iter().filter(wanted).cloned().collect();
+        let tasks: Vec<TaskInfo> = self.world().tasks.iter().filter(wanted).cloned().collect();
         self.tasks_copied.fetch_add(tasks.len(), Ordering::Relaxed);
         tasks
     }
 
-    async fn members(&self) -> Vec<MemberView> {
+    async fn members(&self) -> Vec<MemberInfo> {
         self.world().members.clone()
     }
 
-    async fn assets(&self, kind: AssetKind) -> Vec<AssetView> {
+    async fn assets(&self, kind: AssetKind) -> Vec<AssetInfo> {
         self.world().assets.iter().filter(|asset| asset.kind == kind).cloned().collect()
     }
 
-    async fn networks(&self) -> Vec<NetworkView> {
+    async fn networks(&self) -> Vec<NetworkInfo> {
         self.world().networks.clone()
     }
 
@@ -509,20 +509,20 @@ impl Backend for Fake {
         &self.vault
     }
 
-    async fn conflicts(&self) -> Vec<ConflictView> {
+    async fn conflicts(&self) -> Vec<ConflictInfo> {
         self.world().conflicts.clone()
     }
 
-    async fn picture(&self) -> Option<Picture> {
-        Some(self.world().picture())
+    async fn snapshot(&self) -> Option<Snapshot> {
+        Some(self.world().snapshot())
     }
 
-    async fn cluster(&self) -> ClusterView {
+    async fn cluster(&self) -> ClusterInfo {
         self.world().cluster.clone()
     }
 
-    async fn status(&self) -> StatusView {
-        StatusView {
+    async fn status(&self) -> StatusInfo {
+        StatusInfo {
             name: "alpha".to_owned(),
             shoal_version: "0.1.0".to_owned(),
             started: Wall(START),

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use membership::id::ServiceId;
-use node::foresight::PicturedJob;
-use node::io::answers::{DesiredState, ServiceView};
+use node::foresight::JobSnapshot;
+use node::io::answers::{DesiredState, ServiceInfo};
 use node::slot::{Slot, TaskState};
 use serde_json::Value;
 
@@ -13,15 +13,15 @@ use super::World;
 
 impl World {
     /// Nothing of it is due: all has ended.
-    pub(super) fn pictured_job(&self, service: ServiceId, at_once: u32) -> PicturedJob {
+    pub(super) fn pictured_job(&self, service: ServiceId, at_once: u32) -> JobSnapshot {
         let tasks = self.tasks.iter().filter(|task| task.service == service && task.up_to_date);
         let ends = tasks.filter_map(|task| Some((task.slot(), (task.node?, None))));
         let ends: BTreeMap<_, _> = ends.collect();
-        PicturedJob { done: ends.keys().copied().collect(), ends, at_once, ..Default::default() }
+        JobSnapshot { done: ends.keys().copied().collect(), ends, at_once, ..Default::default() }
     }
 
     /// All slots of a job run to their end in no time.
-    pub(super) fn do_job(&mut self, service: &ServiceView, template: &Arc<Value>) {
+    pub(super) fn do_job(&mut self, service: &ServiceInfo, template: &Arc<Value>) {
         let slots: Vec<Slot> =
             match service.spec["Mode"]["ReplicatedJob"]["TotalCompletions"].as_u64() {
                 Some(total) => (0..u32::try_from(total).unwrap()).map(Slot::Index).collect(),

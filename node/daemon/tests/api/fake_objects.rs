@@ -8,10 +8,10 @@ use daemon::images::ImageThere;
 use membership::id::{AssetId, NetworkId};
 use node::images::Content;
 use node::images::meaning::Meaning;
-use node::io::answers::AssetView;
+use node::io::answers::AssetInfo;
 use node::io::command::{Command, CommandError, Refused, Reply};
 use node::network::kernel::wireguard::Way;
-use node::query::networks::NetworkView;
+use node::query::networks::NetworkInfo;
 use serde_json::Value;
 
 use super::{World, refuse};
@@ -21,7 +21,7 @@ impl World {
         &mut self,
         id: AssetId,
         version: u64,
-        edit: impl FnOnce(&mut AssetView),
+        edit: impl FnOnce(&mut AssetInfo),
     ) -> Result<Reply, CommandError> {
         let asset = self.assets.iter_mut().find(|asset| asset.id == id).unwrap();
         if asset.version != version {
@@ -45,7 +45,7 @@ impl World {
                 let now = self.tick();
                 let id = AssetId((u128::try_from(self.assets.len()).unwrap() + 1) << 90);
                 let spec = Arc::new(spec);
-                self.assets.push(AssetView {
+                self.assets.push(AssetInfo {
                     kind,
                     id,
                     version: 20,
@@ -82,7 +82,7 @@ impl World {
         let number = u128::try_from(self.networks.len()).unwrap() + 1;
         let id = NetworkId(number << 80);
         let now = self.tick();
-        self.networks.push(NetworkView {
+        self.networks.push(NetworkInfo {
             id,
             version: 30,
             created: now,

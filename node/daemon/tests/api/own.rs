@@ -2,7 +2,7 @@
 
 use membership::id::NodeId;
 use membership::time::Wall;
-use node::io::answers::ConflictView;
+use node::io::answers::ConflictInfo;
 use node::io::command::Command;
 use serde_json::json;
 
@@ -33,7 +33,7 @@ async fn the_token_comes_with_the_address_to_join() {
 #[tokio::test]
 async fn conflicts_are_listed_shown_and_dismissed() {
     let server = Server::start().await;
-    server.fake.world().conflicts.push(ConflictView {
+    server.fake.world().conflicts.push(ConflictInfo {
         id: 0xab << 120,
         text: "CONFLICT web: the edit of host-a was superseded".to_owned(),
         service: None,

@@ -1,7 +1,7 @@
 //! What this host's kernel has to be made to do for its networks, and the steps from what it does now.
 
-pub mod kept;
 pub mod repair;
 pub mod rules;
 pub mod wanted;
 pub mod wireguard;
+pub mod withheld;

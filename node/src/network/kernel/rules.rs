@@ -6,7 +6,7 @@
 //! - A new connection to a virtual address, or to a published port of this host, goes to one of the service's ready
 //!   replicas in turn ([`eligible`] says to which); and is refused if there is none.
 //! - What plain containers ask the host's resolvers for goes to the name server here.
-//! - What a program of the host listens on stays its own ([`kept`](super::kept)).
+//! - What a program of the host listens on stays its own ([`kept`](super::withheld)).
 //! - Addresses stay as they are, so that a replica sees who asks, unless the answer would then miss this host: a
 //!   replica on another host reached by a published port, a container that is given itself, a client on the loopback; and
 //!   datagrams from outside for a replica that is on other networks too, which may answer them from its address there.
@@ -21,8 +21,8 @@ use std::net::{IpAddr, Ipv4Addr};
 use crate::io::network::devices::{ENCRYPTED, WIREGUARD};
 use crate::io::network::picture::{Backend, Ingress, Picture, Subnet};
 use crate::network::eligible::eligible;
-use crate::network::kernel::kept::Kept;
 use crate::network::kernel::wanted::{Host, Overlay, within};
+use crate::network::kernel::withheld::WithheldPorts;
 use crate::slot::Protocol;
 
 /// All tables of shoal's have this name, one for each of [`FAMILIES`].
@@ -55,7 +55,7 @@ pub(crate) fn script(
     picture: &Picture,
     overlays: &BTreeMap<String, Overlay>,
     host: &Host,
-    kept: &Kept,
+    kept: &WithheldPorts,
     closed: &BTreeSet<String>,
 ) -> String {
     let mut script = Script::default();

@@ -2,8 +2,8 @@ use std::net::IpAddr;
 
 use super::*;
 use crate::io::network::picture::{Attached, Network, Plain};
-use crate::network::kernel::kept::Listener;
 use crate::network::kernel::wanted::{Wanted, wanted};
+use crate::network::kernel::withheld::Listener;
 use crate::spec::proxy_protocol::ProxyProtocol;
 use membership::id::{NetworkId, NodeId, ServiceId, TaskId};
 

@@ -12,9 +12,9 @@ use membership::id::{NetworkId, NodeId};
 use crate::desired::encryption;
 use crate::io::network::devices::{ENCRYPTED, WIREGUARD, bridge_name, mtu, tunnel_name};
 use crate::io::network::picture::{Backend, Network, Picture, Subnet, Wireguard};
-use crate::network::kernel::kept::{Kept, Listener};
 use crate::network::kernel::rules;
 use crate::network::kernel::wireguard;
+use crate::network::kernel::withheld::{Listener, WithheldPorts};
 
 /// What a plan has to know of the host besides the picture.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -119,7 +119,7 @@ pub fn wanted(picture: &Picture, host: &Host) -> Wanted {
     let published = with(by_port.clone().collect());
     let closed = with(by_port.chain(by_route).collect());
     let own = overlays.values().map(|overlay| overlay.gateway).collect();
-    let kept = Kept::of(picture, &host.listening, &own);
+    let kept = WithheldPorts::of(picture, &host.listening, &own);
     let rules = Some(rules::script(picture, &overlays, host, &kept, &closed));
     complaints.extend(kept.complaints);
     let switches = switches(&overlays, host);

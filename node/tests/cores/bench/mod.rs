@@ -267,7 +267,7 @@ impl Bench {
     /// Who runs a slot, as one core sees it.
     pub(crate) fn seen_by(&self, seat: usize, slot: u32) -> BTreeSet<Option<NodeId>> {
         let tasks = self.seats[seat].core.as_ref().map(Node::tasks).unwrap_or_default();
-        let runs = |task: &node::io::answers::TaskView| {
+        let runs = |task: &node::io::answers::TaskInfo| {
             task.slot() == Slot::Index(slot)
                 && task.state() == node::slot::TaskState::Running
                 && task.desired == node::io::answers::DesiredState::Running

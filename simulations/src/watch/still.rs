@@ -17,7 +17,7 @@ pub(super) struct Cell {
 }
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Picture {
+pub(super) struct Still {
     pub(super) title: String,
     pub(super) sample: Sample,
     pub(super) hosts: Vec<Cell>,
@@ -28,7 +28,7 @@ pub(super) struct Picture {
     pub(super) news: Vec<News>,
 }
 
-impl Picture {
+impl Still {
     pub(super) fn new(title: &str) -> Self {
         Self { title: title.to_owned(), ..Self::default() }
     }

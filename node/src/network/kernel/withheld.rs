@@ -25,7 +25,7 @@ pub struct Listener {
 
 /// Published ports that lead to no service on this host.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Kept {
+pub(crate) struct WithheldPorts {
     /// On all addresses, and for whom.
     everywhere: BTreeMap<(Protocol, u16), Option<String>>,
     /// On one address.
@@ -34,7 +34,7 @@ pub(crate) struct Kept {
     pub complaints: Vec<String>,
 }
 
-impl Kept {
+impl WithheldPorts {
     /// `own` are this host's addresses on the networks of the cluster: its name server answers there.
     pub(crate) fn of(picture: &Picture, listening: &[Listener], own: &BTreeSet<Ipv4Addr>) -> Self {
         let mut kept = Self::default();
@@ -100,13 +100,13 @@ mod tests {
         }
     }
 
-    fn kept(ingress: Ingress, address: Option<&str>) -> Kept {
+    fn kept(ingress: Ingress, address: Option<&str>) -> WithheldPorts {
         let address = address.map(|text| text.parse().unwrap());
         let program = Some("sshd".to_owned());
         let port = ingress.published;
         let listening = [Listener { protocol: Protocol::Tcp, port, address, program }];
         let picture = Picture { ingress: vec![ingress], ..Picture::default() };
-        Kept::of(&picture, &listening, &BTreeSet::from([Ipv4Addr::new(10, 1, 8, 1)]))
+        WithheldPorts::of(&picture, &listening, &BTreeSet::from([Ipv4Addr::new(10, 1, 8, 1)]))
     }
 
     #[test]
@@ -115,9 +115,9 @@ mod tests {
         assert!(all.has(Protocol::Tcp, 22) && !all.has(Protocol::Udp, 22));
         assert!(all.complaints[0].contains("22/tcp") && all.complaints[0].contains("(sshd)"));
         let other = kept(published(Protocol::Udp, 22), None);
-        assert_eq!(other, Kept::default());
+        assert_eq!(other, WithheldPorts::default());
         let itself = Ingress { proxy: Some(ProxyProtocol::V1), ..published(Protocol::Tcp, 22) };
-        assert_eq!(kept(itself, None), Kept::default());
+        assert_eq!(kept(itself, None), WithheldPorts::default());
     }
 
     #[test]

@@ -11,14 +11,14 @@ use membership::wire::{self, WireError};
 
 use crate::slot::{Claim, History, Slot};
 use crate::view::View;
-use crate::view::members::Turn;
+use crate::view::members::StateChange;
 
 /// How many staggers a member that has settled in a new incarnation gets to say its claims again before
 /// those of its earlier life are forgotten: time for a lost push and for the gossip that repairs it.
 const FORGET_AFTER_STAGGERS: u64 = 4;
 
 impl View {
-    /// Acts on a fact that [`crate::view::facts::Facts::hear`] found to be news.
+    /// Acts on a fact that [`crate::view::facts::Facts::keep_if_newer`] found to be news.
     ///
     /// # Errors
     /// When the value cannot be read; what the member said before stands.
@@ -46,7 +46,7 @@ impl View {
             }
             (FactKey::Edges, None) => self.jury.forget(owner),
             (FactKey::Profile | FactKey::Health, None) => {}
-            (FactKey::Claims { .. }, value) => self.hear_claims(owner, fact.key, value)?,
+            (FactKey::Claims { .. }, value) => self.take_claims(owner, fact.key, value)?,
             (FactKey::History { service }, Some(bytes)) => {
                 let history: History = wire::decode(bytes)?;
                 self.histories.insert((service, owner), history.ended);
@@ -56,13 +56,13 @@ impl View {
             (FactKey::History { service }, None) => {
                 self.histories.remove(&(service, owner));
             }
-            (FactKey::Blocks { network }, value) => self.hear_blocks(owner, network, value)?,
+            (FactKey::Blocks { network }, value) => self.take_blocks(owner, network, value)?,
             (FactKey::Endpoints { service, part }, value) => {
-                self.hear_endpoints(owner, service, part, value)?;
+                self.take_endpoints(owner, service, part, value)?;
             }
-            (FactKey::Wireguard, value) => self.hear_wireguard(owner, value)?,
+            (FactKey::Wireguard, value) => self.take_wireguard(owner, value)?,
             (FactKey::Containers { network }, value) => {
-                self.hear_containers(owner, network, value)?;
+                self.take_containers(owner, network, value)?;
             }
         }
         Ok(())
@@ -92,7 +92,7 @@ impl View {
     ///
     /// # Errors
     /// When the value cannot be read; what the member said before stands.
-    pub(crate) fn hear_claims(
+    pub(crate) fn take_claims(
         &mut self,
         owner: NodeId,
         key: FactKey,
@@ -129,13 +129,13 @@ impl View {
             for key in self.facts.settled(owner, incarnation) {
                 // Without a value there is nothing that could not be read.
                 let _ = match key {
-                    FactKey::Blocks { network } => self.hear_blocks(owner, network, None),
+                    FactKey::Blocks { network } => self.take_blocks(owner, network, None),
                     FactKey::Endpoints { service, part } => {
-                        self.hear_endpoints(owner, service, part, None)
+                        self.take_endpoints(owner, service, part, None)
                     }
-                    FactKey::Wireguard => self.hear_wireguard(owner, None),
-                    FactKey::Containers { network } => self.hear_containers(owner, network, None),
-                    _ => self.hear_claims(owner, key, None),
+                    FactKey::Wireguard => self.take_wireguard(owner, None),
+                    FactKey::Containers { network } => self.take_containers(owner, network, None),
+                    _ => self.take_claims(owner, key, None),
                 };
                 if let FactKey::History { service } = key {
                     self.histories.remove(&(service, owner));
@@ -158,7 +158,7 @@ impl View {
     }
 
     /// Turns verdicts, facts and records into member states. `None` when nothing of that is new.
-    pub(crate) fn judge(&mut self, now: Now) -> Option<Vec<Turn>> {
+    pub(crate) fn judge(&mut self, now: Now) -> Option<Vec<StateChange>> {
         self.jury.judge(now.at);
         let news = self.jury.version() != self.judged;
         if !news && !self.members_dirty && !self.members.engine_grace_running() {

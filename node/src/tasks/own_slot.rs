@@ -1,5 +1,5 @@
 //! What this node holds: for each slot it claims, the present attempt to run it, the one that is to
-//! replace it, and how the attempts before went. Data and small questions; `local` has the transitions.
+//! replace it, and how the attempts before went. Data and small questions; `Tasks` has the transitions.
 
 use std::net::Ipv4Addr;
 
@@ -85,7 +85,7 @@ impl Run {
 
 /// A slot that this node claims.
 #[derive(Clone, Debug)]
-pub(crate) struct Held {
+pub(crate) struct OwnSlot {
     pub epoch: Epoch,
     /// The present attempt; `None` while a restart delay runs or its predecessor is being stopped.
     pub run: Option<Run>,
@@ -123,7 +123,7 @@ pub(crate) struct Held {
     pub recorded: Option<Instant>,
 }
 
-impl Held {
+impl OwnSlot {
     pub(crate) fn new(epoch: Epoch, at: Instant) -> Self {
         Self {
             epoch,
@@ -193,7 +193,7 @@ impl Held {
 
 /// A container on its way out.
 #[derive(Clone, Debug)]
-pub(crate) struct Leaving {
+pub(crate) struct Stopping {
     pub place: Place,
     pub status: TaskStatus,
     pub grace: Millis,
@@ -210,7 +210,7 @@ pub(crate) struct Leaving {
     pub addresses: Vec<(NetworkId, Ipv4Addr)>,
 }
 
-impl Leaving {
+impl Stopping {
     /// To be stopped now.
     pub(crate) fn new(place: Place, status: TaskStatus, grace: Millis, at: Instant) -> Self {
         Self {
@@ -243,7 +243,7 @@ pub(crate) struct Farewell {
 /// The newest container of a slot that has ended: kept for its logs, and because its label is the only
 /// durable word about the epoch under which this node held the slot last.
 #[derive(Clone, Debug)]
-pub(crate) struct Kept {
+pub(crate) struct KeptContainer {
     pub task: TaskId,
     pub template: TemplateId,
     pub container: String,

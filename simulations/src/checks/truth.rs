@@ -57,7 +57,7 @@ impl Task {
 }
 
 #[derive(Debug, Default)]
-pub struct Picture {
+pub struct Truth {
     pub capacity: BTreeMap<HostIx, Resources>,
     /// Running processes.
     pub processes: BTreeMap<HostIx, NodeId>,
@@ -94,7 +94,7 @@ pub struct Picture {
     pub entries: Entries,
 }
 
-impl Picture {
+impl Truth {
     pub fn see(&mut self, at: At, seen: &Seen) {
         self.entries.see(at, seen);
         match seen {
