@@ -16,13 +16,26 @@ use placement::{Holder, next_pull, plan};
 use crate::desired::services::Service;
 use crate::node::Node;
 use crate::slot::{Place, Slot};
-use crate::spec::{Mode, ServiceSpec};
+use crate::slots::misplaced::stop_then_release;
+use crate::slots::step::Step;
+use crate::spec::Mode;
+use crate::tasks::edit::Edit;
+use crate::tasks::own_slot::OwnSlot;
 use crate::view::standing::Standing;
 
 /// Slots that one node takes over at once to even load out.
 const AT_ONCE: usize = 2;
 /// A replica with data stands still while it moves. It has run for so many times the quiet that evening out waits for.
 const SETTLED: u64 = 4;
+
+/// Stops what is to be handed over, and lets go of it once it has stopped.
+pub(super) fn hand_over(own: &OwnSlot) -> Vec<Step> {
+    if own.hands_over {
+        stop_then_release(own, "hands it over to even out load")
+    } else {
+        Vec::new()
+    }
+}
 
 impl Node {
     pub(crate) fn rebalance(&mut self, now: Now) {
@@ -60,7 +73,9 @@ impl Node {
                 }
                 let spec = self.view.services.get(id).and_then(Service::active);
                 let undecided = self.tasks.is_undecided(place);
-                if undecided || spec.is_none_or(|spec| !self.has_room(place, spec)) {
+                if undecided
+                    || spec.is_none_or(|spec| !self.has_room(place, spec, spec.reservation))
+                {
                     // What is being stopped here still takes it up, or what runs here for good: the others do
                     // not wait for that.
                     waits = true;
@@ -123,24 +138,13 @@ impl Node {
             if taker != Some(&to) {
                 continue;
             }
-            if let Some(held) = self.tasks.slots.get_mut(&place) {
-                held.hands_over = true;
-            }
+            self.tasks.edit(place, Edit::HandOver);
             self.volumes.hands_over = None;
             self.dirty.insert(id);
             return true;
         }
         self.volumes.hands_over = None;
         false
-    }
-
-    /// Stops what is to be handed over, and lets go of it once it has stopped.
-    pub(crate) fn hand_over(&mut self, service: &Service, spec: &ServiceSpec, now: Now) {
-        for place in self.tasks.places(service.id) {
-            if self.tasks.slots.get(&place).is_some_and(|held| held.hands_over) {
-                self.leave_job_slot(place, "hands it over to even out load", spec, now);
-            }
-        }
     }
 
     fn holders(&self, id: ServiceId, standing: &Standing, now: Now) -> BTreeMap<u32, Holder> {

@@ -19,7 +19,7 @@ use membership::record::{Key, Kind};
 use membership::sync;
 use membership::time::{Instant, Millis, Now};
 use membership::wire;
-use placement::misplaced;
+use placement::{Refusal, misplaced};
 
 use crate::desired::completions;
 use crate::desired::completions::{Completions, EndedTask, Writer, key};
@@ -29,8 +29,13 @@ use crate::io::{Effect, Notice};
 use crate::node::Node;
 use crate::records::queue::{Batch, Origin};
 use crate::slot::{Phase, Place, Slot, TaskState, TemplateId};
-use crate::slots::reconcile::LOOK_AGAIN;
-use crate::spec::{Mode, Partition, ServiceSpec};
+use crate::slots::case::{Case, Condition, LOOK_AGAIN, Look};
+use crate::slots::misplaced::stop_then_release;
+use crate::slots::step::Step;
+use crate::slots::take::take_global;
+use crate::spec::{Mode, ServiceSpec};
+use crate::tasks::edit::Edit;
+use crate::tasks::own_slot::OwnSlot;
 use crate::view::to_placement::request;
 
 /// How long the claim on a slot that has ended is kept beside the record of it: until the record has
@@ -69,6 +74,38 @@ impl Doubt {
     pub(crate) fn again(self, at: Instant) -> Self {
         Self { behind: self.behind.filter(|_| self.over.is_none()), ..Self::at(at) }
     }
+}
+
+/// What is claimed of a job and should not be any more is let go of. `refusal`: why this node may not run it.
+pub(super) fn review(
+    case: &Case,
+    own: &OwnSlot,
+    slot: Slot,
+    job: &Job,
+    refusal: Option<Refusal>,
+) -> Vec<Step> {
+    let (wanted, ended) = (case.spec.template, job.ended.contains(slot));
+    if let Some(outcome) = &own.outcome {
+        let recorded = own.recorded.unwrap_or(case.at);
+        let known = ended && (case.at >= recorded + SHIELD || case.is(Condition::Leaving));
+        return if known || outcome.template != wanted {
+            vec![Step::Retire]
+        } else if ended {
+            vec![Step::Edit(Edit::Recorded(recorded)), Step::LookAgain(recorded + SHIELD)]
+        } else {
+            Vec::new()
+        };
+    }
+    if !job.wants(slot) {
+        let why = if ended { "its work is done" } else { "not wanted any more: scaled down" };
+        return vec![Step::Release(why.into())];
+    }
+    let present = own.run.as_ref().map(|run| run.recipe.template);
+    let present = present.or(own.last.as_ref().map(|last| last.template));
+    if present.is_some_and(|template| template != wanted) {
+        return vec![Step::Release("the job is executed anew".into())];
+    }
+    refusal.map(|why| stop_then_release(own, &why.to_string())).unwrap_or_default()
 }
 
 impl Node {
@@ -157,80 +194,27 @@ impl Node {
         false
     }
 
-    pub(crate) fn reconcile_job(&mut self, service: &Service, spec: &ServiceSpec, now: Now) {
+    pub(super) fn reconcile_job(&mut self, look: Look) {
+        let Look { service, spec, now } = look;
         let Some(job) = service.job.clone() else { return };
         self.record_ends(service, spec, Vec::new(), now);
         for place in self.tasks.places(service.id) {
-            self.review_job_slot(place, &job, spec, now);
+            let refusal = misplaced(&self.view.cluster, &request(service.id, spec), self.me);
+            self.decide_own(look, place, |case, own| review(case, own, place.slot, &job, refusal));
         }
         self.tidy_earlier(service.id, spec.template);
         match spec.mode {
             Mode::ReplicatedJob => {
-                self.give_way(service.id, spec, now);
-                self.take_open(service, spec, now);
+                self.give_way(look);
+                self.take_open(look);
             }
-            _ => self.take_own(service, &job, spec, now),
-        }
-    }
-
-    /// What is held of a job and should not be any more is let go of.
-    fn review_job_slot(&mut self, place: Place, job: &Job, spec: &ServiceSpec, now: Now) {
-        let leaving = self.leaving.is_some();
-        let Some(held) = self.tasks.slots.get_mut(&place) else { return };
-        if let Some(outcome) = &held.outcome {
-            if outcome.template != spec.template {
-                self.tasks.retire(place);
-            } else if job.ended.contains(place.slot) {
-                let until = *held.recorded.get_or_insert(now.at) + SHIELD;
-                if now.at >= until || leaving {
-                    self.tasks.retire(place);
-                } else {
-                    self.look_again(place.service, until);
-                }
-            }
-            return;
-        }
-        if !job.wants(place.slot) {
-            let ended = job.ended.contains(place.slot);
-            let why = if ended { "its work is done" } else { "not wanted any more: scaled down" };
-            return self.tasks.release(place, now, why, spec.stop_grace);
-        }
-        let present = held.run.as_ref().map(|run| run.recipe.template);
-        let present = present.or(held.last.as_ref().map(|last| last.template));
-        if present.is_some_and(|template| template != spec.template) {
-            let why = "the job is executed anew";
-            return self.tasks.release(place, now, why, spec.stop_grace);
-        }
-        if let Some(reason) = misplaced(&self.view.cluster, &request(place.service, spec), self.me)
-        {
-            self.leave_job_slot(place, &reason.to_string(), spec, now);
-        }
-    }
-
-    /// Stops first and lets go then, for elsewhere the slot begins from the start: two of it at a time
-    /// would do its work twice.
-    pub(crate) fn leave_job_slot(
-        &mut self,
-        place: Place,
-        reason: &str,
-        spec: &ServiceSpec,
-        now: Now,
-    ) {
-        let why = format!("this node {reason}");
-        let Some(held) = self.tasks.slots.get_mut(&place) else { return };
-        let begun = held.run.take_if(|run| !run.is_ahead());
-        if let Some(run) = begun {
-            held.waits_for = Some(run.id());
-            held.last = Some(run.status.clone());
-            self.tasks.stop_run(place, run, now, &why, spec.stop_grace);
-        } else if held.waits_for.is_none() {
-            self.tasks.release(place, now, &why, spec.stop_grace);
+            _ => self.take_own(look, &job),
         }
     }
 
     /// A global job runs on every node that was there when it was executed and that fits.
-    fn take_own(&mut self, service: &Service, job: &Job, spec: &ServiceSpec, now: Now) {
-        let place = Place { service: service.id, slot: Slot::Node(self.me) };
+    fn take_own(&mut self, look: Look, job: &Job) {
+        let place = Place { service: look.service.id, slot: Slot::Node(self.me) };
         if self.tasks.slots.contains_key(&place) || !job.wants(place.slot) {
             return;
         }
@@ -238,32 +222,7 @@ impl Node {
         if admitted.is_none_or(|admission| admission.since_ms > job.executed.0) {
             return;
         }
-        let minority = spec.partition != Partition::Available && !self.view.members.has_majority();
-        let waits = self.settling.on() || self.leaving.is_some() || minority;
-        if waits || self.tasks.is_undecided(place) || !self.knows_what_ended(now) {
-            self.look_again(service.id, now.at + LOOK_AGAIN);
-            return;
-        }
-        let request = request(service.id, spec);
-        if placement::eligible(&self.view.cluster, &request, self.me).is_ok()
-            && self.has_room(place, spec)
-        {
-            self.claim(place, None, now);
-        }
-    }
-
-    /// Ends and claims are on their way all the time, so that two nodes may each find that the same slot is
-    /// its own turn. Of a service two would serve for a moment; here the work would be begun twice. So a claim
-    /// is told first, and what it is for is started when those of others have had the time to come.
-    pub(crate) fn let_claim_settle(&mut self, place: Place, now: Now) {
-        if self.view.members.other_live(self.me).next().is_none() {
-            return;
-        }
-        let at = now.at + Millis(self.settings.stagger.0 / 2);
-        if let Some(held) = self.tasks.slots.get_mut(&place) {
-            held.settles_at = Some(at);
-        }
-        self.look_again(place.service, at);
+        self.decide(look, place, |_, case| take_global(case));
     }
 
     /// Somebody's word that the slot has ended, be it that of a node that is gone by now.

@@ -5,18 +5,18 @@
 //! The slot then waits, with the reason. Where only the service's last update is, the replica goes on and says so: a label with a
 //! typing error would else stop the whole service. On a host that is only being drained it goes on until somebody can take it.
 
-use std::collections::BTreeMap;
-
 use membership::id::{NodeId, ServiceId};
-use membership::time::Now;
-use placement::{Refusal, misplaced, plan, plan_orphans};
+use membership::time::Instant;
+use placement::{Refusal, misplaced, plan_orphans};
 
 use crate::desired::services::Service;
 use crate::node::Node;
 use crate::slot::{Place, Slot};
-use crate::slots::reconcile::LOOK_AGAIN;
+use crate::slots::case::Condition::OthersCouldRun;
+use crate::slots::case::{Case, LOOK_AGAIN, Look};
+use crate::slots::step::Step;
 use crate::spec::{Mode, ServiceSpec};
-use crate::tasks::own_slot::NO_HOST;
+use crate::tasks::own_slot::{NO_HOST, OwnSlot};
 use crate::view::View;
 use crate::view::standing::Open;
 use crate::view::to_placement::request;
@@ -31,28 +31,56 @@ pub(crate) fn is_forbidden(view: &View, service: &Service, me: NodeId) -> bool {
     refusal.is_some_and(|refusal| !matches!(refusal, Refusal::Closed(_)))
 }
 
+/// Stops first and lets go then: two tasks of the slot at a time would do its work twice, or write the same data.
+pub(super) fn stop_then_release(own: &OwnSlot, reason: &str) -> Vec<Step> {
+    let why = format!("this node {reason}");
+    if own.run.as_ref().is_some_and(|run| !run.is_ahead()) {
+        return vec![Step::Stop(why)];
+    }
+    Vec::from_iter(own.waits_for.is_none().then_some(Step::Release(why)))
+}
+
+/// Nobody takes a global service's slot over. What has ended for good is still told of.
+pub(super) fn leave_global(case: &Case, own: &OwnSlot, refusal: Option<Refusal>) -> Vec<Step> {
+    let over = own.outcome.as_ref().is_some_and(|end| case.spec.restart.is_final(end.state));
+    Vec::from_iter(refusal.filter(|_| !over).map(|why| Step::Release(format!("this node {why}"))))
+}
+
+/// A replica that no other host can take, from `due` on.
+pub(super) fn leave_stuck(case: &Case, refusal: &Refusal, due: Instant, excused: bool) -> Step {
+    if case.at < due {
+        Step::LookAgain(due)
+    } else if excused {
+        Step::Remark(NO_HOST, true)
+    } else {
+        Step::Release(format!("this node {refusal}, and no other can take it"))
+    }
+}
+
 impl Node {
-    pub(crate) fn leave_forbidden(&mut self, service: &Service, spec: &ServiceSpec, now: Now) {
+    pub(super) fn leave_forbidden(&mut self, look: Look) {
+        let Look { service, spec, now } = look;
         let Some(standing) = self.view.standing(service.id) else { return };
         let request = standing.wanted.request.clone();
         let Some(refusal) = misplaced(&self.view.cluster, &request, self.me) else {
             if self.excused.remove(&service.id).is_some() {
                 for place in self.tasks.places(service.id) {
-                    self.tasks.remark(place, NO_HOST, false);
+                    self.take_step(Step::Remark(NO_HOST, false), look, place);
                 }
             }
             return;
         };
         if spec.runs_once() {
             for place in self.tasks.places(service.id) {
-                if self.tasks.slots.get(&place).is_some_and(|held| held.outcome.is_none()) {
-                    self.leave_job_slot(place, &refusal.to_string(), spec, now);
-                }
+                self.decide_own(look, place, |_, own| match own.outcome {
+                    None => stop_then_release(own, &refusal.to_string()),
+                    Some(_) => Vec::new(),
+                });
             }
             return;
         }
         if spec.follows.is_some() {
-            self.leave_with_volume(service, spec, &refusal, now);
+            self.leave_with_volume(look, &refusal);
             return;
         }
         // What others could take is known when they have been heard.
@@ -69,19 +97,11 @@ impl Node {
         let plan = plan_orphans(&self.view.cluster, &request, standing.roster(), &slots);
         let stuck = open.iter().filter(mine).filter(|open| plan.pending.contains_key(&open.index));
         let stuck: Vec<Open> = stuck.copied().collect();
-        let why = format!("this node {refusal}, and no other can take it");
         for open in stuck {
             let due = open.since + self.settings.stagger * PATIENCE;
-            if now.at < due {
-                self.look_again(service.id, due);
-                continue;
-            }
             let place = Place { service: service.id, slot: Slot::Index(open.index) };
-            if self.is_excused(service) {
-                self.tasks.remark(place, NO_HOST, true);
-            } else {
-                self.tasks.release(place, now, &why, spec.stop_grace);
-            }
+            let excused = now.at >= due && self.is_excused(service);
+            self.decide(look, place, |_, case| vec![leave_stuck(case, &refusal, due, excused)]);
         }
     }
 
@@ -125,13 +145,8 @@ impl Node {
 
     /// The task stops before the next one begins, for both write the same data. So it goes on until a host can take it that has
     /// the data, or until it is certain that there will be none.
-    fn leave_with_volume(
-        &mut self,
-        service: &Service,
-        spec: &ServiceSpec,
-        refusal: &Refusal,
-        now: Now,
-    ) {
+    fn leave_with_volume(&mut self, look: Look, refusal: &Refusal) {
+        let Look { service, spec, now } = look;
         let Some(standing) = self.view.standing(service.id) else { return };
         let wanted = standing.wanted.request.clone();
         let cluster = &self.view.cluster;
@@ -142,15 +157,10 @@ impl Node {
         let copies = spec.follows.as_ref().is_some_and(|follows| follows.copies > 0);
         let waits = matches!(refusal, Refusal::Closed(_)) || copies && some_fit;
         for place in self.tasks.places(service.id) {
-            let Slot::Index(index) = place.slot else { continue };
-            let mut request = wanted.clone();
-            request.passed_over.insert((index, self.me));
-            let others = plan(&self.view.cluster, &request, &BTreeMap::new(), &[index]);
-            if others.choices.is_empty() && waits {
-                self.look_again(service.id, now.at + LOOK_AGAIN * 5);
-            } else {
-                self.leave_job_slot(place, &refusal.to_string(), spec, now);
-            }
+            self.decide_own(look, place, |case, own| match waits && !case.is(OthersCouldRun) {
+                true => vec![Step::LookAgain(now.at + LOOK_AGAIN * 5)],
+                false => stop_then_release(own, &refusal.to_string()),
+            });
         }
     }
 }

@@ -12,10 +12,12 @@ use membership::record::Record;
 use membership::time::{Instant, Millis, Now};
 
 use crate::desired::completions::recorded_ends;
-use crate::desired::services::Service;
 use crate::node::Node;
 use crate::slot::{Place, Slot, TaskStatus, TemplateId};
+use crate::slots::case::{Case, Condition, Look};
+use crate::slots::step::Step;
 use crate::spec::{MAX_JOB_SLOTS, ServiceSpec};
+use crate::tasks::own_slot::OwnSlot;
 
 /// Whoever has a record offers it again within this.
 const OFFERED: Millis = Millis(60_000);
@@ -38,25 +40,29 @@ impl Unread {
     }
 }
 
+/// A record says that the work which is wanted now is done. What is here of the work before is not to be followed by it.
+pub(super) fn finished(case: &Case, own: &OwnSlot) -> Vec<Step> {
+    let is_past = |task: &TaskStatus| task.template != case.spec.template;
+    if own.outcome.as_ref().is_some_and(|outcome| case.is(Condition::Leaving) || is_past(outcome)) {
+        vec![Step::Retire]
+    } else if !own.is_taken() || own.run.as_ref().is_some_and(|run| is_past(&run.status)) {
+        vec![Step::Release("its work is done".into())]
+    } else {
+        Vec::new()
+    }
+}
+
 impl Node {
     /// Writes down what has ended for good here, and lets go of what has elsewhere.
-    pub(crate) fn review_ends(&mut self, service: &Service, spec: &ServiceSpec, now: Now) {
+    pub(super) fn review_ends(&mut self, look: Look) {
+        let Look { service, spec, now } = look;
         if !spec.restart.ends_for_good() {
             return;
         }
         self.record_ends(service, spec, Vec::new(), now);
-        let leaving = self.leaving.is_some();
         for place in self.tasks.places(service.id) {
-            let Some(own) = self.tasks.slots.get(&place) else { continue };
-            if !service.finished.contains(place.slot) {
-                continue;
-            }
-            // Another node has done the work that is wanted now. What is here is of the work before, and not to be followed by it.
-            let is_past = |task: &TaskStatus| task.template != spec.template;
-            if own.outcome.as_ref().is_some_and(|outcome| leaving || is_past(outcome)) {
-                self.tasks.retire(place);
-            } else if !own.is_taken() || own.run.as_ref().is_some_and(|run| is_past(&run.status)) {
-                self.tasks.release(place, now, "its work is done", spec.stop_grace);
+            if service.finished.contains(place.slot) {
+                self.decide_own(look, place, finished);
             }
         }
     }

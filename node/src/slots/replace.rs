@@ -2,162 +2,118 @@
 //! one, or stop-first as soon as what the new one needs is on this host.
 
 use membership::member::Resources;
-use membership::time::{Millis, Now};
+use membership::time::Millis;
 
-use crate::desired::services::Service;
 use crate::network::addresses::Trouble;
-use crate::node::Node;
-use crate::slot::Place;
-use crate::slots::reconcile::LOOK_AGAIN;
-use crate::spec::{Partition, ServiceSpec, reservation_of};
-use crate::tasks::own_slot::{NO_ROOM, Run, Stage};
+use crate::slots::case::Case;
+use crate::slots::case::Condition::{
+    EngineAway, InMinority, NoRoom, NoRoomLater, OthersCouldRun, Permitted, RollingBack,
+};
+use crate::slots::misplaced::stop_then_release;
+use crate::slots::step::Step;
+use crate::spec::{ServiceSpec, reservation_of};
+use crate::tasks::edit::Edit;
+use crate::tasks::own_slot::{NO_ROOM, OwnSlot, Run, Stage};
 
 /// How soon it is looked again whether some host has room for an update.
 const ROOM_AGAIN: Millis = Millis(5_000);
 
-impl Node {
-    /// A task whose address turned out to be another node's too is replaced: by one beside it, where its engine's
-    /// network stays and no port is in the way.
-    pub(crate) fn readdress(
-        &mut self,
-        place: Place,
-        service: &Service,
-        spec: &ServiceSpec,
-        now: Now,
-    ) -> bool {
-        let Some(own) = self.tasks.slots.get(&place) else { return false };
-        let Some(run) = own.run.as_ref().filter(|_| own.next.is_none()) else { return false };
-        // The work of a job is not begun anew for it.
-        let Some(trouble) = self.trouble(&run.addresses).filter(|_| !spec.mode.is_job()) else {
-            return false;
-        };
-        if now.at < own.not_before {
-            return true;
-        }
-        let beside = spec.host_ports.iter().all(|port| port.published == 0);
-        if trouble == Trouble::Lost && beside && !run.is_ahead() {
-            self.tasks.attempt(place, service, now, &mut self.rng, true);
-            return true;
-        }
-        let Some(own) = self.tasks.slots.get_mut(&place) else { return false };
-        let Some(run) = own.run.take() else { return false };
-        own.unready_since = now.at;
-        if !run.is_ahead() {
-            own.waits_for = Some(run.id());
-            own.last = Some(run.status.clone());
-        }
-        let why = "its address is used by another node too";
-        self.tasks.stop_run(place, run, now, why, spec.stop_grace);
-        self.dirty.insert(place.service);
-        true
+/// What becomes of `run`, the present task of a slot. `trouble` is that of its addresses.
+pub(super) fn replace(
+    case: &Case,
+    own: &OwnSlot,
+    run: &Run,
+    trouble: Option<Trouble>,
+) -> Vec<Step> {
+    let delayed = run.stage == Stage::Queued && case.at < own.not_before;
+    let mut steps = Vec::from_iter(delayed.then_some(Step::LookAgain(own.not_before)));
+    // The work of a job is not begun anew for an address.
+    if let Some(trouble) = trouble.filter(|_| own.next.is_none() && !case.spec.mode.is_job()) {
+        steps.extend(readdress(case, own, run, trouble));
+        return steps;
     }
-
-    /// What the service asks for since its update may be more than is left here beside all else: another node takes the slot
-    /// then. Where none can, the old task runs on, and says why.
-    fn has_no_room_for_new(&mut self, place: Place, spec: &ServiceSpec, now: Now) -> bool {
-        let Some(own) = self.tasks.slots.get(&place).filter(|own| own.next.is_none()) else {
-            return false;
-        };
-        let Some(run) = &own.run else { return false };
-        let mut asks = spec.clone();
-        // Where more runs already than the node says that it holds, what asks for no more than before is not to blame.
-        let before = reservation_of(&run.recipe.template_json);
-        let (cpu, memory) = (spec.reservation.cpu_milli, spec.reservation.memory_bytes);
-        if cpu <= before.cpu_milli && memory <= before.memory_bytes {
-            asks.reservation = Resources::default();
-        }
-        if self.has_room(place, &asks) {
-            return false;
-        }
-        let begun = !run.is_ahead();
-        if begun && self.will_have_room(place, &asks) {
-            self.look_again(place.service, now.at + LOOK_AGAIN);
-            return true;
-        }
-        if begun && !self.others_could_run(place, spec) {
-            self.tasks.remark(place, NO_ROOM, true);
-            self.look_again(place.service, now.at + ROOM_AGAIN);
-            return true;
-        }
-        let reason = "has no room for what it asks for now";
-        if spec.follows.is_some() {
-            // It stops before it begins elsewhere, for both write the same data.
-            self.leave_job_slot(place, reason, spec, now);
-        } else {
-            self.tasks.release(place, now, &format!("this node {reason}"), spec.stop_grace);
-        }
-        self.dirty.insert(place.service);
-        true
+    let outdated = |run: &Run| run.recipe.template != case.spec.template;
+    if own.next.as_ref().is_some_and(outdated) {
+        steps.push(Step::StopNext("overtaken by a newer update".into()));
     }
-
-    /// Rolling update of one slot: stop-first, or start-first beside the old task.
-    pub(crate) fn replace_outdated(
-        &mut self,
-        place: Place,
-        service: &Service,
-        spec: &ServiceSpec,
-        permitted: bool,
-        now: Now,
-    ) {
-        let Some(own) = self.tasks.slots.get_mut(&place) else { return };
-        let outdated = |run: &Run| run.recipe.template != spec.template;
-        if let Some(next) = own.next.take_if(|next| outdated(next)) {
-            self.tasks.stop_run(place, next, now, "overtaken by a newer update", spec.stop_grace);
-        }
-        let Some(own) = self.tasks.slots.get_mut(&place) else { return };
-        if !permitted || !own.run.as_ref().is_some_and(outdated) {
-            self.tasks.remark(place, NO_ROOM, false);
-            return;
-        }
+    let next = own.next.as_ref().filter(|next| !outdated(next));
+    if !outdated(run) || !case.is(Permitted) {
+        steps.push(Step::Remark(NO_ROOM, false));
+    } else if !case.is(InMinority) {
         // Where it may not be started anew it is not stopped for something new either.
-        if spec.partition != Partition::Available && !self.view.members.has_majority() {
-            return;
-        }
-        if self.has_no_room_for_new(place, spec, now) {
-            return;
-        }
-        let Some(own) = self.tasks.slots.get_mut(&place) else { return };
-        let back = service.rollout.as_ref().is_some_and(|r| r.state.is_back());
-        let config = if back { spec.rollback } else { spec.update };
-        let beside = config.start_first && spec.host_ports.iter().all(|p| p.published == 0);
-        let runs = own.run.as_ref().is_some_and(|run| !run.is_ahead());
-        if runs {
-            // Failures of the old template neither delay the first attempt of the new nor count against it.
-            let failed_before = own.last.as_ref().is_some_and(|l| l.template == spec.template);
-            if own.next.is_none() && !failed_before {
-                own.failures = 0;
-                own.failed_at.clear();
-                own.not_before = now.at;
-            }
-            if own.next.is_none() && now.at >= own.not_before && (beside || self.tasks.engine_ok) {
-                self.tasks.attempt(place, service, now, &mut self.rng, true);
-                if !beside {
-                    self.tasks.prepare(place, service, now);
-                }
-            }
-        }
-        let Some(own) = self.tasks.slots.get_mut(&place) else { return };
-        if beside && runs {
-            // The spec may have turned from stop-first meanwhile.
-            if let Some(next) = own.next.as_mut().filter(|next| next.is_ahead()) {
-                next.stage = Stage::Queued;
-            }
-            return;
-        }
-        // Stop-first: not before what the new one needs is here. What was never started is replaced at once.
-        let prepared = own.next.as_ref().is_some_and(|next| next.stage == Stage::Prepared);
-        if runs && !prepared {
-            return;
-        }
-        let Some(run) = own.run.take() else { return };
-        own.failures = 0;
-        own.unready_since = now.at;
-        if runs {
-            own.waits_for = Some(run.id());
-            own.last = Some(run.status.clone());
-        }
-        own.run = own.next.take().map(|next| Run { stage: Stage::Queued, ..next });
-        self.tasks.stop_run(place, run, now, "replaced by a newer task", spec.stop_grace);
-        self.dirty.insert(place.service);
+        let cramped = next.is_none().then(|| without_room(case, own, run)).flatten();
+        steps.extend(cramped.unwrap_or_else(|| update(case, own, run, next)));
     }
+    steps
+}
+
+/// No port of the host keeps two tasks from running side by side.
+fn two_fit(spec: &ServiceSpec) -> bool {
+    spec.host_ports.iter().all(|port| port.published == 0)
+}
+
+/// A task whose address turned out to be another node's too is replaced: by one beside it, where its engine's
+/// network stays and no port is in the way.
+fn readdress(case: &Case, own: &OwnSlot, run: &Run, trouble: Trouble) -> Vec<Step> {
+    if case.at < own.not_before {
+        Vec::new()
+    } else if trouble == Trouble::Lost && two_fit(case.spec) && !run.is_ahead() {
+        vec![Step::AttemptNext]
+    } else {
+        vec![Step::Stop("its address is used by another node too".into()), Step::LookNext]
+    }
+}
+
+/// What the service asks for since its update may be more than is left here beside all else: another node takes the slot
+/// then. Where none can, the old task runs on, and says why. `None`: there is room.
+fn without_room(case: &Case, own: &OwnSlot, run: &Run) -> Option<Vec<Step>> {
+    // Where more runs already than the node says that it holds, what asks for no more than before is not to blame.
+    let (before, now) = (reservation_of(&run.recipe.template_json), case.spec.reservation);
+    let more = now.cpu_milli > before.cpu_milli || now.memory_bytes > before.memory_bytes;
+    let asks = if more { now } else { Resources::default() };
+    if !case.is(NoRoom(asks)) {
+        return None;
+    }
+    let begun = !run.is_ahead();
+    if begun && !case.is(NoRoomLater(asks)) {
+        return Some(vec![case.look_soon()]);
+    }
+    if begun && !case.is(OthersCouldRun) {
+        return Some(vec![Step::Remark(NO_ROOM, true), Step::LookAgain(case.at + ROOM_AGAIN)]);
+    }
+    let reason = "has no room for what it asks for now";
+    let mut steps = match case.spec.follows {
+        Some(_) => stop_then_release(own, reason),
+        None => vec![Step::Release(format!("this node {reason}"))],
+    };
+    steps.push(Step::LookNext);
+    Some(steps)
+}
+
+/// Rolling update of one slot.
+fn update(case: &Case, own: &OwnSlot, run: &Run, next: Option<&Run>) -> Vec<Step> {
+    let spec = case.spec;
+    let config = if case.is(RollingBack) { spec.rollback } else { spec.update };
+    let beside = config.start_first && two_fit(spec);
+    // Stop-first: not before what the new one needs is here. What was never started is replaced at once.
+    if run.is_ahead() || !beside && next.is_some_and(|next| next.stage == Stage::Prepared) {
+        return vec![
+            Step::Stop("replaced by a newer task".into()),
+            Step::Edit(Edit::Failures(0)),
+            Step::Edit(Edit::PromoteNext),
+            Step::LookNext,
+        ];
+    }
+    if next.is_some() {
+        // The spec may have turned from stop-first meanwhile.
+        return Vec::from_iter(beside.then_some(Step::Edit(Edit::QueueNext)));
+    }
+    // Failures of the old template neither delay the first attempt of the new nor count against it.
+    let first = own.last.as_ref().is_none_or(|last| last.template != spec.template);
+    let mut steps = Vec::from_iter(first.then_some(Step::Edit(Edit::ForgetFailures(case.at))));
+    if (first || case.at >= own.not_before) && (beside || !case.is(EngineAway)) {
+        steps.push(Step::AttemptNext);
+        steps.extend((!beside).then_some(Step::Prepare));
+    }
+    steps
 }

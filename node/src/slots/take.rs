@@ -4,26 +4,63 @@
 //! at once, the next ones after a stagger each without a better one's claim. Why a slot waits is worked out
 //! when somebody asks.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use membership::id::{NodeId, ServiceId};
 use membership::record::Kind;
-use membership::time::{Instant, Now};
+use membership::time::Instant;
 use placement::{misplaced, plan_orphans};
 
 use crate::desired::services::Service;
 use crate::node::Node;
 use crate::slot::{Epoch, Place, Slot};
-use crate::slots::reconcile::LOOK_AGAIN;
+use crate::slots::case::Condition::{
+    BusyRelieving, DoubtsWhatEnded, InMinority, Ineligible, LacksWhatItNeeds, Leaving, Settling,
+    Undecided,
+};
+use crate::slots::case::{Case, LOOK_AGAIN, Look};
+use crate::slots::step::Step;
 use crate::spec::files::Reference;
 use crate::spec::{Partition, ServiceSpec};
 use crate::tasks::own_slot::OwnSlot;
 use crate::view::losses::braked;
 use crate::view::standing::Open;
 
+/// An open slot for which this node's turn comes at `due`. The node has the last word, for it knows its exact load.
+pub(super) fn take(case: &Case, relieves: Option<NodeId>, due: Instant) -> Vec<Step> {
+    if case.at < due {
+        return vec![Step::LookAgain(due)];
+    }
+    if relieves.is_some() && case.any(&[BusyRelieving, LacksWhatItNeeds])
+        || case.is(Undecided)
+        || case.has_no_room()
+    {
+        return vec![case.look_soon()];
+    }
+    let mut steps = vec![Step::Claim { relieves }];
+    steps.extend(case.spec.runs_once().then_some(Step::LetClaimSettle));
+    steps
+}
+
+/// This node's slot of a global service or job. A node that does not fit has none: nothing is pending there.
+pub(super) fn take_global(case: &Case) -> Vec<Step> {
+    if case.any(&[Settling, Leaving, InMinority, Undecided]) {
+        return vec![case.look_soon()];
+    }
+    let is_job = case.spec.mode.is_job();
+    let mut steps = Vec::from_iter(is_job.then_some(Step::AskWhatEnded));
+    if is_job && case.is(DoubtsWhatEnded) {
+        steps.push(case.look_soon());
+    } else if !case.is(Ineligible) && !case.has_no_room() {
+        steps.push(Step::Claim { relieves: None });
+    }
+    steps
+}
+
 impl Node {
     /// Takes those slots that nobody holds, or whose holder must let go, and that are this node's turn.
-    pub(crate) fn take_open(&mut self, service: &Service, spec: &ServiceSpec, now: Now) {
+    pub(super) fn take_open(&mut self, look: Look) {
+        let Look { service, spec, now } = look;
         let id = service.id;
         let Some(standing) = self.view.standing(id) else { return };
         let open: Vec<Open> = standing.open().collect();
@@ -60,21 +97,7 @@ impl Node {
             let due = self.due(place, spec, (rank, choices.len()), slot, now.at);
             let may = slot.relieves.and_then(|_| self.takeovers.may_relieve_at(place));
             let due = may.map_or(due, |may| due.max(may));
-            if now.at < due {
-                self.look_again(id, due);
-                continue;
-            }
-            let busy =
-                slot.relieves.is_some() && self.reliefs_under_way() >= self.settings.max_starting;
-            let in_vain = slot.relieves.is_some() && !self.has_what_it_needs(id);
-            if busy || in_vain || self.tasks.is_undecided(place) || !self.has_room(place, spec) {
-                self.look_again(id, now.at + LOOK_AGAIN);
-                continue;
-            }
-            self.claim(place, slot.relieves, now);
-            if spec.runs_once() {
-                self.let_claim_settle(place, now);
-            }
+            self.decide(look, place, |_, case| take(case, slot.relieves, due));
         }
         if !ended.is_empty() {
             self.record_ends(service, spec, ended, now);
@@ -124,46 +147,6 @@ impl Node {
             && (!on_networks || self.profile.has_networks())
     }
 
-    /// This node's own last word, on its exact load beside this place: what it claimed a moment ago is in it,
-    /// whatever the view has heard, and so is what is still being stopped.
-    pub(crate) fn has_room(&self, place: Place, spec: &ServiceSpec) -> bool {
-        let leaving = self.tasks.stopping.values().map(|task| task.place);
-        let others = self.occupied().chain(leaving);
-        self.fits_beside(others.filter(|other| *other != place).collect(), place, spec)
-    }
-
-    /// The same, once what is being stopped is gone.
-    pub(crate) fn will_have_room(&self, place: Place, spec: &ServiceSpec) -> bool {
-        let others = self.occupied().filter(|other| *other != place);
-        self.fits_beside(others.collect(), place, spec)
-    }
-
-    fn fits_beside(&self, others: BTreeSet<Place>, place: Place, spec: &ServiceSpec) -> bool {
-        let reserved = self.reserved_by(others.iter().copied());
-        let (each, capacity) = (spec.reservation, self.profile.capacity);
-        let fits = |capacity: u64, reserved: u64, each: u64| {
-            capacity == 0 || each == 0 || reserved.saturating_add(each) <= capacity
-        };
-        let ports = |spec: &ServiceSpec| -> Vec<_> {
-            let published = spec.host_ports.iter().filter(|port| port.published != 0);
-            published.map(|port| (port.protocol, port.published)).collect()
-        };
-        let wanted = ports(spec);
-        let port_taken = !wanted.is_empty()
-            && others.iter().any(|other| {
-                let service = self.view.services.get(other.service);
-                let taken = service.and_then(Service::active).map(ports).unwrap_or_default();
-                taken.iter().any(|port| wanted.contains(port))
-            });
-        let most = usize::try_from(spec.max_per_node).unwrap_or(usize::MAX);
-        let same = others.iter().filter(|other| other.service == place.service).count();
-        let crowded = most > 0 && same >= most;
-        fits(capacity.cpu_milli, reserved.cpu_milli, each.cpu_milli)
-            && fits(capacity.memory_bytes, reserved.memory_bytes, each.memory_bytes)
-            && !port_taken
-            && !crowded
-    }
-
     /// The slots held here that take room: those whose work is done for good take none.
     pub(crate) fn occupied(&self) -> impl Iterator<Item = Place> + '_ {
         let ended = |place: &Place, own: &OwnSlot| {
@@ -181,24 +164,6 @@ impl Node {
 
     pub(crate) fn reliefs_under_way(&self) -> usize {
         self.tasks.slots.values().filter(|h| h.relieves.is_some() && !h.is_ready()).count()
-    }
-
-    pub(crate) fn claim(&mut self, place: Place, relieves: Option<NodeId>, now: Now) {
-        let wall = self.wall(now);
-        let drawn = self.clock.rise(wall);
-        let epoch = Epoch(drawn.max(self.view.claims.highest(place).0 + 1));
-        self.tasks.hold(place, epoch, now.at, relieves);
-        let rescues = relieves.is_some_and(|node| self.must_let_go(place.service, node));
-        if let Some(own) = self.tasks.slots.get_mut(&place) {
-            own.rescues = rescues;
-        }
-        // Beside one that serves it is tried in earnest: what failed before must not end it before it begins.
-        if relieves.is_none()
-            && let Some(failures) = self.takeovers.failures_before(place, now.at)
-            && let Some(own) = self.tasks.slots.get_mut(&place)
-        {
-            own.failures = failures;
-        }
     }
 
     /// Another node may not go on with what it runs of the service.

@@ -8,6 +8,7 @@
 pub(crate) mod addresses;
 pub(crate) mod adopt;
 pub(crate) mod containers;
+pub(crate) mod edit;
 pub(crate) mod files;
 pub(crate) mod history;
 pub(crate) mod own_slot;
@@ -272,31 +273,7 @@ impl Tasks {
         let Some(recipe) = Recipe::of(service) else { return };
         self.names.insert(service.id, service.name().to_owned());
         let Some(own) = self.slots.get_mut(&place) else { return };
-        let status = TaskStatus {
-            id: TaskId(rng.random()),
-            slot: place.slot,
-            template: recipe.template,
-            created: now.wall,
-            state: TaskState::Assigned,
-            since: now.wall,
-            message: "waiting for its turn to start".to_owned(),
-            error: None,
-            container: None,
-            pid: None,
-            exit_code: None,
-            ports: Vec::new(),
-        };
-        let run = Run {
-            status,
-            recipe,
-            stage: Stage::Queued,
-            since: now.at,
-            running_since: None,
-            editions: None,
-            refresh_at: now.at,
-            addresses: Vec::new(),
-            remark: None,
-        };
+        let run = Run::new(TaskId(rng.random()), place.slot, recipe, now);
         if next {
             own.next = Some(run);
         } else {
@@ -420,28 +397,6 @@ impl Tasks {
         self.changed.insert(place.service);
     }
 
-    /// Says what an attempt waits for that has not been started.
-    pub(crate) fn wait_for(&mut self, place: Place, task: TaskId, what: &str, why: &str, now: Now) {
-        let Some(run) = self.run_mut(place, task) else { return };
-        if run.status.error.as_deref() != Some(why) {
-            run.set(TaskState::Assigned, what, now.wall);
-            run.status.error = Some(short_text(why));
-            self.changed.insert(place.service);
-        }
-    }
-
-    /// Whether the update of what runs waits for this, which is said of it.
-    pub(crate) fn remark(&mut self, place: Place, text: &str, waits: bool) {
-        let Some(run) = self.slots.get_mut(&place).and_then(|own| own.run.as_mut()) else {
-            return;
-        };
-        if (run.remark.as_deref() == Some(text)) != waits {
-            run.remark = waits.then(|| text.to_owned());
-            run.status.error.clone_from(&run.remark);
-            self.changed.insert(place.service);
-        }
-    }
-
     /// Which slot a present attempt belongs to.
     pub(crate) fn place_of(&self, task: TaskId) -> Option<Place> {
         self.slots
@@ -480,9 +435,6 @@ impl Tasks {
         own.last = Some(run.status.clone());
         if !again && !was_next {
             own.outcome = Some(run.status.clone());
-        }
-        if !was_next {
-            own.unready_since = now.at;
         }
         let epoch = own.epoch;
         self.keep_container(place, &run.status, epoch);

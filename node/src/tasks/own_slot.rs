@@ -4,7 +4,7 @@
 use std::net::Ipv4Addr;
 
 use membership::id::{NetworkId, NodeId, TaskId};
-use membership::time::{Instant, Millis, Wall};
+use membership::time::{Instant, Millis, Now, Wall};
 
 use crate::io::runtime::ActionId;
 use crate::slot::{
@@ -57,6 +57,35 @@ pub(crate) struct Run {
 }
 
 impl Run {
+    /// One that waits for its turn.
+    pub(crate) fn new(id: TaskId, slot: Slot, recipe: Recipe, now: Now) -> Self {
+        let status = TaskStatus {
+            id,
+            slot,
+            template: recipe.template,
+            created: now.wall,
+            state: TaskState::Assigned,
+            since: now.wall,
+            message: "waiting for its turn to start".to_owned(),
+            error: None,
+            container: None,
+            pid: None,
+            exit_code: None,
+            ports: Vec::new(),
+        };
+        Self {
+            status,
+            recipe,
+            stage: Stage::Queued,
+            since: now.at,
+            running_since: None,
+            editions: None,
+            refresh_at: now.at,
+            addresses: Vec::new(),
+            remark: None,
+        }
+    }
+
     pub(crate) fn id(&self) -> TaskId {
         self.status.id
     }
@@ -110,8 +139,6 @@ pub(crate) struct OwnSlot {
     pub outcome: Option<TaskStatus>,
     /// The last attempt that ended, shown while there is no present one.
     pub last: Option<TaskStatus>,
-    /// Since when no attempt of this claim has been ready.
-    pub unready_since: Instant,
     /// The claim was restated from a container that had ended when it was found: this node may have
     /// claimed again since and forgotten it with its memory, so the next attempt draws a new epoch.
     pub restated: bool,
@@ -138,7 +165,6 @@ impl OwnSlot {
             hands_over: false,
             outcome: None,
             last: None,
-            unready_since: at,
             restated: false,
             lacks_volume: false,
             settles_at: None,

@@ -25,6 +25,10 @@ impl<T> Touched<T> {
     pub(crate) fn note(&mut self) {
         self.touched = false;
     }
+
+    pub(crate) fn touch(&mut self) {
+        self.touched = true;
+    }
 }
 
 impl<T> Deref for Touched<T> {

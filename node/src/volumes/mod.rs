@@ -27,6 +27,7 @@ use crate::io::{Effect, Notice};
 use crate::node::Node;
 use crate::slot::{Place, Slot, short_text};
 use crate::spec::ServiceSpec;
+use crate::tasks::edit::Edit;
 use crate::tasks::own_slot::Run;
 use crate::volumes::leases::Lending;
 
@@ -75,16 +76,15 @@ impl Node {
         for place in self.tasks.places(service.id) {
             let Some(volume) = service.volume_of(place.slot) else { continue };
             let goes = self.tasks.is_going(place);
-            let Some(own) = self.tasks.slots.get_mut(&place) else { continue };
+            let Some(own) = self.tasks.slots.get(&place) else { continue };
             let epoch = own.epoch.0;
-            own.lacks_volume = goes || self.volumes.begun.get(&volume) != Some(&epoch);
-            let waits = own.run.as_ref().filter(|run| own.lacks_volume && run.is_ahead());
+            let lacks = goes || self.volumes.begun.get(&volume) != Some(&epoch);
+            let waits = own.run.as_ref().filter(|run| lacks && run.is_ahead());
             let waits = waits.map(Run::id).filter(|_| !goes);
             let lost = self.volumes.lost.get(&volume).filter(|(of, _)| *of == epoch);
             let remark = lost.map(|(_, text)| text.clone());
-            let runs = own.runs_mut().filter(|run| !run.waits_for_room());
-            runs.for_each(|run| run.remark.clone_from(&remark));
             let writes = own.run.as_ref().is_some_and(|run| !run.is_ahead());
+            self.tasks.edit(place, Edit::Volume { lacks, remark });
             if let Some(task) = waits.filter(|_| !self.may_write(&volume, spec, now.at)) {
                 let why = format!("until it is certain that no other host writes volume {volume}");
                 self.tasks.wait_for(place, task, "waiting for its data", &why, now);
