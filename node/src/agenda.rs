@@ -1,17 +1,57 @@
-//! Which services are to be looked at again, and when: one time for each.
+//! Which services are looked at next: in the next pass, or at a time of their own.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use membership::id::ServiceId;
 use membership::time::Instant;
 
-#[derive(Clone, Debug, Default)]
+#[derive(Debug, Default)]
 pub(crate) struct Agenda {
+    dirty: BTreeSet<ServiceId>,
+    later: Times,
+}
+
+impl Agenda {
+    /// In the next pass.
+    pub(crate) fn now(&mut self, services: impl IntoIterator<Item = ServiceId>) {
+        self.dirty.extend(services);
+    }
+
+    /// At this time at the latest.
+    pub(crate) fn at(&mut self, service: ServiceId, at: Instant) {
+        self.later.no_later_than(service, at);
+    }
+
+    pub(crate) fn forget(&mut self, service: ServiceId) {
+        self.later.forget(service);
+    }
+
+    /// What is due by then belongs to the next pass.
+    pub(crate) fn advance(&mut self, at: Instant) {
+        self.dirty.extend(self.later.take_due(at));
+    }
+
+    pub(crate) fn wants_pass(&self) -> bool {
+        !self.dirty.is_empty()
+    }
+
+    pub(crate) fn take_pass(&mut self) -> BTreeSet<ServiceId> {
+        std::mem::take(&mut self.dirty)
+    }
+
+    pub(crate) fn next_wake(&self) -> Option<Instant> {
+        self.later.next()
+    }
+}
+
+/// One time for each service.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Times {
     times: BTreeMap<ServiceId, Instant>,
     order: BTreeSet<(Instant, ServiceId)>,
 }
 
-impl Agenda {
+impl Times {
     /// At this time, or at an earlier one that is set already.
     pub(crate) fn no_later_than(&mut self, id: ServiceId, at: Instant) {
         if self.times.get(&id).is_none_or(|set| at < *set) {
@@ -48,7 +88,7 @@ mod tests {
 
     #[test]
     fn each_service_comes_once_at_its_earliest_time() {
-        let mut agenda = Agenda::default();
+        let mut agenda = Times::default();
         for (id, at) in [(1, 30), (2, 20), (1, 10), (1, 40), (3, 50)] {
             agenda.no_later_than(ServiceId(id), Instant(at));
         }

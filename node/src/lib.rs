@@ -10,17 +10,17 @@
 //! | room | question |
 //! | --- | --- |
 //! | `node` | what happens next, and which room hears of it? |
-//! | [`hosts`] | which further hosts shall exist? |
 //! | [`foresight`], [`query`] | what would happen? what do readers see? |
 //! | `commands` | what do operators ask? |
+//! | [`hosts`] | which further hosts shall exist? |
 //! | `slots` | which slots does this node take, replace or give up? |
 //! | `volumes` | whose is a volume, and who keeps copies? |
 //! | [`certificates`] | who orders which certificate? |
 //! | [`network`] | which networks does this host need? |
 //! | [`images`] | what does an image's name stand for, and who has it? |
 //! | [`scale`] | how many replicas does the load ask for? |
-//! | `peers` | who is there, and what are they told? |
 //! | `records` | how does a change get to two disks? |
+//! | `peers` | who is there, and what are they told? |
 //! | `tasks` | what runs on this host? |
 //! | [`view`] | what does this node believe? |
 //! | [`desired`] | what do the records say? |

@@ -1,46 +1,41 @@
 //! The core of one node: its state, and the one way in.
 //!
 //! [`Node::handle`] takes one input, changes the state, and then, if anything is dirty, makes one
-//! pass: plan each dirty service from scratch, start what is queued, publish what changed. The parts
-//! are in files of their own; each is an `impl Node` over the state that is declared here.
+//! pass: plan each dirty service from scratch, start what is queued, publish what changed. Each room keeps
+//! its state in a type whose fields are private to it. What concerns several rooms is told to each of them from here.
 
+mod changes;
 pub mod cohort;
+mod engine;
+mod members;
+mod messages;
 
-use std::collections::{BTreeMap, BTreeSet};
-
-use membership::clock::{Clock, Stamp};
-use membership::detector::Detector;
 use membership::id::{CellId, ClusterId, Incarnation, NodeId, ServiceId};
-use membership::member::{EngineState, Health, Profile};
+use membership::member::Profile;
 use membership::record::Record;
-use membership::time::{Instant, Millis, Now, Wall};
-use placement::host::PLUGINS;
+use membership::time::{Instant, Millis, Now};
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 
 use crate::agenda::Agenda;
 use crate::certificates::Issuing;
+use crate::commands::Commands;
 use crate::desired::services::Service;
 use crate::hosts::Keeping;
 use crate::io::network::picture::Wireguard;
-use crate::io::runtime::{ActionResult, RuntimeEvent};
-use crate::io::{Effect, Entry, Input, Notice};
+use crate::io::runtime::ActionResult;
+use crate::io::{Effect, Input};
 use crate::network::networking::Networking;
-use crate::peers::clocks::Clocks;
-use crate::peers::impostor::Impostor;
-use crate::peers::settling::Settling;
-use crate::records::queue::Writes;
+use crate::peers::state::Peers;
+use crate::records::Records;
 use crate::scale::Scaling;
 use crate::settings::Settings;
-use crate::slots::jobs::Doubt;
+use crate::slots::Slots;
 use crate::slots::misplaced::is_forbidden;
-use crate::slots::once::Unread;
-use crate::slots::rollout;
-use crate::slots::setbacks::Takeovers;
 use crate::tasks::Tasks;
 use crate::tasks::start::Starter;
 use crate::view::View;
-use crate::view::facts::{Published, Sign};
+use crate::view::facts::Sign;
 use crate::volumes::Volumes;
 
 /// What a node is made from. Everything that another process of the same node would find again is on
@@ -69,75 +64,39 @@ pub struct Node {
     pub(crate) cell: CellId,
     pub(crate) settings: Settings,
     pub(crate) started: Now,
+    /// When the latest input came.
+    pub(crate) handled: Instant,
     /// Another number in every process: a cloned host has this one's key as well.
     pub(crate) life: u64,
     pub(crate) rng: ChaCha8Rng,
-    pub(crate) clock: Clock,
-    /// What the members' wall clocks show.
-    pub(crate) clocks: Clocks,
     /// What it believes.
     pub(crate) view: Box<View>,
-    pub(crate) detector: Detector,
-    /// What it says about itself.
-    pub(crate) facts: Published,
     pub(crate) tasks: Tasks,
-    pub(crate) writes: Writes,
-    pub(crate) settling: Settling,
-    pub(crate) takeovers: Takeovers,
-    pub(crate) stewarding: BTreeMap<ServiceId, rollout::Memory>,
-    /// Services that run on here although an update keeps them from this node, and since when its labels are as they are.
-    pub(crate) excused: BTreeMap<ServiceId, Stamp>,
-    /// Members that came back from down, and until when what they said before that is only old news.
-    pub(crate) returned: BTreeMap<NodeId, Instant>,
-    /// When each other member was alive last, as far as this process has seen.
-    pub(crate) reached: BTreeMap<NodeId, Wall>,
-    /// Since when others may have recorded what has not come here.
-    pub(crate) doubt: Doubt,
-    pub(crate) unread: Unread,
-    /// A new incarnation was asked for and has not come yet.
-    pub(crate) raising: bool,
-    pub(crate) impostor: Impostor,
-    /// Why takeovers are held back, as operators were told.
-    pub(crate) held_back: Option<String>,
-    pub(crate) connected: BTreeSet<NodeId>,
-    pub(crate) profile: Profile,
-    pub(crate) wireguard: Option<Wireguard>,
-    pub(crate) engine: EngineState,
-    pub(crate) leaving: Option<crate::commands::leave::Leave>,
-    pub(crate) dirty: BTreeSet<ServiceId>,
-    /// The view in which this node last found nothing to even out.
-    pub(crate) even_at: Option<u64>,
-    pub(crate) timers: Timers,
-    pub(crate) parts: BTreeMap<(ServiceId, u16), Vec<u8>>,
-    /// As `parts`, of what it says of its tasks' addresses.
-    pub(crate) endpoint_parts: BTreeMap<(ServiceId, u16), Vec<u8>>,
+    pub(crate) peers: Peers,
+    pub(crate) records: Records,
+    pub(crate) agenda: Agenda,
+    pub(crate) slots: Slots,
+    pub(crate) commands: Commands,
     pub(crate) networking: Networking,
     pub(crate) issuing: Issuing,
     pub(crate) scaling: Scaling,
     pub(crate) keeping: Keeping,
     pub(crate) volumes: Volumes,
-    /// Whom the driver was told to let in.
-    pub(crate) entry: Option<Entry>,
     pub(crate) out: Vec<Effect>,
+    timers: Timers,
 }
 
 /// When the regular things are due.
 #[derive(Debug)]
-pub(crate) struct Timers {
-    pub(crate) last_handled: Instant,
+struct Timers {
     /// When a tick was last asked for.
-    pub(crate) tick_wanted: Instant,
-    pub(crate) last_pass: Instant,
-    pub(crate) sync: Instant,
-    pub(crate) resync: Instant,
-    pub(crate) rebalance: Instant,
-    pub(crate) housekeeping: Instant,
-    /// What the reconciler wants to look at again, and when.
-    pub(crate) look_again: Agenda,
+    tick_wanted: Instant,
+    last_pass: Instant,
+    sync: Instant,
+    resync: Instant,
+    rebalance: Instant,
+    housekeeping: Instant,
 }
-
-/// What trouble with it is told about.
-const ENGINE: &str = "the container engine";
 
 /// How often facts, clocks and memories are tidied.
 const HOUSEKEEPING: Millis = Millis(10_000);
@@ -173,49 +132,27 @@ impl Node {
             started: now,
             life: start.seed,
             rng: ChaCha8Rng::seed_from_u64(start.seed),
-            clock: Clock::starting_after(view.registers.last_stamp()),
-            clocks: Clocks::new(now),
+            handled: now.at,
+            peers: Peers::new(&start, signer),
+            records: Records::new(view.registers(), now.at),
             view,
-            detector: Detector::new(start.me, start.settings.timing),
-            facts: Published::new(start.me, start.cell, start.incarnation, signer),
+            agenda: Agenda::default(),
+            slots: Slots::default(),
+            commands: Commands::default(),
             tasks: Tasks::new(start.settings.clone(), starter),
-            writes: Writes::default(),
-            settling: Settling::at_start(now.at, start.settings.settle),
-            takeovers: Takeovers::default(),
-            stewarding: BTreeMap::new(),
-            excused: BTreeMap::new(),
-            returned: BTreeMap::new(),
-            reached: BTreeMap::new(),
-            doubt: Doubt::at(now.at),
-            unread: Unread::default(),
-            raising: false,
-            impostor: Impostor::default(),
-            held_back: None,
-            connected: BTreeSet::new(),
-            profile: start.profile,
-            wireguard: start.wireguard,
-            engine: EngineState::Ok,
-            leaving: None,
-            dirty: BTreeSet::new(),
-            even_at: None,
             timers: Timers {
-                last_handled: now.at,
                 tick_wanted: now.at,
                 last_pass: now.at,
                 sync: now.at,
                 resync: now.at + start.settings.resync,
                 rebalance: now.at + start.settings.rebalance_after,
                 housekeeping: now.at + HOUSEKEEPING,
-                look_again: Agenda::default(),
             },
-            parts: BTreeMap::new(),
-            endpoint_parts: BTreeMap::new(),
             networking: Networking::default(),
             issuing: Issuing::default(),
             scaling: Scaling::at_start(),
             keeping: Keeping::default(),
             volumes: Volumes::at_start(),
-            entry: None,
             settings: start.settings,
             out: Vec::new(),
         }
@@ -224,9 +161,7 @@ impl Node {
     /// What it does first.
     pub(crate) fn begin(&mut self) -> Vec<Effect> {
         let now = self.started;
-        if self.view.misses_an_execution() {
-            self.doubt.behind = Some(now.at);
-        }
+        self.look_for_missed_executions(now);
         self.tasks.list(now.at);
         self.retention_changed();
         self.members_changed(now);
@@ -250,7 +185,7 @@ impl Node {
         self.notice_clock(now);
         // Who shares a view does not hear by an input what is new in it.
         let mut stirred = now.at >= self.timers.tick_wanted || self.view.is_shared();
-        let was_probing = self.detector.is_probing();
+        let was_probing = self.peers.is_probing();
         for input in inputs {
             stirred |= self.take_in(input, now);
         }
@@ -261,7 +196,7 @@ impl Node {
             self.mark_news();
             self.tasks.note_due();
         }
-        if stirred || was_probing && !self.detector.is_probing() {
+        if stirred || was_probing && !self.peers.is_probing() {
             self.timers.tick_wanted = self.work_out_wake();
         }
         std::mem::take(&mut self.out)
@@ -275,13 +210,8 @@ impl Node {
             Input::Fact(fact) => return self.on_fact(fact, None, now),
             Input::Tick => {}
             Input::Connected { peer, addr } => self.on_connected(peer, addr, now),
-            Input::Disconnected { peer } => {
-                self.connected.remove(&peer);
-            }
-            Input::HostAnswer { target, refused } => {
-                let jury = &mut self.view.jury;
-                self.detector.on_host_answer(jury, target, refused, now.at);
-            }
+            Input::Disconnected { peer } => self.peers.set_connected(peer, false),
+            Input::HostAnswer { target, refused } => self.on_host_answer(target, refused, now),
             Input::Runtime(event) => self.on_runtime(event, now),
             Input::Done { id, result } => {
                 let listed = matches!(result, ActionResult::Listed(_));
@@ -294,22 +224,22 @@ impl Node {
                     }
                     _ => {}
                 }
-                self.tasks.done(id, result, &self.view.services, now);
+                self.tasks.done(id, result, self.view.services(), now);
                 if listed {
-                    self.settling.listed = true;
+                    self.peers.engine_listed();
                 }
             }
             Input::Persisted { id, result } => self.on_persisted(id, result, now),
-            Input::StoreFailed => self.writes.distrust(now.at),
+            Input::StoreFailed => self.records.distrust(now.at),
             Input::Command { id, command } => self.on_command(id, command),
-            Input::Incarnation(incarnation) => self.on_incarnation(incarnation, now),
+            Input::Incarnation(incarnation) => {
+                self.on_incarnation(incarnation, now);
+                self.members_changed(now);
+            }
             Input::Measured(measured) if measured.host => self.host_measured(&measured, now),
             Input::Measured(measured) => self.measured(&measured, now),
             Input::Room(room) => self.room_found(room),
-            Input::Republish => {
-                let facts = self.facts.republish();
-                self.spread_facts(facts);
-            }
+            Input::Republish => self.republish(),
         }
         true
     }
@@ -321,9 +251,10 @@ impl Node {
 
     fn work_out_wake(&self) -> Instant {
         let pass_due = self.timers.last_pass + self.settings.pass_interval;
-        let dirty = (!self.dirty.is_empty() || !self.tasks.changed.is_empty()).then_some(pass_due);
+        let dirty =
+            (self.agenda.wants_pass() || !self.tasks.changed().is_empty()).then_some(pass_due);
         let regular = [
-            self.detector.next_wake(),
+            self.peers.next_wake(),
             self.timers.sync,
             self.timers.resync,
             self.timers.housekeeping,
@@ -331,19 +262,17 @@ impl Node {
         regular
             .into_iter()
             .chain(dirty)
-            .chain(self.view.jury.next_look())
+            .chain(self.view.jury().next_look())
             .chain(self.tasks.next_wake())
-            .chain(self.writes.next_wake())
-            .chain(self.settling.next_wake())
-            .chain(self.timers.look_again.next())
-            .chain(self.view.forgetting.values().map(|(_, at)| *at))
-            .chain(self.leaving.as_ref().map(|l| l.look_at))
-            .chain(self.networking.wake)
-            .chain(self.issuing.wake)
-            .chain(self.scaling.wake)
-            .chain(self.keeping.wake)
-            .chain(self.volumes.lending.wake)
-            .chain(self.impostor.next_wake().filter(|_| !self.raising))
+            .chain(self.records.next_wake())
+            .chain(self.agenda.next_wake())
+            .chain(self.view.next_forgetting())
+            .chain(self.commands.next_wake())
+            .chain(self.networking.next_wake())
+            .chain(self.issuing.next_wake())
+            .chain(self.scaling.next_wake())
+            .chain(self.keeping.next_wake())
+            .chain(self.volumes.next_wake())
             .min()
             .unwrap_or(pass_due)
             .max(pass_due)
@@ -351,7 +280,7 @@ impl Node {
 
     /// Everything that follows from time and from what the input changed.
     fn work(&mut self, now: Now) {
-        if self.view.members_moved {
+        if self.view.members_moved() {
             self.members_changed(now);
         }
         if self.view.take_look_everywhere() {
@@ -362,15 +291,15 @@ impl Node {
         self.outdo_impostor(now);
         self.advance_writes(now);
         self.regular(now);
-        if self.settling.advance(self.me, &self.view.members, now.at) {
+        if self.peers.settle(self.me, self.view.members(), now.at) {
             self.on_settled(now);
         }
-        self.dirty.extend(self.timers.look_again.take_due(now.at));
+        self.agenda.advance(now.at);
         self.notice_holding_back(now);
-        self.tasks.expire_starts(&self.view.services, now);
+        self.tasks.expire_starts(self.view.services(), now);
         self.tasks.push_stops(now.at);
         let delays: Vec<ServiceId> = self.tasks.due_services(now.at);
-        self.dirty.extend(delays);
+        self.agenda.now(delays);
         self.advance_leave(now);
         self.advance_scaling(now);
         self.advance_hosts(now);
@@ -378,7 +307,7 @@ impl Node {
         self.mark_news();
         self.advance_networks(now);
         let pass_due = self.timers.last_pass + self.settings.pass_interval;
-        let something = !self.dirty.is_empty() || !self.tasks.changed.is_empty();
+        let something = self.agenda.wants_pass() || !self.tasks.changed().is_empty();
         if something && now.at >= pass_due {
             self.pass(now);
             // What was just claimed may need a network.
@@ -388,7 +317,7 @@ impl Node {
         self.advance_certificates(now);
         self.advance_leases(now);
         self.advance_volumes();
-        self.flush_local();
+        self.flush_tasks();
     }
 
     /// Marks what the news concerns.
@@ -400,7 +329,7 @@ impl Node {
         for id in self.view.take_news() {
             self.view.review_plan(id);
             if self.concerns(id) {
-                self.dirty.insert(id);
+                self.agenda.now([id]);
             }
         }
     }
@@ -408,23 +337,17 @@ impl Node {
     /// Whether this node has anything to do with a service: it holds some of it, others need somebody, or
     /// what is remembered of it must go.
     fn concerns(&self, id: ServiceId) -> bool {
-        self.view.is_restless(id) || self.tasks.holds(id) || self.view.services.get(id).is_none()
-    }
-
-    /// Something that any service may depend on changed: all that concern this node are looked at.
-    pub(crate) fn look_at_all(&mut self) {
-        if !self.view.is_shared() {
-            self.dirty.extend(self.view.restless());
-        }
-        self.dirty.extend(self.tasks.slots.keys().map(|place| place.service));
+        self.view.is_restless(id) || self.tasks.holds(id) || self.view.services().get(id).is_none()
     }
 
     /// One planning pass.
     fn pass(&mut self, now: Now) {
         self.timers.last_pass = now.at;
-        self.dirty.extend(self.tasks.changed.iter().copied());
-        for id in std::mem::take(&mut self.dirty) {
-            self.reconcile(id, now);
+        self.agenda.now(self.tasks.changed().iter().copied());
+        for id in self.agenda.take_pass() {
+            if let Some(reason) = self.reconcile(id, now) {
+                self.roll_back(id, &reason, now);
+            }
         }
         let waiting = self.jobs_with_news(now);
         let mut handout = self.handout();
@@ -432,75 +355,10 @@ impl Node {
         // A label may have gone since it was queued.
         let may =
             |service: &&Service| !waiting.contains(&service.id) && !is_forbidden(view, service, me);
-        let service = |id| view.services.get(id).filter(may).cloned();
-        self.tasks.start_queued(now, &self.view.assets, &mut handout, service);
+        let service = |id| view.services().get(id).filter(may).cloned();
+        self.tasks.start_queued(now, self.view.assets(), &mut handout, service);
         self.publish_changes();
-        self.flush_local();
-    }
-
-    fn flush_local(&mut self) {
-        for (id, action) in std::mem::take(&mut self.tasks.out) {
-            self.out.push(Effect::Runtime { id, action });
-        }
-        for change in std::mem::take(&mut self.tasks.changes) {
-            let id = change.place.service;
-            let named = self.view.services.get(id).map(|s| s.name().to_owned());
-            let service_name =
-                named.or_else(|| self.tasks.names.get(&id).cloned()).unwrap_or_default();
-            self.out.push(Effect::Notice(Notice::Task {
-                service: change.place.service,
-                service_name,
-                slot: change.place.slot,
-                task: change.task,
-                state: change.state,
-                text: change.text,
-            }));
-        }
-    }
-
-    fn on_runtime(&mut self, event: RuntimeEvent, now: Now) {
-        match event {
-            RuntimeEvent::Container(found) => {
-                self.tasks.container(&found, &self.view.services, now)
-            }
-            RuntimeEvent::Removed { task, .. } => {
-                self.tasks.removed(task, &self.view.services, now)
-            }
-            RuntimeEvent::Plain(containers) => self.plain_found(containers, now),
-            RuntimeEvent::EngineLost { reason } => {
-                self.tasks.engine_ok = false;
-                if self.engine == EngineState::Ok {
-                    self.engine =
-                        EngineState::Unavailable { since: now.wall, reason: reason.clone() };
-                    let text = format!(
-                        "the container engine does not answer: {reason}; nothing new is started here, and after {} its replicas are started elsewhere",
-                        self.settings.engine_grace
-                    );
-                    let about = ENGINE.to_owned();
-                    self.out.push(Effect::Notice(Notice::Trouble { about, texts: vec![text] }));
-                }
-                self.publish_health(now);
-            }
-            RuntimeEvent::EngineBack { version } => {
-                let about = ENGINE.to_owned();
-                self.out.push(Effect::Notice(Notice::Trouble { about, texts: Vec::new() }));
-                self.ask_networks_again(now.at);
-                self.tasks.engine_back(now.at);
-                self.engine = EngineState::Ok;
-                self.profile.engine_version = version;
-                self.publish_profile(now);
-                self.publish_health(now);
-                self.look_at_all();
-            }
-            RuntimeEvent::Plugins(told) => {
-                let before = self.profile.labels.insert(PLUGINS.to_owned(), told.clone());
-                if before != Some(told) {
-                    self.publish_profile(now);
-                    self.look_at_all();
-                }
-            }
-            RuntimeEvent::Fetching { task, text } => self.tasks.fetching(task, &text, now),
-        }
+        self.flush_tasks();
     }
 
     fn regular(&mut self, now: Now) {
@@ -521,7 +379,7 @@ impl Node {
             self.drop_old_completions(now);
             self.forget_removed();
             self.forget_tombstones(now);
-            self.returned.retain(|_, until| now.at < *until);
+            self.peers.forget_returns(now.at);
             self.tasks.forget_gone(now.at);
             self.ensure_admitted(now);
         }
@@ -529,25 +387,6 @@ impl Node {
         if every > Millis::ZERO && now.at >= self.timers.rebalance {
             self.timers.rebalance = now.at + every;
             self.rebalance(now);
-        }
-    }
-
-    fn forget_removed(&mut self) {
-        // Whoever keeps a view for several has them all forget at one time.
-        if !self.view.is_shared() {
-            for removed in self.view.forget_removed() {
-                self.facts.forget(removed);
-            }
-        }
-    }
-
-    pub(crate) fn health(&self) -> Health {
-        Health {
-            engine: self.engine.clone(),
-            leaving: self.leaving.is_some(),
-            settling: self.settling.on(),
-            reserved: self.reserved(),
-            root: self.view.registers.root(),
         }
     }
 }

@@ -36,25 +36,25 @@ impl Node {
     }
 
     pub fn is_settling(&self) -> bool {
-        self.settling.on()
+        self.peers.is_settling()
     }
 
     /// (alive, all) members, as `majority` counts them.
     pub fn quorum(&self) -> (usize, usize) {
-        self.view.members.quorum()
+        self.view.members().quorum()
     }
 
     /// The digest of this node's desired state: equal on nodes that hold the same records.
     pub fn root(&self) -> Digest {
-        self.view.registers.root()
+        self.view.registers().root()
     }
 
     pub fn services(&self) -> Vec<ServiceInfo> {
-        self.view.services.iter().map(|service| self.service_view(service)).collect()
+        self.view.services().iter().map(|service| self.service_view(service)).collect()
     }
 
     pub fn service(&self, id: ServiceId) -> Option<ServiceInfo> {
-        self.view.services.get(id).map(|service| self.service_view(service))
+        self.view.services().get(id).map(|service| self.service_view(service))
     }
 
     fn service_view(&self, service: &Service) -> ServiceInfo {
@@ -86,9 +86,10 @@ impl Node {
     /// Replicas that run, slots whose work is done, and how many slots there should be.
     fn count(&self, service: &Service) -> (u64, u64, u64) {
         let (mut running, mut completed, mut places) = (0, 0, 0);
-        for (slot, holders) in self.view.claims.slots(service.id) {
+        for (slot, holders) in self.view.claims().slots(service.id) {
             let wanted = service.active().is_some_and(|spec| is_wanted(spec, slot));
-            let live = || holders.iter().filter(|(node, _)| self.view.members.holds_claims(*node));
+            let live =
+                || holders.iter().filter(|(node, _)| self.view.members().holds_claims(*node));
             if wanted && live().next().is_some() {
                 places += 1;
                 running += live().filter(|(_, c)| c.phase == Phase::Ready).count() as u64;
@@ -98,8 +99,8 @@ impl Node {
         // Where the node that did it is gone, the records say so.
         let told = |slot: &Slot| {
             let mut holders =
-                self.view.claims.on(Place { service: service.id, slot: *slot }).iter();
-            holders.any(|(node, _)| self.view.members.holds_claims(*node))
+                self.view.claims().on(Place { service: service.id, slot: *slot }).iter();
+            holders.any(|(node, _)| self.view.members().holds_claims(*node))
         };
         completed += service.finished.done.slots().filter(|slot| !told(slot)).count() as u64;
         let desired = match service.spec.as_ref() {
@@ -115,8 +116,8 @@ impl Node {
         let Some(spec) = service.active() else { return (0, 0, 0) };
         let mut done: BTreeSet<Slot> = job.ended.done.slots().collect();
         let (mut running, mut open) = (0, 0);
-        for (slot, holders) in self.view.claims.slots(service.id) {
-            let live = holders.iter().filter(|(node, _)| self.view.members.holds_claims(*node));
+        for (slot, holders) in self.view.claims().slots(service.id) {
+            let live = holders.iter().filter(|(node, _)| self.view.members().holds_claims(*node));
             for (_, claim) in live.filter(|(_, claim)| claim.task.template == spec.template) {
                 let ended = claim.phase == Phase::Complete;
                 running += u64::from(claim.phase == Phase::Ready);
@@ -137,19 +138,19 @@ impl Node {
     pub fn tasks(&self) -> Vec<TaskInfo> {
         let mut tasks = Vec::new();
         let removed =
-            self.view.claims.services().filter(|id| self.view.services.get(*id).is_none());
-        for id in self.view.services.ids().chain(removed) {
+            self.view.claims().services().filter(|id| self.view.services().get(*id).is_none());
+        for id in self.view.services().ids().chain(removed) {
             self.tasks_of(id, &mut tasks);
         }
         tasks
     }
 
     pub fn tasks_of(&self, id: ServiceId, tasks: &mut Vec<TaskInfo>) {
-        let service = self.view.services.get(id);
+        let service = self.view.services().get(id);
         let first = tasks.len();
-        for (_, holders) in self.view.claims.slots(id) {
+        for (_, holders) in self.view.claims().slots(id) {
             for (node, claim) in holders.iter().filter(|(_, claim)| !claim.is_farewell()) {
-                let live = self.view.members.holds_claims(*node);
+                let live = self.view.members().holds_claims(*node);
                 let desired = match service {
                     Some(service) if live => desired_of(service, claim),
                     _ => DesiredState::Shutdown,
@@ -160,10 +161,10 @@ impl Node {
         self.pending_of(id, service, tasks);
         self.recorded_of(id, service, first, tasks);
         self.untold_of(id, service, first, tasks);
-        let mine = self.tasks.history.get(&id).into_iter().flatten().map(|t| (self.me, t));
+        let mine = self.tasks.history().get(&id).into_iter().flatten().map(|t| (self.me, t));
         let others = self
             .view
-            .histories
+            .histories()
             .range((id, NodeId(0))..=(id, NodeId(u128::MAX)))
             .flat_map(|((_, node), ended)| ended.iter().map(|t| (*node, t)));
         // The last attempt of a slot is told twice while its holder waits to try again.
@@ -183,7 +184,7 @@ impl Node {
         for (node, task) in ended {
             let shown = shown.entry(task.slot).or_default();
             *shown += 1;
-            if *shown <= self.tasks.retention {
+            if *shown <= self.tasks.retention() {
                 let desired = DesiredState::Shutdown;
                 tasks.push(self.task_view(id, service, Some(node), task.clone(), desired));
             }
@@ -253,8 +254,8 @@ impl Node {
             if service.ended().contains(place.slot) {
                 continue;
             }
-            let held = self.view.claims.on(place);
-            if held.iter().any(|(node, _)| self.view.members.holds_claims(*node)) {
+            let held = self.view.claims().on(place);
+            if held.iter().any(|(node, _)| self.view.members().holds_claims(*node)) {
                 continue;
             }
             let reasons = reasons.get_or_insert_with(|| self.pending_reasons(service));
@@ -289,25 +290,25 @@ impl Node {
 
     /// Slots that failed on this node and are left to others for a while.
     pub fn kept_away(&self) -> BTreeSet<Place> {
-        self.takeovers.kept_away(self.timers.last_handled)
+        self.slots.kept_away(self.handled)
     }
 
     /// All but those that were removed: nobody wants to hear of them again.
     pub fn members(&self) -> Vec<MemberInfo> {
-        let all = self.view.members.iter();
+        let all = self.view.members().iter();
         let stays = all.filter(|(id, known)| *id == self.me || !known.is_removed());
         stays.map(|(id, known)| self.member_view(id, known)).collect()
     }
 
     fn member_view(&self, id: NodeId, known: &Known) -> MemberInfo {
         let runs = |place: &Place| {
-            let mut holders = self.view.claims.on(*place).iter();
+            let mut holders = self.view.claims().on(*place).iter();
             holders.any(|(node, claim)| *node == id && !claim.is_farewell())
         };
-        let replicas = self.view.claims.places_of(id).filter(runs).count();
+        let replicas = self.view.claims().places_of(id).filter(runs).count();
         let since = known.admission.as_ref().map_or(0, |a| a.since_ms);
         // What it is called itself a node knows before it tells anybody.
-        let own = (id == self.me).then(|| self.profile.name.clone());
+        let own = (id == self.me).then(|| self.peers.profile().name.clone());
         MemberInfo {
             id,
             is_me: id == self.me,
@@ -331,9 +332,9 @@ impl Node {
 
     /// Losing concurrent edits that nobody has dismissed, and services whose name another one bears.
     pub fn conflicts(&self) -> Vec<ConflictInfo> {
-        let edits = self.view.registers.conflicts().into_iter().map(|c| self.conflict_view(&c));
+        let edits = self.view.registers().conflicts().into_iter().map(|c| self.conflict_view(&c));
         let asides =
-            Aside::all(&self.view.registers).map(|(id, aside)| self.aside_view(id, &aside));
+            Aside::all(self.view.registers()).map(|(id, aside)| self.aside_view(id, &aside));
         edits.chain(asides).collect()
     }
 
@@ -354,15 +355,16 @@ impl Node {
         let service = about.then_some(ServiceId(conflict.key.id));
         let body = loser.body.as_deref().and_then(|b| serde_json::from_slice::<Value>(b).ok());
         let body = body.map(without_secrets);
-        let named = service.and_then(|id| self.view.services.get(id)).map(|s| s.name().to_owned());
+        let named =
+            service.and_then(|id| self.view.services().get(id)).map(|s| s.name().to_owned());
         let in_body =
             loser.body.as_deref().and_then(|b| serde_json::from_slice::<ServiceBody>(b).ok());
         let in_body = in_body.and_then(|b| b.spec.get("Name")?.as_str().map(str::to_owned));
-        let asset = asset_of(&conflict.key).and_then(|(kind, id)| self.view.assets.get(kind, id));
+        let asset = asset_of(&conflict.key).and_then(|(kind, id)| self.view.assets().get(kind, id));
         let asset = asset.map(|asset| format!("{} {}", asset.kind.name(), asset.name()));
         let name =
             named.or(in_body).or(asset).unwrap_or_else(|| format!("{:?}", conflict.key.kind));
-        let winner = self.view.registers.get(&conflict.key).map(|r| self.node_name(r.writer));
+        let winner = self.view.registers().get(&conflict.key).map(|r| self.node_name(r.writer));
         let what = match (conflict.key.kind, loser.is_tombstone()) {
             (_, true) => "the removal",
             (Kind::Scale, false) => "the replica count",

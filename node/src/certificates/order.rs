@@ -44,8 +44,8 @@ const LOOK: Millis = Millis(600_000);
 /// What a node remembers about certificates. Losing it costs a moment.
 #[derive(Debug)]
 pub(crate) struct Issuing {
-    pub stale: bool,
-    pub wake: Option<Instant>,
+    stale: bool,
+    wake: Option<Instant>,
     kept: CertificateRecords,
     told: Told,
     handed: Arc<Certificates>,
@@ -81,6 +81,15 @@ impl Issuing {
             self.stale |= spread.confirmed.insert(from);
         }
     }
+
+    /// Something that this room goes by may have changed.
+    pub(crate) fn note_change(&mut self) {
+        self.stale = true;
+    }
+
+    pub(crate) fn next_wake(&self) -> Option<Instant> {
+        self.wake
+    }
 }
 
 impl Node {
@@ -90,9 +99,9 @@ impl Node {
         if self.view.is_shared() || !(self.issuing.stale || is_due) {
             return;
         }
-        self.issuing.stale = self.settling.on();
+        self.issuing.stale = self.peers.is_settling();
         self.issuing.wake = None;
-        self.issuing.kept = CertificateRecords::read(&self.view.registers);
+        self.issuing.kept = CertificateRecords::read(self.view.registers());
         let errand = self.next_errand(now);
         let kept = &self.issuing.kept;
         let orders = kept.orders.values().filter_map(|progress| progress.got.as_ref());
@@ -113,14 +122,15 @@ impl Node {
 
     /// The names that routes ask certificates for.
     fn asked_names(&self) -> BTreeSet<String> {
-        let routed = self.view.attached.routed.iter().filter_map(|id| self.view.services.get(*id));
+        let routed =
+            self.view.attached().routed.iter().filter_map(|id| self.view.services().get(*id));
         let routes = routed.filter_map(|service| service.active()).flat_map(|spec| &spec.routes);
         routes.filter(|route| route.certificate).flat_map(|route| route.rule.names()).collect()
     }
 
     /// Which member sees to what a register is about; none where nobody can order.
     fn orderer(&self, key: Key) -> Option<NodeId> {
-        let able = self.view.members.iter().filter(|(_, known)| {
+        let able = self.view.members().iter().filter(|(_, known)| {
             let profile = known.profile.as_ref();
             known.belongs()
                 && matches!(known.state, MemberState::Alive | MemberState::Draining)
@@ -131,11 +141,11 @@ impl Node {
     }
 
     fn next_errand(&mut self, now: Now) -> Option<Errand> {
-        let directory = self.profile.labels.get(LABEL)?.clone();
-        if self.settling.on() || self.leaving.is_some() || !self.all_understand() {
+        let directory = self.peers.profile().labels.get(LABEL)?.clone();
+        if self.peers.is_settling() || self.peers.is_leaving() || !self.all_understand() {
             return None;
         }
-        let calm = self.view.members_turned + self.settings.stagger * 2;
+        let calm = self.view.members_turned() + self.settings.stagger * 2;
         if now.at < calm {
             self.wake_for_certificates(calm);
             return None;
@@ -159,7 +169,7 @@ impl Node {
     }
 
     fn all_understand(&self) -> bool {
-        let mut profiles = self.view.members.iter().filter(|(_, known)| known.belongs());
+        let mut profiles = self.view.members().iter().filter(|(_, known)| known.belongs());
         profiles.all(|(_, known)| {
             known.profile.as_ref().is_none_or(|profile| profile.protocol_version >= SINCE_PROTOCOL)
         })
@@ -167,11 +177,11 @@ impl Node {
 
     /// Offers the answers of this node's orders to every live member until each has confirmed them.
     fn spread_answers(&mut self, mine: &BTreeSet<&str>, now: Now) {
-        let others: Vec<NodeId> = self.view.members.other_live(self.me).collect();
+        let others: Vec<NodeId> = self.view.members().other_live(self.me).collect();
         let begun = |name: &str| {
             let progress = self.issuing.kept.orders.get(name)?;
             progress.got.as_ref()?;
-            self.view.registers.get(&order_key(name)).cloned()
+            self.view.registers().get(&order_key(name)).cloned()
         };
         let records: BTreeMap<String, Record> =
             mine.iter().filter_map(|name| Some(((*name).to_owned(), begun(name)?))).collect();
@@ -207,7 +217,7 @@ impl Node {
 
     fn is_spread(&self, name: &str, at: Instant) -> bool {
         self.issuing.spread.get(name).is_some_and(|spread| {
-            let mut others = self.view.members.other_live(self.me);
+            let mut others = self.view.members().other_live(self.me);
             others.all(|id| spread.confirmed.contains(&id)) || at.since(spread.since) >= WAITED_FOR
         })
     }
@@ -222,21 +232,21 @@ impl Node {
         let unasked = orders.chain(over).filter(|(name, _)| !asked.contains(*name));
         let mine = unasked.filter(|(name, _)| self.orderer(order_key(name)) == Some(self.me));
         let keys: Vec<Key> = mine.map(|(_, key)| key).collect();
-        if !keys.is_empty() && self.writes.busy() {
+        if !keys.is_empty() && self.records.busy() {
             // What is being written may be about them.
             self.wake_for_certificates(now.at + OFFER_AGAIN);
             return;
         }
         for key in keys {
             if let Ok(Some(record)) = self.draft(key.kind, key.id, None, now) {
-                self.writes.push(Batch { records: vec![record], origin: Origin::Own });
+                self.records.push(Batch { records: vec![record], origin: Origin::Own });
             }
         }
     }
 
     /// What came of an errand, as records.
     pub(crate) fn certificate_news(&mut self, news: News, now: Now) -> Outcome {
-        let kept = CertificateRecords::read(&self.view.registers);
+        let kept = CertificateRecords::read(self.view.registers());
         let mut records = Vec::new();
         let Some(news) = self.hear_of_times(news, now) else { return Ok((records, done())) };
         let body = match news {
@@ -293,10 +303,11 @@ impl Node {
     fn hear_of_times(&mut self, news: News, now: Now) -> Option<News> {
         match news {
             News::Unfinished { name, order, wait } => {
-                let record = self.view.registers.get(&order_key(&name));
+                let record = self.view.registers().get(&order_key(&name));
                 let since = record.map_or(now.wall, |record| Wall(record.stamp.ms));
                 if now.wall.since(since) >= ORDER_LASTS {
-                    let directory = self.profile.labels.get(LABEL).cloned().unwrap_or_default();
+                    let directory =
+                        self.peers.profile().labels.get(LABEL).cloned().unwrap_or_default();
                     let why = "the authority has not finished with the order for a day".to_owned();
                     return Some(News::Failed { directory, name: Some(name), why, wait: None });
                 }
@@ -320,7 +331,7 @@ impl Node {
 
     /// How it stands with each name that has a certificate or is to get one.
     pub fn certificates(&self, wall: Wall) -> Vec<CertificateInfo> {
-        let kept = CertificateRecords::read(&self.view.registers);
+        let kept = CertificateRecords::read(self.view.registers());
         // Where nobody orders the labels are for a Traefik beside shoal.
         let asked = self.asked_names().into_iter();
         let mut names: BTreeSet<String> =

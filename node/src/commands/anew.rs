@@ -29,7 +29,7 @@ impl Node {
         };
         let same = old.template == parsed.template && old.restart.ends_for_good();
         let written =
-            self.view.registers.live_within(Kind::Completions, completions::ids(service.id));
+            self.view.registers().live_within(Kind::Completions, completions::ids(service.id));
         let mut changed = Vec::new();
         for record in written {
             let Some(before) = Completions::read(record) else { continue };

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use membership::id::{AssetId, ServiceId};
+use membership::id::AssetId;
 use membership::record::{Kind, MAX_BODY_BYTES};
 use membership::time::Now;
 use membership::wire;
@@ -14,7 +14,6 @@ use crate::desired::assets::{Asset, AssetBody, MAX_SPEC_BYTES, SEAL_BYTES, chang
 use crate::io::answers::AssetInfo;
 use crate::io::command::{CommandError, Refused, Reply};
 use crate::io::command::{Outcome, done, refused};
-use crate::io::{AssetChange, Effect, Notice};
 use crate::node::Node;
 use crate::spec::files::AssetKind;
 use crate::spec::files::Content;
@@ -33,14 +32,13 @@ impl Node {
         let name = spec.get("Name").and_then(Value::as_str).unwrap_or_default();
         assets::check_name(name).map_err(|why| refused(Refused::Invalid, why))?;
         check_size(kind, content)?;
-        if self.view.assets.named(kind, name).is_some() {
+        if self.view.assets().named(kind, name).is_some() {
             let text = format!("{} {name} already exists", kind.name());
             return Err(refused(Refused::Conflict, text));
         }
         let id = AssetId(self.rng.random());
-        let wall = self.wall(now);
         let body = AssetBody {
-            created: self.clock.tick(wall),
+            created: self.stamp(now),
             spec: spec_text(spec)?,
             edition: 0,
             signal: None,
@@ -100,11 +98,11 @@ impl Node {
     }
 
     pub(crate) fn remove_asset(&mut self, kind: AssetKind, id: AssetId, now: Now) -> Outcome {
-        let Some(asset) = self.view.assets.get(kind, id) else {
+        let Some(asset) = self.view.assets().get(kind, id) else {
             return Err(refused(Refused::NotFound, format!("{} {id} not found", kind.name())));
         };
         let names: BTreeSet<&str> =
-            users(&self.view.services, kind, id).map(|(_, name)| name).collect();
+            users(self.view.services(), kind, id).map(|(_, name)| name).collect();
         if !names.is_empty() {
             let services = if names.len() == 1 { "service" } else { "services" };
             let text = format!(
@@ -121,7 +119,7 @@ impl Node {
 
     fn asset_at(&self, kind: AssetKind, id: AssetId, version: u64) -> Result<Asset, CommandError> {
         let asset =
-            self.view.assets.get(kind, id).ok_or_else(|| {
+            self.view.assets().get(kind, id).ok_or_else(|| {
                 refused(Refused::NotFound, format!("{} {id} not found", kind.name()))
             })?;
         if asset.version() != version {
@@ -130,26 +128,9 @@ impl Node {
         Ok(asset.clone())
     }
 
-    /// A register of a secret or config changed: says so, and has those planned anew who use it.
-    pub(crate) fn asset_changed(&mut self, kind: AssetKind, id: AssetId) {
-        let before = self.view.assets.refresh(kind, id, &self.view.registers);
-        let after = self.view.assets.get(kind, id);
-        let what = match (&before, after) {
-            (None, Some(_)) => AssetChange::Created,
-            (Some(_), Some(_)) => AssetChange::Updated,
-            (Some(_), None) => AssetChange::Removed,
-            (None, None) => return,
-        };
-        let name = after.or(before.as_ref()).map(|a| a.name().to_owned()).unwrap_or_default();
-        self.out.push(Effect::Notice(Notice::Asset { kind, id, name, what }));
-        let ids: Vec<ServiceId> = users(&self.view.services, kind, id).map(|(id, _)| id).collect();
-        self.dirty.extend(ids);
-        self.even_at = None;
-    }
-
     /// All secrets, or all configs.
     pub fn assets(&self, kind: AssetKind) -> Vec<AssetInfo> {
-        self.view.assets.of_kind(kind).map(Asset::view).collect()
+        self.view.assets().of_kind(kind).map(Asset::view).collect()
     }
 }
 

@@ -53,7 +53,7 @@ pub fn entry_of<'r>(records: impl Iterator<Item = &'r Record> + Clone) -> Option
 impl Node {
     /// Another token for those who join from now on. Members stay members.
     pub(crate) fn change_token(&mut self, secret: &Content, now: Now) -> Outcome {
-        let old = self.view.members.older_than(SINCE_PROTOCOL);
+        let old = self.view.members().older_than(SINCE_PROTOCOL);
         if !old.is_empty() {
             let text = format!(
                 "the token cannot be changed while members run an older shoal, which does not know of it: upgrade {}. Nothing was changed",
@@ -68,15 +68,15 @@ impl Node {
 
     /// Tells the driver whom to let in, where not everybody is who knows the first token.
     pub(crate) fn tell_entry(&mut self) {
-        let registers = &self.view.registers;
+        let registers = self.view.registers();
         if self.view.is_shared() || registers.get(&KEY).is_none() {
             return;
         }
         let about = registers.live(Kind::Entry).chain(registers.live(Kind::Admission));
         let records: Vec<&Record> = about.map(|(_, record)| record).collect();
         let entry = entry_of(records.into_iter());
-        if entry != self.entry {
-            self.entry.clone_from(&entry);
+        if entry != self.commands.entry {
+            self.commands.entry.clone_from(&entry);
             self.out.push(Effect::Entry(entry));
         }
     }

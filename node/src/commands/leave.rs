@@ -36,18 +36,19 @@ pub(crate) struct Leave {
 
 impl Node {
     pub(crate) fn begin_leave(&mut self, id: CommandId, now: Now) {
-        if self.leaving.is_some() {
+        if self.peers.is_leaving() {
             let error = CommandError::new(Refused::Conflict, "this node is leaving already");
             self.out.push(Effect::Reply { id, result: Err(error) });
             return;
         }
         let runs = self.occupied().count();
-        if runs > 0 && self.view.members.other_live(self.me).next().is_none() {
+        if runs > 0 && self.view.members().other_live(self.me).next().is_none() {
             let error = CommandError::new(Refused::Invalid, last_one(runs));
             self.out.push(Effect::Reply { id, result: Err(error) });
             return;
         }
-        self.leaving = Some(Leave {
+        self.peers.set_leaving(true);
+        self.commands.leave = Some(Leave {
             command: id,
             until: now.at + self.settings.leave_timeout,
             look_at: now.at,
@@ -64,7 +65,7 @@ impl Node {
     /// What is there.
     pub fn may_move(&self) -> Result<(), CommandError> {
         let refuse = |kind, text: &str| Err(CommandError::new(kind, text));
-        if self.view.members.iter().any(|(id, known)| id != self.me && known.belongs()) {
+        if self.view.members().iter().any(|(id, known)| id != self.me && known.belongs()) {
             let text = "this node is in a cluster with others: leave it first, with docker swarm leave --force";
             return refuse(Refused::Conflict, text);
         }
@@ -73,10 +74,10 @@ impl Node {
             let text = "this node has services, networks, secrets or configs, which would be lost: remove them first";
             return refuse(Refused::Conflict, text);
         }
-        if self.leaving.is_some() || self.writes.busy() {
+        if self.peers.is_leaving() || self.records.busy() {
             return refuse(Refused::Busy, "this node is writing a change or leaving: try again");
         }
-        if !self.tasks.slots.is_empty() || !self.tasks.stopping.is_empty() {
+        if !self.tasks.slots().is_empty() || !self.tasks.stopping().is_empty() {
             return refuse(
                 Refused::Busy,
                 "tasks are still being stopped here: try again in a moment",
@@ -87,7 +88,7 @@ impl Node {
 
     /// What somebody has made or set here, as opposed to what a node writes by itself.
     fn made(&self) -> impl Iterator<Item = Key> {
-        let live = self.view.registers.iter().filter(|record| !record.is_tombstone());
+        let live = self.view.registers().iter().filter(|record| !record.is_tombstone());
         live.map(|record| record.key).filter(|key| match key.kind {
             Kind::Admission
             | Kind::NodeSettings
@@ -105,7 +106,7 @@ impl Node {
     /// Whether nobody has used this node yet: it is alone, always was, and nothing was made or set on it. Docker's clients
     /// take such a one for a host that is in no swarm.
     pub fn is_untouched(&self) -> bool {
-        self.view.members.iter().all(|(id, _)| id == self.me) && self.made().next().is_none()
+        self.view.members().iter().all(|(id, _)| id == self.me) && self.made().next().is_none()
     }
 
     /// Docker's way for a host to leave the swarm whose only member it always was: everything that was made is dropped, what runs
@@ -114,12 +115,12 @@ impl Node {
     /// # Errors
     /// There are others.
     pub(crate) fn start_over(&mut self, now: Now) -> Outcome {
-        if self.view.members.iter().any(|(id, _)| id != self.me) {
+        if self.view.members().iter().any(|(id, _)| id != self.me) {
             return Err(refused(Refused::Conflict, "this node is not alone: nothing was changed"));
         }
         let mut records = Vec::new();
         let settings = Key { kind: Kind::NodeSettings, id: self.me.0 };
-        let of_the_node = self.view.registers.get(&settings).filter(|one| !one.is_tombstone());
+        let of_the_node = self.view.registers().get(&settings).filter(|one| !one.is_tombstone());
         for key in self.made().chain(of_the_node.map(|_| settings)).collect::<Vec<_>>() {
             records.extend(self.draft(key.kind, key.id, None, now)?);
         }
@@ -127,16 +128,16 @@ impl Node {
     }
 
     pub(crate) fn advance_leave(&mut self, now: Now) {
-        let Some(leave) = &mut self.leaving else { return };
+        let Some(leave) = &mut self.commands.leave else { return };
         if now.at < leave.look_at {
             return;
         }
         leave.look_at = now.at + LOOK_EVERY;
         let (command, until, goodbye) = (leave.command, leave.until, leave.goodbye);
         match goodbye {
-            Some(at) if now.at >= at || !self.writes.busy() => self.go(command),
+            Some(at) if now.at >= at || !self.records.busy() => self.go(command),
             Some(_) => {}
-            None if self.tasks.slots.is_empty() && self.tasks.stopping.is_empty() => {
+            None if self.tasks.slots().is_empty() && self.tasks.stopping().is_empty() => {
                 self.say_goodbye(now);
             }
             None if now.at >= until => self.stay(command, now),
@@ -146,15 +147,15 @@ impl Node {
 
     fn say_goodbye(&mut self, now: Now) {
         if let Some(record) = self.write_admission(self.me, Admission::Left, now) {
-            self.writes.push(Batch { records: vec![record], origin: Origin::Own });
+            self.records.push(Batch { records: vec![record], origin: Origin::Own });
         }
-        if let Some(leave) = &mut self.leaving {
+        if let Some(leave) = &mut self.commands.leave {
             leave.goodbye = Some(now.at + LOOK_EVERY * 10);
         }
     }
 
     fn go(&mut self, command: CommandId) {
-        for peer in self.connected.clone() {
+        for peer in self.peers.connected().clone() {
             self.send(peer, Message::Leaving);
         }
         let reply = Reply::Done { warnings: Vec::new() };
@@ -163,8 +164,9 @@ impl Node {
     }
 
     fn stay(&mut self, command: CommandId, now: Now) {
-        self.leaving = None;
-        let left = self.tasks.slots.len();
+        self.peers.set_leaving(false);
+        self.commands.leave = None;
+        let left = self.tasks.slots().len();
         let text = format!(
             "{left} replicas could not be handed over within {}: this node stays and goes on running them; `shoal service ps` says why no other node takes them",
             self.settings.leave_timeout
@@ -172,15 +174,6 @@ impl Node {
         let error = CommandError::new(Refused::NotStored, text);
         self.out.push(Effect::Reply { id: command, result: Err(error) });
         self.publish_health(now);
-        self.look_at_all();
-    }
-
-    /// The asking is over: say so, and take up what is this node's.
-    pub(crate) fn on_settled(&mut self, now: Now) {
-        self.doubt_records(now);
-        self.publish_profile(now);
-        self.publish_health(now);
-        self.ensure_admitted(now);
         self.look_at_all();
     }
 }

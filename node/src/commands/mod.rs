@@ -7,13 +7,13 @@ pub(crate) mod leave;
 pub(crate) mod networks;
 pub(crate) mod volumes;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use membership::id::{NodeId, ServiceId};
 use membership::member::MemberState;
 use membership::record::{Key, Kind, Record};
-use membership::time::Now;
+use membership::time::{Instant, Now};
 use rand::RngExt;
 use serde_json::Value;
 
@@ -21,9 +21,9 @@ use crate::desired::rollout::{Rollout, Taken};
 use crate::desired::services::{BODY_VERSION, JobBody, ScaleBody, Service, ServiceBody};
 use crate::desired::tenures::{Aside, Tenure};
 use crate::io::command::{Command, CommandError, Outcome, Refused, Reply, done, refused};
-use crate::io::{CommandId, Effect};
+use crate::io::{CommandId, Effect, Entry, Notice};
 use crate::node::Node;
-use crate::records::queue::{Batch, MAX_WAITING_COMMANDS, Origin};
+use crate::records::queue::{Batch, Origin};
 use crate::spec::files::AssetKind;
 use crate::spec::networks::Chosen;
 use crate::spec::registry_auth::{AuthChange, RegistryAuth};
@@ -31,20 +31,44 @@ use crate::spec::{Mode, ServiceSpec, scale, with_replicas};
 use crate::tasks::placeholders::check_templates;
 use crate::view::members::{Admission, NodeSettings};
 
+/// Commands that may wait for their turn. When full, further ones are refused as busy.
+const MAX_WAITING_COMMANDS: usize = 1024;
+
+#[derive(Debug, Default)]
+pub(crate) struct Commands {
+    waiting: VecDeque<(CommandId, Command)>,
+    leave: Option<leave::Leave>,
+    /// Whom the driver was told to let in.
+    entry: Option<Entry>,
+}
+
+impl Commands {
+    pub(crate) fn next_wake(&self) -> Option<Instant> {
+        self.leave.as_ref().map(|leave| leave.look_at)
+    }
+}
+
 impl Node {
     /// Commands wait for their turn: each is checked against the outcome of the one before.
     pub(crate) fn on_command(&mut self, id: CommandId, command: Command) {
-        if self.writes.waiting.len() >= MAX_WAITING_COMMANDS {
+        if self.commands.waiting.len() >= MAX_WAITING_COMMANDS {
             let text = format!(
                 "{MAX_WAITING_COMMANDS} commands are waiting already: nothing was changed; try again in a moment"
             );
             self.out.push(Effect::Reply { id, result: Err(refused(Refused::Busy, text)) });
             return;
         }
-        self.writes.waiting.push_back((id, command));
+        self.commands.waiting.push_back((id, command));
     }
 
-    pub(crate) fn execute(&mut self, id: CommandId, command: Command, now: Now) {
+    /// False if no command waits.
+    pub(crate) fn execute_next(&mut self, now: Now) -> bool {
+        let Some((id, command)) = self.commands.waiting.pop_front() else { return false };
+        self.execute(id, command, now);
+        true
+    }
+
+    fn execute(&mut self, id: CommandId, command: Command, now: Now) {
         if command == Command::Leave {
             self.begin_leave(id, now);
             return;
@@ -56,12 +80,12 @@ impl Node {
                 // What it leaves as it is may not be on a second disk yet: that is confirmed with the rest before it is acknowledged.
                 let changed: BTreeSet<Key> = records.iter().map(|record| record.key).collect();
                 let standing = subject.into_iter().filter(|key| !changed.contains(key));
-                records.extend(standing.filter_map(|key| self.view.registers.get(&key)).cloned());
+                records.extend(standing.filter_map(|key| self.view.registers().get(&key)).cloned());
                 if records.is_empty() {
                     self.out.push(Effect::Reply { id, result: Ok(reply) });
                     return;
                 }
-                self.writes.push(Batch { records, origin: Origin::Command { id, reply } });
+                self.records.push(Batch { records, origin: Origin::Command { id, reply } });
             }
         }
     }
@@ -112,7 +136,7 @@ impl Node {
     fn service_at(&self, id: ServiceId, version: u64) -> Result<Service, CommandError> {
         let service = self
             .view
-            .services
+            .services()
             .get(id)
             .ok_or_else(|| refused(Refused::NotFound, format!("service {id} not found")))?;
         if service.version() != version {
@@ -128,14 +152,10 @@ impl Node {
         Ok(parsed)
     }
 
-    pub(crate) fn body<T: serde::Serialize>(value: &T) -> Result<Option<Vec<u8>>, CommandError> {
-        serde_json::to_vec(value).map(Some).map_err(|e| refused(Refused::Invalid, e.to_string()))
-    }
-
     fn create_service(&mut self, spec: Value, auth: Option<RegistryAuth>, now: Now) -> Outcome {
         let mut parsed = Self::parse(&spec)?;
-        self.view.assets.check(&spec)?;
-        if let Some(other) = self.view.services.named(&parsed.name) {
+        self.view.assets().check(&spec)?;
+        if let Some(other) = self.view.services().named(&parsed.name) {
             let text = format!(
                 "name conflicts with an existing object: service {} already exists ({})",
                 parsed.name, other.id
@@ -152,8 +172,7 @@ impl Node {
         warnings.extend(warning);
         parsed.replicas =
             parsed.scale.map_or(parsed.replicas, |range| range.within(parsed.replicas));
-        let wall = self.wall(now);
-        let created = self.clock.tick(wall);
+        let created = self.stamp(now);
         let body = ServiceBody {
             v: BODY_VERSION,
             created_ms: created.ms,
@@ -186,7 +205,7 @@ impl Node {
         now: Now,
     ) -> Outcome {
         let mut parsed = Self::parse(&spec)?;
-        self.view.assets.check(&spec)?;
+        self.view.assets().check(&spec)?;
         if parsed.name != service.name() {
             return Err(refused(Refused::NotSupported, "renaming services is not supported"));
         }
@@ -270,8 +289,7 @@ impl Node {
     /// An update that changes nothing is taken all the same: clients look at the version to see that it was. As in Swarm
     /// it ends what was said of the last rollout, and one that had paused begins anew.
     fn draft_taken(&mut self, service: &Service, now: Now) -> Result<Option<Record>, CommandError> {
-        let wall = self.wall(now);
-        let taken = Some(self.clock.tick_after(service.stamp, wall));
+        let taken = Some(self.stamp_after(service.stamp, now));
         let body = match &service.rollout {
             Some(running) if running.is_running() => {
                 Self::body(&Rollout { taken, ..running.clone() })?
@@ -292,7 +310,7 @@ impl Node {
             return Err(refused(Refused::Invalid, text));
         };
         let mut parsed = Self::parse(&previous)?;
-        self.view.assets.check(&previous)?;
+        self.view.assets().check(&previous)?;
         let chosen = self.choose_for(service.id, &mut parsed, &service.body.chosen)?;
         follow_on(&mut parsed, service.spec.as_ref().ok(), &previous);
         let body = ServiceBody {
@@ -323,26 +341,14 @@ impl Node {
         Ok(records)
     }
 
-    /// The steward's own rollback after too many failures.
-    pub(crate) fn write_rollback(
-        &mut self,
-        service: &Service,
-        reason: &str,
-        now: Now,
-    ) -> Result<(), CommandError> {
-        let records = self.rollback_records(service, reason, now)?;
-        self.writes.push(Batch { records, origin: Origin::Own });
-        Ok(())
-    }
-
     fn remove_service(&mut self, id: ServiceId, now: Now) -> Outcome {
-        if self.view.services.get(id).is_none() {
+        if self.view.services().get(id).is_none() {
             return Err(refused(Refused::NotFound, format!("service {id} not found")));
         }
         let mut records = Vec::new();
         for kind in [Kind::Service, Kind::Scale, Kind::Rollout] {
             let key = Key { kind, id: id.0 };
-            if self.view.registers.get(&key).is_some_and(|r| !r.is_tombstone()) {
+            if self.view.registers().get(&key).is_some_and(|r| !r.is_tombstone()) {
                 records.extend(self.draft(kind, id.0, None, now)?);
             }
         }
@@ -351,11 +357,11 @@ impl Node {
 
     /// Drops a conflict from the list, and those about edits that its loser was built upon.
     fn dismiss_conflict(&mut self, id: u128, now: Now) -> Outcome {
-        if Aside::all(&self.view.registers).any(|(aside, _)| aside == id) {
+        if Aside::all(self.view.registers()).any(|(aside, _)| aside == id) {
             let record = self.draft(Kind::Volume, id, None, now)?;
             return Ok((record.into_iter().collect(), done()));
         }
-        let open = self.view.registers.conflicts();
+        let open = self.view.registers().conflicts();
         let Some(conflict) = open.into_iter().find(|c| c.id.id == id) else {
             let text = "there is no such conflict (any more): `shoal conflicts ls` lists them";
             return Err(refused(Refused::NotFound, text));
@@ -368,7 +374,7 @@ impl Node {
     }
 
     fn update_node(&mut self, id: NodeId, version: u64, spec: &Value, now: Now) -> Outcome {
-        let Some(known) = self.view.members.get(id).filter(|k| k.belongs()) else {
+        let Some(known) = self.view.members().get(id).filter(|k| k.belongs()) else {
             return Err(refused(Refused::NotFound, format!("node {id} not found")));
         };
         if version != crate::view::members::node_version(known) {
@@ -382,7 +388,7 @@ impl Node {
     }
 
     fn remove_node(&mut self, id: NodeId, now: Now) -> Outcome {
-        let Some(known) = self.view.members.get(id) else {
+        let Some(known) = self.view.members().get(id) else {
             return Err(refused(Refused::NotFound, format!("node {id} not found")));
         };
         if id == self.me {
@@ -401,7 +407,7 @@ impl Node {
 
     fn update_cluster(&mut self, version: u64, spec: &Value, now: Now) -> Outcome {
         let key = Key { kind: Kind::Cluster, id: 0 };
-        let present = self.view.registers.get(&key).map_or(0, |r| r.stamp.index());
+        let present = self.view.registers().get(&key).map_or(0, |r| r.stamp.index());
         if version != present {
             return Err(refused(Refused::OutOfSequence, "update out of sequence"));
         }
@@ -412,10 +418,23 @@ impl Node {
     /// The cluster's settings as stored, with their version.
     pub fn cluster_spec(&self) -> (u64, Option<Arc<Value>>) {
         let key = Key { kind: Kind::Cluster, id: 0 };
-        let record = self.view.registers.get(&key);
+        let record = self.view.registers().get(&key);
         let spec =
             record.and_then(|r| r.body.as_deref()).and_then(|b| serde_json::from_slice(b).ok());
         (record.map_or(0, |r| r.stamp.index()), spec.map(Arc::new))
+    }
+
+    /// The steward's own rollback after too many failures.
+    pub(crate) fn roll_back(&mut self, id: ServiceId, reason: &str, now: Now) {
+        let Some(service) = self.view.services().get(id).cloned() else { return };
+        match self.rollback_records(&service, reason, now) {
+            Ok(records) => self.records.push(Batch { records, origin: Origin::Own }),
+            Err(error) => {
+                let text =
+                    format!("service {}: automatic rollback failed: {error}", service.name());
+                self.out.push(Effect::Notice(Notice::Warning { text }));
+            }
+        }
     }
 }
 

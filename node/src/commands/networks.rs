@@ -17,7 +17,6 @@ use crate::desired::subnet::{Cut, LARGEST_PREFIX, SMALLEST_PREFIX};
 use crate::io::command::{CommandError, Refused, Reply};
 use crate::io::command::{Outcome, done, refused};
 use crate::io::network::picture::Subnet;
-use crate::io::{Effect, NetworkChange, Notice};
 use crate::node::Node;
 use crate::slot::Protocol;
 use crate::spec::ServiceSpec;
@@ -34,10 +33,10 @@ impl Node {
         let name = spec.get("Name").and_then(Value::as_str).unwrap_or_default();
         check_name(name).map_err(invalid)?;
         let ingress = spec.get("Ingress").and_then(Value::as_bool).unwrap_or(false);
-        let named = self.view.networks.named(name);
+        let named = self.view.networks().named(name);
         let named =
             named.is_some_and(|known| !(ingress && known.id == crate::desired::networks::INGRESS));
-        if named || self.view.networks.apart().values().any(|apart| apart.name == name) {
+        if named || self.view.networks().apart().values().any(|apart| apart.name == name) {
             return Err(refused(
                 Refused::Conflict,
                 format!("network with name {name} already exists"),
@@ -51,8 +50,7 @@ impl Node {
         }
         let id = NetworkId(self.rng.random());
         if is_apart(&spec) {
-            let wall = self.wall(now);
-            let body = NetworkBody::apart(self.clock.tick(wall), spec);
+            let body = NetworkBody::apart(self.stamp(now), spec);
             let bytes = serde_json::to_vec(&body).map_err(|e| invalid(e.to_string()))?;
             let record = self.draft(Kind::Network, id.0, Some(bytes), now)?;
             return Ok((record.into_iter().collect(), Reply::NetworkCreated { id }));
@@ -61,8 +59,7 @@ impl Node {
             Some(subnet) => self.check_range(subnet, ingress)?,
             None => self.free_range(id)?,
         };
-        let wall = self.wall(now);
-        let created = self.clock.tick(wall);
+        let created = self.stamp(now);
         let encrypted = encryption::decided(encryption::asked(&spec), self.reached_at());
         let body = NetworkBody::new(created, spec, subnet, encrypted);
         let bytes = serde_json::to_vec(&body).map_err(|e| invalid(e.to_string()))?;
@@ -72,7 +69,7 @@ impl Node {
 
     /// The addresses of the members that are known.
     fn reached_at(&self) -> impl Iterator<Item = IpAddr> {
-        let members = self.view.members.iter().filter(|(_, known)| known.belongs());
+        let members = self.view.members().iter().filter(|(_, known)| known.belongs());
         members.filter_map(|(_, known)| Some(known.addr()?.ip()))
     }
 
@@ -85,12 +82,12 @@ impl Node {
     ) -> Result<Option<Record>, CommandError> {
         let recorded = self
             .view
-            .registers
+            .registers()
             .get(&Key { kind: Kind::Network, id: crate::desired::networks::INGRESS.0 });
-        let is_first = spec.is_reached_by_all() && !self.view.attached.is_reached_by_all();
+        let is_first = spec.is_reached_by_all() && !self.view.attached().is_reached_by_all();
         let own = self
             .view
-            .networks
+            .networks()
             .ingress()
             .is_some_and(|one| one.id == crate::desired::networks::INGRESS);
         if !is_first || !own || recorded.is_some() {
@@ -105,9 +102,9 @@ impl Node {
     }
 
     fn free_range(&self, id: NetworkId) -> Result<Subnet, CommandError> {
-        let hosts = self.view.members.iter().filter_map(|(_, known)| Some(known.addr()?.ip()));
+        let hosts = self.view.members().iter().filter_map(|(_, known)| Some(known.addr()?.ip()));
         let pools = self.cluster_spec().1.and_then(|spec| Pools::of_cluster(&spec));
-        self.view.networks.free_range(id, hosts, pools.as_ref()).ok_or_else(|| {
+        self.view.networks().free_range(id, hosts, pools.as_ref()).ok_or_else(|| {
             let ranges = pools.map_or("all ranges from 10.1.0.0/16 to 10.254.0.0/16", |_| {
                 "all ranges of the pools that docker swarm init was given"
             });
@@ -125,14 +122,14 @@ impl Node {
         }
         let replaced =
             |network: &&Network| !(ingress && network.id == crate::desired::networks::INGRESS);
-        if let Some(other) = self.view.networks.overlapping(subnet).filter(replaced) {
+        if let Some(other) = self.view.networks().overlapping(subnet).filter(replaced) {
             let text = format!(
                 "Pool overlaps with other one on this address space: {subnet} with {} of network {}",
                 other.subnet, other.name
             );
             return Err(refused(Refused::Invalid, text));
         }
-        let on_host = self.view.members.iter().find_map(|(_, known)| match known.addr()?.ip() {
+        let on_host = self.view.members().iter().find_map(|(_, known)| match known.addr()?.ip() {
             IpAddr::V4(ip) if subnet.contains(ip) => Some((known.name(), ip)),
             _ => None,
         });
@@ -150,16 +147,16 @@ impl Node {
     fn check_ingress_is_free(&self) -> Result<(), CommandError> {
         if self
             .view
-            .networks
+            .networks()
             .ingress()
             .is_some_and(|network| network.id != crate::desired::networks::INGRESS)
         {
             let text = "ingress network is already present: remove it first";
             return Err(refused(Refused::Conflict, text));
         }
-        match self.view.attached.published.values().next() {
+        match self.view.attached().published.values().next() {
             Some(service) => {
-                let name = self.view.services.get(*service).map(|s| s.name().to_owned());
+                let name = self.view.services().get(*service).map(|s| s.name().to_owned());
                 let text = format!(
                     "the ingress network is in use by service {}, which publishes a port: remove its ports first",
                     name.unwrap_or_default()
@@ -172,10 +169,10 @@ impl Node {
 
     pub(crate) fn remove_network(&mut self, id: NetworkId, now: Now) -> Outcome {
         self.view.refresh_attached();
-        let Some(name) = self.view.networks.name_of(id).map(str::to_owned) else {
+        let Some(name) = self.view.networks().name_of(id).map(str::to_owned) else {
             return Err(refused(Refused::NotFound, format!("network {id} not found")));
         };
-        let on = self.view.attached.on.get(&id).into_iter().flatten().next();
+        let on = self.view.attached().on.get(&id).into_iter().flatten().next();
         if let Some(service) = on {
             let text = format!("network {name} is in use by service {service}");
             return Err(refused(Refused::Invalid, text));
@@ -191,9 +188,10 @@ impl Node {
 
     /// A plain container is about to be attached on this node.
     pub(crate) fn attach_here(&mut self, id: NetworkId, now: Now) -> Outcome {
-        let (network, apart) = (self.view.networks.get(id), self.view.networks.apart().get(&id));
+        let (network, apart) =
+            (self.view.networks().get(id), self.view.networks().apart().get(&id));
         let spec = network.map(|network| &network.spec).or(apart.map(|apart| &apart.spec));
-        let (Some(spec), Some(name)) = (spec, self.view.networks.name_of(id)) else {
+        let (Some(spec), Some(name)) = (spec, self.view.networks().name_of(id)) else {
             return Err(refused(Refused::NotFound, format!("network {id} not found")));
         };
         if let Some(why) = network.and_then(|network| network.unusable.as_ref()) {
@@ -220,17 +218,17 @@ impl Node {
     ) -> Result<Chosen, CommandError> {
         self.view.refresh_attached();
         let mut addresses = BTreeMap::new();
-        let apart = self.view.networks.apart();
+        let apart = self.view.networks().apart();
         for attachment in spec.networks.iter().filter(|one| !apart.contains_key(&one.network)) {
-            let network = self.view.networks.get(attachment.network).ok_or_else(|| {
+            let network = self.view.networks().get(attachment.network).ok_or_else(|| {
                 refused(Refused::NotFound, format!("network {} not found", attachment.network))
             })?;
             if let Some(why) = &network.unusable {
                 return Err(refused(Refused::Invalid, why.clone()));
             }
-            let held = self.view.attached.address(network.id, id);
+            let held = self.view.attached().address(network.id, id);
             let chosen = before.address(network.id).or(held);
-            let chosen = chosen.or_else(|| self.view.attached.free_address(network, id));
+            let chosen = chosen.or_else(|| self.view.attached().free_address(network, id));
             if let Some(address) = chosen.filter(|_| !spec.dnsrr) {
                 addresses.insert(network.id.to_string(), address);
             }
@@ -238,7 +236,7 @@ impl Node {
         let mut chosen = Chosen { addresses, ports: before.ports.clone() };
         chosen.fill(&mut spec.ingress_ports);
         self.check_ports(id, spec)?;
-        let others = self.view.attached.published.iter().filter(|(_, service)| **service != id);
+        let others = self.view.attached().published.iter().filter(|(_, service)| **service != id);
         let taken: BTreeSet<(Protocol, u16)> = others.map(|(port, _)| *port).collect();
         chosen
             .choose(&mut spec.ingress_ports, taken)
@@ -248,7 +246,7 @@ impl Node {
 
     /// Ports in Swarm's words.
     fn check_ports(&self, id: ServiceId, spec: &ServiceSpec) -> Result<(), CommandError> {
-        let others = || self.view.services.iter().filter(|other| other.id != id);
+        let others = || self.view.services().iter().filter(|other| other.id != id);
         for other in others() {
             let Some(theirs) = other.active() else { continue };
             let clash = |ours: &[crate::slot::PortStatus], theirs: &[crate::slot::PortStatus]| {
@@ -273,26 +271,6 @@ impl Node {
             }
         }
         Ok(())
-    }
-
-    /// A network's register changed: says so, and has those planned anew who are on it.
-    pub(crate) fn network_changed(&mut self, key: &Key) {
-        let id = NetworkId(key.id);
-        let before = self.view.networks.name_of(id).map(str::to_owned);
-        self.view.networks.refresh(id, &self.view.registers);
-        self.view.note_removal(*key);
-        self.view.attached_changed = true;
-        let after = self.view.networks.name_of(id).map(str::to_owned);
-        let what = match (&before, &after) {
-            (None, Some(_)) => NetworkChange::Created,
-            (Some(_), None) => NetworkChange::Removed,
-            _ => return,
-        };
-        let name = after.or(before).unwrap_or_default();
-        self.out.push(Effect::Notice(Notice::Network { id, name, what }));
-        let on = self.view.attached.on.get(&id).into_iter().flatten().copied();
-        self.dirty.extend(on);
-        self.even_at = None;
     }
 }
 

@@ -18,7 +18,7 @@ impl Node {
             let text = "a shared volume needs a name: that is what every host knows it by";
             return Err(refused(Refused::Invalid, text));
         }
-        let old = self.view.members.older_than(SINCE_PROTOCOL);
+        let old = self.view.members().older_than(SINCE_PROTOCOL);
         if !old.is_empty() {
             let text = format!(
                 "no volume can be shared while members run an older shoal, which would start tasks with an empty one: upgrade {}. Nothing was created",
@@ -26,7 +26,7 @@ impl Node {
             );
             return Err(refused(Refused::Conflict, text));
         }
-        match volumes::read(&self.view.registers, &name) {
+        match volumes::read(self.view.registers(), &name) {
             Some(there) if there == spec => return Ok((Vec::new(), done())),
             Some(_) => {
                 let text = format!(
@@ -50,7 +50,7 @@ impl Node {
         before: Option<&String>,
     ) -> Result<(Option<String>, Option<String>), CommandError> {
         let Some(follows) = &parsed.follows else { return Ok((before.cloned(), None)) };
-        let old = self.view.members.older_than(SINCE_PROTOCOL);
+        let old = self.view.members().older_than(SINCE_PROTOCOL);
         if !old.is_empty() {
             let text = format!(
                 "the data of volume {} cannot follow while members run an older shoal, which would start its task with an empty one: upgrade {}. Nothing was changed",
@@ -62,7 +62,7 @@ impl Node {
         if before.is_some() || spec["Labels"].get(PARTITION_LABEL).is_some() {
             return Ok((before.cloned(), None));
         }
-        if self.view.members.quorum().1 >= 3 {
+        if self.view.members().quorum().1 >= 3 {
             return Ok((Some("fenced".to_owned()), None));
         }
         let text = format!(
@@ -73,13 +73,13 @@ impl Node {
     }
 
     pub(crate) fn is_shared(&self, volume: &str) -> bool {
-        volumes::read(&self.view.registers, volume).is_some()
+        volumes::read(self.view.registers(), volume).is_some()
     }
 
     pub(crate) fn remove_volume(&mut self, name: &str, now: Now) -> Outcome {
         let key = volumes::key(name);
-        let tenure = Tenure::read(&self.view.registers, name);
-        if volumes::read(&self.view.registers, name).is_none() && tenure.is_none() {
+        let tenure = Tenure::read(self.view.registers(), name);
+        if volumes::read(self.view.registers(), name).is_none() && tenure.is_none() {
             return Err(refused(Refused::NotFound, format!("get {name}: no such volume")));
         }
         let mounts = |service: &&crate::desired::services::Service| {
@@ -87,7 +87,7 @@ impl Node {
                 || service.tenures.values().any(|tenure| tenure.volume == name)
         };
         let users: Vec<&str> =
-            self.view.services.iter().filter(mounts).map(|service| service.name()).collect();
+            self.view.services().iter().filter(mounts).map(|service| service.name()).collect();
         if !users.is_empty() {
             let text = format!("remove {name}: volume is in use by services: {}", users.join(", "));
             return Err(refused(Refused::Conflict, text));
@@ -103,19 +103,8 @@ impl Node {
         Ok((record.into_iter().collect(), done()))
     }
 
-    /// Every service that mounts a volume is read anew: what it mounts may be another one now.
-    pub(crate) fn volumes_changed(&mut self) {
-        self.volumes.stale = true;
-        let mounts = |service: &&crate::desired::services::Service| {
-            volumes::mounted(&service.shown["TaskTemplate"]).next().is_some()
-        };
-        let users: Vec<_> =
-            self.view.services.iter().filter(mounts).map(|service| service.id).collect();
-        users.into_iter().for_each(|id| self.view.service_changed(id));
-    }
-
     /// Volumes that are the same on every host.
     pub fn volumes(&self) -> Vec<VolumeInfo> {
-        volumes::all(&self.view.registers)
+        volumes::all(self.view.registers())
     }
 }

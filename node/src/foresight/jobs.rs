@@ -48,11 +48,12 @@ impl Node {
         let failed: BTreeSet<Slot> = job.ended.failed.slots().collect();
         done.retain(|slot| !failed.contains(slot));
         let was_there = |node: &NodeId| {
-            let admission = self.view.members.get(*node).and_then(|known| known.admission.as_ref());
+            let admission =
+                self.view.members().get(*node).and_then(|known| known.admission.as_ref());
             admission.is_some_and(|admission| admission.since_ms <= job.executed.0)
         };
         let mut due: BTreeSet<Slot> = if spec.mode == Mode::GlobalJob {
-            let members = self.view.members.iter().map(|(id, _)| id);
+            let members = self.view.members().iter().map(|(id, _)| id);
             members.filter(was_there).map(Slot::Node).collect()
         } else {
             job.due.iter().copied().map(Slot::Index).collect()

@@ -145,7 +145,7 @@ impl Node {
     pub fn snapshot(&self) -> Snapshot {
         let members: BTreeMap<NodeId, MemberSnapshot> = self
             .view
-            .members
+            .members()
             .iter()
             .map(|(id, known)| {
                 let counted = id == self.me || known.profile.is_some();
@@ -166,7 +166,7 @@ impl Node {
             me: self.me,
             members,
             services: BTreeMap::new(),
-            lost: self.view.losses.lately(self.timers.last_handled),
+            lost: self.view.losses().lately(self.handled),
             patience: Patience {
                 fence_after: self.settings.fence_after,
                 fence_wait: self.settings.fence_wait,
@@ -180,7 +180,7 @@ impl Node {
         let cluster = snapshot.empty_cluster();
         snapshot.services = self
             .view
-            .services
+            .services()
             .iter()
             .map(|service| (service.id, self.snapshot_service(service, &cluster)))
             .collect();
@@ -215,9 +215,9 @@ impl Node {
             }
             (Ok(_), None) => None,
         };
-        let claims = self.view.claims.slots(service.id).map(|(slot, holders)| {
+        let claims = self.view.claims().slots(service.id).map(|(slot, holders)| {
             let mut all: Vec<(NodeId, &Claim)> = holders.iter().map(|(n, c)| (*n, &**c)).collect();
-            let live = |node: NodeId| self.view.members.holds_claims(node);
+            let live = |node: NodeId| self.view.members().holds_claims(node);
             let index = if let Slot::Index(index) = slot { index } else { 0 };
             let best = all.iter().filter(|(node, _)| live(*node)).max_by_key(|(node, claim)| {
                 strength(claim, *node, race(service.id, index, *node, weight_of(cluster, *node)))
@@ -264,13 +264,13 @@ impl Node {
 
     fn caveats(&self) -> Vec<String> {
         let mut caveats = Vec::new();
-        if self.settling.on() {
+        if self.peers.is_settling() {
             caveats.push("this node has just started and still asks its peers".to_owned());
         }
-        if self.detector.holds_back(self.timers.last_handled) {
+        if self.peers.holds_back(self.handled) {
             caveats.push("this node doubts its own connection".to_owned());
         }
-        for node in self.view.members.unheard(self.me, self.timers.last_handled) {
+        for node in self.view.members().unheard(self.me, self.handled) {
             caveats.push(format!("what {} runs is not known yet", self.node_name(node)));
         }
         caveats

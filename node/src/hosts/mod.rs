@@ -54,7 +54,7 @@ const PREFIX: &str = "shoal-";
 #[derive(Debug, Default)]
 pub(crate) struct Keeping {
     /// When to look again; never where no member can order hosts.
-    pub(crate) wake: Option<Instant>,
+    wake: Option<Instant>,
     /// When members had changed last, when it was found out who keeps.
     seen: Option<Instant>,
     law: Law,
@@ -74,10 +74,16 @@ pub(crate) struct Keeping {
     said: Option<String>,
 }
 
+impl Keeping {
+    pub(crate) fn next_wake(&self) -> Option<Instant> {
+        self.wake
+    }
+}
+
 impl Node {
     /// The member that orders hosts.
     fn keeper(&self) -> Option<NodeId> {
-        let able = self.view.members.iter().filter(|(_, known)| {
+        let able = self.view.members().iter().filter(|(_, known)| {
             let profile = known.profile.as_ref();
             known.belongs()
                 && known.state == MemberState::Alive
@@ -88,12 +94,12 @@ impl Node {
     }
 
     pub(crate) fn advance_hosts(&mut self, now: Now) {
-        let changed = self.keeping.seen != Some(self.view.members_turned);
+        let changed = self.keeping.seen != Some(self.view.members_turned());
         if self.view.is_shared() || !(changed || self.keeping.wake.is_some_and(|at| now.at >= at)) {
             return;
         }
-        self.keeping.seen = Some(self.view.members_turned);
-        let all_know = self.view.members.older_than(SINCE_PROTOCOL).is_empty();
+        self.keeping.seen = Some(self.view.members_turned());
+        let all_know = self.view.members().older_than(SINCE_PROTOCOL).is_empty();
         let keeper = self.keeper().filter(|_| all_know);
         let Some(keeper) = keeper else {
             self.hand_hosts(None);
@@ -102,7 +108,7 @@ impl Node {
                 let profile = known.profile.as_ref();
                 known.belongs() && profile.is_some_and(|p| p.labels.contains_key(LABEL))
             };
-            let any = self.view.members.iter().any(|(_, known)| able(known));
+            let any = self.view.members().iter().any(|(_, known)| able(known));
             self.keeping.wake = any.then(|| now.at + EVERY);
             return;
         };
@@ -112,7 +118,8 @@ impl Node {
             self.keeping.tell_at = now.at + TELL_EVERY;
             self.measure_host();
         }
-        match self.settings.pool.clone().filter(|_| keeper == self.me && !self.settling.on()) {
+        match self.settings.pool.clone().filter(|_| keeper == self.me && !self.peers.is_settling())
+        {
             Some(pool) => self.keep_hosts(&pool, now),
             None => {
                 (self.keeping.law, self.keeping.room) = Default::default();
@@ -129,10 +136,10 @@ impl Node {
     }
 
     fn keep_hosts(&mut self, pool: &Pool, now: Now) {
-        let mut body = Body::read(&self.view.registers);
+        let mut body = Body::read(self.view.registers());
         // The program is told of what is on the disks already, whatever comes next.
         self.hand_hosts(Some(body.lists()).filter(|_| !pool.only_says));
-        if !self.view.members.has_majority() || self.writes.busy() || self.leaving.is_some() {
+        if !self.view.members().has_majority() || self.records.busy() || self.peers.is_leaving() {
             return;
         }
         let before = body.clone();
@@ -154,7 +161,7 @@ impl Node {
             records.extend(self.hosts_record(&body, now));
         }
         if !records.is_empty() {
-            self.writes.push(Batch { records, origin: Origin::Own });
+            self.records.push(Batch { records, origin: Origin::Own });
         }
     }
 
@@ -165,15 +172,15 @@ impl Node {
 
     /// The member with such a name; one that belongs before one that has left.
     fn member_named(&self, name: &str) -> Option<(NodeId, &Known)> {
-        let named = self.view.members.iter().filter(|(_, known)| known.name() == name);
+        let named = self.view.members().iter().filter(|(_, known)| known.name() == name);
         named.max_by_key(|(id, known)| (known.belongs(), known.state == MemberState::Alive, *id))
     }
 
     /// Nothing runs there, or only what has done its work.
     fn is_empty(&self, id: NodeId) -> bool {
-        let mut places = self.view.claims.places_of(id);
+        let mut places = self.view.claims().places_of(id);
         !places.any(|place| {
-            let mut holders = self.view.claims.on(place).iter();
+            let mut holders = self.view.claims().on(place).iter();
             holders.any(|(node, claim)| *node == id && claim.phase != Phase::Complete)
         })
     }
@@ -227,7 +234,7 @@ impl Node {
     /// As `docker node update --availability` does.
     fn set_availability(&mut self, id: NodeId, to: &str, now: Now) -> Option<Record> {
         let key = Key { kind: Kind::NodeSettings, id: id.0 };
-        let body = self.view.registers.get(&key).and_then(|record| record.body.as_deref());
+        let body = self.view.registers().get(&key).and_then(|record| record.body.as_deref());
         let mut spec = body
             .and_then(|body| serde_json::from_slice::<serde_json::Value>(body).ok())
             .filter(serde_json::Value::is_object)
@@ -244,7 +251,7 @@ impl Node {
         let long_down = |known: &Known| {
             known.state == MemberState::Down && now.at.since(known.since) >= GIVEN_UP
         };
-        let belong = self.view.members.iter().filter(|(_, known)| known.belongs());
+        let belong = self.view.members().iter().filter(|(_, known)| known.belongs());
         let here: Vec<(NodeId, &Known)> =
             belong.filter(|(_, known)| !leaves(known) && !long_down(known)).collect();
         let wanted = body.hosts.iter().filter(|(_, entry)| entry.stage == Stage::Wanted);
@@ -267,7 +274,7 @@ impl Node {
             used: (said.len() * 2 > here.len()).then_some((used, whole)),
             calm: all_well
                 && body.hosts.values().all(|entry| entry.stage == Stage::Wanted)
-                && now.at.since(self.view.members_turned) >= QUIET,
+                && now.at.since(self.view.members_turned()) >= QUIET,
         }
     }
 
@@ -320,7 +327,7 @@ impl Node {
                 records
             }
             Want::Fewer { host, why } => {
-                let Some(known) = self.view.members.get(host) else { return Vec::new() };
+                let Some(known) = self.view.members().get(host) else { return Vec::new() };
                 body.set(&known.name(), Stage::Leaving, why, now.wall);
                 self.set_availability(host, "drain", now).into_iter().collect()
             }
@@ -349,7 +356,7 @@ impl Node {
 
     /// Asks what the replicas here use.
     fn measure_host(&mut self) {
-        let runs = self.tasks.slots.values().filter_map(|held| held.run.as_ref());
+        let runs = self.tasks.slots().values().filter_map(|held| held.run.as_ref());
         let ready = runs.filter(|run| run.is_ready());
         let task = |run: &crate::tasks::own_slot::Run| {
             (run.id(), run.status.container.clone(), run.status.pid)
@@ -383,7 +390,7 @@ impl Node {
 
     /// What came of a call of the operator's program.
     pub(crate) fn hosts_called(&mut self, called: Called, now: Now) -> Outcome {
-        let mut body = Body::read(&self.view.registers);
+        let mut body = Body::read(self.view.registers());
         if called.trouble.is_none() {
             self.keeping.called = called.lists;
         }
@@ -396,7 +403,7 @@ impl Node {
 
     /// Every node tells of what has changed, for its own readers.
     pub(crate) fn hosts_changed(&mut self) {
-        let (before, after) = (&self.keeping.told, Body::read(&self.view.registers));
+        let (before, after) = (&self.keeping.told, Body::read(self.view.registers()));
         let mut notices = Vec::new();
         for (name, entry) in &after.hosts {
             let old = before.hosts.get(name).map(|entry| entry.stage);
@@ -420,9 +427,9 @@ impl Node {
 
     /// How it stands with ordering hosts, for operators.
     pub fn ordered_hosts(&self) -> HostsInfo {
-        let body = Body::read(&self.view.registers);
+        let body = Body::read(self.view.registers());
         let keeper = self.keeper();
-        let known = keeper.and_then(|id| self.view.members.get(id));
+        let known = keeper.and_then(|id| self.view.members().get(id));
         let label = known.and_then(|known| known.profile.as_ref()?.labels.get(LABEL).cloned());
         let view = |(name, entry): (&String, &stored::Entry)| OrderedInfo {
             name: name.clone(),

@@ -83,11 +83,11 @@ pub struct Giver {
 impl Node {
     /// The members that can be asked for images now.
     pub fn givers(&self) -> Vec<Giver> {
-        let members = self.view.members.iter();
+        let members = self.view.members().iter();
         members
             .filter(|(id, known)| {
                 let engine = known.profile.as_ref().is_some_and(|p| p.runtime == "docker");
-                *id != self.me() && engine && known.belongs() && known.state.holds_claims()
+                *id != self.me && engine && known.belongs() && known.state.holds_claims()
             })
             .map(|(id, known)| Giver { id, name: known.name() })
             .collect()
@@ -95,7 +95,7 @@ impl Node {
 
     /// What services run, and what they would run if they were rolled back.
     pub fn needed_images(&self) -> BTreeSet<Content> {
-        let services = self.view.services.iter();
+        let services = self.view.services().iter();
         let specs = services.flat_map(|service| {
             std::iter::once(&*service.shown).chain(service.body.previous.as_ref())
         });

@@ -23,26 +23,26 @@ pub(crate) enum Trouble {
 
 impl Node {
     pub(crate) fn handout(&self) -> Handout {
-        if !self.profile.has_networks() {
+        if !self.peers.profile().has_networks() {
             let why = "this node runs plain processes (the process runtime), which cannot be on networks of the cluster or publish ports on every node: run the service on nodes with Docker, or leave networks and ports out";
             return Handout { none: Some(why.to_owned()), ..Handout::default() };
         }
         // Tasks keep their addresses when their service has left its last network, until they are replaced: what is ordered
         // again may have been made with them at the first order.
-        if self.view.attached.is_empty() && self.networking.taken.is_empty() {
+        if self.view.attached().is_empty() && self.networking.taken.is_empty() {
             return Handout::default();
         }
-        let ids = self.view.networks.iter().map(|network| network.id);
+        let ids = self.view.networks().iter().map(|network| network.id);
         Handout {
             pools: ids.map(|id| (id, self.pool(id))).collect(),
-            ingress: self.view.networks.ingress().map(|network| network.id),
+            ingress: self.view.networks().ingress().map(|network| network.id),
             apart: self.apart_networks(),
             none: None,
         }
     }
 
     fn apart_networks(&self) -> BTreeMap<NetworkId, ApartNetwork> {
-        let all = self.view.networks.apart().values();
+        let all = self.view.networks().apart().values();
         let ordered = |apart: &Apart| ApartNetwork {
             id: apart.id,
             name: apart.name.clone(),
@@ -53,7 +53,7 @@ impl Node {
 
     fn pool(&self, id: NetworkId) -> Result<Pool, String> {
         let network =
-            self.view.networks.get(id).ok_or_else(|| format!("network {id} not found"))?;
+            self.view.networks().get(id).ok_or_else(|| format!("network {id} not found"))?;
         if let Some(why) = &network.unusable {
             return Err(why.clone());
         }
@@ -74,7 +74,7 @@ impl Node {
 
     /// Whether a network that a task is to be on has no address left for this node, and no block that it could take.
     pub(crate) fn has_no_address_for(&self, recipe: &Recipe) -> bool {
-        let ingress = self.view.networks.ingress().filter(|_| recipe.published);
+        let ingress = self.view.networks().ingress().filter(|_| recipe.published);
         let wanted = recipe.networks.iter().copied().chain(ingress.map(|network| network.id));
         let mut full = wanted.filter(|id| self.networking.without.contains_key(id));
         full.any(|id| self.pool(id).map_or(true, |pool| pool.free.is_empty()))
@@ -82,10 +82,10 @@ impl Node {
 
     /// The address of another live node on the network: the next one in the order of ids, so that not all ask one.
     fn other_gateway(&self, id: NetworkId) -> Option<Ipv4Addr> {
-        let cut = self.view.networks.get(id)?.cut;
-        let said = self.view.blocks.get(&id)?;
+        let cut = self.view.networks().get(id)?.cut;
+        let said = self.view.blocks().get(&id)?;
         let live = |node: &membership::id::NodeId| {
-            *node != self.me && self.view.members.holds_claims(*node)
+            *node != self.me && self.view.members().holds_claims(*node)
         };
         let after = said.range((std::ops::Bound::Excluded(self.me), std::ops::Bound::Unbounded));
         let next = after.chain(said.range(..self.me)).find(|(node, _)| live(node));
@@ -96,7 +96,7 @@ impl Node {
     /// Whether a task may keep the addresses that it has.
     pub(crate) fn trouble(&self, addresses: &[(NetworkId, Ipv4Addr)]) -> Option<Trouble> {
         let one = |(id, address): &(NetworkId, Ipv4Addr)| {
-            let network = self.view.networks.get(*id)?;
+            let network = self.view.networks().get(*id)?;
             if self.networking.remade.contains(id) {
                 return Some(Trouble::Remade);
             }

@@ -52,7 +52,7 @@ impl Node {
         let here = self.networking.here.keys();
         let networks: BTreeMap<NetworkId, Network> =
             here.filter_map(|id| Some((*id, self.pictured(*id)?))).collect();
-        let ingress = self.view.networks.ingress().map(|network| network.id);
+        let ingress = self.view.networks().ingress().map(|network| network.id);
         let ingress = ingress.filter(|id| networks.contains_key(id));
         Picture {
             ingress: ingress.map(|id| self.pictured_ports(id)).unwrap_or_default(),
@@ -63,12 +63,12 @@ impl Node {
     }
 
     fn pictured(&self, id: NetworkId) -> Option<Network> {
-        let network = self.view.networks.get(id)?;
+        let network = self.view.networks().get(id)?;
         let engine = self.engine_network(id)?;
         let is_ingress = network.flag("Ingress");
-        let on = self.view.attached.on.get(&id).filter(|_| !is_ingress);
+        let on = self.view.attached().on.get(&id).filter(|_| !is_ingress);
         let services = on.into_iter().flatten().filter_map(|service| {
-            let service = self.view.services.get(*service)?;
+            let service = self.view.services().get(*service)?;
             Some((service.id, self.pictured_service(id, service)?))
         });
         Some(Network {
@@ -88,15 +88,15 @@ impl Node {
     }
 
     fn pictured_peers(&self, id: NetworkId) -> BTreeMap<NodeId, Peer> {
-        let Some(network) = self.view.networks.get(id) else { return BTreeMap::new() };
-        let said = self.view.blocks.get(&id).into_iter().flatten();
+        let Some(network) = self.view.networks().get(id) else { return BTreeMap::new() };
+        let said = self.view.blocks().get(&id).into_iter().flatten();
         said.filter(|(node, _)| **node != self.me)
             .filter_map(|(node, blocks)| {
-                let known = self.view.members.get(*node).filter(|known| known.belongs())?;
+                let known = self.view.members().get(*node).filter(|known| known.belongs())?;
                 let address: IpAddr = known.addr()?.ip();
                 let first = blocks.first().filter(|block| block.since.is_some());
                 let gateway = first.and_then(|block| network.cut.gateway(block.index));
-                let wireguard = self.view.wireguards.get(node).copied();
+                let wireguard = self.view.wireguards().get(node).copied();
                 Some((*node, Peer { address, gateway, wireguard }))
             })
             .collect()
@@ -108,7 +108,7 @@ impl Node {
         Some(Attached {
             name: service.name().to_owned(),
             aliases: attachment.aliases.clone(),
-            address: self.view.attached.address(id, service.id),
+            address: self.view.attached().address(id, service.id),
             backends: self.backends(id, service),
             prefer_local: spec.prefer_local,
             resolvers: spec.resolvers.clone(),
@@ -116,10 +116,10 @@ impl Node {
     }
 
     fn pictured_ports(&self, ingress: NetworkId) -> Vec<Ingress> {
-        let published = self.view.attached.published.iter();
+        let published = self.view.attached().published.iter();
         published
             .filter_map(|((protocol, published), id)| {
-                let service = self.view.services.get(*id)?;
+                let service = self.view.services().get(*id)?;
                 let spec = service.active()?;
                 let port = spec
                     .ingress_ports
@@ -169,7 +169,7 @@ impl Node {
         if !text.contains("{{") {
             return (!text.is_empty()).then(|| text.to_owned());
         }
-        let profile = self.view.members.get(node)?.profile.as_ref()?;
+        let profile = self.view.members().get(node)?.profile.as_ref()?;
         let starter = Starter {
             cluster: self.cluster_id,
             node,
@@ -186,7 +186,7 @@ impl Node {
     /// What a member says that it runs may be taken for running.
     pub(crate) fn may_serve(&self, node: NodeId) -> bool {
         node == self.me
-            || self.view.members.get(node).is_some_and(|known| {
+            || self.view.members().get(node).is_some_and(|known| {
                 known.belongs() && !matches!(known.state, MemberState::Down | MemberState::Left)
             })
     }
@@ -197,7 +197,7 @@ impl Node {
         service: ServiceId,
     ) -> impl Iterator<Item = (NodeId, &Endpoint)> {
         let all = (service, NodeId(0), 0)..=(service, NodeId(u128::MAX), u16::MAX);
-        let parts = self.view.endpoints.range(all);
+        let parts = self.view.endpoints().range(all);
         parts.flat_map(|((_, node, _), endpoints)| endpoints.iter().map(move |e| (*node, e)))
     }
 }

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use membership::fact::{FactKey, SignedFact};
+use membership::fact::FactKey;
 use membership::id::{NetworkId, NodeId};
 use membership::time::{Instant, Millis, Now};
 use membership::wire;
@@ -42,11 +42,11 @@ const ASK_RARELY: Millis = Millis(60_000);
 #[derive(Debug, Default)]
 pub(crate) struct Networking {
     /// This node's blocks; the first of each network has its own address in it.
-    pub here: BTreeMap<NetworkId, Vec<Mine>>,
+    pub(super) here: BTreeMap<NetworkId, Vec<Mine>>,
     /// Networks that somebody is about to attach a plain container to, and until when that is waited for.
     announced: BTreeMap<NetworkId, Instant>,
     /// What the engine has, as it last said; `None` before it did.
-    pub found: Option<BTreeMap<NetworkId, FoundNetwork>>,
+    pub(super) found: Option<BTreeMap<NetworkId, FoundNetwork>>,
     /// The engine is being asked.
     asking: bool,
     ask_at: Instant,
@@ -56,23 +56,29 @@ pub(crate) struct Networking {
     leftover: BTreeSet<NetworkId>,
     patience: Millis,
     /// Its engine's network was made for a block that this node had to let go of: it is taken down first.
-    pub remade: BTreeSet<NetworkId>,
+    pub(super) remade: BTreeSet<NetworkId>,
     /// Blocks that this process let go of and that tasks which are about to be replaced still have addresses of.
     lost: BTreeSet<(NetworkId, u32)>,
     /// What it could not do then.
     failed: Vec<String>,
     /// Why a network has no block here.
-    pub without: BTreeMap<NetworkId, String>,
+    pub(super) without: BTreeMap<NetworkId, String>,
     /// Addresses of tasks, as of the last look, and those that were given back since, until when.
-    pub taken: BTreeSet<(NetworkId, Ipv4Addr)>,
-    pub cooling: BTreeMap<(NetworkId, Ipv4Addr), Instant>,
+    pub(super) taken: BTreeSet<(NetworkId, Ipv4Addr)>,
+    pub(super) cooling: BTreeMap<(NetworkId, Ipv4Addr), Instant>,
     /// When something is due by time alone.
-    pub wake: Option<Instant>,
-    pub stale: bool,
+    pub(super) wake: Option<Instant>,
+    pub(super) stale: bool,
     /// Containers that no service started, as the engine last said.
-    pub plain: Vec<PlainContainer>,
-    pub picture: Arc<Picture>,
-    pub drawn: Instant,
+    pub(super) plain: Vec<PlainContainer>,
+    pub(super) picture: Arc<Picture>,
+    pub(super) drawn: Instant,
+}
+
+impl Networking {
+    pub(crate) fn next_wake(&self) -> Option<Instant> {
+        self.wake
+    }
 }
 
 impl Node {
@@ -82,10 +88,10 @@ impl Node {
         // the last container on one may go after its service and the network itself were removed.
         let left = self.networking.found.as_ref().is_none_or(|found| !found.is_empty());
         // A runtime without networks takes no part in them.
-        self.profile.has_networks()
+        self.peers.profile().has_networks()
             && (left
-                || !self.view.attached.is_empty()
-                || self.view.networks.iter().nth(1).is_some()
+                || !self.view.attached().is_empty()
+                || self.view.networks().iter().nth(1).is_some()
                 || !self.networking.here.is_empty())
     }
 
@@ -98,7 +104,7 @@ impl Node {
             return;
         }
         let due = self.networking.wake.is_some_and(|at| at <= now.at);
-        let news = std::mem::take(&mut self.view.network_news);
+        let news = self.view.take_network_news();
         if !due && !news && !self.networking.stale && !self.tasks.is_touched() {
             return;
         }
@@ -109,7 +115,7 @@ impl Node {
             self.ask_engine(None, now.at);
             return;
         }
-        if self.settling.on() {
+        if self.peers.is_settling() {
             return;
         }
         let needed = self.needed_networks(now.at);
@@ -128,18 +134,18 @@ impl Node {
         self.networking.announced.retain(|_, until| *until > at);
         let mut needed: BTreeSet<NetworkId> = self.networking.announced.keys().copied().collect();
         self.wake_at(self.networking.announced.values().copied().min());
-        if self.view.attached.is_reached_by_all() {
-            needed.extend(self.view.networks.ingress().map(|network| network.id));
+        if self.view.attached().is_reached_by_all() {
+            needed.extend(self.view.networks().ingress().map(|network| network.id));
         }
-        for (place, held) in self.tasks.slots.iter() {
-            let service = self.view.services.get(place.service);
+        for (place, held) in self.tasks.slots().iter() {
+            let service = self.view.services().get(place.service);
             let spec = service.and_then(|service| service.active());
             needed.extend(spec.iter().flat_map(|spec| &spec.networks).map(|a| a.network));
             needed.extend(held.runs().flat_map(|run| &run.addresses).map(|(id, _)| *id));
         }
-        let leaving = self.tasks.stopping.values().flat_map(|leaving| &leaving.addresses);
+        let leaving = self.tasks.stopping().values().flat_map(|leaving| &leaving.addresses);
         needed.extend(leaving.map(|(id, _)| *id));
-        needed.retain(|id| self.view.networks.get(*id).is_some_and(|n| n.unusable.is_none()));
+        needed.retain(|id| self.view.networks().get(*id).is_some_and(|n| n.unusable.is_none()));
         needed
     }
 
@@ -162,7 +168,7 @@ impl Node {
 
     /// Chooses, settles and gives up blocks of one network.
     fn see_to_blocks(&mut self, id: NetworkId, now: Now) {
-        let Some(network) = self.view.networks.get(id).cloned() else { return };
+        let Some(network) = self.view.networks().get(id).cloned() else { return };
         let mut mine = self.networking.here.get(&id).cloned().unwrap_or_default();
         let before = mine.clone();
         if mine.is_empty() {
@@ -210,9 +216,9 @@ impl Node {
     }
 
     fn look_at_users_of(&mut self, network: NetworkId) {
-        let on = self.view.attached.on.get(&network);
+        let on = self.view.attached().on.get(&network);
         let on = on.into_iter().flatten().filter(|service| self.tasks.holds(**service));
-        self.dirty.extend(on.copied());
+        self.agenda.now(on.copied());
     }
 
     /// The block that the engine's network was made for by an earlier process.
@@ -301,7 +307,7 @@ impl Node {
     fn choose_block(&self, network: &Network, mine: &[Mine]) -> Option<u32> {
         let members: BTreeSet<NodeId> = self
             .view
-            .members
+            .members()
             .iter()
             .filter(|(id, known)| known.belongs() || *id == self.me)
             .map(|(id, _)| id)
@@ -311,13 +317,13 @@ impl Node {
     }
 
     fn blocks_of_others(&self, network: NetworkId) -> Vec<Theirs<'_>> {
-        let said = self.view.blocks.get(&network).into_iter().flatten();
+        let said = self.view.blocks().get(&network).into_iter().flatten();
         said.filter(|(node, _)| **node != self.me)
-            .filter(|(node, _)| self.view.members.get(**node).is_some_and(|k| k.belongs()))
+            .filter(|(node, _)| self.view.members().get(**node).is_some_and(|k| k.belongs()))
             .map(|(node, blocks)| Theirs {
                 node: *node,
                 blocks,
-                alive: self.view.members.holds_claims(*node),
+                alive: self.view.members().holds_claims(*node),
             })
             .collect()
     }
@@ -326,14 +332,14 @@ impl Node {
         let blocks: Vec<Block> =
             self.networking.here.get(&id).into_iter().flatten().map(Mine::shown).collect();
         let value = if blocks.is_empty() { None } else { wire::encode(&Blocks { blocks }).ok() };
-        let fact = self.facts.publish(FactKey::Blocks { network: id }, value);
-        self.spread_facts(fact.into_iter().collect::<Vec<SignedFact>>());
+        self.publish_bytes(FactKey::Blocks { network: id }, value);
     }
 
     /// What tasks have, and since when they do not any more.
     fn note_addresses(&mut self, at: Instant) {
-        let held = self.tasks.slots.values().flat_map(OwnSlot::runs).flat_map(|run| &run.addresses);
-        let leaving = self.tasks.stopping.values().flat_map(|leaving| &leaving.addresses);
+        let held =
+            self.tasks.slots().values().flat_map(OwnSlot::runs).flat_map(|run| &run.addresses);
+        let leaving = self.tasks.stopping().values().flat_map(|leaving| &leaving.addresses);
         let taken: BTreeSet<(NetworkId, Ipv4Addr)> = held.chain(leaving).copied().collect();
         let networking = &mut self.networking;
         let cooling = networking.cooling.len();
@@ -352,7 +358,7 @@ impl Node {
 
     /// As the engine is to have it; `None` until its block is settled.
     pub(crate) fn engine_network(&self, id: NetworkId) -> Option<EngineNetwork> {
-        let network = self.view.networks.get(id)?;
+        let network = self.view.networks().get(id)?;
         let first = self.networking.here.get(&id)?.first().filter(|block| block.is_settled())?;
         Some(EngineNetwork {
             id,
@@ -400,7 +406,7 @@ impl Node {
     }
 
     fn ask_engine(&mut self, wanted: Option<Vec<EngineNetwork>>, at: Instant) {
-        if self.networking.asking || !self.tasks.engine_ok {
+        if self.networking.asking || !self.tasks.engine_ok() {
             return;
         }
         if at < self.networking.ask_at {

@@ -55,8 +55,7 @@ impl Node {
             );
             self.out.push(Effect::Notice(Notice::Warning { text }));
         }
-        let fact = self.facts.publish(FactKey::Containers { network }, value);
-        self.spread_facts(fact.into_iter().collect());
+        self.publish_bytes(FactKey::Containers { network }, value);
     }
 
     /// This host's own on a network.
@@ -81,7 +80,7 @@ impl Node {
         for network in networks.keys().copied() {
             all.extend(self.plain_here(network));
             let said =
-                self.view.containers.range((network, NodeId(0))..=(network, NodeId(u128::MAX)));
+                self.view.containers().range((network, NodeId(0))..=(network, NodeId(u128::MAX)));
             let others = said.filter(|((_, node), _)| *node != self.me && self.may_serve(*node));
             all.extend(others.flat_map(|(_, containers)| containers).map(|one| Plain {
                 network,

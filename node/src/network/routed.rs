@@ -34,8 +34,8 @@ impl Node {
     }
 
     fn routed_services(&self) -> impl Iterator<Item = (&Service, &ServiceSpec)> {
-        let services = self.view.attached.routed.iter();
-        let services = services.filter_map(|id| self.view.services.get(*id));
+        let services = self.view.attached().routed.iter();
+        let services = services.filter_map(|id| self.view.services().get(*id));
         services.filter_map(|service| Some((service, service.active()?)))
     }
 
@@ -84,8 +84,8 @@ impl Node {
         named: &str,
     ) -> Result<Middleware, String> {
         let name = routes::of_labels(named);
-        let defining = self.view.attached.defining.iter().filter(|id| **id != service);
-        let defining = defining.filter_map(|id| self.view.services.get(*id)?.active());
+        let defining = self.view.attached().defining.iter().filter(|id| **id != service);
+        let defining = defining.filter_map(|id| self.view.services().get(*id)?.active());
         let mut others = defining.filter_map(|spec| spec.middlewares.get(name));
         let defined = match (own.get(name), others.next()) {
             (Some(own), _) => own,
@@ -120,7 +120,7 @@ impl Node {
     }
 
     fn requests_are_taken(&self) -> bool {
-        self.view.members.iter().any(|(_, known)| {
+        self.view.members().iter().any(|(_, known)| {
             let profile = known.profile.as_ref();
             known.belongs() && profile.is_some_and(|one| one.labels.contains_key(TAKES))
         })
@@ -139,7 +139,7 @@ impl Node {
         }
         let (_, wrong) = routes::of_spec(spec, first_port(spec));
         let closed = parsed.routes.iter().filter_map(|route| self.closed(service, parsed, route));
-        let before = self.view.services.get(service).and_then(Service::active);
+        let before = self.view.services().get(service).and_then(Service::active);
         let unreached = before.is_some_and(|before| {
             parsed.template == before.template
                 && parsed.is_reached_by_all()

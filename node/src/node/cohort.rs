@@ -18,7 +18,7 @@ use membership::record::Record;
 use membership::time::{Instant, Millis, Now};
 use membership::wire::WireError;
 
-use crate::agenda::Agenda;
+use crate::agenda::Times;
 use crate::io::{Effect, Input};
 use crate::node::{Node, Start};
 use crate::settings::Settings;
@@ -37,7 +37,7 @@ pub struct Cohort {
     view: Box<View>,
     settings: Settings,
     /// When candidates of a service are to be called next.
-    agenda: Agenda,
+    agenda: Times,
 }
 
 /// Who has to look at what.
@@ -47,7 +47,7 @@ impl Cohort {
     /// Nodes that have these records on their disks and have heard nothing yet.
     pub fn new(cell: CellId, records: Vec<Record>, settings: Settings, now: Now) -> Self {
         let view = View::new(None, cell, records, &settings, now);
-        Self { view: Box::new(view), settings, agenda: Agenda::default() }
+        Self { view: Box::new(view), settings, agenda: Times::default() }
     }
 
     /// All nodes of the cohort hear a verified fact.
@@ -55,7 +55,7 @@ impl Cohort {
     /// # Errors
     /// When its value cannot be read; what its owner said before stands.
     pub fn hear(&mut self, fact: &SignedFact, now: Now) -> Result<(), WireError> {
-        if self.view.facts.keep_if_newer(fact) {
+        if self.view.keep_if_newer(fact) {
             self.view.take_fact(fact, now)?;
         }
         Ok(())
@@ -63,7 +63,7 @@ impl Cohort {
 
     /// Brings what follows from the news up to date; says who has to look at what.
     pub fn update(&mut self, now: Now) -> Calls {
-        if self.view.members_moved {
+        if self.view.members_moved() {
             self.view.seat_jury();
         }
         self.view.forget_earlier(now.at);
@@ -71,8 +71,8 @@ impl Cohort {
         self.view.take_look_everywhere();
         self.view.refresh(now.at);
         let mut calls = Calls::new();
-        for place in std::mem::take(&mut self.view.disputes) {
-            for (node, _) in self.view.claims.on(place) {
+        for place in self.view.take_disputes() {
+            for (node, _) in self.view.claims().on(place) {
                 calls.entry(*node).or_default().insert(place.service);
             }
         }
@@ -88,13 +88,13 @@ impl Cohort {
 
     /// When [`Self::update`] wants to be called again even without news.
     pub fn next_call(&self) -> Option<Instant> {
-        let grace = self.view.jury.next_wake();
+        let grace = self.view.jury().next_wake();
         self.agenda.next().into_iter().chain(grace).min()
     }
 
     /// How many members are held for being in this state.
     pub fn members_that_are(&self, state: MemberState) -> impl Iterator<Item = NodeId> {
-        self.view.members.iter().filter(move |(_, known)| known.state == state).map(|(id, _)| id)
+        self.view.members().iter().filter(move |(_, known)| known.state == state).map(|(id, _)| id)
     }
 
     /// Slots that nobody is known to hold, over all services.
@@ -116,7 +116,7 @@ impl Cohort {
 
     /// The open slots of a service with the time at which the first candidate may take each.
     fn turns(&self, id: ServiceId, at: Instant) -> impl Iterator<Item = (Open, Instant)> + '_ {
-        let spec = self.view.services.get(id).and_then(crate::desired::services::Service::active);
+        let spec = self.view.services().get(id).and_then(crate::desired::services::Service::active);
         let standing = self.view.standing(id);
         let open = spec
             .zip(standing)
@@ -178,12 +178,12 @@ impl Node {
 
     /// These services concern this node: it looks at them when it handles its next input.
     pub fn call(&mut self, services: impl IntoIterator<Item = ServiceId>) {
-        self.dirty.extend(services);
+        self.agenda.now(services);
     }
 
     /// How many slots it holds.
     pub fn holds(&self) -> usize {
-        self.tasks.slots.len()
+        self.tasks.slots().len()
     }
 
     fn in_cohort<T>(&mut self, cohort: &mut Cohort, f: impl FnOnce(&mut Self) -> T) -> T {

@@ -92,13 +92,13 @@ impl Clocks {
 impl Node {
     /// The time by which stamps are drawn and judged.
     pub(crate) fn wall(&self, now: Now) -> Wall {
-        self.clocks.wall(now, self.view.members.other_live(self.me))
+        self.peers.clocks.wall(now, self.view.members().other_live(self.me))
     }
 
     /// Sees whether this host's clock was set, and tells the others what it shows now.
     pub(crate) fn notice_clock(&mut self, now: Now) {
-        if self.clocks.look(now) {
-            for peer in self.connected.clone() {
+        if self.peers.clocks.look(now) {
+            for peer in self.peers.connected.clone() {
                 self.tell_time(peer, false, now);
             }
             self.say_ahead(now);
@@ -106,7 +106,7 @@ impl Node {
     }
 
     pub(crate) fn tell_time(&mut self, to: NodeId, asks: bool, now: Now) {
-        let profile = self.view.members.get(to).and_then(|known| known.profile.as_ref());
+        let profile = self.view.members().get(to).and_then(|known| known.profile.as_ref());
         let understands = |profile: &Profile| profile.protocol_version >= SINCE_PROTOCOL;
         if profile.is_some_and(understands) {
             self.send(to, Message::Time { wall: now.wall, asks });
@@ -117,28 +117,28 @@ impl Node {
         if asks {
             self.tell_time(from, false, now);
         }
-        self.clocks.heard(from, wall, now);
+        self.peers.clocks.heard(from, wall, now);
         self.say_ahead(now);
     }
 
     /// Only members have a say in which time it is.
     pub(crate) fn forget_clocks(&mut self) {
-        let members = &self.view.members;
+        let members = self.view.members();
         let belongs =
             |id: NodeId| members.get(id).is_some_and(crate::view::members::Known::belongs);
-        self.clocks.others.retain(|id, _| belongs(*id));
+        self.peers.clocks.others.retain(|id, _| belongs(*id));
     }
 
     fn say_ahead(&mut self, now: Now) {
-        let ahead = self.clocks.ahead(now, self.view.members.other_live(self.me));
-        let texts = match (self.clocks.told, ahead) {
+        let ahead = self.peers.clocks.ahead(now, self.view.members().other_live(self.me));
+        let texts = match (self.peers.clocks.told, ahead) {
             (None, Some(by)) => vec![format!(
                 "this host's clock is {by} ahead of the cluster's median. Changes use the median until you correct the clock: check NTP"
             )],
             (Some(_), None) => Vec::new(),
             _ => return,
         };
-        self.clocks.told = ahead;
+        self.peers.clocks.told = ahead;
         let about = "this host's clock".to_owned();
         self.out.push(Effect::Notice(Notice::Trouble { about, texts }));
     }

@@ -17,7 +17,7 @@ impl Node {
             .tasks
             .places(service)
             .into_iter()
-            .filter_map(|place| self.tasks.slots.get(&place).map(|own| (place.slot, own)));
+            .filter_map(|place| self.tasks.slots().get(&place).map(|own| (place.slot, own)));
         let own = own.flat_map(|(slot, own)| own.runs().map(move |run| (slot, run)));
         let runs = own.filter(|(_, run)| !run.addresses.is_empty()).map(|(slot, run)| Endpoint {
             task: run.id(),
@@ -25,7 +25,7 @@ impl Node {
             phase: if run.is_ready() { EndpointPhase::Ready } else { EndpointPhase::Starting },
             addresses: run.addresses.clone(),
         });
-        let stopping = self.tasks.stopping.values().filter(|l| l.place.service == service);
+        let stopping = self.tasks.stopping().values().filter(|l| l.place.service == service);
         let stopping = stopping.filter(|l| !l.addresses.is_empty()).map(|stopping| Endpoint {
             task: stopping.status.id,
             slot: stopping.place.slot,
@@ -41,14 +41,15 @@ impl Node {
             parts.entry(part_of(endpoint.slot)).or_default().push(endpoint);
         }
         let before: BTreeSet<u16> = self
+            .peers
             .endpoint_parts
             .range((service, 0)..=(service, u16::MAX))
             .map(|((_, part), _)| *part)
             .collect();
         for part in before.into_iter().filter(|part| !parts.contains_key(part)) {
-            self.endpoint_parts.remove(&(service, part));
+            self.peers.endpoint_parts.remove(&(service, part));
             self.take_own_endpoints(service, part, Vec::new());
-            facts.extend(self.facts.publish(FactKey::Endpoints { service, part }, None));
+            facts.extend(self.peers.facts.publish(FactKey::Endpoints { service, part }, None));
         }
         for (part, mut endpoints) in parts {
             let bytes = loop {
@@ -58,10 +59,12 @@ impl Node {
                     Err(_) => drop(endpoints.pop()),
                 }
             };
-            if self.endpoint_parts.get(&(service, part)) != Some(&bytes) {
-                self.endpoint_parts.insert((service, part), bytes.clone());
+            if self.peers.endpoint_parts.get(&(service, part)) != Some(&bytes) {
+                self.peers.endpoint_parts.insert((service, part), bytes.clone());
                 self.take_own_endpoints(service, part, endpoints);
-                facts.extend(self.facts.publish(FactKey::Endpoints { service, part }, Some(bytes)));
+                facts.extend(
+                    self.peers.facts.publish(FactKey::Endpoints { service, part }, Some(bytes)),
+                );
             }
         }
     }

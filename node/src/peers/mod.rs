@@ -4,21 +4,20 @@
 //! is new to them (an epidemic with blind stop on the second hearing). What a push misses, chitchat
 //! (facts) and the comparison of roots (records) bring later.
 
-pub(crate) mod clocks;
-pub(crate) mod endpoints;
-pub(crate) mod impostor;
-pub(crate) mod probing;
-pub(crate) mod publish;
-pub(crate) mod settling;
+mod clocks;
+mod endpoints;
+mod impostor;
+mod probing;
+mod publish;
+mod settling;
+pub(crate) mod state;
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
 
 use membership::fact::{FactKey, SignedFact};
 use membership::id::{Incarnation, NodeId};
 use membership::message::Message;
 use membership::record::Record;
-use membership::registers::Refusal;
 use membership::sync;
 use membership::time::Now;
 use rand::RngExt;
@@ -26,7 +25,6 @@ use rand::seq::{IteratorRandom, SliceRandom};
 
 use crate::io::{Effect, Notice};
 use crate::node::Node;
-use crate::records::queue::{Batch, Origin, name_of};
 
 /// Up to this many members news goes to everybody directly, and nobody passes it on.
 const DIRECT: usize = 16;
@@ -45,104 +43,20 @@ impl Node {
         self.out.push(Effect::Send { to, message });
     }
 
-    /// Whether anything may follow from it but what is answered here.
-    pub(crate) fn on_message(&mut self, from: NodeId, message: Message, now: Now) -> bool {
-        match message {
-            Message::Ping { seq } => {
-                self.send(from, Message::Ack { seq });
-                return false;
-            }
-            Message::Ack { seq } => {
-                if let Some(action) = self.detector.on_ack(&mut self.view.jury, from, seq, now.at) {
-                    self.probe_action(action);
-                }
-                return self.detector.is_stirred();
-            }
-            Message::PingFor { seq, target } => {
-                if let Some(action) =
-                    self.detector.on_ping_for(&self.view.jury, from, seq, target, now.at)
-                {
-                    self.probe_action(action);
-                }
-                return false;
-            }
-            Message::IndirectAck { seq, target } => {
-                self.detector.on_indirect_ack(&mut self.view.jury, target, seq, now.at);
-                return self.detector.is_stirred();
-            }
-            Message::Sync(step) => {
-                for message in sync::answer(&self.view.registers, &step) {
-                    self.send(from, message);
-                }
-                return false;
-            }
-            Message::Leaving => return false,
-            Message::Facts(facts) => {
-                let count = u32::try_from(facts.len()).unwrap_or(u32::MAX);
-                let mut news = self.settling.on();
-                for fact in facts {
-                    news |= self.on_fact(fact, Some(from), now);
-                }
-                self.settling.heard(from, count);
-                return news;
-            }
-            Message::Records { records, confirm } => self.on_records(from, records, confirm, now),
-            Message::Stored(names) => {
-                self.issuing.confirmed(from, &names);
-                let safe = self.writes.confirmed(&names);
-                self.acknowledge(safe);
-            }
-            Message::Hello { want_facts } => self.on_hello(from, want_facts),
-            Message::Welcome { facts } => {
-                self.settling.announced(from, facts);
-                // Its profile is among them: from now on it is known whether it understands.
-                self.tell_time(from, true, now);
-            }
-            Message::Time { wall, asks } => self.on_time(from, wall, asks, now),
-            Message::Load(readings) => self.on_readings(from, readings, now),
-            Message::HostLoad(milli) => self.host_uses(from, milli, now),
-            Message::Borrow { seq, wishes, back } => {
-                let volumes = self.lend(from, &wishes, &back, now.at);
-                if !wishes.is_empty() {
-                    self.send(from, Message::Lent { seq, volumes });
-                }
-            }
-            Message::Lent { seq, volumes } => self.borrowed(from, seq, &volumes),
-        }
-        true
-    }
-
-    pub(crate) fn on_connected(&mut self, peer: NodeId, addr: SocketAddr, now: Now) {
-        self.connected.insert(peer);
-        let known = self.view.members.entry(peer, now);
-        let moved = known.addr() != Some(addr);
-        known.seen_at = Some(addr);
-        if moved {
-            if let Some(profile) = &mut known.profile {
-                profile.addr = addr;
-            }
-            self.view.host_changed(peer);
-            self.members_changed(now);
-        }
-        self.ask_for_facts(peer);
-        let root = sync::start(&self.view.registers);
-        self.send(peer, Message::Sync(root));
-    }
-
     /// Asks a peer for all that it knows. In a larger cluster only whoever has to hear it before it acts does: the others learn by
     /// gossip what they miss, which begins with each connection.
     pub(crate) fn ask_for_facts(&mut self, peer: NodeId) {
-        if !self.passes_on() || self.settling.asks(ASKED) {
+        if !self.passes_on() || self.peers.settling.asks(ASKED) {
             self.send(peer, Message::Hello { want_facts: true });
         }
     }
 
-    fn on_hello(&mut self, from: NodeId, want_facts: bool) {
+    pub(crate) fn on_hello(&mut self, from: NodeId, want_facts: bool) {
         if !want_facts {
             return;
         }
         // What it said itself among them: with an old copy of its disk it may not know that it has.
-        let facts = self.facts.all().chain(self.view.facts.all());
+        let facts = self.peers.facts.all().chain(self.view.facts().all());
         let facts: Vec<SignedFact> =
             facts.filter(|fact| self.understands(from, fact)).cloned().collect();
         let count = u32::try_from(facts.len()).unwrap_or(u32::MAX);
@@ -153,29 +67,21 @@ impl Node {
     }
 
     /// A node that stood still asks those it is connected to once more.
-    pub(crate) fn settle_again(&mut self, now: Now) {
-        self.settling.again(now.at, self.settings.settle);
-        let mut peers: Vec<NodeId> = self.connected.iter().copied().collect();
+    pub(crate) fn ask_peers_again(&mut self, now: Now) {
+        self.peers.settling.again(now.at, self.settings.settle);
+        let mut peers: Vec<NodeId> = self.peers.connected.iter().copied().collect();
         if self.passes_on() {
             peers.shuffle(&mut self.rng);
         }
         for peer in peers {
-            self.ask_for_facts(peer);
-            let root = sync::start(&self.view.registers);
-            self.send(peer, Message::Sync(root));
+            self.greet(peer);
         }
-        self.doubt_records(now);
-        if self.view.misses_an_execution() {
-            self.doubt.behind = Some(now.at);
-        }
-        self.tasks.look_anew(now.at);
-        self.publish_health(now);
     }
 
     pub(crate) fn start_sync(&mut self, now: Now) {
-        let peer = self.connected.iter().copied().choose(&mut self.rng);
+        let peer = self.peers.connected.iter().copied().choose(&mut self.rng);
         if let Some(peer) = peer {
-            let root = sync::start(&self.view.registers);
+            let root = sync::start(self.view.registers());
             self.send(peer, Message::Sync(root));
             self.tell_time(peer, true, now);
             self.tell_later_lives(peer);
@@ -186,10 +92,10 @@ impl Node {
     pub(crate) fn audience(&mut self, except: Option<NodeId>) -> Vec<NodeId> {
         let live: BTreeSet<NodeId> = self
             .view
-            .members
+            .members()
             .iter()
             .filter(|(id, k)| *id != self.me && Some(*id) != except && k.belongs())
-            .filter(|(id, k)| k.state.holds_claims() || self.connected.contains(id))
+            .filter(|(id, k)| k.state.holds_claims() || self.peers.connected.contains(id))
             .map(|(id, _)| id)
             .collect();
         if live.len() <= DIRECT {
@@ -198,8 +104,8 @@ impl Node {
         live.into_iter().sample(&mut self.rng, FANOUT)
     }
 
-    fn passes_on(&self) -> bool {
-        self.view.members.quorum().1 > DIRECT + 1
+    pub(crate) fn passes_on(&self) -> bool {
+        self.view.members().quorum().1 > DIRECT + 1
     }
 
     /// This node's own news: into chitchat, and to peers at once.
@@ -230,7 +136,7 @@ impl Node {
     /// misses comes by gossip, when it has become newer.
     fn understands(&self, peer: NodeId, fact: &SignedFact) -> bool {
         let needed = fact.key.since_protocol();
-        let profile = self.view.members.get(peer).and_then(|known| known.profile.as_ref());
+        let profile = self.view.members().get(peer).and_then(|known| known.profile.as_ref());
         needed == 1 || profile.is_some_and(|profile| profile.protocol_version >= needed)
     }
 
@@ -255,7 +161,7 @@ impl Node {
             self.on_own_fact(&fact, now);
             return true;
         }
-        if !self.view.facts.keep_if_newer(&fact) {
+        if !self.view.keep_if_newer(&fact) {
             return false;
         }
         if from.is_some() && self.passes_on() {
@@ -283,9 +189,9 @@ impl Node {
     /// one hands on what it said. To everybody who misses it in small clusters; in larger ones whoever compares
     /// records with that observer next does.
     fn tell_later_lives(&mut self, accuser: NodeId) {
-        let accused = self.view.jury.accused_in_an_earlier_life(accuser);
+        let accused = self.view.jury().accused_in_an_earlier_life(accuser);
         let facts: Vec<SignedFact> =
-            accused.filter_map(|id| self.view.facts.latest(id).cloned()).collect();
+            accused.filter_map(|id| self.view.facts().latest(id).cloned()).collect();
         for part in facts.chunks(FACTS_PER_MESSAGE) {
             self.send(accuser, Message::Facts(part.to_vec()));
         }
@@ -293,19 +199,19 @@ impl Node {
 
     fn on_own_fact(&mut self, fact: &SignedFact, now: Now) {
         // The slots that it held in an earlier life it may have forgotten, and their epochs.
-        self.view.claims.remember_epochs(fact.key, fact.value.as_deref());
-        if !self.facts.said(fact) {
-            self.impostor.heard(fact.incarnation, self.rng.random(), now.at);
+        self.view.remember_epochs(fact);
+        if !self.peers.facts.said(fact) {
+            self.peers.impostor.heard(fact.incarnation, self.rng.random(), now.at);
         }
     }
 
     /// Draws a new incarnation where another process speaks with this node's key, unless one is on its way.
     pub(crate) fn outdo_impostor(&mut self, now: Now) {
-        if self.raising {
+        if self.peers.raising {
             return;
         }
-        let Some(heard) = self.impostor.take_due(now.at) else { return };
-        let own = self.facts.incarnation();
+        let Some(heard) = self.peers.impostor.take_due(now.at) else { return };
+        let own = self.peers.facts.incarnation();
         if heard < own {
             // Outdone meanwhile for another reason.
             return;
@@ -320,43 +226,77 @@ impl Node {
         self.raise_incarnation(Incarnation(heard.0.saturating_add(step)));
     }
 
-    /// Records from a peer: checked, put on disk, merged, passed on.
-    fn on_records(&mut self, from: NodeId, records: Vec<Record>, confirm: bool, now: Now) {
-        let mut new = Vec::new();
-        let mut known = Vec::new();
-        let wall = self.wall(now);
-        for record in records {
-            let checked = record.check(wall);
-            if let Err(Refusal::TooFarAhead { .. }) = &checked {
-                self.unread.refused(&record, now.at);
+    /// Takes what peers say of who is there, and compares records. Whether anything may follow from it but what is answered here.
+    pub(crate) fn answer(&mut self, from: NodeId, message: Message, now: Now) -> bool {
+        match message {
+            Message::Ping { seq } => {
+                self.send(from, Message::Ack { seq });
+                return false;
             }
-            let checked = checked
-                .map_err(|e| e.to_string())
-                .and_then(|()| self.clock.observe(record.stamp, wall).map_err(|e| e.to_string()));
-            match checked {
-                Err(reason) => {
-                    // It may be the word that a slot of a job has ended. Not asked for at once: it would be
-                    // refused again.
-                    self.doubt = self.doubt.again(now.at);
-                    let text = format!("a record that node {from} sent was refused: {reason}");
-                    self.out.push(Effect::Notice(Notice::Warning { text }));
+            Message::Ack { seq } => {
+                if let Some(action) =
+                    self.peers.detector.on_ack(self.view.jury_mut(), from, seq, now.at)
+                {
+                    self.probe_action(action);
                 }
-                Ok(()) if self.view.registers.would_change(&record) => new.push(record),
-                Ok(()) if self.view.registers.answer_for(&record) => known.push(name_of(&record)),
-                Ok(()) => {}
+                return self.peers.detector.is_stirred();
             }
+            Message::PingFor { seq, target } => {
+                if let Some(action) =
+                    self.peers.detector.on_ping_for(self.view.jury(), from, seq, target, now.at)
+                {
+                    self.probe_action(action);
+                }
+                return false;
+            }
+            Message::IndirectAck { seq, target } => {
+                self.peers.detector.on_indirect_ack(self.view.jury_mut(), target, seq, now.at);
+                return self.peers.detector.is_stirred();
+            }
+            Message::Sync(step) => {
+                for message in sync::answer(self.view.registers(), &step) {
+                    self.send(from, message);
+                }
+                return false;
+            }
+            Message::Leaving => return false,
+            Message::Facts(facts) => {
+                let count = u32::try_from(facts.len()).unwrap_or(u32::MAX);
+                let mut news = self.peers.is_settling();
+                for fact in facts {
+                    news |= self.on_fact(fact, Some(from), now);
+                }
+                self.peers.settling.heard(from, count);
+                return news;
+            }
+            Message::Hello { want_facts } => self.on_hello(from, want_facts),
+            Message::Welcome { facts } => {
+                self.peers.settling.announced(from, facts);
+                // Its profile is among them: from now on it is known whether it understands.
+                self.tell_time(from, true, now);
+            }
+            Message::Time { wall, asks } => self.on_time(from, wall, asks, now),
+            // For the rooms above.
+            Message::Records { .. }
+            | Message::Stored(_)
+            | Message::Load(_)
+            | Message::HostLoad(_)
+            | Message::Borrow { .. }
+            | Message::Lent { .. } => return false,
         }
-        if confirm && !known.is_empty() {
-            self.send(from, Message::Stored(known));
-        }
-        if !new.is_empty() {
-            // Without room the batch is dropped: the sender offers it again, or anti-entropy does.
-            let _ =
-                self.writes.push(Batch { records: new, origin: Origin::Peer { from, confirm } });
-        }
+        true
     }
 
-    pub(crate) fn passes_records_on(&self) -> bool {
-        self.passes_on()
+    /// Asks a peer for its facts, and compares records with it.
+    pub(crate) fn greet(&mut self, peer: NodeId) {
+        self.ask_for_facts(peer);
+        let root = sync::start(self.view.registers());
+        self.send(peer, Message::Sync(root));
+    }
+
+    pub(crate) fn node_name(&self, id: NodeId) -> String {
+        let name =
+            self.view.members().get(id).map(crate::view::members::Known::name).unwrap_or_default();
+        if name.is_empty() { id.to_string() } else { name }
     }
 }

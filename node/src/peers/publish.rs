@@ -4,14 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use membership::detector::EdgeReport;
 use membership::fact::{FactKey, MAX_FACT_BYTES, SignedFact};
-use membership::id::{Incarnation, NodeId, ServiceId};
-use membership::member::Resources;
+use membership::id::{Incarnation, ServiceId};
+use membership::member::Health;
 use membership::time::Now;
 use membership::wire::{self, Versioned};
 
 use crate::io::{Effect, Notice};
 use crate::node::Node;
-use crate::slot::{Claim, ClaimPart, History, Place, Slot};
+use crate::slot::{Claim, ClaimPart, History, Slot};
 
 /// Slots of one service that share a part: few enough that a part fits a fact, many enough that a
 /// service of a hundred replicas is a handful of facts.
@@ -22,7 +22,7 @@ const TRIMMED_TEXT: usize = 40;
 impl Node {
     fn publish<T: Versioned>(&mut self, key: FactKey, value: &T) -> Option<SignedFact> {
         match wire::encode(value) {
-            Ok(bytes) => self.facts.publish(key, Some(bytes)),
+            Ok(bytes) => self.peers.facts.publish(key, Some(bytes)),
             Err(error) => {
                 let text = format!(
                     "this node's fact {key:?} could not be published: {error}; peers keep what it said before"
@@ -34,32 +34,19 @@ impl Node {
     }
 
     pub(crate) fn publish_profile(&mut self, now: Now) {
-        let profile = self.profile.clone();
-        if !self.view.is_shared() {
-            let known = self.view.members.entry(self.me, now);
-            known.profile = Some(profile.clone());
-            known.incarnation = self.facts.incarnation();
-            self.view.host_changed(self.me);
-        }
-        let wireguard = self.wireguard;
+        let profile = self.peers.profile.clone();
+        self.view.take_own_profile(&profile, self.peers.facts.incarnation(), now);
+        let wireguard = self.peers.wireguard;
         let facts = [
             self.publish(FactKey::Profile, &profile),
             wireguard.and_then(|wireguard| self.publish(FactKey::Wireguard, &wireguard)),
         ];
         self.spread_facts(facts.into_iter().flatten().collect());
-        self.members_changed(now);
     }
 
     pub(crate) fn publish_health(&mut self, now: Now) {
         let health = self.health();
-        if !self.view.is_shared() {
-            let known = self.view.members.entry(self.me, now);
-            if known.health.as_ref() != Some(&health) {
-                known.health = Some(health.clone());
-                self.view.members_dirty = true;
-                self.view.host_changed(self.me);
-            }
-        }
+        self.view.take_own_health(&health, now);
         let fact = self.publish(FactKey::Health, &health);
         self.spread_facts(fact.into_iter().collect());
     }
@@ -69,25 +56,9 @@ impl Node {
         self.spread_facts(fact.into_iter().collect());
     }
 
-    /// What this node's replicas reserve, by its own exact count.
-    pub(crate) fn reserved(&self) -> Resources {
-        self.reserved_by(self.occupied())
-    }
-
-    pub(crate) fn reserved_by(&self, places: impl Iterator<Item = Place>) -> Resources {
-        let mut sum = Resources::default();
-        for place in places {
-            let spec = self.view.services.get(place.service).and_then(|s| s.spec.as_ref().ok());
-            let each = spec.map(|s| s.reservation).unwrap_or_default();
-            sum.cpu_milli = sum.cpu_milli.saturating_add(each.cpu_milli);
-            sum.memory_bytes = sum.memory_bytes.saturating_add(each.memory_bytes);
-        }
-        sum
-    }
-
     /// Tells the others which of this node's claims and ended tasks changed.
     pub(crate) fn publish_changes(&mut self) {
-        let changed = std::mem::take(&mut self.tasks.changed);
+        let changed = self.tasks.take_changed();
         let mut facts = Vec::new();
         for service in changed {
             let claims = self.tasks.claims(service);
@@ -96,7 +67,7 @@ impl Node {
             }
             self.publish_claims(service, claims, &mut facts);
             self.publish_endpoints(service, &mut facts);
-            let ended = self.tasks.history.get(&service).cloned().unwrap_or_default();
+            let ended = self.tasks.history().get(&service).cloned().unwrap_or_default();
             if let Some(fact) = self.publish_history(service, ended) {
                 facts.push(fact);
             }
@@ -115,19 +86,22 @@ impl Node {
             parts.entry(part_of(slot)).or_default().push(claim);
         }
         let before: BTreeSet<u16> = self
+            .peers
             .parts
             .range((service, 0)..=(service, u16::MAX))
             .map(|((_, part), _)| *part)
             .collect();
         for part in before.iter().filter(|part| !parts.contains_key(part)) {
-            self.parts.remove(&(service, *part));
-            facts.extend(self.facts.publish(FactKey::Claims { service, part: *part }, None));
+            self.peers.parts.remove(&(service, *part));
+            facts.extend(self.peers.facts.publish(FactKey::Claims { service, part: *part }, None));
         }
         for (part, claims) in parts {
             let Some(bytes) = encode_part(claims) else { continue };
-            if self.parts.get(&(service, part)) != Some(&bytes) {
-                self.parts.insert((service, part), bytes.clone());
-                facts.extend(self.facts.publish(FactKey::Claims { service, part }, Some(bytes)));
+            if self.peers.parts.get(&(service, part)) != Some(&bytes) {
+                self.peers.parts.insert((service, part), bytes.clone());
+                facts.extend(
+                    self.peers.facts.publish(FactKey::Claims { service, part }, Some(bytes)),
+                );
             }
         }
     }
@@ -140,12 +114,12 @@ impl Node {
         let key = FactKey::History { service };
         loop {
             if ended.is_empty() {
-                return self.facts.publish(key, None);
+                return self.peers.facts.publish(key, None);
             }
             // Oldest first to go when it does not fit.
             match wire::encode(&History { ended: ended.clone() }) {
                 Ok(bytes) if bytes.len() <= MAX_FACT_BYTES => {
-                    return self.facts.publish(key, Some(bytes));
+                    return self.peers.facts.publish(key, Some(bytes));
                 }
                 _ => ended.truncate(ended.len() * 3 / 4),
             }
@@ -153,17 +127,41 @@ impl Node {
     }
 
     pub(crate) fn on_incarnation(&mut self, incarnation: Incarnation, now: Now) {
-        self.raising = false;
-        self.facts.raise(incarnation);
-        let facts = self.facts.republish();
-        self.spread_facts(facts);
+        self.peers.raising = false;
+        self.peers.facts.raise(incarnation);
+        self.republish();
         self.publish_profile(now);
     }
 
-    pub(crate) fn node_name(&self, id: NodeId) -> String {
-        let name =
-            self.view.members.get(id).map(crate::view::members::Known::name).unwrap_or_default();
-        if name.is_empty() { id.to_string() } else { name }
+    fn health(&self) -> Health {
+        Health {
+            engine: self.tasks.engine().clone(),
+            leaving: self.peers.is_leaving(),
+            settling: self.peers.is_settling(),
+            reserved: self.reserved_by(self.occupied()),
+            root: self.view.registers().root(),
+        }
+    }
+
+    pub(crate) fn forget_removed(&mut self) {
+        // Whoever keeps a view for several has them all forget at one time.
+        if !self.view.is_shared() {
+            for removed in self.view.forget_removed() {
+                self.peers.facts.forget(removed);
+            }
+        }
+    }
+
+    /// Says everything once more.
+    pub(crate) fn republish(&mut self) {
+        let facts = self.peers.facts.republish();
+        self.spread_facts(facts);
+    }
+
+    /// Says something that another room has put into bytes, or takes it back.
+    pub(crate) fn publish_bytes(&mut self, key: FactKey, value: Option<Vec<u8>>) {
+        let fact = self.peers.facts.publish(key, value);
+        self.spread_facts(fact.into_iter().collect());
     }
 }
 

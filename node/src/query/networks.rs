@@ -73,18 +73,18 @@ impl NetworkInfo {
 impl Node {
     /// All networks of the cluster.
     pub fn networks(&self) -> Vec<NetworkInfo> {
-        let ours = self.view.networks.iter().map(|network| self.network_view(network));
-        ours.chain(self.view.networks.apart().values().map(apart_view)).collect()
+        let ours = self.view.networks().iter().map(|network| self.network_view(network));
+        ours.chain(self.view.networks().apart().values().map(apart_view)).collect()
     }
 
     fn network_view(&self, network: &Network) -> NetworkInfo {
         // Replicas that HTTP requests are routed to are on the ingress network too, which is shoal's own business: whoever
         // looks for their addresses (a Traefik, mostly) would take any one of them.
         let is_shown = |service: &&ServiceId| {
-            let spec = self.view.services.get(**service).and_then(|service| service.active());
+            let spec = self.view.services().get(**service).and_then(|service| service.active());
             !network.flag("Ingress") || spec.is_some_and(|spec| !spec.ingress_ports.is_empty())
         };
-        let on = self.view.attached.on.get(&network.id).into_iter().flatten().filter(is_shown);
+        let on = self.view.attached().on.get(&network.id).into_iter().flatten().filter(is_shown);
         let endpoints = on.flat_map(|service| self.endpoints_of(*service));
         let tasks = endpoints.filter_map(|(node, endpoint)| {
             let on = endpoint.addresses.iter().find(|(id, _)| *id == network.id)?;
@@ -100,14 +100,14 @@ impl Node {
             subnet: network.subnet,
             vni: network.vni,
             encrypted: network.encrypted,
-            way: Way::expected(network.encrypted, self.wireguard.is_some()),
+            way: Way::expected(network.encrypted, self.peers.wireguard().is_some()),
             gateway: self.engine_network(network.id).map(|network| network.gateway),
             unusable: network.unusable.clone(),
             shadowed_by: network.shadowed_by,
             services: if network.flag("Ingress") {
-                self.view.attached.shown_on_ingress.clone()
+                self.view.attached().shown_on_ingress.clone()
             } else {
-                self.view.attached.virtuals.get(&network.id).cloned().unwrap_or_default()
+                self.view.attached().virtuals.get(&network.id).cloned().unwrap_or_default()
             },
             tasks: tasks.collect(),
         }

@@ -16,14 +16,12 @@ use membership::record::{Key, Kind, Record};
 use membership::registers::Registers;
 use membership::time::{Instant, Millis};
 
-use crate::io::command::{Command, Reply};
+use crate::io::command::Reply;
 use crate::io::{CommandId, PersistId};
 
 /// Batches from peers that may wait for the disk. When full, further ones are dropped: anti-entropy
 /// brings them again.
 pub(crate) const MAX_QUEUED_BATCHES: usize = 1024;
-/// Commands that may wait for their turn. When full, further ones are refused as busy.
-pub(crate) const MAX_WAITING_COMMANDS: usize = 1024;
 /// How often an unconfirmed change is offered to the live members again.
 pub(crate) const OFFER_AGAIN: Millis = Millis(500);
 
@@ -93,7 +91,6 @@ pub(crate) struct Writes {
     queue: VecDeque<Batch>,
     /// A write has failed: when everything is written anew if changes wait, and when if none does.
     failed: Option<(Instant, Instant)>,
-    pub waiting: VecDeque<(CommandId, Command)>,
     pub unconfirmed: Vec<Unconfirmed>,
 }
 

@@ -38,9 +38,9 @@ const PER_MESSAGE: usize = 32;
 pub(crate) struct Scaling {
     /// Services that follow their load, worked out when a service changes.
     services: BTreeSet<ServiceId>,
-    pub(crate) stale: bool,
+    stale: bool,
     /// When to look again; never without such services.
-    pub(crate) wake: Option<Instant>,
+    wake: Option<Instant>,
     /// Since when each task here has been ready, and what it had used when it was last measured.
     ready: BTreeMap<TaskId, Instant>,
     used: BTreeMap<TaskId, (Instant, u64)>,
@@ -55,6 +55,15 @@ impl Scaling {
     pub(crate) fn at_start() -> Self {
         Self { stale: true, ..Self::default() }
     }
+
+    /// Something that this room goes by may have changed.
+    pub(crate) fn note_change(&mut self) {
+        self.stale = true;
+    }
+
+    pub(crate) fn next_wake(&self) -> Option<Instant> {
+        self.wake
+    }
 }
 
 impl Node {
@@ -64,7 +73,7 @@ impl Node {
         }
         if std::mem::take(&mut self.scaling.stale) {
             let follows = |s: &&Service| s.active().is_some_and(|spec| spec.scale.is_some());
-            let all = self.view.services.iter().filter(follows).map(|service| service.id);
+            let all = self.view.services().iter().filter(follows).map(|service| service.id);
             self.scaling.services = all.collect();
             if self.scaling.services.is_empty() {
                 self.scaling = Scaling::default();
@@ -86,7 +95,7 @@ impl Node {
     fn measure(&mut self, now: Now) {
         let mut asked = ToMeasure::default();
         let mut ready = BTreeMap::new();
-        for (place, held) in self.tasks.slots.iter() {
+        for (place, held) in self.tasks.slots().iter() {
             if !self.scaling.services.contains(&place.service) {
                 continue;
             }
@@ -98,7 +107,7 @@ impl Node {
         }
         self.scaling.ready = ready;
         for id in &self.scaling.services {
-            let service = self.view.services.get(*id);
+            let service = self.view.services().get(*id);
             let routed = service.filter(|s| s.active().is_some_and(|spec| !spec.routes.is_empty()));
             asked.services.extend(routed.map(|service| (*id, service.name().to_owned())));
         }
@@ -111,7 +120,7 @@ impl Node {
     pub(crate) fn measured(&mut self, measured: &Measured, now: Now) {
         let mut readings: BTreeMap<ServiceId, Reading> = BTreeMap::new();
         let known = &mut self.scaling;
-        for (place, held) in self.tasks.slots.iter() {
+        for (place, held) in self.tasks.slots().iter() {
             let Some(run) = held.run.as_ref().filter(|run| run.is_ready()) else { continue };
             let Some(since) = known.ready.get(&run.id()) else { continue };
             let reading = readings.entry(place.service).or_insert_with(|| none(place.service));
@@ -135,7 +144,7 @@ impl Node {
         known.taken.retain(|id, _| known.services.contains(id));
         let mut told: BTreeMap<NodeId, Vec<Reading>> = BTreeMap::new();
         for reading in readings.into_values() {
-            if let Some(steward) = self.view.members.steward(reading.service, SINCE_PROTOCOL) {
+            if let Some(steward) = self.view.members().steward(reading.service, SINCE_PROTOCOL) {
                 told.entry(steward).or_default().push(reading);
             }
         }
@@ -162,12 +171,14 @@ impl Node {
 
     /// If this node is the service's steward: another count, if the load asks for one.
     fn follow_load(&mut self, id: ServiceId, now: Now) {
-        if self.settling.on() || self.view.members.steward(id, SINCE_PROTOCOL) != Some(self.me) {
+        if self.peers.is_settling()
+            || self.view.members().steward(id, SINCE_PROTOCOL) != Some(self.me)
+        {
             self.scaling.heard.remove(&id);
             self.scaling.laws.remove(&id);
             return;
         }
-        let Some(service) = self.view.services.get(id) else { return };
+        let Some(service) = self.view.services().get(id) else { return };
         let Some(spec) = service.active() else { return };
         let Some(scale) = spec.scale else { return };
         let ready = self.ready_replicas(id);
@@ -184,14 +195,14 @@ impl Node {
             warm: if known { readings().map(|reading| reading.warm).sum() } else { 0 },
             used: readings().map(|reading| reading.used).sum(),
             requests: requests.reduce(u64::saturating_add),
-            calm: self.view.members.has_majority()
-                && now.at.since(self.view.members_turned) >= TROUBLE.min(scale.calm)
+            calm: self.view.members().has_majority()
+                && now.at.since(self.view.members_turned()) >= TROUBLE.min(scale.calm)
                 && !service.rollout.as_ref().is_some_and(Rollout::is_running),
         };
         let law = self.scaling.laws.entry(id).or_default();
         let before = law.clone();
         let Some(want) = law.look(&scale, load, now.at) else { return };
-        if self.writes.busy() {
+        if self.records.busy() {
             // It is looked at again with what is written now.
             self.scaling.laws.insert(id, before);
             return;
@@ -225,7 +236,7 @@ impl Node {
     fn ready_replicas(&self, id: ServiceId) -> u32 {
         let Some(standing) = self.view.standing(id) else { return 0 };
         let serves = |(slot, node): &(crate::slot::Slot, NodeId)| {
-            let holders = self.view.claims.on(Place { service: id, slot: *slot });
+            let holders = self.view.claims().on(Place { service: id, slot: *slot });
             holders.iter().any(|(holder, claim)| holder == node && claim.phase == Phase::Ready)
         };
         u32::try_from(standing.held().filter(serves).count()).unwrap_or(u32::MAX)

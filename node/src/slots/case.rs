@@ -119,24 +119,24 @@ impl Node {
         decision: impl FnOnce(&Case, &OwnSlot) -> Vec<Step>,
     ) {
         self.decide(look, place, |node, case| {
-            node.tasks.slots.get(&place).map(|own| decision(case, own)).unwrap_or_default()
+            node.tasks.slots().get(&place).map(|own| decision(case, own)).unwrap_or_default()
         });
     }
 
     fn is_so(&self, condition: Condition, look: Look, place: Place) -> bool {
         let Look { service, spec, now } = look;
-        let (members, rollout) = (&self.view.members, service.rollout.as_ref());
+        let (members, rollout) = (self.view.members(), service.rollout.as_ref());
         match condition {
-            Condition::Settling => self.settling.on(),
-            Condition::Leaving => self.leaving.is_some(),
+            Condition::Settling => self.peers.is_settling(),
+            Condition::Leaving => self.peers.is_leaving(),
             Condition::Draining => members.state(self.me) == Some(MemberState::Draining),
-            Condition::EngineAway => !self.tasks.engine_ok,
+            Condition::EngineAway => !self.tasks.engine_ok(),
             Condition::InMinority => {
                 spec.partition != Partition::Available && !members.has_majority()
             }
             Condition::Forbidden => is_forbidden(&self.view, service, self.me),
             Condition::Ineligible => {
-                placement::eligible(&self.view.cluster, &request(service.id, spec), self.me)
+                placement::eligible(self.view.cluster(), &request(service.id, spec), self.me)
                     .is_err()
             }
             Condition::LacksWhatItNeeds => !self.has_what_it_needs(service.id),
@@ -152,7 +152,7 @@ impl Node {
             Condition::Undecided => self.tasks.is_undecided(place),
             Condition::MayRunElsewhere => self.may_run_elsewhere(place, now),
             Condition::DoubtsWhatEnded => self.doubts_what_ended(now.at),
-            Condition::EndUnread => self.unread.tells_of(place, spec.template, now.at),
+            Condition::EndUnread => self.records.has_unread_end(place, spec.template, now.at),
             Condition::Permitted => rollout.is_some_and(|r| r.permits(spec.template, place.slot)),
             Condition::RollingBack => rollout.is_some_and(|r| r.state.is_back()),
         }

@@ -40,23 +40,25 @@ pub(super) fn hand_over(own: &OwnSlot) -> Vec<Step> {
 impl Node {
     pub(crate) fn rebalance(&mut self, now: Now) {
         // Nothing has changed since there was nothing to do.
-        if self.even_at == Some(self.view.version) && !self.takeovers.remembers_failures() {
+        if self.slots.even_at == Some(self.view.version())
+            && !self.slots.takeovers.remembers_failures()
+        {
             return;
         }
-        let quiet = now.at.since(self.view.members_turned) >= self.settings.rebalance_after;
+        let quiet = now.at.since(self.view.members_turned()) >= self.settings.rebalance_after;
         // What a member that is gone said last, that it is settling most likely, stands for ever.
         let calm = self
             .view
-            .members
+            .members()
             .iter()
             .filter(|(_, k)| k.state.holds_claims())
             .all(|(_, k)| k.state != MemberState::Unstable && !k.is_settling());
         let free = self.reliefs_under_way() < AT_ONCE;
-        if !quiet || !calm || !free || self.settling.on() || self.leaving.is_some() {
+        if !quiet || !calm || !free || self.peers.is_settling() || self.peers.is_leaving() {
             return;
         }
         let mut waits = self.hand_over_next(now);
-        let ids: Vec<ServiceId> = self.view.services.ids().collect();
+        let ids: Vec<ServiceId> = self.view.services().ids().collect();
         for id in ids {
             let Some(standing) = self.view.standing(id) else { continue };
             let wanted = &standing.wanted;
@@ -65,13 +67,13 @@ impl Node {
                 continue;
             }
             let held = self.holders(id, standing, now);
-            let pull = placement::pull(&self.view.cluster, &wanted.request, &held, self.me);
+            let pull = placement::pull(self.view.cluster(), &wanted.request, &held, self.me);
             if let Some(pull) = pull {
                 let place = Place { service: id, slot: Slot::Index(pull.slot) };
                 if !self.has_what_it_needs(id) {
                     continue;
                 }
-                let spec = self.view.services.get(id).and_then(Service::active);
+                let spec = self.view.services().get(id).and_then(Service::active);
                 let undecided = self.tasks.is_undecided(place);
                 if undecided
                     || spec.is_none_or(|spec| !self.has_room(place, spec, spec.reservation))
@@ -82,23 +84,23 @@ impl Node {
                     continue;
                 }
                 self.claim(place, Some(pull.from), now);
-                self.dirty.insert(id);
+                self.agenda.now([id]);
                 return;
             }
         }
         if !waits {
-            self.even_at = Some(self.view.version);
+            self.slots.even_at = Some(self.view.version());
         }
     }
 
     /// Hands a replica over whose data another host has, if that is the next move of all. True while one is still to be made.
     fn hand_over_next(&mut self, now: Now) -> bool {
         // Without one the next host might not be allowed to begin.
-        if !self.view.members.has_majority() {
+        if !self.view.members().has_majority() {
             return false;
         }
         let mut before = 0;
-        for id in self.view.services.ids() {
+        for id in self.view.services().ids() {
             let Some(standing) = self.view.standing(id) else { continue };
             let wanted = &standing.wanted;
             if !wanted.once || !wanted.moves || wanted.rolling {
@@ -110,27 +112,27 @@ impl Node {
                 continue;
             }
             let mut held = self.holders(id, standing, now);
-            let next = next_pull(&self.view.cluster, &wanted.request, &held);
+            let next = next_pull(self.view.cluster(), &wanted.request, &held);
             let Some((to, pull)) = next else { continue };
             if pull.from != self.me {
                 before += 1;
                 continue;
             }
             let place = Place { service: id, slot: Slot::Index(pull.slot) };
-            let since = match self.volumes.hands_over {
+            let since = match self.slots.hands_over {
                 Some((same, since)) if same == place => since,
                 _ => now.at,
             };
-            self.volumes.hands_over = Some((place, since));
+            self.slots.hands_over = Some((place, since));
             let quiet = self.settings.rebalance_after;
-            let run = self.tasks.slots.get(&place).and_then(|held| held.run.as_ref());
+            let run = self.tasks.slots().get(&place).and_then(|held| held.run.as_ref());
             let settled =
                 run.and_then(|run| run.running_since).map(|since| since + quiet * SETTLED);
             if settled.is_none_or(|settled| now.at < settled.max(since + quiet * before)) {
                 return true;
             }
             // It is left to the others, and must not come back.
-            let mut cluster = self.view.cluster.clone();
+            let mut cluster = self.view.cluster().clone();
             cluster.remove_load(self.me, &wanted.request);
             held.remove(&pull.slot);
             let planned = plan(&cluster, &wanted.request, &held, &[pull.slot]);
@@ -139,11 +141,11 @@ impl Node {
                 continue;
             }
             self.tasks.edit(place, Edit::HandOver);
-            self.volumes.hands_over = None;
-            self.dirty.insert(id);
+            self.slots.hands_over = None;
+            self.agenda.now([id]);
             return true;
         }
-        self.volumes.hands_over = None;
+        self.slots.hands_over = None;
         false
     }
 
@@ -155,7 +157,7 @@ impl Node {
             }
             // One that failed here is left where it is; another may take its place.
             let place = Place { service: id, slot };
-            let settled = self.takeovers.failures_before(place, now.at).is_none();
+            let settled = self.slots.takeovers.failures_before(place, now.at).is_none();
             Some((index, Holder { node, settled }))
         });
         held.collect()

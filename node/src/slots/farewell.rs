@@ -20,11 +20,11 @@ const LOOK_EVERY: Millis = Millis(1_000);
 impl Node {
     /// Gives up a slot that no node is to run.
     pub(crate) fn dismiss(&mut self, place: Place, now: Now, why: &str, grace: Millis) {
-        let claim = self.tasks.slots.get(&place).and_then(|held| held.claim(place.slot));
+        let claim = self.tasks.slots().get(&place).and_then(|held| held.claim(place.slot));
         self.tasks.release(place, now, why, grace);
         let shared = matches!(place.slot, Slot::Index(_));
         let Some(claim) = claim.filter(|_| shared) else { return };
-        if self.view.members.other_live(self.me).next().is_none() {
+        if self.view.members().other_live(self.me).next().is_none() {
             return;
         }
         let task = TaskStatus {
@@ -37,8 +37,8 @@ impl Node {
             ..claim.task
         };
         let claim = Claim { phase: Phase::Starting, failures: 0, task, ..claim };
-        self.tasks.farewells.insert(place, Farewell { claim, until: now.at + AT_MOST });
-        self.look_again(place.service, now.at + LOOK_EVERY);
+        self.tasks.set_farewell(place, Some(Farewell { claim, until: now.at + AT_MOST }));
+        self.agenda.at(place.service, now.at + LOOK_EVERY);
     }
 
     /// Ceases to speak of slots that were let go of, once the others know why or want them again.
@@ -47,27 +47,26 @@ impl Node {
         if said.is_empty() {
             return;
         }
-        let spec = self.view.services.get(id).and_then(|service| service.active());
+        let spec = self.view.services().get(id).and_then(|service| service.active());
         let wanted: Vec<bool> =
             said.iter().map(|place| spec.is_some_and(|spec| is_wanted(spec, place.slot))).collect();
-        let known = !self.writes.busy() && self.all_have_the_same_records();
+        let known = !self.records.busy() && self.all_have_the_same_records();
         for (place, wanted) in said.into_iter().zip(wanted) {
             let over = |farewell: &Farewell| farewell.until <= now.at;
-            if known || wanted || self.tasks.farewells.get(&place).is_some_and(over) {
-                self.tasks.farewells.remove(&place);
-                self.tasks.changed.insert(id);
+            if known || wanted || self.tasks.farewells().get(&place).is_some_and(over) {
+                self.tasks.set_farewell(place, None);
             } else {
-                self.look_again(id, now.at + LOOK_EVERY);
+                self.agenda.at(id, now.at + LOOK_EVERY);
             }
         }
     }
 
     /// Every live member says that it holds what this node holds.
     fn all_have_the_same_records(&self) -> bool {
-        let mine = self.view.registers.root();
-        let mut others = self.view.members.other_live(self.me);
+        let mine = self.view.registers().root();
+        let mut others = self.view.members().other_live(self.me);
         others.all(|id| {
-            let health = self.view.members.get(id).and_then(|known| known.health.as_ref());
+            let health = self.view.members().get(id).and_then(|known| known.health.as_ref());
             health.is_some_and(|health| health.root == mine)
         })
     }

@@ -69,11 +69,7 @@ impl Node {
                 node,
                 name: self.node_name(node),
                 serves: serves(&claim),
-                doubted_until: self
-                    .returned
-                    .get(&node)
-                    .copied()
-                    .filter(|until| look.now.at < *until),
+                doubted_until: self.peers.doubted_until(node, look.now.at),
             });
             self.decide_own(look, place, |case, own| give_way(case, own, rival));
         }
@@ -81,8 +77,8 @@ impl Node {
 
     /// What other live members claim of a slot.
     pub(super) fn other_claims(&self, place: Place) -> impl Iterator<Item = &(NodeId, Arc<Claim>)> {
-        let holders = self.view.claims.on(place).iter();
-        holders.filter(|(node, _)| *node != self.me && self.view.members.holds_claims(*node))
+        let holders = self.view.claims().on(place).iter();
+        holders.filter(|(node, _)| *node != self.me && self.view.members().holds_claims(*node))
     }
 
     /// Another live member's claim on a slot of this node's that stands before its own. What this node
@@ -91,11 +87,11 @@ impl Node {
         let Slot::Index(index) = place.slot else { return None };
         let others = || self.other_claims(place);
         others().next()?;
-        let mine = self.tasks.slots.get(&place).and_then(|own| own.claim(place.slot));
+        let mine = self.tasks.slots().get(&place).and_then(|own| own.claim(place.slot));
         let claims = others().map(|(node, claim)| (*node, claim.as_ref()));
         let claims = claims.chain(mine.as_ref().map(|claim| (self.me, claim)));
         let writer = self.view.standing(place.service).and_then(|standing| standing.writer(index));
-        let (node, _) = strongest(place.service, index, claims, &self.view.cluster, writer)?;
+        let (node, _) = strongest(place.service, index, claims, self.view.cluster(), writer)?;
         others().find(|(other, _)| *other == node).cloned()
     }
 }

@@ -16,8 +16,7 @@ use std::collections::BTreeSet;
 use membership::id::ServiceId;
 use membership::member::MemberState;
 use membership::record::{Key, Kind};
-use membership::sync;
-use membership::time::{Instant, Millis, Now};
+use membership::time::{Millis, Now};
 use membership::wire;
 use placement::{Refusal, misplaced};
 
@@ -41,40 +40,9 @@ use crate::view::to_placement::request;
 /// How long the claim on a slot that has ended is kept beside the record of it: until the record has
 /// come to everybody who could take the slot for an open one.
 const SHIELD: Millis = Millis(30_000);
-/// After so long without everybody's records being equal a job goes on all the same: in a busy cluster
-/// they may hardly ever be.
-const DOUBT_AT_MOST: Millis = Millis(15_000);
-
-/// How long a node that has a record of a later execution than the one it knows, and nobody to ask, waits for the
-/// service's own record. It must end: the later execution may have been of an edit that lost, on a host that is gone.
-const BEHIND_AT_MOST: Millis = Millis(600_000);
 
 /// So many records are removed at a time, which is far from the most that a message holds.
 const DROPPED_AT_ONCE: usize = 256;
-
-/// Whether what others have recorded may not have come yet.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Doubt {
-    pub since: Instant,
-    asked: Instant,
-    /// When a record came that is about a later execution of a job than this node has heard of. The one that this
-    /// node knows is over, and what was recorded of that may be gone: whether a slot of it has ended cannot be told.
-    pub behind: Option<Instant>,
-    /// When it was over. Turns are counted from here: nodes come out of it at about one time, and those
-    /// that would have been due long before must not all begin the same slot.
-    pub over: Option<Instant>,
-}
-
-impl Doubt {
-    pub(crate) fn at(at: Instant) -> Self {
-        Self { since: at, asked: at, behind: None, over: None }
-    }
-
-    /// Anew, and for no less.
-    pub(crate) fn again(self, at: Instant) -> Self {
-        Self { behind: self.behind.filter(|_| self.over.is_none()), ..Self::at(at) }
-    }
-}
 
 /// What is claimed of a job and should not be any more is let go of. `refusal`: why this node may not run it.
 pub(super) fn review(
@@ -109,89 +77,23 @@ pub(super) fn review(
 }
 
 impl Node {
-    /// Members came, went or were cut off, or this node was: it asks for records that it may have missed.
-    pub(crate) fn doubt_records(&mut self, now: Now) {
-        self.doubt = self.doubt.again(now.at);
-        if self.has_jobs() {
-            self.ask_for_records();
-        }
-    }
-
-    /// A record came that is about a later execution of a job than this node has heard of: whoever wrote it has the
-    /// service's record that is missing here.
-    pub(crate) fn missed_an_execution(&mut self, now: Now) {
-        self.doubt_records(now);
-        self.doubt.behind = Some(now.at);
-    }
-
-    fn has_jobs(&self) -> bool {
-        self.view.services.iter().any(|service| service.job.is_some())
-    }
-
-    fn ask_for_records(&mut self) {
-        let root = sync::start(&self.view.registers);
-        for peer in self.audience(None) {
-            self.send(peer, membership::message::Message::Sync(root.clone()));
-        }
-    }
-
-    /// Whether others may know slots to have ended of which this node has not heard.
-    pub(crate) fn doubts_what_ended(&self, at: Instant) -> bool {
-        if self.doubt.over.is_some() {
-            return false;
-        }
-        let doubted = at.since(self.doubt.since);
-        let mine = self.view.registers.root();
-        let differs =
-            |k: &crate::view::members::Known| k.health.as_ref().is_none_or(|h| h.root != mine);
-        let mut others = self
-            .view
-            .members
-            .iter()
-            .filter(|(id, k)| *id != self.me && k.state.holds_claims())
-            .peekable();
-        let alone = others.peek().is_none();
-        let differ = others.any(|(_, k)| differs(k));
-        let behind = self.is_behind(at);
-        doubted < self.settings.settle
-            || (differ && doubted < DOUBT_AT_MOST)
-            || (behind && (differ || alone) && self.view.misses_an_execution())
-    }
-
     /// Jobs, and services whose work ends, that this node holds slots of and of which word that something ended is on its way to the disk: nothing of
     /// them is started before it has been read.
     pub(crate) fn jobs_with_news(&mut self, now: Now) -> BTreeSet<ServiceId> {
-        if !self.writes.busy() {
+        if !self.records.busy() {
             return BTreeSet::new();
         }
         let held: BTreeSet<ServiceId> =
-            self.tasks.slots.keys().map(|place| place.service).collect();
-        let ends = |id: &ServiceId| self.view.services.get(*id).is_some_and(Service::has_ends);
+            self.tasks.slots().keys().map(|place| place.service).collect();
+        let ends = |id: &ServiceId| self.view.services().get(*id).is_some_and(Service::has_ends);
         let jobs = held.into_iter().filter(ends);
-        let with_news: BTreeSet<ServiceId> =
-            jobs.filter(|id| self.writes.hold(Kind::Completions, &completions::ids(*id))).collect();
+        let with_news: BTreeSet<ServiceId> = jobs
+            .filter(|id| self.records.are_on_their_way(Kind::Completions, &completions::ids(*id)))
+            .collect();
         for id in &with_news {
-            self.look_again(*id, now.at + LOOK_AGAIN);
+            self.agenda.at(*id, now.at + LOOK_AGAIN);
         }
         with_news
-    }
-
-    /// Whether the record of a job's next execution may be missing here.
-    fn is_behind(&self, at: Instant) -> bool {
-        self.doubt.behind.is_some_and(|since| at.since(since) < BEHIND_AT_MOST)
-    }
-
-    /// Whether it is known here what has ended. Asks, now and then, while it is not.
-    pub(crate) fn knows_what_ended(&mut self, now: Now) -> bool {
-        if !self.doubts_what_ended(now.at) {
-            self.doubt.over.get_or_insert(now.at);
-            return true;
-        }
-        if now.at.since(self.doubt.asked) >= self.settings.sync_interval {
-            self.doubt.asked = now.at;
-            self.ask_for_records();
-        }
-        false
     }
 
     pub(super) fn reconcile_job(&mut self, look: Look) {
@@ -199,7 +101,7 @@ impl Node {
         let Some(job) = service.job.clone() else { return };
         self.record_ends(service, spec, Vec::new(), now);
         for place in self.tasks.places(service.id) {
-            let refusal = misplaced(&self.view.cluster, &request(service.id, spec), self.me);
+            let refusal = misplaced(self.view.cluster(), &request(service.id, spec), self.me);
             self.decide_own(look, place, |case, own| review(case, own, place.slot, &job, refusal));
         }
         self.tidy_earlier(service.id, spec.template);
@@ -215,10 +117,10 @@ impl Node {
     /// A global job runs on every node that was there when it was executed and that fits.
     fn take_own(&mut self, look: Look, job: &Job) {
         let place = Place { service: look.service.id, slot: Slot::Node(self.me) };
-        if self.tasks.slots.contains_key(&place) || !job.wants(place.slot) {
+        if self.tasks.slots().contains_key(&place) || !job.wants(place.slot) {
             return;
         }
-        let admitted = self.view.members.get(self.me).and_then(|known| known.admission.as_ref());
+        let admitted = self.view.members().get(self.me).and_then(|known| known.admission.as_ref());
         if admitted.is_none_or(|admission| admission.since_ms > job.executed.0) {
             return;
         }
@@ -232,7 +134,7 @@ impl Node {
             let over = if spec.mode.is_job() { done } else { spec.restart.is_final(task.state) };
             task.template == spec.template && over
         };
-        let claims = self.view.claims.on(place).iter();
+        let claims = self.view.claims().on(place).iter();
         claims
             .filter(|(node, _)| *node != self.me)
             .find(|(_, claim)| claim.phase == Phase::Complete && ended(&claim.task))
@@ -249,7 +151,7 @@ impl Node {
     ) {
         let is_job = service.job.is_some();
         let here = self.tasks.places(service.id).into_iter().filter_map(|place| {
-            let outcome = self.tasks.slots.get(&place)?.outcome.as_ref()?;
+            let outcome = self.tasks.slots().get(&place)?.outcome.as_ref()?;
             let counts = is_job || self.ends_service_slot(place, outcome, spec, now);
             (outcome.template == spec.template && counts)
                 .then(|| EndedTask { node: self.me, status: outcome.clone() })
@@ -259,11 +161,11 @@ impl Node {
         if ended.is_empty() {
             return;
         }
-        if self.writes.busy() {
-            self.look_again(service.id, now.at + self.settings.pass_interval);
+        if self.records.busy() {
+            self.agenda.at(service.id, now.at + self.settings.pass_interval);
             return;
         }
-        let registers = &self.view.registers;
+        let registers = self.view.registers();
         let writer = Writer { node: self.me, life: self.life };
         // Without executions there is one record, about the template that ran last.
         let under = if is_job { spec.template } else { TemplateId::default() };
@@ -275,7 +177,7 @@ impl Node {
                 self.write_own_bytes(key, bytes, now);
                 if is_job {
                     let over = Completions::long_over(
-                        &self.view.registers,
+                        self.view.registers(),
                         service.id,
                         self.me,
                         spec.template,
@@ -292,14 +194,15 @@ impl Node {
             }
         }
         // A disk that refuses is asked again.
-        self.look_again(service.id, now.at + LOOK_AGAIN * 5);
+        self.agenda.at(service.id, now.at + LOOK_AGAIN * 5);
     }
 
     /// Containers that are kept of earlier executions, in slots that this node does not hold now.
     fn tidy_earlier(&mut self, service: ServiceId, template: TemplateId) {
         for place in self.tasks.kept_places(service) {
-            let earlier = self.tasks.kept.get(&place).is_some_and(|kept| kept.template != template);
-            if earlier && !self.tasks.slots.contains_key(&place) {
+            let earlier =
+                self.tasks.kept().get(&place).is_some_and(|kept| kept.template != template);
+            if earlier && !self.tasks.slots().contains_key(&place) {
                 self.tasks.tidy_kept(place);
             }
         }
@@ -309,19 +212,19 @@ impl Node {
     /// and hold the same, so that no edit that would bring the service back is still on its way. One member does it for
     /// all: each would have to wait until the others hold the same again after the one before.
     pub(crate) fn drop_old_completions(&mut self, now: Now) {
-        let busy = self.writes.busy() || self.is_behind(now.at);
-        if self.view.is_shared() || self.settling.on() || busy {
+        let busy = self.records.busy() || self.is_behind(now.at);
+        if self.view.is_shared() || self.peers.is_settling() || busy {
             return;
         }
-        let mine = self.view.registers.root();
-        for (id, known) in self.view.members.iter().filter(|(_, k)| k.belongs()) {
+        let mine = self.view.registers().root();
+        for (id, known) in self.view.members().iter().filter(|(_, k)| k.belongs()) {
             let reached = matches!(known.state, MemberState::Alive | MemberState::Draining);
             let agrees = reached && known.health.as_ref().is_some_and(|h| h.root == mine);
             if id != self.me && (id < self.me || !agrees) {
                 return;
             }
         }
-        let written = self.view.registers.live(Kind::Completions);
+        let written = self.view.registers().live(Kind::Completions);
         let old: Vec<Key> = written
             .filter_map(|(_, record)| Some((record.key, Completions::read(record)?)))
             .filter(|(_, body)| self.is_over(body))
@@ -336,12 +239,12 @@ impl Node {
             keys.into_iter().filter_map(|key| self.draft(key.kind, key.id, None, now).ok()?);
         let records: Vec<_> = drafts.collect();
         if !records.is_empty() {
-            self.writes.push(Batch { records, origin: Origin::Own });
+            self.records.push(Batch { records, origin: Origin::Own });
         }
     }
 
     fn is_over(&self, body: &Completions) -> bool {
-        if let Some(service) = self.view.services.get(body.service) {
+        if let Some(service) = self.view.services().get(body.service) {
             return service.spec.as_ref().is_ok_and(|spec| match spec.mode.is_job() {
                 true => body.is_long_over(spec.template),
                 false => body.template != spec.template,
@@ -349,6 +252,6 @@ impl Node {
         }
         // Where nothing stands, the service's own record may be yet to come.
         let key = Key { kind: Kind::Service, id: body.service.0 };
-        self.view.registers.get(&key).is_some_and(membership::record::Record::is_tombstone)
+        self.view.registers().get(&key).is_some_and(membership::record::Record::is_tombstone)
     }
 }

@@ -27,7 +27,7 @@ const PATIENCE: u64 = 2;
 /// A constraint keeps the service from this node: nothing of it is begun here.
 pub(crate) fn is_forbidden(view: &View, service: &Service, me: NodeId) -> bool {
     let spec = service.active();
-    let refusal = spec.and_then(|spec| misplaced(&view.cluster, &request(service.id, spec), me));
+    let refusal = spec.and_then(|spec| misplaced(view.cluster(), &request(service.id, spec), me));
     refusal.is_some_and(|refusal| !matches!(refusal, Refusal::Closed(_)))
 }
 
@@ -62,8 +62,8 @@ impl Node {
         let Look { service, spec, now } = look;
         let Some(standing) = self.view.standing(service.id) else { return };
         let request = standing.wanted.request.clone();
-        let Some(refusal) = misplaced(&self.view.cluster, &request, self.me) else {
-            if self.excused.remove(&service.id).is_some() {
+        let Some(refusal) = misplaced(self.view.cluster(), &request, self.me) else {
+            if self.slots.excused.remove(&service.id).is_some() {
                 for place in self.tasks.places(service.id) {
                     self.take_step(Step::Remark(NO_HOST, false), look, place);
                 }
@@ -84,8 +84,8 @@ impl Node {
             return;
         }
         // What others could take is known when they have been heard.
-        let unheard = self.view.members.unheard(self.me, now.at).next().is_some();
-        if matches!(refusal, Refusal::Closed(_)) || self.settling.on() || unheard {
+        let unheard = self.view.members().unheard(self.me, now.at).next().is_some();
+        if matches!(refusal, Refusal::Closed(_)) || self.peers.is_settling() || unheard {
             return;
         }
         let open: Vec<Open> = standing.open().collect();
@@ -94,7 +94,7 @@ impl Node {
             return;
         }
         let slots: Vec<u32> = open.iter().map(|open| open.index).collect();
-        let plan = plan_orphans(&self.view.cluster, &request, standing.roster(), &slots);
+        let plan = plan_orphans(self.view.cluster(), &request, standing.roster(), &slots);
         let stuck = open.iter().filter(mine).filter(|open| plan.pending.contains_key(&open.index));
         let stuck: Vec<Open> = stuck.copied().collect();
         for open in stuck {
@@ -107,18 +107,18 @@ impl Node {
 
     /// Whether nothing but updates of the service keeps it from this node, since this node's labels were set.
     fn is_excused(&mut self, service: &Service) -> bool {
-        let Some(known) = self.view.members.get(self.me) else { return false };
+        let Some(known) = self.view.members().get(self.me) else { return false };
         let labelled = known.settings.stamp;
-        if self.excused.get(&service.id) == Some(&labelled) {
+        if self.slots.excused.get(&service.id) == Some(&labelled) {
             return true;
         }
         let allowed = |spec: &ServiceSpec| {
-            misplaced(&self.view.cluster, &request(service.id, spec), self.me).is_none()
+            misplaced(self.view.cluster(), &request(service.id, spec), self.me).is_none()
         };
         let before = service.previous().and_then(|spec| ServiceSpec::parse(&spec).ok());
         let excused = labelled < service.stamp && before.as_ref().is_some_and(allowed);
         if excused {
-            self.excused.insert(service.id, labelled);
+            self.slots.excused.insert(service.id, labelled);
         }
         excused
     }
@@ -134,7 +134,7 @@ impl Node {
         if !other || new.mode != Mode::Replicated || new.runs_once() || new.follows.is_some() {
             return None;
         }
-        let (cluster, request) = (&self.view.cluster, request(id, new));
+        let (cluster, request) = (self.view.cluster(), request(id, new));
         let fits = |id| {
             let refusal = misplaced(cluster, &request, id);
             refusal.is_none_or(|refusal| matches!(refusal, Refusal::Closed(_)))
@@ -149,10 +149,10 @@ impl Node {
         let Look { service, spec, now } = look;
         let Some(standing) = self.view.standing(service.id) else { return };
         let wanted = standing.wanted.request.clone();
-        let cluster = &self.view.cluster;
+        let cluster = self.view.cluster();
         let fits = |id| id != self.me && misplaced(cluster, &wanted, id).is_none();
         // One that is down may come back; one that has left will not.
-        let belongs = |id| self.view.members.get(id).is_some_and(|known| known.belongs());
+        let belongs = |id| self.view.members().get(id).is_some_and(|known| known.belongs());
         let some_fit = cluster.hosts().any(|host| fits(host.id) && belongs(host.id));
         let copies = spec.follows.as_ref().is_some_and(|follows| follows.copies > 0);
         let waits = matches!(refusal, Refusal::Closed(_)) || copies && some_fit;

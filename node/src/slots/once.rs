@@ -6,39 +6,14 @@
 //! to take. As in Swarm it is done anew for another template (`--force` makes one), and when it is wanted again after the
 //! service was scaled down.
 
-use std::collections::BTreeMap;
+use membership::time::Now;
 
-use membership::record::Record;
-use membership::time::{Instant, Millis, Now};
-
-use crate::desired::completions::recorded_ends;
 use crate::node::Node;
-use crate::slot::{Place, Slot, TaskStatus, TemplateId};
+use crate::slot::{Place, Slot, TaskStatus};
 use crate::slots::case::{Case, Condition, Look};
 use crate::slots::step::Step;
 use crate::spec::{MAX_JOB_SLOTS, ServiceSpec};
 use crate::tasks::own_slot::OwnSlot;
-
-/// Whoever has a record offers it again within this.
-const OFFERED: Millis = Millis(60_000);
-
-/// Slots that have ended by records which this host may not take yet: whoever wrote them had a clock that was ahead. The service's
-/// own record may be older and come before them.
-#[derive(Debug, Default)]
-pub(crate) struct Unread(BTreeMap<(Place, TemplateId), Instant>);
-
-impl Unread {
-    /// It was refused for its stamp.
-    pub(crate) fn refused(&mut self, record: &Record, at: Instant) {
-        self.0.retain(|_, heard| at.since(*heard) < OFFERED);
-        self.0.extend(recorded_ends(record).into_iter().map(|end| (end, at)));
-    }
-
-    /// The work of this template is done there.
-    pub(crate) fn tells_of(&self, place: Place, template: TemplateId, at: Instant) -> bool {
-        self.0.get(&(place, template)).is_some_and(|heard| at.since(*heard) < OFFERED)
-    }
-}
 
 /// A record says that the work which is wanted now is done. What is here of the work before is not to be followed by it.
 pub(super) fn finished(case: &Case, own: &OwnSlot) -> Vec<Step> {
@@ -79,7 +54,7 @@ impl Node {
         let fits = !matches!(place.slot, Slot::Index(index) if u64::from(index) >= MAX_JOB_SLOTS);
         spec.restart.is_final(outcome.state)
             && fits
-            && !self.settling.on()
+            && !self.peers.is_settling()
             && !self.may_run_elsewhere(place, now)
             && self.better_claim(place).is_none()
     }

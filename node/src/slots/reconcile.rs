@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use membership::id::ServiceId;
-use membership::time::{Instant, Millis, Now};
+use membership::time::{Millis, Now};
 use placement::{misplaced, plan};
 
 use crate::node::Node;
@@ -24,26 +24,23 @@ use crate::view::standing::is_wanted;
 use crate::view::to_placement::request;
 
 impl Node {
-    pub(crate) fn look_again(&mut self, service: ServiceId, at: Instant) {
-        self.timers.look_again.no_later_than(service, at);
-    }
-
-    pub(crate) fn reconcile(&mut self, id: ServiceId, now: Now) {
+    /// Returns why the service is to be rolled back, if it is: that is a command.
+    pub(crate) fn reconcile(&mut self, id: ServiceId, now: Now) -> Option<String> {
         // What has ended may have been the last to write one, also where its service is gone.
-        self.volumes.stale = true;
-        let Some(service) = self.view.services.get(id).cloned() else {
+        self.volumes.note_change();
+        let Some(service) = self.view.services().get(id).cloned() else {
             self.dismiss_all(id, now, "its service was removed");
             self.forget(id);
             self.end_farewells(id, now);
-            return;
+            return None;
         };
         if service.shadowed_by.is_some() {
             self.dismiss_all(id, now, "an older service has its name");
             self.end_farewells(id, now);
-            return;
+            return None;
         }
         // One that cannot be read was written by a newer shoal, most likely: what runs goes on.
-        let Ok(spec) = service.spec.clone() else { return };
+        let spec = service.spec.clone().ok()?;
         self.end_farewells(id, now);
         self.fence(id, &spec, now);
         let look = Look { service: &service, spec: &spec, now };
@@ -58,9 +55,7 @@ impl Node {
         self.see_to_volumes(&service, &spec, now);
         self.refresh_files(&service, &spec, now);
         // What runs of a job is never replaced: a change is a new execution.
-        if !spec.mode.is_job() {
-            self.steward(&service, &spec, now);
-        }
+        if spec.mode.is_job() { None } else { self.steward(&service, &spec, now) }
     }
 
     /// No node is to run any of it.
@@ -83,20 +78,17 @@ impl Node {
     }
 
     fn forget(&mut self, id: ServiceId) {
-        self.takeovers.forget_service(id);
-        self.stewarding.remove(&id);
-        self.excused.remove(&id);
-        self.view.claims.forget_service(id);
-        self.timers.look_again.forget(id);
-        // The others keep what it tells of removed services no longer than this node does.
-        if self.tasks.history.remove(&id).is_some() {
-            self.tasks.changed.insert(id);
-        }
+        self.slots.takeovers.forget_service(id);
+        self.slots.stewarding.remove(&id);
+        self.slots.excused.remove(&id);
+        self.view.forget_claims(id);
+        self.agenda.forget(id);
+        self.tasks.forget_history(id);
     }
 
     fn grace(&self, id: ServiceId) -> Millis {
         self.view
-            .services
+            .services()
             .get(id)
             .and_then(|s| s.spec.as_ref().ok())
             .map_or(Millis(10_000), |spec| spec.stop_grace)
@@ -107,19 +99,19 @@ impl Node {
         if spec.partition != Partition::Fenced || self.tasks.places(id).is_empty() {
             return;
         }
-        let Some(since) = self.view.minority_since else { return };
+        let Some(since) = self.view.minority_since() else { return };
         // A process that starts in the smaller part cannot know since when it has been one, and the larger part
         // may be about to take over: it is given little more time than it takes to find the others.
-        let at = if self.view.had_majority {
+        let at = if self.view.had_majority() {
             since + self.settings.fence_after
         } else {
             since + Millis(self.settings.fence_after.0 / 2)
         };
         if now.at < at {
-            self.look_again(id, at);
+            self.agenda.at(id, at);
             return;
         }
-        let (alive, all) = self.view.members.quorum();
+        let (alive, all) = self.view.members().quorum();
         let why = format!("fenced: only {alive} of {all} members can be reached from here");
         self.release_all(id, now, &why);
     }
@@ -147,8 +139,8 @@ impl Node {
             self.take_step(Step::Release("not wanted any more".into()), look, place);
         }
         self.review_ends(look);
-        if self.tasks.slots.contains_key(&mine) {
-            let refusal = misplaced(&self.view.cluster, &request(id, look.spec), self.me);
+        if self.tasks.slots().contains_key(&mine) {
+            let refusal = misplaced(self.view.cluster(), &request(id, look.spec), self.me);
             self.decide_own(look, mine, |case, own| leave_global(case, own, refusal));
         } else if !look.service.finished.contains(mine.slot) {
             self.decide(look, mine, |_, case| take_global(case));
@@ -171,9 +163,9 @@ impl Node {
     /// node since, and some node has not said yet what it runs. As for what looks like an orphan, see
     /// [`Node::take_open`].
     pub(crate) fn may_run_elsewhere(&self, place: Place, now: Now) -> bool {
-        let restated = self.tasks.slots.get(&place).is_some_and(|own| own.restated);
+        let restated = self.tasks.slots().get(&place).is_some_and(|own| own.restated);
         let shared = matches!(place.slot, Slot::Index(_));
-        restated && shared && self.view.members.unheard(self.me, now.at).next().is_some()
+        restated && shared && self.view.members().unheard(self.me, now.at).next().is_some()
     }
 
     /// Whether another node than this one could take the slot.
@@ -185,7 +177,7 @@ impl Node {
             |standing| standing.wanted.request.clone(),
         );
         request.passed_over.insert((index, self.me));
-        let others = plan(&self.view.cluster, &request, &BTreeMap::new(), &[index]);
+        let others = plan(self.view.cluster(), &request, &BTreeMap::new(), &[index]);
         !others.choices.is_empty()
     }
 }

@@ -16,7 +16,6 @@ use membership::time::{Instant, Millis, Now};
 
 use crate::desired::rollout::{Rollout, RolloutState};
 use crate::desired::services::Service;
-use crate::io::{Effect, Notice};
 use crate::node::Node;
 use crate::slot::{Claim, Phase, Place, Slot, TaskState, TaskStatus};
 use crate::spec::{FailureAction, ServiceSpec, UpdateConfig};
@@ -30,7 +29,7 @@ pub(crate) struct Memory {
 
 /// What the steward wants written.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Step {
+pub(crate) enum Steering {
     /// Nothing before this time, if any.
     Wait(Option<Instant>),
     Write(Rollout),
@@ -47,7 +46,7 @@ pub(crate) fn steer(
     ended: impl Fn(Slot, NodeId) -> Option<TaskStatus>,
     memory: &mut Memory,
     now: Now,
-) -> Step {
+) -> Steering {
     let outdated: Vec<Slot> = best
         .iter()
         .filter(|(_, (_, claim))| claim.task.template != spec.template)
@@ -55,14 +54,19 @@ pub(crate) fn steer(
         .collect();
     let Some(rollout) = rollout.filter(|r| r.template == spec.template.0) else {
         if outdated.is_empty() {
-            return Step::Wait(None);
+            return Steering::Wait(None);
         }
         // A spec won that was written without a rollout of its own (a concurrent edit, most likely).
         memory.idle_since = None;
-        return Step::Write(Rollout::begin(spec.template, false, "update in progress", now.wall));
+        return Steering::Write(Rollout::begin(
+            spec.template,
+            false,
+            "update in progress",
+            now.wall,
+        ));
     };
     if !rollout.state.is_running() {
-        return Step::Wait(None);
+        return Steering::Wait(None);
     }
     let config = if rollout.state.is_back() { spec.rollback } else { spec.update };
     let is_new = |claim: &Claim| claim.task.template == spec.template;
@@ -92,9 +96,9 @@ pub(crate) fn steer(
     let started = !rollout.permitted.is_empty();
     if started && config.delay > Millis::ZERO {
         match idle_since {
-            None => return Step::Wait(None),
+            None => return Steering::Wait(None),
             Some(since) if now.at < since + config.delay => {
-                return Step::Wait(Some(since + config.delay));
+                return Steering::Wait(Some(since + config.delay));
             }
             Some(_) => {}
         }
@@ -102,12 +106,12 @@ pub(crate) fn steer(
     let at_once = usize::try_from(config.parallelism).unwrap_or(usize::MAX);
     let room = if at_once == 0 { usize::MAX } else { at_once.saturating_sub(working.len()) };
     if room == 0 {
-        return Step::Wait(None);
+        return Steering::Wait(None);
     }
     let mut next = rollout.clone();
     next.permitted.extend(waiting.into_iter().take(room));
     memory.idle_since = None;
-    Step::Write(next)
+    Steering::Write(next)
 }
 
 fn serves(claim: &Claim) -> bool {
@@ -140,7 +144,7 @@ fn on_failures(
     config: UpdateConfig,
     slots: usize,
     failed: &BTreeMap<Slot, TaskStatus>,
-) -> Option<Step> {
+) -> Option<Steering> {
     let first = rollout.permitted.iter().find_map(|slot| failed.get(slot))?;
     let total = slots.max(1) as u64;
     if failed.len() as u64 * 1000 <= config.max_failures_per_mille * total {
@@ -155,7 +159,7 @@ fn on_failures(
     );
     match config.action {
         FailureAction::Continue => None,
-        FailureAction::Rollback if !back => Some(Step::RollBack(format!(
+        FailureAction::Rollback if !back => Some(Steering::RollBack(format!(
             "update rolled back due to failure or early termination of task {}: {reason}",
             first.id
         ))),
@@ -164,69 +168,69 @@ fn on_failures(
             paused.state = if back { RolloutState::RollbackPaused } else { RolloutState::Paused };
             paused.message = text;
             paused.completed_ms = None;
-            Some(Step::Write(paused))
+            Some(Steering::Write(paused))
         }
     }
 }
 
 /// All slots are new: done once they have stayed so for the monitoring time.
-fn finish(rollout: &Rollout, config: UpdateConfig, idle: Option<Instant>, now: Now) -> Step {
-    let Some(since) = idle else { return Step::Wait(None) };
+fn finish(rollout: &Rollout, config: UpdateConfig, idle: Option<Instant>, now: Now) -> Steering {
+    let Some(since) = idle else { return Steering::Wait(None) };
     let done_at = since + if rollout.permitted.is_empty() { Millis::ZERO } else { config.monitor };
     if now.at < done_at {
-        return Step::Wait(Some(done_at));
+        return Steering::Wait(Some(done_at));
     }
     let mut done = rollout.clone();
     let back = rollout.state.is_back();
     done.state = if back { RolloutState::RollbackCompleted } else { RolloutState::Completed };
     done.message = if back { "rollback completed" } else { "update completed" }.to_owned();
     done.completed_ms = Some(now.wall.0);
-    Step::Write(done)
+    Steering::Write(done)
 }
 
 impl Node {
-    /// If this node is the service's steward: the next step of its rollout.
-    pub(crate) fn steward(&mut self, service: &Service, spec: &ServiceSpec, now: Now) {
+    /// If this node is the service's steward: the next step of its rollout. Returns why it is to be rolled back, if it is.
+    pub(crate) fn steward(
+        &mut self,
+        service: &Service,
+        spec: &ServiceSpec,
+        now: Now,
+    ) -> Option<String> {
         // Choosing the steward asks every member: only where there is something to decide.
-        let Some(standing) = self.view.standing(service.id) else { return };
+        let standing = self.view.standing(service.id)?;
         let ours = service.rollout.as_ref().filter(|r| r.template == spec.template.0);
         if !ours.map_or(standing.has_outdated(), Rollout::is_running) {
-            return;
+            return None;
         }
-        if self.view.members.steward(service.id, 1) != Some(self.me) || self.settling.on() {
-            return;
+        if self.view.members().steward(service.id, 1) != Some(self.me) || self.peers.is_settling() {
+            return None;
         }
         let best: BTreeMap<Slot, (NodeId, &Claim)> = standing
             .held()
             .filter_map(|(slot, node)| {
-                let holders = self.view.claims.on(Place { service: service.id, slot });
+                let holders = self.view.claims().on(Place { service: service.id, slot });
                 let (_, claim) = holders.iter().find(|(holder, _)| *holder == node)?;
                 Some((slot, (node, claim.as_ref())))
             })
             .collect();
-        let mut memory = self.stewarding.remove(&service.id).unwrap_or_default();
+        let mut memory = self.slots.stewarding.remove(&service.id).unwrap_or_default();
         let rollout = service.rollout.as_ref();
         let ended = |slot, node| self.failed_in(rollout?, service.id, slot, node).cloned();
         let step = steer(spec, rollout, &best, ended, &mut memory, now);
-        self.stewarding.insert(service.id, memory);
+        self.slots.stewarding.insert(service.id, memory);
         match step {
-            Step::Wait(None) => {}
-            Step::Wait(Some(at)) => self.look_again(service.id, at),
-            _ if self.writes.busy() => {
-                self.look_again(service.id, now.at + self.settings.pass_interval)
+            Steering::Wait(None) => {}
+            Steering::Wait(Some(at)) => self.agenda.at(service.id, at),
+            _ if self.records.busy() => {
+                self.agenda.at(service.id, now.at + self.settings.pass_interval)
             }
-            Step::Write(rollout) => {
+            Steering::Write(rollout) => {
                 let rollout = Rollout { taken: service.taken, ..rollout };
                 self.write_own(Kind::Rollout, service.id.0, &rollout, now);
             }
-            Step::RollBack(reason) => {
-                if let Err(error) = self.write_rollback(service, &reason, now) {
-                    let text =
-                        format!("service {}: automatic rollback failed: {error}", service.name());
-                    self.out.push(Effect::Notice(Notice::Warning { text }));
-                }
-            }
+            Steering::RollBack(reason) => return Some(reason),
         }
+        None
     }
 
     /// The latest task of a rollout that failed in a slot on a node, by what that node tells of ended tasks.
@@ -238,9 +242,9 @@ impl Node {
         node: NodeId,
     ) -> Option<&TaskStatus> {
         let told = if node == self.me {
-            self.tasks.history.get(&service)
+            self.tasks.history().get(&service)
         } else {
-            self.view.histories.get(&(service, node))
+            self.view.histories().get(&(service, node))
         };
         let failed = |t: &TaskStatus| matches!(t.state, TaskState::Failed | TaskState::Rejected);
         told?.iter().find(|t| t.slot == slot && failed(t) && rollout.made(t))
@@ -275,7 +279,7 @@ mod tests {
     }
 
     /// Two slots, the first already permitted and failing; what the steward does next.
-    fn after_a_failure(update: serde_json::Value) -> Step {
+    fn after_a_failure(update: serde_json::Value) -> Steering {
         let spec = ServiceSpec::parse(&json!({
             "Name": "w", "TaskTemplate": {"ContainerSpec": {"Image": "new"}}, "UpdateConfig": update,
         }))
@@ -302,7 +306,9 @@ mod tests {
     #[test]
     fn a_failure_that_is_put_up_with_holds_nothing_up() {
         for update in [json!({"FailureAction": "continue"}), json!({"MaxFailureRatio": 0.5})] {
-            let Step::Write(next) = after_a_failure(update) else { panic!("it waits for ever") };
+            let Steering::Write(next) = after_a_failure(update) else {
+                panic!("it waits for ever")
+            };
             assert_eq!(next.permitted, [Slot::Index(1), Slot::Index(2)]);
             assert_eq!(next.state, RolloutState::Updating);
         }
@@ -310,10 +316,10 @@ mod tests {
 
     #[test]
     fn any_other_failure_pauses_or_goes_back() {
-        let Step::Write(next) = after_a_failure(json!({})) else { panic!("it goes on") };
+        let Steering::Write(next) = after_a_failure(json!({})) else { panic!("it goes on") };
         assert_eq!(next.state, RolloutState::Paused);
         assert!(next.message.contains("no such image"), "{}", next.message);
         let back = after_a_failure(json!({"FailureAction": "rollback"}));
-        assert!(matches!(back, Step::RollBack(_)), "{back:?}");
+        assert!(matches!(back, Steering::RollBack(_)), "{back:?}");
     }
 }

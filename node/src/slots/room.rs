@@ -13,7 +13,7 @@ impl Node {
     /// This node's own last word, on its exact load beside this place: what it claimed a moment ago is in it,
     /// whatever the view has heard, and so is what is still being stopped.
     pub(crate) fn has_room(&self, place: Place, spec: &ServiceSpec, each: Resources) -> bool {
-        let stopping = self.tasks.stopping.values().map(|task| task.place);
+        let stopping = self.tasks.stopping().values().map(|task| task.place);
         let others = self.occupied().chain(stopping);
         self.fits_beside(others.filter(|other| *other != place).collect(), place, spec, each)
     }
@@ -32,7 +32,7 @@ impl Node {
         each: Resources,
     ) -> bool {
         let reserved = self.reserved_by(others.iter().copied());
-        let capacity = self.profile.capacity;
+        let capacity = self.peers.profile().capacity;
         let fits = |capacity: u64, reserved: u64, each: u64| {
             capacity == 0 || each == 0 || reserved.saturating_add(each) <= capacity
         };
@@ -43,7 +43,7 @@ impl Node {
         let wanted = ports(spec);
         let port_taken = !wanted.is_empty()
             && others.iter().any(|other| {
-                let service = self.view.services.get(other.service);
+                let service = self.view.services().get(other.service);
                 let taken = service.and_then(Service::active).map(ports).unwrap_or_default();
                 taken.iter().any(|port| wanted.contains(port))
             });

@@ -54,10 +54,10 @@ impl Node {
         match step {
             Step::Claim { relieves } => self.claim(place, relieves, now),
             Step::LetClaimSettle => {
-                if self.view.members.other_live(self.me).next().is_some() {
+                if self.view.members().other_live(self.me).next().is_some() {
                     let at = now.at + Millis(self.settings.stagger.0 / 2);
                     self.tasks.edit(place, Edit::SettleUntil(at));
-                    self.look_again(service.id, at);
+                    self.agenda.at(service.id, at);
                 }
             }
             Step::Attempt => self.tasks.attempt(place, service, now, &mut self.rng, false),
@@ -70,27 +70,26 @@ impl Node {
             Step::Release(why) => self.tasks.release(place, now, &why, grace),
             Step::Retire => self.tasks.retire(place),
             Step::GiveUp { failures } => {
-                self.takeovers.give_up(place, failures, &self.settings, now.at)
+                self.slots.takeovers.give_up(place, failures, &self.settings, now.at)
             }
-            Step::Yield => self.takeovers.taken(place, now.at),
+            Step::Yield => self.slots.takeovers.taken(place, now.at),
             Step::AskWhatEnded => {
                 self.knows_what_ended(now);
             }
-            Step::LookNext => self.dirty.extend([service.id]),
-            Step::LookAgain(at) => self.look_again(service.id, at),
+            Step::LookNext => self.agenda.now([service.id]),
+            Step::LookAgain(at) => self.agenda.at(service.id, at),
         }
     }
 
     pub(super) fn claim(&mut self, place: Place, relieves: Option<NodeId>, now: Now) {
-        let wall = self.wall(now);
-        let drawn = self.clock.rise(wall);
-        let epoch = Epoch(drawn.max(self.view.claims.highest(place).0 + 1));
+        let drawn = self.rising_number(now);
+        let epoch = Epoch(drawn.max(self.view.claims().highest(place).0 + 1));
         let rescues = relieves.is_some_and(|node| self.must_let_go(place.service, node));
         self.tasks.hold(place, epoch, now.at, relieves);
         self.tasks.edit(place, Edit::Rescues(rescues));
         // Beside one that serves it is tried in earnest: what failed before must not end it before it begins.
         if relieves.is_none()
-            && let Some(failures) = self.takeovers.failures_before(place, now.at)
+            && let Some(failures) = self.slots.takeovers.failures_before(place, now.at)
         {
             self.tasks.edit(place, Edit::Failures(failures));
         }

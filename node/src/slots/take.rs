@@ -22,7 +22,6 @@ use crate::slots::case::{Case, LOOK_AGAIN, Look};
 use crate::slots::step::Step;
 use crate::spec::files::Reference;
 use crate::spec::{Partition, ServiceSpec};
-use crate::tasks::own_slot::OwnSlot;
 use crate::view::losses::braked;
 use crate::view::standing::Open;
 
@@ -72,7 +71,7 @@ impl Node {
             || self.is_being_changed(id)
             || self.may_take_over(service, spec, now.at).is_err()
         {
-            self.look_again(id, now.at + LOOK_AGAIN);
+            self.agenda.at(id, now.at + LOOK_AGAIN);
             return;
         }
         let mine = self.view.share(id, self.me, now.at);
@@ -84,18 +83,18 @@ impl Node {
                 ended.push(end);
                 continue;
             }
-            if self.unread.tells_of(place, spec.template, now.at) {
-                self.look_again(id, now.at + LOOK_AGAIN);
+            if self.records.has_unread_end(place, spec.template, now.at) {
+                self.agenda.at(id, now.at + LOOK_AGAIN);
                 continue;
             }
             // What it has claimed and the view has not heard of yet.
-            if self.tasks.slots.contains_key(&place) {
+            if self.tasks.slots().contains_key(&place) {
                 continue;
             }
             let Some(choices) = mine.get(&slot.index) else { continue };
             let Some(rank) = choices.iter().position(|node| *node == self.me) else { continue };
             let due = self.due(place, spec, (rank, choices.len()), slot, now.at);
-            let may = slot.relieves.and_then(|_| self.takeovers.may_relieve_at(place));
+            let may = slot.relieves.and_then(|_| self.slots.takeovers.may_relieve_at(place));
             let due = may.map_or(due, |may| due.max(may));
             self.decide(look, place, |_, case| take(case, slot.relieves, due));
         }
@@ -107,7 +106,7 @@ impl Node {
     /// A record about the service is on its way to the disk. It may say that the slots are not wanted any more, which is why
     /// nobody holds them.
     fn is_being_changed(&self, id: ServiceId) -> bool {
-        let about = |kind| self.writes.hold(kind, &(id.0..=id.0));
+        let about = |kind| self.records.are_on_their_way(kind, &(id.0..=id.0));
         about(Kind::Service) || about(Kind::Scale)
     }
 
@@ -120,10 +119,10 @@ impl Node {
         slot: Open,
         at: Instant,
     ) -> Instant {
-        let given_up = self.takeovers.failures_before(place, at).is_some();
+        let given_up = self.slots.takeovers.failures_before(place, at).is_some();
         let rank = if given_up { rank + candidates } else { rank };
         let opens = self.view.opens_at(place, spec, slot, self.settings.fence_wait, at);
-        let known = self.doubt.over.filter(|_| spec.runs_once()).unwrap_or_default();
+        let known = self.records.doubt_ended().filter(|_| spec.runs_once()).unwrap_or_default();
         opens.max(known) + self.settings.stagger * rank as u64
     }
 
@@ -131,46 +130,31 @@ impl Node {
     /// which is possible when the two sides of a partition go on alone, and where the runtime has no networks. What runs
     /// elsewhere goes on then: who took it over would wait, and relieve nobody of anything else meanwhile.
     pub(crate) fn has_what_it_needs(&self, id: ServiceId) -> bool {
-        let service = self.view.services.get(id);
+        let service = self.view.services().get(id);
         let Some((service, spec)) = service.and_then(|s| Some((s, s.active()?))) else {
             return false;
         };
         let files = Reference::all(&service.task_template).unwrap_or_default();
         let on_networks = !spec.networks.is_empty() || spec.is_reached_by_all();
-        let networks = &self.view.networks;
+        let networks = self.view.networks();
         let usable = |id| {
             networks.get(id).is_some_and(|found| found.unusable.is_none())
                 || networks.apart().contains_key(&id)
         };
-        files.iter().all(|file| self.view.assets.get(file.kind, file.id).is_some())
+        files.iter().all(|file| self.view.assets().get(file.kind, file.id).is_some())
             && spec.networks.iter().all(|attachment| usable(attachment.network))
-            && (!on_networks || self.profile.has_networks())
-    }
-
-    /// The slots held here that take room: those whose work is done for good take none.
-    pub(crate) fn occupied(&self) -> impl Iterator<Item = Place> + '_ {
-        let ended = |place: &Place, own: &OwnSlot| {
-            own.outcome.as_ref().is_some_and(|end| {
-                let spec = self.view.services.get(place.service).and_then(Service::active);
-                spec.is_some_and(|s| s.mode.is_job() || s.restart.is_final(end.state))
-            })
-        };
-        self.tasks
-            .slots
-            .iter()
-            .filter(move |(place, own)| !ended(place, own))
-            .map(|(place, _)| *place)
+            && (!on_networks || self.peers.profile().has_networks())
     }
 
     pub(crate) fn reliefs_under_way(&self) -> usize {
-        self.tasks.slots.values().filter(|h| h.relieves.is_some() && !h.is_ready()).count()
+        self.tasks.slots().values().filter(|h| h.relieves.is_some() && !h.is_ready()).count()
     }
 
     /// Another node may not go on with what it runs of the service.
     pub(crate) fn must_let_go(&self, service: ServiceId, node: NodeId) -> bool {
         let standing = self.view.standing(service);
         standing.is_some_and(|standing| {
-            misplaced(&self.view.cluster, &standing.wanted.request, node).is_some()
+            misplaced(self.view.cluster(), &standing.wanted.request, node).is_some()
         })
     }
 
@@ -181,24 +165,24 @@ impl Node {
         spec: &ServiceSpec,
         at: Instant,
     ) -> Result<(), String> {
-        if self.settling.on() {
+        if self.peers.is_settling() {
             return Err("this node has just started and asks its peers first".to_owned());
         }
-        if self.leaving.is_some() {
+        if self.peers.is_leaving() {
             return Err("this node is leaving".to_owned());
         }
-        if self.detector.holds_back(at) {
+        if self.peers.holds_back(at) {
             return Err(
                 "this node doubts its own connection and holds back for a few seconds".to_owned()
             );
         }
         let older = service.created.ms <= self.started.wall.0;
-        if let Some(unheard) = self.view.members.unheard(self.me, at).next().filter(|_| older) {
+        if let Some(unheard) = self.view.members().unheard(self.me, at).next().filter(|_| older) {
             let name = self.node_name(unheard);
             return Err(format!("waiting to hear from {name} what it runs"));
         }
-        if spec.partition != Partition::Available && !self.view.members.has_majority() {
-            let (alive, all) = self.view.members.quorum();
+        if spec.partition != Partition::Available && !self.view.members().has_majority() {
+            let (alive, all) = self.view.members().quorum();
             return Err(format!(
                 "no majority: {alive} of {all} members can be reached from here, and this service starts only where more than half can"
             ));
@@ -226,21 +210,21 @@ impl Node {
             return BTreeMap::new();
         }
         let doubt = "asking the other nodes what of this service has ended";
-        let known = !spec.runs_once() || !self.doubts_what_ended(self.timers.last_handled);
-        let may = self.may_take_over(service, spec, self.timers.last_handled);
+        let known = !spec.runs_once() || !self.doubts_what_ended(self.handled);
+        let may = self.may_take_over(service, spec, self.handled);
         if let Err(why) = may.and_then(|()| known.then_some(()).ok_or_else(|| doubt.to_owned())) {
             return open.into_iter().map(|index| (index, why.clone())).collect();
         }
         let all: Vec<u32> = standing.open().map(|o| o.index).collect();
         let request = &standing.wanted.request;
-        let plan = plan_orphans(&self.view.cluster, request, standing.roster(), &all);
+        let plan = plan_orphans(self.view.cluster(), request, standing.roster(), &all);
         let mut reasons: BTreeMap<u32, String> =
             plan.pending.iter().map(|(index, reason)| (*index, reason.to_string())).collect();
-        let members = self.view.members.quorum().1;
-        if let Some(spread) = self.view.losses.brake(members, self.timers.last_handled) {
+        let members = self.view.members().quorum().1;
+        if let Some(spread) = self.view.losses().brake(members, self.handled) {
             let was_held = |index: &u32| {
                 let place = Place { service: service.id, slot: Slot::Index(*index) };
-                self.view.claims.highest(place) > Epoch(0)
+                self.view.claims().highest(place) > Epoch(0)
             };
             for index in open.into_iter().filter(was_held) {
                 reasons.entry(index).or_insert_with(|| braked(members, spread));

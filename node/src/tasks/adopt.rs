@@ -11,6 +11,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use membership::id::TaskId;
+use membership::member::EngineState;
 use membership::time::{Instant, Now};
 
 use crate::desired::services::{Service, Services};
@@ -24,7 +25,7 @@ use crate::tasks::start::Recipe;
 impl Tasks {
     /// The engine answers (again): everything may have changed meanwhile.
     pub(crate) fn engine_back(&mut self, at: Instant) {
-        self.engine_ok = true;
+        self.engine = EngineState::Ok;
         for stopping in self.stopping.values_mut().filter(|l| l.is_waiting()) {
             stopping.decide_again = true;
         }
@@ -261,6 +262,15 @@ impl Tasks {
         } else {
             self.push_stops(now.at);
         }
+    }
+
+    /// The engine does not answer. Whether that is news.
+    pub(crate) fn engine_lost(&mut self, reason: &str, now: Now) -> bool {
+        let news = self.engine_ok();
+        if news {
+            self.engine = EngineState::Unavailable { since: now.wall, reason: reason.to_owned() };
+        }
+        news
     }
 }
 

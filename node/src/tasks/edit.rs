@@ -1,11 +1,11 @@
 //! What other rooms may change of a slot that this node claims. They read its fields, and write them only through this.
 
-use membership::id::TaskId;
+use membership::id::{ServiceId, TaskId};
 use membership::time::{Instant, Millis, Now};
 
 use crate::slot::{Place, TaskState, short_text};
 use crate::tasks::Tasks;
-use crate::tasks::own_slot::{Run, Stage};
+use crate::tasks::own_slot::{Farewell, Run, Stage};
 
 /// A change that starts and stops nothing by itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -114,6 +114,22 @@ impl Tasks {
     /// What follows from the slots is to be worked out again, for their service has changed.
     pub(crate) fn touch(&mut self) {
         self.slots.touch();
+    }
+
+    /// Goes on to speak of a slot that was let go of, or ceases to.
+    pub(crate) fn set_farewell(&mut self, place: Place, farewell: Option<Farewell>) {
+        match farewell {
+            Some(farewell) => self.farewells.insert(place, farewell),
+            None => self.farewells.remove(&place),
+        };
+        self.changed.insert(place.service);
+    }
+
+    /// The others keep what this node tells of a removed service no longer than it does.
+    pub(crate) fn forget_history(&mut self, service: ServiceId) {
+        if self.history.remove(&service).is_some() {
+            self.changed.insert(service);
+        }
     }
 }
 

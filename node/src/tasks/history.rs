@@ -29,7 +29,7 @@ fn limit(registers: &Registers) -> Option<usize> {
 impl Node {
     /// The cluster's settings were read, or changed.
     pub(crate) fn retention_changed(&mut self) {
-        let limit = limit(&self.view.registers).unwrap_or(self.settings.history);
+        let limit = limit(self.view.registers()).unwrap_or(self.settings.history);
         if limit != self.tasks.retention {
             self.tasks.retain(limit);
         }
@@ -38,7 +38,7 @@ impl Node {
 
 impl Tasks {
     /// Adds an ended task to the history, newest first, and drops what exceeds the limit of its slot.
-    pub(crate) fn remember(&mut self, service: ServiceId, status: TaskStatus) {
+    pub(super) fn remember(&mut self, service: ServiceId, status: TaskStatus) {
         let limit = self.retention;
         let list = self.history.entry(service).or_default();
         list.retain(|old| old.id != status.id);

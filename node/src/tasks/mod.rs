@@ -7,6 +7,7 @@
 
 pub(crate) mod addresses;
 pub(crate) mod adopt;
+mod asked;
 pub(crate) mod containers;
 pub(crate) mod edit;
 pub(crate) mod files;
@@ -23,6 +24,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use membership::id::{NodeId, ServiceId, TaskId};
+use membership::member::EngineState;
 use membership::time::{Instant, Millis, Now};
 use rand::{Rng, RngExt};
 
@@ -30,7 +32,7 @@ use crate::desired::assets::Assets;
 use crate::desired::services::Service;
 use crate::io::runtime::{ActionId, RuntimeAction};
 use crate::settings::Settings;
-use crate::slot::{Claim, Epoch, Place, Slot, TaskState, TaskStatus, short_text};
+use crate::slot::{Epoch, Place, TaskState, TaskStatus, short_text};
 use crate::spec::Restart;
 use crate::spec::files::TaskFiles;
 use crate::tasks::addresses::Handout;
@@ -83,34 +85,34 @@ pub(crate) struct End {
 
 #[derive(Debug)]
 pub(crate) struct Tasks {
-    pub(crate) slots: Touched<BTreeMap<Place, OwnSlot>>,
-    pub(crate) stopping: Touched<BTreeMap<TaskId, Stopping>>,
+    slots: Touched<BTreeMap<Place, OwnSlot>>,
+    stopping: Touched<BTreeMap<TaskId, Stopping>>,
     /// When something of these two is due next, for as long as nobody touches them.
     due: Option<Instant>,
     /// Whether any attempt waits for its turn, for as long.
     queued: bool,
-    pub(crate) history: BTreeMap<ServiceId, Vec<TaskStatus>>,
+    history: BTreeMap<ServiceId, Vec<TaskStatus>>,
     /// How many tasks of a slot are told of, with the one that it has now.
-    pub(crate) retention: usize,
-    pub(crate) kept: BTreeMap<Place, KeptContainer>,
+    retention: usize,
+    kept: BTreeMap<Place, KeptContainer>,
     /// Slots that nobody is to run, of which the others may not have read that yet.
-    pub(crate) farewells: BTreeMap<Place, Farewell>,
+    farewells: BTreeMap<Place, Farewell>,
     /// Tasks that ended a short while ago, and when.
-    pub(crate) gone: BTreeMap<TaskId, Instant>,
-    pub(crate) doing: BTreeMap<ActionId, Doing>,
-    pub(crate) engine_ok: bool,
+    gone: BTreeMap<TaskId, Instant>,
+    doing: BTreeMap<ActionId, Doing>,
+    engine: EngineState,
     /// What the services of the tasks here are called: a removed one is still spoken of for a while.
-    pub(crate) names: BTreeMap<ServiceId, String>,
+    names: BTreeMap<ServiceId, String>,
     /// What the engine was heard to say may be older than this: until it has listed everything anew,
     /// nothing that serves is stopped for it.
-    pub(crate) look_since: Option<Instant>,
+    look_since: Option<Instant>,
     /// Services whose claims or history changed since the last publication.
-    pub(crate) changed: BTreeSet<ServiceId>,
-    pub(crate) changes: Vec<Change>,
-    pub(crate) out: Vec<(ActionId, RuntimeAction)>,
+    changed: BTreeSet<ServiceId>,
+    changes: Vec<Change>,
+    out: Vec<(ActionId, RuntimeAction)>,
     next_action: u64,
-    pub(crate) settings: Settings,
-    pub(crate) starter: Starter,
+    settings: Settings,
+    starter: Starter,
 }
 
 impl Tasks {
@@ -126,7 +128,7 @@ impl Tasks {
             farewells: BTreeMap::new(),
             gone: BTreeMap::new(),
             doing: BTreeMap::new(),
-            engine_ok: true,
+            engine: EngineState::Ok,
             names: BTreeMap::new(),
             look_since: None,
             changed: BTreeSet::new(),
@@ -152,7 +154,7 @@ impl Tasks {
         }
     }
 
-    pub(crate) fn log(&mut self, place: Place, status: &TaskStatus) {
+    pub(super) fn log(&mut self, place: Place, status: &TaskStatus) {
         let text = status.error.clone().unwrap_or_else(|| status.message.clone());
         self.changes.push(Change { place, task: status.id, state: status.state, text });
         self.changed.insert(place.service);
@@ -195,13 +197,8 @@ impl Tasks {
         }
     }
 
-    /// The slots of a service of which an ended container is kept.
-    pub(crate) fn kept_places(&self, service: ServiceId) -> Vec<Place> {
-        self.kept.range(first_place(service)..=last_place(service)).map(|(p, _)| *p).collect()
-    }
-
     /// Sends a run on its way out, whatever stage it is in.
-    pub(crate) fn stop_run(&mut self, place: Place, run: Run, now: Now, why: &str, grace: Millis) {
+    pub(super) fn stop_run(&mut self, place: Place, run: Run, now: Now, why: &str, grace: Millis) {
         let (ahead, starting) = (run.is_ahead(), matches!(run.stage, Stage::Starting(_)));
         // Whoever sends it work hears that it goes before it goes.
         let drains = run.recipe.drains && run.is_ready() && !run.addresses.is_empty();
@@ -222,24 +219,19 @@ impl Tasks {
     }
 
     /// Stops a container, now or as soon as the engine can be asked to.
-    pub(crate) fn send_out(&mut self, stopping: Stopping, at: Instant) {
+    pub(super) fn send_out(&mut self, stopping: Stopping, at: Instant) {
         self.stopping.insert(stopping.status.id, stopping);
         self.push_stops(at);
     }
 
-    /// A task of the slot is on its way out, or a start of it that was called off may still be carried out.
-    pub(crate) fn is_going(&self, place: Place) -> bool {
-        self.stopping.values().any(|stopping| stopping.place == place)
-    }
-
     /// Removes what an ended task left behind.
-    pub(crate) fn tidy(&mut self, task: TaskId, container: String) {
+    pub(super) fn tidy(&mut self, task: TaskId, container: String) {
         self.act(Doing::Tidy, RuntimeAction::Remove { task, container });
     }
 
     /// Issues the stops that are due.
     pub(crate) fn push_stops(&mut self, at: Instant) {
-        if !self.engine_ok || self.rests(at) {
+        if !self.engine_ok() || self.rests(at) {
             return;
         }
         let due: Vec<TaskId> = self
@@ -295,7 +287,7 @@ impl Tasks {
         }
         let busy = self.doing.values().filter(|d| matches!(d, Doing::Start(..))).count();
         let room = self.settings.max_starting.saturating_sub(busy);
-        if room == 0 || !self.engine_ok {
+        if room == 0 || !self.engine_ok() {
             return;
         }
         // What runs in a slot and was to be stopped may yet be what fills it.
@@ -405,12 +397,12 @@ impl Tasks {
             .map(|(place, _)| *place)
     }
 
-    pub(crate) fn run_mut(&mut self, place: Place, task: TaskId) -> Option<&mut Run> {
+    pub(super) fn run_mut(&mut self, place: Place, task: TaskId) -> Option<&mut Run> {
         self.slots.get_mut(&place)?.runs_mut().find(|run| run.id() == task)
     }
 
     /// An attempt is over. Decides what follows from the restart policy.
-    pub(crate) fn ended(
+    pub(super) fn ended(
         &mut self,
         place: Place,
         task: TaskId,
@@ -449,33 +441,10 @@ impl Tasks {
         self.keep(place, KeptContainer { task, template, container, epoch, created });
     }
 
-    pub(crate) fn keep(&mut self, place: Place, kept: KeptContainer) {
+    pub(super) fn keep(&mut self, place: Place, kept: KeptContainer) {
         if let Some(KeptContainer { task, container, .. }) = self.kept.insert(place, kept) {
             self.tidy(task, container);
         }
-    }
-
-    /// This node's claims on a service.
-    pub(crate) fn claims(&self, service: ServiceId) -> BTreeMap<Slot, Claim> {
-        let said = self.farewells.range(first_place(service)..=last_place(service));
-        let own = self.slots.range(first_place(service)..=last_place(service));
-        said.map(|(place, farewell)| (place.slot, farewell.claim.clone()))
-            .chain(own.filter_map(|(place, own)| Some((place.slot, own.claim(place.slot)?))))
-            .collect()
-    }
-
-    pub(crate) fn farewells_of(&self, service: ServiceId) -> Vec<Place> {
-        let said = self.farewells.range(first_place(service)..=last_place(service));
-        said.map(|(place, _)| *place).collect()
-    }
-
-    /// Whether any slot of a service is held.
-    pub(crate) fn holds(&self, service: ServiceId) -> bool {
-        self.slots.range(first_place(service)..=last_place(service)).next().is_some()
-    }
-
-    pub(crate) fn places(&self, service: ServiceId) -> Vec<Place> {
-        self.slots.range(first_place(service)..=last_place(service)).map(|(p, _)| *p).collect()
     }
 
     /// Services with a slot whose restart delay is over.
@@ -541,12 +510,4 @@ impl Tasks {
             .map(|r| r.since + self.settings.start_timeout);
         stops.chain(delays).chain(late).min()
     }
-}
-
-fn first_place(service: ServiceId) -> Place {
-    Place { service, slot: Slot::Index(0) }
-}
-
-fn last_place(service: ServiceId) -> Place {
-    Place { service, slot: Slot::Node(NodeId(u128::MAX)) }
 }

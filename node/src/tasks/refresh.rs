@@ -45,7 +45,7 @@ impl Node {
 
     fn refresh_those_of(&mut self, service: &Service, started: &Started, now: Now) {
         let (id, template) = started;
-        let wanted = editions(template, &self.view.assets);
+        let wanted = editions(template, self.view.assets());
         if wanted.is_empty() {
             return;
         }
@@ -74,17 +74,17 @@ impl Node {
         now: Now,
     ) {
         let busy = |d: &Doing| matches!(d, Doing::Refresh { task: t, .. } if *t == task);
-        if self.tasks.doing.values().any(busy) || !self.tasks.engine_ok {
+        if self.tasks.doing.values().any(busy) || !self.tasks.engine_ok() {
             return;
         }
         let Some(run) = self.tasks.run_mut(place, task) else { return };
         if now.at < run.refresh_at {
             let at = run.refresh_at;
-            self.look_again(service.id, at);
+            self.agenda.at(service.id, at);
             return;
         }
         let container = run.status.container.clone().unwrap_or_default();
-        let Ok(files) = TaskFiles::gather(template, &self.view.assets) else {
+        let Ok(files) = TaskFiles::gather(template, self.view.assets()) else {
             return;
         };
         let Ok(filled) = filled_template(&self.tasks.starter, service, place, task, template)

@@ -1,15 +1,20 @@
-//! News into a view: facts of members, and the states that follow from them.
+//! News into a view: records, facts of members, and the states that follow from them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 
-use membership::detector::EdgeReport;
+use membership::detector::{EdgeReport, Jury};
 use membership::fact::{FactKey, SignedFact};
-use membership::id::{Incarnation, NodeId, ServiceId};
+use membership::id::{AssetId, Incarnation, NetworkId, NodeId, ServiceId};
 use membership::member::{Health, MemberState, Profile};
-use membership::time::{Instant, Now};
+use membership::record::{Digest, Key, Record};
+use membership::registers::Merge;
+use membership::time::{Instant, Now, Wall};
 use membership::wire::{self, WireError};
 
+use crate::desired::assets::Asset;
 use crate::slot::{Claim, History, Slot};
+use crate::spec::files::AssetKind;
 use crate::view::View;
 use crate::view::members::StateChange;
 
@@ -183,5 +188,98 @@ impl View {
     /// Places about which somebody said something.
     fn touch(&mut self, places: BTreeSet<crate::slot::Place>) {
         self.touched.extend(places);
+    }
+
+    /// Whether a fact is news.
+    pub(crate) fn keep_if_newer(&mut self, fact: &SignedFact) -> bool {
+        self.facts.keep_if_newer(fact)
+    }
+
+    /// What an earlier life of this node claimed.
+    pub(crate) fn remember_epochs(&mut self, fact: &SignedFact) {
+        self.claims.remember_epochs(fact.key, fact.value.as_deref());
+    }
+
+    pub(crate) fn forget_claims(&mut self, service: ServiceId) {
+        self.claims.forget_service(service);
+    }
+
+    /// For the detector, which puts this node's own report beside the others'.
+    pub(crate) fn jury_mut(&mut self) -> &mut Jury {
+        &mut self.jury
+    }
+
+    /// A peer is connected from this address. Whether that is another one than it had.
+    pub(crate) fn seen_at(&mut self, peer: NodeId, addr: SocketAddr, now: Now) -> bool {
+        let known = self.members.entry(peer, now);
+        let moved = known.addr() != Some(addr);
+        known.seen_at = Some(addr);
+        if moved {
+            if let Some(profile) = &mut known.profile {
+                profile.addr = addr;
+            }
+            self.host_changed(peer);
+        }
+        moved
+    }
+
+    /// What its own node says. A view that is shared gets that as a fact.
+    pub(crate) fn take_own_profile(
+        &mut self,
+        profile: &Profile,
+        incarnation: Incarnation,
+        now: Now,
+    ) {
+        let Some(me) = self.whose else { return };
+        let known = self.members.entry(me, now);
+        known.profile = Some(profile.clone());
+        known.incarnation = incarnation;
+        self.host_changed(me);
+    }
+
+    pub(crate) fn take_own_health(&mut self, health: &Health, now: Now) {
+        let Some(me) = self.whose else { return };
+        let known = self.members.entry(me, now);
+        if known.health.as_ref() != Some(health) {
+            known.health = Some(health.clone());
+            self.members_dirty = true;
+            self.host_changed(me);
+        }
+    }
+
+    /// A record that is on the disk. What follows from it is read when all of its batch are merged.
+    pub(crate) fn merge(&mut self, record: Record) -> Merge {
+        self.registers.merge(record)
+    }
+
+    pub(crate) fn read_members(&mut self, now: Now) {
+        for id in self.members.read_records(&self.registers, now) {
+            self.host_changed(id);
+        }
+    }
+
+    /// Returns the asset as it was before.
+    pub(crate) fn read_asset(&mut self, kind: AssetKind, id: AssetId) -> Option<Asset> {
+        self.assets.refresh(kind, id, &self.registers)
+    }
+
+    pub(crate) fn read_network(&mut self, key: &Key) {
+        self.networks.refresh(NetworkId(key.id), &self.registers);
+        self.note_removal(*key);
+        self.attached_changed = true;
+    }
+
+    /// Old tombstones no longer count when records are compared.
+    pub(crate) fn expire(&mut self, wall: Wall) {
+        self.registers.expire(wall);
+    }
+
+    /// Drops those that all members are known to have.
+    pub(crate) fn collect_garbage(
+        &mut self,
+        wall: Wall,
+        heard: Vec<(Digest, Wall)>,
+    ) -> Vec<Record> {
+        self.registers.collect_garbage(wall, heard)
     }
 }

@@ -5,6 +5,7 @@
 //! need somebody) is brought up to date by [`View::refresh`], which costs what has changed: changes are
 //! only noted when they come in, so that a burst of them is looked at once.
 
+mod asked;
 pub(crate) mod claims;
 #[cfg(test)]
 mod claims_tests;
@@ -49,69 +50,69 @@ use crate::view::to_placement::host;
 pub(crate) struct View {
     /// The node that believes this; `None` when several share it.
     whose: Option<NodeId>,
-    pub(crate) registers: Registers,
-    pub(crate) services: Services,
-    pub(crate) assets: Assets,
-    pub(crate) networks: Networks,
+    registers: Registers,
+    services: Services,
+    assets: Assets,
+    networks: Networks,
     /// What services and networks have to do with each other; brought up to date when it is asked for.
-    pub(crate) attached: Attached,
-    pub(crate) attached_changed: bool,
+    attached: Attached,
+    attached_changed: bool,
     /// Which blocks of addresses members have, as they tell.
-    pub(crate) blocks: BTreeMap<NetworkId, BTreeMap<NodeId, Vec<Block>>>,
+    blocks: BTreeMap<NetworkId, BTreeMap<NodeId, Vec<Block>>>,
     /// The members whose kernels have WireGuard, as they tell.
-    pub(crate) wireguards: BTreeMap<NodeId, Wireguard>,
+    wireguards: BTreeMap<NodeId, Wireguard>,
     /// Containers that no service started, as their nodes say; by network and node.
-    pub(crate) containers: BTreeMap<(NetworkId, NodeId), Vec<Named>>,
+    containers: BTreeMap<(NetworkId, NodeId), Vec<Named>>,
     /// The addresses of members' tasks, as they tell.
-    pub(crate) endpoints: BTreeMap<(ServiceId, NodeId, u16), Vec<Endpoint>>,
+    endpoints: BTreeMap<(ServiceId, NodeId, u16), Vec<Endpoint>>,
     /// Something about networks changed since somebody looked.
-    pub(crate) network_news: bool,
-    pub(crate) members: Members,
+    network_news: bool,
+    members: Members,
     /// What everybody reports about the others, and the verdicts.
-    pub(crate) jury: Jury,
+    jury: Jury,
     /// The verdicts that member states were made from.
-    pub(crate) judged: u64,
-    pub(crate) facts: Facts,
+    judged: u64,
+    facts: Facts,
     /// Members that have settled anew, and when what they said before is forgotten.
-    pub(crate) forgetting: BTreeMap<NodeId, (Incarnation, Instant)>,
-    pub(crate) claims: ClaimTable,
+    forgetting: BTreeMap<NodeId, (Incarnation, Instant)>,
+    claims: ClaimTable,
     /// Services and networks that were removed a short while ago, and for how long what is said of them is kept.
-    pub(crate) removed: BTreeMap<Key, u32>,
+    removed: BTreeMap<Key, u32>,
     /// Ended tasks of other nodes, as they tell.
-    pub(crate) histories: BTreeMap<(ServiceId, NodeId), Vec<TaskStatus>>,
+    histories: BTreeMap<(ServiceId, NodeId), Vec<TaskStatus>>,
     /// Hosts and loads, as placement sees them.
-    pub(crate) cluster: Cluster,
+    cluster: Cluster,
     /// Members that were lost lately.
-    pub(crate) losses: Losses,
-    pub(crate) standings: BTreeMap<ServiceId, Standing>,
+    losses: Losses,
+    standings: BTreeMap<ServiceId, Standing>,
     /// Services that may concern nodes that hold nothing of them.
     restless: BTreeSet<ServiceId>,
     /// Services with slots that are open or about to be served: what is planned together.
-    pub(crate) moving: BTreeSet<ServiceId>,
+    moving: BTreeSet<ServiceId>,
     /// Plans that are kept while claims follow them.
-    pub(crate) plans: BTreeMap<ServiceId, KeptPlan>,
+    plans: BTreeMap<ServiceId, KeptPlan>,
     /// Rises when hosts come, open or close.
-    pub(crate) hosts_version: u64,
+    hosts_version: u64,
     /// Rises with everything that placement may answer differently after.
-    pub(crate) version: u64,
+    version: u64,
     /// When a member's state last changed.
-    pub(crate) members_turned: Instant,
+    members_turned: Instant,
     /// Since when less than a majority of the members could be reached.
-    pub(crate) minority_since: Option<Instant>,
+    minority_since: Option<Instant>,
     /// More than half of the members were there at some time in the life of this process.
-    pub(crate) had_majority: bool,
+    had_majority: bool,
     /// Delay between two ranks: [`crate::Settings::stagger`].
-    pub(crate) stagger: Millis,
+    stagger: Millis,
     /// Members came, went, moved, or raised their incarnation.
-    pub(crate) members_moved: bool,
+    members_moved: bool,
     /// Something that member states are made from changed.
-    pub(crate) members_dirty: bool,
-    pub(crate) look_everywhere: bool,
+    members_dirty: bool,
+    look_everywhere: bool,
     moved_hosts: BTreeSet<NodeId>,
     changed_services: BTreeSet<ServiceId>,
-    pub(crate) touched: BTreeSet<Place>,
+    touched: BTreeSet<Place>,
     /// Places that several claim and about which there is news; kept for a view that is shared.
-    pub(crate) disputes: BTreeSet<Place>,
+    disputes: BTreeSet<Place>,
     /// Services about which something has changed since somebody looked.
     news: BTreeSet<ServiceId>,
 }

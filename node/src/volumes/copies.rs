@@ -26,9 +26,9 @@ impl Node {
     /// those that keep one now: nothing says who that was, and the hash puts the likely ones first.
     pub(super) fn may_have_kept(&self, place: Place, known: &BTreeSet<NodeId>) -> Vec<NodeId> {
         let Slot::Index(index) = place.slot else { return Vec::new() };
-        let cluster = &self.view.cluster;
+        let cluster = self.view.cluster();
         let others = cluster.hosts().map(|host| host.id).filter(|id| {
-            *id != self.me && !known.contains(id) && self.view.members.holds_claims(*id)
+            *id != self.me && !known.contains(id) && self.view.members().holds_claims(*id)
         });
         let mut others: Vec<NodeId> = others.collect();
         others.sort_by_key(|id| race(place.service, index, *id, weight_of(cluster, *id)));
@@ -50,18 +50,18 @@ impl Node {
         };
         self.volumes.full.retain(|_, since| now.at < *since + FULL);
         let request = request(service.id, spec);
-        let cluster = &self.view.cluster;
+        let cluster = self.view.cluster();
         let open: BTreeSet<NodeId> = cluster
             .hosts()
             .map(|host| host.id)
             .filter(|id| *id != self.me && misplaced(cluster, &request, *id).is_none())
             // Nothing is misplaced on a host that is gone.
-            .filter(|id| self.view.members.holds_claims(*id))
+            .filter(|id| self.view.members().holds_claims(*id))
             .collect();
         let away: BTreeMap<NodeId, _> = tenure
             .copies
             .iter()
-            .filter_map(|id| Some((*id, self.view.members.get(*id)?)))
+            .filter_map(|id| Some((*id, self.view.members().get(*id)?)))
             .filter(|(_, known)| known.belongs() && known.state == MemberState::Down)
             .map(|(id, known)| (id, known.since + AWAY))
             .filter(|(_, until)| now.at < *until)
@@ -77,7 +77,7 @@ impl Node {
         );
         let full = self.volumes.full.values().map(|since| *since + FULL);
         if let Some(until) = away.into_values().chain(full).min() {
-            self.timers.look_again.no_later_than(service.id, until);
+            self.agenda.at(service.id, until);
         }
         chosen
     }

@@ -73,11 +73,11 @@ impl Node {
         }
         // An earlier process of this node may have lent it to somebody else, but not if this one has it.
         let is_new = at < self.started.at + self.settings.lease_term;
-        if is_new && !wish.has_it && self.view.members.quorum().1 > 1 {
+        if is_new && !wish.has_it && self.view.members().quorum().1 > 1 {
             return false;
         }
         // Who was cut off and has not heard yet that others went on is not to go on for a moment.
-        let tenure = Tenure::by_id(&self.view.registers, wish.volume);
+        let tenure = Tenure::by_id(self.view.registers(), wish.volume);
         tenure.is_none_or(|tenure| tenure.writer == to || tenure.epoch <= wish.epoch)
     }
 
@@ -97,12 +97,13 @@ impl Node {
 
     /// Until when nobody but this node writes the volume.
     fn lent_until(&self, volume: u128) -> Instant {
-        let belongs = |id: &NodeId| self.view.members.get(*id).is_some_and(|known| known.belongs());
+        let belongs =
+            |id: &NodeId| self.view.members().get(*id).is_some_and(|known| known.belongs());
         let had = self.volumes.lending.had.get(&volume).into_iter().flatten();
         let had = had.filter(|(member, _)| **member == self.me || belongs(member));
         let mut until: Vec<Instant> = had.map(|(_, until)| *until).collect();
         until.sort_unstable_by(|one, other| other.cmp(one));
-        let more_than_half = self.view.members.quorum().1 / 2;
+        let more_than_half = self.view.members().quorum().1 / 2;
         until.get(more_than_half).copied().unwrap_or_default()
     }
 
@@ -163,10 +164,11 @@ impl Node {
         let own = self.lend(self.me, &wishes, back, at);
         self.borrowed(self.me, seq, &own);
         let understands = |peer: &&NodeId| {
-            let profile = self.view.members.get(**peer).and_then(|known| known.profile.as_ref());
+            let profile = self.view.members().get(**peer).and_then(|known| known.profile.as_ref());
             profile.is_some_and(|profile| profile.protocol_version >= SINCE_PROTOCOL)
         };
-        let peers: Vec<NodeId> = self.connected.iter().filter(understands).copied().collect();
+        let peers: Vec<NodeId> =
+            self.peers.connected().iter().filter(understands).copied().collect();
         for peer in peers {
             let (wishes, back) = (wishes.clone(), back.to_vec());
             self.send(peer, Message::Borrow { seq, wishes, back });
@@ -176,11 +178,11 @@ impl Node {
     fn uses(&self) -> BTreeMap<String, Use> {
         let mut uses: BTreeMap<String, Use> = BTreeMap::new();
         let used = |place: Place| {
-            let service = self.view.services.get(place.service)?;
+            let service = self.view.services().get(place.service)?;
             let is_fenced = service.active()?.partition == Partition::Fenced;
             Some((service.volume_of(place.slot)?, is_fenced))
         };
-        for (place, held) in self.tasks.slots.iter() {
+        for (place, held) in self.tasks.slots().iter() {
             let Some((volume, is_fenced)) = used(*place) else { continue };
             let entry = uses.entry(volume).or_default();
             entry.is_fenced = is_fenced;
@@ -189,9 +191,9 @@ impl Node {
             entry.containers.extend(held.runs().filter_map(|run| run.status.container.clone()));
         }
         // What is being stopped writes still.
-        for leaving in self.tasks.stopping.values() {
+        for leaving in self.tasks.stopping().values() {
             let Some((volume, is_fenced)) = used(leaving.place) else { continue };
-            let tenure = Tenure::read(&self.view.registers, &volume);
+            let tenure = Tenure::read(self.view.registers(), &volume);
             let epoch = tenure.filter(|it| it.writer == self.me).map_or(0, |tenure| tenure.epoch);
             let entry = uses.entry(volume).or_default();
             entry.is_fenced = is_fenced;

@@ -42,7 +42,7 @@ pub(crate) struct Volumes {
     /// What the driver was told last.
     handed: Arc<Duties>,
     /// Something that duties are made from may have changed.
-    pub(crate) stale: bool,
+    stale: bool,
     /// When members had changed last, when duties were made.
     seen: Option<Instant>,
     /// The tenures of this process that are on two disks: a task may write.
@@ -55,14 +55,21 @@ pub(crate) struct Volumes {
     anyway: BTreeSet<String>,
     /// Members that had no room for a copy of what is written here, and when they said so.
     full: BTreeMap<(String, NodeId), Instant>,
-    pub(crate) lending: Lending,
-    /// The replica that this node is to hand over next to even out load, and since when.
-    pub(crate) hands_over: Option<(Place, Instant)>,
+    lending: Lending,
 }
 
 impl Volumes {
     pub(crate) fn at_start() -> Self {
         Self { stale: true, ..Self::default() }
+    }
+
+    /// Something that this room goes by may have changed.
+    pub(crate) fn note_change(&mut self) {
+        self.stale = true;
+    }
+
+    pub(crate) fn next_wake(&self) -> Option<Instant> {
+        self.lending.wake
     }
 }
 
@@ -76,7 +83,7 @@ impl Node {
         for place in self.tasks.places(service.id) {
             let Some(volume) = service.volume_of(place.slot) else { continue };
             let goes = self.tasks.is_going(place);
-            let Some(own) = self.tasks.slots.get(&place) else { continue };
+            let Some(own) = self.tasks.slots().get(&place) else { continue };
             let epoch = own.epoch.0;
             let lacks = goes || self.volumes.begun.get(&volume) != Some(&epoch);
             let waits = own.run.as_ref().filter(|run| lacks && run.is_ahead());
@@ -107,13 +114,14 @@ impl Node {
         volume: &str,
         now: Now,
     ) {
-        let Some(epoch) = self.tasks.slots.get(&place).map(|own| own.epoch.0) else { return };
+        let Some(epoch) = self.tasks.slots().get(&place).map(|own| own.epoch.0) else { return };
         // Who is cut off does not know who began to write it meanwhile.
-        if self.settling.on() || self.writes.busy() || !self.may_write(volume, spec, now.at) {
+        if self.peers.is_settling() || self.records.busy() || !self.may_write(volume, spec, now.at)
+        {
             self.look_again_soon(place, now);
             return;
         }
-        let present = Tenure::read(&self.view.registers, volume);
+        let present = Tenure::read(self.view.registers(), volume);
         let mine = present.filter(|tenure| tenure.writer == self.me && tenure.epoch == epoch);
         let asserted = mine.is_none();
         if asserted && self.volumes.asserted.get(volume).is_some_and(|at| now.at < *at + AGAIN) {
@@ -124,7 +132,7 @@ impl Node {
         let tenure = mine.unwrap_or_else(|| {
             let mut tenure = self.new_tenure(volume, epoch, None, now);
             // What another host wrote, and wrote down, is not in what this one goes on with.
-            let other = Tenure::read(&self.view.registers, volume);
+            let other = Tenure::read(self.view.registers(), volume);
             if let Some(other) = other.filter(|other| other.writer != self.me) {
                 tenure.lacks(other.epoch, Lack { writer: other.writer, after: 0 });
             }
@@ -144,7 +152,7 @@ impl Node {
     /// `after`: what this one goes on from. Whoever had all of that is no more than the last seconds behind now.
     fn new_tenure(&self, volume: &str, epoch: u64, after: Option<Tenure>, now: Now) -> Tenure {
         let whole = after.map(|tenure| tenure.whole).unwrap_or_default();
-        let present = Tenure::read(&self.view.registers, volume);
+        let present = Tenure::read(self.view.registers(), volume);
         let mut lacks = present.as_ref().map(|tenure| tenure.lacks.clone()).unwrap_or_default();
         lacks.remove(&epoch);
         let copies = present.map(|tenure| tenure.copies).unwrap_or_default();
@@ -166,18 +174,18 @@ impl Node {
 
     /// Tells the driver what to do, where that has changed.
     pub(crate) fn advance_volumes(&mut self) {
-        let turned = Some(self.view.members_turned);
+        let turned = Some(self.view.members_turned());
         let stale = std::mem::take(&mut self.volumes.stale) || self.volumes.seen != turned;
         if !stale || self.view.is_shared() {
             return;
         }
         if self.volumes.seen != turned {
             // Who keeps copies may have gone for good, and who can keep some may have come.
-            let own = self.tasks.slots.keys().map(|place| place.service);
+            let own = self.tasks.slots().keys().map(|place| place.service);
             let written = own.filter(|id| {
-                self.view.services.get(*id).is_some_and(|service| !service.tenures.is_empty())
+                self.view.services().get(*id).is_some_and(|service| !service.tenures.is_empty())
             });
-            self.dirty.extend(written);
+            self.agenda.now(written);
         }
         self.volumes.seen = turned;
         let duties = self.duties();
@@ -189,7 +197,7 @@ impl Node {
 
     fn duties(&self) -> Duties {
         let mut duties = Duties::new();
-        for tenure in Tenure::all(&self.view.registers) {
+        for tenure in Tenure::all(self.view.registers()) {
             let writer = tenure.writer;
             let own = tenure.lacks.iter().filter(|(_, lack)| lack.writer == self.me);
             let lacks = own.map(|(epoch, lack)| (*epoch, lack.after)).collect();
@@ -209,13 +217,13 @@ impl Node {
             };
             duties.insert(tenure.volume, Duty { epoch: tenure.epoch, part, lacks });
         }
-        for (place, own) in self.tasks.slots.iter().filter(|(_, own)| own.lacks_volume) {
-            let Some(service) = self.view.services.get(place.service) else { continue };
+        for (place, own) in self.tasks.slots().iter().filter(|(_, own)| own.lacks_volume) {
+            let Some(service) = self.view.services().get(place.service) else { continue };
             let Some((volume, spec)) = service.volume_of(place.slot).zip(service.active()) else {
                 continue;
             };
             // Nothing newer can be written from then on: what is found is the newest.
-            if !self.may_write(&volume, spec, self.timers.last_handled) {
+            if !self.may_write(&volume, spec, self.handled) {
                 continue;
             }
             // What is being stopped here writes still.
@@ -233,21 +241,21 @@ impl Node {
 
     /// A container here has the volume, or may get it any moment.
     fn writes_volume(&self, volume: &str) -> bool {
-        let running = self.tasks.slots.iter().filter(|(_, own)| {
+        let running = self.tasks.slots().iter().filter(|(_, own)| {
             own.waits_for.is_some() || own.runs().any(|run| !run.is_ahead()) || !own.lacks_volume
         });
         let places = running.map(|(place, _)| *place);
-        let leaving = self.tasks.stopping.values().map(|task| task.place);
+        let leaving = self.tasks.stopping().values().map(|task| task.place);
         places.chain(leaving).any(|place| {
-            let service = self.view.services.get(place.service);
+            let service = self.view.services().get(place.service);
             service.and_then(|service| service.volume_of(place.slot)).as_deref() == Some(volume)
         })
     }
 
     fn begins(&self, volume: &str, place: Place, epoch: u64, run: &Run) -> Begins {
-        let tenure = Tenure::read(&self.view.registers, volume);
+        let tenure = Tenure::read(self.view.registers(), volume);
         let last = tenure.as_ref().map(|tenure| tenure.writer);
-        let reached = |id: &NodeId| *id != self.me && self.view.members.holds_claims(*id);
+        let reached = |id: &NodeId| *id != self.me && self.view.members().holds_claims(*id);
         let keeps = tenure.map(|tenure| &tenure.copies | &tenure.whole).unwrap_or_default();
         let mut ask: BTreeSet<NodeId> = keeps.into_iter().filter(reached).collect();
         ask.extend(self.may_have_kept(place, &ask));
@@ -263,9 +271,9 @@ impl Node {
 
     /// Where this node holds a slot with such a volume, under this epoch.
     fn place_of_volume(&self, volume: &str, epoch: u64) -> Option<Place> {
-        let mut own = self.tasks.slots.iter();
+        let mut own = self.tasks.slots().iter();
         let named = |place: &Place| {
-            let service = self.view.services.get(place.service);
+            let service = self.view.services().get(place.service);
             service.and_then(|service| service.volume_of(place.slot)).as_deref() == Some(volume)
         };
         own.find(|(place, own)| own.epoch.0 == epoch && named(place)).map(|(place, _)| *place)
@@ -278,17 +286,18 @@ impl Node {
             News::Waits { volume, epoch, why } => {
                 if let Some(place) = self.place_of_volume(&volume, epoch)
                     && let Some(task) =
-                        self.tasks.slots.get(&place).and_then(|h| Some(h.run.as_ref()?.id()))
+                        self.tasks.slots().get(&place).and_then(|h| Some(h.run.as_ref()?.id()))
                 {
                     self.tasks.wait_for(place, task, "waiting for its data", &why, now);
                 }
                 None
             }
             News::Copied { volume, epoch, to } => {
-                let tenure = Tenure::read(&self.view.registers, &volume);
+                let tenure = Tenure::read(self.view.registers(), &volume);
                 let mine = tenure.filter(|it| it.writer == self.me && it.epoch == epoch);
                 let place = self.place_of_volume(&volume, epoch);
-                let spec = place.and_then(|place| self.view.services.get(place.service)?.active());
+                let spec =
+                    place.and_then(|place| self.view.services().get(place.service)?.active());
                 if spec.is_some_and(|spec| !self.may_write(&volume, spec, now.at)) {
                     let text = format!("volume {volume} is not lent to this node at the moment");
                     return Err(refused(Refused::Conflict, text));
@@ -302,9 +311,9 @@ impl Node {
             }
             News::Full { volume, member } => {
                 self.volumes.full.insert((volume.clone(), member), now.at);
-                let tenure = Tenure::read(&self.view.registers, &volume);
+                let tenure = Tenure::read(self.view.registers(), &volume);
                 if let Some(place) = tenure.and_then(|it| self.place_of_volume(&volume, it.epoch)) {
-                    self.dirty.insert(place.service);
+                    self.agenda.now([place.service]);
                 }
                 None
             }
@@ -329,7 +338,7 @@ impl Node {
             return Err(refused(Refused::Conflict, text));
         }
         let key = Tenure::key(&volume);
-        let before = Tenure::read(&self.view.registers, &volume);
+        let before = Tenure::read(self.view.registers(), &volume);
         if let (Some(lost), Some(before)) = (lost, &before) {
             let text = format!(
                 "volume {volume} goes on as it was up to {} before {} was lost",
@@ -366,13 +375,13 @@ impl Node {
     pub(crate) fn tenure_begun(&mut self, volume: &str, epoch: u64) {
         self.volumes.begun.insert(volume.to_owned(), epoch);
         if let Some(place) = self.place_of_volume(volume, epoch) {
-            self.dirty.insert(place.service);
+            self.agenda.now([place.service]);
         }
     }
 
     /// An operator goes on from the copy on this node.
     pub(crate) fn take_volume(&mut self, name: &str, now: Now) -> Outcome {
-        let Some(mut tenure) = Tenure::read(&self.view.registers, name) else {
+        let Some(mut tenure) = Tenure::read(self.view.registers(), name) else {
             let text = format!("get {name}: no such volume whose data follows a replica");
             return Err(refused(Refused::NotFound, text));
         };
@@ -380,7 +389,7 @@ impl Node {
             let mut slots = service.tenures.iter();
             slots.any(|(_, tenure)| tenure.volume == name)
         };
-        let mut runs = self.view.services.iter().filter(of_volume).filter_map(|service| {
+        let mut runs = self.view.services().iter().filter(of_volume).filter_map(|service| {
             let (slot, _) = service.tenures.iter().find(|(_, tenure)| tenure.volume == name)?;
             self.view.standing(service.id)?.best(Slot::Index(*slot))
         });
@@ -412,14 +421,14 @@ impl Node {
             whole: tenure.whole,
             volume: tenure.volume,
         };
-        let there = Tenure::all(&self.view.registers).filter(|tenure| !tenure.removed);
+        let there = Tenure::all(self.view.registers()).filter(|tenure| !tenure.removed);
         let mut all: Vec<TenureInfo> = there.map(view).collect();
         all.sort_by(|one, other| one.volume.cmp(&other.volume));
         all
     }
 
     fn look_again_soon(&mut self, place: Place, now: Now) {
-        self.timers.look_again.no_later_than(place.service, now.at + Millis(1_000));
+        self.agenda.at(place.service, now.at + Millis(1_000));
     }
 }
 
