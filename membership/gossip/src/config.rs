@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use membership::id::{CellId, Incarnation};
 
-use crate::entry::Entry;
-use crate::identity::NodeKey;
-use crate::token::Token;
+use crate::trust::entry::Entry;
+use crate::trust::identity::NodeKey;
+use crate::trust::token::Token;
 
 /// Which network the cluster lives on. Sets the intervals below; the daemon's `--profile`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::connection::Class;
+use crate::frame::Class;
 use crate::stats::{Drops, Traffic};
 
 /// A number that only grows. Nothing is decided on it, so no order with other memory is needed.

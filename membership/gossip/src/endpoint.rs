@@ -15,22 +15,22 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::{debug, info};
 
-use crate::blobs::{self, Carriers};
-use crate::carrier::Carrier;
 use crate::config::{Config, Pace, StartError};
 use crate::counters::Counters;
-use crate::dial;
-use crate::facts::{FactGossip, FactGossipConfig, locked};
-use crate::greeting;
+use crate::facts::{FactGossip, FactGossipConfig};
 use crate::handle::{GossipHandle, OPEN_QUESTIONS};
-use crate::identity::NodeKey;
-use crate::net::{Net, Notices, pump};
-use crate::peers::Peers;
-use crate::receive::{LARGE_READS, STREAMS_PER_PEER};
+use crate::lock::locked;
+use crate::peers::blobs::{self, Carriers};
+use crate::peers::carrier::Carrier;
+use crate::peers::directory::Peers;
+use crate::peers::net::{Net, Notices, pump};
+use crate::peers::receive::{LARGE_READS, STREAMS_PER_PEER};
+use crate::peers::tunnel::{self, Tunnels};
+use crate::peers::{dial, greeting};
 use crate::report::{FromGossip, REPORTS};
-use crate::signature::KeySigner;
-use crate::tls::{self, Purpose, Roles};
-use crate::tunnel::{self, Tunnels};
+use crate::trust::identity::NodeKey;
+use crate::trust::signature::KeySigner;
+use crate::trust::tls::{self, Purpose, Roles};
 
 /// Handshakes that may be under way at once; further ones are ignored and come again.
 const HANDSHAKES: usize = 128;
@@ -113,7 +113,11 @@ impl Gossip {
 
         net.spawn(accept(net.clone()));
         net.spawn(dial::run(net.clone()));
-        net.spawn(crate::host::sign_of_life(local, Arc::clone(&net.tickets), config.token.clone()));
+        net.spawn(crate::peers::port_check::sign_of_life(
+            local,
+            Arc::clone(&net.tickets),
+            config.token.clone(),
+        ));
         net.spawn(pump(net.clone()));
         for seed in config.seeds {
             net.spawn(dial::seed(net.clone(), seed));

@@ -15,18 +15,19 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 use tracing::debug;
 
-use crate::blobs::{self, BlobCall};
 use crate::calls::{self, CallError, CallReader};
-use crate::connection::{Class, CloseCode, TAG_CORE};
-use crate::entry::Entry;
-use crate::facts::locked;
-use crate::host;
-use crate::net::Net;
+use crate::facts::PublishError;
+use crate::frame::{Class, CloseCode, TAG_CORE};
+use crate::lock::locked;
+use crate::peers::blobs::{self, BlobCall};
+use crate::peers::net::Net;
+use crate::peers::port_check;
+use crate::peers::tunnel::Tunnel;
 use crate::report::FromGossip;
-use crate::signature::Signer;
 use crate::stats::{ConnectionStats, Stats};
-use crate::ticket::{Ticket, TicketError};
-use crate::tunnel::Tunnel;
+use crate::trust::entry::Entry;
+use crate::trust::signature::Signer;
+use crate::trust::ticket::{Ticket, TicketError};
 
 /// How many questions to hosts are open at once. Further ones are answered with silence, as a lost
 /// packet would be; the core asks again.
@@ -39,23 +40,6 @@ pub enum SendError {
     TooLarge { bytes: usize, limit: usize },
     #[error("the message cannot be encoded: {0}")]
     Encode(String),
-    #[error("this node is shutting down")]
-    ShuttingDown,
-}
-
-/// Why a fact was not published. What was published under its key before still stands.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum PublishError {
-    #[error(
-        "the value has {bytes} bytes, more than the {limit} of one fact: split it over several keys (larger ones would block all later keys of this node)"
-    )]
-    TooLarge { bytes: usize, limit: usize },
-    #[error("the fact is about {owner}, this node is {this}: a node publishes about itself only")]
-    NotOurs { owner: NodeId, this: NodeId },
-    #[error("the fact cannot be encoded: {0}")]
-    Encode(String),
-    #[error("this node has {limit} keys already: withdraw some first")]
-    TooManyKeys { limit: usize },
     #[error("this node is shutting down")]
     ShuttingDown,
 }
@@ -216,7 +200,7 @@ impl GossipHandle {
         let task = net.clone();
         net.spawn(async move {
             let _place = place;
-            match host::ask_host(addr).await {
+            match port_check::ask_host(addr).await {
                 Ok(answer) => {
                     let _ = task.reports.send(FromGossip::HostAnswer { target, answer }).await;
                 }
@@ -235,14 +219,14 @@ impl GossipHandle {
         calls::ask(&quic.ok_or(CallError::NotConnected)?, request).await
     }
 
-    /// Carries packets of containers: see [`crate::tunnel`]. What comes in is each packet with the member that
+    /// Carries packets of containers: see [`crate::peers::tunnel`]. What comes in is each packet with the member that
     /// sent it; a second call takes it over from the first.
     pub fn tunnel(&self) -> (Tunnel, mpsc::Receiver<(NodeId, Bytes)>) {
         Tunnel::open(self.net().clone())
     }
 
     /// As [`GossipHandle::call`], for answers of many megabytes: over a connection of its own, so that they never fill
-    /// the buffers that probes and news wait in. See [`crate::blobs`].
+    /// the buffers that probes and news wait in. See [`crate::peers::blobs`].
     ///
     /// # Errors
     /// [`CallError`] when the member cannot be reached or does not take the request.

@@ -8,7 +8,7 @@ use membership::id::{Incarnation, NodeId};
 use membership::message::Message;
 
 use crate::calls::CallWriter;
-use crate::dial::DialError;
+use crate::dial_error::DialError;
 
 /// How many reports wait for the daemon. When they are that many, datagrams are dropped and counted
 /// and streams wait, which holds their senders back.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use gossip::facts::{FactGossip, FactGossipConfig};
-use gossip::signature::SIGNATURE_BYTES;
+use gossip::trust::signature::SIGNATURE_BYTES;
 use gossip::{FromGossip, Pace, Signer};
 use membership::fact::{FactKey, SignedFact};
 use membership::id::{CellId, Incarnation, NodeId};

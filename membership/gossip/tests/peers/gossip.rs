@@ -57,7 +57,7 @@ async fn a_publication_is_checked_before_it_can_do_harm() {
     foreign.owner = NodeId(1);
     assert!(matches!(node.handle.publish(foreign), Err(PublishError::NotOurs { .. })));
     let good = node.handle.publish(node.fact(1, 1, FactKey::Health, b"x")).unwrap();
-    assert_eq!(good.signature.len(), gossip::signature::SIGNATURE_BYTES);
+    assert_eq!(good.signature.len(), gossip::trust::signature::SIGNATURE_BYTES);
 }
 
 #[tokio::test]

@@ -10,7 +10,7 @@ use std::time::Duration;
 use crate::support::{BOUND, pair, setup};
 use bytes::Bytes;
 use gossip::Token;
-use gossip::tunnel::{MAX_PACKET_BYTES, Tunnel};
+use gossip::peers::tunnel::{MAX_PACKET_BYTES, Tunnel};
 use membership::id::NodeId;
 use membership::message::Message;
 use tokio::net::UdpSocket;

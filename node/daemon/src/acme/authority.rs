@@ -132,7 +132,7 @@ pub(super) async fn renewal(
     let at = at.ok_or_else(|| Fault::new("the authority does not say when to renew"))?;
     let said = web.read(&format!("{at}/{number}")).await?;
     let time = |name: &str| {
-        let nanos = crate::api::rfc3339::parse(said["suggestedWindow"][name].as_str()?)?;
+        let nanos = crate::api::show::rfc3339::parse(said["suggestedWindow"][name].as_str()?)?;
         Some(Wall(u64::try_from(nanos / 1_000_000).ok()?))
     };
     let again = Millis::from_secs(web.said.load(Ordering::Relaxed));

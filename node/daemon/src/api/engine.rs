@@ -15,7 +15,7 @@ use hyper::body::Incoming;
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
-use super::version::ApiVersion;
+use crate::api::read::version::ApiVersion;
 use crate::engine_http;
 
 /// How long it may take to answer a small question of our own (`/_ping`, `/version`, `/info`).
@@ -30,13 +30,13 @@ const RETRY_EVERY: Duration = Duration::from_secs(1);
 
 /// What is known of the engine without asking it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Facts {
-    pub(super) api_version: ApiVersion,
-    pub(super) min_version: ApiVersion,
-    pub(super) os: String,
-    pub(super) builder: Option<String>,
+pub(crate) struct Facts {
+    pub(crate) api_version: ApiVersion,
+    pub(crate) min_version: ApiVersion,
+    pub(crate) os: String,
+    pub(crate) builder: Option<String>,
     /// The last question was answered.
-    pub(super) answers: bool,
+    pub(crate) answers: bool,
 }
 
 impl Default for Facts {
@@ -54,7 +54,7 @@ impl Default for Facts {
 
 /// Why the engine gave no answer, in the operator's words.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum EngineError {
+pub(crate) enum EngineError {
     #[error(
         "this node runs its services as plain processes and has no Docker engine to ask; service, node and task commands work"
     )]
@@ -66,26 +66,26 @@ pub(super) enum EngineError {
 }
 
 #[derive(Debug)]
-pub(super) struct Engine {
+pub(crate) struct Engine {
     socket: Option<PathBuf>,
     facts: RwLock<Facts>,
 }
 
 impl Engine {
-    pub(super) fn new(socket: Option<PathBuf>) -> Self {
+    pub(crate) fn new(socket: Option<PathBuf>) -> Self {
         Self { socket, facts: RwLock::new(Facts::default()) }
     }
 
-    pub(super) fn exists(&self) -> bool {
+    pub(crate) fn exists(&self) -> bool {
         self.socket.is_some()
     }
 
-    pub(super) fn facts(&self) -> Facts {
+    pub(crate) fn facts(&self) -> Facts {
         self.facts.read().map(|facts| facts.clone()).unwrap_or_default()
     }
 
     /// Learns the versions anew. What was known stays while the engine does not answer.
-    pub(super) async fn refresh(&self) {
+    pub(crate) async fn refresh(&self) {
         if self.socket.is_none() {
             return;
         }
@@ -120,7 +120,7 @@ impl Engine {
     }
 
     /// Keeps the facts fresh until told to stop.
-    pub(super) async fn keep_fresh(&self, stop: CancellationToken) {
+    pub(crate) async fn keep_fresh(&self, stop: CancellationToken) {
         if self.socket.is_none() {
             return;
         }
@@ -143,17 +143,17 @@ impl Engine {
     }
 
     /// One small GET, parsed.
-    pub(super) async fn get_json(&self, path: &str) -> Result<Value, EngineError> {
+    pub(crate) async fn get_json(&self, path: &str) -> Result<Value, EngineError> {
         self.json(Method::GET, path, ANSWER_TIME).await
     }
 
     /// One POST that asks for work and has no body, its answer parsed.
-    pub(super) async fn post_json(&self, path: &str) -> Result<Value, EngineError> {
+    pub(crate) async fn post_json(&self, path: &str) -> Result<Value, EngineError> {
         self.json(Method::POST, path, WORK_TIME).await
     }
 
     /// One POST with a body; what it is answered does not matter.
-    pub(super) async fn post_body(&self, path: &str, body: &Value) -> Result<(), EngineError> {
+    pub(crate) async fn post_body(&self, path: &str, body: &Value) -> Result<(), EngineError> {
         let exchange = async {
             let request = Request::builder()
                 .method(Method::POST)
@@ -227,7 +227,7 @@ impl Engine {
     }
 
     /// Sends one request; see [`engine_http::send`].
-    pub(super) async fn send(
+    pub(crate) async fn send(
         &self,
         request: Request<Body>,
     ) -> Result<hyper::Response<Incoming>, EngineError> {

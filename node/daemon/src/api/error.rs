@@ -14,37 +14,37 @@ use serde_json::json;
 /// One refusal.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
-pub(super) struct ApiError {
-    pub(super) status: StatusCode,
-    pub(super) message: String,
+pub(crate) struct ApiError {
+    pub(crate) status: StatusCode,
+    pub(crate) message: String,
 }
 
 impl ApiError {
-    pub(super) fn new(status: StatusCode, message: impl Into<String>) -> Self {
+    pub(crate) fn new(status: StatusCode, message: impl Into<String>) -> Self {
         Self { status, message: message.into() }
     }
 
-    pub(super) fn bad(message: impl Into<String>) -> Self {
+    pub(crate) fn bad(message: impl Into<String>) -> Self {
         Self::new(StatusCode::BAD_REQUEST, message)
     }
 
-    pub(super) fn not_found(kind: &str, wanted: &str) -> Self {
+    pub(crate) fn not_found(kind: &str, wanted: &str) -> Self {
         Self::new(StatusCode::NOT_FOUND, format!("{kind} {wanted} not found"))
     }
 
-    pub(super) fn no_such_page() -> Self {
+    pub(crate) fn no_such_page() -> Self {
         Self::new(StatusCode::NOT_FOUND, "page not found")
     }
 
     /// `what` is not supported; `instead` says why, or what to do about it.
-    pub(super) fn unsupported(what: &str, instead: &str) -> Self {
+    pub(crate) fn unsupported(what: &str, instead: &str) -> Self {
         Self::new(
             StatusCode::NOT_IMPLEMENTED,
             format!("{what} is not supported by shoal: {instead}"),
         )
     }
 
-    pub(super) fn unavailable(message: impl Into<String>) -> Self {
+    pub(crate) fn unavailable(message: impl Into<String>) -> Self {
         Self::new(StatusCode::SERVICE_UNAVAILABLE, message)
     }
 }

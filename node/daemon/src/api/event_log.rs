@@ -12,8 +12,8 @@ use node::io::{AssetChange, HostChange, NetworkChange, NodeChange, Notice, Servi
 use serde_json::{Map, Value, json};
 use tokio::sync::broadcast;
 
-use super::backend::Backend;
-use super::node_json;
+use crate::api::backend::Backend;
+use crate::api::show::node_json;
 
 /// How many events are remembered, as dockerd does. The oldest goes first.
 const REMEMBERED: usize = 256;
@@ -22,20 +22,20 @@ const READ_AHEAD: usize = 256;
 
 /// One event, ready to be sent.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Event {
+pub(crate) struct Event {
     /// Unix nanoseconds by this node's clock.
-    pub(super) at: i64,
-    pub(super) body: Value,
+    pub(crate) at: i64,
+    pub(crate) body: Value,
 }
 
 #[derive(Debug)]
-pub(super) struct EventLog {
+pub(crate) struct EventLog {
     recent: Mutex<VecDeque<Arc<Event>>>,
     news: broadcast::Sender<Arc<Event>>,
 }
 
 impl EventLog {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self {
             recent: Mutex::new(VecDeque::with_capacity(REMEMBERED)),
             news: broadcast::channel(READ_AHEAD).0,
@@ -43,7 +43,7 @@ impl EventLog {
     }
 
     /// What is remembered, and what comes after it: nothing is lost or doubled between the two.
-    pub(super) fn replay_and_follow(&self) -> (Vec<Arc<Event>>, broadcast::Receiver<Arc<Event>>) {
+    pub(crate) fn replay_and_follow(&self) -> (Vec<Arc<Event>>, broadcast::Receiver<Arc<Event>>) {
         match self.recent.lock() {
             Ok(recent) => (recent.iter().cloned().collect(), self.news.subscribe()),
             Err(_) => (Vec::new(), self.news.subscribe()),
@@ -62,7 +62,7 @@ impl EventLog {
     }
 
     /// Turns notices into events until the node ends.
-    pub(super) async fn listen(&self, backend: &dyn Backend) {
+    pub(crate) async fn listen(&self, backend: &dyn Backend) {
         let mut notices = backend.notices();
         loop {
             match notices.recv().await {
@@ -78,12 +78,12 @@ impl EventLog {
     }
 }
 
-pub(super) fn now_nanos() -> i64 {
+pub(crate) fn now_nanos() -> i64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     i64::try_from(since.as_nanos()).unwrap_or(i64::MAX)
 }
 
-pub(super) fn now_wall() -> Wall {
+pub(crate) fn now_wall() -> Wall {
     Wall(u64::try_from(now_nanos() / 1_000_000).unwrap_or_default())
 }
 

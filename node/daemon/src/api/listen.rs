@@ -17,16 +17,16 @@ use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::net::{UnixListener, UnixStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::backend::Backend;
-use super::engine::Engine;
-use super::event_log::EventLog;
-use super::network_ids::NetworkIds;
-use super::route;
-use super::state::{Api, Shared};
+use crate::api::backend::Backend;
+use crate::api::engine::Engine;
+use crate::api::engine_networks::NetworkIds;
+use crate::api::event_log::EventLog;
+use crate::api::route;
+use crate::api::state::{Api, ConnectionPermit, Shared};
 
 /// The most connections at once, taken-over ones (`exec`, `attach`) among them. One more waits a moment for another
 /// to end, and is answered with 503 and closed if none does.
@@ -46,12 +46,6 @@ const PROBE_TIME: Duration = Duration::from_secs(1);
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 const FULL: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\nContent-Type: application/json\r\nContent-Length: 71\r\nConnection: close\r\n\r\n{\"message\":\"too many connections to this node: close some, or try again\"}";
-
-/// Held for as long as a connection counts against [`MAX_CONNECTIONS`].
-#[derive(Clone, Debug)]
-pub(super) struct ConnectionPermit(
-    #[allow(dead_code, reason = "held, not read")] Arc<OwnedSemaphorePermit>,
-);
 
 /// Why the socket could not be made. Nothing else of the node depends on it having been tried.
 #[derive(Debug, thiserror::Error)]

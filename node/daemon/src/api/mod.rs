@@ -2,55 +2,19 @@
 //! passed through to the local engine, byte for byte.
 //!
 //! A request travels: [`listen`] (socket, limits) -> `route` (version prefix; ours or the engine's)
-//! -> one endpoint module (`services`, `tasks`, `nodes`, `logs`, `events`, `swarm`, `system`, `own`,
-//! `foresight`)
-//! -> [`backend`], the only thing in here that knows a node. What an endpoint shows is made by the
-//! `*_json` modules; what it accepts is tidied by `normalise` and checked by `validate` and
-//! `unsupported`, all pure functions over JSON.
+//! -> one of the `endpoints`, or `own` where Docker has no word for it -> [`backend`], the only thing in here that knows a
+//! node. What an endpoint accepts is checked in `read`, and what it answers is made in `show`.
 
 pub mod backend;
 pub mod listen;
 
-mod assets;
-mod attach;
-mod defaults;
-mod distribution;
+mod endpoints;
 mod engine;
+mod engine_networks;
 mod error;
 mod event_log;
-mod events;
-mod field_names;
-mod filters;
-mod foresight;
-mod foresight_json;
-mod logs;
-mod lookup;
-mod more_load;
-mod network_ids;
-mod network_json;
-mod networks;
-mod no_effect;
-mod node_json;
-mod nodes;
-mod normalise;
 mod own;
-mod page;
-mod passthrough;
-mod ports;
-mod prune;
-mod registry_auth;
-pub(crate) mod rfc3339;
+mod read;
 mod route;
-mod service_json;
-mod services;
+pub(crate) mod show;
 mod state;
-mod swarm;
-mod swarm_json;
-mod system;
-mod task_json;
-mod tasks;
-mod unsupported;
-mod validate;
-mod validate_container;
-mod version;
-mod volumes;

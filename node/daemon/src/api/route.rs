@@ -11,18 +11,21 @@ use axum::routing::{get, post};
 use hyper::service::Service as _;
 use hyper_util::service::TowerToHyperService;
 
-use super::assets::{self, configs, secrets};
-use super::engine::Facts;
-use super::error::ApiError;
-use super::passthrough::{self, AsWritten};
-use super::state::{Api, body_first};
-use super::{
-    attach, distribution, events, foresight, logs, network_ids, networks, nodes, own, page, prune,
-    services, swarm, system, tasks, version, volumes,
+use crate::api::endpoints::assets::{self, configs, secrets};
+use crate::api::endpoints::passthrough::{self, AsWritten};
+use crate::api::endpoints::{
+    attach, distribution, events, logs, network_ids, networks, nodes, prune, services, swarm,
+    system, tasks, volumes,
 };
+use crate::api::engine::Facts;
+use crate::api::error::ApiError;
+use crate::api::own;
+use crate::api::own::{foresight, page};
+use crate::api::read::version;
+use crate::api::state::{Api, body_first};
 
 /// All endpoints, for requests without a version prefix.
-pub(super) fn router(api: Api) -> Router {
+pub(crate) fn router(api: Api) -> Router {
     let swarm_wide = Router::new()
         .route("/services", get(services::list))
         .route("/services/create", post(services::create))
@@ -112,7 +115,7 @@ pub(super) fn router(api: Api) -> Router {
 }
 
 /// Answers one request, whatever it is.
-pub(super) async fn answer(api: Api, router: Router, mut request: Request) -> Response {
+pub(crate) async fn answer(api: Api, router: Router, mut request: Request) -> Response {
     let facts = api.engine.facts();
     let mut response = match without_version(&facts, &mut request) {
         Ok(()) => match TowerToHyperService::new(router).call(request).await {

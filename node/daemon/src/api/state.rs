@@ -12,38 +12,39 @@ use http_body_util::{BodyExt, LengthLimitError, Limited};
 use membership::id::ServiceId;
 use node::io::answers::{MemberInfo, ServiceInfo};
 use serde_json::Value;
+use tokio::sync::OwnedSemaphorePermit;
 
-use super::backend::Backend;
-use super::engine::Engine;
-use super::error::ApiError;
-use super::event_log::EventLog;
-use super::lookup;
-use super::network_ids::NetworkIds;
+use crate::api::backend::Backend;
+use crate::api::engine::Engine;
+use crate::api::engine_networks::NetworkIds;
+use crate::api::error::ApiError;
+use crate::api::event_log::EventLog;
+use crate::api::read::lookup;
 
 /// The largest request body that shoal's own endpoints read, in bytes. A spec is a few KB; what is
 /// passed through to the engine (images, build contexts) is streamed and has no limit.
-pub(super) const MAX_BODY_BYTES: usize = 4 * 1024 * 1024;
+pub(crate) const MAX_BODY_BYTES: usize = 4 * 1024 * 1024;
 /// How long a client may take to send such a body.
 const BODY_TIME: Duration = Duration::from_secs(30);
 
 /// Shared by all requests of one API socket.
-pub(super) struct Shared {
-    pub(super) backend: Arc<dyn Backend>,
-    pub(super) engine: Engine,
-    pub(super) events: EventLog,
-    pub(super) network_ids: NetworkIds,
+pub(crate) struct Shared {
+    pub(crate) backend: Arc<dyn Backend>,
+    pub(crate) engine: Engine,
+    pub(crate) events: EventLog,
+    pub(crate) network_ids: NetworkIds,
 }
 
-pub(super) type Api = Arc<Shared>;
+pub(crate) type Api = Arc<Shared>;
 
 impl Shared {
-    pub(super) async fn service(&self, wanted: &str) -> Result<ServiceInfo, ApiError> {
+    pub(crate) async fn service(&self, wanted: &str) -> Result<ServiceInfo, ApiError> {
         let services = self.backend.services().await;
         lookup::find(&services, wanted).cloned()
     }
 
     /// `self` is this node, as the CLI lets people write it.
-    pub(super) async fn member(&self, wanted: &str) -> Result<MemberInfo, ApiError> {
+    pub(crate) async fn member(&self, wanted: &str) -> Result<MemberInfo, ApiError> {
         let members = self.backend.members().await;
         if wanted == "self"
             && let Some(me) = members.iter().find(|member| member.is_me)
@@ -54,7 +55,7 @@ impl Shared {
     }
 
     /// The ids of all services that a filter's values name; an unknown one is a 404.
-    pub(super) async fn services_named<'a>(
+    pub(crate) async fn services_named<'a>(
         &self,
         wanted: impl Iterator<Item = &'a str>,
     ) -> Result<Vec<ServiceId>, ApiError> {
@@ -66,7 +67,7 @@ impl Shared {
 /// Reads a request's whole body before its endpoint runs, within the limits. An endpoint that answers
 /// without having read the body would make the server close the connection under a client that still
 /// sends, and the client would report a broken pipe instead of the answer.
-pub(super) async fn body_first(request: Request, next: Next) -> Result<Response, ApiError> {
+pub(crate) async fn body_first(request: Request, next: Next) -> Result<Response, ApiError> {
     let (head, body) = request.into_parts();
     let collected = tokio::time::timeout(BODY_TIME, Limited::new(body, MAX_BODY_BYTES).collect())
         .await
@@ -85,10 +86,16 @@ pub(super) async fn body_first(request: Request, next: Next) -> Result<Response,
 }
 
 /// Parses a JSON body, whatever its `Content-Type`: people use curl without one.
-pub(super) fn read_json(bytes: &Bytes) -> Result<Value, ApiError> {
+pub(crate) fn read_json(bytes: &Bytes) -> Result<Value, ApiError> {
     if bytes.is_empty() {
         return Err(ApiError::bad("got EOF while reading request body"));
     }
     serde_json::from_slice(bytes)
         .map_err(|error| ApiError::bad(format!("cannot read the request body as JSON: {error}")))
 }
+
+/// Held for as long as a connection counts against the most that are taken.
+#[derive(Clone, Debug)]
+pub(crate) struct ConnectionPermit(
+    #[allow(dead_code, reason = "held, not read")] pub(crate) Arc<OwnedSemaphorePermit>,
+);

@@ -1,6 +1,6 @@
 //! Which cluster this node belongs to: the token on its disk, the one it was given, or a new one.
 
-use gossip::ticket::Given;
+use gossip::trust::ticket::Given;
 use gossip::{EntrySecret, KeySigner, NodeKey, Signer, Ticket, Token, TokenError, TokenFileError};
 use membership::fact::SignedFact;
 use node::Sign;

@@ -13,7 +13,7 @@ use tracing::{debug, warn};
 
 use super::engine::Folders;
 use super::{AGAIN, Volume, blocking, own_tenure};
-use crate::api::rfc3339;
+use crate::api::show::rfc3339;
 
 /// How often it is tried to write down that something was set aside. It stands in the log.
 const TRIES: usize = 1_000;

@@ -269,7 +269,7 @@ fn found(owner: Owner, inspected: ContainerInspectResponse) -> Option<Found> {
 
 /// Docker's time for a container that was never started is in the year 1.
 fn started(text: &str) -> Option<Wall> {
-    let nanos = crate::api::rfc3339::parse(text)?;
+    let nanos = crate::api::show::rfc3339::parse(text)?;
     u64::try_from(nanos / 1_000_000).ok().filter(|ms| *ms > 0).map(Wall)
 }
 

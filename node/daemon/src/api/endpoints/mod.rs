@@ -1,0 +1,18 @@
+//! One file for each thing that Docker's API has a path for.
+
+pub(super) mod assets;
+pub(super) mod attach;
+pub(super) mod distribution;
+pub(super) mod events;
+pub(super) mod logs;
+pub(super) mod network_ids;
+pub(super) mod networks;
+pub(super) mod nodes;
+pub(super) mod passthrough;
+pub(super) mod ports;
+pub(super) mod prune;
+pub(super) mod services;
+pub(super) mod swarm;
+pub(super) mod system;
+pub(super) mod tasks;
+pub(super) mod volumes;

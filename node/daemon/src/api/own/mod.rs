@@ -1,0 +1,301 @@
+//! `/shoal/v1/…`: what Docker has no word for. JSON with lower-case names, on the same socket.
+
+pub(super) mod foresight;
+pub(super) mod foresight_json;
+pub(super) mod more_load;
+pub(super) mod page;
+
+use std::collections::BTreeMap;
+
+use axum::Json;
+use axum::extract::{Path, Query, State};
+use axum::http::StatusCode;
+use axum::response::Response;
+use membership::member::{EngineState, MemberState};
+use node::io::answers::{ConflictInfo, MemberInfo, ServiceInfo};
+use node::io::certificates::CertificateInfo;
+use node::io::command::Command;
+use node::io::hosts::OrderedInfo;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::api::backend::StatusInfo;
+use crate::api::error::ApiError;
+use crate::api::event_log;
+use crate::api::show::rfc3339;
+use crate::api::state::Api;
+use crate::{metrics, plugins};
+
+pub(crate) async fn status(State(api): State<Api>) -> Json<Value> {
+    let (status, cluster, members, services, conflicts) = tokio::join!(
+        api.backend.status(),
+        api.backend.cluster(),
+        api.backend.members(),
+        api.backend.services(),
+        api.backend.conflicts(),
+    );
+    Json(json!({
+        "cluster": {
+            "id": cluster.id.to_string(),
+            "created": rfc3339::from_wall(cluster.created),
+        },
+        "node": this_node(&status, &cluster.me.to_string(), &cluster.my_addr),
+        "members": members.iter().map(member).collect::<Vec<_>>(),
+        "services": totals(&services),
+        "conflicts": conflicts.iter().map(conflict).collect::<Vec<_>>(),
+        "certificates": status.certificates.iter().map(|one| certificate(one, &members)).collect::<Vec<_>>(),
+        "warnings": status.warnings,
+    }))
+}
+
+/// With the last hour, minute by minute.
+#[derive(Debug, Default, Deserialize)]
+pub(crate) struct Asked {
+    #[serde(default)]
+    hour: bool,
+}
+
+/// What hosts and their tasks use, as counters.
+pub(crate) async fn load(State(api): State<Api>, Query(asked): Query<Asked>) -> Json<Value> {
+    let (loads, members) = tokio::join!(api.backend.loads(asked.hour), api.backend.members());
+    let name = |id| members.iter().find(|member| member.id == id).map(|member| &member.name);
+    let (mut hosts, mut silent) = (Vec::new(), Vec::new());
+    for (id, load) in &loads {
+        match load {
+            Ok(load) => hosts.push(json!({ "name": name(*id), "load": load })),
+            Err(why) => silent.push(json!({ "name": name(*id), "why": why })),
+        }
+    }
+    Json(json!({ "hosts": hosts, "silent": silent }))
+}
+
+/// What a service used in each minute of the last hour on all hosts together, the latest last.
+pub(crate) async fn hour(State(api): State<Api>, Path(service): Path<String>) -> Json<Value> {
+    let hours = api.backend.service_hour(&service).await;
+    // Another service of this name may have been there before.
+    let lived = api.service(&service).await.map_or(usize::MAX, |view| {
+        let lived = event_log::now_wall().since(view.created).0.div_ceil(60_000);
+        usize::try_from(lived).unwrap_or(usize::MAX)
+    });
+    let longest = hours.iter().map(|hour| hour.0.len().min(lived)).max().unwrap_or(0);
+    let minute = |ago: usize| {
+        let all = hours.iter().filter_map(|hour| hour.0.iter().rev().nth(ago));
+        all.fold((0, 0), |sum, minute| (sum.0 + minute.cpu_us, sum.1 + minute.requests))
+    };
+    let minutes = (0..longest).rev().map(minute);
+    let told = |(cpu_us, requests)| json!({ "cpu_us": cpu_us, "requests": requests });
+    Json(json!({ "minutes": minutes.map(told).collect::<Vec<Value>>() }))
+}
+
+/// For Prometheus and whoever else reads its format.
+pub(crate) async fn metrics(State(api): State<Api>) -> Response {
+    metrics::answer(&*api.backend).await
+}
+
+fn certificate(view: &CertificateInfo, members: &[MemberInfo]) -> Value {
+    let orders = members.iter().find(|member| Some(member.id) == view.orders);
+    json!({
+        "name": view.name,
+        "until": view.until.map(rfc3339::from_wall),
+        "orders": orders.map(|member| &member.name),
+        "under_way": view.under_way,
+        "trouble": view.trouble,
+    })
+}
+
+fn this_node(status: &StatusInfo, id: &str, addr: &str) -> Value {
+    json!({
+        "id": id,
+        "name": status.name,
+        "addr": addr,
+        "shoal_version": status.shoal_version,
+        "started": rfc3339::from_wall(status.started),
+        "data_dir": status.data_dir,
+        "profile": status.profile,
+        "runtime": status.runtime,
+        "engine": engine(&status.engine),
+        "engine_version": status.engine_version,
+        "cpus": status.cpus,
+        "memory_bytes": status.memory_bytes,
+        "holding_back": status.holding_back.as_ref().map(|holding| json!({
+            "reason": holding.reason,
+            "at_most_ms": holding.at_most.0,
+            "since": rfc3339::from_wall(holding.since),
+        })),
+    })
+}
+
+fn engine(engine: &EngineState) -> Value {
+    match engine {
+        EngineState::Ok => json!({ "state": "ok" }),
+        EngineState::Unavailable { since, reason } => json!({
+            "state": "unavailable",
+            "since": rfc3339::from_wall(*since),
+            "reason": reason,
+        }),
+    }
+}
+
+pub(crate) fn state_name(state: MemberState) -> &'static str {
+    match state {
+        MemberState::Alive => "alive",
+        MemberState::Unstable => "unstable",
+        MemberState::Down => "down",
+        MemberState::Draining => "draining",
+        MemberState::Left => "left",
+    }
+}
+
+fn member(view: &MemberInfo) -> Value {
+    let profile = view.profile.as_ref();
+    let health = view.health.as_ref();
+    json!({
+        "id": view.id.to_string(),
+        "name": view.name,
+        "is_me": view.is_me,
+        "state": state_name(view.state),
+        "reason": view.reason,
+        "since": rfc3339::from_wall(view.since),
+        "addr": view.addr,
+        "role": crate::api::show::node_json::role(view),
+        "availability": crate::api::show::node_json::availability(view.availability),
+        "labels": view.labels,
+        "replicas": view.replicas,
+        "zone": profile.map(|p| &p.zone),
+        "host_labels": profile.map(|p| {
+            let own = p.labels.iter().filter(|(key, _)| *key != plugins::LABEL);
+            own.collect::<BTreeMap<_, _>>()
+        }),
+        "runtime": profile.map(|p| &p.runtime),
+        "engine_version": profile.map(|p| &p.engine_version),
+        "shoal_version": profile.map(|p| &p.shoal_version),
+        "protocol_version": profile.map(|p| p.protocol_version),
+        "placement_version": profile.map(|p| p.placement_version),
+        "started": profile.map(|p| rfc3339::from_wall(p.started)),
+        "capacity": profile.map(|p| p.capacity),
+        "reserved": health.map(|h| h.reserved),
+        "engine": health.map(|h| engine(&h.engine)),
+        "leaving": health.is_some_and(|h| h.leaving),
+        "settling": health.is_some_and(|h| h.settling),
+    })
+}
+
+fn totals(services: &[ServiceInfo]) -> Value {
+    let sum =
+        |count: fn(&ServiceInfo) -> u64| services.iter().map(count).fold(0, u64::saturating_add);
+    json!({
+        "count": services.len(),
+        "running": sum(|service| service.running),
+        "desired": sum(|service| service.desired),
+        "shadowed": services
+            .iter()
+            .filter_map(|service| service.shadowed_by.map(|by| json!({
+                "id": service.id.to_string(),
+                "name": service.name,
+                "shadowed_by": by.to_string(),
+            })))
+            .collect::<Vec<_>>(),
+    })
+}
+
+pub(crate) async fn members(State(api): State<Api>) -> Json<Vec<Value>> {
+    Json(api.backend.members().await.iter().map(member).collect())
+}
+
+pub(crate) async fn inspect_member(
+    State(api): State<Api>,
+    Path(wanted): Path<String>,
+) -> Result<Json<Value>, ApiError> {
+    api.member(&wanted).await.map(|view| Json(member(&view)))
+}
+
+/// Whoever may use the socket may run anything on the cluster; the token gives them nothing more.
+pub(crate) async fn token(State(api): State<Api>) -> Json<Value> {
+    let cluster = api.backend.cluster().await;
+    Json(json!({ "token": api.backend.token(), "join": cluster.my_addr }))
+}
+
+/// Another one for those who join from now on.
+pub(crate) async fn change_token(State(api): State<Api>) -> Result<Json<Value>, ApiError> {
+    crate::api::endpoints::swarm::change_token(&api).await?;
+    Ok(token(State(api)).await)
+}
+
+/// For one host, which never sees it anywhere else.
+pub(crate) async fn ticket(State(api): State<Api>) -> Result<Json<Value>, ApiError> {
+    let ticket = api.backend.ticket().map_err(ApiError::unavailable)?;
+    let cluster = api.backend.cluster().await;
+    let minutes = gossip::trust::ticket::GOOD_FOR.as_secs() / 60;
+    Ok(Json(json!({ "ticket": ticket, "join": cluster.my_addr, "minutes": minutes })))
+}
+
+fn conflict(view: &ConflictInfo) -> Value {
+    json!({
+        "id": conflict_id(view),
+        "text": view.text,
+        "service": view.service.map(|id| id.to_string()),
+        "writer": view.writer.to_string(),
+        "when": rfc3339::from_wall(view.when),
+        "body": view.body,
+    })
+}
+
+fn conflict_id(view: &ConflictInfo) -> String {
+    format!("{:032x}", view.id)
+}
+
+/// Hosts that the cluster orders by itself.
+pub(crate) async fn hosts(State(api): State<Api>) -> Json<Value> {
+    let (view, members) = tokio::join!(api.backend.ordered_hosts(), api.backend.members());
+    let keeper = members.iter().find(|member| Some(member.id) == view.keeper);
+    let host = |host: &OrderedInfo| {
+        let since = rfc3339::from_wall(host.since);
+        json!({ "name": host.name, "state": host.state, "since": since, "why": host.why })
+    };
+    Json(json!({
+        "keeper": keeper.map(|member| &member.name),
+        "range": view.range,
+        "trouble": view.trouble,
+        "hosts": view.hosts.iter().map(host).collect::<Vec<_>>(),
+    }))
+}
+
+pub(crate) async fn conflicts(State(api): State<Api>) -> Json<Vec<Value>> {
+    Json(api.backend.conflicts().await.iter().map(conflict).collect())
+}
+
+/// By the id, or the beginning of it.
+async fn find_conflict(api: &Api, wanted: &str) -> Result<ConflictInfo, ApiError> {
+    let mut found = api.backend.conflicts().await;
+    found.retain(|view| !wanted.is_empty() && conflict_id(view).starts_with(wanted));
+    match found.len() {
+        0 => Err(ApiError::not_found("conflict", wanted)),
+        1 => Ok(found.remove(0)),
+        several => {
+            Err(ApiError::bad(format!("conflict {wanted} is ambiguous ({several} matches found)")))
+        }
+    }
+}
+
+pub(crate) async fn inspect_conflict(
+    State(api): State<Api>,
+    Path(wanted): Path<String>,
+) -> Result<Json<Value>, ApiError> {
+    find_conflict(&api, &wanted).await.map(|view| Json(conflict(&view)))
+}
+
+pub(crate) async fn dismiss_conflict(
+    State(api): State<Api>,
+    Path(wanted): Path<String>,
+) -> Result<StatusCode, ApiError> {
+    let view = find_conflict(&api, &wanted).await?;
+    api.backend.command(Command::DismissConflict { id: view.id }).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Asks this node to hand over and go. It is acknowledged when the leaving began; `status` on another
+/// node, or the end of this socket, shows when it is done.
+pub(crate) async fn leave(State(api): State<Api>) -> Result<StatusCode, ApiError> {
+    api.backend.command(Command::Leave).await?;
+    Ok(StatusCode::ACCEPTED)
+}

@@ -1,0 +1,158 @@
+//! From what a person pasted to an object: full id, else exact name, else a prefix of one id.
+
+use axum::http::StatusCode;
+use node::io::answers::{AssetInfo, MemberInfo, ServiceInfo, TaskInfo};
+
+use crate::api::error::ApiError;
+
+/// How an object of one kind is found.
+pub(crate) trait Named {
+    const KIND: &'static str;
+    fn id_text(&self) -> String;
+    /// Empty when there is none to be found by.
+    fn name_text(&self) -> &str;
+    /// Whether its name counts: of two services with one name, the shadowed one is found by id only.
+    fn owns_name(&self) -> bool {
+        true
+    }
+}
+
+impl Named for ServiceInfo {
+    const KIND: &'static str = "service";
+    fn id_text(&self) -> String {
+        self.id.to_string()
+    }
+    fn name_text(&self) -> &str {
+        &self.name
+    }
+    fn owns_name(&self) -> bool {
+        self.shadowed_by.is_none()
+    }
+}
+
+impl Named for MemberInfo {
+    const KIND: &'static str = "node";
+    fn id_text(&self) -> String {
+        self.id.to_string()
+    }
+    fn name_text(&self) -> &str {
+        &self.name
+    }
+}
+
+impl Named for TaskInfo {
+    const KIND: &'static str = "task";
+    fn id_text(&self) -> String {
+        self.id().to_string()
+    }
+    fn name_text(&self) -> &str {
+        ""
+    }
+}
+
+impl Named for AssetInfo {
+    const KIND: &'static str = "object";
+    fn id_text(&self) -> String {
+        self.id.to_string()
+    }
+    fn name_text(&self) -> &str {
+        &self.name
+    }
+    fn owns_name(&self) -> bool {
+        self.shadowed_by.is_none()
+    }
+}
+
+/// The one object that `wanted` names.
+///
+/// # Errors
+/// 404 when there is none, 400 when there are several.
+pub(crate) fn find<'a, T: Named>(items: &'a [T], wanted: &str) -> Result<&'a T, ApiError> {
+    find_as(T::KIND, items, wanted)
+}
+
+/// As [`find`], where one type stands for several kinds of objects.
+pub(crate) fn find_as<'a, T: Named>(
+    kind: &str,
+    items: &'a [T],
+    wanted: &str,
+) -> Result<&'a T, ApiError> {
+    if let Some(item) = whole(kind, items, wanted)? {
+        return Ok(item);
+    }
+    let begins = |item: &&T| !wanted.is_empty() && item.id_text().starts_with(wanted);
+    let by_prefix: Vec<&T> = items.iter().filter(begins).collect();
+    match by_prefix.as_slice() {
+        [] => Err(ApiError::not_found(kind, wanted)),
+        [one] => Ok(one),
+        several => Err(ambiguous(kind, wanted, several.len())),
+    }
+}
+
+/// The one whose whole id or whole name `wanted` is.
+///
+/// # Errors
+/// 400 when several have the name.
+pub(crate) fn whole<'a, T: Named>(
+    kind: &str,
+    items: &'a [T],
+    wanted: &str,
+) -> Result<Option<&'a T>, ApiError> {
+    if wanted.is_empty() {
+        return Ok(None);
+    }
+    if let Some(item) = items.iter().find(|item| item.id_text() == wanted) {
+        return Ok(Some(item));
+    }
+    let bears = |item: &&T| item.owns_name() && item.name_text() == wanted;
+    let by_name: Vec<&T> = items.iter().filter(bears).collect();
+    match by_name.as_slice() {
+        [] => Ok(None),
+        [one] => Ok(Some(one)),
+        several => Err(ambiguous(kind, wanted, several.len())),
+    }
+}
+
+pub(crate) fn ambiguous(kind: &str, wanted: &str, matches: usize) -> ApiError {
+    let text = format!("{kind} {wanted} is ambiguous ({matches} matches found)");
+    ApiError::new(StatusCode::BAD_REQUEST, text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    struct Thing(&'static str, &'static str, bool);
+
+    impl Named for Thing {
+        const KIND: &'static str = "thing";
+        fn id_text(&self) -> String {
+            self.0.to_owned()
+        }
+        fn name_text(&self) -> &str {
+            self.1
+        }
+        fn owns_name(&self) -> bool {
+            self.2
+        }
+    }
+
+    #[test]
+    fn id_then_name_then_prefix() {
+        let things = [
+            Thing("abc1", "web", true),
+            Thing("abd2", "abc1", true),
+            Thing("xyz3", "twin", true),
+            Thing("xyw4", "twin", true),
+            Thing("qqq5", "web", false),
+        ];
+        let found = |wanted| find(&things, wanted).map(|t| t.0);
+        assert_eq!(found("abc1"), Ok("abc1"), "an id goes before a name");
+        assert_eq!(found("web"), Ok("abc1"), "a shadowed name is not ambiguous");
+        assert_eq!(found("abd"), Ok("abd2"));
+        assert_eq!(found("ab").unwrap_err().message, "thing ab is ambiguous (2 matches found)");
+        assert_eq!(found("twin").unwrap_err().status, 400);
+        assert_eq!(found("none").unwrap_err().message, "thing none not found");
+        assert_eq!(found("").unwrap_err().status, 404);
+    }
+}

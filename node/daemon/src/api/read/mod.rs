@@ -1,0 +1,12 @@
+//! What came in: tidied, checked, and refused with a reason. Pure functions over JSON.
+
+pub(super) mod field_names;
+pub(super) mod filters;
+pub(super) mod lookup;
+pub(super) mod no_effect;
+pub(super) mod normalise;
+pub(super) mod registry_auth;
+pub(super) mod unsupported;
+pub(super) mod validate;
+pub(super) mod validate_container;
+pub(super) mod version;

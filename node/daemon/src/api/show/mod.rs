@@ -1,0 +1,9 @@
+//! What goes out, in the shapes that Docker's clients expect. Pure functions.
+
+pub(super) mod defaults;
+pub(super) mod network_json;
+pub(super) mod node_json;
+pub(crate) mod rfc3339;
+pub(super) mod service_json;
+pub(super) mod swarm_json;
+pub(super) mod task_json;
