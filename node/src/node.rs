@@ -14,6 +14,7 @@ use membership::id::{CellId, ClusterId, Incarnation, NodeId, ServiceId};
 use membership::member::Profile;
 use membership::record::Record;
 use membership::time::{Instant, Millis, Now};
+use placement::generic::declared;
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 
@@ -163,6 +164,7 @@ impl Node {
         let now = self.started;
         self.look_for_missed_executions(now);
         self.tasks.list(now.at);
+        self.tasks.declare(declared(&self.peers.profile().labels));
         self.retention_changed();
         self.members_changed(now);
         self.view.refresh(now.at);

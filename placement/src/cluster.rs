@@ -10,6 +10,7 @@ use std::ops::Range;
 use membership::id::NodeId;
 use membership::member::Resources;
 
+use crate::generic::Amounts;
 use crate::hash::{name_key, node_key};
 use crate::host::{Accepts, Host};
 use crate::request::{HostPorts, Request};
@@ -21,6 +22,7 @@ pub struct Load {
     /// Claims, whether they reserve anything or not.
     pub tasks: u32,
     pub host_ports: HostPorts,
+    pub generic: Amounts,
 }
 
 impl Load {
@@ -28,6 +30,7 @@ impl Load {
     pub fn add(&mut self, request: &Request) {
         self.reserved = plus(self.reserved, request.resources, 1);
         self.tasks = self.tasks.saturating_add(1);
+        self.count_generic(request, 1);
         for port in &request.host_ports {
             *self.host_ports.entry(*port).or_insert(0) += 1;
         }
@@ -37,12 +40,22 @@ impl Load {
     pub fn remove(&mut self, request: &Request) {
         self.reserved = plus(self.reserved, request.resources, -1);
         self.tasks = self.tasks.saturating_sub(1);
+        self.count_generic(request, -1);
         for port in &request.host_ports {
             if let Some(users) = self.host_ports.get_mut(port) {
                 *users = users.saturating_sub(1);
                 if *users == 0 {
                     self.host_ports.remove(port);
                 }
+            }
+        }
+    }
+
+    fn count_generic(&mut self, request: &Request, replicas: i64) {
+        for (kind, each) in &request.generic {
+            let used = shifted(self.generic.remove(kind).unwrap_or(0), *each, replicas);
+            if used > 0 {
+                self.generic.insert(kind.clone(), used);
             }
         }
     }

@@ -4,7 +4,8 @@
 use membership::id::NodeId;
 use membership::member::Resources;
 
-use crate::cluster::{Cluster, Index, plus};
+use crate::cluster::{Cluster, Index, plus, shifted};
+use crate::generic::{Stock, declared};
 use crate::host::Accepts;
 use crate::host::PLUGINS;
 use crate::refusal::Refusal;
@@ -130,7 +131,20 @@ fn has_resources(cluster: &Cluster, request: &Request, at: Index, own: Own) -> R
     if capacity.memory_bytes > 0 && wanted_bytes > free_bytes {
         return Err(Refusal::Memory { free_bytes, wanted_bytes });
     }
+    for (kind, wanted) in &request.generic {
+        let free = free_generic(cluster, at, own, kind, *wanted);
+        if *wanted > free {
+            return Err(Refusal::Generic { kind: kind.clone(), free, wanted: *wanted });
+        }
+    }
     Ok(())
+}
+
+/// What is left of a generic resource of which a replica takes `each`. A host that declares none has none.
+pub(crate) fn free_generic(cluster: &Cluster, at: Index, own: Own, kind: &str, each: u64) -> u64 {
+    let has = Stock::of(declared(&cluster.host_at(at).engine_labels), kind).count();
+    let used = cluster.load_at(at).generic.get(kind).copied().unwrap_or(0);
+    has.saturating_sub(shifted(used, each, own.shift))
 }
 
 fn has_ports(cluster: &Cluster, request: &Request, at: Index, own: Own) -> Result<(), Refusal> {
@@ -165,7 +179,10 @@ mod tests {
         let mut cluster = Cluster::new([host]);
         let reserved = Resources { cpu_milli: 3000, memory_bytes: 6 * GIB };
         let port = HostPort { protocol: Protocol::Tcp, port: 80 };
-        cluster.set_load(node, Load { reserved, tasks: 3, host_ports: [(port, 1)].into() });
+        cluster.set_load(
+            node,
+            Load { reserved, tasks: 3, host_ports: [(port, 1)].into(), ..Load::default() },
+        );
         eligible(&cluster, &request, node)
     }
 

@@ -31,6 +31,7 @@ pub mod explain;
 mod fair;
 mod floor;
 pub mod foresee;
+pub mod generic;
 pub mod hash;
 pub mod host;
 pub mod mine;

@@ -169,7 +169,12 @@ impl<'c> Share<'c> {
             }
             capacity.saturating_sub(reserved) / wanted
         };
-        most.min(limit)
+        let generic = request.generic.iter().filter_map(|(kind, each)| {
+            crate::eligible::free_generic(cluster, at, own, kind, *each).checked_div(*each)
+        });
+        generic
+            .fold(most, u64::min)
+            .min(limit)
             .min(ports)
             .min(fit(capacity.cpu_milli, reserved.cpu_milli, wants.cpu_milli))
             .min(fit(capacity.memory_bytes, reserved.memory_bytes, wants.memory_bytes))

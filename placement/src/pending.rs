@@ -19,6 +19,8 @@ pub struct Pending {
     pub counts: BTreeMap<RefusalKind, u32>,
     pub cpu: Option<Shortage>,
     pub memory: Option<Shortage>,
+    /// Generic resources, and how many hosts have too few of each.
+    pub generic: BTreeMap<String, u32>,
     /// The first hosts that take nothing new, by id, with their names; at most [`NAMED`].
     pub closed: Vec<(String, Closed)>,
     /// Constraints, and for how many hosts each was the first that failed.
@@ -76,6 +78,9 @@ impl Pending {
             Refusal::Platform { os, arch } => {
                 *self.platforms.entry(format!("{os}/{arch}")).or_insert(0) += 1;
             }
+            Refusal::Generic { kind, wanted, .. } => {
+                *self.generic.entry(format!("{wanted} {kind}")).or_insert(0) += 1
+            }
             Refusal::Plugin(plugin) => *self.plugins.entry(plugin).or_insert(0) += 1,
             Refusal::HostPort(port) => *self.ports.entry(port).or_insert(0) += 1,
             Refusal::MaxPerNode { limit } => self.limit = Some(limit),
@@ -104,6 +109,11 @@ impl Pending {
         if let Some(memory) = &self.memory {
             let (name, unit) = Bytes(memory.wanted).unit();
             details.push(shortage(memory, all, name, name, &|free| Bytes(free).in_unit(unit)));
+        }
+        if !self.generic.is_empty() {
+            details.push(list(&self.generic, |wanted, hosts| {
+                format!("less than {wanted} is free on {hosts}")
+            }));
         }
         if !self.constraints.is_empty() {
             details.push(list(&self.constraints, |constraint, hosts| {

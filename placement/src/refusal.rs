@@ -29,6 +29,12 @@ pub enum Refusal {
         free_bytes: u64,
         wanted_bytes: u64,
     },
+    /// Of a generic resource.
+    Generic {
+        kind: String,
+        free: u64,
+        wanted: u64,
+    },
     /// Its engine has no such plugin.
     Plugin(String),
     HostPort(HostPort),
@@ -56,6 +62,7 @@ impl fmt::Display for Refusal {
             Self::Memory { free_bytes, wanted_bytes } => {
                 write!(f, "has {} of {} free", Bytes(*free_bytes), Bytes(*wanted_bytes))
             }
+            Self::Generic { kind, free, wanted } => write!(f, "has {free} of {wanted} {kind} free"),
             Self::Plugin(plugin) => write!(f, "has no plugin {plugin}"),
             Self::HostPort(port) => write!(f, "has port {port} in use"),
             Self::MaxPerNode { limit } => write!(f, "holds {limit} of at most {limit} replicas"),
@@ -86,7 +93,7 @@ impl Refusal {
     pub fn kind(&self) -> RefusalKind {
         match self {
             Self::Closed(_) | Self::Unknown => RefusalKind::Closed,
-            Self::Cpu { .. } | Self::Memory { .. } => RefusalKind::Resources,
+            Self::Cpu { .. } | Self::Memory { .. } | Self::Generic { .. } => RefusalKind::Resources,
             Self::Constraint { .. } => RefusalKind::Constraint,
             Self::Platform { .. } => RefusalKind::Platform,
             Self::Plugin(_) => RefusalKind::Plugin,

@@ -8,6 +8,7 @@ use membership::member::Resources;
 use serde::{Deserialize, Serialize};
 
 use crate::constraint::Constraint;
+use crate::generic::Amounts;
 use crate::host::Host;
 use crate::refusal::Refusal;
 
@@ -17,6 +18,8 @@ pub struct Request {
     pub service: ServiceId,
     /// Reserved for each replica; zero asks for nothing in that dimension.
     pub resources: Resources,
+    /// Generic resources that each replica has for itself.
+    pub generic: Amounts,
     /// All must hold.
     pub constraints: Vec<Constraint>,
     /// Spread over the values of these labels before zones, the first one first. As in Swarm each

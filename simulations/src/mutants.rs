@@ -119,6 +119,8 @@ pub enum Mutation {
     KeepsNoCopies,
     /// Does not write down what was set aside.
     HidesAsides,
+    /// Does not see which GPUs the containers have that it finds.
+    ForgetsPieces,
 }
 
 #[derive(Debug)]
@@ -187,6 +189,13 @@ impl Mutant {
                 Some(Input::Message { from, message: Message::Facts(facts) })
             }
             (Mutation::TrustsTheDisk, Input::Persisted { .. }) => None,
+            (
+                Mutation::ForgetsPieces,
+                Input::Done { id, result: ActionResult::Listed(mut all) },
+            ) => {
+                all.iter_mut().for_each(|found| found.pieces.clear());
+                Some(Input::Done { id, result: ActionResult::Listed(all) })
+            }
             (Mutation::FeelsNoLoad, Input::Measured(mut measured)) => {
                 measured.used.values_mut().for_each(|used| *used = 0);
                 Some(Input::Measured(measured))

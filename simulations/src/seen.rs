@@ -273,6 +273,12 @@ pub enum Seen {
         wants: Vec<NetworkId>,
         has: Vec<(NetworkId, Ipv4Addr, u32)>,
     },
+    /// A start was ordered that goes with these pieces of the host's generic resources, each of which has a name.
+    Pieces {
+        host: HostIx,
+        task: TaskId,
+        named: Vec<String>,
+    },
     /// A node says which blocks of a network's addresses it uses.
     Blocks {
         host: HostIx,
@@ -357,6 +363,7 @@ impl Seen {
             | Self::LetIn { host, .. }
             | Self::Files { host, .. }
             | Self::Addressed { host, .. }
+            | Self::Pieces { host, .. }
             | Self::Blocks { host, .. }
             | Self::Shown { host, .. }
             | Self::NoImage { host, .. }

@@ -258,6 +258,11 @@ impl Host {
 
     /// Starts the engine and waits until it answers.
     pub fn start_engine(&mut self) -> Result<()> {
+        self.start_engine_with(&[])
+    }
+
+    /// The same, with further flags of `dockerd`.
+    pub fn start_engine_with(&mut self, flags: &[&str]) -> Result<()> {
         let socket = self.directory.join("docker.sock");
         let _ = fs::remove_file(&socket);
         // A killed engine leaves these, and takes anything that has such a pid, a zombie even, for itself.
@@ -269,6 +274,7 @@ impl Host {
         );
         argv.extend(["--host".into(), format!("unix://{}", socket.display())]);
         argv.extend(["--cgroup-parent".into(), self.group.below("containers").as_parent()]);
+        argv.extend(flags.iter().map(|flag| (*flag).to_owned()));
         if self.live_restore {
             argv.push("--live-restore".into());
         }

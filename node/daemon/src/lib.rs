@@ -5,6 +5,7 @@ pub mod api;
 mod causes;
 pub mod daemon;
 mod engine_http;
+mod generic;
 pub mod hosts;
 pub mod images;
 pub mod metrics;

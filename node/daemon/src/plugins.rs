@@ -36,27 +36,37 @@ pub(crate) fn told<'a>(kinds: impl IntoIterator<Item = (&'a str, Vec<String>)>) 
     words.join(" ")
 }
 
-/// Tells the core of plugins that come and go, for ever.
-pub(crate) async fn follow(runtime: Arc<dyn Runtime>, core: mpsc::Sender<Request>) {
-    let mut known = None;
-    loop {
-        tokio::time::sleep(EVERY).await;
-        let Ok(mut host) = runtime.host().await else { continue };
-        let Some(told) = host.labels.remove(LABEL) else { return };
-        if known.as_ref() != Some(&told) {
-            known = Some(told.clone());
-            if core.send(Request::Runtime(RuntimeEvent::Plugins(told))).await.is_err() {
-                return;
-            }
-        }
-    }
-}
-
 /// `Description.Engine.Plugins` of a node.
 pub(crate) fn shown(label: Option<&String>) -> Vec<Value> {
     let words = label.into_iter().flat_map(|text| text.split(' '));
     let plugins = words.filter_map(|word| word.split_once('/'));
     plugins.map(|(kind, name)| json!({ "Type": kind, "Name": name })).collect()
+}
+
+/// Tells the core of plugins that come and go, for ever. So of generic resources, which change with a restart of the engine, unless
+/// the node's own settings name them.
+pub(crate) async fn follow(
+    runtime: Arc<dyn Runtime>,
+    core: mpsc::Sender<Request>,
+    with_resources: bool,
+) {
+    let mut known = None;
+    loop {
+        tokio::time::sleep(EVERY).await;
+        let Ok(mut host) = runtime.host().await else { continue };
+        let Some(plugins) = host.labels.remove(LABEL) else { return };
+        let resources = host.labels.remove(crate::generic::LABEL).unwrap_or_default();
+        let told = (plugins.clone(), resources.clone());
+        if known.replace(told.clone()) == Some(told) {
+            continue;
+        }
+        let resources = with_resources.then_some(RuntimeEvent::Resources(resources));
+        for event in resources.into_iter().chain([RuntimeEvent::Plugins(plugins)]) {
+            if core.send(Request::Runtime(event)).await.is_err() {
+                return;
+            }
+        }
+    }
 }
 
 #[cfg(test)]

@@ -36,6 +36,8 @@ pub mod label {
     pub const CREATED: &str = "shoal.created";
     /// Its addresses on networks of the cluster.
     pub const ADDRESSES: &str = "shoal.addresses";
+    /// Its pieces of the host's generic resources.
+    pub const RESOURCES: &str = placement::generic::RESOURCES;
     /// On an engine's network: which network of the cluster it stands for.
     pub const NETWORK: &str = "shoal.network.id";
     pub const SWARM_NODE_ID: &str = "com.docker.swarm.node.id";
@@ -160,6 +162,8 @@ pub struct Found {
     pub ports: Vec<PortStatus>,
     /// What it has on networks of the cluster.
     pub addresses: Vec<(NetworkId, Ipv4Addr)>,
+    /// As in [`label::RESOURCES`]; empty without.
+    pub pieces: String,
 }
 
 /// Why a start failed, as far as it changes what is done next.
@@ -235,6 +239,15 @@ pub enum RuntimeEvent {
     EngineBack { version: String },
     /// Its plugins are others now, as [`placement::host::PLUGINS`] has them.
     Plugins(String),
+    /// Its generic resources are others now, as [`placement::generic`] has them.
+    Resources(String),
     /// More has come of what a task waits for, its image: from where and how much, in words.
     Fetching { task: TaskId, text: String },
+}
+
+impl StartTask {
+    /// As [`Found::pieces`].
+    pub fn pieces(&self) -> String {
+        self.labels.get(label::RESOURCES).cloned().unwrap_or_default()
+    }
 }

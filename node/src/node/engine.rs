@@ -1,6 +1,8 @@
 //! Which room hears of what the container engine says by itself.
 
 use membership::time::Now;
+use placement::generic::RESOURCES;
+use placement::host::PLUGINS;
 
 use crate::io::runtime::RuntimeEvent;
 use crate::io::{Effect, Notice};
@@ -41,14 +43,21 @@ impl Node {
                 self.publish_health(now);
                 self.look_at_all();
             }
-            RuntimeEvent::Plugins(told) => {
-                if self.peers.set_plugins(told) {
-                    self.publish_profile(now);
-                    self.members_changed(now);
-                    self.look_at_all();
-                }
+            RuntimeEvent::Plugins(told) => self.offer(PLUGINS, &told, now),
+            RuntimeEvent::Resources(told) => {
+                self.tasks.declare(&told);
+                self.offer(RESOURCES, &told, now);
             }
             RuntimeEvent::Fetching { task, text } => self.tasks.fetching(task, &text, now),
+        }
+    }
+
+    /// Tells the others what the engine has now.
+    fn offer(&mut self, label: &str, told: &str, now: Now) {
+        if self.peers.set_label(label, told) {
+            self.publish_profile(now);
+            self.members_changed(now);
+            self.look_at_all();
         }
     }
 }

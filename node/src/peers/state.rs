@@ -6,7 +6,6 @@ use membership::detector::Detector;
 use membership::id::{NodeId, ServiceId};
 use membership::member::Profile;
 use membership::time::{Instant, Millis};
-use placement::host::PLUGINS;
 
 use crate::io::network::picture::Wireguard;
 use crate::node::Start;
@@ -133,16 +132,21 @@ impl Peers {
         self.profile.engine_version = version;
     }
 
-    /// Whether they are other ones than before.
-    pub(crate) fn set_plugins(&mut self, plugins: String) -> bool {
-        self.profile.labels.insert(PLUGINS.to_owned(), plugins.clone()) != Some(plugins)
-    }
-
     pub(crate) fn next_wake(&self) -> Instant {
         let outdo = self.impostor.next_wake().filter(|_| !self.raising);
         outdo
             .into_iter()
             .chain(self.settling.next_wake())
             .fold(self.detector.next_wake(), Instant::min)
+    }
+
+    /// Whether it had another value.
+    pub(crate) fn set_label(&mut self, key: &str, value: &str) -> bool {
+        let old = if value.is_empty() {
+            self.profile.labels.remove(key)
+        } else {
+            self.profile.labels.insert(key.to_owned(), value.to_owned())
+        };
+        old.unwrap_or_default() != value
     }
 }

@@ -47,9 +47,9 @@ pub(super) fn replace(
     steps
 }
 
-/// No port of the host keeps two tasks from running side by side.
+/// No port of the host and no generic resource keeps two tasks from running side by side.
 fn two_fit(spec: &ServiceSpec) -> bool {
-    spec.host_ports.iter().all(|port| port.published == 0)
+    spec.host_ports.iter().all(|port| port.published == 0) && spec.generic.is_empty()
 }
 
 /// A task whose address turned out to be another node's too is replaced: by one beside it, where its engine's

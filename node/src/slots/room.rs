@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use membership::member::Resources;
+use placement::generic::{Stock, declared};
 
 use crate::desired::services::Service;
 use crate::node::Node;
@@ -54,5 +55,16 @@ impl Node {
             && fits(capacity.memory_bytes, reserved.memory_bytes, each.memory_bytes)
             && !port_taken
             && !crowded
+            && self.has_generic(&others, spec)
+    }
+
+    fn has_generic(&self, others: &BTreeSet<Place>, spec: &ServiceSpec) -> bool {
+        spec.generic.iter().all(|(kind, wanted)| {
+            let reserves = |other: &Place| {
+                self.view.services().get(other.service)?.active()?.generic.get(kind).copied()
+            };
+            let all = others.iter().filter_map(reserves).fold(*wanted, u64::saturating_add);
+            all <= Stock::of(declared(&self.peers.profile().labels), kind).count()
+        })
     }
 }

@@ -50,6 +50,7 @@ fn run(template: TemplateId, stage: Stage) -> Run {
         template,
         template_json: Arc::default(),
         ports: Vec::new(),
+        generic: [].into(),
         networks: Vec::new(),
         published: false,
         drains: false,

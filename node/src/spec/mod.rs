@@ -5,6 +5,7 @@
 //! it cannot honour, naming the field.
 
 pub mod files;
+mod generic;
 pub mod networks;
 mod partition;
 pub mod proxy_protocol;
@@ -20,6 +21,7 @@ use std::net::IpAddr;
 use membership::member::Resources;
 use membership::time::Millis;
 use placement::Constraint;
+use placement::generic::Amounts;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
@@ -142,6 +144,7 @@ pub struct ServiceSpec {
     pub scale: Option<Scale>,
     pub partition: Partition,
     pub reservation: Resources,
+    pub generic: Amounts,
     pub constraints: Vec<Constraint>,
     /// Node or engine labels to spread over, most important first (`node.labels.rack`).
     pub spread: Vec<String>,
@@ -246,6 +249,7 @@ impl ServiceSpec {
             scale: scale::asked(spec, &task, mode)?,
             partition: partition::asked(spec)?,
             reservation: parse_reservation(&task)?,
+            generic: generic::reserved(&task)?,
             constraints,
             spread,
             max_per_node,

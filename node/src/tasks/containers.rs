@@ -162,6 +162,7 @@ impl Tasks {
 
     /// The present state of one container of ours.
     pub(crate) fn container(&mut self, found: &Found, services: &Services, now: Now) {
+        self.pieces.note(found.task, &found.pieces);
         if let Some(stopping) = self.stopping.get(&found.task) {
             if stopping.decide_again {
                 self.decide_again(found, services, now);
@@ -313,6 +314,7 @@ impl Tasks {
 
     /// Forgets tasks that have been gone for so long that no late answer can speak of them.
     pub(crate) fn forget_gone(&mut self, at: Instant) {
+        self.take_pieces_back();
         self.gone.retain(|_, since| at.since(*since) < GONE_MEMORY);
         let own = self.slots.keys().map(|place| place.service);
         let stopping = self.stopping.values().map(|stopping| stopping.place.service);

@@ -11,6 +11,7 @@ mod asked;
 pub(crate) mod containers;
 pub(crate) mod edit;
 pub(crate) mod files;
+mod generic;
 pub(crate) mod history;
 pub(crate) mod own_slot;
 pub(crate) mod placeholders;
@@ -111,6 +112,7 @@ pub(crate) struct Tasks {
     changes: Vec<Change>,
     out: Vec<(ActionId, RuntimeAction)>,
     next_action: u64,
+    pieces: generic::Pieces,
     settings: Settings,
     starter: Starter,
 }
@@ -135,6 +137,7 @@ impl Tasks {
             changes: Vec::new(),
             out: Vec::new(),
             next_action: 0,
+            pieces: generic::Pieces::default(),
             settings,
             starter,
         }
@@ -331,7 +334,7 @@ impl Tasks {
     ) {
         let Some(own) = self.slots.get(&place) else { return };
         let epoch = own.epoch;
-        let Some(run) = own.runs().find(|r| r.id() == task) else { return };
+        let Some(run) = own.runs().find(|r| r.id() == task).cloned() else { return };
         let created = run.status.created;
         let template = Arc::clone(&run.recipe.template_json);
         let files = match TaskFiles::gather(&template, assets) {
@@ -341,6 +344,10 @@ impl Tasks {
                 let what = "waiting for what it is to get as files";
                 return self.wait_for(place, task, what, &why, now);
             }
+        };
+        let pieces = match self.give_pieces(task, &run.recipe.generic) {
+            Ok(pieces) => pieces,
+            Err(why) => return self.wait_for(place, task, "waiting for its resources", &why, now),
         };
         let given = match handout.give(&run.recipe, &run.addresses) {
             Ok(given) => given,
@@ -360,6 +367,7 @@ impl Tasks {
             &run.recipe,
             files,
             given,
+            pieces,
         );
         let order = match order {
             Ok(order) => order,

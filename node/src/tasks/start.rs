@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use membership::id::{ClusterId, NetworkId, NodeId, TaskId};
 use membership::time::Wall;
+use placement::generic::Amounts;
 use serde_json::Value;
 
 use crate::desired::services::Service;
@@ -14,6 +15,7 @@ use crate::slot::{Epoch, Place, PortStatus, TemplateId};
 use crate::spec::files::{TaskFile, TaskFiles};
 use crate::spec::template::TemplateError;
 use crate::tasks::addresses::Given;
+use crate::tasks::generic;
 use crate::tasks::placeholders;
 
 /// Who starts it: what the templates and labels need to know of this node.
@@ -32,6 +34,7 @@ pub(crate) struct Recipe {
     pub template: TemplateId,
     pub template_json: Arc<Value>,
     pub ports: Vec<PortStatus>,
+    pub generic: Amounts,
     /// Networks of the cluster.
     pub networks: Vec<NetworkId>,
     /// It has ports that are open on every node.
@@ -47,6 +50,7 @@ impl Recipe {
             template: spec.template,
             template_json: Arc::clone(&service.task_template),
             ports: spec.host_ports.clone(),
+            generic: spec.generic.clone(),
             networks: spec.networks.iter().map(|attachment| attachment.network).collect(),
             published: spec.is_reached_by_all(),
             drains: !spec.mode.is_job(),
@@ -97,14 +101,20 @@ pub(crate) fn start_task(
     recipe: &Recipe,
     files: Vec<TaskFile>,
     given: Given,
+    pieces: String,
 ) -> Result<StartTask, TemplateError> {
     let service_name = service.name().to_owned();
     let filled = filled_template(starter, service, place, task, &recipe.template_json)?;
-    let Filled { template, name, files: seen } = filled;
+    let Filled { mut template, name, files: seen } = filled;
+    generic::tell(&mut template, &pieces);
+    let mut labels =
+        labels(starter, service, place, epoch, task, created, recipe, &template, &name, &given);
+    labels.remove(label::RESOURCES);
+    if !pieces.is_empty() {
+        labels.insert(label::RESOURCES.to_owned(), pieces);
+    }
     Ok(StartTask {
-        labels: labels(
-            starter, service, place, epoch, task, created, recipe, &template, &name, &given,
-        ),
+        labels,
         task,
         service: place.service,
         service_name,

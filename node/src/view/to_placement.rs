@@ -70,6 +70,7 @@ pub(crate) fn request(service: membership::id::ServiceId, spec: &ServiceSpec) ->
     Request {
         service,
         resources: spec.reservation,
+        generic: spec.generic.clone(),
         constraints: spec.constraints.clone(),
         preferences: spec.spread.iter().filter_map(|s| Preference::parse(s).ok()).collect(),
         max_per_node: match u32::try_from(spec.max_per_node) {

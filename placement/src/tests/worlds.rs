@@ -59,7 +59,8 @@ impl World {
         let mut cluster = Cluster::new(self.hosts.clone());
         for (host, (cpu_milli, memory_bytes, tasks)) in self.hosts.iter().zip(&self.others) {
             let reserved = Resources { cpu_milli: *cpu_milli, memory_bytes: *memory_bytes };
-            let load = Load { reserved, tasks: *tasks, host_ports: BTreeMap::new() };
+            let load =
+                Load { reserved, tasks: *tasks, host_ports: BTreeMap::new(), ..Load::default() };
             assert!(cluster.set_load(host.id, load));
         }
         for held in self.held.values() {

@@ -1,6 +1,9 @@
 //! A node never runs more than it declared to hold: it knows its own load exactly, whatever it knows of
-//! the others.
+//! the others. Nor do two of its tasks have one GPU.
 
+use std::collections::BTreeMap;
+
+use membership::id::TaskId;
 use membership::member::Resources;
 
 use super::{Check, Found, Truth};
@@ -9,11 +12,23 @@ use crate::seen::Seen;
 use crate::time::At;
 
 #[derive(Debug, Default)]
-pub(super) struct Capacity;
+pub(super) struct Capacity {
+    pieces: BTreeMap<TaskId, Vec<String>>,
+}
 
 impl Check for Capacity {
     fn see(&mut self, at: At, seen: &Seen, truth: &Truth, found: &mut Found) {
+        if let Seen::Pieces { task, named, .. } = seen {
+            self.pieces.insert(*task, named.clone());
+        }
         let Seen::Container { host, task, what: Became::Started, .. } = seen else { return };
+        for piece in self.pieces.get(task).into_iter().flatten() {
+            let runs =
+                |id| truth.tasks.get(id).is_some_and(|task| task.host == *host && task.counts(at));
+            if self.pieces.iter().filter(|(id, has)| has.contains(piece) && runs(*id)).count() > 1 {
+                found.push(at, "capacity", format!("{host} runs two tasks with {piece}"));
+            }
+        }
         let Some(capacity) = truth.capacity.get(host) else { return };
         let nothing = Resources::default();
         let asks = truth.tasks.get(task).is_some_and(|t| t.counts(at) && t.reservation != nothing);

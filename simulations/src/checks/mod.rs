@@ -109,7 +109,7 @@ impl Default for Checks {
                 Box::new(make_before_break::MakeBeforeBreak::default()),
                 Box::new(durable::Durable::default()),
                 Box::new(rising::Rising::default()),
-                Box::new(capacity::Capacity),
+                Box::<capacity::Capacity>::default(),
                 Box::new(minority::Minority::default()),
                 Box::new(removed::Removed::default()),
                 Box::new(silence::Silence::default()),

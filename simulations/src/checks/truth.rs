@@ -217,6 +217,7 @@ impl Truth {
             | Seen::Removed { .. }
             | Seen::Offered { .. }
             | Seen::Files { .. }
+            | Seen::Pieces { .. }
             | Seen::Shown { .. }
             | Seen::NoImage { .. }
             | Seen::Volume { .. }

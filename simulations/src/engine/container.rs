@@ -79,6 +79,7 @@ pub struct Container {
     pub ports: Vec<PortStatus>,
     /// On networks of the cluster.
     pub addresses: Vec<(NetworkId, Ipv4Addr)>,
+    pub pieces: String,
     /// The configs that it has as files.
     pub configs: BTreeMap<AssetId, Content>,
     /// The volume that it writes, where the data of that follows it.
@@ -118,6 +119,7 @@ impl Container {
             created: start.created,
             state: ContainerState::Created,
             ports: ports.collect(),
+            pieces: start.pieces(),
             addresses: start.networks.iter().map(|on| (on.network.id, on.address)).collect(),
             configs: start.files.files.iter().map(|f| (f.id, f.content.clone())).collect(),
             volume: mounted(&start.template_json),
@@ -230,6 +232,7 @@ impl Container {
             stopping: self.marked,
             pid: None,
             ports: self.ports.clone(),
+            pieces: self.pieces.clone(),
             addresses: self.addresses.clone(),
         }
     }

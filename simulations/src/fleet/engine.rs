@@ -175,6 +175,7 @@ fn found(task: TaskId, container: &Container, name: &impl Fn(Place) -> String) -
         stopping: container.given_up,
         pid: None,
         ports: Vec::new(),
+        pieces: String::new(),
         addresses: Vec::new(),
     }
 }

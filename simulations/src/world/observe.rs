@@ -181,6 +181,14 @@ impl World {
                     let what = Data::Starts { epoch: epoch.0, alive: self.alive_as_seen_by(ix) };
                     self.seen.push(Seen::Volume { host: ix, volume, what });
                 }
+                let pieces = start.pieces();
+                let named = placement::generic::pairs(&pieces)
+                    .filter(|(_, value)| value.parse::<u64>().is_err());
+                let named: Vec<String> =
+                    named.map(|(kind, name)| format!("{kind}={name}")).collect();
+                if !named.is_empty() {
+                    self.seen.push(Seen::Pieces { host: ix, task, named });
+                }
                 let wants = named_in(&start.template_json);
                 if !wants.is_empty() {
                     let files = start.files.files.iter();

@@ -7,6 +7,7 @@ mod cuts;
 mod doubles;
 mod fleet;
 mod foresight;
+mod generic;
 mod healing;
 mod images;
 mod job_runs;

@@ -1,5 +1,5 @@
 //! Devices and privileges, which `docker run` has and a service's spec has not: asked for by labels, granted by the nodes
-//! whose operator allows it, and by no other.
+//! whose operator allows it, and by no other. And generic resources, which engines declare.
 
 use anyhow::{Context, Result, ensure};
 use tests::image::BUSYBOX;
@@ -94,6 +94,64 @@ fn devices_and_privileges_are_granted_where_the_operator_allows_it() -> Result<(
         })?;
         ensure!(bed.containers(0, name)?.is_empty(), "a container was made");
     }
+    bed.done()
+}
+
+const TRAINING: &str = "
+version: '3.8'
+services:
+  train:
+    image: IMAGE
+    command: sleep 1d
+    stop_signal: SIGKILL
+    deploy:
+      resources:
+        reservations:
+          generic_resources:
+            - discrete_resource_spec: { kind: gpu, value: 1 }
+            - discrete_resource_spec: { kind: seat, value: 2 }
+";
+
+#[test]
+fn each_gpu_is_one_tasks_also_after_a_restart_of_shoal() -> Result<()> {
+    let mut bed = Testbed::up(2)?;
+    let has = "--node-generic-resource";
+    bed.host_mut(1).stop_engine()?;
+    bed.host_mut(1).start_engine_with(&[has, "gpu=GPU-a", has, "gpu=GPU-b", has, "seat=9"])?;
+    bed.shoal_up_all()?;
+    let node = bed.host(0).docker_by_shoal([
+        "node",
+        "inspect",
+        "-f",
+        "{{json .Description.Resources}}",
+        "h1",
+    ])?;
+    ensure!(node.contains(r#"{"NamedResourceSpec":{"Kind":"gpu","Value":"GPU-b"}}"#), "{node}");
+    let file = bed.directory().join("stack.yml");
+    std::fs::write(&file, TRAINING.replace("IMAGE", BUSYBOX))?;
+    bed.host(0).docker_by_shoal([
+        "stack",
+        "deploy",
+        "--resolve-image=never",
+        "-c",
+        &file.to_string_lossy(),
+        "ml",
+    ])?;
+    bed.wait_running("ml_train", 1, secs(60))?;
+    bed.host_mut(1).kill_shoal()?;
+    bed.host_mut(1).start_shoal()?;
+    bed.host(0).docker_by_shoal(["service", "scale", "--detach", "ml_train=3"])?;
+    bed.wait_running("ml_train", 2, secs(60))?;
+    wait_for("the third to say why it waits", secs(60), || {
+        says(&bed, "ml_train", "less than 1 gpu is free on 2 nodes")
+    })?;
+    let mut told = Vec::new();
+    for (host, container) in bed.running("ml_train").containers() {
+        let echo = "echo $DOCKER_RESOURCE_GPU $DOCKER_RESOURCE_SEAT";
+        told.push(bed.host(host).docker(["exec", &container.id, "sh", "-c", echo])?);
+    }
+    told.sort();
+    ensure!(told == ["GPU-a 2\n", "GPU-b 2\n"], "{told:?}");
     bed.done()
 }
 

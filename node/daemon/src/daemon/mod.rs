@@ -265,7 +265,8 @@ async fn one_life(
     // Dropped, it ends what runs.
     let mut errands = JoinSet::new();
     errands.spawn(address::follow(settings.clone(), first_address, requests.clone()));
-    errands.spawn(crate::plugins::follow(Arc::clone(&runtime), requests.clone()));
+    let of_engine = !settings.labels.contains_key(crate::generic::LABEL);
+    errands.spawn(crate::plugins::follow(Arc::clone(&runtime), requests.clone(), of_engine));
     let (for_images, for_volumes) = blob_calls(&gossip, &mut errands);
     let images = share_images(settings, &gossip, for_images, &requests, runtime.as_ref());
     let engine = (settings.runtime == RuntimeKind::Docker).then(|| settings.docker.clone());

@@ -96,6 +96,7 @@ pub(super) fn read(
         stopping: false,
         pid: None,
         ports: Vec::<PortStatus>::new(),
+        pieces: get(label::RESOURCES).unwrap_or_default().to_owned(),
         addresses: match get(label::ADDRESSES) {
             None => Vec::new(),
             Some(text) => parsed(label::ADDRESSES, text, "a list of addresses", label::addresses)?,

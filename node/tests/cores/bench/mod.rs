@@ -150,6 +150,7 @@ pub(crate) fn container(slot: u32, epoch: Epoch, task: TaskId) -> Found {
         pid: None,
         ports: Vec::new(),
         addresses: Vec::new(),
+        pieces: String::new(),
     }
 }
 

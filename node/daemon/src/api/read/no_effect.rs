@@ -20,18 +20,50 @@ pub(crate) fn of_service(spec: &Value) -> Vec<String> {
     if spec["RollbackConfig"]["FailureAction"] == "rollback" {
         said.push("a rollback that fails cannot be rolled back: it pauses".to_owned());
     }
-    let mounts = spec["TaskTemplate"]["ContainerSpec"]["Mounts"].as_array();
-    for mount in mounts.into_iter().flatten().filter(|mount| mount["Type"] == "bind") {
-        let source = mount["Source"].as_str().unwrap_or_default();
-        // A template such as {{.Node.Hostname}} is expanded where the container starts.
-        if !source.starts_with(['/', '{']) {
-            let target = mount["Target"].as_str().unwrap_or_default();
-            said.push(format!(
-                "no task can start: the bind mount at {target} needs an absolute path as its source, not '{source}'"
-            ));
-        }
-    }
+    said.extend(
+        cannot_start(&spec["TaskTemplate"])
+            .into_iter()
+            .map(|why| format!("no task can start: {why}")),
+    );
     said
+}
+
+fn cannot_start(task: &Value) -> Vec<String> {
+    let container = &task["ContainerSpec"];
+    let mounts = container["Mounts"].as_array().into_iter().flatten();
+    let mut whys: Vec<String> = mounts.filter_map(cannot_mount).collect();
+    let credentials = container["Privileges"]["CredentialSpec"].as_object();
+    if credentials.is_some_and(|spec| spec.values().any(is_given)) {
+        whys.push("a credential spec is for Windows hosts".to_owned());
+    }
+    if let Some(isolation @ ("process" | "hyperv")) = container["Isolation"].as_str() {
+        whys.push(format!("the isolation '{isolation}' is for Windows hosts"));
+    }
+    let mut generic =
+        task["Resources"]["Reservations"]["GenericResources"].as_array().into_iter().flatten();
+    if generic.any(|one| is_given(&one["NamedResourceSpec"])) {
+        whys.push(
+            "a generic resource is reserved by number, as in gpu=1, and not by name".to_owned(),
+        );
+    }
+    whys
+}
+
+fn cannot_mount(mount: &Value) -> Option<String> {
+    let text = |field: &str| mount[field].as_str().unwrap_or_default();
+    let (kind, source, target) = (text("Type"), text("Source"), text("Target"));
+    // A template such as {{.Node.Hostname}} is expanded where the container starts.
+    let relative = |path: &str| !path.starts_with(['/', '{']);
+    let why = match kind {
+        "npipe" => "is for Windows hosts".to_owned(),
+        "bind" if relative(source) => {
+            format!("needs an absolute path as its source, not '{source}'")
+        }
+        "tmpfs" if !source.is_empty() => "cannot have a source".to_owned(),
+        _ if relative(target) => "needs an absolute path as its target".to_owned(),
+        _ => return None,
+    };
+    Some(format!("the {kind} mount at {target} {why}"))
 }
 
 /// Of a network's spec.
@@ -96,5 +128,22 @@ mod tests {
             {"Subnet": "10.4.0.0/16", "Gateway": "10.4.0.1", "IPRange": "10.4.1.0/24"}, {"Subnet": "fd00::/64"},
         ]}});
         assert_eq!(of_network(&odd).len(), 6);
+    }
+
+    #[test]
+    fn what_swarm_leaves_to_its_tasks_to_refuse_is_said_at_once() {
+        for (container, words) in [
+            (
+                json!({"Mounts": [{"Type": "tmpfs", "Source": "a", "Target": "/a"}]}),
+                "cannot have a source",
+            ),
+            (json!({"Mounts": [{"Type": "volume", "Target": "a"}]}), "as its target"),
+            (json!({"Mounts": [{"Type": "npipe", "Target": "a"}]}), "Windows"),
+            (json!({"Isolation": "hyperv"}), "hyperv"),
+            (json!({"Privileges": {"CredentialSpec": {"File": "x"}}}), "credential"),
+        ] {
+            let said = of_service(&json!({"TaskTemplate": {"ContainerSpec": container}}));
+            assert!(said.len() == 1 && said[0].contains(words), "{said:?}");
+        }
     }
 }

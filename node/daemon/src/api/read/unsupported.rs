@@ -12,15 +12,7 @@ use crate::predefined;
 pub(crate) fn refuse(spec: &Value) -> Result<(), ApiError> {
     let template = &spec["TaskTemplate"];
     runtime(template)?;
-    privileges(&template["ContainerSpec"])?;
-    mounts(&template["ContainerSpec"]["Mounts"])?;
-    if is_filled(&template["Resources"]["Reservations"]["GenericResources"]) {
-        return Err(ApiError::unsupported(
-            "reserving generic resources",
-            "give the hosts that have them a label (shoal up --label gpu=true) and constrain the service to engine.labels.gpu==true",
-        ));
-    }
-    Ok(())
+    mounts(&template["ContainerSpec"]["Mounts"])
 }
 
 /// What plain processes cannot have: networks of the cluster, and ports that are open on every node.
@@ -71,26 +63,9 @@ fn networks(spec: &Value) -> Result<(), ApiError> {
     Ok(())
 }
 
-fn privileges(container: &Value) -> Result<(), ApiError> {
-    if is_filled(&container["Privileges"]["CredentialSpec"]) {
-        return Err(ApiError::unsupported(
-            "a credential spec (gMSA)",
-            "it exists on Windows hosts only",
-        ));
-    }
-    let isolation = container["Isolation"].as_str().unwrap_or_default();
-    if !matches!(isolation, "" | "default") {
-        return Err(ApiError::unsupported(
-            &format!("the isolation '{isolation}'"),
-            "it exists on Windows hosts only; use default",
-        ));
-    }
-    Ok(())
-}
-
 fn mounts(mounts: &Value) -> Result<(), ApiError> {
     for mount in mounts.as_array().into_iter().flatten() {
-        if let Some(kind @ ("cluster" | "npipe" | "image")) = mount["Type"].as_str() {
+        if let Some(kind @ ("cluster" | "image")) = mount["Type"].as_str() {
             return Err(ApiError::unsupported(
                 &format!("a mount of type {kind}"),
                 "use bind, volume or tmpfs",
@@ -129,18 +104,9 @@ mod tests {
                 json!({"TaskTemplate": {"NetworkAttachmentSpec": {"ContainerID": "x"}}}),
                 "attachment",
             ),
-            (json!({"TaskTemplate": {"ContainerSpec": {"Isolation": "hyperv"}}}), "hyperv"),
             (
                 json!({"TaskTemplate": {"ContainerSpec": {"Mounts": [{"Type": "cluster"}]}}}),
                 "cluster",
-            ),
-            (
-                json!({"TaskTemplate": {"Resources": {"Reservations": {"GenericResources": [{}]}}}}),
-                "generic",
-            ),
-            (
-                json!({"TaskTemplate": {"ContainerSpec": {"Privileges": {"CredentialSpec": {"File": "x"}}}}}),
-                "credential",
             ),
         ] {
             let error = refuse(&spec).unwrap_err();

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use bollard::models::{HealthConfig, Mount, MountType, TaskSpecContainerSpec};
+use bollard::models::{HealthConfig, Mount, TaskSpecContainerSpec};
 
 use serde::Deserialize;
 use serde_json::Value;
@@ -83,20 +83,11 @@ fn mounts(mounts: &[Mount]) -> Result<(), ApiError> {
             Err(ApiError::bad(format!("invalid mount config for type \"{kind}\": {why}")))
         };
         let target = mount.target.as_deref().unwrap_or_default();
-        let source = mount.source.as_deref().unwrap_or_default();
         match mount.typ {
             None => {
                 return Err(ApiError::bad("invalid mount config: field Type must not be empty"));
             }
             _ if target.is_empty() => return refuse("field Target must not be empty"),
-            _ if !target.starts_with('/') => {
-                return refuse(&format!(
-                    "invalid mount path: '{target}' mount path must be absolute"
-                ));
-            }
-            Some(MountType::TMPFS) if !source.is_empty() => {
-                return refuse("field Source must not be specified");
-            }
             Some(_) => {}
         }
         if !targets.insert(target) {
@@ -134,6 +125,7 @@ pub(crate) fn health(check: &Value) -> Result<(), ApiError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use bollard::models::MountType;
 
     #[test]
     fn images_are_names_and_not_sentences() {
@@ -167,8 +159,6 @@ mod tests {
         );
         for (bad, words) in [
             (vec![mount(bind, "/a", "")], "Target must not be empty"),
-            (vec![mount(bind, "/a", "a")], "must be absolute"),
-            (vec![mount(Some(MountType::TMPFS), "a", "/a")], "must not be specified"),
             (vec![mount(bind, "/a", "/b"), mount(bind, "/c", "/b")], "duplicate mount point: /b"),
             (vec![mount(None, "/a", "/b")], "Type must not be empty"),
         ] {

@@ -8,6 +8,7 @@ use node::io::answers::{Availability, MemberInfo};
 use serde_json::{Value, json};
 
 use crate::api::show::rfc3339;
+use crate::generic;
 use crate::plugins;
 
 pub(crate) fn node(view: &MemberInfo) -> Value {
@@ -83,6 +84,13 @@ fn description(view: &MemberInfo) -> Value {
     let mut labels = profile.labels.clone();
     // Panels go through them without looking whether there are any.
     let plugins = plugins::shown(labels.remove(plugins::LABEL).as_ref());
+    let mut resources = json!({
+        "NanoCPUs": profile.capacity.cpu_milli.saturating_mul(1_000_000),
+        "MemoryBytes": profile.capacity.memory_bytes,
+    });
+    if let Some(label) = labels.remove(generic::LABEL) {
+        resources["GenericResources"] = generic::shown(&label).into();
+    }
     let mut engine = json!({ "EngineVersion": profile.engine_version, "Plugins": plugins });
     if !labels.is_empty() {
         engine["Labels"] = json!(labels);
@@ -90,10 +98,7 @@ fn description(view: &MemberInfo) -> Value {
     json!({
         "Hostname": view.name,
         "Platform": { "Architecture": profile.arch, "OS": profile.os },
-        "Resources": {
-            "NanoCPUs": profile.capacity.cpu_milli.saturating_mul(1_000_000),
-            "MemoryBytes": profile.capacity.memory_bytes,
-        },
+        "Resources": resources,
         "Engine": engine,
     })
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use membership::member::Resources;
 
 use super::engine::{Engine, READ_DEADLINE};
+use crate::generic;
 use crate::plugins;
 use crate::runtime::{HostError, HostInfo};
 
@@ -32,6 +33,10 @@ pub(super) async fn host(engine: &Engine) -> Result<HostInfo, HostError> {
     ]);
     let mut labels: BTreeMap<_, _> = info.labels.into_iter().flatten().map(label).collect();
     labels.insert(plugins::LABEL.to_owned(), told);
+    let resources = generic::told(info.generic_resources.unwrap_or_default());
+    if !resources.is_empty() {
+        labels.insert(generic::LABEL.to_owned(), resources);
+    }
     Ok(HostInfo {
         capacity: Resources {
             cpu_milli: positive(info.ncpu).saturating_mul(1000),

@@ -129,6 +129,7 @@ impl Asked {
             stopping: false,
             pid: None,
             ports,
+            pieces: task.pieces(),
             addresses: task.networks.iter().map(|on| (on.network.id, on.address)).collect(),
         })
     }

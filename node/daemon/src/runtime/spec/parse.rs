@@ -309,7 +309,6 @@ fn seccomp_option(mut spec: Fields<'_>) -> Result<Option<String>, BadSpec> {
 }
 
 fn limits(mut spec: Fields<'_>) -> Result<Limits, BadSpec> {
-    const NO_GENERIC: &str = "shoal does not hand out generic resources yet";
     let mut limits = Limits {
         swap_bytes: spec.number("SwapBytes")?,
         swappiness: spec.number("MemorySwappiness")?,
@@ -323,9 +322,8 @@ fn limits(mut spec: Fields<'_>) -> Result<Limits, BadSpec> {
     }
     if let Some(mut at_least) = spec.object("Reservations")? {
         // Counted by the placement; the engine has no such thing.
-        at_least.skip(&["NanoCPUs"]);
+        at_least.skip(&["NanoCPUs", "GenericResources"]);
         limits.memory_reservation_bytes = at_least.nonzero("MemoryBytes")?;
-        at_least.refuse("GenericResources", NO_GENERIC)?;
         at_least.end()?;
     }
     spec.end()?;

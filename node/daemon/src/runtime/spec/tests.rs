@@ -140,8 +140,4 @@ fn what_is_not_a_container_is_refused() {
         json!({"ContainerSpec": {}, "Networks": [{"Target": "host"}, {"Target": "none"}]}),
         "Networks[1]",
     );
-    refused(
-        json!({"ContainerSpec": {}, "Resources": {"Reservations": {"GenericResources": [{"x": 1}]}}}),
-        "Resources.Reservations.GenericResources",
-    );
 }

@@ -1,0 +1,87 @@
+//! Generic resources: replicas go where GPUs are free, and no two tasks have one.
+
+use placement::generic::RESOURCES;
+use serde_json::{Value, json};
+use simulations::cores;
+use simulations::mutants::{Mutation, mutant};
+use simulations::operators::service;
+use simulations::run::{Run, RunSpec};
+use simulations::script::{Script, h};
+use simulations::world::Maker;
+
+/// Three hosts: without a GPU, with one, and with three.
+fn hosts(maker: Maker) -> Script {
+    let mut spec = RunSpec::plain(91, 3);
+    for (host, has) in [(1, "gpu=a"), (2, "gpu=a gpu=b gpu=c")] {
+        spec.hosts[host].labels.insert(RESOURCES.to_owned(), has.to_owned());
+    }
+    let mut script = Script { run: Run::new(&spec, maker) };
+    script.pass(10);
+    script
+}
+
+fn reserve(spec: &mut Value, gpus: u64) {
+    let each = json!([{"DiscreteResourceSpec": {"Kind": "gpu", "Value": gpus}}]);
+    spec["TaskTemplate"]["Resources"] = json!({"Reservations": {"GenericResources": each}});
+}
+
+fn with_gpus(name: &str, replicas: u64, gpus: u64) -> Value {
+    let mut spec = service(name, "sim/web", replicas);
+    reserve(&mut spec, gpus);
+    spec
+}
+
+#[test]
+fn replicas_wait_for_gpus_and_get_those_that_come_free() {
+    let mut script = hosts(cores::real(cores::settings()));
+    let large = script.create(h(0), with_gpus("large", 1, 2));
+    script.pass(10);
+    let small = script.create(h(0), with_gpus("small", 4, 1));
+    script.pass(30);
+    assert_eq!((script.counts(large), script.counts(small)), (vec![0, 0, 1], vec![0, 1, 1]));
+    let told = format!("{:?}", script.tasks(h(0)));
+    assert!(told.contains("less than 1 gpu is free on 3 nodes"), "{told}");
+    script.remove(h(0), large).unwrap();
+    script.wait("all four run", 30, |script| script.counts(small) == [0, 1, 3]);
+    // No GPU is left for a new task beside its old one.
+    let old = script.running(h(2));
+    let first = |spec: &mut Value| {
+        spec["UpdateConfig"] = json!({"Order": "start-first", "Parallelism": 2});
+        spec["TaskTemplate"]["ForceUpdate"] = json!(1);
+    };
+    script.update(h(0), small, first).unwrap();
+    script.wait("all are new", 120, |script| {
+        script.counts(small) == [0, 1, 3] && script.running(h(2)).is_disjoint(&old)
+    });
+    script.done();
+}
+
+#[test]
+fn an_update_that_asks_for_a_gpu_leaves_hosts_without_one() {
+    let mut script = hosts(cores::real(cores::settings()));
+    let web = script.create_web(3);
+    script.wait_whole(30);
+    script.update(h(0), web, |spec| reserve(spec, 1)).unwrap();
+    script.wait("all have one", 120, |script| script.counts(web) == [0, 1, 2]);
+    script.done();
+}
+
+#[test]
+fn one_that_forgets_with_a_restart_who_has_which_gpu_is_seen() {
+    let found = |maker| {
+        let mut script = hosts(maker);
+        script.create(h(0), with_gpus("first", 2, 1));
+        script.pass(20);
+        script.kill_shoal(h(2));
+        script.start_shoal(h(2));
+        script.pass(20);
+        script.create(h(0), with_gpus("second", 2, 1));
+        script.pass(20);
+        assert_eq!(script.running(h(2)).len(), 3);
+        format!("{:?}", script.run.finish().violations)
+    };
+    assert_eq!(found(cores::real(cores::settings())), "[]");
+    assert!(
+        found(mutant(Mutation::ForgetsPieces, cores::settings())).contains("two tasks with gpu=a")
+    );
+}
