@@ -20,7 +20,7 @@ const DOUBT_AT_MOST: Millis = Millis(15_000);
 const BEHIND_AT_MOST: Millis = Millis(600_000);
 
 /// Whoever has a record offers it again within this.
-const OFFERED: Millis = Millis(60_000);
+pub(super) const OFFERED: Millis = Millis(60_000);
 
 /// Whether what others have recorded may not have come yet.
 #[derive(Clone, Copy, Debug)]
@@ -52,7 +52,7 @@ impl Doubt {
 pub(crate) struct Unread(BTreeMap<(Place, TemplateId), Instant>);
 
 impl Unread {
-    /// It was refused for its stamp.
+    /// It was refused for its stamp, or by the disk.
     pub(crate) fn refused(&mut self, record: &Record, at: Instant) {
         self.0.retain(|_, heard| at.since(*heard) < OFFERED);
         self.0.extend(recorded_ends(record).into_iter().map(|end| (end, at)));

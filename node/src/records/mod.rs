@@ -2,6 +2,7 @@
 
 mod doubt;
 pub(crate) mod queue;
+mod unstored;
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -22,6 +23,7 @@ use crate::records::doubt::{Doubt, Unread};
 use crate::records::queue::{
     Batch, OFFER_AGAIN, Origin, RecordName, Unconfirmed, Write, Writes, name_of,
 };
+use crate::records::unstored::Unstored;
 use crate::slot::{Place, TemplateId};
 use crate::view::members::{Admission, AdmissionBody};
 
@@ -33,6 +35,7 @@ pub(crate) struct Records {
     reached: BTreeMap<NodeId, Wall>,
     doubt: Doubt,
     unread: Unread,
+    unstored: Unstored,
 }
 
 impl Records {
@@ -43,6 +46,7 @@ impl Records {
             reached: BTreeMap::new(),
             doubt: Doubt::at(at),
             unread: Unread::default(),
+            unstored: Unstored::default(),
         }
     }
 
@@ -82,6 +86,11 @@ impl Records {
     /// A record that this node may not take yet says that the work of this template is done there.
     pub(crate) fn has_unread_end(&self, place: Place, template: TemplateId, at: Instant) -> bool {
         self.unread.tells_of(place, template, at)
+    }
+
+    /// A record that the disk did not take says that nobody is to run the slot.
+    pub(crate) fn is_dismissed(&self, place: Place, registers: &Registers, at: Instant) -> bool {
+        self.unstored.dismiss(place, registers, at)
     }
 
     /// Since when it is known what has ended.
@@ -153,20 +162,23 @@ impl Node {
         self.out.extend(texts.map(|texts| Effect::Notice(Notice::Trouble { about, texts })));
         let Err(reason) = result else { return ended };
         for batch in ended {
-            self.refuse_batch(batch, &reason);
+            self.refuse_batch(batch, &reason, now.at);
         }
         Vec::new()
     }
 
-    fn refuse_batch(&mut self, batch: Batch, reason: &str) {
+    fn refuse_batch(&mut self, batch: Batch, reason: &str, at: Instant) {
         let text = format!("nothing was changed: this node's disk did not take it: {reason}");
         match batch.origin {
             Origin::Command { id, .. } => {
                 let error = CommandError::new(Refused::NotStored, text);
                 self.out.push(Effect::Reply { id, result: Err(error) });
             }
-            Origin::Peer { .. } | Origin::Own => {
+            Origin::Own => self.out.push(Effect::Notice(Notice::Warning { text })),
+            Origin::Peer { .. } => {
                 self.out.push(Effect::Notice(Notice::Warning { text }));
+                batch.records.iter().for_each(|record| self.records.unread.refused(record, at));
+                self.records.unstored.note(batch.records, at);
             }
         }
     }

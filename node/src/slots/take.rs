@@ -83,7 +83,9 @@ impl Node {
                 ended.push(end);
                 continue;
             }
-            if self.records.has_unread_end(place, spec.template, now.at) {
+            if self.records.has_unread_end(place, spec.template, now.at)
+                || self.records.is_dismissed(place, self.view.registers(), now.at)
+            {
                 self.agenda.at(id, now.at + LOOK_AGAIN);
                 continue;
             }

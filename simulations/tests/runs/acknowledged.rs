@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use membership::id::TaskId;
 use node::io::command::Refused;
+use node::slot::Slot;
 use simulations::disk::DiskManner;
 use simulations::operators::service;
 use simulations::script::{Script, h};
@@ -110,6 +111,30 @@ fn a_replaced_disk_makes_another_node_which_learns_everything() {
     script.boot(h(1));
     script.wait("even over three again", 200, |script| {
         script.whole().is_ok() && script.counts(web) == [2, 2, 2]
+    });
+    script.done();
+}
+
+#[test]
+fn a_host_with_a_full_disk_starts_nothing_that_was_removed_or_scaled_away() {
+    let mut script = Script::of(47, 3);
+    let [removed, fewer] =
+        ["removed", "fewer"].map(|name| script.create(h(0), service(name, "sim/web", 6)));
+    script.wait_whole(30);
+    let before = script.running(h(2));
+    script.run.world.hosts[2].disk.set_manner(DiskManner { full: true, ..DiskManner::default() });
+    script.remove(h(0), removed).unwrap();
+    script.scale(h(0), fewer, 3).unwrap();
+    script.pass(200);
+    assert_eq!(script.running(h(2)), before);
+    script.crash(h(0));
+    script.wait("what is wanted runs", 60, |script| {
+        let slots = script.slots(fewer, &[h(1), h(2)]);
+        (1..=3).all(|index| slots.contains(&Slot::Index(index)))
+    });
+    script.run.world.hosts[2].disk.set_manner(DiskManner::default());
+    script.wait("the rest has stopped", 60, |script| {
+        script.counts(removed) == [0; 3] && script.counts(fewer).iter().sum::<usize>() == 3
     });
     script.done();
 }
