@@ -7,6 +7,7 @@ use std::fs::File;
 use std::io;
 use std::num::NonZero;
 use std::os::unix::fs::FileExt;
+use std::sync::LazyLock;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread;
 
@@ -20,8 +21,13 @@ use crate::pages::{self, PART, Pages, Run};
 const LARGE: u64 = 4 * 1024 * 1024;
 /// More would only wait for the memory.
 const MOST_THREADS: usize = 4;
-/// Parts that each thread may be ahead.
-const AHEAD: usize = 8;
+/// Asked once: the answer is read from files of control groups.
+static THREADS: LazyLock<usize> =
+    LazyLock::new(|| thread::available_parallelism().map_or(1, NonZero::get).min(MOST_THREADS));
+/// Parts that a thread hands over together: each time it wakes another one, which takes a processor from those that read.
+const TOGETHER: usize = 16;
+/// How often each thread may have done so ahead.
+const AHEAD: usize = 2;
 
 /// What was read at once.
 #[derive(Debug)]
@@ -81,7 +87,7 @@ pub(crate) fn parts(
     wanted: Wanted<'_>,
     take: &mut dyn FnMut(&Part) -> Result<(), Error>,
 ) -> Result<(), Failed> {
-    let threads = thread::available_parallelism().map_or(1, NonZero::get).min(MOST_THREADS);
+    let threads = *THREADS;
     if len < LARGE || threads == 1 {
         let (mut buffer, mut next) = (Vec::new(), 0);
         while let Some(number) = next_part(file, len, wanted, next).map_err(Failed::Read)? {
@@ -99,7 +105,7 @@ pub(crate) fn parts(
             scope.spawn(move || {
                 let read = every(file, len, wanted, (turn, threads), &to);
                 // Nobody listens when the other side has failed.
-                let _ = read.map_err(|error| to.send(Err(error)));
+                let _ = read.map_err(|error| to.send(vec![Err(error)]));
             });
             readers.push(parts);
         }
@@ -107,7 +113,7 @@ pub(crate) fn parts(
     })
 }
 
-type Read = Result<Part, io::Error>;
+type Read = io::Result<Part>;
 
 /// Reads each part whose turn it is: those that leave `turn` when divided by `threads`.
 fn every(
@@ -115,30 +121,34 @@ fn every(
     len: u64,
     wanted: Wanted<'_>,
     (turn, threads): (u64, u64),
-    to: &SyncSender<Read>,
+    to: &SyncSender<Vec<Read>>,
 ) -> io::Result<()> {
     // Always the same memory, which the processor has at hand: what differs is copied out of it.
     let mut buffer = Vec::new();
-    let mut next = turn;
+    let (mut next, mut parts) = (turn, Vec::new());
     while let Some(number) = next_part(file, len, wanted, next)? {
         // The first of ours from there on.
         next = number + (turn + threads - number % threads) % threads;
         if next == number {
-            if to.send(Ok(read(file, number, len, wanted, &mut buffer)?)).is_err() {
+            parts.push(Ok(read(file, number, len, wanted, &mut buffer)?));
+            if parts.len() == TOGETHER && to.send(std::mem::take(&mut parts)).is_err() {
                 return Ok(());
             }
             next += threads;
         }
     }
+    // Nobody listens when the other side has failed.
+    let _ = to.send(parts);
     Ok(())
 }
 
 fn in_order(
-    readers: &[Receiver<Read>],
+    readers: &[Receiver<Vec<Read>>],
     take: &mut dyn FnMut(&Part) -> Result<(), Error>,
 ) -> Result<(), Failed> {
-    let receive = |at: usize| readers[at].recv().ok().transpose().map_err(Failed::Read);
-    let mut firsts = (0..readers.len()).map(receive).collect::<Result<Vec<_>, _>>()?;
+    let mut parts: Vec<_> = readers.iter().map(|reader| reader.iter().flatten()).collect();
+    let mut receive = |at: usize| parts[at].next().transpose().map_err(Failed::Read);
+    let mut firsts = (0..readers.len()).map(&mut receive).collect::<Result<Vec<_>, _>>()?;
     loop {
         let waiting = firsts.iter().enumerate().filter_map(|(at, part)| Some((part.as_ref()?, at)));
         let Some((_, at)) = waiting.min_by_key(|(part, _)| part.number) else { return Ok(()) };
