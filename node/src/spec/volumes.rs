@@ -167,7 +167,7 @@ impl ServiceSpec {
         let names = names.join(", ");
         (!stays && !names.is_empty()).then(|| {
             format!(
-                "the data of volume {names} stays on the host where it is written: a replica that starts on another host finds an empty volume. volume-label={COPIES}=1 makes it follow, --constraint node.hostname==NAME keeps the replica there (docs/VOLUMES.md)"
+                "the data of volume {names} stays on the host where it is written: a replica that starts on another host finds an empty volume. volume-label={COPIES}=1 makes it follow, --constraint node.hostname==NAME keeps the replica there"
             )
         })
     }
