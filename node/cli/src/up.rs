@@ -184,8 +184,7 @@ pub(crate) async fn run(flags: UpFlags) -> Outcome {
     let settings = flags.settings()?;
     log_to_stderr(&settings.log)?;
     let stop = CancellationToken::new();
-    let node = daemon::daemon::run(settings, stop.clone(), |_| {});
-    tokio::pin!(node);
+    let mut node = daemon::daemon::run(settings, stop.clone(), Box::new(|_| {}));
     let ended = tokio::select! {
         ended = &mut node => ended,
         signal = told_to_stop() => {

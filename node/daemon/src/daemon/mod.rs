@@ -27,6 +27,7 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
+use futures_util::future::BoxFuture;
 use gossip::{BlobCall, Config, GossipHandle, Pace};
 use membership::id::{CellId, NodeId};
 use membership::member::{Profile as MemberProfile, Resources};
@@ -136,10 +137,22 @@ pub enum Ended {
 ///
 /// # Errors
 /// [`RunError`] when it could not start; nothing is left running then.
-pub async fn run(
+// A future is compiled where it is polled, with all that it calls: behind a box that is here, once, and not in each program.
+#[inline(never)]
+pub fn run(
+    settings: Settings,
+    stop: CancellationToken,
+    ready: Ready,
+) -> BoxFuture<'static, Result<Ended, RunError>> {
+    Box::pin(until_ended(settings, stop, ready))
+}
+
+type Ready = Box<dyn FnOnce(&LocalNode) + Send>;
+
+async fn until_ended(
     mut settings: Settings,
     stop: CancellationToken,
-    ready: impl FnOnce(&LocalNode),
+    ready: Ready,
 ) -> Result<Ended, RunError> {
     let store = Arc::new(Store::open(&settings.data_dir)?);
     let mut socket = None;

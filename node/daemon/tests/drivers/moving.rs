@@ -40,7 +40,8 @@ fn start<T: Send + 'static>(
     let (sender, receiver) = mpsc::channel(1);
     let stop = stop.clone();
     let running = tokio::spawn(async move {
-        let done = run(settings, stop, |node| sender.try_send(ready(node)).unwrap()).await;
+        let done =
+            run(settings, stop, Box::new(move |node| sender.try_send(ready(node)).unwrap())).await;
         done.unwrap();
     });
     (receiver, running)

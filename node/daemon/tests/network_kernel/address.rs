@@ -34,7 +34,8 @@ fn start(
     let stop = stop.clone();
     let running = inside(space, move || {
         let settings = Settings::layered(flags, |_| None, None).unwrap();
-        let done = run_node(settings, stop, move |node| ready.send(node.clone()).unwrap());
+        let done =
+            run_node(settings, stop, Box::new(move |node| ready.send(node.clone()).unwrap()));
         on_this_thread(done).unwrap();
     });
     (started.recv().unwrap(), running)
