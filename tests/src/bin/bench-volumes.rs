@@ -39,8 +39,8 @@ struct Arguments {
     /// So fast is each host's link, in 10^6 bits a second
     #[arg(long, value_name = "MBIT", default_value_t = 1000)]
     wire: u32,
-    /// Only let the database lose its host so often: drained and crashed in turn, each tenth time cut off, and each
-    /// tenth time with all other hosts
+    /// Only let the database lose its host so often: drained and crashed in turn, each twentieth time cut off, and each
+    /// twentieth time with all other hosts
     #[arg(long, value_name = "N")]
     strikes: Option<usize>,
     /// That database is SQLite
