@@ -207,7 +207,8 @@ fn throughput(bed: &Testbed, arguments: &Arguments) -> Result<()> {
         ratios.push(with / without);
     }
     ratios.sort_by(f64::total_cmp);
-    println!("of the throughput without a copy: {:.2} (median)", ratios[ratios.len() / 2]);
+    let middle = ratios[(ratios.len() - 1) / 2].midpoint(ratios[ratios.len() / 2]);
+    println!("of the throughput without a copy: {middle:.3} (median)");
     let log = std::fs::read_to_string(bed.host(0).log("shoal"))?;
     let rounds = || log.lines().filter(|line| line.contains("volume=\"with\""));
     let median = |mut all: Vec<f64>| {
