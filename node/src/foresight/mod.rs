@@ -227,7 +227,7 @@ impl Node {
             let holding = |(node, claim): (NodeId, &Claim)| holding(node, live(node), claim);
             (slot, all.into_iter().map(holding).collect())
         });
-        let mut pictured = ServiceSnapshot {
+        let mut believed = ServiceSnapshot {
             name: service.name().to_owned(),
             wants,
             idle,
@@ -240,11 +240,11 @@ impl Node {
             count: spec.and_then(|spec| self.why_so_many(service, spec)),
         };
         let job = service.job.as_ref().zip(spec);
-        let job = job.map(|(job, spec)| self.snapshot_job(job, spec, &pictured));
-        if let Some(wants) = &mut pictured.wants {
+        let job = job.map(|(job, spec)| self.snapshot_job(job, spec, &believed));
+        if let Some(wants) = &mut believed.wants {
             wants.job = job;
         }
-        pictured
+        believed
     }
 
     /// By the records, and by what live nodes say of slots that they claim.

@@ -1,4 +1,4 @@
-//! From two pictures to an answer: plans the later one and says how it differs from the earlier.
+//! From two snapshots to an answer: plans the later one and says how it differs from the earlier.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,7 +21,7 @@ const MOST_EVENINGS: usize = 2_000;
 /// From this part of a host's cores or memory on it is called tight: 9/10.
 const TIGHT: (u128, u128) = (9, 10);
 
-/// Both pictures, and the later one planned.
+/// Both snapshots, and the later one planned.
 struct Comparison<'p> {
     before: &'p Snapshot,
     after: &'p Snapshot,

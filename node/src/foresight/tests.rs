@@ -1,4 +1,4 @@
-//! Suppositions and what follows from them, on pictures made by hand. That what is foreseen is what the
+//! Suppositions and what follows from them, on snapshots made by hand. That what is foreseen is what the
 //! cores then do is tested where there are cores: in `simulations`.
 
 use std::collections::{BTreeMap, BTreeSet};

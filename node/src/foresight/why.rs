@@ -142,19 +142,19 @@ impl Explainer<'_> {
     /// Explains one slot; `None` if there is no such service. A slot that the service does not have is
     /// explained as not wanted. Costs one step for each host and each replica of the service.
     pub fn why(&self, service: ServiceId, slot: Slot) -> Option<Why> {
-        let pictured = self.snapshot.services.get(&service)?;
+        let believed = self.snapshot.services.get(&service)?;
         let mut why = Why {
             service,
-            service_name: pictured.name.clone(),
+            service_name: believed.name.clone(),
             slot,
-            holders: pictured.claims.get(&slot).cloned().unwrap_or_default(),
+            holders: believed.claims.get(&slot).cloned().unwrap_or_default(),
             fate: Fate::Idle,
-            text: pictured.idle.clone().unwrap_or_default(),
+            text: believed.idle.clone().unwrap_or_default(),
             hosts: Vec::new(),
         };
-        let Some(wants) = &pictured.wants else { return Some(why) };
+        let Some(wants) = &believed.wants else { return Some(why) };
         let (snapshot, cluster) = (self.snapshot, &self.cluster);
-        let asking = Asking { snapshot, service: pictured, wants, cluster };
+        let asking = Asking { snapshot, service: believed, wants, cluster };
         match slot {
             Slot::Index(index) => asking.replica(index, &mut why),
             Slot::Node(node) => asking.on_host(node, &mut why),

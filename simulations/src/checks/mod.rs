@@ -91,7 +91,7 @@ pub trait Check: std::fmt::Debug {
     }
 }
 
-/// All checks of a run, with the picture they share.
+/// All checks of a run, with the truth they share.
 #[derive(Debug)]
 pub struct Checks {
     pub truth: Truth,

@@ -249,9 +249,9 @@ fn whole(
     service: membership::id::ServiceId,
     taken: Wall,
 ) -> Option<Value> {
-    let pictured = snapshot.services.get(&service)?;
-    let name = &pictured.name;
-    let count = pictured.count.as_ref().map(
+    let believed = snapshot.services.get(&service)?;
+    let name = &believed.name;
+    let count = believed.count.as_ref().map(
         |(text, since)| json!({ "text": text, "since": since.map(crate::api::show::rfc3339::from_wall) }),
     );
     let slots = snapshot.slots(service);
