@@ -84,8 +84,19 @@ fn data_follows_through_a_drain_and_a_crash() -> Result<()> {
     let first = writer(&bed)?;
     let copies = bed.wait_copied("numbers", 1, SETTLE)?;
 
+    // What a crash would leave is foreseen, with its age.
+    let (name, keeper) = (format!("h{first}"), format!("h{}", copies[0]));
+    let foresees = |kill: &[&str], words: String| {
+        wait_for("the plan to say it", SETTLE, || {
+            let plan = bed.host(0).shoal_try(&[&["plan"], kill].concat(), SETTLE);
+            let plan = plan.map_err(|error| format!("{error:#}"))?.stdout;
+            if plan.contains(&words) { Ok(()) } else { Err(plan) }
+        })
+    };
+    foresees(&["--kill", &name], format!("left its copy on {keeper} (whole, "))?;
+    foresees(&["--kill", &name, "--kill", &keeper], "numbers there would be left no copy".into())?;
+
     // A planned move loses nothing.
-    let name = format!("h{first}");
     bed.host(0).docker_by_shoal(["node", "update", "--availability", "drain", &name])?;
     let others: Vec<usize> = (0..3).filter(|host| *host != first).collect();
     bed.wait_running_on(&others, "db", 1, SETTLE)?;

@@ -82,7 +82,7 @@ pub(crate) async fn following(State(api): State<Api>) -> Json<Value> {
     Json(shown.collect())
 }
 
-fn in_words(copy: Option<&Copy>) -> String {
+pub(crate) fn in_words(copy: Option<&Copy>) -> String {
     match copy {
         None => "cannot be asked".to_owned(),
         Some(Copy { why, .. }) if !why.is_empty() => why.clone(),

@@ -20,6 +20,7 @@ use serde_json::{Value, json};
 use crate::api::backend::TaskQuery;
 use crate::api::error::ApiError;
 use crate::api::own::foresight_json as shown;
+use crate::api::own::lost_volumes;
 use crate::api::own::more_load;
 use crate::api::read::lookup;
 use crate::api::state::{Api, read_json};
@@ -123,8 +124,10 @@ pub(crate) async fn plan(State(api): State<Api>, body: Bytes) -> Result<Json<Val
         ));
     }
     let taken = now();
+    let volumes = api.backend.following().await;
     let answer = aside(move || {
         let mut foresight = snapshot.foresee(&changes)?;
+        foresight.notes.extend(lost_volumes::notes(&foresight, &volumes));
         if more.is_some() {
             foresight.notes.extend(more_load::hosts(&snapshot, &changes, &foresight));
             foresight.notes.extend(notes);
