@@ -6,13 +6,14 @@ use std::path::Path;
 use std::sync::Arc;
 
 use rustix::fs::{Advice, OFlags, fadvise, readlinkat};
+use rustix::io::Errno;
 
 use crate::Error;
 use crate::known::{Body, Known, Thing};
 use crate::looks::Looks;
 use crate::packing::{self, Content, Gathering, Unpacking};
 use crate::pages::{PART_PAGES, Pages};
-use crate::reading::{self, Wanted};
+use crate::reading::{self, Failed, Wanted};
 use crate::steps::{Name, Piece};
 use crate::tree::{Found, Kind, Tree};
 
@@ -62,15 +63,21 @@ fn describe(
             let looks = Looks::of(found, &file).map_err(failed)?;
             let len = found.stamp.len;
             gathering.put(&Piece::File { name, len, looks })?;
-            reading::parts(&file, len, Wanted::Hashes, &mut |part| {
+            let read = reading::parts(&file, len, Wanted::Hashes, &mut |part| {
                 let count = part.hashes.len() as u32;
                 gathering.put(&Piece::Hashes { part: part.number, count })?;
                 let bytes: Vec<u8> =
                     part.hashes.iter().flat_map(|hash| hash.to_le_bytes()).collect();
                 gathering.bytes(&bytes)
-            })
-            .map_err(|error| error.or(failed))?;
-            Ok(())
+            });
+            match read {
+                // A bad block, or a write that was lost: some kernels show zeros for that, and others refuse. What is said last of
+                // a name stands, so the file is sent anew.
+                Err(Failed::Read(error)) if Errno::from_io_error(&error) == Some(Errno::IO) => {
+                    gathering.put(&Piece::Other { name: found.name.clone() })
+                }
+                read => read.map_err(|error| error.or(failed)),
+            }
         }
         Kind::Symlink => {
             let target = tree

@@ -75,10 +75,14 @@ fn what_is_read_is_on_the_disk(thin: &Thin) {
     let mut file = std::fs::File::options().read(true).append(true).open(&path).unwrap();
     file.write_all(&vec![2; 4 * MIB]).unwrap();
     assert!(file.sync_all().is_err() && file.sync_all().is_ok(), "it is told once");
-    let there = || std::fs::read(&path).unwrap().iter().filter(|byte| **byte == 2).count();
-    assert_eq!(there(), 4 * MIB);
+    let there = || std::fs::read(&path).map(|all| all.iter().filter(|byte| **byte == 2).count());
+    assert_eq!(there().unwrap(), 4 * MIB);
     files::forget_cache(&file);
-    assert!(there() < 4 * MIB, "it is shown, and is not on the disk");
+    // Some kernels show zeros in its place, and others refuse to read there.
+    match there() {
+        Ok(bytes) => assert!(bytes < 4 * MIB, "it is shown, and is not on the disk"),
+        Err(error) => assert_eq!(error.raw_os_error(), Some(nix::libc::EIO)),
+    }
     thin.free();
 }
 
