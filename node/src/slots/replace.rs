@@ -37,7 +37,10 @@ pub(super) fn replace(
         steps.push(Step::StopNext("overtaken by a newer update".into()));
     }
     let next = own.next.as_ref().filter(|next| !outdated(next));
-    if !outdated(run) || !case.is(Permitted) {
+    // What waits for something that only its old template needs may wait for ever: a network that was removed, say. It serves
+    // nobody, so a rollout that has paused protects nothing by keeping it.
+    let stuck = run.stage == Stage::Queued && run.status.error.is_some();
+    if !outdated(run) || !stuck && !case.is(Permitted) {
         steps.push(Step::Remark(NO_ROOM, false));
     } else if !case.is(InMinority) {
         // Where it may not be started anew it is not stopped for something new either.

@@ -160,3 +160,11 @@ fn what_must_not_run_twice_is_claimed_until_its_task_is_gone() {
     );
     assert_eq!(stop_then_release(&own(None), "is drained"), [Step::Release(why())]);
 }
+
+#[test]
+fn an_old_task_that_cannot_start_is_replaced_whatever_its_rollout_permits() {
+    let mut own = own(Some(Stage::Queued));
+    assert_eq!(replaced("stop-first", &[], &own), [Step::Remark(NO_ROOM, false)]);
+    own.run.as_mut().unwrap().status.error = Some("network not found".to_owned());
+    assert!(matches!(replaced("stop-first", &[], &own)[0], Step::Stop(_)));
+}
