@@ -110,9 +110,9 @@ impl Check for Removed {
                     "{host} starts {}, which was let go of because its service is removed",
                     ShortPlace(*place)
                 );
-                if self.removed.contains_key(&place.service) {
+                if self.forbids(truth, *host, place.service) {
                     found.push(at, "removed", text);
-                } else {
+                } else if !self.removed.contains_key(&place.service) {
                     self.suspects.push((at, place.service, text));
                 }
             }
