@@ -1,3 +1,3 @@
 #![no_main]
 
-fuzz::target!("messages");
+fuzz::target!(messages);

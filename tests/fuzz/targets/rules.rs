@@ -1,3 +1,3 @@
 #![no_main]
 
-fuzz::target!("rules");
+fuzz::target!(rules);

@@ -1,3 +1,3 @@
 #![no_main]
 
-fuzz::target!("settings");
+fuzz::target!(settings);

@@ -1,3 +1,3 @@
 #![no_main]
 
-fuzz::target!("texts");
+fuzz::target!(texts);

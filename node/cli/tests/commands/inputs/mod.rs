@@ -2,6 +2,8 @@
 
 #[allow(unreachable_pub, reason = "the fuzz targets are a crate of their own")]
 mod parsers;
+#[allow(unreachable_pub, reason = "the fuzz targets are a crate of their own")]
+mod samples;
 
 use simulations::chance::{Chance, Stream};
 
@@ -71,12 +73,21 @@ fn whatever_comes_from_outside_is_answered() {
     for Parser { name, run, samples } in PARSERS {
         let samples = samples();
         assert!(!samples.is_empty(), "{name} has no samples");
-        samples.iter().for_each(|sample| run(sample));
         let mut chance = Chance::new(1, Stream::Workload);
         for _ in 0..INPUTS {
             let input = spoilt(&samples, &mut chance);
             let answers = std::panic::catch_unwind(|| run(&input));
             assert!(answers.is_ok(), "{name}: {:?}", String::from_utf8_lossy(&input));
+        }
+    }
+}
+
+/// From a sample that is refused at its first word, no spoilt input gets any further.
+#[test]
+fn every_sample_is_understood() {
+    for Parser { name, run, samples } in PARSERS {
+        for sample in samples() {
+            assert!(run(&sample), "{name}: {:?}", String::from_utf8_lossy(&sample));
         }
     }
 }

@@ -1,0 +1,175 @@
+//! What each parser is usually given. Many short samples and no long one: a few changed bytes then reach the values, and do not
+//! only break what stands around them.
+
+use std::net::Ipv4Addr;
+
+use membership::id::{CellId, NetworkId, NodeId, TaskId};
+use membership::message::{Envelope, Message, Wish};
+use membership::time::Wall;
+use membership::wire;
+use node::slot::{ClaimPart, History, Slot};
+use node::view::networks::{Block, Blocks, Containers, Endpoint, EndpointPhase, Endpoints, Named};
+use serde_json::{Value, json};
+
+pub const TOKEN: &str = "SHOAL-1-0004kt6yh5gguqfu8e93hara9xtyf5l309wcar43f213wip34v-9ut92zcu";
+
+fn bytes(texts: impl IntoIterator<Item = impl Into<Vec<u8>>>) -> Vec<Vec<u8>> {
+    texts.into_iter().map(Into::into).collect()
+}
+
+pub fn messages() -> Vec<Vec<u8>> {
+    let messages = [
+        Message::Ping { seq: 7 },
+        Message::Leaving,
+        Message::Hello { want_facts: true },
+        Message::Facts(Vec::new()),
+        Message::Records { records: Vec::new(), confirm: true },
+        Message::Stored(Vec::new()),
+        Message::Time { wall: Wall(300), asks: true },
+        Message::HostLoad(1500),
+        Message::Borrow {
+            seq: 1,
+            wishes: vec![Wish { volume: 2, epoch: 3, has_it: true }],
+            back: vec![4],
+        },
+    ];
+    let enclosed = messages.into_iter().map(|message| Envelope { cell: CellId(0), message });
+    enclosed.filter_map(|envelope| wire::encode(&envelope).ok()).collect()
+}
+
+pub fn facts() -> Vec<Vec<u8>> {
+    let address = Ipv4Addr::new(10, 0, 0, 2);
+    let named = Named { address, names: vec!["proxy".to_owned()] };
+    let facts = [
+        wire::encode(&ClaimPart::default()),
+        wire::encode(&History::default()),
+        wire::encode(&Blocks { blocks: vec![Block { index: 7, since: Some(Wall(300)) }] }),
+        wire::encode(&Containers { containers: vec![named] }),
+        wire::encode(&Endpoints {
+            endpoints: vec![Endpoint {
+                task: TaskId(9),
+                slot: Slot::Index(1),
+                phase: EndpointPhase::Ready,
+                addresses: vec![(NetworkId(3), address)],
+            }],
+        }),
+    ];
+    facts.into_iter().flatten().collect()
+}
+
+pub fn tokens() -> Vec<Vec<u8>> {
+    bytes([TOKEN, &format!("{TOKEN}-manager")])
+}
+
+pub fn templates() -> Vec<Vec<u8>> {
+    let texts = [
+        "{{.Service.Name}}-{{.Task.Slot}}",
+        "{{ if eq .Node.Hostname \"h1\" }}a{{ else }}{{ env \"X\" | printf \"%q\" }}{{ end }}",
+        "{{- secret \"a\" -}}{{/* no */}}{{index .Service.Labels \"a\"}}",
+    ];
+    bytes(texts)
+}
+
+pub fn rules() -> Vec<Vec<u8>> {
+    let texts = [
+        "Host(`a.example`) && PathPrefix(`/api`)",
+        "(HostRegexp(`^.+\\.example$`) || Header(`X-A`, `b`)) && !ClientIP(`10.0.0.0/8`)",
+        "Method(`GET`, `POST`) && Query(`a`, `b`) && PathRegexp(`^/[a-z]+/\\d{2,}`)",
+    ];
+    bytes(texts)
+}
+
+pub fn specs() -> Vec<Vec<u8>> {
+    let labels = |labels: Value| json!({ "Labels": labels });
+    let middleware = |key: &str, value: &str| {
+        labels(
+            json!({ "traefik.enable": "true", format!("traefik.http.middlewares.m.{key}"): value }),
+        )
+    };
+    let task =
+        |key: &str, value: Value| json!({ "TaskTemplate": { "ContainerSpec": {}, key: value } });
+    let copied = json!({ "Type": "volume", "Source": "d", "VolumeOptions": { "Labels": { "shoal.copies": "1" } } });
+    let gpu = json!({ "DiscreteResourceSpec": { "Kind": "gpu", "Value": 1 } });
+    let port = json!({ "Protocol": "tcp", "TargetPort": 80, "PublishedPort": 8080 });
+    let parts = [
+        labels(json!({ "traefik.enable": "true", "traefik.http.routers.a.rule": "Host(`a`)" })),
+        labels(json!({ "shoal.partition": "fenced" })),
+        labels(
+            json!({ "shoal.scale": "2..9", "shoal.scale.calm": "5m", "shoal.scale.target": "60" }),
+        ),
+        middleware("ratelimit.period", "1m"),
+        middleware("ratelimit.average", "20"),
+        middleware("ipallowlist.sourcerange", "10.0.0.0/8"),
+        middleware("basicauth.users", "a:$apr1$H6uskkkW$IgXLP6ewTrSuBkTrqE8wj/"),
+        middleware("headers.stsseconds", "60"),
+        middleware("chain.middlewares", "m,n"),
+        task("ContainerSpec", json!({ "Image": "nginx:1@sha256:00", "StopGracePeriod": 5 })),
+        task("ContainerSpec", json!({ "Mounts": [copied] })),
+        task("Placement", json!({ "Constraints": ["node.labels.a==b"], "MaxReplicas": 2 })),
+        task("Resources", json!({ "Reservations": { "NanoCPUs": 500_000_000, "MemoryBytes": 9 } })),
+        task("Resources", json!({ "Reservations": { "GenericResources": [gpu] } })),
+        task("RestartPolicy", json!({ "Condition": "on-failure", "Delay": 5_000_000_000_i64 })),
+        json!({ "Mode": { "Replicated": { "Replicas": 3 } } }),
+        json!({ "Mode": { "ReplicatedJob": { "MaxConcurrent": 3 } } }),
+        json!({ "UpdateConfig": { "Parallelism": 1, "MaxFailureRatio": 0.5, "Order": "start-first" } }),
+        json!({ "EndpointSpec": { "Ports": [port] } }),
+    ];
+    bytes(parts.map(|mut spec| {
+        spec["Name"] = json!("a");
+        if spec["TaskTemplate"].is_null() {
+            spec["TaskTemplate"] = json!({ "ContainerSpec": {} });
+        }
+        spec.to_string()
+    }))
+}
+
+pub fn settings() -> Vec<Vec<u8>> {
+    bytes([
+        "name='a'\nzone='b'",
+        "listen='[::]:7946'",
+        "join=['h1:1', \"h2:2\"]",
+        "reserve_cpu=0.5",
+        "reserve_memory='1G'",
+        "rebalance=false\nprofile='wan'",
+        "api='unix:///a'\ndata_dir='/b'",
+        "image_rate=20\nhttp_idle=60",
+        "log='info,gossip=debug'",
+        "http=':80'\nacme='https://a/b'\nacme_agree=true",
+        "hosts='3..9'\nhosts_hook='/a'\nhosts_calm='5m'",
+        "[labels]\ndisk='ssd'",
+    ])
+}
+
+pub fn scenarios() -> Vec<Vec<u8>> {
+    let parts = [
+        "zones=2\nracks=2\ncpus=0.5\nmemory='1GiB'",
+        "[[hosts]]\nname='b'\njoins='9s'",
+        "[[services]]\nname='a'\nreplicas=6\ncopies=1",
+        "[[services]]\nname='a'\nscale='2..9'\ncpus=1.0\nload=2.0",
+        "[[timeline]]\nat='3s'\ndo='crash'\non='30%'\nfor='2s'",
+        "[[timeline]]\nat='3s'\ndo='reboot'\non=2\nevery='9s'\ntimes=3",
+        "[[timeline]]\nat='3s'\ndo='clock'\non='all'\nby='-1h'\napart='1s'",
+        "[[timeline]]\nat='3s'\ndo='link'\nfrom=1\nto='2 of all'\nloss='5%'",
+        "[network]\ndelay=['1us','2ms']",
+        "[churn]\nfaults=['crash']\npause='9s'",
+        "[expect]\nrunning_at_end='99.5%'",
+    ];
+    bytes(parts.map(|part| format!("duration='2m'\n[[hosts]]\ncount=4\n{part}")))
+}
+
+pub fn headers() -> Vec<Vec<u8>> {
+    vec![(0..36).collect(), [&[2; 18][..], &[0; 18]].concat()]
+}
+
+pub fn words() -> Vec<Vec<u8>> {
+    let content = format!("sha256:{}", "0a".repeat(32));
+    let texts = ["node.labels.disk != ssd", "engine.labels.zone", "10.3.0.0/16", &content];
+    let node = NodeId(7).to_string();
+    texts.into_iter().chain([node.as_str()]).map(|text| text.as_bytes().to_vec()).collect()
+}
+
+pub fn texts() -> Vec<Vec<u8>> {
+    let text = "name = 'höst'\r\nzone = 'a'\r\n";
+    let wide: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+    vec![text.as_bytes().to_vec(), [&b"\xff\xfe"[..], &wide].concat(), wide]
+}
