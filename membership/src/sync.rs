@@ -125,7 +125,7 @@ fn differing_keys(registers: &Registers, theirs: &[(u8, Digest)]) -> Vec<Message
         if their == registers.bucket_digest(bucket) {
             continue;
         }
-        for range in split(bucket, &registers.held_in(bucket).collect::<Vec<_>>()) {
+        for range in split(bucket, &registers.holdings_in(bucket).collect::<Vec<_>>()) {
             if named + range.held.len() > MAX_KEYS || ranges.len() == MAX_RANGES {
                 flush(&mut ranges);
                 named = 0;
@@ -170,7 +170,7 @@ fn fill_in(registers: &Registers, ranges: &[KeyRange]) -> Vec<Message> {
     for range in ranges {
         let theirs: BTreeMap<Key, &Holding> = range.held.iter().map(|h| (h.key, h)).collect();
         for their in theirs.values() {
-            let Some(ours) = registers.held(&their.key) else {
+            let Some(ours) = registers.holding(&their.key) else {
                 wanted.insert(their.key);
                 continue;
             };

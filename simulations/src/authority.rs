@@ -55,7 +55,7 @@ impl Authority {
     }
 
     /// What comes of an errand. `answers`: what the host that a name leads to says at the moment.
-    pub(crate) fn hear(
+    pub(crate) fn respond(
         &mut self,
         at: At,
         wall: Wall,

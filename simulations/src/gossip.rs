@@ -226,7 +226,7 @@ impl Side {
     }
 
     /// Signs of life of others.
-    fn hear(&mut self, at: At, digest: &Digest) {
+    fn on_digest(&mut self, at: At, digest: &Digest) {
         for (id, version) in digest {
             let Some(owner) = self.owners.get_mut(id).filter(|_| *id != self.me) else { continue };
             if owner.version.incarnation == version.incarnation
@@ -449,7 +449,7 @@ impl Side {
         };
         let deltas = match exchange {
             Exchange::Syn(theirs) => {
-                self.hear(at, &theirs);
+                self.on_digest(at, &theirs);
                 let (deltas, bytes) = self.delta(&theirs);
                 let digest = self.digest();
                 let size = bytes + digest.len() * DIGEST_LINE_BYTES;
@@ -460,7 +460,7 @@ impl Side {
                 return;
             }
             Exchange::SynAck(theirs, deltas) => {
-                self.hear(at, &theirs);
+                self.on_digest(at, &theirs);
                 let (mine, bytes) = self.delta(&theirs);
                 // An answer without content is not sent.
                 if !mine.is_empty() {

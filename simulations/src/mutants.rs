@@ -180,12 +180,12 @@ pub fn mutant(how: Mutation, mut settings: Settings) -> Maker {
 
 impl Mutant {
     /// What it hears of an input.
-    fn hear(&self, input: Input, deaf: bool) -> Option<Input> {
+    fn distort(&self, input: Input, deaf: bool) -> Option<Input> {
         match (self.how, input) {
             (Mutation::HearsNoAnswers, input) if !deaf => Some(input),
-            (_, Input::Fact(fact)) => self.hear_fact(fact).map(Input::Fact),
+            (_, Input::Fact(fact)) => self.distort_fact(fact).map(Input::Fact),
             (_, Input::Message { from, message: Message::Facts(facts) }) => {
-                let facts = facts.into_iter().filter_map(|fact| self.hear_fact(fact)).collect();
+                let facts = facts.into_iter().filter_map(|fact| self.distort_fact(fact)).collect();
                 Some(Input::Message { from, message: Message::Facts(facts) })
             }
             (Mutation::TrustsTheDisk, Input::Persisted { .. }) => None,
@@ -235,7 +235,7 @@ impl Mutant {
         }
     }
 
-    fn hear_fact(&self, mut fact: SignedFact) -> Option<SignedFact> {
+    fn distort_fact(&self, mut fact: SignedFact) -> Option<SignedFact> {
         let claims = matches!(fact.key, FactKey::Claims { .. });
         match self.how {
             Mutation::IgnoresClaims if claims => None,
@@ -477,7 +477,7 @@ impl Core for Mutant {
             effects.push(Effect::Send { to: *from, message: Message::Stored(names) });
         } else if let Some(answer) = volumes::hides(self.how, &input) {
             effects.push(answer);
-        } else if let Some(input) = self.hear(input, deaf) {
+        } else if let Some(input) = self.distort(input, deaf) {
             effects = self.core.handle(now, input);
         }
         // From the first one that it drew.

@@ -274,7 +274,7 @@ impl Run {
             }
         }
         for replied in std::mem::take(&mut self.world.replies) {
-            if let Some(seen) = self.operators.hear(&replied) {
+            if let Some(seen) = self.operators.on_reply(&replied) {
                 if let Seen::Expelled { id } = &seen {
                     self.world.expelled.insert(*id);
                 }

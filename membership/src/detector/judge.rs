@@ -18,7 +18,7 @@ impl Detector {
     /// Edges may have changed: whom to probe, whether to doubt, what to publish.
     pub(super) fn reconsider(&mut self, jury: &mut Jury, now: Instant) {
         self.is_stirred = true;
-        self.hear_verdicts(jury, now);
+        self.follow_verdicts(jury, now);
         let (mut failing, mut others) = (0, 0);
         for id in &self.assigned {
             if jury.verdicts.get(id) != Some(&Verdict::Down) {
@@ -67,7 +67,7 @@ impl Detector {
     }
 
     /// What follows from the verdicts for this node itself: whether it is called down, whom it must check.
-    fn hear_verdicts(&mut self, jury: &mut Jury, now: Instant) {
+    fn follow_verdicts(&mut self, jury: &mut Jury, now: Instant) {
         jury.judge(now);
         if self.followed.1 != jury.session {
             self.followed.1 = jury.session;

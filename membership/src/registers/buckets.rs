@@ -67,8 +67,8 @@ impl Registers {
     }
 
     /// What is held in one bucket, old tombstones too, in order of key.
-    pub(crate) fn held_in(&self, bucket: u8) -> impl Iterator<Item = Holding> + use<'_> {
-        self.buckets.buckets[usize::from(bucket)].keys.keys().filter_map(|key| self.held(key))
+    pub(crate) fn holdings_in(&self, bucket: u8) -> impl Iterator<Item = Holding> + use<'_> {
+        self.buckets.buckets[usize::from(bucket)].keys.keys().filter_map(|key| self.holding(key))
     }
 
     /// The part of it that is counted in the root.
@@ -77,7 +77,7 @@ impl Registers {
         keys.iter().filter(|(_, counted)| counted.is_some()).map(|(key, _)| *key)
     }
 
-    pub(crate) fn held(&self, key: &Key) -> Option<Holding> {
+    pub(crate) fn holding(&self, key: &Key) -> Option<Holding> {
         self.entries.get(key).map(|entry| Holding {
             key: *key,
             stamp: entry.record.stamp,

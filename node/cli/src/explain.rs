@@ -40,7 +40,7 @@ fn list<'a>(value: &'a Value, key: &str) -> impl Iterator<Item = &'a Value> {
 }
 
 /// `host-1 for 3 minutes`
-fn held(holder: &Value) -> String {
+fn holder_since(holder: &Value) -> String {
     let since = age::ago(text(holder, "since"));
     format!(
         "{} on {} for {}",
@@ -99,7 +99,7 @@ fn one(answer: &Value) -> Outcome {
     let title = palette.paint(Colour::Bold, text(answer, "replica"));
     let holders: Vec<&Value> = list(answer, "holders").collect();
     match holders.first().filter(|holder| holder["live"] == true) {
-        Some(holder) => say(format!("{title} is {}", held(holder)))?,
+        Some(holder) => say(format!("{title} is {}", holder_since(holder)))?,
         None if matches!(text(answer, "fate"), "done" | "failed for good") => {
             say(format!("{title} is {}", text(answer, "fate")))?;
         }

@@ -56,7 +56,7 @@ pub fn keeper_main(folder: &Path) -> ExitCode {
     thread::spawn(move || {
         for connection in listener.incoming().map_while(Result::ok) {
             let send = send.clone();
-            thread::spawn(move || hear(connection, &send));
+            thread::spawn(move || read_leases(connection, &send));
         }
     });
     look_after(&told, &folder.join(STILL));
@@ -75,7 +75,7 @@ fn listen(folder: &Path) -> io::Result<Option<UnixListener>> {
     UnixListener::bind(&path).map(Some)
 }
 
-fn hear(connection: UnixStream, send: &Sender<Told>) {
+fn read_leases(connection: UnixStream, send: &Sender<Told>) {
     let Ok(reader) = connection.try_clone() else { return };
     let mut leases = Vec::new();
     for line in BufReader::new(reader).split(b'\n').map_while(Result::ok) {

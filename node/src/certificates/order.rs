@@ -248,7 +248,7 @@ impl Node {
     pub(crate) fn certificate_news(&mut self, news: News, now: Now) -> Outcome {
         let kept = CertificateRecords::read(self.view.registers());
         let mut records = Vec::new();
-        let Some(news) = self.hear_of_times(news, now) else { return Ok((records, done())) };
+        let Some(news) = self.take_renewal_times(news, now) else { return Ok((records, done())) };
         let body = match news {
             News::Unfinished { .. } | News::Renewal { .. } => return Ok((records, done())),
             News::Registered { directory, account } => {
@@ -300,7 +300,7 @@ impl Node {
 
     /// What the authority says of times concerns this node alone. What else there is to say is left, also where the
     /// authority has had time enough.
-    fn hear_of_times(&mut self, news: News, now: Now) -> Option<News> {
+    fn take_renewal_times(&mut self, news: News, now: Now) -> Option<News> {
         match news {
             News::Unfinished { name, order, wait } => {
                 let record = self.view.registers().get(&order_key(&name));

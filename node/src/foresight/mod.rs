@@ -336,7 +336,7 @@ impl ServiceSnapshot {
     }
 
     /// The live claims on each numbered slot, the best first.
-    fn held(&self) -> BTreeMap<u32, Vec<Holder>> {
+    fn claimants(&self) -> BTreeMap<u32, Vec<Holder>> {
         let runs = |claim: &&Holding| self.wants.as_ref().is_some_and(|wants| wants.runs(claim));
         let live = |claims: &[Holding]| -> Vec<Holder> {
             let live = claims.iter().filter(runs);

@@ -167,7 +167,7 @@ impl Snapshot {
                 let only = wants.job.as_ref().map(JobSnapshot::nodes);
                 Seats::EachHost { on: live.map(|claim| claim.node).collect(), only }
             } else {
-                Seats::Slots { wanted: wants.numbered(), held: service.held() }
+                Seats::Slots { wanted: wants.numbered(), held: service.claimants() }
             };
             Some(Work {
                 request: wants.request.clone(),

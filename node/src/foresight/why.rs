@@ -179,7 +179,7 @@ impl Asking<'_> {
     /// Wanted slots that are in good hands, and those that are not.
     fn split(&self) -> (BTreeMap<u32, Holder>, Vec<u32>) {
         let mut held = BTreeMap::new();
-        let claims = self.service.held();
+        let claims = self.service.claimants();
         let mut open = Vec::new();
         for slot in self.wants.numbered() {
             let best = claims.get(&slot).and_then(|claims| claims.first());

@@ -65,7 +65,7 @@ impl Search {
         Self { me, wanted, said: BTreeMap::new(), silent_rounds: 0, waited: Millis::ZERO }
     }
 
-    pub fn heard(&mut self, member: NodeId, said: Said) {
+    pub fn on_answer(&mut self, member: NodeId, said: Said) {
         self.said.insert(member, said);
     }
 
@@ -146,7 +146,7 @@ mod tests {
                 Next::Ask(some) => {
                     assert!(!some.is_empty() && some.len() <= AT_ONCE);
                     for member in some {
-                        search.heard(member, answer(member, waits.len()));
+                        search.on_answer(member, answer(member, waits.len()));
                     }
                 }
                 Next::Wait(span) => waits.push(span),
@@ -184,8 +184,8 @@ mod tests {
         let silent = |member, _| if member == all[0] { Said::Silent } else { Said::Lacks };
         assert_eq!(play(&all, silent).len(), SILENT_ROUNDS as usize);
         let mut search = search();
-        search.heard(all[0], Said::Silent);
-        search.heard(all[1], Said::Lacks);
+        search.on_answer(all[0], Said::Silent);
+        search.on_answer(all[1], Said::Lacks);
         assert_eq!(search.next(&all[1..2]), Next::Nobody);
     }
 
@@ -193,8 +193,8 @@ mod tests {
     fn who_gave_something_else_is_not_asked_again() {
         let all = members(2);
         let mut search = search();
-        search.heard(all[0], Said::Wrong);
-        search.heard(all[1], Said::Busy);
+        search.on_answer(all[0], Said::Wrong);
+        search.on_answer(all[1], Said::Busy);
         assert_eq!(search.next(&all), Next::Wait(WHILE_BUSY));
         assert_eq!(search.next(&all), Next::Ask(vec![all[1]]));
     }

@@ -20,7 +20,7 @@ const FORGOTTEN: Millis = Millis(3_600_000);
 
 /// What to do about a member that asks for a layer.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Turn {
+pub enum Serving {
     Give,
     /// Others have it, or are just getting it.
     SendAway,
@@ -45,18 +45,18 @@ pub struct Turns(BTreeMap<Content, Given>);
 
 impl Turns {
     /// Whether a member gets this now. Whoever tries again is not sent away.
-    pub fn of(&mut self, part: Content, to: NodeId, at: Instant) -> Turn {
-        let Some(given) = self.0.get_mut(&part) else { return Turn::Give };
+    pub fn of(&mut self, part: Content, to: NodeId, at: Instant) -> Serving {
+        let Some(given) = self.0.get_mut(&part) else { return Serving::Give };
         given.wanted = at;
         if given.to.len() < RECEIVERS || given.to.contains(&to) {
-            return Turn::Give;
+            return Serving::Give;
         }
         if given.under_way > 0 || at.since(given.known) < TRUST {
-            return Turn::SendAway;
+            return Serving::SendAway;
         }
         // Until they have answered nobody else asks them.
         given.known = at;
-        Turn::SendAwayAndAsk(given.to.iter().copied().collect())
+        Serving::SendAwayAndAsk(given.to.iter().copied().collect())
     }
 
     pub fn begins(&mut self, part: Content, to: NodeId, at: Instant) {
@@ -97,7 +97,7 @@ mod tests {
         let (mut turns, few) = (Turns::default(), vec![NodeId(0), NodeId(1)]);
         assert_eq!(few.len(), RECEIVERS);
         for to in &few {
-            assert_eq!(turns.of(PART, *to, at), Turn::Give);
+            assert_eq!(turns.of(PART, *to, at), Serving::Give);
             turns.begins(PART, *to, at);
         }
         (turns, few)
@@ -107,22 +107,22 @@ mod tests {
     fn a_few_are_served_and_the_rest_go_to_those_while_they_have_it() {
         let now = Instant(1_000);
         let (mut turns, few) = given_to_a_few(now);
-        assert_eq!(turns.of(PART, NodeId(9), now + TRUST * 9), Turn::SendAway, "still travels");
-        assert_eq!(turns.of(PART, few[0], now), Turn::Give, "it tries again");
-        assert_eq!(turns.of(Content([8; 32]), NodeId(9), now), Turn::Give);
+        assert_eq!(turns.of(PART, NodeId(9), now + TRUST * 9), Serving::SendAway, "still travels");
+        assert_eq!(turns.of(PART, few[0], now), Serving::Give, "it tries again");
+        assert_eq!(turns.of(Content([8; 32]), NodeId(9), now), Serving::Give);
         for to in &few {
             turns.ends(PART, *to, true, now);
         }
-        assert_eq!(turns.of(PART, NodeId(9), now), Turn::SendAway);
+        assert_eq!(turns.of(PART, NodeId(9), now), Serving::SendAway);
         let later = now + TRUST;
-        assert_eq!(turns.of(PART, NodeId(9), later), Turn::SendAwayAndAsk(few.clone()));
-        assert_eq!(turns.of(PART, NodeId(9), later), Turn::SendAway, "they were asked already");
+        assert_eq!(turns.of(PART, NodeId(9), later), Serving::SendAwayAndAsk(few.clone()));
+        assert_eq!(turns.of(PART, NodeId(9), later), Serving::SendAway, "they were asked already");
         turns.have_it(PART, &few, &few.iter().copied().collect());
-        assert_eq!(turns.of(PART, NodeId(9), later), Turn::SendAway);
+        assert_eq!(turns.of(PART, NodeId(9), later), Serving::SendAway);
         turns.have_it(PART, &few, &BTreeSet::from([few[1]]));
         assert_eq!(
             turns.of(PART, NodeId(9), later),
-            Turn::Give,
+            Serving::Give,
             "in place of the one that is gone"
         );
     }
@@ -132,7 +132,7 @@ mod tests {
         let now = Instant(1_000);
         let (mut turns, few) = given_to_a_few(now);
         turns.ends(PART, few[0], false, now);
-        assert_eq!(turns.of(PART, NodeId(9), now), Turn::Give);
+        assert_eq!(turns.of(PART, NodeId(9), now), Serving::Give);
     }
 
     /// Twenty hosts want what one has; each asks all others, in its own order, whenever it was sent away. Also where a layer
@@ -164,9 +164,9 @@ mod tests {
                     let to = NodeId(asker as u128);
                     let giver =
                         there.into_iter().find(|host| match turns[*host].of(PART, to, at) {
-                            Turn::Give => true,
-                            Turn::SendAway => false,
-                            Turn::SendAwayAndAsk(few) => {
+                            Serving::Give => true,
+                            Serving::SendAway => false,
+                            Serving::SendAwayAndAsk(few) => {
                                 let all =
                                     has.iter().map(|(host, _)| NodeId(*host as u128)).collect();
                                 turns[*host].have_it(PART, &few, &all);

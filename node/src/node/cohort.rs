@@ -54,7 +54,7 @@ impl Cohort {
     ///
     /// # Errors
     /// When its value cannot be read; what its owner said before stands.
-    pub fn hear(&mut self, fact: &SignedFact, now: Now) -> Result<(), WireError> {
+    pub fn on_fact(&mut self, fact: &SignedFact, now: Now) -> Result<(), WireError> {
         if self.view.keep_if_newer(fact) {
             self.view.take_fact(fact, now)?;
         }

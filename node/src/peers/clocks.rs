@@ -48,7 +48,7 @@ impl Clocks {
     }
 
     /// Another member's clock shows this.
-    fn heard(&mut self, from: NodeId, wall: Wall, now: Now) {
+    fn on_time(&mut self, from: NodeId, wall: Wall, now: Now) {
         self.others.insert(from, distance(wall, now));
     }
 
@@ -117,7 +117,7 @@ impl Node {
         if asks {
             self.tell_time(from, false, now);
         }
-        self.peers.clocks.heard(from, wall, now);
+        self.peers.clocks.on_time(from, wall, now);
         self.say_ahead(now);
     }
 
@@ -165,7 +165,7 @@ mod tests {
         let now = now(1_000, own);
         let mut clocks = Clocks::new(now);
         for (id, wall) in ids(others.len()).zip(others) {
-            clocks.heard(id, Wall(*wall), now);
+            clocks.on_time(id, Wall(*wall), now);
         }
         clocks.wall(now, ids(others.len())).0
     }
@@ -188,9 +188,9 @@ mod tests {
     fn who_is_not_alive_counts_only_where_nobody_else_has_told() {
         let now = now(1_000, 9 * HOUR);
         let mut clocks = Clocks::new(now);
-        clocks.heard(NodeId(0), Wall(8 * HOUR), now);
-        clocks.heard(NodeId(1), Wall(9 * HOUR), now);
-        clocks.heard(NodeId(2), Wall(9 * HOUR), now);
+        clocks.on_time(NodeId(0), Wall(8 * HOUR), now);
+        clocks.on_time(NodeId(1), Wall(9 * HOUR), now);
+        clocks.on_time(NodeId(2), Wall(9 * HOUR), now);
         assert_eq!(clocks.wall(now, ids(1)), Wall(8 * HOUR));
         assert_eq!(clocks.wall(now, ids(0)), Wall(9 * HOUR));
     }
@@ -198,7 +198,7 @@ mod tests {
     #[test]
     fn a_jump_is_seen_at_once_and_so_is_its_end() {
         let mut clocks = Clocks::new(now(0, HOUR));
-        clocks.heard(NodeId(0), Wall(HOUR + 5), now(0, HOUR));
+        clocks.on_time(NodeId(0), Wall(HOUR + 5), now(0, HOUR));
         assert!(!clocks.look(now(500, HOUR + 500)));
         assert!(clocks.look(now(1_000, 2 * HOUR)));
         let later = now(1_200, 2 * HOUR + 200);

@@ -25,7 +25,7 @@ pub(crate) struct Impostor {
 
 impl Impostor {
     /// It spoke under this incarnation. `chance` is any number, drawn for this.
-    pub(crate) fn heard(&mut self, incarnation: Incarnation, chance: u64, at: Instant) {
+    pub(crate) fn spoke(&mut self, incarnation: Incarnation, chance: u64, at: Instant) {
         if let Some((highest, _)) = &mut self.due {
             *highest = (*highest).max(incarnation);
             return;
@@ -67,9 +67,9 @@ mod tests {
     fn a_word_from_an_earlier_life_is_outdone_at_once_and_by_the_highest() {
         let mut impostor = Impostor::default();
         assert_eq!(impostor.take_due(Instant(5)), None);
-        impostor.heard(Incarnation(7), 3, Instant(10));
-        impostor.heard(Incarnation(9), 3, Instant(10));
-        impostor.heard(Incarnation(8), 3, Instant(10));
+        impostor.spoke(Incarnation(7), 3, Instant(10));
+        impostor.spoke(Incarnation(9), 3, Instant(10));
+        impostor.spoke(Incarnation(8), 3, Instant(10));
         assert_eq!(impostor.next_wake(), Some(Instant(10)));
         assert_eq!(impostor.take_due(Instant(10)), Some(Incarnation(9)));
         assert_eq!((impostor.take_due(Instant(99)), impostor.next_wake()), (None, None));
@@ -82,7 +82,7 @@ mod tests {
             let mut draws = Vec::new();
             let mut at = Instant(1_000);
             for (n, chance) in (1u64..).zip(chances) {
-                impostor.heard(Incarnation(n), chance, at);
+                impostor.spoke(Incarnation(n), chance, at);
                 at = at.max(impostor.next_wake().unwrap());
                 assert_eq!(impostor.take_due(at), Some(Incarnation(n)));
                 draws.push(at.0);
@@ -93,7 +93,7 @@ mod tests {
             prop_assert!(pauses[7..].iter().all(|p| (30_000..=60_000).contains(p)), "{pauses:?}");
             // After minutes without one the next is drawn at once.
             let later = at + QUIET;
-            impostor.heard(Incarnation(99), 1, later);
+            impostor.spoke(Incarnation(99), 1, later);
             prop_assert_eq!(impostor.next_wake(), Some(later));
         }
     }

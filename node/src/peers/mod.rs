@@ -201,7 +201,7 @@ impl Node {
         // The slots that it held in an earlier life it may have forgotten, and their epochs.
         self.view.remember_epochs(fact);
         if !self.peers.facts.said(fact) {
-            self.peers.impostor.heard(fact.incarnation, self.rng.random(), now.at);
+            self.peers.impostor.spoke(fact.incarnation, self.rng.random(), now.at);
         }
     }
 
@@ -266,7 +266,7 @@ impl Node {
                 for fact in facts {
                     news |= self.on_fact(fact, Some(from), now);
                 }
-                self.peers.settling.heard(from, count);
+                self.peers.settling.on_facts(from, count);
                 return news;
             }
             Message::Hello { want_facts } => self.on_hello(from, want_facts),

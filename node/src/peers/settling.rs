@@ -59,7 +59,7 @@ impl Settling {
     }
 
     /// Facts came from a peer.
-    pub(crate) fn heard(&mut self, from: NodeId, facts: u32) {
+    pub(crate) fn on_facts(&mut self, from: NodeId, facts: u32) {
         if self.on {
             let answer = self.answers.entry(from).or_default();
             answer.heard = answer.heard.saturating_add(facts);

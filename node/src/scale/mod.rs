@@ -239,7 +239,7 @@ impl Node {
             let holders = self.view.claims().on(Place { service: id, slot: *slot });
             holders.iter().any(|(holder, claim)| holder == node && claim.phase == Phase::Ready)
         };
-        u32::try_from(standing.held().filter(serves).count()).unwrap_or(u32::MAX)
+        u32::try_from(standing.best_holders().filter(serves).count()).unwrap_or(u32::MAX)
     }
 }
 

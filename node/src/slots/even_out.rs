@@ -150,7 +150,7 @@ impl Node {
     }
 
     fn holders(&self, id: ServiceId, standing: &Standing, now: Now) -> BTreeMap<u32, Holder> {
-        let held = standing.held().filter_map(|(slot, node)| {
+        let held = standing.best_holders().filter_map(|(slot, node)| {
             let Slot::Index(index) = slot else { return None };
             if standing.is_finished(index) {
                 return None;

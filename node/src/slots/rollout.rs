@@ -206,7 +206,7 @@ impl Node {
             return None;
         }
         let best: BTreeMap<Slot, (NodeId, &Claim)> = standing
-            .held()
+            .best_holders()
             .filter_map(|(slot, node)| {
                 let holders = self.view.claims().on(Place { service: service.id, slot });
                 let (_, claim) = holders.iter().find(|(holder, _)| *holder == node)?;

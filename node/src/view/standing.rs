@@ -376,7 +376,7 @@ impl Standing {
     }
 
     /// Wanted slots with their best holders.
-    pub(crate) fn held(&self) -> impl Iterator<Item = (Slot, NodeId)> + '_ {
+    pub(crate) fn best_holders(&self) -> impl Iterator<Item = (Slot, NodeId)> + '_ {
         self.seats.iter().filter_map(|(slot, seat)| Some((*slot, seat.best?)))
     }
 

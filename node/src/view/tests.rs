@@ -89,7 +89,7 @@ impl World {
         }
     }
 
-    fn hear(&mut self, news: News, ms: u64) {
+    fn apply(&mut self, news: News, ms: u64) {
         match news {
             News::Profile { node, zone, cores } => {
                 let known = self.view.members.entry(NodeId(node), now(ms));
@@ -208,10 +208,10 @@ fn finished_work_is_not_begun_again_to_relieve_a_host_that_has_heard_of_a_change
     world.write(Kind::Service, 1, Some(body));
     world.view.service_changed(service);
     for node in 1..=2 {
-        world.hear(News::Profile { node, zone: "a", cores: 2 }, 1);
+        world.apply(News::Profile { node, zone: "a", cores: 2 }, 1);
     }
-    world.hear(News::Claims { node: 2, service: 1, claims: vec![(1, 3, true, 7)] }, 1);
-    world.hear(News::Labels { node: 2, drained: true }, 1);
+    world.apply(News::Claims { node: 2, service: 1, claims: vec![(1, 3, true, 7)] }, 1);
+    world.apply(News::Labels { node: 2, drained: true }, 1);
     let relieved = |world: &mut World| {
         world.view.refresh(Instant(2));
         let standing = world.view.standing(service).unwrap();
@@ -241,11 +241,11 @@ fn finished_work_is_not_begun_again_to_relieve_a_host_that_has_heard_of_a_change
 #[test]
 fn who_lets_go_for_a_removal_is_relieved_by_nobody() {
     let mut world = World::new();
-    world.hear(News::Service { service: 1, replicas: 1, ssd: false, cores: 0 }, 1);
+    world.apply(News::Service { service: 1, replicas: 1, ssd: false, cores: 0 }, 1);
     for node in 1..=2 {
-        world.hear(News::Profile { node, zone: "a", cores: 2 }, 1);
+        world.apply(News::Profile { node, zone: "a", cores: 2 }, 1);
     }
-    world.hear(News::Labels { node: 2, drained: true }, 1);
+    world.apply(News::Labels { node: 2, drained: true }, 1);
     let mut relieved = |state| {
         let mut of_two = claim((1, 3, false, 7));
         of_two.task.state = state;
@@ -271,7 +271,7 @@ proptest! {
         let mut world = World::new();
         let end = all.len() as u64 + 1;
         for (ms, news) in all.into_iter().enumerate() {
-            world.hear(news, ms as u64);
+            world.apply(news, ms as u64);
         }
         world.view.refresh(Instant(end));
         let anew = world.anew(end);

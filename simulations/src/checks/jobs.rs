@@ -2,7 +2,7 @@
 //! disk.
 //!
 //! Who can talk to such a node is given the time that it takes to ask; who has it on its own disk is not. While a member
-//! has a double nothing is asked: the copy claims in the member's name what the member knows as ended.
+//! has a clone nothing is asked: the copy claims in the member's name what the member knows as ended.
 
 use std::collections::BTreeMap;
 
@@ -92,7 +92,7 @@ impl Check for Jobs {
             Seen::Start { host, place, template, view, .. } => {
                 let late = self.late.get(host);
                 if late.is_some_and(|(reasons, since)| *reasons > 0 || at.since(*since) <= NEWS)
-                    || truth.any_double(at)
+                    || truth.any_clone(at)
                 {
                     return;
                 }

@@ -105,7 +105,7 @@ impl Check for Moves {
                         && believed.is_none_or(|state| *state == MemberState::Alive)
                         && !id.is_some_and(|id| view.barred.contains(id))
                         && self.is_well(at, task.host)
-                        && !truth.has_double(at, task.host)
+                        && !truth.has_clone(at, task.host)
                         && at.since(task.since) > RECENT
                 });
                 if let Some(holder) = holder {

@@ -103,7 +103,7 @@ impl Check for Removed {
                     decided.since(truth.disturbed.max(truth.parts_since)) > NEWS
                         && truth.part.get(&other) == truth.part.get(host)
                         // Of two hosts with one key the one is taken to have heard what the other has.
-                        && !truth.has_double(at, *host)
+                        && !truth.has_clone(at, *host)
                 }) =>
             {
                 let text = format!(

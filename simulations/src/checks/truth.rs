@@ -293,14 +293,14 @@ impl Truth {
         })
     }
 
-    /// Whether any member has a double: a copy claims slots in another's name, and whoever believes it may run what is over.
-    pub fn any_double(&self, at: At) -> bool {
+    /// Whether any member has a clone: a copy claims slots in another's name, and whoever believes it may run what is over.
+    pub fn any_clone(&self, at: At) -> bool {
         self.doubled.values().any(|(_, ended)| ended.is_none_or(|ended| at.since(ended) <= ECHO))
     }
 
     /// Two processes speak with the key of this host, or did a moment ago: each of them takes back what the
     /// other one says.
-    pub fn has_double(&self, at: At, host: HostIx) -> bool {
+    pub fn has_clone(&self, at: At, host: HostIx) -> bool {
         let doubled = self.processes.get(&host).and_then(|id| self.doubled.get(id));
         doubled.is_some_and(|(_, ended)| ended.is_none_or(|ended| at.since(ended) <= ECHO))
     }

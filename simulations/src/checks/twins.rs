@@ -45,7 +45,7 @@ impl Check for Twins {
                 let mut nodes = BTreeMap::new();
                 // What either says of its slots the others take back when the other one speaks, for as long as a turn.
                 let apart =
-                    |host: &&HostIx| !truth.has_double(at, **host) && !self.silent.contains(*host);
+                    |host: &&HostIx| !truth.has_clone(at, **host) && !self.silent.contains(*host);
                 for host in holders.iter().filter(apart) {
                     if let (Some(part), Some(id)) =
                         (truth.part.get(host), truth.processes.get(host))

@@ -71,7 +71,7 @@ impl Check for Verdicts {
                     truth.part.contains_key(host) && truth.part.get(host) == truth.part.get(target);
                 let calm_since = truth.disturbed.max(truth.parts_since).max(*since);
                 let strained = [host, target].into_iter().any(|host| self.strained.contains(host));
-                let two = [host, target].into_iter().any(|one| truth.has_double(at, *one));
+                let two = [host, target].into_iter().any(|one| truth.has_clone(at, *one));
                 let fair = !strained && !two && !self.is_out_of_hearing(*host, *target, truth);
                 if same_part && fair && at.since(calm_since) > ECHO {
                     found.push(

@@ -57,7 +57,7 @@ impl Volumes {
 
     fn is_well(&self, at: At, host: HostIx, truth: &Truth) -> bool {
         truth.part.contains_key(&host)
-            && !truth.has_double(at, host)
+            && !truth.has_clone(at, host)
             && self.was_well(at, host, WELL)
     }
 
@@ -123,7 +123,7 @@ impl Volumes {
         let mut later = order.iter().skip(turn).map(|(_, other)| *other);
         let Some(other) = later.find(|other| *other != host) else { return };
         let key = (host.min(other), host.max(other), volume.to_owned());
-        if !truth.any_double(at) && self.reported.insert(key) {
+        if !truth.any_clone(at) && self.reported.insert(key) {
             let text =
                 format!("{volume} is fenced, and {host} writes on after {other} has begun to");
             found.push(at, "fenced data", text);

@@ -9,7 +9,7 @@ use super::onlook::WatchFlags;
 use super::{Ended, Program, fidelity_of, percent, speed, warn_of_real_gossip};
 use crate::engine::EngineManner;
 use crate::fleet::{self, FleetReport, FleetSpec, measure};
-use crate::report::{Heard, Material};
+use crate::report::{Material, Spreading};
 use crate::time::Span;
 
 #[derive(Args, Clone, Debug)]
@@ -93,7 +93,7 @@ pub(super) fn play(
         history: &history.borrow(),
         origin: report.lost_at,
         start_ms: (engine.start.0.as_ms(), engine.start.1.as_ms()),
-        heard: Heard::InGroups,
+        spreading: Spreading::InGroups,
         replay: &format!("{} {how} --seed {}", program.replay(), spec.seed),
     });
     if !keep.json {

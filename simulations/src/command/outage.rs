@@ -14,7 +14,7 @@ use crate::engine::EngineManner;
 use crate::figures::Sheet;
 use crate::fleet::FleetSpec;
 use crate::outage::{OutageReport, OutageSpec};
-use crate::report::{Heard, Material};
+use crate::report::{Material, Spreading};
 use crate::time::Span;
 use crate::world::Fidelity;
 
@@ -97,7 +97,7 @@ pub(super) fn run(flags: &RunFlags, program: Program) -> Ended {
         history: &history.borrow(),
         origin: report.origin,
         start_ms: (engine.start.0.as_ms(), engine.start.1.as_ms()),
-        heard: Heard::by(spec.gossip),
+        spreading: Spreading::by(spec.gossip),
         replay: &format!("{} {how} --seed {}", program.replay(), spec.seed),
     });
     if !flags.keep.json {

@@ -10,7 +10,7 @@ use super::onlook::WatchFlags;
 use crate::cores;
 use crate::engine::EngineManner;
 use crate::figures::Sheet;
-use crate::report::{Heard, Material};
+use crate::report::{Material, Spreading};
 use crate::run::Outcome;
 use crate::schedule::Schedule;
 use crate::time::At;
@@ -88,7 +88,7 @@ impl PlayFlags {
             history: &history.borrow(),
             origin: At::ZERO,
             start_ms: (engine.start.0.as_ms(), engine.start.1.as_ms()),
-            heard: Heard::Modelled,
+            spreading: Spreading::Modelled,
             replay: told.replay,
         });
         Some(Played { outcome, sheet, kept })

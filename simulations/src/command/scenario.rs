@@ -8,7 +8,7 @@ use super::played::{PlayFlags, compare_traces};
 use super::{Ended, Program, print_violations, twice, warn_of_real_gossip};
 use crate::cores;
 use crate::from_cluster::{Answers, Cluster};
-use crate::report::{Heard, Material};
+use crate::report::{Material, Spreading};
 use crate::scenario::play::play;
 use crate::scenario::{MOST_BYTES, Scenario, ScenarioError, file, library};
 use crate::world::Fidelity;
@@ -99,7 +99,7 @@ pub(super) fn run(flags: &ScenarioFlags, program: Program, answers: Option<&Answ
         history: &history.borrow(),
         origin: played.origin,
         start_ms: (scenario.engine.start.0.as_ms(), scenario.engine.start.1.as_ms()),
-        heard: Heard::by(scenario.gossip),
+        spreading: Spreading::by(scenario.gossip),
         replay: &replay,
     });
     if !flags.play.keep.json {

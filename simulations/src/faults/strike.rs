@@ -249,7 +249,7 @@ impl Fault {
                 // One copy of a disk at a time is trouble enough.
                 let sound = |ix: &HostIx| {
                     let host = &world.hosts[ix.i()];
-                    host.powered && !host.disk.damaged && world.double_of(*ix).is_none()
+                    host.powered && !host.disk.damaged && world.clone_of(*ix).is_none()
                 };
                 if !sound(&host) || !sound(&copy) {
                     return None;

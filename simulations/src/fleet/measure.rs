@@ -47,7 +47,7 @@ fn name(fact: &SignedFact) -> Option<Name> {
 }
 
 impl Log {
-    fn hear(&mut self, me: NodeId, fact: &SignedFact, wall: Wall) {
+    fn on_fact(&mut self, me: NodeId, fact: &SignedFact, wall: Wall) {
         let Some(name) = name(fact).filter(|_| fact.owner != me) else { return };
         if let Some(published) = self.published.get(&name).copied()
             && self.heard.insert((me, name))
@@ -61,9 +61,9 @@ impl Core for Overheard {
     fn handle(&mut self, now: Now, input: Input) -> Vec<Effect> {
         let mut log = self.log.borrow_mut();
         match &input {
-            Input::Fact(fact) => log.hear(self.me, fact, now.wall),
+            Input::Fact(fact) => log.on_fact(self.me, fact, now.wall),
             Input::Message { message: Message::Facts(facts), .. } => {
-                facts.iter().for_each(|fact| log.hear(self.me, fact, now.wall));
+                facts.iter().for_each(|fact| log.on_fact(self.me, fact, now.wall));
             }
             _ => {}
         }

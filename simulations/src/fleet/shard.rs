@@ -151,7 +151,7 @@ impl Shard {
         let now = moment(self.now);
         for fact in self.inbox.take(self.now) {
             // What a node published it can read.
-            let _ = self.cohort.hear(&fact, now);
+            let _ = self.cohort.on_fact(&fact, now);
         }
         let calls = self.cohort.update(now);
         let down: BTreeSet<NodeId> = self.cohort.members_that_are(MemberState::Down).collect();

@@ -186,7 +186,7 @@ impl Fleet {
         }
         for shard in &mut self.shards {
             for fact in &told {
-                let _ = shard.cohort.hear(fact, now);
+                let _ = shard.cohort.on_fact(fact, now);
             }
             shard.look(&self.ground);
         }

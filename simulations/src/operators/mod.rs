@@ -301,7 +301,7 @@ impl Operators {
     }
 
     /// Takes an answer in. Gives what an acknowledged command took away.
-    pub fn hear(&mut self, replied: &Replied) -> Option<Seen> {
+    pub fn on_reply(&mut self, replied: &Replied) -> Option<Seen> {
         let asked = self.asked.remove(&replied.command)?;
         match (&replied.result, asked) {
             (Ok(Reply::Created { id, .. }), Asked::Create { name }) => {

@@ -1,6 +1,6 @@
 //! What was checked, in the reader's words, and what was found.
 
-use super::fidelity::Heard;
+use super::fidelity::Spreading;
 use crate::checks::Violation;
 
 /// The name of a check, as violations bear it, and what it watches.
@@ -58,11 +58,11 @@ const OF_LARGE: [(&str, &str); 6] = [
 
 /// Each check with the number of its violations; those that are not in the list as well.
 pub(super) fn tallied(
-    heard: Heard,
+    spreading: Spreading,
     violations: &[Violation],
 ) -> Vec<(String, &'static str, usize)> {
     let count = |name: &str| violations.iter().filter(|found| found.check == name).count();
-    let checks = if heard == Heard::InGroups { &OF_LARGE[..] } else { &CHECKS };
+    let checks = if spreading == Spreading::InGroups { &OF_LARGE[..] } else { &CHECKS };
     let mut rows: Vec<(String, &'static str, usize)> =
         checks.iter().map(|(name, what)| ((*name).to_owned(), *what, count(name))).collect();
     rows.retain(|(name, _, found)| *found > 0 || !["fill", "recovery"].contains(&name.as_str()));

@@ -8,7 +8,7 @@ use crate::world::Fidelity;
 
 /// How the nodes of a run heard of each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Heard {
+pub enum Spreading {
     /// By chitchat itself.
     Chitchat,
     /// By the model of it.
@@ -17,17 +17,17 @@ pub enum Heard {
     InGroups,
 }
 
-impl Heard {
+impl Spreading {
     pub fn by(gossip: Fidelity) -> Self {
         if gossip == Fidelity::Real { Self::Chitchat } else { Self::Modelled }
     }
 }
 
-pub(super) fn section(heard: Heard) -> String {
-    let text = match heard {
-        Heard::Modelled => return modelled(),
-        Heard::Chitchat => "This run was under chitchat itself.",
-        Heard::InGroups => {
+pub(super) fn section(spreading: Spreading) -> String {
+    let text = match spreading {
+        Spreading::Modelled => return modelled(),
+        Spreading::Chitchat => "This run was under chitchat itself.",
+        Spreading::InGroups => {
             "In a cluster of this size nodes hear in a few groups: news comes to all of a group at once, after a delay drawn from what the simulation of smaller clusters shows (<code>simulations fleet --measure</code>). What gossip would send is counted by its model."
         }
     };

@@ -19,7 +19,7 @@ use crate::history::{History, MarkKind};
 use crate::scene::State;
 use crate::time::At;
 
-pub use self::fidelity::Heard;
+pub use self::fidelity::Spreading;
 use self::svg::{Axis, clock, escaped, rate, short};
 
 /// What a report is made of.
@@ -37,7 +37,7 @@ pub struct Material<'a> {
     pub origin: At,
     /// How long an engine of this run takes for a start, least and most.
     pub start_ms: (u64, u64),
-    pub heard: Heard,
+    pub spreading: Spreading,
     /// The line that replays the run.
     pub replay: &'a str,
 }
@@ -75,7 +75,7 @@ pub fn html(material: &Material<'_>) -> String {
     page.push_str(&figures(material.sheet));
     page.push_str(&checked(material));
     page.push_str(&peers::section(material));
-    page.push_str(&fidelity::section(material.heard));
+    page.push_str(&fidelity::section(material.spreading));
     let _ = write!(
         page,
         "<section><h2>Again</h2>\n<p>The same program with the same seed does the same thing, to the last byte of the trace.</p>\n<pre>{}</pre>\n<pre>seed {} trace {} violations {}</pre></section>\n</main></body></html>\n",
@@ -198,7 +198,7 @@ fn figures(sheet: &Sheet) -> String {
 
 fn checked(material: &Material<'_>) -> String {
     let mut page = "<section><h2>Checks</h2>\n<p>Safety after every step, what is bounded in time once a second, the rest after everything was healed.</p>\n<ul class=\"checks\">\n".to_owned();
-    for (name, what, found) in checks::tallied(material.heard, material.violations) {
+    for (name, what, found) in checks::tallied(material.spreading, material.violations) {
         let (class, mark) = if found == 0 { ("good", "held") } else { ("bad", "violated") };
         let times = if found > 1 { format!(" {found} times") } else { String::new() };
         let _ = writeln!(

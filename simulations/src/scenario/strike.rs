@@ -49,7 +49,7 @@ fn clone(of: &[HostIx], copy: &[HostIx], world: &mut World) -> Option<Ends> {
     let (of, copy) = (*of.first()?, *copy.iter().find(|copy| !of.contains(copy))?);
     let sound = |host: HostIx| {
         let found = &world.hosts[host.i()];
-        found.powered && !found.disk.damaged && world.double_of(host).is_none()
+        found.powered && !found.disk.damaged && world.clone_of(host).is_none()
     };
     if !sound(of) || !sound(copy) {
         return None;

@@ -49,7 +49,7 @@ impl World {
         let asked = self.authority.chance.pick(&asked).and_then(|host| host.process.as_ref());
         let known = asked.map(|process| Arc::clone(&process.certificates)).unwrap_or_default();
         let wall = membership::time::Wall(WALL_ORIGIN_MS + self.now.0 / 1_000);
-        let news = self.authority.hear(self.now, wall, ix, &errand, &known.answers);
+        let news = self.authority.respond(self.now, wall, ix, &errand, &known.answers);
         self.trace.note(self.now, true, format_args!("{ix} {errand:?}: {news:?}"));
         self.feed(ix, Input::Command { id: OWN, command: Command::Certificate(news) });
     }

@@ -11,7 +11,7 @@ use membership::member::MemberState;
 use membership::time::Instant;
 use node::images::Content;
 use node::images::search::{Next, Said, Search};
-use node::images::turns::{Turn, Turns};
+use node::images::turns::{Serving, Turns};
 
 use super::{Event, World};
 use crate::engine::{Boot, JobId, Mood};
@@ -113,7 +113,7 @@ impl World {
         let arrived = match trip.from.take() {
             Some(_) if whole => true,
             Some((giver, _)) => {
-                trip.search.heard(self.hosts[giver.i()].id, Said::Silent);
+                trip.search.on_answer(self.hosts[giver.i()].id, Said::Silent);
                 false
             }
             // Another call may have brought it.
@@ -163,7 +163,7 @@ impl World {
                 Some(_) if self.images.impatient => Said::Lacks,
                 Some(_) => Said::Busy,
             };
-            trip.search.heard(*member, said);
+            trip.search.on_answer(*member, said);
         }
         after
     }
@@ -174,12 +174,12 @@ impl World {
         let (image, at) = (content_of(&trip.image), Instant(self.now.0 / 1_000));
         let turns = self.images.turns.entry(giver).or_default();
         match turns.of(image, to, at) {
-            Turn::Give => {
+            Serving::Give => {
                 turns.begins(image, to, at);
                 true
             }
-            Turn::SendAway => false,
-            Turn::SendAwayAndAsk(few) => {
+            Serving::SendAway => false,
+            Serving::SendAwayAndAsk(few) => {
                 let has = |member: &NodeId| {
                     let there = self.named(giver, *member).filter(|ix| self.answers(giver, *ix));
                     there.is_some_and(|ix| self.hosts[ix.i()].engine.has_image(&trip.image))

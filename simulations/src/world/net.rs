@@ -85,16 +85,16 @@ impl World {
 
     /// Of two hosts with one id, the one that `from` is connected to.
     pub(super) fn reached(&self, from: HostIx, target: HostIx) -> HostIx {
-        let double = self.double_of(target).filter(|double| self.usable(from, *double).is_some());
-        double.filter(|_| self.usable(from, target).is_none()).unwrap_or(target)
+        let clone = self.clone_of(target).filter(|clone| self.usable(from, *clone).is_some());
+        clone.filter(|_| self.usable(from, target).is_none()).unwrap_or(target)
     }
 
-    /// The run of a node's process that `peer` holds a connection to is as late as that of its double
+    /// The run of a node's process that `peer` holds a connection to is as late as that of its clone
     /// `ix`, which is therefore refused.
     fn is_superseded(&self, ix: HostIx, peer: HostIx) -> bool {
         let life = |ix: HostIx| self.hosts[ix.i()].process.as_ref().map(|p| p.incarnation);
-        self.double_of(ix).is_some_and(|double| {
-            double == peer || (self.usable(peer, double).is_some() && life(ix) <= life(double))
+        self.clone_of(ix).is_some_and(|clone| {
+            clone == peer || (self.usable(peer, clone).is_some() && life(ix) <= life(clone))
         })
     }
 
@@ -261,9 +261,9 @@ impl World {
         if self.net.conns.get(&pair).is_some_and(|conn| conn.boots == boots) {
             return;
         }
-        // A later run of a process takes the place of its double.
+        // A later run of a process takes the place of its clone.
         for (one, peer) in [(from, to), (to, from)] {
-            let old = self.double_of(one).map(|double| self::pair(double, peer));
+            let old = self.clone_of(one).map(|clone| self::pair(clone, peer));
             if let Some((old, conn)) =
                 old.and_then(|old| self.net.conns.get(&old).map(|conn| (old, conn.id)))
             {

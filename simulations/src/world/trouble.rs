@@ -130,7 +130,7 @@ impl World {
     }
 
     /// The other host that bears the same id, where one is a copy.
-    pub(crate) fn double_of(&self, ix: HostIx) -> Option<HostIx> {
+    pub(crate) fn clone_of(&self, ix: HostIx) -> Option<HostIx> {
         let id = self.hosts[ix.i()].id;
         let copy = *self.clones.get(&id)?;
         if copy == ix { self.by_id.get(&id).copied() } else { Some(copy) }

@@ -8,7 +8,7 @@ use simulations::fleet::{self, FleetReport, FleetSpec};
 use simulations::gossip::Pace;
 use simulations::history::{HostRow, Recorder};
 use simulations::outage::{self, OutageSpec};
-use simulations::report::{Heard, Material, html};
+use simulations::report::{Material, Spreading, html};
 use simulations::scene::State;
 use simulations::time::Span;
 use simulations::world::Fidelity;
@@ -60,7 +60,7 @@ fn who_looks_on_sees_the_loss_and_changes_nothing() {
         history: &history,
         origin: report.lost_at,
         start_ms: (200, 1500),
-        heard: Heard::InGroups,
+        spreading: Spreading::InGroups,
         replay: "",
     });
     assert!(page.contains("12 of 40 with"), "the loss is set beside other orchestrators");

@@ -3,8 +3,8 @@
 mod acknowledged;
 mod certificate_orders;
 mod clocks;
+mod clones;
 mod cuts;
-mod doubles;
 mod fleet;
 mod foresight;
 mod generic;

@@ -266,7 +266,7 @@ impl Peers {
     }
 
     /// A member's address, as somebody's digest says. True if it is news.
-    pub(crate) fn hear(&mut self, node: NodeId, addr: SocketAddr, now: Instant) -> bool {
+    pub(crate) fn learn_address(&mut self, node: NodeId, addr: SocketAddr, now: Instant) -> bool {
         if node == self.me || self.refused.contains(&node) {
             return false;
         }
@@ -540,14 +540,17 @@ mod tests {
         let mut peers = peers(5);
         let now = Instant::now();
         peers.set_wanted(&BTreeMap::from([(NodeId(2), addr(2)), (NodeId(5), addr(1))]), now);
-        assert!(peers.hear(NodeId(3), addr(3), now));
-        assert!(!peers.hear(NodeId(3), addr(3), now) && !peers.hear(NodeId(5), addr(9), now));
+        assert!(peers.learn_address(NodeId(3), addr(3), now));
+        assert!(
+            !peers.learn_address(NodeId(3), addr(3), now)
+                && !peers.learn_address(NodeId(5), addr(9), now)
+        );
         assert_eq!(peers.at(addr(3)), Some(NodeId(3)));
         peers.set_wanted(&BTreeMap::new(), now);
         assert_eq!((peers.addr_of(NodeId(2)), peers.addr_of(NodeId(3))), (None, Some(addr(3))));
         // The greater id is courteous, the smaller dials at once.
         assert!(peers.due(now).0.is_empty());
-        assert!(peers.hear(NodeId(9), addr(9), now));
+        assert!(peers.learn_address(NodeId(9), addr(9), now));
         assert_eq!(peers.due(now).0, [Target { node: NodeId(9), addr: addr(9) }]);
         peers.set_refused(BTreeSet::from([NodeId(3)]));
         tokio::time::advance(COURTESY).await;
@@ -562,7 +565,7 @@ mod tests {
         let mut peers = peers(1);
         let now = Instant::now();
         peers.set_wanted(&BTreeMap::from([(NodeId(2), addr(2))]), now);
-        peers.hear(NodeId(2), addr(22), now);
+        peers.learn_address(NodeId(2), addr(22), now);
         let mut tried = Vec::new();
         for _ in 0..3 {
             let (due, _) = peers.due(Instant::now());

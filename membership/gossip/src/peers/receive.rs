@@ -265,7 +265,7 @@ fn take_chitchat(net: &Net, from: SocketAddr, payload: &[u8]) -> Result<(), BadF
     let news = {
         let mut peers = locked(&net.peers);
         named.iter().fold(false, |news, entry| {
-            news | entry.node.is_some_and(|node| peers.hear(node, entry.addr, now))
+            news | entry.node.is_some_and(|node| peers.learn_address(node, entry.addr, now))
         })
     };
     if news {

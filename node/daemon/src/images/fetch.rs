@@ -292,7 +292,7 @@ impl Images {
         let mut search = Search::new(self.me, content);
         let mut reasons = BTreeMap::new();
         for giver in wrong {
-            search.heard(*giver, Said::Wrong);
+            search.on_answer(*giver, Said::Wrong);
         }
         loop {
             let givers = (self.cluster.givers)().await;
@@ -326,7 +326,7 @@ impl Images {
                 if !why.is_empty() {
                     reasons.insert(member, format!("{}: {why}", giver.name));
                 }
-                search.heard(member, said);
+                search.on_answer(member, said);
             }
         }
     }

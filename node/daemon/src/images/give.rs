@@ -10,7 +10,7 @@ use membership::id::NodeId;
 use membership::time::Instant;
 use membership::wire;
 use node::images::Content;
-use node::images::turns::{Turn, Turns};
+use node::images::turns::{Serving, Turns};
 use ring::digest::{Context, SHA256};
 use tokio::io::{AsyncReadExt, AsyncSeekExt};
 use tokio::sync::mpsc;
@@ -109,15 +109,15 @@ impl Images {
         let turn = {
             let (mut turns, at) = self.turns();
             let turn = turns.of(part, to, at);
-            if now && turn == Turn::Give {
+            if now && turn == Serving::Give {
                 turns.begins(part, to, at);
             }
             turn
         };
         let few = match turn {
-            Turn::Give => return true,
-            Turn::SendAway => return false,
-            Turn::SendAwayAndAsk(few) => few,
+            Serving::Give => return true,
+            Serving::SendAway => return false,
+            Serving::SendAwayAndAsk(few) => few,
         };
         let images = Arc::clone(self);
         tokio::spawn(async move {

@@ -10,7 +10,7 @@ use node::io::volumes::{Begins, Lost, News, Part};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, info};
 
-use super::follow::heard;
+use super::follow::read_next;
 use super::words::{Ask, Said};
 use super::{AGAIN, Volume, blocking};
 
@@ -164,7 +164,7 @@ impl Volume {
 
     async fn moment_of(&self, member: NodeId) -> Result<(Position, Duration), String> {
         let mut reader = self.ask(member, &Ask::Moment { volume: self.name.clone() }).await?;
-        match heard(&mut reader).await? {
+        match read_next(&mut reader).await? {
             Said::Copy { position, lost_ms } => Ok((position, Duration::from_millis(lost_ms))),
             Said::Refuses(why) => Err(why),
             _ => Err("it said something else than was asked".to_owned()),

@@ -19,7 +19,7 @@ use tracing::{debug, info};
 use super::engine::Folders;
 use super::room::{self, WhileRoom};
 use super::words::{Ask, Said};
-use super::{AGAIN, Heard, State, Volume, blocking, pipe, say};
+use super::{AGAIN, Freshness, State, Volume, blocking, pipe, say};
 
 /// The label of a volume that is here because it is a copy.
 const LABEL: &str = "shoal.copy";
@@ -106,7 +106,7 @@ impl Volume {
         let ask = Ask::Follow { volume: self.name.clone(), whole };
         let mut reader = self.ask(from, &ask).await?;
         loop {
-            let said = timeout(SILENCE, heard(&mut reader)).await;
+            let said = timeout(SILENCE, read_next(&mut reader)).await;
             match said.map_err(|_| "the host that writes it has not been heard for a while")?? {
                 Said::Fills => {
                     self.heard.send_modify(|heard| heard.equal_at = None);
@@ -132,7 +132,7 @@ impl Volume {
 
     fn note(&self, writer: NodeId, equal_at: Duration, last: bool) {
         let (writer, at) = (Some(writer), Some(since_boot()));
-        let heard = Heard { writer, at, equal_at: Some(equal_at), last, left: false };
+        let heard = Freshness { writer, at, equal_at: Some(equal_at), last, left: false };
         self.heard.send_replace(heard);
         let behind =
             u64::try_from(since_boot().saturating_sub(equal_at).as_millis()).unwrap_or(u64::MAX);
@@ -250,7 +250,7 @@ async fn hand_over(reader: &mut CallReader, frames: mpsc::Sender<io::Result<Byte
 }
 
 /// The next thing that the other side says.
-pub(super) async fn heard(reader: &mut CallReader) -> Result<Said, String> {
+pub(super) async fn read_next(reader: &mut CallReader) -> Result<Said, String> {
     let frame = reader.next().await.ok_or("the connection ended")?;
     let frame = frame.map_err(|error| error.to_string())?;
     wire::decode(&frame).map_err(|error| error.to_string())

@@ -119,7 +119,7 @@ struct Volume {
     duty: watch::Receiver<Duty>,
     /// One at a time changes the directory.
     disk: Arc<tokio::sync::Mutex<Disk>>,
-    heard: watch::Sender<Heard>,
+    heard: watch::Sender<Freshness>,
     /// Members that follow what is written here, and when each confirmed last that it has everything.
     followers: Mutex<BTreeMap<NodeId, Instant>>,
     /// Another member has everything.
@@ -134,7 +134,7 @@ struct Volume {
 
 /// What this host's copy is worth.
 #[derive(Clone, Copy, Debug, Default)]
-struct Heard {
+struct Freshness {
     /// Of whom.
     writer: Option<NodeId>,
     /// When the writer was heard last, by [`files::since_boot`]: it may have gone on while this machine was suspended.

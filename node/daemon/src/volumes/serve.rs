@@ -18,7 +18,7 @@ use tracing::debug;
 
 use super::engine::Folders;
 use super::words::{Ask, Said};
-use super::{BEHIND, Heard, Volume, blocking, is_written, locked, pipe, say};
+use super::{BEHIND, Freshness, Volume, blocking, is_written, locked, pipe, say};
 
 /// How often a round begins, at most.
 const EVERY: Duration = Duration::from_secs(5);
@@ -284,7 +284,7 @@ impl Volume {
             return;
         }
         let now = Some(since_boot());
-        let heard = Heard { writer: None, at: now, equal_at: now, last: false, left: false };
+        let heard = Freshness { writer: None, at: now, equal_at: now, last: false, left: false };
         self.heard.send_replace(heard);
         let volume = Arc::clone(self);
         tokio::spawn(async move {

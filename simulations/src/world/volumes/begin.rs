@@ -4,7 +4,7 @@ use membership::id::NodeId;
 use membership::time::Millis;
 use node::io::volumes::{Begins, Lost, News};
 
-use super::{AGAIN, Asked, Heard, World};
+use super::{AGAIN, Asked, Freshness, World};
 use crate::links::HostIx;
 use crate::seen::{Data, Seen};
 use crate::time::Span;
@@ -140,7 +140,7 @@ impl World {
         let now = Some(self.now);
         if let Some(work) = self.work(ix, name) {
             work.heard =
-                Heard { writer: Some(from), at: now, equal_at: now, last: true, left: false };
+                Freshness { writer: Some(from), at: now, equal_at: now, last: true, left: false };
         }
         Ok(())
     }

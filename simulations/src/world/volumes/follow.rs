@@ -3,7 +3,7 @@
 use membership::id::NodeId;
 use node::io::volumes::{Duty, Part};
 
-use super::{AGAIN, Heard, Sloppy, World};
+use super::{AGAIN, Freshness, Sloppy, World};
 use crate::engine::{Boot, Mood};
 use crate::links::HostIx;
 use crate::time::{At, Span};
@@ -46,7 +46,7 @@ pub struct Round {
     last: bool,
 }
 
-impl Heard {
+impl Freshness {
     /// For how long the writer may have gone on after what is here; `None`: it was not heard in the life of this process.
     pub(super) fn lost(&self, now: At) -> Option<Span> {
         let at = if self.left { now } else { self.at? };
@@ -262,7 +262,7 @@ impl World {
         if let Some(work) = self.work(ix, name) {
             let (at, equal_at) = (Some(now), Some(round.taken));
             work.heard =
-                Heard { writer: Some(writer), at, equal_at, last: round.last, left: false };
+                Freshness { writer: Some(writer), at, equal_at, last: round.last, left: false };
         }
         self.confirmed(ix, from, name, round.position, round.last);
     }

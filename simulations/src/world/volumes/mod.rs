@@ -89,7 +89,7 @@ struct Work {
     asking: bool,
     follows: Option<NodeId>,
     stream: Option<Stream>,
-    heard: Heard,
+    heard: Freshness,
     /// Members that follow what is written here, and when each confirmed last that it has everything.
     followers: BTreeMap<NodeId, At>,
     told: Option<BTreeSet<NodeId>>,
@@ -102,7 +102,7 @@ struct Work {
 
 /// What this host's copy is worth.
 #[derive(Clone, Copy, Debug, Default)]
-struct Heard {
+struct Freshness {
     writer: Option<NodeId>,
     /// When the writer was heard last.
     at: Option<At>,

@@ -50,7 +50,7 @@ pub use certificates::CertificateError;
 use certificates::Certificates;
 use forward::Forwarder;
 pub use issued::FromAuthority;
-use pace::{HEAD_DEADLINE, Heard, Pace};
+use pace::{HEAD_DEADLINE, Pace, PacedStream};
 
 /// How long a connection over which nothing is under way is kept, where nothing is said: as long as Traefik does.
 pub const IDLE: Duration = Duration::from_secs(180);
@@ -262,7 +262,7 @@ async fn serve(
         .timer(TokioTimer::new())
         .max_header_list_size(HEAD_BYTES as u32)
         .keep_alive_interval(Some(Duration::from_secs(30)));
-    let stream = TokioIo::new(Heard { stream, pace: pace.clone() });
+    let stream = TokioIo::new(PacedStream { stream, pace: pace.clone() });
     let mut connection = pin!(server.serve_connection_with_upgrades(stream, service));
     let ended = tokio::select! {
         ended = connection.as_mut() => ended,

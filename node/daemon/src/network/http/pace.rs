@@ -51,7 +51,7 @@ impl Pace {
         self.state.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 
-    fn heard(&self, bytes: &[u8]) {
+    fn on_bytes(&self, bytes: &[u8]) {
         let mut state = self.state();
         if state.under_way > 0 || state.http2 {
             return;
@@ -112,12 +112,12 @@ impl Drop for UnderWay {
 }
 
 /// A connection that tells its pace what is heard on it.
-pub(super) struct Heard<S> {
+pub(super) struct PacedStream<S> {
     pub(super) stream: S,
     pub(super) pace: Arc<Pace>,
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Heard<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for PacedStream<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -126,13 +126,13 @@ impl<S: AsyncRead + Unpin> AsyncRead for Heard<S> {
         let before = into.filled().len();
         let read = Pin::new(&mut self.stream).poll_read(context, into);
         if let Some(new) = into.filled().get(before..).filter(|new| !new.is_empty()) {
-            self.pace.heard(new);
+            self.pace.on_bytes(new);
         }
         read
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Heard<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for PacedStream<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -184,7 +184,7 @@ mod tests {
         let silent = new();
         advance(HEAD_DEADLINE - Duration::from_secs(1)).await;
         // One byte now and then does not buy time.
-        silent.heard(b"G");
+        silent.on_bytes(b"G");
         assert!(!is_over(&silent).await);
         advance(Duration::from_secs(1)).await;
         assert!(is_over(&silent).await);
@@ -196,14 +196,14 @@ mod tests {
         drop(first);
         advance(idle - Duration::from_secs(1)).await;
         assert!(!is_over(&asks).await);
-        asks.heard(b"GET /");
+        asks.on_bytes(b"GET /");
         advance(HEAD_DEADLINE - Duration::from_secs(1)).await;
         assert!(!is_over(&asks).await);
         advance(Duration::from_secs(1)).await;
         assert!(is_over(&asks).await);
 
         let http2 = new();
-        http2.heard(b"PRI * HTTP/2.0\r\n");
+        http2.on_bytes(b"PRI * HTTP/2.0\r\n");
         advance(idle - Duration::from_secs(1)).await;
         assert!(!is_over(&http2).await);
         advance(Duration::from_secs(1)).await;

@@ -62,7 +62,7 @@ impl Server {
         silent.is_some_and(|until| until > Instant::now())
     }
 
-    fn heard(&self, answered: bool) {
+    fn record(&self, answered: bool) {
         let until = (!answered).then(|| Instant::now() + SILENT_FOR);
         *self.silent.lock().unwrap_or_else(|poisoned| poisoned.into_inner()) = until;
     }
@@ -75,7 +75,7 @@ impl Servers {
         for server in others.into_iter().chain(silent) {
             let asked = timeout(self.patience, server.resolver.lookup(name.clone(), kind)).await;
             let answer = asked.unwrap_or(Err(NetError::Timeout));
-            server.heard(matches!(&answer, Ok(_) | Err(NetError::Dns(_))));
+            server.record(matches!(&answer, Ok(_) | Err(NetError::Dns(_))));
             match answer {
                 Ok(found) => {
                     return Found::elsewhere(ResponseCode::NoError, found.answers().to_vec());
