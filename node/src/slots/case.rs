@@ -96,19 +96,22 @@ pub(super) struct Look<'a> {
 }
 
 impl Node {
-    /// Asks a decision about a slot, and does what it says.
+    /// Asks a decision about a slot, and does what it says. Whether that was anything.
     pub(super) fn decide(
         &mut self,
         look: Look,
         place: Place,
         decision: impl FnOnce(&Self, &Case) -> Vec<Step>,
-    ) {
+    ) -> bool {
         let holds = |condition| self.is_so(condition, look, place);
         let case =
             Case { spec: look.spec, settings: &self.settings, at: look.now.at, holds: &holds };
-        for step in decision(self, &case) {
+        let steps = decision(self, &case);
+        let any = !steps.is_empty();
+        for step in steps {
             self.take_step(step, look, place);
         }
+        any
     }
 
     /// The same for a slot that this node claims, if it still does.

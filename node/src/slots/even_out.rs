@@ -8,14 +8,15 @@
 
 use std::collections::BTreeMap;
 
-use membership::id::ServiceId;
+use membership::id::{NodeId, ServiceId};
 use membership::member::MemberState;
-use membership::time::Now;
+use membership::time::{Instant, Millis, Now};
 use placement::{Holder, next_pull, plan};
 
-use crate::desired::services::Service;
 use crate::node::Node;
 use crate::slot::{Place, Slot};
+use crate::slots::case::Condition::Undecided;
+use crate::slots::case::{Case, Look};
 use crate::slots::misplaced::stop_then_release;
 use crate::slots::step::Step;
 use crate::spec::Mode;
@@ -35,6 +36,28 @@ pub(super) fn hand_over(own: &OwnSlot) -> Vec<Step> {
     } else {
         Vec::new()
     }
+}
+
+/// Takes over the replica that placement would move here. No step where it cannot begin yet: what is being stopped here still takes
+/// its room, or what runs here for good.
+pub(super) fn pull(case: &Case, from: NodeId) -> Vec<Step> {
+    if case.is(Undecided) || case.has_no_room() {
+        return Vec::new();
+    }
+    vec![Step::Claim { relieves: Some(from) }, Step::LookNext]
+}
+
+/// Whether a replica with data may be handed over now. It has been the next of this node `since` then, and so many moves of other
+/// nodes come `before` it.
+pub(super) fn is_due(
+    own: &OwnSlot,
+    since: Instant,
+    before: u64,
+    quiet: Millis,
+    at: Instant,
+) -> bool {
+    let running = own.run.as_ref().and_then(|run| run.running_since);
+    running.is_some_and(|running| at >= (running + quiet * SETTLED).max(since + quiet * before))
 }
 
 impl Node {
@@ -67,26 +90,19 @@ impl Node {
                 continue;
             }
             let held = self.holders(id, standing, now);
-            let pull = placement::pull(self.view.cluster(), &wanted.request, &held, self.me);
-            if let Some(pull) = pull {
-                let place = Place { service: id, slot: Slot::Index(pull.slot) };
-                if !self.has_what_it_needs(id) {
-                    continue;
-                }
-                let spec = self.view.services().get(id).and_then(Service::active);
-                let undecided = self.tasks.is_undecided(place);
-                if undecided
-                    || spec.is_none_or(|spec| !self.has_room(place, spec, spec.reservation))
-                {
-                    // What is being stopped here still takes it up, or what runs here for good: the others do
-                    // not wait for that.
-                    waits = true;
-                    continue;
-                }
-                self.claim(place, Some(pull.from), now);
-                self.agenda.now([id]);
+            let next = placement::pull(self.view.cluster(), &wanted.request, &held, self.me);
+            let Some(next) = next.filter(|_| self.has_what_it_needs(id)) else { continue };
+            let place = Place { service: id, slot: Slot::Index(next.slot) };
+            if let Some(service) = self.view.services().get(id).cloned()
+                && let Some(spec) = service.active()
+                && self.decide(Look { service: &service, spec, now }, place, |_, case| {
+                    pull(case, next.from)
+                })
+            {
                 return;
             }
+            // The other services do not wait for this one.
+            waits = true;
         }
         if !waits {
             self.slots.even_at = Some(self.view.version());
@@ -125,10 +141,8 @@ impl Node {
             };
             self.slots.hands_over = Some((place, since));
             let quiet = self.settings.rebalance_after;
-            let run = self.tasks.slots().get(&place).and_then(|held| held.run.as_ref());
-            let settled =
-                run.and_then(|run| run.running_since).map(|since| since + quiet * SETTLED);
-            if settled.is_none_or(|settled| now.at < settled.max(since + quiet * before)) {
+            let own = self.tasks.slots().get(&place);
+            if !own.is_some_and(|own| is_due(own, since, before, quiet, now.at)) {
                 return true;
             }
             // It is left to the others, and must not come back.

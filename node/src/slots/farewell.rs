@@ -17,28 +17,34 @@ const AT_MOST: Millis = Millis(15_000);
 /// How often it is looked whether the others have the record.
 const LOOK_EVERY: Millis = Millis(1_000);
 
+/// What is still to be said of a claim that is let go of. Nothing where no other node could take its slot.
+pub(super) fn farewell(claim: Claim, alone: bool, now: Now) -> Option<Farewell> {
+    if alone || !matches!(claim.slot, Slot::Index(_)) {
+        return None;
+    }
+    let task = TaskStatus {
+        state: TaskState::Remove,
+        since: now.wall,
+        message: String::new(),
+        error: None,
+        container: None,
+        ports: Vec::new(),
+        ..claim.task
+    };
+    let claim = Claim { phase: Phase::Starting, failures: 0, task, ..claim };
+    Some(Farewell { claim, until: now.at + AT_MOST })
+}
+
 impl Node {
     /// Gives up a slot that no node is to run.
-    pub(crate) fn dismiss(&mut self, place: Place, now: Now, why: &str, grace: Millis) {
-        let claim = self.tasks.slots().get(&place).and_then(|held| held.claim(place.slot));
+    pub(super) fn dismiss(&mut self, place: Place, now: Now, why: &str, grace: Millis) {
+        let claim = self.tasks.slots().get(&place).and_then(|own| own.claim(place.slot));
         self.tasks.release(place, now, why, grace);
-        let shared = matches!(place.slot, Slot::Index(_));
-        let Some(claim) = claim.filter(|_| shared) else { return };
-        if self.view.members().other_live(self.me).next().is_none() {
-            return;
+        let alone = self.view.members().other_live(self.me).next().is_none();
+        if let Some(farewell) = claim.and_then(|claim| farewell(claim, alone, now)) {
+            self.tasks.set_farewell(place, Some(farewell));
+            self.agenda.at(place.service, now.at + LOOK_EVERY);
         }
-        let task = TaskStatus {
-            state: TaskState::Remove,
-            since: now.wall,
-            message: String::new(),
-            error: None,
-            container: None,
-            ports: Vec::new(),
-            ..claim.task
-        };
-        let claim = Claim { phase: Phase::Starting, failures: 0, task, ..claim };
-        self.tasks.set_farewell(place, Some(Farewell { claim, until: now.at + AT_MOST }));
-        self.agenda.at(place.service, now.at + LOOK_EVERY);
     }
 
     /// Ceases to speak of slots that were let go of, once the others know why or want them again.

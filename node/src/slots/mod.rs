@@ -7,6 +7,7 @@ mod attempt;
 mod case;
 mod even_out;
 mod farewell;
+mod fence;
 mod give_way;
 mod jobs;
 pub(crate) mod misplaced;

@@ -19,7 +19,7 @@ use crate::slots::misplaced::leave_global;
 use crate::slots::replace::replace;
 use crate::slots::step::Step;
 use crate::slots::take::take_global;
-use crate::spec::{Mode, Partition, ServiceSpec};
+use crate::spec::{Mode, ServiceSpec};
 use crate::view::standing::is_wanted;
 use crate::view::to_placement::request;
 
@@ -42,8 +42,8 @@ impl Node {
         // One that cannot be read was written by a newer shoal, most likely: what runs goes on.
         let spec = service.spec.clone().ok()?;
         self.end_farewells(id, now);
-        self.fence(id, &spec, now);
         let look = Look { service: &service, spec: &spec, now };
+        self.fence(look);
         match spec.mode {
             Mode::Replicated => self.reconcile_replicated(look),
             Mode::Global => self.reconcile_global(look),
@@ -67,7 +67,7 @@ impl Node {
         self.release_all(id, now, why);
     }
 
-    fn release_all(&mut self, id: ServiceId, now: Now, why: &str) {
+    pub(super) fn release_all(&mut self, id: ServiceId, now: Now, why: &str) {
         let grace = self.grace(id);
         for place in self.tasks.places(id) {
             self.tasks.release(place, now, why, grace);
@@ -92,28 +92,6 @@ impl Node {
             .get(id)
             .and_then(|s| s.spec.as_ref().ok())
             .map_or(Millis(10_000), |spec| spec.stop_grace)
-    }
-
-    /// `fenced`: the smaller side of a partition stops its own after a fixed time.
-    fn fence(&mut self, id: ServiceId, spec: &ServiceSpec, now: Now) {
-        if spec.partition != Partition::Fenced || self.tasks.places(id).is_empty() {
-            return;
-        }
-        let Some(since) = self.view.minority_since() else { return };
-        // A process that starts in the smaller part cannot know since when it has been one, and the larger part
-        // may be about to take over: it is given little more time than it takes to find the others.
-        let at = if self.view.had_majority() {
-            since + self.settings.fence_after
-        } else {
-            since + Millis(self.settings.fence_after.0 / 2)
-        };
-        if now.at < at {
-            self.agenda.at(id, at);
-            return;
-        }
-        let (alive, all) = self.view.members().quorum();
-        let why = format!("fenced: only {alive} of {all} members can be reached from here");
-        self.release_all(id, now, &why);
     }
 
     fn reconcile_replicated(&mut self, look: Look) {

@@ -33,6 +33,8 @@ pub(super) enum Step {
     StopNext(String),
     /// Stop all of it, and forget the claim.
     Release(String),
+    /// The same for every slot of the service.
+    ReleaseAll(String),
     /// Forget the claim of work that is done.
     Retire,
     /// Leave the slot to other nodes for a while.
@@ -68,6 +70,7 @@ impl Node {
             Step::Stop(why) => self.tasks.stop(place, now, &why, grace),
             Step::StopNext(why) => self.tasks.stop_next(place, now, &why, grace),
             Step::Release(why) => self.tasks.release(place, now, &why, grace),
+            Step::ReleaseAll(why) => self.release_all(service.id, now, &why),
             Step::Retire => self.tasks.retire(place),
             Step::GiveUp { failures } => {
                 self.slots.takeovers.give_up(place, failures, &self.settings, now.at)
@@ -81,7 +84,7 @@ impl Node {
         }
     }
 
-    pub(super) fn claim(&mut self, place: Place, relieves: Option<NodeId>, now: Now) {
+    fn claim(&mut self, place: Place, relieves: Option<NodeId>, now: Now) {
         let drawn = self.rising_number(now);
         let epoch = Epoch(drawn.max(self.view.claims().highest(place).0 + 1));
         let rescues = relieves.is_some_and(|node| self.must_let_go(place.service, node));

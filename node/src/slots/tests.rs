@@ -8,14 +8,17 @@ use serde_json::json;
 use super::attempt::attempt;
 use super::case::Condition::{self, *};
 use super::case::{Case, LOOK_AGAIN};
+use super::even_out::{is_due, pull};
+use super::farewell::farewell;
+use super::fence::{Minority, fence};
 use super::give_way::{Rival, give_way};
 use super::misplaced::stop_then_release;
 use super::replace::replace;
 use super::step::Step;
 use super::take::{take, take_global};
 use crate::settings::Settings;
-use crate::slot::{Epoch, Slot, TemplateId};
-use crate::spec::ServiceSpec;
+use crate::slot::{Epoch, Slot, TaskState, TemplateId};
+use crate::spec::{Partition, ServiceSpec};
 use crate::tasks::edit::Edit;
 use crate::tasks::own_slot::{NO_ROOM, OwnSlot, Run, Stage};
 use crate::tasks::start::Recipe;
@@ -167,4 +170,45 @@ fn an_old_task_that_cannot_start_is_replaced_whatever_its_rollout_permits() {
     assert_eq!(replaced("stop-first", &[], &own), [Step::Remark(NO_ROOM, false)]);
     own.run.as_mut().unwrap().status.error = Some("network not found".to_owned());
     assert!(matches!(replaced("stop-first", &[], &own)[0], Step::Stop(_)));
+}
+
+#[test]
+fn what_is_fenced_stops_sooner_where_nobody_knows_when_the_cut_began() {
+    let fenced = |partition, had_majority, at| {
+        let spec = ServiceSpec { partition, ..spec("stop-first") };
+        let minority = Minority { since: Instant(0), had_majority, alive: 1, all: 3 };
+        decided(&spec, &[], |case| fence(&Case { at: Instant(at), ..*case }, minority))
+    };
+    assert_eq!(fenced(Partition::Fenced, true, 10_000), [Step::LookAgain(Instant(20_000))]);
+    assert!(matches!(fenced(Partition::Fenced, true, 20_000)[..], [Step::ReleaseAll(_)]));
+    assert!(matches!(fenced(Partition::Fenced, false, 10_000)[..], [Step::ReleaseAll(_)]));
+    assert_eq!(fenced(Partition::Majority, true, 60_000), []);
+}
+
+#[test]
+fn load_is_evened_out_only_into_room_that_is_free_now() {
+    let pulled = |so| decided(&spec("stop-first"), so, |case| pull(case, OTHER));
+    assert_eq!(pulled(&[]), [Step::Claim { relieves: Some(OTHER) }, Step::LookNext]);
+    assert_eq!(pulled(&[NoRoom(NOTHING)]), []);
+    assert_eq!(pulled(&[Undecided]), []);
+}
+
+#[test]
+fn data_is_handed_over_when_it_has_run_a_while_and_others_have_had_their_turn() {
+    let mut own = own(Some(Stage::Ready));
+    own.run.as_mut().unwrap().running_since = Some(Instant(0));
+    let due = |before, at| is_due(&own, Instant(30), before, Millis(10), Instant(at));
+    assert_eq!([due(0, 39), due(0, 40), due(2, 49), due(2, 50)], [false, true, false, true]);
+}
+
+#[test]
+fn a_farewell_is_said_only_where_another_node_could_take_the_slot() {
+    let now = membership::time::Now { at: NOW, wall: Wall(0) };
+    let said = |slot, alone| {
+        let claim = own(Some(Stage::Ready)).claim(slot).unwrap();
+        farewell(claim, alone, now).map(|said| said.claim.task.state)
+    };
+    assert_eq!(said(Slot::Index(1), false), Some(TaskState::Remove));
+    assert_eq!(said(Slot::Index(1), true), None);
+    assert_eq!(said(Slot::Node(OTHER), false), None);
 }
