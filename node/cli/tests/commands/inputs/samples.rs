@@ -64,6 +64,9 @@ pub fn tokens() -> Vec<Vec<u8>> {
 pub fn templates() -> Vec<Vec<u8>> {
     let texts = [
         "{{.Service.Name}}-{{.Task.Slot}}",
+        "{{range $k, $v := .Service.Labels}}{{join `=` $k $v}}{{break}}{{end}}",
+        "{{block `a` .Task}}{{with $x := .ID}}{{slice $x 0 1}}{{end}}{{end}}",
+        "{{printf \"%-4.2s%03d\\x41\" `abc` -1 | urlquery}}",
         "{{ if eq .Node.Hostname \"h1\" }}a{{ else }}{{ env \"X\" | printf \"%q\" }}{{ end }}",
         "{{- secret \"a\" -}}{{/* no */}}{{index .Service.Labels \"a\"}}",
     ];
