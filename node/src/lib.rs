@@ -59,4 +59,4 @@ pub use settings::{Pool, Settings};
 pub use spec::MAX_JOB_SLOTS;
 pub use tasks::placeholders::check_templates;
 pub use view::facts::Sign;
-pub use view::members::{Admission, AdmissionBody};
+pub use view::members::{Admission, AdmissionBody, joining_as};

@@ -104,6 +104,10 @@ impl Reference {
         ] {
             for item in container.get(list).and_then(Value::as_array).into_iter().flatten() {
                 if !item["Runtime"].is_null() {
+                    // It is no file, and no task starts with a credential spec.
+                    if container["Privileges"]["CredentialSpec"]["Config"] == item[id] {
+                        continue;
+                    }
                     return Err(SpecError::Unsupported(format!(
                         "{} {}: a runtime target is not supported: it exists for credential specs on Windows hosts; give it a File target",
                         kind.name(),
@@ -271,5 +275,14 @@ mod tests {
             let error = Reference::all(&template(container)).unwrap_err().to_string();
             assert!(error.contains(says), "{error}");
         }
+    }
+
+    #[test]
+    fn the_config_of_a_credential_spec_is_no_file() {
+        let container = json!({
+            "Privileges": {"CredentialSpec": {"Config": "a"}},
+            "Configs": [{"ConfigID": "a", "Runtime": {}}],
+        });
+        assert!(Reference::all(&json!({ "ContainerSpec": container })).unwrap().is_empty());
     }
 }

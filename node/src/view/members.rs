@@ -10,13 +10,13 @@ use std::net::SocketAddr;
 
 use membership::clock::Stamp;
 use membership::detector::Verdict;
-use membership::id::{Incarnation, NodeId, ServiceId};
+use membership::id::{CellId, Incarnation, NodeId, ServiceId};
 use membership::member::{EngineState, Health, MemberState, Profile};
-use membership::record::Kind;
+use membership::record::{Key, Kind, Record};
 use membership::registers::Registers;
 use membership::time::{Instant, Millis, Now, Wall};
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::io::answers::Availability;
 
@@ -89,6 +89,18 @@ impl NodeSettings {
     fn unset() -> Self {
         Self { role: "manager".to_owned(), ..Self::default() }
     }
+}
+
+/// The record with which a node starts that joins paused or drained: it takes nothing, not even for a moment.
+pub fn joining_as(me: NodeId, availability: Availability, wall: Wall) -> Option<Record> {
+    (availability != Availability::Active).then(|| Record {
+        cell: CellId(0),
+        key: Key { kind: Kind::NodeSettings, id: me.0 },
+        stamp: Stamp { ms: wall.0, counter: 0 },
+        writer: me,
+        ancestors: Vec::new(),
+        body: Some(json!({ "Availability": availability }).to_string().into_bytes()),
+    })
 }
 
 /// One member, as this node sees it.
@@ -315,7 +327,7 @@ impl Members {
             }
         }
         for (id, known) in &mut self.all {
-            let key = membership::record::Key { kind: Kind::NodeSettings, id: id.0 };
+            let key = Key { kind: Kind::NodeSettings, id: id.0 };
             let record = registers.get(&key);
             let settings = record
                 .and_then(|r| Some((r.stamp, r.body.as_deref()?)))

@@ -3,6 +3,7 @@
 //! cost nothing, and a node that has something keeps it.
 
 use anyhow::{Result, ensure};
+use tests::image::BUSYBOX;
 use tests::{Testbed, run, secs};
 
 #[test]
@@ -54,8 +55,32 @@ fn a_cluster_is_made_with_swarm_init_and_join_alone() -> Result<()> {
     let state = ["info", "--format", "{{.Swarm.LocalNodeState}}"];
     let state = bed.host(2).docker_by_shoal(state)?;
     ensure!(state.trim() == "inactive", "{state}");
-    bed.host(2).docker_by_shoal(["swarm", "join", "--token", token, &first])?;
+    // It comes back paused, and takes nothing until it is let.
+    bed.host(0).docker_by_shoal([
+        "service",
+        "create",
+        "-d",
+        "--name=all",
+        "--mode=global",
+        BUSYBOX,
+        "sleep",
+        "1d",
+    ])?;
+    bed.wait_running("all", 2, secs(60))?;
+    let before = bed.running("all").ids();
+    bed.host(2).docker_by_shoal([
+        "swarm",
+        "join",
+        "--availability=pause",
+        "--token",
+        token,
+        &first,
+    ])?;
     bed.wait_members(&[0, 1, 2], secs(60))?;
+    bed.stays_as("all", &before, secs(6))?;
+    let id = bed.host(2).docker_by_shoal(["info", "--format", "{{.Swarm.NodeID}}"])?;
+    bed.host(0).docker_by_shoal(["node", "update", "--availability=active", id.trim()])?;
+    bed.wait_running("all", 3, secs(60))?;
     bed.done()
 }
 

@@ -16,7 +16,8 @@ use membership::time::{Millis, Wall};
 use node::foresight::Snapshot;
 use node::io::Notice;
 use node::io::answers::{
-    AssetInfo, ConflictInfo, MemberInfo, ServiceInfo, TaskInfo, TenureInfo, VolumeInfo,
+    AssetInfo, Availability, ConflictInfo, MemberInfo, ServiceInfo, TaskInfo, TenureInfo,
+    VolumeInfo,
 };
 use node::io::certificates::CertificateInfo;
 use node::io::command::{Command, CommandError, Reply};
@@ -51,7 +52,12 @@ pub trait Backend: Send + Sync + 'static {
     ///
     /// # Errors
     /// Why it stays; nothing was changed then.
-    async fn join(&self, members: Vec<String>, token: &str) -> Result<(), CommandError>;
+    async fn join(
+        &self,
+        members: Vec<String>,
+        token: &str,
+        availability: Availability,
+    ) -> Result<(), CommandError>;
 
     /// Hands over what this node runs and leaves the others. Once this is answered, it starts again by itself, as a node that
     /// nobody has used; one whose settings say where it belongs ends.

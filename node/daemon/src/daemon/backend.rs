@@ -17,7 +17,8 @@ use node::desired::networks::INGRESS;
 use node::foresight::Snapshot;
 use node::io::Notice;
 use node::io::answers::{
-    AssetInfo, ConflictInfo, MemberInfo, ServiceInfo, TaskInfo, TenureInfo, VolumeInfo,
+    AssetInfo, Availability, ConflictInfo, MemberInfo, ServiceInfo, TaskInfo, TenureInfo,
+    VolumeInfo,
 };
 use node::io::command::{Command, CommandError, Refused, Reply};
 use node::io::hosts::HostsInfo;
@@ -183,10 +184,15 @@ impl Backend for LocalNode {
         self.order(Request::LeaveAndStay).await.map(drop)
     }
 
-    async fn join(&self, members: Vec<String>, token: &str) -> Result<(), CommandError> {
+    async fn join(
+        &self,
+        members: Vec<String>,
+        token: &str,
+        availability: Availability,
+    ) -> Result<(), CommandError> {
         // Asked twice: now, so that nothing is tried in vain, and by the loop at the moment of leaving.
         self.once_settled(None).await?;
-        let there = self.scout.destination(token, members).await?;
+        let there = self.scout.destination(token, members, availability).await?;
         self.scout.reach(&there).await?;
         self.once_settled(Some(there)).await
     }

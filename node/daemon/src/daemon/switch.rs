@@ -17,6 +17,8 @@ use gossip::{
     TokenFileError,
 };
 use membership::id::CellId;
+use membership::record::Record;
+use node::io::answers::Availability;
 use node::io::command::{CommandError, Refused};
 use serde::{Deserialize, Serialize};
 use tracing::{info, warn};
@@ -43,6 +45,8 @@ pub(crate) struct Destination {
     /// With it, where the cluster's token has been changed.
     entry: Option<EntrySecret>,
     seeds: Vec<String>,
+    /// What the node has in its store when it starts there.
+    records: Vec<Record>,
 }
 
 /// How the loop ended.
@@ -91,6 +95,7 @@ impl Scout {
         &self,
         token: &str,
         seeds: Vec<String>,
+        availability: Availability,
     ) -> Result<Destination, CommandError> {
         let invalid = |text: String| CommandError::new(Refused::Invalid, text);
         if seeds.is_empty() {
@@ -114,7 +119,9 @@ impl Scout {
             })?;
             (token, None)
         };
-        Ok(Destination { token, entry, seeds })
+        let records =
+            Vec::from_iter(node::joining_as(self.key.id(), availability, self.clocks.now().wall));
+        Ok(Destination { token, entry, seeds, records })
     }
 
     /// Whether a member answers there and takes this node.
@@ -178,7 +185,12 @@ impl Scout {
 /// There is no randomness for its token.
 pub(super) fn alone(dir: &Path) -> Result<Destination, RunError> {
     let failed = |error: TokenFileError| RunError::Move { dir: dir.into(), why: error.to_string() };
-    Ok(Destination { token: Token::generate().map_err(failed)?, entry: None, seeds: Vec::new() })
+    Ok(Destination {
+        token: Token::generate().map_err(failed)?,
+        entry: None,
+        seeds: Vec::new(),
+        records: Vec::new(),
+    })
 }
 
 /// Drops what was of the old cluster and puts the new token in its place.
@@ -194,6 +206,7 @@ pub(super) async fn carry_out(
     let failed = |source: WriteError| RunError::Move { dir: dir.clone(), why: source.to_string() };
     let (records, _) = store.load_records().await.map_err(failed)?;
     store.forget(records).await.map_err(failed)?;
+    store.put(there.records).await.map_err(failed)?;
     let cluster = there.token.cluster();
     let seeds = Seeds { v: 1, cluster: cluster.to_string(), seeds: there.seeds.clone() };
     let bytes = serde_json::to_vec(&seeds)

@@ -464,7 +464,12 @@ impl Backend for Fake {
         Ok(reply)
     }
 
-    async fn join(&self, members: Vec<String>, token: &str) -> Result<(), CommandError> {
+    async fn join(
+        &self,
+        members: Vec<String>,
+        token: &str,
+        _: Availability,
+    ) -> Result<(), CommandError> {
         let known = token == "SHOAL-1-other" && members == ["10.0.0.9:7946"];
         let wrong = || CommandError::new(Refused::Invalid, "invalid join token");
         known.then_some(()).ok_or_else(wrong)

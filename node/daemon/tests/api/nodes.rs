@@ -142,6 +142,8 @@ async fn the_swarm_has_tokens_and_says_no_in_dockers_words() {
     for (asked, status) in [("ForceNewCluster", 200), ("AutoLockManagers", 501)] {
         assert_eq!(server.post("/swarm/init", &json!({ asked: true })).await.status, status);
     }
+    assert_eq!(server.post("/swarm/init", &json!({"Availability": "pause"})).await.status, 200);
+    assert_eq!(server.get("/nodes").await.json()[0]["Spec"]["Availability"], "pause");
     // Alone it joins another cluster; people give Swarm's port or none.
     for (token, address, status) in [
         ("SHOAL-1-other", "10.0.0.9:2377", 200),
@@ -152,8 +154,11 @@ async fn the_swarm_has_tokens_and_says_no_in_dockers_words() {
             json!({"RemoteAddrs": [address], "JoinToken": token, "ListenAddr": "0.0.0.0:2377"});
         assert_eq!(server.post("/swarm/join", &join).await.status, status, "{address}");
     }
-    for (key, value, status) in [("AdvertiseAddr", "10.9.9.9", 400), ("Availability", "drain", 501)]
-    {
+    for (key, value, status) in [
+        ("AdvertiseAddr", "10.9.9.9", 400),
+        ("Availability", "drain", 200),
+        ("Availability", "off", 400),
+    ] {
         let join = json!({"RemoteAddrs": ["10.0.0.9"], "JoinToken": "SHOAL-1-other", key: value});
         assert_eq!(server.post("/swarm/join", &join).await.status, status, "{key}");
     }

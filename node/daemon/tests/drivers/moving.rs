@@ -60,7 +60,7 @@ async fn a_node_can_be_joined_to_a_cluster_the_moment_it_has_started() {
     let (mut joining, second_runs) = start(settings("here", dir.path()), &stop, move |node| {
         let node = node.clone();
         // It is writing its first records now.
-        tokio::spawn(async move { node.join(vec![address], &token).await })
+        tokio::spawn(async move { node.join(vec![address], &token, Default::default()).await })
     });
     let joined = joining.recv().await.unwrap();
     tokio::time::timeout(BOUND, joined).await.unwrap().unwrap().unwrap();

@@ -6,11 +6,13 @@ use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
 use gossip::trust::token::FOR_MANAGERS;
 use node::desired::pools::{self, Pools};
+use node::io::answers::Availability;
 use node::io::command::Command;
 use serde_json::{Value, json};
 
 use crate::api::error::ApiError;
 use crate::api::read::filters::Params;
+use crate::api::show::node_json;
 use crate::api::show::node_json::host_part;
 use crate::api::show::swarm_json::{self, Asks, cluster};
 use crate::api::state::{Api, read_json};
@@ -57,6 +59,7 @@ pub(crate) async fn init(State(api): State<Api>, body: Bytes) -> Result<Json<Str
     if others.any(|other| !forced || other.state.holds_claims()) {
         return Err(ApiError::unavailable(ALREADY_IN));
     }
+    let availability = availability(&wanted)?;
     let pools = Pools::asked(&wanted).map_err(ApiError::bad)?;
     let cluster = api.backend.cluster().await;
     if cluster.untouched {
@@ -70,7 +73,22 @@ pub(crate) async fn init(State(api): State<Api>, body: Bytes) -> Result<Json<Str
         // Networks have their ranges already, and nobody would see that the wish is not heard.
         return Err(ApiError::unavailable(ALREADY_IN));
     }
+    if availability != Availability::Active {
+        let me = api.member(&cluster.me.to_string()).await?;
+        let mut spec = node_json::node(&me)["Spec"].take();
+        spec["Availability"] = json!(availability);
+        api.backend.command(Command::UpdateNode { id: me.id, version: me.version, spec }).await?;
+    }
     Ok(Json(cluster.me.to_string()))
+}
+
+fn availability(wanted: &Value) -> Result<Availability, ApiError> {
+    let asked = &wanted["Availability"];
+    if asked.is_null() || asked == "" {
+        return Ok(Availability::Active);
+    }
+    serde_json::from_value(asked.clone())
+        .map_err(|_| ApiError::bad(format!("invalid Availability: {asked}")))
 }
 
 /// A node that is alone and has nothing moves to the cluster that it is given; any other one is in a swarm already.
@@ -91,15 +109,12 @@ pub(crate) async fn join(State(api): State<Api>, body: Bytes) -> Result<StatusCo
             )));
         }
     }
-    if !matches!(text("Availability"), "" | "active") {
-        return Err(ApiError::unsupported(
-            "joining with another availability",
-            "join, then docker node update --availability",
-        ));
-    }
+    let availability = availability(&wanted)?;
     let addresses = wanted["RemoteAddrs"].as_array().into_iter().flatten();
     let members = addresses.filter_map(|one| one.as_str()).filter(|one| !one.is_empty());
-    api.backend.join(members.map(member_address).collect(), text("JoinToken")).await?;
+    api.backend
+        .join(members.map(member_address).collect(), text("JoinToken"), availability)
+        .await?;
     Ok(StatusCode::OK)
 }
 

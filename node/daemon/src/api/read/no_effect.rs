@@ -56,6 +56,7 @@ fn cannot_mount(mount: &Value) -> Option<String> {
     let relative = |path: &str| !path.starts_with(['/', '{']);
     let why = match kind {
         "npipe" => "is for Windows hosts".to_owned(),
+        "cluster" => "needs a CSI plugin; a volume with the label shoal.copies=1 follows its replica without one".to_owned(),
         "bind" if relative(source) => {
             format!("needs an absolute path as its source, not '{source}'")
         }
@@ -138,6 +139,7 @@ mod tests {
                 "cannot have a source",
             ),
             (json!({"Mounts": [{"Type": "volume", "Target": "a"}]}), "as its target"),
+            (json!({"Mounts": [{"Type": "cluster", "Target": "/a"}]}), "CSI"),
             (json!({"Mounts": [{"Type": "npipe", "Target": "a"}]}), "Windows"),
             (json!({"Isolation": "hyperv"}), "hyperv"),
             (json!({"Privileges": {"CredentialSpec": {"File": "x"}}}), "credential"),

@@ -65,9 +65,10 @@ fn networks(spec: &Value) -> Result<(), ApiError> {
 
 fn mounts(mounts: &Value) -> Result<(), ApiError> {
     for mount in mounts.as_array().into_iter().flatten() {
-        if let Some(kind @ ("cluster" | "image")) = mount["Type"].as_str() {
+        // Swarm refuses it as well.
+        if mount["Type"] == "image" {
             return Err(ApiError::unsupported(
-                &format!("a mount of type {kind}"),
+                "a mount of type image",
                 "use bind, volume or tmpfs",
             ));
         }
@@ -104,10 +105,7 @@ mod tests {
                 json!({"TaskTemplate": {"NetworkAttachmentSpec": {"ContainerID": "x"}}}),
                 "attachment",
             ),
-            (
-                json!({"TaskTemplate": {"ContainerSpec": {"Mounts": [{"Type": "cluster"}]}}}),
-                "cluster",
-            ),
+            (json!({"TaskTemplate": {"ContainerSpec": {"Mounts": [{"Type": "image"}]}}}), "image"),
         ] {
             let error = refuse(&spec).unwrap_err();
             assert_eq!(error.status, 501, "{spec}");
