@@ -17,7 +17,7 @@ use crate::tasks::start::Recipe;
 pub(crate) const NO_ROOM: &str = "its update waits: no host has room for what it asks for now";
 /// As [`NO_ROOM`], of its constraints.
 pub(crate) const NO_HOST: &str =
-    "no node satisfies the constraints of its update: it goes on where it is";
+    "no node satisfies the constraints of its update and has room: it goes on where it is";
 
 /// How far one attempt has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
