@@ -128,6 +128,12 @@ impl Observed {
         self.down && self.results & 1 == 1
     }
 
+    /// A whole window of answers, and nothing else that speaks against it.
+    pub(super) fn is_sound(&self, timing: &Timing) -> bool {
+        let flawless = self.results == 0 && self.good_for >= timing.window;
+        flawless && !self.down && self.returns == 0 && !self.is_stand_in
+    }
+
     /// What to report about it, if anything.
     pub(super) fn state(&self) -> Option<EdgeState> {
         let refusing = self.asks_since_refusal.is_some_and(|asks| asks < SILENT_AFTER_ASKS);

@@ -1,6 +1,6 @@
 //! Who is up: from many observers' probes to one verdict that all nodes share.
 //!
-//! Three steps, each in a file of its own. A node probes the members it observes (`probes`) and keeps the
+//! Three steps, each in a file of its own. A node probes the members it observes (`pace`, `probes`) and keeps the
 //! last ten results for each (`edge`). The edges that are down it publishes ([`report`]). Every node
 //! computes the same verdict from everybody's reports (`verdict`). In between a node doubts itself
 //! before it accuses others (`suspicion`).
@@ -13,6 +13,7 @@
 mod edge;
 mod judge;
 mod jury;
+mod pace;
 mod probes;
 pub mod report;
 mod suspicion;
@@ -24,6 +25,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use rand::{Rng, RngExt};
 
 use edge::Observed;
+use pace::Pace;
 use probes::Probes;
 use suspicion::Suspicion;
 
@@ -94,7 +96,9 @@ pub struct Detector {
     checks: BTreeSet<NodeId>,
     observed: BTreeMap<NodeId, Observed>,
     probes: Probes,
-    round: u64,
+    pace: Pace,
+    /// Has kept another observer waiting while this node rested: the probe that it would have had then is made up for.
+    left_out: Option<NodeId>,
     next_round: Option<Instant>,
     suspicion: Suspicion,
     published: EdgeReport,
@@ -120,7 +124,8 @@ impl Detector {
             checks: BTreeSet::new(),
             observed: BTreeMap::new(),
             probes: Probes::default(),
-            round: 0,
+            pace: Pace::default(),
+            left_out: None,
             next_round: None,
             suspicion: Suspicion::default(),
             published: EdgeReport::default(),
@@ -189,12 +194,52 @@ impl Detector {
                 actions.push(ProbeAction::AskHost { target });
             }
         }
-        let helpers = || jury.up.iter().copied().filter(|id| *id != self.me).collect();
-        actions.extend(self.probes.seek_help(now, &self.timing, helpers, rng));
+        self.seek_help(jury, now, rng, &mut actions);
         self.open_round(now, rng, &mut actions);
         self.reconsider(jury, now);
         self.is_stirred = false;
         actions
+    }
+
+    /// Asks others to try where an answer is late. If this node was at rest, the member's other observers may be: all are asked.
+    fn seek_help(
+        &mut self,
+        jury: &Jury,
+        now: Instant,
+        rng: &mut impl Rng,
+        actions: &mut Vec<ProbeAction>,
+    ) {
+        let late = self.probes.take_late(now, &self.timing);
+        if late.is_empty() {
+            return;
+        }
+        let is_news = |target| self.observed.get(target).is_some_and(|edge| !edge.is_down());
+        let rested = late.iter().any(|(_, target)| is_news(target)) && self.wake(now);
+        let mut others: Vec<NodeId> = jury.up.iter().copied().filter(|id| *id != self.me).collect();
+        for (seq, target) in late {
+            // One lost datagram must not count for much where there are few helpers or none.
+            actions.push(ProbeAction::Ping { to: target, seq });
+            let helpers = if rested {
+                jury.rings.observers_of(target).into_iter().filter(|id| *id != self.me).collect()
+            } else {
+                probes::choose(&mut others, self.timing.indirect_helpers, target, rng)
+            };
+            actions.extend(helpers.into_iter().map(|helper| ProbeAction::PingFor {
+                helper,
+                seq,
+                target,
+            }));
+        }
+    }
+
+    /// Probes everybody for a while. Whether this node was at rest: it begins at once then.
+    fn wake(&mut self, now: Instant) -> bool {
+        let rested = self.pace.wake(self.observed.len(), &self.timing);
+        if rested {
+            self.next_round = self.next_round.map(|next| next.min(now));
+            self.is_stirred = true;
+        }
+        rested
     }
 
     /// Whether something was heard that [`Self::tick`] should be called for before its time.
@@ -207,7 +252,7 @@ impl Detector {
         self.probes.are_under_way()
     }
 
-    /// Probes everyone observed once in each interval. All at one moment: that wakes an idle host four
+    /// Probes those that are due, once in each interval. All at one moment: that wakes an idle host four
     /// times a second instead of eighty; the nodes' own moments differ by chance.
     fn open_round(&mut self, now: Instant, rng: &mut impl Rng, actions: &mut Vec<ProbeAction>) {
         if self.observed.is_empty() {
@@ -221,14 +266,12 @@ impl Detector {
         if now < due {
             return;
         }
-        self.round += 1;
+        self.pace.begin_round();
         let next = due + interval;
         self.next_round = Some(if next > now { next } else { now + interval });
-        let every = self.timing.down_probe_every.max(1);
-        for (target, edge) in &self.observed {
-            // Spread over the rounds by id, so that many silent members do not share one.
-            let turn = (target.0 as u64).wrapping_add(self.round).is_multiple_of(every);
-            if turn || !edge.is_silent() {
+        actions.extend(self.left_out.take().map(|target| self.probes.send(target, now)));
+        for (nth, (target, edge)) in self.observed.iter().enumerate() {
+            if self.pace.is_due(self.me, edge, nth, self.observed.len(), &self.timing) {
                 actions.push(self.probes.send(*target, now));
             }
         }
@@ -237,7 +280,7 @@ impl Detector {
     /// One round of probes whose outcomes are known already: `fails` says of each that is due whether it
     /// fails, its indirect ways included. It does to edges, doubts and reports what sending, answers
     /// and [`Self::tick`] do, and sends nothing: for simulations of days, which could not send so
-    /// many messages. Do not mix it with `tick`.
+    /// many messages. The node never rests, as on a network that loses messages. Do not mix it with `tick`.
     pub fn round_of(
         &mut self,
         jury: &mut Jury,
@@ -245,12 +288,12 @@ impl Detector {
         mut fails: impl FnMut(NodeId) -> bool,
     ) {
         self.follow(jury);
-        self.round += 1;
-        let every = self.timing.down_probe_every.max(1);
+        self.pace.begin_round();
+        let observed = self.observed.len();
+        self.pace.wake(observed, &self.timing);
         let mut news = false;
-        for (target, edge) in &mut self.observed {
-            let turn = (target.0 as u64).wrapping_add(self.round).is_multiple_of(every);
-            if !turn && edge.is_silent() {
+        for (nth, (target, edge)) in self.observed.iter_mut().enumerate() {
+            if !self.pace.is_due(self.me, edge, nth, observed, &self.timing) {
                 continue;
             }
             let (failed, before) = (fails(*target), (edge.is_down(), edge.is_failing()));
@@ -296,7 +339,7 @@ impl Detector {
     }
 
     /// `Message::PingFor` from a member: what to send to find out for it. `None` for strangers and when too
-    /// much is under way.
+    /// much is under way. It may leave this node [stirred](Self::is_stirred).
     pub fn on_ping_for(
         &mut self,
         jury: &Jury,
@@ -308,6 +351,9 @@ impl Detector {
         let known = jury.members.contains_key(&asker) && jury.members.contains_key(&target);
         if !known || target == self.me {
             return None;
+        }
+        if self.observed.get(&target).is_some_and(|edge| !edge.is_down()) && self.wake(now) {
+            self.left_out = Some(target);
         }
         self.probes.relay(asker, seq, target, now)
     }
@@ -349,6 +395,7 @@ impl Detector {
             self.probes.void(|target| observed.get_mut(&target).is_none_or(Observed::excuse));
         }
         if late >= self.timing.freeze {
+            self.wake(now);
             self.suspicion.froze(late, now, &self.timing);
         }
     }

@@ -80,30 +80,16 @@ impl Probes {
         self.own.retain(|_, probe| !excused(probe.target));
     }
 
-    /// At half its time a probe is repeated and some others are asked to try, before it fails.
-    pub(super) fn seek_help(
-        &mut self,
-        now: Instant,
-        timing: &Timing,
-        helpers: impl Fn() -> Vec<NodeId>,
-        rng: &mut impl Rng,
-    ) -> Vec<ProbeAction> {
-        let mut actions = Vec::new();
-        let mut candidates = None;
+    /// Number and target of the probes that have used half their time since the last call.
+    pub(super) fn take_late(&mut self, now: Instant, timing: &Timing) -> Vec<(u64, NodeId)> {
+        let mut late = Vec::new();
         for (seq, probe) in &mut self.own {
-            if probe.helped || probe.sent + half(timing) > now {
-                continue;
-            }
-            probe.helped = true;
-            // One lost datagram must not count for much where there are few helpers or none.
-            actions.push(ProbeAction::Ping { to: probe.target, seq: *seq });
-            let candidates = candidates.get_or_insert_with(&helpers);
-            let wanted = timing.indirect_helpers;
-            for helper in choose(candidates, wanted, probe.target, rng) {
-                actions.push(ProbeAction::PingFor { helper, seq: *seq, target: probe.target });
+            if !probe.helped && probe.sent + half(timing) <= now {
+                probe.helped = true;
+                late.push((*seq, probe.target));
             }
         }
-        actions
+        late
     }
 
     /// When a probe wants attention next.
@@ -138,7 +124,7 @@ impl Probes {
 }
 
 /// Up to `wanted` different candidates other than `target`, each equally likely. Reorders the candidates.
-fn choose(
+pub(super) fn choose(
     candidates: &mut [NodeId],
     wanted: usize,
     target: NodeId,

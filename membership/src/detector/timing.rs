@@ -5,7 +5,7 @@ use crate::time::Millis;
 /// How fast, and how sure. All values are checked by nobody: use a profile.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
-    /// Milliseconds between two probes of one member. Traffic is proportional to 10 / interval.
+    /// Milliseconds between two rounds of probes.
     pub probe_interval: Millis,
     /// How long an answer may take, the indirect ways included; these are tried at half of it. Must
     /// exceed twice the slowest round trip.

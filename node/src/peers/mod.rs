@@ -247,7 +247,7 @@ impl Node {
                 {
                     self.probe_action(action);
                 }
-                return false;
+                return self.peers.detector.is_stirred();
             }
             Message::IndirectAck { seq, target } => {
                 self.peers.detector.on_indirect_ack(self.view.jury_mut(), target, seq, now.at);

@@ -109,11 +109,11 @@ fn an_update_goes_on_though_one_steward_after_the_other_dies_half_way() {
             script.crash(dies);
             // Until the crash is seen nobody goes on: what was permitted is all that is replaced meanwhile.
             script.wait("the crash is seen", 60, |script| {
-                // By anybody: the next steward may see it before the others do.
-                let seen = |host: &HostIx| script.state_of(*host, dies) == Some(MemberState::Down);
+                // By anybody: the next steward may see it before the others do. It takes over from one that is unstable.
+                let seen = |host: &HostIx| script.state_of(*host, dies) != Some(MemberState::Alive);
                 let seen = alive.iter().any(seen);
                 let is = old(script);
-                assert!(seen || is + 1 >= left, "{is} of {left} old ones are left");
+                assert!(seen || is + 1 >= left, "seed {seed}: {is} of {left} old ones are left");
                 seen
             });
         }

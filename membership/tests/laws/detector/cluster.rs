@@ -87,6 +87,7 @@ pub(crate) struct Cluster {
     /// Messages lost, in 1000.
     pub(crate) loss: u32,
     pub(crate) log: Vec<Change>,
+    pub(crate) pings: usize,
     timing: Timing,
     nodes: Vec<Node>,
     indexes: BTreeMap<NodeId, usize>,
@@ -120,6 +121,7 @@ impl Cluster {
         let mut cluster = Self {
             now: 0,
             loss: 0,
+            pings: 0,
             log: Vec::new(),
             timing,
             nodes: Vec::new(),
@@ -342,6 +344,7 @@ impl Cluster {
     }
 
     fn send(&mut self, from: usize, to: usize, said: Said) {
+        self.pings += usize::from(matches!(said, Said::Ping(_)));
         let lost = self.rng.random_range(0..1000) < self.loss;
         if !lost && !self.cut.contains(&(from, to)) {
             let at = self.now + self.nodes[to].slowness + self.rng.random_range(1..4);

@@ -45,7 +45,7 @@ fn assert_nothing_happens(cluster: &mut Cluster, millis: u64) {
 
 #[test]
 fn a_crash_is_agreed_on_in_about_two_seconds() {
-    for (size, runs) in [(3, 20), (5, 20), (12, 10), (30, 5), (100, 1)] {
+    for (size, runs) in [(3, 20), (5, 20), (12, 10), (30, 5), (100, 5)] {
         let mut times: Vec<u64> = (0..runs)
             .map(|seed| {
                 let mut cluster = Cluster::new(size, Timing::lan(), seed);
@@ -58,6 +58,25 @@ fn a_crash_is_agreed_on_in_about_two_seconds() {
         let (median, worst) = (times[times.len() / 2], times[times.len() - 1]);
         assert!(median <= 2_000, "{size} nodes: median {median}");
         assert!(worst <= 2_600, "{size} nodes: worst {worst}");
+    }
+}
+
+#[test]
+fn an_idle_node_of_many_probes_as_little_as_one_of_three() {
+    let each_second = |cluster: &mut Cluster| {
+        cluster.pings = 0;
+        cluster.run_for(10_000);
+        cluster.pings / cluster.size() / 10
+    };
+    for size in [3, 5, 10, 30] {
+        let mut cluster = Cluster::new(size, Timing::lan(), 1);
+        let idle = each_second(&mut cluster);
+        assert!((6..=8).contains(&idle), "{size} nodes: {idle}");
+        // A member that stays away is asked now and then, and keeps nobody awake.
+        cluster.crash(0);
+        cluster.run_for(10_000);
+        let without_one = each_second(&mut cluster);
+        assert!(without_one <= 12, "{size} nodes: {without_one}");
     }
 }
 
