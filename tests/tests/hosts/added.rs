@@ -44,8 +44,8 @@ fn a_package_and_ssh_make_a_cluster_and_twice_does_nothing_twice() -> Result<()>
     let (script, program) = (script.to_string_lossy(), program.to_string_lossy());
     let folder = files.to_string_lossy().into_owned();
     let mut build = std::process::Command::new(&*script);
-    // Packed as it is: this one travels nowhere.
-    build.args([&*program, &folder]).env("DPKG_DEB_COMPRESSOR_TYPE", "none");
+    // Packed quickly: this one travels nowhere.
+    build.args([&*program, &folder, "--fast", "--compress-type=gz"]);
     run::succeed(&mut build, b"", secs(120))?;
     let mut made = fs::read_dir(&files)?.flatten().map(|entry| entry.path());
     let package = made.find(|path| path.extension().is_some_and(|end| end == "deb"));
@@ -61,6 +61,11 @@ fn a_package_and_ssh_make_a_cluster_and_twice_does_nothing_twice() -> Result<()>
     };
     let said = install(first)?;
     ensure!(said.contains("this host is a cluster by itself"), "{said}");
+    let listed = first.run(&["dpkg", "--listfiles", "shoal"], secs(60))?.stdout;
+    for file in ["man1/shoal-up.1.gz", "completions/shoal", "shoal.socket", "/etc/shoal/shoal.toml"]
+    {
+        ensure!(listed.contains(file), "the package lacks {file}: {listed}");
+    }
     wait_for("the first node", secs(30), || shoal(first, &["status"]))?;
 
     // Over ssh: what is missing, in one go, and the second time nothing. The first token is worth nothing by then.
