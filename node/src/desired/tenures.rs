@@ -27,6 +27,10 @@ pub struct Tenure {
     /// What this history lacks of other tenures, by their epochs.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub lacks: BTreeMap<u64, Lack>,
+    /// The epochs of the latest tenures that were known when this one began, its own too; 0 stands before the first. Empty where an
+    /// older program wrote the record.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub knows: BTreeSet<u64>,
     /// An operator has removed the volume, with all its copies.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub removed: bool,
@@ -49,6 +53,19 @@ impl Tenure {
         while self.lacks.len() > LACKS {
             self.lacks.pop_first();
         }
+    }
+
+    /// What a tenure knows that begins where `present` stands.
+    pub(crate) fn known_after(present: Option<&Self>, epoch: u64) -> BTreeSet<u64> {
+        let mut known = present.map(|tenure| tenure.knows.clone()).unwrap_or_default();
+        known.extend([present.map_or(0, |tenure| tenure.epoch), epoch]);
+        known.into_iter().rev().take(LACKS).collect()
+    }
+
+    /// Whether that tenure went on beside this history, in another part of a cut cluster. Nothing of it is in this one then, and
+    /// `lacks` cannot say so.
+    pub(crate) fn overlooks(&self, epoch: u64) -> bool {
+        self.knows.first().is_some_and(|oldest| *oldest < epoch) && !self.knows.contains(&epoch)
     }
 
     pub(crate) fn key(volume: &str) -> Key {
@@ -125,6 +142,7 @@ mod tests {
             copies: [NodeId(u128::MAX)].into(),
             whole: BTreeSet::new(),
             lacks: [(5, Lack { writer: NodeId(2), after: 3 })].into(),
+            knows: [0, 7].into(),
             removed: false,
         };
         let stored = tenure.stored();
@@ -134,5 +152,23 @@ mod tests {
         let shared = volumes::Body { v: 1, spec: serde_json::json!({ "Name": "a" }) };
         assert!(serde_json::from_slice::<Tenure>(&serde_json::to_vec(&shared).unwrap()).is_err());
         assert!(tenure.is_at(NodeId(1)) && !tenure.is_at(NodeId(u128::MAX)));
+    }
+
+    #[test]
+    fn a_history_overlooks_only_what_it_would_remember() {
+        let released = r#"{"v":1,"volume":"db","writer":WRITER,"epoch":10,"since_ms":9,"copies":[],"whole":[]}"#;
+        let released = released.replace("WRITER", &serde_json::to_string(&NodeId(1)).unwrap());
+        let old: Tenure = serde_json::from_str(&released).unwrap();
+        let overlooked = |tenure: &Tenure| [5, 10, 15, 20, 25].map(|epoch| tenure.overlooks(epoch));
+        let next = |tenure: Tenure, epoch| Tenure {
+            epoch,
+            knows: Tenure::known_after(Some(&tenure), epoch),
+            ..tenure
+        };
+        assert_eq!(overlooked(&old), [false; 5]);
+        assert_eq!(overlooked(&next(old.clone(), 20)), [false, false, true, false, true]);
+        assert_eq!(overlooked(&(100..120).fold(old.clone(), next)), [false; 5]);
+        let first = Tenure { knows: Tenure::known_after(None, 10), ..old };
+        assert_eq!(overlooked(&first), [true, false, true, true, true]);
     }
 }

@@ -158,6 +158,7 @@ mod tests {
             copies: nodes(copies),
             whole: nodes(whole),
             lacks: BTreeMap::new(),
+            knows: BTreeSet::new(),
             removed: false,
         }
     }

@@ -47,6 +47,8 @@ pub(crate) struct Volumes {
     seen: Option<Instant>,
     /// The tenures of this process that are on two disks: a task may write.
     begun: BTreeMap<String, u64>,
+    /// The last tenure of this node that its records showed. Another may take its place without having heard of it.
+    wrote: BTreeMap<String, u64>,
     /// What may be missing of the data that was taken over, in words; by the tenure.
     lost: BTreeMap<String, (u64, String)>,
     /// When it was written down last that this node writes a volume, where something else was.
@@ -155,6 +157,7 @@ impl Node {
         let present = Tenure::read(self.view.registers(), volume);
         let mut lacks = present.as_ref().map(|tenure| tenure.lacks.clone()).unwrap_or_default();
         lacks.remove(&epoch);
+        let knows = Tenure::known_after(present.as_ref(), epoch);
         let copies = present.map(|tenure| tenure.copies).unwrap_or_default();
         let others = |nodes: BTreeSet<NodeId>| -> BTreeSet<NodeId> {
             nodes.into_iter().filter(|node| *node != self.me).collect()
@@ -168,6 +171,7 @@ impl Node {
             copies: others(copies.union(&whole).copied().collect()),
             whole: others(whole),
             lacks,
+            knows,
             removed: false,
         }
     }
@@ -195,12 +199,21 @@ impl Node {
         }
     }
 
-    fn duties(&self) -> Duties {
+    fn duties(&mut self) -> Duties {
         let mut duties = Duties::new();
         for tenure in Tenure::all(self.view.registers()) {
             let writer = tenure.writer;
             let own = tenure.lacks.iter().filter(|(_, lack)| lack.writer == self.me);
-            let lacks = own.map(|(epoch, lack)| (*epoch, lack.after)).collect();
+            let mut lacks: BTreeMap<_, _> = own.map(|(epoch, lack)| (*epoch, lack.after)).collect();
+            if tenure.removed {
+                self.volumes.wrote.remove(&tenure.volume);
+            } else if writer == self.me {
+                self.volumes.wrote.insert(tenure.volume.clone(), tenure.epoch);
+            } else if let Some(epoch) = self.volumes.wrote.get(&tenure.volume)
+                && tenure.overlooks(*epoch)
+            {
+                lacks.entry(*epoch).or_insert(0);
+            }
             let part = if tenure.removed {
                 Part::Removed
             } else if writer == self.me {

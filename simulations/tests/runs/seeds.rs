@@ -74,3 +74,11 @@ fn what_was_not_begun_stays_where_it_is_when_a_drain_is_taken_back() {
 fn work_is_not_done_again_while_the_word_that_it_is_done_waits_for_its_time() {
     clean(2_338_772_662..2_338_772_663);
 }
+
+/// A full disk could not store a removal; a task that never started waited for a removed network; a removal had lost to an edit.
+#[test]
+fn removals_that_meet_other_trouble_leave_nothing_behind() {
+    for seed in [2_214_661_001, 2_928_773_931, 4_166_787_867] {
+        clean(seed..seed + 1);
+    }
+}
