@@ -43,11 +43,16 @@ impl Layout {
         for (n, table) in tables.iter().enumerate() {
             let place = format!("hosts[{}]", n + 1);
             let count = table.count.unwrap_or(1);
-            if count == 0 || layout.hosts.len() + count > MOST_HOSTS {
+            if count == 0 || count > MOST_HOSTS - layout.hosts.len() {
                 let text = format!(
                     "{count} is out of range: all tables together may have 1 to {MOST_HOSTS} hosts"
                 );
                 problems.add(&place, "count", text);
+                continue;
+            }
+            if table.zones.max(table.racks) > Some(MOST_HOSTS) {
+                let key = if table.zones > table.racks { "zones" } else { "racks" };
+                problems.add(&place, key, format!("there may be {MOST_HOSTS} at most"));
                 continue;
             }
             let capacity = Resources {

@@ -217,7 +217,7 @@ fn meant(
     };
     let theirs = match &mut step.action {
         Action::Scale { service, replicas: to } if !known(service) => {
-            *to = base(service).map_or(*to, |base| (*to * (*replicas)).div_ceil(base));
+            *to = base(service).map_or(*to, |base| to.saturating_mul(*replicas).div_ceil(base));
             service
         }
         Action::Update { service } | Action::Remove { service } if !known(service) => service,
@@ -272,7 +272,7 @@ fn steps(
         let Some(step) = Step::check(raw, &place, layout, &mut names, network, problems) else {
             continue;
         };
-        if step.moments().last().is_some_and(|last| last > duration) {
+        if step.moments().next_back().is_some_and(|last| last > duration) {
             let text = format!("lies after the end: the duration is {duration}");
             problems.add(&place, "at", text);
         }

@@ -10,6 +10,9 @@ use super::target::Target;
 use crate::links::Quality;
 use crate::time::Span;
 
+/// Every repetition is planned before the run begins.
+const MOST_TIMES: u32 = 1_000_000;
+
 /// One step, checked.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Step {
@@ -160,6 +163,10 @@ impl Step {
             span("every", &raw.every),
             span("apart", &raw.apart),
         );
+        if raw.times > Some(MOST_TIMES) {
+            problems.add(place, "times", format!("a step is repeated {MOST_TIMES} times at most"));
+            return None;
+        }
         if raw.every.is_some() != raw.times.is_some() {
             problems.add(place, "every", "goes together with `times`: every = \"40s\", times = 5");
         }
@@ -180,7 +187,7 @@ impl Step {
     }
 
     /// When it happens, each time.
-    pub fn moments(&self) -> impl Iterator<Item = Span> {
+    pub fn moments(&self) -> impl DoubleEndedIterator<Item = Span> {
         let (at, every) = (self.at, self.every);
         (0..u64::from(self.times))
             .map(move |n| Span(at.0.saturating_add(every.0.saturating_mul(n))))

@@ -167,3 +167,16 @@ fn a_host_is_named_with_quotes_or_without() {
     let wrong = errors("[[timeline]]\nat = '1s'\ndo = 'crash'\non = { a = 1 }");
     assert!(wrong.contains("expected a text or a number, or a list of them"), "{wrong}");
 }
+
+#[test]
+fn numbers_beyond_all_reason_are_refused_by_name() {
+    for (more, says) in [
+        ("[[hosts]]\ncount=25\nracks=5000000000000000000", "racks"),
+        ("[[hosts]]\ncount=25\nzones=5000000000000000000", "zones"),
+        ("[[hosts]]\ncount=18446744073709551615", "count"),
+        ("[[timeline]]\nat='1s'\ndo='heal'\nevery='0s'\ntimes=4294967295", "times at most"),
+    ] {
+        let said = errors(more);
+        assert!(said.contains(says), "{more}: {said}");
+    }
+}
