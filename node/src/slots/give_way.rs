@@ -7,7 +7,7 @@ use membership::id::NodeId;
 use membership::time::Instant;
 
 use crate::node::Node;
-use crate::slot::{Claim, Place, Slot};
+use crate::slot::{Claim, Phase, Place, Slot};
 use crate::slots::case::Condition::{
     Forbidden, LacksWhatItNeeds, MustLetGo, NoAddress, OthersClaim, Settling,
 };
@@ -23,6 +23,8 @@ pub(super) struct Rival {
     pub node: NodeId,
     pub name: String,
     pub serves: bool,
+    /// Its task has ended, and was of another template than the service has now.
+    pub ended_outdated: bool,
     /// It was down a moment ago: until then what it said may be old.
     pub doubted_until: Option<Instant>,
 }
@@ -40,6 +42,11 @@ pub(super) fn give_way(case: &Case, own: &OwnSlot, rival: Option<Rival>) -> Vec<
     // that serves is stopped for it until it has been asked again.
     if own.is_ready() && (case.is(Settling) || rival.doubted_until.is_some()) {
         return Vec::from_iter(rival.doubted_until.map(Step::LookAgain));
+    }
+    // Nothing runs there. Once it is updated its claim is the lesser one.
+    let is_current = own.run.as_ref().is_some_and(|run| run.recipe.template == case.spec.template);
+    if rival.ended_outdated && own.is_ready() && is_current {
+        return Vec::new();
     }
     let mut steps = Vec::new();
     if own.relieves == Some(rival.node) && rival.serves && !waits_in_vain(case, own, rival.node) {
@@ -69,6 +76,8 @@ impl Node {
                 node,
                 name: self.node_name(node),
                 serves: serves(&claim),
+                ended_outdated: claim.phase == Phase::Complete
+                    && claim.task.template != look.spec.template,
                 doubted_until: self.peers.doubted_until(node, look.now.at),
             });
             self.decide_own(look, place, |case, own| give_way(case, own, rival));

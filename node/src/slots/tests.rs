@@ -74,7 +74,13 @@ fn replaced(order: &str, so: &[Condition], own: &OwnSlot) -> Vec<Step> {
 #[test]
 fn what_serves_gives_way_only_to_a_claim_that_is_not_old_news() {
     let gives = |so, doubted_until| {
-        let rival = Rival { node: OTHER, name: "b".into(), serves: true, doubted_until };
+        let rival = Rival {
+            node: OTHER,
+            name: "b".into(),
+            serves: true,
+            ended_outdated: false,
+            doubted_until,
+        };
         decided(&spec("stop-first"), so, |case| {
             give_way(case, &own(Some(Stage::Ready)), Some(rival))
         })
@@ -88,7 +94,13 @@ fn what_serves_gives_way_only_to_a_claim_that_is_not_old_news() {
 fn a_rescue_that_has_not_begun_ends_when_the_other_may_stay() {
     let rescue = OwnSlot { relieves: Some(OTHER), rescues: true, ..own(Some(Stage::Queued)) };
     let gives = |so| {
-        let rival = Rival { node: OTHER, name: "b".into(), serves: true, doubted_until: None };
+        let rival = Rival {
+            node: OTHER,
+            name: "b".into(),
+            serves: true,
+            ended_outdated: false,
+            doubted_until: None,
+        };
         decided(&spec("stop-first"), so, |case| give_way(case, &rescue, Some(rival)))
     };
     assert_eq!(gives(&[MustLetGo(OTHER)]), []);
@@ -211,4 +223,21 @@ fn a_farewell_is_said_only_where_another_node_could_take_the_slot() {
     assert_eq!(said(Slot::Index(1), false), Some(TaskState::Remove));
     assert_eq!(said(Slot::Index(1), true), None);
     assert_eq!(said(Slot::Node(OTHER), false), None);
+}
+
+#[test]
+fn what_serves_does_not_give_way_to_the_end_of_an_older_template() {
+    let spec = spec("stop-first");
+    let own = OwnSlot { run: Some(run(spec.template, Stage::Ready)), ..own(None) };
+    let stays = |ended_outdated| {
+        let rival = Rival {
+            node: OTHER,
+            name: "b".into(),
+            serves: true,
+            ended_outdated,
+            doubted_until: None,
+        };
+        decided(&spec, &[], |case| give_way(case, &own, Some(rival))).is_empty()
+    };
+    assert_eq!([stays(true), stays(false)], [true, false]);
 }

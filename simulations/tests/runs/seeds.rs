@@ -82,3 +82,9 @@ fn removals_that_meet_other_trouble_leave_nothing_behind() {
         clean(seed..seed + 1);
     }
 }
+
+/// A host came back with the end of a task from before an update, and with a higher epoch than the task that ran.
+#[test]
+fn an_end_from_before_an_update_stops_nothing() {
+    clean(1_099_511_700_190..1_099_511_700_191);
+}
