@@ -15,11 +15,12 @@ use crate::io::answers::AssetInfo;
 use crate::io::command::{CommandError, Refused, Reply};
 use crate::io::command::{Outcome, done, refused};
 use crate::node::Node;
-use crate::spec::files::AssetKind;
-use crate::spec::files::Content;
+use crate::spec::files::{AssetKind, Content, SecretDriver};
 
 /// The longest name of a signal.
 const MAX_SIGNAL_BYTES: usize = 16;
+/// Older members ask no plugin for a secret.
+const DRIVERS_SINCE_PROTOCOL: u16 = 8;
 
 impl Node {
     pub(crate) fn create_asset(
@@ -31,7 +32,10 @@ impl Node {
     ) -> Outcome {
         let name = spec.get("Name").and_then(Value::as_str).unwrap_or_default();
         assets::check_name(name).map_err(|why| refused(Refused::Invalid, why))?;
-        check_size(kind, content)?;
+        match SecretDriver::of(kind, spec) {
+            Some(_) => self.check_all_know(DRIVERS_SINCE_PROTOCOL, "a secret of a driver")?,
+            None => check_size(kind, content)?,
+        }
         if self.view.assets().named(kind, name).is_some() {
             let text = format!("{} {name} already exists", kind.name());
             return Err(refused(Refused::Conflict, text));
@@ -134,7 +138,6 @@ impl Node {
     }
 }
 
-/// Which asset a key is about.
 fn check_size(kind: AssetKind, content: &Content) -> Result<(), CommandError> {
     let sealed = if kind == AssetKind::Secret { SEAL_BYTES } else { 0 };
     let bytes = content.bytes().len();

@@ -271,6 +271,19 @@ impl Node {
         Ok((records, Reply::Done { warnings }))
     }
 
+    /// Refuses what members with an older protocol would store and could not act on.
+    fn check_all_know(&self, protocol: u16, what: &str) -> Result<(), CommandError> {
+        let old = self.view.members().older_than(protocol);
+        if old.is_empty() {
+            return Ok(());
+        }
+        let text = format!(
+            "{what} is unknown to members that run an older shoal: upgrade {}. Nothing was changed",
+            old.join(", ")
+        );
+        Err(refused(Refused::Conflict, text))
+    }
+
     /// A new rollout, or none: what the last one ended with no longer speaks of this spec.
     fn draft_rollout(
         &mut self,

@@ -26,6 +26,9 @@ use crate::spec::networks::Chosen;
 const MAX_SPEC_BYTES: usize = 64 * 1024;
 /// The longest name, in bytes.
 const MAX_NAME_BYTES: usize = 63;
+/// Older members cannot read a network with blocks of four addresses, or a service with an SCTP port on every node.
+const TINY_SINCE_PROTOCOL: u16 = 8;
+const SCTP_SINCE_PROTOCOL: u16 = 8;
 
 impl Node {
     pub(crate) fn create_network(&mut self, spec: Value, now: Now) -> Outcome {
@@ -59,6 +62,9 @@ impl Node {
             Some(subnet) => self.check_range(subnet, ingress)?,
             None => self.free_range(id)?,
         };
+        if Cut::of(subnet).is_some_and(Cut::is_tiny) {
+            self.check_all_know(TINY_SINCE_PROTOCOL, "a subnet that is smaller than a /26")?;
+        }
         let created = self.stamp(now);
         let encrypted = encryption::decided(encryption::asked(&spec), self.reached_at());
         let body = NetworkBody::new(created, spec, subnet, encrypted);
@@ -116,7 +122,7 @@ impl Node {
     fn check_range(&self, subnet: Subnet, ingress: bool) -> Result<Subnet, CommandError> {
         if Cut::of(subnet).is_none() {
             let text = format!(
-                "the subnet {subnet} cannot be shared among hosts: it has to be a /{LARGEST_PREFIX} to a /{SMALLEST_PREFIX}, for each host takes a block of at least 16 of its addresses"
+                "the subnet {subnet} cannot be shared among hosts: it has to be a /{LARGEST_PREFIX} to a /{SMALLEST_PREFIX}, for each host takes a block of at least 4 of its addresses"
             );
             return Err(refused(Refused::Invalid, text));
         }
@@ -216,6 +222,9 @@ impl Node {
         spec: &mut ServiceSpec,
         before: &Chosen,
     ) -> Result<Chosen, CommandError> {
+        if spec.ingress_ports.iter().any(|port| port.protocol == Protocol::Sctp) {
+            self.check_all_know(SCTP_SINCE_PROTOCOL, "an SCTP port on every node")?;
+        }
         self.view.refresh_attached();
         let mut addresses = BTreeMap::new();
         let apart = self.view.networks().apart();

@@ -131,7 +131,7 @@ impl Network {
             stamp,
             name: spec.get("Name").and_then(Value::as_str).unwrap_or_default().to_owned(),
             subnet,
-            cut: Cut::of(subnet)?,
+            cut: Cut::of(subnet)?.attachable(spec["Attachable"] == true),
             vni: 0,
             mtu: mtu.and_then(Value::as_str).and_then(|text| text.parse().ok()),
             encrypted: asked.unwrap_or(decided),

@@ -44,7 +44,7 @@ impl Pools {
         }
         if !(LARGEST_PREFIX..=SMALLEST_PREFIX).contains(&size) {
             return Err(format!(
-                "invalid default-addr-pool-mask-length {size}: it has to be from {LARGEST_PREFIX} to {SMALLEST_PREFIX}, for each host takes a block of at least 16 addresses of every network"
+                "invalid default-addr-pool-mask-length {size}: it has to be from {LARGEST_PREFIX} to {SMALLEST_PREFIX}, for each host takes a block of at least 4 addresses of every network"
             ));
         }
         let asked = if asked.is_empty() { vec![SWARMS_POOL] } else { asked };
@@ -136,7 +136,7 @@ mod tests {
     #[test]
     fn what_cannot_be_had_is_refused_with_its_reason() {
         for (asked, word) in [
-            (json!({"SubnetSize": 28}), "mask-length 28"),
+            (json!({"SubnetSize": 30}), "mask-length 30"),
             (json!({"DefaultAddrPool": ["fd00::/64"]}), "fd00::/64"),
             (json!({"DefaultAddrPool": ["10.0.0.0/26"]}), "smaller than one network"),
         ] {

@@ -5,6 +5,9 @@
 //! The lower half of a host's first block is its own address on the network (the gateway of its containers) and what
 //! its engine gives to containers that nobody chose an address for; the upper half is for tasks, as is all of a
 //! further block.
+//!
+//! A subnet below a /26 has blocks of four, and no address to spare: the first one is the host's, one more is the engine's
+//! if plain containers may be attached, and the rest is for tasks.
 
 use std::fmt;
 use std::net::Ipv4Addr;
@@ -15,17 +18,21 @@ use membership::record::Digest;
 
 use crate::io::network::picture::Subnet;
 
-/// The smallest subnet that can be shared among hosts: three of them get a block.
-pub(crate) const SMALLEST_PREFIX: u8 = 26;
+/// The smallest subnet in which a task finds an address, as in Swarm.
+pub(crate) const SMALLEST_PREFIX: u8 = 29;
 /// The largest subnet that is taken.
 pub(crate) const LARGEST_PREFIX: u8 = 8;
 
 /// From this size on blocks are of 256 addresses.
 const LARGE_PREFIX: u8 = 20;
 const LARGE_BLOCK: u8 = 24;
+/// From this size on they are of 16.
+const SMALL_PREFIX: u8 = 26;
 const SMALL_BLOCK: u8 = 28;
+const TINY_BLOCK: u8 = 30;
 /// One block in so many is for virtual addresses, and at least one.
 const VIRTUAL_SHARE: u32 = 64;
+const TINY_VIRTUAL_SHARE: u32 = 4;
 /// How many of a node's candidates are drawn by hash before the rest is gone through in order.
 const DRAWN: u32 = 16;
 
@@ -97,6 +104,7 @@ impl FromStr for Subnet {
 pub(crate) struct Cut {
     subnet: Subnet,
     block: u8,
+    attachable: bool,
 }
 
 impl Cut {
@@ -105,8 +113,27 @@ impl Cut {
         if !(LARGEST_PREFIX..=SMALLEST_PREFIX).contains(&subnet.prefix) {
             return None;
         }
-        let block = if subnet.prefix <= LARGE_PREFIX { LARGE_BLOCK } else { SMALL_BLOCK };
-        Some(Self { subnet, block })
+        let block = match subnet.prefix {
+            ..=LARGE_PREFIX => LARGE_BLOCK,
+            prefix if prefix <= SMALL_PREFIX => SMALL_BLOCK,
+            _ => TINY_BLOCK,
+        };
+        Some(Self { subnet, block, attachable: false })
+    }
+
+    /// The same blocks, for a network that plain containers may be attached to, or not.
+    pub(crate) fn attachable(self, attachable: bool) -> Self {
+        Self { attachable, ..self }
+    }
+
+    /// Whether its blocks are of four addresses.
+    pub(crate) fn is_tiny(self) -> bool {
+        self.block == TINY_BLOCK
+    }
+
+    /// How large that part of a host's first block is which no task gets.
+    fn plain_prefix(self) -> u8 {
+        if self.is_tiny() && !self.attachable { 32 } else { self.block + 1 }
     }
 
     /// How many blocks there are, those for virtual addresses included. A power of two.
@@ -115,7 +142,7 @@ impl Cut {
     }
 
     fn virtual_blocks(self) -> u32 {
-        (self.blocks() / VIRTUAL_SHARE).max(1)
+        (self.blocks() / if self.is_tiny() { TINY_VIRTUAL_SHARE } else { VIRTUAL_SHARE }).max(1)
     }
 
     /// How many blocks hosts can take.
@@ -148,12 +175,12 @@ impl Cut {
 
     /// A host's own address on the network, by its first block.
     pub(crate) fn gateway(self, index: u32) -> Option<Ipv4Addr> {
-        self.block(index)?.nth(1)
+        self.block(index)?.nth(u32::from(!self.is_tiny()))
     }
 
-    /// What a host's engine may give away by itself: the lower half of its first block.
+    /// What a host's engine may give away by itself, with the host's own address: the beginning of its first block.
     pub(crate) fn plain(self, index: u32) -> Option<Subnet> {
-        self.block(index).map(|block| Subnet { prefix: block.prefix + 1, ..block })
+        self.block(index).map(|block| Subnet { prefix: self.plain_prefix(), ..block })
     }
 
     /// The addresses of a block that tasks may get, in order.
@@ -161,7 +188,7 @@ impl Cut {
         let size = self.block_size();
         // Addresses that end with 0 or 255 are valid here, and not everything that people run believes it.
         let edge = if self.block == LARGE_BLOCK { 1 } else { 0 };
-        let from = if is_first { size / 2 } else { edge };
+        let from = if is_first { 1 << (32 - self.plain_prefix()) } else { edge };
         let block = self.block(index);
         let last = self.subnet.last();
         (from..size - edge)
@@ -233,6 +260,9 @@ mod tests {
             ("10.5.0.0/20", 16, "10.5.0.0/24", "10.5.9.0/25"),
             ("10.5.7.0/24", 16, "10.5.7.0/28", "10.5.7.144/29"),
             ("10.5.7.128/26", 4, "10.5.7.128/28", ""),
+            ("10.5.7.32/27", 8, "10.5.7.32/29", ""),
+            ("10.5.7.16/28", 4, "10.5.7.16/30", ""),
+            ("10.5.7.8/29", 2, "10.5.7.8/30", ""),
         ] {
             let cut = Cut::of(subnet(text)).unwrap();
             assert_eq!(cut.blocks(), blocks, "{text}");
@@ -254,8 +284,22 @@ mod tests {
             }
             assert_eq!(cut.block(blocks), None, "{text}");
         }
-        assert_eq!(Cut::of(subnet("10.0.0.0/27")), None);
+        assert_eq!(Cut::of(subnet("10.0.0.0/30")), None);
         assert_eq!(Cut::of(subnet("8.0.0.0/7")), None);
+    }
+
+    #[test]
+    fn a_tiny_subnet_wastes_no_address() {
+        for (attachable, plain, wanted) in [
+            (false, "10.5.7.4/32", &[5, 6, 7, 9, 10, 11, 13, 14][..]),
+            (true, "10.5.7.4/31", &[6, 7, 10, 11, 14]),
+        ] {
+            let cut = Cut::of(subnet("10.5.7.0/28")).unwrap().attachable(attachable);
+            let tasks = (0..cut.blocks()).flat_map(|index| cut.for_tasks(index, true));
+            assert_eq!(tasks.map(|address| address.octets()[3]).collect::<Vec<_>>(), wanted);
+            assert_eq!(cut.plain(1), Some(subnet(plain)));
+            assert_eq!(cut.gateway(1), Some(Ipv4Addr::new(10, 5, 7, 4)));
+        }
     }
 
     /// Members of other versions must try the same blocks.
@@ -270,7 +314,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_block_is_a_candidate_and_no_other(prefix in 8u8..=26, node: u128) {
+        fn every_block_is_a_candidate_and_no_other(prefix in 8u8..=29, node: u128) {
             let cut = Cut::of(Subnet::around(Ipv4Addr::new(10, 0, 0, 0), prefix)).unwrap();
             prop_assume!(cut.blocks() <= 4096);
             let all: BTreeSet<u32> = cut.candidates(NetworkId(7), NodeId(node)).collect();

@@ -190,6 +190,32 @@ fn check_target(target: &str) -> Result<(), String> {
     Ok(())
 }
 
+/// A plugin of the engine that has the bytes of a secret. The cluster has none of them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SecretDriver {
+    pub plugin: String,
+    /// The secret's own: they tell the plugin where to look.
+    pub labels: Value,
+}
+
+impl SecretDriver {
+    /// The one that the spec of a secret names. Configs have none, whatever their spec says.
+    pub fn of(kind: AssetKind, spec: &Value) -> Option<Self> {
+        let plugin = spec["Driver"]["Name"].as_str().filter(|name| !name.is_empty())?;
+        (kind == AssetKind::Secret)
+            .then(|| Self { plugin: plugin.to_owned(), labels: spec["Labels"].clone() })
+    }
+
+    /// Whether a plugin can be called so. The name becomes a part of paths.
+    pub fn is_well_named(&self) -> bool {
+        let inside = |c: char| c.is_ascii_alphanumeric() || "-_.:@".contains(c);
+        let fine = |part: &str| {
+            part.starts_with(|c: char| c.is_ascii_alphanumeric()) && part.chars().all(inside)
+        };
+        self.plugin.split('/').all(fine)
+    }
+}
+
 /// One file of one task, with its content.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TaskFile {
@@ -205,6 +231,8 @@ pub struct TaskFile {
     pub mode: u32,
     /// Of a secret: sealed.
     pub content: Content,
+    /// Has the content, in place of the cluster.
+    pub driver: Option<SecretDriver>,
     /// The content is a template, to be expanded with [`TaskFiles::words`] and [`TaskFiles::env`].
     pub templated: bool,
     /// What the task is sent when this content has replaced another one.
@@ -218,6 +246,8 @@ pub struct TaskFiles {
     pub words: Value,
     /// The task's own environment, `NAME=VALUE`, with its templates expanded.
     pub env: Vec<String>,
+    /// The service's `EndpointSpec`, which drivers of secrets are told.
+    pub endpoint: Value,
 }
 
 #[cfg(test)]

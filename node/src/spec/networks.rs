@@ -193,11 +193,6 @@ pub(crate) fn ports(spec: &Value) -> Result<Ports, SpecError> {
         let port = PortStatus { protocol, target, published };
         match raw.publish_mode.as_deref() {
             Some("host") => ports.host.push(port),
-            None | Some("" | "ingress") if protocol == Protocol::Sctp => {
-                return Err(SpecError::Unsupported(
-                    "EndpointSpec.Ports: publishing an sctp port on every node is not supported: publish it with mode=host".to_owned(),
-                ));
-            }
             None | Some("" | "ingress") => ports.ingress.push(port),
             Some(other) => {
                 return Err(wrong(format!(
@@ -270,7 +265,7 @@ mod tests {
         }
         for (endpoint, says) in [
             (json!({"Ports": [{"TargetPort": 80}], "Mode": "dnsrr"}), "dnsrr"),
-            (json!({"Ports": [{"TargetPort": 80, "Protocol": "sctp"}]}), "mode=host"),
+            (json!({"Ports": [{"TargetPort": 80, "Protocol": "dccp"}]}), "tcp, udp, sctp"),
             (json!({"Ports": [{"TargetPort": 80, "PublishMode": "some"}]}), "'some'"),
             (json!({"Ports": [{"PublishedPort": 80}]}), "TargetPort"),
         ] {

@@ -4,7 +4,7 @@ use membership::id::AssetId;
 use serde_json::Value;
 
 use crate::desired::assets::Assets;
-use crate::spec::files::{AssetKind, Reference, TaskFile, TaskFiles};
+use crate::spec::files::{AssetKind, Reference, SecretDriver, TaskFile, TaskFiles};
 
 impl TaskFiles {
     /// What the template asks for, with the contents as they are now.
@@ -27,6 +27,7 @@ impl TaskFiles {
                 gid: reference.gid,
                 mode: reference.mode,
                 content: asset.content.clone(),
+                driver: SecretDriver::of(asset.kind, &asset.spec),
                 templated: asset.is_templated(),
                 signal: asset.signal.clone(),
             })

@@ -83,7 +83,8 @@ pub(crate) fn filled_template(
     placeholders::expand_template(&mut template, &words)?;
     let env = template.pointer("/ContainerSpec/Env").and_then(Value::as_array);
     let env = env.into_iter().flatten().filter_map(Value::as_str).map(str::to_owned).collect();
-    Ok(Filled { template, name, files: TaskFiles { files: Vec::new(), words, env } })
+    let endpoint = service.shown["EndpointSpec"].clone();
+    Ok(Filled { template, name, files: TaskFiles { files: Vec::new(), words, env, endpoint } })
 }
 
 /// The order for the runtime.

@@ -6,7 +6,7 @@ use membership::member::Profile;
 use membership::message::Message;
 use node::io::CommandId;
 use node::io::command::Command;
-use node::spec::files::Content;
+use node::spec::files::{AssetKind, Content};
 use node::{Effect, Input, Settings};
 use serde_json::json;
 
@@ -39,5 +39,28 @@ fn shared_volumes_and_new_tokens_wait_for_the_last_upgrade() {
         let why = refusal(6, command()).unwrap_or_default();
         assert!(why.contains("upgrade host-1. Nothing was"), "{why}");
         assert_eq!(refusal(7, command()), None);
+    }
+}
+
+#[test]
+fn sctp_tiny_subnets_and_secret_drivers_wait_for_the_last_upgrade() {
+    let sctp = || {
+        let task = json!({ "ContainerSpec": { "Image": "x" } });
+        let ports = json!({ "Ports": [{ "Protocol": "sctp", "TargetPort": 38412 }] });
+        let spec = json!({ "Name": "core", "TaskTemplate": task, "EndpointSpec": ports });
+        Command::CreateService { spec, auth: None }
+    };
+    let tiny = || Command::CreateNetwork {
+        spec: json!({ "Name": "few", "IPAM": { "Config": [{ "Subnet": "10.77.0.0/27" }] } }),
+    };
+    let driven = || Command::CreateAsset {
+        kind: AssetKind::Secret,
+        spec: json!({ "Name": "key", "Driver": { "Name": "vault" } }),
+        content: Content::default(),
+    };
+    for command in [sctp, tiny, driven] as [fn() -> Command; 3] {
+        let why = refusal(7, command()).unwrap_or_default();
+        assert!(why.contains("upgrade host-1. Nothing was"), "{why}");
+        assert_eq!(refusal(8, command()), None);
     }
 }

@@ -332,6 +332,29 @@ fn what_the_blocks_have_no_address_for_waits_and_says_why() {
     script.done();
 }
 
+#[test]
+fn a_subnet_of_a_few_addresses_carries_its_replicas_through_an_update_and_a_crash() {
+    let subnets = [("10.77.5.32/27", 6), ("10.77.5.16/28", 4), ("10.77.5.8/29", 1)];
+    for (seed, (subnet, replicas)) in (4_411..4_423).zip(subnets.into_iter().cycle()) {
+        let mut script = Script::of(seed, 3);
+        let few = network(&mut script, h(0), "few", Some(subnet));
+        let id = script.create(h(0), on(service("web", "sim/web", replicas), &[few]));
+        script.wait_whole(120);
+        let renewed = |spec: &mut Value| spec["TaskTemplate"]["ForceUpdate"] = json!(1);
+        script.update(h(0), id, renewed).expect("taken");
+        script.pass(120);
+        script.wait_whole(120);
+        // A host that is down keeps its block, and a /29 has no second one.
+        if replicas > 1 {
+            script.run.world.power_off(h(2));
+            script.wait("the others run all", 300, |script| {
+                script.counts(id)[..2].iter().sum::<usize>() == replicas as usize
+            });
+        }
+        script.done();
+    }
+}
+
 /// The comparison can fail.
 #[test]
 fn a_host_that_is_told_an_old_picture_is_found_out() {

@@ -28,6 +28,7 @@ mod partition;
 mod passthrough;
 mod plan;
 mod prometheus;
+mod rare_stack;
 mod registry;
 mod run;
 mod scaling;

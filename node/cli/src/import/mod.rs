@@ -169,10 +169,10 @@ fn foreseen(item: &Item) -> Done {
 async fn carry_out(client: &Client, item: &Item, secrets: Option<&Path>, here: &mut Here) -> Done {
     let Fate::Create(body) = &item.fate else { return foreseen(item) };
     let body = match item.kind {
-        Kind::Secret => with_bytes(body.clone(), secrets, &item.name),
+        Kind::Secret if body["Driver"].is_null() => with_bytes(body.clone(), secrets, &item.name),
         Kind::Service => translate::with_ids(body.clone(), here)
             .map_err(|missing| format!("it needs {missing}, which could not be created")),
-        Kind::Config | Kind::Network => Ok(body.clone()),
+        Kind::Secret | Kind::Config | Kind::Network => Ok(body.clone()),
     };
     let made = match body {
         Ok(body) => client

@@ -246,9 +246,12 @@ fn secret(secret: &Value, here: &Here, wishes: &Wishes) -> Item {
     let fate = if here.secrets.contains_key(&name) {
         Fate::Exists
     } else if !driver.is_null() && driver["Name"] != "" {
-        Fate::LeftOut(
-            "a secret of a plugin's driver is not supported; create it with its bytes".to_owned(),
-        )
+        Fate::Create(json!({
+            "Name": name,
+            "Labels": labels(secret),
+            "Driver": driver,
+            "Templating": templating(secret),
+        }))
     } else if wishes.known_secrets.contains(&name) {
         Fate::Create(
             json!({ "Name": name, "Labels": labels(secret), "Templating": templating(secret) }),

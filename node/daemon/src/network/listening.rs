@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{BufRead, BufReader};
-use std::net::{Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use node::io::network::picture::Picture;
 use node::network::kernel::withheld::Listener;
@@ -11,15 +11,17 @@ use node::slot::Protocol;
 use tokio::task::spawn_blocking;
 
 /// Where the kernel lists sockets: of the namespace of this thread, which tests change.
-const LISTS: [(&str, Protocol); 4] = [
+const LISTS: [(&str, Protocol); 5] = [
     ("/proc/thread-self/net/tcp", Protocol::Tcp),
     ("/proc/thread-self/net/tcp6", Protocol::Tcp),
     ("/proc/thread-self/net/udp", Protocol::Udp),
     ("/proc/thread-self/net/udp6", Protocol::Udp),
+    ("/proc/thread-self/net/sctp/eps", Protocol::Sctp),
 ];
 /// The states of a socket that listens (TCP) and of one that takes datagrams from anybody (UDP), as the kernel numbers them.
 const LISTENS: &str = "0A";
 const OPEN: &str = "07";
+const SCTP_LISTENS: &str = "10";
 
 /// Remembers whose sockets there are: to find out takes a look at every process.
 #[derive(Debug, Default)]
@@ -35,11 +37,14 @@ impl Programs {
             picture.ingress.iter().map(|ingress| (ingress.protocol, ingress.published)).collect();
         let mut found: Vec<(u64, Listener)> = Vec::new();
         for (path, protocol) in LISTS.into_iter().filter(|_| !ports.is_empty()) {
-            // A host without IPv6 has no such list.
+            // A host without IPv6 or SCTP has no such list.
             let Ok(file) = File::open(path) else { continue };
             let lines = BufReader::new(file).lines().skip(1).map_while(Result::ok);
             // The kernel lists what listens before the connections, of which there may be very many.
-            let listening = lines.map_while(|line| read(&line, protocol));
+            let listening = lines.map_while(|line| match protocol {
+                Protocol::Sctp => Some(read_sctp(&line)),
+                _ => read(&line, protocol).map(Vec::from_iter),
+            });
             found.extend(
                 listening.flatten().filter(|(_, one)| ports.contains(&(protocol, one.port))),
             );
@@ -78,6 +83,24 @@ fn read(line: &str, protocol: Protocol) -> Option<Option<(u64, Listener)>> {
     Some(place(local).and_then(|(address, port)| {
         Some((socket.parse().ok()?, Listener { protocol, port, address, program: None }))
     }))
+}
+
+/// One line of the list for SCTP, where a socket may have several addresses.
+fn read_sctp(line: &str) -> Vec<(u64, Listener)> {
+    let words: Vec<&str> = line.split_whitespace().collect();
+    let [_, _, _, SCTP_LISTENS, _, port, _, socket, addresses @ ..] = words.as_slice() else {
+        return Vec::new();
+    };
+    let on = |address: &&str| {
+        let address = match address.trim_start_matches('*').parse::<IpAddr>().ok()?.to_canonical() {
+            all if all.is_unspecified() => None,
+            IpAddr::V4(one) => Some(one),
+            IpAddr::V6(_) => return None,
+        };
+        let (protocol, port) = (Protocol::Sctp, port.parse().ok()?);
+        Some((socket.parse().ok()?, Listener { protocol, port, address, program: None }))
+    };
+    addresses.iter().filter_map(on).collect()
 }
 
 /// `0100007F:0016` is port 22 of 127.0.0.1: the address as it lies in memory. None for what no IPv4 packet reaches.

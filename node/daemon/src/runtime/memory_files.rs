@@ -4,6 +4,7 @@
 //! ```text
 //! /run/shoal/files/<node id>/<task id>/secret.<id>.<digest of its path>     docker: mounted one by one
 //!                                     /run/secrets/<name>                   process: a tree of its own
+//!                                     /provided.<id>                        what a secret's driver gave
 //! ```
 //!
 //! They are written before the container is created and mounted into it read-only, so they are there
@@ -52,6 +53,10 @@ pub enum FilesError {
         "this host has no memory file system for secrets and configs ({0}): mount a tmpfs at /run"
     )]
     NoMemory(String),
+    #[error(
+        "the secret {name} comes from the plugin {plugin}, which was not asked: only nodes with Docker have plugins"
+    )]
+    NotProvided { name: String, plugin: String },
     #[error("the {kind} {name} cannot be written to {path}: {source}")]
     Write { kind: &'static str, name: String, path: PathBuf, source: io::Error },
 }
@@ -122,13 +127,10 @@ impl MemoryFiles {
         }
         let (this, files) = (Arc::clone(self), Arc::clone(files));
         in_background(move || {
-            let dir = this.dir(task)?;
-            let root = dir.parent().unwrap_or(&dir);
-            usable(root, this.layout)
-                .map_err(|why| FilesError::NoMemory(format!("{}: {why}", root.display())))?;
+            let dir = this.usable_dir(task)?;
             let mut placed = Vec::new();
             for file in &files.files {
-                let content = this.content(file, &files)?;
+                let content = this.content(&dir, file, &files)?;
                 let host = this.place(&dir, file);
                 put(this.layout, &dir, &host, file, &content).map_err(|e| at(file, &host, e))?;
                 placed.push(Placed { host, path: file.path.clone() });
@@ -136,6 +138,32 @@ impl MemoryFiles {
             Ok(placed)
         })
         .await
+    }
+
+    /// Keeps what a secret's driver gave for a task. A driver may give something else each time, so a start that is
+    /// repeated and a template that is expanded again go by this.
+    ///
+    /// # Errors
+    /// [`FilesError`]; nothing is kept then.
+    pub(super) async fn provide(
+        self: &Arc<Self>,
+        task: TaskId,
+        file: &TaskFile,
+        bytes: Zeroizing<Vec<u8>>,
+    ) -> Result<(), FilesError> {
+        let this = Arc::clone(self);
+        let file = TaskFile { uid: 0, gid: 0, mode: 0o600, ..file.clone() };
+        in_background(move || {
+            let dir = this.usable_dir(task)?;
+            let (begun, whole) = (dir.join("providing"), provided(&dir, &file));
+            let written = put(this.layout, &dir, &begun, &file, &bytes);
+            written.and_then(|_| fs::rename(&begun, &whole)).map_err(|e| at(&file, &whole, e))
+        })
+        .await
+    }
+
+    pub(super) fn is_provided(&self, task: TaskId, file: &TaskFile) -> bool {
+        self.dir(task).is_ok_and(|dir| provided(&dir, file).is_file())
     }
 
     /// Replaces those configs of a running task that differ, in place (a mount shows the file that it
@@ -157,7 +185,7 @@ impl MemoryFiles {
                 if !host.is_file() {
                     continue;
                 }
-                let content = this.content(file, &files)?;
+                let content = this.content(&dir, file, &files)?;
                 let changed = put(this.layout, &dir, &host, file, &content);
                 let changed = changed.map_err(|e| at(file, &host, e))?;
                 if changed
@@ -201,6 +229,14 @@ impl MemoryFiles {
         }
     }
 
+    fn usable_dir(&self, task: TaskId) -> Result<PathBuf, FilesError> {
+        let dir = self.dir(task)?;
+        let root = dir.parent().unwrap_or(&dir);
+        usable(root, self.layout)
+            .map_err(|why| FilesError::NoMemory(format!("{}: {why}", root.display())))?;
+        Ok(dir)
+    }
+
     fn place(&self, dir: &Path, file: &TaskFile) -> PathBuf {
         match self.layout {
             Layout::Tree => dir.join(file.path.trim_start_matches('/')),
@@ -213,14 +249,15 @@ impl MemoryFiles {
 
     fn content(
         &self,
+        dir: &Path,
         file: &TaskFile,
         files: &TaskFiles,
     ) -> Result<Zeroizing<Vec<u8>>, FilesError> {
-        let plain = self.plain(file)?;
+        let plain = self.plain(dir, file)?;
         if !file.templated {
             return Ok(plain);
         }
-        let lookup = Seen { memory: self, files };
+        let lookup = Seen { memory: self, dir, files };
         let expanded = expand_content(&plain, &files.words, &lookup);
         expanded.map(Zeroizing::new).map_err(|why| FilesError::Template {
             kind: file.kind.name(),
@@ -229,9 +266,14 @@ impl MemoryFiles {
         })
     }
 
-    fn plain(&self, file: &TaskFile) -> Result<Zeroizing<Vec<u8>>, VaultError> {
+    fn plain(&self, dir: &Path, file: &TaskFile) -> Result<Zeroizing<Vec<u8>>, FilesError> {
+        if let Some(driver) = &file.driver {
+            return fs::read(provided(dir, file)).map(Zeroizing::new).map_err(|_| {
+                FilesError::NotProvided { name: file.name.clone(), plugin: driver.plugin.clone() }
+            });
+        }
         match file.kind {
-            AssetKind::Secret => self.vault.open(&file.name, &file.content),
+            AssetKind::Secret => Ok(self.vault.open(&file.name, &file.content)?),
             AssetKind::Config => Ok(Zeroizing::new(file.content.bytes().to_vec())),
         }
     }
@@ -240,13 +282,14 @@ impl MemoryFiles {
 /// What the templates in a task's files see.
 struct Seen<'a> {
     memory: &'a MemoryFiles,
+    dir: &'a Path,
     files: &'a TaskFiles,
 }
 
 impl Seen<'_> {
     fn find(&self, kind: AssetKind, target: &str) -> Option<Vec<u8>> {
         let file = self.files.files.iter().find(|f| f.kind == kind && f.target == target)?;
-        self.memory.plain(file).ok().map(|plain| plain.to_vec())
+        self.memory.plain(self.dir, file).ok().map(|plain| plain.to_vec())
     }
 }
 
@@ -264,6 +307,10 @@ impl Lookup for Seen<'_> {
     fn secret(&self, target: &str) -> Option<Vec<u8>> {
         self.find(AssetKind::Secret, target)
     }
+}
+
+fn provided(dir: &Path, file: &TaskFile) -> PathBuf {
+    dir.join(format!("provided.{}", file.id))
 }
 
 fn at(file: &TaskFile, host: &Path, source: io::Error) -> FilesError {
@@ -363,7 +410,7 @@ fn own(host: &Path, file: &TaskFile) -> io::Result<()> {
 mod tests {
     use super::*;
     use membership::id::{AssetId, ClusterId, NodeId};
-    use node::spec::files::Content;
+    use node::spec::files::{Content, SecretDriver};
     use serde_json::json;
 
     fn memory(layout: Layout) -> (Arc<MemoryFiles>, tempfile::TempDir) {
@@ -385,6 +432,7 @@ mod tests {
             gid: 0,
             mode: 0o440,
             content,
+            driver: None,
             templated: false,
             signal: None,
         }
@@ -401,6 +449,7 @@ mod tests {
             ],
             words: json!({"Task": {"Slot": "4"}}),
             env: vec!["A=1".to_owned(), "A=2".to_owned()],
+            endpoint: json!(null),
         })
     }
 
@@ -440,6 +489,28 @@ mod tests {
         assert_eq!(fs::metadata(&placed[1].host).unwrap().ino(), inode);
         fs::remove_file(&placed[1].host).unwrap();
         assert_eq!(refresh("newer").await, [""; 0], "what a task does not have it is not given");
+    }
+
+    #[tokio::test]
+    async fn what_a_driver_gave_is_the_secret_for_as_long_as_the_task_lives() {
+        let (memory, _dir) = memory(Layout::Flat);
+        let driven = |config: &str| {
+            let mut files = TaskFiles::clone(&files(&memory, config, true));
+            files.files[0].driver =
+                Some(SecretDriver { plugin: "vault".into(), labels: json!({}) });
+            Arc::new(files)
+        };
+        let first = driven("a {{secret \"key\"}}");
+        let error = memory.write(TASK, &first).await.unwrap_err();
+        assert!(error.to_string().contains("from the plugin vault"), "{error}");
+        memory.provide(TASK, &first.files[0], b"once".to_vec().into()).await.unwrap();
+        let placed = memory.write(TASK, &first).await.unwrap();
+        memory.refresh(TASK, &driven("b {{secret \"key\"}}")).await.unwrap();
+        assert_eq!(fs::read(&placed[0].host).unwrap(), b"once");
+        assert_eq!(fs::read(&placed[1].host).unwrap(), b"b once");
+        assert!(memory.is_provided(TASK, &first.files[0]));
+        memory.remove(TASK).await;
+        assert!(!memory.is_provided(TASK, &first.files[0]));
     }
 
     #[tokio::test]

@@ -103,9 +103,9 @@ async fn what_cannot_be_is_refused_in_dockers_words() {
         ("/configs/create", json!({"Name": "a", "Data": "eA==", "Labels": 1}), 400, "Labels"),
         (
             "/secrets/create",
-            json!({"Name": "a", "Driver": {"Name": "vault"}}),
-            501,
-            "secret driver 'vault' is not supported",
+            json!({"Name": "a", "Driver": {"Name": "../vault"}}),
+            400,
+            "invalid secret driver '../vault'",
         ),
         (
             "/configs/create",

@@ -6,6 +6,7 @@
 #[path = "../network_kernel/sandbox.rs"]
 #[allow(dead_code, reason = "another test uses the rest")]
 mod sandbox;
+mod sctp;
 mod wire;
 
 use std::collections::BTreeMap;
@@ -209,6 +210,8 @@ fn encrypted_packets_travel_by_wireguard_where_two_kernels_have_it() {
     let all = wire.seen();
     assert!(all.bytes > by_kernel.bytes + 2 * SMALLER, "{all:?}");
     assert_eq!(all.marked, 0, "{all:?}");
+
+    sctp::a_published_port_leads_to_replicas_on_all_hosts(&mut scene);
 
     // What somebody deletes comes back.
     scene.hosts[0].run(&format!("ip link del {WIREGUARD}"));

@@ -9,7 +9,7 @@
 //! - What a program of the host listens on stays its own ([`kept`](super::withheld)).
 //! - Addresses stay as they are, so that a replica sees who asks, unless the answer would then miss this host: a
 //!   replica on another host reached by a published port, a container that is given itself, a client on the loopback; and
-//!   datagrams from outside for a replica that is on other networks too, which may answer them from its address there.
+//!   UDP and SCTP from outside for a replica that is on other networks too, which may answer them from its address there.
 //! - Each host answers for virtual addresses itself; questions for them do not cross to other hosts.
 //! - What comes from outside reaches containers by published ports, and by no other way.
 //! - Only hosts of the cluster may put packets into a network from outside.
@@ -30,6 +30,8 @@ pub const TABLE: &str = "shoal";
 
 /// What the tables are for, as nft calls it.
 pub const FAMILIES: [&str; 3] = ["ip", "ip6", "bridge"];
+
+const SCTP: &str = "132";
 
 /// Whose connections a chain counts, as the id of a service.
 pub fn service_of(chain: &str) -> Option<&str> {
@@ -67,8 +69,8 @@ pub(crate) fn script(
             script.published(ingress);
         }
     }
-    let on_one = kept.on_one.iter().filter_map(|(address, protocol, port)| {
-        Some(format!("{address} . {} . {port}", protocol_name(*protocol)?))
+    let on_one = kept.on_one.iter().map(|(address, protocol, port)| {
+        format!("{address} . {} . {port}", protocol_name(*protocol))
     });
     script.sets.push_str(&map(
         "asks",
@@ -126,7 +128,7 @@ impl Script {
             here.extend(ingress.backends.iter().filter(on_it).map(|b| b.address));
         }
         let apart = picture.ingress.iter().filter(|ingress| ingress.on_others);
-        let apart = apart.filter(|ingress| ingress.protocol == Protocol::Udp);
+        let apart = apart.filter(|ingress| ingress.protocol != Protocol::Tcp);
         let apart: BTreeSet<Ipv4Addr> = apart
             .flat_map(|ingress| &ingress.backends)
             .filter(|backend| here.contains(&backend.address))
@@ -141,7 +143,7 @@ impl Script {
     }
 
     fn published(&mut self, ingress: &Ingress) {
-        let Some(protocol) = protocol_name(ingress.protocol) else { return };
+        let protocol = protocol_name(ingress.protocol);
         if ingress.proxy.is_some() {
             // Taken by shoal itself, which says who asked.
             return;
@@ -233,7 +235,7 @@ fn answers(overlay: &Overlay, host: &Host) -> String {
         "\t\toifname \"{bridge}\" ct status dnat ip saddr . ip daddr @itself snat to {gateway}\n\
          \t\toifname \"{bridge}\" ct status dnat ip saddr 127.0.0.0/8 snat to {gateway}\n\
          \t\toifname \"{bridge}\" ct status dnat ip saddr != {subnet} ip daddr != @here_{bridge} snat to {gateway}\n\
-         \t\toifname \"{bridge}\" ct status dnat meta l4proto udp ip saddr != {subnet} ip daddr @apart_{bridge} snat to {gateway}\n"
+         \t\toifname \"{bridge}\" ct status dnat meta l4proto {{ udp, {SCTP} }} ip saddr != {subnet} ip daddr @apart_{bridge} snat to {gateway}\n"
     );
     if !host.sees_bridged {
         // Replicas answer a neighbour directly, and nobody would translate that answer back.
@@ -344,12 +346,12 @@ fn target(backends: &[Backend], prefer_local: bool) -> Option<String> {
     }
 }
 
-fn protocol_name(protocol: Protocol) -> Option<&'static str> {
+/// As every `nft` reads it: for SCTP some need `/etc/protocols`, and one word that is not understood costs all rules.
+fn protocol_name(protocol: Protocol) -> &'static str {
     match protocol {
-        Protocol::Tcp => Some("tcp"),
-        Protocol::Udp => Some("udp"),
-        // Not every kernel translates it.
-        Protocol::Sctp => None,
+        Protocol::Tcp => "tcp",
+        Protocol::Udp => "udp",
+        Protocol::Sctp => SCTP,
     }
 }
 

@@ -128,7 +128,7 @@ fn published_ports_lead_to_the_port_in_the_container() {
     assert!(script.contains(&ports));
     assert!(script.contains("meta l4proto udp counter dnat to 10.1.9.1:80"), "{script}");
     assert!(script.contains("10.1.9.2 }:80"), "{script}");
-    assert!(!script.contains("8081"));
+    assert!(script.contains(&format!("132 . 8081 : goto p_{id}_132_8081")), "{script}");
     // Clients of the replica on this host keep their address.
     assert!(script.contains("elements = { 10.1.9.1 }"), "{script}");
     assert_eq!(wanted.published, BTreeSet::from(["sh000000000000".to_owned()]));
@@ -156,7 +156,7 @@ fn datagrams_are_answered_by_the_way_they_came() {
     let mut port = ingress(Protocol::Udp, 53, backends.clone());
     let apart = |port: &Ingress| {
         let script = of(&picture(backends.clone(), vec![port.clone()]), true).rules.unwrap();
-        assert!(script.contains("meta l4proto udp ip saddr != 10.1.0.0/16 ip daddr @apart_sh"));
+        assert!(script.contains("{ udp, 132 } ip saddr != 10.1.0.0/16 ip daddr @apart_sh"));
         script
             .contains("set apart_sh000000000000 {\n\t\ttype ipv4_addr\n\t\telements = { 10.1.9.1 }")
     };

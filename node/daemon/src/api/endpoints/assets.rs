@@ -13,8 +13,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use node::io::answers::AssetInfo;
 use node::io::command::{Command, Reply};
-use node::spec::files::AssetKind;
-use node::spec::files::Content;
+use node::spec::files::{AssetKind, Content, SecretDriver};
 use node::spec::template::check_content;
 use serde_json::{Map, Value, json};
 use zeroize::{Zeroize, Zeroizing};
@@ -122,22 +121,21 @@ fn given(kind: AssetKind, body: &Bytes) -> Result<Given, ApiError> {
         Some(_) => return Err(ApiError::bad("Data must be base64 in a string")),
     };
     check_labels(map)?;
-    for field in ["Driver", "Templating"] {
-        let name = map.get(field).and_then(|driver| driver.get("Name")).and_then(Value::as_str);
-        match (field, name.unwrap_or_default()) {
-            (_, "") | ("Templating", "golang") => {}
-            ("Templating", other) => {
-                return Err(ApiError::bad(format!(
-                    "unknown template driver '{other}': the one that there is is golang"
-                )));
-            }
-            (_, other) => {
-                return Err(ApiError::unsupported(
-                    &format!("the secret driver '{other}'"),
-                    "give the secret's own bytes; they are kept sealed",
-                ));
-            }
+    let templating = spec["Templating"]["Name"].as_str().unwrap_or_default();
+    if !matches!(templating, "" | "golang") {
+        return Err(ApiError::bad(format!(
+            "unknown template driver '{templating}': the one that there is is golang"
+        )));
+    }
+    if let Some(driver) = SecretDriver::of(kind, &spec) {
+        if !driver.is_well_named() {
+            return Err(ApiError::bad(format!(
+                "invalid secret driver '{}': name a plugin as docker plugin ls does",
+                driver.plugin.escape_debug()
+            )));
         }
+        // Swarm takes bytes beside a driver, and gives them to no task.
+        return Ok(Given { spec, data: None });
     }
     Ok(Given { spec, data })
 }
@@ -156,20 +154,9 @@ async fn create_one(
     body: Bytes,
 ) -> Result<(StatusCode, Json<Value>), ApiError> {
     let Given { spec, data } = given(kind, &body)?;
-    let name = spec["Name"].as_str().unwrap_or_default().to_owned();
-    let data = data.unwrap_or_default();
-    check_size(kind, &data)?;
-    if spec["Templating"]["Name"] == "golang" {
-        check_content(&data)
-            .map_err(|why| ApiError::bad(format!("the {} is no template: {why}", kind.name())))?;
-    }
-    let content = match kind {
-        AssetKind::Secret => api
-            .backend
-            .vault()
-            .seal(&name, &data)
-            .map_err(|error| ApiError::unavailable(error.to_string()))?,
-        AssetKind::Config => Content::new(data.as_slice()),
+    let content = match SecretDriver::of(kind, &spec) {
+        Some(_) => Content::default(),
+        None => content(api, kind, &spec, &data.unwrap_or_default())?,
     };
     match api.backend.command(Command::CreateAsset { kind, spec, content }).await? {
         Reply::AssetCreated { id } => {
@@ -179,6 +166,22 @@ async fn create_one(
             StatusCode::INTERNAL_SERVER_ERROR,
             "the node answered a create with something else; look at the list",
         )),
+    }
+}
+
+/// What is stored of the bytes.
+fn content(api: &Api, kind: AssetKind, spec: &Value, data: &[u8]) -> Result<Content, ApiError> {
+    check_size(kind, data)?;
+    if spec["Templating"]["Name"] == "golang" {
+        check_content(data)
+            .map_err(|why| ApiError::bad(format!("the {} is no template: {why}", kind.name())))?;
+    }
+    match kind {
+        AssetKind::Secret => {
+            let sealed = api.backend.vault().seal(spec["Name"].as_str().unwrap_or_default(), data);
+            sealed.map_err(|error| ApiError::unavailable(error.to_string()))
+        }
+        AssetKind::Config => Ok(Content::new(data)),
     }
 }
 

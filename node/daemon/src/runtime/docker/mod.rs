@@ -37,6 +37,7 @@ mod observe;
 mod plain;
 pub(crate) mod pull;
 mod refresh;
+mod secret_driver;
 mod start;
 mod started;
 mod stop;

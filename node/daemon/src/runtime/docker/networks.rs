@@ -281,10 +281,8 @@ fn request(owner: Owner, wanted: &EngineNetwork, mtu: u32) -> NetworkCreateReque
                 ip_range: Some(wanted.plain.to_string()),
                 gateway: Some(wanted.gateway.to_string()),
                 // The first of the block ends with 0 on large networks: valid, and not everything believes it.
-                auxiliary_addresses: Some(HashMap::from([(
-                    "first".to_owned(),
-                    wanted.plain.first.to_string(),
-                )])),
+                auxiliary_addresses: (wanted.plain.first != wanted.gateway)
+                    .then(|| HashMap::from([("first".to_owned(), wanted.plain.first.to_string())])),
             }]),
             ..Ipam::default()
         }),

@@ -18,7 +18,7 @@ use super::engine::{CallError, WORK_DEADLINE};
 use super::image::ImageError;
 use super::networks::{self, NetworkError};
 use super::started::Asked;
-use super::{Shared, apart, create, observe};
+use super::{Shared, apart, create, observe, secret_driver};
 use crate::runtime::FilesError;
 
 /// How often others are told how much of an image has come.
@@ -44,6 +44,19 @@ impl Failed {
             }
         };
         Self::new(why, format!("{doing}: {error}"))
+    }
+}
+
+impl From<FilesError> for Failed {
+    fn from(error: FilesError) -> Self {
+        let why = match &error {
+            // Another host may have memory for them.
+            FilesError::NoMemory(_) | FilesError::Write { .. } | FilesError::NotProvided { .. } => {
+                StartFailure::DidNotStart
+            }
+            FilesError::Vault(_) | FilesError::Template { .. } => StartFailure::BadSpec,
+        };
+        Self::new(why, error.to_string())
     }
 }
 
@@ -116,20 +129,43 @@ async fn look(shared: &Shared, container: &str) -> ActionResult {
     }
 }
 
+/// Gets those secrets that plugins have, once for each task.
+async fn ask_drivers(shared: &Shared, task: &StartTask) -> Result<(), Failed> {
+    for file in &task.files.files {
+        let Some(driver) = &file.driver else { continue };
+        if shared.files.is_provided(task.task, file) {
+            continue;
+        }
+        let question =
+            secret_driver::question(&file.name, driver, &task.files, &task.template_json);
+        let asked = secret_driver::ask(shared.engine.socket(), driver, &question).await;
+        let bytes = asked.map_err(|error| {
+            let why = match error {
+                secret_driver::Error::Engine(_) => StartFailure::EngineUnavailable,
+                _ => StartFailure::DidNotStart,
+            };
+            Failed::new(why, format!("secret {}: the plugin {} {error}", file.name, driver.plugin))
+        })?;
+        shared.files.provide(task.task, file, bytes).await?;
+    }
+    Ok(())
+}
+
 /// Creates and starts; either may have been done by an earlier attempt.
 async fn run(
     shared: &Shared,
     task: &StartTask,
     turn: Option<OwnedSemaphorePermit>,
 ) -> Result<Ran, Failed> {
-    let files = shared.files.write(task.task, &task.files).await.map_err(|error| {
-        let why = match &error {
-            // Another host may have memory for them.
-            FilesError::NoMemory(_) | FilesError::Write { .. } => StartFailure::DidNotStart,
-            FilesError::Vault(_) | FilesError::Template { .. } => StartFailure::BadSpec,
-        };
-        Failed::new(why, error.to_string())
-    })?;
+    let turn = if task.files.files.iter().any(|file| file.driver.is_some()) {
+        // A plugin that is slow holds up no other start.
+        drop(turn);
+        ask_drivers(shared, task).await?;
+        shared.admission.start_turn().await
+    } else {
+        turn
+    };
+    let files = shared.files.write(task.task, &task.files).await?;
     let mut body = create::request(shared.owner, task, &files)
         .and_then(|body| create::check_hardware(&body, shared.allow_privileged).map(|()| body))
         .map_err(|bad| Failed::new(StartFailure::BadSpec, bad.to_string()))?;

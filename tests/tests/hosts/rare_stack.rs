@@ -1,0 +1,151 @@
+//! A stack file with what few have: a secret that a plugin gives, subnets of a few addresses, a port of SCTP.
+
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use serde_json::{Value, json};
+use tests::image::BUSYBOX;
+use tests::{Testbed, secs, wait_for};
+
+const SETTLE: Duration = secs(90);
+const PLUGIN: [&str; 3] = ["/usr/bin/python3", "-c", include_str!("secret_plugin.py")];
+const STACK: &str = r#"
+version: "3.8"
+services:
+  web:
+    image: shoal/busybox:1
+    command: sh -c "hostname > /www/index.html; exec httpd -f -p 80 -h /www"
+    hostname: "web-{{.Task.Slot}}"
+    stop_signal: SIGKILL
+    deploy: { replicas: 3 }
+    networks: [few, open]
+    secrets: [key]
+    ports: ["38412:2905/sctp", "8080:80"]
+networks:
+  few: { ipam: { config: [{ subnet: 10.77.0.16/28 }] } }
+  open: { attachable: true, ipam: { config: [{ subnet: 10.77.1.32/27 }] } }
+secrets:
+  key: { driver: echo, labels: { path: shop/db } }
+"#;
+
+#[test]
+fn a_stack_with_a_secret_driver_tiny_subnets_and_sctp_runs() -> Result<()> {
+    let mut bed = Testbed::up(3)?;
+    bed.shoal_up_all()?;
+    install_plugins(&bed)?;
+    let file = bed.directory().join("stack.yml");
+    fs::write(&file, STACK)?;
+    let file = file.to_string_lossy();
+    // The second time it finds everything there.
+    for host in [0, 1] {
+        let deploy = ["stack", "deploy", "--resolve-image=never", "-c", &file, "rare"];
+        bed.host(host).docker_by_shoal(deploy)?;
+        bed.wait_running("rare_web", 3, SETTLE)?;
+    }
+    each_task_has_what_its_plugin_gave(&bed)?;
+    all_reach_each_other_within_their_subnets(&bed)?;
+    says_why(&bed, "sealed", "echo", "the plugin echo says: the vault is sealed")?;
+    says_why(&bed, "absent", "none/such:1", "the plugin none/such:1 is not on this host")?;
+    for host in [0, 1] {
+        bed.host(host).docker(["plugin", "disable", "echo"])?;
+    }
+    says_why(&bed, "off", "echo", "the plugin echo is disabled on this host")?;
+    bed.done()
+}
+
+/// Two engines run it, with their host's Python. On the third host it runs by itself.
+fn install_plugins(bed: &Testbed) -> Result<()> {
+    let folder = bed.directory().join("plugin");
+    fs::create_dir_all(folder.join("rootfs/usr"))?;
+    for name in ["lib", "lib64"] {
+        symlink(format!("usr/{name}"), folder.join("rootfs").join(name))?;
+    }
+    let usr =
+        json!({"source": "/usr", "destination": "/usr", "type": "bind", "options": ["bind", "ro"]});
+    let config = json!({
+        "entrypoint": PLUGIN,
+        "interface": {"socket": "echo.sock", "types": ["docker.secretprovider/1.0"]},
+        "mounts": [usr],
+    });
+    fs::write(folder.join("config.json"), config.to_string())?;
+    for host in [0, 1] {
+        bed.host(host).docker(["plugin", "create", "echo", &folder.to_string_lossy()])?;
+        bed.host(host).docker(["plugin", "enable", "echo"])?;
+    }
+    bed.host(2).spawn("plugin", &PLUGIN.map(String::from), &[]).map(drop)
+}
+
+fn each_task_has_what_its_plugin_gave(bed: &Testbed) -> Result<()> {
+    let running = bed.running("rare_web");
+    ensure!(running.unevenness() == 0, "not every plugin was asked: {:?}", running.per_host());
+    for (host, container) in running.containers() {
+        let given = bed.host(host).docker(["exec", &container.id, "cat", "/run/secrets/key"])?;
+        let told: Value = serde_json::from_str(&given)?;
+        let slot = container.slot.context("a slot")?;
+        let task = told["TaskID"].as_str().context("a task")?;
+        for (field, wanted) in [
+            ("/SecretName", json!("rare_key")),
+            ("/SecretLabels/path", json!("shop/db")),
+            ("/ServiceLabels/com.docker.stack.namespace", json!("rare")),
+            ("/ServiceHostname", json!(format!("web-{slot}"))),
+            ("/TaskName", json!(format!("rare_web.{slot}.{task}"))),
+            ("/TaskImage", json!(BUSYBOX)),
+        ] {
+            ensure!(told.pointer(field) == Some(&wanted), "{field} is not {wanted}: {told}");
+        }
+        let mut ports = told["ServiceEndpointSpec"]["Ports"].as_array().into_iter().flatten();
+        ensure!(ports.any(|port| port["Protocol"] == 2 && port["TargetPort"] == 2905), "{told}");
+    }
+    Ok(())
+}
+
+fn all_reach_each_other_within_their_subnets(bed: &Testbed) -> Result<()> {
+    let running = bed.running("rare_web");
+    let mut places = vec!["web".to_owned(), format!("{}:8080", bed.host(0).address())];
+    for (host, container) in running.containers() {
+        for (network, begins, range) in [("few", "10.77.0.", 17..31), ("open", "10.77.1.", 33..63)]
+        {
+            let format = format!("{{{{.NetworkSettings.Networks.rare_{network}.IPAddress}}}}");
+            let address = bed.host(host).docker(["inspect", "-f", &format, &container.id])?;
+            let last = address.trim().strip_prefix(begins).and_then(|last| last.parse::<u8>().ok());
+            ensure!(last.is_some_and(|last| range.contains(&last)), "{address} on {network}");
+            places.push(address.trim().to_owned());
+        }
+    }
+    let ask =
+        format!("set -ex; for at in {}; do timeout 3 wget -qO- http://$at; done", places.join(" "));
+    for (host, container) in running.containers() {
+        wait_for("all to answer", SETTLE, || {
+            bed.host(host)
+                .docker(["exec", &container.id, "sh", "-c", &ask])
+                .map_err(|e| format!("{e:#}"))
+        })?;
+        let plain =
+            ["run", "--rm", "--network", "rare_open", BUSYBOX, "wget", "-qO-", "http://web"];
+        ensure!(bed.host(host).docker_by_shoal(plain)?.starts_with("web-"));
+        // Packets of SCTP are sent by `tests/run --kernel`.
+        let ports =
+            bed.host(host).tool(&["nft", "-n", "list", "map", "ip", "shoal", "published"])?;
+        ensure!(ports.contains("132 . 38412"), "{ports}");
+    }
+    Ok(())
+}
+
+fn says_why(bed: &Testbed, name: &str, plugin: &str, why: &str) -> Result<()> {
+    let host = bed.host(0);
+    host.docker_by_shoal(["secret", "create", "--driver", plugin, name])?;
+    let create = format!(
+        "service create -d --no-resolve-image --name {name} --secret {name} --constraint node.hostname==h0 {BUSYBOX} sleep 1d"
+    );
+    host.docker_by_shoal_with(&create.split(' ').collect::<Vec<_>>())?;
+    wait_for("the task to say why it does not start", SETTLE, || {
+        match host.docker_by_shoal(["service", "ps", "--no-trunc", name]) {
+            Ok(said) if said.contains(why) => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
+    })?;
+    ensure!(bed.running(name).total() == 0, "{name} runs without its secret");
+    Ok(())
+}
