@@ -8,6 +8,19 @@
 //!
 //! Deliberately absent: any decision of the product. What a node does is done by `node::Node`; a
 //! simulated process only carries its effects out.
+//!
+//! # Words
+//!
+//! | word | meaning |
+//! | --- | --- |
+//! | schedule | the faults and commands of a random run as a list that can be saved, cut and replayed |
+//! | trace | the fingerprint of a run: equal traces, equal runs |
+//! | truth | what really runs and is stored, whatever nodes believe |
+//! | check, violation | what must hold after every step; that it did not |
+//! | mutant | a node that is broken on purpose in one way, to see a check find it |
+//! | cohort, fleet | nodes that share one view; a very large cluster of them |
+//! | sheet | the figures of a run |
+//! | fidelity | whether chitchat itself carries facts in a run (`real`), or a model of it (`modelled`) |
 
 pub mod authority;
 pub mod chance;

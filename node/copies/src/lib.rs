@@ -24,6 +24,21 @@
 //! ```
 //!
 //! Everything here waits for the disk: callers use threads that may.
+//!
+//! # Words
+//!
+//! | word | meaning |
+//! | --- | --- |
+//! | original, copy | the folder that a container writes to; the one on another host that follows it |
+//! | difference | the steps that turn what the copy has into what the original has |
+//! | round | a difference that the copy takes as a whole, so that it goes from one moment to the next |
+//! | position | a moment in a volume's history: the epoch says who wrote, the round rises within it |
+//! | mark | what a folder is: a copy of a position, being filled, or written to since an epoch |
+//! | inventory | what a copy has, as hashes of pages |
+//! | stir | to write changed pages to the disk while everybody goes on, so that later changes show in time stamps |
+//! | settled | a time stamp that will be another one after any change |
+//! | set aside | to give a file one more name, before what it has now goes to another file |
+//! | guard | the process that thaws frozen containers when who froze them is killed |
 
 mod apply;
 mod confined;

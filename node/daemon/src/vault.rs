@@ -4,7 +4,7 @@
 //! The key follows from the cluster's token, so every member can open them and nobody has to hand keys
 //! around. Sealing is ChaCha20-Poly1305 (RFC 8439, from `ring`) with a random nonce; the secret's name
 //! is authenticated with it, so that two sealed secrets cannot be swapped for each other. What this
-//! protects and what it does not is in docs/SERVICES.md ("Secrets and configs").
+//! protects and what it does not is in docs/SECRETS.md ("Who learns what").
 
 use std::fmt;
 

@@ -1,4 +1,4 @@
-//! A scenario file as it is written, before anything in it is checked: see docs/SIMULATING.md for every
+//! A scenario file as it is written, before anything in it is checked: see docs/SCENARIOS.md for every
 //! key. Unknown keys are errors, so that a slip of the pen does not become a scenario that tests nothing.
 
 use std::collections::BTreeMap;

@@ -47,8 +47,8 @@ pub const LIBRARY: [(&str, &str); 32] = named![
 
 /// How a scenario file is written, as the manual says it: for those who have the program alone.
 pub fn keys() -> &'static str {
-    const PAGE: &str = include_str!("../../../docs/SIMULATING.md");
-    PAGE.split_once("## Writing a scenario\n\n").map_or(PAGE, |(_, section)| section.trim_end())
+    const PAGE: &str = include_str!("../../../docs/SCENARIOS.md");
+    PAGE.split_once("# Writing a scenario\n\n").map_or(PAGE, |(_, section)| section.trim_end())
 }
 
 /// The text of a named scenario.

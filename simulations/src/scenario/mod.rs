@@ -1,5 +1,5 @@
 //! Scenarios: runs that are written down in a file, for people who want to see what a failure would do
-//! before it happens. docs/SIMULATING.md explains the file; [`library`] has the named ones.
+//! before it happens. docs/SCENARIOS.md explains the file; [`library`] has the named ones.
 //!
 //! A file is read by [`file`], checked as a whole ([`Scenario::parse`]: each error names the key and what
 //! would be right), played by [`play`] and judged by [`expect`]. The checks of every run watch as well.

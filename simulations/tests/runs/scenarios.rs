@@ -71,17 +71,18 @@ fn one_seed_is_one_run_and_what_is_not_met_is_a_violation() {
 /// The page for people is true to the program: every word, key and name is in it.
 #[test]
 fn the_documentation_has_every_word_and_every_name() {
-    let page = include_str!("../../../docs/SIMULATING.md");
+    let page = include_str!("../../../docs/SCENARIOS.md");
     let printed = simulations::scenario::library::keys();
-    assert!(printed.len() < page.len(), "the section about scenario files has another heading");
+    assert!(printed.len() < page.len(), "the page about scenario files has another heading");
     for word in simulations::scenario::action::WORDS {
         assert!(printed.contains(&format!("| `{}` |", word.name)), "the word {}", word.name);
         for key in [word.needs, word.takes].concat() {
             assert!(page.contains(&format!("`{key}`")), "the key {key}");
         }
     }
+    let named = include_str!("../../../docs/SIMULATING.md");
     for (name, _) in LIBRARY {
-        assert!(page.contains(&format!("| `{name}` |")), "the scenario {name}");
+        assert!(named.contains(&format!("| `{name}` |")), "the scenario {name}");
     }
     for kind in simulations::faults::KINDS {
         let name = simulations::scenario::kind_name(kind);
