@@ -29,6 +29,9 @@ const MAX_NAME_BYTES: usize = 63;
 /// Older members cannot read a network with blocks of four addresses, or a service with an SCTP port on every node.
 const TINY_SINCE_PROTOCOL: u16 = 8;
 const SCTP_SINCE_PROTOCOL: u16 = 8;
+/// Nor a service on more than so many networks.
+const FEW_NETWORKS: usize = 12;
+const MANY_SINCE_PROTOCOL: u16 = 8;
 
 impl Node {
     pub(crate) fn create_network(&mut self, spec: Value, now: Now) -> Outcome {
@@ -129,8 +132,13 @@ impl Node {
         let replaced =
             |network: &&Network| !(ingress && network.id == crate::desired::networks::INGRESS);
         if let Some(other) = self.view.networks().overlapping(subnet).filter(replaced) {
+            let way_out = if other.id == crate::desired::networks::INGRESS {
+                "; to move that one: docker network create -d overlay --ingress --subnet RANGE ingress"
+            } else {
+                ""
+            };
             let text = format!(
-                "Pool overlaps with other one on this address space: {subnet} with {} of network {}",
+                "Pool overlaps with other one on this address space: {subnet} with {} of network {}{way_out}",
                 other.subnet, other.name
             );
             return Err(refused(Refused::Invalid, text));
@@ -224,6 +232,10 @@ impl Node {
     ) -> Result<Chosen, CommandError> {
         if spec.ingress_ports.iter().any(|port| port.protocol == Protocol::Sctp) {
             self.check_all_know(SCTP_SINCE_PROTOCOL, "an SCTP port on every node")?;
+        }
+        if spec.networks.len() > FEW_NETWORKS {
+            let what = format!("a service on more than {FEW_NETWORKS} networks");
+            self.check_all_know(MANY_SINCE_PROTOCOL, &what)?;
         }
         self.view.refresh_attached();
         let mut addresses = BTreeMap::new();

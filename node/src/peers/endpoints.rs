@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use membership::fact::MAX_FACT_BYTES;
 use membership::fact::{FactKey, SignedFact};
 use membership::id::ServiceId;
 use membership::wire;
@@ -40,6 +41,7 @@ impl Node {
         for endpoint in self.endpoints_here(service) {
             parts.entry(part_of(endpoint.slot)).or_default().push(endpoint);
         }
+        spill(&mut parts);
         let before: BTreeSet<u16> = self
             .peers
             .endpoint_parts
@@ -51,13 +53,9 @@ impl Node {
             self.take_own_endpoints(service, part, Vec::new());
             facts.extend(self.peers.facts.publish(FactKey::Endpoints { service, part }, None));
         }
-        for (part, mut endpoints) in parts {
-            let bytes = loop {
-                match wire::encode(&Endpoints { endpoints: endpoints.clone() }) {
-                    Ok(bytes) => break bytes,
-                    // What is on its way out stands last and is the least that others need to know.
-                    Err(_) => drop(endpoints.pop()),
-                }
+        for (part, endpoints) in parts {
+            let Ok(bytes) = wire::encode(&Endpoints { endpoints: endpoints.clone() }) else {
+                continue;
             };
             if self.peers.endpoint_parts.get(&(service, part)) != Some(&bytes) {
                 self.peers.endpoint_parts.insert((service, part), bytes.clone());
@@ -74,4 +72,23 @@ impl Node {
             self.view.set_endpoints(self.me, service, part, endpoints);
         }
     }
+}
+
+/// Tasks on many networks do not fit the fact of their slots. The rest goes into parts that no slot here has: who reads them
+/// puts all parts together.
+fn spill(parts: &mut BTreeMap<u16, Vec<Endpoint>>) {
+    // On the wire, at most: the fact's own head, a task without its addresses, an address with its network.
+    const HEAD_BYTES: usize = 8;
+    const TASK_BYTES: usize = 40;
+    const ADDRESS_BYTES: usize = 21;
+    let mut rest = Vec::new();
+    for endpoints in parts.values_mut() {
+        let most = endpoints.iter().map(|one| one.addresses.len()).max().unwrap_or(0);
+        let fit = ((MAX_FACT_BYTES - HEAD_BYTES) / (TASK_BYTES + most * ADDRESS_BYTES)).max(1);
+        rest.extend(endpoints.chunks(fit).skip(1).map(<[Endpoint]>::to_vec));
+        endpoints.truncate(fit);
+    }
+    let unused = (0..u16::MAX).rev().filter(|part| !parts.contains_key(part));
+    let numbered: Vec<_> = unused.zip(rest).collect();
+    parts.extend(numbered);
 }

@@ -10,8 +10,8 @@ use serde_json::Value;
 use crate::slot::{PortStatus, Protocol};
 use crate::spec::{SpecError, at, part, wrong};
 
-/// The most networks that one service may be on: what a task says of its addresses has to stay small.
-const MAX_NETWORKS: usize = 12;
+/// The most networks that one service may be on: what a task says of its addresses has to fit one fact.
+const MAX_NETWORKS: usize = 256;
 /// Ports that are given to services that publish one and do not say which, as in Swarm.
 const DYNAMIC_PORTS: std::ops::RangeInclusive<u16> = 30_000..=32_767;
 
@@ -253,12 +253,12 @@ mod tests {
     fn what_cannot_be_honoured_is_said() {
         let id = NetworkId(77).to_string();
         let many: Vec<Value> =
-            (0..20).map(|n| json!({"Target": NetworkId(n).to_string()})).collect();
+            (0..257).map(|n| json!({"Target": NetworkId(n).to_string()})).collect();
         for (networks, says) in [
             (json!([{"Target": "web"}]), "network web not found"),
             (json!([{"Target": id}, {"Target": id}]), "named twice"),
             (json!([{"Target": id}, {"Target": "host"}]), "network host cannot"),
-            (json!(many), "12 networks"),
+            (json!(many), "256 networks"),
         ] {
             let error = attachments(&json!({"Networks": networks})).unwrap_err().to_string();
             assert!(error.contains(says), "{error}");

@@ -355,6 +355,20 @@ fn a_subnet_of_a_few_addresses_carries_its_replicas_through_an_update_and_a_cras
     }
 }
 
+/// Their addresses fill several facts.
+#[test]
+fn every_host_is_told_of_many_replicas_on_many_networks() {
+    let mut script = Script::of(4_431, 2);
+    let all: Vec<NetworkId> =
+        (0..100).map(|n| network(&mut script, h(0), &format!("n{n}"), None)).collect();
+    let proxy = script.create(h(0), on(service("proxy", "sim/web", 22), &all));
+    wait_true(&mut script, 120);
+    let fewer = |spec: &mut Value| spec["Mode"]["Replicated"]["Replicas"] = json!(4);
+    script.update(h(0), proxy, fewer).expect("taken");
+    wait_true(&mut script, 120);
+    script.done();
+}
+
 /// The comparison can fail.
 #[test]
 fn a_host_that_is_told_an_old_picture_is_found_out() {

@@ -12,17 +12,17 @@ use tests::{Testbed, secs, wait_for};
 const SETTLE: Duration = secs(90);
 const PLUGIN: [&str; 3] = ["/usr/bin/python3", "-c", include_str!("secret_plugin.py")];
 const STACK: &str = r#"
-version: "3.8"
+version: "3.9"
 services:
   web:
     image: shoal/busybox:1
     command: sh -c "hostname > /www/index.html; exec httpd -f -p 80 -h /www"
     hostname: "web-{{.Task.Slot}}"
     stop_signal: SIGKILL
-    deploy: { replicas: 3 }
+    deploy: { replicas: 3, resources: { limits: { pids: -1 } } }
     networks: [few, open]
     secrets: [key]
-    ports: ["38412:2905/sctp", "8080:80"]
+    ports: ["38412:2905/sctp", { published: 8080, target: 80, protocol: TCP }]
 networks:
   few: { ipam: { config: [{ subnet: 10.77.0.16/28 }] } }
   open: { attachable: true, ipam: { config: [{ subnet: 10.77.1.32/27 }] } }

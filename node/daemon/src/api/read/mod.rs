@@ -6,6 +6,7 @@ pub(super) mod lookup;
 pub(super) mod no_effect;
 pub(super) mod normalise;
 pub(super) mod registry_auth;
+mod spellings;
 pub(super) mod unsupported;
 pub(super) mod validate;
 pub(super) mod validate_container;

@@ -5,11 +5,12 @@
 
 use serde_json::Value;
 
+use crate::api::read::spellings::unknown_words;
 use crate::api::show::network_json::NUMBER;
 
 /// Of a service's spec, as the client sent it.
 pub(crate) fn of_service(spec: &Value) -> Vec<String> {
-    let mut said = Vec::new();
+    let mut said = unknown_words(spec);
     let lists = [&spec["Networks"], &spec["TaskTemplate"]["Networks"]];
     let mut networks = lists.into_iter().filter_map(Value::as_array).flatten();
     if networks.any(|network| is_given(&network["DriverOpts"])) {

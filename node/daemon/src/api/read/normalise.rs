@@ -8,11 +8,13 @@ use rand::seq::IndexedRandom;
 use serde_json::{Map, Value, json};
 
 use crate::api::read::field_names::canonical;
+use crate::api::read::spellings::respell;
 use crate::predefined;
 
 /// Fills in Docker's defaults. What has the wrong type is left alone: `validate` refuses it.
 pub(crate) fn normalise(spec: &mut Value) {
     canonical(spec);
+    respell(spec);
     networks_of_task(spec);
     let Some(spec) = spec.as_object_mut() else { return };
     network_ids(spec);

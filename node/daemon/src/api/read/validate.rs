@@ -132,11 +132,7 @@ fn resources(resources: Option<&TaskSpecResources>) -> Result<(), ApiError> {
     let limits = resources.and_then(|r| r.limits.as_ref());
     let reserved = resources.and_then(|r| r.reservations.as_ref());
     amounts(limits.and_then(|l| l.nano_cpus), limits.and_then(|l| l.memory_bytes))?;
-    amounts(reserved.and_then(|r| r.nano_cpus), reserved.and_then(|r| r.memory_bytes))?;
-    if limits.and_then(|l| l.pids).is_some_and(|pids| pids < 0) {
-        return Err(ApiError::bad("invalid pids limit: must not be negative"));
-    }
-    Ok(())
+    amounts(reserved.and_then(|r| r.nano_cpus), reserved.and_then(|r| r.memory_bytes))
 }
 
 fn amounts(nano_cpus: Option<i64>, memory: Option<i64>) -> Result<(), ApiError> {

@@ -317,7 +317,8 @@ fn limits(mut spec: Fields<'_>) -> Result<Limits, BadSpec> {
     if let Some(mut at_most) = spec.object("Limits")? {
         limits.nano_cpus = at_most.nonzero("NanoCPUs")?;
         limits.memory_bytes = at_most.nonzero("MemoryBytes")?;
-        limits.pids = at_most.nonzero("Pids")?;
+        // -1 is how people write "no limit".
+        limits.pids = at_most.nonzero("Pids")?.filter(|pids: &i64| *pids > 0);
         at_most.end()?;
     }
     if let Some(mut at_least) = spec.object("Reservations")? {

@@ -3,7 +3,8 @@
 //! The files in `tests/released` are the data directory of a node of version 0.1.0 (commit 8a4a8ba): it was alone, ran
 //! plain processes, and was told of services, a job, a removal, a secret, a config and a label of its own. Those in
 //! `tests/released-7` are of the first version that speaks protocol 7: there was another member, the token was changed, a volume
-//! is shared and a host is ordered. None of them is ever written anew.
+//! is shared and a host is ordered. `tests/released-8` has a secret of a plugin, a /28 and a service with an SCTP port.
+//! None of them is ever written anew.
 
 use std::collections::BTreeSet;
 
@@ -104,9 +105,9 @@ async fn a_data_directory_of_the_first_release_is_opened_whole() {
     assert_eq!(members[0].labels["disk"], "ssd");
 }
 
-#[tokio::test]
-async fn a_data_directory_of_protocol_7_is_opened_whole() {
-    let kept = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released-7");
+/// A node that starts from a copy of a kept directory, with its token and its records.
+async fn started_from(folder: &str, wall: Wall) -> (Node, Token, Vec<Record>) {
+    let kept = Path::new(env!("CARGO_MANIFEST_DIR")).join(folder);
     let dir = tempfile::tempdir().unwrap();
     for name in ["store.redb", "node.key", "cluster.token"] {
         std::fs::copy(kept.join(name), dir.path().join(name)).unwrap();
@@ -115,11 +116,6 @@ async fn a_data_directory_of_protocol_7_is_opened_whole() {
     let store = Store::open(dir.path()).unwrap();
     let (records, damaged) = store.load_records().await.unwrap();
     assert_eq!(damaged, []);
-    let entry = node::entry_of(records.iter()).unwrap();
-    let vault = Vault::new(&token.secrets_key());
-    let secret = vault.open(crate::vault::ENTRY, &entry.secret).unwrap();
-    assert_eq!((secret.len(), entry.members.len()), (32, 2));
-
     let start = Start {
         me: NodeKey::load_or_create(dir.path()).unwrap().id(),
         cluster: token.cluster(),
@@ -128,12 +124,36 @@ async fn a_data_directory_of_protocol_7_is_opened_whole() {
         profile: profile("host-a"),
         wireguard: None,
         settings: node::Settings::local(),
-        records,
+        records: records.clone(),
         seed: 1,
-        now: Now { at: Instant(0), wall: Wall(1_797_900_000_000) },
+        now: Now { at: Instant(0), wall },
     };
-    let (node, _) = Node::new(start, Box::new(Unsigned));
+    (Node::new(start, Box::new(Unsigned)).0, token, records)
+}
+
+#[tokio::test]
+async fn a_data_directory_of_protocol_7_is_opened_whole() {
+    let (node, token, records) = started_from("tests/released-7", Wall(1_797_900_000_000)).await;
+    let entry = node::entry_of(records.iter()).unwrap();
+    let vault = Vault::new(&token.secrets_key());
+    let secret = vault.open(crate::vault::ENTRY, &entry.secret).unwrap();
+    assert_eq!((secret.len(), entry.members.len()), (32, 2));
     let (hosts, volumes) = (node.ordered_hosts().hosts, node.volumes());
     assert_eq!((hosts[0].name.as_str(), hosts[0].state), ("shoal-nsg2bdhy", "ordered"));
     assert_eq!((volumes[0].name.as_str(), &volumes[0].spec["Driver"]), ("data", &"local".into()));
+}
+
+#[tokio::test]
+async fn a_data_directory_of_protocol_8_is_opened_whole() {
+    let (node, ..) = started_from("tests/released-8", Wall(1_798_200_000_000)).await;
+    let secret = &node.assets(AssetKind::Secret)[0];
+    assert_eq!(secret.spec["Driver"]["Name"], "vault");
+    assert_eq!(secret.spec["Labels"]["path"], "shop/db");
+    assert_eq!(node.services()[0].spec["EndpointSpec"]["Ports"][0]["Protocol"], "sctp");
+    let few = node.networks().into_iter().find(|network| network.name == "few").unwrap();
+    assert_eq!(few.subnet.to_string(), "10.77.0.16/28");
+    assert_eq!(
+        node.services()[0].spec["TaskTemplate"]["Networks"][0]["Target"],
+        few.id.to_string()
+    );
 }
