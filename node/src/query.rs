@@ -301,11 +301,7 @@ impl Node {
     }
 
     fn member_view(&self, id: NodeId, known: &Known) -> MemberInfo {
-        let runs = |place: &Place| {
-            let mut holders = self.view.claims().on(*place).iter();
-            holders.any(|(node, claim)| *node == id && !claim.is_farewell())
-        };
-        let replicas = self.view.claims().places_of(id).filter(runs).count();
+        let replicas = self.view.claims().replicas_of(id);
         let since = known.admission.as_ref().map_or(0, |a| a.since_ms);
         // What it is called itself a node knows before it tells anybody.
         let own = (id == self.me).then(|| self.peers.profile().name.clone());

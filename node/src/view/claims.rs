@@ -40,6 +40,8 @@ pub(crate) struct ClaimTable {
     /// Which slots each part of a node's claims held, so that a new part replaces exactly the old.
     parts: BTreeMap<(NodeId, ServiceId, u16), Vec<Slot>>,
     highest: BTreeMap<Place, Epoch>,
+    /// How many of each node's claims are no farewells. Every list of nodes asks for it.
+    replicas: BTreeMap<NodeId, usize>,
 }
 
 impl ClaimTable {
@@ -90,6 +92,10 @@ impl ClaimTable {
     fn insert(&mut self, owner: NodeId, service: ServiceId, claim: Claim) {
         let place = Place { service, slot: claim.slot };
         self.note_epoch(place, claim.epoch);
+        self.uncount(owner, place);
+        if !claim.is_farewell() {
+            *self.replicas.entry(owner).or_default() += 1;
+        }
         let slots = self.by_service.entry(service).or_default();
         let holders = slots.entry(claim.slot).or_default();
         match holders.binary_search_by_key(&owner, |(node, _)| *node) {
@@ -102,7 +108,22 @@ impl ClaimTable {
         }
     }
 
+    /// Before a claim is replaced or removed.
+    fn uncount(&mut self, owner: NodeId, place: Place) {
+        if self.on(place).iter().any(|(node, claim)| *node == owner && !claim.is_farewell()) {
+            match self.replicas_of(owner) {
+                0 | 1 => self.replicas.remove(&owner),
+                more => self.replicas.insert(owner, more - 1),
+            };
+        }
+    }
+
+    pub(crate) fn replicas_of(&self, node: NodeId) -> usize {
+        self.replicas.get(&node).copied().unwrap_or(0)
+    }
+
     fn remove(&mut self, owner: NodeId, place: Place) {
+        self.uncount(owner, place);
         let Some(slots) = self.by_service.get_mut(&place.service) else { return };
         if let Some(holders) = slots.get_mut(&place.slot) {
             holders.retain(|(node, _)| *node != owner);

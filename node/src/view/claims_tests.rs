@@ -142,3 +142,24 @@ fn who_writes_the_data_of_a_slot_stands_before_who_serves() {
     assert_eq!(best(Some(NodeId(2))), Some(NodeId(2)));
     assert_eq!(best(Some(NodeId(3))), Some(NodeId(1)), "who wrote it has let go of it");
 }
+
+#[test]
+fn replicas_are_counted_as_claims_come_change_and_go() {
+    let mut table = ClaimTable::default();
+    let mut say = |node: u128, states: &[TaskState]| {
+        let claims = (1..).zip(states).map(|(n, state)| {
+            let mut one = Claim { slot: Slot::Index(n), ..claim(1, Phase::Ready) };
+            one.task.state = *state;
+            (one.slot, one)
+        });
+        table.set_own(NodeId(node), SERVICE, &claims.collect());
+        [1, 2].map(|node| table.replicas_of(NodeId(node)))
+    };
+    let (runs, farewell) = (TaskState::Running, TaskState::Remove);
+    assert_eq!(say(1, &[runs, runs, runs]), [3, 0]);
+    assert_eq!(say(2, &[runs, farewell]), [3, 1]);
+    assert_eq!(say(1, &[runs, farewell]), [1, 1]);
+    assert_eq!(say(2, &[runs]), [1, 1]);
+    assert_eq!(say(1, &[runs, runs]), [2, 1]);
+    assert_eq!(say(1, &[]), [0, 1]);
+}
