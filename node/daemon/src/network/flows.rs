@@ -31,7 +31,6 @@ const HEADERS: usize = HEADER + 4;
 const INET: u8 = 2;
 
 /// Attributes.
-const TUPLE_ORIG: u16 = 1;
 const TUPLE_REPLY: u16 = 2;
 const STATUS: u16 = 3;
 const ID: u16 = 12;
@@ -150,12 +149,18 @@ fn attributes(bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8], &[u8])> {
 }
 
 /// The attributes that name a connection, if it was given to a replica that is gone.
+///
+/// It is named by the direction of its answers, which has the replica's address. By the time it is deleted, its client may
+/// have a new connection from the same port, to a living replica, and the kernel may give that one the same id.
 fn name_if_gone(body: &[u8], living: &Living) -> Option<Vec<u8>> {
     let (mut name, mut translated, mut replica) = (Vec::new(), false, None);
     for (kind, value, whole) in attributes(body.get(HEADERS - HEADER..)?) {
         match kind {
-            TUPLE_ORIG | ID | ZONE => name.extend(whole),
-            TUPLE_REPLY => replica = source(value),
+            ID | ZONE => name.extend(whole),
+            TUPLE_REPLY => {
+                replica = source(value);
+                name.extend(whole);
+            }
             STATUS => {
                 let status = value.first_chunk().map(|status| u32::from_be_bytes(*status));
                 translated = status.is_some_and(|status| status & TRANSLATED != 0);
@@ -175,6 +180,8 @@ fn source(tuple: &[u8]) -> Option<Ipv4Addr> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    const TUPLE_ORIG: u16 = 1;
 
     fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
         let mut bytes = u16::try_from(4 + value.len()).unwrap().to_ne_bytes().to_vec();
@@ -205,7 +212,9 @@ mod tests {
     #[test]
     fn only_what_was_given_to_a_replica_that_is_gone_is_named() {
         let named = |replica, status| name_if_gone(&connection(replica, status), &living());
-        let mut name = attribute(TUPLE_ORIG | (1 << 15), b"who asked");
+        // Not by who asked: that would fit the client's next connection as well.
+        let replica = attribute(TUPLE_IP | (1 << 15), &attribute(IP_SOURCE, &[10, 1, 9, 3]));
+        let mut name = attribute(TUPLE_REPLY | (1 << 15), &replica);
         name.extend(attribute(ID, &[1, 2, 3, 4]));
         assert_eq!(named([10, 1, 9, 3], TRANSLATED | 8), Some(name));
         assert_eq!(named([10, 1, 9, 2], TRANSLATED), None);

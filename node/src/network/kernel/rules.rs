@@ -1,7 +1,7 @@
 //! The packet rules that spread connections over replicas, as one text for `nft`.
 //!
-//! The text replaces shoal's own tables as a whole and at once: packets meet the old rules or the new ones, and
-//! connections that are established keep the replica that they have. What the rules say:
+//! The text replaces shoal's own tables in one transaction, and connections that are established keep the replica that they
+//! have. A first packet that is between two chains at that moment may meet neither the old rules nor the new ones. What the rules say:
 //!
 //! - A new connection to a virtual address, or to a published port of this host, goes to one of the service's ready
 //!   replicas in turn ([`eligible`] says to which); and is refused if there is none.
