@@ -35,14 +35,37 @@ pub enum Mark {
 pub struct Volume {
     pub last: Entry,
     pub mark: Option<Mark>,
+    /// It became a copy when writing had ended here, and not by what another host sent.
+    pub own: bool,
+}
+
+impl Volume {
+    /// Who wrote last what is in it; None where it is of no one moment.
+    pub fn epoch(&self) -> Option<u64> {
+        match self.mark? {
+            Mark::Copy(Position { epoch, .. }) | Mark::Written { epoch } => Some(epoch),
+            Mark::Filling => None,
+        }
+    }
+}
+
+/// What was set aside.
+#[derive(Clone, Debug)]
+pub struct Kept {
+    /// What it was called.
+    pub of: String,
+    /// The core has said that it is written down.
+    pub listed: bool,
+    /// Since then a store was put back to an earlier day: the record may have gone with it, as any other.
+    pub may_be_forgotten: bool,
 }
 
 /// All such volumes of a host.
 #[derive(Clone, Debug, Default)]
 pub struct Volumes {
     pub here: BTreeMap<String, Volume>,
-    /// What was set aside, by the names it has now: what it was called, and its last entry.
-    pub kept: BTreeMap<String, (String, Entry)>,
+    /// What was set aside, by the names it has now.
+    pub kept: BTreeMap<String, Kept>,
 }
 
 /// The volume in the template of a task that is to follow it, by its full name.

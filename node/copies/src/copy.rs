@@ -366,6 +366,14 @@ impl Copy {
         }
         Ok(Stored::read(beside)?.map(|stored| stored.mark))
     }
+
+    /// Whether the folder is a copy that came by no stream: it was written here, and marked when that had ended.
+    ///
+    /// # Errors
+    /// When the mark cannot be read.
+    pub fn was_marked_here(beside: &Path) -> Result<bool, Error> {
+        Ok(matches!(Stored::read(beside)?, Some(Stored { mark: Mark::Copy(_), last: None })))
+    }
 }
 
 #[cfg(test)]

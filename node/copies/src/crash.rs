@@ -27,7 +27,7 @@ mod tests {
     use std::process::Command;
 
     use crate::pages::hashes;
-    use crate::{Copy, Mark, Original, Position};
+    use crate::{Copy, Kept, Mark, Original, Position};
 
     /// Hashes of content by name, and how many names it has.
     fn look(root: &Path) -> BTreeMap<PathBuf, (Option<Vec<u64>>, u64)> {
@@ -86,10 +86,78 @@ mod tests {
         copy.round(&mut fs::File::open(dir.join("stream")).unwrap(), NEW).unwrap();
     }
 
-    /// Whether the child process came to its end. It does not if it passes the point of this number.
+    /// The same for one that keeps what is in the copy.
+    #[test]
+    fn keep_and_crash() {
+        let Some(dir) = std::env::var_os("SHOAL_CRASH_IN").map(PathBuf::from) else { return };
+        kept(&dir).take(&dir.join("copy"), &dir.join("beside")).unwrap();
+    }
+
+    fn kept(dir: &Path) -> Kept {
+        Kept::at(&dir.join("kept/data"), &dir.join("kept/beside"))
+    }
+
+    /// Has the copy kept until each point in turn. `after` is what else happens when the process has ended.
+    fn keep_until_each_point(disk: &Path, after: impl Fn()) {
+        let mut moved = Vec::new();
+        for point in 0.. {
+            let home = disk.join(format!("keep-{point}"));
+            prepare(&home);
+            let (copy, beside, there) =
+                (home.join("copy"), home.join("beside"), home.join("kept/data"));
+            fs::create_dir_all(&there).unwrap();
+            rustix::fs::syncfs(fs::File::open(&there).unwrap()).unwrap();
+            let all = look(&copy);
+            let ended_well = until("keep_and_crash", &home, point);
+            after();
+            let is_moved = look(&copy).is_empty();
+            assert!(look(if is_moved { &there } else { &copy }) == all, "{point}");
+            assert_eq!(kept(&home).is_unlisted(), is_moved, "{point}");
+            assert!(!is_moved || Copy::mark_of(&beside).unwrap().is_none(), "an empty copy");
+            // The next process goes on, and never puts anything back.
+            assert_eq!(kept(&home).take(&copy, &beside).is_err(), is_moved, "{point}");
+            assert!(look(&there) == all && look(&copy).is_empty(), "{point}");
+            kept(&home).listed().unwrap();
+            assert!(!kept(&home).is_unlisted());
+            moved.push(is_moved);
+            if ended_well {
+                break;
+            }
+        }
+        assert!(moved.len() > 3 && !moved[0] && moved[moved.len() - 1], "{moved:?}");
+    }
+
+    #[test]
+    fn what_is_kept_is_whole_and_is_told_of_after_a_crash_at_any_point() {
+        keep_until_each_point(in_memory().path(), || {});
+    }
+
+    #[test]
+    fn a_copy_knows_whether_it_was_written_here() {
+        let dir = in_memory();
+        prepare(dir.path());
+        let beside = dir.path().join("beside");
+        assert!(!Copy::was_marked_here(&beside).unwrap());
+        let mut copy = Copy::open(&dir.path().join("copy"), &beside).unwrap();
+        copy.begin_writing(NEW.epoch).unwrap();
+        copy.mark(NEW).unwrap();
+        assert!(Copy::was_marked_here(&beside).unwrap());
+    }
+
+    /// A process that is killed leaves the same on any file system, and this one does not wait for a disk.
+    fn in_memory() -> tempfile::TempDir {
+        let memory = Some(Path::new("/dev/shm")).filter(|memory| memory.is_dir());
+        tempfile::tempdir_in(memory.unwrap_or(&std::env::temp_dir())).unwrap()
+    }
+
     fn round_until(dir: &Path, point: u64) -> bool {
+        until("take_a_round_and_crash", dir, point)
+    }
+
+    /// Whether the child process came to its end. It does not if it passes the point of this number.
+    fn until(child: &str, dir: &Path, point: u64) -> bool {
         Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "crash::tests::take_a_round_and_crash"])
+            .args(["--exact", &format!("crash::tests::{child}")])
             .envs([("SHOAL_CRASH_IN", dir.as_os_str())])
             .env("SHOAL_CRASH_AT", point.to_string())
             .output()
@@ -100,9 +168,7 @@ mod tests {
 
     #[test]
     fn a_crash_at_any_point_leaves_the_state_of_one_moment() {
-        // A process that is killed leaves the same on any file system, and this one does not wait for a disk.
-        let memory = Some(Path::new("/dev/shm")).filter(|memory| memory.is_dir());
-        let dir = tempfile::tempdir_in(memory.unwrap_or(&std::env::temp_dir())).unwrap();
+        let dir = in_memory();
         prepare(dir.path());
         let (copy, beside) = (dir.path().join("copy"), dir.path().join("beside"));
         let (old, new) = (look(&copy), look(&dir.path().join("volume")));

@@ -35,6 +35,16 @@ pub enum Mark {
     Written { epoch: u64 },
 }
 
+impl Mark {
+    /// Who wrote last what is in the folder; None where it is of no one moment.
+    pub fn epoch(self) -> Option<u64> {
+        match self {
+            Self::Copy(Position { epoch, .. }) | Self::Written { epoch } => Some(epoch),
+            Self::Filling => None,
+        }
+    }
+}
+
 /// The file: the mark, and which stream was applied last, so that only one that follows it is taken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Stored {

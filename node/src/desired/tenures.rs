@@ -62,12 +62,6 @@ impl Tenure {
         known.into_iter().rev().take(LACKS).collect()
     }
 
-    /// Whether that tenure went on beside this history, in another part of a cut cluster. Nothing of it is in this one then, and
-    /// `lacks` cannot say so.
-    pub(crate) fn overlooks(&self, epoch: u64) -> bool {
-        self.knows.first().is_some_and(|oldest| *oldest < epoch) && !self.knows.contains(&epoch)
-    }
-
     pub(crate) fn key(volume: &str) -> Key {
         Key { kind: Kind::Volume, id: Digest::of_bytes(format!("tenure {volume}").as_bytes()).0 }
     }
@@ -155,20 +149,17 @@ mod tests {
     }
 
     #[test]
-    fn a_history_overlooks_only_what_it_would_remember() {
+    fn a_tenure_knows_the_latest_ones_before_it() {
         let released = r#"{"v":1,"volume":"db","writer":WRITER,"epoch":10,"since_ms":9,"copies":[],"whole":[]}"#;
         let released = released.replace("WRITER", &serde_json::to_string(&NodeId(1)).unwrap());
         let old: Tenure = serde_json::from_str(&released).unwrap();
-        let overlooked = |tenure: &Tenure| [5, 10, 15, 20, 25].map(|epoch| tenure.overlooks(epoch));
         let next = |tenure: Tenure, epoch| Tenure {
             epoch,
             knows: Tenure::known_after(Some(&tenure), epoch),
             ..tenure
         };
-        assert_eq!(overlooked(&old), [false; 5]);
-        assert_eq!(overlooked(&next(old.clone(), 20)), [false, false, true, false, true]);
-        assert_eq!(overlooked(&(100..120).fold(old.clone(), next)), [false; 5]);
-        let first = Tenure { knows: Tenure::known_after(None, 10), ..old };
-        assert_eq!(overlooked(&first), [true, false, true, true, true]);
+        assert_eq!(next(old.clone(), 20).knows, [10, 20].into());
+        assert_eq!((100..120).fold(old, next).knows, (104..120).collect());
+        assert_eq!(Tenure::known_after(None, 10), [0, 10].into());
     }
 }

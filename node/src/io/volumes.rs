@@ -19,12 +19,39 @@ pub struct Duty {
     pub part: Part,
     /// Tenures of this host, and after which round who goes on has nothing of them. A copy that has more is the only one.
     pub lacks: BTreeMap<u64, u64>,
+    /// The latest tenures that were known when the present one began, its own too. Empty where an older program wrote its record.
+    pub knows: BTreeSet<u64>,
+    /// It is written down that other hosts have all that was written in this tenure, but for the last seconds.
+    pub copied: bool,
 }
 
 impl Duty {
-    /// Whether a copy of this moment, which was written here, has something that nobody goes on with.
-    pub fn is_only_here(&self, epoch: u64, round: u64) -> bool {
-        self.lacks.get(&epoch).is_some_and(|after| round > *after)
+    /// Of a volume that nobody has written.
+    pub fn of_a_new_volume(part: Part) -> Self {
+        Self { epoch: 0, part, lacks: BTreeMap::new(), knows: BTreeSet::new(), copied: false }
+    }
+
+    /// Whether a copy of this moment has something that nobody goes on with. `own`: the disk says that it was written here.
+    pub fn is_only_here(&self, epoch: u64, round: u64, own: bool) -> bool {
+        let lacked = self.lacks.get(&epoch).map(|after| round > *after);
+        lacked.unwrap_or(own && self.overlooks(epoch))
+    }
+
+    /// Whether that tenure went on beside the present one, in another part of a cut cluster. Nothing of it is in this history then,
+    /// and `lacks` cannot say so.
+    fn overlooks(&self, epoch: u64) -> bool {
+        self.knows.first().is_some_and(|oldest| *oldest < epoch) && !self.knows.contains(&epoch)
+    }
+
+    /// Whether this host wrote the volume last, and its folder may lack what the copies have: it was removed from the engine, its
+    /// sync failed, or the host was put back to an earlier day. `here`: the tenure that the folder is marked with, if it is whole.
+    pub fn doubts(&self, me: NodeId, here: Option<u64>) -> bool {
+        let wrote = match &self.part {
+            Part::Writes { running, .. } => !running,
+            Part::Begins(begins) => begins.last == Some(me),
+            Part::Keeps { .. } | Part::Rests { .. } | Part::Removed => false,
+        };
+        wrote && self.copied && here < Some(self.epoch)
     }
 }
 
@@ -109,4 +136,38 @@ pub enum News {
     Full { volume: String, member: NodeId },
     /// What this host had written and nobody else has is a volume of its own now.
     Aside { volume: String, kept: String },
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn duty(part: Part) -> Duty {
+        Duty { epoch: 20, knows: [10, 20].into(), copied: true, ..Duty::of_a_new_volume(part) }
+    }
+
+    #[test]
+    fn what_was_written_here_beside_the_history_is_the_only_one() {
+        let rests = duty(Part::Rests { writer: NodeId(2) });
+        let alone =
+            |duty: &Duty, own| [5, 10, 15, 25].map(|epoch| duty.is_only_here(epoch, 7, own));
+        assert_eq!(alone(&rests, true), [false, false, true, true]);
+        assert_eq!(alone(&rests, false), [false; 4], "who wrote it keeps it");
+        assert_eq!(alone(&Duty { knows: BTreeSet::new(), ..rests.clone() }, true), [false; 4]);
+        let lacking = Duty { lacks: [(10, 6), (15, 7)].into(), ..rests };
+        assert_eq!(alone(&lacking, true), [false, true, false, true]);
+    }
+
+    #[test]
+    fn who_wrote_last_doubts_a_folder_that_is_not_of_its_tenure() {
+        let writes = |running| duty(Part::Writes { copies: BTreeSet::new(), running });
+        let doubted = |duty: &Duty| [None, Some(10), Some(20)].map(|at| duty.doubts(NodeId(1), at));
+        assert_eq!(doubted(&writes(false)), [true, true, false]);
+        assert_eq!(doubted(&writes(true)), [false; 3]);
+        assert_eq!(
+            doubted(&Duty { copied: false, ..writes(false) }),
+            [false; 3],
+            "there is no other"
+        );
+    }
 }

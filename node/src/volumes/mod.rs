@@ -47,8 +47,6 @@ pub(crate) struct Volumes {
     seen: Option<Instant>,
     /// The tenures of this process that are on two disks: a task may write.
     begun: BTreeMap<String, u64>,
-    /// The last tenure of this node that its records showed. Another may take its place without having heard of it.
-    wrote: BTreeMap<String, u64>,
     /// What may be missing of the data that was taken over, in words; by the tenure.
     lost: BTreeMap<String, (u64, String)>,
     /// When it was written down last that this node writes a volume, where something else was.
@@ -199,21 +197,13 @@ impl Node {
         }
     }
 
-    fn duties(&mut self) -> Duties {
+    fn duties(&self) -> Duties {
         let mut duties = Duties::new();
         for tenure in Tenure::all(self.view.registers()) {
             let writer = tenure.writer;
             let own = tenure.lacks.iter().filter(|(_, lack)| lack.writer == self.me);
-            let mut lacks: BTreeMap<_, _> = own.map(|(epoch, lack)| (*epoch, lack.after)).collect();
-            if tenure.removed {
-                self.volumes.wrote.remove(&tenure.volume);
-            } else if writer == self.me {
-                self.volumes.wrote.insert(tenure.volume.clone(), tenure.epoch);
-            } else if let Some(epoch) = self.volumes.wrote.get(&tenure.volume)
-                && tenure.overlooks(*epoch)
-            {
-                lacks.entry(*epoch).or_insert(0);
-            }
+            let lacks = own.map(|(epoch, lack)| (*epoch, lack.after)).collect();
+            let copied = tenure.whole.iter().any(|member| *member != writer);
             let part = if tenure.removed {
                 Part::Removed
             } else if writer == self.me {
@@ -228,7 +218,10 @@ impl Node {
             } else {
                 Part::Rests { writer }
             };
-            duties.insert(tenure.volume, Duty { epoch: tenure.epoch, part, lacks });
+            duties.insert(
+                tenure.volume,
+                Duty { epoch: tenure.epoch, part, lacks, knows: tenure.knows, copied },
+            );
         }
         for (place, own) in self.tasks.slots().iter().filter(|(_, own)| own.lacks_volume) {
             let Some(service) = self.view.services().get(place.service) else { continue };
@@ -242,11 +235,12 @@ impl Node {
             // What is being stopped here writes still.
             let Some(run) = own.run.as_ref().filter(|run| run.is_ahead()) else { continue };
             if own.waits_for.is_none() && !self.tasks.is_going(*place) {
-                let begins = self.begins(&volume, *place, own.epoch.0, run);
-                let before = duties.remove(&volume);
-                let (epoch, lacks) =
-                    before.map(|duty| (duty.epoch, duty.lacks)).unwrap_or_default();
-                duties.insert(volume, Duty { epoch, part: Part::Begins(begins), lacks });
+                let part = Part::Begins(self.begins(&volume, *place, own.epoch.0, run));
+                let duty = match duties.remove(&volume) {
+                    Some(before) => Duty { part, ..before },
+                    None => Duty::of_a_new_volume(part),
+                };
+                duties.insert(volume, duty);
             }
         }
         duties
@@ -353,11 +347,14 @@ impl Node {
         let key = Tenure::key(&volume);
         let before = Tenure::read(self.view.registers(), &volume);
         if let (Some(lost), Some(before)) = (lost, &before) {
-            let text = format!(
-                "volume {volume} goes on as it was up to {} before {} was lost",
-                lost.span,
-                self.node_name(before.writer)
-            );
+            let (span, writer) = (lost.span, self.node_name(before.writer));
+            let text = if before.writer == self.me {
+                format!(
+                    "volume {volume} was missing or old on {writer}: it goes on from a copy, which lacks up to {span}"
+                )
+            } else {
+                format!("volume {volume} goes on as it was up to {span} before {writer} was lost")
+            };
             self.out.push(Effect::Notice(Notice::Warning { text: text.clone() }));
             self.volumes.lost.insert(volume.clone(), (epoch, short_text(&text)));
         }

@@ -98,8 +98,8 @@ impl Run {
             let listed = host.process.iter().flat_map(|process| process.core.conflicts());
             let listed: Vec<String> = listed.map(|conflict| conflict.text).collect();
             for other in hosts() {
-                let names = other.volumes.kept.keys();
-                if let Some(name) = names.into_iter().find(|name| {
+                let names = other.volumes.kept.iter().filter(|(_, kept)| !kept.may_be_forgotten);
+                if let Some(name) = names.map(|(name, _)| name).find(|name| {
                     !listed.iter().any(|text| text.contains(&format!("VOLUME {name}:")))
                 }) {
                     return Err(format!("{} keeps {name}, and {} lists none", other.ix, host.ix));

@@ -88,3 +88,9 @@ fn removals_that_meet_other_trouble_leave_nothing_behind() {
 fn an_end_from_before_an_update_stops_nothing() {
     clean(1_099_511_700_190..1_099_511_700_191);
 }
+
+/// A copy of a host had written the database under the same name; the host itself went on from its own, older folder.
+#[test]
+fn who_is_said_to_have_written_last_looks_at_its_folder_first() {
+    clean(1_099_511_700_130..1_099_511_700_131);
+}

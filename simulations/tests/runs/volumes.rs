@@ -13,7 +13,7 @@ use simulations::run::{Run, RunSpec};
 use simulations::script::h;
 use simulations::seen::Seen;
 use simulations::time::{At, Span};
-use simulations::volumes::{Mark, mount};
+use simulations::volumes::{Mark, Volume, mount};
 use simulations::world::Maker;
 use simulations::world::volumes::Sloppy;
 
@@ -317,6 +317,61 @@ fn fenced_data_has_one_writer_whatever_is_slow_or_stands_still() {
         run.pass(Span::secs(60));
         assert_eq!(end(run), Vec::<&str>::new(), "{slow} {frozen} {jump}");
     }
+}
+
+/// While the database is scaled to nothing, its writer's folder becomes what `spoil` makes of one that it had a minute earlier.
+fn spoilt(sloppy: Option<Sloppy>, spoil: fn(Volume) -> Option<Volume>) -> Vec<&'static str> {
+    let mut run = begin(real(), sloppy, "fenced");
+    let (first, db) = (writer(&run).expect("it runs"), run.operators.services()[0]);
+    let earlier = run.world.hosts[first.i()].volumes.here["db-1"];
+    for replicas in [0, 1, 0] {
+        run.operators.scale(&mut run.world, h(0), db, replicas);
+        run.pass(Span::secs(20));
+    }
+    run.world.spoil_volume(first, "db-1", spoil(earlier));
+    // Those that keep copies come anew, and know nothing of their age.
+    for ix in 0..5 {
+        run.world.kill_process(h(ix), Some(Span::secs(1)));
+    }
+    run.note(Seen::Disturbed);
+    run.pass(Span::secs(120));
+    run.operators.scale(&mut run.world, h(0), db, 1);
+    run.pass(Span::secs(60));
+    end(run)
+}
+
+#[test]
+fn a_writer_whose_folder_is_gone_unsynced_or_old_takes_a_copy_back() {
+    let unsynced = |earlier| Some(Volume { mark: Some(Mark::Filling), ..earlier });
+    for spoil in [|_| None, unsynced, Some] as [fn(Volume) -> Option<Volume>; 3] {
+        assert_eq!(spoilt(None, spoil), Vec::<&str>::new());
+        let checks = spoilt(Some(Sloppy::TrustsItsFolder), spoil);
+        assert!(checks.contains(&"kept data"), "{checks:?}");
+    }
+}
+
+/// A lost writer comes back, and its process ends as soon as it has set its data aside.
+#[test]
+fn what_one_process_has_set_aside_the_next_one_lists() {
+    let found = |sloppy| {
+        let mut run = begin(real(), sloppy, "fenced");
+        let first = writer(&run).expect("it runs");
+        run.world.power_off(first);
+        run.note(Seen::Disturbed);
+        run.pass(Span::secs(60));
+        run.world.power_on(first);
+        run.note(Seen::Disturbed);
+        let on = run.world.now;
+        while run.world.hosts[first.i()].volumes.kept.is_empty() {
+            assert!(run.world.now.since(on) < Span::secs(60), "nothing is set aside");
+            run.pass(Span::ms(1));
+        }
+        run.world.power_off(first);
+        run.note(Seen::Disturbed);
+        end(run)
+    };
+    assert_eq!(found(None), Vec::<&str>::new());
+    assert_eq!(found(Some(Sloppy::ForgetsWhatItKept)), ["kept data"]);
 }
 
 #[test]

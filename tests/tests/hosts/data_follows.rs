@@ -12,7 +12,7 @@ const PER_SECOND: u64 = 20;
 const LOST: u64 = 15 * PER_SECOND;
 
 /// Goes on from the last number that is there. `latest` is written after `all`: in no state of one moment it is ahead.
-const COUNT: &str = "cd /data; touch all; n=$(tail -n 1 all); n=${n:-0}; \
+const COUNT: &str = "cd /data; touch all; [ -s first ] || hostname >first; n=$(tail -n 1 all); n=${n:-0}; \
     while :; do n=$((n+1)); echo $n >>all; echo $n >next; mv next latest; sleep 0.05; done";
 
 fn create(bed: &Testbed, copies: u32, labels: &[&str]) -> Result<()> {
@@ -129,7 +129,29 @@ fn data_follows_through_a_drain_and_a_crash() -> Result<()> {
     })?;
     let alone = counted(&bed, second, &kept)?;
     ensure!(alone >= before, "{alone} of {before} are kept");
+    a_pruned_volume_comes_back(&bed, third)?;
     bed.done()
+}
+
+/// Somebody tidies the writer's engine up while the service is stopped. What is empty there must not become the data.
+fn a_pruned_volume_comes_back(bed: &Testbed, host: usize) -> Result<()> {
+    bed.wait_copied("numbers", 1, SETTLE)?;
+    let before = counted(bed, host, "numbers")?;
+    let first = read(bed, host, "numbers", "first")?;
+    bed.host(host).docker_by_shoal(["service", "scale", "--detach", "db=0"])?;
+    wait_for("the volume to be removed", SETTLE, || {
+        let _ = bed.host(host).docker(["container", "prune", "--force"]);
+        bed.host(host).docker(["volume", "rm", "numbers"]).map_err(|e| format!("{e:#}"))
+    })?;
+    for other in (0..3).filter(|other| *other != host) {
+        let pause = ["node", "update", "--availability", "pause", &format!("h{other}")];
+        bed.host(host).docker_by_shoal(pause)?;
+    }
+    bed.host(host).docker_by_shoal(["service", "scale", "--detach", "db=1"])?;
+    bed.wait_running_on(&[host], "db", 1, SETTLE)?;
+    wait_for("it to go on", SETTLE, || goes_on(bed, host, before))?;
+    ensure!(read(bed, host, "numbers", "first")? == first, "it began anew");
+    Ok(())
 }
 
 /// As it is by default from three hosts on: `fenced`.

@@ -1,10 +1,9 @@
 //! What a host wrote and nobody else has is never merged and never dropped: it becomes a volume of its own.
 
-use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use copies::{Copy, Mark};
+use copies::{Copy, Kept, Mark};
 use membership::time::Wall;
 use node::io::command::Command;
 use node::io::volumes::News;
@@ -12,11 +11,11 @@ use tokio::time::sleep;
 use tracing::{debug, warn};
 
 use super::engine::Folders;
-use super::{AGAIN, Volume, blocking, own_tenure};
+use super::{AGAIN, Host, Volume, blocking, own_tenure};
 use crate::api::show::rfc3339;
 
-/// How often it is tried to write down that something was set aside. It stands in the log.
-const TRIES: usize = 1_000;
+/// Stands between the name of a volume and the time at which it was set aside.
+const KEPT: &str = ".kept-";
 /// The label of a volume that was set aside.
 const LABEL: &str = "shoal.kept";
 
@@ -32,7 +31,11 @@ impl Volume {
             let mark = Copy::mark_of(&looked_at.beside).map_err(|error| error.to_string())?;
             may_go(mark, own)?;
             Ok(match mark {
-                Some(Mark::Copy(position)) => duty.is_only_here(position.epoch, position.round),
+                Some(Mark::Copy(position)) => {
+                    let own =
+                        Copy::was_marked_here(&looked_at.beside).map_err(|e| e.to_string())?;
+                    duty.is_only_here(position.epoch, position.round, own)
+                }
                 Some(Mark::Filling) => false,
                 Some(Mark::Written { .. }) => true,
                 // Somebody's own, of the same name.
@@ -51,48 +54,52 @@ impl Volume {
         let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO);
         let day = rfc3339::from_wall(Wall(since.as_millis() as u64));
         let digits: String = day.chars().filter(char::is_ascii_digit).take(14).collect();
-        let kept = format!("{}.kept-{digits}", self.name);
+        let kept = format!("{}{KEPT}{digits}", self.name);
         let there = self.host.engine.make(&kept, LABEL).await?;
         let here = folders.clone();
-        let duty = self.duty.clone();
+        let (duty, host) = (self.duty.clone(), Arc::clone(&self.host));
         self.on_disk(move |disk| {
             disk.0 = None;
             // It may have been marked since, for a task that is about to start.
             let mark = Copy::mark_of(&here.beside).map_err(|error| error.to_string())?;
             may_go(mark, own_tenure(&duty.borrow()))?;
-            let moved = || -> std::io::Result<()> {
-                let was = std::fs::metadata(&here.data)?;
-                // Over the empty directory that the engine has just made.
-                std::fs::rename(&here.data, &there.data)?;
-                std::fs::create_dir(&here.data)?;
-                std::fs::set_permissions(
-                    &here.data,
-                    PermissionsExt::from_mode(was.mode() & 0o7777),
-                )?;
-                chown(&here.data, Some(was.uid()), Some(was.gid()))?;
-                match std::fs::remove_dir_all(&here.beside) {
-                    Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error),
-                    _ => Ok(()),
-                }
-            };
-            moved().map_err(|error| format!("what was written here cannot be set aside: {error}"))
+            let moved = Kept::at(&there.data, &there.beside).take(&here.data, &here.beside);
+            // Also after an error, which may have come when it was moved. What comes here next need not wait until it is listed.
+            host.kept.notify_one();
+            moved.map_err(|error| format!("what was written here cannot be set aside: {error}"))
         })
         .await?;
         warn!(volume = self.name, %kept, "another host goes on with the volume: what was written here alone is kept as a volume of its own");
-        let news = News::Aside { volume: self.name.clone(), kept };
-        let core = Arc::clone(&self.host.core);
-        // What comes here next need not wait until that is written down.
-        tokio::spawn(async move {
-            for _ in 0..TRIES {
-                match core.command(Command::Volume(news.clone())).await {
-                    Ok(_) => return,
-                    Err(error) => {
-                        debug!(%error, "that a volume was set aside is not on two disks yet")
-                    }
-                }
+        Ok(())
+    }
+}
+
+impl Host {
+    /// Has it written down what is set aside on this host, for ever. A process before this one may not have come to that.
+    pub(super) async fn list_kept(&self) {
+        loop {
+            while let Err(why) = self.list_unlisted().await {
+                debug!(%why, "what was set aside is not listed yet");
                 sleep(AGAIN).await;
             }
-        });
+            self.kept.notified().await;
+        }
+    }
+
+    async fn list_unlisted(&self) -> Result<(), String> {
+        for (name, folders) in self.engine.labelled(LABEL).await? {
+            let Some((volume, _)) = name.rsplit_once(KEPT) else { continue };
+            let kept = Kept::at(&folders.data, &folders.beside);
+            let looked_at = kept.clone();
+            if blocking(move || Ok(looked_at.is_unlisted())).await? {
+                let news = News::Aside { volume: volume.to_owned(), kept: name };
+                self.core.command(Command::Volume(news)).await.map_err(|e| e.to_string())?;
+                // Not again now: it would be listed anew each time that somebody has dismissed it.
+                if let Err(why) = blocking(move || kept.listed().map_err(|e| e.to_string())).await {
+                    warn!(%why, "a volume that was set aside will be listed once more");
+                }
+            }
+        }
         Ok(())
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use copies::{Copy, Mark, Position};
+use copies::{Mark, Position};
 use futures_util::future::join_all;
 use membership::id::NodeId;
 use membership::time::Millis;
@@ -12,7 +12,7 @@ use tracing::{debug, info};
 
 use super::follow::read_next;
 use super::words::{Ask, Said};
-use super::{AGAIN, Volume, blocking};
+use super::{AGAIN, Volume};
 
 /// After a start of everything at once, the host with the newest data may come up last: for so long it is waited for.
 const LAST_UP: Duration = Duration::from_secs(300);
@@ -75,8 +75,7 @@ impl Volume {
     /// What it waits for, in words.
     async fn is_here(&self, begins: &Begins) -> Result<Option<Lost>, String> {
         let Some(last) = begins.last.filter(|last| *last != self.host.me) else {
-            // Nobody has written it yet, or this host was the last to do so.
-            return Ok(None);
+            return self.is_here_still(begins).await;
         };
         if begins.reached && !begins.anyway {
             let heard = *self.heard.borrow();
@@ -123,9 +122,9 @@ impl Volume {
     async fn is_closed(&self, last: NodeId) -> bool {
         let until = Instant::now() + CLOSES;
         while self.heard.borrow().last {
-            let answer = timeout(ANSWER_TIME, self.moment_of(last)).await;
+            let answer = self.moment_of(last).await;
             // On a disk that is full or broken it cannot note it.
-            if matches!(answer, Ok(Ok(_))) || Instant::now() > until {
+            if answer.is_ok() || Instant::now() > until {
                 return true;
             }
             sleep(SOON).await;
@@ -133,9 +132,24 @@ impl Volume {
         false
     }
 
-    async fn mark(&self) -> Result<Option<Mark>, String> {
-        let Some(folders) = self.host.engine.find(&self.name).await? else { return Ok(None) };
-        blocking(move || Copy::mark_of(&folders.beside).map_err(|error| error.to_string())).await
+    /// Nobody has written it yet, or this host was the last to do so. Its folder is the newest then, unless that was lost.
+    async fn is_here_still(&self, begins: &Begins) -> Result<Option<Lost>, String> {
+        let mark = self.mark().await?;
+        if begins.anyway || !self.doubts(mark) {
+            return Ok(None);
+        }
+        let mine = mark.and_then(Mark::epoch).map(|epoch| Position { epoch, round: u64::MAX });
+        match self.newest(mine).await {
+            Some((member, position, lost)) => {
+                self.fetch(member).await?;
+                Ok(Some(after(position, lost)))
+            }
+            None if mine.is_some() => Ok(None),
+            None => Err(format!(
+                "volume {0} is missing or not whole on this host: it goes on when a host with a copy can be reached. To go on from what is here: shoal volume take {0}",
+                self.name
+            )),
+        }
     }
 
     /// A member whose copy is newer than this host's.
@@ -145,15 +159,14 @@ impl Volume {
             Part::Begins(begins) => begins.ask.clone(),
             _ => return None,
         };
-        let moment = |member: &NodeId| timeout(ANSWER_TIME, self.moment_of(*member));
-        let moments = join_all(members.iter().map(moment)).await;
+        let moments = join_all(members.iter().map(|member| self.moment_of(*member))).await;
         let mut best = (mine, None);
         for (member, moment) in members.iter().zip(moments) {
             match moment {
-                Ok(Ok((position, lost))) if Some(position) > best.0 => {
+                Ok((position, lost)) if Some(position) > best.0 => {
                     best = (Some(position), Some((*member, position, lost)));
                 }
-                Ok(Err(why)) => {
+                Err(why) => {
                     debug!(volume = self.name, %member, %why, "it has no copy to go on from")
                 }
                 _ => {}
@@ -162,9 +175,11 @@ impl Volume {
         best.1
     }
 
-    async fn moment_of(&self, member: NodeId) -> Result<(Position, Duration), String> {
-        let mut reader = self.ask(member, &Ask::Moment { volume: self.name.clone() }).await?;
-        match read_next(&mut reader).await? {
+    pub(super) async fn moment_of(&self, member: NodeId) -> Result<(Position, Duration), String> {
+        let ask = Ask::Moment { volume: self.name.clone() };
+        let said =
+            timeout(ANSWER_TIME, async { read_next(&mut self.ask(member, &ask).await?).await });
+        match said.await.map_err(|_| "it does not answer")?? {
             Said::Copy { position, lost_ms } => Ok((position, Duration::from_millis(lost_ms))),
             Said::Refuses(why) => Err(why),
             _ => Err("it said something else than was asked".to_owned()),
@@ -173,6 +188,8 @@ impl Volume {
 
     /// Takes over what another copy has more.
     async fn fetch(&self, member: NodeId) -> Result<(), String> {
+        // What was heard of an earlier time says nothing of this copy.
+        self.heard.send_modify(|heard| heard.last = false);
         let mut news = self.heard.subscribe();
         tokio::select! {
             ended = self.follow_once(member) => ended,

@@ -56,6 +56,23 @@ impl Engine {
         }
     }
 
+    /// Those that have this label, by their names.
+    pub(super) async fn labelled(&self, label: &str) -> Result<Vec<(String, Folders)>, String> {
+        let found = self.list("/volumes", &json!({ "label": [label] })).await?;
+        let named =
+            |one: &Value| Some((one["Name"].as_str()?.to_owned(), Self::folders(one).ok()?));
+        Ok(found["Volumes"].as_array().into_iter().flatten().filter_map(named).collect())
+    }
+
+    async fn list(&self, path: &str, filters: &Value) -> Result<Value, String> {
+        let query = serde_urlencoded::to_string([("filters", filters.to_string())]);
+        let path = format!("{path}?{}", query.map_err(|error| error.to_string())?);
+        match ask_json(&self.socket, Method::GET, &path, None).await? {
+            (status, found) if status.is_success() => Ok(found),
+            (_, said) => Err(refusal(&said)),
+        }
+    }
+
     /// Finds it, or makes it.
     pub(super) async fn make(&self, volume: &str, label: &str) -> Result<Folders, String> {
         let body = json!({ "Name": volume, "Labels": { label: "" } });
@@ -75,13 +92,7 @@ impl Engine {
 
     /// The first processes of the running containers that have the volume.
     pub(super) async fn users(&self, volume: &str) -> Result<Vec<u32>, String> {
-        let filters = json!({ "volume": [volume] });
-        let query = serde_urlencoded::to_string([("filters", filters.to_string())]);
-        let path = format!("/containers/json?{}", query.map_err(|error| error.to_string())?);
-        let (status, found) = ask_json(&self.socket, Method::GET, &path, None).await?;
-        if !status.is_success() {
-            return Err(refusal(&found));
-        }
+        let found = self.list("/containers/json", &json!({ "volume": [volume] })).await?;
         let mut users = Vec::new();
         for container in found.as_array().into_iter().flatten() {
             users.extend(self.process(container["Id"].as_str().unwrap_or_default()).await?);

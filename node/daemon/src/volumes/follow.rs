@@ -217,16 +217,20 @@ impl Volume {
     }
 
     /// Of which moment the copy here is.
-    pub(super) async fn tell_moment(&self, answer: &mut CallWriter) -> Result<(), String> {
-        let folders = self.host.engine.find(&self.name).await?;
-        let folders = folders.ok_or("there is no such volume here")?;
-        let mark = blocking(move || Copy::mark_of(&folders.beside).map_err(|e| e.to_string()));
-        let Some(Mark::Copy(position)) = mark.await? else {
+    pub(super) async fn tell_moment(
+        &self,
+        to: NodeId,
+        answer: &mut CallWriter,
+    ) -> Result<(), String> {
+        let Some(Mark::Copy(position)) = self.mark().await? else {
             return Err("what is here is no whole copy".to_owned());
         };
         // The host whose copy this is, or that wrote it itself.
         let writer = self.heard.borrow().writer.unwrap_or(self.host.me);
-        let lost = self.lost(writer).ok_or("it is not known here how old the copy is")?;
+        // Others wait for the writer rather than go on from a copy of any age. The writer itself has nobody to wait for.
+        let is_writer = self.duty.borrow().part == Part::Keeps { writer: to };
+        let lost = self.lost(writer).or(is_writer.then(|| self.host.started.elapsed()));
+        let lost = lost.ok_or("it is not known here how old the copy is")?;
         let lost_ms = u64::try_from(lost.as_millis()).unwrap_or(u64::MAX);
         say(answer, &Said::Copy { position, lost_ms }).await
     }

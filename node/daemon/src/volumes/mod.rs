@@ -72,6 +72,8 @@ pub(crate) struct Host {
     shown: Shown,
     rate: Rate,
     started: Instant,
+    /// Something was set aside.
+    kept: Notify,
 }
 
 impl std::fmt::Debug for Host {
@@ -99,6 +101,7 @@ impl Host {
             shown,
             rate: Rate::new(bytes_per_second),
             started: Instant::now(),
+            kept: Notify::new(),
         }
     }
 
@@ -168,8 +171,10 @@ pub(crate) async fn run(
 ) {
     let host = Arc::new(host);
     let mut volumes: BTreeMap<String, Running> = BTreeMap::new();
+    let mut listing = std::pin::pin!(host.list_kept());
     loop {
         tokio::select! {
+            () = &mut listing => {}
             changed = duties.changed() => {
                 if changed.is_err() {
                     return;
@@ -211,10 +216,10 @@ pub(crate) async fn run(
     }
 }
 
-/// Who else may have a copy changes whenever a member comes or goes. What is under way does not begin anew for that.
+/// Who has a copy, or may have one, changes whenever a member comes or goes. What is under way does not begin anew for that.
 fn is_same_work(one: &Duty, other: &Duty) -> bool {
     let (Part::Begins(begins), Part::Begins(others)) = (&one.part, &other.part) else {
-        return one == other;
+        return Duty { copied: other.copied, ..one.clone() } == *other;
     };
     let alike = Begins { ask: others.ask.clone(), ..begins.clone() };
     one.epoch == other.epoch && alike == *others
@@ -265,7 +270,7 @@ async fn answer_to(volume: Option<Arc<Volume>>, from: NodeId, ask: Ask, mut answ
             volume.confirmed(from, position, last);
             Ok(())
         }
-        Ask::Moment { .. } => volume.tell_moment(&mut answer).await,
+        Ask::Moment { .. } => volume.tell_moment(from, &mut answer).await,
         Ask::Lacks { .. } => {
             volume.tell(News::Full { volume: volume.name.clone(), member: from }).await
         }
@@ -358,6 +363,10 @@ impl Volume {
             {
                 continue;
             }
+            // Those that are refused a folder which is in doubt have the data still.
+            if !running && self.is_in_doubt().await {
+                continue;
+            }
             let news = News::Copied { volume: self.name.clone(), epoch, to: to.clone() };
             if self.tell(news).await.is_ok() {
                 told = Some(to);
@@ -376,6 +385,20 @@ impl Volume {
             disk.open(&folders)?.begin_writing(epoch).map_err(|error| error.to_string())
         })
         .await
+    }
+
+    async fn mark(&self) -> Result<Option<Mark>, String> {
+        let Some(folders) = self.host.engine.find(&self.name).await? else { return Ok(None) };
+        blocking(move || Copy::mark_of(&folders.beside).map_err(|error| error.to_string())).await
+    }
+
+    /// See [`Duty::doubts`].
+    fn doubts(&self, mark: Option<Mark>) -> bool {
+        self.duty.borrow().doubts(self.host.me, mark.and_then(Mark::epoch))
+    }
+
+    async fn is_in_doubt(&self) -> bool {
+        self.mark().await.map_or(true, |mark| self.doubts(mark))
     }
 
     /// Changes the directory, one at a time.

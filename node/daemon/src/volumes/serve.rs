@@ -35,6 +35,7 @@ const HIDDEN: u32 = 20;
 /// What is written while a copy is filled is sent again until it is less than this, or so many times.
 const LITTLE: u64 = 32 * 1024 * 1024;
 const PASSES: usize = 6;
+const NO_COPY: &str = "what is on that host is no whole copy";
 
 /// What came of comparing while nobody wrote.
 enum Compared {
@@ -67,6 +68,7 @@ impl Volume {
     ) -> Result<(), String> {
         let folders = self.host.engine.find(&self.name).await?;
         let folders = folders.ok_or("there is no such volume on that host")?.seen()?;
+        self.may_serve(member, whole).await?;
         let mut original = self.compare(member, &folders).await?;
         if !whole {
             original = self.fill(original, answer).await?;
@@ -122,6 +124,27 @@ impl Volume {
             debug!(volume = self.name, %member, bytes = moment.stream.len(), stood = ?moment.stood, read = moment.read, last = moment.last, "sent what has changed");
             told = Some((position, moment.last));
         }
+    }
+
+    /// Whether the member's copy may be made like the folder here. It may be all that is left.
+    async fn may_serve(&self, member: NodeId, whole: bool) -> Result<(), String> {
+        if self.is_written() {
+            return Ok(());
+        }
+        let mark = self.mark().await?;
+        let is_behind = self.doubts(mark)
+            && match mark.and_then(Mark::epoch) {
+                Some(epoch) => whole && self.moment_of(member).await?.0.epoch > epoch,
+                None => true,
+            };
+        if is_behind {
+            return Err(format!(
+                "the volume is missing or old on the host that wrote it, which takes a copy back when its task starts. To go on here instead: shoal volume take {}",
+                self.name
+            ));
+        }
+        let writes = matches!(self.duty.borrow().part, Part::Writes { .. });
+        if writes || matches!(mark, Some(Mark::Copy(_))) { Ok(()) } else { Err(NO_COPY.to_owned()) }
     }
 
     /// Waits for the next round, and says now and then that there is nothing new. That nobody writes any more ends the wait, and that
@@ -184,7 +207,7 @@ impl Volume {
         let mark = blocking(move || Copy::mark_of(&beside).map_err(|error| error.to_string()));
         match mark.await? {
             Some(Mark::Copy(position)) => Ok(position),
-            _ => Err("what is on that host is no whole copy".to_owned()),
+            _ => Err(NO_COPY.to_owned()),
         }
     }
 

@@ -2,7 +2,7 @@
 
 use membership::id::NodeId;
 use membership::time::Millis;
-use node::io::volumes::{Begins, Lost, News};
+use node::io::volumes::{Begins, Lost, News, Part};
 
 use super::{AGAIN, Asked, Freshness, World};
 use crate::links::HostIx;
@@ -66,8 +66,7 @@ impl World {
     fn is_here(&mut self, ix: HostIx, name: &str, begins: &Begins) -> Result<Missing, String> {
         let me = self.hosts[ix.i()].id;
         let Some(last) = begins.last.filter(|last| *last != me) else {
-            // Nobody has written it yet, or this host was the last to do so.
-            return Ok(None);
+            return self.is_here_still(ix, name, begins);
         };
         let heard = self.work(ix, name).map(|work| work.heard).unwrap_or_default();
         if begins.reached {
@@ -94,6 +93,27 @@ impl World {
         }
     }
 
+    /// Nobody has written it yet, or this host was the last to do so. Its folder is the newest then, unless that was lost.
+    fn is_here_still(
+        &mut self,
+        ix: HostIx,
+        name: &str,
+        begins: &Begins,
+    ) -> Result<Missing, String> {
+        if begins.anyway || !self.doubts(ix, name) {
+            return Ok(None);
+        }
+        let mine = self.epoch_of(ix, name).map(|epoch| Position { epoch, round: u64::MAX });
+        match self.newest(ix, name, begins, mine) {
+            Some((member, volume, position, lost)) => {
+                self.fetch(ix, name, member, volume)?;
+                Ok(after(position, lost))
+            }
+            None if mine.is_some() => Ok(None),
+            None => Err("it is missing here, and no host with a copy can be reached".to_owned()),
+        }
+    }
+
     fn copy_of(&self, ix: HostIx, name: &str) -> Option<Position> {
         match self.hosts[ix.i()].volumes.here.get(name)?.mark? {
             Mark::Copy(position) => Some(position),
@@ -116,7 +136,11 @@ impl World {
             };
             let process = self.hosts[other.i()].process.as_ref();
             let work = process.and_then(|process| process.volumes.works.get(name));
-            let lost = work.and_then(|work| work.heard.lost(self.now));
+            let keeps = Part::Keeps { writer: self.hosts[ix.i()].id };
+            // The writer itself has nobody to wait for, however old the copy is.
+            let is_writer = self.duty(other, name).is_some_and(|duty| duty.part == keeps);
+            let up = process.filter(|_| is_writer).map(|it| self.now.since(it.volumes.started));
+            let lost = work.and_then(|work| work.heard.lost(self.now)).or(up);
             let (Some(position), Some(lost)) = (self.copy_of(other, name), lost) else { continue };
             if Some(position) > best.0 {
                 let volume = self.hosts[other.i()].volumes.here[name];
@@ -135,7 +159,7 @@ impl World {
         volume: Volume,
     ) -> Result<(), String> {
         self.set_aside(ix, name).map_err(|()| "a container still has the volume".to_owned())?;
-        self.hosts[ix.i()].volumes.here.insert(name.to_owned(), volume);
+        self.hosts[ix.i()].volumes.here.insert(name.to_owned(), Volume { own: false, ..volume });
         self.became(ix, name, volume.last);
         let now = Some(self.now);
         if let Some(work) = self.work(ix, name) {

@@ -104,6 +104,10 @@ impl World {
         let from = self.named(ix, writer).filter(|from| self.talks(ix, *from))?;
         self.duty(from, name)?;
         self.hosts[from.i()].volumes.here.get(name)?;
+        let theirs = self.epoch_of(from, name);
+        if self.doubts(from, name) && (theirs.is_none() || theirs < self.epoch_of(ix, name)) {
+            return None;
+        }
         let volume = self.hosts[ix.i()].volumes.here.entry(name.to_owned()).or_default();
         let whole = matches!(volume.mark, Some(Mark::Copy(_)));
         let takes = if whole {
@@ -249,7 +253,7 @@ impl World {
             return;
         }
         let mark = Some(Mark::Copy(round.position));
-        let volume = Volume { last: round.entry, mark };
+        let volume = Volume { last: round.entry, mark, own: false };
         self.hosts[ix.i()].volumes.here.insert(name.to_owned(), volume);
         self.became(ix, name, round.entry);
         let ends = if round.last { ", all of it" } else { "" };
@@ -286,7 +290,7 @@ impl World {
             _ => false,
         };
         if closes {
-            volume.mark = Some(Mark::Copy(position));
+            (volume.mark, volume.own) = (Some(Mark::Copy(position)), true);
         }
     }
 }

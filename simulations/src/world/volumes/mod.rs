@@ -25,7 +25,7 @@ use crate::engine::{Boot, Mood};
 use crate::links::HostIx;
 use crate::seen::{Data, Seen};
 use crate::time::{At, Span};
-use crate::volumes::{Mark, NOTHING, Volume};
+use crate::volumes::{Kept, Mark, NOTHING, Volume};
 
 /// The numbers of its commands begin here. Operators never come so far.
 const FIRST: u64 = 1 << 62;
@@ -53,6 +53,10 @@ pub enum Sloppy {
     NeverRests,
     /// Containers write on when nobody lends them the volume any more.
     NeverStandsStill,
+    /// Who wrote last goes on with whatever its folder has, and gives that to the others.
+    TrustsItsFolder,
+    /// What a process has set aside, the next one does not list.
+    ForgetsWhatItKept,
 }
 
 /// What a process knows of its volumes.
@@ -60,8 +64,8 @@ pub enum Sloppy {
 pub struct Driver {
     duties: Arc<Duties>,
     works: BTreeMap<String, Work>,
-    /// What was set aside, and the core has not written down yet: the volume, its new name, and when to say it again.
-    asides: Vec<(String, String, At)>,
+    /// When the core is told again of what was set aside and is not listed, by the names it has now.
+    asides: BTreeMap<String, At>,
     started: At,
     look_at: Option<At>,
     next: u64,
@@ -132,7 +136,8 @@ impl World {
             if writes(duty) && !driver.duties.get(name).is_some_and(writes) {
                 work.writes_since = work.moment;
             }
-            if driver.duties.get(name) != Some(duty) {
+            let before = driver.duties.get(name).cloned();
+            if before.map(|before| Duty { copied: duty.copied, ..before }).as_ref() != Some(duty) {
                 (work.since, work.next, work.done) = (now, now, false);
                 (work.told, work.why) = (None, String::new());
             }
@@ -171,6 +176,25 @@ impl World {
         self.hosts[ix.i()].process.as_ref()?.volumes.duties.get(name)
     }
 
+    /// The tenure that a host's folder is marked with, if it is whole.
+    fn epoch_of(&self, ix: HostIx, name: &str) -> Option<u64> {
+        self.hosts[ix.i()].volumes.here.get(name)?.epoch()
+    }
+
+    /// See [`Duty::doubts`].
+    fn doubts(&self, ix: HostIx, name: &str) -> bool {
+        let doubts = |duty: &Duty| duty.doubts(self.hosts[ix.i()].id, self.epoch_of(ix, name));
+        self.sloppy != Some(Sloppy::TrustsItsFolder) && self.duty(ix, name).is_some_and(doubts)
+    }
+
+    /// Something else is in a host's folder than what was written there, or the folder is gone.
+    pub fn spoil_volume(&mut self, ix: HostIx, name: &str, left: Option<Volume>) {
+        let here = &mut self.hosts[ix.i()].volumes.here;
+        here.remove(name);
+        here.extend(left.map(|left| (name.to_owned(), left)));
+        self.became(ix, name, left.map_or(NOTHING, |left| left.last));
+    }
+
     pub(super) fn look_after_volumes(&mut self, ix: HostIx, boot: Boot, at: At) {
         let well = self.hosts[ix.i()].engine.mood() == Mood::Answers;
         let process = self.hosts[ix.i()].process.as_mut().filter(|process| process.boot == boot);
@@ -178,11 +202,11 @@ impl World {
             return;
         };
         process.volumes.look_at = None;
-        let duties = Arc::clone(&process.volumes.duties);
-        if duties.is_empty() && process.volumes.asides.is_empty() {
+        let (duties, frozen) = (Arc::clone(&process.volumes.duties), process.frozen);
+        if duties.is_empty() && self.hosts[ix.i()].volumes.kept.values().all(|kept| kept.listed) {
             return;
         }
-        if !process.frozen && well {
+        if !frozen && well {
             for (name, duty) in duties.iter() {
                 self.follow(ix, name, duty);
                 if let Some((asked, news)) = self.act(ix, name, duty) {
@@ -238,6 +262,7 @@ impl World {
         {
             volume.last = volume.last.saturating_sub(3);
         }
+        let doubts = self.doubts(ix, name);
         let work = self.work(ix, name)?;
         work.done = true;
         work.next = now + TELL_EVERY;
@@ -245,7 +270,8 @@ impl World {
         let to: BTreeSet<NodeId> = fresh.map(|(member, _)| *member).collect();
         // Who had it before this process may confirm it in a moment.
         let early = work.told.is_none() && now.since(work.since) < BEHIND && to.is_empty();
-        if work.told.as_ref() == Some(&to) || early {
+        // Those that are refused a folder which is in doubt have the data still.
+        if work.told.as_ref() == Some(&to) || early || doubts {
             return None;
         }
         let news = News::Copied { volume: name.to_owned(), epoch, to: to.clone() };
@@ -278,9 +304,8 @@ impl World {
         };
         let duty = self.duty(ix, name);
         let alone = match volume.mark {
-            Some(Mark::Copy(position)) => {
-                duty.is_some_and(|duty| duty.is_only_here(position.epoch, position.round))
-            }
+            Some(Mark::Copy(position)) => duty
+                .is_some_and(|duty| duty.is_only_here(position.epoch, position.round, volume.own)),
             Some(Mark::Filling) => false,
             Some(Mark::Written { .. }) => true,
             None => volume.last != NOTHING,
@@ -299,25 +324,27 @@ impl World {
             return Ok(());
         }
         let kept = format!("{name}.kept-{}", now.0 / 1_000);
-        volumes.kept.insert(kept.clone(), (name.to_owned(), volume.last));
+        let of = name.to_owned();
+        volumes.kept.insert(kept.clone(), Kept { of, listed: false, may_be_forgotten: false });
         self.trace.note(now, true, format_args!("{ix} keeps {name} as {kept}: {}", volume.last));
         let what = Data::Aside { kept: kept.clone() };
         self.seen.push(Seen::Volume { host: ix, volume: name.to_owned(), what });
         if let Some(process) = self.hosts[ix.i()].process.as_mut() {
-            process.volumes.asides.push((name.to_owned(), kept, now));
+            process.volumes.asides.insert(kept, now);
         }
         Ok(())
     }
 
     fn tell_of_asides(&mut self, ix: HostIx) {
-        let now = self.now;
-        let Some(process) = self.hosts[ix.i()].process.as_mut() else { return };
+        let (now, forgets) = (self.now, self.sloppy == Some(Sloppy::ForgetsWhatItKept));
+        let host = &mut self.hosts[ix.i()];
+        let Some(process) = host.process.as_mut() else { return };
         let mut due = Vec::new();
-        for (volume, kept, at) in &mut process.volumes.asides {
-            if *at <= now {
+        for (name, kept) in host.volumes.kept.iter().filter(|(_, kept)| !kept.listed) {
+            if process.volumes.asides.get(name).map_or(!forgets, |at| *at <= now) {
                 // By then the core has answered.
-                *at = now + AGAIN + AGAIN + AGAIN + AGAIN;
-                due.push((volume.clone(), kept.clone()));
+                process.volumes.asides.insert(name.clone(), now + AGAIN + AGAIN + AGAIN + AGAIN);
+                due.push((kept.of.clone(), name.clone()));
             }
         }
         for (volume, kept) in due {
@@ -357,11 +384,12 @@ impl World {
         if let Err(error) = result {
             self.trace.note(now, true, format_args!("{ix} refuses {}: {error:?}", id.0));
         }
-        let Some(process) = self.hosts[ix.i()].process.as_mut() else { return };
+        let host = &mut self.hosts[ix.i()];
+        let Some(process) = host.process.as_mut() else { return };
         let driver = &mut process.volumes;
         let Some((name, asked)) = driver.asked.remove(&id) else { return };
         if let (Asked::Aside(kept), Ok(_)) = (&asked, result) {
-            driver.asides.retain(|(_, name, _)| name != kept);
+            host.volumes.kept.entry(kept.clone()).and_modify(|kept| kept.listed = true);
         }
         let Some(work) = driver.works.get_mut(&name) else { return };
         match (asked, result) {

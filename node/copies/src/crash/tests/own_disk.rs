@@ -11,7 +11,7 @@ use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, unshare};
 
-use super::{NEW, OLD, look, prepare, round_until};
+use super::{NEW, OLD, keep_until_each_point, look, prepare, round_until};
 use crate::{Copy, Error, Mark, Original};
 
 /// `EXT4_IOC_SHUTDOWN` of linux/ext4.h: nothing that waits in memory reaches the disk any more.
@@ -139,6 +139,14 @@ fn a_power_cut_at_any_point_leaves_the_state_of_one_moment() {
         }
     }
     assert!(reached.contains(&OLD) && reached.contains(&NEW), "{reached:?}");
+
+    mounted();
+    keep_until_each_point(&disk, || {
+        cut_power(&disk);
+        unmount(&disk);
+        mounted();
+    });
+    unmount(&disk);
 }
 
 /// An image that promises more than there is, as a thin volume does: writes are taken, their sync fails once, and reads show

@@ -1,0 +1,100 @@
+//! What only this host has leaves its folder, so that a copy can come there, and is kept in another one.
+//!
+//! Wherever the power goes, all of it is in one of the two folders, and no mark stands beside a folder that it is not true of:
+//!
+//! 1. The mark goes. A folder with files and without a mark is somebody's own, and is kept again the next time.
+//! 2. A note beside the other folder says that nobody knows of it yet.
+//! 3. When both are on the disk, the folders change places.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::{MetadataExt, chown};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{CWD, RenameFlags, renameat_with, syncfs};
+use rustix::io::Errno;
+
+use crate::{Copy, Error, crash};
+
+const NOTE: &str = "unlisted";
+
+/// A folder for what is kept, on the file system of the one that it comes from.
+#[derive(Clone, Debug)]
+pub struct Kept {
+    root: PathBuf,
+    note: PathBuf,
+}
+
+impl Kept {
+    /// `beside` is as for [`Copy::open`].
+    pub fn at(root: &Path, beside: &Path) -> Self {
+        Self { root: root.into(), note: beside.join(NOTE) }
+    }
+
+    /// Takes all that is in a folder, which is empty and without a mark then. No [`Copy`] of it may be open.
+    ///
+    /// # Errors
+    /// When the disk fails, or something is kept here already. The files are in one of the two folders.
+    pub fn take(&self, root: &Path, beside: &Path) -> Result<(), Error> {
+        if has_files(&self.root).map_err(Error::file("read", &self.root))? {
+            return Err(Error::file("fill", &self.root)(io::ErrorKind::DirectoryNotEmpty.into()));
+        }
+        // A round that is half applied is finished.
+        Copy::open(root, beside)?;
+        fs::remove_dir_all(beside).map_err(Error::file("remove", beside))?;
+        crash::point();
+        self.prepare(root).map_err(Error::file("prepare", &self.root))?;
+        crash::point();
+        self.change_places(root).map_err(Error::file("move", root))?;
+        crash::point();
+        for above in [root, &self.root].into_iter().filter_map(Path::parent) {
+            let synced = File::open(above).and_then(|above| above.sync_all());
+            synced.map_err(Error::file("sync", above))?;
+        }
+        Ok(())
+    }
+
+    fn prepare(&self, root: &Path) -> io::Result<()> {
+        let empty = File::open(&self.root)?;
+        self.note.parent().map(fs::create_dir_all).transpose()?;
+        File::create(&self.note)?;
+        look_alike(&self.root, root)?;
+        // With what the container wrote last: that, too, is to be kept.
+        Ok(syncfs(empty)?)
+    }
+
+    fn change_places(&self, root: &Path) -> io::Result<()> {
+        match renameat_with(CWD, root, CWD, &self.root, RenameFlags::EXCHANGE) {
+            // ZFS before 2.2, for one, cannot do it in one step.
+            Err(Errno::INVAL | Errno::NOSYS) => {
+                fs::rename(root, &self.root)?;
+                fs::create_dir(root)?;
+                look_alike(root, &self.root)
+            }
+            changed => Ok(changed?),
+        }
+    }
+
+    /// Whether something is kept here that nobody knows of.
+    pub fn is_unlisted(&self) -> bool {
+        self.note.exists() && has_files(&self.root).unwrap_or(true)
+    }
+
+    /// It is written down elsewhere that this is kept.
+    ///
+    /// # Errors
+    /// When the disk fails. It is unlisted still then.
+    pub fn listed(&self) -> Result<(), Error> {
+        fs::remove_file(&self.note).map_err(Error::file("remove", &self.note))
+    }
+}
+
+fn has_files(folder: &Path) -> io::Result<bool> {
+    Ok(fs::read_dir(folder)?.next().is_some())
+}
+
+fn look_alike(folder: &Path, model: &Path) -> io::Result<()> {
+    let model = fs::metadata(model)?;
+    chown(folder, Some(model.uid()), Some(model.gid()))?;
+    fs::set_permissions(folder, model.permissions())
+}
