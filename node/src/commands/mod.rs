@@ -5,6 +5,7 @@ pub(crate) mod assets;
 pub(crate) mod entry;
 pub(crate) mod leave;
 pub(crate) mod networks;
+mod ranges;
 pub(crate) mod volumes;
 
 use std::collections::{BTreeSet, VecDeque};

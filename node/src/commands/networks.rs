@@ -4,19 +4,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use membership::id::{NetworkId, ServiceId};
-use membership::record::{Key, Kind, Record};
+use membership::record::{Kind, Record};
 use membership::time::Now;
 use rand::RngExt;
 use serde_json::Value;
 
 use crate::desired::apart::is_apart;
 use crate::desired::encryption;
-use crate::desired::networks::{Network, NetworkBody};
-use crate::desired::pools::Pools;
-use crate::desired::subnet::{Cut, LARGEST_PREFIX, SMALLEST_PREFIX};
+use crate::desired::networks::{INGRESS, NetworkBody};
+use crate::desired::subnet::Cut;
 use crate::io::command::{CommandError, Refused, Reply};
 use crate::io::command::{Outcome, done, refused};
-use crate::io::network::picture::Subnet;
 use crate::node::Node;
 use crate::slot::Protocol;
 use crate::spec::ServiceSpec;
@@ -40,8 +38,7 @@ impl Node {
         check_name(name).map_err(invalid)?;
         let ingress = spec.get("Ingress").and_then(Value::as_bool).unwrap_or(false);
         let named = self.view.networks().named(name);
-        let named =
-            named.is_some_and(|known| !(ingress && known.id == crate::desired::networks::INGRESS));
+        let named = named.is_some_and(|known| !(ingress && known.id == INGRESS));
         if named || self.view.networks().apart().values().any(|apart| apart.name == name) {
             return Err(refused(
                 Refused::Conflict,
@@ -59,25 +56,32 @@ impl Node {
             let body = NetworkBody::apart(self.stamp(now), spec);
             let bytes = serde_json::to_vec(&body).map_err(|e| invalid(e.to_string()))?;
             let record = self.draft(Kind::Network, id.0, Some(bytes), now)?;
-            return Ok((record.into_iter().collect(), Reply::NetworkCreated { id }));
+            let warnings = Vec::new();
+            return Ok((record.into_iter().collect(), Reply::NetworkCreated { id, warnings }));
         }
-        let subnet = match asked_subnet(&spec).map_err(invalid)? {
-            Some(subnet) => self.check_range(subnet, ingress)?,
-            None => self.free_range(id)?,
-        };
+        self.view.refresh_attached();
+        let (subnet, mut warnings) = self.range_for(id, &spec)?;
+        if let Some(driver) = spec["Driver"].as_str().filter(|it| !matches!(*it, "" | "overlay")) {
+            warnings
+                .push(format!("it is an overlay network (the plugin '{driver}' needs a manager)"));
+        }
         if Cut::of(subnet).is_some_and(Cut::is_tiny) {
             self.check_all_know(TINY_SINCE_PROTOCOL, "a subnet that is smaller than a /26")?;
         }
         let created = self.stamp(now);
         let encrypted = encryption::decided(encryption::asked(&spec), self.reached_at());
-        let body = NetworkBody::new(created, spec, subnet, encrypted);
+        let body = NetworkBody::new(created, spec, subnet, encrypted).remarked(warnings.clone());
         let bytes = serde_json::to_vec(&body).map_err(|e| invalid(e.to_string()))?;
-        let record = self.draft(Kind::Network, id.0, Some(bytes), now)?;
-        Ok((record.into_iter().collect(), Reply::NetworkCreated { id }))
+        let mut records = Vec::new();
+        if !ingress {
+            records.extend(self.make_way_for(subnet, now)?);
+        }
+        records.extend(self.draft(Kind::Network, id.0, Some(bytes), now)?);
+        Ok((records, Reply::NetworkCreated { id, warnings }))
     }
 
     /// The addresses of the members that are known.
-    fn reached_at(&self) -> impl Iterator<Item = IpAddr> {
+    pub(super) fn reached_at(&self) -> impl Iterator<Item = IpAddr> {
         let members = self.view.members().iter().filter(|(_, known)| known.belongs());
         members.filter_map(|(_, known)| Some(known.addr()?.ip()))
     }
@@ -89,82 +93,22 @@ impl Node {
         spec: &ServiceSpec,
         now: Now,
     ) -> Result<Option<Record>, CommandError> {
-        let recorded = self
-            .view
-            .registers()
-            .get(&Key { kind: Kind::Network, id: crate::desired::networks::INGRESS.0 });
+        let (subnet, encrypted) = self.view.networks().own_ingress();
         let is_first = spec.is_reached_by_all() && !self.view.attached().is_reached_by_all();
-        let own = self
-            .view
-            .networks()
-            .ingress()
-            .is_some_and(|one| one.id == crate::desired::networks::INGRESS);
-        if !is_first || !own || recorded.is_some() {
+        let own = self.view.networks().ingress().is_some_and(|one| one.id == INGRESS);
+        if !is_first || !own || encrypted {
             return Ok(None);
         }
         if !encryption::decided(None, self.reached_at()) {
             return Ok(None);
         }
-        let bytes = serde_json::to_vec(&NetworkBody::encrypted_ingress())
+        let bytes = serde_json::to_vec(&NetworkBody::own_ingress(subnet, true))
             .map_err(|e| refused(Refused::Invalid, e.to_string()))?;
-        self.draft(Kind::Network, crate::desired::networks::INGRESS.0, Some(bytes), now)
-    }
-
-    fn free_range(&self, id: NetworkId) -> Result<Subnet, CommandError> {
-        let hosts = self.view.members().iter().filter_map(|(_, known)| Some(known.addr()?.ip()));
-        let pools = self.cluster_spec().1.and_then(|spec| Pools::of_cluster(&spec));
-        self.view.networks().free_range(id, hosts, pools.as_ref()).ok_or_else(|| {
-            let ranges = pools.map_or("all ranges from 10.1.0.0/16 to 10.254.0.0/16", |_| {
-                "all ranges of the pools that docker swarm init was given"
-            });
-            let text = format!("{ranges} are taken by networks and hosts: remove networks, or name a range with --subnet");
-            refused(Refused::Invalid, text)
-        })
-    }
-
-    fn check_range(&self, subnet: Subnet, ingress: bool) -> Result<Subnet, CommandError> {
-        if Cut::of(subnet).is_none() {
-            let text = format!(
-                "the subnet {subnet} cannot be shared among hosts: it has to be a /{LARGEST_PREFIX} to a /{SMALLEST_PREFIX}, for each host takes a block of at least 4 of its addresses"
-            );
-            return Err(refused(Refused::Invalid, text));
-        }
-        let replaced =
-            |network: &&Network| !(ingress && network.id == crate::desired::networks::INGRESS);
-        if let Some(other) = self.view.networks().overlapping(subnet).filter(replaced) {
-            let way_out = if other.id == crate::desired::networks::INGRESS {
-                "; to move that one: docker network create -d overlay --ingress --subnet RANGE ingress"
-            } else {
-                ""
-            };
-            let text = format!(
-                "Pool overlaps with other one on this address space: {subnet} with {} of network {}{way_out}",
-                other.subnet, other.name
-            );
-            return Err(refused(Refused::Invalid, text));
-        }
-        let on_host = self.view.members().iter().find_map(|(_, known)| match known.addr()?.ip() {
-            IpAddr::V4(ip) if subnet.contains(ip) => Some((known.name(), ip)),
-            _ => None,
-        });
-        match on_host {
-            Some((name, ip)) => {
-                let text = format!(
-                    "the subnet {subnet} holds the address {ip} of node {name}: its containers would not reach that host; name another one"
-                );
-                Err(refused(Refused::Invalid, text))
-            }
-            None => Ok(subnet),
-        }
+        self.draft(Kind::Network, INGRESS.0, Some(bytes), now)
     }
 
     fn check_ingress_is_free(&self) -> Result<(), CommandError> {
-        if self
-            .view
-            .networks()
-            .ingress()
-            .is_some_and(|network| network.id != crate::desired::networks::INGRESS)
-        {
+        if self.view.networks().ingress().is_some_and(|network| network.id != INGRESS) {
             let text = "ingress network is already present: remove it first";
             return Err(refused(Refused::Conflict, text));
         }
@@ -191,7 +135,7 @@ impl Node {
             let text = format!("network {name} is in use by service {service}");
             return Err(refused(Refused::Invalid, text));
         }
-        if id == crate::desired::networks::INGRESS {
+        if id == INGRESS {
             // It is always there. Who wants another one removes it first, as a Swarm asks for.
             self.check_ingress_is_free()?;
             return Ok((Vec::new(), done()));
@@ -312,28 +256,4 @@ fn check_name(name: &str) -> Result<(), String> {
         ));
     }
     Ok(())
-}
-
-/// The subnet that a spec asks for: the first one of IPv4. Hosts choose gateways and ranges within it by themselves, and
-/// the API tells whoever names some.
-///
-/// # Errors
-/// What of its IPAM cannot be honoured.
-fn asked_subnet(spec: &Value) -> Result<Option<Subnet>, String> {
-    let ipam = spec.get("IPAM");
-    let driver = ipam.and_then(|ipam| ipam.get("Driver")).and_then(Value::as_str);
-    if !matches!(driver, None | Some("" | "default")) {
-        return Err(format!(
-            "the address driver '{}' is not supported: leave it out",
-            driver.unwrap_or_default()
-        ));
-    }
-    let configs = ipam.and_then(|ipam| ipam.get("Config")).and_then(Value::as_array);
-    let subnets = configs.into_iter().flatten().filter_map(|one| one.get("Subnet")?.as_str());
-    let mut named = subnets.filter(|text| !text.is_empty() && !is_of_ipv6(text));
-    named.next().map(|text| text.parse().map_err(|error| format!("{error}"))).transpose()
-}
-
-fn is_of_ipv6(subnet: &str) -> bool {
-    subnet.split('/').next().is_some_and(|first| first.parse::<std::net::Ipv6Addr>().is_ok())
 }

@@ -51,6 +51,9 @@ pub(crate) struct NetworkBody {
     /// It was decided when it was created, for its spec does not say.
     #[serde(default, skip_serializing_if = "is_false")]
     encrypted: bool,
+    /// What it has in place of what it asked for, in words.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    remarks: Vec<String>,
 }
 
 fn is_false(value: &bool) -> bool {
@@ -61,7 +64,19 @@ impl NetworkBody {
     pub(crate) fn new(created: Stamp, spec: Value, subnet: Subnet, encrypted: bool) -> Self {
         let (created_ms, created_counter, subnet) =
             (created.ms, created.counter, subnet.to_string());
-        Self { v: BODY_VERSION, created_ms, created_counter, spec, subnet, encrypted }
+        Self {
+            v: BODY_VERSION,
+            created_ms,
+            created_counter,
+            spec,
+            subnet,
+            encrypted,
+            remarks: Vec::new(),
+        }
+    }
+
+    pub(crate) fn remarked(self, remarks: Vec<String>) -> Self {
+        Self { remarks, ..self }
     }
 
     /// Of a network that every engine makes for itself: without a range, so that a node which knows no such networks does
@@ -69,7 +84,15 @@ impl NetworkBody {
     pub(crate) fn apart(created: Stamp, spec: Value) -> Self {
         let (created_ms, created_counter) = (created.ms, created.counter);
         let subnet = String::new();
-        Self { v: BODY_VERSION, created_ms, created_counter, spec, subnet, encrypted: false }
+        Self {
+            v: BODY_VERSION,
+            created_ms,
+            created_counter,
+            spec,
+            subnet,
+            encrypted: false,
+            remarks: Vec::new(),
+        }
     }
 
     /// What it says, if it is one of those.
@@ -78,10 +101,10 @@ impl NetworkBody {
         (self.subnet.is_empty() && is_apart(&self.spec)).then_some((created, self.spec))
     }
 
-    /// Of the ingress network that nobody created, encrypted. The same whoever writes it, so that both sides of a
-    /// partition may.
-    pub(crate) fn encrypted_ingress() -> Self {
-        Self::new(INGRESS_RECORDED, ingress_spec(), INGRESS_SUBNET, true)
+    /// Of the ingress network that nobody created, when it is encrypted or moved. The same whoever writes it, so that both
+    /// sides of a partition may.
+    pub(crate) fn own_ingress(subnet: Subnet, encrypted: bool) -> Self {
+        Self::new(INGRESS_RECORDED, ingress_spec(), subnet, encrypted)
     }
 }
 
@@ -104,6 +127,8 @@ pub(crate) struct Network {
     /// Another network bears its name, or has its range: nothing new is attached to it.
     pub unusable: Option<String>,
     pub shadowed_by: Option<NetworkId>,
+    /// What it has in place of what it asked for.
+    pub remarks: Vec<String>,
 }
 
 impl Network {
@@ -112,7 +137,9 @@ impl Network {
         let created = Stamp { ms: body.created_ms, counter: body.created_counter };
         let subnet: Subnet = body.subnet.parse().ok()?;
         let decided = body.encrypted;
-        Self::of(NetworkId(record.key.id), created, record.stamp, body.spec, subnet, decided)
+        let network =
+            Self::of(NetworkId(record.key.id), created, record.stamp, body.spec, subnet, decided)?;
+        Some(Self { remarks: body.remarks, ..network })
     }
 
     fn of(
@@ -139,6 +166,7 @@ impl Network {
             spec: Arc::new(spec),
             unusable: None,
             shadowed_by: None,
+            remarks: Vec::new(),
         })
     }
 
@@ -269,9 +297,14 @@ impl Networks {
         self.all.values().filter(|n| n.flag("Ingress")).min_by_key(|n| n.order())
     }
 
-    /// Which network a range is in the way of.
-    pub(crate) fn overlapping(&self, subnet: Subnet) -> Option<&Network> {
-        self.all.values().find(|network| network.subnet.overlaps(subnet))
+    /// The range of the ingress network that nobody created, and whether it is encrypted.
+    pub(crate) fn own_ingress(&self) -> (Subnet, bool) {
+        self.recorded.as_ref().map_or((INGRESS_SUBNET, false), |it| (it.subnet, it.encrypted))
+    }
+
+    /// Which networks a range is in the way of.
+    pub(crate) fn overlapping(&self, subnet: Subnet) -> impl Iterator<Item = &Network> {
+        self.all.values().filter(move |network| network.subnet.overlaps(subnet))
     }
 
     /// A range for a network that asked for none: not one that another network has or that a host's own address is
@@ -281,13 +314,15 @@ impl Networks {
         id: NetworkId,
         hosts: impl Iterator<Item = IpAddr>,
         pools: Option<&Pools>,
+        beside: Option<Subnet>,
     ) -> Option<Subnet> {
         let hosts: BTreeSet<IpAddr> = hosts.collect();
         let hash = Digest::of_bytes(format!("range {id}").as_bytes()).0;
         let inside =
             |range: Subnet, ip: &IpAddr| matches!(ip, IpAddr::V4(ip) if range.contains(*ip));
-        let mut free =
-            Pools::subnets(pools, hash).filter(|range| self.overlapping(*range).is_none());
+        let apart = Pools::subnets(pools, hash)
+            .filter(|range| !beside.is_some_and(|it| it.overlaps(*range)));
+        let mut free = apart.filter(|range| self.overlapping(*range).next().is_none());
         free.find(|range| !hosts.iter().any(|ip| inside(*range, ip)))
     }
 }
@@ -363,12 +398,12 @@ mod tests {
     fn ranges_of_hosts_and_of_other_networks_are_left_alone() {
         let all = networks(Vec::new());
         let none = std::iter::empty();
-        let first = all.free_range(NetworkId(7), none.clone(), None).unwrap();
+        let first = all.free_range(NetworkId(7), none.clone(), None, None).unwrap();
         let host = IpAddr::V4(first.nth(9).unwrap());
-        let second = all.free_range(NetworkId(7), [host].into_iter(), None).unwrap();
+        let second = all.free_range(NetworkId(7), [host].into_iter(), None, None).unwrap();
         assert!(!second.overlaps(first));
         let all = networks(vec![record(1, 1, json!({"Name": "a"}), &second.to_string())]);
-        let third = all.free_range(NetworkId(7), [host].into_iter(), None).unwrap();
+        let third = all.free_range(NetworkId(7), [host].into_iter(), None, None).unwrap();
         assert!(!third.overlaps(first) && !third.overlaps(second));
     }
 
@@ -389,7 +424,7 @@ mod tests {
 
     #[test]
     fn the_ingress_network_that_is_always_there_may_have_been_decided_to_be_encrypted() {
-        let body = serde_json::to_vec(&NetworkBody::encrypted_ingress()).unwrap();
+        let body = serde_json::to_vec(&NetworkBody::own_ingress(INGRESS_SUBNET, true)).unwrap();
         assert_eq!(
             String::from_utf8(body.clone()).unwrap(),
             r#"{"v":1,"created_ms":0,"created_counter":1,"spec":{"Name":"ingress","Driver":"overlay","Ingress":true},"subnet":"10.255.0.0/16","encrypted":true}"#

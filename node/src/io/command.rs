@@ -128,6 +128,7 @@ pub enum Reply {
     },
     NetworkCreated {
         id: NetworkId,
+        warnings: Vec<String>,
     },
     Done {
         warnings: Vec<String>,

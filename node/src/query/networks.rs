@@ -77,6 +77,15 @@ impl Node {
         ours.chain(self.view.networks().apart().values().map(apart_view)).collect()
     }
 
+    /// What networks of stacks have in place of what they asked for. `docker stack deploy` prints no warning of a network.
+    pub fn network_remarks(&self) -> Vec<String> {
+        let of = |network: &Network| {
+            let said = |remark| format!("network {}: {remark}", network.name);
+            network.remarks.iter().map(said).collect::<Vec<_>>()
+        };
+        self.view.networks().iter().flat_map(of).collect()
+    }
+
     fn network_view(&self, network: &Network) -> NetworkInfo {
         // Replicas that HTTP requests are routed to are on the ingress network too, which is shoal's own business: whoever
         // looks for their addresses (a Traefik, mostly) would take any one of them.

@@ -282,6 +282,12 @@ impl ServiceSpec {
     }
 }
 
+/// Whether `docker stack deploy` sends this spec. A refusal leaves half a stack, so what Swarm would take of one is taken, also where
+/// a refusal is the clearer answer to a single command.
+pub fn is_of_stack(spec: &Value) -> bool {
+    spec["Labels"]["com.docker.stack.namespace"].is_string()
+}
+
 /// The first port in the containers that the spec publishes.
 pub(crate) fn first_port(spec: &Value) -> Option<u16> {
     let port = at(spec, &["EndpointSpec", "Ports"])?.get(0)?.get("TargetPort")?.as_u64()?;

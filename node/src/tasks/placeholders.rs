@@ -71,7 +71,7 @@ pub(crate) fn expand_template(template: &mut Value, words: &Value) -> Result<(),
         fill("ContainerSpec.Hostname", hostname, words)?;
     }
     for (n, env) in list(container.get_mut("Env")).enumerate() {
-        fill(&format!("ContainerSpec.Env[{n}]"), env, words)?;
+        fill_variable(&format!("ContainerSpec.Env[{n}]"), env, words)?;
     }
     for (n, mount) in list(container.get_mut("Mounts")).enumerate() {
         expand_mount(&format!("ContainerSpec.Mounts[{n}]"), mount, words)?;
@@ -94,6 +94,16 @@ fn expand_mount(field: &str, mount: &mut Value, words: &Value) -> Result<(), Tem
         for (name, value) in values.into_iter().flatten() {
             fill(&format!("{field}{}.{name}", path.replace('/', ".")), value, words)?;
         }
+    }
+    Ok(())
+}
+
+/// Swarm looks for templates in the value alone, so braces in a name need not be one.
+fn fill_variable(field: &str, entry: &mut Value, words: &Value) -> Result<(), TemplateError> {
+    let Err(error) = fill(field, entry, words) else { return Ok(()) };
+    if let Some((name, value)) = entry.as_str().and_then(|text| text.split_once('=')) {
+        let value = expand(value, words).map_err(|_| error)?;
+        *entry = json!(format!("{name}={value}"));
     }
     Ok(())
 }
@@ -155,5 +165,14 @@ mod tests {
         for odd in [json!(null), json!([]), json!({"TaskTemplate": 1}), spec(json!({"Env": [1]}))] {
             assert_eq!(check_templates(&odd), Ok(()));
         }
+    }
+
+    #[test]
+    fn braces_in_the_name_of_a_variable_are_kept() {
+        let with = |env: Value| json!({ "ContainerSpec": { "Env": env } });
+        let mut template = with(json!(["{{ left }}", "{{ a }}={{.N}}", "B{{.N}}=1"]));
+        expand_template(&mut template, &json!({ "N": "2" })).unwrap();
+        assert_eq!(template, with(json!(["{{ left }}", "{{ a }}=2", "B2=1"])));
+        assert!(expand_template(&mut with(json!(["A={{ left }}"])), &json!({})).is_err());
     }
 }

@@ -320,7 +320,7 @@ impl Operators {
                 self.assets.remove(&asset);
                 None
             }
-            (Ok(Reply::NetworkCreated { id }), Asked::CreateNetwork { network }) => {
+            (Ok(Reply::NetworkCreated { id, .. }), Asked::CreateNetwork { network }) => {
                 self.acknowledged += 1;
                 self.networks.insert(network, *id);
                 None

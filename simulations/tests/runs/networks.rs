@@ -17,7 +17,7 @@ fn network(script: &mut Script, on: HostIx, name: &str, subnet: Option<&str>) ->
     let config: Vec<Value> = subnet.iter().map(|subnet| json!({ "Subnet": subnet })).collect();
     let spec = json!({ "Name": name, "Driver": "overlay", "IPAM": { "Config": config } });
     match script.command(on, Command::CreateNetwork { spec }) {
-        Ok(Reply::NetworkCreated { id }) => id,
+        Ok(Reply::NetworkCreated { id, .. }) => id,
         other => panic!("the network was answered {other:?}"),
     }
 }
@@ -441,4 +441,41 @@ fn a_random_run_sees_them_as_well() {
         let checks = run(Some(how));
         assert!(checks.contains(&"networks"), "{how:?}: {checks:?}");
     }
+}
+
+fn range_of(script: &Script, name: &str) -> String {
+    let networks = script.run.world.hosts[0].process.iter().flat_map(|it| it.core.networks());
+    networks.filter(|it| it.name == name).map(|it| it.subnet.to_string()).collect()
+}
+
+#[test]
+fn the_ingress_network_makes_way_while_it_is_unused_and_a_stack_gets_another_range_else() {
+    let mut script = Script::of(4_120, 3);
+    let first = script.create(h(0), published(service("first", "sim/web", 3), 8080));
+    wait_true(&mut script, 120);
+    let asking = |name: &str, subnet: &str, labels: Value| Command::CreateNetwork {
+        spec: json!({ "Name": name, "Labels": labels, "IPAM": { "Config": [{ "Subnet": subnet }] } }),
+    };
+    assert!(script.command(h(0), asking("hand", "10.255.3.0/24", Value::Null)).is_err());
+    let mut of_stack = Vec::new();
+    for (name, subnet) in
+        [("used", "10.255.3.0/24"), ("small", "10.9.0.0/30"), ("all", "10.0.0.0/8")]
+    {
+        let labels = json!({ "com.docker.stack.namespace": "shop" });
+        let reply = script.command(h(0), asking(name, subnet, labels));
+        let Ok(Reply::NetworkCreated { id, warnings }) = reply else { panic!("{reply:?}") };
+        let said = format!("it has the range {} in place of {subnet}", range_of(&script, name));
+        assert!(warnings.len() == 1 && warnings[0].starts_with(&said), "{warnings:?}");
+        of_stack.push(id);
+    }
+    assert_eq!(range_of(&script, "ingress"), "10.255.0.0/16");
+
+    // Its containers are still there when the ingress network moves.
+    script.remove(h(0), first).expect("it is removed");
+    of_stack.push(network(&mut script, h(0), "back", Some("10.255.3.0/24")));
+    script.create(h(0), published(on(service("web", "sim/web", 3), &of_stack), 8080));
+    wait_true(&mut script, 120);
+    assert_eq!(range_of(&script, "back"), "10.255.3.0/24");
+    assert!(!range_of(&script, "ingress").starts_with("10.255."));
+    script.done();
 }

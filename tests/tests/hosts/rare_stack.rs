@@ -1,4 +1,5 @@
-//! A stack file with what few have: a secret that a plugin gives, subnets of a few addresses, a port of SCTP.
+//! Stack files with what few have: a secret that a plugin gives, subnets of a few addresses, a port of SCTP, networks that cannot
+//! be had as they are written.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -24,10 +25,23 @@ services:
     secrets: [key]
     ports: ["38412:2905/sctp", { published: 8080, target: 80, protocol: TCP }]
 networks:
-  few: { ipam: { config: [{ subnet: 10.77.0.16/28 }] } }
+  few: { ipam: { config: [{ subnet: 10.255.0.16/28 }] } }
   open: { attachable: true, ipam: { config: [{ subnet: 10.77.1.32/27 }] } }
 secrets:
   key: { driver: echo, labels: { path: shop/db } }
+"#;
+/// The first subnet is that of the other stack.
+const OTHER_STACK: &str = r#"
+services:
+  web:
+    image: shoal/busybox:1
+    command: sh -c "echo here > /www/index.html; exec httpd -f -p 80 -h /www"
+    stop_signal: SIGKILL
+    deploy: { replicas: 3 }
+    networks: { taken: { aliases: [one] }, plugged: { aliases: [two] } }
+networks:
+  taken: { ipam: { config: [{ subnet: 10.77.1.0/24 }] } }
+  plugged: { driver: weave, ipam: { driver: infoblox } }
 "#;
 
 #[test]
@@ -46,6 +60,7 @@ fn a_stack_with_a_secret_driver_tiny_subnets_and_sctp_runs() -> Result<()> {
     }
     each_task_has_what_its_plugin_gave(&bed)?;
     all_reach_each_other_within_their_subnets(&bed)?;
+    networks_that_cannot_be_had_are_replaced(&bed)?;
     says_why(&bed, "sealed", "echo", "the plugin echo says: the vault is sealed")?;
     says_why(&bed, "absent", "none/such:1", "the plugin none/such:1 is not on this host")?;
     for host in [0, 1] {
@@ -105,7 +120,7 @@ fn all_reach_each_other_within_their_subnets(bed: &Testbed) -> Result<()> {
     let running = bed.running("rare_web");
     let mut places = vec!["web".to_owned(), format!("{}:8080", bed.host(0).address())];
     for (host, container) in running.containers() {
-        for (network, begins, range) in [("few", "10.77.0.", 17..31), ("open", "10.77.1.", 33..63)]
+        for (network, begins, range) in [("few", "10.255.0.", 17..31), ("open", "10.77.1.", 33..63)]
         {
             let format = format!("{{{{.NetworkSettings.Networks.rare_{network}.IPAddress}}}}");
             let address = bed.host(host).docker(["inspect", "-f", &format, &container.id])?;
@@ -129,6 +144,35 @@ fn all_reach_each_other_within_their_subnets(bed: &Testbed) -> Result<()> {
         let ports =
             bed.host(host).tool(&["nft", "-n", "list", "map", "ip", "shoal", "published"])?;
         ensure!(ports.contains("132 . 38412"), "{ports}");
+    }
+    Ok(())
+}
+
+fn networks_that_cannot_be_had_are_replaced(bed: &Testbed) -> Result<()> {
+    let file = bed.directory().join("other.yml");
+    fs::write(&file, OTHER_STACK)?;
+    let file = file.to_string_lossy();
+    bed.host(2).docker_by_shoal([
+        "stack",
+        "deploy",
+        "--resolve-image=never",
+        "-c",
+        &file,
+        "other",
+    ])?;
+    bed.wait_running("other_web", 3, SETTLE)?;
+    let ask = "set -e; for n in 1 2 3; do for at in one two; do timeout 3 wget -qO- http://$at; done; done";
+    for (host, container) in bed.running("other_web").containers() {
+        wait_for("all to answer", SETTLE, || {
+            bed.host(host)
+                .docker(["exec", &container.id, "sh", "-c", ask])
+                .map_err(|e| format!("{e:#}"))
+        })?;
+    }
+    let said = bed.host(0).shoal_try(&["status"], SETTLE)?.stdout;
+    for words in ["in place of 10.77.1.0/24", "the plugin 'weave'", "the address driver 'infoblox'"]
+    {
+        ensure!(said.contains(words), "{said}");
     }
     Ok(())
 }

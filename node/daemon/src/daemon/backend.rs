@@ -291,6 +291,7 @@ impl Backend for LocalNode {
         let wall = self.scout.clocks.now().wall;
         let certificates = self.read(move |node| node.certificates(wall)).await;
         let closed = self.read(|node| node.closed_routes()).await.unwrap_or_default();
+        let remarks = self.read(|node| node.network_remarks()).await.unwrap_or_default();
         let shown = self.shown.lock().unwrap_or_else(PoisonError::into_inner);
         let profile = mine.as_ref().and_then(|m| m.profile.as_ref()).unwrap_or(&shown.profile);
         StatusInfo {
@@ -315,6 +316,7 @@ impl Backend for LocalNode {
                 .at(wall)
                 .chain(self.networks.borrow().complaints.iter().cloned())
                 .chain(closed)
+                .chain(remarks)
                 .collect(),
             certificates: certificates.unwrap_or_default(),
         }

@@ -99,7 +99,7 @@ impl World {
             services: BTreeMap::new(),
             tasks: BTreeMap::new(),
         });
-        Reply::NetworkCreated { id }
+        Reply::NetworkCreated { id, warnings: Vec::new() }
     }
 }
 

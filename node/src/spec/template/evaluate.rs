@@ -16,7 +16,7 @@ const MAX_DEPTH: usize = 64;
 const MAX_VARIABLES: usize = 1_000;
 
 pub(super) fn evaluate(
-    text: &str,
+    text: &[u8],
     words: &Value,
     lookup: Option<&dyn Lookup>,
 ) -> Result<Vec<u8>, TemplateError> {
@@ -75,7 +75,7 @@ impl<'a> Evaluator<'a> {
             match part {
                 Part::Text(text) => {
                     self.spend(text.len())?;
-                    self.out.extend_from_slice(text.as_bytes());
+                    self.out.extend_from_slice(text);
                 }
                 Part::Show(pipe) => {
                     let shown = self.pipe(pipe, dot)?.shown()?;

@@ -200,7 +200,15 @@ fn by_verb(verb: Option<u8>, arg: &Item) -> Result<Vec<u8>, TemplateError> {
         (Some(b'q'), Text(text)) => Ok([b"\"", &escaped(text, for_quotes)[..], b"\""].concat()),
         (Some(b'x'), Text(text)) => Ok(escaped(text, |byte| Some(format!("{byte:02x}")))),
         (Some(b'x'), Number(number @ 0..)) => Ok(format!("{number:x}").into_bytes()),
+        (Some(b'o'), Number(number @ 0..)) => Ok(format!("{number:o}").into_bytes()),
+        (Some(b'b'), Number(number @ 0..)) => Ok(format!("{number:b}").into_bytes()),
+        (Some(b'c'), Number(number)) => {
+            let letter = u32::try_from(*number).ok().and_then(char::from_u32);
+            Ok(letter.unwrap_or(char::REPLACEMENT_CHARACTER).to_string().into_bytes())
+        }
         (Some(b'X'), _) => Ok(by_verb(Some(b'x'), arg)?.to_ascii_uppercase()),
-        _ => Err(wrong("printf knows the verbs %s, %d, %v, %t, %x, %X, %q of a text, and %%")),
+        _ => Err(wrong(
+            "printf knows the verbs %s, %d, %v, %t, %x, %X, %o, %b, %c, %q of a text, and %%",
+        )),
     }
 }

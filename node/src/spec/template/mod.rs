@@ -46,21 +46,20 @@ pub fn expand(text: &str, words: &Value) -> Result<String, TemplateError> {
     if !text.contains("{{") {
         return Ok(text.to_owned());
     }
-    let out = evaluate(text, words, None)?;
+    let out = evaluate(text.as_bytes(), words, None)?;
     String::from_utf8(out).map_err(|_| wrong("the result is not UTF-8"))
 }
 
 /// Expands the content of a config or secret, which also sees the task's environment and files.
 ///
 /// # Errors
-/// As [`expand`]; also when it is not UTF-8.
+/// As [`expand`]. Outside of the braces it may be in any encoding.
 pub fn expand_content(
     content: &[u8],
     words: &Value,
     lookup: &dyn Lookup,
 ) -> Result<Vec<u8>, TemplateError> {
-    let text = std::str::from_utf8(content).map_err(|_| wrong("a template has to be UTF-8"))?;
-    evaluate(text, words, Some(lookup))
+    evaluate(content, words, Some(lookup))
 }
 
 /// Whether a content can be read as a template at all.
@@ -68,6 +67,5 @@ pub fn expand_content(
 /// # Errors
 /// What is wrong with it, and where.
 pub fn check_content(content: &[u8]) -> Result<(), TemplateError> {
-    let text = std::str::from_utf8(content).map_err(|_| wrong("a template has to be UTF-8"))?;
-    parse::parse(text).map(|_| ())
+    parse::parse(content).map(|_| ())
 }

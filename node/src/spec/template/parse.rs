@@ -13,7 +13,7 @@ pub(super) struct Template {
 }
 
 pub(super) enum Part {
-    Text(String),
+    Text(Vec<u8>),
     Show(Pipe),
     Set(Binding, Pipe),
     Branch(Branch),
@@ -39,7 +39,7 @@ pub(super) struct Branch {
 }
 
 enum Piece<'a> {
-    Text(&'a str),
+    Text(&'a [u8]),
     Action(&'a str),
 }
 
@@ -52,7 +52,7 @@ enum Closed<'a> {
 }
 
 /// Reads a whole template.
-pub(super) fn parse(text: &str) -> Result<Template, TemplateError> {
+pub(super) fn parse(text: &[u8]) -> Result<Template, TemplateError> {
     let mut parser = Parser { pieces: split(text)?.into_iter(), defined: BTreeMap::new() };
     match parser.parts(0, false)? {
         (parts, Closed::NotAtAll) => Ok(Template { parts, defined: parser.defined }),
@@ -78,7 +78,7 @@ impl<'a> Parser<'a> {
         let mut parts = Vec::new();
         while let Some(piece) = self.pieces.next() {
             match piece {
-                Piece::Text("") => {}
+                Piece::Text([]) => {}
                 Piece::Text(text) => parts.push(Part::Text(text.to_owned())),
                 Piece::Action(action) => match first_word(action) {
                     ("end", _) => return Ok((parts, Closed::End)),
@@ -178,53 +178,54 @@ fn first_word(action: &str) -> (&str, &str) {
     (&action[..end], action[end..].trim_start())
 }
 
+fn find(text: &[u8], pair: &[u8; 2]) -> Option<usize> {
+    text.windows(2).position(|two| two == pair)
+}
+
 /// Cuts at the braces; dashes inside them trim the text beside them.
-fn split(text: &str) -> Result<Vec<Piece<'_>>, TemplateError> {
+fn split(text: &[u8]) -> Result<Vec<Piece<'_>>, TemplateError> {
     let mut pieces = Vec::new();
     let mut rest = text;
-    let mut trim = false;
-    while let Some(open) = rest.find("{{") {
-        let inside = &rest[open + 2..];
+    while let Some(open) = find(rest, b"{{") {
+        let (mut before, inside) = (&rest[..open], &rest[open + 2..]);
         let len = action_length(inside)?;
         let mut action = &inside[..len];
-        let mut before = &rest[..open];
-        if trim {
-            before = before.trim_start();
+        rest = &inside[len + 2..];
+        if matches!(action, [b'-', blank, ..] if blank.is_ascii_whitespace()) {
+            (action, before) = (&action[1..], before.trim_ascii_end());
         }
-        if let Some(cut) = action.strip_prefix('-').filter(|a| a.starts_with(char::is_whitespace)) {
-            action = cut;
-            before = before.trim_end();
-        }
-        trim = false;
-        if let Some(cut) = action.strip_suffix('-').filter(|a| a.ends_with(char::is_whitespace)) {
-            action = cut;
-            trim = true;
+        if matches!(action, [.., blank, b'-'] if blank.is_ascii_whitespace()) {
+            (action, rest) = (&action[..action.len() - 1], rest.trim_ascii_start());
         }
         pieces.push(Piece::Text(before));
-        pieces.push(Piece::Action(action.trim()));
-        rest = &inside[len + 2..];
+        match (std::str::from_utf8(action), action.trim_ascii()) {
+            (Ok(action), _) => pieces.push(Piece::Action(action.trim())),
+            (Err(_), [b'/', b'*', .., b'*', b'/']) => {}
+            (Err(_), _) => return Err(wrong("what stands between {{ and }} has to be UTF-8")),
+        }
     }
-    pieces.push(Piece::Text(if trim { rest.trim_start() } else { rest }));
+    pieces.push(Piece::Text(rest));
     Ok(pieces)
 }
 
 /// Where the closing braces are; those inside of strings and comments do not count.
-fn action_length(inside: &str) -> Result<usize, TemplateError> {
+fn action_length(inside: &[u8]) -> Result<usize, TemplateError> {
     let mut quote = None;
     let mut escaped = false;
-    let is_comment = inside.trim_start_matches('-').trim_start().starts_with("/*");
-    let from = if is_comment { inside.find("*/").unwrap_or(inside.len()) } else { 0 };
-    for (at, c) in inside.char_indices().skip_while(|(at, _)| *at < from) {
-        match (quote, c) {
+    let is_comment =
+        inside.strip_prefix(b"-").unwrap_or(inside).trim_ascii_start().starts_with(b"/*");
+    let from = if is_comment { find(inside, b"*/").unwrap_or(inside.len()) } else { 0 };
+    for (at, byte) in inside.iter().copied().enumerate().skip(from) {
+        match (quote, byte) {
             _ if escaped => escaped = false,
-            (Some('"'), '\\') => escaped = true,
-            (Some(open), _) if open == c => quote = None,
+            (Some(b'"'), b'\\') => escaped = true,
+            (Some(open), _) if open == byte => quote = None,
             (Some(_), _) => {}
-            (None, '"' | '`') => quote = Some(c),
-            (None, '}') if inside[at..].starts_with("}}") => return Ok(at),
+            (None, b'"' | b'`') => quote = Some(byte),
+            (None, b'}') if inside[at..].starts_with(b"}}") => return Ok(at),
             (None, _) => {}
         }
     }
-    let shown: String = inside.chars().take(40).collect();
+    let shown = String::from_utf8_lossy(&inside[..inside.len().min(40)]);
     Err(wrong(format!("{{{{{shown}: the action does not end with }}}}")))
 }

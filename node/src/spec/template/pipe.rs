@@ -136,9 +136,9 @@ impl<'a> Reader<'a> {
             }
             '0'..='9' | '-' | '+' => {
                 let word = self.word();
-                let number = word
-                    .parse()
-                    .map_err(|_| self.wrong(&format!("'{word}' is no whole number")))?;
+                let number = whole_number(word);
+                let number =
+                    number.ok_or_else(|| self.wrong(&format!("'{word}' is no whole number")))?;
                 Ok(Some(Term::Number(number)))
             }
             c if c.is_alphabetic() || c == '_' => Ok(Some(match self.word() {
@@ -193,6 +193,18 @@ impl<'a> Reader<'a> {
         }
         Err(self.wrong("a string does not end"))
     }
+}
+
+/// As Go writes one: `1_000`, `0x1f`, `0b11`, and `0o644` or `0644`.
+fn whole_number(word: &str) -> Option<i64> {
+    let word = word.replace('_', "").to_ascii_lowercase();
+    let (sign, number) = word.split_at(usize::from(word.starts_with(['-', '+'])));
+    let prefixes = [("0x", 16), ("0b", 2), ("0o", 8), ("0", 8), ("", 10)];
+    let (digits, radix) = prefixes.into_iter().find_map(|(prefix, radix)| {
+        Some((number.strip_prefix(prefix).filter(|digits| !digits.is_empty())?, radix))
+    })?;
+    let is_plain = digits.starts_with(|c: char| c.is_ascii_alphanumeric());
+    i64::from_str_radix(&format!("{sign}{digits}"), radix).ok().filter(|_| is_plain)
 }
 
 /// Writes what the text behind a backslash stands for, and returns the rest.

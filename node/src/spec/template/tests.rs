@@ -135,7 +135,19 @@ fn contents_see_the_tasks_environment_and_files() {
     assert_eq!(of("{{config \"site.conf\"}}").unwrap(), b"listen 80");
     assert_eq!(of("<{{secret \"key\"}}>").unwrap(), [b'<', 0xff, 0, b'>']);
     assert!(of("{{secret \"other\"}}").unwrap_err().to_string().contains("other not found"));
-    assert!(check_content(b"{{ok}}").is_ok() && check_content(&[0xff]).is_err());
+    assert!(check_content(b"{{ok}}").is_ok() && check_content(b"{{\xff}}").is_err());
+    let latin = expand_content(b"caf\xe9 {{- /* f\xfcr */}}={{env `A`}}\xa0", &words(), &Files);
+    assert_eq!(latin.unwrap(), b"caf\xe9=one\xa0");
+}
+
+#[test]
+fn whole_numbers_are_written_as_in_go() {
+    let text =
+        "{{0}} {{-0x1F}} {{0644}} {{0o17}} {{0b11}} {{1_000}} {{printf `%04o %b %c` 420 5 65}}";
+    assert_eq!(expand(text, &words()).unwrap(), "0 -31 420 15 3 1000 0644 101 A");
+    for wrong in ["{{09}}", "{{0x}}", "{{0-1}}", "{{-}}", "{{1.5}}"] {
+        assert!(expand(wrong, &words()).is_err(), "{wrong}");
+    }
 }
 
 proptest! {

@@ -14,6 +14,7 @@ use base64::engine::general_purpose::STANDARD;
 use node::io::answers::AssetInfo;
 use node::io::command::{Command, Reply};
 use node::spec::files::{AssetKind, Content, SecretDriver};
+use node::spec::is_of_stack;
 use node::spec::template::check_content;
 use serde_json::{Map, Value, json};
 use zeroize::{Zeroize, Zeroizing};
@@ -122,7 +123,7 @@ fn given(kind: AssetKind, body: &Bytes) -> Result<Given, ApiError> {
     };
     check_labels(map)?;
     let templating = spec["Templating"]["Name"].as_str().unwrap_or_default();
-    if !matches!(templating, "" | "golang") {
+    if !matches!(templating, "" | "golang") && !is_of_stack(&spec) {
         return Err(ApiError::bad(format!(
             "unknown template driver '{templating}': the one that there is is golang"
         )));
@@ -172,7 +173,8 @@ async fn create_one(
 /// What is stored of the bytes.
 fn content(api: &Api, kind: AssetKind, spec: &Value, data: &[u8]) -> Result<Content, ApiError> {
     check_size(kind, data)?;
-    if spec["Templating"]["Name"] == "golang" {
+    // Of a stack's the tasks say it that get it, and there may be none.
+    if spec["Templating"]["Name"] == "golang" && !is_of_stack(spec) {
         check_content(data)
             .map_err(|why| ApiError::bad(format!("the {} is no template: {why}", kind.name())))?;
     }

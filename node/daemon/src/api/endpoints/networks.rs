@@ -16,6 +16,7 @@ use node::desired::networks::INGRESS;
 use node::io::command::{Command, Reply};
 use node::io::runtime::label;
 use node::query::networks::NetworkInfo;
+use node::spec::is_of_stack;
 use serde_json::{Value, json};
 
 use crate::api::backend::{INGRESS_REMOVED, TaskQuery};
@@ -186,7 +187,7 @@ pub(crate) async fn create(State(api): State<Api>, request: Request) -> Result<R
     };
     let swarm_wide =
         spec["Driver"] == "overlay" || spec["Scope"] == "swarm" || spec["Ingress"] == true;
-    if !swarm_wide {
+    if !swarm_wide && !is_of_a_stacks_plugin(&spec) {
         let ours = api.backend.networks().await;
         if ours.iter().any(|view| view.name == name && view.id != INGRESS) {
             return Err(taken());
@@ -199,7 +200,9 @@ pub(crate) async fn create(State(api): State<Api>, request: Request) -> Result<R
             "this node runs its services as plain processes, which share the host's network; run nodes with Docker for networks of the whole cluster",
         ));
     }
-    check_create(&spec)?;
+    if swarm_wide {
+        check_create(&spec)?;
+    }
     if let Ok(Value::Array(local)) = api.engine.get_json("/networks").await {
         let stands_for =
             |network: &Value| json_label(network.get("Labels"), label::NETWORK).is_some();
@@ -207,10 +210,11 @@ pub(crate) async fn create(State(api): State<Api>, request: Request) -> Result<R
             return Err(taken());
         }
     }
-    let said = no_effect::of_network(&spec).join("; ");
+    let mut said = no_effect::of_network(&spec);
     match api.backend.command(Command::CreateNetwork { spec }).await? {
-        Reply::NetworkCreated { id } => {
-            let created = json!({ "Id": id.to_string(), "Warning": said });
+        Reply::NetworkCreated { id, warnings } => {
+            said.extend(warnings);
+            let created = json!({ "Id": id.to_string(), "Warning": said.join("; ") });
             Ok((StatusCode::CREATED, Json(created)).into_response())
         }
         _ => Err(ApiError::new(
@@ -218,6 +222,12 @@ pub(crate) async fn create(State(api): State<Api>, request: Request) -> Result<R
             "the node answered a create with something else; look with docker network ls",
         )),
     }
+}
+
+/// A stack's services need a network over all hosts, and a plugin makes none without a swarm. They get an overlay network.
+fn is_of_a_stacks_plugin(spec: &Value) -> bool {
+    let driver = spec["Driver"].as_str().unwrap_or_default();
+    is_of_stack(spec) && !is_apart(spec) && !matches!(driver, "" | "host" | "null")
 }
 
 /// What of a network's spec has no meaning here.

@@ -73,14 +73,13 @@ pub(crate) async fn create(
 ) -> Result<(StatusCode, Json<Value>), ApiError> {
     let auth = registry_auth::sent(&headers)?.flatten();
     let mut spec = read_json(&body)?;
-    let mut said = no_effect::of_service(&spec);
-    normalise(&mut spec);
+    let mut said = normalise(&mut spec);
     if let Some(map) = spec.as_object_mut()
         && map.get("Name").is_none_or(|name| name.is_null() || name == "")
     {
         map.insert("Name".to_owned(), json!(unused_name(&api).await));
     }
-    check(&api, &mut spec).await?;
+    said.extend(check(&api, &mut spec).await?);
     let name = spec["Name"].as_str().unwrap_or_default();
     if api.backend.services().await.iter().any(|view| view.name == name) {
         return Err(ApiError::new(
@@ -103,13 +102,14 @@ pub(crate) async fn create(
     Ok((StatusCode::CREATED, Json(json!({ "ID": id.to_string(), "Warnings": said }))))
 }
 
-/// Whether the spec can be accepted; names of networks become ids.
-async fn check(api: &Api, spec: &mut Value) -> Result<(), ApiError> {
+/// Whether the spec can be accepted; names of networks become ids. Says what of it will not work.
+async fn check(api: &Api, spec: &mut Value) -> Result<Vec<String>, ApiError> {
     validate(spec)?;
     if !api.engine.exists() {
         refuse_networks(spec)?;
     }
-    networks::resolve(api, spec).await
+    networks::resolve(api, spec).await?;
+    Ok(no_effect::of_service(spec))
 }
 
 async fn unused_name(api: &Api) -> String {
@@ -140,10 +140,9 @@ pub(crate) async fn update(
     let command = match params.get("rollback").unwrap_or_default() {
         "" | "none" => {
             let mut spec = read_json(&body)?;
-            said = no_effect::of_service(&spec);
-            normalise(&mut spec);
+            said = normalise(&mut spec);
             keep_name(&mut spec, &view);
-            check(&api, &mut spec).await?;
+            said.extend(check(&api, &mut spec).await?);
             keep_place_of_networks(&mut spec, &view.spec);
             keep_identity(&spec, &view)?;
             let template = &spec["TaskTemplate"];

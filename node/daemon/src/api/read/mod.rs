@@ -2,6 +2,7 @@
 
 pub(super) mod field_names;
 pub(super) mod filters;
+mod left_out;
 pub(super) mod lookup;
 pub(super) mod no_effect;
 pub(super) mod normalise;

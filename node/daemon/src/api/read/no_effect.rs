@@ -5,12 +5,12 @@
 
 use serde_json::Value;
 
-use crate::api::read::spellings::unknown_words;
 use crate::api::show::network_json::NUMBER;
+use crate::runtime::spec::Template;
 
-/// Of a service's spec, as the client sent it.
+/// Of a service's spec, as it is stored.
 pub(crate) fn of_service(spec: &Value) -> Vec<String> {
-    let mut said = unknown_words(spec);
+    let mut said = Vec::new();
     let lists = [&spec["Networks"], &spec["TaskTemplate"]["Networks"]];
     let mut networks = lists.into_iter().filter_map(Value::as_array).flatten();
     if networks.any(|network| is_given(&network["DriverOpts"])) {
@@ -18,8 +18,9 @@ pub(crate) fn of_service(spec: &Value) -> Vec<String> {
             "options for the service's place on a network (driver-opt) have no effect".to_owned(),
         );
     }
-    if spec["RollbackConfig"]["FailureAction"] == "rollback" {
-        said.push("a rollback that fails cannot be rolled back: it pauses".to_owned());
+    let test = spec["TaskTemplate"]["ContainerSpec"]["Healthcheck"]["Test"].as_array();
+    if test.is_some_and(|test| test.len() > 2 && test[0] == "CMD-SHELL") {
+        said.push("the health check runs only the first text after CMD-SHELL, and the others have no effect: write one line, or CMD".to_owned());
     }
     said.extend(
         cannot_start(&spec["TaskTemplate"])
@@ -46,6 +47,14 @@ fn cannot_start(task: &Value) -> Vec<String> {
         whys.push(
             "a generic resource is reserved by number, as in gpu=1, and not by name".to_owned(),
         );
+    }
+    let variables = container["Env"].as_array().into_iter().flatten();
+    if variables.filter_map(Value::as_str).any(|entry| entry.contains('\0')) {
+        whys.push("an environment variable has a zero byte in it".to_owned());
+    }
+    if whys.is_empty() {
+        // Whatever else a runtime would say to each task.
+        whys.extend(Template::parse(task).err().map(|bad| bad.to_string()));
     }
     whys
 }
@@ -114,14 +123,15 @@ mod tests {
 
     #[test]
     fn what_has_no_effect_is_said_and_the_rest_is_not() {
-        let plain = json!({"Networks": [{"Target": "x", "DriverOpts": {}}], "RollbackConfig": {"FailureAction": "pause"}});
+        let on = |options| json!([{"Target": "host", "DriverOpts": options}]);
+        let plain = json!({"TaskTemplate": {"Networks": on(json!({})), "ContainerSpec": {}}});
         assert_eq!(of_service(&plain), Vec::<String>::new());
         let bind = |source: &str| json!({"Type": "bind", "Source": source, "Target": "/x"});
-        let mounts = json!({"Mounts": [bind("/a"), bind("{{.Node.Hostname}}"), bind("a")]});
-        let odd = json!({
-            "TaskTemplate": {"Networks": [{"Target": "x", "DriverOpts": {"a": "b"}}], "ContainerSpec": mounts},
-            "RollbackConfig": {"FailureAction": "rollback"},
+        let container = json!({
+            "Mounts": [bind("/a"), bind("{{.Node.Hostname}}"), bind("a")],
+            "Healthcheck": {"Test": ["CMD-SHELL", "pg_isready", "-U", "shop"]},
         });
+        let odd = json!({"TaskTemplate": {"Networks": on(json!({"a": "b"})), "ContainerSpec": container}});
         let said = of_service(&odd);
         assert!(said.len() == 3 && said[2].ends_with("not 'a'"), "{said:?}");
         let plain = json!({"IPAM": {"Driver": "default", "Options": null, "Config": [{"Subnet": "10.4.0.0/16", "Gateway": ""}]}});
@@ -143,6 +153,9 @@ mod tests {
             (json!({"Mounts": [{"Type": "cluster", "Target": "/a"}]}), "CSI"),
             (json!({"Mounts": [{"Type": "npipe", "Target": "a"}]}), "Windows"),
             (json!({"Isolation": "hyperv"}), "hyperv"),
+            (json!({"Mounts": [{"Type": "volume"}]}), "as its target"),
+            (json!({"Env": ["A=\0"]}), "zero byte"),
+            (json!({"Healthcheck": {"Test": ["curl", "localhost"]}}), "Healthcheck.Test"),
             (json!({"Privileges": {"CredentialSpec": {"File": "x"}}}), "credential"),
         ] {
             let said = of_service(&json!({"TaskTemplate": {"ContainerSpec": container}}));

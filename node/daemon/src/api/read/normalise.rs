@@ -8,14 +8,22 @@ use rand::seq::IndexedRandom;
 use serde_json::{Map, Value, json};
 
 use crate::api::read::field_names::canonical;
+use crate::api::read::left_out::leave_out;
 use crate::api::read::spellings::respell;
 use crate::predefined;
 
-/// Fills in Docker's defaults. What has the wrong type is left alone: `validate` refuses it.
-pub(crate) fn normalise(spec: &mut Value) {
+/// Makes a spec what is stored of it, and says what was taken for something else or left out. What has the wrong type is left
+/// alone: `validate` refuses it.
+pub(crate) fn normalise(spec: &mut Value) -> Vec<String> {
     canonical(spec);
-    respell(spec);
     networks_of_task(spec);
+    let mut said = respell(spec);
+    fill_defaults(spec);
+    said.extend(leave_out(spec));
+    said
+}
+
+fn fill_defaults(spec: &mut Value) {
     let Some(spec) = spec.as_object_mut() else { return };
     network_ids(spec);
     fill(spec, "Labels", json!({}));
@@ -41,12 +49,6 @@ pub(crate) fn normalise(spec: &mut Value) {
             fill_text(config, "FailureAction", "pause");
             fill_text(config, "Order", "stop-first");
         }
-    }
-    if let Some(Value::Object(config)) = spec.get_mut("RollbackConfig")
-        && config.get("FailureAction").is_some_and(|action| action == "rollback")
-    {
-        // All that Swarm can do then, too.
-        config.insert("FailureAction".to_owned(), json!("pause"));
     }
     // Stack files say nothing of it, and read it back from a Swarm.
     if let Some(Value::Object(endpoint)) = spec.get_mut("EndpointSpec") {
@@ -234,10 +236,10 @@ mod tests {
     #[test]
     fn the_engines_own_networks_get_their_ids() {
         let by = |target: &str| json!({"TaskTemplate": {"Networks": [{"Target": target}, {"Target": "x"}]}});
-        let once = normalised(by("host"));
-        assert_eq!(once["TaskTemplate"]["Networks"][0]["Target"], predefined::id("host"));
+        let once = normalised(by("bridge"));
+        assert_eq!(once["TaskTemplate"]["Networks"][0]["Target"], predefined::id("bridge"));
         assert_eq!(once["TaskTemplate"]["Networks"][1]["Target"], "x");
-        assert_eq!(normalised(by(&predefined::id("host"))), once);
+        assert_eq!(normalised(by(&predefined::id("bridge"))), once);
     }
 
     #[test]

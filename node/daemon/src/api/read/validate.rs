@@ -58,7 +58,7 @@ fn words(spec: &Value) -> Result<(), ApiError> {
         if !orders.contains(&order) {
             return Err(ApiError::bad(format!("unrecognized {kind} order {order}")));
         }
-        if !actions.contains(&action) || (action == "rollback" && kind == "rollback") {
+        if !actions.contains(&action) {
             return Err(ApiError::bad(format!("unrecognized {kind} failure action {action}")));
         }
     }
@@ -282,7 +282,7 @@ mod tests {
                 json!({"FailureAction": "explode"}),
                 "unrecognized rollback failure action explode",
             ),
-            ("/RollbackConfig", json!({"Delay": -5}), "rollback-delay cannot be negative"),
+            ("/UpdateConfig", json!({"Delay": -5}), "update-delay cannot be negative"),
             ("/Mode", json!({"Replicated": {"Replicas": 2_000_000}}), "invalid Replicas"),
             ("/Mode", json!({"Replicated": {"Replicas": -1}}), "invalid Replicas"),
             ("/Mode", json!({"Replicated": {}, "Global": {}}), "only one service mode"),
@@ -296,7 +296,7 @@ mod tests {
             ("/Labels", json!({"shoal.partition": "some"}), "available, majority or fenced"),
             (
                 "/EndpointSpec",
-                json!({"Ports": [{"TargetPort": 0, "PublishMode": "host"}]}),
+                json!({"Ports": [{"TargetPort": -1, "PublishMode": "host"}]}),
                 "invalid port",
             ),
             (

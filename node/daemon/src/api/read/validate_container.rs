@@ -1,4 +1,4 @@
-//! Whether a container can be made from a spec: image, mounts, environment, health check.
+//! Whether a container can be made from a spec: image, mounts, health check.
 
 use std::collections::BTreeSet;
 
@@ -16,16 +16,8 @@ const MIN_HEALTH_NANOS: i64 = 1_000_000;
 pub(crate) fn validate(container: &TaskSpecContainerSpec) -> Result<(), ApiError> {
     image(container.image.as_deref().unwrap_or_default())?;
     mounts(container.mounts.as_deref().unwrap_or_default())?;
-    for entry in container.env.iter().flatten() {
-        if entry.is_empty() || entry.starts_with('=') || entry.contains('\0') {
-            return Err(ApiError::bad(format!("invalid environment variable: '{entry}'")));
-        }
-    }
     let labels = container.labels.clone().unwrap_or_default().into_iter().collect();
     Hardware::of(&labels).map_err(|bad| ApiError::bad(bad.to_string()))?;
-    if container.stop_grace_period.is_some_and(|period| period < 0) {
-        return Err(ApiError::bad("ContainerSpec: stop-grace-period cannot be negative"));
-    }
     Ok(())
 }
 
@@ -78,18 +70,7 @@ fn image(image: &str) -> Result<(), ApiError> {
 fn mounts(mounts: &[Mount]) -> Result<(), ApiError> {
     let mut targets = BTreeSet::new();
     for mount in mounts {
-        let kind = mount.typ.map(|kind| kind.to_string()).unwrap_or_default();
-        let refuse = |why: &str| {
-            Err(ApiError::bad(format!("invalid mount config for type \"{kind}\": {why}")))
-        };
         let target = mount.target.as_deref().unwrap_or_default();
-        match mount.typ {
-            None => {
-                return Err(ApiError::bad("invalid mount config: field Type must not be empty"));
-            }
-            _ if target.is_empty() => return refuse("field Target must not be empty"),
-            Some(_) => {}
-        }
         if !targets.insert(target) {
             return Err(ApiError::bad(format!("ContainerSpec: duplicate mount point: {target}")));
         }
@@ -157,12 +138,7 @@ mod tests {
             mounts(&[mount(bind, "/a", "/b"), mount(Some(MountType::VOLUME), "v", "/c")]),
             Ok(())
         );
-        for (bad, words) in [
-            (vec![mount(bind, "/a", "")], "Target must not be empty"),
-            (vec![mount(bind, "/a", "/b"), mount(bind, "/c", "/b")], "duplicate mount point: /b"),
-            (vec![mount(None, "/a", "/b")], "Type must not be empty"),
-        ] {
-            assert!(mounts(&bad).unwrap_err().message.contains(words), "{words}");
-        }
+        let twice = mounts(&[mount(bind, "/a", "/b"), mount(bind, "/c", "/b")]);
+        assert!(twice.unwrap_err().message.contains("duplicate mount point: /b"));
     }
 }

@@ -268,9 +268,13 @@ fn engine_mount(mount: &Mount) -> Result<EngineMount, String> {
             };
             out.volume_options = (options != MountVolumeOptions::default()).then_some(options);
         }
-        MountKind::Tmpfs { size_bytes, mode } => {
+        MountKind::Tmpfs { size_bytes, mode, options } => {
             out.typ = Some(MountType::TMPFS);
-            let options = MountTmpfsOptions { size_bytes: *size_bytes, mode: *mode, options: None };
+            let options = MountTmpfsOptions {
+                size_bytes: *size_bytes,
+                mode: *mode,
+                options: some(options.clone()),
+            };
             out.tmpfs_options = (options != MountTmpfsOptions::default()).then_some(options);
         }
     }

@@ -186,8 +186,8 @@ fn health_plan(check: &crate::runtime::spec::HealthCheck) -> Option<HealthPlan> 
     // The parser has made sure that nothing else is possible and nothing is negative.
     let argv = match check.test.split_first()? {
         (kind, rest) if kind == "CMD" => rest.to_vec(),
-        (kind, [line]) if kind == "CMD-SHELL" => {
-            vec!["/bin/sh".to_owned(), "-c".to_owned(), line.clone()]
+        (kind, rest) if kind == "CMD-SHELL" => {
+            [&["/bin/sh".to_owned(), "-c".to_owned()], rest].concat()
         }
         _ => return None,
     };
@@ -260,5 +260,7 @@ mod tests {
         assert_eq!((shell.interval, shell.timeout), (Duration::from_secs(1), DEFAULT_TIMEOUT));
         assert_eq!((shell.retries, shell.start_period), (3, Duration::ZERO));
         assert_eq!(plan(json!({"Test": ["CMD", "a", "b"]})).unwrap().argv, ["a", "b"]);
+        let more = plan(json!({"Test": ["CMD-SHELL", "a", "b"]})).unwrap();
+        assert_eq!(more.argv, ["/bin/sh", "-c", "a", "b"]);
     }
 }

@@ -94,6 +94,8 @@ pub enum MountKind {
         subpath: Option<String>,
     },
     Tmpfs {
+        /// Each is a flag such as `exec`, or a name and a value.
+        options: Vec<Vec<String>>,
         size_bytes: Option<i64>,
         mode: Option<i64>,
     },

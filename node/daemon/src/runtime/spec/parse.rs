@@ -1,6 +1,7 @@
 //! From `TaskTemplate` JSON to [`Template`], one function per object of Docker's reference.
 
 use base64::Engine as _;
+use serde::Deserialize;
 use serde_json::Value;
 
 use super::reader::{BadSpec, Fields};
@@ -107,8 +108,8 @@ fn health(mut spec: Fields<'_>) -> Result<HealthCheck, BadSpec> {
     }
     match check.test.first().map(String::as_str) {
         None | Some("NONE") => {}
-        Some("CMD") if check.test.len() > 1 => {}
-        Some("CMD-SHELL") if check.test.len() == 2 => {}
+        // Engine 20.10 crashes on a `CMD` with nothing behind it.
+        Some("CMD" | "CMD-SHELL") if check.test.len() > 1 => {}
         Some(_) => {
             return Err(spec.bad(
                 "Test",
@@ -196,9 +197,13 @@ fn volume(spec: &mut Fields<'_>, source: Option<String>) -> Result<MountKind, Ba
 
 fn tmpfs(spec: &mut Fields<'_>) -> Result<MountKind, BadSpec> {
     let Some(mut options) = spec.object("TmpfsOptions")? else {
-        return Ok(MountKind::Tmpfs { size_bytes: None, mode: None });
+        return Ok(MountKind::Tmpfs { size_bytes: None, mode: None, options: Vec::new() });
+    };
+    let words = |(path, value): (String, &Value)| {
+        Vec::deserialize(value).map_err(|_| BadSpec::new(path, "it is no list of texts"))
     };
     let kind = MountKind::Tmpfs {
+        options: options.list("Options")?.into_iter().map(words).collect::<Result<_, _>>()?,
         size_bytes: options.nonzero("SizeBytes")?,
         mode: options.nonzero("Mode")?,
     };

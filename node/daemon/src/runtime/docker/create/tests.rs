@@ -85,7 +85,7 @@ fn everything_of_a_spec_reaches_the_engine() {
                 {"Type": "volume", "Source": "v", "Target": "/v",
                  "VolumeOptions": {"NoCopy": true, "Labels": {"k": "l"}, "Subpath": "s",
                                    "DriverConfig": {"Name": "local", "Options": {"o": "p"}}}},
-                {"Type": "tmpfs", "Target": "/t", "TmpfsOptions": {"SizeBytes": 9, "Mode": 448}},
+                {"Type": "tmpfs", "Target": "/t", "TmpfsOptions": {"SizeBytes": 9, "Mode": 448, "Options": [["exec"]]}},
                 {"Target": "/anonymous"}
             ]
         },
@@ -121,7 +121,7 @@ fn everything_of_a_spec_reaches_the_engine() {
          "VolumeOptions": {"NoCopy": true, "Labels": {"k": "l"}, "Subpath": "s",
                            "DriverConfig": {"Name": "local", "Options": {"o": "p"}}}},
         {"Target": "/t", "Type": "tmpfs", "ReadOnly": false,
-         "TmpfsOptions": {"SizeBytes": 9, "Mode": 448}},
+         "TmpfsOptions": {"SizeBytes": 9, "Mode": 448, "Options": [["exec"]]}},
         {"Target": "/anonymous", "Type": "volume", "ReadOnly": false}
     ]);
     expected["HostConfig"]["Mounts"] = mounts;
