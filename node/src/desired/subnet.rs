@@ -63,7 +63,7 @@ impl Subnet {
         Cut::of(self)?.block_of(address)
     }
 
-    pub(crate) fn overlaps(self, other: Self) -> bool {
+    pub fn overlaps(self, other: Self) -> bool {
         self.contains(other.first) || other.contains(self.first)
     }
 

@@ -8,6 +8,7 @@ mod bench;
 mod faults;
 mod few_calls;
 mod lifecycle;
+mod networks;
 mod refusals;
 mod relay;
 mod storm;

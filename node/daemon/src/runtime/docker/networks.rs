@@ -7,8 +7,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, Ipv4Addr};
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use bollard::models::{
@@ -20,6 +20,7 @@ use membership::id::NetworkId;
 use node::desired::encryption;
 use node::io::network::devices;
 use node::io::network::engine::{EngineNetwork, FoundNetwork, TaskNetwork};
+use node::io::network::picture::Subnet;
 use node::io::runtime::{ActionResult, label};
 
 use super::Shared;
@@ -38,7 +39,7 @@ const UNPROTECTED: &str = "nat-unprotected";
 /// The first engine that can have its firewall in nftables.
 const NFTABLES_SINCE: u32 = 28;
 
-/// How long a start waits for the containers of an earlier network of the same name to go: their grace time, mostly.
+/// How long a start waits for the containers of an earlier network of the same name or range to go: their grace time, mostly.
 const IN_USE_FOR: Duration = Duration::from_secs(15);
 const LOOK_EVERY: Duration = Duration::from_millis(300);
 /// How often a node that leaves looks: its last containers may just be going.
@@ -49,12 +50,33 @@ const LEAVING_LOOKS: usize = 10;
 pub(super) struct Networks {
     /// One at a time: two starts would both find that a network is missing.
     known: tokio::sync::Mutex<BTreeMap<NetworkId, EngineNetwork>>,
+    /// Ids and gateways, once for each start that is under way there. The engine counts a container only when it runs.
+    awaited: Mutex<Vec<(NetworkId, Ipv4Addr)>>,
     /// Where other hosts reach this one.
     pub(super) address: OnceLock<IpAddr>,
     /// The engine has its firewall in nftables.
     nftables: AtomicBool,
     /// Names of those that the engine gives addresses on. Held while one of them is made or taken down.
     pub(super) apart: tokio::sync::Mutex<BTreeSet<String>>,
+}
+
+/// While this lives, its networks are not taken down. An order for networks can be older than a start that it meets.
+pub(super) struct Awaited<'a> {
+    networks: &'a Networks,
+    on: &'a [TaskNetwork],
+}
+
+impl Drop for Awaited<'_> {
+    fn drop(&mut self) {
+        let mut awaited = self.networks.awaited();
+        for on in self.on {
+            if let Some(at) =
+                awaited.iter().position(|one| *one == (on.network.id, on.network.gateway))
+            {
+                awaited.swap_remove(at);
+            }
+        }
+    }
 }
 
 /// Why a network is not there.
@@ -71,6 +93,10 @@ pub(super) enum NetworkError {
     )]
     Outdated(String),
     #[error(
+        "network {0} on this host's engine still has the range of network {1}, and containers are attached to it: it is taken down when they have gone"
+    )]
+    InTheWay(String, String),
+    #[error(
         "network {0} was made before this host's engine had its firewall in nftables, which keeps others from published ports here: they are open again when this host was drained for a moment ('docker node update --availability drain', then 'active')"
     )]
     Closed(String),
@@ -81,6 +107,36 @@ pub(super) enum NetworkError {
 }
 
 impl Networks {
+    fn awaited(&self) -> MutexGuard<'_, Vec<(NetworkId, Ipv4Addr)>> {
+        // Nothing panics while it is held.
+        self.awaited.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// A container is about to be started on these.
+    pub(super) fn keep_for<'a>(&'a self, on: &'a [TaskNetwork]) -> Awaited<'a> {
+        self.awaited().extend(on.iter().map(|on| (on.network.id, on.network.gateway)));
+        Awaited { networks: self, on }
+    }
+
+    /// Takes a network down unless a container is on it or about to be; says whether it did.
+    async fn take_down(
+        &self,
+        shared: &Shared,
+        name: &str,
+        seen: &FoundNetwork,
+    ) -> Result<bool, CallError> {
+        if seen.used || self.awaited().contains(&(seen.id, seen.gateway)) {
+            return Ok(false);
+        }
+        // Looked at now: a start may have ended since the last look.
+        let found = inspect(shared, name).await?.and_then(|there| read(shared.owner, &there));
+        match found {
+            Some(found) if found.used => Ok(false),
+            Some(_) => remove(shared, name).await.map(|()| true),
+            None => Ok(true),
+        }
+    }
+
     /// Nothing is known any more: the engine was away, or said that one is missing.
     pub(super) async fn forget(&self) {
         self.known.lock().await.clear();
@@ -134,11 +190,12 @@ pub(super) async fn ensure(shared: &Shared, wanted: &EngineNetwork) -> Result<()
         if known.get(&wanted.id) == Some(wanted) {
             return Ok(());
         }
-        match make(shared, wanted).await {
+        match make(shared, wanted, &mut known).await {
             // A stack that is removed and deployed again has the same names; its old containers are about to go.
             // Containers reach each other over it; said with the answer to the next order for networks.
             Err(NetworkError::Closed(_)) => return Ok(()),
-            Err(NetworkError::Outdated(_)) if tokio::time::Instant::now() < until => {}
+            Err(NetworkError::Outdated(_) | NetworkError::InTheWay(..))
+                if tokio::time::Instant::now() < until => {}
             Err(error) => return Err(error),
             Ok(()) => {
                 known.insert(wanted.id, wanted.clone());
@@ -162,17 +219,14 @@ pub(super) async fn bring(shared: &Shared, wanted: Option<&[EngineNetwork]>) -> 
     let Some(wanted) = wanted else {
         return ActionResult::Networks { found: found.into_iter().map(|f| f.0).collect(), failed };
     };
-    for (network, name) in &found {
+    for (network, name, _) in &found {
         let is_wanted = wanted.iter().any(|one| one.id == network.id);
-        if !is_wanted
-            && !network.used
-            && let Err(error) = remove(shared, name).await
-        {
+        if !is_wanted && let Err(error) = shared.networks.take_down(shared, name, network).await {
             failed.push(format!("the network {name} cannot be taken down: {error}"));
         }
     }
     for network in wanted {
-        match make(shared, network).await {
+        match make(shared, network, &mut known).await {
             Ok(()) => drop(known.insert(network.id, network.clone())),
             Err(error @ NetworkError::Engine(CallError::Unavailable(_))) => {
                 return networks_failed(&error);
@@ -185,7 +239,7 @@ pub(super) async fn bring(shared: &Shared, wanted: Option<&[EngineNetwork]>) -> 
     }
     match look_at_all(shared).await {
         Ok(found) => {
-            let found = found.into_iter().map(|(network, _)| network).collect();
+            let found = found.into_iter().map(|(network, ..)| network).collect();
             ActionResult::Networks { found, failed }
         }
         Err(error) => networks_failed(&error),
@@ -223,7 +277,11 @@ fn networks_failed(error: &dyn std::fmt::Display) -> ActionResult {
 }
 
 /// Makes a network, or finds that it is there.
-async fn make(shared: &Shared, wanted: &EngineNetwork) -> Result<(), NetworkError> {
+async fn make(
+    shared: &Shared,
+    wanted: &EngineNetwork,
+    known: &mut BTreeMap<NetworkId, EngineNetwork>,
+) -> Result<(), NetworkError> {
     if let Some(there) = inspect(shared, &wanted.name).await? {
         let Some(found) = read(shared.owner, &there) else {
             return Err(NetworkError::NameTaken(wanted.name.clone()));
@@ -247,13 +305,38 @@ async fn make(shared: &Shared, wanted: &EngineNetwork) -> Result<(), NetworkErro
     if shared.networks.unprotected(wanted) {
         leave_to_us(&mut request);
     }
-    shared
-        .engine
-        .call("make a network", WORK_DEADLINE, |docker| async move {
+    let create = |request: NetworkCreateRequest| {
+        shared.engine.call("make a network", WORK_DEADLINE, |docker| async move {
             docker.create_network(request).await
         })
-        .await?;
+    };
+    match create(request.clone()).await {
+        Err(CallError::Refused { .. }) if clear_range(shared, wanted, known).await? => {
+            create(request).await
+        }
+        created => created,
+    }?;
     Ok(())
+}
+
+/// Takes down what this node has left in the range of a network: one that was removed, or an ingress network that has moved. Says
+/// whether there was any.
+async fn clear_range(
+    shared: &Shared,
+    wanted: &EngineNetwork,
+    known: &mut BTreeMap<NetworkId, EngineNetwork>,
+) -> Result<bool, NetworkError> {
+    let mut any = false;
+    for (found, name, subnet) in look_at_all(shared).await? {
+        if subnet.is_some_and(|subnet| subnet.overlaps(wanted.subnet)) {
+            if !shared.networks.take_down(shared, &name, &found).await? {
+                return Err(NetworkError::InTheWay(name, wanted.name.clone()));
+            }
+            known.remove(&found.id);
+            any = true;
+        }
+    }
+    Ok(any)
 }
 
 /// How large packets may be: what fits on the way between the hosts.
@@ -332,8 +415,10 @@ pub(super) async fn inspect(
     }
 }
 
-/// All networks of the cluster that this node has made, with their names.
-async fn look_at_all(shared: &Shared) -> Result<Vec<(FoundNetwork, String)>, CallError> {
+/// All networks of the cluster that this node has made, with their names and ranges.
+async fn look_at_all(
+    shared: &Shared,
+) -> Result<Vec<(FoundNetwork, String, Option<Subnet>)>, CallError> {
     let filters = HashMap::from([("label", ours(shared.owner))]);
     let options = ListNetworksOptionsBuilder::default().filters(&filters).build();
     let listed = shared
@@ -347,7 +432,7 @@ async fn look_at_all(shared: &Shared) -> Result<Vec<(FoundNetwork, String)>, Cal
         // Only a look at one says what is attached to it.
         let there = inspect(shared, &name).await?;
         let found = there.as_ref().and_then(|there| read(shared.owner, there));
-        all.extend(found.map(|found| (found, name)));
+        all.extend(found.map(|found| (found, name, there.as_ref().and_then(subnet))));
     }
     Ok(all)
 }
@@ -381,11 +466,12 @@ fn gateway(there: &NetworkInspect) -> Option<Ipv4Addr> {
     config.gateway.as_deref()?.split('/').next()?.parse().ok()
 }
 
+fn subnet(there: &NetworkInspect) -> Option<Subnet> {
+    there.ipam.as_ref()?.config.as_ref()?.first()?.subnet.as_deref()?.parse().ok()
+}
+
 fn fits(wanted: &EngineNetwork, there: &NetworkInspect) -> bool {
-    let config =
-        there.ipam.as_ref().and_then(|ipam| ipam.config.as_ref()).and_then(|all| all.first());
-    let subnet = config.and_then(|config| config.subnet.clone());
-    subnet == Some(wanted.subnet.to_string())
+    subnet(there) == Some(wanted.subnet)
         && gateway(there) == Some(wanted.gateway)
         && there.internal.unwrap_or(false) == wanted.internal
 }

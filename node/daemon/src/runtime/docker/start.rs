@@ -173,6 +173,7 @@ async fn run(
         create::offer(&mut body, shared.engine.socket(), api);
     }
     let mut asked = Asked::of(&body, task);
+    let _awaited = shared.networks.keep_for(&task.networks);
     ensure_networks(shared, task).await?;
     let created = match create(shared, &task.name, body.clone()).await {
         Err(error) if is_network_missing(&error) => {
