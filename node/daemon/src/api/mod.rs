@@ -18,3 +18,5 @@ mod read;
 mod route;
 pub(crate) mod show;
 mod state;
+
+pub use read::service_spec;

@@ -39,13 +39,14 @@ pub struct Parser {
     pub samples: fn() -> Vec<Vec<u8>>,
 }
 
-pub const PARSERS: [Parser; 11] = [
+pub const PARSERS: [Parser; 12] = [
     Parser { name: "messages", run: messages, samples: samples::messages },
     Parser { name: "facts", run: facts, samples: samples::facts },
     Parser { name: "tokens", run: tokens, samples: samples::tokens },
     Parser { name: "templates", run: templates, samples: samples::templates },
     Parser { name: "rules", run: rules, samples: samples::rules },
     Parser { name: "specs", run: specs, samples: samples::specs },
+    Parser { name: "requests", run: requests, samples: samples::requests },
     Parser { name: "settings", run: settings, samples: samples::settings },
     Parser { name: "scenarios", run: scenarios, samples: samples::scenarios },
     Parser { name: "headers", run: headers, samples: samples::headers },
@@ -171,6 +172,20 @@ pub fn specs(bytes: &[u8]) -> bool {
     if let Some(scale) = &parsed.scale {
         assert!([0, 1, u64::MAX].iter().all(|load| scale.within(scale.needed(*load)) > 0));
     }
+    true
+}
+
+/// A spec as it comes to the API. What is stored of it is stored the same when a client sends it back.
+pub fn requests(bytes: &[u8]) -> bool {
+    let Ok(mut spec) = serde_json::from_slice::<Value>(bytes) else { return false };
+    if daemon::api::service_spec(&mut spec).is_err() {
+        return false;
+    }
+    let mut again = spec.clone();
+    assert!(
+        daemon::api::service_spec(&mut again).is_ok() && again == spec,
+        "{spec} became {again}"
+    );
     true
 }
 

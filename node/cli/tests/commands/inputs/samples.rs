@@ -126,6 +126,32 @@ pub fn specs() -> Vec<Vec<u8>> {
     }))
 }
 
+pub fn requests() -> Vec<Vec<u8>> {
+    let file = |name: &str| json!([{ "File": { "Name": name, "UID": "a", "Mode": 292 } }]);
+    let containers = [
+        json!({ "Env": ["A=1", ""], "Hosts": [" db"], "Isolation": "x", "StopGracePeriod": -1 }),
+        json!({ "DNSConfig": { "Nameservers": ["::1", "a"] }, "Ulimits": [{ "Name": "a" }] }),
+        json!({ "Healthcheck": { "Test": ["CMD-SHELL", "a", "b"], "Retries": 1 } }),
+        json!({ "Secrets": file("../../a"), "Configs": file("a"), "Mounts": [{ "Target": "/a" }] }),
+        json!({ "Mounts": [{ "Type": "tmpfs", "Target": "/a", "TmpfsOptions": { "Options": [["a"]] } }] }),
+    ];
+    let counted = json!([{ "DiscreteResourceSpec": { "Kind": "a", "Value": -1 } }]);
+    let others = [
+        json!({ "Networks": [{ "Target": "a" }, { "Target": "a", "Aliases": ["b"] }] }),
+        json!({ "TaskTemplate": { "Networks": [{ "Target": "host" }, { "Target": "a" }] } }),
+        json!({ "TaskTemplate": { "Resources": { "Reservations": { "GenericResources": counted } } } }),
+        json!({ "EndpointSpec": { "Ports": [{ "TargetPort": 80, "Protocol": "UDP" }, {}] } }),
+        json!({ "RollbackConfig": { "Delay": -1, "MaxFailureRatio": 2 }, "Mode": { "Global": {} } }),
+    ];
+    let containers =
+        containers.map(|container| json!({ "TaskTemplate": { "ContainerSpec": container } }));
+    bytes(containers.into_iter().chain(others).map(|mut spec| {
+        spec["Name"] = json!("a");
+        spec["TaskTemplate"]["ContainerSpec"]["Image"] = json!("a");
+        spec.to_string()
+    }))
+}
+
 pub fn settings() -> Vec<Vec<u8>> {
     bytes([
         "name='a'\nzone='b'",
