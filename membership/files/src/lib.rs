@@ -9,4 +9,4 @@ mod text;
 
 pub use clock::since_boot;
 pub use draft::{Draft, forget_cache, write_whole};
-pub use text::{TextError, decode, read_bytes, read_text};
+pub use text::{TextError, decode, read_bytes, read_text, with_unseen_cause};

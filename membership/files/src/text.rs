@@ -72,6 +72,32 @@ pub fn decode(bytes: &[u8]) -> Result<String, TextError> {
     Ok(text.replace("\r\n", "\n").replace('\r', "\n"))
 }
 
+/// A parser's complaint about the byte `at`, with its likely cause where that cannot be seen: a character that came along when the
+/// line was copied from a page or a document.
+pub fn with_unseen_cause(complaint: &str, text: &str, at: Option<usize>) -> String {
+    let complaint = complaint.trim_end();
+    let Some((before, after)) = at.and_then(|at| text.split_at_checked(at)) else {
+        return complaint.to_owned();
+    };
+    let line = before.rsplit('\n').take(1).chain(after.split('\n').take(1));
+    let cause = line.flat_map(str::chars).find_map(|letter| match letter {
+        '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}' | '\u{ad}' => {
+            Some((letter, "an invisible character: remove it"))
+        }
+        '\u{2018}'..='\u{201f}' => Some((letter, "a typographic quote: write a plain one")),
+        _ if letter.is_whitespace() && !letter.is_ascii() => {
+            Some((letter, "a no-break or other special space: write a plain one"))
+        }
+        _ => None,
+    });
+    let Some((letter, what)) = cause else { return complaint.to_owned() };
+    format!(
+        "{complaint}\nLine {} has U+{:04X}, {what}.",
+        line_of(before.as_bytes()),
+        u32::from(letter)
+    )
+}
+
 fn line_of(before: &[u8]) -> usize {
     1 + before.iter().filter(|byte| **byte == b'\n').count()
 }
@@ -140,5 +166,14 @@ mod tests {
         std::fs::write(&path, "12345").unwrap();
         assert_eq!(read_text(&path, 5).unwrap(), "12345");
         assert!(matches!(read_text(&path, 4), Err(TextError::TooLong { most: 4 })));
+    }
+
+    #[test]
+    fn what_cannot_be_seen_in_the_line_of_a_complaint_is_named() {
+        let text = "a = 1\nb =\u{a0}2\nc = \u{201c}x\u{201d}\n";
+        let said = |at| with_unseen_cause("wrong\n", text, at);
+        assert!(said(Some(7)).starts_with("wrong\nLine 2 has U+00A0, a no-break"));
+        assert!(said(Some(13)).contains("Line 3 has U+201C"));
+        assert_eq!([None, Some(2), Some(10), Some(99)].map(said), ["wrong"; 4]);
     }
 }

@@ -108,7 +108,10 @@ impl Scenario {
         if text.len() > MOST_BYTES {
             return Err(ScenarioError::one(name, format!("it is larger than {MOST_BYTES} bytes")));
         }
-        toml::from_str(text).map_err(|error| ScenarioError::one(name, error.to_string().trim_end()))
+        toml::from_str(text).map_err(|error: toml::de::Error| {
+            let at = error.span().map(|at| at.start);
+            ScenarioError::one(name, files::with_unseen_cause(&error.to_string(), text, at))
+        })
     }
 
     /// Checks a file; the hosts and services of `cluster` take the place of its own.

@@ -262,10 +262,15 @@ impl SettingsFile {
     /// # Errors
     /// [`SettingsError::FileInvalid`], with line and column.
     pub fn parse(path: &Path, text: &str) -> Result<Self, SettingsError> {
-        let settings = toml::from_str(text).map_err(|error| SettingsError::FileInvalid {
-            path: path.to_owned(),
-            reason: error.to_string().trim_end().to_owned(),
-        })?;
+        let settings =
+            toml::from_str(text).map_err(|error: toml::de::Error| SettingsError::FileInvalid {
+                path: path.to_owned(),
+                reason: files::with_unseen_cause(
+                    &error.to_string(),
+                    text,
+                    error.span().map(|at| at.start),
+                ),
+            })?;
         Ok(Self { path: path.to_owned(), settings })
     }
 }
