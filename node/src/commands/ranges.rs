@@ -67,7 +67,7 @@ impl Node {
         if !present.overlaps(subnet) {
             return Ok(None);
         }
-        // One of the operator's stands in its place then, or the range was not given.
+        // It is no obstacle then: one of the operator's stands in its place.
         let Some(moved) = self.range_beside(subnet) else { return Ok(None) };
         // Older members decide nothing about one that has a record.
         let encrypted = encrypted || encryption::decided(None, self.reached_at());
@@ -75,16 +75,21 @@ impl Node {
         self.draft(Kind::Network, INGRESS.0, body, now)
     }
 
-    /// Where the ingress network can go when another one gets this range.
+    /// Where the ingress network can go when another one gets this range. Nowhere if the operator has named pools: the rest of
+    /// 10.0.0.0/8 may be somebody's own then.
     fn range_beside(&self, subnet: Subnet) -> Option<Subnet> {
-        self.view.networks().free_range(INGRESS, self.reached_at(), None, Some(subnet))
+        let free = self.view.networks().free_range(INGRESS, self.reached_at(), None, Some(subnet));
+        free.filter(|_| self.pools().is_none())
+    }
+
+    fn pools(&self) -> Option<Pools> {
+        self.cluster_spec().1.and_then(|spec| Pools::of_cluster(&spec))
     }
 
     fn free_range(&self, id: NetworkId) -> Result<Subnet, CommandError> {
         let hosts = self.view.members().iter().filter_map(|(_, known)| Some(known.addr()?.ip()));
-        let pools = self.cluster_spec().1.and_then(|spec| Pools::of_cluster(&spec));
-        let ingress = self.view.networks().own_ingress().0;
-        self.view.networks().free_range(id, hosts, pools.as_ref(), Some(ingress)).ok_or_else(|| {
+        let pools = self.pools();
+        self.view.networks().free_range(id, hosts, pools.as_ref(), None).ok_or_else(|| {
             let ranges = pools.map_or("all ranges from 10.1.0.0/16 to 10.254.0.0/16", |_| {
                 "all ranges of the pools that docker swarm init was given"
             });

@@ -82,17 +82,7 @@ impl NetworkBody {
     /// Of a network that every engine makes for itself: without a range, so that a node which knows no such networks does
     /// not take it for one of the others.
     pub(crate) fn apart(created: Stamp, spec: Value) -> Self {
-        let (created_ms, created_counter) = (created.ms, created.counter);
-        let subnet = String::new();
-        Self {
-            v: BODY_VERSION,
-            created_ms,
-            created_counter,
-            spec,
-            subnet,
-            encrypted: false,
-            remarks: Vec::new(),
-        }
+        Self { subnet: String::new(), ..Self::new(created, spec, INGRESS_SUBNET, false) }
     }
 
     /// What it says, if it is one of those.
