@@ -12,9 +12,9 @@ use membership::time::Wall;
 use serde_json::Value;
 
 use crate::desired::assets::asset_of;
+use crate::desired::conflict_copies::Aside;
 use crate::desired::job::Job;
 use crate::desired::services::{Service, ServiceBody, without_secrets};
-use crate::desired::tenures::Aside;
 use crate::io::answers::{ConflictInfo, DesiredState, JobInfo, MemberInfo, ServiceInfo, TaskInfo};
 use crate::node::Node;
 use crate::slot::{Claim, Phase, Place, Slot, TaskState, TaskStatus};

@@ -18,9 +18,10 @@ use membership::time::{Instant, Now};
 use rand::RngExt;
 use serde_json::Value;
 
+use crate::desired::conflict_copies::Aside;
 use crate::desired::rollout::{Rollout, Taken};
 use crate::desired::services::{BODY_VERSION, JobBody, ScaleBody, Service, ServiceBody};
-use crate::desired::tenures::{Aside, Tenure};
+use crate::desired::tenures::Tenure;
 use crate::io::command::{Command, CommandError, Outcome, Refused, Reply, done, refused};
 use crate::io::{CommandId, Effect, Entry, Notice};
 use crate::node::Node;
@@ -126,7 +127,9 @@ impl Node {
             Command::CreateVolume { spec } => self.create_volume(spec, now),
             Command::RemoveVolume { name } => self.remove_volume(&name, now),
             Command::Volume(news) => self.volume_news(news, now),
-            Command::TakeVolume { name } => self.take_volume(&name, now),
+            Command::TakeVolume { name } | Command::PromoteVolume { name, .. } => {
+                self.take_volume(&name, now)
+            }
             Command::ChangeToken { secret } => self.change_token(&secret, now),
             Command::HostsCalled(called) => self.hosts_called(called, now),
             Command::StartOver => self.start_over(now),
@@ -495,7 +498,9 @@ fn subject_of(command: &Command) -> Vec<Key> {
         Command::RemoveVolume { name } => {
             return vec![crate::desired::volumes::key(name), Tenure::key(name)];
         }
-        Command::TakeVolume { name } => return vec![Tenure::key(name)],
+        Command::TakeVolume { name } | Command::PromoteVolume { name, .. } => {
+            return vec![Tenure::key(name)];
+        }
         Command::UpdateCluster { .. } => (0, &[Kind::Cluster]),
         Command::Volume(news) => return crate::volumes::subject_of(news).into_iter().collect(),
         Command::CreateService { .. }

@@ -4,6 +4,7 @@ pub mod apart;
 pub mod assets;
 pub(crate) mod attached;
 pub(crate) mod completions;
+pub mod conflict_copies;
 pub mod encryption;
 pub(crate) mod job;
 pub mod networks;

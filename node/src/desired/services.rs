@@ -206,6 +206,16 @@ impl Service {
         self.active()?.follows.as_ref()?.of_slot(index).ok()
     }
 
+    /// The replication group that a slot's task uses, sorted by name.
+    pub(crate) fn volumes_of(&self, slot: Slot) -> Vec<String> {
+        self.volume_of(slot).into_iter().collect()
+    }
+
+    /// Whether the service uses replicated volumes that another service owns.
+    pub(crate) fn is_companion(&self) -> bool {
+        false
+    }
+
     /// With what the records say has ended: of a job's present execution, or of the present template.
     fn with_ends(mut self, registers: &Registers) -> Self {
         let Ok(spec) = &mut self.spec else { return self };

@@ -184,6 +184,8 @@ pub struct TenureInfo {
     pub copies: BTreeMap<NodeId, String>,
     /// Those of them that may go on with it: it is written down that their copies are whole.
     pub whole: BTreeSet<NodeId>,
+    /// A `volume take` or a promotion is pending on the node that answers.
+    pub restoring: bool,
 }
 
 /// A volume that is the same on every host.

@@ -106,6 +106,11 @@ pub enum Command {
     TakeVolume {
         name: String,
     },
+    /// Make the local volume `from`, a conflict copy or an unpacked archive, the content of the replicated volume `name`.
+    PromoteVolume {
+        name: String,
+        from: String,
+    },
     /// Another token for those who join from now on, sealed.
     ChangeToken {
         secret: Content,

@@ -12,7 +12,6 @@ use placement::{Refusal, misplaced, plan_orphans};
 use crate::desired::services::Service;
 use crate::node::Node;
 use crate::slot::{Place, Slot};
-use crate::slots::case::Condition::OthersCouldRun;
 use crate::slots::case::{Case, LOOK_AGAIN, Look};
 use crate::slots::step::Step;
 use crate::spec::{Mode, ServiceSpec};
@@ -157,7 +156,9 @@ impl Node {
         let copies = spec.follows.as_ref().is_some_and(|follows| follows.copies > 0);
         let waits = matches!(refusal, Refusal::Closed(_)) || copies && some_fit;
         for place in self.tasks.places(service.id) {
-            self.decide_own(look, place, |case, own| match waits && !case.is(OthersCouldRun) {
+            let stays = waits && !self.others_could_run(place, spec);
+            let stays = stays || !self.prepare_move(place, now);
+            self.decide_own(look, place, |_, own| match stays {
                 true => vec![Step::LookAgain(now.at + LOOK_AGAIN * 5)],
                 false => stop_then_release(own, &refusal.to_string()),
             });

@@ -178,27 +178,32 @@ impl Node {
     fn uses(&self) -> BTreeMap<String, Use> {
         let mut uses: BTreeMap<String, Use> = BTreeMap::new();
         let used = |place: Place| {
-            let service = self.view.services().get(place.service)?;
-            let is_fenced = service.active()?.partition == Partition::Fenced;
-            Some((service.volume_of(place.slot)?, is_fenced))
+            let service = self.view.services().get(place.service);
+            let is_fenced = service
+                .and_then(|service| service.active())
+                .is_some_and(|spec| spec.partition == Partition::Fenced);
+            let volumes = service.map(|service| service.volumes_of(place.slot)).unwrap_or_default();
+            volumes.into_iter().map(move |volume| (volume, is_fenced))
         };
         for (place, held) in self.tasks.slots().iter() {
-            let Some((volume, is_fenced)) = used(*place) else { continue };
-            let entry = uses.entry(volume).or_default();
-            entry.is_fenced = is_fenced;
-            entry.is_held = true;
-            entry.epoch = entry.epoch.max(held.epoch.0);
-            entry.containers.extend(held.runs().filter_map(|run| run.status.container.clone()));
+            for (volume, is_fenced) in used(*place) {
+                let entry = uses.entry(volume).or_default();
+                entry.is_fenced |= is_fenced;
+                entry.is_held = true;
+                entry.epoch = entry.epoch.max(held.epoch.0);
+                entry.containers.extend(held.runs().filter_map(|run| run.status.container.clone()));
+            }
         }
-        // What is being stopped writes still.
+        // A container that is being stopped may still write.
         for leaving in self.tasks.stopping().values() {
-            let Some((volume, is_fenced)) = used(leaving.place) else { continue };
-            let tenure = Tenure::read(self.view.registers(), &volume);
-            let epoch = tenure.filter(|it| it.writer == self.me).map_or(0, |tenure| tenure.epoch);
-            let entry = uses.entry(volume).or_default();
-            entry.is_fenced = is_fenced;
-            entry.epoch = entry.epoch.max(epoch);
-            entry.containers.extend(leaving.status.container.clone());
+            for (volume, is_fenced) in used(leaving.place) {
+                let tenure = Tenure::read(self.view.registers(), &volume);
+                let epoch = tenure.filter(|it| it.writer == self.me).map_or(0, |it| it.epoch);
+                let entry = uses.entry(volume).or_default();
+                entry.is_fenced |= is_fenced;
+                entry.epoch = entry.epoch.max(epoch);
+                entry.containers.extend(leaving.status.container.clone());
+            }
         }
         uses
     }

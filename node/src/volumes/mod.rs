@@ -18,8 +18,9 @@ use membership::id::NodeId;
 use membership::record::Record;
 use membership::time::{Instant, Millis, Now, Wall};
 
+use crate::desired::conflict_copies::Aside;
 use crate::desired::services::Service;
-use crate::desired::tenures::{Aside, Lack, Tenure};
+use crate::desired::tenures::{Lack, Tenure};
 use crate::io::answers::TenureInfo;
 use crate::io::command::{Outcome, Refused, Reply, done, refused};
 use crate::io::volumes::{Begins, Duties, Duty, Lost, News, Part};
@@ -422,6 +423,25 @@ impl Node {
         Ok((record.into_iter().collect(), done()))
     }
 
+    /// Whether companions may use the volume on this host: an owner's slot here is the recorded writer, and is not leaving.
+    pub(crate) fn is_volume_open(&self, volume: &str) -> bool {
+        let tenure = Tenure::read(self.view.registers(), volume);
+        let Some(tenure) = tenure.filter(|tenure| tenure.writer == self.me) else { return false };
+        let Some(place) = self.place_of_volume(volume, tenure.epoch) else { return false };
+        let Some(own) = self.tasks.slots().get(&place) else { return false };
+        let service = self.view.services().get(place.service).filter(|it| !it.is_companion());
+        let leased = service
+            .and_then(Service::active)
+            .is_some_and(|spec| self.may_write(volume, spec, self.handled));
+        let begun = own.is_taken() || self.volumes.begun.get(volume) == Some(&tenure.epoch);
+        leased && begun && !own.hands_over
+    }
+
+    /// Whether the task of this slot may be stopped for a planned move.
+    pub(crate) fn prepare_move(&mut self, _place: Place, _now: Now) -> bool {
+        true
+    }
+
     /// Volumes whose data follows a replica.
     pub fn following(&self) -> Vec<TenureInfo> {
         let view = |tenure: Tenure| TenureInfo {
@@ -429,6 +449,7 @@ impl Node {
             since: Wall(tenure.since_ms),
             copies: tenure.copies.iter().map(|id| (*id, self.node_name(*id))).collect(),
             whole: tenure.whole,
+            restoring: self.volumes.anyway.contains(&tenure.volume),
             volume: tenure.volume,
         };
         let there = Tenure::all(self.view.registers()).filter(|tenure| !tenure.removed);

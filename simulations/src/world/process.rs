@@ -519,6 +519,7 @@ fn subject_of(command: &Command) -> u128 {
         | Command::RemoveVolume { .. }
         | Command::Volume(_)
         | Command::TakeVolume { .. }
+        | Command::PromoteVolume { .. }
         | Command::UpdateCluster { .. } => 0,
         Command::RemoveNetwork { id } => id.0,
     }

@@ -80,7 +80,11 @@ pub(super) async fn volumes(gossip: &GossipHandle, node: NodeId) -> Option<HostV
     let question = wire::encode(&Question::Volumes).ok()?;
     let mut reader = gossip.call(node, &question).await.ok()?;
     let bytes = tokio::time::timeout(LOAD_TIME, reader.next()).await.ok()??.ok()?;
-    wire::decode(&bytes).ok()
+    let mut volumes: HostVolumes = wire::decode(&bytes).ok()?;
+    if let Ok(Some(Ok(details))) = tokio::time::timeout(LOAD_TIME, reader.next()).await {
+        volumes.add_details(wire::decode(&details).unwrap_or_default());
+    }
+    Some(volumes)
 }
 
 /// What a service used on a member's host; `None` where it does not say.
@@ -173,8 +177,9 @@ pub(super) fn answer<L: Future<Output = HostLoad> + Send + 'static>(
         Ok(Question::Volumes) => {
             let volumes = volumes.all();
             tokio::spawn(async move {
-                if let Ok(volumes) = wire::encode(&volumes) {
-                    let _ = writer.send(&volumes).await;
+                for frame in [wire::encode(&volumes), wire::encode(&volumes.details())] {
+                    let Ok(frame) = frame else { return };
+                    let _ = writer.send(&frame).await;
                 }
             });
             return;

@@ -9,15 +9,15 @@ use crate::engine_http::ask_json;
 
 /// A volume's directories: its data, and a place beside it that goes when the volume is removed.
 #[derive(Clone, Debug)]
-pub(super) struct Folders {
-    pub(super) data: PathBuf,
-    pub(super) beside: PathBuf,
+pub(crate) struct Folders {
+    pub(crate) data: PathBuf,
+    pub(crate) beside: PathBuf,
 }
 
 impl Folders {
     /// # Errors
     /// Where shoal does not see them. What is copied there would stay in shoal's own container, and a task would find an empty volume.
-    pub(super) fn seen(self) -> Result<Self, String> {
+    pub(crate) fn seen(self) -> Result<Self, String> {
         if self.data.is_dir() {
             return Ok(self);
         }
@@ -30,12 +30,12 @@ impl Folders {
 }
 
 #[derive(Debug)]
-pub(super) struct Engine {
+pub(crate) struct Engine {
     socket: PathBuf,
 }
 
 impl Engine {
-    pub(super) fn new(socket: PathBuf) -> Self {
+    pub(crate) fn new(socket: PathBuf) -> Self {
         Self { socket }
     }
 
@@ -47,7 +47,7 @@ impl Engine {
     }
 
     /// `None` where the engine has no such volume.
-    pub(super) async fn find(&self, volume: &str) -> Result<Option<Folders>, String> {
+    pub(crate) async fn find(&self, volume: &str) -> Result<Option<Folders>, String> {
         let path = format!("/volumes/{volume}");
         match ask_json(&self.socket, Method::GET, &path, None).await? {
             (status, found) if status.is_success() => Self::folders(&found).map(Some),
@@ -57,7 +57,7 @@ impl Engine {
     }
 
     /// Those that have this label, by their names.
-    pub(super) async fn labelled(&self, label: &str) -> Result<Vec<(String, Folders)>, String> {
+    pub(crate) async fn labelled(&self, label: &str) -> Result<Vec<(String, Folders)>, String> {
         let found = self.list("/volumes", &json!({ "label": [label] })).await?;
         let named =
             |one: &Value| Some((one["Name"].as_str()?.to_owned(), Self::folders(one).ok()?));
@@ -74,7 +74,7 @@ impl Engine {
     }
 
     /// Finds it, or makes it.
-    pub(super) async fn make(&self, volume: &str, label: &str) -> Result<Folders, String> {
+    pub(crate) async fn make(&self, volume: &str, label: &str) -> Result<Folders, String> {
         let body = json!({ "Name": volume, "Labels": { label: "" } });
         match ask_json(&self.socket, Method::POST, "/volumes/create", Some(&body)).await? {
             (status, found) if status.is_success() => Self::folders(&found),
@@ -82,7 +82,7 @@ impl Engine {
         }
     }
 
-    pub(super) async fn remove(&self, volume: &str) -> Result<(), String> {
+    pub(crate) async fn remove(&self, volume: &str) -> Result<(), String> {
         let path = format!("/volumes/{volume}");
         match ask_json(&self.socket, Method::DELETE, &path, None).await? {
             (status, _) if status.is_success() || status.as_u16() == 404 => Ok(()),
@@ -90,11 +90,15 @@ impl Engine {
         }
     }
 
-    /// The first processes of the running containers that have the volume.
-    pub(super) async fn users(&self, volume: &str) -> Result<Vec<u32>, String> {
+    /// The first processes of the running containers that mount the volume read-write.
+    pub(crate) async fn users(&self, volume: &str) -> Result<Vec<u32>, String> {
         let found = self.list("/containers/json", &json!({ "volume": [volume] })).await?;
         let mut users = Vec::new();
-        for container in found.as_array().into_iter().flatten() {
+        let writes = |container: &&Value| {
+            let mut mounts = container["Mounts"].as_array().into_iter().flatten();
+            mounts.any(|mount| mount["Name"] == volume && mount["RW"] != false)
+        };
+        for container in found.as_array().into_iter().flatten().filter(writes) {
             users.extend(self.process(container["Id"].as_str().unwrap_or_default()).await?);
         }
         users.sort_unstable();
@@ -102,7 +106,7 @@ impl Engine {
     }
 
     /// The first process of a container, while it runs.
-    pub(super) async fn process(&self, container: &str) -> Result<Option<u32>, String> {
+    pub(crate) async fn process(&self, container: &str) -> Result<Option<u32>, String> {
         let path = format!("/containers/{container}/json");
         let (status, found) = ask_json(&self.socket, Method::GET, &path, None).await?;
         let pid = found["State"]["Pid"].as_u64().and_then(|pid| u32::try_from(pid).ok());

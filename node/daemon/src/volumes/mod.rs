@@ -9,11 +9,11 @@
 
 mod aside;
 mod begin;
-mod engine;
+pub(crate) mod engine;
 mod follow;
 mod leases;
-mod pipe;
-mod room;
+pub(crate) mod pipe;
+pub(crate) mod room;
 mod serve;
 mod shown;
 mod words;

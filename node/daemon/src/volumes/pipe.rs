@@ -13,13 +13,13 @@ const WAITING: usize = 16;
 const FRAME_BYTES: usize = 128 * 1024;
 
 /// What is written here comes out of the receiver.
-pub(super) fn out() -> (Filling, mpsc::Receiver<Bytes>) {
+pub(crate) fn out() -> (Filling, mpsc::Receiver<Bytes>) {
     let (frames, receiver) = mpsc::channel(WAITING);
     (Filling { frames, frame: BytesMut::new() }, receiver)
 }
 
 #[derive(Debug)]
-pub(super) struct Filling {
+pub(crate) struct Filling {
     frames: mpsc::Sender<Bytes>,
     frame: BytesMut,
 }
@@ -44,13 +44,13 @@ impl Write for Filling {
 }
 
 /// Reads what is sent.
-pub(super) fn into() -> (mpsc::Sender<io::Result<Bytes>>, Draining) {
+pub(crate) fn into() -> (mpsc::Sender<io::Result<Bytes>>, Draining) {
     let (frames, receiver) = mpsc::channel(WAITING);
     (frames, Draining { frames: receiver, frame: Bytes::new() })
 }
 
 #[derive(Debug)]
-pub(super) struct Draining {
+pub(crate) struct Draining {
     frames: mpsc::Receiver<io::Result<Bytes>>,
     frame: Bytes,
 }
@@ -70,7 +70,7 @@ impl Read for Draining {
 }
 
 /// Sends bytes in frames, without the empty one that ends them.
-pub(super) async fn send(writer: &mut CallWriter, bytes: &[u8], rate: &Rate) -> Result<(), String> {
+pub(crate) async fn send(writer: &mut CallWriter, bytes: &[u8], rate: &Rate) -> Result<(), String> {
     for frame in bytes.chunks(FRAME_BYTES) {
         rate.pass(frame.len()).await;
         writer.send(frame).await.map_err(|error| error.to_string())?;
@@ -79,7 +79,7 @@ pub(super) async fn send(writer: &mut CallWriter, bytes: &[u8], rate: &Rate) -> 
 }
 
 /// Hands frames on up to the empty one, or to the end where there is none. Whoever reads them learns of a connection that broke.
-pub(super) async fn receive(reader: &mut CallReader, to: mpsc::Sender<io::Result<Bytes>>) -> bool {
+pub(crate) async fn receive(reader: &mut CallReader, to: mpsc::Sender<io::Result<Bytes>>) -> bool {
     loop {
         let frame = match reader.next().await {
             Some(Ok(frame)) if frame.is_empty() => return true,

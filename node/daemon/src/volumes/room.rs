@@ -20,21 +20,21 @@ fn found(folder: &Path) -> Option<(u64, u64)> {
     Some((bytes(found.blocks()), bytes(found.blocks_available())))
 }
 
-pub(super) fn free(folder: &Path) -> u64 {
+pub(crate) fn free(folder: &Path) -> u64 {
     found(folder).map_or(0, |(_, free)| free)
 }
 
-pub(super) fn for_a_copy(folder: &Path) -> u64 {
+pub(crate) fn for_a_copy(folder: &Path) -> u64 {
     found(folder).map_or(u64::MAX, |(size, free)| free.saturating_sub(spared(size)))
 }
 
 /// So much a copy that is there may grow.
-pub(super) fn to_grow(folder: &Path) -> u64 {
+pub(crate) fn to_grow(folder: &Path) -> u64 {
     found(folder).map_or(u64::MAX, |(size, free)| free.saturating_sub(spared(size) / GROWS))
 }
 
 /// Why a copy did not come, or went again.
-pub(super) fn too_little(free: u64) -> String {
+pub(crate) fn too_little(free: u64) -> String {
     format!(
         "this host's disk has no room for a copy: {} MB are free, and a copy does not use it up",
         free / 1_000_000
@@ -42,13 +42,13 @@ pub(super) fn too_little(free: u64) -> String {
 }
 
 /// Reads as long as the disk has room. It is asked each time: little that was read may become much on the disk.
-pub(super) struct WhileRoom<R> {
+pub(crate) struct WhileRoom<R> {
     from: R,
     folder: PathBuf,
 }
 
 impl<R: Read> WhileRoom<R> {
-    pub(super) fn new(from: R, folder: &Path) -> Self {
+    pub(crate) fn new(from: R, folder: &Path) -> Self {
         Self { from, folder: folder.to_owned() }
     }
 }

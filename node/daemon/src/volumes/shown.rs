@@ -17,6 +17,12 @@ pub struct State {
     pub arrived: u64,
     /// What is wrong, or is waited for; empty where all is well.
     pub why: String,
+    /// Size on disk. Sent in [`HostDetails`].
+    #[serde(skip)]
+    pub bytes: Option<u64>,
+    /// Milliseconds since the copy's content was last compared with the writer's. Sent in [`HostDetails`].
+    #[serde(skip)]
+    pub verified_ms: Option<u64>,
 }
 
 /// All volumes of a host, as it tells them.
@@ -27,6 +33,31 @@ impl Versioned for HostVolumes {
     const TAG: u8 = b't';
     const VERSION: u8 = 1;
     const LIMIT: usize = 256 * 1024;
+}
+
+/// The `bytes` and `verified_ms` of each volume. They follow [`HostVolumes`] in a second frame, which protocol 8 neither sends nor reads.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct HostDetails(BTreeMap<String, (Option<u64>, Option<u64>)>);
+
+impl Versioned for HostDetails {
+    const TAG: u8 = b'T';
+    const VERSION: u8 = 1;
+    const LIMIT: usize = HostVolumes::LIMIT;
+}
+
+impl HostVolumes {
+    pub(crate) fn details(&self) -> HostDetails {
+        let details = self.0.iter().map(|(name, it)| (name.clone(), (it.bytes, it.verified_ms)));
+        HostDetails(details.collect())
+    }
+
+    pub(crate) fn add_details(&mut self, details: HostDetails) {
+        for (name, (bytes, verified_ms)) in details.0 {
+            if let Some(state) = self.0.get_mut(&name) {
+                (state.bytes, state.verified_ms) = (bytes, verified_ms);
+            }
+        }
+    }
 }
 
 /// Kept by the volumes, read by who is asked.
@@ -55,10 +86,20 @@ mod tests {
 
     #[test]
     fn the_layout_never_changes() {
-        let state = State { behind_ms: Some(5), arrived: 7, why: "x".to_owned() };
+        let state = State {
+            behind_ms: Some(5),
+            arrived: 7,
+            why: "x".to_owned(),
+            bytes: Some(3),
+            verified_ms: None,
+        };
         let all = HostVolumes([("db".to_owned(), state)].into());
         let bytes = encode(&all).unwrap();
         assert_eq!(bytes, [b't', 1, 1, 2, b'd', b'b', 1, 5, 7, 1, b'x']);
-        assert_eq!(decode::<HostVolumes>(&bytes), Ok(all));
+        let details = encode(&all.details()).unwrap();
+        assert_eq!(details, [b'T', 1, 1, 2, b'd', b'b', 1, 3, 0]);
+        let mut read = decode::<HostVolumes>(&bytes).unwrap();
+        read.add_details(decode(&details).unwrap());
+        assert_eq!(read, all);
     }
 }
