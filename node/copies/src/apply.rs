@@ -16,6 +16,7 @@ use rustix::fs::{
 use rustix::io::Errno;
 
 use crate::Error;
+use crate::footprint::{Footprint, Watch};
 use crate::looks::Looks;
 use crate::received::Received;
 use crate::steps::{Name, Source, Step};
@@ -30,7 +31,7 @@ impl Asides {
         Self(beside.join("aside"))
     }
 
-    pub(crate) fn path(&self, number: u32) -> PathBuf {
+    fn path(&self, number: u32) -> PathBuf {
         self.0.join(number.to_string())
     }
 
@@ -88,19 +89,25 @@ struct Open {
 pub(crate) struct Applying<'a> {
     tree: Tree,
     asides: &'a Asides,
+    watch: &'a mut Watch,
     open: Option<Open>,
 }
 
 impl<'a> Applying<'a> {
-    pub(crate) fn new(root: &Path, asides: &'a Asides) -> Result<Self, Error> {
-        Ok(Self { tree: Tree::open(root)?, asides, open: None })
+    pub(crate) fn new(
+        root: &Path,
+        asides: &'a Asides,
+        watch: &'a mut Watch,
+    ) -> Result<Self, Error> {
+        Ok(Self { tree: Tree::open(root)?, asides, watch, open: None })
     }
 
-    /// Takes all steps. `sets_aside`: whether that was not done before.
+    /// Takes all steps. `unjournaled` is for a stream that was not read before: it collects the footprint, and files are
+    /// set aside here.
     pub(crate) fn all(
         mut self,
         received: &mut Received<'_>,
-        sets_aside: bool,
+        mut unjournaled: Option<&mut Footprint>,
         progress: &mut dyn FnMut(u64),
     ) -> Result<(), Error> {
         if received.after().is_none() {
@@ -111,8 +118,11 @@ impl<'a> Applying<'a> {
         }
         let mut told = 0;
         while let Some(step) = received.next()? {
+            if let Some(footprint) = &mut unjournaled {
+                footprint.see(&step);
+            }
             match &step {
-                Step::Aside { number, name } if sets_aside => {
+                Step::Aside { number, name } if unjournaled.is_some() => {
                     self.asides.add(&self.tree, *number, name)?;
                 }
                 _ => self.one(&step, &received.bytes)?,
@@ -155,7 +165,7 @@ impl<'a> Applying<'a> {
 
     fn finish_file(&mut self) -> Result<(), Error> {
         let Some(open) = self.open.take() else { return Ok(()) };
-        let put = open.looks.put_on(&open.file);
+        let put = open.looks.put_on(&open.file).and_then(|()| self.watch.after_writing(&open.file));
         put.map_err(Error::file("write", &self.tree.full(&open.name)))
     }
 
@@ -185,7 +195,9 @@ impl<'a> Applying<'a> {
                     let how = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
                     openat(&folder, last, how, Mode::RUSR | Mode::WUSR)?.into()
                 } else {
-                    tree.file(name, OFlags::WRONLY)?
+                    let file = tree.file(name, OFlags::WRONLY)?;
+                    self.watch.before_writing(&file)?;
+                    file
                 };
                 file.set_len(*len)?;
                 self.open = Some(Open { name: name.clone(), file, looks: looks.clone() });

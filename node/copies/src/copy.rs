@@ -1,133 +1,79 @@
-//! The copy on the other host, and how it goes from one moment to the next as a whole.
+//! The standby copy of one volume, and how it goes from one position to the next atomically.
 //!
-//! A difference is written to a journal first. When that has its name and is on the disk the copy is of the new moment, and
-//! whatever crashes then, the journal is applied again. Until then nothing of it is seen. Beside the folder stand:
+//! A difference is written to a journal first. Once that is committed the copy counts as being at the new position, and after any
+//! crash the journal is applied again. Until then nothing of it shows. The `beside` directory holds:
 //!
-//! | name | what |
+//! | name | contents |
 //! | --- | --- |
-//! | `mark` | what the folder is, and which stream was applied last |
-//! | `journal` | a whole difference that is being applied |
-//! | `aside/` | files that it moves, under further names |
+//! | `mark` | the state of the directory, and which stream was applied last |
+//! | `seal` | its fingerprint when it last became a copy; see [`crate::seal`] |
+//! | `staged`, `committed`, `journal`, `applied` | a round in progress; see [`crate::journal::Stage`] |
+//! | `aside/` | hard links to files that the round moves |
 
-use std::fs::File;
-use std::io::{self, BufReader, Read, Write};
+mod recovery;
+mod round;
+
+use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use files::Draft;
-use membership::wire::{self, Versioned};
-use serde::{Deserialize, Serialize};
 
+pub(crate) use self::round::round;
 use crate::apply::{Applying, Asides};
-use crate::growth::Growth;
+use crate::footprint::{Footprint, Watch};
+use crate::journal::{Journal, Stage};
 use crate::mark::Stored;
 use crate::received::Received;
-use crate::steps::Step;
-use crate::tree::Tree;
-use crate::{Error, Mark, Position, crash, inventory};
+use crate::tree::{Found, Tree};
+use crate::{Error, Mark, Position, crash, inventory, seal};
 
-/// What stands before the difference in a journal.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Head {
-    position: Position,
-}
-
-impl Versioned for Head {
-    const TAG: u8 = b'r';
-    const VERSION: u8 = 1;
-    const LIMIT: usize = 64;
-}
-
-/// The copy on the other host. Only one may be open of a folder.
+/// The standby copy of one volume. Only one may be open for a directory. [`crate::Target`] is a group of these.
 #[derive(Debug)]
 pub struct Copy {
     root: PathBuf,
     beside: PathBuf,
     asides: Asides,
     stored: Option<Stored>,
-    /// The journal is whole and not applied yet.
+    /// A round that is committed and not applied yet.
     pending: Option<Position>,
-    /// The checksum of the last inventory; 0 if anything was changed since.
+    /// The checksum of the last inventory; 0 if anything was applied since.
     inventoried: AtomicU64,
-}
-
-fn journal(beside: &Path) -> PathBuf {
-    beside.join("journal")
-}
-
-/// The journal, and the position in its head; None if there is none.
-fn open_journal(beside: &Path) -> Result<Option<(Position, BufReader<File>)>, Error> {
-    let path = journal(beside);
-    let file = match File::open(&path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        file => file.map_err(Error::file("open", &path))?,
-    };
-    let mut file = BufReader::with_capacity(1024 * 1024, file);
-    let mut len = [0];
-    file.read_exact(&mut len).map_err(Error::Stream)?;
-    let mut head = vec![0; len[0].into()];
-    file.read_exact(&mut head).map_err(Error::Stream)?;
-    let head: Head = wire::decode(&head).map_err(|error| Error::Damaged(error.to_string()))?;
-    Ok(Some((head.position, file)))
-}
-
-/// Passes on what it reads, and writes it to a file as well.
-struct Tee<'a> {
-    from: &'a mut dyn Read,
-    to: &'a mut File,
-    /// Told apart from an error of the stream.
-    failed: Option<io::Error>,
-}
-
-impl Read for Tee<'_> {
-    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        let read = self.from.read(into)?;
-        self.to.write_all(&into[..read]).map_err(|error| {
-            let kind = error.kind();
-            self.failed = Some(error);
-            io::Error::from(kind)
-        })?;
-        Ok(read)
-    }
+    /// The fingerprint at the last inventory or fill, which the next difference builds on; 0 if unknown.
+    basis: AtomicU64,
 }
 
 impl Copy {
-    /// Finishes a whole journal that a crash left, drops half a one. `beside` is a folder on the same file system as `root`,
-    /// and not in it; both are made if they are missing.
+    /// Finishes a committed round that a crash interrupted, and drops an uncommitted one. `beside` is a directory on the same
+    /// file system as `root`, and not in it; both are created if they are missing.
     ///
     /// # Errors
-    /// When a disk fails or is full. A whole journal is kept then, for the next time.
+    /// When a disk fails or is full. A committed round is kept for the next attempt.
     pub fn open(root: &Path, beside: &Path) -> Result<Self, Error> {
-        for folder in [root, beside] {
-            std::fs::create_dir_all(folder).map_err(Error::file("make", folder))?;
+        for directory in [root, beside] {
+            std::fs::create_dir_all(directory).map_err(Error::file("make", directory))?;
         }
-        Draft::forget(&journal(beside)).map_err(Error::file("remove", beside))?;
+        for stage in Stage::ALL {
+            Draft::forget(&stage.path(beside)).map_err(Error::file("remove", beside))?;
+        }
         let mut copy = Self {
             root: root.into(),
             beside: beside.into(),
             asides: Asides::new(beside),
-            stored: Stored::read(beside)?,
+            stored: None,
             pending: None,
             inventoried: AtomicU64::new(0),
+            basis: AtomicU64::new(0),
         };
-        match open_journal(beside) {
-            Ok(journal) => copy.pending = journal.map(|(position, _)| position),
-            Err(error) if error.is_of_the_stream() => copy.give_up(&error)?,
-            Err(error) => return Err(error),
-        }
-        if copy.pending.is_none() {
-            // Of half a journal.
-            copy.asides.clear()?;
-        }
         match copy.settle() {
-            // It was given up, and the copy has to be filled anew.
-            Err(error) if error.is_of_the_stream() => {}
+            // The journal was given up, and the copy has to be filled again.
+            Err(error) if error.is_of_the_stream() && copy.is_filling() => {}
             settled => settled?,
         }
         Ok(copy)
     }
 
-    /// Of which moment the copy is; None while it is being filled or written to, or where there is none.
+    /// The copy's position; None while it is being filled or written to, or if it has no mark.
     ///
     /// After an error of [`Copy::round`] this says whether the round counts.
     pub fn position(&self) -> Option<Position> {
@@ -137,28 +83,35 @@ impl Copy {
         }
     }
 
-    /// What is there, as hashes, for [`crate::Original::against`]. About 2 MiB for each GiB.
+    pub(crate) fn is_filling(&self) -> bool {
+        self.stored.is_some_and(|stored| stored.mark == Mark::Filling)
+    }
+
+    /// Reads every file and writes its hashes, for [`crate::Original::against`]. About 2 MiB for each GiB.
     ///
     /// # Errors
-    /// When the folder cannot be read, or `out` fails, or a round waits for room on the disk.
+    /// When the directory cannot be read, or `out` fails, or a round waits for disk space.
     pub fn inventory(&self, out: &mut dyn Write) -> Result<(), Error> {
-        if let Some(position) = self.pending {
-            let path = journal(&self.beside);
+        let path = Stage::Applying.path(&self.beside);
+        if let Some(position) = self.pending
+            && (path.exists() || Stage::Committed.path(&self.beside).exists())
+        {
             let cause = Error::file("apply", &path)(io::ErrorKind::ResourceBusy.into());
             return Err(Error::Unapplied { position, cause: Box::new(cause) });
         }
-        // What was written, and is no copy, may never have reached the disk. Reads must not show it.
-        let checksum = inventory::write(&self.root, out, self.position().is_none())?;
+        // Data that is not a copy may never have reached the disk. The page cache must not hide that.
+        let (fingerprint, checksum) = inventory::write(&self.root, out, self.position().is_none())?;
         self.inventoried.store(checksum, Ordering::Relaxed);
+        self.basis.store(fingerprint, Ordering::Relaxed);
         Ok(())
     }
 
-    /// Applies a difference at once; the copy is of no one moment from now on (also after a crash), until the next round.
-    /// `progress` is told how many bytes of the stream have come.
+    /// Applies a difference without a journal. The copy has no position from now on (also after a crash), until the next round.
+    /// `progress` gets the number of stream bytes received.
     ///
     /// # Errors
-    /// [`Error::OtherBasis`] and a stream that is none change nothing. After any other error what arrived stays, and an
-    /// inventory says what is missing.
+    /// [`Error::Modified`] and an invalid stream header change nothing. After any other error the data that arrived stays, and
+    /// an inventory says what is missing.
     pub fn fill(
         &mut self,
         from: &mut dyn Read,
@@ -166,87 +119,64 @@ impl Copy {
     ) -> Result<(), Error> {
         self.settle()?;
         let mut received = Received::new(from)?;
-        self.follows(received.after())?;
+        let before = self.check_seal()?;
+        self.check_basis(received.after(), &before)?;
         self.store(Mark::Filling, None)?;
+        seal::remove(&self.beside)?;
+        let mut watch = Watch::new(&before);
+        let mut footprint = Footprint::new(received.after().is_none());
+        let applying = Applying::new(&self.root, &self.asides, &mut watch)?;
+        applying.all(&mut received, Some(&mut footprint), progress)?;
         self.asides.clear()?;
-        Applying::new(&self.root, &self.asides)?.all(&mut received, true, progress)?;
-        self.asides.clear()?;
-        self.store(Mark::Filling, received.last())
+        let after = seal::settled_walk(&self.root)?;
+        if !footprint.expect(&before).0.is_met_by(&after) || !watch.is_met_by(&after) {
+            return Err(Error::OtherBasis);
+        }
+        self.store(Mark::Filling, received.last())?;
+        self.basis.store(seal::fingerprint(&after), Ordering::Relaxed);
+        Ok(())
     }
 
-    /// All or nothing: the whole difference goes to a journal and is synced; from then on the copy counts as of `position`,
-    /// whatever crashes. Then it is applied. Nothing of a cut-off or damaged stream ever shows.
+    /// All or nothing: the whole difference goes to a journal and is synced; from then on the copy counts as being at
+    /// `position`, whatever crashes. Then it is applied and sealed. Nothing of a truncated or damaged stream ever shows.
     ///
     /// # Errors
-    /// After [`Error::Unapplied`] the round counts, and the next call applies it before it does anything else. After any
-    /// other error the copy is as it was.
+    /// After [`Error::Unapplied`] the round counts, and the next call applies it first. [`Error::Modified`] comes before
+    /// anything is changed, unless the foreign change happened during the round: then the copy has the new position and a
+    /// seal that does not match. After any other error the copy is as it was.
     pub fn round(&mut self, from: &mut dyn Read, position: Position) -> Result<(), Error> {
         self.round_within(u64::MAX, from, position)
     }
 
-    /// As [`Copy::round`]. The copy may grow by so much: a journal which the disk has no room to apply would fill it.
+    /// As [`Copy::round`], if the copy grows by at most `room` bytes.
     ///
     /// # Errors
-    /// [`Error::Full`] where it takes more; the copy is as it was.
+    /// [`Error::Full`] if it needs more; the copy is as it was.
     pub fn round_within(
         &mut self,
         room: u64,
         from: &mut dyn Read,
         position: Position,
     ) -> Result<(), Error> {
-        self.settle()?;
-        self.asides.clear()?;
-        let path = journal(&self.beside);
-        let failed = |error| Error::file("write", &path)(error);
-        let mut draft = Draft::new(&path).map_err(failed)?;
-        let head = wire::encode(&Head { position }).map_err(|e| Error::Damaged(e.to_string()))?;
-        draft.file().write_all(&[&[head.len() as u8], &*head].concat()).map_err(failed)?;
-        crash::point();
-        let mut tee = Tee { from, to: draft.file(), failed: None };
-        let checked = self.check(&mut tee, room);
-        if let Some(error) = tee.failed {
-            return Err(failed(error));
-        }
-        checked?;
-        self.asides.sync()?;
-        crash::point();
-        if let Err(error) = draft.place() {
-            // It may have its name already, without being sure to keep it.
-            let _ = std::fs::remove_file(&path);
-            return Err(failed(error));
-        }
-        crash::point();
-        self.pending = Some(position);
-        self.settle()
+        round(std::slice::from_mut(self), room, from, position)
     }
 
-    /// Reads a whole difference, and sets aside what it needs later.
-    fn check(&self, from: &mut dyn Read, room: u64) -> Result<(), Error> {
-        let mut received = Received::new(from)?;
-        self.follows(received.after())?;
-        let tree = Tree::open(&self.root)?;
-        let mut growth = match received.after() {
-            Some(_) => Growth::default(),
-            None => Growth::of_a_whole_copy(&tree)?,
-        };
-        while let Some(step) = received.next()? {
-            growth.see(&step, &tree, &self.asides);
-            if let Step::Aside { number, name } = step {
-                self.asides.add(&tree, number, &name)?;
-                crash::point();
-            }
+    /// Lists the directory, and fails if it has a seal that does not match.
+    pub(crate) fn check_seal(&self) -> Result<Vec<Found>, Error> {
+        let entries = Tree::open(&self.root)?.walk(None)?;
+        match seal::read(&self.beside, self.stored)? {
+            Some(seal) if seal != seal::fingerprint(&entries) => Err(Error::Modified),
+            _ => Ok(entries),
         }
-        if growth.bytes() > room {
-            return Err(Error::file("write", &self.root)(io::ErrorKind::StorageFull.into()));
-        }
-        Ok(())
     }
 
-    /// Whether a difference that follows this stream begins with what is here.
-    fn follows(&self, after: Option<u64>) -> Result<(), Error> {
+    /// Fails unless a difference that follows the stream `after` was made against these entries.
+    fn check_basis(&self, after: Option<u64>, entries: &[Found]) -> Result<(), Error> {
         let Some(after) = after else { return Ok(()) };
-        let inventoried = self.inventoried.load(Ordering::Relaxed);
-        if self.stored.and_then(|stored| stored.last) == Some(after) || inventoried == after {
+        let follows = self.stored.and_then(|stored| stored.last) == Some(after)
+            || self.inventoried.load(Ordering::Relaxed) == after;
+        let basis = self.basis.load(Ordering::Relaxed);
+        if follows && (basis == 0 || basis == seal::fingerprint(entries)) {
             return Ok(());
         }
         Err(Error::OtherBasis)
@@ -257,87 +187,55 @@ impl Copy {
         stored.write(&self.beside)?;
         self.stored = Some(stored);
         self.inventoried.store(0, Ordering::Relaxed);
+        self.basis.store(0, Ordering::Relaxed);
         Ok(())
     }
 
-    /// Applies the journal, if there is one.
-    fn settle(&mut self) -> Result<(), Error> {
-        let Some(position) = self.pending else { return Ok(()) };
-        match self.apply() {
-            Ok(last) => {
-                self.store(Mark::Copy(position), last)?;
-                crash::point();
-                self.drop_journal()
-            }
-            Err(error) if error.is_of_the_stream() => {
-                self.give_up(&error)?;
-                Err(error)
-            }
-            Err(cause) => Err(Error::Unapplied { position, cause: Box::new(cause) }),
-        }
-    }
-
-    fn apply(&self) -> Result<Option<u64>, Error> {
-        let Some((_, mut journal)) = open_journal(&self.beside)? else {
-            return Err(Error::Damaged("the journal is gone".into()));
-        };
-        let mut received = Received::new(&mut journal)?;
-        let applying = Applying::new(&self.root, &self.asides)?;
-        applying.all(&mut received, false, &mut |_| {})?;
-        Ok(received.last())
-    }
-
-    /// A journal that cannot be applied, now or later: a disk spoiled it, or somebody changed the folder.
-    fn give_up(&mut self, why: &Error) -> Result<(), Error> {
-        let folder = self.root.display();
-        tracing::warn!(%why, %folder, "a round cannot be applied, the copy has to be filled anew");
-        self.store(Mark::Filling, None)?;
-        self.drop_journal()
-    }
-
-    fn drop_journal(&mut self) -> Result<(), Error> {
-        let path = journal(&self.beside);
-        std::fs::remove_file(&path).map_err(Error::file("remove", &path))?;
-        self.pending = None;
-        crash::point();
-        if self.asides.are_there() {
-            // Else a power cut could bring the journal back without what it needs. Without them it may come back: it is
-            // applied again then, unless a mark was written since, which syncs the folder.
-            File::open(&self.beside)
-                .and_then(|folder| folder.sync_all())
-                .map_err(Error::file("sync", &self.beside))?;
-            self.asides.clear()?;
-        }
-        Ok(())
-    }
-
-    /// Marks what is in the folder as of this moment. The host that writes does it when its container has stopped for good,
-    /// and others have all of it.
+    /// Marks the directory as this host's own copy at `position`, sealed as it is now.
     ///
     /// # Errors
-    /// When the disk fails. What was written is not on it then, though reads may show it, and the next sync says that all is
-    /// well: it is no copy until it has been filled from another one.
+    /// See [`crate::Target::seal`].
     pub fn mark(&mut self, position: Position) -> Result<(), Error> {
         self.settle()?;
-        if self.stored.is_some_and(|stored| stored.mark == Mark::Filling) {
+        if self.is_filling() {
             return Err(Error::Unfilled);
         }
-        let tree = Tree::open(&self.root)?;
-        // Before the mark: it must not outlive what it speaks of.
-        if let Err(error) = rustix::fs::syncfs(tree.root()) {
-            let filling = Stored { mark: Mark::Filling, last: None };
-            // A disk that takes no mark lets go of the present one, and without any it is no copy either.
-            if filling.write(&self.beside).is_err() {
-                Stored::remove(&self.beside)?;
-            }
-            self.stored = Some(filling);
-            self.inventoried.store(0, Ordering::Relaxed);
-            return Err(Error::file("sync", &self.root)(error.into()));
-        }
-        self.store(Mark::Copy(position), None)
+        self.seal(position, seal::fingerprint(&seal::settled_walk(&self.root)?))
     }
 
-    /// It did not come to writing: the folder is the copy that it was when [`Copy::begin_writing`] was called.
+    pub(crate) fn seal(&mut self, position: Position, fingerprint: u64) -> Result<(), Error> {
+        self.sync()?;
+        let mark = Mark::Copy(position);
+        seal::write(&self.beside, self.stored, Stored { mark, last: None }, fingerprint)?;
+        crash::point();
+        self.store(mark, None)
+    }
+
+    pub(crate) fn adopt_seal(&mut self) -> Result<(), Error> {
+        let Some(stored @ Stored { mark: Mark::Copy(_), .. }) = self.stored else { return Ok(()) };
+        if seal::read(&self.beside, self.stored)?.is_some() {
+            return Ok(());
+        }
+        let fingerprint = seal::fingerprint(&seal::settled_walk(&self.root)?);
+        self.sync()?;
+        seal::write(&self.beside, None, stored, fingerprint)
+    }
+
+    /// Syncs the data, which a mark or seal must not outlive. A failed sync loses writes and is reported only once, so the
+    /// directory stops being a copy.
+    fn sync(&mut self) -> Result<(), Error> {
+        let tree = Tree::open(&self.root)?;
+        let Err(error) = rustix::fs::syncfs(tree.root()) else { return Ok(()) };
+        // If the disk takes no new mark, no mark at all also means that this is not a copy.
+        if self.store(Mark::Filling, None).is_err() {
+            Stored::remove(&self.beside)?;
+            self.stored = Some(Stored { mark: Mark::Filling, last: None });
+            self.inventoried.store(0, Ordering::Relaxed);
+        }
+        Err(Error::file("sync", &self.root)(error.into()))
+    }
+
+    /// No task started: the directory is the copy that it was when [`Copy::begin_writing`] was called.
     ///
     /// # Errors
     /// When the disk fails.
@@ -346,60 +244,39 @@ impl Copy {
         self.store(Mark::Copy(position), None)
     }
 
-    /// Somebody begins to write here: the folder is no copy any more, until it is marked again.
+    /// A task is about to write here: the directory is not a copy until it is marked again.
     ///
     /// # Errors
-    /// When the disk fails, or a round waits that cannot be applied.
+    /// When the disk fails, or a committed round cannot be applied.
     pub fn begin_writing(&mut self, epoch: u64) -> Result<(), Error> {
         self.settle()?;
-        self.store(Mark::Written { epoch }, None)
+        self.store(Mark::Written { epoch }, None)?;
+        seal::remove(&self.beside)
     }
 
-    /// What the folder is that belongs to `beside`, without opening it. None where nothing was ever marked.
+    /// The mark of the directory that belongs to `beside`, without opening it. None if it was never marked.
     ///
     /// # Errors
     /// When the mark cannot be read.
     pub fn mark_of(beside: &Path) -> Result<Option<Mark>, Error> {
-        // A whole journal counts, and is there until the mark says the same.
-        if let Ok(Some((position, _))) = open_journal(beside) {
-            return Ok(Some(Mark::Copy(position)));
+        // A committed round counts before the mark says so. The stages are read in the order in which they pass.
+        if let Ok(Some(journal)) = Journal::open(beside, Stage::Committed)
+            && let Ok(Some(plan)) = journal.plan()
+            && plan.from == Stored::read(beside)?
+        {
+            return Ok(Some(Mark::Copy(journal.position)));
+        }
+        if let Ok(Some(journal)) = Journal::open(beside, Stage::Applying) {
+            return Ok(Some(Mark::Copy(journal.position)));
         }
         Ok(Stored::read(beside)?.map(|stored| stored.mark))
     }
 
-    /// Whether the folder is a copy that came by no stream: it was written here, and marked when that had ended.
+    /// Whether the directory is a copy that came by no stream: it was written here, and marked afterwards.
     ///
     /// # Errors
     /// When the mark cannot be read.
     pub fn was_marked_here(beside: &Path) -> Result<bool, Error> {
-        Ok(matches!(Stored::read(beside)?, Some(Stored { mark: Mark::Copy(_), last: None })))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_layout_of_a_journal_stands_still() {
-        let head = Head { position: Position { epoch: 7, round: 300 } };
-        let golden = [b'r', 1, 7, 251, 44, 1];
-        assert_eq!(wire::encode(&head).unwrap(), golden);
-        assert_eq!(wire::decode::<Head>(&golden).unwrap(), head);
-    }
-
-    #[test]
-    fn a_journal_that_the_disk_spoiled_is_given_up() {
-        let dir = tempfile::tempdir().unwrap();
-        let (root, beside) = (dir.path().join("copy"), dir.path().join("beside"));
-        Copy::open(&root, &beside).unwrap().mark(Position::default()).unwrap();
-        for spoiled in
-            [&b""[..], b"\x06r\x01\x07\xfb\x2c\x01", b"\x06r\x01\x07\xfb\x2c\x01 and nonsense"]
-        {
-            std::fs::write(journal(&beside), spoiled).unwrap();
-            let copy = Copy::open(&root, &beside).unwrap();
-            assert_eq!((copy.position(), journal(&beside).exists()), (None, false));
-            assert_eq!(Copy::mark_of(&beside).unwrap(), Some(Mark::Filling));
-        }
+        Ok(Stored::read(beside)?.is_some_and(Stored::is_own))
     }
 }

@@ -185,7 +185,7 @@ mod tests {
             assert_eq!(look(&copy), if position == OLD { old.clone() } else { new.clone() });
             assert!(marked == Some(Mark::Copy(OLD)) || position == NEW, "it was of {marked:?}");
             let left = fs::read_dir(&beside).unwrap().count();
-            assert!(position == OLD || left == 1, "only the mark is left beside");
+            assert!(position == OLD || left == 2, "only the mark and the seal are left");
             reached.push(position);
             if ended_well {
                 break;

@@ -27,10 +27,19 @@ pub enum Error {
         "the difference does not begin with what is here: it has to be made anew, from an inventory"
     )]
     OtherBasis,
+    /// The seal does not match.
+    #[error("the copy was modified by another program")]
+    Modified,
     #[error("reading what changed took longer than it may")]
     TooSlow,
     #[error("the writers went on before everything was read")]
     Thawed,
+    #[error(
+        "the volume changes too fast for a consistent snapshot ({attempts} attempts, the last one: {last_failure}): try again when it is less busy, or stop the service"
+    )]
+    TooBusy { attempts: usize, last_failure: String },
+    #[error(transparent)]
+    Freeze(crate::FreezeError),
     #[error("what is here is no whole copy: it has to be filled first")]
     Unfilled,
     /// The round is kept and counts; it is applied by the next call that finds the disk able to.

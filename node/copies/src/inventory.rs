@@ -17,17 +17,23 @@ use crate::reading::{self, Failed, Wanted};
 use crate::steps::{Name, Piece};
 use crate::tree::{Found, Kind, Tree};
 
-/// Writes the inventory of `root`, and returns its checksum. `of_the_disk`: what the system remembers of the files does not
-/// count, since a write that failed is shown as if it had not.
-pub(crate) fn write(root: &Path, out: &mut dyn Write, of_the_disk: bool) -> Result<u64, Error> {
-    let ((), checksum) = packing::write(Content::Inventory, out, false, &|| false, |gathering| {
+/// Writes the inventory of `root`, and returns the fingerprint of the listed entries and the stream's checksum. `of_the_disk`: the
+/// page cache does not count, since a write that failed is shown as if it had not.
+pub(crate) fn write(
+    root: &Path,
+    out: &mut dyn Write,
+    of_the_disk: bool,
+) -> Result<(u64, u64), Error> {
+    packing::write(Content::Inventory, out, false, &|| false, |gathering| {
         let tree = Tree::open(root)?;
         if of_the_disk {
             // Only what waits no more to be written can be forgotten. Whether it could be shows in what is read.
             let _ = rustix::fs::syncfs(tree.root());
         }
         let mut first_names = HashMap::new();
-        for found in tree.walk(None)? {
+        let entries = tree.walk(None)?;
+        let fingerprint = crate::seal::fingerprint(&entries);
+        for found in entries {
             if found.kind == Kind::File && found.stamp.links > 1 {
                 let first = first_names.entry(found.stamp.inode).or_insert(found.name.clone());
                 if *first != found.name {
@@ -37,9 +43,8 @@ pub(crate) fn write(root: &Path, out: &mut dyn Write, of_the_disk: bool) -> Resu
             }
             describe(&tree, &found, gathering, of_the_disk)?;
         }
-        Ok(())
-    })?;
-    Ok(checksum)
+        Ok(fingerprint)
+    })
 }
 
 fn describe(
@@ -127,7 +132,7 @@ pub(crate) fn read(from: &mut dyn Read) -> Result<(HashMap<Name, Known>, u64), E
             Piece::Other { name } => (name, Thing::Other),
             Piece::Hashes { .. } => continue,
         };
-        all.insert(name, Known { stamp: None, settled: false, thing });
+        all.insert(name, Known { stamp: None, settled: false, confirmed: false, thing });
     }
     finish(&mut all, file);
     for (name, extra) in extra_names {
@@ -141,6 +146,6 @@ pub(crate) fn read(from: &mut dyn Read) -> Result<(HashMap<Name, Known>, u64), E
 fn finish(all: &mut HashMap<Name, Known>, file: Option<(Name, Body, Pages)>) {
     if let Some((name, body, pages)) = file {
         let thing = Thing::File(Body { pages: Arc::new(pages), ..body });
-        all.insert(name, Known { stamp: None, settled: false, thing });
+        all.insert(name, Known { stamp: None, settled: false, confirmed: false, thing });
     }
 }

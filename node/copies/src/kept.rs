@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{CWD, RenameFlags, renameat_with, syncfs};
 use rustix::io::Errno;
 
+use crate::journal::{remove_if_present, sync_directory};
 use crate::{Copy, Error, crash};
 
 const NOTE: &str = "unlisted";
@@ -45,13 +46,37 @@ impl Kept {
         crash::point();
         self.prepare(root).map_err(Error::file("prepare", &self.root))?;
         crash::point();
-        self.change_places(root).map_err(Error::file("move", root))?;
+        change_places(root, &self.root).map_err(Error::file("move", root))?;
         crash::point();
-        for above in [root, &self.root].into_iter().filter_map(Path::parent) {
-            let synced = File::open(above).and_then(|above| above.sync_all());
-            synced.map_err(Error::file("sync", above))?;
+        self.sync_parents(root)
+    }
+
+    /// Moves the kept data into an empty, unmarked volume directory. After a crash the data is whole in one of the two
+    /// directories, and calling this again finishes the job: it succeeds if nothing is kept here any more.
+    ///
+    /// # Errors
+    /// When the disk fails, or the volume has files or a mark. Nothing is moved then.
+    pub fn restore(&self, root: &Path, beside: &Path) -> Result<(), Error> {
+        let is_occupied = has_files(root).map_err(Error::file("read", root))?;
+        if is_occupied && !self.root.exists() {
+            // A crash came between the two steps of a move without `RENAME_EXCHANGE`.
+            fs::create_dir(&self.root).map_err(Error::file("make", &self.root))?;
         }
-        Ok(())
+        if has_files(&self.root).map_err(Error::file("read", &self.root))? {
+            if is_occupied || Copy::mark_of(beside)?.is_some() {
+                let cause = io::Error::other("the volume is not empty and unmarked");
+                return Err(Error::file("restore a conflict copy to", root)(cause));
+            }
+            crash::point();
+            change_places(&self.root, root).map_err(Error::file("move", &self.root))?;
+            crash::point();
+        }
+        self.sync_parents(root)?;
+        remove_if_present(&self.note)
+    }
+
+    fn sync_parents(&self, root: &Path) -> Result<(), Error> {
+        [root, &self.root].into_iter().filter_map(Path::parent).try_for_each(sync_directory)
     }
 
     fn prepare(&self, root: &Path) -> io::Result<()> {
@@ -61,18 +86,6 @@ impl Kept {
         look_alike(&self.root, root)?;
         // With what the container wrote last: that, too, is to be kept.
         Ok(syncfs(empty)?)
-    }
-
-    fn change_places(&self, root: &Path) -> io::Result<()> {
-        match renameat_with(CWD, root, CWD, &self.root, RenameFlags::EXCHANGE) {
-            // ZFS before 2.2, for one, cannot do it in one step.
-            Err(Errno::INVAL | Errno::NOSYS) => {
-                fs::rename(root, &self.root)?;
-                fs::create_dir(root)?;
-                look_alike(root, &self.root)
-            }
-            changed => Ok(changed?),
-        }
     }
 
     /// Whether something is kept here that nobody knows of.
@@ -86,6 +99,19 @@ impl Kept {
     /// When the disk fails. It is unlisted still then.
     pub fn listed(&self) -> Result<(), Error> {
         fs::remove_file(&self.note).map_err(Error::file("remove", &self.note))
+    }
+}
+
+/// Exchanges a directory with an empty one.
+fn change_places(full: &Path, empty: &Path) -> io::Result<()> {
+    match renameat_with(CWD, full, CWD, empty, RenameFlags::EXCHANGE) {
+        // ZFS before 2.2, for one, cannot do it in one step.
+        Err(Errno::INVAL | Errno::NOSYS) => {
+            fs::rename(full, empty)?;
+            fs::create_dir(full)?;
+            look_alike(full, empty)
+        }
+        changed => Ok(changed?),
     }
 }
 

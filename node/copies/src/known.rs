@@ -13,6 +13,8 @@ pub(crate) struct Known {
     pub(crate) stamp: Option<Stamp>,
     /// Whether an equal stamp means equal content; see [`crate::original`].
     pub(crate) settled: bool,
+    /// Whether it was read so long after its change that no write can have been in flight.
+    pub(crate) confirmed: bool,
     pub(crate) thing: Thing,
 }
 
@@ -46,9 +48,16 @@ pub(crate) struct Stirred {
     pub(crate) stamp: Stamp,
     /// Of a file that was read after that.
     pub(crate) pages: Option<Arc<Pages>>,
+    /// See [`Known::confirmed`].
+    pub(crate) confirmed: bool,
 }
 
 impl Known {
+    /// Whether it is a file that a write in flight may have changed since it was read.
+    pub(crate) fn is_recent(&self) -> bool {
+        !self.confirmed && matches!(self.thing, Thing::File(_))
+    }
+
     pub(crate) fn is_still(&self, found: &Found) -> bool {
         self.settled && self.stamp == Some(found.stamp)
     }

@@ -34,6 +34,8 @@
 //! | round | a difference that the copy takes as a whole, so that it goes from one moment to the next |
 //! | position | a moment in a volume's history: the epoch says who wrote, the round rises within it |
 //! | mark | what a folder is: a copy of a position, being filled, or written to since an epoch |
+//! | seal | the fingerprint of a copy's metadata, which reveals changes made by other programs |
+//! | group | volumes that are replicated as one unit, from a [`Source`] to a [`Target`] |
 //! | inventory | what a copy has, as hashes of pages |
 //! | stir | to write changed pages to the disk while everybody goes on, so that later changes show in time stamps |
 //! | settled | a time stamp that will be another one after any change |
@@ -45,11 +47,13 @@ mod confined;
 mod copy;
 mod crash;
 mod error;
+mod footprint;
 mod freezer;
 mod groups;
 mod growth;
 mod guard;
 mod inventory;
+mod journal;
 mod keeper;
 mod kept;
 mod known;
@@ -62,8 +66,12 @@ mod pages;
 mod reading;
 mod received;
 mod scan;
+mod seal;
+mod snapshot;
+mod source;
 mod sources;
 mod steps;
+mod target;
 mod tree;
 mod walked;
 
@@ -78,3 +86,6 @@ pub use kept::Kept;
 pub use lease::{Keeper, Lease};
 pub use mark::{Mark, Position};
 pub use original::{Difference, Original};
+pub use snapshot::{Writers, snapshot};
+pub use source::{GroupDifference, Source};
+pub use target::{Dirs, Inspection, Target, inspect, unmark};

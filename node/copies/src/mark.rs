@@ -61,6 +61,11 @@ impl Versioned for Stored {
 const NAME: &str = "mark";
 
 impl Stored {
+    /// Whether it marks a copy that was written on this host, not received.
+    pub(crate) fn is_own(self) -> bool {
+        matches!(self, Self { mark: Mark::Copy(_), last: None })
+    }
+
     /// None where there was none.
     pub(crate) fn read(beside: &Path) -> Result<Option<Self>, Error> {
         let path = beside.join(NAME);
@@ -74,13 +79,7 @@ impl Stored {
     }
 
     pub(crate) fn remove(beside: &Path) -> Result<(), Error> {
-        let path = beside.join(NAME);
-        match std::fs::remove_file(&path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                Err(Error::file("remove", &path)(error))
-            }
-            _ => Ok(()),
-        }
+        crate::journal::remove_if_present(&beside.join(NAME))
     }
 
     pub(crate) fn write(self, beside: &Path) -> Result<(), Error> {

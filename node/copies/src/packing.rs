@@ -47,15 +47,18 @@ pub(crate) enum Content {
 }
 
 enum Message {
+    Begin,
     Block(Vec<u8>),
     End,
+    /// Reading has succeeded.
+    Done,
 }
 
 /// Where the reading thread puts what it finds.
 pub(crate) struct Gathering {
     block: Vec<u8>,
     /// Not more than `KEPT`. None once there were too many, or where nobody waits.
-    kept: Option<Vec<Vec<u8>>>,
+    kept: Option<Vec<Message>>,
     to: SyncSender<Message>,
 }
 
@@ -73,18 +76,33 @@ impl Gathering {
             bytes = later;
             if self.block.len() == BLOCK {
                 let full = std::mem::replace(&mut self.block, Vec::with_capacity(BLOCK));
-                self.full(full)?;
+                self.queue(Message::Block(full))?;
             }
         }
         Ok(())
     }
 
-    fn full(&mut self, block: Vec<u8>) -> Result<(), Error> {
+    /// Makes one complete stream of the data that `read` puts.
+    pub(crate) fn stream<T>(
+        &mut self,
+        read: impl FnOnce(&mut Self) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        self.queue(Message::Begin)?;
+        let read = read(self)?;
+        let rest = std::mem::take(&mut self.block);
+        if !rest.is_empty() {
+            self.queue(Message::Block(rest))?;
+        }
+        self.queue(Message::End)?;
+        Ok(read)
+    }
+
+    fn queue(&mut self, message: Message) -> Result<(), Error> {
         match &mut self.kept {
-            Some(kept) if kept.len() < KEPT => kept.push(block),
+            Some(kept) if kept.len() < KEPT => kept.push(message),
             _ => {
                 self.let_go()?;
-                self.send(Message::Block(block))?;
+                self.send(message)?;
             }
         }
         Ok(())
@@ -92,7 +110,7 @@ impl Gathering {
 
     fn let_go(&mut self) -> Result<(), Error> {
         let kept = self.kept.take().unwrap_or_default();
-        kept.into_iter().try_for_each(|block| self.send(Message::Block(block)))
+        kept.into_iter().try_for_each(|message| self.send(message))
     }
 
     fn send(&self, message: Message) -> Result<(), Error> {
@@ -110,6 +128,19 @@ pub(crate) fn write<T: Send>(
     may_rest: &dyn Fn() -> bool,
     read: impl FnOnce(&mut Gathering) -> Result<T, Error> + Send,
 ) -> Result<(T, u64), Error> {
+    let (read, checksums) = write_all(content, out, waits, may_rest, |all| all.stream(read))?;
+    Ok((read, checksums[0]))
+}
+
+/// As [`write`], for any number of [`Gathering::stream`]s. The last stream ends only if `read` succeeds, so a receiver never
+/// gets a complete group from a failed read.
+pub(crate) fn write_all<T: Send>(
+    content: Content,
+    out: &mut dyn Write,
+    waits: bool,
+    may_rest: &dyn Fn() -> bool,
+    read: impl FnOnce(&mut Gathering) -> Result<T, Error> + Send,
+) -> Result<(T, Vec<u64>), Error> {
     let (to, blocks) = sync_channel(WAITING);
     let kept = waits.then(Vec::new);
     let waits = &AtomicBool::new(waits);
@@ -119,18 +150,14 @@ pub(crate) fn write<T: Send>(
             let read = read(&mut gathering)?;
             waits.store(false, Ordering::Relaxed);
             gathering.let_go()?;
-            let rest = std::mem::take(&mut gathering.block);
-            if !rest.is_empty() {
-                gathering.send(Message::Block(rest))?;
-            }
-            gathering.send(Message::End)?;
+            gathering.send(Message::Done)?;
             Ok(read)
         });
         let may_rest = || !waits.load(Ordering::Relaxed) && may_rest();
         let packed = pack(content, blocks, out, &may_rest);
         let read = reading.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
         match packed.map_err(Error::Stream)? {
-            Some(checksum) => Ok((read?, checksum)),
+            Some(checksums) => Ok((read?, checksums)),
             None => Err(read.err().unwrap_or(Error::Stream(io::ErrorKind::BrokenPipe.into()))),
         }
     })
@@ -147,15 +174,23 @@ fn pack(
     blocks: Receiver<Message>,
     out: &mut dyn Write,
     may_rest: &dyn Fn() -> bool,
-) -> io::Result<Option<u64>> {
+) -> io::Result<Option<Vec<u64>>> {
     // Without the checksums of its own: there is one of the whole.
     let mut compressor = Compressor::new(1)?;
     let mut checksum = XxHash3_64::new();
     let mut rested = Duration::ZERO;
-    out.write_all(MAGIC)?;
-    out.write_all(&[content as u8, VERSION])?;
+    let mut checksums: Vec<u64> = Vec::new();
     for message in blocks {
+        // The end of a stream is written only when reading is known to have gone on.
+        if let (Message::Begin | Message::Done, Some(last)) = (&message, checksums.last()) {
+            out.write_all(&[0; 4])?;
+            out.write_all(&last.to_le_bytes())?;
+        }
         match message {
+            Message::Begin => {
+                out.write_all(MAGIC)?;
+                out.write_all(&[content as u8, VERSION])?;
+            }
             Message::Block(block) => {
                 let begun = Instant::now();
                 let packed = compressor.compress(&block)?;
@@ -170,12 +205,10 @@ fn pack(
                     rested += rest;
                 }
             }
-            Message::End => {
-                let checksum = checksum.finish();
-                out.write_all(&[0; 4])?;
-                out.write_all(&checksum.to_le_bytes())?;
+            Message::End => checksums.push(std::mem::take(&mut checksum).finish()),
+            Message::Done => {
                 out.flush()?;
-                return Ok(Some(checksum));
+                return Ok(Some(checksums));
             }
         }
     }

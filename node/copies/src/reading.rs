@@ -22,7 +22,7 @@ const LARGE: u64 = 4 * 1024 * 1024;
 /// More would only wait for the memory.
 const MOST_THREADS: usize = 4;
 /// Asked once: the answer is read from files of control groups.
-static THREADS: LazyLock<usize> =
+pub(crate) static THREADS: LazyLock<usize> =
     LazyLock::new(|| thread::available_parallelism().map_or(1, NonZero::get).min(MOST_THREADS));
 /// Parts that a thread hands over together: each time it wakes another one, which takes a processor from those that read.
 const TOGETHER: usize = 16;

@@ -39,12 +39,12 @@ pub(crate) struct Done {
     pub(crate) changes: Changes,
 }
 
-pub(crate) struct Scan<'a> {
+pub(crate) struct Scan<'a, 'g> {
     sources: &'a Sources<'a>,
     stirred: &'a HashMap<u64, Stirred>,
     tree: &'a Tree,
     until: Option<Instant>,
-    gathering: &'a mut Gathering,
+    gathering: &'g mut Gathering,
     /// Files that are another one there than before under their first name, so that other names have to be linked anew.
     replaced: HashSet<u64>,
     /// What was listed and is gone since. Only where nobody is frozen.
@@ -54,13 +54,13 @@ pub(crate) struct Scan<'a> {
     done: Done,
 }
 
-impl<'a> Scan<'a> {
+impl<'a, 'g> Scan<'a, 'g> {
     pub(crate) fn new(
         sources: &'a Sources<'a>,
         stirred: &'a HashMap<u64, Stirred>,
         tree: &'a Tree,
         until: Option<Instant>,
-        gathering: &'a mut Gathering,
+        gathering: &'g mut Gathering,
     ) -> Self {
         Self {
             sources,
@@ -141,7 +141,8 @@ impl<'a> Scan<'a> {
         let before = self.sources.known.get(&found.name);
         let settled =
             before.is_some_and(|before| before.is_still(found)) || self.stirred(found).is_some();
-        let known = Known { stamp: Some(found.stamp), settled, thing };
+        let confirmed = self.stirred(found).is_some_and(|stirred| stirred.confirmed);
+        let known = Known { stamp: Some(found.stamp), settled, confirmed, thing };
         self.done.changes.found.push((found.name.clone(), known));
     }
 

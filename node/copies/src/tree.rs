@@ -44,8 +44,13 @@ pub(crate) struct Found {
     pub(crate) mode: u16,
     pub(crate) owner: u32,
     pub(crate) group: u32,
+    /// Allocated size, in units of [`BLOCK`].
+    pub(crate) blocks: u64,
     pub(crate) stamp: Stamp,
 }
+
+/// Bytes of the unit in which `stat` reports allocated size.
+pub(crate) const BLOCK: u64 = 512;
 
 /// The folder, opened once: it stays the same one whatever happens to its name.
 #[derive(Debug)]
@@ -247,6 +252,7 @@ impl Tree {
             mode: stat.stx_mode & 0o7777,
             owner: stat.stx_uid,
             group: stat.stx_gid,
+            blocks: stat.stx_blocks,
             stamp: Stamp {
                 inode: stat.stx_ino,
                 len: stat.stx_size,

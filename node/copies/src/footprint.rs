@@ -1,0 +1,174 @@
+//! Separates the changes that a difference makes from changes that another program makes at the same time.
+//!
+//! Entries that the difference does not touch must keep their fingerprint. That check is stored in the journal and survives a
+//! crash. Files that it does touch are compared by [`Watch`] just before and after they are written, in memory only.
+
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::MetadataExt;
+
+use serde::{Deserialize, Serialize};
+use twox_hash::XxHash3_64;
+
+use crate::seal::fingerprint;
+use crate::steps::{Name, Source, Step};
+use crate::tree::{Found, Kind};
+
+fn key(name: &[u8]) -> u64 {
+    XxHash3_64::oneshot(name)
+}
+
+/// The names that a difference touches, as hashes.
+#[derive(Debug, Default)]
+pub(crate) struct Footprint {
+    /// Names that exist afterwards.
+    required: BTreeSet<u64>,
+    /// Names whose stamps may change if they still exist.
+    optional: BTreeSet<u64>,
+    /// Names that are removed with everything below them.
+    cleared: HashSet<u64>,
+    clears_all: bool,
+}
+
+/// The state that a directory must be in once a difference is applied.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Expected {
+    /// The fingerprint of all entries that are in neither set.
+    pub(crate) untouched: u64,
+    pub(crate) required: BTreeSet<u64>,
+    pub(crate) optional: BTreeSet<u64>,
+}
+
+impl Footprint {
+    /// `clears_all`: the difference empties the directory first.
+    pub(crate) fn new(clears_all: bool) -> Self {
+        Self { clears_all, ..Self::default() }
+    }
+
+    pub(crate) fn see(&mut self, step: &Step) {
+        match step {
+            Step::Begin { .. } | Step::Data { .. } | Step::Hole { .. } => {}
+            Step::Aside { name, .. } => drop(self.optional.insert(key(&name.0))),
+            Step::Remove { name } => self.clear(name),
+            Step::Finish { name, .. } | Step::File { name, source: Source::Same, .. } => {
+                self.required.insert(key(&name.0));
+            }
+            Step::Folder { name } => {
+                self.optional.insert(key(name.split().0));
+                self.required.insert(key(&name.0));
+            }
+            Step::File { name, .. } | Step::Symlink { name, .. } | Step::Pipe { name, .. } => {
+                self.clear(name);
+                self.required.insert(key(&name.0));
+            }
+            Step::Link { name, to } => {
+                self.clear(name);
+                self.required.extend([key(&name.0), key(&to.0)]);
+            }
+        }
+    }
+
+    fn clear(&mut self, name: &Name) {
+        self.cleared.insert(key(&name.0));
+        self.optional.insert(key(name.split().0));
+    }
+
+    fn touches(&self, name: &Name) -> bool {
+        let (own, path) = (key(&name.0), &name.0);
+        let mut ancestors = (0..path.len()).filter(|at| path[*at] == b'/').map(|at| &path[..at]);
+        self.required.contains(&own)
+            || self.optional.contains(&own)
+            || self.cleared.contains(&own)
+            || self.clears_all && !name.is_root()
+            || ancestors.any(|ancestor| self.cleared.contains(&key(ancestor)))
+    }
+
+    /// Given the entries before the difference: the expected state, and the entries that will be touched.
+    pub(crate) fn expect(mut self, before: &[Found]) -> (Expected, Vec<&Found>) {
+        let (mut touched, others): (Vec<_>, Vec<_>) =
+            before.iter().partition(|found| self.touches(&found.name));
+        // Hard links share their stamps.
+        let is_linked = |found: &Found| found.kind != Kind::Folder && found.stamp.links > 1;
+        let linked = touched.iter().filter(|found| is_linked(found));
+        let inodes: HashSet<u64> = linked.map(|found| found.stamp.inode).collect();
+        let (links, untouched): (Vec<_>, Vec<_>) = others
+            .into_iter()
+            .partition(|found| is_linked(found) && inodes.contains(&found.stamp.inode));
+        self.required.extend(links.iter().map(|found| key(&found.name.0)));
+        touched.extend(links);
+        let Self { required, optional, .. } = self;
+        (Expected { untouched: fingerprint(untouched), required, optional }, touched)
+    }
+}
+
+impl Expected {
+    pub(crate) fn is_met_by(&self, after: &[Found]) -> bool {
+        let mut present = 0;
+        let untouched = fingerprint(after.iter().filter(|found| {
+            let key = key(&found.name.0);
+            let is_required = self.required.contains(&key);
+            present += usize::from(is_required);
+            !is_required && !self.optional.contains(&key)
+        }));
+        untouched == self.untouched && present == self.required.len()
+    }
+}
+
+/// The metadata of a file that linking and unlinking leave alone.
+#[derive(Debug, PartialEq, Eq)]
+struct Shape {
+    len: u64,
+    modified: (i64, u32),
+    access: (u16, u32, u32),
+}
+
+impl Shape {
+    fn listed(found: &Found) -> Self {
+        let access = (found.mode, found.owner, found.group);
+        Self { len: found.stamp.len, modified: found.stamp.modified, access }
+    }
+
+    /// With its inode number.
+    fn of(file: &File) -> io::Result<(u64, Self)> {
+        let stat = file.metadata()?;
+        let access = ((stat.mode() & 0o7777) as u16, stat.uid(), stat.gid());
+        let modified = (stat.mtime(), stat.mtime_nsec() as u32);
+        Ok((stat.ino(), Self { len: stat.len(), modified, access }))
+    }
+}
+
+/// The last known metadata of regular files, by inode, while a difference is applied.
+#[derive(Debug, Default)]
+pub(crate) struct Watch {
+    shapes: HashMap<u64, Shape>,
+    saw_foreign_change: bool,
+}
+
+impl Watch {
+    pub(crate) fn new(before: &[Found]) -> Self {
+        let files = before.iter().filter(|found| found.kind == Kind::File);
+        let shapes = files.map(|found| (found.stamp.inode, Shape::listed(found))).collect();
+        Self { shapes, saw_foreign_change: false }
+    }
+
+    /// For a file that already existed.
+    pub(crate) fn before_writing(&mut self, file: &File) -> io::Result<()> {
+        let (inode, shape) = Shape::of(file)?;
+        self.saw_foreign_change |= self.shapes.get(&inode).is_some_and(|known| *known != shape);
+        Ok(())
+    }
+
+    pub(crate) fn after_writing(&mut self, file: &File) -> io::Result<()> {
+        self.shapes.extend([Shape::of(file)?]);
+        Ok(())
+    }
+
+    pub(crate) fn is_met_by(&self, after: &[Found]) -> bool {
+        let is_as_left = |found: &Found| {
+            self.shapes.get(&found.stamp.inode).is_none_or(|shape| *shape == Shape::listed(found))
+        };
+        !self.saw_foreign_change
+            && after.iter().filter(|found| found.kind == Kind::File).all(is_as_left)
+    }
+}

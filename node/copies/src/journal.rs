@@ -1,0 +1,220 @@
+//! Journal files: a received round on its way into a copy.
+//!
+//! ```text
+//! length of the head (1 byte)  head  difference stream  [plan  length of the plan (8, little endian)  "shoalpln"]
+//! ```
+//!
+//! The file's name is its [`Stage`]. Nodes of protocol 8 know only [`Stage::Applying`], write no plan, and ignore one.
+
+use std::ffi::OsStr;
+use std::fs::{self, File};
+use std::io::{self, BufReader, Read, Write};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+use membership::wire::{self, Versioned};
+use serde::{Deserialize, Serialize};
+
+use crate::footprint::Expected;
+use crate::mark::Stored;
+use crate::{Error, Position};
+
+const PLAN_MAGIC: [u8; 8] = *b"shoalpln";
+
+/// How far a round has come in one volume. A rename moves it to the next stage.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Stage {
+    /// Received. It counts only if another volume of the group has committed the same round.
+    Staged,
+    /// The round counts. No content has changed yet.
+    Committed,
+    /// Moved files are set aside, and the steps are being applied.
+    Applying,
+    /// Applied and marked, but not sealed yet.
+    Applied,
+}
+
+impl Stage {
+    pub(crate) const ALL: [Self; 4] =
+        [Self::Staged, Self::Committed, Self::Applying, Self::Applied];
+
+    pub(crate) fn path(self, beside: &Path) -> PathBuf {
+        beside.join(match self {
+            Self::Staged => "staged",
+            Self::Committed => "committed",
+            Self::Applying => "journal",
+            Self::Applied => "applied",
+        })
+    }
+
+    /// Not durable before [`sync_directory`].
+    pub(crate) fn advance(self, to: Self, beside: &Path) -> Result<(), Error> {
+        let path = self.path(beside);
+        fs::rename(&path, to.path(beside)).map_err(Error::file("rename", &path))
+    }
+
+    pub(crate) fn remove(self, beside: &Path) -> Result<(), Error> {
+        remove_if_present(&self.path(beside))
+    }
+}
+
+pub(crate) fn remove_if_present(path: &Path) -> Result<(), Error> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            Err(Error::file("remove", path)(error))
+        }
+        _ => Ok(()),
+    }
+}
+
+pub(crate) fn sync_directory(path: &Path) -> Result<(), Error> {
+    File::open(path).and_then(|directory| directory.sync_all()).map_err(Error::file("sync", path))
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Head {
+    position: Position,
+}
+
+impl Versioned for Head {
+    const TAG: u8 = b'r';
+    const VERSION: u8 = 1;
+    const LIMIT: usize = 64;
+}
+
+/// The facts that recovery needs to commit and seal a round.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Plan {
+    /// The mark that the round starts from. A different mark means that an older release went on with the directory.
+    pub(crate) from: Option<Stored>,
+    /// The `beside` directories of the group's other volumes, so that a volume recovers correctly even when opened alone.
+    pub(crate) peers: Vec<Vec<u8>>,
+    pub(crate) expected: Expected,
+}
+
+impl Versioned for Plan {
+    const TAG: u8 = b'l';
+    const VERSION: u8 = 1;
+    /// Nine bytes for each name that the round touches.
+    const LIMIT: usize = 1 << 26;
+}
+
+impl Plan {
+    pub(crate) fn peers(&self) -> impl Iterator<Item = &Path> {
+        self.peers.iter().map(|peer| Path::new(OsStr::from_bytes(peer)))
+    }
+
+    pub(crate) fn append_to(&self, file: &mut File) -> io::Result<()> {
+        let plan = wire::encode(self).map_err(io::Error::other)?;
+        file.write_all(&[&plan[..], &(plan.len() as u64).to_le_bytes(), &PLAN_MAGIC].concat())
+    }
+}
+
+pub(crate) fn write_head(file: &mut File, position: Position) -> io::Result<()> {
+    let head = wire::encode(&Head { position }).map_err(io::Error::other)?;
+    file.write_all(&[&[head.len() as u8], &*head].concat())
+}
+
+/// An open journal.
+pub(crate) struct Journal {
+    pub(crate) position: Position,
+    /// Positioned at the start of the difference.
+    pub(crate) stream: BufReader<File>,
+}
+
+impl Journal {
+    /// None if there is no journal at this stage.
+    pub(crate) fn open(beside: &Path, stage: Stage) -> Result<Option<Self>, Error> {
+        let path = stage.path(beside);
+        let file = match File::open(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            file => file.map_err(Error::file("open", &path))?,
+        };
+        let mut stream = BufReader::with_capacity(256 * 1024, file);
+        let mut len = [0];
+        stream.read_exact(&mut len).map_err(Error::Stream)?;
+        let mut head = vec![0; len[0].into()];
+        stream.read_exact(&mut head).map_err(Error::Stream)?;
+        let head: Head = wire::decode(&head).map_err(|error| Error::Damaged(error.to_string()))?;
+        Ok(Some(Self { position: head.position, stream }))
+    }
+
+    /// None in a journal of protocol 8.
+    pub(crate) fn plan(&self) -> Result<Option<Plan>, Error> {
+        let file = self.stream.get_ref();
+        let size = file.metadata().map_err(Error::Stream)?.len();
+        let Some(end) = size.checked_sub(16) else { return Ok(None) };
+        let mut tail = [[0; 8]; 2];
+        file.read_exact_at(tail.as_flattened_mut(), end).map_err(Error::Stream)?;
+        if tail[1] != PLAN_MAGIC {
+            return Ok(None);
+        }
+        let len = u64::from_le_bytes(tail[0]);
+        if len > end.min(Plan::LIMIT as u64) {
+            return Err(Error::Damaged(format!("a journal's plan claims {len} bytes")));
+        }
+        let mut plan = vec![0; len as usize];
+        file.read_exact_at(&mut plan, end - len).map_err(Error::Stream)?;
+        wire::decode(&plan).map(Some).map_err(|error| Error::Damaged(error.to_string()))
+    }
+}
+
+/// Passes on what it reads, and writes it to a file as well.
+pub(crate) struct Tee<'a> {
+    pub(crate) from: &'a mut dyn Read,
+    pub(crate) to: &'a mut File,
+    /// An error of the file, as opposed to an error of the stream.
+    pub(crate) failed: Option<io::Error>,
+}
+
+impl Read for Tee<'_> {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        let read = self.from.read(into)?;
+        self.to.write_all(&into[..read]).map_err(|error| {
+            let kind = error.kind();
+            self.failed = Some(error);
+            io::Error::from(kind)
+        })?;
+        Ok(read)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Copy, Mark};
+
+    #[test]
+    fn the_layout_of_a_journal_is_stable() {
+        let head = Head { position: Position { epoch: 7, round: 300 } };
+        let golden = [b'r', 1, 7, 251, 44, 1];
+        assert_eq!(wire::encode(&head).unwrap(), golden);
+        assert_eq!(wire::decode::<Head>(&golden).unwrap(), head);
+
+        let plan = Plan {
+            from: Some(Stored { mark: Mark::Filling, last: Some(5) }),
+            peers: vec![b"/b".to_vec()],
+            expected: Expected { untouched: 9, required: [3].into(), optional: [4].into() },
+        };
+        let golden = [b'l', 1, 1, 1, 1, 5, 1, 2, b'/', b'b', 9, 1, 3, 1, 4];
+        assert_eq!(wire::encode(&plan).unwrap(), golden);
+        assert_eq!(wire::decode::<Plan>(&golden).unwrap(), plan);
+    }
+
+    #[test]
+    fn a_corrupt_journal_is_given_up() {
+        let dir = tempfile::tempdir().unwrap();
+        let (root, beside) = (dir.path().join("copy"), dir.path().join("beside"));
+        let journal = Stage::Applying.path(&beside);
+        Copy::open(&root, &beside).unwrap().mark(Position::default()).unwrap();
+        for corrupt in
+            [&b""[..], b"\x06r\x01\x07\xfb\x2c\x01", b"\x06r\x01\x07\xfb\x2c\x01 and nonsense"]
+        {
+            fs::write(&journal, corrupt).unwrap();
+            let copy = Copy::open(&root, &beside).unwrap();
+            assert_eq!((copy.position(), journal.exists()), (None, false));
+            assert_eq!(Copy::mark_of(&beside).unwrap(), Some(Mark::Filling));
+        }
+    }
+}

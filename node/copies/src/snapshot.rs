@@ -1,0 +1,106 @@
+//! A crash-consistent local copy of a volume whose containers keep running.
+//!
+//! Most data is copied without freezing. The remainder is read under a freeze, and the permitted freeze grows only if shorter
+//! ones were not enough.
+
+use std::io::{self, BufWriter, Read, Write};
+use std::path::Path;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use crate::{Copy, Difference, Dirs, Error, FreezeError, Frozen, Original, Position};
+
+/// The permitted freeze of each attempt, in milliseconds.
+const FREEZES: [u64; 7] = [500, 500, 500, 1_000, 2_000, 5_000, 5_000];
+
+/// The containers that write to a volume.
+pub trait Writers {
+    /// Freezes all of them for at most `at_most`, and calls `read` once: with None if no container runs.
+    ///
+    /// # Errors
+    /// When they cannot be frozen; `read` is not called then.
+    fn frozen(
+        &mut self,
+        at_most: Duration,
+        read: &mut dyn FnMut(Option<Frozen<'_>>),
+    ) -> Result<(), FreezeError>;
+}
+
+/// Makes `into.data` equal to `data` at one moment. Both directories of `into` are created, and the caller removes them.
+/// `progress` gets the number of bytes copied so far, after compression.
+///
+/// # Errors
+/// [`Error::TooBusy`] if the changes could never be read within a freeze; otherwise when a disk fails or is full.
+pub fn snapshot(
+    data: &Path,
+    into: &Dirs,
+    writers: &mut dyn Writers,
+    progress: &mut dyn FnMut(u64),
+) -> Result<(), Error> {
+    let mut copy = Copy::open(&into.data, &into.beside)?;
+    let mut original = Original::new(data);
+    let (mut copied, mut last_failure) = (0, String::new());
+    for at_most in FREEZES.map(Duration::from_millis) {
+        original.stir()?;
+        let earlier = copied;
+        let source = &mut original;
+        let filled = piped(
+            move |out| source.difference(out, None),
+            |from| {
+                copy.fill(from, &mut |bytes| {
+                    copied = earlier + bytes;
+                    progress(copied);
+                })
+            },
+        )?;
+        original.accept(filled);
+        original.stir()?;
+        let mut result = Err(Error::Thawed);
+        let frozen = writers.frozen(at_most, &mut |frozen| {
+            let until = frozen.as_ref().map(|frozen| frozen.since() + at_most);
+            result = last_round(&mut original, &mut copy, frozen, until);
+        });
+        last_failure = match (frozen, result) {
+            (Ok(()), Ok(())) => return Ok(()),
+            (Ok(()), Err(error @ (Error::TooSlow | Error::Thawed))) => error.to_string(),
+            (Ok(()), Err(error)) => return Err(error),
+            (Err(error @ (FreezeError::TooSlow(_) | FreezeError::Gone(_))), _) => error.to_string(),
+            (Err(error), _) => return Err(Error::Freeze(error)),
+        };
+    }
+    Err(Error::TooBusy { attempts: FREEZES.len(), last_failure })
+}
+
+fn last_round(
+    original: &mut Original,
+    copy: &mut Copy,
+    frozen: Option<Frozen<'_>>,
+    until: Option<Instant>,
+) -> Result<(), Error> {
+    if frozen.is_none() {
+        original.distrust_recent();
+    }
+    let write = move |out: &mut dyn Write| match frozen {
+        Some(frozen) => original.moment(frozen, out, until),
+        None => original.difference(out, None),
+    };
+    piped(write, |from| copy.round(from, Position::default())).map(drop)
+}
+
+/// Runs `write` in another thread, and gives its output to `read`.
+fn piped(
+    write: impl FnOnce(&mut dyn Write) -> Result<Difference, Error> + Send,
+    read: impl FnOnce(&mut dyn Read) -> Result<(), Error>,
+) -> Result<Difference, Error> {
+    let (mut from, out) = io::pipe().map_err(Error::Stream)?;
+    thread::scope(|scope| {
+        let writing = scope.spawn(move || write(&mut BufWriter::new(out)));
+        let read = read(&mut from);
+        drop(from);
+        match (writing.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)), read) {
+            // A broken pipe only reflects the failure of the other side.
+            (Ok(_) | Err(Error::Stream(_)), Err(error)) => Err(error),
+            (written, _) => written,
+        }
+    })
+}

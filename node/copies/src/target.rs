@@ -1,0 +1,201 @@
+//! The standby side of a group of volumes, and the state of volumes on disk.
+//!
+//! A group's stream is the streams of its volumes, one after the other. Each volume has its own mark and seal. Only rounds are
+//! atomic across the group: a crash during another operation can leave different marks, each true of its volume.
+
+use std::collections::HashSet;
+use std::io::{self, Read, Write};
+use std::path::PathBuf;
+
+use crate::journal::{Stage, sync_directory};
+use crate::mark::Stored;
+use crate::tree::{BLOCK, Kind};
+use crate::{Copy, Error, Mark, Position, copy, seal};
+
+/// The directories of one volume.
+#[derive(Clone, Debug)]
+pub struct Dirs {
+    /// The directory that containers mount.
+    pub data: PathBuf,
+    /// For the mark, seal and journal: on the same file system as `data`, and not inside it.
+    pub beside: PathBuf,
+}
+
+/// The state of one volume on disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Inspection {
+    pub mark: Option<Mark>,
+    /// The copy was written and marked on this host, not received.
+    pub own: bool,
+    pub empty: bool,
+    /// A hash of all metadata. Any change made after the inspection changes it; reading and rebooting do not.
+    pub fingerprint: u64,
+    /// The fingerprint when the directory last became a copy. None for other marks, and for copies made by protocol 8.
+    pub seal: Option<u64>,
+    /// Allocated size.
+    pub bytes: u64,
+}
+
+/// Walks the metadata of each volume once, after finishing an interrupted round. Must not run during a round or a fill.
+///
+/// # Errors
+/// When a data directory is missing or unreadable, or a committed round cannot be applied.
+pub fn inspect(group: &[Dirs]) -> Result<Vec<Inspection>, Error> {
+    group.iter().map(inspect_one).collect()
+}
+
+fn inspect_one(dirs: &Dirs) -> Result<Inspection, Error> {
+    finish_round(dirs)?;
+    let stored = Stored::read(&dirs.beside)?;
+    let entries = seal::settled_walk(&dirs.data)?;
+    let mut linked = HashSet::new();
+    let counted = entries.iter().filter(|found| match found.kind {
+        Kind::Other => false,
+        Kind::File if found.stamp.links > 1 => linked.insert(found.stamp.inode),
+        _ => true,
+    });
+    Ok(Inspection {
+        mark: stored.map(|stored| stored.mark),
+        own: stored.is_some_and(Stored::is_own),
+        empty: entries.len() == 1,
+        fingerprint: seal::fingerprint(&entries),
+        seal: seal::read(&dirs.beside, stored)?,
+        bytes: counted.map(|found| found.blocks * BLOCK).sum(),
+    })
+}
+
+/// Creates no directory: a missing volume must not turn into an empty one.
+fn finish_round(dirs: &Dirs) -> Result<(), Error> {
+    if dirs.data.exists() && Stage::ALL.iter().any(|stage| stage.path(&dirs.beside).exists()) {
+        Copy::open(&dirs.data, &dirs.beside)?;
+    }
+    Ok(())
+}
+
+/// Removes marks and seals, leaving plain directories with their data.
+///
+/// # Errors
+/// When the disk fails, or a committed round cannot be applied.
+pub fn unmark(group: &[Dirs]) -> Result<(), Error> {
+    for dirs in group.iter().filter(|dirs| dirs.beside.exists()) {
+        finish_round(dirs)?;
+        Stage::ALL.into_iter().try_for_each(|stage| stage.remove(&dirs.beside))?;
+        // In this order: a modified copy must never be left marked but unsealed.
+        Stored::remove(&dirs.beside)?;
+        sync_directory(&dirs.beside)?;
+        seal::remove(&dirs.beside)?;
+    }
+    Ok(())
+}
+
+/// The standby copies of a group of volumes. Every operation reads the marks anew, so [`inspect`] and [`unmark`] may be called
+/// between operations.
+#[derive(Debug)]
+pub struct Target {
+    copies: Vec<Copy>,
+}
+
+impl Target {
+    /// As [`Copy::open`] for each volume. The order must be that of the [`crate::Source`].
+    ///
+    /// # Errors
+    /// When a disk fails or is full.
+    pub fn open(group: &[Dirs]) -> Result<Self, Error> {
+        let copies = group.iter().map(|dirs| Copy::open(&dirs.data, &dirs.beside));
+        Ok(Self { copies: copies.collect::<Result<_, _>>()? })
+    }
+
+    /// The position as of the last operation, if all volumes are copies at the same one.
+    pub fn position(&self) -> Option<Position> {
+        let first = self.copies.first()?.position();
+        first.filter(|_| self.copies.iter().all(|copy| copy.position() == first))
+    }
+
+    /// Reads every file and writes its hashes, for [`crate::Source::against`].
+    ///
+    /// # Errors
+    /// See [`Copy::inventory`].
+    pub fn inventory(&self, out: &mut dyn Write) -> Result<(), Error> {
+        self.copies.iter().try_for_each(|copy| copy.inventory(out))
+    }
+
+    /// As [`Copy::fill`] for each volume in turn. `progress` gets the total number of stream bytes received.
+    ///
+    /// # Errors
+    /// See [`Copy::fill`]. All seals are checked before the first volume is changed.
+    pub fn fill(
+        &mut self,
+        from: &mut dyn Read,
+        progress: &mut dyn FnMut(u64),
+    ) -> Result<(), Error> {
+        self.settle()?;
+        for copy in self.copies.iter().skip(1) {
+            copy.check_seal()?;
+        }
+        let mut total = 0;
+        for copy in &mut self.copies {
+            let earlier = total;
+            copy.fill(from, &mut |bytes| {
+                total = earlier + bytes;
+                progress(total);
+            })?;
+        }
+        Ok(())
+    }
+
+    /// As [`Copy::round_within`], for all volumes or none, also across a crash. `room` is for the whole group.
+    ///
+    /// # Errors
+    /// See [`Copy::round`].
+    pub fn round_within(
+        &mut self,
+        room: u64,
+        from: &mut dyn Read,
+        position: Position,
+    ) -> Result<(), Error> {
+        copy::round(&mut self.copies, room, from, position)
+    }
+
+    /// A task is about to write here: the volumes are not copies until they are sealed again.
+    ///
+    /// # Errors
+    /// When the disk fails, or a committed round cannot be applied.
+    pub fn begin_writing(&mut self, epoch: u64) -> Result<(), Error> {
+        self.settle()?;
+        self.copies.iter_mut().try_for_each(|copy| copy.begin_writing(epoch))
+    }
+
+    /// Syncs each volume and marks it as this host's own copy at `position`. `fingerprints` come from an earlier [`inspect`], so
+    /// any change since then shows as a modification.
+    ///
+    /// # Errors
+    /// [`Error::Unfilled`] if a volume is being filled. If the sync fails, writes are lost even though reads may still show
+    /// them: the volume is then marked as [`Mark::Filling`].
+    pub fn seal(&mut self, position: Position, fingerprints: &[u64]) -> Result<(), Error> {
+        if fingerprints.len() != self.copies.len() {
+            let (given, volumes) = (fingerprints.len(), self.copies.len());
+            let cause = format!("{given} fingerprints were given for {volumes} volumes");
+            let cause = io::Error::new(io::ErrorKind::InvalidInput, cause);
+            return Err(Error::File { action: "seal", path: "a group".into(), cause });
+        }
+        self.settle()?;
+        if self.copies.iter().any(Copy::is_filling) {
+            return Err(Error::Unfilled);
+        }
+        let mut pairs = self.copies.iter_mut().zip(fingerprints);
+        pairs.try_for_each(|(copy, fingerprint)| copy.seal(position, *fingerprint))
+    }
+
+    /// Seals every copy that has no seal as it is now. Marks and existing seals stay as they are.
+    ///
+    /// # Errors
+    /// When the disk fails.
+    pub fn adopt_seal(&mut self) -> Result<(), Error> {
+        self.settle()?;
+        self.copies.iter_mut().try_for_each(Copy::adopt_seal)
+    }
+
+    fn settle(&mut self) -> Result<(), Error> {
+        self.copies.iter_mut().try_for_each(Copy::settle)
+    }
+}
