@@ -1,6 +1,7 @@
 //! What readers see: copies of the state in Docker's terms, made on demand.
 
 pub mod networks;
+pub mod volumes;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,7 +13,7 @@ use membership::time::Wall;
 use serde_json::Value;
 
 use crate::desired::assets::asset_of;
-use crate::desired::conflict_copies::Aside;
+use crate::desired::conflict_copies::{self, Aside};
 use crate::desired::job::Job;
 use crate::desired::services::{Service, ServiceBody, without_secrets};
 use crate::io::answers::{ConflictInfo, DesiredState, JobInfo, MemberInfo, ServiceInfo, TaskInfo};
@@ -329,14 +330,14 @@ impl Node {
     /// Losing concurrent edits that nobody has dismissed, and services whose name another one bears.
     pub fn conflicts(&self) -> Vec<ConflictInfo> {
         let edits = self.view.registers().conflicts().into_iter().map(|c| self.conflict_view(&c));
-        let asides =
-            Aside::all(self.view.registers()).map(|(id, aside)| self.aside_view(id, &aside));
-        edits.chain(asides).collect()
+        let copies = conflict_copies::with_discarded(self.view.registers());
+        let copies = copies.filter(|(_, _, discarded)| !discarded);
+        edits.chain(copies.map(|(id, copy, _)| self.aside_view(id, &copy))).collect()
     }
 
     fn aside_view(&self, id: u128, aside: &Aside) -> ConflictInfo {
         let text = format!(
-            "VOLUME {}: what {} had written to volume {} and no other host has is kept there. Look at it, then remove it there with docker volume rm, and dismiss this",
+            "VOLUME {0}: a conflict copy on {1}, with data of volume {2} that no other host has. Inspect it with `shoal volume export {0} | tar -tv`, make it the current data with `shoal volume promote {0}`, or delete it with `shoal volume rm {0}`",
             aside.kept,
             self.node_name(aside.host),
             aside.of,

@@ -96,7 +96,10 @@ fn attention(status: &Value) -> Vec<String> {
             short(&text(service, "shadowed_by")),
         ));
     }
-    for conflict in status["conflicts"].as_array().into_iter().flatten() {
+    let problems = status["volume_problems"].as_array().into_iter().flatten();
+    lines.extend(problems.filter_map(Value::as_str).map(str::to_owned));
+    let conflicts = status["conflicts"].as_array().into_iter().flatten();
+    for conflict in conflicts.filter(|conflict| conflict["conflict_copy"] != true) {
         lines.push(format!(
             "{} (shoal conflicts show {})",
             text(conflict, "text"),
@@ -109,6 +112,7 @@ fn attention(status: &Value) -> Vec<String> {
     for warning in status["warnings"].as_array().into_iter().flatten() {
         lines.push(warning.as_str().unwrap_or_default().to_owned());
     }
+    lines.extend(status["conflict_copies"]["text"].as_str().map(str::to_owned));
     lines
 }
 
@@ -135,6 +139,13 @@ mod tests {
         assert!(lines[0].contains("no answer"));
         assert!(lines[1].contains("at most 5 s: alone"));
         assert!(lines[3].contains("shoal conflicts show abcdefabcdef"));
+        let copy = json!({"id": "a", "text": "VOLUME db.kept-1", "conflict_copy": true});
+        let volumes = json!({
+            "conflicts": [copy, copy],
+            "conflict_copies": {"text": "2 conflict copies"},
+            "volume_problems": ["volume db"],
+        });
+        assert_eq!(attention(&volumes), ["volume db", "2 conflict copies"]);
         assert!(attention(&json!({"node": {"engine": {"state": "ok"}}})).is_empty());
     }
 }

@@ -17,6 +17,7 @@ pub mod runtime;
 pub mod settings;
 pub mod store;
 pub mod vault;
+pub mod volume_admin;
 pub mod volumes;
 
 pub use copies::{guard_main, keeper_main};

@@ -2,6 +2,7 @@
 
 pub(crate) mod anew;
 pub(crate) mod assets;
+mod conflict_copies;
 pub(crate) mod entry;
 pub(crate) mod leave;
 pub(crate) mod networks;
@@ -130,6 +131,7 @@ impl Node {
             Command::TakeVolume { name } | Command::PromoteVolume { name, .. } => {
                 self.take_volume(&name, now)
             }
+            Command::ConflictCopy(change) => self.change_conflict_copy(change, now),
             Command::ChangeToken { secret } => self.change_token(&secret, now),
             Command::HostsCalled(called) => self.hosts_called(called, now),
             Command::StartOver => self.start_over(now),
@@ -508,6 +510,7 @@ fn subject_of(command: &Command) -> Vec<Key> {
         | Command::AttachHere { .. }
         | Command::Certificate(_)
         | Command::HostsCalled(_)
+        | Command::ConflictCopy(_)
         | Command::ChangeToken { .. }
         | Command::CreateAsset { .. }
         | Command::Leave

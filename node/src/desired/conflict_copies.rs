@@ -1,17 +1,27 @@
 //! Records of conflict copies: data that exists on one host only and is not part of the volume's current history.
+//!
+//! The host that has the data writes the [`Aside`] record and keeps its [`Measurements`] current. An operator's removal is a
+//! separate [`Discard`] record, so that it cannot lose against a measurement, and waits for a host that is down.
+
+use std::collections::BTreeMap;
 
 use membership::id::NodeId;
-use membership::record::{Digest, Key, Kind};
+use membership::record::{AUTOMATIC, Digest, Key, Kind};
 use membership::registers::Registers;
+use membership::time::{Millis, Wall};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-/// What a host had written and nobody else had: it is a volume of its own there until somebody dismisses it.
+/// A published expiry time may differ from the current estimate by this much before the record is rewritten.
+const EXPIRY_TOLERANCE: Millis = Millis(3_600_000);
+
+/// A conflict copy: an engine volume on one host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Aside {
     pub v: u16,
-    /// What it was called.
+    /// The volume from which it was split off.
     pub of: String,
-    /// What it is called now.
+    /// Its own name.
     pub kept: String,
     pub host: NodeId,
     pub since_ms: u64,
@@ -23,9 +33,162 @@ impl Aside {
         Key { kind: Kind::Volume, id: Digest::of_bytes(name.as_bytes()).0 }
     }
 
+    /// The stored form. Protocol 8 reads it as an [`Aside`] and ignores the other keys.
+    pub(crate) fn stored_with(&self, measurements: Measurements) -> Vec<u8> {
+        #[derive(Serialize)]
+        struct Body<'a> {
+            #[serde(flatten)]
+            copy: &'a Aside,
+            #[serde(flatten)]
+            measurements: Measurements,
+        }
+        stored(&Body { copy: self, measurements })
+    }
+
     pub(crate) fn all(registers: &Registers) -> impl Iterator<Item = (u128, Self)> + '_ {
-        registers.live(Kind::Volume).filter_map(|(id, record)| {
-            Some((id, serde_json::from_slice(record.body.as_deref()?).ok()?))
-        })
+        bodies(registers)
+    }
+}
+
+/// Further keys of an [`Aside`] record.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Measurements {
+    pub(crate) bytes: Option<u64>,
+    pub(crate) expires_ms: Option<u64>,
+}
+
+impl Measurements {
+    pub(crate) fn read(registers: &Registers, id: u128) -> Self {
+        let body = registers.get(&Key { kind: Kind::Volume, id }).and_then(|it| it.body.as_deref());
+        body.and_then(|body| serde_json::from_slice(body).ok()).unwrap_or_default()
+    }
+}
+
+/// An operator's order to delete a conflict copy. Its host deletes the data, then this record.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Discard {
+    pub(crate) v: u16,
+    pub(crate) discarded: Aside,
+}
+
+impl Discard {
+    pub(crate) fn key(copy: &Aside) -> Key {
+        let name = format!("discard {} {}", copy.host, copy.kept);
+        Key { kind: Kind::Volume, id: Digest::of_bytes(name.as_bytes()).0 }
+    }
+
+    pub(crate) fn stored(&self) -> Vec<u8> {
+        stored(self)
+    }
+}
+
+/// Of two concurrent writes either may win, so the loser is not reported as a conflict.
+fn stored(body: &impl Serialize) -> Vec<u8> {
+    let mut bytes = serde_json::to_vec(body).unwrap_or_default();
+    bytes.push(AUTOMATIC);
+    bytes
+}
+
+fn bodies<T: DeserializeOwned>(registers: &Registers) -> impl Iterator<Item = (u128, T)> + '_ {
+    registers.live(Kind::Volume).filter_map(|(id, record)| {
+        Some((id, serde_json::from_slice(record.body.as_deref()?).ok()?))
+    })
+}
+
+/// Every conflict copy with its id and whether it has been discarded.
+pub(crate) fn with_discarded(registers: &Registers) -> impl Iterator<Item = (u128, Aside, bool)> {
+    let mut all: BTreeMap<u128, (Aside, bool)> =
+        Aside::all(registers).map(|(id, copy)| (id, (copy, false))).collect();
+    for (_, Discard { discarded: copy, .. }) in bodies(registers) {
+        all.insert(Aside::key(copy.host, &copy.kept).id, (copy, true));
+    }
+    all.into_iter().map(|(id, (copy, discarded))| (id, copy, discarded))
+}
+
+/// The expiry policy's decision about one conflict copy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Expiry {
+    Never,
+    /// The time is an estimate for display.
+    Pending {
+        remaining: Millis,
+        at: Wall,
+    },
+    Due,
+}
+
+impl Expiry {
+    /// `retained` is the time for which the host has had the copy, measured with a monotonic clock. The wall clock affects only
+    /// the displayed time, so a wrong clock cannot delete data early. `published` is the time in the record.
+    pub fn of(limit: Option<Millis>, retained: Millis, now: Wall, published: Option<Wall>) -> Self {
+        let Some(limit) = limit else { return Self::Never };
+        if retained >= limit {
+            return Self::Due;
+        }
+        let remaining = Millis(limit.0 - retained.0);
+        let estimate = Wall(now.0.saturating_add(remaining.0));
+        let close = |at: &Wall| at.0.abs_diff(estimate.0) <= EXPIRY_TOLERANCE.0;
+        Self::Pending { remaining, at: published.filter(close).unwrap_or(estimate) }
+    }
+}
+
+/// Parses an age such as `30d`, `12h`, `15m` or `90s`.
+///
+/// # Errors
+/// A description of the expected form. The unit is required, since a wrong guess would delete data.
+pub fn parse_age(text: &str) -> Result<Millis, String> {
+    let units = [('s', 1), ('m', 60), ('h', 3_600), ('d', 86_400)];
+    let seconds = units.into_iter().find_map(|(unit, seconds)| {
+        let count: u32 = text.trim().strip_suffix(unit)?.trim_end().parse().ok()?;
+        Some(u64::from(count) * seconds)
+    });
+    let expected = "expected a whole number and a unit (s, m, h or d), such as 30d";
+    seconds.map(Millis::from_secs).ok_or_else(|| expected.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::desired::tenures::Tenure;
+
+    #[test]
+    fn the_stored_forms_never_change_and_are_not_mistaken_for_each_other() {
+        let host = NodeId(u128::MAX);
+        let copy = Aside { v: 1, of: "db".into(), kept: "db.kept-1".into(), host, since_ms: 9 };
+        let host = serde_json::to_string(&host).unwrap();
+        let keys = format!(r#""v":1,"of":"db","kept":"db.kept-1","host":{host},"since_ms":9"#);
+        let measured = copy.stored_with(Measurements { bytes: Some(5), expires_ms: None });
+        assert_eq!(measured, format!(r#"{{{keys},"bytes":5,"expires_ms":null}} "#).as_bytes());
+        assert_eq!(serde_json::from_slice::<Aside>(&measured).unwrap(), copy);
+        let released = serde_json::from_str::<Measurements>(&format!("{{{keys}}}"));
+        assert_eq!(released.unwrap(), Measurements::default());
+
+        let discard = Discard { v: 1, discarded: copy }.stored();
+        assert_eq!(discard, format!(r#"{{"v":1,"discarded":{{{keys}}}}} "#).as_bytes());
+        assert!(serde_json::from_slice::<Aside>(&discard).is_err());
+        assert!(serde_json::from_slice::<Tenure>(&discard).is_err());
+        assert!(serde_json::from_slice::<crate::desired::volumes::Body>(&discard).is_err());
+    }
+
+    #[test]
+    fn only_the_retained_time_makes_a_copy_expire() {
+        let (day, now) = (Millis(86_400_000), Wall(1_000));
+        assert_eq!(Expiry::of(None, day * 9_999, now, None), Expiry::Never);
+        assert_eq!(Expiry::of(Some(day), day, Wall(0), None), Expiry::Due);
+        let pending = |at| Expiry::Pending { remaining: day, at };
+        let at = Wall(now.0 + day.0);
+        assert_eq!(Expiry::of(Some(day * 2), day, now, None), pending(at));
+        assert_eq!(Expiry::of(Some(day * 2), day, Wall(5_000), Some(at)), pending(at));
+        let wrong_clock = Expiry::of(Some(day * 2), day, Wall(u64::MAX), Some(at));
+        assert_eq!(wrong_clock, pending(Wall(u64::MAX)));
+    }
+
+    #[test]
+    fn an_age_needs_a_unit() {
+        assert_eq!(parse_age("30d"), Ok(Millis(2_592_000_000)));
+        assert_eq!(parse_age(" 90 s"), Ok(Millis(90_000)));
+        for text in ["30", "", "d", "-1d", "1.5h", "1M", "30 days", "99999999999d"] {
+            assert!(parse_age(text).is_err(), "{text}");
+        }
     }
 }

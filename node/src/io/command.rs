@@ -4,6 +4,7 @@
 //! the disks of two nodes (of one, where only one is alive).
 
 use membership::id::{AssetId, NetworkId, NodeId, ServiceId};
+use membership::time::Wall;
 use serde_json::Value;
 
 use crate::io::certificates::News;
@@ -111,6 +112,7 @@ pub enum Command {
         name: String,
         from: String,
     },
+    ConflictCopy(ConflictCopyChange),
     /// Another token for those who join from now on, sealed.
     ChangeToken {
         secret: Content,
@@ -119,6 +121,29 @@ pub enum Command {
     UpdateCluster {
         version: u64,
         spec: Value,
+    },
+}
+
+/// A change to the record of a conflict copy. Only `Discard` comes from an operator; the others come from the copy's host.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ConflictCopyChange {
+    /// An archive of `volume` has been unpacked into the local volume `name`.
+    Imported {
+        volume: String,
+        name: String,
+    },
+    Measured {
+        id: u128,
+        bytes: Option<u64>,
+        expires: Option<Wall>,
+    },
+    /// The host is to delete the data, now or when it returns.
+    Discard {
+        id: u128,
+    },
+    /// The data no longer exists.
+    Deleted {
+        id: u128,
     },
 }
 

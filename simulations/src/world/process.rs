@@ -514,6 +514,7 @@ fn subject_of(command: &Command) -> u128 {
         | Command::AttachHere { .. }
         | Command::Certificate(_)
         | Command::HostsCalled(_)
+        | Command::ConflictCopy(_)
         | Command::ChangeToken { .. }
         | Command::CreateVolume { .. }
         | Command::RemoveVolume { .. }

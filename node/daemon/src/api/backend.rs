@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use async_trait::async_trait;
 use futures_util::stream::BoxStream;
@@ -23,6 +24,7 @@ use node::io::certificates::CertificateInfo;
 use node::io::command::{Command, CommandError, Reply};
 use node::io::hosts::HostsInfo;
 use node::query::networks::NetworkInfo;
+use node::query::volumes::VolumeCatalog;
 use node::spec::files::AssetKind;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -31,6 +33,7 @@ use tokio::sync::broadcast;
 use crate::images::ImageThere;
 use crate::metrics::{Answered, HostLoad, Pace, ServiceHour};
 use crate::vault::Vault;
+use crate::volume_admin::VolumeAdmin;
 use crate::volumes::State as VolumeState;
 
 /// Under this key the cluster's spec says that somebody has removed the ingress network. It is there as soon as a service
@@ -85,9 +88,19 @@ pub trait Backend: Send + Sync + 'static {
         Vec::new()
     }
 
-    /// Volumes whose data follows a replica, with how far each copy is; `None` of a host that does not say.
-    async fn following(&self) -> Vec<(TenureInfo, Vec<(String, Option<VolumeState>)>)> {
+    /// Replicated volumes with the state that each of their hosts reports.
+    async fn following(&self) -> Vec<ReplicatedVolume> {
         Vec::new()
+    }
+
+    /// The volumes in the cluster's records. Unlike [`Backend::following`], this asks no peer.
+    async fn volume_catalog(&self) -> VolumeCatalog {
+        VolumeCatalog::default()
+    }
+
+    /// `None` with the process runtime.
+    fn volume_admin(&self) -> Option<Arc<VolumeAdmin>> {
+        None
     }
 
     /// What seals and opens secrets.
@@ -174,6 +187,18 @@ pub trait Backend: Send + Sync + 'static {
     /// with the process runtime.
     fn engine(&self) -> Option<PathBuf>;
 }
+
+/// A replicated volume. A state is `None` if its host does not respond.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReplicatedVolume {
+    pub tenure: TenureInfo,
+    pub writer: Option<VolumeState>,
+    /// The standby copies, by host name.
+    pub copies: Vec<(String, Option<VolumeState>)>,
+}
+
+/// The `why` of a copy that is in sync while the writer term does not record that yet.
+pub(crate) const NOT_YET_RECORDED: &str = "whole, and about to be written down";
 
 /// Which tasks: what the daemon can answer without copying all of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

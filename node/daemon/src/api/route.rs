@@ -7,7 +7,7 @@ use axum::extract::Request;
 use axum::http::{HeaderValue, Uri};
 use axum::middleware;
 use axum::response::{IntoResponse, Response};
-use axum::routing::{get, post};
+use axum::routing::{delete, get, post};
 use hyper::service::Service as _;
 use hyper_util::service::TowerToHyperService;
 
@@ -90,8 +90,10 @@ pub(crate) fn router(api: Api) -> Router {
         .route("/shoal/v1/ticket", post(own::ticket))
         .route("/shoal/v1/leave", post(own::leave))
         .route("/shoal/v1/hosts", get(own::hosts))
-        .route("/shoal/v1/volumes", get(volumes::following))
+        .route("/shoal/v1/volumes", get(own::volumes::list))
         .route("/shoal/v1/volumes/{name}/take", post(volumes::take))
+        .route("/shoal/v1/conflict-copies", get(own::volumes::conflict_copies))
+        .route("/shoal/v1/conflict-copies/{id}", delete(own::volumes::discard))
         .route("/shoal/v1/plan", post(foresight::plan))
         .route("/shoal/v1/explain/{what}", get(foresight::explain))
         .route("/shoal/v1/members", get(own::members))

@@ -23,6 +23,7 @@ use node::io::answers::{
 use node::io::command::{Command, CommandError, Refused, Reply};
 use node::io::hosts::HostsInfo;
 use node::query::networks::NetworkInfo;
+use node::query::volumes::VolumeCatalog;
 use node::spec::files::AssetKind;
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep};
@@ -31,14 +32,15 @@ use super::core_loop::{Request, ToAsker, loop_is_gone};
 use super::shown::Shown;
 use super::switch::{Destination, Scout};
 use crate::api::backend::{
-    Backend, ClusterInfo, INGRESS_REMOVED, LogOptions, LogStream, LogsUnavailable, StatusInfo,
-    TaskQuery,
+    Backend, ClusterInfo, INGRESS_REMOVED, LogOptions, LogStream, LogsUnavailable,
+    NOT_YET_RECORDED, ReplicatedVolume, StatusInfo, TaskQuery,
 };
 use crate::images::{ImageThere, Images};
 use crate::metrics::{Answered, Gauges, HostLoad, Pace, ServiceHour};
 use crate::network::Said;
 use crate::runtime::Runtime;
 use crate::vault::Vault;
+use crate::volume_admin::VolumeAdmin;
 use crate::volumes::{HostVolumes, State as VolumeState};
 
 /// How long a command may take before its caller is told that the outcome is unknown. Longer than the
@@ -66,6 +68,7 @@ pub struct LocalNode {
     scout: Arc<Scout>,
     images: Option<Arc<Images>>,
     gauges: Gauges,
+    pub(super) volume_admin: Option<Arc<VolumeAdmin>>,
 }
 
 /// Runs a read in the loop, between two inputs. `None` when the loop has ended.
@@ -111,7 +114,12 @@ impl LocalNode {
             scout: Arc::new(scout),
             images,
             gauges,
+            volume_admin: None,
         }
+    }
+
+    pub(crate) fn wall(&self) -> Wall {
+        self.scout.clocks.now().wall
     }
 
     /// What this host uses.
@@ -317,6 +325,7 @@ impl Backend for LocalNode {
                 .chain(self.networks.borrow().complaints.iter().cloned())
                 .chain(closed)
                 .chain(remarks)
+                .chain(self.volume_admin.as_ref().and_then(|admin| admin.warning()))
                 .collect(),
             certificates: certificates.unwrap_or_default(),
         }
@@ -370,11 +379,20 @@ impl Backend for LocalNode {
         hours
     }
 
-    async fn following(&self) -> Vec<(TenureInfo, Vec<(String, Option<VolumeState>)>)> {
-        let views = self.read(Node::following).await.unwrap_or_default();
+    async fn volume_catalog(&self) -> VolumeCatalog {
+        self.read(Node::volume_catalog).await.unwrap_or_default()
+    }
+
+    fn volume_admin(&self) -> Option<Arc<VolumeAdmin>> {
+        self.volume_admin.clone()
+    }
+
+    async fn following(&self) -> Vec<ReplicatedVolume> {
+        let read = self.read(|node| (node.following(), node.volume_catalog().writers));
+        let (views, writers) = read.await.unwrap_or_default();
         let me = self.gossip.node();
-        let hosts: BTreeSet<NodeId> =
-            views.iter().flat_map(|view| view.copies.keys().copied()).collect();
+        let standbys = views.iter().flat_map(|view| view.copies.keys().copied());
+        let hosts: BTreeSet<NodeId> = standbys.chain(writers.values().map(|it| it.id)).collect();
         let asked = hosts.into_iter().map(async |host| {
             if host == me {
                 return (host, Some(self.gauges.volumes.all()));
@@ -383,17 +401,22 @@ impl Backend for LocalNode {
         });
         let told: BTreeMap<NodeId, Option<HostVolumes>> =
             join_all(asked).await.into_iter().collect();
+        // A host that has only just been chosen has nothing to report yet.
+        let reported = |host: &NodeId, view: &TenureInfo| {
+            Some(told.get(host)?.as_ref()?.0.get(&view.volume).cloned().unwrap_or_default())
+        };
         let state = |host: &NodeId, view: &TenureInfo| {
-            let mut state = told.get(host)?.as_ref()?.0.get(&view.volume).cloned()?;
+            let mut state: VolumeState = reported(host, view)?;
             if !view.whole.contains(host) && state.behind_ms.take().is_some() {
-                "whole, and about to be written down".clone_into(&mut state.why);
+                NOT_YET_RECORDED.clone_into(&mut state.why);
             }
             Some(state)
         };
         let with_copies = views.into_iter().map(|view| {
             let copies = view.copies.iter().map(|(host, name)| (name.clone(), state(host, &view)));
             let copies = copies.collect();
-            (view, copies)
+            let writer = writers.get(&view.volume).and_then(|host| reported(&host.id, &view));
+            ReplicatedVolume { tenure: view, writer, copies }
         });
         with_copies.collect()
     }

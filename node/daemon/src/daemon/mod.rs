@@ -13,6 +13,7 @@
 
 mod address;
 mod backend;
+mod blob_calls;
 pub(crate) mod clock;
 mod core_loop;
 mod core_thread;
@@ -62,6 +63,7 @@ use crate::runtime::{HostError, HostInfo, Layout, MemoryFiles, Owner, Report, Ru
 use crate::settings::{Profile, RuntimeKind, Settings};
 use crate::store::{OpenError, Store, WriteError};
 use crate::vault::Vault;
+use crate::volume_admin::{Anchor, VolumeAdmin};
 use crate::volumes;
 use clock::Clocks;
 use switch::LoopEnd;
@@ -71,8 +73,6 @@ pub const SHOAL_VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// Requests (reads and commands) that wait for the loop. When full, askers wait with theirs.
 const REQUESTS: usize = 1024;
-/// Large questions that wait for an answer, of each kind.
-const BLOB_CALLS: usize = 64;
 /// Notices a slow reader of events may fall behind by before it loses the oldest.
 const NOTICES: usize = 1024;
 
@@ -280,11 +280,11 @@ async fn one_life(
     errands.spawn(address::follow(settings.clone(), first_address, requests.clone()));
     let of_engine = !settings.labels.contains_key(crate::generic::LABEL);
     errands.spawn(crate::plugins::follow(Arc::clone(&runtime), requests.clone(), of_engine));
-    let (for_images, for_volumes) = blob_calls(&gossip, &mut errands);
-    let images = share_images(settings, &gossip, for_images, &requests, runtime.as_ref());
+    let calls = blob_calls::dispatch(&gossip, &mut errands);
+    let images = share_images(settings, &gossip, calls.images, &requests, runtime.as_ref());
     let engine = (settings.runtime == RuntimeKind::Docker).then(|| settings.docker.clone());
     let gauges = Gauges::new(engine.clone(), http.requests());
-    let local = LocalNode::new(
+    let mut local = LocalNode::new(
         requests,
         notices.clone(),
         Arc::clone(&runtime),
@@ -310,12 +310,17 @@ async fn one_life(
         let (program, api) = (hosts.program.clone(), settings.api.clone());
         errands.spawn(hosts::run(program, api, ordered.subscribe(), Arc::new(local.clone())));
     }
+    let anchor = Anchor::new(settings.docker.clone(), owner);
     if settings.runtime == RuntimeKind::Docker {
+        let policy = crate::volume_admin::Policy { protect: true, conflict_expiry: None };
+        let admin = VolumeAdmin::new(local.clone(), anchor.clone(), policy);
+        local.volume_admin = Some(Arc::clone(&admin));
+        errands.spawn(admin.run());
         let (core, engine) = (Arc::new(local.clone()), settings.docker.clone());
         let (data, shown) = (settings.data_dir.clone(), gauges.volumes.clone());
         let (gossip, rate) = (gossip.clone(), settings.volume_rate);
         let host = volumes::Host::new(gossip, core, engine, data, shown, rate);
-        errands.spawn(volumes::run(host, volumes.subscribe(), for_volumes));
+        errands.spawn(volumes::run(host, volumes.subscribe(), calls.replication));
         let (engine, data) = (settings.docker.clone(), settings.data_dir.clone());
         errands.spawn(volumes::keep_leases(leases.subscribe(), clocks, engine, data));
     }
@@ -363,26 +368,11 @@ async fn one_life(
         let left =
             matches!(ended, Ok(LoopEnd::Ended(Ended::Left) | LoopEnd::Moves(_) | LoopEnd::Alone));
         driving.end(left, engine.as_ref()).await;
+        if left {
+            anchor.remove().await;
+        }
     }
     ended
-}
-
-/// What members ask for that is large: first for images, then for volumes. Each is answered on its own.
-fn blob_calls(
-    gossip: &GossipHandle,
-    errands: &mut JoinSet<()>,
-) -> (mpsc::Receiver<BlobCall>, mpsc::Receiver<BlobCall>) {
-    let mut calls = gossip.blob_calls();
-    let (images, for_images) = mpsc::channel(BLOB_CALLS);
-    let (volumes, for_volumes) = mpsc::channel(BLOB_CALLS);
-    errands.spawn(async move {
-        while let Some(call) = calls.recv().await {
-            let to = if call.request.first() == Some(&volumes::TAG) { &volumes } else { &images };
-            // Where nobody answers, who asked finds the answer ended.
-            let _ = to.send(call).await;
-        }
-    });
-    (for_images, for_volumes)
 }
 
 /// Has images that this host's engine has given to members, and taken from them.

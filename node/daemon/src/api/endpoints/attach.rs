@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 
 use crate::api::endpoints::network_ids::find;
 use crate::api::endpoints::networks::{rebuilt, with_body};
-use crate::api::endpoints::{passthrough, ports};
+use crate::api::endpoints::{passthrough, ports, volumes};
 use crate::api::error::ApiError;
 use crate::api::state::Api;
 use crate::runtime::Owner;
@@ -38,6 +38,7 @@ pub(crate) async fn create_container(
         return Ok(passthrough::forward_or_refuse(State(api), request).await);
     };
     ports::check(&api, &body).await?;
+    volumes::check_mounts(&api, &body).await?;
     let (mut gateways, mut ours) = (Vec::new(), false);
     let mode = body["HostConfig"]["NetworkMode"].as_str().unwrap_or_default().to_owned();
     if let Some(view) = meant(&api, &mode).await? {

@@ -4,20 +4,17 @@
 //! The definition of a shared volume is the cluster's. This host's engine is given it before it is asked about volumes, so that it shows
 //! them as it does its own. It mounts nothing before a container needs it.
 
-use axum::Json;
 use axum::extract::{Path, Request, State};
 use axum::http::StatusCode;
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
 use node::desired::volumes::SHARED;
 use node::io::command::Command;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::api::endpoints::networks::with_body;
 use crate::api::endpoints::passthrough;
 use crate::api::error::ApiError;
-use crate::api::show::rfc3339;
 use crate::api::state::Api;
-use crate::volumes::State as Copy;
 
 fn is_shared(spec: &Value) -> bool {
     spec["Labels"][SHARED].as_str().is_some_and(|text| text.trim().eq_ignore_ascii_case("true"))
@@ -48,52 +45,57 @@ pub(crate) async fn remove(
     Path(name): Path<String>,
     request: Request,
 ) -> Result<Response, ApiError> {
-    let (shared, following) = tokio::join!(api.backend.volumes(), api.backend.following());
-    let known = shared.iter().any(|volume| volume.name == name)
-        || following.iter().any(|(view, _)| view.volume == name);
-    if !known {
-        return Ok(passthrough::forward_or_refuse(State(api), request).await);
+    let catalog = api.backend.volume_catalog().await;
+    let known = catalog.writers.contains_key(&name)
+        || catalog.shared.iter().any(|volume| volume.name == name);
+    if known {
+        api.backend.command(Command::RemoveVolume { name: name.clone() }).await?;
     }
-    api.backend.command(Command::RemoveVolume { name }).await?;
-    let response = passthrough::forward_or_refuse(State(api), request).await;
+    let forward = passthrough::forward_or_refuse(State(api.clone()), request);
+    let response = match api.backend.volume_admin() {
+        Some(admin) => {
+            let response = admin.anchor.without(&name, forward).await;
+            admin.wake();
+            response.map_err(ApiError::unavailable)?
+        }
+        None => forward.await,
+    };
     // This host may never have had it.
-    if response.status() == StatusCode::NOT_FOUND {
-        let mut gone = Response::default();
-        *gone.status_mut() = StatusCode::NO_CONTENT;
-        return Ok(gone);
+    if known && response.status() == StatusCode::NOT_FOUND {
+        return Ok(StatusCode::NO_CONTENT.into_response());
     }
     Ok(response)
 }
 
-/// Volumes whose data follows a replica.
-pub(crate) async fn following(State(api): State<Api>) -> Json<Value> {
-    let volumes = api.backend.following().await;
-    let shown = volumes.into_iter().map(|(view, copies)| {
-        let copy = |(host, state): (String, Option<Copy>)| {
-            json!({ "host": host, "state": in_words(state.as_ref()), "behind_ms": state.and_then(|state| state.behind_ms) })
-        };
-        json!({
-            "name": view.volume,
-            "host": view.writer,
-            "since": rfc3339::from_wall(view.since),
-            "copies": copies.into_iter().map(copy).collect::<Vec<_>>(),
-        })
-    });
-    Json(shown.collect())
-}
-
-pub(crate) fn in_words(copy: Option<&Copy>) -> String {
-    match copy {
-        None => "cannot be asked".to_owned(),
-        Some(Copy { why, .. }) if !why.is_empty() => why.clone(),
-        Some(Copy { behind_ms: Some(behind), .. }) => {
-            format!("whole, {} s behind at most", behind.div_ceil(1_000) + 5)
-        }
-        Some(Copy { arrived, .. }) => format!("being filled, {} MB have come", arrived / 1_000_000),
+/// Refuses a plain container that mounts a replicated volume on a host other than its writer's. The container would find an
+/// empty directory or a changing standby copy there: a backup would be useless, and a restore would be lost.
+pub(crate) async fn check_mounts(api: &Api, container: &Value) -> Result<(), ApiError> {
+    let names: Vec<&str> = mounted_volumes(container).collect();
+    if names.is_empty() {
+        return Ok(());
     }
+    let writers = api.backend.volume_catalog().await.writers;
+    let mut replicated = names.into_iter().filter_map(|name| writers.get_key_value(name));
+    let Some((name, writer)) = replicated.find(|(_, writer)| !writer.is_me) else { return Ok(()) };
+    Err(ApiError::new(
+        StatusCode::CONFLICT,
+        format!(
+            "volume {name} is replicated, and its current data is on {}: this host has a standby copy at most. Nothing was created. \
+             Run the container on that host, or use `shoal volume export {name}` and `shoal volume import {name}` on any node",
+            writer.name
+        ),
+    ))
 }
 
-/// This node goes on from its copy.
+/// The sources of a container's `Binds` and volume `Mounts`. A bind of a host path starts with a slash and matches no volume.
+fn mounted_volumes(container: &Value) -> impl Iterator<Item = &str> {
+    let list = |key: &str| container["HostConfig"][key].as_array().into_iter().flatten();
+    let binds = list("Binds").filter_map(|bind| Some(bind.as_str()?.split_once(':')?.0));
+    let mounts = list("Mounts").filter(|mount| mount["Type"] == "volume");
+    binds.chain(mounts.filter_map(|mount| mount["Source"].as_str()))
+}
+
+/// This node's data becomes the current data.
 pub(crate) async fn take(
     State(api): State<Api>,
     Path(name): Path<String>,

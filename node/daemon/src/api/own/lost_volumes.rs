@@ -2,26 +2,22 @@
 
 use membership::member::MemberState;
 use node::foresight::Foresight;
-use node::io::answers::TenureInfo;
 
-use crate::api::endpoints::volumes::in_words;
-use crate::volumes::State;
-
-/// By the names of their hosts.
-type Copies = Vec<(String, Option<State>)>;
+use super::volumes::released_state;
+use crate::api::backend::ReplicatedVolume;
 
 /// One for each volume whose writer would be down.
-pub(super) fn notes(found: &Foresight, volumes: &[(TenureInfo, Copies)]) -> Vec<String> {
+pub(super) fn notes(found: &Foresight, volumes: &[ReplicatedVolume]) -> Vec<String> {
     let is_down = |name: &str| {
         found.hosts.iter().any(|host| host.name == name && host.state.1 == MemberState::Down)
     };
-    let note = |(tenure, copies): &(TenureInfo, Copies)| {
+    let note = |ReplicatedVolume { tenure, copies, .. }: &ReplicatedVolume| {
         let left = copies.iter().filter(|(host, _)| !is_down(host));
         let left: Vec<String> = left
-            .map(|(host, state)| format!("its copy on {host} ({})", in_words(state.as_ref())))
+            .map(|(host, state)| format!("its copy on {host} ({})", released_state(state.as_ref())))
             .collect();
         let left = if left.is_empty() { "no copy".to_owned() } else { left.join(" and ") };
         format!("of volume {} there would be left {left}", tenure.volume)
     };
-    volumes.iter().filter(|(tenure, _)| is_down(&tenure.writer)).map(note).collect()
+    volumes.iter().filter(|volume| is_down(&volume.tenure.writer)).map(note).collect()
 }

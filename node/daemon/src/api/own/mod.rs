@@ -5,6 +5,7 @@ pub(super) mod foresight_json;
 mod lost_volumes;
 pub(super) mod more_load;
 pub(super) mod page;
+pub(super) mod volumes;
 
 use std::collections::BTreeMap;
 
@@ -28,13 +29,20 @@ use crate::api::state::Api;
 use crate::{metrics, plugins};
 
 pub(crate) async fn status(State(api): State<Api>) -> Json<Value> {
-    let (status, cluster, members, services, conflicts) = tokio::join!(
+    let (status, cluster, members, services, conflicts, replicated, catalog) = tokio::join!(
         api.backend.status(),
         api.backend.cluster(),
         api.backend.members(),
         api.backend.services(),
         api.backend.conflicts(),
+        api.backend.following(),
+        api.backend.volume_catalog(),
     );
+    let conflict = |view: &ConflictInfo| {
+        let mut shown = conflict(view);
+        shown["conflict_copy"] = catalog.is_conflict_copy(view.id).into();
+        shown
+    };
     Json(json!({
         "cluster": {
             "id": cluster.id.to_string(),
@@ -44,6 +52,8 @@ pub(crate) async fn status(State(api): State<Api>) -> Json<Value> {
         "members": members.iter().map(member).collect::<Vec<_>>(),
         "services": totals(&services),
         "conflicts": conflicts.iter().map(conflict).collect::<Vec<_>>(),
+        "conflict_copies": volumes::conflict_copy_summary(&catalog),
+        "volume_problems": volumes::problems(&replicated, &catalog),
         "certificates": status.certificates.iter().map(|one| certificate(one, &members)).collect::<Vec<_>>(),
         "warnings": status.warnings,
     }))

@@ -40,13 +40,17 @@ pub(crate) async fn file(Path(name): Path<String>) -> Response {
 
 /// Hosts, services and replicas in few bytes: a replica is the numbers of its host and its service, its slot and its state.
 pub(crate) async fn overview(State(api): State<Api>) -> Json<Value> {
-    let (status, members, services, tasks, conflicts) = tokio::join!(
+    let (status, members, services, tasks, conflicts, catalog) = tokio::join!(
         api.backend.status(),
         api.backend.members(),
         api.backend.services(),
         api.backend.tasks(crate::api::backend::TaskQuery::All),
         api.backend.conflicts(),
+        api.backend.volume_catalog(),
     );
+    let edits = conflicts.iter().filter(|conflict| !catalog.is_conflict_copy(conflict.id));
+    let copies = super::volumes::conflict_copy_summary(&catalog).map(|mut it| it["text"].take());
+    let conflicts: Vec<Value> = edits.map(|conflict| json!(conflict.text)).chain(copies).collect();
     let mut members: Vec<_> = members
         .into_iter()
         .filter(|member| member.state != membership::member::MemberState::Left)
@@ -87,7 +91,7 @@ pub(crate) async fn overview(State(api): State<Api>) -> Json<Value> {
         "services": services.iter().map(|one| service(one, &troubles)).collect::<Vec<_>>(),
         "tasks": squares,
         "warnings": status.warnings,
-        "conflicts": conflicts.iter().map(|conflict| &conflict.text).collect::<Vec<_>>(),
+        "conflicts": conflicts,
     }))
 }
 

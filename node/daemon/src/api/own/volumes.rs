@@ -1,0 +1,162 @@
+//! `/shoal/v1/volumes` and `/shoal/v1/conflict-copies`: the state of replicated volumes, and their lines in `shoal status`.
+
+use axum::Json;
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
+use node::io::command::{Command, ConflictCopyChange};
+use node::query::volumes::{ConflictCopyInfo, VolumeCatalog};
+use serde_json::{Value, json};
+
+use crate::api::backend::{NOT_YET_RECORDED, ReplicatedVolume};
+use crate::api::error::ApiError;
+use crate::api::show::rfc3339;
+use crate::api::state::Api;
+use crate::volume_admin::size_text;
+use crate::volumes::State as CopyState;
+
+/// A replication round starts every five seconds, so a copy can lack that much more than its age says.
+const ROUND_SECONDS: u64 = 5;
+/// A copy that is further behind is reported in `shoal status`.
+const LAGGING_MS: u64 = 60_000;
+
+pub(crate) async fn list(State(api): State<Api>) -> Json<Vec<Value>> {
+    let (volumes, catalog) = tokio::join!(api.backend.following(), api.backend.volume_catalog());
+    let copy = |(host, state): &(String, Option<CopyState>)| {
+        let state = state.as_ref();
+        json!({
+            "host": host,
+            "state": released_state(state),
+            "status": copy_status(state),
+            "behind_ms": state.and_then(|state| state.behind_ms),
+            "verified_ms": state.and_then(|state| state.verified_ms),
+        })
+    };
+    let volume = |volume: &ReplicatedVolume| {
+        let copies = volume.copies.iter().filter_map(|(_, state)| state.as_ref());
+        let writer = volume.writer.as_ref();
+        json!({
+            "name": volume.tenure.volume,
+            "host": volume.tenure.writer,
+            "since": rfc3339::from_wall(volume.tenure.since),
+            "bytes": writer.into_iter().chain(copies).find_map(|state| state.bytes),
+            "services": catalog.services_of(&volume.tenure.volume),
+            "problem": writer_problem(volume, &catalog),
+            "copies": volume.copies.iter().map(copy).collect::<Vec<_>>(),
+        })
+    };
+    Json(volumes.iter().map(volume).collect())
+}
+
+/// The value of the JSON key `state`, which programs may match.
+pub(super) fn released_state(copy: Option<&CopyState>) -> String {
+    match copy {
+        None => "cannot be asked".to_owned(),
+        Some(CopyState { why, .. }) if !why.is_empty() => why.clone(),
+        Some(CopyState { behind_ms: Some(behind), .. }) => {
+            format!("whole, {} s behind at most", behind.div_ceil(1_000) + ROUND_SECONDS)
+        }
+        Some(CopyState { arrived, .. }) => {
+            format!("being filled, {} MB have come", arrived / 1_000_000)
+        }
+    }
+}
+
+/// The state of a standby copy, for people.
+fn copy_status(copy: Option<&CopyState>) -> String {
+    match copy {
+        None => "no response".to_owned(),
+        Some(CopyState { why, .. }) if why == NOT_YET_RECORDED => "finishing its sync".to_owned(),
+        Some(CopyState { why, .. }) if !why.is_empty() => why.clone(),
+        Some(CopyState { behind_ms: Some(behind), .. }) => {
+            let state = if *behind > LAGGING_MS { "lagging" } else { "in sync" };
+            format!("{state}, {} s behind at most", behind.div_ceil(1_000) + ROUND_SECONDS)
+        }
+        Some(CopyState { arrived, .. }) => format!("syncing, {} received", size_text(*arrived)),
+    }
+}
+
+fn writer_problem(volume: &ReplicatedVolume, catalog: &VolumeCatalog) -> Option<String> {
+    let name = &volume.tenure.volume;
+    if catalog.writers.get(name).is_some_and(|host| !host.reachable) {
+        let usable = |(_, state): &(String, Option<CopyState>)| {
+            state.as_ref().is_some_and(|state| state.behind_ms.is_some())
+        };
+        return Some(if volume.copies.iter().any(usable) {
+            "unreachable".to_owned()
+        } else {
+            format!(
+                "unreachable, and no reachable host has an in-sync copy. Bring the host back, or restore a backup with `shoal volume import {name}`"
+            )
+        });
+    }
+    volume.writer.as_ref().map(|state| state.why.clone()).filter(|why| !why.is_empty())
+}
+
+/// One line for each writer or standby copy that needs attention.
+pub(super) fn problems(volumes: &[ReplicatedVolume], catalog: &VolumeCatalog) -> Vec<String> {
+    let mut lines = Vec::new();
+    for volume in volumes {
+        let (name, writer) = (&volume.tenure.volume, &volume.tenure.writer);
+        let problem = writer_problem(volume, catalog);
+        lines.extend(problem.map(|problem| format!("volume {name}, writer {writer}: {problem}")));
+        for (host, state) in &volume.copies {
+            let healthy = state.as_ref().is_some_and(|state| {
+                (state.why.is_empty() || state.why == NOT_YET_RECORDED)
+                    && state.behind_ms.is_none_or(|behind| behind <= LAGGING_MS)
+            });
+            if !healthy {
+                let status = copy_status(state.as_ref());
+                lines.push(format!("volume {name}, standby copy on {host}: {status}"));
+            }
+        }
+    }
+    lines
+}
+
+/// The one line for all conflict copies, if there are any.
+pub(super) fn conflict_copy_summary(catalog: &VolumeCatalog) -> Option<Value> {
+    let copies = || catalog.conflict_copies.iter().filter(|copy| !copy.discarded);
+    let count = Some(copies().count()).filter(|count| *count > 0)?;
+    let bytes = copies().filter_map(|copy| copy.bytes).fold(0, u64::saturating_add);
+    let noun = if count == 1 { "conflict copy" } else { "conflict copies" };
+    let bound = if copies().all(|copy| copy.bytes.is_some()) { "" } else { "at least " };
+    let text = format!(
+        "{count} {noun} of volumes, {bound}{} (shoal volume ls --conflicts, shoal volume prune)",
+        size_text(bytes)
+    );
+    Some(json!({ "count": count, "bytes": bytes, "text": text }))
+}
+
+pub(crate) async fn conflict_copies(State(api): State<Api>) -> Json<Vec<Value>> {
+    let copy = |copy: &ConflictCopyInfo| {
+        json!({
+            "id": format!("{:032x}", copy.id),
+            "name": copy.name,
+            "volume": copy.volume,
+            "host": copy.host.name,
+            "host_reachable": copy.host.reachable,
+            "bytes": copy.bytes,
+            "created": rfc3339::from_wall(copy.created),
+            "expires": copy.expires.map(rfc3339::from_wall),
+            "removing": copy.discarded,
+        })
+    };
+    Json(api.backend.volume_catalog().await.conflict_copies.iter().map(copy).collect())
+}
+
+/// Looks a conflict copy up by its full id.
+pub(super) async fn conflict_copy(api: &Api, id: &str) -> Result<ConflictCopyInfo, ApiError> {
+    let copies = api.backend.volume_catalog().await.conflict_copies;
+    let found = copies.into_iter().find(|copy| format!("{:032x}", copy.id) == id);
+    found.ok_or_else(|| ApiError::not_found("conflict copy", id))
+}
+
+/// Records the removal. The copy's host deletes the data as soon as it has the record.
+pub(crate) async fn discard(
+    State(api): State<Api>,
+    Path(id): Path<String>,
+) -> Result<StatusCode, ApiError> {
+    let id = conflict_copy(&api, &id).await?.id;
+    api.backend.command(Command::ConflictCopy(ConflictCopyChange::Discard { id })).await?;
+    Ok(StatusCode::ACCEPTED)
+}

@@ -1,0 +1,44 @@
+//! The one freezer of a node. Replication rounds and exports share it: with two, each could thaw containers that the other
+//! believes to be frozen.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::{Arc, Mutex};
+
+use copies::Freezer;
+
+use super::locked;
+use crate::volumes::GUARD;
+
+/// The file in the data directory that lists the frozen control groups.
+const LIST: &str = "frozen";
+
+#[derive(Clone, Debug)]
+pub struct SharedFreezer {
+    list: PathBuf,
+    freezer: Arc<Mutex<Option<Freezer>>>,
+}
+
+impl SharedFreezer {
+    pub fn new(data_dir: &Path) -> Self {
+        Self { list: data_dir.join(LIST), freezer: Arc::default() }
+    }
+
+    /// Blocks until the freezer is free, then runs `work` with it. The first call starts the guard process.
+    ///
+    /// # Errors
+    /// The guard process cannot be started.
+    pub fn with<T>(&self, work: impl FnOnce(&mut Freezer) -> T) -> Result<T, String> {
+        let mut slot = locked(&self.freezer);
+        let freezer = match slot.take() {
+            Some(freezer) => freezer,
+            None => {
+                // This is the running binary, also after an upgrade has replaced its file.
+                let mut guard = Command::new("/proc/self/exe");
+                guard.arg(GUARD);
+                Freezer::start(guard, &self.list).map_err(|error| error.to_string())?
+            }
+        };
+        Ok(work(slot.insert(freezer)))
+    }
+}

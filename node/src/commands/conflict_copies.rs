@@ -1,0 +1,71 @@
+//! Commands that maintain the records of conflict copies: an operator's removal, and the reports of the host that has the data.
+
+use membership::record::Key;
+use membership::time::Now;
+
+use crate::desired::conflict_copies::{self, Aside, Discard, Measurements};
+use crate::io::command::{CommandError, ConflictCopyChange, Outcome, Refused, done, refused};
+use crate::node::Node;
+
+/// Hosts with an older protocol do not act on a [`Discard`] record.
+const DISCARD_SINCE_PROTOCOL: u16 = 9;
+
+/// New record bodies; `None` deletes the record.
+type Writes = Vec<(Key, Option<Vec<u8>>)>;
+
+impl Node {
+    pub(crate) fn change_conflict_copy(&mut self, change: ConflictCopyChange, now: Now) -> Outcome {
+        let writes = match change {
+            ConflictCopyChange::Imported { volume, name } => {
+                let copy =
+                    Aside { v: 1, of: volume, kept: name, host: self.me, since_ms: now.wall.0 };
+                let key = Aside::key(self.me, &copy.kept);
+                vec![(key, Some(copy.stored_with(Measurements::default())))]
+            }
+            ConflictCopyChange::Measured { id, bytes, expires } => {
+                let (copy, _) = self.conflict_copy(id)?;
+                let measured = Measurements { bytes, expires_ms: expires.map(|wall| wall.0) };
+                vec![(Aside::key(copy.host, &copy.kept), Some(copy.stored_with(measured)))]
+            }
+            ConflictCopyChange::Discard { id } => self.discard_conflict_copy(id)?,
+            ConflictCopyChange::Deleted { id } => self.forget_conflict_copy(id)?,
+        };
+        let mut records = Vec::new();
+        for (key, body) in writes {
+            records.extend(self.draft(key.kind, key.id, body, now)?);
+        }
+        Ok((records, done()))
+    }
+
+    /// Returns the record, and whether the copy has been discarded.
+    fn conflict_copy(&self, id: u128) -> Result<(Aside, bool), CommandError> {
+        let found = conflict_copies::with_discarded(self.view.registers()).find(|it| it.0 == id);
+        let text = "no such conflict copy: `shoal volume ls --conflicts` lists them";
+        found.map(|it| (it.1, it.2)).ok_or_else(|| refused(Refused::NotFound, text))
+    }
+
+    fn discard_conflict_copy(&self, id: u128) -> Result<Writes, CommandError> {
+        let (copy, _) = self.conflict_copy(id)?;
+        let Some(host) = self.view.members().get(copy.host).filter(|host| host.belongs()) else {
+            // A host that is no longer a member will never report the deletion.
+            return self.forget_conflict_copy(id);
+        };
+        let protocol = host.profile.as_ref().map(|profile| profile.protocol_version);
+        if protocol.is_some_and(|protocol| protocol < DISCARD_SINCE_PROTOCOL) {
+            let text = format!(
+                "{} runs an older shoal: upgrade it, or run `docker volume rm {}` there and dismiss the conflict",
+                host.name(),
+                copy.kept
+            );
+            return Err(refused(Refused::Conflict, text));
+        }
+        Ok(vec![(Discard::key(&copy), Some(Discard { v: 1, discarded: copy }.stored()))])
+    }
+
+    fn forget_conflict_copy(&self, id: u128) -> Result<Writes, CommandError> {
+        let (copy, discarded) = self.conflict_copy(id)?;
+        let discard = discarded.then(|| Discard::key(&copy));
+        let keys = std::iter::once(Aside::key(copy.host, &copy.kept)).chain(discard);
+        Ok(keys.map(|key| (key, None)).collect())
+    }
+}
