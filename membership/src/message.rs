@@ -11,7 +11,7 @@ use crate::fact::SignedFact;
 use crate::id::{CellId, NodeId, ServiceId};
 use crate::record::{Key, Record};
 use crate::sync::SyncMessage;
-use crate::time::Wall;
+use crate::time::{Millis, Wall};
 
 /// A message with the cell it belongs to. The sender is known from the connection, never from here.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -81,6 +81,14 @@ pub enum Message {
         seq: u64,
         volumes: Vec<u128>,
     },
+    /// As `Borrow`, from a volume's writer that will count on the grant for `hold`. Answered by `Lent`. Since protocol 9.
+    Extend {
+        seq: u64,
+        wishes: Vec<Wish>,
+        hold: Millis,
+    },
+    /// The sender's process is about to restart, and renews no lease meanwhile. Since protocol 9.
+    Restarting,
 }
 
 /// A volume that somebody wants to write or go on writing.

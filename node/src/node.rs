@@ -302,7 +302,9 @@ impl Node {
         self.tasks.push_stops(now.at);
         let delays: Vec<ServiceId> = self.tasks.due_services(now.at);
         self.agenda.now(delays);
+        self.refund_attempts(now.at);
         self.advance_leave(now);
+        self.advance_shutdown(now);
         self.advance_scaling(now);
         self.advance_hosts(now);
         self.view.refresh(now.at);
@@ -351,7 +353,8 @@ impl Node {
                 self.roll_back(id, &reason, now);
             }
         }
-        let waiting = self.jobs_with_news(now);
+        let mut waiting = self.jobs_with_news(now);
+        waiting.extend(self.services_awaiting_second_disk());
         let mut handout = self.handout();
         let (view, me) = (&self.view, self.me);
         // A label may have gone since it was queued.
@@ -384,6 +387,7 @@ impl Node {
             self.peers.forget_returns(now.at);
             self.tasks.forget_gone(now.at);
             self.ensure_admitted(now);
+            self.retire_predecessors(now);
         }
         let every = self.settings.rebalance_every;
         if every > Millis::ZERO && now.at >= self.timers.rebalance {

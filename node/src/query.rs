@@ -297,7 +297,15 @@ impl Node {
     /// All but those that were removed: nobody wants to hear of them again.
     pub fn members(&self) -> Vec<MemberInfo> {
         let all = self.view.members().iter();
-        let stays = all.filter(|(id, known)| *id == self.me || !known.is_removed());
+        // A host that was reinstalled has taken the place of its old entry.
+        let is_replaced = |old: &Known| {
+            let mut others = self.view.members().iter().map(|(_, known)| known);
+            !old.belongs()
+                && others
+                    .any(|it| it.belongs() && it.addr() == old.addr() && it.name() == old.name())
+        };
+        let stays =
+            all.filter(|(id, known)| *id == self.me || !known.is_removed() && !is_replaced(known));
         stays.map(|(id, known)| self.member_view(id, known)).collect()
     }
 

@@ -39,6 +39,7 @@ pub enum Stream {
     Images,
     Volumes,
     Databases,
+    Maintenance,
 }
 
 impl Chance {

@@ -11,6 +11,7 @@ use membership::time::{Instant, Now};
 use node::Node;
 use node::foresight::Snapshot;
 use node::io::answers::{AssetInfo, ConflictInfo, MemberInfo, ServiceInfo, TaskInfo};
+use node::io::command::Maintenance;
 use node::io::network::picture::Picture as NetworkPicture;
 use node::io::{Effect, Input};
 use node::query::networks::NetworkInfo;
@@ -36,6 +37,7 @@ pub trait Core: std::fmt::Debug {
     fn network_picture(&self) -> Arc<NetworkPicture>;
     /// Whom it asks for images.
     fn givers(&self) -> Vec<NodeId>;
+    fn pending(&self, maintenance: Maintenance) -> Vec<String>;
 }
 
 impl Core for Node {
@@ -86,6 +88,10 @@ impl Core for Node {
 
     fn network_picture(&self) -> Arc<NetworkPicture> {
         Self::network_picture(self)
+    }
+
+    fn pending(&self, maintenance: Maintenance) -> Vec<String> {
+        Self::pending(self, maintenance)
     }
 
     fn givers(&self) -> Vec<NodeId> {

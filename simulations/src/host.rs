@@ -19,6 +19,7 @@ use crate::engine::{Boot, Engine};
 use crate::links::HostIx;
 use crate::time::{At, Span};
 use crate::volumes::Volumes;
+use crate::world::maintenance::Exit;
 use crate::world::volumes::Driver;
 
 /// The wall clock of the run starts here: 2026-01-01T00:00:00Z.
@@ -171,6 +172,7 @@ pub struct Process {
     /// Which hosts it wants, where it is the one that orders them.
     pub hosts: Option<Arc<Lists>>,
     pub volumes: Driver,
+    pub exit: Option<Exit>,
 }
 
 impl Process {
@@ -193,6 +195,7 @@ impl Process {
             ran: None,
             hosts: None,
             volumes: Driver::default(),
+            exit: None,
         }
     }
 }

@@ -19,7 +19,7 @@ use membership::wire;
 use node::Settings;
 use node::foresight::Snapshot;
 use node::io::answers::{AssetInfo, ConflictInfo, MemberInfo, ServiceInfo, TaskInfo};
-use node::io::command::Command;
+use node::io::command::{Command, Maintenance};
 use node::io::hosts::Lists;
 use node::io::network::picture::Picture as NetworkPicture;
 use node::io::runtime::{ActionId, ActionResult, RuntimeAction, StartTask};
@@ -121,6 +121,10 @@ pub enum Mutation {
     HidesAsides,
     /// Does not see which GPUs the containers have that it finds.
     ForgetsPieces,
+    /// Lets its host go down, or its process end, without waiting for anything.
+    ExitsAtOnce,
+    /// Takes the exit code of a container for the reason of its exit.
+    TrustsExitCodes,
 }
 
 #[derive(Debug)]
@@ -194,6 +198,13 @@ impl Mutant {
                 Input::Done { id, result: ActionResult::Listed(mut all) },
             ) => {
                 all.iter_mut().for_each(|found| found.pieces.clear());
+                Some(Input::Done { id, result: ActionResult::Listed(all) })
+            }
+            (
+                Mutation::TrustsExitCodes,
+                Input::Done { id, result: ActionResult::Listed(mut all) },
+            ) => {
+                all.iter_mut().for_each(|found| found.interrupted = false);
                 Some(Input::Done { id, result: ActionResult::Listed(all) })
             }
             (Mutation::FeelsNoLoad, Input::Measured(mut measured)) => {
@@ -551,6 +562,10 @@ impl Core for Mutant {
             return picture;
         }
         Arc::clone(self.first_picture.borrow_mut().get_or_insert(picture))
+    }
+
+    fn pending(&self, maintenance: Maintenance) -> Vec<String> {
+        if self.how == Mutation::ExitsAtOnce { Vec::new() } else { self.core.pending(maintenance) }
     }
 
     fn givers(&self) -> Vec<NodeId> {

@@ -443,7 +443,8 @@ impl Run {
         if damaged {
             self.world.replace_disk(ix);
         }
-        if older && self.world.hosts[ix.i()].process.is_some() {
+        let process = self.world.hosts[ix.i()].process.as_ref();
+        if process.is_some_and(|process| older || process.exit.is_some()) {
             self.world.kill_process(ix, None);
         }
         let host = &self.world.hosts[ix.i()];

@@ -105,6 +105,19 @@ pub enum Seen {
     ProcessGone {
         host: HostIx,
     },
+    /// A host begins an orderly shutdown.
+    ShutdownBegan {
+        host: HostIx,
+    },
+    /// Its node lets it go down, or has run out of time.
+    ShutdownEnded {
+        host: HostIx,
+    },
+    /// A node says that a slot's work has ended for good with this task.
+    Completed {
+        host: HostIx,
+        task: TaskId,
+    },
     /// What can talk to what now: running, thawed processes by connected part.
     Parts(Vec<Vec<HostIx>>),
     /// Between these hosts, and no others, so many packets of a thousand are lost from now on.
@@ -342,6 +355,9 @@ impl Seen {
             Self::Host { host, .. }
             | Self::Process { host, .. }
             | Self::ProcessGone { host }
+            | Self::ShutdownBegan { host }
+            | Self::ShutdownEnded { host }
+            | Self::Completed { host, .. }
             | Self::Strained { host, .. }
             | Self::Container { host, .. }
             | Self::Start { host, .. }

@@ -207,6 +207,15 @@ fn messages() {
             "0101000e01010203010104",
         ),
         (Message::Lent { seq: 1, volumes: vec![2] }, "0101000f010102"),
+        (
+            Message::Extend {
+                seq: 1,
+                wishes: vec![Wish { volume: 2, epoch: 3, has_it: true }],
+                hold: membership::time::Millis(5),
+            },
+            "01010010010102030105",
+        ),
+        (Message::Restarting, "01010011"),
     ];
     for (message, expected) in messages {
         golden(&Envelope { cell: CellId(0), message }, expected);

@@ -22,6 +22,7 @@ mod hosts;
 mod import;
 mod join;
 mod leave;
+mod maintenance;
 mod networks;
 mod nodes;
 mod output;

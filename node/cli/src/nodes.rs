@@ -1,13 +1,15 @@
 //! `shoal node …`: the members, and what operators set on them.
 
+use std::time::Duration;
+
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::{Value, json};
 
-use crate::age;
 use crate::client::{Client, encoded, filters};
 use crate::exit::{Failure, Outcome};
 use crate::output::{self, Colour, Format, Palette, bytes, cores, say, short};
-use crate::service::{FormatFlag, each, label, rows_of_tasks, word};
+use crate::service::{FormatFlag, duration, each, label, rows_of_tasks, word};
+use crate::{age, maintenance};
 
 /// How often a change is made anew on top of somebody else's that came between.
 const TRIES: usize = 5;
@@ -25,6 +27,14 @@ pub(crate) enum NodeCommand {
     },
     /// Set labels, role or availability
     Update(UpdateFlags),
+    /// Move all tasks and replicated volumes off a node, and keep new ones away
+    Drain(DrainFlags),
+    /// Hand this host's replicated volumes over before it is shut down. Under systemd, shoal does this by itself
+    Handover {
+        /// Give up waiting after this long, with exit code 3
+        #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = duration)]
+        timeout: i64,
+    },
     /// Forget members that are down or have left
     #[command(visible_alias = "remove")]
     Rm {
@@ -33,6 +43,20 @@ pub(crate) enum NodeCommand {
     },
     /// List the tasks on nodes
     Ps(PsFlags),
+}
+
+#[derive(Args, Clone, Debug)]
+#[command(after_help = "Afterwards: shoal node update --availability active NODE")]
+pub(crate) struct DrainFlags {
+    /// Return when the host is safe to reboot
+    #[arg(long)]
+    wait: bool,
+    /// Give up waiting after this long, with exit code 3; the node stays drained
+    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = duration, requires = "wait")]
+    timeout: i64,
+    /// Name, id, the beginning of an id, or `self`
+    #[arg(value_name = "NODE")]
+    node: String,
 }
 
 #[derive(Args, Clone, Debug)]
@@ -85,6 +109,10 @@ pub(crate) async fn run(client: &Client, command: NodeCommand) -> Outcome {
         }
         NodeCommand::Inspect { nodes } => inspect(client, &nodes).await,
         NodeCommand::Update(flags) => update(client, &flags).await,
+        NodeCommand::Drain(flags) => drain(client, &flags).await,
+        NodeCommand::Handover { timeout } => {
+            maintenance::prepare_shutdown(client, from_nanos(timeout)).await
+        }
         NodeCommand::Rm { nodes } => {
             each(&nodes, async |node: &String| {
                 client.delete(&format!("/nodes/{}", encoded(node))).await?;
@@ -216,14 +244,33 @@ async fn update(client: &Client, flags: &UpdateFlags) -> Outcome {
             "nothing to change: give --availability, --role, --label-add or --label-rm",
         ));
     }
+    edit(client, &flags.node, |spec| change(spec, flags)).await?;
+    say(&flags.node)
+}
+
+async fn drain(client: &Client, flags: &DrainFlags) -> Outcome {
+    let id = edit(client, &flags.node, |spec| spec["Availability"] = json!("drain")).await?;
+    if !flags.wait {
+        return say(&flags.node);
+    }
+    let name = if flags.node == "self" { "this host" } else { &flags.node };
+    maintenance::wait_for_drain(client, &id, name, from_nanos(flags.timeout)).await
+}
+
+fn from_nanos(nanos: i64) -> Duration {
+    Duration::from_nanos(u64::try_from(nanos).unwrap_or(0))
+}
+
+/// Changes a node's spec, and returns its id.
+async fn edit(client: &Client, name: &str, change: impl Fn(&mut Value)) -> Result<String, Failure> {
     let mut tries = TRIES;
     loop {
-        let node = client.get(&format!("/nodes/{}", encoded(&flags.node))).await?;
+        let node = client.get(&format!("/nodes/{}", encoded(name))).await?;
         let mut spec = node["Spec"].clone();
-        change(&mut spec, flags);
+        change(&mut spec);
         let (id, version) = (text(&node, "ID"), &node["Version"]["Index"]);
         match client.post(&format!("/nodes/{id}/update?version={version}"), &spec).await {
-            Ok(_) => return say(&flags.node),
+            Ok(_) => return Ok(id),
             Err(error) if error.is_out_of_sequence() && tries > 1 => tries -= 1,
             Err(error) => return Err(error.into()),
         }

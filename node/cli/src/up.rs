@@ -7,10 +7,13 @@ use clap::Args;
 use daemon::daemon::Ended;
 use daemon::settings::{PartialSettings, Settings, SettingsFile};
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 use tracing_subscriber::EnvFilter;
 
+use crate::client::Client;
 use crate::exit::{Code, Failure, Outcome};
+use crate::maintenance;
 
 /// Everything not given here is looked for in SHOAL_* variables, then in the file, then a default.
 #[derive(Args, Clone, Debug)]
@@ -184,14 +187,26 @@ pub(crate) async fn run(flags: UpFlags) -> Outcome {
     let settings = flags.settings()?;
     log_to_stderr(&settings.log)?;
     let stop = CancellationToken::new();
-    let mut node = daemon::daemon::run(settings, stop.clone(), Box::new(|_| {}));
+    let client = Client::new(settings.api.clone());
+    let (ready, mut is_ready) = oneshot::channel();
+    let mut node =
+        daemon::daemon::run(settings, stop.clone(), Box::new(move |_| _ = ready.send(())));
+    let stopping = async {
+        let signal = told_to_stop().await?;
+        tracing::info!(signal, "told to stop");
+        if is_ready.try_recv().is_ok() {
+            // A second signal cuts the preparations short.
+            tokio::select! {
+                () = maintenance::prepare_exit(&client) => {}
+                _ = told_to_stop() => {}
+            }
+        }
+        Ok::<(), Failure>(())
+    };
     let ended = tokio::select! {
         ended = &mut node => ended,
-        signal = told_to_stop() => {
-            tracing::info!(
-                signal = signal?,
-                "shoal stops; its containers keep running, and it adopts them when it is started again. To hand them over instead: shoal leave"
-            );
+        prepared = stopping => {
+            prepared?;
             stop.cancel();
             node.await
         }

@@ -164,7 +164,7 @@ impl Node {
     }
 
     fn stay(&mut self, command: CommandId, now: Now) {
-        self.peers.set_leaving(false);
+        self.peers.set_leaving(self.commands.shutdown.is_some());
         self.commands.leave = None;
         let left = self.tasks.slots().len();
         let text = format!(

@@ -5,8 +5,11 @@ pub(crate) mod assets;
 mod conflict_copies;
 pub(crate) mod entry;
 pub(crate) mod leave;
+mod maintenance;
 pub(crate) mod networks;
 mod ranges;
+mod reinstalled;
+mod shutdown;
 pub(crate) mod volumes;
 
 use std::collections::{BTreeSet, VecDeque};
@@ -41,13 +44,15 @@ const MAX_WAITING_COMMANDS: usize = 1024;
 pub(crate) struct Commands {
     waiting: VecDeque<(CommandId, Command)>,
     leave: Option<leave::Leave>,
+    shutdown: Option<shutdown::Shutdown>,
     /// Whom the driver was told to let in.
     entry: Option<Entry>,
 }
 
 impl Commands {
     pub(crate) fn next_wake(&self) -> Option<Instant> {
-        self.leave.as_ref().map(|leave| leave.look_at)
+        let leave = self.leave.as_ref().map(|leave| leave.look_at);
+        leave.into_iter().chain(self.shutdown.as_ref().map(|it| it.tell_at)).min()
     }
 }
 
@@ -135,6 +140,14 @@ impl Node {
             Command::ChangeToken { secret } => self.change_token(&secret, now),
             Command::HostsCalled(called) => self.hosts_called(called, now),
             Command::StartOver => self.start_over(now),
+            Command::PrepareShutdown => {
+                self.begin_shutdown(now);
+                Ok((Vec::new(), done()))
+            }
+            Command::PrepareRestart => {
+                self.prepare_restart(now.at);
+                Ok((Vec::new(), done()))
+            }
             Command::Leave => Err(refused(Refused::Invalid, "leave is not a change of records")),
         }
     }
@@ -514,6 +527,8 @@ fn subject_of(command: &Command) -> Vec<Key> {
         | Command::ChangeToken { .. }
         | Command::CreateAsset { .. }
         | Command::Leave
+        | Command::PrepareShutdown
+        | Command::PrepareRestart
         | Command::StartOver => (0, &[]),
     };
     kinds.iter().map(|kind| Key { kind: *kind, id }).collect()

@@ -49,6 +49,10 @@ pub enum Command {
     },
     /// Hand over everything and go.
     Leave,
+    /// This host is about to go down: hand its replicated volumes over, and take no tasks until the next start.
+    PrepareShutdown,
+    /// This process is about to be replaced: see that fenced containers keep their leases meanwhile.
+    PrepareRestart,
     /// Of a node that always was alone: forget all that was made on it.
     StartOver,
     /// Drop a conflict from the list.
@@ -145,6 +149,17 @@ pub enum ConflictCopyChange {
     Deleted {
         id: u128,
     },
+}
+
+/// What a caller of [`crate::Node::pending`] waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Maintenance {
+    /// A drained member is safe to reboot.
+    Drain(NodeId),
+    /// [`Command::PrepareShutdown`] has done its work.
+    Shutdown,
+    /// [`Command::PrepareRestart`] has.
+    Restart,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

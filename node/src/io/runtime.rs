@@ -158,6 +158,12 @@ pub struct Found {
     /// Its stop has been begun, by this process of shoal or by an earlier one: it is not to be counted
     /// on, though it may run for as long as its grace time.
     pub stopping: bool,
+    /// It did not exit by itself: its engine or host went down, or it was sent its stop signal.
+    pub interrupted: bool,
+    /// The grace period with which it was created, where the runtime knows it.
+    pub stop_grace: Option<Millis>,
+    /// The names of its volumes. May be empty in the answer to a start.
+    pub volumes: Vec<String>,
     pub pid: Option<u32>,
     pub ports: Vec<PortStatus>,
     /// What it has on networks of the cluster.

@@ -13,6 +13,7 @@ impl Node {
             Message::Records { records, confirm } => self.on_records(from, records, confirm, now),
             Message::Stored(names) => {
                 self.issuing.confirmed(from, &names);
+                self.agenda.now(self.services_awaiting_second_disk());
                 let safe = self.records.confirmed(&names);
                 self.acknowledge(safe);
             }
@@ -25,6 +26,12 @@ impl Node {
                 }
             }
             Message::Lent { seq, volumes } => self.borrowed(from, seq, &volumes),
+            Message::Extend { seq, wishes, hold } => {
+                let volumes = self.extend(from, &wishes, hold, now.at);
+                self.send(from, Message::Lent { seq, volumes });
+            }
+            Message::Restarting => self.member_restarts(from, now.at),
+            Message::Leaving => self.member_finished(from),
             other => return self.answer(from, other, now),
         }
         true

@@ -259,7 +259,6 @@ impl Node {
                 }
                 return false;
             }
-            Message::Leaving => return false,
             Message::Facts(facts) => {
                 let count = u32::try_from(facts.len()).unwrap_or(u32::MAX);
                 let mut news = self.peers.is_settling();
@@ -281,6 +280,9 @@ impl Node {
             | Message::Stored(_)
             | Message::Load(_)
             | Message::HostLoad(_)
+            | Message::Leaving
+            | Message::Restarting
+            | Message::Extend { .. }
             | Message::Borrow { .. }
             | Message::Lent { .. } => return false,
         }

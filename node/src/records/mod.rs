@@ -2,6 +2,7 @@
 
 mod doubt;
 pub(crate) mod queue;
+mod solo;
 mod unstored;
 
 use std::collections::BTreeMap;
@@ -36,6 +37,7 @@ pub(crate) struct Records {
     doubt: Doubt,
     unread: Unread,
     unstored: Unstored,
+    solo: solo::Solo,
 }
 
 impl Records {
@@ -47,6 +49,7 @@ impl Records {
             doubt: Doubt::at(at),
             unread: Unread::default(),
             unstored: Unstored::default(),
+            solo: solo::Solo::default(),
         }
     }
 
@@ -75,6 +78,7 @@ impl Records {
 
     /// A peer has these on its disk. Returns the commands that are safe with it.
     pub(crate) fn confirmed(&mut self, names: &[RecordName]) -> Vec<Unconfirmed> {
+        self.solo.confirmed(names);
         self.writes.confirmed(names)
     }
 
@@ -189,7 +193,9 @@ impl Node {
             return Vec::new();
         }
         if self.view.members().other_live(self.me).next().is_none() {
-            return self.records.writes.take_where(|_| true);
+            let safe = self.records.writes.take_where(|_| true);
+            self.records.solo.note(&safe);
+            return safe;
         }
         for late in self.records.writes.take_where(|u| u.deadline <= now.at) {
             let text = format!(
@@ -203,6 +209,7 @@ impl Node {
     }
 
     pub(crate) fn offer_again(&mut self, now: Now) {
+        self.offer_solo_records(now.at);
         let mut offers = Vec::new();
         for waiting in &mut self.records.writes.unconfirmed {
             if waiting.offer_at <= now.at {

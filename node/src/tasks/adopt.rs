@@ -47,6 +47,7 @@ impl Tasks {
         services: &Services,
         now: Now,
     ) {
+        self.has_listed = true;
         let present: BTreeSet<TaskId> = found.iter().map(|f| f.task).collect();
         let lost: Vec<TaskId> = self
             .slots
@@ -199,6 +200,7 @@ impl Tasks {
     /// Takes a container over that an earlier process of this node started.
     fn adopt(&mut self, place: Place, found: &Found, service: &Service, now: Now) {
         let Some(mut recipe) = Recipe::of(service) else { return };
+        let current = service.active().filter(|spec| spec.template == found.template);
         recipe.template = found.template;
         self.names.insert(service.id, service.name().to_owned());
         self.hold(place, found.epoch, now.at, None);
@@ -212,6 +214,7 @@ impl Tasks {
             refresh_at: now.at,
             addresses: found.addresses.clone(),
             remark: None,
+            stop_grace: found.stop_grace.or(current.map(|spec| spec.stop_grace)),
         };
         if let Some(own) = self.slots.get_mut(&place) {
             own.run = Some(run);
@@ -233,9 +236,11 @@ impl Tasks {
     /// A container that should not be there any more is stopped and removed.
     pub(crate) fn send_off(&mut self, place: Place, found: &Found, services: &Services, now: Now) {
         let status = status_of(found, TaskState::Shutdown, "left over", now);
-        let stopping = Stopping::new(place, status, grace_of(services, place), now.at);
-        let addresses = found.addresses.clone();
-        self.send_out(Stopping { addresses, ..stopping }, now.at);
+        let grace = found.stop_grace.unwrap_or_else(|| grace_of(services, place));
+        let stopping = Stopping::new(place, status, grace, now.at);
+        let (addresses, volumes) = (found.addresses.clone(), found.volumes.clone());
+        self.send_out(Stopping { addresses, volumes, ..stopping }, now.at);
+        self.changed.insert(place.service);
     }
 
     /// Whether a container of the slot may yet be taken back. It would come with the epoch on its label, which must not be

@@ -48,6 +48,11 @@ impl Tasks {
         self.engine == EngineState::Ok
     }
 
+    /// Whether this process knows all containers that an earlier one left.
+    pub(crate) fn has_listed(&self) -> bool {
+        self.has_listed
+    }
+
     /// Services of which there is something new to tell.
     pub(crate) fn changed(&self) -> &BTreeSet<ServiceId> {
         &self.changed

@@ -16,7 +16,7 @@ use crate::io::runtime::{
 use crate::slot::{Place, TaskState, short_text};
 use crate::spec::{Restart, RestartCondition};
 use crate::tasks::own_slot::{Run, Stage, Stopping};
-use crate::tasks::{Doing, End, Tasks};
+use crate::tasks::{Cause, Doing, End, Tasks};
 
 /// How long a stop that failed waits before it is tried again.
 const STOP_RETRY: Millis = Millis(3_000);
@@ -137,7 +137,7 @@ impl Tasks {
             StartFailure::NoSuchImage | StartFailure::BadSpec => TaskState::Rejected,
             StartFailure::DidNotStart | StartFailure::EngineUnavailable => TaskState::Failed,
         };
-        let end = End { state, exit_code: None, text: message.to_owned(), failed: true };
+        let end = End { state, exit_code: None, text: message.to_owned(), cause: Cause::Failed };
         self.ended(place, task, &end, restart_of(services, place), now);
     }
 
@@ -258,7 +258,7 @@ impl Tasks {
             state: TaskState::Failed,
             exit_code: code,
             text: "task: unhealthy container: its health check failed as often in a row as the spec allows".to_owned(),
-            failed: true,
+            cause: Cause::Failed,
         };
         self.ended(place, found.task, &end, restart_of(services, place), now);
         status.container = Some(found.container.clone());
@@ -287,7 +287,16 @@ impl Tasks {
             run.status.container = Some(found.container.clone());
             run.running_since.get_or_insert(now.at);
         }
-        let end = exit_end(code, out_of_memory);
+        // A completion that was recorded before the engine went down stands.
+        let finished =
+            services.get(place.service).is_some_and(|it| it.finished.contains(place.slot));
+        let end = if (found.interrupted || found.stopping) && !finished {
+            let text = "stopped from outside, or by its engine or host going down".to_owned();
+            let (state, cause) = (TaskState::Shutdown, Cause::Interrupted);
+            End { state, exit_code: Some(code), text, cause }
+        } else {
+            exit_end(code, out_of_memory)
+        };
         self.ended(place, found.task, &end, restart_of(services, place), now);
     }
 
@@ -307,7 +316,7 @@ impl Tasks {
             state: TaskState::Failed,
             exit_code: None,
             text: "its container was removed from outside".to_owned(),
-            failed: true,
+            cause: Cause::Failed,
         };
         self.ended(place, task, &end, restart_of(services, place), now);
     }
@@ -344,7 +353,7 @@ impl Tasks {
                 state: TaskState::Failed,
                 exit_code: None,
                 text: format!("{what} within {limit}"),
-                failed: true,
+                cause: Cause::Failed,
             };
             run.status.container = None;
             self.ended(place, task, &end, restart_of(services, place), now);
@@ -369,6 +378,9 @@ fn exit_end(code: i32, out_of_memory: bool) -> End {
         (code, false) => format!("task: non-zero exit ({code})"),
         (code, true) => format!("task: non-zero exit ({code}): out of memory"),
     };
-    let state = if code == 0 { TaskState::Complete } else { TaskState::Failed };
-    End { state, exit_code: Some(code), text, failed: code != 0 }
+    let (state, cause) = match code {
+        0 => (TaskState::Complete, Cause::Completed),
+        _ => (TaskState::Failed, Cause::Failed),
+    };
+    End { state, exit_code: Some(code), text, cause }
 }

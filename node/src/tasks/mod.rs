@@ -9,6 +9,7 @@ pub(crate) mod addresses;
 pub(crate) mod adopt;
 mod asked;
 pub(crate) mod containers;
+mod dependencies;
 pub(crate) mod edit;
 pub(crate) mod files;
 mod generic;
@@ -80,8 +81,17 @@ pub(crate) struct End {
     pub(crate) state: TaskState,
     pub(crate) exit_code: Option<i32>,
     pub(crate) text: String,
-    /// Counts as a failure (a removed container or a bad exit), not as a success.
-    pub(crate) failed: bool,
+    pub(crate) cause: Cause,
+}
+
+/// What an end means for the restart policy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Cause {
+    Completed,
+    /// A bad exit, a failed start, a failed health check or a removed container.
+    Failed,
+    /// Its engine or host went down, or it was stopped from outside. The policy does not apply.
+    Interrupted,
 }
 
 #[derive(Debug)]
@@ -107,6 +117,10 @@ pub(crate) struct Tasks {
     /// What the engine was heard to say may be older than this: until it has listed everything anew,
     /// nothing that serves is stopped for it.
     look_since: Option<Instant>,
+    /// The engine has listed its containers to this process at least once.
+    has_listed: bool,
+    /// Slots whose task failed since the last pass, in services with `max_attempts`.
+    charged: Vec<Place>,
     /// Services whose claims or history changed since the last publication.
     changed: BTreeSet<ServiceId>,
     changes: Vec<Change>,
@@ -133,6 +147,8 @@ impl Tasks {
             engine: EngineState::Ok,
             names: BTreeMap::new(),
             look_since: None,
+            has_listed: false,
+            charged: Vec::new(),
             changed: BTreeSet::new(),
             changes: Vec::new(),
             out: Vec::new(),
@@ -200,8 +216,9 @@ impl Tasks {
         }
     }
 
-    /// Sends a run on its way out, whatever stage it is in.
+    /// Sends a run on its way out, whatever stage it is in. `grace` applies if the task has no grace period of its own.
     pub(super) fn stop_run(&mut self, place: Place, run: Run, now: Now, why: &str, grace: Millis) {
+        let grace = run.stop_grace.unwrap_or(grace);
         let (ahead, starting) = (run.is_ahead(), matches!(run.stage, Stage::Starting(_)));
         // Whoever sends it work hears that it goes before it goes.
         let drains = run.recipe.drains && run.is_ready() && !run.addresses.is_empty();
@@ -268,7 +285,8 @@ impl Tasks {
         let Some(recipe) = Recipe::of(service) else { return };
         self.names.insert(service.id, service.name().to_owned());
         let Some(own) = self.slots.get_mut(&place) else { return };
-        let run = Run::new(TaskId(rng.random()), place.slot, recipe, now);
+        let mut run = Run::new(TaskId(rng.random()), place.slot, recipe, now);
+        run.stop_grace = service.active().map(|spec| spec.stop_grace);
         if next {
             own.next = Some(run);
         } else {
@@ -376,7 +394,7 @@ impl Tasks {
                     state: TaskState::Rejected,
                     exit_code: None,
                     text: why.to_string(),
-                    failed: true,
+                    cause: Cause::Failed,
                 };
                 let restart = service.active().map_or(NO_RESTART, |spec| spec.restart);
                 self.ended(place, task, &end, restart, now);
@@ -437,6 +455,9 @@ impl Tasks {
             own.outcome = Some(run.status.clone());
         }
         let epoch = own.epoch;
+        if end.cause == Cause::Failed && restart.max_attempts > 0 && !was_next {
+            self.charged.push(place);
+        }
         self.keep_container(place, &run.status, epoch);
         self.remember(place.service, run.status.clone());
         self.log(place, &run.status);

@@ -54,6 +54,8 @@ pub(crate) struct Run {
     pub addresses: Vec<(NetworkId, Ipv4Addr)>,
     /// What is to be known of it while it runs.
     pub remark: Option<String>,
+    /// Its `stop_grace_period`, which outlives its service. Unknown for some adopted tasks of an older template.
+    pub stop_grace: Option<Millis>,
 }
 
 impl Run {
@@ -83,6 +85,7 @@ impl Run {
             refresh_at: now.at,
             addresses: Vec::new(),
             remark: None,
+            stop_grace: None,
         }
     }
 
@@ -234,6 +237,8 @@ pub(crate) struct Stopping {
     pub decide_again: bool,
     /// Nobody else gets these until it is gone.
     pub addresses: Vec<(NetworkId, Ipv4Addr)>,
+    /// The named volumes of a container that was found left over. Its service may be gone, and cannot say.
+    pub volumes: Vec<String>,
 }
 
 impl Stopping {
@@ -249,6 +254,7 @@ impl Stopping {
             starting: false,
             decide_again: false,
             addresses: Vec::new(),
+            volumes: Vec::new(),
         }
     }
 

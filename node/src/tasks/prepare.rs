@@ -10,7 +10,7 @@ use crate::io::runtime::{ActionId, RuntimeAction, StartFailure};
 use crate::slot::{Place, TaskState, short_text};
 use crate::tasks::containers::restart_of;
 use crate::tasks::own_slot::{Run, Stage};
-use crate::tasks::{Doing, End, Tasks};
+use crate::tasks::{Cause, Doing, End, Tasks};
 
 impl Tasks {
     /// Has what the next attempt of a slot needs fetched.
@@ -70,7 +70,12 @@ impl Tasks {
             }
             return;
         }
-        let end = End { state: TaskState::Rejected, exit_code: None, text: message, failed: true };
+        let end = End {
+            state: TaskState::Rejected,
+            exit_code: None,
+            text: message,
+            cause: Cause::Failed,
+        };
         self.ended(place, task, &end, restart_of(services, place), now);
     }
 }

@@ -5,10 +5,10 @@ use membership::time::{Millis, Now};
 
 use crate::settings::Settings;
 use crate::spec::{Restart, RestartCondition};
-use crate::tasks::End;
 use crate::tasks::own_slot::OwnSlot;
+use crate::tasks::{Cause, End};
 
-/// Whether another attempt follows, and not before when. Counts the failure.
+/// Whether another attempt follows, and not before when. Counts the failure. An interruption costs no attempt.
 pub(crate) fn decide_restart(
     own: &mut OwnSlot,
     end: &End,
@@ -16,12 +16,17 @@ pub(crate) fn decide_restart(
     settings: &Settings,
     now: Now,
 ) -> bool {
-    if end.failed {
+    if end.cause == Cause::Interrupted {
+        own.not_before = now.at + settings.restart_delay;
+        return true;
+    }
+    let failed = end.cause == Cause::Failed;
+    if failed {
         own.failures = own.failures.saturating_add(1);
     }
     let again = match restart.condition {
         RestartCondition::Any => true,
-        RestartCondition::OnFailure => end.failed,
+        RestartCondition::OnFailure => failed,
         RestartCondition::Never => false,
     };
     own.failed_at.push(now.at);

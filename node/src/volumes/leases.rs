@@ -4,11 +4,16 @@
 //! After that its containers stand still until it is lent the volume again. So two never write at once, whatever is late,
 //! suspended or cut off. Nobody has to be right about who is alive for that, and clocks only have to run about as fast as each
 //! other.
+//!
+//! Containers keep writing through an orderly restart of shoal, because their leases are [extended](extension) first.
+
+mod extension;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeBounds;
 use std::sync::Arc;
 
-use membership::id::NodeId;
+use membership::id::{NodeId, TaskId};
 use membership::message::{Message, Wish};
 use membership::time::{Instant, Millis, Now};
 
@@ -19,6 +24,7 @@ use crate::node::Node;
 use crate::slot::Place;
 use crate::spec::{Partition, ServiceSpec};
 use crate::volumes::SINCE_PROTOCOL;
+use crate::volumes::leases::extension::{Extension, SINCE_EXTENSIONS};
 
 /// Who waits for a volume asks so many times as often as who has it.
 const EAGER: u64 = 4;
@@ -27,7 +33,7 @@ const EAGER: u64 = 4;
 pub(crate) struct Lending {
     /// To whom this node has lent each volume last, and until when.
     lent: BTreeMap<u128, (NodeId, Instant)>,
-    /// When the latest questions were asked.
+    /// Until when a grant holds, by the number of the request.
     asked: BTreeMap<u64, Instant>,
     last: u64,
     /// Until when this node may count on each member, by volume.
@@ -35,6 +41,10 @@ pub(crate) struct Lending {
     /// When to ask again.
     pub(crate) wake: Option<Instant>,
     told: Arc<Leases>,
+    /// The replicated volumes of each local task, and whether they are fenced. A container needs its lease for as long as it
+    /// exists, also after its service was removed or changed.
+    mounts: BTreeMap<TaskId, BTreeMap<String, bool>>,
+    extension: Extension,
 }
 
 /// A volume that tasks here write or are to write.
@@ -56,12 +66,21 @@ impl Node {
         at: Instant,
     ) -> Vec<u128> {
         let given_back = |id: &u128, node: &NodeId| *node == to && back.contains(id);
-        let lent = &mut self.volumes.lending.lent;
-        lent.retain(|id, (node, until)| *until > at && !given_back(id, node));
+        self.volumes.lending.lent.retain(|id, (node, _)| !given_back(id, node));
+        self.note_ordinary_request(to, wishes, back, at);
+        self.grant(to, wishes, self.settings.lease_term, at)
+    }
+
+    /// Lends those volumes that it may. A grant is never shortened.
+    fn grant(&mut self, to: NodeId, wishes: &[Wish], term: Millis, at: Instant) -> Vec<u128> {
+        self.volumes.lending.lent.retain(|_, (_, until)| *until > at);
         let volumes = wishes.iter().filter(|wish| self.may_lend(to, wish, at));
         let volumes: Vec<u128> = volumes.map(|wish| wish.volume).collect();
-        let until = at + self.settings.lease_term;
-        self.volumes.lending.lent.extend(volumes.iter().map(|volume| (*volume, (to, until))));
+        for volume in &volumes {
+            let (_, until) = self.volumes.lending.lent.entry(*volume).or_insert((to, at));
+            *until = (at + term).max(*until);
+        }
+        self.announce_unused(to, wishes, &volumes);
         volumes
     }
 
@@ -78,14 +97,16 @@ impl Node {
         }
         // Who was cut off and has not heard yet that others went on is not to go on for a moment.
         let tenure = Tenure::by_id(self.view.registers(), wish.volume);
-        tenure.is_none_or(|tenure| tenure.writer == to || tenure.epoch <= wish.epoch)
+        tenure.is_none_or(|tenure| {
+            tenure.writer == to
+                || tenure.epoch <= wish.epoch && !self.may_be_extended(wish, tenure.writer, at)
+        })
     }
 
     /// A member has lent this node volumes.
     pub(crate) fn borrowed(&mut self, from: NodeId, seq: u64, volumes: &[u128]) {
         let lending = &mut self.volumes.lending;
-        let Some(asked) = lending.asked.get(&seq) else { return };
-        let until = *asked + self.settings.lease_hold;
+        let Some(until) = lending.asked.get(&seq).copied() else { return };
         for volume in volumes {
             if let Some(had) = lending.had.get_mut(volume) {
                 let known = had.entry(from).or_default();
@@ -116,6 +137,11 @@ impl Node {
     pub(crate) fn advance_leases(&mut self, now: Now) {
         let is_due = self.volumes.lending.wake.is_some_and(|wake| wake <= now.at);
         if self.view.is_shared() || !self.volumes.stale && !is_due {
+            return;
+        }
+        // The keeper thaws the containers that it is not told of, so it is told nothing before all are known.
+        if !self.tasks.has_listed() {
+            self.volumes.lending.wake = None;
             return;
         }
         let uses = self.uses();
@@ -154,39 +180,74 @@ impl Node {
         let wishes: Vec<Wish> = wanted.iter().map(wish).collect();
         let every = self.settings.lease_ask;
         let waits = wishes.iter().any(|wish| !wish.has_it);
-        let pause = if waits { Millis(every.0 / EAGER) } else { every };
-        let lending = &mut self.volumes.lending;
-        lending.wake = (!wishes.is_empty()).then(|| at + pause);
-        lending.last += 1;
-        let (seq, hold) = (lending.last, self.settings.lease_hold);
-        lending.asked.retain(|_, asked| *asked + hold > at);
-        lending.asked.insert(seq, at);
+        let is_eager = waits || self.is_preparing_restart(at);
+        let pause = if is_eager { Millis(every.0 / EAGER) } else { every };
+        self.volumes.lending.wake = (!wishes.is_empty()).then(|| at + pause);
+        self.volumes.lending.asked.retain(|_, until| *until > at);
+        let seq = self.number_request(at + self.settings.lease_hold);
+        for peer in self.peers_with(SINCE_PROTOCOL..SINCE_EXTENSIONS) {
+            let (wishes, back) = (wishes.clone(), back.to_vec());
+            self.send(peer, Message::Borrow { seq, wishes, back });
+        }
+        let wishes = self.request_extensions(wishes, at);
         let own = self.lend(self.me, &wishes, back, at);
         self.borrowed(self.me, seq, &own);
-        let understands = |peer: &&NodeId| {
-            let profile = self.view.members().get(**peer).and_then(|known| known.profile.as_ref());
-            profile.is_some_and(|profile| profile.protocol_version >= SINCE_PROTOCOL)
-        };
-        let peers: Vec<NodeId> =
-            self.peers.connected().iter().filter(understands).copied().collect();
-        for peer in peers {
+        if wishes.is_empty() && back.is_empty() {
+            return;
+        }
+        for peer in self.peers_with(SINCE_EXTENSIONS..) {
             let (wishes, back) = (wishes.clone(), back.to_vec());
             self.send(peer, Message::Borrow { seq, wishes, back });
         }
     }
 
-    fn uses(&self) -> BTreeMap<String, Use> {
-        let mut uses: BTreeMap<String, Use> = BTreeMap::new();
-        let used = |place: Place| {
-            let service = self.view.services().get(place.service);
-            let is_fenced = service
-                .and_then(|service| service.active())
-                .is_some_and(|spec| spec.partition == Partition::Fenced);
-            let volumes = service.map(|service| service.volumes_of(place.slot)).unwrap_or_default();
-            volumes.into_iter().map(move |volume| (volume, is_fenced))
+    /// The number of a new request, whose grants hold until `until`.
+    fn number_request(&mut self, until: Instant) -> u64 {
+        let lending = &mut self.volumes.lending;
+        lending.last += 1;
+        lending.asked.insert(lending.last, until);
+        lending.last
+    }
+
+    /// The connected members that speak one of these protocol versions.
+    fn peers_with(&self, protocols: impl RangeBounds<u16>) -> Vec<NodeId> {
+        let speaks = |peer: &&NodeId| {
+            let profile = self.view.members().get(**peer).and_then(|known| known.profile.as_ref());
+            profile.is_some_and(|profile| protocols.contains(&profile.protocol_version))
         };
-        for (place, held) in self.tasks.slots().iter() {
-            for (volume, is_fenced) in used(*place) {
+        self.peers.connected().iter().filter(speaks).copied().collect()
+    }
+
+    /// The replicated volumes that the slot's service names now, and whether they are fenced.
+    fn named_volumes(&self, place: Place) -> BTreeMap<String, bool> {
+        let Some(service) = self.view.services().get(place.service) else { return BTreeMap::new() };
+        let is_fenced = service.active().is_some_and(|spec| spec.partition == Partition::Fenced);
+        service.volumes_of(place.slot).into_iter().map(|volume| (volume, is_fenced)).collect()
+    }
+
+    /// Whether a container that is being stopped has a replicated volume.
+    pub(crate) fn has_replicated_volume(&self, task: TaskId) -> bool {
+        self.volumes.lending.mounts.contains_key(&task)
+    }
+
+    fn uses(&mut self) -> BTreeMap<String, Use> {
+        let mut before = std::mem::take(&mut self.volumes.lending.mounts);
+        let mut mounts = BTreeMap::new();
+        let mut uses: BTreeMap<String, Use> = BTreeMap::new();
+        for (place, held) in self.tasks.slots() {
+            let named = self.named_volumes(*place);
+            let service = self.view.services().get(place.service);
+            let current = service.and_then(|service| service.active()).map(|spec| spec.template);
+            let mut all = named.clone();
+            for run in held.runs() {
+                let is_outdated = Some(run.recipe.template) != current;
+                let earlier = before.remove(&run.id()).filter(|_| is_outdated);
+                let mut volumes = earlier.unwrap_or_default();
+                volumes.extend(named.clone());
+                all.extend(volumes.clone());
+                mounts.insert(run.id(), volumes);
+            }
+            for (volume, is_fenced) in all {
                 let entry = uses.entry(volume).or_default();
                 entry.is_fenced |= is_fenced;
                 entry.is_held = true;
@@ -195,16 +256,26 @@ impl Node {
             }
         }
         // A container that is being stopped may still write.
-        for leaving in self.tasks.stopping().values() {
-            for (volume, is_fenced) in used(leaving.place) {
-                let tenure = Tenure::read(self.view.registers(), &volume);
-                let epoch = tenure.filter(|it| it.writer == self.me).map_or(0, |it| it.epoch);
-                let entry = uses.entry(volume).or_default();
+        for (task, leaving) in self.tasks.stopping() {
+            let tenure = |volume: &str| Tenure::read(self.view.registers(), volume);
+            // Nothing says whether a left-over container of a removed service was fenced, so it is taken to be.
+            let found = leaving.volumes.iter().filter(|volume| tenure(volume).is_some());
+            let found = found.filter(|_| self.view.services().get(leaving.place.service).is_none());
+            let mut volumes: BTreeMap<String, bool> = found.map(|it| (it.clone(), true)).collect();
+            volumes.extend(before.remove(task).unwrap_or_default());
+            volumes.extend(self.named_volumes(leaving.place));
+            for (volume, is_fenced) in &volumes {
+                let epoch =
+                    tenure(volume).filter(|it| it.writer == self.me).map_or(0, |it| it.epoch);
+                let entry = uses.entry(volume.clone()).or_default();
                 entry.is_fenced |= is_fenced;
                 entry.epoch = entry.epoch.max(epoch);
                 entry.containers.extend(leaving.status.container.clone());
             }
+            mounts.insert(*task, volumes);
         }
+        mounts.retain(|_, volumes| !volumes.is_empty());
+        self.volumes.lending.mounts = mounts;
         uses
     }
 }

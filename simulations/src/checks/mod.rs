@@ -24,6 +24,7 @@ mod networks;
 mod outsiders;
 mod removed;
 mod rising;
+mod shutdown;
 mod silence;
 mod truth;
 mod twins;
@@ -127,6 +128,7 @@ impl Default for Checks {
                 Box::new(images::Images),
                 Box::new(load::Load::default()),
                 Box::new(hosts::Hosts),
+                Box::new(shutdown::Shutdowns::default()),
                 Box::new(volumes::Volumes::default()),
             ],
         }

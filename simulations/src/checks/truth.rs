@@ -223,6 +223,9 @@ impl Truth {
             | Seen::Volume { .. }
             | Seen::VolumesLost { .. }
             | Seen::Follows(_)
+            | Seen::ShutdownBegan { .. }
+            | Seen::ShutdownEnded { .. }
+            | Seen::Completed { .. }
             | Seen::HostOrdered { .. }
             | Seen::HostDeleted { .. }
             | Seen::Verdict { .. } => {}
@@ -231,7 +234,7 @@ impl Truth {
 
     fn container(&mut self, at: At, host: HostIx, place: Place, task: TaskId, what: Became) {
         match (what, self.tasks.get_mut(&task)) {
-            (Became::Fell, _) | (Became::NotStarted, None) => return,
+            (Became::Fell | Became::Interrupted, _) | (Became::NotStarted, None) => return,
             (Became::NotStarted, Some(ordered)) => {
                 ordered.called_off |= !ordered.running;
                 return;
@@ -273,7 +276,9 @@ impl Truth {
                     }
                 }
             }
-            Became::Ended | Became::Fell | Became::NotStarted => entry.running = false,
+            Became::Ended | Became::Fell | Became::Interrupted | Became::NotStarted => {
+                entry.running = false
+            }
             Became::Gone => {
                 self.tasks.remove(&task);
                 self.addresses.remove(&task);

@@ -89,6 +89,8 @@ pub struct Container {
     /// A stop of it has been begun at some time. Written on the container, so it outlives the stop, and
     /// the engine's process too.
     pub marked: bool,
+    /// It was started before its engine last went down with its containers.
+    pub predates_engine: bool,
     /// Unique over the run of an engine, so that a late event of an earlier container is recognised.
     pub generation: u64,
     manner: Manner,
@@ -125,6 +127,7 @@ impl Container {
             volume: mounted(&start.template_json),
             stopping: false,
             marked: false,
+            predates_engine: false,
             generation,
             manner,
             health_check: has_health_check(&start.template_json),
@@ -230,6 +233,9 @@ impl Container {
             state: self.state,
             started: None,
             stopping: self.marked,
+            interrupted: self.predates_engine,
+            stop_grace: None,
+            volumes: self.volume.iter().cloned().collect(),
             pid: None,
             ports: self.ports.clone(),
             pieces: self.pieces.clone(),

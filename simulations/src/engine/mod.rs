@@ -94,6 +94,8 @@ pub enum Became {
     NotReady,
     /// It fell over by itself, turned unhealthy, or its image does not exist.
     Fell,
+    /// Its engine or host went down under it.
+    Interrupted,
     /// Its start was answered with a failure. An earlier order to start it, which was given up, may still be carried out.
     NotStarted,
     /// It runs no more, or was asked to stop: what it reserved is free.

@@ -39,13 +39,24 @@ impl Engine {
             container.note(out);
         }
         if containers_too {
-            let all: Vec<String> = self.containers.keys().cloned().collect();
-            all.iter().for_each(|container| self.exits(container, None, 137, chance, out));
+            self.interrupt_all(0, chance, out);
         }
         if !self.said_lost {
             self.said_lost = true;
             self.tell(RuntimeEvent::EngineLost { reason: "event stream ended".to_owned() }, out);
         }
+    }
+
+    /// All containers exit with `code`: 0 when they are asked to stop, as most servers do.
+    fn interrupt_all(&mut self, code: i32, chance: &mut Chance, out: &mut Out) {
+        for container in self.containers.values_mut() {
+            container.predates_engine = true;
+            if container.is_running() {
+                out.changes.push(container.change(Became::Interrupted));
+            }
+        }
+        let all: Vec<String> = self.containers.keys().cloned().collect();
+        all.iter().for_each(|container| self.exits(container, None, code, chance, out));
     }
 
     /// Answers again, now.
@@ -73,7 +84,8 @@ impl Engine {
     pub fn power_lost(&mut self, chance: &mut Chance, out: &mut Out) {
         self.listener = None;
         let mut silent = Out::default();
-        self.stop(true, chance, &mut silent);
+        self.stop(false, chance, &mut silent);
+        self.interrupt_all(137, chance, &mut silent);
         out.changes.append(&mut silent.changes);
         self.said_lost = false;
     }

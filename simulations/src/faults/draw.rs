@@ -99,6 +99,11 @@ impl Fault {
             Kind::TornWrite => (one, tailed_ms(chance, 3_000, 60_000), amount(chance.below(4) / 3)),
             Kind::RestoredDisk => (one, chance.between(5_000, 60_000), 0),
             Kind::ClonedNode => (two, chance.between(5_000, 40_000), 0),
+            Kind::Shutdown => {
+                let hosts = if chance.per_mille(200) { all } else { one };
+                (hosts, tailed_ms(chance, 2_000, 90_000), 0)
+            }
+            Kind::RestartShoal => (one, chance.between(200, 20_000), 0),
             Kind::JoinStorm => (Vec::new(), 0, 0),
             Kind::RollingUpgrade => {
                 let apart = amount(chance.between(3_000, 20_000));

@@ -106,9 +106,16 @@ pub enum Kind {
     /// The next sync of the disk fails, once. Reads go on showing what was written; what is on the disk is seen
     /// when power fails, after `lasts_ms`.
     SyncFails,
+    /// The hosts shut down in order, all at the same time, and boot again `lasts_ms` after they went down.
+    Shutdown,
+    /// shoal gets SIGTERM, and is started again `lasts_ms` after it has exited.
+    RestartShoal,
 }
 
-pub const KINDS: [Kind; 40] = [
+/// So many kinds are drawn for a [`Mix`]. Later ones have streams of their own, so that seeds keep their meaning.
+const MIXED: usize = 40;
+
+pub const KINDS: [Kind; 42] = [
     Kind::Crash,
     Kind::CrashWithDisk,
     Kind::PowerLoss,
@@ -149,6 +156,8 @@ pub const KINDS: [Kind; 40] = [
     Kind::RollingUpgrade,
     Kind::Churn,
     Kind::SyncFails,
+    Kind::Shutdown,
+    Kind::RestartShoal,
 ];
 
 impl fmt::Display for Kind {
@@ -192,7 +201,7 @@ const SHORTEST_PAUSE: Span = Span::secs(1);
 impl Mix {
     pub fn draw(chance: &mut Chance) -> Self {
         let enabled = chance.between(2, 8) as usize;
-        let mut kinds = KINDS.to_vec();
+        let mut kinds = KINDS[..MIXED].to_vec();
         chance.shuffle(&mut kinds);
         kinds.truncate(enabled);
         kinds.sort();
@@ -223,6 +232,6 @@ mod tests {
             assert!(text.contains(&format!("\"{kind}\"")), "{text}");
             assert_eq!(toml::from_str(&text), Ok(fault));
         }
-        assert_eq!(KINDS[KINDS.len() - 1], Kind::SyncFails);
+        assert_eq!(KINDS[MIXED - 1], Kind::SyncFails);
     }
 }

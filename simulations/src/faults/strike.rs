@@ -36,6 +36,13 @@ impl Fault {
             | Kind::RackLoss
             | Kind::ZoneLoss
             | Kind::Churn => self.strike_power(hosts, world),
+            Kind::Shutdown => {
+                let down = hosts.iter().filter(|host| world.shut_down(**host, self.lasts()));
+                (down.count() > 0).then(Vec::new)
+            }
+            Kind::RestartShoal => {
+                world.restart_process(*hosts.first()?, self.lasts()).then(Vec::new)
+            }
             Kind::KillShoal
             | Kind::Freeze
             | Kind::SlowLoop

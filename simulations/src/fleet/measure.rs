@@ -12,6 +12,7 @@ use membership::message::Message;
 use membership::time::{Instant, Now, Wall};
 use node::foresight::Snapshot;
 use node::io::answers::{AssetInfo, ConflictInfo, MemberInfo, ServiceInfo, TaskInfo};
+use node::io::command::Maintenance;
 use node::io::network::picture::Picture as NetworkPicture;
 use node::io::{Effect, Input};
 use node::query::networks::NetworkInfo;
@@ -116,6 +117,10 @@ impl Core for Overheard {
 
     fn network_picture(&self) -> Arc<NetworkPicture> {
         self.core.network_picture()
+    }
+
+    fn pending(&self, maintenance: Maintenance) -> Vec<String> {
+        self.core.pending(maintenance)
     }
 
     fn givers(&self) -> Vec<NodeId> {

@@ -97,6 +97,8 @@ impl Traffic {
             | Message::Load(_)
             | Message::HostLoad(_)
             | Message::Borrow { .. }
+            | Message::Extend { .. }
+            | Message::Restarting
             | Message::Lent { .. } => &mut self.probes,
             Message::Facts(_) | Message::Hello { .. } | Message::Welcome { .. } => &mut self.facts,
             Message::Records { .. } | Message::Stored(_) | Message::Sync(_) | Message::Leaving => {

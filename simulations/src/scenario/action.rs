@@ -28,7 +28,7 @@ const fn word(
 }
 
 /// Every word. `at`, `every` and `times` go with each; `as` and `apart` with each that takes `on`.
-pub const WORDS: [Word; 42] = [
+pub const WORDS: [Word; 44] = [
     word(
         "create",
         &["spec"],
@@ -53,6 +53,18 @@ pub const WORDS: [Word; 42] = [
         &["on"],
         &[],
         "off and on again at once; it is up after a boot of one to four seconds",
+    ),
+    word(
+        "shutdown",
+        &["on"],
+        &[],
+        "an orderly shutdown: the host hands its volumes over, goes down, and boots 30 s later",
+    ),
+    word(
+        "restart-shoal",
+        &["on"],
+        &[],
+        "the shoal process gets SIGTERM, and is started again 15 s after it has exited",
     ),
     word("kill-shoal", &["on"], &["for"], "kill -9 of the shoal process; containers go on"),
     word("start-shoal", &["on"], &[], "the shoal process starts again"),
@@ -214,6 +226,8 @@ pub enum Action {
     },
     Boot,
     Reboot,
+    Shutdown,
+    RestartShoal,
     KillShoal,
     StartShoal,
     Freeze,
@@ -305,6 +319,8 @@ fn word_for(kind: crate::faults::Kind) -> &'static str {
         | Kind::RackLoss
         | Kind::ZoneLoss
         | Kind::Churn => "crash",
+        Kind::Shutdown => "shutdown",
+        Kind::RestartShoal => "restart-shoal",
         Kind::KillShoal => "kill-shoal",
         Kind::Freeze => "freeze",
         Kind::SlowLoop => "slow",

@@ -224,6 +224,8 @@ fn action(
         "crash" => Action::Crash { new_disk: disk_is(raw, "new", place, problems) },
         "boot" => Action::Boot,
         "reboot" => Action::Reboot,
+        "shutdown" => Action::Shutdown,
+        "restart-shoal" => Action::RestartShoal,
         "kill-shoal" => Action::KillShoal,
         "start-shoal" => Action::StartShoal,
         "freeze" => Action::Freeze,

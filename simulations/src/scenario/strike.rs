@@ -86,6 +86,14 @@ fn strike_one(
             world.power_on(host);
             return None;
         }
+        Action::Shutdown => {
+            world.shut_down(host, Span::secs(30));
+            return None;
+        }
+        Action::RestartShoal => {
+            world.restart_process(host, Span::secs(15));
+            return None;
+        }
         Action::KillShoal => {
             world.kill_process(host, None);
             return Some(Ends::StartShoal(host));

@@ -120,6 +120,13 @@ impl Schedule {
             steps: Vec::new(),
         };
         schedule.draw_faults(&mix, &mut faults);
+        // In two runs of seven, hosts are also rebooted and upgraded in an orderly way.
+        if seed % 7 >= 5 {
+            let mut chance = Chance::new(seed, Stream::Maintenance);
+            let rate = |kind| (kind, Span::secs(chance.between(60, 240)));
+            let rates = [Kind::Shutdown, Kind::RestartShoal].map(rate).to_vec();
+            schedule.draw_faults(&Mix { rates }, &mut chance);
+        }
         schedule.draw_acts(most_replicas);
         schedule.draw_jobs(most_replicas);
         schedule.draw_once(most_replicas);

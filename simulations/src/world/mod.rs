@@ -8,6 +8,7 @@ mod errands;
 mod garbage;
 pub mod images;
 pub mod load;
+pub mod maintenance;
 pub mod net;
 mod observe;
 mod ordered;
@@ -46,6 +47,11 @@ use tell::{ShortPlace, ShortTask};
 /// What is still to happen.
 #[derive(Debug)]
 pub enum Event {
+    /// A process that prepares its exit is polled.
+    Exit {
+        host: HostIx,
+        boot: Boot,
+    },
     Wake {
         host: HostIx,
         boot: Boot,
@@ -428,6 +434,7 @@ impl World {
                     self.start_process(host);
                 }
             }
+            Event::Exit { host, boot } => self.poll_exit(host, boot),
             Event::PowerBack { host } => self.power_back(host),
             Event::GossipDue => self.gossip_due(),
             Event::Gossip { from, to, payload } => self.gossip_packet(from, to, payload),

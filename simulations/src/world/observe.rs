@@ -11,7 +11,7 @@ use membership::wire;
 use node::io::answers::MemberInfo;
 use node::io::runtime::RuntimeAction;
 use node::io::{Effect, Notice};
-use node::slot::{ClaimPart, Place, TaskState};
+use node::slot::{ClaimPart, Phase, Place, TaskState};
 use node::spec::ServiceSpec;
 use node::view::networks::Blocks;
 use placement::host::{Accepts, Host};
@@ -153,6 +153,9 @@ impl World {
                         claim.task.state
                     ),
                 );
+                if claim.phase == Phase::Complete {
+                    self.seen.push(Seen::Completed { host: ix, task: claim.task.id });
+                }
                 self.seen.push(Seen::Claim {
                     host: ix,
                     id,

@@ -16,6 +16,7 @@ use node::io::{CommandId, Effect, Input};
 use placement::PLACEMENT_VERSION;
 
 use super::errands::OWN;
+use super::maintenance::PREPARE;
 use super::ordered::CALLED;
 use super::tell::ShortInput;
 use super::{Event, StartArgs, World};
@@ -272,7 +273,7 @@ impl World {
                     });
                 }
                 Effect::Reply { id: OWN, .. } => self.errand_heard(ix),
-                Effect::Reply { id: CALLED, .. } => {}
+                Effect::Reply { id: CALLED | PREPARE, .. } => {}
                 Effect::Reply { id, result } if Self::is_of_volumes(id) => {
                     self.volumes_heard(ix, id, &result);
                 }
@@ -509,6 +510,8 @@ fn subject_of(command: &Command) -> u128 {
         Command::CreateService { .. }
         | Command::CreateAsset { .. }
         | Command::Leave
+        | Command::PrepareShutdown
+        | Command::PrepareRestart
         | Command::StartOver
         | Command::CreateNetwork { .. }
         | Command::AttachHere { .. }

@@ -27,6 +27,8 @@ fn kind(message: &Message) -> usize {
         | Message::Load(_)
         | Message::HostLoad(_)
         | Message::Borrow { .. }
+        | Message::Extend { .. }
+        | Message::Restarting
         | Message::Lent { .. } => 4,
     }
 }

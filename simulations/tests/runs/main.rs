@@ -12,6 +12,7 @@ mod healing;
 mod images;
 mod job_runs;
 mod loads;
+mod maintenance;
 mod membership;
 mod mutants;
 mod networks;

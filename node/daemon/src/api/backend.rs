@@ -21,7 +21,7 @@ use node::io::answers::{
     VolumeInfo,
 };
 use node::io::certificates::CertificateInfo;
-use node::io::command::{Command, CommandError, Reply};
+use node::io::command::{Command, CommandError, Maintenance, Reply};
 use node::io::hosts::HostsInfo;
 use node::query::networks::NetworkInfo;
 use node::query::volumes::VolumeCatalog;
@@ -68,6 +68,11 @@ pub trait Backend: Send + Sync + 'static {
     /// # Errors
     /// Why it stays.
     async fn leave(&self) -> Result<(), CommandError>;
+
+    /// What must still happen before a reboot or a restart; `None` when the node is stopping.
+    async fn pending(&self, _maintenance: Maintenance) -> Option<Vec<String>> {
+        None
+    }
 
     async fn services(&self) -> Vec<ServiceInfo>;
 

@@ -20,7 +20,7 @@ use node::io::answers::{
     AssetInfo, Availability, ConflictInfo, MemberInfo, ServiceInfo, TaskInfo, TenureInfo,
     VolumeInfo,
 };
-use node::io::command::{Command, CommandError, Refused, Reply};
+use node::io::command::{Command, CommandError, Maintenance, Refused, Reply};
 use node::io::hosts::HostsInfo;
 use node::query::networks::NetworkInfo;
 use node::query::volumes::VolumeCatalog;
@@ -203,6 +203,10 @@ impl Backend for LocalNode {
         let there = self.scout.destination(token, members, availability).await?;
         self.scout.reach(&there).await?;
         self.once_settled(Some(there)).await
+    }
+
+    async fn pending(&self, maintenance: Maintenance) -> Option<Vec<String>> {
+        self.read(move |node| node.pending(maintenance)).await
     }
 
     async fn services(&self) -> Vec<ServiceInfo> {

@@ -38,6 +38,7 @@ pub(crate) async fn keep_leases(
     let mut keeper = Some(keeper_for(&data_dir));
     let mut groups = Groups::new();
     let mut told = String::new();
+    let _last = LastLeases { leases: leases.clone(), clocks, data_dir: data_dir.clone() };
     let mut confined = copies::ends_with_container();
     while leases.changed().await.is_ok() {
         if std::mem::take(&mut confined) {
@@ -71,6 +72,27 @@ pub(crate) async fn keep_leases(
                     sleep(AGAIN).await;
                 }
             }
+        }
+    }
+}
+
+/// Tells the keeper the latest deadlines when this task is dropped: the node exits right after its leases were extended.
+struct LastLeases {
+    leases: watch::Receiver<Arc<Leases>>,
+    clocks: Clocks,
+    data_dir: PathBuf,
+}
+
+impl Drop for LastLeases {
+    fn drop(&mut self) {
+        let leases = Arc::clone(&self.leases.borrow());
+        let mut keeper = keeper_for(&self.data_dir);
+        // The keeper remembers the control groups. An empty list may only mean that the engine has not answered yet.
+        if !leases.is_empty()
+            && keeper.is_there()
+            && let Err(why) = tell(&mut keeper, &leases, &Groups::new(), &self.clocks)
+        {
+            error!(%why, "containers of fenced services may be frozen until shoal is back");
         }
     }
 }

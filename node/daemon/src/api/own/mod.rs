@@ -3,6 +3,7 @@
 pub(super) mod foresight;
 pub(super) mod foresight_json;
 mod lost_volumes;
+pub(super) mod maintenance;
 pub(super) mod more_load;
 pub(super) mod page;
 pub(super) mod volumes;

@@ -29,8 +29,10 @@ use crate::images::Images;
 pub(crate) mod apart;
 mod create;
 mod engine;
+mod health;
 mod host;
 mod image;
+mod interruption;
 mod logs;
 mod networks;
 mod observe;
@@ -56,6 +58,7 @@ struct Shared {
     pulls: Pulls,
     checks: Checks,
     known: Known,
+    signalled: interruption::Signalled,
     /// Tasks that are being started: whoever starts one says what became of it, so the engine's own
     /// word that it started needs no look. True once the engine said something else of it: then one follows.
     starting: Mutex<BTreeMap<TaskId, bool>>,
@@ -103,6 +106,7 @@ impl DockerRuntime {
             pulls: Pulls::new(),
             checks: Checks::default(),
             known: Known::default(),
+            signalled: interruption::Signalled::default(),
             files: Arc::new(files),
             starting: Mutex::default(),
             offered: OnceLock::new(),

@@ -15,14 +15,14 @@ use bollard::models::{
 use bollard::query_parameters::ListContainersOptionsBuilder;
 use futures_util::{StreamExt, stream};
 use membership::id::TaskId;
-use membership::time::Wall;
+use membership::time::{Millis, Wall};
 use node::io::runtime::{
     ActionId, ActionResult, ContainerHealth, ContainerState, Found, RuntimeEvent, label,
 };
 use node::slot::{PortStatus, Protocol};
 
-use super::Shared;
 use super::engine::{CallError, READ_DEADLINE};
+use super::{Shared, health, interruption};
 use crate::runtime::{Owner, ownership};
 
 /// Containers looked at together while listing.
@@ -75,21 +75,38 @@ impl Order {
 /// Running containers as they were last looked at. In a listing the engine says enough of a container to see
 /// that nothing changed, so that the slow resync of a hundred costs one call and not a hundred and one.
 #[derive(Debug, Default)]
-pub(super) struct Known(Mutex<BTreeMap<String, Found>>);
+pub(super) struct Known(Mutex<BTreeMap<String, Seen>>);
+
+#[derive(Debug)]
+struct Seen {
+    found: Found,
+    /// The engine calls it unhealthy, and that is not believed yet.
+    is_excused: bool,
+}
 
 impl Known {
-    fn running(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, Found>> {
+    fn running(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, Seen>> {
         // Nothing panics while it is held.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn take(&self, container: &str, found: Option<&Found>) {
+    fn take(&self, container: &str, found: Option<&Found>, is_excused: bool) {
         let running = found.filter(|found| matches!(found.state, ContainerState::Running { .. }));
         match running {
             // Kept by the id, whatever it was looked at by.
-            Some(found) => drop(self.running().insert(found.container.clone(), found.clone())),
+            Some(found) => {
+                let seen = Seen { found: found.clone(), is_excused };
+                self.running().insert(found.container.clone(), seen);
+            }
             None => drop(self.running().remove(container)),
         }
+    }
+
+    /// Containers that have to be polled: the engine sends no event when an unhealthy container fails another check.
+    pub(super) fn excused(&self) -> Vec<(String, TaskId)> {
+        let running = self.running();
+        let excused = running.iter().filter(|(_, seen)| seen.is_excused);
+        excused.map(|(id, seen)| (id.clone(), seen.found.task)).collect()
     }
 
     fn keep_only(&self, listed: &[ContainerSummary]) {
@@ -106,7 +123,8 @@ impl Known {
         let stopping = listed.names.iter().flatten().any(|name| name.ends_with(STOPPING_SUFFIX));
         let state = ContainerState::Running { health };
         let running = self.running();
-        running.get(id).filter(|known| known.state == state && known.stopping == stopping).cloned()
+        let known = running.get(id).map(|seen| &seen.found);
+        known.filter(|known| known.state == state && known.stopping == stopping).cloned()
     }
 }
 
@@ -152,8 +170,23 @@ pub(super) async fn look(shared: &Shared, container: &str) -> Result<Option<Foun
             docker.inspect_container(&name, None).await
         })
         .await?;
-    let found = found(shared.owner, inspected);
-    shared.known.take(container, found.as_ref());
+    let mut found = found(shared.owner, inspected.clone());
+    let mut is_excused = false;
+    if let Some(found) = &mut found {
+        match &mut found.state {
+            ContainerState::Exited { .. } => {
+                found.interrupted = interruption::was_interrupted(shared, &inspected).await?;
+            }
+            ContainerState::Running { health } if *health == ContainerHealth::Unhealthy => {
+                is_excused = health::failed_by_freezing(&inspected, !found.volumes.is_empty());
+                if is_excused {
+                    *health = ContainerHealth::Starting;
+                }
+            }
+            _ => {}
+        }
+    }
+    shared.known.take(container, found.as_ref(), is_excused);
     Ok(found)
 }
 
@@ -239,7 +272,8 @@ async fn look_at_all(shared: &Shared) -> Result<Vec<Found>, CallError> {
 
 fn found(owner: Owner, inspected: ContainerInspectResponse) -> Option<Found> {
     let id = inspected.id?;
-    let labels = inspected.config.and_then(|config| config.labels).unwrap_or_default();
+    let config = inspected.config.unwrap_or_default();
+    let labels = config.labels.unwrap_or_default();
     let mut found = match ownership::read(owner, &id, |name| labels.get(name).cloned()) {
         Ok(found) => found,
         Err(why) => {
@@ -249,7 +283,9 @@ fn found(owner: Owner, inspected: ContainerInspectResponse) -> Option<Found> {
     };
     let state = inspected.state.unwrap_or_default();
     found.stopping = inspected.name.is_some_and(|name| name.ends_with(STOPPING_SUFFIX));
-    found.started = state.started_at.as_deref().and_then(started);
+    found.started = state.started_at.as_deref().and_then(engine_time);
+    found.stop_grace = stop_grace(config.stop_timeout);
+    found.volumes = inspected.mounts.into_iter().flatten().filter_map(|it| it.name).collect();
     found.pid = state.pid.and_then(|pid| u32::try_from(pid).ok()).filter(|pid| *pid != 0);
     found.state = container_state(state);
     let ports = inspected.network_settings.and_then(|network| network.ports).unwrap_or_default();
@@ -267,8 +303,13 @@ fn found(owner: Owner, inspected: ContainerInspectResponse) -> Option<Found> {
     Some(found)
 }
 
+/// From the engine's `StopTimeout`, which is in seconds.
+pub(super) fn stop_grace(timeout: Option<i64>) -> Option<Millis> {
+    u64::try_from(timeout?).ok().map(|secs| Millis(1_000) * secs)
+}
+
 /// Docker's time for a container that was never started is in the year 1.
-fn started(text: &str) -> Option<Wall> {
+pub(super) fn engine_time(text: &str) -> Option<Wall> {
     let nanos = crate::api::show::rfc3339::parse(text)?;
     u64::try_from(nanos / 1_000_000).ok().filter(|ms| *ms > 0).map(Wall)
 }

@@ -10,10 +10,11 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
 use bollard::models::ContainerCreateBody;
+use membership::time::Millis;
 use node::io::runtime::{ContainerHealth, ContainerState, Found, StartTask};
 
 use super::engine::Engine;
-use super::image;
+use super::{image, observe};
 
 /// How many images are remembered before all are asked for again.
 const REMEMBERED: usize = 256;
@@ -82,6 +83,7 @@ pub(super) struct Asked {
     image: String,
     test: Option<Vec<String>>,
     chosen_ports: bool,
+    stop_grace: Option<Millis>,
 }
 
 impl Asked {
@@ -91,6 +93,7 @@ impl Asked {
             image: body.image.clone().unwrap_or_default(),
             // An empty one is the image's.
             test: test.filter(|test| !test.is_empty()),
+            stop_grace: observe::stop_grace(body.stop_timeout),
             chosen_ports: task.ports.iter().any(|port| port.published == 0),
         }
     }
@@ -127,6 +130,9 @@ impl Asked {
             // A moment ago: the core has noted that itself.
             started: None,
             stopping: false,
+            interrupted: false,
+            stop_grace: self.stop_grace,
+            volumes: Vec::new(),
             pid: None,
             ports,
             pieces: task.pieces(),

@@ -41,7 +41,8 @@ const RETRY_TO: Duration = Duration::from_secs(5);
 /// Containers looked at together because of events.
 const LOOKS_AT_ONCE: usize = 8;
 /// The events of containers that are asked for; each other one would be written and read for nothing.
-const RELEVANT: [&str; 7] = ["start", "die", "oom", "pause", "unpause", "destroy", "health_status"];
+const RELEVANT: [&str; 8] =
+    ["start", "kill", "die", "oom", "pause", "unpause", "destroy", "health_status"];
 
 pub(super) async fn run(shared: &Shared) {
     let mut since = wall_now();
@@ -146,7 +147,12 @@ async fn follow(shared: &Shared, mut events: Events) -> Option<CallError> {
                 }
             },
             Some(container) = under_way.next() => looks.done(&container),
-            _ = heartbeat.tick(), if pings.is_empty() => pings.push(shared.engine.ping()),
+            _ = heartbeat.tick(), if pings.is_empty() => {
+                pings.push(shared.engine.ping());
+                for (container, task) in shared.known.excused() {
+                    looks.want(container, task);
+                }
+            }
             Some(answer) = pings.next() => match answer {
                 Ok(()) => misses = 0,
                 Err(error) => {
@@ -182,6 +188,13 @@ fn note(shared: &Shared, looks: &mut Looks, event: EventMessage) {
     let (Some(container), Some(task)) = (actor.id, task.and_then(|text| text.parse().ok())) else {
         return;
     };
+    if name == "kill" {
+        let signal = actor.attributes.as_ref().and_then(|attributes| attributes.get("signal"));
+        if let (Some(signal), Some(secs)) = (signal.and_then(|it| it.parse().ok()), event.time) {
+            shared.signalled.note(&container, signal, secs);
+        }
+        return;
+    }
     if let Some(again) = shared.starting().get_mut(&task) {
         *again |= name != "start";
         return;

@@ -14,7 +14,7 @@ use crate::runtime::spec::Template;
 /// How often an adopted process is looked at: it is no child of ours, so nobody tells us of its end.
 const LOOK_INTERVAL: Duration = Duration::from_millis(250);
 /// The code of a process whose end nobody saw.
-const UNKNOWN_CODE: i32 = -1;
+pub(super) const UNKNOWN_CODE: i32 = -1;
 
 /// Reads all records; blocking, and quick: a few small files per task.
 pub(super) fn adopt_all(shared: &Arc<Shared>) {

@@ -11,8 +11,10 @@ use nix::unistd::Pid;
 use node::io::runtime::{ContainerHealth, ContainerState, Found};
 use tokio::sync::watch;
 
+use super::adopt::UNKNOWN_CODE;
 use super::launch::Launch;
 use super::procfs::Process;
+use super::procfs::boot_id;
 use super::record::{self, Exit, Record};
 use crate::runtime::{Owner, ownership};
 
@@ -73,6 +75,8 @@ impl Task {
         found.ports = state.record.ports.clone();
         found.started = state.record.started_ms.map(Wall);
         found.stopping = state.record.stopping;
+        found.interrupted = state.record.exit.is_some_and(|exit| exit.code == UNKNOWN_CODE)
+            && state.record.boot != boot_id();
         found.state = match (state.record.process, state.record.exit) {
             (_, Some(Exit { code })) => ContainerState::Exited { code, out_of_memory: false },
             (Some(process), None) => {

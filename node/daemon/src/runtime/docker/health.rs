@@ -1,0 +1,78 @@
+//! Health checks that failed because shoal had frozen the container do not count.
+//!
+//! shoal freezes a container's cgroup behind the engine's back: for a replication round, an export, or while its lease is missing. A
+//! check that starts meanwhile is refused by the OCI runtime, and one that was under way may time out. The engine counts both as
+//! failures, so its verdict is compared with its log of the last checks.
+
+use bollard::models::{ContainerInspectResponse, HealthcheckResult};
+
+/// The engine's default for `retries`.
+const DEFAULT_RETRIES: usize = 3;
+/// The exit code that the engine logs for a check that it could not run to its end.
+const NOT_RUN: i64 = -1;
+
+/// Whether a container that the engine calls unhealthy would not be so without freezing. Only containers with volumes are frozen.
+pub(super) fn failed_by_freezing(container: &ContainerInspectResponse, has_volumes: bool) -> bool {
+    let health = container.state.as_ref().and_then(|state| state.health.as_ref());
+    let log = health.and_then(|health| health.log.as_deref()).unwrap_or_default();
+    let check = container.config.as_ref().and_then(|config| config.healthcheck.as_ref());
+    let retries = check.and_then(|check| usize::try_from(check.retries?).ok()).filter(|n| *n > 0);
+    let streak = health.and_then(|health| usize::try_from(health.failing_streak?).ok());
+    has_volumes && is_excused(log, streak.unwrap_or(0), retries.unwrap_or(DEFAULT_RETRIES))
+}
+
+/// `log`: the last few results, oldest first. `streak`: how many checks in a row have failed.
+fn is_excused(log: &[HealthcheckResult], streak: usize, retries: usize) -> bool {
+    let failed = &log[log.len().saturating_sub(streak)..];
+    let says = |result: &HealthcheckResult, text: &str| {
+        result.exit_code == Some(NOT_RUN)
+            && result.output.as_deref().is_some_and(|it| it.contains(text))
+    };
+    let refused = failed.iter().filter(|result| says(result, "paused")).count();
+    // A check that was under way when the freeze began is the first of its streak, and looks like any other timeout.
+    let caught =
+        streak == failed.len() && failed.first().is_some_and(|it| says(it, "exceeded timeout"));
+    let excused = refused + usize::from(caught);
+    excused > 0 && failed.len() - excused < retries
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// `o`: passed, `f`: failed, `p`: refused while frozen, `t`: timed out.
+    fn excused(results: &str, retries: usize) -> bool {
+        let result = |letter| {
+            let (code, output) = match letter {
+                'o' => (0, ""),
+                'f' => (1, "replication is paused"),
+                'p' => (
+                    -1,
+                    "OCI runtime exec failed: exec failed: cannot exec in a paused container: unknown",
+                ),
+                _ => (-1, "Health check exceeded timeout (1s)"),
+            };
+            HealthcheckResult {
+                exit_code: Some(code),
+                output: Some(output.to_owned()),
+                ..Default::default()
+            }
+        };
+        let log: Vec<HealthcheckResult> = results.chars().map(result).collect();
+        let streak = results.chars().rev().take_while(|letter| *letter != 'o').count();
+        is_excused(&log[log.len().saturating_sub(5)..], streak, retries)
+    }
+
+    #[test]
+    fn only_failures_of_a_running_container_count() {
+        for (results, retries) in [("oop", 1), ("ot", 1), ("otpp", 3), ("pppppp", 3), ("ppppff", 3)]
+        {
+            assert!(excused(results, retries), "{results}");
+        }
+        for (results, retries) in
+            [("of", 1), ("ott", 1), ("ppfff", 3), ("otttt", 3), ("pfffffff", 7)]
+        {
+            assert!(!excused(results, retries), "{results}");
+        }
+    }
+}

@@ -1,0 +1,60 @@
+//! Failures that are not the task's fault: a database of its stack is waiting for a host or for its data.
+//!
+//! Docker's CLI does not send `depends_on`, so every service of a stack is assumed to depend on the stack's services with replicated
+//! volumes. Without this, an application with `max_attempts` would give up during a long failover and stay down afterwards.
+
+use membership::time::{Instant, Millis};
+
+use crate::desired::services::Service;
+use crate::node::Node;
+use crate::slot::{Phase, Place, Slot};
+use crate::spec::RestartCondition;
+use crate::view::standing::is_wanted;
+
+const STACK_LABEL: &str = "com.docker.stack.namespace";
+/// The shortest pause between attempts that are not counted.
+const RETRY: Millis = Millis(5_000);
+
+fn stack_of(service: &Service) -> Option<&str> {
+    service.shown["Labels"][STACK_LABEL].as_str()
+}
+
+impl Node {
+    /// Gives back the restart attempts that were just spent while a database was waiting.
+    pub(crate) fn refund_attempts(&mut self, at: Instant) {
+        for place in std::mem::take(&mut self.tasks.charged) {
+            let Some(service) = self.view.services().get(place.service) else { continue };
+            let condition = service.active().map(|spec| spec.restart.condition);
+            if condition.is_none_or(|it| it == RestartCondition::Never)
+                || !self.has_waiting_database(service)
+            {
+                continue;
+            }
+            if let Some(own) = self.tasks.slots.get_mut(&place) {
+                own.failed_at.pop();
+                own.failures = own.failures.saturating_sub(1);
+                own.outcome = None;
+                own.not_before = own.not_before.max(at + RETRY);
+            }
+        }
+    }
+
+    fn has_waiting_database(&self, service: &Service) -> bool {
+        let Some(stack) = stack_of(service) else { return false };
+        let others = self.view.services().iter().filter(|other| other.id != service.id);
+        others.filter(|other| stack_of(other) == Some(stack)).any(|other| {
+            let Some(spec) = other.active() else { return false };
+            let slots = other.tenures.keys().map(|index| Slot::Index(*index));
+            let mut wanted =
+                slots.filter(|slot| is_wanted(spec, *slot) && !other.finished.contains(*slot));
+            wanted.any(|slot| self.is_waiting(Place { service: other.id, slot }))
+        })
+    }
+
+    /// No live member runs the slot, and none has seen it fail.
+    fn is_waiting(&self, place: Place) -> bool {
+        let claims = self.view.claims().on(place).iter();
+        let mut live = claims.filter(|(node, _)| self.view.members().holds_claims(*node));
+        live.all(|(_, claim)| claim.phase == Phase::Starting && claim.failures == 0)
+    }
+}

@@ -1,0 +1,82 @@
+//! Orderly ends of a process, as `shoal up` has them: the node prepares, is polled until nothing is pending, and exits.
+
+use node::io::command::{Command, Maintenance};
+use node::io::{CommandId, Input};
+
+use super::{Event, World};
+use crate::engine::Boot;
+use crate::links::HostIx;
+use crate::seen::Seen;
+use crate::time::{At, Span};
+
+/// The id of its commands.
+pub(super) const PREPARE: CommandId = CommandId(u64::MAX - 2);
+const POLL: Span = Span::ms(200);
+/// After these the process exits whatever is pending.
+const SHUTDOWN_TIME: Span = Span::secs(300);
+const RESTART_TIME: Span = Span::secs(15);
+
+/// An orderly end that is under way.
+#[derive(Clone, Copy, Debug)]
+pub struct Exit {
+    maintenance: Maintenance,
+    deadline: At,
+    /// How long the host or the process is away afterwards.
+    away: Span,
+}
+
+impl World {
+    /// The host shuts down in order, and boots again after `away`. False if its shoal cannot be told.
+    pub fn shut_down(&mut self, ix: HostIx, away: Span) -> bool {
+        let deadline = self.now + SHUTDOWN_TIME;
+        self.begin_exit(ix, Exit { maintenance: Maintenance::Shutdown, deadline, away })
+    }
+
+    /// shoal gets SIGTERM, and is started again `away` after it has exited.
+    pub fn restart_process(&mut self, ix: HostIx, away: Span) -> bool {
+        let deadline = self.now + RESTART_TIME;
+        self.begin_exit(ix, Exit { maintenance: Maintenance::Restart, deadline, away })
+    }
+
+    fn begin_exit(&mut self, ix: HostIx, exit: Exit) -> bool {
+        let process = self.hosts[ix.i()].process.as_mut();
+        let Some(process) = process.filter(|it| !it.frozen && it.exit.is_none()) else {
+            return false;
+        };
+        process.exit = Some(exit);
+        let boot = process.boot;
+        if exit.maintenance == Maintenance::Shutdown {
+            self.seen.push(Seen::ShutdownBegan { host: ix });
+        }
+        self.prepare_exit(ix, boot, exit);
+        true
+    }
+
+    fn prepare_exit(&mut self, ix: HostIx, boot: Boot, exit: Exit) {
+        let command = match exit.maintenance {
+            Maintenance::Shutdown => Command::PrepareShutdown,
+            _ => Command::PrepareRestart,
+        };
+        self.feed(ix, Input::Command { id: PREPARE, command });
+        self.later(POLL, Event::Exit { host: ix, boot });
+    }
+
+    pub(super) fn poll_exit(&mut self, ix: HostIx, boot: Boot) {
+        let process = self.hosts[ix.i()].process.as_ref().filter(|it| it.boot == boot);
+        let Some((process, exit)) = process.and_then(|it| Some((it, it.exit?))) else { return };
+        let is_ready = !process.frozen && process.core.pending(exit.maintenance).is_empty();
+        if !is_ready && self.now < exit.deadline {
+            return self.prepare_exit(ix, boot, exit);
+        }
+        if exit.maintenance == Maintenance::Shutdown {
+            self.seen.push(Seen::ShutdownEnded { host: ix });
+            self.end_process(ix);
+            self.with_engine(ix, |engine, chance, out| engine.stop(true, chance, out));
+            self.power_off(ix);
+            self.later(exit.away, Event::PowerBack { host: ix });
+        } else {
+            self.kill_process(ix, Some(exit.away));
+        }
+        self.seen.push(Seen::Disturbed);
+    }
+}
