@@ -14,7 +14,7 @@ use std::time::{Duration, Instant, SystemTime};
 use bytes::Bytes;
 use http_body_util::Limited;
 use hyper::Request;
-use hyper::header::RETRY_AFTER;
+use hyper::header::{HeaderValue, RETRY_AFTER, USER_AGENT};
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
@@ -37,6 +37,8 @@ use super::leaf::validity;
 use crate::causes::with_causes;
 use crate::vault::VaultError;
 
+/// RFC 8555, section 6.1, requires it on every request.
+const AGENT: &str = concat!("shoal/", env!("CARGO_PKG_VERSION"));
 /// The largest answer that is read, in bytes.
 const MAX_ANSWER: usize = 1024 * 1024;
 /// How long the authority is waited for while it looks at a name, and while it signs. An order that takes longer is
@@ -268,7 +270,10 @@ fn is_about_replacing(error: &Error) -> bool {
         Error::Unsupported(_) => true,
         Error::Api(problem) => {
             let kind = problem.r#type.as_deref().unwrap_or_default();
-            [":alreadyReplaced", ":malformed"].iter().any(|end| kind.ends_with(end))
+            // Boulder answers `unauthorized` if another account ordered the present certificate.
+            [":alreadyReplaced", ":malformed", ":unauthorized"]
+                .iter()
+                .any(|end| kind.ends_with(end))
         }
         _ => false,
     }
@@ -377,8 +382,9 @@ impl Web {
 impl HttpClient for Web {
     fn request(
         &self,
-        request: Request<BodyWrapper<Bytes>>,
+        mut request: Request<BodyWrapper<Bytes>>,
     ) -> Pin<Box<dyn Future<Output = Result<BytesResponse, Error>> + Send>> {
+        request.headers_mut().entry(USER_AGENT).or_insert(HeaderValue::from_static(AGENT));
         let (answer, said) = (self.client.request(request), Arc::clone(&self.said));
         Box::pin(async move {
             let answer = answer.await.map_err(|error| Error::Other(Box::new(error)))?;
@@ -407,6 +413,48 @@ mod tests {
             [" 7", "soon", "Sun, 06 Nov 1994 08:49:37 GMT"].map(seconds),
             [Some(7), None, None]
         );
+    }
+
+    #[test]
+    fn an_order_is_repeated_without_replaces_if_another_account_owns_the_certificate() {
+        let is_repeated = |kind: &str| {
+            let problem =
+                serde_json::json!({ "type": format!("urn:ietf:params:acme:error:{kind}") });
+            is_about_replacing(&Error::Api(serde_json::from_value(problem).unwrap()))
+        };
+        assert!(["unauthorized", "alreadyReplaced", "malformed"].into_iter().all(is_repeated));
+        assert!(!is_repeated("rateLimited"));
+    }
+
+    #[tokio::test]
+    async fn requests_outside_an_account_have_a_user_agent() {
+        use std::io::{BufRead, BufReader, Write};
+
+        let own = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
+        let ca = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&ca, own.cert.pem()).unwrap();
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let key = PrivatePkcs8KeyDer::from(own.signing_key.serialize_der());
+        let config = rustls::ServerConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_no_client_auth()
+            .with_single_cert(vec![own.cert.der().clone()], key.into())
+            .unwrap();
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let directory = format!("https://{}/dir", listener.local_addr().unwrap());
+        let server = std::thread::spawn(move || {
+            let tls = rustls::ServerConnection::new(Arc::new(config)).unwrap();
+            let mut stream = rustls::StreamOwned::new(tls, listener.accept().unwrap().0);
+            let lines = BufReader::new(&mut stream).lines().map(Result::unwrap);
+            let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
+            stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}").unwrap();
+            head
+        });
+        let settings = Settings { directory, mail: None, ca: Some(ca.path().to_owned()) };
+        web(&settings, Arc::default()).unwrap().read(&settings.directory).await.unwrap();
+        let head = server.join().unwrap();
+        assert!(head.contains(&format!("user-agent: {AGENT}")), "{head:?}");
     }
 
     #[test]
