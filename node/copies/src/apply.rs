@@ -266,7 +266,7 @@ fn remove(folder: &impl std::os::fd::AsFd, name: impl rustix::path::Arg + Copy) 
     Ok(unlinkat(folder, name, AtFlags::REMOVEDIR)?)
 }
 
-fn empty(folder: &impl std::os::fd::AsFd) -> io::Result<()> {
+pub(crate) fn empty(folder: &impl std::os::fd::AsFd) -> io::Result<()> {
     let mut names = Vec::new();
     for entry in Dir::read_from(folder)? {
         names.push(entry?.file_name().to_owned());

@@ -5,7 +5,7 @@ use std::fs::OpenOptions;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use crate::groups::{GROUPS, group_of};
+use crate::groups::{GROUPS, container_id, group_of};
 
 /// The lists of processes of the whole host's groups: one for each hierarchy of version 1, or the one of version 2.
 fn lists(groups: &Path) -> Vec<PathBuf> {
@@ -24,9 +24,10 @@ fn is_in_a_container() -> bool {
 /// Engines name the group of a container by its id, with words around that where systemd makes it. A machine that is a container itself
 /// has groups of its own below.
 fn are_of_a_container(groups: &str) -> bool {
-    let last = groups.lines().filter_map(|line| line.rsplit(['/', '-']).next());
-    let mut ids = last.map(|name| name.trim_end_matches(".scope"));
-    ids.any(|id| id.len() == 64 && id.bytes().all(|byte| byte.is_ascii_hexdigit()))
+    groups
+        .lines()
+        .filter_map(|line| line.rsplit('/').next())
+        .any(|last| container_id(last).is_some())
 }
 
 /// Has this process outlive the container that it was started in, if it was.

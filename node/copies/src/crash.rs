@@ -17,6 +17,7 @@ pub(crate) fn point() {
 
 #[cfg(test)]
 mod tests {
+    mod groups;
     #[cfg(feature = "own-disks")]
     mod own_disk;
 

@@ -38,6 +38,8 @@ pub enum Error {
         "the volume changes too fast for a consistent snapshot ({attempts} attempts, the last one: {last_failure}): try again when it is less busy, or stop the service"
     )]
     TooBusy { attempts: usize, last_failure: String },
+    #[error("the archive cannot be imported: {0}")]
+    Archive(String),
     #[error(transparent)]
     Freeze(crate::FreezeError),
     #[error("what is here is no whole copy: it has to be filled first")]

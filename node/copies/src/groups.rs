@@ -64,18 +64,37 @@ impl Group {
     }
 }
 
-/// The freezer's folder of a process's control group. None if the process is gone or in the group of the whole host.
-///
-/// A container that makes groups of its own, as one with systemd in it does, may have this process in one of those: the
-/// group of the whole container is above it then.
+/// The freezer's directory for the container whose first process this is. None if the process is gone or in the root cgroup.
 pub fn group_of(pid: u32) -> Option<PathBuf> {
-    let groups = std::fs::read_to_string(format!("/proc/{pid}/cgroup")).ok()?;
-    let folders = folders(&groups);
+    let read = |process: &str| std::fs::read_to_string(format!("/proc/{process}/cgroup")).ok();
+    let folders = folders(&read(&pid.to_string())?, &read("self")?);
     folders.into_iter().find(|folder| Group::at(folder).is_some())
 }
 
+/// Cuts a cgroup path after the first component that `is_container` accepts. systemd and Docker-in-Docker move a container's first
+/// process into a child group, which holds only a part of the container.
+pub fn container_group(path: &str, mut is_container: impl FnMut(&str) -> bool) -> &str {
+    let mut end = 0;
+    for part in path.split('/') {
+        end += part.len();
+        if is_container(part) {
+            return &path[..end];
+        }
+        end += 1;
+    }
+    path
+}
+
+/// The id in a component like `ID` or `docker-ID.scope`.
+pub(crate) fn container_id(part: &str) -> Option<&str> {
+    let id = part.trim_end_matches(".scope").rsplit('-').next()?;
+    (id.len() == 64 && id.bytes().all(|byte| byte.is_ascii_hexdigit())).then_some(id)
+}
+
 /// Where the group may be, by the lines of `/proc/PID/cgroup`. Hosts with both versions freeze by the first.
-fn folders(groups: &str) -> Vec<PathBuf> {
+///
+/// `own` has the lines of this process. A host may itself be a container, whose group must never be frozen.
+fn folders(groups: &str, own: &str) -> Vec<PathBuf> {
     let (mut first, mut second) = (Vec::new(), Vec::new());
     for line in groups.lines() {
         let mut parts = line.splitn(3, ':');
@@ -88,6 +107,8 @@ fn folders(groups: &str) -> Vec<PathBuf> {
         if path.is_empty() || path.split('/').any(|part| part == "..") {
             continue;
         }
+        let path =
+            container_group(path, |part| container_id(part).is_some_and(|id| !own.contains(id)));
         if controllers.split(',').any(|name| name == "freezer") {
             first.push(Path::new(GROUPS).join("freezer").join(path));
         } else if controllers.is_empty() {
@@ -106,11 +127,28 @@ mod tests {
     #[test]
     fn a_group_is_found_on_hosts_of_all_kinds() {
         let both = "9:cpu,cpuacct:/docker/1a\n6:freezer:/docker/1a\n0::/system.slice/x\n";
-        assert_eq!(folders(both)[0], Path::new("/sys/fs/cgroup/freezer/docker/1a"));
+        assert_eq!(folders(both, "")[0], Path::new("/sys/fs/cgroup/freezer/docker/1a"));
         let second = "0::/system.slice/docker-1a.scope\n";
-        assert_eq!(folders(second)[0], Path::new("/sys/fs/cgroup/system.slice/docker-1a.scope"));
+        assert_eq!(
+            folders(second, "")[0],
+            Path::new("/sys/fs/cgroup/system.slice/docker-1a.scope")
+        );
         for none in ["", "6:freezer:/\n0::/\n", "0::/../../other\n", "nonsense", "0::"] {
-            assert_eq!(folders(none), Vec::<PathBuf>::new(), "{none:?}");
+            assert_eq!(folders(none, ""), Vec::<PathBuf>::new(), "{none:?}");
         }
+    }
+
+    #[test]
+    fn the_whole_container_is_frozen_and_nothing_above_it() {
+        let [host, task, nested] = ["a", "b", "c"].map(|digit| digit.repeat(64));
+        let group = |path: String, own: &str| folders(&format!("0::{path}\n"), own).remove(0);
+        let scope = format!("system.slice/docker-{task}.scope");
+        assert_eq!(group(format!("/{scope}/init.scope"), ""), Path::new(GROUPS).join(&scope));
+        assert_eq!(group(format!("/{scope}/docker/{nested}"), ""), Path::new(GROUPS).join(&scope));
+        let own = format!("0::/docker/{host}/system.slice/shoal.service\n");
+        assert_eq!(
+            group(format!("/docker/{host}/docker/{task}/init"), &own),
+            Path::new(GROUPS).join(format!("docker/{host}/docker/{task}"))
+        );
     }
 }

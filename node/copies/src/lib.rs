@@ -43,6 +43,7 @@
 //! | guard | the process that thaws frozen containers when who froze them is killed |
 
 mod apply;
+mod archive;
 mod confined;
 mod copy;
 mod crash;
@@ -75,11 +76,12 @@ mod target;
 mod tree;
 mod walked;
 
+pub use archive::{export, import};
 pub use confined::ends_with_container;
 pub use copy::Copy;
 pub use error::Error;
 pub use freezer::{FreezeError, Freezer, Frozen};
-pub use groups::group_of;
+pub use groups::{container_group, group_of};
 pub use guard::guard_main;
 pub use keeper::keeper_main;
 pub use kept::Kept;

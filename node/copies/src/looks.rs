@@ -30,7 +30,7 @@ pub(crate) struct Looks {
 }
 
 /// Says which processes of a host may use it, and means something else on another one.
-const OF_THE_HOST: &[u8] = b"security.selinux";
+pub(crate) const OF_THE_HOST: &[u8] = b"security.selinux";
 
 impl Looks {
     /// Without attributes.

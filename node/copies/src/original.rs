@@ -383,3 +383,6 @@ fn write_back(file: &File, how: nix::libc::c_uint) -> bool {
     // SAFETY: it takes numbers only, and the descriptor is open.
     unsafe { nix::libc::sync_file_range(file.as_raw_fd(), 0, 0, how) == 0 }
 }
+
+#[cfg(test)]
+mod tests;

@@ -54,10 +54,14 @@ impl Pages {
     }
 }
 
+/// For at most a page. The first bytes usually decide it.
+pub(crate) fn is_zeros(page: &[u8]) -> bool {
+    *page == ZEROS[..page.len()]
+}
+
 /// The hash of a page, or of its beginning if it is the last.
 fn hash(page: &[u8]) -> u64 {
-    // Compared bytes by bytes, and so told from zeros by the first ones as a rule.
-    if *page == ZEROS[..page.len()] {
+    if is_zeros(page) {
         return 0;
     }
     let hash = match page.len() {

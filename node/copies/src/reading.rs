@@ -6,16 +6,19 @@
 use std::fs::File;
 use std::io;
 use std::num::NonZero;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::sync::LazyLock;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread;
+use std::time::{Duration, SystemTime};
 
-use rustix::fs::{SeekFrom, seek};
+use rustix::fs::{FsWord, SeekFrom, fstatfs, seek};
 use rustix::io::Errno;
 
 use crate::Error;
+use crate::original::age;
 use crate::pages::{self, PART, Pages, Run};
+use crate::tree::BLOCK;
 
 /// Files from this length on are read by several threads: to start one takes as long as to read 200 KiB.
 const LARGE: u64 = 4 * 1024 * 1024;
@@ -28,6 +31,10 @@ pub(crate) static THREADS: LazyLock<usize> =
 const TOGETHER: usize = 16;
 /// How often each thread may have done so ahead.
 const AHEAD: usize = 2;
+
+const ZFS_MAGIC: FsWord = 0x2fc1_2fc1;
+/// How long a changed file is taken for dirty on ZFS, which syncs every 5 s unless the pool is overloaded.
+const ZFS_DIRTY: Duration = Duration::from_secs(30);
 
 /// What was read at once.
 #[derive(Debug)]
@@ -80,6 +87,28 @@ impl Wanted<'_> {
     }
 }
 
+#[derive(Clone, Copy)]
+struct Input<'a> {
+    file: &'a File,
+    /// Whether holes are skipped by `SEEK_DATA`, or read as zeros.
+    seeks_holes: bool,
+}
+
+fn seeks_holes(file: &File) -> io::Result<bool> {
+    if fstatfs(file)?.f_type != ZFS_MAGIC {
+        return Ok(true);
+    }
+    let stat = file.metadata()?;
+    let age = age((stat.ctime(), 0), SystemTime::now());
+    Ok(seeks_holes_on_zfs(age, stat.len(), stat.blocks() * BLOCK))
+}
+
+/// On ZFS, `SEEK_DATA` in a dirty file waits until the pool has synced (openzfs/zfs#4306). That is worth it only for a file so
+/// sparse that reading its zeros would take even longer; compression alone rarely saves that much.
+fn seeks_holes_on_zfs(age: Duration, len: u64, allocated: u64) -> bool {
+    age > ZFS_DIRTY || len > allocated.saturating_mul(16).saturating_add(4 << 30)
+}
+
 /// Gives `take` each wanted part.
 pub(crate) fn parts(
     file: &File,
@@ -88,10 +117,11 @@ pub(crate) fn parts(
     take: &mut dyn FnMut(&Part) -> Result<(), Error>,
 ) -> Result<(), Failed> {
     let threads = *THREADS;
+    let file = Input { file, seeks_holes: seeks_holes(file).map_err(Failed::Read)? };
     if len < LARGE || threads == 1 {
         let (mut buffer, mut next) = (Vec::new(), 0);
         while let Some(number) = next_part(file, len, wanted, next).map_err(Failed::Read)? {
-            let part = read(file, number, len, wanted, &mut buffer).map_err(Failed::Read)?;
+            let part = read(file.file, number, len, wanted, &mut buffer).map_err(Failed::Read)?;
             take(&part).map_err(Failed::Taken)?;
             next = number + 1;
         }
@@ -117,7 +147,7 @@ type Read = io::Result<Part>;
 
 /// Reads each part whose turn it is: those that leave `turn` when divided by `threads`.
 fn every(
-    file: &File,
+    file: Input<'_>,
     len: u64,
     wanted: Wanted<'_>,
     (turn, threads): (u64, u64),
@@ -130,7 +160,7 @@ fn every(
         // The first of ours from there on.
         next = number + (turn + threads - number % threads) % threads;
         if next == number {
-            parts.push(Ok(read(file, number, len, wanted, &mut buffer)?));
+            parts.push(Ok(read(file.file, number, len, wanted, &mut buffer)?));
             if parts.len() == TOGETHER && to.send(std::mem::take(&mut parts)).is_err() {
                 return Ok(());
             }
@@ -160,7 +190,7 @@ fn in_order(
 }
 
 /// The first part from `from` on that has to be read.
-fn next_part(file: &File, len: u64, wanted: Wanted<'_>, from: u64) -> io::Result<Option<u64>> {
+fn next_part(file: Input<'_>, len: u64, wanted: Wanted<'_>, from: u64) -> io::Result<Option<u64>> {
     let end = len.div_ceil(PART as u64);
     if from >= end {
         return Ok(None);
@@ -177,8 +207,11 @@ fn next_part(file: &File, len: u64, wanted: Wanted<'_>, from: u64) -> io::Result
     Ok(next.filter(|next| *next < end))
 }
 
-fn next_data(file: &File, from: u64) -> io::Result<Option<u64>> {
-    match seek(file, SeekFrom::Data(from * PART as u64)) {
+fn next_data(input: Input<'_>, from: u64) -> io::Result<Option<u64>> {
+    if !input.seeks_holes {
+        return Ok(Some(from));
+    }
+    match seek(input.file, SeekFrom::Data(from * PART as u64)) {
         Ok(at) => Ok(Some(at / PART as u64)),
         Err(Errno::NXIO) => Ok(None),
         // Not every file system can tell.
@@ -240,6 +273,21 @@ mod tests {
 
     use super::*;
     use crate::pages::PAGE;
+
+    #[test]
+    fn holes_of_a_changed_file_are_read_on_zfs() {
+        let (second, hour) = (Duration::from_secs(1), Duration::from_secs(3_600));
+        assert!(!seeks_holes_on_zfs(second, 10 << 30, 2 << 30));
+        assert!(seeks_holes_on_zfs(hour, 10 << 30, 2 << 30));
+        assert!(seeks_holes_on_zfs(second, 1 << 40, 1 << 20));
+
+        let file = tempfile::tempfile().unwrap();
+        let len = 9 * PART as u64;
+        file.write_all_at(b"end", len - 3).unwrap();
+        let input = Input { file: &file, seeks_holes: false };
+        assert_eq!(next_part(input, len, Wanted::Hashes, 2).unwrap(), Some(2));
+        assert_eq!(next_part(input, len, Wanted::Hashes, 9).unwrap(), None);
+    }
 
     /// Long enough for several threads.
     #[test]

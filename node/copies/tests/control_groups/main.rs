@@ -9,7 +9,10 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use copies::{FreezeError, Freezer, Frozen, Keeper, Lease, group_of};
+use copies::{
+    Dirs, FreezeError, Freezer, Frozen, Keeper, Lease, Position, Source, Target, Writers, group_of,
+    snapshot,
+};
 use files::since_boot;
 use group::{Group, VERSIONS, kill, wait_for};
 
@@ -226,5 +229,72 @@ fn a_keeper_that_is_told_to_end_lets_them_go_on() {
         let keeper = nix::unistd::Pid::from_raw(guard_of(folder));
         nix::sys::signal::kill(keeper, nix::sys::signal::Signal::SIGTERM).unwrap();
         wait_for("it goes on", || !one.is_frozen());
+    });
+}
+
+/// Starts a process that appends to `first` and then to `second`, for ever.
+fn append_in_turn(group: &Group, first: &Path, second: &Path) {
+    let (first_name, second_name) = (first.display(), second.display());
+    group.join(&format!("while echo >>'{first_name}'; do echo >>'{second_name}'; done"));
+    wait_for("it writes", || second.exists());
+}
+
+fn assert_one_moment(first: &Path, second: &Path) {
+    let [first, second] = [first, second].map(|path| fs::metadata(path).unwrap().len());
+    assert!(first == second || first == second + 1, "{first} and {second}");
+}
+
+fn volume(folder: &Path, name: &str) -> Dirs {
+    fs::create_dir(folder.join(name)).unwrap();
+    Dirs { data: folder.join(name), beside: folder.join(format!("{name}.beside")) }
+}
+
+#[test]
+fn all_volumes_of_a_group_are_read_at_one_moment() {
+    each(|folder, [group, _]| {
+        let mut freezer = freezer(folder);
+        let here = ["a", "b"].map(|name| volume(folder, name));
+        let there = ["c", "d"].map(|name| volume(folder, name));
+        append_in_turn(&group, &here[0].data.join("log"), &here[1].data.join("log"));
+        let (mut target, mut inventory) = (Target::open(&there).unwrap(), Vec::new());
+        target.inventory(&mut inventory).unwrap();
+        let mut source = Source::against(&here, &mut inventory.as_slice()).unwrap();
+        for round in 0..5 {
+            source.stir().unwrap();
+            let (frozen, mut stream) = (freezer.freeze(&[group.path()], LONG).unwrap(), Vec::new());
+            let difference = source.moment(frozen, &mut stream, None).unwrap();
+            target.round_within(u64::MAX, &mut &stream[..], Position { epoch: 1, round }).unwrap();
+            source.accept(difference);
+            assert_one_moment(&there[0].data.join("log"), &there[1].data.join("log"));
+        }
+
+        // The end of the stream is held back until the freeze is known to have lasted.
+        let (frozen, mut stream) = (freezer.freeze(&[group.path()], LONG).unwrap(), Vec::new());
+        group.pause(false);
+        assert!(source.moment(frozen, &mut stream, None).is_err());
+        assert!(target.round_within(u64::MAX, &mut &stream[..], Position::default()).is_err());
+    });
+}
+
+struct Container<'a>(Freezer, &'a Group);
+
+impl Writers for Container<'_> {
+    fn frozen(
+        &mut self,
+        at_most: Duration,
+        read: &mut dyn FnMut(Option<Frozen<'_>>),
+    ) -> Result<(), FreezeError> {
+        read(Some(self.0.freeze(&[self.1.path()], at_most)?));
+        Ok(())
+    }
+}
+
+#[test]
+fn a_snapshot_of_a_busy_volume_is_of_one_moment() {
+    each(|folder, [group, _]| {
+        let (data, into) = (volume(folder, "a").data, volume(folder, "b"));
+        append_in_turn(&group, &data.join("first"), &data.join("second"));
+        snapshot(&data, &into, &mut Container(freezer(folder), &group), &mut |_| {}).unwrap();
+        assert_one_moment(&into.data.join("first"), &into.data.join("second"));
     });
 }

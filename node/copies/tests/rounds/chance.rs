@@ -2,10 +2,11 @@
 
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, PermissionsExt, symlink};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use copies::{Copy, Error, Original, Position};
 
+use crate::groups::Group;
 use crate::pair::Pair;
 
 struct Chance(u64);
@@ -21,16 +22,16 @@ impl Chance {
 }
 
 /// Few names, so that they meet often.
-fn name(pair: &Pair, chance: &mut Chance) -> PathBuf {
-    let mut path = pair.at(["a", "b", "c"][chance.below(3) as usize]);
+fn name(root: &Path, chance: &mut Chance) -> PathBuf {
+    let mut path = root.join(["a", "b", "c"][chance.below(3) as usize]);
     while chance.below(2) == 0 {
         path.push(["a", "b", "c-"][chance.below(3) as usize]);
     }
     path
 }
 
-fn change(pair: &Pair, chance: &mut Chance) {
-    let (one, other) = (name(pair, chance), name(pair, chance));
+fn change(root: &Path, chance: &mut Chance) {
+    let (one, other) = (name(root, chance), name(root, chance));
     // Most of these fail now and then, since the names are drawn; that is fine.
     let open = || File::options().write(true).open(&one);
     let _ = match chance.below(13) {
@@ -59,7 +60,7 @@ fn a_copy_follows_whatever_happens() {
         let (mut pair, mut chance) = (Pair::in_memory(), Chance(seed));
         for _ in 0..30 {
             for _ in 0..chance.below(12) {
-                change(&pair, &mut chance);
+                change(&pair.at(""), &mut chance);
             }
             match chance.below(8) {
                 // It arrives, and the answer is lost. What is made next does not fit, and says so.
@@ -96,4 +97,40 @@ fn a_copy_follows_whatever_happens() {
             pair.follow_and_accept();
         }
     }
+}
+
+#[test]
+fn a_group_is_reported_modified_only_when_it_was() {
+    let mut modified = 0;
+    for seed in 0..6 {
+        let (mut group, mut chance) = (Group::new(2), Chance(seed));
+        group.round().unwrap();
+        for _ in 0..20 {
+            for _ in 0..chance.below(24) {
+                change(&group.here[chance.below(2) as usize].data, &mut chance);
+            }
+            match chance.below(5) {
+                0 => {
+                    let (stream, before) = (group.stream(), copies::inspect(&group.there).unwrap());
+                    let cut = chance.below(stream.len() as u64) as usize;
+                    assert!(group.take(u64::MAX, &mut &stream[..cut]).is_err());
+                    assert_eq!(copies::inspect(&group.there).unwrap(), before, "seed {seed}");
+                }
+                1 => {
+                    let at = chance.below(2) as usize;
+                    (0..5).for_each(|_| change(&group.there[at].data, &mut chance));
+                    // A change that the seal misses fails the comparison after the next round.
+                    if group.intact()[at] == Some(false) {
+                        assert!(matches!(group.round(), Err(Error::Modified)), "seed {seed}");
+                        modified += 1;
+                        copies::unmark(&group.there[at..=at]).unwrap();
+                        group.reconnect();
+                    }
+                }
+                _ => {}
+            }
+            group.round().unwrap();
+        }
+    }
+    assert!(modified > 5, "{modified}");
 }

@@ -8,6 +8,12 @@ use std::path::{Path, PathBuf};
 
 use copies::{Copy, Difference, Original, Position};
 
+/// A directory where nothing waits for a disk, if there is such a place.
+pub(crate) fn in_memory() -> tempfile::TempDir {
+    let memory = Some(Path::new("/dev/shm")).filter(|memory| memory.is_dir());
+    tempfile::tempdir_in(memory.unwrap_or(Path::new(env!("CARGO_TARGET_TMPDIR")))).unwrap()
+}
+
 pub(crate) struct Pair {
     pub(crate) dir: tempfile::TempDir,
     pub(crate) original: Original,
@@ -18,17 +24,14 @@ pub(crate) struct Pair {
 impl Pair {
     /// On a disk, which /tmp is not on many hosts.
     pub(crate) fn new() -> Self {
-        Self::beneath(Path::new(env!("CARGO_TARGET_TMPDIR")))
+        Self::within(tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap())
     }
 
-    /// Where nothing waits for a disk, if there is such a place.
     pub(crate) fn in_memory() -> Self {
-        let memory = Path::new("/dev/shm");
-        Self::beneath(if memory.is_dir() { memory } else { Path::new(env!("CARGO_TARGET_TMPDIR")) })
+        Self::within(in_memory())
     }
 
-    fn beneath(folder: &Path) -> Self {
-        let dir = tempfile::tempdir_in(folder).unwrap();
+    fn within(dir: tempfile::TempDir) -> Self {
         fs::create_dir(dir.path().join("volume")).unwrap();
         let original = Original::new(&dir.path().join("volume"));
         let copy = Copy::open(&dir.path().join("copy"), &dir.path().join("beside")).unwrap();
@@ -71,7 +74,7 @@ impl Pair {
 }
 
 /// What can be seen of one name: kind, looks, attributes, content, and the first name of the same file.
-type Seen = (u32, (u32, u32), (i64, i64), Vec<(Vec<u8>, Vec<u8>)>, Vec<u8>, PathBuf);
+pub(crate) type Seen = (u32, (u32, u32), (i64, i64), Vec<(Vec<u8>, Vec<u8>)>, Vec<u8>, PathBuf);
 
 pub(crate) fn look(root: &Path) -> BTreeMap<PathBuf, Seen> {
     let (mut seen, mut first, mut left) = (BTreeMap::new(), BTreeMap::new(), vec![root.to_owned()]);

@@ -87,7 +87,7 @@ pub(super) fn page_bytes() -> u64 {
 fn groups_of(pid: u32, container: &str) -> Option<Groups> {
     let groups = std::fs::read_to_string(format!("/proc/{pid}/cgroup")).ok()?;
     let groups = Some(groups).filter(|groups| groups.contains(container))?;
-    found(Path::new(MOUNTED), &groups)
+    found(Path::new(MOUNTED), &groups, container)
 }
 
 async fn first_process(engine: &Path, container: &str) -> Option<u32> {
@@ -98,8 +98,11 @@ async fn first_process(engine: &Path, container: &str) -> Option<u32> {
     u32::try_from(found["State"]["Pid"].as_u64()?).ok().filter(|pid| *pid != 0)
 }
 
-fn found(mounted: &Path, groups: &str) -> Option<Groups> {
-    let below = |folder: &str, path: &str| mounted.join(folder).join(path.trim_start_matches('/'));
+fn found(mounted: &Path, groups: &str, container: &str) -> Option<Groups> {
+    let below = |folder: &str, path: &str| {
+        let path = copies::container_group(path, |part| part.contains(container));
+        mounted.join(folder).join(path.trim_start_matches('/'))
+    };
     let line = |wanted: &str| {
         groups.lines().find_map(|line| {
             let (_, rest) = line.split_once(':')?;
@@ -185,7 +188,7 @@ mod tests {
     #[test]
     fn both_versions_of_control_groups_are_read() {
         let root = tempfile::tempdir().unwrap();
-        let one = root.path().join("system.slice/docker-a.scope");
+        let one = root.path().join("system.slice/docker-1a.scope");
         write(
             &one,
             &[
@@ -194,17 +197,19 @@ mod tests {
                 ("memory.stat", "anon 1\ninactive_file 2000\n"),
             ],
         );
-        let groups = found(root.path(), "0::/system.slice/docker-a.scope\n").unwrap();
+        let groups = found(root.path(), "0::/system.slice/docker-1a.scope\n", "1a").unwrap();
+        let inner = found(root.path(), "0::/system.slice/docker-1a.scope/init.scope\n", "1a");
+        assert_eq!(inner.as_ref(), Some(&groups), "a child group holds only a part");
         assert_eq!(read(&groups), Some(Usage { cpu_seconds: 2.5, memory_bytes: 7000 }));
 
-        write(&root.path().join("cpu,cpuacct/docker/a"), &[("cpuacct.usage", "1500000000\n")]);
+        write(&root.path().join("cpu,cpuacct/docker/1a"), &[("cpuacct.usage", "1500000000\n")]);
         write(
-            &root.path().join("memory/docker/a"),
+            &root.path().join("memory/docker/1a"),
             &[("memory.usage_in_bytes", "500\n"), ("memory.stat", "total_inactive_file 100\n")],
         );
-        let lines = "5:memory:/docker/a\n4:cpu,cpuacct:/docker/a\n0::/docker/a\n";
-        let groups = found(root.path(), lines).unwrap();
+        let lines = "5:memory:/docker/1a\n4:cpu,cpuacct:/docker/1a\n0::/docker/1a\n";
+        let groups = found(root.path(), lines, "1a").unwrap();
         assert_eq!(read(&groups), Some(Usage { cpu_seconds: 1.5, memory_bytes: 400 }));
-        assert_eq!(found(root.path(), "nothing"), None);
+        assert_eq!(found(root.path(), "nothing", "1a"), None);
     }
 }

@@ -141,11 +141,13 @@ fn a_power_cut_at_any_point_leaves_the_state_of_one_moment() {
     assert!(reached.contains(&OLD) && reached.contains(&NEW), "{reached:?}");
 
     mounted();
-    keep_until_each_point(&disk, || {
+    let reboot = || {
         cut_power(&disk);
         unmount(&disk);
         mounted();
-    });
+    };
+    keep_until_each_point(&disk, reboot);
+    super::groups::round_until_each_point(&disk, reboot);
     unmount(&disk);
 }
 

@@ -1,0 +1,288 @@
+//! Reads the entries of a tar archive: ustar, pax and GNU, with all of GNU's sparse formats.
+
+use std::collections::BTreeMap;
+use std::io::{self, Read};
+use std::ops::Range;
+
+use super::header::{self, BLOCK, GID, Header, LINK, MODE, MTIME, SIZE, UID, XATTR, decimal};
+use super::{acl, invalid, quoted};
+use crate::Error;
+use crate::looks::{Looks, OF_THE_HOST};
+
+/// Bounds the memory for the extended headers of one entry.
+const MAX_EXTENSIONS: u64 = 32 * 1024 * 1024;
+/// Bounds the memory for the map of one sparse file.
+const MAX_EXTENTS: usize = 4 * 1024 * 1024;
+
+pub(super) struct Entry {
+    pub(super) name: Vec<u8>,
+    pub(super) looks: Looks,
+    pub(super) body: Body,
+}
+
+pub(super) enum Body {
+    Directory,
+    /// The data of the extents (offset, length) follows; [`Reader::read`] must take all of it.
+    File {
+        len: u64,
+        extents: Vec<(u64, u64)>,
+    },
+    HardLink(Vec<u8>),
+    Symlink(Vec<u8>),
+    Pipe,
+    Device,
+}
+
+/// The pax records of one entry. The last record with a key counts.
+#[derive(Default)]
+struct Records(Vec<(Vec<u8>, Vec<u8>)>);
+
+impl Records {
+    fn get(&self, key: impl AsRef<[u8]>) -> Option<&[u8]> {
+        self.0.iter().rfind(|(known, _)| known == key.as_ref()).map(|(_, value)| &value[..])
+    }
+
+    /// The record if there is one, otherwise the header's field.
+    fn number(&self, key: &str, header: &Header, field: Range<usize>) -> Option<u64> {
+        match self.get(key) {
+            Some(text) => decimal(text),
+            None => header::number(&header.0[field])?.try_into().ok(),
+        }
+    }
+
+    fn looks(&self, header: &Header) -> Option<Looks> {
+        // The highest id means "no change" to the kernel.
+        let id = |key, field| {
+            u32::try_from(self.number(key, header, field)?).ok().filter(|id| *id != u32::MAX)
+        };
+        Some(Looks {
+            mode: (header::number(&header.0[MODE])? & 0o7777) as u16,
+            owner: id("uid", UID)?,
+            group: id("gid", GID)?,
+            time: match self.get("mtime") {
+                Some(text) => header::parse_time(text)?,
+                None => (header::number(&header.0[MTIME])?, 0),
+            },
+            attributes: Vec::new(),
+        })
+    }
+
+    /// None if an access control list cannot be converted.
+    fn attributes(&self) -> Option<Vec<(Vec<u8>, Vec<u8>)>> {
+        let mut all: BTreeMap<_, _> = (self.0.iter())
+            .filter_map(|(key, value)| {
+                Some((header::unescape_key(key.strip_prefix(XATTR)?), value.clone()))
+            })
+            .collect();
+        all.remove(OF_THE_HOST);
+        for (key, name) in acl::KINDS {
+            if let Some(text) = self.get(key).filter(|it| !it.is_empty() && !all.contains_key(name))
+            {
+                all.insert(name.to_vec(), acl::from_text(text)?);
+            }
+        }
+        Some(all.into_iter().collect())
+    }
+}
+
+pub(super) struct Reader<'a> {
+    from: Box<dyn Read + 'a>,
+    /// Bytes read so far.
+    pub(super) offset: u64,
+}
+
+impl<'a> Reader<'a> {
+    pub(super) fn new(from: Box<dyn Read + 'a>) -> Self {
+        Self { from, offset: 0 }
+    }
+
+    pub(super) fn read(&mut self, into: &mut [u8]) -> Result<(), Error> {
+        self.from.read_exact(into).map_err(|error| self.failed(error))?;
+        self.offset += into.len() as u64;
+        Ok(())
+    }
+
+    fn failed(&self, error: io::Error) -> Error {
+        match error.kind() {
+            io::ErrorKind::UnexpectedEof => {
+                invalid(format!("it is truncated after about {} bytes", self.offset))
+            }
+            _ => Error::Stream(error),
+        }
+    }
+
+    fn skip_padding(&mut self) -> Result<(), Error> {
+        self.read(&mut [0; BLOCK][..header::padding(self.offset)])
+    }
+
+    fn block(&mut self) -> Result<Header, Error> {
+        self.skip_padding()?;
+        let mut block = Header([0; BLOCK]);
+        self.read(&mut block.0)?;
+        Ok(block)
+    }
+
+    fn damaged(&self, what: &str) -> Error {
+        invalid(format!("it is damaged near byte {}: {what}", self.offset))
+    }
+
+    /// None at the end marker.
+    pub(super) fn next(&mut self) -> Result<Option<Entry>, Error> {
+        let (mut records, mut extended) = (Records::default(), 0u64);
+        loop {
+            let header = self.block()?;
+            let is_first = self.offset == BLOCK as u64;
+            if header.is_zeros() && is_first {
+                return Err(invalid("it has no entries"));
+            } else if header.is_zeros() && records.0.is_empty() {
+                return self.finish().map(|()| None);
+            } else if !header.has_valid_checksum() {
+                let bad_header = self.damaged("a header has a wrong checksum");
+                return Err(if is_first { not_a_tar(&header.0) } else { bad_header });
+            }
+            let kind = header.kind();
+            if !b"xXgLKV".contains(&kind) {
+                return self.entry(&header, &records).map(Some);
+            }
+            let size = Records::default().number("size", &header, SIZE).unwrap_or(u64::MAX);
+            extended = extended.saturating_add(size);
+            if extended > MAX_EXTENSIONS {
+                return Err(self.damaged("an extended header is too large"));
+            }
+            let mut data = vec![0; size as usize];
+            self.read(&mut data)?;
+            match kind {
+                b'L' => records.0.insert(0, (b"path".into(), header::until_nul(&data).into())),
+                b'K' => records.0.insert(0, (b"linkpath".into(), header::until_nul(&data).into())),
+                // Global headers and volume labels hold comments.
+                b'g' | b'V' => {}
+                _ => {
+                    let parsed = header::parse_records(&data);
+                    records.0.extend(parsed.ok_or_else(|| self.damaged("a malformed pax record"))?);
+                }
+            }
+        }
+    }
+
+    /// Reads to the end of the input, which also verifies the checksum of compressed input.
+    fn finish(&mut self) -> Result<(), Error> {
+        let mut block = self.block()?;
+        while block.is_zeros() {
+            match self.from.read(&mut block.0) {
+                Ok(0) => return Ok(()),
+                Ok(read) => self.offset += read as u64,
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) => return Err(self.failed(error)),
+            }
+        }
+        Err(self.damaged("data follows the end marker"))
+    }
+
+    fn entry(&mut self, header: &Header, records: &Records) -> Result<Entry, Error> {
+        let name = records.get("GNU.sparse.name").or(records.get("path"));
+        let name = name.map_or_else(|| header.name(), Vec::from);
+        let link = records.get("linkpath").unwrap_or(header::until_nul(&header.0[LINK])).to_vec();
+        let numbers = records.looks(header).zip(records.number("size", header, SIZE));
+        let (mut looks, size) = numbers.ok_or_else(|| self.damaged("an invalid number"))?;
+        looks.attributes = records.attributes().ok_or_else(|| {
+            let name = quoted(&name);
+            invalid(format!("the ACL of {name} is malformed, or names an unknown user or group"))
+        })?;
+        let body = match header.kind() {
+            b'0' | 0 if name.ends_with(b"/") && size == 0 => Body::Directory,
+            b'0' | 0 | b'7' | b'S' => self.file(header, records, size)?,
+            b'1' => Body::HardLink(link),
+            b'2' => Body::Symlink(link),
+            b'3' | b'4' => Body::Device,
+            b'5' => Body::Directory,
+            b'6' => Body::Pipe,
+            kind => {
+                let (name, kind) = (quoted(&name), kind.escape_ascii());
+                return Err(invalid(format!(
+                    "{name} has the entry type '{kind}': incremental and multi-volume archives are not supported"
+                )));
+            }
+        };
+        Ok(Entry { name, looks, body })
+    }
+
+    fn file(&mut self, header: &Header, records: &Records, size: u64) -> Result<Body, Error> {
+        let real_size = records.get("GNU.sparse.realsize").or(records.get("GNU.sparse.size"));
+        let (mut stored, start) = (Some(size), self.offset);
+        let (len, map) = if header.kind() == b'S' {
+            let len = header::number(&header.0[483..495]).and_then(|len| len.try_into().ok());
+            (len, self.map_in_headers(header)?)
+        } else if records.get("GNU.sparse.major").is_some() {
+            let map = self.map_in_data()?;
+            stored = size.checked_sub(self.offset - start);
+            (real_size.and_then(decimal), map)
+        } else if let Some(real_size) = real_size {
+            let keys = [&b"GNU.sparse.map"[..], b"GNU.sparse.offset", b"GNU.sparse.numbytes"];
+            let lists = records.0.iter().filter(|(key, _)| keys.contains(&&key[..]));
+            let numbers = lists.flat_map(|(_, list)| list.split(|byte| *byte == b','));
+            (decimal(real_size), numbers.map(decimal).collect())
+        } else {
+            (Some(size), Some(vec![0, size]))
+        };
+        checked_file(len, map, stored).ok_or_else(|| self.damaged("an invalid size or sparse map"))
+    }
+
+    /// GNU's own format: offsets and lengths in the header, continued in further blocks.
+    fn map_in_headers(&mut self, header: &Header) -> Result<Option<Vec<u64>>, Error> {
+        let (mut fields, mut continues) = (header.0[386..482].to_vec(), header.0[482] != 0);
+        while continues {
+            if fields.len() > 24 * MAX_EXTENTS {
+                return Ok(None);
+            }
+            let block = self.block()?;
+            fields.extend(&block.0[..504]);
+            continues = block.0[504] != 0;
+        }
+        Ok(fields.chunks(12).map(|field| header::number(field)?.try_into().ok()).collect())
+    }
+
+    /// Format 1.0: decimal lines before the data, the first with the number of extents.
+    fn map_in_data(&mut self) -> Result<Option<Vec<u64>>, Error> {
+        let Some(count) = self.line()?.filter(|count| *count <= MAX_EXTENTS as u64) else {
+            return Ok(None);
+        };
+        let map = (0..2 * count).map(|_| self.line()).collect::<Result<_, _>>()?;
+        self.skip_padding()?;
+        Ok(map)
+    }
+
+    fn line(&mut self) -> Result<Option<u64>, Error> {
+        let mut line = [0; 21];
+        for at in 0..line.len() {
+            self.read(&mut line[at..=at])?;
+            if line[at] == b'\n' {
+                return Ok(decimal(&line[..at]));
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// None unless the extents lie within the file and add up to the `stored` bytes.
+fn checked_file(len: Option<u64>, map: Option<Vec<u64>>, stored: Option<u64>) -> Option<Body> {
+    let (len, map) = (len.filter(|len| i64::try_from(*len).is_ok())?, map?);
+    let (pairs, []) = map.as_chunks::<2>() else { return None };
+    let mut left = stored?;
+    for [at, count] in pairs {
+        at.checked_add(*count).filter(|end| *end <= len)?;
+        left = left.checked_sub(*count)?;
+    }
+    (left == 0).then(|| Body::File { len, extents: pairs.iter().map(|it| (*it).into()).collect() })
+}
+
+/// The error for input that begins with these bytes.
+pub(super) fn not_a_tar(start: &[u8]) -> Error {
+    let formats = [(&b"\xfd7zXZ"[..], "xz"), (b"BZh", "bzip2"), (b"PK\x03\x04", "zip")];
+    invalid(match formats.iter().find(|(magic, _)| start.starts_with(magic)) {
+        Some((_, format)) => {
+            format!("it is in {format} format; only tar, tar.gz and tar.zst are read")
+        }
+        None if start.is_empty() => "the input is empty".into(),
+        None => "it is not a tar archive".into(),
+    })
+}

@@ -1,0 +1,133 @@
+//! Crashes of operations on groups, seals and conflict copies.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use super::{NEW, OLD, in_memory, kept, look, prepare, until};
+use crate::{Dirs, Inspection, Mark, Target, inspect, unmark};
+
+const VOLUMES: [&str; 3] = ["one", "two", "three"];
+
+fn group(dir: &Path) -> [Dirs; 3] {
+    let dirs = |home: PathBuf| Dirs { data: home.join("copy"), beside: home.join("beside") };
+    VOLUMES.map(|name| dirs(dir.join(name)))
+}
+
+fn child_directory() -> Option<PathBuf> {
+    std::env::var_os("SHOAL_CRASH_IN").map(PathBuf::from)
+}
+
+fn is_intact(found: &Inspection) -> bool {
+    found.seal == Some(found.fingerprint)
+}
+
+#[test]
+fn round_and_crash() {
+    let Some(dir) = child_directory() else { return };
+    let stream = VOLUMES.map(|name| fs::read(dir.join(name).join("stream")).unwrap()).concat();
+    Target::open(&group(&dir)).unwrap().round_within(u64::MAX, &mut &stream[..], NEW).unwrap();
+}
+
+/// Crashes a round at each point in turn. `after` is what else happens when the process has ended.
+pub(super) fn round_until_each_point(disk: &Path, after: impl Fn()) {
+    let mut reached = Vec::new();
+    for point in 0.. {
+        let home = disk.join("group");
+        std::thread::scope(|scope| {
+            for dir in VOLUMES.map(|name| home.join(name)) {
+                scope.spawn(move || prepare(&dir));
+            }
+        });
+        rustix::fs::syncfs(fs::File::open(&home).unwrap()).unwrap();
+        let group = group(&home);
+        let old = group.clone().map(|dirs| look(&dirs.data));
+        let ended_well = until("groups::round_and_crash", &home, point);
+        after();
+        // Each volume recovers by itself, in any order.
+        let order = [0, 1, 2].map(|n| (n + point as usize) % 3);
+        let found = order.map(|at| inspect(&group[at..=at]).unwrap()[0]);
+        assert!(found.iter().all(|it| is_intact(it) && it.mark == found[0].mark), "{point}");
+        let is_new = found[0].mark == Some(Mark::Copy(NEW));
+        assert!(is_new || !ended_well && found[0].mark == Some(Mark::Copy(OLD)), "{point}");
+        for ((dirs, name), old) in group.iter().zip(VOLUMES).zip(old) {
+            let expected = if is_new { look(&home.join(name).join("volume")) } else { old };
+            assert!(look(&dirs.data) == expected, "{point}");
+        }
+        reached.push(is_new);
+        fs::remove_dir_all(&home).unwrap();
+        if ended_well {
+            break;
+        }
+    }
+    assert!(reached.len() > 50 && !reached[0] && reached.is_sorted(), "{reached:?}");
+}
+
+#[test]
+fn a_crash_at_any_point_leaves_a_group_sealed_at_one_position() {
+    round_until_each_point(in_memory().path(), || {});
+}
+
+#[test]
+fn a_change_made_after_a_crash_is_not_sealed_in() {
+    for point in 0.. {
+        let dir = in_memory();
+        prepare(dir.path());
+        let dirs = Dirs { data: dir.path().join("copy"), beside: dir.path().join("beside") };
+        let ended_well = super::round_until(dir.path(), point);
+        fs::write(dirs.data.join("foreign"), "text").unwrap();
+        let found = inspect(&[dirs]).unwrap()[0];
+        assert!(found.seal.is_some() && !is_intact(&found), "{point}");
+        if ended_well {
+            break;
+        }
+    }
+}
+
+#[test]
+fn seal_and_crash() {
+    let Some(dir) = child_directory() else { return };
+    let group = group(&dir);
+    let fingerprints = Vec::from_iter(inspect(&group).unwrap().iter().map(|it| it.fingerprint));
+    Target::open(&group).unwrap().seal(NEW, &fingerprints).unwrap();
+}
+
+#[test]
+fn a_crash_while_sealing_leaves_every_copy_sealed() {
+    let dir = in_memory();
+    VOLUMES.iter().for_each(|name| prepare(&dir.path().join(name)));
+    for point in 0..3 {
+        assert!(!until("groups::seal_and_crash", dir.path(), point));
+        assert!(inspect(&group(dir.path())).unwrap().iter().all(is_intact), "{point}");
+    }
+}
+
+#[test]
+fn restore_and_crash() {
+    let Some(dir) = child_directory() else { return };
+    kept(&dir).restore(&dir.join("copy"), &dir.join("beside")).unwrap();
+}
+
+#[test]
+fn a_conflict_copy_is_restored_after_a_crash_at_any_point() {
+    for point in 0..3 {
+        let dir = in_memory();
+        let home = dir.path();
+        prepare(home);
+        let dirs = [Dirs { data: home.join("copy"), beside: home.join("beside") }];
+        let [Dirs { data, beside }] = &dirs;
+        let all = look(data);
+        fs::create_dir_all(home.join("kept/data")).unwrap();
+        kept(home).take(data, beside).unwrap();
+
+        fs::write(data.join("other"), "data").unwrap();
+        assert!(kept(home).restore(data, beside).is_err(), "it has files");
+        fs::remove_file(data.join("other")).unwrap();
+        Target::open(&dirs).unwrap().begin_writing(2).unwrap();
+        assert!(kept(home).restore(data, beside).is_err(), "it has a mark");
+        unmark(&dirs).unwrap();
+
+        assert_eq!(until("groups::restore_and_crash", home, point), point == 2);
+        kept(home).restore(data, beside).unwrap();
+        assert!(look(data) == all && look(&home.join("kept/data")).is_empty(), "{point}");
+    }
+}

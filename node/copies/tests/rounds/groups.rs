@@ -1,0 +1,306 @@
+//! Groups of volumes, their seals, and snapshots.
+
+use std::fs::{self, File};
+use std::io::Read;
+use std::os::unix::fs::{FileExt, PermissionsExt, symlink};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use copies::{
+    Dirs, Error, FreezeError, Frozen, Mark, Original, Position, Source, Target, Writers, inspect,
+    snapshot, unmark,
+};
+
+use crate::pair::{in_memory, look};
+
+/// Both sides of a group.
+pub(crate) struct Group {
+    dir: tempfile::TempDir,
+    pub(crate) here: Vec<Dirs>,
+    pub(crate) there: Vec<Dirs>,
+    pub(crate) source: Source,
+    pub(crate) target: Target,
+    pub(crate) position: Position,
+}
+
+fn dirs(root: &Path, name: &str) -> Dirs {
+    let dirs = Dirs { data: root.join(name).join("data"), beside: root.join(name).join("beside") };
+    fs::create_dir_all(&dirs.data).unwrap();
+    dirs
+}
+
+fn connect(here: &[Dirs], there: &[Dirs]) -> (Source, Target) {
+    let (target, mut inventory) = (Target::open(there).unwrap(), Vec::new());
+    target.inventory(&mut inventory).unwrap();
+    (Source::against(here, &mut inventory.as_slice()).unwrap(), target)
+}
+
+impl Group {
+    /// Volumes with a few files, not copied yet.
+    pub(crate) fn new(volumes: usize) -> Self {
+        let dir = in_memory();
+        let side =
+            |side| Vec::from_iter((0..volumes).map(|n| dirs(dir.path(), &format!("{side}{n}"))));
+        let (here, there) = (side("here"), side("there"));
+        for Dirs { data, .. } in &here {
+            fs::create_dir(data.join("dir")).unwrap();
+            fs::write(data.join("dir/idle"), "idle").unwrap();
+            fs::write(data.join("busy"), "busy").unwrap();
+            fs::write(data.join("large"), [7; 100_000]).unwrap();
+        }
+        let (source, target) = connect(&here, &there);
+        Self { dir, here, there, source, target, position: Position::default() }
+    }
+
+    fn in_sync(volumes: usize) -> Self {
+        let mut group = Self::new(volumes);
+        group.round().unwrap();
+        group
+    }
+
+    pub(crate) fn reconnect(&mut self) {
+        (self.source, self.target) = connect(&self.here, &self.there);
+    }
+
+    fn write_everywhere(&self, text: &str) {
+        self.here.iter().for_each(|dirs| fs::write(dirs.data.join("busy"), text).unwrap());
+    }
+
+    pub(crate) fn stream(&self) -> Vec<u8> {
+        let mut stream = Vec::new();
+        self.source.difference(&mut stream, None).unwrap();
+        stream
+    }
+
+    pub(crate) fn take(&mut self, room: u64, from: &mut dyn Read) -> Result<(), Error> {
+        self.position.round += 1;
+        self.target.round_within(room, from, self.position)
+    }
+
+    /// A successful round must leave equal, intact copies.
+    pub(crate) fn round(&mut self) -> Result<(), Error> {
+        self.source.stir().unwrap();
+        let mut stream = Vec::new();
+        let difference = self.source.difference(&mut stream, None).unwrap();
+        self.take(u64::MAX, &mut stream.as_slice())?;
+        self.source.accept(difference);
+        assert_eq!(self.target.position(), Some(self.position));
+        assert!(contents(&self.here) == contents(&self.there));
+        assert_eq!(self.intact(), vec![Some(true); self.there.len()]);
+        Ok(())
+    }
+
+    /// Whether each seal matches.
+    pub(crate) fn intact(&self) -> Vec<Option<bool>> {
+        let found = inspect(&self.there).unwrap();
+        found.iter().map(|it| it.seal.map(|seal| seal == it.fingerprint)).collect()
+    }
+}
+
+fn contents(group: &[Dirs]) -> impl PartialEq + use<> {
+    Vec::from_iter(group.iter().map(|dirs| look(&dirs.data)))
+}
+
+/// Runs an action just before the end of the stream is read.
+struct Interrupted<'a, F: FnOnce()>(&'a [u8], Option<F>);
+
+impl<F: FnOnce()> Read for Interrupted<'_, F> {
+    fn read(&mut self, into: &mut [u8]) -> std::io::Result<usize> {
+        if let Some(action) = self.1.take_if(|_| self.0.len() <= 8) {
+            action();
+        }
+        self.0.read(into)
+    }
+}
+
+fn overwrite_keeping_the_time(path: PathBuf) {
+    let file = File::options().write(true).open(path).unwrap();
+    let time = file.metadata().unwrap().modified().unwrap();
+    file.write_all_at(b"X", 0).unwrap();
+    file.set_modified(time).unwrap();
+}
+
+const FOREIGN_CHANGES: [fn(&Path); 7] = [
+    |data| overwrite_keeping_the_time(data.join("dir/idle")),
+    |data| overwrite_keeping_the_time(data.join("busy")),
+    |data| fs::remove_file(data.join("large")).unwrap(),
+    |data| fs::rename(data.join("dir"), data.join("moved")).unwrap(),
+    |data| symlink("new", data.join("new")).unwrap(),
+    |data| fs::set_permissions(data.join("dir"), PermissionsExt::from_mode(0o711)).unwrap(),
+    |data| fs::remove_dir_all(data).and_then(|()| fs::create_dir(data)).unwrap(),
+];
+
+#[test]
+fn a_modified_copy_is_reported_and_left_alone() {
+    for change in FOREIGN_CHANGES {
+        let mut group = Group::new(2);
+        let stream = group.stream();
+        group.take(u64::MAX, &mut stream.as_slice()).unwrap();
+        // At once: within the same tick of the clock, unless sealing waited.
+        change(&group.there[1].data);
+        assert_eq!(group.intact(), [Some(true), Some(false)]);
+        let (before, marks) = (contents(&group.there), inspect(&group.there).unwrap());
+        group.write_everywhere("next");
+        group.reconnect();
+        assert!(matches!(group.round(), Err(Error::Modified)));
+        let filled = group.target.fill(&mut group.stream().as_slice(), &mut |_| {});
+        assert!(matches!(filled, Err(Error::Modified)));
+        group.target.adopt_seal().unwrap();
+        assert!(contents(&group.there) == before && inspect(&group.there).unwrap() == marks);
+
+        unmark(&group.there[1..]).unwrap();
+        assert_eq!(inspect(&group.there).unwrap()[1].mark, None);
+        group.round().unwrap();
+    }
+}
+
+#[test]
+fn a_change_during_a_round_is_not_sealed_in() {
+    for change in FOREIGN_CHANGES {
+        let mut group = Group::in_sync(1);
+        group.write_everywhere("next");
+        let (stream, data) = (group.stream(), group.there[0].data.clone());
+        let taken = group.take(u64::MAX, &mut Interrupted(&stream, Some(|| change(&data))));
+        assert!(matches!(taken, Err(Error::Modified)), "{taken:?}");
+        assert_eq!(group.intact(), [Some(false)]);
+    }
+}
+
+#[test]
+fn a_change_to_an_unsealed_directory_voids_the_inventory() {
+    // During the fill, or between the fill and the first round.
+    for (during_the_fill, name) in [(true, "busy"), (false, "dir/idle")] {
+        let mut group = Group::new(1);
+        let mut stream = Vec::new();
+        let difference = group.source.difference(&mut stream, None).unwrap();
+        let path = group.there[0].data.join(name);
+        let change = || fs::write(&path, "foreign").unwrap();
+        let mut from = Interrupted(&stream, during_the_fill.then_some(change));
+        let mut result = group.target.fill(&mut from, &mut |_| {});
+        if !during_the_fill {
+            result.unwrap();
+            group.source.accept(difference);
+            change();
+            result = group.round();
+        }
+        assert!(matches!(result, Err(Error::OtherBasis)), "{result:?}");
+        group.reconnect();
+        group.round().unwrap();
+    }
+}
+
+#[test]
+fn a_round_that_fails_in_the_last_volume_changes_none() {
+    let mut group = Group::in_sync(3);
+    for Dirs { data, .. } in &group.here {
+        fs::rename(data.join("large"), data.join("moved")).unwrap();
+        fs::write(data.join("new"), [1; 150_000]).unwrap();
+    }
+    let (stream, before) = (group.stream(), inspect(&group.there).unwrap());
+    assert!(group.take(u64::MAX, &mut &stream[..stream.len() - 1]).is_err());
+    assert_eq!(inspect(&group.there).unwrap(), before);
+    // Each volume alone would fit.
+    assert!(group.take(120_000, &mut stream.as_slice()).unwrap_err().is_full());
+    assert_eq!(inspect(&group.there).unwrap(), before);
+    group.round().unwrap();
+}
+
+#[test]
+fn the_stream_of_a_group_is_the_streams_of_its_volumes() {
+    let group = Group::new(2);
+    let mut separate = Vec::new();
+    for (here, there) in group.here.iter().zip(&group.there) {
+        let mut inventory = Vec::new();
+        copies::Copy::open(&there.data, &there.beside).unwrap().inventory(&mut inventory).unwrap();
+        let original = Original::against(&here.data, &mut inventory.as_slice()).unwrap();
+        original.difference(&mut separate, None).unwrap();
+    }
+    assert_eq!(group.stream(), separate);
+}
+
+#[test]
+fn volumes_join_and_leave_a_group() {
+    let mut group = Group::in_sync(2);
+    group.here[0] = dirs(group.dir.path(), "added here");
+    group.there[0] = dirs(group.dir.path(), "added there");
+    group.write_everywhere("next");
+    let added = inspect(&group.there).unwrap()[0];
+    assert_eq!((added.mark, added.empty, added.seal), (None, true, None));
+    group.reconnect();
+    assert_eq!(group.target.position(), None);
+    group.round().unwrap();
+
+    fs::remove_dir_all(&group.there[0].data).unwrap();
+    assert!(inspect(&group.there).is_err(), "a missing volume is not an empty one");
+}
+
+#[test]
+fn a_writer_seals_the_state_that_it_inspected() {
+    let mut group = Group::in_sync(2);
+    group.target.begin_writing(2).unwrap();
+    let found = inspect(&group.there).unwrap();
+    assert_eq!((found[0].mark, found[0].seal), (Some(Mark::Written { epoch: 2 }), None));
+    assert!((100_000..150_000).contains(&found[0].bytes) && !found[0].empty);
+    overwrite_keeping_the_time(group.there[1].data.join("busy"));
+    let position = Position { epoch: 2, round: 9 };
+    assert!(group.target.seal(position, &[found[0].fingerprint]).is_err());
+    group.target.seal(position, &[found[0].fingerprint, found[1].fingerprint]).unwrap();
+    assert_eq!(group.intact(), [Some(true), Some(false)]);
+    let found = inspect(&group.there).unwrap();
+    assert!(found.iter().all(|it| it.own && it.mark == Some(Mark::Copy(position))));
+}
+
+#[test]
+fn a_seal_that_an_older_release_left_behind_does_not_count() {
+    let mut group = Group::in_sync(1);
+    let Dirs { data, beside } = group.there[0].clone();
+    // As protocol 8 marks its own copy of round 7 in epoch 1.
+    fs::write(data.join("busy"), "newer").unwrap();
+    fs::write(beside.join("mark"), [b'v', 1, 0, 1, 7, 0]).unwrap();
+    assert_eq!(group.intact(), [None]);
+    group.target.adopt_seal().unwrap();
+    assert_eq!(group.intact(), [Some(true)]);
+    assert!(inspect(&group.there).unwrap()[0].own);
+
+    // An empty round seals as well.
+    group.reconnect();
+    group.round().unwrap();
+    fs::remove_file(beside.join("seal")).unwrap();
+    assert!(group.source.difference(&mut Vec::new(), None).unwrap().is_empty());
+    group.round().unwrap();
+}
+
+/// Writes to the volume before each freeze, of which the first ones fail.
+struct Flaky<'a> {
+    data: &'a Path,
+    failures: u32,
+}
+
+impl Writers for Flaky<'_> {
+    fn frozen(
+        &mut self,
+        _: Duration,
+        read: &mut dyn FnMut(Option<Frozen<'_>>),
+    ) -> Result<(), FreezeError> {
+        fs::write(self.data.join("busy"), self.failures.to_string()).unwrap();
+        self.failures = self.failures.saturating_sub(1);
+        if self.failures > 0 {
+            return Err(FreezeError::TooSlow("container".into()));
+        }
+        read(None);
+        Ok(())
+    }
+}
+
+#[test]
+fn a_snapshot_retries_and_then_gives_up() {
+    let group = Group::new(2);
+    let data = &group.here[0].data;
+    let mut copied = 0;
+    let mut writers = Flaky { data, failures: 3 };
+    snapshot(data, &group.there[0], &mut writers, &mut |bytes| copied = bytes).unwrap();
+    assert!(contents(&group.here[..1]) == contents(&group.there[..1]) && copied > 0);
+
+    let result = snapshot(data, &group.there[1], &mut Flaky { data, failures: 99 }, &mut |_| {});
+    assert!(matches!(result, Err(Error::TooBusy { .. })), "{result:?}");
+}
