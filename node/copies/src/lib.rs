@@ -90,4 +90,4 @@ pub use mark::{Mark, Position};
 pub use original::{Difference, Original};
 pub use snapshot::{Writers, snapshot};
 pub use source::{GroupDifference, Source};
-pub use target::{Dirs, Inspection, Target, inspect, unmark};
+pub use target::{Dirs, Inspection, Target, inspect, peek, unmark};

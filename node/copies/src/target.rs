@@ -41,11 +41,15 @@ pub struct Inspection {
 /// # Errors
 /// When a data directory is missing or unreadable, or a committed round cannot be applied.
 pub fn inspect(group: &[Dirs]) -> Result<Vec<Inspection>, Error> {
-    group.iter().map(inspect_one).collect()
+    group.iter().map(|dirs| finish_round(dirs).and_then(|()| peek(dirs))).collect()
 }
 
-fn inspect_one(dirs: &Dirs) -> Result<Inspection, Error> {
-    finish_round(dirs)?;
+/// The read-only half of [`inspect`], which may run at any time. While a round is being applied, or waits to be finished after a
+/// crash, the seal is missing or does not match. Only a matching seal shows that the data is at the marked position.
+///
+/// # Errors
+/// When the data directory is missing or unreadable.
+pub fn peek(dirs: &Dirs) -> Result<Inspection, Error> {
     let stored = Stored::read(&dirs.beside)?;
     let entries = seal::settled_walk(&dirs.data)?;
     let mut linked = HashSet::new();

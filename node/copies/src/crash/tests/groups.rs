@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use super::{NEW, OLD, in_memory, kept, look, prepare, until};
-use crate::{Dirs, Inspection, Mark, Target, inspect, unmark};
+use crate::{Dirs, Inspection, Mark, Target, inspect, peek, unmark};
 
 const VOLUMES: [&str; 3] = ["one", "two", "three"];
 
@@ -43,6 +43,12 @@ pub(super) fn round_until_each_point(disk: &Path, after: impl Fn()) {
         let old = group.clone().map(|dirs| look(&dirs.data));
         let ended_well = until("groups::round_and_crash", &home, point);
         after();
+        for ((dirs, name), old) in group.iter().zip(VOLUMES).zip(&old) {
+            let found = peek(dirs).unwrap();
+            let is_old = found.mark == Some(Mark::Copy(OLD));
+            let marked = if is_old { old.clone() } else { look(&home.join(name).join("volume")) };
+            assert!(!is_intact(&found) || look(&dirs.data) == marked, "{point}");
+        }
         // Each volume recovers by itself, in any order.
         let order = [0, 1, 2].map(|n| (n + point as usize) % 3);
         let found = order.map(|at| inspect(&group[at..=at]).unwrap()[0]);
