@@ -25,6 +25,11 @@ fn now() -> i64 {
     i64::try_from(since.as_secs()).unwrap_or(i64::MAX)
 }
 
+/// Negative for a time in the future; `None` if the text is not a time.
+pub(crate) fn seconds_since(text: &str) -> Option<i64> {
+    Some(now().saturating_sub(unix_seconds(text)?))
+}
+
 /// `about a minute ago`; what cannot be read is shown as it is.
 pub(crate) fn ago(text: &str) -> String {
     match unix_seconds(text) {

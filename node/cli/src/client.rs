@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, Limited};
-use hyper::body::Incoming;
+use hyper::body::{Body, Incoming};
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use serde_json::Value;
@@ -47,6 +47,14 @@ impl ClientError {
     }
 }
 
+/// A body that hyper can send.
+pub(crate) trait RequestBody:
+    Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static
+{
+}
+impl<B: Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static> RequestBody for B {}
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
+
 /// One node's API.
 #[derive(Clone, Debug)]
 pub(crate) struct Client {
@@ -79,6 +87,29 @@ impl Client {
         let status = response.status();
         let body = within(read(response.into_body())).await?;
         Err(refusal(status, &body))
+    }
+
+    /// A request without a deadline, whose body and response may be of any size. Dropping it ends the call.
+    pub(crate) async fn transfer(
+        &self,
+        method: Method,
+        path: &str,
+        body: impl RequestBody,
+    ) -> Result<Response<Incoming>, ClientError> {
+        let request = Request::builder().method(method).uri(path);
+        let request = request.header("Content-Type", "application/x-tar").header("TE", "trailers");
+        let response = self.send_request(request, body).await?;
+        let status = response.status();
+        if status.is_success() {
+            return Ok(response);
+        }
+        Err(refusal(status, &within(read(response.into_body())).await?))
+    }
+
+    /// Reads the JSON body of a response to [`Client::transfer`].
+    pub(crate) async fn json(response: Response<Incoming>) -> Result<Value, ClientError> {
+        serde_json::from_slice(&within(read(response.into_body())).await?)
+            .map_err(|error| ClientError::Broken(format!("it is not JSON ({error})")))
     }
 
     /// Passes a question of somebody else on, and the answer back as it comes.
@@ -129,6 +160,16 @@ impl Client {
         path: &str,
         bytes: Bytes,
     ) -> Result<Response<Incoming>, ClientError> {
+        let request = Request::builder().method(method).uri(path);
+        self.send_request(request.header("Content-Type", "application/json"), Full::new(bytes))
+            .await
+    }
+
+    async fn send_request(
+        &self,
+        request: hyper::http::request::Builder,
+        body: impl RequestBody,
+    ) -> Result<Response<Incoming>, ClientError> {
         let stream = tokio::time::timeout(CONNECT_TIME, UnixStream::connect(&self.socket))
             .await
             .map_err(|_| self.unreachable("it does not accept the connection"))?
@@ -138,12 +179,9 @@ impl Client {
             hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(broken)?;
         // Its errors also end the response, where they are reported.
         tokio::spawn(connection);
-        let request = Request::builder()
-            .method(method)
-            .uri(path)
+        let request = request
             .header("Host", "shoal")
-            .header("Content-Type", "application/json")
-            .body(Full::new(bytes))
+            .body(body)
             .map_err(|error| ClientError::Broken(error.to_string()))?;
         sender.send_request(request).await.map_err(broken)
     }

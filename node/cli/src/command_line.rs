@@ -71,7 +71,7 @@ enum Command {
     /// Create, list and remove the networks between hosts
     #[command(subcommand)]
     Network(networks::NetworkCommand),
-    /// List the volumes whose data follows a replica, and go on from a copy
+    /// List, back up and restore replicated volumes, and manage their conflict copies
     #[command(subcommand)]
     Volume(volumes::VolumeCommand),
     /// Foresee what would move where if hosts were lost, drained or added, or services scaled

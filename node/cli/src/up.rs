@@ -85,6 +85,12 @@ pub(crate) struct UpFlags {
     /// The same of volumes whose data follows a replica
     #[arg(long, value_name = "MB")]
     volume_rate: Option<String>,
+    /// Whether a small container protects the services' volumes from `docker system prune` [default: true]
+    #[arg(long, value_name = "BOOL")]
+    protect_volumes: Option<String>,
+    /// Delete this host's conflict copies of volumes after this time, such as 30d [default: never]
+    #[arg(long, value_name = "AGE")]
+    conflict_expiry: Option<String>,
     /// Where Prometheus reads this node, at /metrics [default: only on the socket of the API]
     #[arg(long, value_name = "[IP]:PORT")]
     metrics: Option<String>,
@@ -163,6 +169,8 @@ impl UpFlags {
             offer_api: self.offer_api,
             image_rate: self.image_rate,
             volume_rate: self.volume_rate,
+            protect_volumes: self.protect_volumes,
+            conflict_expiry: self.conflict_expiry,
             metrics: self.metrics,
             http: self.http,
             https: self.https,

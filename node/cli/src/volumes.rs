@@ -1,6 +1,14 @@
-//! `shoal volume`: volumes whose data follows their replica, and where their copies are.
+//! `shoal volume`: replicated volumes, their backups and their conflict copies.
+
+mod archive;
+mod conflict_copies;
+mod progress;
+
+use std::path::PathBuf;
 
 use clap::Subcommand;
+use membership::time::Millis;
+use node::desired::conflict_copies::parse_age;
 use serde_json::{Value, json};
 
 use crate::age;
@@ -11,22 +19,115 @@ use crate::service::FormatFlag;
 
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum VolumeCommand {
-    /// List them: who writes each, where its copies are, and how far they are behind
+    /// List replicated volumes with their size, services, writer and standby copies
     #[command(visible_alias = "list")]
-    Ls(FormatFlag),
-    /// Go on from the copy on this node, though a newer one may exist on a host that is lost
-    Take { volume: String },
+    Ls {
+        /// List conflict copies instead
+        #[arg(long)]
+        conflicts: bool,
+        #[command(flatten)]
+        format: FormatFlag,
+    },
+    /// Write a crash-consistent tar archive of a volume, while its service keeps running
+    ///
+    /// Works on any node for replicated volumes and conflict copies, and for the plain local volumes of this node. Each export
+    /// covers one volume: the archives of a service's several volumes are of different moments unless the service is scaled to 0.
+    Export {
+        volume: String,
+        /// Write to this file, which is replaced only by a complete archive [default: standard output]
+        #[arg(short, long, value_name = "FILE")]
+        output: Option<PathBuf>,
+        /// Read this host's data, for example a standby copy, instead of the writer's
+        #[arg(long, value_name = "HOST")]
+        from: Option<String>,
+        /// Show no progress
+        #[arg(short, long)]
+        quiet: bool,
+    },
+    /// Replace a volume's data with a tar archive; the previous data is kept as a conflict copy
+    ///
+    /// Scale the volume's services to 0 first. The volume and its service need not exist yet. A service's several volumes are
+    /// imported one by one.
+    Import {
+        volume: String,
+        /// A tar archive, plain or compressed with gzip or zstd [default: standard input]
+        file: Option<PathBuf>,
+        /// Put the data on this host [default: the last writer if it is reachable, else this node]
+        #[arg(long, value_name = "HOST")]
+        node: Option<String>,
+        /// Show no progress
+        #[arg(short, long)]
+        quiet: bool,
+    },
+    /// Make a conflict copy the volume's data; the previous data is kept as a conflict copy
+    ///
+    /// Scale the volume's services to 0 first.
+    Promote {
+        /// Name or id, as in `shoal volume ls --conflicts`
+        conflict_copy: String,
+    },
+    /// Make one host's data the current data, although it may lack an unreachable writer's last writes
+    ///
+    /// Use this when a service waits for data that will not come back. If the host has no copy, the service starts with an empty
+    /// volume.
+    Take {
+        volume: String,
+        /// The host whose data is used [default: this node]
+        #[arg(long, value_name = "HOST")]
+        node: Option<String>,
+    },
+    /// Delete conflict copies, on whichever host they are
+    ///
+    /// A host that is down deletes its copies when it returns. Volumes themselves are removed with `docker volume rm`.
+    #[command(visible_alias = "remove")]
+    Rm {
+        /// Names or ids, as in `shoal volume ls --conflicts`
+        #[arg(required = true)]
+        conflict_copies: Vec<String>,
+    },
+    /// Delete all conflict copies, or those of some volumes or of some age
+    Prune {
+        /// Only the conflict copies of these volumes
+        volumes: Vec<String>,
+        /// Only those older than this, such as 30d or 12h
+        #[arg(long, value_name = "AGE", value_parser = parse_age)]
+        older_than: Option<Millis>,
+        /// Do not ask for confirmation
+        #[arg(short, long)]
+        force: bool,
+    },
 }
 
 pub(crate) async fn run(client: &Client, command: VolumeCommand) -> Outcome {
     match command {
-        VolumeCommand::Ls(flags) => list(client, flags.format).await,
-        VolumeCommand::Take { volume } => {
-            let path = format!("/shoal/v1/volumes/{}/take", encoded(&volume));
-            client.post(&path, &json!({})).await?;
-            say(format!("{volume}: its service goes on from the copy on this node"))
+        VolumeCommand::Ls { conflicts: false, format } => list(client, format.format).await,
+        VolumeCommand::Ls { format, .. } => conflict_copies::list(client, format.format).await,
+        VolumeCommand::Export { volume, output, from, quiet } => {
+            archive::export(client, &volume, output.as_deref(), from.as_deref(), quiet).await
+        }
+        VolumeCommand::Import { volume, file, node, quiet } => {
+            archive::import(client, &volume, file.as_deref(), node.as_deref(), quiet).await
+        }
+        VolumeCommand::Promote { conflict_copy } => {
+            conflict_copies::promote(client, &conflict_copy).await
+        }
+        VolumeCommand::Take { volume, node } => {
+            client.post(&action_path(&volume, "take", node.as_deref()), &json!({})).await?;
+            let host = node.as_deref().unwrap_or("this node");
+            say(format!("{volume}: its service continues with the data on {host}"))
+        }
+        VolumeCommand::Rm { conflict_copies } => {
+            conflict_copies::remove(client, &conflict_copies).await
+        }
+        VolumeCommand::Prune { volumes, older_than, force } => {
+            conflict_copies::prune(client, &volumes, older_than, force).await
         }
     }
+}
+
+fn action_path(volume: &str, action: &str, node: Option<&str>) -> String {
+    let query = node.map(|node| format!("?node={}", encoded(node))).unwrap_or_default();
+    format!("/shoal/v1/volumes/{}/{action}{query}", encoded(volume))
 }
 
 async fn list(client: &Client, format: Format) -> Outcome {
@@ -34,21 +135,41 @@ async fn list(client: &Client, format: Format) -> Outcome {
     if format == Format::Json {
         return output::json(&answer);
     }
-    let text = |value: &Value, key: &str| value[key].as_str().unwrap_or_default().to_owned();
-    let mut rows = Vec::new();
-    for volume in answer.as_array().into_iter().flatten() {
-        let copies = volume["copies"].as_array().into_iter().flatten();
-        let copies: Vec<String> =
-            copies.map(|copy| format!("{}: {}", text(copy, "host"), text(copy, "state"))).collect();
-        let copies = if copies.is_empty() { "none".to_owned() } else { copies.join("; ") };
-        let since = age::ago(&text(volume, "since"));
-        rows.push(vec![text(volume, "name"), text(volume, "host"), since, copies]);
-    }
-    output::table(&["VOLUME", "WRITTEN ON", "SINCE", "COPIES"], &rows)?;
+    let rows: Vec<Vec<String>> = answer.as_array().into_iter().flatten().map(row).collect();
+    output::table(&["VOLUME", "WRITER", "SINCE", "SIZE", "SERVICES", "STANDBY COPIES"], &rows)?;
     if rows.is_empty() {
-        note(
-            "no volume's data follows a replica: volume-label=shoal.copies=1 on a mount does that",
-        );
+        note("no volume is replicated: add volume-label=shoal.copies=1 to a service's mount");
     }
     Ok(())
+}
+
+fn row(volume: &Value) -> Vec<String> {
+    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+    let joined = |key: &str, item: &dyn Fn(&Value) -> String, separator: &str| {
+        let items: Vec<String> = volume[key].as_array().into_iter().flatten().map(item).collect();
+        if items.is_empty() { "none".to_owned() } else { items.join(separator) }
+    };
+    let copy = |copy: &Value| {
+        let verified = copy["verified_ms"].as_i64().map(|ms| age::span(ms / 1_000));
+        let verified = verified.map(|span| format!(", verified {span} ago")).unwrap_or_default();
+        // A node with the previous release sends only `state`.
+        let status = copy.get("status").unwrap_or(&copy["state"]);
+        format!("{}: {}{verified}", text(&copy["host"]), text(status))
+    };
+    let mut copies = joined("copies", &copy, "; ");
+    if let Some(problem) = volume["problem"].as_str() {
+        copies = format!("{copies}; writer: {problem}");
+    }
+    vec![
+        text(&volume["name"]),
+        text(&volume["host"]),
+        age::ago(&text(&volume["since"])),
+        size(volume["bytes"].as_u64()),
+        joined("services", &text, ","),
+        copies,
+    ]
+}
+
+fn size(bytes: Option<u64>) -> String {
+    bytes.map_or_else(|| "unknown".to_owned(), output::bytes)
 }

@@ -12,6 +12,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use membership::member::Resources;
+use membership::time::Millis;
 
 pub(crate) mod advertise;
 mod authority;
@@ -128,6 +129,10 @@ pub struct Settings {
     pub image_rate: Option<u64>,
     /// `--volume-rate`: the same of volumes whose data follows a replica.
     pub volume_rate: Option<u64>,
+    /// `--protect-volumes`: whether an anchor container protects volumes from `docker system prune`.
+    pub protect_volumes: bool,
+    /// `--conflict-expiry`: how long this host retains a conflict copy. `None` is for ever.
+    pub conflict_expiry: Option<Millis>,
     /// `--metrics`: where Prometheus reads this node, besides the API's socket. Default: nowhere.
     pub metrics: Option<SocketAddr>,
     /// `--http`, `--https`, `--http-idle` and `--certificates`: where this node takes HTTP requests for services that have
@@ -229,6 +234,10 @@ impl Settings {
             problems.keep(parse::switch("offer_api", layers.scalar("offer_api"), false));
         let image_rate = problems.keep(parse::rate("image_rate", layers.scalar("image_rate")));
         let volume_rate = problems.keep(parse::rate("volume_rate", layers.scalar("volume_rate")));
+        let protect_volumes =
+            problems.keep(parse::switch("protect_volumes", layers.scalar("protect_volumes"), true));
+        let conflict_expiry =
+            problems.keep(parse::conflict_expiry(layers.scalar("conflict_expiry")));
         let metrics = problems.keep(parse::entrance("metrics", layers.scalar("metrics")));
         let plain = problems.keep(parse::entrance("http", layers.scalar("http")));
         let secure = problems.keep(parse::entrance("https", layers.scalar("https")));
@@ -260,6 +269,8 @@ impl Settings {
             offer_api: offer_api?,
             image_rate: image_rate?,
             volume_rate: volume_rate?,
+            protect_volumes: protect_volumes?,
+            conflict_expiry: conflict_expiry?,
             metrics: metrics?,
             http: crate::network::http::Settings {
                 plain: plain?,

@@ -4,6 +4,7 @@ mod bench;
 mod certificate_core;
 mod claim_settling;
 mod confirmed;
+mod conflict_copies;
 mod finished_work;
 mod host;
 mod job_core;

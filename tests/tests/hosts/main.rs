@@ -5,6 +5,7 @@
 
 mod added;
 mod ansible;
+mod backup;
 mod certificates;
 mod conformance;
 mod data_follows;

@@ -4,7 +4,7 @@ use gossip::{BlobCall, GossipHandle};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use crate::volumes;
+use crate::{volume_admin, volumes};
 
 /// Calls of each kind that can wait for an answer. Further ones wait at the caller.
 const QUEUE: usize = 64;
@@ -12,21 +12,24 @@ const QUEUE: usize = 64;
 pub(super) struct Queues {
     pub(super) images: mpsc::Receiver<BlobCall>,
     pub(super) replication: mpsc::Receiver<BlobCall>,
+    pub(super) administration: mpsc::Receiver<BlobCall>,
 }
 
 pub(super) fn dispatch(gossip: &GossipHandle, tasks: &mut JoinSet<()>) -> Queues {
     let mut calls = gossip.blob_calls();
     let (to_images, images) = mpsc::channel(QUEUE);
     let (to_replication, replication) = mpsc::channel(QUEUE);
+    let (to_administration, administration) = mpsc::channel(QUEUE);
     tasks.spawn(async move {
         while let Some(call) = calls.recv().await {
             let to = match call.request.first() {
                 Some(&volumes::TAG) => &to_replication,
+                Some(&volume_admin::TAG) => &to_administration,
                 _ => &to_images,
             };
             // Without a receiver the call is dropped, and the caller sees an empty response.
             let _ = to.send(call).await;
         }
     });
-    Queues { images, replication }
+    Queues { images, replication, administration }
 }

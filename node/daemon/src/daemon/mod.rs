@@ -63,7 +63,7 @@ use crate::runtime::{HostError, HostInfo, Layout, MemoryFiles, Owner, Report, Ru
 use crate::settings::{Profile, RuntimeKind, Settings};
 use crate::store::{OpenError, Store, WriteError};
 use crate::vault::Vault;
-use crate::volume_admin::{Anchor, VolumeAdmin};
+use crate::volume_admin::{Anchor, SharedFreezer, VolumeAdmin};
 use crate::volumes;
 use clock::Clocks;
 use switch::LoopEnd;
@@ -312,10 +312,11 @@ async fn one_life(
     }
     let anchor = Anchor::new(settings.docker.clone(), owner);
     if settings.runtime == RuntimeKind::Docker {
-        let policy = crate::volume_admin::Policy { protect: true, conflict_expiry: None };
-        let admin = VolumeAdmin::new(local.clone(), anchor.clone(), policy);
+        let freezer = SharedFreezer::new(&settings.data_dir);
+        let (core, peers) = (local.clone(), gossip.clone());
+        let admin = VolumeAdmin::new(core, peers, anchor.clone(), freezer.clone(), settings);
         local.volume_admin = Some(Arc::clone(&admin));
-        errands.spawn(admin.run());
+        errands.spawn(admin.run(calls.administration));
         let (core, engine) = (Arc::new(local.clone()), settings.docker.clone());
         let (data, shown) = (settings.data_dir.clone(), gauges.volumes.clone());
         let (gossip, rate) = (gossip.clone(), settings.volume_rate);

@@ -46,6 +46,10 @@ pub struct PartialSettings {
     pub image_rate: Option<String>,
     #[serde(deserialize_with = "scalar_text")]
     pub volume_rate: Option<String>,
+    #[serde(deserialize_with = "scalar_text")]
+    pub protect_volumes: Option<String>,
+    #[serde(deserialize_with = "scalar_text")]
+    pub conflict_expiry: Option<String>,
     pub metrics: Option<String>,
     pub http: Option<String>,
     pub https: Option<String>,
@@ -78,7 +82,7 @@ impl fmt::Debug for PartialSettings {
     }
 }
 
-const SCALARS: [&str; 33] = [
+const SCALARS: [&str; 35] = [
     "name",
     "listen",
     "advertise",
@@ -97,6 +101,8 @@ const SCALARS: [&str; 33] = [
     "offer_api",
     "image_rate",
     "volume_rate",
+    "protect_volumes",
+    "conflict_expiry",
     "metrics",
     "http",
     "https",
@@ -135,6 +141,8 @@ impl PartialSettings {
             "offer_api" => self.offer_api.as_ref(),
             "image_rate" => self.image_rate.as_ref(),
             "volume_rate" => self.volume_rate.as_ref(),
+            "protect_volumes" => self.protect_volumes.as_ref(),
+            "conflict_expiry" => self.conflict_expiry.as_ref(),
             "metrics" => self.metrics.as_ref(),
             "http" => self.http.as_ref(),
             "https" => self.https.as_ref(),
@@ -182,6 +190,8 @@ impl PartialSettings {
             offer_api: get("offer_api"),
             image_rate: get("image_rate"),
             volume_rate: get("volume_rate"),
+            protect_volumes: get("protect_volumes"),
+            conflict_expiry: get("conflict_expiry"),
             metrics: get("metrics"),
             http: get("http"),
             https: get("https"),

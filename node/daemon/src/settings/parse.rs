@@ -5,6 +5,9 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use membership::time::Millis;
+use node::desired::conflict_copies::parse_age;
+
 use super::layers::{Source, Sourced};
 use super::{
     DEFAULT_DATA_DIR, DEFAULT_LISTEN, MAX_LABEL_BYTES, MAX_LABELS, Profile, RuntimeKind,
@@ -110,6 +113,20 @@ pub(super) fn rate(name: &'static str, value: Sourced<String>) -> Parsed<Option<
         Ok(_) => Err(invalid(name, text, from, "it is out of range", VALID)),
         Err(_) => Err(invalid(name, text, from, "it is not a whole number", VALID)),
     }
+}
+
+pub(super) fn conflict_expiry(value: Sourced<String>) -> Parsed<Option<Millis>> {
+    const VALID: &str = "never, or a whole number with a unit (s, m, h or d), such as '30d'";
+    let Some((text, from)) = value.filter(|(text, _)| text.trim() != "never") else {
+        return Ok(None);
+    };
+    let why = match parse_age(&text) {
+        // Many programs take 0 for "never", and here it would delete every copy at once.
+        Ok(Millis::ZERO) => "it is zero",
+        Ok(age) => return Ok(Some(age)),
+        Err(_) => "it is not an age",
+    };
+    Err(invalid("conflict_expiry", text, from, why, VALID))
 }
 
 /// How long clients' connections are kept while nothing is under way; none: as long as is usual.

@@ -116,6 +116,17 @@ fn a_host_gives_images_as_fast_as_it_says() {
 }
 
 #[test]
+fn conflict_copies_expire_only_after_an_explicit_age() {
+    let expiry = |text: Option<&str>| {
+        let flags = PartialSettings { conflict_expiry: text.map(str::to_owned), ..flags() };
+        Settings::layered(flags, none, None).map(|it| it.conflict_expiry).ok()
+    };
+    assert_eq!([expiry(None), expiry(Some("never"))], [Some(None); 2]);
+    assert_eq!(expiry(Some("2h")), Some(Some(Millis(7_200_000))));
+    assert_eq!([expiry(Some("30")), expiry(Some("0d"))], [None; 2]);
+}
+
+#[test]
 fn hosts_are_ordered_by_a_program_within_bounds() {
     let set = |text: &str| Settings::layered(flags(), |_| None, file(text));
     let text = "hosts_hook = '/etc/shoal/hosts'\nhosts = '3..12'\nhosts_calm = '30m'\n";

@@ -16,7 +16,6 @@ use tracing::{debug, info};
 
 use super::engine::Volume;
 use super::housekeeping::RETRY_DELAY;
-use super::usage::Usage;
 use super::{VolumeAdmin, blocking};
 use crate::api::backend::Backend;
 
@@ -64,7 +63,7 @@ impl VolumeAdmin {
         let mut delay = SAVE_INTERVAL;
         while !matches!(timeout(delay, passes.changed()).await, Ok(Err(_))) {
             let mut copies = passes.borrow_and_update().conflict_copies.clone();
-            copies.retain(|copy| copy.host.is_me);
+            copies.retain(|copy| copy.host.is_me && !self.is_reserved(&copy.name));
             retentions.retain(|id, _| copies.iter().any(|copy| copy.id == *id));
             delay = SAVE_INTERVAL;
             for copy in &copies {
@@ -90,12 +89,8 @@ impl VolumeAdmin {
         let file = volume.sibling(RETAINED_FILE);
         let retention = retentions.entry(copy.id).or_insert_with(|| Retention::load(&file));
         retention.save_if_due(&file).await;
-        let expiry = Expiry::of(
-            self.policy.conflict_expiry,
-            retention.retained(),
-            self.core.wall(),
-            copy.expires,
-        );
+        let expiry =
+            Expiry::of(self.conflict_expiry, retention.retained(), self.core.wall(), copy.expires);
         let (expires, next) = match expiry {
             Expiry::Never if !copy.discarded => (None, SAVE_INTERVAL),
             Expiry::Pending { remaining, at } if !copy.discarded => {
@@ -115,7 +110,8 @@ impl VolumeAdmin {
 
     async fn delete(&self, copy: &ConflictCopyInfo) -> Result<(), String> {
         let volumes = self.core.read(Node::following).await.ok_or("the node is stopping")?;
-        if volumes.iter().any(|it| it.volume == copy.volume && it.restoring) {
+        let restoring = volumes.iter().any(|it| it.volume == copy.volume && it.restoring);
+        if restoring || self.is_reserved(&copy.name) {
             return Err("it may be the source of a pending promotion".to_owned());
         }
         self.anchor.remove_volume(&copy.name).await?;
@@ -131,7 +127,7 @@ impl VolumeAdmin {
 }
 
 async fn measure(volume: Volume) -> Option<u64> {
-    blocking(move || Usage::of(&volume.mountpoint)).await.ok().map(|usage| usage.bytes)
+    blocking(move || Ok(copies::peek(&volume.dirs()))).await.ok()?.ok().map(|found| found.bytes)
 }
 
 #[cfg(test)]

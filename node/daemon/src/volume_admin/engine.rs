@@ -41,6 +41,10 @@ impl Volume {
         self.sibling("shoal")
     }
 
+    pub(super) fn dirs(&self) -> copies::Dirs {
+        copies::Dirs { data: self.mountpoint.clone(), beside: self.metadata() }
+    }
+
     /// Whether the data directory was deleted behind the engine's back. False if shoal cannot see the engine's directory at all.
     pub(super) fn lacks_directory(&self) -> bool {
         self.mountpoint.ancestors().nth(2).is_some_and(Path::is_dir) && !self.mountpoint.is_dir()
@@ -67,6 +71,8 @@ pub(super) struct Container {
 pub(super) struct Mount {
     #[serde(rename = "Name")]
     pub(super) name: String,
+    #[serde(rename = "RW")]
+    pub(super) writable: bool,
 }
 
 impl Container {
@@ -76,6 +82,11 @@ impl Container {
 
     pub(super) fn volumes(&self) -> impl Iterator<Item = &str> {
         self.mounts.iter().flatten().map(|mount| mount.name.as_str())
+    }
+
+    pub(super) fn writes(&self, volume: &str) -> bool {
+        let mut mounts = self.mounts.iter().flatten();
+        self.is_running() && mounts.any(|mount| mount.name == volume && mount.writable)
     }
 }
 
@@ -118,6 +129,11 @@ impl Engine {
         self.call(Method::GET, &volume_path(name)?, None).await?.map(parse).transpose()
     }
 
+    pub(super) async fn create_volume(&self, name: &str, labels: Value) -> Result<Volume, String> {
+        let body = json!({ "Name": name, "Labels": labels });
+        parse(self.call(Method::POST, "/volumes/create", Some(&body)).await?.unwrap_or_default())
+    }
+
     /// Succeeds if the volume does not exist.
     pub(super) async fn remove_volume(&self, name: &str) -> Result<(), String> {
         self.call(Method::DELETE, &volume_path(name)?, None).await.map(drop)
@@ -131,6 +147,13 @@ impl Engine {
     ) -> Result<Vec<Container>, String> {
         let path = format!("/containers/json?all=1&{}", filters(&json!({ filter: [value] })));
         parse(self.call(Method::GET, &path, None).await?.unwrap_or_default())
+    }
+
+    /// The running containers that can write to a volume.
+    pub(super) async fn writers(&self, volume: &str) -> Result<Vec<Container>, String> {
+        let mut containers = self.containers("volume", volume).await?;
+        containers.retain(|container| container.writes(volume));
+        Ok(containers)
     }
 }
 

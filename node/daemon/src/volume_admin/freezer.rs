@@ -14,13 +14,13 @@ use crate::volumes::GUARD;
 const LIST: &str = "frozen";
 
 #[derive(Clone, Debug)]
-pub struct SharedFreezer {
+pub(crate) struct SharedFreezer {
     list: PathBuf,
     freezer: Arc<Mutex<Option<Freezer>>>,
 }
 
 impl SharedFreezer {
-    pub fn new(data_dir: &Path) -> Self {
+    pub(crate) fn new(data_dir: &Path) -> Self {
         Self { list: data_dir.join(LIST), freezer: Arc::default() }
     }
 
@@ -28,7 +28,7 @@ impl SharedFreezer {
     ///
     /// # Errors
     /// The guard process cannot be started.
-    pub fn with<T>(&self, work: impl FnOnce(&mut Freezer) -> T) -> Result<T, String> {
+    pub(crate) fn with<T>(&self, work: impl FnOnce(&mut Freezer) -> T) -> Result<T, String> {
         let mut slot = locked(&self.freezer);
         let freezer = match slot.take() {
             Some(freezer) => freezer,

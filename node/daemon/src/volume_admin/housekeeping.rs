@@ -34,6 +34,7 @@ impl VolumeAdmin {
         let mut next_pass = Instant::now();
         // The shared volume definitions with which the engine is known to agree.
         let mut applied: Option<Vec<VolumeInfo>> = None;
+        let mut swept = false;
         loop {
             let woken = timeout(CATALOG_INTERVAL, self.wake.notified()).await.is_ok();
             if woken {
@@ -48,6 +49,7 @@ impl VolumeAdmin {
                 continue;
             }
             let protected = self.protect_volumes(&catalog).await;
+            swept = swept || self.remove_old_snapshots().await.is_ok();
             let mut delay = REPAIR_INTERVAL;
             if applied.as_ref() != Some(&catalog.shared) {
                 let removed = self.remove_stale_shared_volumes(&catalog.shared).await;
@@ -72,12 +74,19 @@ impl VolumeAdmin {
         let volumes = self.engine.local_volumes().await?;
         let protected = |volume: &&Volume| {
             catalog.protects(&volume.name)
+                || self.is_reserved(&volume.name)
                 // A new conflict copy, which has no record yet.
                 || copies::Kept::at(&volume.mountpoint, &volume.metadata()).is_unlisted()
         };
-        let wanted = volumes.iter().filter(|_| self.policy.protect).filter(protected);
+        let wanted = volumes.iter().filter(|_| self.protect).filter(protected);
         let wanted: BTreeSet<String> = wanted.map(|volume| volume.name.clone()).collect();
-        self.anchor.protect(&wanted).await
+        let protected = self.anchor.protect(&wanted).await;
+        for volume in volumes.iter().filter(|volume| self.is_abandoned_import(volume)) {
+            if let Err(error) = self.anchor.remove_volume(&volume.name).await {
+                debug!(volume = volume.name, %error, "cannot remove an abandoned import");
+            }
+        }
+        protected
     }
 
     /// Removes the engine's volumes whose shared definition was removed or replaced.

@@ -1,38 +1,43 @@
 //! Volume administration: everything that operators do with volumes, apart from replication itself (`crate::volumes`).
 //!
-//! | part | job |
+//! | module | job |
 //! | --- | --- |
-//! | [`anchor`] | protects volumes from `docker system prune` |
-//! | [`housekeeping`] | keeps the anchor current, and removes leftovers and removed shared volumes |
-//! | [`conflict_copies`] | measures, expires and deletes this host's conflict copies |
+//! | `anchor` | protects volumes from `docker system prune` |
+//! | `housekeeping` | keeps the anchor current, and removes leftovers and stale shared volumes |
+//! | `conflict_copies` | measures, expires and deletes this host's conflict copies |
+//! | `export`, `restore` | back up, import and promote on this host |
+//! | `operations`, `transfers`, `messages` | run those on another host |
 
 mod anchor;
 mod anchor_image;
 mod conflict_copies;
 mod engine;
+mod export;
 mod freezer;
 mod housekeeping;
-mod usage;
+mod messages;
+mod operations;
+mod restore;
+mod transfers;
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use gossip::{BlobCall, GossipHandle};
 use membership::time::Millis;
 use node::query::volumes::VolumeCatalog;
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, mpsc, watch};
 
 pub(crate) use self::anchor::Anchor;
 use self::engine::Engine;
-pub use self::freezer::SharedFreezer;
+pub(crate) use self::engine::check_name;
+pub(crate) use self::freezer::SharedFreezer;
+pub(crate) use self::messages::{Failure, FailureKind, Operation, TAG};
+pub(crate) use self::transfers::Incoming;
+use self::transfers::Transfers;
+use crate::api::backend::Backend;
 use crate::daemon::LocalNode;
-
-/// The settings that concern volume administration.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Policy {
-    /// `--protect-volumes`: whether the anchor container runs.
-    pub protect: bool,
-    /// `--conflict-expiry`: how long this host retains a conflict copy. `None` is for ever.
-    pub conflict_expiry: Option<Millis>,
-}
+use crate::settings::Settings;
 
 /// Volume administration on one host.
 #[derive(Debug)]
@@ -40,25 +45,57 @@ pub struct VolumeAdmin {
     core: LocalNode,
     engine: Engine,
     pub(crate) anchor: Anchor,
-    policy: Policy,
+    freezer: SharedFreezer,
+    transfers: Arc<Transfers>,
+    /// Whether the anchor runs.
+    protect: bool,
+    conflict_expiry: Option<Millis>,
     /// Requests a housekeeping pass.
     wake: Notify,
+    /// The volumes that imports and promotions are using.
+    reserved: Mutex<BTreeSet<String>>,
+    snapshotting: Mutex<()>,
+    /// Distinguishes this process's snapshots from those that a crash left behind.
+    run: u32,
 }
 
 impl VolumeAdmin {
-    pub(crate) fn new(core: LocalNode, anchor: Anchor, policy: Policy) -> Arc<Self> {
-        let engine = anchor.engine.clone();
-        Arc::new(Self { core, engine, anchor, policy, wake: Notify::new() })
+    pub(crate) fn new(
+        core: LocalNode,
+        gossip: GossipHandle,
+        anchor: Anchor,
+        freezer: SharedFreezer,
+        settings: &Settings,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            core,
+            engine: anchor.engine.clone(),
+            anchor,
+            freezer,
+            transfers: Transfers::new(gossip, settings.volume_rate),
+            protect: settings.protect_volumes,
+            conflict_expiry: settings.conflict_expiry,
+            wake: Notify::new(),
+            reserved: Mutex::default(),
+            snapshotting: Mutex::default(),
+            run: rand::random(),
+        })
     }
 
-    /// Runs the background work until the node stops.
-    pub(crate) async fn run(self: Arc<Self>) {
+    /// Runs the background work and responds to peers, until the node stops.
+    pub(crate) async fn run(self: Arc<Self>, calls: mpsc::Receiver<BlobCall>) {
         let (passes, catalogs) = watch::channel(VolumeCatalog::default());
         tokio::select! {
+            () = self.serve(calls) => {}
             () = self.watch_engine() => {}
             () = self.keep_house(passes) => {}
             () = self.maintain_conflict_copies(catalogs) => {}
         }
+    }
+
+    async fn host_name(&self) -> String {
+        let me = self.core.members().await.into_iter().find(|member| member.is_me);
+        me.map(|member| member.name).unwrap_or_default()
     }
 
     /// Problems for `shoal status`.

@@ -3,28 +3,28 @@
 
 #[path = "fake_job.rs"]
 mod fake_job;
+#[path = "fake_members.rs"]
+mod fake_members;
 #[path = "fake_objects.rs"]
 mod fake_objects;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use async_trait::async_trait;
 use daemon::api::backend::{
-    Backend, ClusterInfo, LogFrame, LogOptions, LogSource, LogStream, LogsUnavailable, StatusInfo,
-    TaskQuery,
+    Backend, ClusterInfo, LogFrame, LogOptions, LogSource, LogStream, LogsUnavailable,
+    ReplicatedVolume, StatusInfo, TaskQuery,
 };
 use daemon::images::ImageThere;
 use daemon::vault::Vault;
 use futures_util::StreamExt;
 use membership::id::{ClusterId, NodeId, ServiceId, TaskId};
-use membership::member::{EngineState, Health, MemberState, Profile, Resources};
-use membership::record::Digest;
+use membership::member::{EngineState, MemberState};
 use membership::time::{Millis, Wall};
-use node::foresight::{Holding, MemberSnapshot, Patience, ServiceSnapshot, Snapshot, Wants};
+use node::foresight::{Holding, Patience, ServiceSnapshot, Snapshot, Wants};
 use node::io::answers::{
     AssetInfo, Availability, ConflictInfo, DesiredState, JobInfo, MemberInfo, ServiceInfo,
     TaskInfo, UpdateStatus,
@@ -32,12 +32,16 @@ use node::io::answers::{
 use node::io::command::{Command, CommandError, Refused, Reply};
 use node::io::{Notice, ServiceChange};
 use node::query::networks::NetworkInfo;
+use node::query::volumes::VolumeCatalog;
 use node::slot::{Epoch, Phase, Slot, TaskState, TaskStatus, TemplateId};
 use node::spec::files::AssetKind;
 use node::spec::{Mode, ServiceSpec};
-use placement::{Accepts, Closed, Host, Request};
+use placement::Request;
 use serde_json::Value;
 use tokio::sync::broadcast;
+
+pub(crate) use self::fake_members::member;
+use self::fake_members::pictured;
 
 /// 2026-01-31T12:00:00Z
 pub(crate) const START: u64 = 1_769_860_800_000;
@@ -48,6 +52,8 @@ pub(crate) struct World {
     pub(crate) tasks: Vec<TaskInfo>,
     pub(crate) members: Vec<MemberInfo>,
     pub(crate) conflicts: Vec<ConflictInfo>,
+    pub(crate) catalog: VolumeCatalog,
+    pub(crate) replicated: Vec<ReplicatedVolume>,
     pub(crate) assets: Vec<AssetInfo>,
     pub(crate) networks: Vec<NetworkInfo>,
     pub(crate) cluster: ClusterInfo,
@@ -67,78 +73,6 @@ pub(crate) struct Fake {
     vault: Vault,
 }
 
-pub(crate) fn member(number: u128, name: &str, state: MemberState) -> MemberInfo {
-    let addr: SocketAddr = format!("10.0.0.{number}:7946").parse().unwrap();
-    MemberInfo {
-        id: NodeId(number << 64),
-        is_me: number == 1,
-        state,
-        reason: String::new(),
-        since: Wall(START),
-        profile: Some(Profile {
-            name: name.to_owned(),
-            addr,
-            zone: String::new(),
-            labels: BTreeMap::from([("disk".to_owned(), "ssd".to_owned())]),
-            capacity: Resources { cpu_milli: 4000, memory_bytes: 8 << 30 },
-            os: "linux".to_owned(),
-            arch: "x86_64".to_owned(),
-            runtime: "docker".to_owned(),
-            engine_version: "20.10.24".to_owned(),
-            shoal_version: "0.1.0".to_owned(),
-            protocol_version: 1,
-            placement_version: 1,
-            started: Wall(START),
-        }),
-        health: Some(Health {
-            engine: EngineState::Ok,
-            leaving: false,
-            settling: false,
-            reserved: Resources::default(),
-            root: Digest(0),
-        }),
-        name: name.to_owned(),
-        given_name: None,
-        addr: addr.to_string(),
-        role: "manager".to_owned(),
-        availability: Availability::Active,
-        labels: BTreeMap::new(),
-        version: 7,
-        created: Wall(START),
-        updated: Wall(START),
-        replicas: 0,
-    }
-}
-
-fn pictured(member: &MemberInfo) -> MemberSnapshot {
-    let profile = member.profile.as_ref().unwrap();
-    MemberSnapshot {
-        name: member.name.clone(),
-        state: member.state,
-        reason: member.reason.clone(),
-        availability: member.availability,
-        belongs: true,
-        counted: member.state.holds_claims(),
-        settling: false,
-        host: Some(Host {
-            id: member.id,
-            name: member.name.clone(),
-            zone: profile.zone.clone(),
-            node_labels: member.labels.clone(),
-            engine_labels: profile.labels.clone(),
-            role: member.role.clone(),
-            os: profile.os.clone(),
-            arch: profile.arch.clone(),
-            ip: profile.addr.ip(),
-            capacity: profile.capacity,
-            accepts: match member.state {
-                MemberState::Alive => Accepts::Yes,
-                _ => Accepts::No(Closed::Down),
-            },
-        }),
-    }
-}
-
 impl Fake {
     /// Three nodes, `alpha` (this one), `beta` and `gamma`.
     pub(crate) fn new(engine: Option<PathBuf>) -> Arc<Self> {
@@ -153,6 +87,8 @@ impl Fake {
             tasks: Vec::new(),
             members,
             conflicts: Vec::new(),
+            catalog: VolumeCatalog::default(),
+            replicated: Vec::new(),
             assets: Vec::new(),
             networks: Vec::new(),
             cluster: ClusterInfo {
@@ -512,6 +448,14 @@ impl Backend for Fake {
 
     fn vault(&self) -> &Vault {
         &self.vault
+    }
+
+    async fn volume_catalog(&self) -> VolumeCatalog {
+        self.world().catalog.clone()
+    }
+
+    async fn following(&self) -> Vec<ReplicatedVolume> {
+        self.world().replicated.clone()
     }
 
     async fn conflicts(&self) -> Vec<ConflictInfo> {

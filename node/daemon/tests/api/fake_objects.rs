@@ -73,7 +73,9 @@ impl World {
                 self.networks.retain(|network| network.id != id);
                 Ok(Reply::Done { warnings: Vec::new() })
             }
-            Command::AttachHere { .. } => Ok(Reply::Done { warnings: Vec::new() }),
+            Command::AttachHere { .. } | Command::ConflictCopy(_) => {
+                Ok(Reply::Done { warnings: Vec::new() })
+            }
             other => refuse(Refused::NotSupported, &format!("the fake node knows no {other:?}")),
         }
     }

@@ -19,6 +19,7 @@ mod services;
 mod socket;
 mod streams;
 mod tasks;
+mod volumes;
 
 #[cfg(feature = "docker-cli")]
 mod docker_cli;

@@ -94,12 +94,3 @@ fn mounted_volumes(container: &Value) -> impl Iterator<Item = &str> {
     let mounts = list("Mounts").filter(|mount| mount["Type"] == "volume");
     binds.chain(mounts.filter_map(|mount| mount["Source"].as_str()))
 }
-
-/// This node's data becomes the current data.
-pub(crate) async fn take(
-    State(api): State<Api>,
-    Path(name): Path<String>,
-) -> Result<StatusCode, ApiError> {
-    api.backend.command(Command::TakeVolume { name }).await?;
-    Ok(StatusCode::NO_CONTENT)
-}

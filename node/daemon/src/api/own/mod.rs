@@ -1,5 +1,6 @@
 //! `/shoal/v1/…`: what Docker has no word for. JSON with lower-case names, on the same socket.
 
+pub(super) mod backup;
 pub(super) mod foresight;
 pub(super) mod foresight_json;
 mod lost_volumes;

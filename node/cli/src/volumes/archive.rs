@@ -1,0 +1,206 @@
+//! `shoal volume export` and `import`: tar archives between a file or pipe and the node.
+
+use std::fs::File;
+use std::io::{self, IsTerminal, Read};
+use std::os::fd::AsFd;
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use http_body_util::{BodyExt, Empty, StreamBody};
+use hyper::body::Frame;
+use hyper::header::HeaderValue;
+use hyper::{Method, StatusCode};
+use tempfile::TempPath;
+use tokio::io::AsyncWriteExt;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::mpsc;
+
+use super::action_path;
+use super::progress::Progress;
+use crate::client::{Client, ClientError};
+use crate::exit::{Code, Failure, Outcome};
+use crate::output::{self, note, say};
+
+const CHUNK_BYTES: usize = 128 * 1024;
+/// Chunks that have been read and wait for the node.
+const QUEUE: usize = 8;
+
+/// The destination of an archive.
+struct Output {
+    file: tokio::fs::File,
+    /// A temporary file, removed on drop, and the name that it gets when it is complete.
+    rename: Option<(TempPath, PathBuf)>,
+}
+
+impl Output {
+    fn open(path: Option<&Path>) -> io::Result<Self> {
+        let direct = |file: File| Self { file: file.into(), rename: None };
+        let Some(path) = path else {
+            return Ok(direct(io::stdout().as_fd().try_clone_to_owned()?.into()));
+        };
+        // A device or a pipe must not be replaced by a file.
+        if path.metadata().is_ok_and(|metadata| !metadata.is_file()) {
+            return File::options().write(true).open(path).map(direct);
+        }
+        let target = path.canonicalize().or_else(|_| std::path::absolute(path))?;
+        let directory = target.parent().ok_or(io::ErrorKind::IsADirectory)?;
+        let temporary = tempfile::Builder::new().prefix(".shoal-export-").tempfile_in(directory)?;
+        let (file, temporary) = temporary.into_parts();
+        Ok(Self { file: file.into(), rename: Some((temporary, target)) })
+    }
+
+    async fn finish(mut self) -> io::Result<()> {
+        self.file.flush().await?;
+        if self.file.metadata().await?.is_file() {
+            self.file.sync_all().await?;
+        }
+        let Some((temporary, target)) = self.rename else { return Ok(()) };
+        temporary.persist(&target)?;
+        target.parent().map_or(Ok(()), |directory| File::open(directory)?.sync_all())
+    }
+}
+
+pub(super) async fn export(
+    client: &Client,
+    volume: &str,
+    path: Option<&Path>,
+    from: Option<&str>,
+    quiet: bool,
+) -> Outcome {
+    let path = path.filter(|path| *path != Path::new("-"));
+    if path.is_none() && io::stdout().is_terminal() {
+        return Err(Failure::usage(
+            "refusing to write an archive to a terminal: redirect the output, or use -o FILE",
+        ));
+    }
+    let name = path.map_or("the archive".into(), Path::to_string_lossy);
+    // A closed pipe is a failure here, unlike for other commands: the backup is incomplete.
+    let unwritable = |error: io::Error| Failure::failed(format!("cannot write {name}: {error}"));
+    let progress = Progress::default();
+    progress.phase(format!("taking a snapshot of {volume}"), None);
+    let mut output = Output::open(path).map_err(unwritable)?;
+    let has_temporary = output.rename.is_some();
+    let work = async {
+        let separator = if from.is_some() { '&' } else { '?' };
+        let url = format!("{}{separator}error_trailer=true", action_path(volume, "export", from));
+        let (head, mut body) = client.transfer(Method::GET, &url, Empty::new()).await?.into_parts();
+        let host = head.headers.get("shoal-volume-host").map(header_text).unwrap_or_default();
+        let total =
+            head.headers.get("shoal-volume-bytes").and_then(|it| header_text(it).parse().ok());
+        progress.phase(format!("exporting {volume} from {host}"), total);
+        let incomplete = |why: String| Failure::failed(format!("the archive is incomplete: {why}"));
+        while let Some(frame) = body.frame().await {
+            let frame =
+                frame.map_err(|_| incomplete("lost the connection to the node".to_owned()))?;
+            if let Some(error) = frame.trailers_ref().and_then(|it| it.get("shoal-error")) {
+                return Err(incomplete(header_text(error)));
+            }
+            if let Some(data) = frame.data_ref() {
+                output.file.write_all(data).await.map_err(unwritable)?;
+                progress.add(data.len());
+            }
+        }
+        output.finish().await.map_err(unwritable)?;
+        Ok(host)
+    };
+    let work = async { if has_temporary { until_interrupted(work).await } else { work.await } };
+    let host = progress.show_during(quiet, work).await?;
+    if !quiet {
+        note(format!("exported {volume} from {host}: {}", output::bytes(progress.bytes())));
+    }
+    Ok(())
+}
+
+fn header_text(value: &HeaderValue) -> String {
+    String::from_utf8_lossy(value.as_bytes()).into_owned()
+}
+
+/// Turns SIGINT and SIGTERM into a failure, so that the temporary file is removed.
+async fn until_interrupted<T>(
+    work: impl Future<Output = Result<T, Failure>>,
+) -> Result<T, Failure> {
+    let handle = |kind| signal(kind).map_err(|error| Failure::failed(error.to_string()));
+    let (mut interrupt, mut terminate) =
+        (handle(SignalKind::interrupt())?, handle(SignalKind::terminate())?);
+    tokio::select! {
+        result = work => return result,
+        _ = interrupt.recv() => {}
+        _ = terminate.recv() => {}
+    }
+    Err(Failure::failed("interrupted: the archive is incomplete"))
+}
+
+pub(super) async fn import(
+    client: &Client,
+    volume: &str,
+    path: Option<&Path>,
+    node: Option<&str>,
+    quiet: bool,
+) -> Outcome {
+    let path = path.filter(|path| *path != Path::new("-"));
+    if path.is_none() && io::stdin().is_terminal() {
+        return Err(Failure::usage("name a tar archive, or pipe one into this command"));
+    }
+    let name = path.map_or("standard input".into(), Path::to_string_lossy);
+    let unreadable = |error: io::Error| {
+        Failure::failed(format!("cannot read {name}: {error}. Volume {volume} is unchanged"))
+    };
+    let stdin = || io::stdin().as_fd().try_clone_to_owned().map(File::from);
+    let file = path.map_or_else(stdin, File::open).map_err(unreadable)?;
+    let total = file.metadata().ok().filter(|it| it.is_file()).map(|it| it.len());
+    let progress = Progress::default();
+    progress.phase(format!("importing {volume}"), total);
+
+    let (chunks, mut queue) = mpsc::channel(QUEUE);
+    let (failed, mut read_error) = mpsc::channel(1);
+    let (counter, waiting) = (progress.clone(), format!("switching {volume} to the imported data"));
+    // A thread of its own, because a read of standard input cannot be cancelled.
+    std::thread::spawn(move || match read_chunks(file, &chunks, &counter) {
+        Ok(()) => counter.phase(waiting, None),
+        Err(error) => {
+            let kind = error.kind();
+            // The command may already have ended.
+            let _ = failed.blocking_send(error);
+            // This aborts the request, which would otherwise look complete.
+            let _ = chunks.blocking_send(Err(kind.into()));
+        }
+    });
+    let body =
+        StreamBody::new(futures_util::stream::poll_fn(move |context| queue.poll_recv(context)));
+    let url = action_path(volume, "import", node);
+    let work = async { Client::json(client.transfer(Method::POST, &url, body).await?).await };
+    let answer = progress.show_during(quiet, work).await.map_err(|error| {
+        read_error.try_recv().map_or_else(|_| restore_failure(error), unreadable)
+    })?;
+    let (size, host) =
+        (output::bytes(progress.bytes()), answer["host"].as_str().unwrap_or_default());
+    say(format!("imported {volume} on {host}: {size}"))
+}
+
+fn read_chunks(
+    mut file: File,
+    chunks: &mpsc::Sender<io::Result<Frame<Bytes>>>,
+    progress: &Progress,
+) -> io::Result<()> {
+    loop {
+        let mut chunk = Vec::with_capacity(CHUNK_BYTES);
+        let length = file.by_ref().take(CHUNK_BYTES as u64).read_to_end(&mut chunk)?;
+        if length == 0 || chunks.blocking_send(Ok(Frame::data(chunk.into()))).is_err() {
+            return Ok(());
+        }
+        progress.add(length);
+    }
+}
+
+/// Maps the error of an import or a promotion to an exit code.
+pub(super) fn restore_failure(error: ClientError) -> Failure {
+    match error {
+        ClientError::Refused { status: StatusCode::GATEWAY_TIMEOUT, message } => {
+            Failure::new(Code::NotConverged, message)
+        }
+        ClientError::Broken(why) => Failure::failed(format!(
+            "lost the connection to the node ({why}). The volume has either its previous or the new data: check `shoal volume ls --conflicts`, or run the command again"
+        )),
+        error => error.into(),
+    }
+}

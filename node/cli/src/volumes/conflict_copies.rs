@@ -1,0 +1,229 @@
+//! `shoal volume ls --conflicts`, `promote`, `rm` and `prune`.
+
+use std::io::{self, IsTerminal, Write};
+use std::time::Duration;
+
+use http_body_util::Empty;
+use hyper::Method;
+use membership::time::Millis;
+use serde::Deserialize;
+use tokio::time::{Instant, sleep};
+
+use super::archive::restore_failure;
+use super::size;
+use crate::age;
+use crate::client::{Client, encoded};
+use crate::exit::{Code, Failure, Outcome};
+use crate::output::{self, Format, note, say, short};
+
+const PATH: &str = "/shoal/v1/conflict-copies";
+/// How long reachable hosts may go without deleting another copy.
+const DELETE_TIMEOUT: Duration = Duration::from_secs(45);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// A shorter word is more likely a mistyped name than the start of an id.
+const MIN_ID_PREFIX: usize = 6;
+
+#[derive(Clone, Debug, Default, Deserialize)]
+struct ConflictCopy {
+    id: String,
+    name: String,
+    volume: String,
+    host: String,
+    host_reachable: bool,
+    bytes: Option<u64>,
+    created: String,
+    expires: Option<String>,
+    removing: bool,
+}
+
+impl ConflictCopy {
+    fn path(&self) -> String {
+        format!("{PATH}/{}", encoded(&self.id))
+    }
+
+    fn row(&self) -> Vec<String> {
+        let remaining = self.expires.as_deref().and_then(age::seconds_since).map(|since| -since);
+        let expires = match (self.removing, self.host_reachable, remaining) {
+            (true, true, _) => "being removed".to_owned(),
+            (true, false, _) => format!("removed when {} returns", self.host),
+            (false, _, None) => "never".to_owned(),
+            (false, _, Some(..=0)) => "due".to_owned(),
+            (false, _, Some(seconds)) => format!("in {}", age::span(seconds)),
+        };
+        let (name, host, created) = (self.name.clone(), self.host.clone(), age::ago(&self.created));
+        vec![name, host, size(self.bytes), created, expires, short(&self.id)]
+    }
+}
+
+async fn fetch(client: &Client) -> Result<Vec<ConflictCopy>, Failure> {
+    serde_json::from_value(client.get(PATH).await?)
+        .map_err(|error| Failure::failed(format!("cannot read the node's response: {error}")))
+}
+
+fn table(copies: &[&ConflictCopy]) -> Outcome {
+    let rows: Vec<Vec<String>> = copies.iter().map(|copy| copy.row()).collect();
+    output::table(&["CONFLICT COPY", "HOST", "SIZE", "CREATED", "EXPIRES", "ID"], &rows)
+}
+
+pub(super) async fn list(client: &Client, format: Format) -> Outcome {
+    if format == Format::Json {
+        return output::json(&client.get(PATH).await?);
+    }
+    table(&fetch(client).await?.iter().collect::<Vec<_>>())
+}
+
+fn find<'a>(copies: &'a [ConflictCopy], wanted: &str) -> Result<&'a ConflictCopy, Failure> {
+    let by_id = |copy: &ConflictCopy| wanted.len() >= MIN_ID_PREFIX && copy.id.starts_with(wanted);
+    let found: Vec<_> = copies.iter().filter(|copy| copy.name == wanted || by_id(copy)).collect();
+    match found[..] {
+        [copy] => Ok(copy),
+        [] => Err(Failure::failed(format!(
+            "{wanted:?} is not a conflict copy: `shoal volume ls --conflicts` lists them. Nothing was changed"
+        ))),
+        _ => {
+            let choices: Vec<_> =
+                found.iter().map(|it| format!("{} on {}", short(&it.id), it.host)).collect();
+            Err(Failure::failed(format!(
+                "{wanted} is ambiguous: use one of the ids {}. Nothing was changed",
+                choices.join(", ")
+            )))
+        }
+    }
+}
+
+pub(super) async fn promote(client: &Client, wanted: &str) -> Outcome {
+    let copies = fetch(client).await?;
+    let copy = find(&copies, wanted)?;
+    let path = format!("{}/promote", copy.path());
+    client.transfer(Method::POST, &path, Empty::new()).await.map_err(restore_failure)?;
+    say(format!("promoted {}: it is now the data of {} on {}", copy.name, copy.volume, copy.host))
+}
+
+pub(super) async fn remove(client: &Client, wanted: &[String]) -> Outcome {
+    let copies = fetch(client).await?;
+    let chosen: Result<Vec<_>, _> = wanted.iter().map(|wanted| find(&copies, wanted)).collect();
+    delete(client, chosen?).await
+}
+
+/// A copy whose age cannot be read is not old.
+fn is_selected(copy: &ConflictCopy, volumes: &[String], older_than: Option<Millis>) -> bool {
+    let age = age::seconds_since(&copy.created).and_then(|age| u64::try_from(age).ok());
+    !copy.removing
+        && (volumes.is_empty() || volumes.contains(&copy.volume))
+        && older_than.is_none_or(|limit| age.is_some_and(|age| Millis::from_secs(age) >= limit))
+}
+
+pub(super) async fn prune(
+    client: &Client,
+    volumes: &[String],
+    older_than: Option<Millis>,
+    force: bool,
+) -> Outcome {
+    let copies = fetch(client).await?;
+    let chosen: Vec<_> = copies.iter().filter(|it| is_selected(it, volumes, older_than)).collect();
+    if chosen.is_empty() {
+        return say("no conflict copies match");
+    }
+    if !force {
+        table(&chosen)?;
+        confirm(chosen.iter().filter_map(|copy| copy.bytes).fold(0, u64::saturating_add))?;
+    }
+    delete(client, chosen).await
+}
+
+fn confirm(bytes: u64) -> Outcome {
+    if !io::stdin().is_terminal() {
+        return Err(Failure::failed(
+            "nothing was deleted: add --force to delete these without a prompt",
+        ));
+    }
+    let question = format!("No other host has this data. Delete {}? [y/N] ", output::bytes(bytes));
+    let mut answer = String::new();
+    let asked = io::stderr()
+        .write_all(question.as_bytes())
+        .and_then(|()| io::stdin().read_line(&mut answer));
+    if asked.is_ok() && matches!(answer.trim().to_ascii_lowercase().as_str(), "y" | "yes") {
+        return Ok(());
+    }
+    Err(Failure::failed("nothing was deleted"))
+}
+
+/// Records the removals, and waits until the reachable hosts have deleted the data.
+async fn delete(client: &Client, chosen: Vec<&ConflictCopy>) -> Outcome {
+    let (mut pending, mut failures) = (Vec::new(), Vec::new());
+    for copy in chosen {
+        match client.delete(&copy.path()).await {
+            Err(error) if !error.is_not_found() => failures.push(format!("{}: {error}", copy.name)),
+            _ => pending.push(copy),
+        }
+    }
+    let mut deadline = Instant::now() + DELETE_TIMEOUT;
+    while !pending.is_empty() && Instant::now() < deadline {
+        let listed = fetch(client).await?;
+        for copy in std::mem::take(&mut pending) {
+            let (name, host) = (&copy.name, &copy.host);
+            match listed.iter().find(|other| other.id == copy.id) {
+                Some(other) if other.host_reachable => pending.push(copy),
+                Some(_) => say(format!("{name} will be deleted when {host} returns"))?,
+                None if !copy.host_reachable => {
+                    say(format!(
+                        "forgot {name}: {host} is no longer a member, and keeps the data"
+                    ))?;
+                }
+                None => {
+                    say(format!("deleted {name} on {host} ({})", size(copy.bytes)))?;
+                    deadline = Instant::now() + DELETE_TIMEOUT;
+                }
+            }
+        }
+        if !pending.is_empty() {
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+    for copy in &pending {
+        note(format!("{} is still on {}", copy.name, copy.host));
+    }
+    if !failures.is_empty() {
+        return Err(Failure::failed(failures.join("\n")));
+    }
+    if !pending.is_empty() {
+        let text = "the removal is recorded, and happens as soon as no container mounts the copy";
+        return Err(Failure::new(Code::NotConverged, text));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn copy(id: &str, volume: &str, created: &str) -> ConflictCopy {
+        ConflictCopy {
+            id: id.to_owned(),
+            name: format!("{volume}.kept-1"),
+            volume: volume.to_owned(),
+            created: created.to_owned(),
+            ..ConflictCopy::default()
+        }
+    }
+
+    #[test]
+    fn a_copy_is_chosen_only_by_an_unambiguous_name_or_id() {
+        let copies = [copy("db0000aa", "db", ""), copy("111111bb", "db", ""), copy("2", "web", "")];
+        let id = |wanted| find(&copies, wanted).map(|copy| copy.id.as_str()).map_err(|e| e.message);
+        assert_eq!((id("web.kept-1"), id("111111")), (Ok("2"), Ok("111111bb")));
+        assert!(id("db.kept-1").unwrap_err().contains("ambiguous"));
+        assert!(id("db").unwrap_err().contains("not a conflict copy"), "db is also a hex number");
+    }
+
+    #[test]
+    fn prune_selects_by_volume_and_age() {
+        let (db, day) = (["db".to_owned()], Some(Millis::from_secs(86_400)));
+        let old = copy("1", "db", "2020-01-01T00:00:00Z");
+        assert!(is_selected(&old, &[], None) && is_selected(&old, &db, day));
+        assert!(!is_selected(&old, &["web".to_owned()], None));
+        assert!(!is_selected(&old, &db, Some(Millis::from_secs(86_400 * 365_000))));
+        assert!(!is_selected(&copy("2", "db", "2999-01-01T00:00:00Z"), &db, day));
+        assert!(!is_selected(&copy("3", "db", "unreadable"), &db, day));
+    }
+}

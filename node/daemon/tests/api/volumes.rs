@@ -1,0 +1,140 @@
+//! Replicated volumes and conflict copies as clients see them, and the guard against mounting a volume on the wrong host.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use daemon::api::backend::ReplicatedVolume;
+use daemon::volumes::State;
+use membership::id::NodeId;
+use membership::time::Wall;
+use node::io::answers::{ConflictInfo, TenureInfo};
+use node::io::command::{Command, ConflictCopyChange};
+use node::query::volumes::{ConflictCopyInfo, ServiceMount, VolumeHost};
+use serde_json::{Value, json};
+
+use crate::engine::fake_engine;
+use crate::fake::START;
+use crate::server::Server;
+
+/// The fake's members: 1 is this node.
+fn host(number: u128, reachable: bool) -> VolumeHost {
+    let name = ["alpha", "beta", "gamma"][number as usize - 1].to_owned();
+    VolumeHost { id: NodeId(number << 64), name, is_me: number == 1, reachable }
+}
+
+fn add_volume(server: &Server, name: &str, writer: VolumeHost, copy: Option<State>) {
+    let tenure = TenureInfo {
+        volume: name.to_owned(),
+        writer: writer.name.clone(),
+        since: Wall(START),
+        copies: BTreeMap::new(),
+        whole: BTreeSet::new(),
+        restoring: false,
+    };
+    let state = writer.reachable.then(|| State { bytes: Some(4_096), ..State::default() });
+    let copies = vec![("gamma".to_owned(), copy)];
+    let mut world = server.fake.world();
+    world.replicated.push(ReplicatedVolume { tenure, writer: state, copies });
+    world.catalog.writers.insert(name.to_owned(), writer);
+}
+
+fn behind(behind_ms: u64) -> Option<State> {
+    Some(State { behind_ms: Some(behind_ms), verified_ms: Some(9), ..State::default() })
+}
+
+#[tokio::test]
+async fn a_container_mounts_a_replicated_volume_only_on_its_writers_host() {
+    let directory = tempfile::tempdir().unwrap();
+    let server = Server::with_engine(Some(fake_engine(directory.path()))).await;
+    add_volume(&server, "here", host(1, true), None);
+    add_volume(&server, "there", host(2, true), None);
+    let create = async |config: Value| {
+        server.post("/containers/create", &json!({ "HostConfig": config })).await
+    };
+    for config in [
+        json!({ "Binds": ["here:/a", "there:/b:ro"] }),
+        json!({ "Mounts": [{ "Type": "volume", "Source": "there", "Target": "/b" }] }),
+    ] {
+        let answer = create(config).await;
+        assert_eq!(answer.status, 409);
+        let message = answer.message();
+        assert!(
+            message.contains("is on beta") && message.contains("volume export there"),
+            "{message}"
+        );
+    }
+    let elsewhere = json!({ "Binds": ["here:/a", "/there:/b", "plain:/there"], "Mounts": null });
+    assert_eq!(create(elsewhere).await.status, 200);
+}
+
+#[tokio::test]
+async fn the_list_keeps_its_released_keys_and_status_names_only_unhealthy_copies() {
+    let server = Server::start().await;
+    add_volume(&server, "good", host(1, true), behind(1_200));
+    add_volume(&server, "slow", host(1, true), behind(100_000));
+    let modified = State { why: "the copy was modified".to_owned(), ..State::default() };
+    add_volume(&server, "edited", host(1, true), Some(modified));
+    add_volume(&server, "lost", host(2, false), None);
+    let mount = ServiceMount { service: "db".into(), source: "good".into(), context: Value::Null };
+    server.fake.world().catalog.mounts.push(mount);
+
+    let good = server.get("/shoal/v1/volumes").await.json()[0].take();
+    assert_eq!((&good["bytes"], &good["services"]), (&json!(4_096), &json!(["db"])));
+    let copy = json!({
+        "host": "gamma", "state": "whole, 7 s behind at most", "behind_ms": 1_200,
+        "status": "in sync, 7 s behind at most", "verified_ms": 9,
+    });
+    assert_eq!(good["copies"], json!([copy]));
+
+    let status = server.get("/shoal/v1/status").await.json();
+    let problems: Vec<String> = serde_json::from_value(status["volume_problems"].clone()).unwrap();
+    let [slow, edited, writer, silent] = &problems[..] else { panic!("{problems:?}") };
+    assert_eq!(slow, "volume slow, standby copy on gamma: lagging, 105 s behind at most");
+    assert_eq!(edited, "volume edited, standby copy on gamma: the copy was modified");
+    assert!(writer.starts_with("volume lost, writer beta: unreachable, and no"), "{writer}");
+    assert_eq!(silent, "volume lost, standby copy on gamma: no response");
+}
+
+#[tokio::test]
+async fn an_export_from_an_unreachable_writer_offers_the_standby_copy() {
+    let server = Server::start().await;
+    add_volume(&server, "db", host(2, false), behind(1));
+    let answer = server.get("/shoal/v1/volumes/db/export").await;
+    assert_eq!(answer.status, 503);
+    assert!(answer.message().ends_with("export it with --from gamma"), "{}", answer.message());
+    assert_eq!(server.get("/shoal/v1/volumes/db/export?node=nowhere").await.status, 404);
+    assert_eq!(server.get("/shoal/v1/volumes/..%2Fdb/export").await.status, 400);
+    assert_eq!(server.send("POST", "/shoal/v1/volumes/a%20b/import", "tar").await.status, 400);
+}
+
+#[tokio::test]
+async fn conflict_copies_are_summed_up_and_removed_from_any_node() {
+    let server = Server::start().await;
+    for (id, discarded) in [(1, false), (2, false), (3, true)] {
+        let (name, volume, when) = (format!("db.kept-{id}"), "db".to_owned(), Wall(START));
+        let (text, writer) = (format!("VOLUME {name}"), host(2, false).id);
+        let mut world = server.fake.world();
+        world.conflicts.push(ConflictInfo { id, text, service: None, writer, when, body: None });
+        world.catalog.conflict_copies.push(ConflictCopyInfo {
+            id,
+            name,
+            volume,
+            host: host(2, false),
+            created: when,
+            bytes: Some(768),
+            expires: None,
+            discarded,
+        });
+    }
+    let summary = server.get("/shoal/v1/status").await.json()["conflict_copies"].take();
+    assert_eq!((&summary["count"], &summary["bytes"]), (&json!(2), &json!(1_536)));
+    assert!(summary["text"].as_str().unwrap().starts_with("2 conflict copies of volumes, 1.5 KiB"));
+    let overview = server.get("/shoal/v1/overview").await.json().to_string();
+    assert!(overview.contains("2 conflict copies") && !overview.contains("db.kept-"), "{overview}");
+
+    let path = format!("/shoal/v1/conflict-copies/{:032x}", 2);
+    assert_eq!(server.post(&format!("{path}/promote"), &json!({})).await.status, 503);
+    assert_eq!(server.delete("/shoal/v1/conflict-copies/0").await.status, 404);
+    assert_eq!(server.delete(&path).await.status, 202);
+    let discard = Command::ConflictCopy(ConflictCopyChange::Discard { id: 2 });
+    assert_eq!(server.fake.world().commands, [discard]);
+}
