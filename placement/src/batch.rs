@@ -197,6 +197,9 @@ impl<'c> Batch<'c> {
                 }
             }
         }
+        if self.request.volume.is_some() {
+            self.fewest_stateful_first(&order, &mut chosen);
+        }
         self.order = order;
         if chosen.is_empty() {
             let pending = Arc::new(self.pending(&skip));
@@ -243,6 +246,23 @@ impl<'c> Batch<'c> {
             let own = self.own(finalist.at);
             let fullness = self.fair.fullness(self.cluster, self.request, finalist.at, own);
             (fullness, finalist.race, finalist.at)
+        });
+    }
+
+    /// Among the candidates that keep the service itself equally even, prefers the hosts with the fewest replicas that have a
+    /// replicated volume. A host failure then interrupts as few databases as possible.
+    fn fewest_stateful_first(&self, leaves: &[usize], candidates: &mut [Index]) {
+        let Some(first) = candidates.first().and_then(|at| self.spread.leaf_of(*at)) else {
+            return;
+        };
+        candidates.sort_by_cached_key(|at| {
+            let leaf = self.spread.leaf_of(*at).filter(|leaf| !self.spread.is_tied(*leaf, first));
+            let later = leaf.and_then(|leaf| leaves.iter().position(|other| *other == leaf));
+            let own = self.own(*at);
+            let at_limit = self.shelf(*at).is_some_and(|shelf| shelf.at_limit);
+            let level = Shelf::level(own.count, self.cluster.weight(*at));
+            let stateful = i64::from(self.cluster.stateful(self.cluster.id(*at))) + own.shift;
+            (at_limit, later, level, stateful)
         });
     }
 

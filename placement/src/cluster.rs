@@ -97,6 +97,8 @@ pub struct Cluster {
     pub(crate) totals: Totals,
     /// Hosts that take nothing new and hold something.
     pub(crate) closed_and_loaded: BTreeSet<Index>,
+    /// Replicas with a replicated volume ([`Request::volume`]) on each host that has any.
+    stateful: BTreeMap<NodeId, u32>,
 }
 
 /// The hosts of one zone that take new replicas.
@@ -176,6 +178,7 @@ impl Cluster {
             zones: names.iter().map(|n| Zone { key: name_key(n), ..Zone::default() }).collect(),
             totals: Totals::default(),
             closed_and_loaded: BTreeSet::new(),
+            stateful: BTreeMap::new(),
             hosts,
         };
         cluster.recount();
@@ -201,12 +204,29 @@ impl Cluster {
 
     /// Counts one replica of `request` on `node`. False if there is no such host.
     pub fn add_load(&mut self, node: NodeId, request: &Request) -> bool {
+        self.count_stateful(node, request, 1);
         self.change_load(node, |load| load.add(request))
     }
 
     /// Counts one replica of `request` less on `node`. False if there is no such host.
     pub fn remove_load(&mut self, node: NodeId, request: &Request) -> bool {
+        self.count_stateful(node, request, -1);
         self.change_load(node, |load| load.remove(request))
+    }
+
+    fn count_stateful(&mut self, node: NodeId, request: &Request, change: i32) {
+        if request.volume.is_none() || self.index(node).is_none() {
+            return;
+        }
+        let count = self.stateful.remove(&node).unwrap_or(0).saturating_add_signed(change);
+        if count > 0 {
+            self.stateful.insert(node, count);
+        }
+    }
+
+    /// The number of replicas with a replicated volume on `node`, over all services.
+    pub fn stateful(&self, node: NodeId) -> u32 {
+        self.stateful.get(&node).copied().unwrap_or(0)
     }
 
     /// Replaces what `node` carries. False if there is no such host.
@@ -291,7 +311,7 @@ impl Cluster {
         let mut hosts: BTreeMap<NodeId, Host> =
             self.ids.iter().copied().zip(std::mem::take(&mut self.hosts)).collect();
         hosts.append(&mut moved);
-        *self = Self::laid_out(hosts);
+        *self = Self { stateful: std::mem::take(&mut self.stateful), ..Self::laid_out(hosts) };
         for (node, load) in loads {
             self.set_load(node, load);
         }

@@ -56,7 +56,7 @@ pub use host::{Accepts, Closed, Host};
 pub use mine::{plan_mine, plan_my_orphans};
 pub use pending::Pending;
 pub use plan::{CHOICES, Holder, Plan, plan, plan_orphans};
-pub use rebalance::{Pull, misplaced, next_pull, pull};
+pub use rebalance::{Pull, misplaced, next_pull, next_stateful_move, pull};
 pub use refusal::{Refusal, RefusalKind};
 pub use request::{HostPort, MaxPerNode, Platform, Preference, Protocol, Request};
 pub use roster::Roster;

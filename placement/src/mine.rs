@@ -50,6 +50,12 @@ pub fn plan_my_orphans(
 ) -> BTreeMap<u32, Vec<NodeId>> {
     let none = BTreeMap::new();
     let Some(at) = cluster.index(me).filter(|at| cluster.is_open(*at)) else { return none };
+    if request.volume.is_some() {
+        // Its candidates are reordered across zones, so the shortcuts do not hold.
+        let mut choices = plan_orphans(cluster, request, roster, orphans).choices;
+        choices.retain(|_, candidates| candidates.contains(&me));
+        return choices;
+    }
     let batch = Batch::new(cluster, request, roster, orphans);
     let Some(leaf) = batch.spread.leaf_of(at) else { return none };
     // Loads only grow while a batch is walked: no room now, no room later.

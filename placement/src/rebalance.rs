@@ -3,11 +3,12 @@
 //! the old one stops.
 //!
 //! A failure never moves what still runs, so a host that returns stays empty until something is pulled
-//! there. [`pull`] names one move at a time, and only to the host that needs it most. Two kinds of move
-//! exist, and together they come to an end, because each lowers a quantity that the other does not
-//! raise:
+//! there. [`pull`] names one move at a time, and only to the host that needs it most. Three kinds of move
+//! exist. Rebalancing terminates because each kind lowers a quantity that the later kinds do not raise:
 //! 1. *evenness*: the service itself is uneven, and the move makes it less so (see `spread::gain`);
-//! 2. *load*: the service is as even after the move as before, but a host above the average becomes
+//! 2. *stateful*: the service is as even as before, and a replica with a replicated volume goes to a host
+//!    that has at least two fewer of those, counted over all services;
+//! 3. *load*: the service is as even after the move as before, but a host above the average becomes
 //!    less full, and I do not become as full as it was. Only below nine tenths of the average, and only
 //!    when two tasks more would still leave me there: small differences are not worth a restart.
 
@@ -21,7 +22,7 @@ use crate::cluster::{Cluster, Index};
 use crate::eligible::{Own, fixed, suits};
 use crate::hash::race;
 use crate::host::{Accepts, Closed};
-use crate::plan::Holder;
+use crate::plan::{Holder, plan};
 use crate::refusal::Refusal;
 use crate::request::Request;
 use crate::roster::Roster;
@@ -74,11 +75,13 @@ pub fn pull(
     let roster = all_settled(cluster, held);
     let table = Table::new(cluster, request, held, &roster);
     let takers = table.takers();
-    table.even_out(&takers, me).or_else(|| table.even_load(&takers, me))
+    let stateful = || table.even_stateful(held, None).filter(|(to, _)| *to == cluster.id(me));
+    let pull = table.even_out(&takers, me).or_else(|| stateful().map(|(_, pull)| pull));
+    pull.or_else(|| table.even_load(&takers, me))
 }
 
-/// The next move that any host would make, and who makes it: the first by id of those whom [`pull`]
-/// gives one. Costs about as much as asking one host.
+/// The next move that any host would make, and who makes it: a stateful move, or else the first by id of
+/// those whom [`pull`] gives one. Costs about as much as asking one host.
 pub fn next_pull(
     cluster: &Cluster,
     request: &Request,
@@ -86,6 +89,9 @@ pub fn next_pull(
 ) -> Option<(NodeId, Pull)> {
     let roster = all_settled(cluster, held);
     let table = Table::new(cluster, request, held, &roster);
+    if let Some(next) = table.even_stateful(held, None) {
+        return Some(next);
+    }
     let takers = table.takers();
     // Nobody else pulls but the neediest of a group and the emptiest of all.
     let mut neediest: BTreeMap<usize, ((u64, u64, Index), Index)> = BTreeMap::new();
@@ -100,6 +106,18 @@ pub fn next_pull(
         let pull = table.even_out(&takers, at).or_else(|| table.even_load(&takers, at))?;
         Some((cluster.id(at), pull))
     })
+}
+
+/// The next move that takes a replica with a replicated volume from `from` to a host with at least two fewer of those, and that
+/// host. Arguments are as for [`pull`].
+pub fn next_stateful_move(
+    cluster: &Cluster,
+    request: &Request,
+    held: &BTreeMap<u32, Holder>,
+    from: NodeId,
+) -> Option<(NodeId, Pull)> {
+    let roster = all_settled(cluster, held);
+    Table::new(cluster, request, held, &roster).even_stateful(held, Some(from))
 }
 
 /// Counts replicas that are still starting like those that are ready.
@@ -217,6 +235,41 @@ impl<'c> Table<'c> {
         givers.into_iter().find_map(|giver| self.best_slot(giver, me))
     }
 
+    fn stateful(&self, at: Index) -> u32 {
+        self.batch.cluster.stateful(self.batch.cluster.id(at))
+    }
+
+    /// A move that leaves the service as even as it is and spreads the replicas with replicated volumes. Such a replica is
+    /// released before it is claimed, so its target is the host that a plan then chooses.
+    fn even_stateful(
+        &self,
+        held: &BTreeMap<u32, Holder>,
+        from: Option<NodeId>,
+    ) -> Option<(NodeId, Pull)> {
+        let Batch { cluster, request, spread, .. } = &self.batch;
+        request.volume.as_ref()?;
+        let suited = (0..spread.leaves()).flat_map(|leaf| spread.members(leaf));
+        let fewest = suited.map(|at| self.stateful(*at)).min()?;
+        let mut givers: Vec<Index> = self.givers.keys().copied().collect();
+        givers.retain(|at| from.is_none_or(|from| from == cluster.id(*at)));
+        givers.retain(|at| self.stateful(*at) > fewest + 1);
+        givers.sort_by_key(|at| (Reverse(self.stateful(*at)), *at));
+        givers.into_iter().find_map(|giver| {
+            let from = cluster.id(giver);
+            let mut after = (*cluster).clone();
+            after.remove_load(from, request);
+            self.givers.get(&giver)?.iter().find_map(|slot| {
+                let mut others = held.clone();
+                others.remove(slot);
+                let to = plan(&after, request, &others, &[*slot]).owners().next()?;
+                let taker = cluster.index(to)?;
+                let spreads = self.stateful(taker) + 1 < self.stateful(giver);
+                (spreads && self.keeps_even(giver, taker, spread.leaf_of(taker)?))
+                    .then_some((to, Pull { slot: *slot, from }))
+            })
+        })
+    }
+
     /// A move that leaves the service as even as it is and evens out the hosts' total load.
     fn even_load(&self, takers: &[Taker], me: Index) -> Option<Pull> {
         let emptiest = takers.iter().min_by_key(|t| (self.fullness(t.at, 0), t.at))?;
@@ -229,10 +282,12 @@ impl<'c> Table<'c> {
             return None;
         }
         let leaf = self.batch.spread.leaf_of(me)?;
+        let is_stateful = self.batch.request.volume.is_some();
         let mut givers: Vec<(u64, Index)> = self
             .givers
             .keys()
             .filter(|at| **at != me && self.keeps_even(**at, me, leaf))
+            .filter(|at| !is_stateful || self.stateful(me) < self.stateful(**at))
             .map(|at| (self.fullness(*at, 0), *at))
             // I end below nine tenths of the average, so below where the giver was.
             .filter(|(full, at)| *full > average && self.fullness(*at, -1) < *full)

@@ -34,7 +34,8 @@ pub struct Request {
     pub plugins: BTreeSet<String>,
     /// For this slot this node is no candidate for now: it declined, or failed to start it.
     pub passed_over: BTreeSet<(u32, NodeId)>,
-    /// Where a host is passed over because the data of its slot is elsewhere: the volume.
+    /// The replicated volume of its replicas. Such replicas are spread over the hosts across services, and a host that is passed
+    /// over is reported as having no copy of this volume.
     pub volume: Option<String>,
 }
 

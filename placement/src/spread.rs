@@ -199,6 +199,14 @@ impl<'c> Spread<'c> {
         }
         Ordering::Equal
     }
+
+    /// Whether only the race orders two leaves: the service is equally far along in their groups.
+    pub(crate) fn is_tied(&self, one: usize, other: usize) -> bool {
+        let mut pairs = self.paths[one].iter().zip(&self.paths[other]);
+        pairs.all(|(x, y)| {
+            self.groups[*x as usize].compare_counts(&self.groups[*y as usize]).is_eq()
+        })
+    }
 }
 
 /// What a move from one (count, weight) to another does to evenness in Adams' sense: the giver's last
@@ -217,12 +225,15 @@ impl Group {
     }
 
     fn compare(&self, other: &Self) -> Ordering {
-        let counts = if self.is_zone {
+        self.compare_counts(other).then(self.race.cmp(&other.race))
+    }
+
+    fn compare_counts(&self, other: &Self) -> Ordering {
+        if self.is_zone {
             let (mine, theirs) = (u128::from(self.count), u128::from(other.count));
             (mine * u128::from(other.weight)).cmp(&(theirs * u128::from(self.weight)))
         } else {
             self.count.cmp(&other.count)
-        };
-        counts.then(self.race.cmp(&other.race))
+        }
     }
 }

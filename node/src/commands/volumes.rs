@@ -54,7 +54,7 @@ impl Node {
         if !old.is_empty() {
             let text = format!(
                 "the data of volume {} cannot follow while members run an older shoal, which would start its task with an empty one: upgrade {}. Nothing was changed",
-                follows.name,
+                follows.names.join(", "),
                 old.join(", ")
             );
             return Err(refused(Refused::Conflict, text));
@@ -67,7 +67,7 @@ impl Node {
         }
         let text = format!(
             "with fewer than three hosts, each part of a cut cluster goes on writing volume {}: both states are kept, and you choose. With three, label {PARTITION_LABEL}=fenced has one part write alone",
-            follows.name
+            follows.names.join(", ")
         );
         Ok((Some("available".to_owned()), Some(text)))
     }

@@ -6,6 +6,7 @@ pub(crate) mod attached;
 pub(crate) mod completions;
 pub mod conflict_copies;
 pub mod encryption;
+pub(crate) mod groups;
 pub(crate) mod job;
 pub mod networks;
 pub mod pools;

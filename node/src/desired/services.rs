@@ -17,15 +17,15 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::desired::completions::Ended;
+use crate::desired::groups::{self, Group, Membership};
 use crate::desired::job::Job;
 use crate::desired::rollout::{Rollout, Taken};
 use crate::desired::tenures::Tenure;
 use crate::desired::volumes;
-use crate::slot::Slot;
+use crate::slot::{Place, Slot};
 use crate::spec::networks::Chosen;
 use crate::spec::registry_auth::RegistryAuth;
-use crate::spec::volumes::Following;
-use crate::spec::{Mode, PARTITION_LABEL, Partition, ServiceSpec, with_replicas};
+use crate::spec::{PARTITION_LABEL, Partition, ServiceSpec, with_replicas};
 
 /// The body of a `Kind::Service` record. JSON, so that an older node carries what it does not know.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -114,7 +114,12 @@ pub(crate) struct Service {
     /// As echoed: the stored spec with the replica count of the scale register.
     pub shown: Arc<Value>,
     pub task_template: Arc<Value>,
+    /// With the settings of its replication groups applied.
     pub spec: Result<ServiceSpec, String>,
+    /// The spec without those settings; only for a service with named local volumes.
+    pub declared: Option<Arc<ServiceSpec>>,
+    /// The replication group of each replicated volume that it mounts.
+    pub groups: Arc<BTreeMap<String, Arc<Group>>>,
     pub rollout: Option<Rollout>,
     /// Why it has so many replicas, where its load decided it, and since when.
     pub scaled: Option<(String, Wall)>,
@@ -122,12 +127,47 @@ pub(crate) struct Service {
     pub job: Option<Arc<Job>>,
     /// Of a service that is no job: the slots whose work is done for good, by its restart policy.
     pub finished: Arc<Ended>,
-    /// Who writes the following volume of each slot; of those slots that have written one.
+    /// The latest writer record in the group of each wanted slot that has one.
     pub tenures: Arc<BTreeMap<u32, Tenure>>,
     pub shadowed_by: Option<ServiceId>,
 }
 
 impl Service {
+    /// Parses a body. `replicas` is the count in the scale register, if there is one.
+    fn of(id: ServiceId, body: ServiceBody, replicas: Option<u32>) -> Self {
+        let shown = match replicas {
+            Some(replicas) => with_replicas(&body.spec, replicas),
+            None => body.spec.clone(),
+        };
+        let mut spec = ServiceSpec::parse(&body.spec).map_err(|e| e.to_string());
+        if let Ok(spec) = &mut spec {
+            body.chosen.fill(&mut spec.ingress_ports);
+            let asked = body.spec["Labels"].get(PARTITION_LABEL).is_some();
+            let decided = body.partition.as_deref().filter(|_| !asked);
+            spec.partition = decided.and_then(Partition::named).unwrap_or(spec.partition);
+            spec.replicas = replicas.unwrap_or(spec.replicas);
+        }
+        let created = Stamp { ms: body.created_ms, counter: body.created_counter };
+        Self {
+            id,
+            created,
+            stamp: created,
+            taken: None,
+            task_template: Arc::new(shown.get("TaskTemplate").cloned().unwrap_or_default()),
+            shown: Arc::new(shown),
+            spec,
+            declared: None,
+            groups: Arc::default(),
+            rollout: None,
+            scaled: None,
+            job: None,
+            finished: Arc::default(),
+            tenures: Arc::default(),
+            shadowed_by: None,
+            body: Arc::new(body),
+        }
+    }
+
     pub(crate) fn version(&self) -> u64 {
         self.stamp.index()
     }
@@ -174,46 +214,78 @@ impl Service {
         self
     }
 
-    /// With who writes the volume that follows. One that has followed is where its data is, also when its label is gone.
-    fn with_tenures(mut self, registers: &Registers) -> Self {
-        let Ok(spec) = &mut self.spec else { return self };
-        if spec.left_behind.is_empty() || registers.live(Kind::Volume).next().is_none() {
-            return self;
-        }
-        let tenures = |follows: &Following| -> BTreeMap<u32, Tenure> {
-            let slots = (1..=spec.replicas).filter_map(|slot| {
-                Some((slot, Tenure::read(registers, &follows.of_slot(slot).ok()?)?))
-            });
-            slots.collect()
-        };
-        if let Some(follows) = &spec.follows {
-            self.tenures = Arc::new(tenures(follows));
-        } else if spec.mode == Mode::Replicated {
-            let followed = spec.followed(&self.shown).find_map(|follows| {
-                Some((tenures(&follows), follows)).filter(|(tenures, _)| !tenures.is_empty())
-            });
-            if let Some((tenures, follows)) = followed {
-                self.tenures = Arc::new(tenures);
-                spec.follows = Some(follows);
-            }
-        }
+    /// Keeps the spec as declared, if replication groups may change it.
+    fn with_declared(mut self) -> Self {
+        let mounts = |spec: &&ServiceSpec| !spec.left_behind.is_empty() || spec.follows.is_some();
+        self.declared = self.spec.as_ref().ok().filter(mounts).cloned().map(Arc::new);
         self
     }
 
-    /// What the following volume of a slot is called.
-    pub(crate) fn volume_of(&self, slot: Slot) -> Option<String> {
-        let Slot::Index(index) = slot else { return None };
-        self.active()?.follows.as_ref()?.of_slot(index).ok()
+    /// Applies the settings of its replication groups. Returns whether anything changed.
+    fn join(&mut self, membership: Option<Membership>) -> bool {
+        let Some(declared) = &self.declared else { return false };
+        let Membership { spec, groups } = membership.unwrap_or_else(|| Membership {
+            spec: ServiceSpec { follows: None, ..(**declared).clone() },
+            groups: BTreeMap::new(),
+        });
+        if self.spec.as_ref() == Ok(&spec) && *self.groups == groups {
+            return false;
+        }
+        (self.spec, self.groups) = (Ok(spec), Arc::new(groups));
+        let tenure = |(index, group): (u32, &Arc<Group>)| Some((index, group.tenure()?.clone()));
+        self.tenures = Arc::new(self.grouped_slots().filter_map(tenure).collect());
+        true
     }
 
-    /// The replication group that a slot's task uses, sorted by name.
+    /// The wanted slots that mount a replicated volume, with their groups.
+    pub(crate) fn grouped_slots(&self) -> impl Iterator<Item = (u32, &Arc<Group>)> {
+        let replicas = self.active().filter(|_| !self.groups.is_empty()).map_or(0, |s| s.replicas);
+        let slots: Vec<u32> = match &self.job {
+            Some(job) if replicas > 0 => job.due.iter().copied().collect(),
+            _ => (1..=replicas).collect(),
+        };
+        slots.into_iter().filter_map(|index| Some((index, self.group_of(Slot::Index(index))?)))
+    }
+
+    /// The replicated volumes that a slot mounts itself.
+    fn mounted_by(&self, slot: Slot) -> Vec<String> {
+        let Slot::Index(index) = slot else { return Vec::new() };
+        let follows = self.active().and_then(|spec| spec.follows.as_ref());
+        follows.and_then(|follows| follows.volumes(index).ok()).unwrap_or_default()
+    }
+
+    /// The replication group of a slot.
+    pub(crate) fn group_of(&self, slot: Slot) -> Option<&Arc<Group>> {
+        self.mounted_by(slot).iter().find_map(|volume| self.groups.get(volume))
+    }
+
+    /// The sorted names of all volumes in the replication group of a slot. A slot that was scaled away still has its own.
     pub(crate) fn volumes_of(&self, slot: Slot) -> Vec<String> {
-        self.volume_of(slot).into_iter().collect()
+        let mut volumes = BTreeSet::new();
+        for name in self.mounted_by(slot) {
+            volumes.extend(self.groups.get(&name).iter().flat_map(|group| group.volumes.clone()));
+            volumes.insert(name);
+        }
+        volumes.into_iter().collect()
     }
 
-    /// Whether the service uses replicated volumes that another service owns.
+    /// The first of [`Self::volumes_of`].
+    pub(crate) fn volume_of(&self, slot: Slot) -> Option<String> {
+        self.volumes_of(slot).into_iter().next()
+    }
+
+    /// Whether a slot mounts a replicated volume and is not the owner of its group.
+    pub(crate) fn is_companion_slot(&self, slot: Slot) -> bool {
+        let place = Place { service: self.id, slot };
+        self.group_of(slot).is_some_and(|group| group.is_shared && group.owner != Some(place))
+            || self.job.is_some() && !self.groups.is_empty()
+    }
+
+    /// Whether the service mounts replicated volumes and none of its slots owns them.
     pub(crate) fn is_companion(&self) -> bool {
-        false
+        let owns = |group: &Arc<Group>| group.owner.is_some_and(|place| place.service == self.id);
+        let is_guest = |group: &Arc<Group>| !owns(group) && (group.is_shared || self.job.is_some());
+        !self.groups.is_empty() && self.groups.values().all(is_guest)
     }
 
     /// With what the records say has ended: of a job's present execution, or of the present template.
@@ -249,16 +321,24 @@ impl Services {
             services.load(ServiceId(id), registers);
         }
         services.resolve_names();
+        services.resolve_groups(registers);
         services
     }
 
-    /// Reads one service again after one of its registers changed; answers whose name resolution
-    /// changed with it (always containing `id`).
-    pub(crate) fn refresh(&mut self, id: ServiceId, registers: &Registers) -> BTreeSet<ServiceId> {
+    /// Reads services again after their registers changed. Returns `ids` and the services whose name resolution or replication
+    /// groups changed with them.
+    pub(crate) fn refresh(
+        &mut self,
+        ids: &[ServiceId],
+        registers: &Registers,
+    ) -> BTreeSet<ServiceId> {
         let before: BTreeMap<ServiceId, Option<ServiceId>> =
             self.all.iter().map(|(id, s)| (*id, s.shadowed_by)).collect();
-        self.all.remove(&id);
-        self.load(id, registers);
+        let mut had_volumes = false;
+        for id in ids {
+            had_volumes |= self.all.remove(id).is_some_and(|old| old.declared.is_some());
+            self.load(*id, registers);
+        }
         self.resolve_names();
         let mut changed: BTreeSet<ServiceId> = self
             .all
@@ -266,7 +346,11 @@ impl Services {
             .filter(|(id, s)| before.get(id) != Some(&s.shadowed_by))
             .map(|(id, _)| *id)
             .collect();
-        changed.insert(id);
+        changed.extend(ids);
+        let has_volumes = |id| self.all.get(id).is_some_and(|service| service.declared.is_some());
+        if had_volumes || changed.iter().any(has_volumes) {
+            changed.extend(self.resolve_groups(registers));
+        }
         changed
     }
 
@@ -278,9 +362,31 @@ impl Services {
         let scale = registers.get(&scale_key);
         let rollout = registers.get(&Key { kind: Kind::Rollout, id: id.0 });
         if let Some(service) = read_service(id, record, body, scale, rollout) {
-            let service = service.with_volumes(registers).with_tenures(registers);
-            self.all.insert(id, service.with_ends(registers));
+            let service = service.with_volumes(registers).with_ends(registers);
+            self.all.insert(id, service.with_declared());
         }
+    }
+
+    /// Returns the services whose groups changed.
+    fn resolve_groups(&mut self, registers: &Registers) -> Vec<ServiceId> {
+        let mut memberships = groups::resolve(self.all.values(), registers);
+        let services = self.all.iter_mut();
+        services.filter_map(|(id, it)| it.join(memberships.remove(id)).then_some(*id)).collect()
+    }
+
+    /// The services as they would be if `id` had this spec. For checking a command before its records are written.
+    pub(crate) fn with_draft(
+        &self,
+        id: ServiceId,
+        body: ServiceBody,
+        replicas: u32,
+        registers: &Registers,
+    ) -> Self {
+        let mut services = self.clone();
+        let service = Service::of(id, body, Some(replicas)).with_volumes(registers);
+        services.all.insert(id, service.with_ends(registers).with_declared());
+        services.resolve_groups(registers);
+        services
     }
 
     fn resolve_names(&mut self) {
@@ -308,6 +414,21 @@ impl Services {
         self.all.keys().copied()
     }
 
+    /// The global services that mount a replicated volume, as pairs of service name and volume name.
+    pub(crate) fn global_mounts(&self) -> Vec<(&str, &str)> {
+        let is_replicated = |name: &&String| {
+            let mut groups = self.all.values().filter_map(|service| service.groups.get(*name));
+            groups.any(|group| group.copies > 0)
+        };
+        let specs = self.all.values().filter_map(Service::active);
+        let global = specs.filter(|spec| spec.mode.is_global());
+        let mounts = global.flat_map(|spec| {
+            let volumes = spec.left_behind.iter().filter(is_replicated);
+            volumes.map(|volume| (spec.name.as_str(), volume.as_str()))
+        });
+        mounts.collect()
+    }
+
     /// Who bears this name.
     pub(crate) fn named(&self, name: &str) -> Option<&Service> {
         self.all.values().find(|s| s.shadowed_by.is_none() && s.name() == name)
@@ -328,46 +449,18 @@ fn read_service(
     });
     let replicas = chosen.as_ref().map(|(scale, _)| scale.replicas);
     let scaled = chosen.and_then(|(scale, when)| Some((scale.why?, when)));
-    let shown = match replicas {
-        Some(replicas) => with_replicas(&body.spec, replicas),
-        None => body.spec.clone(),
-    };
-    let mut spec = ServiceSpec::parse(&body.spec).map_err(|e| e.to_string());
-    if let Ok(spec) = &mut spec {
-        body.chosen.fill(&mut spec.ingress_ports);
-        let asked = body.spec["Labels"].get(PARTITION_LABEL).is_some();
-        let decided = body.partition.as_deref().filter(|_| !asked);
-        spec.partition = decided.and_then(Partition::named).unwrap_or(spec.partition);
-    }
-    if let (Ok(spec), Some(replicas)) = (&mut spec, replicas) {
-        spec.replicas = replicas;
-    }
+    let service = Service::of(id, body, replicas);
     let rollout = rollout.and_then(|r| r.body.as_deref());
     let taken = rollout.and_then(|bytes| serde_json::from_slice::<Taken>(bytes).ok()?.taken);
+    let template = service.spec.as_ref().ok().map(|spec| spec.template.0);
     let rollout = rollout
         .and_then(|bytes| serde_json::from_slice::<Rollout>(bytes).ok())
         // A steward that had not heard of this spec yet may have written about the one before: that
         // would be shown, and waited for, for ever.
-        .filter(|rollout| spec.as_ref().is_ok_and(|spec| spec.template.0 == rollout.template));
-    Some(Service {
-        id,
-        created: Stamp { ms: body.created_ms, counter: body.created_counter },
-        stamp: record
-            .stamp
-            .max(scale.map(|r| r.stamp).unwrap_or_default())
-            .max(taken.unwrap_or_default()),
-        taken,
-        task_template: Arc::new(shown.get("TaskTemplate").cloned().unwrap_or_default()),
-        shown: Arc::new(shown),
-        spec,
-        rollout,
-        scaled,
-        job: None,
-        finished: Arc::default(),
-        tenures: Arc::default(),
-        shadowed_by: None,
-        body: Arc::new(body),
-    })
+        .filter(|rollout| template == Some(rollout.template));
+    let stamp =
+        record.stamp.max(scale.map(|r| r.stamp).unwrap_or_default()).max(taken.unwrap_or_default());
+    Some(Service { stamp, taken, rollout, scaled, ..service })
 }
 
 #[cfg(test)]

@@ -204,7 +204,7 @@ impl Node {
                 .follows
                 .as_ref()
                 .filter(|follows| follows.copies > 0)
-                .map(|follows| follows.name.clone()),
+                .map(|follows| follows.names.join(", ")),
             finished: self.finished_slots(service, spec),
             job: None,
         });

@@ -190,7 +190,7 @@ impl Node {
 
     fn service_changed(&mut self, id: ServiceId, kind: Kind) {
         let before = self.view.services().get(id).cloned();
-        self.view.service_changed(id);
+        self.view.services_changed(&[id]);
         let after = self.view.services().get(id);
         let what = match (&before, after) {
             (None, Some(_)) => ServiceChange::Created,
@@ -259,6 +259,6 @@ impl Node {
             |service: &&Service| volumes::mounted(&service.shown["TaskTemplate"]).next().is_some();
         let users: Vec<_> =
             self.view.services().iter().filter(mounts).map(|service| service.id).collect();
-        users.into_iter().for_each(|id| self.view.service_changed(id));
+        self.view.services_changed(&users);
     }
 }

@@ -20,6 +20,10 @@ pub(super) fn reopen(case: &Case, own: &OwnSlot) -> Vec<Step> {
 
 pub(super) fn attempt(case: &Case, own: &OwnSlot) -> Vec<Step> {
     let spec = case.spec;
+    if own.hands_over {
+        // An owner keeps its claim until its companions have stopped.
+        return vec![Step::Edit(Edit::WaitUntil(case.at + LOOK_AGAIN))];
+    }
     if own.next.as_ref().is_some_and(|next| next.recipe.template == spec.template) {
         // The old task ended by itself while its successor was being made.
         return vec![Step::Edit(Edit::PromoteNext)];

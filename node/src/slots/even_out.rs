@@ -61,6 +61,18 @@ pub(super) fn is_due(
 }
 
 impl Node {
+    pub(super) fn release_handed_over(&mut self, look: Look) {
+        for place in self.tasks.places(look.service.id) {
+            let has_companions = self.has_companions_here(look.service, place);
+            self.decide_own(look, place, |case, own| match hand_over(own) {
+                steps if has_companions && matches!(steps[..], [Step::Release(_)]) => {
+                    vec![case.look_soon()]
+                }
+                steps => steps,
+            });
+        }
+    }
+
     pub(crate) fn rebalance(&mut self, now: Now) {
         // Nothing has changed since there was nothing to do.
         if self.slots.even_at == Some(self.view.version())
@@ -81,6 +93,9 @@ impl Node {
             return;
         }
         let mut waits = self.hand_over_next(now);
+        // The target of the next move may need a standby copy first.
+        let spreading = self.view.next_spreading_move(self.me);
+        self.agenda.now(spreading.map(|(place, _)| place.service));
         let ids: Vec<ServiceId> = self.view.services().ids().collect();
         for id in ids {
             let Some(standing) = self.view.standing(id) else { continue };
@@ -116,10 +131,11 @@ impl Node {
             return false;
         }
         let mut before = 0;
-        for id in self.view.services().ids() {
+        for id in Vec::from_iter(self.view.services().ids()) {
             let Some(standing) = self.view.standing(id) else { continue };
             let wanted = &standing.wanted;
-            if !wanted.once || !wanted.moves || wanted.rolling {
+            // Companions have no volume of their own to place: they move with their owner.
+            if wanted.request.volume.is_none() || !wanted.moves || wanted.rolling {
                 continue;
             }
             if !standing.is_whole() {
@@ -153,6 +169,9 @@ impl Node {
             let taker = planned.choices.get(&pull.slot).and_then(|candidates| candidates.first());
             if taker != Some(&to) {
                 continue;
+            }
+            if !self.prepare_move(place, now) {
+                return true;
             }
             self.tasks.edit(place, Edit::HandOver);
             self.slots.hands_over = None;

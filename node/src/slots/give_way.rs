@@ -72,6 +72,10 @@ fn waits_in_vain(case: &Case, own: &OwnSlot, other: NodeId) -> bool {
 impl Node {
     pub(super) fn give_way(&mut self, look: Look) {
         for place in self.tasks.places(look.service.id) {
+            // A companion stays on whichever host its owner stays on.
+            if look.service.is_companion_slot(place.slot) && !look.spec.runs_once() {
+                continue;
+            }
             let rival = self.better_claim(place).map(|(node, claim)| Rival {
                 node,
                 name: self.node_name(node),

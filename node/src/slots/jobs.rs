@@ -108,6 +108,8 @@ impl Node {
         match spec.mode {
             Mode::ReplicatedJob => {
                 self.give_way(look);
+                self.review_groups(look);
+                self.release_handed_over(look);
                 self.take_open(look);
             }
             _ => self.take_own(look, &job),

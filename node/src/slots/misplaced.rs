@@ -13,6 +13,7 @@ use crate::desired::services::Service;
 use crate::node::Node;
 use crate::slot::{Place, Slot};
 use crate::slots::case::{Case, LOOK_AGAIN, Look};
+use crate::slots::companions::depart;
 use crate::slots::step::Step;
 use crate::spec::{Mode, ServiceSpec};
 use crate::tasks::own_slot::{NO_HOST, OwnSlot};
@@ -130,7 +131,8 @@ impl Node {
         new: &ServiceSpec,
     ) -> Option<String> {
         let other = old.is_some_and(|old| old.constraints != new.constraints);
-        if !other || new.mode != Mode::Replicated || new.runs_once() || new.follows.is_some() {
+        let is_replicated = new.follows.is_some() || old.is_some_and(|old| old.follows.is_some());
+        if !other || new.mode != Mode::Replicated || new.runs_once() || is_replicated {
             return None;
         }
         let (cluster, request) = (self.view.cluster(), request(id, new));
@@ -156,10 +158,20 @@ impl Node {
         let copies = spec.follows.as_ref().is_some_and(|follows| follows.copies > 0);
         let waits = matches!(refusal, Refusal::Closed(_)) || copies && some_fit;
         for place in self.tasks.places(service.id) {
+            if service.is_companion_slot(place.slot) {
+                // On a drained host it leaves with its owner.
+                if !matches!(refusal, Refusal::Closed(_)) {
+                    let why = format!("this node {refusal}");
+                    self.decide_own(look, place, |_, own| depart(own, &why));
+                }
+                continue;
+            }
             let stays = waits && !self.others_could_run(place, spec);
             let stays = stays || !self.prepare_move(place, now);
+            let is_shared = service.group_of(place.slot).is_some_and(|group| group.is_shared);
             self.decide_own(look, place, |_, own| match stays {
                 true => vec![Step::LookAgain(now.at + LOOK_AGAIN * 5)],
+                false if is_shared => depart(own, &format!("this node {refusal}")),
                 false => stop_then_release(own, &refusal.to_string()),
             });
         }

@@ -5,6 +5,7 @@
 
 mod attempt;
 mod case;
+mod companions;
 mod even_out;
 mod farewell;
 mod fence;

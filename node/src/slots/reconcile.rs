@@ -14,7 +14,6 @@ use crate::node::Node;
 use crate::slot::{Place, Slot};
 use crate::slots::attempt::{attempt, reopen};
 use crate::slots::case::Look;
-use crate::slots::even_out::hand_over;
 use crate::slots::misplaced::leave_global;
 use crate::slots::replace::replace;
 use crate::slots::step::Step;
@@ -52,7 +51,10 @@ impl Node {
         for place in self.tasks.places(id) {
             self.ensure_runs(look, place);
         }
-        self.see_to_volumes(&service, &spec, now);
+        self.gate_companions(look);
+        if !service.is_companion() {
+            self.see_to_volumes(&service, &spec, now);
+        }
         self.refresh_files(&service, &spec, now);
         // What runs of a job is never replaced: a change is a new execution.
         if spec.mode.is_job() { None } else { self.steward(&service, &spec, now) }
@@ -104,9 +106,8 @@ impl Node {
         self.give_way(look);
         self.review_ends(look);
         self.leave_forbidden(look);
-        for place in self.tasks.places(service.id) {
-            self.decide_own(look, place, |_, own| hand_over(own));
-        }
+        self.review_groups(look);
+        self.release_handed_over(look);
         self.take_open(look);
     }
 

@@ -86,7 +86,10 @@ impl Node {
 
     fn claim(&mut self, place: Place, relieves: Option<NodeId>, now: Now) {
         let drawn = self.rising_number(now);
-        let epoch = Epoch(drawn.max(self.view.claims().highest(place).0 + 1));
+        // The last writer term of a replication group may have been another slot's.
+        let group = self.view.services().get(place.service).and_then(|it| it.group_of(place.slot));
+        let term = group.and_then(|group| group.tenure()).map_or(0, |tenure| tenure.epoch);
+        let epoch = Epoch(drawn.max(self.view.claims().highest(place).0.max(term) + 1));
         let rescues = relieves.is_some_and(|node| self.must_let_go(place.service, node));
         self.tasks.hold(place, epoch, now.at, relieves);
         self.tasks.edit(place, Edit::Rescues(rescues));

@@ -23,6 +23,7 @@ use crate::slots::step::Step;
 use crate::spec::files::Reference;
 use crate::spec::{Partition, ServiceSpec};
 use crate::view::losses::braked;
+use crate::view::plans::Choices;
 use crate::view::standing::Open;
 
 /// An open slot for which this node's turn comes at `due`. The node has the last word, for it knows its exact load.
@@ -93,7 +94,7 @@ impl Node {
             if self.tasks.slots().contains_key(&place) {
                 continue;
             }
-            let Some(choices) = mine.get(&slot.index) else { continue };
+            let Some(choices) = self.candidates(service, slot.index, &mine) else { continue };
             let Some(rank) = choices.iter().position(|node| *node == self.me) else { continue };
             let due = self.due(place, spec, (rank, choices.len()), slot, now.at);
             let may = slot.relieves.and_then(|_| self.slots.takeovers.may_relieve_at(place));
@@ -103,6 +104,21 @@ impl Node {
         if !ended.is_empty() {
             self.record_ends(service, spec, ended, now);
         }
+    }
+
+    /// The candidates of an open slot in rank order, if this node is among them. `planned` is this node's share of the plan.
+    fn candidates(&self, service: &Service, index: u32, planned: &Choices) -> Option<Vec<NodeId>> {
+        let slot = Slot::Index(index);
+        if service.is_companion_slot(slot) {
+            return self.may_claim_companion(service, index).then(|| vec![self.me]);
+        }
+        let mut choices = planned.get(&index)?.clone();
+        // A new owner goes to its running companions, so that they need not restart.
+        let group = service.group_of(slot).filter(|group| group.is_shared);
+        if let Some(host) = group.and_then(|group| self.view.host_of_companions(group)) {
+            choices.sort_by_key(|node| *node != host);
+        }
+        Some(choices)
     }
 
     /// A record about the service is on its way to the disk. It may say that the slots are not wanted any more, which is why
@@ -222,6 +238,11 @@ impl Node {
         let plan = plan_orphans(self.view.cluster(), request, standing.roster(), &all);
         let mut reasons: BTreeMap<u32, String> =
             plan.pending.iter().map(|(index, reason)| (*index, reason.to_string())).collect();
+        let companions =
+            open.iter().filter(|index| service.is_companion_slot(Slot::Index(**index)));
+        reasons.extend(
+            companions.filter_map(|at| Some((*at, self.why_companion_waits(service, *at)?))),
+        );
         let members = self.view.members().quorum().1;
         if let Some(spread) = self.view.losses().brake(members, self.handled) {
             let was_held = |index: &u32| {

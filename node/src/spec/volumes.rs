@@ -1,4 +1,4 @@
-//! Named volumes: whose data stays on the host where it was written, and which one's follows its replica.
+//! The named volumes of a spec: replicated volumes, and plain volumes that stay on the host where they were written.
 
 use std::collections::BTreeSet;
 
@@ -16,41 +16,71 @@ pub const COPIES: &str = "shoal.copies";
 /// More copies than this cost more than they save.
 const MOST_COPIES: u32 = 8;
 
-/// The volume of a service whose data is where its replica is.
+/// The replicated volumes of a service. They are replicated and moved as one group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Following {
-    /// As in the mount: it may name the service and the slot.
-    pub name: String,
+    /// The sources of the mounts, sorted and never empty. Each may be a template over the service and the slot.
+    pub names: Vec<String>,
+    /// The number of standby copies: the largest that any of the volumes asks for.
     pub copies: u32,
-    /// What the name may speak of.
+    /// The values that the templates may use.
     service: Value,
 }
 
 impl Following {
-    /// What the volume of a slot is called.
+    pub(crate) fn new(spec: &Value, names: Vec<String>, copies: u32) -> Self {
+        Self { names, copies, service: json!({ "Name": spec["Name"], "Labels": spec["Labels"] }) }
+    }
+
+    /// The names of the volumes that a slot mounts, sorted.
     ///
     /// # Errors
-    /// Its name speaks of something else than the service and the slot.
+    /// A name uses a template value other than the service and the slot.
+    pub fn volumes(&self, slot: u32) -> Result<Vec<String>, SpecError> {
+        let names = self.names.iter().map(|name| self.expand(name, slot));
+        Ok(names.collect::<Result<BTreeSet<_>, _>>()?.into_iter().collect())
+    }
+
+    /// The first of [`Self::volumes`]. All volumes of a slot have the same writer and standby hosts.
+    ///
+    /// # Errors
+    /// As for [`Self::volumes`].
     pub fn of_slot(&self, slot: u32) -> Result<String, SpecError> {
+        Ok(self.volumes(slot)?.into_iter().next().unwrap_or_default())
+    }
+
+    /// The volume that the mount source `name` stands for in a slot.
+    pub(crate) fn expand(&self, name: &str, slot: u32) -> Result<String, SpecError> {
+        if !name.contains("{{") {
+            return Ok(name.to_owned());
+        }
         let words = json!({ "Service": self.service, "Task": { "Slot": slot.to_string() } });
-        template::expand(&self.name, &words).map_err(|error| {
+        template::expand(name, &words).map_err(|error| {
             wrong(format!(
-                "volume '{}': the name of a volume that follows can be made of .Service.Name, .Service.Labels and .Task.Slot alone: {error}",
-                self.name
+                "volume '{name}': the name of a replicated volume can be made of .Service.Name, .Service.Labels and .Task.Slot alone: {error}"
             ))
         })
     }
 }
 
-/// The volume that is to follow the replicas, if there is one.
+fn volume_mounts(task: &Value) -> impl Iterator<Item = &Value> {
+    let mounts = at(task, &["ContainerSpec", "Mounts"]).and_then(Value::as_array);
+    mounts.into_iter().flatten().filter(|mount| mount["Type"] == "volume")
+}
+
+/// Whether a task template mounts the volume `source` with write access.
+pub(crate) fn is_writable(task: &Value, source: &str) -> bool {
+    volume_mounts(task).any(|mount| mount["Source"] == source && mount["ReadOnly"] != true)
+}
+
+/// The volumes that the spec labels as replicated, if any.
 pub(crate) fn following(
     spec: &Value,
     task: &Value,
     mode: Mode,
 ) -> Result<Option<Following>, SpecError> {
-    let mounts = at(task, &["ContainerSpec", "Mounts"]).and_then(Value::as_array);
-    let mut found: Option<Following> = None;
-    for mount in mounts.into_iter().flatten().filter(|mount| mount["Type"] == "volume") {
+    let (mut names, mut most) = (BTreeSet::new(), 0);
+    for mount in volume_mounts(task) {
         let name = mount["Source"].as_str().unwrap_or_default();
         let of_service = spec["Labels"].get(format!("{COPIES}.{name}"));
         let asked = mount["VolumeOptions"]["Labels"].get(COPIES).or(of_service);
@@ -62,36 +92,30 @@ pub(crate) fn following(
             )));
         };
         if name.is_empty() {
-            return Err(wrong(format!("label {COPIES}: a volume without a name cannot follow")));
+            return Err(wrong(format!("label {COPIES}: an anonymous volume cannot be replicated")));
         }
         if copies == 0 {
             continue;
         }
-        if mode != Mode::Replicated {
+        if mode.is_global() {
             return Err(wrong(format!(
-                "label {COPIES} of volume '{name}': only the volumes of replicated services follow; what a global service or a job writes stays on its host"
+                "label {COPIES} of volume '{name}': a global service runs on every host, and a replicated volume is on one host at a time. Use mode replicated or replicated-job"
             )));
         }
         if !left_behind(task).iter().any(|local| local == name) {
             return Err(wrong(format!(
-                "label {COPIES} of volume '{name}': it is on storage that all hosts reach already; take the label away"
+                "label {COPIES} of volume '{name}': only plain volumes of the local driver can be replicated, and this volume uses another driver, a network file system or tmpfs. Remove the label"
             )));
         }
-        if found.as_ref().is_some_and(|other| other.name != name) {
-            return Err(wrong(format!(
-                "label {COPIES}: one volume of a service can follow, for the copies of two would be of different moments. Put both folders into '{name}'"
-            )));
-        }
-        let service = json!({ "Name": spec["Name"], "Labels": spec["Labels"] });
-        found = Some(Following { name: name.to_owned(), copies, service });
+        names.insert(name.to_owned());
+        most = most.max(copies);
     }
-    Ok(found)
+    Ok((!names.is_empty()).then(|| Following::new(spec, names.into_iter().collect(), most)))
 }
 
 /// The named volumes of a task's template that exist on each host anew.
 pub(crate) fn left_behind(task: &Value) -> Vec<String> {
-    let mounts = at(task, &["ContainerSpec", "Mounts"]).and_then(Value::as_array);
-    let mounts = mounts.into_iter().flatten().filter(|mount| mount["Type"] == "volume");
+    let mounts = volume_mounts(task);
     let stays = |mount: &&Value| {
         let driver = &mount["VolumeOptions"]["DriverConfig"];
         let local = matches!(driver["Name"].as_str().unwrap_or_default(), "" | "local");
@@ -109,8 +133,7 @@ pub(crate) fn left_behind(task: &Value) -> Vec<String> {
 
 /// The engine's plugins that a task needs, as placement names them. What every engine has is none.
 pub(crate) fn plugins(task: &Value) -> BTreeSet<String> {
-    let mounts = at(task, &["ContainerSpec", "Mounts"]).and_then(Value::as_array);
-    let mounts = mounts.into_iter().flatten().filter(|mount| mount["Type"] == "volume");
+    let mounts = volume_mounts(task);
     let drivers =
         mounts.filter_map(|mount| mount["VolumeOptions"]["DriverConfig"]["Name"].as_str());
     let foreign = drivers.filter(|driver| !matches!(*driver, "" | "local"));
@@ -118,53 +141,67 @@ pub(crate) fn plugins(task: &Value) -> BTreeSet<String> {
 }
 
 impl ServiceSpec {
-    /// A replica may be moved for evenness alone. One that has written to a volume would find another one empty, where that does
-    /// not follow it.
+    fn is_replicated(&self, name: &String) -> bool {
+        self.follows.as_ref().is_some_and(|follows| follows.names.contains(name))
+    }
+
+    /// Whether rebalancing may move a replica: it must find the data of all its named volumes on the new host.
     pub fn moves_for_evenness(&self) -> bool {
-        let follows = self.follows.as_ref().filter(|follows| follows.copies > 0);
-        let goes_along = |name: &String| follows.is_some_and(|follows| follows.name == *name);
+        let has_copies = self.follows.as_ref().is_some_and(|follows| follows.copies > 0);
+        let goes_along = |name: &String| has_copies && self.is_replicated(name);
         !self.runs_once() && self.left_behind.iter().all(goes_along)
     }
 
-    /// Volumes that nothing is said about, as if each had followed without copies: one of them may have been told to once.
-    pub(crate) fn followed(&self, spec: &Value) -> impl Iterator<Item = Following> {
-        let service = json!({ "Name": spec["Name"], "Labels": spec["Labels"] });
-        let alone = |follows: &Following| {
-            self.replicas <= 1 || follows.of_slot(1).ok() != follows.of_slot(2).ok()
-        };
-        let names = self.left_behind.iter().cloned();
-        names.map(move |name| Following { name, copies: 0, service: service.clone() }).filter(alone)
+    /// The named volumes that stay on their host when a replica moves.
+    pub(crate) fn plain_volumes(&self) -> Vec<&str> {
+        let plain = self.left_behind.iter().filter(|name| !self.is_replicated(name));
+        plain.map(String::as_str).collect()
     }
 
-    /// Each replica has a following volume of its own, and is alone with it.
+    /// Checks that no two replicas write one volume that the spec labels as replicated.
     ///
     /// # Errors
-    /// In words, where that is not so.
+    /// Names the volume and the remedy.
     pub(crate) fn check_following(&self) -> Result<(), SpecError> {
         let Some(follows) = &self.follows else { return Ok(()) };
-        let (name, first) = (&follows.name, follows.of_slot(1)?);
         let most = self.scale.map_or(self.replicas, |range| range.most.max(self.replicas));
-        if most > 1 && follows.of_slot(2)? == first {
-            return Err(wrong(format!(
-                "{most} replicas cannot write one volume '{name}' whose data follows: give each its own with source={name}-{{{{.Task.Slot}}}}"
-            )));
-        }
-        if self.update.start_first || self.rollback.start_first {
-            return Err(wrong(format!(
-                "the order start-first would have two tasks write volume '{name}' at a time: take stop-first"
-            )));
+        for name in &follows.names {
+            let is_common = follows.expand(name, 1)? == follows.expand(name, 2)?;
+            if most > 1 && is_common && self.mode == Mode::Replicated {
+                return Err(wrong(format!(
+                    "{most} replicas cannot write one replicated volume '{name}': give each its own with source={name}-{{{{.Task.Slot}}}}"
+                )));
+            }
         }
         Ok(())
     }
 
-    /// What somebody who keeps data in volumes should know when the service is made; none where it stays on one host.
+    /// Checks that no replicated volume has mount options. The engine mounts such a volume only while a container uses it, so
+    /// replication would copy an empty directory. Parsing does not check this, because stored specs may have such volumes.
+    ///
+    /// # Errors
+    /// Names the volume and the remedy.
+    pub(crate) fn check_mount_options(&self, task: &Value) -> Result<(), SpecError> {
+        let has_options = |mount: &&Value| {
+            let options = mount["VolumeOptions"]["DriverConfig"]["Options"].as_object();
+            options.is_some_and(|options| options.keys().any(|key| key != "size"))
+        };
+        let mut sources = volume_mounts(task).filter(has_options).map(|mount| &mount["Source"]);
+        let replicated = |source: &Value| {
+            source.as_str().map(str::to_owned).filter(|name| self.is_replicated(name))
+        };
+        sources.find_map(replicated).map_or(Ok(()), |name| {
+            Err(wrong(format!(
+                "label {COPIES} of volume '{name}': a volume with mount options cannot be replicated, because the engine mounts it only while a container uses it. Remove the options (driver_opts) or the label"
+            )))
+        })
+    }
+
+    /// A warning about named volumes that are not replicated; none if the service is pinned to one host.
     pub fn volume_warning(&self) -> Option<String> {
         let stays = self.mode != Mode::Replicated
             || self.constraints.iter().any(Constraint::names_one_host);
-        let follows = |name: &&String| self.follows.as_ref().is_some_and(|it| it.name == **name);
-        let names: Vec<&str> =
-            self.left_behind.iter().filter(|name| !follows(name)).map(String::as_str).collect();
-        let names = names.join(", ");
+        let names = self.plain_volumes().join(", ");
         (!stays && !names.is_empty()).then(|| {
             format!(
                 "the data of volume {names} stays on the host where it is written: a replica that starts on another host finds an empty volume. volume-label={COPIES}=1 makes it follow, --constraint node.hostname==NAME keeps the replica there"
@@ -203,7 +240,8 @@ mod tests {
                 "Name": "db", "Mode": { "Replicated": { "Replicas": replicas } }, "UpdateConfig": more,
                 "TaskTemplate": { "ContainerSpec": { "Mounts": [mount] } },
             });
-            ServiceSpec::parse(&spec).and_then(|spec| spec.check_following().map(|()| spec))
+            let parsed = ServiceSpec::parse(&spec)?;
+            parsed.check_following().map(|()| parsed)
         };
         let spec = parsed(1, "data", Value::Null).unwrap();
         assert_eq!(spec.volume_warning(), None);
@@ -214,7 +252,38 @@ mod tests {
         let shared = why(parsed(2, "data", Value::Null));
         assert!(shared.ends_with("with source=data-{{.Task.Slot}}"), "{shared}");
         assert!(why(parsed(1, "{{.Node.Hostname}}", Value::Null)).contains(".Task.Slot alone"));
-        assert!(why(parsed(1, "data", json!({ "Order": "start-first" }))).contains("stop-first"));
+        assert!(parsed(1, "data", json!({ "Order": "start-first" })).is_ok());
+    }
+
+    fn with_mounts(mounts: Value) -> (ServiceSpec, Value) {
+        let task = json!({ "ContainerSpec": { "Mounts": mounts } });
+        (ServiceSpec::parse(&json!({ "Name": "db", "TaskTemplate": task })).unwrap(), task)
+    }
+
+    fn labelled(source: &str, copies: &str) -> Value {
+        json!({ "Type": "volume", "Source": source, "VolumeOptions": { "Labels": { COPIES: copies } } })
+    }
+
+    #[test]
+    fn several_volumes_form_one_group_with_the_largest_number_of_copies() {
+        let mounts = [("wal", "1"), ("data-{{.Task.Slot}}", "2"), ("cache", "0")];
+        let (spec, _) = with_mounts(mounts.map(|(name, copies)| labelled(name, copies)).into());
+        assert_eq!(spec.plain_volumes(), ["cache"]);
+        let follows = spec.follows.unwrap();
+        assert_eq!(follows.volumes(1).unwrap(), ["data-1", "wal"]);
+        assert_eq!(follows.copies, 2);
+    }
+
+    #[test]
+    fn a_replicated_volume_with_mount_options_parses_but_fails_the_check() {
+        let mut mount = labelled("data", "1");
+        let options = json!({ "type": "none", "o": "bind", "device": "/srv" });
+        mount["VolumeOptions"]["DriverConfig"] = json!({ "Options": options });
+        let (spec, task) = with_mounts(json!([mount]));
+        let refusal = spec.check_mount_options(&task).unwrap_err().to_string();
+        assert!(refusal.contains("'data': a volume with mount options"), "{refusal}");
+        let (spec, task) = with_mounts(json!([labelled("data", "1")]));
+        assert_eq!(spec.check_mount_options(&task), Ok(()));
     }
 
     #[test]

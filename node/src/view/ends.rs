@@ -17,7 +17,7 @@ impl View {
         // A tombstone does not say of which service.
         let about = body.as_ref().map_or_else(|| self.ending(key.id), |body| vec![body.service]);
         for id in about {
-            self.service_changed(id);
+            self.services_changed(&[id]);
         }
         body.is_some_and(|body| self.is_ahead(&body))
     }

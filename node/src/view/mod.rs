@@ -5,6 +5,7 @@
 //! need somebody) is brought up to date by [`View::refresh`], which costs what has changed: changes are
 //! only noted when they come in, so that a burst of them is looked at once.
 
+pub(crate) mod affinity;
 mod asked;
 pub(crate) mod claims;
 #[cfg(test)]
@@ -32,7 +33,7 @@ use placement::{Cluster, Host};
 use crate::desired::assets::Assets;
 use crate::desired::attached::Attached;
 use crate::desired::networks::Networks;
-use crate::desired::services::{Service, Services};
+use crate::desired::services::Services;
 use crate::io::network::picture::Wireguard;
 use crate::settings::Settings;
 use crate::slot::{Place, TaskStatus};
@@ -42,7 +43,7 @@ use crate::view::losses::Losses;
 use crate::view::members::Members;
 use crate::view::networks::{Block, Endpoint, Named};
 use crate::view::plans::KeptPlan;
-use crate::view::standing::{Standing, Wanted};
+use crate::view::standing::Standing;
 use crate::view::to_placement::host;
 
 /// What a node believes.
@@ -200,21 +201,24 @@ impl View {
         self.moved_hosts.insert(id);
     }
 
-    /// A service's registers changed. Answers the services that are to be looked at with it.
-    pub(crate) fn service_changed(&mut self, id: ServiceId) {
+    /// The registers of these services changed.
+    pub(crate) fn services_changed(&mut self, ids: &[ServiceId]) {
         let on_networks = |services: &Services| {
-            let spec = services.get(id).and_then(|service| service.spec.as_ref().ok());
+            let mut specs = ids.iter().filter_map(|id| services.get(*id)?.spec.as_ref().ok());
             // What it defines for routes may be what another service's route waits for.
-            spec.is_some_and(|spec| {
+            specs.any(|spec| {
                 let defines = !spec.middlewares.is_empty();
                 defines || !spec.networks.is_empty() || spec.is_reached_by_all()
             })
         };
         let before = on_networks(&self.services);
-        self.note_removal(Key { kind: Kind::Service, id: id.0 });
-        let changed = self.services.refresh(id, &self.registers);
+        ids.iter().for_each(|id| self.note_removal(Key { kind: Kind::Service, id: id.0 }));
+        let mut changed = self.services.refresh(ids, &self.registers);
         // A name that falls to another service changes who runs at all.
-        self.attached_changed |= before || on_networks(&self.services) || changed.len() > 1;
+        self.attached_changed |= before || on_networks(&self.services) || changed.len() > ids.len();
+        // An owner is placed by the constraints of its companions.
+        let groups = ids.iter().filter_map(|id| self.services.get(*id)).map(|it| &it.groups);
+        changed.extend(groups.flat_map(|all| all.values()).flat_map(|group| &group.services));
         self.news.extend(changed.iter().copied());
         self.changed_services.extend(changed);
     }
@@ -263,15 +267,15 @@ impl View {
         let moved = std::mem::take(&mut self.moved_hosts);
         let hosts: Vec<Host> =
             moved.iter().filter_map(|id| host(*id, self.members.get(*id)?)).collect();
+        if hosts.iter().any(|host| self.cluster.host(host.id) != Some(host)) {
+            // The hosts that a replication group may use depend on which hosts exist and are available.
+            let grouped = self.services.iter().filter(|service| !service.groups.is_empty());
+            self.changed_services.extend(grouped.map(|service| service.id));
+        }
         for host in &hosts {
             let known = self.cluster.host(host.id);
             if known != Some(host) {
                 self.hosts_version += 1;
-            }
-            if known.is_none() {
-                // It has none of the data that is there.
-                let with_data = self.services.iter().filter(|service| !service.tenures.is_empty());
-                self.changed_services.extend(with_data.map(|service| service.id));
             }
             if known.is_none_or(|known| known.zone == host.zone) {
                 continue;
@@ -312,17 +316,6 @@ impl View {
         belongs(&mut self.moving, id, standing.is_moving());
         self.standings.insert(id, standing);
         self.touched.extend(self.claims.slots(id).map(|(slot, _)| Place { service: id, slot }));
-    }
-
-    /// What a service wants, where its data is.
-    fn wanted(&self, service: &Service) -> Option<Wanted> {
-        let mut wanted = Wanted::of(service)?;
-        for (slot, tenure) in service.tenures.iter() {
-            let without = self.cluster.hosts().map(|host| host.id).filter(|id| !tenure.is_at(*id));
-            wanted.request.volume = Some(tenure.volume.clone());
-            wanted.request.passed_over.extend(without.map(|id| (*slot, id)));
-        }
-        Some(wanted)
     }
 
     /// How a service stands; `None` for one that is not to run.

@@ -62,11 +62,15 @@ impl Wanted {
             once: spec.runs_once() || spec.follows.is_some(),
             moves: spec.moves_for_evenness(),
             finished: Arc::clone(&service.finished),
-            writers: if spec.partition == Partition::Fenced {
-                service.tenures.iter().map(|(slot, tenure)| (*slot, tenure.writer)).collect()
-            } else {
-                BTreeMap::new()
-            },
+            writers: service
+                .tenures
+                .iter()
+                .filter(|(slot, _)| {
+                    spec.partition == Partition::Fenced
+                        || service.is_companion_slot(Slot::Index(**slot))
+                })
+                .map(|(slot, tenure)| (*slot, tenure.writer))
+                .collect(),
         })
     }
 

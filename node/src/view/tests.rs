@@ -136,11 +136,11 @@ impl World {
                     "Mode": {"Replicated": {"Replicas": replicas}},
                 }});
                 self.write(Kind::Service, service, Some(body));
-                self.view.service_changed(ServiceId(service));
+                self.view.services_changed(&[ServiceId(service)]);
             }
             News::Removed { service } => {
                 self.write(Kind::Service, service, None);
-                self.view.service_changed(ServiceId(service));
+                self.view.services_changed(&[ServiceId(service)]);
             }
             News::Refresh => self.view.refresh(Instant(ms)),
         }
@@ -206,7 +206,7 @@ fn finished_work_is_not_begun_again_to_relieve_a_host_that_has_heard_of_a_change
     let spec = json!({ "Name": "s", "TaskTemplate": template, "Mode": mode });
     let body = json!({ "v": 1, "created_ms": 1, "created_counter": 0, "spec": spec });
     world.write(Kind::Service, 1, Some(body));
-    world.view.service_changed(service);
+    world.view.services_changed(&[service]);
     for node in 1..=2 {
         world.apply(News::Profile { node, zone: "a", cores: 2 }, 1);
     }
@@ -232,7 +232,7 @@ fn finished_work_is_not_begun_again_to_relieve_a_host_that_has_heard_of_a_change
         ancestors: Vec::new(),
         body: Some(membership::wire::encode(&ended).unwrap()),
     });
-    world.view.service_changed(service);
+    world.view.services_changed(&[service]);
     assert_eq!(relieved(&mut world), []);
 }
 

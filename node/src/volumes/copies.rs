@@ -1,4 +1,7 @@
-//! Which members keep copies of a volume: those that the hash puts first for its slot, on other zones before this one.
+//! Chooses the standby hosts of a replication group.
+//!
+//! A standby copy stays where it is, unless a host that suits the group's companions better is free or rebalancing needs the copy
+//! on its target. A new copy goes to another zone first, then to the host with the fewest standby copies, then by the slot's hash.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,11 +10,13 @@ use membership::member::MemberState;
 use membership::time::{Millis, Now};
 use placement::{Cluster, misplaced, race};
 
+use crate::desired::groups::Group;
 use crate::desired::services::Service;
 use crate::desired::tenures::Tenure;
 use crate::node::Node;
 use crate::slot::{Place, Slot};
 use crate::spec::ServiceSpec;
+use crate::view::affinity::suits;
 use crate::view::to_placement::{request, weight_of};
 
 /// A member with a copy may be away for so long before another one gets a whole new copy.
@@ -22,6 +27,11 @@ const ASKED: usize = 15;
 const FULL: Millis = Millis(3_600_000);
 
 impl Node {
+    /// Whether this node holds the leases that tasks of `spec` need to write the group.
+    pub(crate) fn is_leased(&self, group: &Group, spec: &ServiceSpec, now: Now) -> bool {
+        group.volumes.iter().all(|volume| self.may_write(volume, spec, now.at))
+    }
+
     /// Members that can be reached and are not among `known`. Who kept a copy until a moment ago has it still, and may have more than
     /// those that keep one now: nothing says who that was, and the hash puts the likely ones first.
     pub(super) fn may_have_kept(&self, place: Place, known: &BTreeSet<NodeId>) -> Vec<NodeId> {
@@ -69,17 +79,54 @@ impl Node {
         let full = self.volumes.full.keys().filter(|(volume, _)| *volume == tenure.volume);
         let full = full.map(|(_, id)| *id).collect();
         let order = |id: NodeId| race(service.id, index, id, weight_of(cluster, id));
-        let chosen = choose(
-            follows.copies as usize,
-            &Choice { open, full, away: away.keys().copied().collect(), writer: self.me, tenure },
-            cluster,
-            order,
-        );
+        let group = service.group_of(place.slot);
+        let companions = group.map(|it| self.view.companion_requests(it)).unwrap_or_default();
+        let unsuited = |id: NodeId| companions.iter().filter(|it| !suits(cluster, it, id)).count();
+        let choice = Choice {
+            unsuited: cluster.hosts().map(|host| (host.id, unsuited(host.id))).collect(),
+            standbys: self.standbys_beside(place),
+            target: self.rebalancing_target(place, now),
+            open,
+            full,
+            away: away.keys().copied().collect(),
+            writer: self.me,
+            tenure,
+        };
+        let chosen = choose(follows.copies as usize, &choice, cluster, order);
         let full = self.volumes.full.values().map(|since| *since + FULL);
         if let Some(until) = away.into_values().chain(full).min() {
             self.agenda.at(service.id, until);
         }
         chosen
+    }
+
+    /// For each host, the other groups that have a standby copy there: those written on this host, and all.
+    fn standbys_beside(&self, place: Place) -> BTreeMap<NodeId, (usize, usize)> {
+        let mut counts: BTreeMap<NodeId, (usize, usize)> = BTreeMap::new();
+        for service in self.view.services().iter() {
+            let owned = service.tenures.iter().filter(|(index, _)| {
+                let slot = Slot::Index(**index);
+                !service.is_companion_slot(slot) && place != Place { service: service.id, slot }
+            });
+            for (_, tenure) in owned {
+                for host in &tenure.copies {
+                    let (of_this_host, all) = counts.entry(*host).or_default();
+                    *of_this_host += usize::from(tenure.writer == self.me);
+                    *all += 1;
+                }
+            }
+        }
+        counts
+    }
+
+    /// The host that rebalancing will move this slot to once it has a standby copy.
+    fn rebalancing_target(&self, place: Place, now: Now) -> Option<NodeId> {
+        let is_quiet = now.at.since(self.view.members_turned()) >= self.settings.rebalance_after;
+        if !is_quiet || self.settings.rebalance_every == Millis::ZERO {
+            return None;
+        }
+        let next = self.view.next_spreading_move(self.me);
+        next.filter(|(moved, _)| *moved == place).map(|(_, to)| to)
     }
 }
 
@@ -90,6 +137,12 @@ struct Choice<'t> {
     full: BTreeSet<NodeId>,
     /// Hosts that keep one and have been away for a short while.
     away: BTreeSet<NodeId>,
+    /// For each host, the number of companions whose constraints it does not satisfy.
+    unsuited: BTreeMap<NodeId, usize>,
+    /// See [`Node::standbys_beside`].
+    standbys: BTreeMap<NodeId, (usize, usize)>,
+    /// See [`Node::rebalancing_target`].
+    target: Option<NodeId>,
     writer: NodeId,
     tenure: &'t Tenure,
 }
@@ -100,18 +153,20 @@ fn choose<O: Ord>(
     cluster: &Cluster,
     order: impl Fn(NodeId) -> O,
 ) -> BTreeSet<NodeId> {
-    let Choice { open, full, away, writer, tenure } = choice;
+    let Choice { open, full, away, unsuited, standbys, target, writer, tenure } = choice;
     let zone = |id: NodeId| cluster.host(id).map(|host| host.zone.clone()).unwrap_or_default();
-    // Who has one keeps it.
-    let stays = |id: &NodeId| !full.contains(id) && (open.contains(id) || away.contains(id));
-    let mut chosen: Vec<NodeId> = tenure.copies.iter().copied().filter(stays).collect();
-    chosen.sort_by_key(|id| (!tenure.whole.contains(id), order(*id)));
-    chosen.truncate(wanted);
-    let mut zones: BTreeSet<String> = chosen.iter().map(|id| zone(*id)).collect();
-    zones.insert(zone(*writer));
+    let mut zones = BTreeSet::from([zone(*writer)]);
+    let mut chosen: Vec<NodeId> = Vec::new();
     while chosen.len() < wanted {
-        let free = open.iter().copied().filter(|id| !chosen.contains(id));
-        let rank = |id: &NodeId| (full.contains(id), zones.contains(&zone(*id)), order(*id));
+        let waited_for = away.iter().filter(|id| !full.contains(id));
+        let free = open.iter().chain(waited_for).copied().filter(|id| !chosen.contains(id));
+        let rank = |id: &NodeId| {
+            let has_copy = tenure.copies.contains(id) && !full.contains(id);
+            let fit = (full.contains(id), *target != Some(*id), unsuited.get(id));
+            let spread = (zones.contains(&zone(*id)), standbys.get(id));
+            let is_whole = has_copy && tenure.whole.contains(id);
+            (fit, !has_copy, !is_whole, (!has_copy).then_some(spread), order(*id))
+        };
         let Some(next) = free.min_by_key(rank) else { break };
         zones.insert(zone(next));
         chosen.push(next);
@@ -173,6 +228,9 @@ mod tests {
                     open: nodes(open),
                     full: nodes(full),
                     away: nodes(away),
+                    unsuited: BTreeMap::new(),
+                    standbys: BTreeMap::new(),
+                    target: None,
                     writer: NodeId(0),
                     tenure,
                 };
