@@ -294,6 +294,11 @@ impl Node {
         self.slots.kept_away(self.handled)
     }
 
+    /// Warnings about volumes and members that last for as long as their cause does.
+    pub fn standing_warnings(&self) -> Vec<String> {
+        self.view.standing_warnings()
+    }
+
     /// All but those that were removed: nobody wants to hear of them again.
     pub fn members(&self) -> Vec<MemberInfo> {
         let all = self.view.members().iter();

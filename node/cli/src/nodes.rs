@@ -115,7 +115,11 @@ pub(crate) async fn run(client: &Client, command: NodeCommand) -> Outcome {
         }
         NodeCommand::Rm { nodes } => {
             each(&nodes, async |node: &String| {
-                client.delete(&format!("/nodes/{}", encoded(node))).await?;
+                let answer = client.delete(&format!("/nodes/{}", encoded(node))).await?;
+                let warnings = answer["Warnings"].as_array().into_iter().flatten();
+                for warning in warnings.filter_map(Value::as_str) {
+                    output::note(format!("warning: {warning}"));
+                }
                 say(node)
             })
             .await

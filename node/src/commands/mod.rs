@@ -4,6 +4,7 @@ pub(crate) mod anew;
 pub(crate) mod assets;
 mod conflict_copies;
 pub(crate) mod entry;
+mod groups;
 pub(crate) mod leave;
 mod maintenance;
 pub(crate) mod networks;
@@ -167,7 +168,7 @@ impl Node {
     fn parse(spec: &Value) -> Result<ServiceSpec, CommandError> {
         check_templates(spec).map_err(|e| refused(Refused::Invalid, e.to_string()))?;
         let parsed = ServiceSpec::parse(spec)?;
-        parsed.check_following()?;
+        parsed.check_following(&spec["TaskTemplate"])?;
         Ok(parsed)
     }
 
@@ -184,11 +185,9 @@ impl Node {
         let id = ServiceId(self.rng.random());
         let chosen = self.choose_for(id, &mut parsed, &Chosen::default())?;
         let mut warnings = self.route_warnings(id, &spec, &parsed);
-        parsed.left_behind.retain(|name| !self.is_shared(name));
-        warnings.extend(parsed.volume_warning());
+        let volumes = self.accept_volumes(id, &parsed, &spec)?;
+        warnings.extend(volumes.warnings);
         warnings.extend(scale::warning(&spec));
-        let (partition, warning) = self.decide_partition(&parsed, &spec, None)?;
-        warnings.extend(warning);
         parsed.replicas =
             parsed.scale.map_or(parsed.replicas, |range| range.within(parsed.replicas));
         let created = self.stamp(now);
@@ -202,7 +201,7 @@ impl Node {
             previous_registry_auth: None,
             chosen,
             job: parsed.mode.is_job().then_some(JobBody { iteration: 0, executed_ms: created.ms }),
-            partition,
+            partition: volumes.partition,
         };
         let mut records = Vec::new();
         records.extend(self.decide_ingress(&parsed, now)?);
@@ -237,9 +236,8 @@ impl Node {
         warnings.extend(scale::warning(&spec));
         warnings.extend(follow_on(&mut parsed, old, &spec));
         warnings.extend(self.nowhere(service.id, old, &parsed));
-        let decided = service.body.partition.as_ref();
-        let (partition, warning) = self.decide_partition(&parsed, &spec, decided)?;
-        warnings.extend(warning);
+        let volumes = self.accept_volumes(service.id, &parsed, &spec)?;
+        warnings.extend(volumes.warnings);
         let mut records = Vec::new();
         records.extend(self.decide_ingress(&parsed, now)?);
         records.extend(self.forget_ends(service, &parsed, now)?);
@@ -269,7 +267,7 @@ impl Node {
                 previous_registry_auth: previous_auth,
                 chosen,
                 job: if changed { next_execution(service, &parsed, now) } else { present.job },
-                partition,
+                partition: volumes.partition,
             };
             records.extend(self.draft(Kind::Service, service.id.0, Self::body(&body)?, now)?);
         }
@@ -433,8 +431,11 @@ impl Node {
             );
             return Err(refused(Refused::Invalid, text));
         }
+        let (alive, all) = self.view.members().quorum();
+        let remaining = all.saturating_sub(usize::from(known.belongs()));
+        let warnings = Vec::from_iter(self.view.quorum_warning((alive, remaining)));
         let record = self.write_admission(id, Admission::Removed, now);
-        Ok((record.into_iter().collect(), done()))
+        Ok((record.into_iter().collect(), Reply::Done { warnings }))
     }
 
     fn update_cluster(&mut self, version: u64, spec: &Value, now: Now) -> Outcome {

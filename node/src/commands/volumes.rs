@@ -6,9 +6,8 @@ use serde_json::Value;
 use crate::desired::tenures::Tenure;
 use crate::desired::volumes::{self, Body};
 use crate::io::answers::VolumeInfo;
-use crate::io::command::{CommandError, Outcome, Refused, done, refused};
+use crate::io::command::{Outcome, Refused, done, refused};
 use crate::node::Node;
-use crate::spec::{PARTITION_LABEL, ServiceSpec};
 use crate::volumes::SINCE_PROTOCOL;
 
 impl Node {
@@ -41,41 +40,6 @@ impl Node {
         Ok((record.into_iter().collect(), done()))
     }
 
-    /// What may happen to a service whose data follows it while the cluster is cut in parts. It is decided when the first such
-    /// volume is asked for, and written down, for what is decided later would change under data that is written.
-    pub(crate) fn decide_partition(
-        &self,
-        parsed: &ServiceSpec,
-        spec: &Value,
-        before: Option<&String>,
-    ) -> Result<(Option<String>, Option<String>), CommandError> {
-        let Some(follows) = &parsed.follows else { return Ok((before.cloned(), None)) };
-        let old = self.view.members().older_than(SINCE_PROTOCOL);
-        if !old.is_empty() {
-            let text = format!(
-                "the data of volume {} cannot follow while members run an older shoal, which would start its task with an empty one: upgrade {}. Nothing was changed",
-                follows.names.join(", "),
-                old.join(", ")
-            );
-            return Err(refused(Refused::Conflict, text));
-        }
-        if before.is_some() || spec["Labels"].get(PARTITION_LABEL).is_some() {
-            return Ok((before.cloned(), None));
-        }
-        if self.view.members().quorum().1 >= 3 {
-            return Ok((Some("fenced".to_owned()), None));
-        }
-        let text = format!(
-            "with fewer than three hosts, each part of a cut cluster goes on writing volume {}: both states are kept, and you choose. With three, label {PARTITION_LABEL}=fenced has one part write alone",
-            follows.names.join(", ")
-        );
-        Ok((Some("available".to_owned()), Some(text)))
-    }
-
-    pub(crate) fn is_shared(&self, volume: &str) -> bool {
-        volumes::read(self.view.registers(), volume).is_some()
-    }
-
     pub(crate) fn remove_volume(&mut self, name: &str, now: Now) -> Outcome {
         let key = volumes::key(name);
         let tenure = Tenure::read(self.view.registers(), name);
@@ -84,7 +48,7 @@ impl Node {
         }
         let mounts = |service: &&crate::desired::services::Service| {
             volumes::mounted(&service.task_template).any(|mounted| mounted == name)
-                || service.tenures.values().any(|tenure| tenure.volume == name)
+                || service.groups.contains_key(name)
         };
         let users: Vec<&str> =
             self.view.services().iter().filter(mounts).map(|service| service.name()).collect();

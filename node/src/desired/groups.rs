@@ -43,9 +43,14 @@ impl Group {
         self.tenures.iter().max_by_key(|tenure| tenure.epoch)
     }
 
-    /// Whether `node` is the recorded writer of all volumes that have a record, and there is at least one.
+    /// The recorded writer, if all volumes that have a record name the same one.
+    pub(crate) fn writer(&self) -> Option<NodeId> {
+        let writer = self.tenures.first()?.writer;
+        self.tenures.iter().all(|tenure| tenure.writer == writer).then_some(writer)
+    }
+
     pub(crate) fn is_written_by(&self, node: NodeId) -> bool {
-        !self.tenures.is_empty() && self.tenures.iter().all(|tenure| tenure.writer == node)
+        self.writer() == Some(node)
     }
 
     /// The volume names, for messages.

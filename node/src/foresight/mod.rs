@@ -8,6 +8,7 @@
 //! a slot is where it is.
 
 pub mod changes;
+mod groups;
 pub mod jobs;
 pub mod outlook;
 mod report;
@@ -18,6 +19,7 @@ pub mod why;
 mod tests;
 
 pub use changes::{Change, ChangeError, NewHost};
+pub use groups::{Role, Sharing};
 pub use jobs::JobSnapshot;
 pub use outlook::{Foresight, HostOutlook, Move, MoveKind, ServiceOutlook, Stop, Waiting};
 pub use room::Further;
@@ -37,7 +39,7 @@ use crate::node::Node;
 use crate::slot::{Claim, Epoch, Phase, Slot};
 use crate::spec::{Mode, Partition, ServiceSpec};
 use crate::view::claims::strength;
-use crate::view::to_placement::{host, request, weight_of};
+use crate::view::to_placement::{host, weight_of};
 
 /// What one node believes, at one moment.
 #[derive(Clone, Debug)]
@@ -97,6 +99,7 @@ pub struct ServiceSnapshot {
 
 #[derive(Clone, Debug)]
 pub struct Wants {
+    /// Restricted to the hosts that have its data.
     pub request: Request,
     pub mode: Mode,
     /// Replicated services and jobs only.
@@ -108,8 +111,9 @@ pub struct Wants {
     pub once: bool,
     /// Named volumes that are on one host each. Whose data does not go along is not moved to even out load.
     pub left_behind: Vec<String>,
-    /// The one of these whose data goes along.
-    pub follows: Option<String>,
+    /// Those of them that are replicated.
+    pub follows: Vec<String>,
+    pub sharing: Sharing,
     /// Of a service that is no job: slots whose work is done for good.
     pub finished: BTreeSet<Slot>,
     pub job: Option<JobSnapshot>,
@@ -190,10 +194,7 @@ impl Node {
     fn snapshot_service(&self, service: &Service, cluster: &Cluster) -> ServiceSnapshot {
         let spec = service.active();
         let wants = spec.map(|spec| Wants {
-            request: self
-                .view
-                .standing(service.id)
-                .map_or_else(|| request(service.id, spec), |s| s.wanted.request.clone()),
+            request: self.view.request_near_data(service, spec),
             mode: spec.mode,
             replicas: spec.replicas,
             partition: spec.partition,
@@ -204,7 +205,9 @@ impl Node {
                 .follows
                 .as_ref()
                 .filter(|follows| follows.copies > 0)
-                .map(|follows| follows.names.join(", ")),
+                .map(|follows| follows.names.clone())
+                .unwrap_or_default(),
+            sharing: self.snapshot_sharing(service),
             finished: self.finished_slots(service, spec),
             job: None,
         });

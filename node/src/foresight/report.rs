@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use membership::id::{NodeId, ServiceId};
 use membership::member::{MemberState, Resources};
-use placement::{Cluster, Evening, Load, Outlook, Refusal, Seats, Work, even_out, foresee};
+use placement::{Cluster, Evening, Load, Outlook, Refusal, Seats, Work, even_out};
 
 use crate::foresight::changes::describe;
 use crate::foresight::outlook::{
     Foresight, HostOutlook, Move, MoveKind, ServiceOutlook, Stop, Waiting,
 };
-use crate::foresight::{Change, Holding, JobSnapshot, ServiceSnapshot, Snapshot, Wants};
+use crate::foresight::{Change, Holding, JobSnapshot, Role, ServiceSnapshot, Snapshot, Wants};
 use crate::slot::{Phase, Slot};
 use crate::spec::{Mode, Partition};
 use crate::view::losses::brakes;
@@ -26,20 +26,24 @@ struct Comparison<'p> {
     before: &'p Snapshot,
     after: &'p Snapshot,
     majority: bool,
+    /// Why the slots of companions would wait.
+    companions: BTreeMap<(ServiceId, u32), String>,
 }
 
 pub(super) fn compare(before: &Snapshot, after: Snapshot, changes: &[Change]) -> Foresight {
-    let this = Comparison { before, after: &after, majority: after.has_majority() };
-    let mut works = this.works();
+    let majority = after.has_majority();
     let mut cluster = after.cluster();
-    let outlooks = foresee(&mut cluster, &mut works);
+    let mut works = after.works_where(&cluster, majority);
+    let (outlooks, companions) = after.foresee_groups(&mut cluster, &mut works);
+    let this = Comparison { before, after: &after, majority, companions };
     this.stop_fenced(&mut cluster, &mut works);
     let at_once = (cluster.clone(), works.clone());
     let calm = this.calm();
-    let evenings = match calm {
-        Ok(()) => even_out(&mut cluster, &mut works, MOST_EVENINGS),
-        Err(_) => Vec::new(),
-    };
+    let mut evenings = Vec::new();
+    if calm.is_ok() {
+        evenings = even_out(&mut cluster, &mut works, MOST_EVENINGS);
+        after.even_out_groups(&mut cluster, &mut works, &mut evenings);
+    }
     let none = Outlook::default();
     let mut services: Vec<ServiceOutlook> = after
         .services
@@ -109,12 +113,13 @@ impl Wants {
     /// Volumes whose data stays where it was written.
     pub(super) fn stays(&self) -> Vec<String> {
         let volumes = self.left_behind.iter();
-        volumes.filter(|volume| self.follows.as_ref() != Some(volume)).cloned().collect()
+        volumes.filter(|volume| !self.follows.contains(volume)).cloned().collect()
     }
 
     /// A replica may move although it may stay.
     fn moves_for_evenness(&self) -> bool {
-        !self.rolling && self.stays().is_empty() && (!self.once || self.follows.is_some())
+        let is_free = !self.rolling && !self.sharing.is_pinned && self.stays().is_empty();
+        is_free && (!self.once || !self.follows.is_empty())
     }
 
     /// The slot is one of those that are wanted.
@@ -147,7 +152,8 @@ impl Wants {
 
     /// What has to leave a host for this reason is stopped there even where no other can take it.
     pub(super) fn stops_anyway(&self, refusal: &Refusal) -> bool {
-        self.once || !matches!(refusal, Refusal::Closed(_))
+        let waits_for_copy = !self.follows.is_empty() && self.job.is_none();
+        self.once && !waits_for_copy || !matches!(refusal, Refusal::Closed(_))
     }
 
     /// The claim stands for something that runs: not for what has ended for good.
@@ -159,7 +165,7 @@ impl Wants {
 
 impl Snapshot {
     /// What of the snapshot placement works on.
-    fn works_where(&self, majority: bool) -> BTreeMap<ServiceId, Work> {
+    fn works_where(&self, cluster: &Cluster, majority: bool) -> BTreeMap<ServiceId, Work> {
         let work = |service: &ServiceSnapshot| {
             let wants = service.wants.as_ref()?;
             let seats = if wants.mode.is_global() {
@@ -169,8 +175,10 @@ impl Snapshot {
             } else {
                 Seats::Slots { wanted: wants.numbered(), held: service.claimants() }
             };
+            let mut request = wants.request.clone();
+            self.prefer_companions(cluster, wants, &mut request);
             Some(Work {
-                request: wants.request.clone(),
+                request,
                 seats,
                 may_start: majority || wants.partition == Partition::Available,
                 may_pull: wants.moves_for_evenness(),
@@ -183,10 +191,6 @@ impl Snapshot {
 }
 
 impl Comparison<'_> {
-    fn works(&self) -> BTreeMap<ServiceId, Work> {
-        self.after.works_where(self.majority)
-    }
-
     fn is_fenced_off(&self, service: &ServiceSnapshot) -> bool {
         let fenced = |wants: &Wants| wants.partition == Partition::Fenced;
         !self.majority && service.wants.as_ref().is_some_and(fenced)
@@ -300,7 +304,9 @@ impl Comparison<'_> {
         for slot in slots {
             let reason = outlook.pending.get(&slot).map_or(barred.clone(), |why| why.to_string());
             let slot_name = Slot::Index(slot);
+            let companion = self.companions.get(&(found.id, slot));
             let (stays_on, why) = match outlook.leaving.get(&slot) {
+                _ if companion.is_some() => (None, companion.cloned().unwrap_or_default()),
                 Some((node, refusal)) => (
                     service
                         .wants
@@ -417,10 +423,8 @@ impl Comparison<'_> {
         let replaced = found.moves.iter().any(|one| one.kind == MoveKind::Replaces);
         if wants.partition == Partition::Fenced && replaced {
             let patience = &self.after.patience;
-            let wait = match wants.follows {
-                Some(_) => patience.lease_term,
-                None => patience.fence_wait,
-            };
+            let wait =
+                if wants.follows.is_empty() { patience.fence_wait } else { patience.lease_term };
             found.remarks.push(format!("fenced: what is lost starts elsewhere only after {wait}"));
         }
         let waited = !found.global && found.running.0 < found.wanted.0;
@@ -430,7 +434,17 @@ impl Comparison<'_> {
             );
         }
         found.remarks.extend(self.left_behind(wants, &found.moves));
-        if let Some(volume) = wants.follows.as_ref().filter(|_| !found.moves.is_empty()) {
+        let owners = wants.sharing.roles.values().filter_map(|role| match role {
+            Role::Companion { owner, .. } => self.after.owner_name(*owner),
+            Role::Owner { .. } => None,
+        });
+        let owners = Vec::from_iter(owners.collect::<BTreeSet<_>>()).join(", ");
+        let volume = wants.follows.join(", ");
+        if !owners.is_empty() && !found.moves.is_empty() {
+            found
+                .remarks
+                .push(format!("it shares volume {volume} with {owners}, and moves with it"));
+        } else if !volume.is_empty() && !found.moves.is_empty() {
             found.remarks.push(format!(
                 "the data of volume {volume} goes along; from a host that is lost, without the last seconds"
             ));

@@ -87,7 +87,8 @@ pub(super) fn wants(id: u128, replicas: u32) -> Wants {
         rolling: false,
         once: false,
         left_behind: Vec::new(),
-        follows: None,
+        follows: Vec::new(),
+        sharing: Sharing::default(),
         finished: BTreeSet::new(),
         job: None,
     }
@@ -218,7 +219,7 @@ fn data_that_stays_behind_is_said_and_its_replicas_are_not_moved_for_evenness() 
     assert!(why.text.contains("the data of volume db stays on"), "{}", why.text);
     // Unless it follows.
     if let Some(wants) = snapshot.services.get_mut(&ServiceId(1)).and_then(|s| s.wants.as_mut()) {
-        wants.follows = Some("db".to_owned());
+        wants.follows = vec!["db".to_owned()];
     }
     let lost = foresee(&snapshot, &[Change::Kill(node(0))]);
     let remarks = &lost.services[0].remarks;

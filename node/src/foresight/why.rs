@@ -1,16 +1,20 @@
 //! Why a replica is where it is, or nowhere: who holds it, what a fresh placement would say, and what
 //! follows from the difference.
 
+use std::cell::OnceCell;
 use std::collections::BTreeMap;
 
 use membership::id::{NodeId, ServiceId};
 use placement::{
-    Behind, Cluster, Holder, HostVerdict, Verdict, behind, eligible, explain, misplaced, next_pull,
+    Behind, Cluster, Holder, HostVerdict, Refusal, Verdict, behind, eligible, explain, misplaced,
+    next_pull,
 };
 
-use crate::foresight::{Holding, ServiceSnapshot, Snapshot, Wants};
+use crate::foresight::{Foresight, Holding, Role, ServiceSnapshot, Snapshot, Wants};
 use crate::slot::{Phase, Slot};
 use crate::spec::{Mode, Partition};
+
+const UNSUITED: &str = "does not satisfy the constraints of a service that shares its volume";
 
 /// The answer to "why is it there".
 #[derive(Clone, Debug)]
@@ -127,7 +131,7 @@ impl Snapshot {
 
     /// For explaining slots: counts the loads once, for all of them.
     pub fn explainer(&self) -> Explainer<'_> {
-        Explainer { snapshot: self, cluster: self.cluster() }
+        Explainer { snapshot: self, cluster: self.cluster(), plan: OnceCell::new() }
     }
 }
 
@@ -136,6 +140,8 @@ impl Snapshot {
 pub struct Explainer<'p> {
     snapshot: &'p Snapshot,
     cluster: Cluster,
+    /// The plan for the unchanged cluster, computed when it is first needed.
+    plan: OnceCell<Option<Foresight>>,
 }
 
 impl Explainer<'_> {
@@ -154,7 +160,10 @@ impl Explainer<'_> {
         };
         let Some(wants) = &believed.wants else { return Some(why) };
         let (snapshot, cluster) = (self.snapshot, &self.cluster);
-        let asking = Asking { snapshot, service: believed, wants, cluster };
+        let mut narrowed = wants.clone();
+        snapshot.prefer_companions(cluster, wants, &mut narrowed.request);
+        let asking =
+            Asking { snapshot, service: believed, wants: &narrowed, cluster, plan: &self.plan };
         match slot {
             Slot::Index(index) => asking.replica(index, &mut why),
             Slot::Node(node) => asking.on_host(node, &mut why),
@@ -169,6 +178,7 @@ struct Asking<'p> {
     service: &'p ServiceSnapshot,
     wants: &'p Wants,
     cluster: &'p Cluster,
+    plan: &'p OnceCell<Option<Foresight>>,
 }
 
 impl Asking<'_> {
@@ -203,7 +213,9 @@ impl Asking<'_> {
         let first = first.map(|host| host.node);
         let holder = self.service.holder(Slot::Index(index));
         (why.fate, why.text) = match holder {
-            Some(holder) => self.of_held(index, holder, first, &held),
+            Some(holder) => self
+                .of_shared(index, holder, first)
+                .unwrap_or_else(|| self.of_held(index, holder, first, &held)),
             None => self.of_orphan(index, first),
         };
         if let Some(said) = holder.filter(|h| h.serves()).and_then(|h| h.error.as_ref()) {
@@ -227,7 +239,9 @@ impl Asking<'_> {
                 } else {
                     None
                 },
-                reason: self.reason(host, before),
+                reason: self
+                    .reason_of_volume(index, host, before)
+                    .unwrap_or_else(|| self.reason(host, before)),
                 figures: Some(host.clone()),
             });
         }
@@ -252,6 +266,66 @@ impl Asking<'_> {
             }
         };
         (Fate::Unwanted, text)
+    }
+
+    /// The fate of a held slot, where a shared volume decides it.
+    fn of_shared(
+        &self,
+        index: u32,
+        holder: &Holding,
+        first: Option<NodeId>,
+    ) -> Option<(Fate, String)> {
+        let here = self.name(holder.node);
+        let Role::Companion { volume, owner, .. } = self.wants.sharing.roles.get(&index)? else {
+            let joins = self.snapshot.must_join(&self.wants.request, index, holder.node);
+            let to = first.filter(|_| joins)?;
+            let text = format!("{here} {UNSUITED}, so it moves to {}", self.name(to));
+            return Some((Fate::Leaves { to }, text));
+        };
+        let refusal = misplaced(self.cluster, &self.wants.request, holder.node);
+        if !holder.serves() || refusal.is_some_and(|it| self.wants.stops_anyway(&it)) {
+            return None;
+        }
+        let text = match self.snapshot.owner_name(*owner) {
+            Some(owner) => {
+                format!(
+                    "it shares volume {volume} with {owner}: it runs where {owner} runs, and moves with it"
+                )
+            }
+            None => format!("it runs on {here}, the last writer of volume {volume}"),
+        };
+        Some((Fate::StaysFirst, text))
+    }
+
+    /// The reason for a host's place in the order, where replicated volumes decide it.
+    fn reason_of_volume(
+        &self,
+        index: u32,
+        host: &HostVerdict,
+        before: Option<&HostVerdict>,
+    ) -> Option<String> {
+        let request = &self.wants.request;
+        match (&host.verdict, self.wants.sharing.roles.get(&index)) {
+            (Verdict::Refused(Refusal::PassedOver | Refusal::Data(_)), Some(role)) => match role {
+                Role::Companion { volume, .. } => Some(format!("does not write volume {volume}")),
+                Role::Owner { .. } => {
+                    self.snapshot.must_join(request, index, host.node).then(|| UNSUITED.to_owned())
+                }
+            },
+            (Verdict::Candidate { .. }, _) if request.volume.is_some() => {
+                let holder = self.service.holder(Slot::Index(index)).map(|claim| claim.node);
+                let others = |node| {
+                    self.cluster.stateful(node).saturating_sub((holder == Some(node)).into())
+                };
+                let (more, fewer) = (others(host.node), others(before?.node));
+                (more > fewer).then(|| {
+                    format!(
+                        "runs more other replicas with replicated volumes ({more} against {fewer})"
+                    )
+                })
+            }
+            _ => None,
+        }
     }
 
     fn reason(&self, host: &HostVerdict, before: Option<&HostVerdict>) -> String {
@@ -355,6 +429,11 @@ impl Asking<'_> {
     /// Who would pull this slot next, of all that would be evened out of this service.
     fn pulled(&self, index: u32, held: &BTreeMap<u32, Holder>) -> Option<NodeId> {
         let whole = held.len() == self.wants.replicas as usize && held.values().all(|h| h.settled);
+        if !self.wants.follows.is_empty() {
+            let plan = self.plan.get_or_init(|| self.snapshot.foresee(&[]).ok()).as_ref()?;
+            let service = plan.services.iter().find(|it| it.id == self.wants.request.service)?;
+            return service.later.iter().rfind(|it| it.slot == Slot::Index(index)).map(|it| it.to);
+        }
         if self.wants.once
             || !self.wants.left_behind.is_empty()
             || !whole

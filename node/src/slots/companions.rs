@@ -4,9 +4,6 @@
 //! when the owner's container restarts or is updated. It stops when the owner's slot leaves the host, so that the final replication
 //! round contains its last writes. A job needs no owner: without one it runs on the last writer's host.
 
-use std::sync::Arc;
-
-use membership::id::NodeId;
 use placement::admits;
 
 use crate::desired::groups::Group;
@@ -115,7 +112,7 @@ impl Node {
         }
         // A former companion may have an older claim than the last owner had, and writer terms must have rising epochs.
         let Some(latest) = group.tenure() else { return };
-        let is_joined = group.tenures.iter().any(|tenure| tenure.writer != latest.writer);
+        let is_joined = group.writer().is_none();
         if own.epoch.0 < latest.epoch && (latest.writer == self.me || is_joined) {
             self.take_step(Step::Claim { relieves: None }, look, place);
         }
@@ -230,12 +227,12 @@ impl Node {
 
     /// Why the open slot of a companion is not claimed.
     pub(super) fn why_companion_waits(&self, service: &Service, index: u32) -> Option<String> {
-        let group: &Arc<Group> = service.group_of(Slot::Index(index))?;
+        let group = service.group_of(Slot::Index(index))?;
         let request = &self.view.standing(service.id)?.wanted.request;
         let owner = group.owner.and_then(|place| self.view.services().get(place.service));
-        let host: Option<NodeId> = match group.owner {
+        let host = match group.owner {
             Some(place) => self.view.standing(place.service).and_then(|it| it.best(place.slot)),
-            None => group.tenure().map(|it| it.writer).filter(|id| group.is_written_by(*id)),
+            None => group.writer(),
         };
         let owner = owner.map(Service::name);
         Some(companion_waits(self.view.cluster(), request, &group.name(), owner, host))

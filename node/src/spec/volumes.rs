@@ -162,12 +162,12 @@ impl ServiceSpec {
     ///
     /// # Errors
     /// Names the volume and the remedy.
-    pub(crate) fn check_following(&self) -> Result<(), SpecError> {
+    pub(crate) fn check_following(&self, task: &Value) -> Result<(), SpecError> {
         let Some(follows) = &self.follows else { return Ok(()) };
         let most = self.scale.map_or(self.replicas, |range| range.most.max(self.replicas));
         for name in &follows.names {
             let is_common = follows.expand(name, 1)? == follows.expand(name, 2)?;
-            if most > 1 && is_common && self.mode == Mode::Replicated {
+            if most > 1 && is_common && self.mode == Mode::Replicated && is_writable(task, name) {
                 return Err(wrong(format!(
                     "{most} replicas cannot write one replicated volume '{name}': give each its own with source={name}-{{{{.Task.Slot}}}}"
                 )));
@@ -241,7 +241,7 @@ mod tests {
                 "TaskTemplate": { "ContainerSpec": { "Mounts": [mount] } },
             });
             let parsed = ServiceSpec::parse(&spec)?;
-            parsed.check_following().map(|()| parsed)
+            parsed.check_following(&spec["TaskTemplate"]).map(|()| parsed)
         };
         let spec = parsed(1, "data", Value::Null).unwrap();
         assert_eq!(spec.volume_warning(), None);

@@ -418,7 +418,10 @@ fn judge_one(
         return (Unstable, "not heard of yet".to_owned());
     };
     if health.leaving {
-        return (Draining, "it is leaving and hands its replicas over".to_owned());
+        return (
+            Draining,
+            "it is leaving or shutting down, and hands its replicas over".to_owned(),
+        );
     }
     if let EngineState::Unavailable { reason, .. } = &health.engine {
         let silent = known.engine_silent.map_or(Millis::ZERO, |since| now.at.since(since));

@@ -20,6 +20,7 @@ pub(crate) mod plans;
 pub(crate) mod removed;
 pub(crate) mod standing;
 pub(crate) mod to_placement;
+mod warnings;
 
 use std::collections::{BTreeMap, BTreeSet};
 

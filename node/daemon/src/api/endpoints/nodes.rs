@@ -4,8 +4,9 @@ use axum::Json;
 use axum::body::Bytes;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
 use node::io::answers::MemberInfo;
-use node::io::command::Command;
+use node::io::command::{Command, Reply};
 use serde_json::{Value, json};
 
 use crate::api::error::ApiError;
@@ -93,7 +94,7 @@ fn check(spec: &mut Value) -> Result<(), ApiError> {
 pub(crate) async fn remove(
     State(api): State<Api>,
     Path(wanted): Path<String>,
-) -> Result<StatusCode, ApiError> {
+) -> Result<Response, ApiError> {
     let view = api.member(&wanted).await?;
     if view.state.holds_claims() {
         return Err(ApiError::bad(format!(
@@ -101,8 +102,13 @@ pub(crate) async fn remove(
             view.name
         )));
     }
-    api.backend.command(Command::RemoveNode { id: view.id }).await?;
-    Ok(StatusCode::OK)
+    // Docker answers without a body, and its client ignores one.
+    Ok(match api.backend.command(Command::RemoveNode { id: view.id }).await? {
+        Reply::Done { warnings } if !warnings.is_empty() => {
+            Json(json!({ "Warnings": warnings })).into_response()
+        }
+        _ => StatusCode::OK.into_response(),
+    })
 }
 
 #[cfg(test)]

@@ -15,6 +15,10 @@ pub(crate) trait Named {
     fn owns_name(&self) -> bool {
         true
     }
+    /// Whether it gives way to another object of the same name.
+    fn yields_name(&self) -> bool {
+        false
+    }
 }
 
 impl Named for ServiceInfo {
@@ -37,6 +41,10 @@ impl Named for MemberInfo {
     }
     fn name_text(&self) -> &str {
         &self.name
+    }
+    /// A reinstalled host joins under its old name, which then means the new member.
+    fn yields_name(&self) -> bool {
+        !self.state.holds_claims()
     }
 }
 
@@ -105,7 +113,10 @@ pub(crate) fn whole<'a, T: Named>(
         return Ok(Some(item));
     }
     let bears = |item: &&T| item.owns_name() && item.name_text() == wanted;
-    let by_name: Vec<&T> = items.iter().filter(bears).collect();
+    let mut by_name: Vec<&T> = items.iter().filter(bears).collect();
+    if !by_name.iter().all(|item| item.yields_name()) {
+        by_name.retain(|item| !item.yields_name());
+    }
     match by_name.as_slice() {
         [] => Ok(None),
         [one] => Ok(Some(one)),
@@ -135,6 +146,17 @@ mod tests {
         fn owns_name(&self) -> bool {
             self.2
         }
+        fn yields_name(&self) -> bool {
+            self.0.starts_with("down")
+        }
+    }
+
+    #[test]
+    fn a_name_means_the_member_that_is_up() {
+        let things =
+            [Thing("down1", "h1", true), Thing("up2", "h1", true), Thing("down3", "h3", true)];
+        assert_eq!(find(&things, "h1").map(|t| t.0), Ok("up2"));
+        assert_eq!(find(&things, "h3").map(|t| t.0), Ok("down3"));
     }
 
     #[test]

@@ -1,0 +1,170 @@
+//! Checks a new or updated service against the [replication groups](crate::desired::groups) that it would be part of.
+
+use std::collections::BTreeSet;
+
+use membership::clock::Stamp;
+use membership::id::ServiceId;
+use serde_json::Value;
+
+use crate::desired::services::{BODY_VERSION, Service, ServiceBody, Services};
+use crate::io::command::{CommandError, Refused, refused};
+use crate::node::Node;
+use crate::spec::networks::Chosen;
+use crate::spec::{PARTITION_LABEL, Partition, ServiceSpec};
+use crate::volumes::SINCE_PROTOCOL;
+
+/// Older members replicate one volume per service, and treat every service as the only user of its volume.
+const GROUPS_SINCE_PROTOCOL: u16 = 9;
+
+/// The result of accepting the volumes of a spec.
+#[derive(Default)]
+pub(super) struct Accepted {
+    /// The partition policy to store, where the spec has no label for it. It is stored once and does not change under written data.
+    pub partition: Option<String>,
+    pub warnings: Vec<String>,
+}
+
+impl Node {
+    /// # Errors
+    /// The volumes cannot be replicated as the spec asks, or a member is too old for them.
+    pub(super) fn accept_volumes(
+        &self,
+        id: ServiceId,
+        parsed: &ServiceSpec,
+        spec: &Value,
+    ) -> Result<Accepted, CommandError> {
+        let old = self.view.services().get(id);
+        let stored = old.and_then(|old| old.body.partition.clone());
+        let mut accepted = Accepted { partition: stored, warnings: Vec::new() };
+        if parsed.left_behind.is_empty() {
+            return Ok(accepted);
+        }
+        if let Err(error) = parsed.check_mount_options(&spec["TaskTemplate"]) {
+            // A service that an older release accepted can still be scaled.
+            let same = |old: &ServiceSpec| old.template == parsed.template && old.follows.is_some();
+            if !old.and_then(|old| old.declared.as_deref()).is_some_and(same) {
+                return Err(error.into());
+            }
+            accepted.warnings.push(error.to_string());
+        }
+        let after = self.services_with(id, parsed, spec, accepted.partition.clone());
+        let Some(new) = after.get(id) else { return Ok(accepted) };
+        check_global_mounts(self.view.services(), &after)?;
+        if old.is_none() {
+            accepted.warnings.extend(new.active().and_then(ServiceSpec::volume_warning));
+        }
+        let Some(follows) = new.active().and_then(|spec| spec.follows.as_ref()) else {
+            return Ok(accepted);
+        };
+        let volumes = follows.names.join(", ");
+        if parsed.follows.is_some() {
+            self.check_all_know(SINCE_PROTOCOL, &format!("replication of volume {volumes}"))?;
+        }
+        if let Some(feature) = group_feature(new).filter(|_| old.and_then(group_feature).is_none())
+        {
+            self.check_all_know(GROUPS_SINCE_PROTOCOL, &format!("{feature} ({volumes})"))?;
+        }
+        if parsed.update.start_first || parsed.rollback.start_first {
+            accepted.warnings.push(format!(
+                "the order start-first is applied as stop-first: otherwise two tasks would use replicated volume {volumes} at the same time"
+            ));
+        }
+        let known = old.map(|old| partners(self.view.services(), old)).unwrap_or_default();
+        let partners = partners(&after, new);
+        if !partners.is_subset(&known) {
+            accepted.warnings.push(format!(
+                "replicated volume {volumes} is shared with {}: these services run on one host and move together",
+                Vec::from_iter(partners).join(", ")
+            ));
+        }
+        if accepted.partition.is_none() && spec["Labels"].get(PARTITION_LABEL).is_none() {
+            self.decide_partition(new, &volumes, &mut accepted);
+        }
+        Ok(accepted)
+    }
+
+    fn services_with(
+        &self,
+        id: ServiceId,
+        parsed: &ServiceSpec,
+        spec: &Value,
+        partition: Option<String>,
+    ) -> Services {
+        let services = self.view.services();
+        let newest = Stamp { ms: u64::MAX, counter: 0 };
+        let created = services.get(id).map_or(newest, |old| old.created);
+        let body = ServiceBody {
+            v: BODY_VERSION,
+            created_ms: created.ms,
+            created_counter: created.counter,
+            spec: spec.clone(),
+            previous: None,
+            registry_auth: None,
+            previous_registry_auth: None,
+            chosen: Chosen::default(),
+            job: None,
+            partition,
+        };
+        services.with_draft(id, body, parsed.replicas, self.view.registers())
+    }
+
+    /// A service that joins a group inherits its policy, which then outlasts the other services. Otherwise the cluster's size decides.
+    fn decide_partition(&self, new: &Service, volumes: &str, accepted: &mut Accepted) {
+        let Some(spec) = new.active() else { return };
+        let members = new.groups.values().flat_map(|group| &group.services);
+        let others = members.filter(|id| **id != new.id);
+        let mut others = others.filter_map(|id| self.view.services().get(*id));
+        let policy = if others.any(|other| other.groups.values().any(|group| group.copies > 0)) {
+            spec.partition
+        } else if spec.follows.as_ref().is_none_or(|follows| follows.copies == 0) {
+            return;
+        } else if self.view.members().quorum().1 >= 3 {
+            Partition::Fenced
+        } else {
+            accepted.warnings.push(format!(
+                "with fewer than three hosts, both sides of a network partition keep writing volume {volumes}: both states are kept, and you choose. With three, label {PARTITION_LABEL}=fenced allows only one writer"
+            ));
+            Partition::Available
+        };
+        let name = match policy {
+            Partition::Available => "available",
+            Partition::Majority => "majority",
+            Partition::Fenced => "fenced",
+        };
+        accepted.partition = Some(name.to_owned());
+    }
+}
+
+/// A use of replicated volumes that needs [`GROUPS_SINCE_PROTOCOL`] on all members.
+fn group_feature(service: &Service) -> Option<&'static str> {
+    let declared = service.declared.as_deref().filter(|_| !service.groups.is_empty())?;
+    let groups = || service.groups.values();
+    if declared.mode.is_job() || groups().any(|group| group.is_shared) {
+        Some("sharing a replicated volume")
+    } else if groups().any(|group| group.volumes.len() > 1) {
+        Some("a group of replicated volumes")
+    } else {
+        let start_first = declared.update.start_first || declared.rollback.start_first;
+        start_first.then_some("start-first with a replicated volume")
+    }
+}
+
+/// The names of the other services in the groups of a service.
+fn partners<'s>(services: &'s Services, service: &Service) -> BTreeSet<&'s str> {
+    let ids = service.groups.values().flat_map(|group| &group.services);
+    let others = ids.filter(|id| **id != service.id).filter_map(|id| services.get(*id));
+    others.map(Service::name).collect()
+}
+
+/// Refuses a change after which a global service mounts a replicated volume that it did not mount as such before.
+fn check_global_mounts(before: &Services, after: &Services) -> Result<(), CommandError> {
+    let known = before.global_mounts();
+    let Some((service, volume)) = after.global_mounts().into_iter().find(|it| !known.contains(it))
+    else {
+        return Ok(());
+    };
+    let text = format!(
+        "global service {service} cannot mount replicated volume {volume}: on all hosts but the writer's it would find an empty directory or a standby copy. Use mode replicated or replicated-job, which runs on the writer's host. Nothing was changed"
+    );
+    Err(refused(Refused::Invalid, text))
+}

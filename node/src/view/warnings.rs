@@ -1,0 +1,104 @@
+//! Lasting warnings about volumes and members: states of the cluster that lose data or availability at the next failure.
+
+use std::collections::BTreeSet;
+
+use membership::member::MemberState;
+use placement::Constraint;
+
+use crate::desired::services::Service;
+use crate::spec::volumes::COPIES;
+use crate::spec::{Mode, PARTITION_LABEL, Partition, ServiceSpec};
+use crate::view::View;
+use crate::view::members::Known;
+
+impl View {
+    /// The warnings that `shoal status` lists for as long as their cause exists. Each says what to do.
+    pub(crate) fn standing_warnings(&self) -> Vec<String> {
+        let mut warnings = self.replaced_members();
+        warnings.extend(self.quorum_warning(self.members().quorum()));
+        warnings.extend(self.unfenced_warning());
+        warnings.extend(self.replicating().filter_map(|(_, spec)| plain_volume_warning(spec)));
+        let global = self.services().global_mounts().into_iter();
+        warnings.extend(global.map(|(service, volume)| {
+            format!(
+                "global service {service} mounts replicated volume {volume}: on all hosts but the writer's it finds an empty directory or a standby copy. Create it again with mode replicated"
+            )
+        }));
+        warnings
+    }
+
+    /// The services with a volume that has standby copies.
+    fn replicating(&self) -> impl Iterator<Item = (&Service, &ServiceSpec)> {
+        let services = self.services().iter();
+        let active = services.filter_map(|service| Some((service, service.active()?)));
+        active.filter(|(_, spec)| spec.follows.as_ref().is_some_and(|it| it.copies > 0))
+    }
+
+    /// Warns if `fenced` services would stop at the loss of one more member, whichever it is, with `alive` of `all` members up.
+    pub(crate) fn quorum_warning(&self, (alive, all): (usize, usize)) -> Option<String> {
+        // A single host has nothing to fail over to, and without a majority the services already say why they wait.
+        if all < 2 || alive * 2 <= all || (alive - 1) * 2 > all {
+            return None;
+        }
+        let fenced = self.replicating().filter(|(_, spec)| spec.partition == Partition::Fenced);
+        let services = names(fenced)?;
+        let remedy = if alive < all {
+            "Bring the members that are down back, or replace them and remove them with `shoal node rm`".to_owned()
+        } else {
+            format!("Add a third host, or set the label {PARTITION_LABEL}=available on each")
+        };
+        Some(format!(
+            "the cluster tolerates no further failure: {alive} of {all} members are up, and the loss of any one stops the fenced services {services}. {remedy}"
+        ))
+    }
+
+    /// Warns of services that became `available` by default in a small cluster, which has grown since.
+    fn unfenced_warning(&self) -> Option<String> {
+        let is_chosen = |service: &Service| service.shown["Labels"].get(PARTITION_LABEL).is_some();
+        let by_default = |service: &Service| {
+            let members = service.groups.values().flat_map(|group| &group.services);
+            !members.filter_map(|id| self.services().get(*id)).any(is_chosen)
+        };
+        let unfenced = self.replicating().filter(|(service, spec)| {
+            spec.partition == Partition::Available && by_default(service)
+        });
+        let services = names(unfenced).filter(|_| self.members().quorum().1 >= 3)?;
+        Some(format!(
+            "services {services} were created with fewer than three hosts, so both sides of a network partition would write their volumes. Set the label {PARTITION_LABEL}=fenced on each to allow one writer, or {PARTITION_LABEL}=available to keep this"
+        ))
+    }
+
+    /// Members that are down and whose name and address belong to a member that is up: usually a reinstalled host.
+    fn replaced_members(&self) -> Vec<String> {
+        let members = || self.members().iter().filter(|(_, known)| known.belongs());
+        let up = members().filter(|(_, known)| known.state.holds_claims());
+        let up: BTreeSet<_> = up.map(|(_, known)| (known.name(), known.addr())).collect();
+        let down = members().filter(|(_, known)| known.state == MemberState::Down);
+        let replaced = down.filter(|(_, known)| up.contains(&(known.name(), known.addr())));
+        let warning = |(id, known): (_, &Known)| {
+            format!(
+                "member {id} is down, and a new member has its name {} and its address. It still counts for the majority: remove it with `shoal node rm {id}`",
+                known.name()
+            )
+        };
+        replaced.map(warning).collect()
+    }
+}
+
+/// The sorted names of services as a list; `None` if there are none.
+fn names<'s>(services: impl Iterator<Item = (&'s Service, &'s ServiceSpec)>) -> Option<String> {
+    let names: BTreeSet<&str> = services.map(|(service, _)| service.name()).collect();
+    (!names.is_empty()).then(|| Vec::from_iter(names).join(", "))
+}
+
+/// Warns of a service that would move with its replicated volumes and leave other named volumes behind.
+fn plain_volume_warning(spec: &ServiceSpec) -> Option<String> {
+    let is_pinned = spec.constraints.iter().any(Constraint::names_one_host);
+    let plain = spec.plain_volumes().join(", ");
+    (spec.mode == Mode::Replicated && !is_pinned && !plain.is_empty()).then(|| {
+        format!(
+            "service {} moves with its replicated volumes, but volume {plain} is not replicated and is empty on another host. Give it the label {COPIES}=1, or make it an anonymous volume if its data is disposable",
+            spec.name
+        )
+    })
+}
