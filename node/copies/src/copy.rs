@@ -41,6 +41,8 @@ pub struct Copy {
     inventoried: AtomicU64,
     /// The fingerprint at the last inventory or fill, which the next difference builds on; 0 if unknown.
     basis: AtomicU64,
+    /// A sync has failed, and the mark on disk does not say so yet.
+    lost_writes: bool,
 }
 
 impl Copy {
@@ -64,6 +66,7 @@ impl Copy {
             pending: None,
             inventoried: AtomicU64::new(0),
             basis: AtomicU64::new(0),
+            lost_writes: false,
         };
         match copy.settle() {
             // The journal was given up, and the copy has to be filled again.
@@ -228,9 +231,10 @@ impl Copy {
         let Err(error) = rustix::fs::syncfs(tree.root()) else { return Ok(()) };
         // If the disk takes no new mark, no mark at all also means that this is not a copy.
         if self.store(Mark::Filling, None).is_err() {
-            Stored::remove(&self.beside)?;
+            self.lost_writes = true;
             self.stored = Some(Stored { mark: Mark::Filling, last: None });
             self.inventoried.store(0, Ordering::Relaxed);
+            Stored::remove(&self.beside)?;
         }
         Err(Error::file("sync", &self.root)(error.into()))
     }

@@ -32,6 +32,10 @@ fn commit_staged(beside: &Path) -> Result<(), Error> {
 impl Copy {
     /// Reads the mark again, and finishes or drops an interrupted round.
     pub(crate) fn settle(&mut self) -> Result<(), Error> {
+        if self.lost_writes {
+            self.store(Mark::Filling, None)?;
+            self.lost_writes = false;
+        }
         self.stored = Stored::read(&self.beside)?;
         self.pending = None;
         self.finish(Watch::default()).map(drop)

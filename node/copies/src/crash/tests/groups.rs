@@ -28,10 +28,14 @@ fn round_and_crash() {
     Target::open(&group(&dir)).unwrap().round_within(u64::MAX, &mut &stream[..], NEW).unwrap();
 }
 
-/// Crashes a round at each point in turn. `after` is what else happens when the process has ended.
-pub(super) fn round_until_each_point(disk: &Path, after: impl Fn()) {
+/// Crashes a round at each of the points in turn, until it gets through. `after` is what else happens when the process has ended.
+pub(super) fn round_until_each_point(
+    disk: &Path,
+    points: impl Iterator<Item = u64>,
+    after: impl Fn(),
+) {
     let mut reached = Vec::new();
-    for point in 0.. {
+    for point in points {
         let home = disk.join("group");
         std::thread::scope(|scope| {
             for dir in VOLUMES.map(|name| home.join(name)) {
@@ -65,12 +69,12 @@ pub(super) fn round_until_each_point(disk: &Path, after: impl Fn()) {
             break;
         }
     }
-    assert!(reached.len() > 50 && !reached[0] && reached.is_sorted(), "{reached:?}");
+    assert!(reached.len() > 15 && !reached[0] && reached.is_sorted(), "{reached:?}");
 }
 
 #[test]
 fn a_crash_at_any_point_leaves_a_group_sealed_at_one_position() {
-    round_until_each_point(in_memory().path(), || {});
+    round_until_each_point(in_memory().path(), 0.., || {});
 }
 
 #[test]

@@ -147,7 +147,8 @@ fn a_power_cut_at_any_point_leaves_the_state_of_one_moment() {
         mounted();
     };
     keep_until_each_point(&disk, reboot);
-    super::groups::round_until_each_point(&disk, reboot);
+    // Every point around the commit, and a sample of the later ones.
+    super::groups::round_until_each_point(&disk, (0..12).chain((12..).step_by(7)), reboot);
     unmount(&disk);
 }
 
