@@ -28,7 +28,7 @@ use crate::trust::tls::peer_of;
 /// Questions that wait for the daemon; further ones wait at the asker.
 const INBOX: usize = 64;
 /// Questions that one member may have open at once.
-const OPEN: u32 = 32;
+const OPEN: u32 = 1024;
 /// Bytes on their way to one asker: what a gigabit carries in 60 ms.
 const WINDOW: u32 = 8 * 1024 * 1024;
 /// A side that hears nothing for so long takes the other for gone.
