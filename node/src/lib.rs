@@ -9,6 +9,7 @@
 //!
 //! | room | question |
 //! | --- | --- |
+//! | [`replication`] | how is the data of volumes moved? A state machine of its own, beside the node |
 //! | `node` | what happens next, and which room hears of it? |
 //! | [`foresight`], [`query`] | what would happen? what do readers see? |
 //! | `commands` | what do operators ask? |
@@ -42,6 +43,7 @@ pub(crate) mod node;
 pub(crate) mod peers;
 pub mod query;
 pub(crate) mod records;
+pub mod replication;
 pub mod scale;
 mod settings;
 pub mod slot;

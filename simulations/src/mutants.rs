@@ -79,6 +79,8 @@ pub enum Mutation {
     OverlooksPlacement,
     /// Does not see that a service must not run twice.
     OverlooksPartition,
+    /// Does not see that a service mounts another service's replicated volume.
+    OverlooksSharing,
     /// Keeps no edit that lost.
     HidesConflicts,
     /// Says the same again and again.
@@ -373,6 +375,11 @@ impl Mutant {
         let name = spec["Name"].as_str().unwrap_or_default().to_owned();
         let part = match self.how {
             Mutation::OverlooksPlacement => spec["TaskTemplate"]["Placement"].take(),
+            Mutation::OverlooksSharing => {
+                let mounts = spec["TaskTemplate"]["ContainerSpec"]["Mounts"].as_array_mut();
+                let is_labelled = |mount: &Value| !mount["VolumeOptions"]["Labels"].is_null();
+                return mounts.into_iter().for_each(|mounts| mounts.retain(is_labelled));
+            }
             // What nobody asks for may be decided: it is to go on everywhere.
             Mutation::OverlooksPartition => {
                 std::mem::replace(&mut spec["Labels"], json!({ PARTITION_LABEL: "available" }))

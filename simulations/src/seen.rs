@@ -18,6 +18,7 @@ use crate::engine::Became;
 use crate::figures::Following;
 use crate::links::HostIx;
 use crate::operators::CommandNo;
+use crate::time::At;
 use crate::volumes::Entry;
 
 /// What a node tells of links that answer again, and of containers that it finds ended when it next looks
@@ -51,6 +52,20 @@ pub enum Data {
     Became { last: Entry },
     /// What was there is another volume now, and this one is empty.
     Aside { kept: String },
+    /// The container that is about to be ordered shares the volume with another service that exists, as its node sees it.
+    Shared,
+    /// An operator deleted what was there.
+    Deleted,
+    /// An operator changed the files.
+    Edited { entry: Entry, after: Entry },
+    /// An operator unpacked an archive into the volume `kept`.
+    Unpacked { entry: Entry, kept: String },
+    /// The conflict copy `kept` has become the volume's content.
+    Promoted { kept: String },
+    /// An operator has made this host the writer.
+    TakenOver,
+    /// A planned move starts from a copy whose content has been damaged since then.
+    StartsCorrupt { since: At },
     /// The driver found that the newest data for a new tenure is there, and how much may be missing of it. `reaches`: the hosts that
     /// it was connected to.
     Begins { lost: Option<Millis>, reaches: Vec<HostIx> },

@@ -5,47 +5,38 @@
 
 use std::collections::BTreeMap;
 
+pub use node::io::volumes::Mark;
 use node::spec::volumes::COPIES;
 use serde_json::Value;
+
+use crate::time::At;
 
 /// One thing that a container wrote. The first is 1; [`NOTHING`] stands where nothing was.
 pub type Entry = u64;
 
 pub const NOTHING: Entry = 0;
 
-/// Of which moment a copy is: the writer's tenure, and a number that rises within it.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Position {
-    pub epoch: u64,
-    pub round: u64,
-}
-
-/// What stands beside the data: whose it is.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mark {
-    /// It is as the original was at one moment.
-    Copy(Position),
-    /// A first copy that is on its way: of no moment.
-    Filling,
-    /// Written here, in this tenure.
-    Written { epoch: u64 },
-}
-
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Volume {
     pub last: Entry,
     pub mark: Option<Mark>,
-    /// It became a copy when writing had ended here, and not by what another host sent.
+    /// It became a copy by being sealed here, not by a round.
     pub own: bool,
+    /// Stands for the time stamps of its files.
+    pub fingerprint: u64,
+    pub seal: Option<u64>,
+    /// The fingerprint after the last difference that was applied.
+    pub filled: Option<u64>,
+    /// Since when its content has been damaged in a way that time stamps do not show.
+    pub corrupt_since: Option<At>,
+    /// Until then, writes do not change the fingerprint.
+    pub in_flight_until: At,
 }
 
 impl Volume {
-    /// Who wrote last what is in it; None where it is of no one moment.
-    pub fn epoch(&self) -> Option<u64> {
-        match self.mark? {
-            Mark::Copy(Position { epoch, .. }) | Mark::Written { epoch } => Some(epoch),
-            Mark::Filling => None,
-        }
+    /// Replaces the mark and what is stored with it.
+    pub fn set_mark(&mut self, mark: Option<Mark>) {
+        (self.mark, self.own, self.seal, self.filled) = (mark, false, None, None);
     }
 }
 
@@ -54,6 +45,7 @@ impl Volume {
 pub struct Kept {
     /// What it was called.
     pub of: String,
+    pub last: Entry,
     /// The core has said that it is written down.
     pub listed: bool,
     /// Since then a store was put back to an earlier day: the record may have gone with it, as any other.

@@ -134,9 +134,8 @@ impl Node {
             Command::CreateVolume { spec } => self.create_volume(spec, now),
             Command::RemoveVolume { name } => self.remove_volume(&name, now),
             Command::Volume(news) => self.volume_news(news, now),
-            Command::TakeVolume { name } | Command::PromoteVolume { name, .. } => {
-                self.take_volume(&name, now)
-            }
+            Command::TakeVolume { name } => self.take_volume(&name, None, now),
+            Command::PromoteVolume { name, from } => self.take_volume(&name, Some(from), now),
             Command::ConflictCopy(change) => self.change_conflict_copy(change, now),
             Command::ChangeToken { secret } => self.change_token(&secret, now),
             Command::HostsCalled(called) => self.hosts_called(called, now),
@@ -518,7 +517,7 @@ fn subject_of(command: &Command) -> Vec<Key> {
             return vec![Tenure::key(name)];
         }
         Command::UpdateCluster { .. } => (0, &[Kind::Cluster]),
-        Command::Volume(news) => return crate::volumes::subject_of(news).into_iter().collect(),
+        Command::Volume(news) => return crate::volumes::subject_of(news),
         Command::CreateService { .. }
         | Command::CreateNetwork { .. }
         | Command::AttachHere { .. }

@@ -80,7 +80,7 @@ impl Node {
         }
         if now.at >= shutdown.tell_at {
             shutdown.tell_at = now.at + TELL_EVERY;
-            if self.unsafe_volumes(&shutdown).is_empty() {
+            if self.unsafe_volumes().is_empty() {
                 for peer in self.peers.connected().clone() {
                     self.send(peer, Message::Leaving);
                 }
@@ -106,14 +106,14 @@ impl Node {
         let Some(shutdown) = &self.commands.shutdown else {
             return vec!["the handover has not begun".to_owned()];
         };
-        let mut pending = self.unsafe_volumes(shutdown);
+        let mut pending = self.unsafe_volumes();
         pending.extend(self.takeovers_under_way(shutdown));
         pending.extend(self.dependent_members(shutdown));
         pending
     }
 
     /// Writes that would be on this host alone if it went down now, though a standby host could have them.
-    fn unsafe_volumes(&self, shutdown: &Shutdown) -> Vec<String> {
+    fn unsafe_volumes(&self) -> Vec<String> {
         let stopping =
             self.stopping_writers().map(|it| format!("{} is stopping", self.task_name(it)));
         let mut pending: Vec<String> = stopping.collect();
@@ -128,11 +128,7 @@ impl Node {
             // A first copy is waited for only if there is no other.
             let standbys = Some(reachable(&tenure.whole)).filter(|whole| !whole.is_empty());
             let standbys = standbys.unwrap_or_else(|| reachable(&tenure.copies));
-            let synced = if self.handled >= shutdown.last_writer + Millis(10_000) {
-                standbys.clone()
-            } else {
-                BTreeSet::new()
-            };
+            let synced = self.standbys_with_final_changes(&tenure.volume);
             for standby in standbys.difference(&synced) {
                 let (volume, host) = (&tenure.volume, self.node_name(*standby));
                 pending.push(format!("the last changes of volume {volume} are not on {host} yet"));

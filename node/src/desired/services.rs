@@ -269,11 +269,6 @@ impl Service {
         volumes.into_iter().collect()
     }
 
-    /// The first of [`Self::volumes_of`].
-    pub(crate) fn volume_of(&self, slot: Slot) -> Option<String> {
-        self.volumes_of(slot).into_iter().next()
-    }
-
     /// Whether a slot mounts a replicated volume and is not the owner of its group.
     pub(crate) fn is_companion_slot(&self, slot: Slot) -> bool {
         let place = Place { service: self.id, slot };

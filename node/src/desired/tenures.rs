@@ -9,7 +9,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use membership::id::NodeId;
 use membership::record::{AUTOMATIC, Digest, Key, Kind};
 use membership::registers::Registers;
+use membership::time::Wall;
 use serde::{Deserialize, Serialize};
+
+use crate::io::volumes::{History, Origin};
 
 /// The body of a record of `Kind::Volume`, beside the definitions of shared volumes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,6 +34,9 @@ pub struct Tenure {
     /// older program wrote the record.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub knows: BTreeSet<u64>,
+    /// The sorted names of the volumes that are replicated together with this one, including it. Empty for a single volume.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub group: Vec<String>,
     /// An operator has removed the volume, with all its copies.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub removed: bool,
@@ -48,6 +54,89 @@ pub struct Lack {
 const LACKS: usize = 16;
 
 impl Tenure {
+    /// The record of `writer`'s term `epoch`: `before` itself if it is that term already, or else a new one that follows it.
+    pub(crate) fn begin(
+        before: Option<&Self>,
+        volume: &str,
+        writer: NodeId,
+        epoch: u64,
+        wall: Wall,
+    ) -> Self {
+        if let Some(same) = before.filter(|it| (it.writer, it.epoch) == (writer, epoch)) {
+            return same.clone();
+        }
+        let mut tenure = Self {
+            v: 1,
+            volume: volume.to_owned(),
+            writer,
+            epoch,
+            since_ms: wall.0,
+            copies: before.map(|it| &it.copies | &it.whole).unwrap_or_default(),
+            whole: before.map(|it| it.whole.clone()).unwrap_or_default(),
+            lacks: before.map(|it| it.lacks.clone()).unwrap_or_default(),
+            knows: Self::known_after(before, epoch),
+            group: before.map(|it| it.group.clone()).unwrap_or_default(),
+            removed: false,
+        };
+        tenure.lacks.remove(&epoch);
+        tenure.copies.remove(&writer);
+        tenure.whole.remove(&writer);
+        tenure
+    }
+
+    /// Records which earlier data this term starts from. A host that has more keeps it as a conflict copy.
+    pub(crate) fn continue_from(&mut self, before: Option<&Self>, origin: Origin) {
+        let writer = before.map(|it| it.writer).or(origin.giver).unwrap_or(self.writer);
+        let base = origin.base.unwrap_or_default();
+        let skipped: Vec<u64> =
+            self.knows.iter().copied().filter(|it| *it > base.epoch && *it != self.epoch).collect();
+        for epoch in skipped {
+            let writer = self.lacks.get(&epoch).map_or(writer, |lack| lack.writer);
+            self.lacks(epoch, Lack { writer, after: 0 });
+        }
+        match origin.base.filter(|base| base.epoch != self.epoch) {
+            Some(base) if base.round == u64::MAX => _ = self.lacks.remove(&base.epoch),
+            Some(base) => self.lacks(base.epoch, Lack { writer, after: base.round }),
+            None => {}
+        }
+        self.copies.extend(origin.giver);
+        self.whole.extend(origin.giver);
+        if origin.replaced {
+            // The previous writer stays a standby, so that the data can reach a host that the service may run on.
+            self.copies.extend(Some(writer).filter(|writer| *writer != self.writer));
+            self.whole.clear();
+        }
+    }
+
+    /// No standby is in sync with a group that has grown.
+    pub(crate) fn set_group(&mut self, volumes: &[String]) {
+        if volumes.iter().any(|volume| *volume != self.volume && !self.group.contains(volume)) {
+            self.whole.clear();
+        }
+        self.group = if volumes.len() > 1 { volumes.to_vec() } else { Vec::new() };
+    }
+
+    /// The records of this volume's group that agree with this one, sorted by name. They disagree while volumes join or leave.
+    pub(crate) fn group_records(&self, registers: &Registers) -> Vec<Self> {
+        if !self.group.contains(&self.volume) {
+            return vec![self.clone()];
+        }
+        let records = self.group.iter().filter_map(|volume| Self::read(registers, volume));
+        let key = (self.writer, self.epoch, &self.group);
+        records.filter(|other| (other.writer, other.epoch, &other.group) == key).collect()
+    }
+
+    /// The standbys that are in sync for all of these volumes.
+    pub(crate) fn in_sync(group: &[Self]) -> BTreeSet<NodeId> {
+        let all = group.iter().map(|tenure| tenure.whole.clone());
+        all.reduce(|one, other| &one & &other).unwrap_or_default()
+    }
+
+    pub(crate) fn history(&self) -> History {
+        let last_rounds = self.lacks.iter().map(|(epoch, lack)| (*epoch, lack.after)).collect();
+        History { last_rounds, epochs: self.knows.clone() }
+    }
+
     pub(crate) fn lacks(&mut self, epoch: u64, lack: Lack) {
         self.lacks.insert(epoch, lack);
         while self.lacks.len() > LACKS {
@@ -113,6 +202,7 @@ mod tests {
             whole: BTreeSet::new(),
             lacks: [(5, Lack { writer: NodeId(2), after: 3 })].into(),
             knows: [0, 7].into(),
+            group: vec!["db".to_owned(), "logs".to_owned()],
             removed: false,
         };
         let stored = tenure.stored();

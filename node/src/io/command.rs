@@ -180,8 +180,9 @@ pub enum Reply {
     },
     /// It is on two disks that this node writes a volume.
     Tenure {
-        volume: String,
+        volumes: Vec<String>,
         epoch: u64,
+        task: Option<membership::id::TaskId>,
     },
 }
 

@@ -1,173 +1,252 @@
-//! Volumes whose data follows their replica: what the driver does about them on this host, and what it says of them.
+//! The interface between the core and the [replication state machine](crate::replication).
 //!
-//! The core says who writes a volume and who keeps copies of it. The driver carries the data, and alone knows how far each copy
-//! is.
+//! The core decides which host writes a volume and which hosts keep standby copies. The state machine moves the data, and reports
+//! what the core has to record.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use membership::id::{NodeId, TaskId};
 use membership::time::{Instant, Millis};
+use serde::{Deserialize, Serialize};
 
-/// All that the driver is to do, by the names of the volumes.
+/// A point in a volume's history: the epoch of a writer's term, and a round that rises within it. Epoch 0 is data from before the
+/// first term.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Position {
+    pub epoch: u64,
+    pub round: u64,
+}
+
+/// The state that is stored next to a volume's data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mark {
+    /// A consistent copy at this position.
+    Copy(Position),
+    /// An incomplete copy.
+    Filling,
+    /// A task on this host has written it in this term.
+    Written { epoch: u64 },
+}
+
+impl Mark {
+    /// The term that the data is from; `None` if it is incomplete.
+    pub fn epoch(self) -> Option<u64> {
+        match self {
+            Self::Copy(Position { epoch, .. }) | Self::Written { epoch } => Some(epoch),
+            Self::Filling => None,
+        }
+    }
+}
+
+/// This host's role for each replication group, by the name of the group's first volume.
 pub type Duties = BTreeMap<String, Duty>;
 
-/// One volume, as it is written down, and what this host has to do with it.
+/// Engine labels by volume name.
+pub type Labels = BTreeMap<String, BTreeMap<String, String>>;
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Duty {
-    /// The tenure of whoever writes it; 0: nobody has.
+    /// The volumes that are replicated as one unit, sorted by name.
+    pub volumes: Vec<Member>,
+    /// The recorded term; 0 if there is none.
     pub epoch: u64,
     pub part: Part,
-    /// Tenures of this host, and after which round who goes on has nothing of them. A copy that has more is the only one.
-    pub lacks: BTreeMap<u64, u64>,
-    /// The latest tenures that were known when the present one began, its own too. Empty where an older program wrote its record.
-    pub knows: BTreeSet<u64>,
-    /// It is written down that other hosts have all that was written in this tenure, but for the last seconds.
+    /// Some standby copy is recorded as in sync.
     pub copied: bool,
+    /// An operator removed the volume during the term with this epoch.
+    pub removed: Option<u64>,
+}
+
+/// One volume of a replication group.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Member {
+    pub name: String,
+    pub history: History,
+}
+
+/// Which earlier data the current data of a volume contains.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct History {
+    /// For earlier terms: the last round that the current data contains.
+    pub last_rounds: BTreeMap<u64, u64>,
+    /// The latest terms that were known when the current one began, including itself. Empty in a record of protocol 7.
+    pub epochs: BTreeSet<u64>,
+}
+
+impl History {
+    /// Whether a copy at `position` has data that the term `current` does not. `own`: it was written on this host.
+    pub fn excludes(&self, position: Position, own: bool, current: u64) -> bool {
+        let Position { epoch, round } = position;
+        match self.last_rounds.get(&epoch) {
+            // Data from before the first term has no common history: only the adopted state itself is contained.
+            last if epoch == 0 => own && last != Some(&round),
+            _ if epoch == current => false,
+            Some(last) => round > *last,
+            None if self.epochs.is_empty() || self.epochs.contains(&epoch) => false,
+            // A term in another network partition, which its writer keeps; or one from before the volume was created.
+            None => {
+                own || self.epochs.contains(&0) && self.epochs.range(1..=epoch).next().is_none()
+            }
+        }
+    }
 }
 
 impl Duty {
-    /// Of a volume that nobody has written.
-    pub fn of_a_new_volume(part: Part) -> Self {
-        Self { epoch: 0, part, lacks: BTreeMap::new(), knows: BTreeSet::new(), copied: false }
+    pub fn names(&self) -> Vec<String> {
+        self.volumes.iter().map(|member| member.name.clone()).collect()
     }
 
-    /// Whether a copy of this moment has something that nobody goes on with. `own`: the disk says that it was written here.
-    pub fn is_only_here(&self, epoch: u64, round: u64, own: bool) -> bool {
-        let lacked = self.lacks.get(&epoch).map(|after| round > *after);
-        lacked.unwrap_or(own && self.overlooks(epoch))
+    /// The recorded writer, if it is another host that this one gets data from.
+    pub fn writer(&self) -> Option<NodeId> {
+        match &self.part {
+            Part::Keeps { writer } => Some(*writer),
+            Part::Begins(begins) => begins.last,
+            _ => None,
+        }
     }
 
-    /// Whether that tenure went on beside the present one, in another part of a cut cluster. Nothing of it is in this history then,
-    /// and `lacks` cannot say so.
-    fn overlooks(&self, epoch: u64) -> bool {
-        self.knows.first().is_some_and(|oldest| *oldest < epoch) && !self.knows.contains(&epoch)
+    pub fn has_writer(&self) -> bool {
+        self.epoch != 0
     }
 
-    /// Whether this host wrote the volume last, and its folder may lack what the copies have: it was removed from the engine, its
-    /// sync failed, or the host was put back to an earlier day. `here`: the tenure that the folder is marked with, if it is whole.
-    pub fn doubts(&self, me: NodeId, here: Option<u64>) -> bool {
-        let wrote = match &self.part {
-            Part::Writes { running, .. } => !running,
-            Part::Begins(begins) => begins.last == Some(me),
-            Part::Keeps { .. } | Part::Rests { .. } | Part::Removed => false,
-        };
-        wrote && self.copied && here < Some(self.epoch)
+    pub fn is_writer(&self, me: NodeId) -> bool {
+        matches!(self.part, Part::Writes { .. }) || self.writer() == Some(me)
+    }
+
+    /// Whether unmarked local data is the volume's data: this is its first term, and it has no standby copy yet.
+    pub fn adopts(&self, member: &Member) -> bool {
+        !self.copied && member.history.epochs.iter().all(|epoch| [0, self.epoch].contains(epoch))
     }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Part {
-    /// It is written here, or was written here last: the members that keep copies get them from this host.
+    /// This host is the recorded writer.
     Writes {
+        /// The hosts that are to keep standby copies, and those of them that are recorded as in sync.
         copies: BTreeSet<NodeId>,
-        /// A task of this node may be writing; else the copies get the last difference, and are told that it is that.
+        in_sync: BTreeSet<NodeId>,
+        /// A task may be writing.
         running: bool,
+        /// The task is about to be moved: verify the standby copies and report [`News::Verified`].
+        moving: bool,
     },
-    /// This host keeps a copy.
+    /// This host keeps a standby copy.
     Keeps { writer: NodeId },
-    /// A task is to write it here. See that the newest data is on this host, and say so with [`News::Ready`].
+    /// This host is to become the writer: get the newest data and report [`News::Ready`].
     Begins(Begins),
-    /// Others write it and keep its copies. What was written here and nobody else has is kept aside.
-    Rests { writer: NodeId },
-    /// The volume was removed: so is what is here of it.
+    /// Another host is the writer, but a task on this one may still have the volume.
+    InUse,
+    /// Other hosts write it and keep its copies. `redundant`: they have as many copies as are wanted.
+    Rests { redundant: bool },
+    /// The volume was removed.
     Removed,
 }
 
 impl Part {
-    /// Whether what a task wrote here is a copy like any other once this member has all of it. Where another host goes on with something
-    /// else, only the one that goes on may say so: others give up their copies for that one's.
-    pub fn closes_for(&self, member: NodeId) -> bool {
-        match self {
-            Self::Writes { running, .. } => !running,
-            Self::Keeps { writer } | Self::Rests { writer } => *writer == member,
-            Self::Begins(_) | Self::Removed => false,
-        }
+    /// The part without the details that change while the role stays the same.
+    pub(crate) fn role(&self) -> (std::mem::Discriminant<Self>, bool) {
+        (std::mem::discriminant(self), matches!(self, Self::Writes { running: true, .. }))
     }
 }
 
-/// Where the newest data of a volume can be.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Begins {
-    /// The new tenure.
+    /// The new term.
     pub epoch: u64,
-    pub task: TaskId,
-    /// Who wrote it last, if anybody has.
+    /// The task that waits; `None` for an operator's takeover.
+    pub task: Option<TaskId>,
+    /// The recorded writer.
     pub last: Option<NodeId>,
-    /// That member can be reached: it has the last word.
+    /// The recorded writer is another host, and is alive.
     pub reached: bool,
-    /// Other members that can be reached and have copies, or may have one still: it may be newer than this host's.
+    /// Other live members that may have data of the volume.
     pub ask: BTreeSet<NodeId>,
-    /// An operator said to go on from what is here, whatever may be elsewhere.
-    pub anyway: bool,
+    pub takeover: Option<Takeover>,
+    /// For volumes that have to be created.
+    pub labels: Labels,
 }
 
-/// Its last writer may have gone on for so long after the copy that a task goes on from.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Lost {
-    pub span: Millis,
-    /// Of which tenure the copy is, and of which round in it.
-    pub epoch: u64,
-    pub round: u64,
+/// An operator's order to make this host the writer without waiting for the recorded one.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Takeover {
+    /// Use the data that was written or changed on this host, or else the newest reachable copy.
+    Local,
+    /// Replace the content of `volume` with that of the local volume `from`.
+    Restore { volume: String, from: String },
 }
 
-/// Until when containers here may write each volume. Who writes one for which there is no lease may.
+/// Where the data of a new term comes from.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Origin {
+    /// Everything up to this position is in the data, or in a conflict copy on this host.
+    pub base: Option<Position>,
+    /// A failover: the previous writer may have continued for this long after `base`.
+    pub lost: Option<Millis>,
+    /// The host that handed the data over, and has the same.
+    pub giver: Option<NodeId>,
+    /// The data is the operator's, so no standby copy has it.
+    pub replaced: bool,
+}
+
+/// Until when containers here may write each volume. A volume without a lease may be written.
 pub type Leases = BTreeMap<String, Lease>;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Lease {
-    /// From then on its containers are to stand still.
+    /// Its containers are frozen from then on.
     pub until: Instant,
     /// The ids of its containers.
     pub containers: BTreeSet<String>,
-    /// They are being stopped: where they stand still they are to be killed, and not to go on for that.
+    /// They are being stopped: if they are frozen, they are killed instead of thawed.
     pub ends: bool,
 }
 
-/// What the driver says, as a command: what follows from it is written down.
+/// A report of the state machine. `volume` is the group's first volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum News {
-    /// The data for a tenure is here. `lost`: what was written last may be missing.
-    Ready { volume: String, epoch: u64, lost: Option<Lost> },
-    /// The data for a tenure is not here yet, and why or how far it has come.
+    /// The data for the term `epoch` is here. `after` is the recorded term that it was chosen for.
+    Ready { volumes: Vec<String>, epoch: u64, task: Option<TaskId>, after: u64, origin: Origin },
+    /// Why the data for a term is not here yet.
     Waits { volume: String, epoch: u64, why: String },
-    /// These members have all that was written here, but for the last seconds.
+    /// These standby copies are in sync.
     Copied { volume: String, epoch: u64, to: BTreeSet<NodeId> },
-    /// This member's disk has no room for a copy of what is written here.
+    /// No task is writing, and these standby copies have the final round.
+    Flushed { volume: String, epoch: u64, to: BTreeSet<NodeId> },
+    /// The content of the standby copies was compared for a planned move.
+    Verified { volume: String, epoch: u64 },
+    /// This member's disk has no room for a copy.
     Full { volume: String, member: NodeId },
-    /// What this host had written and nobody else has is a volume of its own now.
+    /// Local data of `volume` has become the conflict copy `kept`.
     Aside { volume: String, kept: String },
+    /// A [`Takeover::Restore`] is given up.
+    RestoreFailed { volume: String, why: String },
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn duty(part: Part) -> Duty {
-        Duty { epoch: 20, knows: [10, 20].into(), copied: true, ..Duty::of_a_new_volume(part) }
+    fn excluded(history: &History, own: bool) -> [bool; 5] {
+        [5, 10, 15, 20, 25].map(|epoch| history.excludes(Position { epoch, round: 7 }, own, 20))
     }
 
     #[test]
-    fn what_was_written_here_beside_the_history_is_the_only_one() {
-        let rests = duty(Part::Rests { writer: NodeId(2) });
-        let alone =
-            |duty: &Duty, own| [5, 10, 15, 25].map(|epoch| duty.is_only_here(epoch, 7, own));
-        assert_eq!(alone(&rests, true), [false, false, true, true]);
-        assert_eq!(alone(&rests, false), [false; 4], "who wrote it keeps it");
-        assert_eq!(alone(&Duty { knows: BTreeSet::new(), ..rests.clone() }, true), [false; 4]);
-        let lacking = Duty { lacks: [(10, 6), (15, 7)].into(), ..rests };
-        assert_eq!(alone(&lacking, true), [false, true, false, true]);
+    fn a_copy_from_outside_the_history_is_excluded() {
+        let history = History { epochs: [10, 20].into(), ..History::default() };
+        assert_eq!(excluded(&history, true), [true, false, true, false, true]);
+        assert_eq!(excluded(&history, false), [false; 5], "their writers keep those");
+        assert_eq!(excluded(&History::default(), true), [false; 5]);
+        let complete = History { epochs: [0, 10, 20].into(), ..History::default() };
+        assert_eq!(excluded(&complete, false), [true, false, false, false, false]);
     }
 
     #[test]
-    fn who_wrote_last_doubts_a_folder_that_is_not_of_its_tenure() {
-        let writes = |running| duty(Part::Writes { copies: BTreeSet::new(), running });
-        let doubted = |duty: &Duty| [None, Some(10), Some(20)].map(|at| duty.doubts(NodeId(1), at));
-        assert_eq!(doubted(&writes(false)), [true, true, false]);
-        assert_eq!(doubted(&writes(true)), [false; 3]);
-        assert_eq!(
-            doubted(&Duty { copied: false, ..writes(false) }),
-            [false; 3],
-            "there is no other"
-        );
+    fn rounds_after_the_base_of_the_next_term_are_excluded() {
+        let last_rounds = [(0, 9), (10, 6), (15, 7)].into();
+        let history = History { last_rounds, epochs: [0, 5, 10, 15, 20].into() };
+        assert_eq!(excluded(&history, false), [false, true, false, false, false]);
+        let adopted = |round| !history.excludes(Position { epoch: 0, round }, true, 20);
+        assert_eq!([8, 9].map(adopted), [false, true]);
     }
 }

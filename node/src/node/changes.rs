@@ -85,8 +85,8 @@ impl Node {
 
     pub(super) fn acknowledge(&mut self, safe: Vec<Unconfirmed>) {
         for waiting in safe {
-            if let Reply::Tenure { volume, epoch } = &waiting.reply {
-                self.tenure_begun(volume, *epoch);
+            if let Reply::Tenure { volumes, epoch, task } = &waiting.reply {
+                self.tenure_begun(volumes, *epoch, *task);
             }
             self.out.push(Effect::Reply { id: waiting.id, result: Ok(waiting.reply) });
         }

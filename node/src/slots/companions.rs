@@ -4,6 +4,7 @@
 //! when the owner's container restarts or is updated. It stops when the owner's slot leaves the host, so that the final replication
 //! round contains its last writes. A job needs no owner: without one it runs on the last writer's host.
 
+use membership::time::Millis;
 use placement::admits;
 
 use crate::desired::groups::Group;
@@ -16,6 +17,10 @@ use crate::slots::step::Step;
 use crate::tasks::edit::Edit;
 use crate::tasks::own_slot::{OwnSlot, Run};
 use crate::view::affinity::{companion_waits, suits};
+
+/// A companion's first task waits this long. A renamed service can reach this host before the removal of its predecessor does, and
+/// must not be taken for a companion of it.
+const RENAME_WINDOW: Millis = Millis(2_000);
 
 /// Where the owner's slot is, seen from a host on which a companion holds a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -198,8 +203,12 @@ impl Node {
             }
             let Some(own) = self.tasks.slots().get(&place) else { continue };
             let queued = own.run.as_ref().filter(|run| run.is_ahead()).map(Run::id);
-            let lacks =
-                own.outcome.is_some() || self.tasks.is_going(place) || !self.is_open(look, group);
+            let is_new = |run: &Run| run.is_ahead() && now.at < run.since + RENAME_WINDOW;
+            let may_be_renamed = own.last.is_none() && own.run.as_ref().is_some_and(is_new);
+            let lacks = own.outcome.is_some()
+                || may_be_renamed
+                || self.tasks.is_going(place)
+                || !self.is_open(look, group);
             self.tasks.edit(place, Edit::Volume { lacks, remark: None });
             let Some(task) = queued else { continue };
             if lacks {

@@ -83,8 +83,8 @@ pub(crate) fn following(
     for mount in volume_mounts(task) {
         let name = mount["Source"].as_str().unwrap_or_default();
         let of_service = spec["Labels"].get(format!("{COPIES}.{name}"));
-        let asked = mount["VolumeOptions"]["Labels"].get(COPIES).or(of_service);
-        let Some(asked) = asked.filter(|asked| !asked.is_null()) else { continue };
+        let labels = [mount["VolumeOptions"]["Labels"].get(COPIES), of_service];
+        let Some(asked) = labels.into_iter().flatten().find(|it| !it.is_null()) else { continue };
         let copies = asked.as_str().and_then(|text| text.trim().parse::<u32>().ok());
         let Some(copies) = copies.filter(|copies| *copies <= MOST_COPIES) else {
             return Err(wrong(format!(

@@ -99,7 +99,8 @@ impl View {
                 let suited = |id| suits(&self.cluster, &companion, id);
                 prefer(&self.cluster, &mut wanted.request, slot, suited);
             }
-            wanted.moves &= !self.companions_of(group).any(|(service, spec)| pins(service, spec));
+            // Rebalancing weighs one replica. Its companions would come along and make the target the fullest host in turn.
+            wanted.moves &= self.companions_of(group).next().is_none();
         }
         Some(wanted)
     }
@@ -204,9 +205,4 @@ impl View {
             }
         }
     }
-}
-
-/// Whether a companion keeps its group from being rebalanced: it would lose work in progress, or the data of a plain volume.
-fn pins(service: &Service, spec: &ServiceSpec) -> bool {
-    !spec.moves_for_evenness() || service.rollout.as_ref().is_some_and(|it| it.is_running())
 }

@@ -165,7 +165,14 @@ fn choose<O: Ord>(
             let fit = (full.contains(id), *target != Some(*id), unsuited.get(id));
             let spread = (zones.contains(&zone(*id)), standbys.get(id));
             let is_whole = has_copy && tenure.whole.contains(id);
-            (fit, !has_copy, !is_whole, (!has_copy).then_some(spread), order(*id))
+            (
+                fit,
+                !has_copy,
+                !is_whole,
+                away.contains(id),
+                (!has_copy).then_some(spread),
+                order(*id),
+            )
         };
         let Some(next) = free.min_by_key(rank) else { break };
         zones.insert(zone(next));
@@ -214,6 +221,7 @@ mod tests {
             whole: nodes(whole),
             lacks: BTreeMap::new(),
             knows: BTreeSet::new(),
+            group: Vec::new(),
             removed: false,
         }
     }

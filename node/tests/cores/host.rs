@@ -115,7 +115,13 @@ impl Host {
                         let (volume, epoch) = (volume.clone(), begins.epoch);
                         let command = Command::Volume(match self.no_data.clone() {
                             Some(why) => News::Waits { volume, epoch, why },
-                            None => News::Ready { volume, epoch, lost: None },
+                            None => News::Ready {
+                                volumes: duty.names(),
+                                epoch,
+                                task: begins.task,
+                                after: duty.epoch,
+                                origin: node::io::volumes::Origin::default(),
+                            },
                         });
                         self.put(Input::Command { id: CommandId(9), command });
                     }

@@ -12,3 +12,4 @@ mod older_members;
 mod pauses;
 mod room;
 mod volume_core;
+mod volume_groups;

@@ -7,4 +7,5 @@ mod planning;
 mod rebalancing;
 mod rosters;
 mod sharing;
+mod stateful;
 pub(crate) mod worlds;

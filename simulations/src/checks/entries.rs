@@ -36,7 +36,12 @@ impl Entries {
             Seen::Volume { host, volume, what } => {
                 let key = (*host, volume.clone());
                 match what {
-                    Data::Wrote { entry, after, .. } => {
+                    Data::Deleted => self.gone.extend(self.last.remove(&key)),
+                    Data::Unpacked { entry, kept } => {
+                        self.all.push(Written { at, after: NOTHING, volume: volume.clone() });
+                        self.kept.insert((*host, kept.clone()), *entry);
+                    }
+                    Data::Wrote { entry, after, .. } | Data::Edited { entry, after } => {
                         self.all.push(Written { at, after: *after, volume: volume.clone() });
                         self.last.insert(key, *entry);
                     }
@@ -45,7 +50,15 @@ impl Entries {
                         let last = self.last.insert(key, NOTHING).unwrap_or(NOTHING);
                         self.kept.insert((*host, kept.clone()), last);
                     }
-                    Data::Starts { .. } | Data::Begins { .. } => {}
+                    Data::Promoted { kept } => {
+                        let last = self.kept.remove(&(*host, kept.clone())).unwrap_or(NOTHING);
+                        self.last.insert(key, last);
+                    }
+                    Data::Shared
+                    | Data::Starts { .. }
+                    | Data::Begins { .. }
+                    | Data::TakenOver
+                    | Data::StartsCorrupt { .. } => {}
                 }
             }
             _ => {}

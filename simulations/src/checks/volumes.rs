@@ -19,6 +19,8 @@ const KNOWN: Span = Span::secs(30);
 const WINDOW: Span = Span::secs(10);
 /// Two that write at such a distance write at the same time: each does once a second.
 const AT_ONCE: Span = Span::ms(1_500);
+/// A planned move starts from content that was compared this recently.
+const VERIFIED: Span = Span::secs(180);
 /// How long a host must have been well to have stopped what it must not go on with.
 const WELL: Span = Span::secs(90);
 
@@ -40,6 +42,10 @@ pub(super) struct Volumes {
     well: BTreeMap<HostIx, At>,
     ill: BTreeMap<HostIx, u32>,
     disturbed: Vec<At>,
+    /// When a container was last ordered on a host for a volume that two services share.
+    shared: BTreeMap<(HostIx, String), At>,
+    /// When an operator last took each volume over.
+    taken_over: BTreeMap<String, At>,
     reported: BTreeSet<(HostIx, HostIx, String)>,
 }
 
@@ -96,7 +102,8 @@ impl Volumes {
         // Another container of this host may have written in between: that is one history still.
         let goes_on =
             expected.is_none_or(|expected| truth.entries.beyond(expected, *after).is_some());
-        if !goes_on || own.is_some_and(|own| own != *after) {
+        let alone = !self.shared.contains_key(&key);
+        if !goes_on || alone && own.is_some_and(|own| own != *after) {
             let text = format!(
                 "a container on {host} writes {volume} after entry {after}, and had {expected:?} before it: the data changed beneath it"
             );
@@ -172,6 +179,11 @@ impl Volumes {
             let Some(more) = entries.beyond(mine, *theirs).filter(|more| !more.is_empty()) else {
                 continue;
             };
+            // An operator who takes a volume over chooses to leave newer data behind, as a conflict copy.
+            let oldest = more.last().and_then(|entry| entries.get(*entry)).map(|entry| entry.at);
+            if oldest <= self.taken_over.get(volume).copied() {
+                continue;
+            }
             let pair = (host.min(*other), host.max(*other));
             let known = self.together.get(&pair).is_some_and(|since| at.since(*since) > KNOWN);
             // Who has been slow may have been called lost.
@@ -213,7 +225,12 @@ impl Volumes {
         found: &mut Found,
     ) {
         let Some(id) = truth.processes.get(&host) else { return };
-        let disks = self.tenures.get(&(volume.to_owned(), *id, epoch)).map_or(0, BTreeSet::len);
+        // A service that shares the volume starts in its owner's term, which is the node's latest.
+        let terms = (volume.to_owned(), *id, 0)..=(volume.to_owned(), *id, u64::MAX);
+        let shared = self.shared.get(&(host, volume.to_owned())) == Some(&at);
+        let owners = self.tenures.range(terms).next_back().filter(|_| shared).map(|it| it.1);
+        let own = self.tenures.get(&(volume.to_owned(), *id, epoch));
+        let disks = own.or(owners).map_or(0, BTreeSet::len);
         if disks < alive.clamp(1, 2) {
             let text = format!(
                 "{host} starts a container that writes {volume} in tenure {epoch}, which stands on {disks} disks, with {alive} members alive"
@@ -255,7 +272,15 @@ impl Check for Volumes {
                 Data::Begins { lost, reaches } => {
                     self.begins(at, *host, volume, (*lost, reaches), truth, found);
                 }
-                Data::Became { .. } | Data::Aside { .. } => {}
+                Data::Shared => _ = self.shared.insert((*host, volume.clone()), at),
+                Data::TakenOver => _ = self.taken_over.insert(volume.clone(), at),
+                Data::StartsCorrupt { since } if at.since(*since) > VERIFIED => {
+                    let text = format!(
+                        "{host} starts from a copy of {volume} that has been corrupt since {since}, in a planned move"
+                    );
+                    found.push(at, "verified data", text);
+                }
+                _ => {}
             },
             _ => {}
         }

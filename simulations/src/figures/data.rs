@@ -44,7 +44,7 @@ impl Writers {
                 }
             }
             Data::Begins { .. } => self.volumes.lost += missing(*host, volume, truth),
-            Data::Starts { .. } | Data::Became { .. } | Data::Aside { .. } => {}
+            _ => {}
         }
     }
 }

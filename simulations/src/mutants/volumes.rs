@@ -18,8 +18,8 @@ pub(super) fn told(how: Mutation, duties: &Duties) -> Arc<Duties> {
                 begins.reached = false;
                 begins.ask.clear();
             }
-            (Part::Keeps { writer }, Mutation::KeepsNoCopies) => {
-                duty.part = Part::Rests { writer: *writer };
+            (Part::Keeps { .. }, Mutation::KeepsNoCopies) => {
+                duty.part = Part::Rests { redundant: true };
             }
             _ => {}
         }

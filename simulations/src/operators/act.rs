@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use super::service;
 use crate::chance::Chance;
 use crate::volumes::mount;
+use crate::world::volumes::VolumeAct;
 
 impl fmt::Display for Act {
     /// As a line of a report.
@@ -23,6 +24,8 @@ impl fmt::Display for Act {
             Self::Remove { service } => write!(f, "remove s{service}"),
             Self::Drain { host } => write!(f, "drain h{host}"),
             Self::Activate { host } => write!(f, "activate h{host}"),
+            Self::Rename { service, to, .. } => write!(f, "rename s{service} to s{to}"),
+            Self::Volume { service, does } => write!(f, "{does:?} on the volume of s{service}"),
             Self::Label { host, on } => {
                 write!(f, "{} h{host}", if *on { "label" } else { "take the label off" })
             }
@@ -86,6 +89,9 @@ pub struct Draft {
     /// Each replica writes a volume whose data follows it, with so many copies; 0 for none.
     #[serde(default, skip_serializing_if = "is_default")]
     pub copies: u32,
+    /// It is the renamed service of this number, and has its volumes.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub renames: Option<u32>,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -112,6 +118,7 @@ impl Draft {
             networks: Vec::new(),
             port: None,
             copies: 0,
+            renames: None,
         }
     }
 
@@ -235,6 +242,10 @@ impl Draft {
         }
         if self.copies > 0 {
             mount(&mut spec, self.copies);
+            if let Some(old) = self.renames {
+                let source = format!("{}-{{{{.Task.Slot}}}}", super::name_of(old));
+                spec["TaskTemplate"]["ContainerSpec"]["Mounts"][0]["Source"] = source.into();
+            }
         }
         if let Some(policy) = &self.partition {
             spec["Labels"] = json!({ "shoal.partition": policy });
@@ -278,6 +289,17 @@ pub enum Act {
     Label {
         host: u32,
         on: bool,
+    },
+    /// A service is removed and created under another name at once, as by `docker stack deploy --prune`.
+    Rename {
+        service: u32,
+        to: u32,
+        draft: Draft,
+    },
+    /// Something is done to the first volume of a database, on the operator's host.
+    Volume {
+        service: u32,
+        does: VolumeAct,
     },
     /// Secrets and configs are named by number, too.
     CreateAsset {

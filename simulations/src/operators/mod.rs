@@ -261,6 +261,15 @@ impl Operators {
             Act::Remove { service } => known(service).map(|id| self.remove(world, on, id)),
             Act::Drain { host } => self.set_availability(world, on, *host, "drain"),
             Act::Activate { host } => self.set_availability(world, on, *host, "active"),
+            Act::Rename { service, to, draft } => {
+                let create = Act::Create { service: *to, draft: draft.clone() };
+                return self.act(world, host, &Act::Remove { service: *service })
+                    && self.act(world, host, &create);
+            }
+            Act::Volume { service, does } => {
+                let command = world.tamper(on, &format!("{}-1", name_of(*service)), *does);
+                command.map(|command| self.command(world, on, command))
+            }
             Act::Label { host, on: with } => self.label(world, on, *host, *with),
         };
         number.is_some()

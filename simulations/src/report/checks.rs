@@ -4,7 +4,7 @@ use super::fidelity::Spreading;
 use crate::checks::Violation;
 
 /// The name of a check, as violations bear it, and what it watches.
-pub(super) const CHECKS: [(&str, &str); 33] = [
+pub(super) const CHECKS: [(&str, &str); 34] = [
     ("twins", "no slot runs twice for long within one connected part"),
     ("make before break", "nothing that is ready is stopped before its better twin is ready"),
     ("durable", "an acknowledged change is on two disks, and does not disappear"),
@@ -32,6 +32,7 @@ pub(super) const CHECKS: [(&str, &str); 33] = [
     ("history", "data is what one replica after the other has written, never a mixture"),
     ("fenced data", "fenced data is not written in two parts of the cluster"),
     ("kept data", "what was written in vain is set aside and listed"),
+    ("verified data", "a planned move starts from content that was compared with the source"),
     ("copies", "after healing each volume has one writer, and equal copies"),
     ("plans", "nodes with equal views make equal plans"),
     ("exactly once", "after healing every slot runs exactly once"),

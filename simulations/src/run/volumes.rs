@@ -15,6 +15,10 @@ use crate::volumes::Mark;
 /// How long copies may take to be equal once nobody writes: a whole new one, and that it is written down.
 const EQUAL: Span = Span::secs(120);
 
+/// Rebalancing waits two minutes before a move, and may first have to build a standby copy.
+const MOVE_PAUSE: Span = Span::secs(150);
+const MOST_MOVES: usize = 6;
+
 fn parsed(spec: &str) -> Option<ServiceSpec> {
     ServiceSpec::parse(&serde_json::from_str(spec).ok()?).ok()
 }
@@ -36,8 +40,16 @@ impl Run {
         let follows = parsed(spec).and_then(|spec| spec.follows);
         let volume = follows.and_then(|follows| follows.of_slot(slot).ok());
         let Some(tenure) = volume.and_then(|volume| self.tenure(&volume)) else { return false };
-        let has = |host: &Host| tenure.writer == host.id || tenure.whole.contains(&host.id);
-        !self.world.hosts.iter().filter(|host| host.acts()).any(has)
+        let hosts = || self.world.hosts.iter().filter(|host| host.acts());
+        let may_take = |host: &Host| tenure.writer == host.id || tenure.whole.contains(&host.id);
+        // An operator may have deleted or changed all of it.
+        let has = |host: &Host| {
+            host.volumes.here.get(&tenure.volume).is_some_and(|volume| {
+                let wrote = tenure.writer == host.id && volume.mark.and_then(Mark::epoch).is_some();
+                wrote || volume.seal == Some(volume.fingerprint)
+            })
+        };
+        !hosts().any(may_take) || !hosts().any(has)
     }
 
     /// In words where it is not so.
@@ -75,7 +87,12 @@ impl Run {
             return Err(format!("{} writes {volume}, and {tenure:?} says otherwise", writer.ix));
         }
         let wanted = (copies as usize).min(suited.iter().filter(|id| **id != writer.id).count());
-        if tenure.copies.len() != wanted || tenure.whole != tenure.copies {
+        // A host that the service may not run on keeps its copy while there are too few others.
+        let on_suited = tenure.copies.iter().filter(|id| suited.contains(id)).count();
+        if on_suited != wanted
+            || tenure.copies.len() > copies as usize
+            || tenure.whole != tenure.copies
+        {
             return Err(format!("{volume} is to have {wanted} copies, and has {tenure:?}"));
         }
         for host in hosts().filter(|host| tenure.copies.contains(&host.id)) {
@@ -109,10 +126,26 @@ impl Run {
         Ok(())
     }
 
+    /// Rebalancing moves one database at a time, with a pause before each. It must come to an end.
+    fn demand_end_of_moves(&mut self) {
+        let writers = |run: &Self| -> Vec<_> {
+            run.world.hosts.iter().map(|host| run.world.writers(host.ix)).collect()
+        };
+        for _ in 0..MOST_MOVES {
+            let before = writers(self);
+            self.pass(MOVE_PAUSE);
+            if writers(self) == before {
+                return;
+            }
+        }
+        self.checks.found.push(self.world.now, "silence", "databases keep moving".to_owned());
+    }
+
     pub(super) fn demand_equal_copies(&mut self) {
         if !self.world.writes.any {
             return;
         }
+        self.demand_end_of_moves();
         self.world.writes.ended = true;
         if self.until_true(EQUAL, |run| run.copies_are_equal().is_ok()).is_none()
             && let Err(why) = self.copies_are_equal()

@@ -5,6 +5,7 @@ use super::{CALM_MS, Schedule, Step, UP_MS, What};
 use crate::chance::{Chance, Stream};
 use crate::operators::{Act, Draft};
 use crate::time::Span;
+use crate::world::volumes::VolumeAct;
 
 /// The number of the first job among the services.
 const FIRST_JOB: u32 = 100;
@@ -22,8 +23,10 @@ const PORTS: u64 = 5;
 /// How many blocks of a small network one host may come to use at most, with all that operators create here.
 const BLOCKS_OF_A_HOST: u32 = 5;
 
-/// From this seed on there are databases whose data follows: a search of its own, which still finds faults.
+/// From this seed on, every fourth run has databases with replicated volumes.
 const WITH_DATA: u64 = 1 << 40;
+/// From this seed on, every run has them, and operators tamper with their volumes.
+const WITH_TAMPERING: u64 = 1 << 41;
 
 impl Schedule {
     /// In every third run there are jobs beside the services, each executed once or a few times.
@@ -94,7 +97,7 @@ impl Schedule {
 
     /// In every fourth run of the search for it there are databases whose data follows them, and hosts are drained under them.
     pub(super) fn draw_databases(&mut self) {
-        if self.seed < WITH_DATA || self.seed % 4 != 2 {
+        if self.seed < WITH_DATA || self.seed < WITH_TAMPERING && self.seed % 4 != 2 {
             return;
         }
         let mut chance = Chance::new(self.seed, Stream::Databases);
@@ -122,6 +125,39 @@ impl Schedule {
             at_ms += chance.span(Span::secs(5), Span::secs(60)).as_ms();
             step(at_ms, Act::Activate { host }, &mut chance);
             at_ms += chance.tailed(Span::secs(5), Span::secs(120)).as_ms();
+        }
+    }
+
+    /// Operators prune, edit, import and take the first database's volume, and may rename its service.
+    pub(super) fn draw_tampering(&mut self) {
+        if self.seed < WITH_TAMPERING {
+            return;
+        }
+        let mut chance = Chance::new(self.seed.rotate_left(1), Stream::Databases);
+        let mut acts = Vec::new();
+        let mut at_ms = UP_MS + CALM_MS;
+        while at_ms < self.heal_ms {
+            let does = VolumeAct::ALL[chance.index(VolumeAct::ALL.len())];
+            acts.push((at_ms, Act::Volume { service: FIRST_DATABASE, does }));
+            at_ms += chance.tailed(Span::secs(2), Span::secs(40)).as_ms();
+        }
+        let created = self.steps.iter().find_map(|step| match &step.what {
+            What::Operator { act: Act::Create { service: FIRST_DATABASE, draft }, .. } => {
+                Some(draft.clone())
+            }
+            _ => None,
+        });
+        if let Some(draft) = created.filter(|_| chance.per_mille(300)) {
+            let at_ms = chance.between(UP_MS + CALM_MS, self.heal_ms);
+            let draft = Draft { renames: Some(FIRST_DATABASE), ..draft };
+            acts.push((
+                at_ms,
+                Act::Rename { service: FIRST_DATABASE, to: FIRST_DATABASE + 10, draft },
+            ));
+        }
+        for (at_ms, act) in acts {
+            let on = chance.below(u64::from(self.hosts)) as u32;
+            self.steps.push(Step { at_ms, what: What::Operator { on, act } });
         }
     }
 

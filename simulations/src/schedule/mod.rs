@@ -132,6 +132,7 @@ impl Schedule {
         schedule.draw_once(most_replicas);
         schedule.draw_labels(most_replicas);
         schedule.draw_databases();
+        schedule.draw_tampering();
         schedule.steps.sort_by_key(|step| step.at_ms);
         schedule.draw_assets();
         schedule.draw_networks();

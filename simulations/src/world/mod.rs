@@ -146,12 +146,6 @@ pub enum Event {
         boot: Boot,
         at: At,
     },
-    /// What has changed in a volume comes to a host that keeps a copy.
-    Round {
-        host: HostIx,
-        boot: Boot,
-        round: Box<volumes::Round>,
-    },
     Engine {
         host: HostIx,
         event: EngineEvent,
@@ -418,7 +412,6 @@ impl World {
             Event::HostComes { host } => self.host_comes(host),
             Event::Image { host, job } => self.image_step(host, job),
             Event::Volumes { host, boot, at } => self.look_after_volumes(host, boot, at),
-            Event::Round { host, boot, round } => self.round_comes(host, boot, round),
             Event::Engine { host, event } => {
                 self.with_engine(host, |engine, chance, out| engine.on(event, chance, out));
             }

@@ -181,6 +181,10 @@ impl World {
                 self.seen.push(Seen::Start { host: ix, place, task, epoch, template, view });
                 if let Some(volume) = mounted(&start.template_json) {
                     self.writes.any = true;
+                    if self.is_shared(ix, start.service) {
+                        let (volume, what) = (volume.clone(), Data::Shared);
+                        self.seen.push(Seen::Volume { host: ix, volume, what });
+                    }
                     let what = Data::Starts { epoch: epoch.0, alive: self.alive_as_seen_by(ix) };
                     self.seen.push(Seen::Volume { host: ix, volume, what });
                 }

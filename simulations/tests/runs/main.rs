@@ -21,6 +21,7 @@ mod replay;
 mod routes;
 mod scenarios;
 mod seeds;
+mod shared_volumes;
 mod soak;
 mod spreading;
 mod stops;

@@ -4,7 +4,7 @@ use node::io::command::Maintenance;
 use serde_json::{Value, json};
 use simulations::cores;
 use simulations::host::Host;
-use simulations::links::{Cut, HostIx};
+use simulations::links::HostIx;
 use simulations::mutants::{Mutation, mutant};
 use simulations::operators::service;
 use simulations::run::{Run, RunSpec};

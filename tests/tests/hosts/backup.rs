@@ -176,6 +176,7 @@ fn prunes_spare_protected_volumes(bed: &Testbed, standby: usize, parked: usize) 
     eventually("the file to be written", || read_file(bed.host(parked), "plain", "file"))?;
     bed.host(0).docker_by_shoal(["service", "scale", "--detach", "parked=0"])?;
     bed.wait_running("parked", 0, SETTLE)?;
+    eventually("the first writes to be replicated", || read_file(bed.host(standby), "db", "z"))?;
     wait_anchored(bed.host(standby), "db")?;
     wait_anchored(bed.host(parked), "plain")?;
     for host in &bed.hosts()[..3] {

@@ -116,7 +116,7 @@ fn data_follows_through_a_drain_and_a_crash() -> Result<()> {
     let after = counted(&bed, third, "numbers")?;
     ensure!(after + LOST > before, "{after} is left of {before}");
     let said = bed.host(third).docker_by_shoal(["service", "ps", "--no-trunc", "db"])?;
-    ensure!(said.contains("goes on as it was up to"), "{said}");
+    ensure!(said.contains("continues as it was up to"), "{said}");
 
     // What the lost host had alone is kept there.
     bed.restart(second)?;
@@ -140,7 +140,12 @@ fn a_pruned_volume_comes_back(bed: &Testbed, host: usize) -> Result<()> {
     let first = read(bed, host, "numbers", "first")?;
     bed.host(host).docker_by_shoal(["service", "scale", "--detach", "db=0"])?;
     wait_for("the volume to be removed", SETTLE, || {
-        let _ = bed.host(host).docker(["container", "prune", "--force"]);
+        // The anchor container protects it, until somebody removes that too.
+        let stopped = bed.running("db").is_exactly(0);
+        let users = bed.host(host).docker(["ps", "--all", "--quiet", "--filter", "volume=numbers"]);
+        for user in stopped.and(users.map_err(|e| format!("{e:#}")))?.lines() {
+            let _ = bed.host(host).docker(["rm", "--force", user]);
+        }
         bed.host(host).docker(["volume", "rm", "numbers"]).map_err(|e| format!("{e:#}"))
     })?;
     for other in (0..3).filter(|other| *other != host) {

@@ -304,6 +304,7 @@ impl Backend for LocalNode {
         let certificates = self.read(move |node| node.certificates(wall)).await;
         let closed = self.read(|node| node.closed_routes()).await.unwrap_or_default();
         let remarks = self.read(|node| node.network_remarks()).await.unwrap_or_default();
+        let standing = self.read(|node| node.standing_warnings()).await.unwrap_or_default();
         let shown = self.shown.lock().unwrap_or_else(PoisonError::into_inner);
         let profile = mine.as_ref().and_then(|m| m.profile.as_ref()).unwrap_or(&shown.profile);
         StatusInfo {
@@ -329,6 +330,7 @@ impl Backend for LocalNode {
                 .chain(self.networks.borrow().complaints.iter().cloned())
                 .chain(closed)
                 .chain(remarks)
+                .chain(standing)
                 .chain(self.volume_admin.as_ref().and_then(|admin| admin.warning()))
                 .collect(),
             certificates: certificates.unwrap_or_default(),

@@ -318,10 +318,10 @@ async fn one_life(
         local.volume_admin = Some(Arc::clone(&admin));
         errands.spawn(admin.run(calls.administration));
         let (core, engine) = (Arc::new(local.clone()), settings.docker.clone());
-        let (data, shown) = (settings.data_dir.clone(), gauges.volumes.clone());
+        let (shared, shown) = ((anchor.clone(), freezer), gauges.volumes.clone());
         let (gossip, rate) = (gossip.clone(), settings.volume_rate);
-        let host = volumes::Host::new(gossip, core, engine, data, shown, rate);
-        errands.spawn(volumes::run(host, volumes.subscribe(), calls.replication));
+        let host = volumes::Host::new(gossip, core, engine, shared, shown, rate);
+        errands.spawn(volumes::run(host, clocks, volumes.subscribe(), calls.replication));
         let (engine, data) = (settings.docker.clone(), settings.data_dir.clone());
         errands.spawn(volumes::keep_leases(leases.subscribe(), clocks, engine, data));
     }

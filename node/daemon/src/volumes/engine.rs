@@ -1,5 +1,6 @@
 //! What is asked of this host's engine about volumes: where they are, and which containers write them.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use hyper::Method;
@@ -46,14 +47,27 @@ impl Engine {
         Ok(Folders { data: data.to_owned(), beside: parent.join("shoal") })
     }
 
-    /// `None` where the engine has no such volume.
-    pub(crate) async fn find(&self, volume: &str) -> Result<Option<Folders>, String> {
+    /// `None` if the engine has no such volume.
+    async fn describe(&self, volume: &str) -> Result<Option<Value>, String> {
         let path = format!("/volumes/{volume}");
         match ask_json(&self.socket, Method::GET, &path, None).await? {
-            (status, found) if status.is_success() => Self::folders(&found).map(Some),
+            (status, found) if status.is_success() => Ok(Some(found)),
             (status, _) if status.as_u16() == 404 => Ok(None),
             (_, said) => Err(refusal(&said)),
         }
+    }
+
+    /// `None` if the engine has no such volume.
+    pub(crate) async fn find(&self, volume: &str) -> Result<Option<Folders>, String> {
+        self.describe(volume).await?.map(|found| Self::folders(&found)).transpose()
+    }
+
+    /// Like [`Engine::find`], but `Some(None)` for a volume whose data is not in its own directory: the engine mounts one with a
+    /// device or another driver only while a container uses it.
+    pub(crate) async fn inspect(&self, volume: &str) -> Result<Option<Option<Folders>>, String> {
+        let Some(found) = self.describe(volume).await? else { return Ok(None) };
+        let mounted = found["Driver"] != "local" || !found["Options"]["device"].is_null();
+        (!mounted).then(|| Self::folders(&found)).transpose().map(Some)
     }
 
     /// Those that have this label, by their names.
@@ -75,17 +89,17 @@ impl Engine {
 
     /// Finds it, or makes it.
     pub(crate) async fn make(&self, volume: &str, label: &str) -> Result<Folders, String> {
-        let body = json!({ "Name": volume, "Labels": { label: "" } });
-        match ask_json(&self.socket, Method::POST, "/volumes/create", Some(&body)).await? {
-            (status, found) if status.is_success() => Self::folders(&found),
-            (_, said) => Err(refusal(&said)),
-        }
+        self.create(volume, &[(label.to_owned(), String::new())].into()).await
     }
 
-    pub(crate) async fn remove(&self, volume: &str) -> Result<(), String> {
-        let path = format!("/volumes/{volume}");
-        match ask_json(&self.socket, Method::DELETE, &path, None).await? {
-            (status, _) if status.is_success() || status.as_u16() == 404 => Ok(()),
+    pub(crate) async fn create(
+        &self,
+        volume: &str,
+        labels: &BTreeMap<String, String>,
+    ) -> Result<Folders, String> {
+        let body = json!({ "Name": volume, "Labels": labels });
+        match ask_json(&self.socket, Method::POST, "/volumes/create", Some(&body)).await? {
+            (status, found) if status.is_success() => Self::folders(&found),
             (_, said) => Err(refusal(&said)),
         }
     }

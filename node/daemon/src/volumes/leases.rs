@@ -52,7 +52,7 @@ pub(crate) async fn keep_leases(
             let (told_of, known) = (Arc::clone(&latest), groups.clone());
             let done = blocking(move || {
                 let answer = tell(&mut present, &told_of, &known, &clocks);
-                Ok((present, answer))
+                Ok::<_, String>((present, answer))
             });
             let Ok((present, answer)) = done.await else { return };
             keeper = Some(present);

@@ -33,14 +33,6 @@ pub(crate) fn to_grow(folder: &Path) -> u64 {
     found(folder).map_or(u64::MAX, |(size, free)| free.saturating_sub(spared(size) / GROWS))
 }
 
-/// Why a copy did not come, or went again.
-pub(crate) fn too_little(free: u64) -> String {
-    format!(
-        "this host's disk has no room for a copy: {} MB are free, and a copy does not use it up",
-        free / 1_000_000
-    )
-}
-
 /// Reads as long as the disk has room. It is asked each time: little that was read may become much on the disk.
 pub(crate) struct WhileRoom<R> {
     from: R,

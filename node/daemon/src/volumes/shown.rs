@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use membership::wire::Versioned;
+use node::replication::Status;
 use serde::{Deserialize, Serialize};
+use tracing::info;
 
 use super::locked;
 
@@ -69,12 +71,32 @@ impl Shown {
         HostVolumes(locked(&self.0).clone())
     }
 
-    pub(super) fn change(&self, volume: &str, change: impl FnOnce(&mut State)) {
-        change(locked(&self.0).entry(volume.to_owned()).or_default());
+    /// Replaces the state of all volumes, and logs problems when they begin.
+    pub(super) fn publish(&self, all: BTreeMap<String, Status>) {
+        let mut shown = locked(&self.0);
+        let before = std::mem::take(&mut *shown);
+        for (volume, status) in all {
+            let (before, why) = (before.get(&volume), status.problem.unwrap_or_default());
+            if !why.is_empty() && before.is_none_or(|before| before.why != why) {
+                info!(volume, %why, "replication is waiting");
+            }
+            let behind_ms = status.behind.map(|behind| behind.0);
+            let arrived = before.filter(|_| behind_ms.is_none()).map_or(0, |before| before.arrived);
+            let verified_ms = status.verified.map(|verified| verified.0);
+            shown.insert(
+                volume,
+                State { behind_ms, arrived, why, bytes: status.bytes, verified_ms },
+            );
+        }
     }
 
-    pub(super) fn forget(&self, volume: &str) {
-        locked(&self.0).remove(volume);
+    /// A fill of these volumes has received this many bytes.
+    pub(super) fn note_progress(&self, volumes: &[String], arrived: u64) {
+        let mut shown = locked(&self.0);
+        shown
+            .iter_mut()
+            .filter(|(name, _)| volumes.contains(name))
+            .for_each(|(_, it)| it.arrived = arrived);
     }
 }
 

@@ -63,7 +63,7 @@ async fn a_container_mounts_a_replicated_volume_only_on_its_writers_host() {
         );
     }
     let elsewhere = json!({ "Binds": ["here:/a", "/there:/b", "plain:/there"], "Mounts": null });
-    assert_eq!(create(elsewhere).await.status, 200);
+    assert_eq!(create(elsewhere).await.status, 418, "the fake engine has answered");
 }
 
 #[tokio::test]

@@ -43,7 +43,11 @@ async fn a_start_is_two_calls_and_a_resync_is_one() {
     relay.take_looks();
     let ended = bench.list().await;
     assert_eq!(ended.iter().filter(|one| one.state == RUNNING).count(), 1);
-    let (looks, asked) = relay.take_looks();
+    let (looks, mut asked) = relay.take_looks();
+    // For a container that has exited, the age of the default network tells whether the engine was restarted.
+    let all = asked.len();
+    asked.retain(|call| call != "GET /networks/bridge");
+    assert!(all - asked.len() <= 3, "{all} calls");
     assert_eq!(asked, ["GET /containers/json"]);
     assert!((1..=3).contains(&looks), "{looks} looks");
 }

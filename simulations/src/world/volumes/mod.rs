@@ -1,121 +1,83 @@
-//! The driver of volumes whose data follows their replica, as the daemon has it: it does what the core says of each, and tells the
-//! core how far it is.
+//! The simulator's driver of the volume replication state machine ([`node::replication`]), which is the product's own.
 //!
-//! What it remembers goes with the process; what is on the disks ([`crate::volumes`]) stays. Containers write whether anybody looks
-//! after them or not.
+//! It runs each job after a random delay, on the simulated [`disk`] or over a simulated call ([`transfer`]), and decides nothing.
+//! Its state ends with the process; the volumes ([`crate::volumes`]) stay. Containers [`write`] whether or not the process runs.
 
-mod begin;
-mod follow;
+mod disk;
+mod tamper;
+mod transfer;
 mod write;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use membership::id::NodeId;
 use membership::time::Instant;
 use node::io::command::{Command, CommandError, Reply};
-use node::io::volumes::{Duties, Duty, Lease, Leases, News, Part};
+use node::io::volumes::{Duties, Lease, Leases, News};
 use node::io::{CommandId, Input};
+use node::replication::{Action, Failure, Job, JobId, JobResult, Outcome, Replicator, StreamId};
 
-pub use self::follow::Round;
-use self::follow::Stream;
+pub use self::tamper::VolumeAct;
+use self::transfer::Endpoint;
 pub use self::write::{Writer, Writes};
 use super::{Event, World};
 use crate::engine::{Boot, Mood};
 use crate::links::HostIx;
 use crate::seen::{Data, Seen};
 use crate::time::{At, Span};
-use crate::volumes::{Kept, Mark, NOTHING, Volume};
 
-/// The numbers of its commands begin here. Operators never come so far.
-const FIRST: u64 = 1 << 62;
-/// How often it looks at what is due.
-const LOOK: Span = Span::ms(500);
-/// After something went wrong it is tried again after this.
-const AGAIN: Span = Span::secs(3);
-/// A member that has confirmed nothing for so long is behind.
-const BEHIND: Span = Span::secs(30);
-/// How often the core is told who has copies, if that has changed.
-const TELL_EVERY: Span = Span::secs(2);
-/// How long a copy that nobody needs is kept.
-const UNNEEDED: Span = Span::secs(60);
+/// The ids of the driver's commands begin here, far above those of operators.
+const FIRST_COMMAND: u64 = 1 << 62;
+/// How often a job that cannot proceed is tried again.
+const POLL: Span = Span::ms(500);
+/// A call to the engine or the core fails after this time.
+const CALL_TIMEOUT: Span = Span::secs(20);
 
-/// Ways in which the driver is broken on purpose, to see that the checks see it.
+/// Ways in which the driver is broken on purpose, to show that the checks catch it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sloppy {
-    /// What has changed is sent every minute.
+    /// Changes are found only once a minute.
     SendsSeldom,
-    /// What was written here alone makes room for a copy without being set aside.
+    /// Data that should become a conflict copy is deleted.
     KeepsNothing,
     /// An older state is put back while a container writes.
     WritesBeneath,
-    /// Changes are sent while there are none.
+    /// Changes are found where there are none.
     NeverRests,
-    /// Containers write on when nobody lends them the volume any more.
+    /// Containers keep writing after their lease has expired.
     NeverStandsStill,
-    /// Who wrote last goes on with whatever its folder has, and gives that to the others.
+    /// The last writer's volumes are reported as intact, whatever is on the disk.
     TrustsItsFolder,
-    /// What a process has set aside, the next one does not list.
+    /// Conflict copies of an earlier process are not found.
     ForgetsWhatItKept,
+    /// Every copy is reported to match its seal.
+    IgnoresSeals,
+    /// The inventory lists what was sent instead of the content on the disk.
+    SkipsVerification,
 }
 
-/// What a process knows of its volumes.
+/// The replication state of one process.
 #[derive(Debug, Default)]
 pub struct Driver {
-    duties: Arc<Duties>,
-    works: BTreeMap<String, Work>,
-    /// When the core is told again of what was set aside and is not listed, by the names it has now.
-    asides: BTreeMap<String, At>,
+    /// Created when it is first needed, so that runs without volumes cost nothing.
+    replicator: Option<Replicator>,
     started: At,
+    duties: Arc<Duties>,
+    jobs: BTreeMap<JobId, Running>,
+    streams: BTreeMap<StreamId, Endpoint>,
+    /// The conflict copies that this process has made.
+    conflicts: BTreeSet<String>,
     look_at: Option<At>,
-    next: u64,
-    asked: BTreeMap<CommandId, (String, Asked)>,
 }
 
 #[derive(Clone, Debug)]
-enum Asked {
-    Ready,
-    Copied(BTreeSet<NodeId>),
-    Aside(String),
-    Waits,
-}
-
-/// What is done about one volume.
-#[derive(Debug, Default)]
-struct Work {
-    /// Since when it has the present duty.
-    since: At,
-    /// Nothing is to be done before.
-    next: At,
-    /// The duty is done, but for what goes on.
-    done: bool,
-    /// A command about it is on its way to the core.
-    asking: bool,
-    follows: Option<NodeId>,
-    stream: Option<Stream>,
-    heard: Freshness,
-    /// Members that follow what is written here, and when each confirmed last that it has everything.
-    followers: BTreeMap<NodeId, At>,
-    told: Option<BTreeSet<NodeId>>,
-    why: String,
-    /// Counts the moments of this writer.
-    moment: u64,
-    /// The latest moment when a task began to write here: those up to it say nothing of what it wrote.
-    writes_since: u64,
-}
-
-/// What this host's copy is worth.
-#[derive(Clone, Copy, Debug, Default)]
-struct Freshness {
-    writer: Option<NodeId>,
-    /// When the writer was heard last.
-    at: Option<At>,
-    /// When the copy was as the original.
-    equal_at: Option<At>,
-    /// Nobody writes the original any more, and all of it is here.
-    last: bool,
-    /// This host ceased to follow, and the writer went on.
-    left: bool,
+struct Running {
+    volumes: Vec<String>,
+    job: Job,
+    started: At,
+    due: At,
+    /// Its request or command is out, and it waits for the response.
+    sent: bool,
 }
 
 impl Driver {
@@ -125,25 +87,31 @@ impl Driver {
 }
 
 impl World {
+    fn driver(&mut self, ix: HostIx) -> Option<&mut Driver> {
+        Some(&mut self.hosts[ix.i()].process.as_mut()?.volumes)
+    }
+
+    /// Calls the host's state machine. Its actions are taken in the next look.
+    fn replicate<T>(
+        &mut self,
+        ix: HostIx,
+        call: impl FnOnce(&mut Replicator, membership::time::Now) -> T,
+    ) -> Option<T> {
+        let host = &mut self.hosts[ix.i()];
+        let (id, now, started) =
+            (host.id, host.now(self.now), host.process.as_ref()?.volumes.started);
+        let started = host.now(started);
+        let replicator = &mut host.process.as_mut()?.volumes.replicator;
+        let result = call(replicator.get_or_insert_with(|| Replicator::new(id, started)), now);
+        self.plan_look(ix, self.now);
+        Some(result)
+    }
+
     pub(super) fn hand_volumes(&mut self, ix: HostIx, duties: Arc<Duties>) {
-        let now = self.now;
-        let Some(process) = self.hosts[ix.i()].process.as_mut() else { return };
-        let driver = &mut process.volumes;
-        driver.works.retain(|name, _| duties.contains_key(name));
-        for (name, duty) in duties.iter() {
-            let work = driver.works.entry(name.clone()).or_default();
-            let writes = |duty: &Duty| matches!(duty.part, Part::Writes { running: true, .. });
-            if writes(duty) && !driver.duties.get(name).is_some_and(writes) {
-                work.writes_since = work.moment;
-            }
-            let before = driver.duties.get(name).cloned();
-            if before.map(|before| Duty { copied: duty.copied, ..before }).as_ref() != Some(duty) {
-                (work.since, work.next, work.done) = (now, now, false);
-                (work.told, work.why) = (None, String::new());
-            }
+        self.replicate(ix, |replicator, now| replicator.set_duties(now, &duties));
+        if let Some(driver) = self.driver(ix) {
+            driver.duties = duties;
         }
-        driver.duties = duties;
-        self.plan_look(ix, Span::ms(20));
     }
 
     pub(super) fn hand_leases(&mut self, ix: HostIx, leases: &Leases) {
@@ -158,8 +126,8 @@ impl World {
         host.leases = leases.iter().filter_map(until).collect();
     }
 
-    fn plan_look(&mut self, ix: HostIx, after: Span) {
-        let at = self.now + after;
+    fn plan_look(&mut self, ix: HostIx, at: At) {
+        let at = at.max(self.now);
         let Some(process) = self.hosts[ix.i()].process.as_mut() else { return };
         if process.volumes.look_at.is_none_or(|planned| at < planned) {
             process.volumes.look_at = Some(at);
@@ -168,246 +136,145 @@ impl World {
         }
     }
 
-    fn work(&mut self, ix: HostIx, name: &str) -> Option<&mut Work> {
-        self.hosts[ix.i()].process.as_mut()?.volumes.works.get_mut(name)
-    }
-
-    fn duty(&self, ix: HostIx, name: &str) -> Option<&Duty> {
-        self.hosts[ix.i()].process.as_ref()?.volumes.duties.get(name)
-    }
-
-    /// The tenure that a host's folder is marked with, if it is whole.
-    fn epoch_of(&self, ix: HostIx, name: &str) -> Option<u64> {
-        self.hosts[ix.i()].volumes.here.get(name)?.epoch()
-    }
-
-    /// See [`Duty::doubts`].
-    fn doubts(&self, ix: HostIx, name: &str) -> bool {
-        let doubts = |duty: &Duty| duty.doubts(self.hosts[ix.i()].id, self.epoch_of(ix, name));
-        self.sloppy != Some(Sloppy::TrustsItsFolder) && self.duty(ix, name).is_some_and(doubts)
-    }
-
-    /// Something else is in a host's folder than what was written there, or the folder is gone.
-    pub fn spoil_volume(&mut self, ix: HostIx, name: &str, left: Option<Volume>) {
-        let here = &mut self.hosts[ix.i()].volumes.here;
-        here.remove(name);
-        here.extend(left.map(|left| (name.to_owned(), left)));
-        self.became(ix, name, left.map_or(NOTHING, |left| left.last));
-    }
-
+    /// Runs the jobs and timers that are due.
     pub(super) fn look_after_volumes(&mut self, ix: HostIx, boot: Boot, at: At) {
-        let well = self.hosts[ix.i()].engine.mood() == Mood::Answers;
+        let now = self.now;
         let process = self.hosts[ix.i()].process.as_mut().filter(|process| process.boot == boot);
         let Some(process) = process.filter(|process| process.volumes.look_at == Some(at)) else {
             return;
         };
-        process.volumes.look_at = None;
-        let (duties, frozen) = (Arc::clone(&process.volumes.duties), process.frozen);
-        if duties.is_empty() && self.hosts[ix.i()].volumes.kept.values().all(|kept| kept.listed) {
-            return;
+        if process.frozen {
+            process.volumes.look_at = None;
+            return self.plan_look(ix, now + POLL);
         }
-        if !frozen && well {
-            for (name, duty) in duties.iter() {
-                self.follow(ix, name, duty);
-                if let Some((asked, news)) = self.act(ix, name, duty) {
-                    self.tell_core(ix, name, asked, news);
+        self.take_actions(ix);
+        let jobs = self.driver(ix).into_iter().flat_map(|driver| &driver.jobs);
+        let due: Vec<JobId> = jobs.filter(|(_, job)| job.due <= now).map(|(id, _)| *id).collect();
+        for id in due {
+            self.run_job(ix, id);
+            self.take_actions(ix);
+        }
+        self.replicate(ix, |replicator, now| replicator.tick(now));
+        self.take_actions(ix);
+        let host = &self.hosts[ix.i()];
+        let Some(driver) = host.process.as_ref().map(|process| &process.volumes) else { return };
+        let wake = driver.replicator.as_ref().and_then(Replicator::next_wake);
+        // The machine's clock has whole milliseconds.
+        let wake = wake.map(|wake| host.moment(wake).max(now + Span::ms(1)));
+        let next = driver.jobs.values().map(|job| job.due).chain(wake).min();
+        self.driver(ix).into_iter().for_each(|driver| driver.look_at = None);
+        next.into_iter().for_each(|next| self.plan_look(ix, next));
+    }
+
+    fn take_actions(&mut self, ix: HostIx) {
+        let replicator = self.driver(ix).and_then(|driver| driver.replicator.as_mut());
+        for action in replicator.map(Replicator::take_actions).unwrap_or_default() {
+            match action {
+                Action::Start { id, volumes, job } => {
+                    let (started, due) = (self.now, self.now + self.duration_of(&job));
+                    let running = Running { volumes, job, started, due, sent: false };
+                    self.driver(ix)
+                        .into_iter()
+                        .for_each(|it| _ = it.jobs.insert(id, running.clone()));
                 }
-            }
-            self.tell_of_asides(ix);
-        }
-        self.plan_look(ix, LOOK);
-    }
-
-    fn act(&mut self, ix: HostIx, name: &str, duty: &Duty) -> Option<(Asked, News)> {
-        let now = self.now;
-        let work = self.work(ix, name)?;
-        if work.asking || now < work.next {
-            return None;
-        }
-        match &duty.part {
-            Part::Writes { running, .. } => self.writes(ix, name, duty.epoch, *running),
-            Part::Keeps { .. } => None,
-            Part::Begins(begins) => self.begins(ix, name, begins),
-            Part::Rests { .. } => {
-                self.rests(ix, name);
-                None
-            }
-            Part::Removed => {
-                self.hosts[ix.i()].volumes.here.remove(name);
-                None
+                Action::Respond { stream, response } => {
+                    self.close_stream(ix, stream, Some(response))
+                }
+                Action::Close { stream } => self.close_stream(ix, stream, None),
             }
         }
     }
 
-    /// Notes that the volume is written, and says which members have copies.
-    fn writes(
-        &mut self,
-        ix: HostIx,
-        name: &str,
-        epoch: u64,
-        running: bool,
-    ) -> Option<(Asked, News)> {
-        let now = self.now;
-        if running && !self.work(ix, name)?.done {
-            let Some(volume) = self.hosts[ix.i()].volumes.here.get_mut(name) else {
-                // Its task has not made it yet.
-                self.work(ix, name)?.next = now + AGAIN;
-                return None;
-            };
-            volume.mark = Some(Mark::Written { epoch });
+    fn duration_of(&mut self, job: &Job) -> Span {
+        let chance = &mut self.chances.volumes;
+        match job {
+            Job::Receive { .. } | Job::Report(_) | Job::Send { .. } => Span::ZERO,
+            Job::Fill { .. } => chance.tailed(Span::ms(200), Span::secs(12)),
+            Job::SendInventory { .. } | Job::SendRound { .. } => {
+                chance.tailed(Span::ms(5), Span::ms(800))
+            }
+            _ => chance.tailed(Span::ms(1), Span::ms(100)),
         }
-        if running
-            && self.sloppy == Some(Sloppy::WritesBeneath)
-            && let Some(volume) = self.hosts[ix.i()].volumes.here.get_mut(name)
-        {
-            volume.last = volume.last.saturating_sub(3);
-        }
-        let doubts = self.doubts(ix, name);
-        let work = self.work(ix, name)?;
-        work.done = true;
-        work.next = now + TELL_EVERY;
-        let fresh = work.followers.iter().filter(|(_, at)| now.since(**at) < BEHIND);
-        let to: BTreeSet<NodeId> = fresh.map(|(member, _)| *member).collect();
-        // Who had it before this process may confirm it in a moment.
-        let early = work.told.is_none() && now.since(work.since) < BEHIND && to.is_empty();
-        // Those that are refused a folder which is in doubt have the data still.
-        if work.told.as_ref() == Some(&to) || early || doubts {
-            return None;
-        }
-        let news = News::Copied { volume: name.to_owned(), epoch, to: to.clone() };
-        Some((Asked::Copied(to), news))
     }
 
-    /// Others write it and keep copies: what is here is set aside if it is all there is of something, and goes if it is a copy.
-    fn rests(&mut self, ix: HostIx, name: &str) {
+    fn run_job(&mut self, ix: HostIx, id: JobId) {
         let now = self.now;
-        let aside = self.set_aside(ix, name).is_ok();
-        let used = self.is_used(ix, name);
-        let Some(work) = self.work(ix, name) else { return };
-        work.next = now + AGAIN;
-        if !aside || used || now.since(work.since) < UNNEEDED {
+        let Some(running) = self.driver(ix).and_then(|driver| driver.jobs.get_mut(&id)) else {
             return;
-        }
-        let here = &mut self.hosts[ix.i()].volumes.here;
-        if here.remove(name).is_some_and(|gone| gone.last != NOTHING) {
-            self.became(ix, name, NOTHING);
+        };
+        // A job that waits for a frame is woken by it.
+        running.due =
+            now + if matches!(running.job, Job::Receive { .. }) { Span::secs(4) } else { POLL };
+        let running = running.clone();
+        let late = now.since(running.started) > CALL_TIMEOUT;
+        let needs_engine = running.job.is_disk_job()
+            || matches!(running.job, Job::Snapshot { .. } | Job::FindConflicts);
+        let result = match &running.job {
+            _ if needs_engine && self.hosts[ix.i()].engine.mood() != Mood::Answers => {
+                late.then(|| Err("the engine does not answer".into()))
+            }
+            Job::Report(_) if running.sent => late.then(|| Err("the core does not answer".into())),
+            Job::Report(news) => return self.report(ix, id, news.clone()),
+            job if job.stream().is_some()
+                || matches!(job, Job::Ask { .. } | Job::Notify { .. }) =>
+            {
+                self.run_transfer(ix, id, &running)
+            }
+            job => Some(self.run_on_disk(ix, &running.volumes, job)),
+        };
+        if let Some(result) = result {
+            self.finish_job(ix, id, result);
         }
     }
 
-    /// Makes room for a copy where something else is.
-    ///
-    /// # Errors
-    /// A container still has the volume.
-    fn set_aside(&mut self, ix: HostIx, name: &str) -> Result<(), ()> {
-        let Some(volume) = self.hosts[ix.i()].volumes.here.get(name).copied() else {
-            return Ok(());
+    fn finish_job(&mut self, ix: HostIx, id: JobId, result: JobResult) {
+        let Some(running) = self.driver(ix).and_then(|driver| driver.jobs.remove(&id)) else {
+            return;
         };
-        let duty = self.duty(ix, name);
-        let alone = match volume.mark {
-            Some(Mark::Copy(position)) => duty
-                .is_some_and(|duty| duty.is_only_here(position.epoch, position.round, volume.own)),
-            Some(Mark::Filling) => false,
-            Some(Mark::Written { .. }) => true,
-            None => volume.last != NOTHING,
-        };
-        if !alone {
-            return Ok(());
+        if let Err(failure) = &result {
+            let (volumes, job) = (&running.volumes, &running.job);
+            self.trace.note(self.now, false, format_args!("{ix} {volumes:?}: {job:?}: {failure}"));
         }
-        if self.is_used(ix, name) {
-            return Err(());
-        }
-        let now = self.now;
-        let volumes = &mut self.hosts[ix.i()].volumes;
-        volumes.here.insert(name.to_owned(), Volume::default());
-        if self.sloppy == Some(Sloppy::KeepsNothing) {
-            self.became(ix, name, NOTHING);
-            return Ok(());
-        }
-        let kept = format!("{name}.kept-{}", now.0 / 1_000);
-        let of = name.to_owned();
-        volumes.kept.insert(kept.clone(), Kept { of, listed: false, may_be_forgotten: false });
-        self.trace.note(now, true, format_args!("{ix} keeps {name} as {kept}: {}", volume.last));
-        let what = Data::Aside { kept: kept.clone() };
-        self.seen.push(Seen::Volume { host: ix, volume: name.to_owned(), what });
-        if let Some(process) = self.hosts[ix.i()].process.as_mut() {
-            process.volumes.asides.insert(kept, now);
-        }
-        Ok(())
+        self.replicate(ix, |replicator, now| replicator.finish(now, id, result));
     }
 
-    fn tell_of_asides(&mut self, ix: HostIx) {
-        let (now, forgets) = (self.now, self.sloppy == Some(Sloppy::ForgetsWhatItKept));
-        let host = &mut self.hosts[ix.i()];
-        let Some(process) = host.process.as_mut() else { return };
-        let mut due = Vec::new();
-        for (name, kept) in host.volumes.kept.iter().filter(|(_, kept)| !kept.listed) {
-            if process.volumes.asides.get(name).map_or(!forgets, |at| *at <= now) {
-                // By then the core has answered.
-                process.volumes.asides.insert(name.clone(), now + AGAIN + AGAIN + AGAIN + AGAIN);
-                due.push((kept.of.clone(), name.clone()));
+    fn report(&mut self, ix: HostIx, id: JobId, news: News) {
+        if let Some(running) = self.driver(ix).and_then(|driver| driver.jobs.get_mut(&id)) {
+            running.sent = true;
+        }
+        self.trace.note(self.now, true, format_args!("{ix} reports {news:?}"));
+        if let News::Ready { volumes, task, origin, .. } = &news {
+            let others = self.hosts.iter().map(|host| host.ix).filter(|other| *other != ix);
+            let reaches = |other: &HostIx| self.talks(ix, *other) && !self.links.loses(ix, *other);
+            // An operator who takes a volume over accepts that newer data is left behind.
+            let reaches: Vec<HostIx> = others.filter(reaches).collect();
+            for volume in volumes {
+                self.note_corruption(ix, volume, origin.giver.is_some());
+                let what = match task {
+                    Some(_) => Data::Begins { lost: origin.lost, reaches: reaches.clone() },
+                    None => Data::TakenOver,
+                };
+                self.seen.push(Seen::Volume { host: ix, volume: volume.clone(), what });
             }
         }
-        for (volume, kept) in due {
-            let news = News::Aside { volume: volume.clone(), kept: kept.clone() };
-            self.tell_core(ix, &volume, Asked::Aside(kept), news);
-        }
+        let command = Command::Volume(news);
+        self.feed(ix, Input::Command { id: CommandId(FIRST_COMMAND + id.0), command });
     }
 
-    fn tell_core(&mut self, ix: HostIx, name: &str, asked: Asked, news: News) {
-        let aside = matches!(asked, Asked::Aside(_));
-        if let Some(work) = self.work(ix, name)
-            && !aside
-        {
-            work.asking = true;
-        }
-        let Some(process) = self.hosts[ix.i()].process.as_mut() else { return };
-        let driver = &mut process.volumes;
-        driver.next += 1;
-        let id = CommandId(FIRST + driver.next);
-        driver.asked.insert(id, (name.to_owned(), asked));
-        self.feed(ix, Input::Command { id, command: Command::Volume(news) });
-    }
-
-    /// A command of this driver, by its number.
+    /// Whether a command is one of this driver's reports.
     pub(super) fn is_of_volumes(id: CommandId) -> bool {
-        (FIRST..FIRST * 2).contains(&id.0)
+        (FIRST_COMMAND..FIRST_COMMAND * 2).contains(&id.0)
     }
 
-    /// The core has answered.
+    /// The core has replied to a report.
     pub(super) fn volumes_heard(
         &mut self,
         ix: HostIx,
         id: CommandId,
         result: &Result<Reply, CommandError>,
     ) {
-        let now = self.now;
-        if let Err(error) = result {
-            self.trace.note(now, true, format_args!("{ix} refuses {}: {error:?}", id.0));
-        }
-        let host = &mut self.hosts[ix.i()];
-        let Some(process) = host.process.as_mut() else { return };
-        let driver = &mut process.volumes;
-        let Some((name, asked)) = driver.asked.remove(&id) else { return };
-        if let (Asked::Aside(kept), Ok(_)) = (&asked, result) {
-            host.volumes.kept.entry(kept.clone()).and_modify(|kept| kept.listed = true);
-        }
-        let Some(work) = driver.works.get_mut(&name) else { return };
-        match (asked, result) {
-            (Asked::Aside(_), _) => return,
-            (Asked::Ready, Ok(_)) => work.done = true,
-            (Asked::Copied(to), Ok(_)) => work.told = Some(to),
-            (Asked::Ready, Err(_)) => work.next = now + AGAIN,
-            (Asked::Copied(_), Err(_)) | (Asked::Waits, _) => {}
-        }
-        work.asking = false;
-    }
-
-    /// Something else is in a volume now than what its container wrote.
-    fn became(&mut self, ix: HostIx, name: &str, last: crate::volumes::Entry) {
-        self.seen.push(Seen::Volume {
-            host: ix,
-            volume: name.to_owned(),
-            what: Data::Became { last },
-        });
+        let result = result.as_ref().map(|_| Outcome::Done);
+        let result = result.map_err(|error| Failure::Other(error.to_string()));
+        self.finish_job(ix, JobId(id.0 - FIRST_COMMAND), result);
     }
 }

@@ -10,18 +10,32 @@ use serde_json::Value;
 use super::{Sloppy, World};
 use crate::links::HostIx;
 use crate::seen::{Data, Seen};
-use crate::volumes::Entry;
+use crate::volumes::{Entry, mounted};
 
 /// What all containers of a run have written.
 #[derive(Debug, Default)]
 pub struct Writes {
     entries: Entry,
+    fingerprints: u64,
     /// Services of which no two parts may write at the same time.
     fenced: BTreeMap<ServiceId, bool>,
     /// Some container has such a volume.
     pub any: bool,
     /// Nobody writes any more: what follows must come to rest.
     pub ended: bool,
+}
+
+impl Writes {
+    pub(super) fn next_entry(&mut self) -> Entry {
+        self.entries += 1;
+        self.entries
+    }
+
+    /// A fingerprint that no volume has had.
+    pub(super) fn next_fingerprint(&mut self) -> u64 {
+        self.fingerprints += 1;
+        self.fingerprints
+    }
 }
 
 /// A container that writes: its volume, its task and its service.
@@ -43,6 +57,15 @@ impl World {
     /// A container on this host has the volume.
     pub(super) fn is_used(&self, ix: HostIx, name: &str) -> bool {
         self.writers(ix).values().any(|(volume, ..)| volume == name)
+    }
+
+    /// Whether the host's node knows another service with the same replicated mount.
+    pub(in crate::world) fn is_shared(&self, ix: HostIx, service: ServiceId) -> bool {
+        let process = self.hosts[ix.i()].process.as_ref();
+        let services = process.map(|process| process.core.services()).unwrap_or_default();
+        let (own, others): (Vec<_>, Vec<_>) = services.iter().partition(|it| it.id == service);
+        let source = own.first().and_then(|it| mounted(&it.spec["TaskTemplate"]));
+        source.is_some() && others.iter().any(|it| mounted(&it.spec["TaskTemplate"]) == source)
     }
 
     /// Something may have started or ended on a host.
@@ -72,10 +95,13 @@ impl World {
         if over && self.sloppy != Some(Sloppy::NeverStandsStill) {
             return;
         }
-        self.writes.entries += 1;
-        let entry = self.writes.entries;
+        let entry = self.writes.next_entry();
         let fenced = self.is_fenced(*service);
+        let fingerprint = self.writes.next_fingerprint();
         let volume = self.hosts[ix.i()].volumes.here.entry(name.clone()).or_default();
+        if self.now >= volume.in_flight_until {
+            volume.fingerprint = fingerprint;
+        }
         let after = std::mem::replace(&mut volume.last, entry);
         let what = Data::Wrote { task: *task, entry, after, fenced };
         self.seen.push(Seen::Volume { host: ix, volume: name.clone(), what });

@@ -1,0 +1,319 @@
+//! The replication jobs that use a peer connection: requests, inventories, fills and rounds.
+
+use std::io::Write;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use copies::{Dirs, Error, FreezeError, GroupDifference, Source, Target, group_of};
+use gossip::{CallReader, CallWriter};
+use membership::id::NodeId;
+use membership::time::Millis;
+use membership::wire;
+use node::io::volumes::{Labels, Position};
+use node::replication::{Failure, JobResult, Request, Response, Snapshot};
+use tokio::sync::{Mutex, mpsc};
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+use tracing::debug;
+
+use super::disk::{disk_failure, stored};
+use super::room::{self, WhileRoom};
+use super::{Host, blocking, failure, pipe};
+use crate::rate::Rate;
+use crate::volume_admin::SharedFreezer;
+
+const BROKEN: &str = "the connection broke";
+
+/// One end of a call.
+#[derive(Debug, Default)]
+pub(super) struct Stream {
+    reader: Mutex<Option<CallReader>>,
+    writer: Mutex<Option<CallWriter>>,
+    sending: Mutex<Option<Sending>>,
+    closed: CancellationToken,
+}
+
+/// The sending side's knowledge of the other side's copy.
+#[derive(Debug)]
+struct Sending {
+    source: Source,
+    group: Vec<Dirs>,
+    /// The snapshot that waits to be sent.
+    round: Option<(Vec<u8>, GroupDifference)>,
+}
+
+impl Stream {
+    pub(super) fn answering(writer: CallWriter) -> Self {
+        Self { writer: Mutex::new(Some(writer)), ..Self::default() }
+    }
+
+    pub(super) fn close(&self) {
+        self.closed.cancel();
+    }
+
+    pub(super) async fn unless_closed(&self, job: impl Future<Output = JobResult>) -> JobResult {
+        self.closed
+            .run_until_cancelled(job)
+            .await
+            .unwrap_or_else(|| Err("the stream was closed".into()))
+    }
+
+    pub(super) async fn receive(&self, limit: Millis) -> Result<Response, Failure> {
+        let mut reader = self.reader.lock().await;
+        let next = timeout(Duration::from_millis(limit.0), reader.as_mut().ok_or(BROKEN)?.next());
+        let frame = next.await.map_err(|_| "the other host does not respond")?;
+        wire::decode(&frame.ok_or("the connection ended")?.map_err(failure)?).map_err(failure)
+    }
+
+    pub(super) async fn send(&self, response: &Response) -> Result<(), Failure> {
+        self.send_frame(&wire::encode(response).map_err(failure)?).await
+    }
+
+    async fn send_frame(&self, frame: &[u8]) -> Result<(), Failure> {
+        self.writer.lock().await.as_mut().ok_or(BROKEN)?.send(frame).await.map_err(failure)
+    }
+
+    /// Sends the frames, and the empty one that ends them.
+    async fn send_all(
+        &self,
+        mut frames: mpsc::Receiver<Bytes>,
+        rate: &Rate,
+    ) -> Result<(), Failure> {
+        while let Some(frame) = frames.recv().await {
+            rate.pass(frame.len()).await;
+            self.send_frame(&frame).await?;
+        }
+        self.send_frame(&[]).await
+    }
+
+    /// Runs blocking work on the sending state.
+    async fn with_sending<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&mut Sending) -> Result<T, Failure> + Send + 'static,
+    ) -> Result<T, Failure> {
+        let mut slot = self.sending.lock().await;
+        let mut sending = slot.take().ok_or(BROKEN)?;
+        let done = blocking(move || work(&mut sending).map(|result| (sending, result)));
+        let (sending, result) = done.await?;
+        *slot = Some(sending);
+        Ok(result)
+    }
+}
+
+impl Host {
+    async fn call(&self, to: NodeId, request: &Request) -> Result<CallReader, Failure> {
+        let request = wire::encode(request).map_err(failure)?;
+        self.gossip.call_for_blob(to, &request).await.map_err(failure)
+    }
+
+    pub(super) async fn open(
+        &self,
+        stream: &Stream,
+        to: NodeId,
+        request: &Request,
+    ) -> Result<(), Failure> {
+        *stream.reader.lock().await = Some(self.call(to, request).await?);
+        Ok(())
+    }
+
+    pub(super) async fn ask(
+        &self,
+        to: NodeId,
+        request: &Request,
+        limit: Millis,
+    ) -> Result<Response, Failure> {
+        let stream = Stream::default();
+        let exchange = async {
+            self.open(&stream, to, request).await?;
+            stream.receive(limit).await
+        };
+        timeout(Duration::from_millis(limit.0), exchange).await.map_err(failure)?
+    }
+
+    pub(super) async fn send_inventory(
+        &self,
+        volumes: &[String],
+        stream: &Stream,
+    ) -> Result<(), Failure> {
+        let group = self.group_dirs(volumes, Some(&Labels::new())).await?;
+        let (mut out, frames) = pipe::out();
+        let listing = self.on_disk(volumes, move |target| {
+            let target = target.insert(Target::open(&group).map_err(disk_failure)?);
+            target.inventory(&mut out).map_err(disk_failure)?;
+            out.flush().map_err(failure)
+        });
+        let unlimited = Rate::new(None);
+        let (listed, sent) = tokio::join!(listing, stream.send_all(frames, &unlimited));
+        listed.and(sent)
+    }
+
+    pub(super) async fn apply(
+        &self,
+        volumes: &[String],
+        stream: &Stream,
+        position: Option<Position>,
+        reserve: bool,
+    ) -> Result<(), Failure> {
+        let disk = self.group_dirs(volumes, None).await?.first().map(|dirs| dirs.data.clone());
+        let disk: PathBuf = disk.unwrap_or_default();
+        let (frames, mut from) = pipe::into();
+        let (shown, names) = (self.shown.clone(), volumes.to_vec());
+        let applying = self.on_disk(volumes, move |slot| {
+            // After a failure the stream starts again with an inventory.
+            let mut target = slot.take().ok_or("the local copy has changed since its inventory")?;
+            let progress = &mut |arrived| shown.note_progress(&names, arrived);
+            let room = if reserve { room::to_grow(&disk) } else { u64::MAX };
+            match position {
+                Some(position) => target.round_within(room, &mut from, stored(position)),
+                None if reserve => target.fill(&mut WhileRoom::new(from, &disk), progress),
+                None => target.fill(&mut from, progress),
+            }
+            .map_err(disk_failure)?;
+            *slot = Some(target);
+            Ok(())
+        });
+        let mut reader = stream.reader.lock().await;
+        let (whole, applied) =
+            tokio::join!(pipe::receive(reader.as_mut().ok_or(BROKEN)?, frames), applying);
+        applied?;
+        if whole { Ok(()) } else { Err(BROKEN.into()) }
+    }
+
+    /// `is_running`: a task is writing, so compression leaves the CPU to it.
+    pub(super) async fn fetch_inventory(
+        &self,
+        volumes: &[String],
+        stream: &Stream,
+        from: NodeId,
+        is_running: impl Fn() -> bool + Send + Sync + 'static,
+    ) -> Result<(), Failure> {
+        let group = self.group_dirs(volumes, None).await?;
+        let volume = volumes.first().cloned().unwrap_or_default();
+        let mut reader = self.call(from, &Request::Inventory { volume }).await?;
+        let (frames, mut inventory) = pipe::into();
+        let reading = blocking(move || {
+            let source = Source::against(&group, &mut inventory).map_err(failure)?;
+            Ok::<_, Failure>(Sending { source: source.calm_while(is_running), group, round: None })
+        });
+        let (whole, sending) = tokio::join!(pipe::receive(&mut reader, frames), reading);
+        if !whole {
+            return Err(BROKEN.into());
+        }
+        *stream.sending.lock().await = Some(sending?);
+        Ok(())
+    }
+
+    /// Returns how many bytes differed.
+    pub(super) async fn fill(&self, stream: &Stream) -> Result<u64, Failure> {
+        stream.send(&Response::Fill).await?;
+        let (mut out, frames) = pipe::out();
+        let comparing = stream.with_sending(move |Sending { source, .. }| {
+            source.stir().map_err(failure)?;
+            let difference = source.difference(&mut out, None).map_err(failure)?;
+            out.flush().map_err(failure)?;
+            let bytes = difference.differ;
+            source.accept(difference);
+            Ok(bytes)
+        });
+        let (compared, sent) = tokio::join!(comparing, stream.send_all(frames, &self.rate));
+        sent.and(compared)
+    }
+
+    pub(super) async fn snapshot(
+        &self,
+        volumes: &[String],
+        stream: &Stream,
+        force: bool,
+        fingerprints: Option<Vec<u64>>,
+        max_freeze: Millis,
+    ) -> Result<Snapshot, Failure> {
+        let mut users = Vec::new();
+        for volume in volumes {
+            users.extend(self.engine.users(volume).await?);
+        }
+        users.sort_unstable();
+        users.dedup();
+        if fingerprints.is_some() && !users.is_empty() {
+            return Ok(Snapshot::Disturbed);
+        }
+        let Some(cgroups) = users.into_iter().map(group_of).collect::<Option<Vec<_>>>() else {
+            return Ok(Snapshot::NoCgroup);
+        };
+        let (freezer, is_final) = (self.freezer.clone(), fingerprints.is_some());
+        let taken = stream.with_sending(move |sending| {
+            if is_final {
+                sending.source.distrust_recent();
+            }
+            let limit = Duration::from_millis(max_freeze.0);
+            Ok((sending.snapshot(&freezer, &cgroups, force, limit)?, sending.group.clone()))
+        });
+        let (snapshot, group) = taken.await?;
+        let Some(expected) = fingerprints else { return Ok(snapshot) };
+        let found =
+            self.on_disk(volumes, move |_| copies::inspect(&group).map_err(failure)).await?;
+        let unchanged = found.iter().map(|volume| volume.fingerprint).eq(expected);
+        Ok(if unchanged { snapshot } else { Snapshot::Disturbed })
+    }
+
+    pub(super) async fn send_round(
+        &self,
+        stream: &Stream,
+        position: Position,
+        last: bool,
+    ) -> Result<(), Failure> {
+        let mut sending = stream.sending.lock().await;
+        let Sending { source, round, .. } = sending.as_mut().ok_or(BROKEN)?;
+        let (bytes, difference) = round.take().ok_or("there is no snapshot to send")?;
+        debug!(?position, last, bytes = bytes.len(), stood = ?difference.stood, read = difference.read, "sent what has changed");
+        source.accept(difference);
+        stream.send(&Response::Round { position, last }).await?;
+        let mut writer = stream.writer.lock().await;
+        let writer = writer.as_mut().ok_or(BROKEN)?;
+        pipe::send(writer, &bytes, &self.rate).await?;
+        writer.send(&[]).await.map_err(failure)
+    }
+}
+
+impl Sending {
+    /// Computes the difference while the cgroups are frozen.
+    fn snapshot(
+        &mut self,
+        freezer: &SharedFreezer,
+        cgroups: &[PathBuf],
+        force: bool,
+        limit: Duration,
+    ) -> Result<Snapshot, Failure> {
+        if !self.source.stir().map_err(failure)? && !force {
+            return Ok(Snapshot::Unchanged);
+        }
+        let mut bytes = Vec::new();
+        let compared = if cgroups.is_empty() {
+            self.source.difference(&mut bytes, None)
+        } else {
+            freezer.with(|freezer| {
+                let until = Instant::now() + limit;
+                match freezer.freeze(cgroups, limit) {
+                    Ok(frozen) => self.source.moment(frozen, &mut bytes, Some(until)),
+                    Err(FreezeError::Gone(_) | FreezeError::TooSlow(_)) => Err(Error::Thawed),
+                    Err(error) => Err(Error::Freeze(error)),
+                }
+            })?
+        };
+        match compared {
+            Ok(difference) if difference.is_empty() && !force => {
+                self.source.accept(difference);
+                Ok(Snapshot::Unchanged)
+            }
+            Ok(difference) => {
+                let frozen =
+                    Millis(u64::try_from(difference.stood.as_millis()).unwrap_or(u64::MAX));
+                self.round = Some((bytes, difference));
+                Ok(Snapshot::Taken { frozen })
+            }
+            Err(Error::TooSlow) => Ok(Snapshot::TooLarge),
+            Err(Error::Thawed) => Ok(Snapshot::Disturbed),
+            Err(error) => Err(failure(error)),
+        }
+    }
+}

@@ -1,0 +1,166 @@
+//! Data that is not part of a volume's history becomes a conflict copy, and copies that are no longer needed are removed.
+
+use membership::time::{Instant, Millis};
+
+use super::disk::{Inspection, Ticket, VolumeState};
+use super::group::Group;
+use super::job::{Job, JobResult, Outcome};
+use super::{Context, Owner, RETRY};
+use crate::io::volumes::{Mark, News, Part};
+
+/// A host that is no longer a standby keeps its copy this long.
+const RETENTION: Millis = Millis(60_000);
+
+#[derive(Debug, Default)]
+pub(super) struct Cleanup {
+    /// When this host got its present role.
+    since: Instant,
+    /// The inspection that a removal waits for.
+    removing: Option<Ticket>,
+}
+
+impl Cleanup {
+    pub(super) fn new(since: Instant) -> Self {
+        Self { since, removing: None }
+    }
+}
+
+impl Group {
+    /// The next job that has to run before the local volumes may be overwritten or removed.
+    pub(super) fn next_conflict(&self, found: &Inspection) -> Option<Job> {
+        let duty = self.duty.as_ref()?;
+        found.volumes.iter().zip(&duty.volumes).find_map(|(state, member)| {
+            let unique = match state.mark {
+                Some(Mark::Copy(position)) => {
+                    state.is_modified() || member.history.excludes(position, state.own, duty.epoch)
+                }
+                Some(Mark::Filling) => false,
+                Some(Mark::Written { .. }) => true,
+                None => state.has_files,
+            };
+            let volume = (unique && !state.external).then(|| member.name.clone())?;
+            Some(if state.has_files {
+                Job::KeepAsConflict { volume }
+            } else {
+                Job::Unmark { volume }
+            })
+        })
+    }
+
+    /// Whether the data belongs to a volume that an operator has removed. Data that came later under the same name does not.
+    pub(super) fn is_removed(&self, volume: &VolumeState) -> bool {
+        let removed = self.duty.as_ref().and_then(|duty| duty.removed);
+        let marked = |epoch| match volume.mark {
+            Some(Mark::Filling) => true,
+            mark => mark.and_then(Mark::epoch).is_some_and(|it| (1..=epoch).contains(&it)),
+        };
+        removed.is_some_and(marked) && !volume.is_modified()
+    }
+
+    pub(super) fn advance_cleanup(&mut self, context: &mut Context) {
+        let rests = match self.part() {
+            Some(Part::Rests { redundant, .. }) => Some(*redundant),
+            Some(Part::Removed) => None,
+            _ => return,
+        };
+        if self.undo.is_some() {
+            return;
+        }
+        let Some(found) = self.disk.inspection(self.cleanup.removing.unwrap_or_default()) else {
+            return;
+        };
+        if found.any(|volume| volume.in_use) {
+            self.cleanup.removing = None;
+            if rests.is_none() && context.is_due(self.cleanup.since + RETRY) {
+                self.cleanup =
+                    Cleanup { since: context.now.at, removing: Some(self.disk.ticket()) };
+            }
+            return;
+        }
+        if let Some(job) = rests.and_then(|_| self.next_conflict(&found)) {
+            self.start_on_disk(job, context);
+            return;
+        }
+        let unneeded = match rests {
+            Some(redundant) => {
+                found.any(|volume| volume.mark.is_some())
+                    && !found.any(|volume| volume.external)
+                    && context.is_due(self.cleanup.since + RETENTION)
+                    && redundant
+            }
+            None => found.any(|volume| self.is_removed(volume)),
+        };
+        self.cleanup.removing = match self.cleanup.removing {
+            _ if !unneeded => None,
+            // The last inspection may be half a minute old.
+            None => Some(self.disk.ticket()),
+            ticket => ticket.filter(|_| !self.start_on_disk(Job::Remove, context)),
+        };
+    }
+}
+
+/// Reports each conflict copy to the core exactly once, also across a crash: the disk notes which ones were reported.
+#[derive(Debug)]
+pub(super) struct ConflictListing {
+    /// When to search the disk.
+    search_at: Option<Instant>,
+    /// Volumes with their conflict copies that are still to be reported. The last one is in progress.
+    queue: Vec<(String, String)>,
+    step: Option<ListingStep>,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum ListingStep {
+    Searching,
+    Reporting,
+    Marking,
+}
+
+impl ConflictListing {
+    pub(super) fn new(at: Instant) -> Self {
+        Self { search_at: Some(at), queue: Vec::new(), step: None }
+    }
+
+    pub(super) fn wake(&self) -> Option<Instant> {
+        self.search_at.filter(|_| self.step.is_none())
+    }
+
+    pub(super) fn request(&mut self, context: &mut Context) {
+        self.search_at = Some(context.now.at);
+        self.advance(context);
+    }
+
+    pub(super) fn advance(&mut self, context: &mut Context) {
+        if self.step.is_some() {
+            return;
+        }
+        let (step, job) = if let Some((volume, kept)) = self.queue.last().cloned() {
+            (ListingStep::Reporting, Job::Report(News::Aside { volume, kept }))
+        } else if self.search_at.take_if(|at| *at <= context.now.at).is_some() {
+            (ListingStep::Searching, Job::FindConflicts)
+        } else {
+            return;
+        };
+        self.step = Some(step);
+        context.start(&[], Owner::Conflicts, job);
+    }
+
+    pub(super) fn finish(&mut self, result: JobResult, context: &mut Context) {
+        match (self.step.take(), result) {
+            (Some(ListingStep::Searching), Ok(Outcome::Conflicts(found))) => self.queue = found,
+            (Some(ListingStep::Reporting), Ok(_)) => {
+                if let Some((_, conflict)) = self.queue.pop() {
+                    self.step = Some(ListingStep::Marking);
+                    context.start(&[], Owner::Conflicts, Job::MarkReported { conflict });
+                }
+            }
+            // A failure is not retried: the conflict would be listed again each time an operator has dismissed it.
+            (Some(ListingStep::Marking), _) => {}
+            _ => {
+                self.queue.clear();
+                self.search_at = Some(context.now.at + RETRY);
+            }
+        }
+        self.advance(context);
+    }
+}

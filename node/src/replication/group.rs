@@ -1,0 +1,218 @@
+//! One replication group on this host: routes events to the roles, and advances them.
+
+use std::collections::BTreeMap;
+
+use membership::id::NodeId;
+use membership::time::{Instant, Millis};
+
+use super::cleanup::Cleanup;
+use super::disk::{Disk, Ticket};
+use super::job::{Job, JobResult, StreamId};
+use super::message::{Request, Response};
+use super::primary::Primary;
+use super::promotion::{Promotion, Undo};
+use super::sender::Sender;
+use super::standby::Standby;
+use super::{Context, Owner};
+use crate::io::volumes::{Duty, News, Part};
+
+/// Interval of inspections where a change by others has to be noticed: on a standby, and on the host of an idle writer.
+const WATCH: Millis = Millis(5_000);
+/// Interval of inspections while a task writes. They only update the size.
+const MEASURE: Millis = Millis(30_000);
+/// Interval of inspections on a host that has nothing of the volume.
+const GLANCE: Millis = Millis(300_000);
+
+/// The state of one volume on this host, for operators.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Status {
+    /// How long ago the copy was equal to the writer's data; `None` unless it is a standby copy that is in sync.
+    pub behind: Option<Millis>,
+    /// How long ago its content was last compared with the writer's.
+    pub verified: Option<Millis>,
+    pub bytes: Option<u64>,
+    /// What is wrong or being waited for.
+    pub problem: Option<String>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Group {
+    pub(super) volumes: Vec<String>,
+    /// `None` for a volume that is not replicated.
+    pub(super) duty: Option<Duty>,
+    pub(super) disk: Disk,
+    pub(super) primary: Primary,
+    pub(super) senders: BTreeMap<StreamId, Sender>,
+    pub(super) standby: Standby,
+    pub(super) promotion: Option<Promotion>,
+    pub(super) undo: Option<Undo>,
+    pub(super) cleanup: Cleanup,
+    /// `Describe` requests that wait for an inspection.
+    questions: Vec<(StreamId, NodeId, Ticket)>,
+    /// A conflict copy may have been made, and has to be reported.
+    pub(super) made_conflict: bool,
+    pub(super) wake: Option<Instant>,
+}
+
+impl Group {
+    pub(super) fn new(volume: &str) -> Self {
+        Self { volumes: vec![volume.to_owned()], ..Self::default() }
+    }
+
+    pub(super) fn name(&self) -> String {
+        self.volumes.first().cloned().unwrap_or_default()
+    }
+
+    pub(super) fn part(&self) -> Option<&Part> {
+        self.duty.as_ref().map(|duty| &duty.part)
+    }
+
+    pub(super) fn epoch(&self) -> u64 {
+        self.duty.as_ref().map_or(0, |duty| duty.epoch)
+    }
+
+    pub(super) fn start_on_disk(&mut self, job: Job, context: &mut Context) -> bool {
+        self.disk.start(&self.volumes, job, context)
+    }
+
+    pub(super) fn is_unused(&self) -> bool {
+        let idle = self.senders.is_empty() && self.questions.is_empty();
+        self.duty.is_none() && idle && self.disk.job().is_none() && !self.primary.has_final_state()
+    }
+
+    pub(super) fn set_duty(&mut self, duty: Option<Duty>, context: &mut Context) {
+        let volumes = duty.as_ref().map_or_else(|| vec![self.name()], Duty::names);
+        if volumes != self.volumes {
+            self.close_senders(context);
+            self.standby.disconnect(context);
+            (self.primary, self.standby) = Default::default();
+            (self.promotion, self.undo, self.volumes) = (None, None, volumes);
+            self.disk.invalidate();
+        }
+        let role = |duty: &Option<Duty>| duty.as_ref().map(|duty| (duty.epoch, duty.part.role()));
+        let before = std::mem::replace(&mut self.duty, duty);
+        if role(&before) != role(&self.duty) {
+            self.disk.invalidate();
+            self.cleanup = Cleanup::new(context.now.at);
+        }
+        self.update_primary(before.as_ref(), context);
+        self.update_promotion(context);
+    }
+
+    pub(super) fn accept(
+        &mut self,
+        stream: StreamId,
+        from: NodeId,
+        request: Request,
+        context: &mut Context,
+    ) {
+        match request {
+            Request::Follow { volume, whole } => {
+                self.accept_follower(stream, from, &[volume], (whole, false), context);
+            }
+            Request::FollowGroup { volumes, whole } => {
+                self.accept_follower(stream, from, &volumes, (whole, false), context);
+            }
+            Request::Adopt { volume, whole } => {
+                self.accept_follower(stream, from, &[volume], (whole, true), context);
+            }
+            Request::Inventory { .. } => self.accept_inventory(stream, from, context),
+            Request::Describe { .. } => self.questions.push((stream, from, self.disk.ticket())),
+            Request::Confirm { position, last, .. } => {
+                self.confirm(from, position, last, context);
+                context.close(stream);
+            }
+            Request::NoSpace { volume } => {
+                let report = Job::Report(News::Full { volume, member: from });
+                context.start(&self.volumes, Owner::Nobody, report);
+                context.close(stream);
+            }
+        }
+    }
+
+    pub(super) fn finish(&mut self, owner: Owner, result: JobResult, context: &mut Context) {
+        match owner {
+            Owner::Disk => self.finish_disk_job(result, context),
+            Owner::Standby(stream) => self.finish_receiving(stream, result, context),
+            Owner::Sender(stream) => self.finish_sending(stream, result, context),
+            Owner::Poll(poll, member) => self.finish_question(poll, member, result),
+            Owner::Promotion(number) => self.finish_ready_report(number, result.is_ok(), context),
+            Owner::Primary => self.primary.finish_report(result.is_ok(), context.now.at),
+            Owner::Conflicts | Owner::Nobody => {}
+        }
+    }
+
+    fn finish_disk_job(&mut self, result: JobResult, context: &mut Context) {
+        match self.disk.finish(&result, context.now.at) {
+            Some(Job::Apply { stream, .. }) => self.finish_receiving(stream, result, context),
+            Some(Job::SendInventory { stream }) => match result {
+                Ok(_) => context.close(stream),
+                Err(failure) => self.fail_inventory(stream, &failure, context),
+            },
+            Some(Job::MarkWritten { epoch, .. }) => {
+                self.primary.finish_marking(epoch, result.is_ok());
+                self.finish_marking(epoch, result.is_ok(), context);
+            }
+            Some(Job::Seal { position, .. }) => self.primary.finish_sealing(position),
+            // Also after a failure, which may have come after the data was moved.
+            Some(Job::KeepAsConflict { .. }) => self.made_conflict = true,
+            Some(Job::Restore { .. }) => {
+                self.made_conflict = true;
+                self.finish_restoring(result, context);
+            }
+            _ => {}
+        }
+    }
+
+    pub(super) fn advance(&mut self, context: &mut Context) {
+        self.advance_undo(context);
+        self.advance_primary(context);
+        self.advance_promotion(context);
+        self.advance_standby(context);
+        self.advance_senders(context);
+        self.answer_questions(context);
+        self.advance_cleanup(context);
+        let absent = self.disk.peek().is_some_and(|found| !found.any(|volume| volume.exists));
+        let interval = match self.part() {
+            Some(Part::Writes { running: true, .. }) => Some(MEASURE),
+            Some(Part::Writes { .. } | Part::Keeps { .. }) => Some(WATCH),
+            Some(Part::Rests { .. }) => Some(if absent { GLANCE } else { MEASURE }),
+            _ => (!self.senders.is_empty()).then_some(WATCH),
+        };
+        self.disk.advance(&self.volumes, interval, context);
+    }
+
+    fn answer_questions(&mut self, context: &mut Context) {
+        for (stream, from, ticket) in std::mem::take(&mut self.questions) {
+            if matches!(self.part(), Some(Part::Writes { running: true, .. } | Part::InUse)) {
+                context.respond(stream, Response::Data);
+            } else if matches!(self.disk.job(), Some(Job::Apply { position: None, .. })) {
+                context.refuse(stream, "its copy is incomplete");
+            } else if let Some(found) = self.disk.inspection(ticket) {
+                let response = self.describe(from, &found, context);
+                context.respond(stream, response);
+            } else if self.disk.error.is_some() {
+                // Any response would be taken as a statement about the data.
+                context.close(stream);
+            } else {
+                self.questions.push((stream, from, ticket));
+            }
+        }
+    }
+
+    pub(super) fn status(&self, at: Instant) -> Vec<(String, Status)> {
+        let problem = match self.part() {
+            Some(Part::Writes { .. }) => self.primary.problem.clone(),
+            Some(Part::Keeps { .. }) => self.standby.problem.clone(),
+            Some(Part::Begins(_)) => self.promotion.as_ref().and_then(Promotion::reason),
+            _ => return Vec::new(),
+        };
+        let (behind, verified) = self.standby.ages(at);
+        let status = |(index, name): (usize, &String)| {
+            let bytes = self.disk.bytes.get(index).copied().flatten();
+            let problem = self.disk.error.clone().or_else(|| problem.clone());
+            (name.clone(), Status { behind, verified, bytes, problem })
+        };
+        self.volumes.iter().enumerate().map(status).collect()
+    }
+}

@@ -1,0 +1,228 @@
+//! The volume replication protocol, as a sans-IO state machine that the daemon and the simulator both drive.
+//!
+//! The core says which role this host has for each replication group ([`Duties`]). The [`Replicator`] decides everything else: when
+//! a round is sent, which copy is the newest, how long to wait for a missing host, and when data becomes a conflict copy or is
+//! removed. A driver runs the [`Job`]s and reports their results; it decides nothing.
+//!
+//! Two rules keep data safe:
+//!
+//! - **The disk is the truth.** Every decision starts from an inspection of the volume. A copy counts only while its files match
+//!   the seal that was recorded with it, and every stream starts by comparing the content of both sides.
+//! - **Data is overwritten only if the volume's history contains it.** Anything else becomes a conflict copy first.
+//!
+//! | module | role |
+//! | --- | --- |
+//! | `primary` | the writer's host: marks the volume, tracks which standbys are in sync, answers questions about its data |
+//! | `sender` | one outgoing stream: verification, initial fill, rounds |
+//! | `standby` | one incoming stream |
+//! | `promotion`, `election` | before a task starts: finds the newest data, fetches it, reports it |
+//! | `cleanup` | conflict copies, and copies that are no longer needed |
+
+mod cleanup;
+mod disk;
+mod election;
+mod group;
+mod job;
+mod message;
+mod primary;
+mod promotion;
+mod sender;
+mod standby;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use membership::id::NodeId;
+use membership::time::{Instant, Millis, Now};
+
+use self::cleanup::ConflictListing;
+use self::group::Group;
+use crate::io::volumes::Duties;
+
+pub use self::disk::{Inspection, VolumeState};
+pub use self::group::Status;
+pub use self::job::{Action, Failure, Job, JobId, JobResult, Outcome, Snapshot, StreamId};
+pub use self::message::{Request, Response, TAG};
+
+/// Delay before a failed step is retried.
+const RETRY: Millis = Millis(3_000);
+/// Delay before a step that will probably succeed in a moment is retried.
+const QUICK_RETRY: Millis = Millis(100);
+/// Interval of the heartbeats on a stream that has no new round.
+const HEARTBEAT: Millis = Millis(2_000);
+
+/// The state of all replicated volumes on one host. It lasts as long as the process; everything durable is on the disk.
+#[derive(Debug)]
+pub struct Replicator {
+    /// By the name of the group's first volume.
+    groups: BTreeMap<String, Group>,
+    conflicts: ConflictListing,
+    context: Context,
+}
+
+/// The part of the state machine that receives a job's result.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Owner {
+    Disk,
+    Standby(StreamId),
+    Sender(StreamId),
+    /// A question of the numbered poll.
+    Poll(u64, NodeId),
+    /// The readiness report of the numbered promotion.
+    Promotion(u64),
+    Primary,
+    Conflicts,
+    /// The result does not matter.
+    Nobody,
+}
+
+/// State shared by all groups: the time, and the jobs in flight.
+#[derive(Debug)]
+struct Context {
+    me: NodeId,
+    now: Now,
+    started: Instant,
+    last_id: u64,
+    actions: Vec<Action>,
+    jobs: BTreeMap<JobId, (Vec<String>, Owner)>,
+    /// Volumes with a disk job in flight. Kept here because a volume can change its group meanwhile.
+    locked: BTreeSet<String>,
+    /// The earliest time asked for by the group that is being advanced.
+    wake: Option<Instant>,
+}
+
+impl Context {
+    fn next_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
+    }
+
+    fn start(&mut self, volumes: &[String], owner: Owner, job: Job) {
+        let id = JobId(self.next_id());
+        self.jobs.insert(id, (volumes.to_vec(), owner));
+        self.actions.push(Action::Start { id, volumes: volumes.to_vec(), job });
+    }
+
+    fn close(&mut self, stream: StreamId) {
+        self.actions.push(Action::Close { stream });
+    }
+
+    /// Sends a last response on a stream, and closes it.
+    fn respond(&mut self, stream: StreamId, response: Response) {
+        self.actions.push(Action::Respond { stream, response });
+    }
+
+    fn refuse(&mut self, stream: StreamId, reason: &str) {
+        self.respond(stream, Response::Refused(reason.chars().take(300).collect()));
+    }
+
+    /// Whether `at` has come. If not, the caller is advanced again then.
+    fn is_due(&mut self, at: Instant) -> bool {
+        if at > self.now.at {
+            self.wake = Some(self.wake.map_or(at, |wake| wake.min(at)));
+        }
+        at <= self.now.at
+    }
+
+    fn uptime(&self) -> Millis {
+        self.now.at.since(self.started)
+    }
+}
+
+impl Replicator {
+    /// [`Replicator::next_wake`] is due at once: an earlier process may have left conflict copies unreported.
+    pub fn new(me: NodeId, now: Now) -> Self {
+        let context = Context {
+            me,
+            now,
+            started: now.at,
+            last_id: 0,
+            actions: Vec::new(),
+            jobs: BTreeMap::new(),
+            locked: BTreeSet::new(),
+            wake: None,
+        };
+        Self { groups: BTreeMap::new(), conflicts: ConflictListing::new(now.at), context }
+    }
+
+    /// The actions that the calls so far have produced, in the order in which the driver has to take them.
+    pub fn take_actions(&mut self) -> Vec<Action> {
+        std::mem::take(&mut self.context.actions)
+    }
+
+    /// When [`Replicator::tick`] has to be called.
+    pub fn next_wake(&self) -> Option<Instant> {
+        self.groups.values().filter_map(|group| group.wake).chain(self.conflicts.wake()).min()
+    }
+
+    pub fn tick(&mut self, now: Now) {
+        self.context.now = now;
+        self.conflicts.advance(&mut self.context);
+        let due = self.groups.iter().filter(|(_, group)| group.wake.is_some_and(|at| at <= now.at));
+        for name in due.map(|(name, _)| name.clone()).collect::<Vec<_>>() {
+            self.advance(&name);
+        }
+    }
+
+    /// Takes the core's latest assignment.
+    pub fn set_duties(&mut self, now: Now, duties: &Duties) {
+        self.context.now = now;
+        let names: BTreeSet<String> = self.groups.keys().chain(duties.keys()).cloned().collect();
+        for name in names {
+            let group = self.groups.entry(name.clone()).or_insert_with(|| Group::new(&name));
+            if group.duty.as_ref() != duties.get(&name) {
+                group.set_duty(duties.get(&name).cloned(), &mut self.context);
+                self.advance(&name);
+            }
+        }
+    }
+
+    /// Takes a member's request. The driver keeps the answering side under the returned id until an action closes it.
+    pub fn accept(&mut self, now: Now, from: NodeId, request: Request) -> StreamId {
+        self.context.now = now;
+        let stream = StreamId(self.context.next_id());
+        let name = request.volume().to_owned();
+        let is_member = |group: &Group| group.volumes.iter().skip(1).any(|volume| *volume == name);
+        if self.groups.values().any(is_member) {
+            self.context.refuse(stream, "the volume belongs to another replication group there");
+            return stream;
+        }
+        // A volume without a duty can still hold data that a new service adopts.
+        let group = self.groups.entry(name.clone()).or_insert_with(|| Group::new(&name));
+        group.accept(stream, from, request, &mut self.context);
+        self.advance(&name);
+        stream
+    }
+
+    /// Takes the result of a job. The driver reports every job exactly once, also one whose stream was closed.
+    pub fn finish(&mut self, now: Now, id: JobId, result: JobResult) {
+        self.context.now = now;
+        let Some((volumes, owner)) = self.context.jobs.remove(&id) else { return };
+        if owner == Owner::Conflicts {
+            return self.conflicts.finish(result, &mut self.context);
+        }
+        if owner == Owner::Disk {
+            self.context.locked.retain(|volume| !volumes.contains(volume));
+        }
+        let Some(name) = volumes.first() else { return };
+        let Some(group) = self.groups.get_mut(name) else { return };
+        group.finish(owner, result, &mut self.context);
+        if std::mem::take(&mut group.made_conflict) {
+            self.conflicts.request(&mut self.context);
+        }
+        self.advance(name);
+    }
+
+    /// The state of each volume that this host has a role for, by name.
+    pub fn status(&self, at: Instant) -> BTreeMap<String, Status> {
+        self.groups.values().flat_map(|group| group.status(at)).collect()
+    }
+
+    fn advance(&mut self, name: &str) {
+        let Some(group) = self.groups.get_mut(name) else { return };
+        group.advance(&mut self.context);
+        group.wake = self.context.wake.take();
+        if group.is_unused() {
+            self.groups.remove(name);
+        }
+    }
+}

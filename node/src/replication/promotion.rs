@@ -1,0 +1,361 @@
+//! Makes this host the writer: inspects the disk, polls the other hosts, fetches the data that the election chooses, marks the
+//! volumes as written, and reports that the task can start.
+
+use std::collections::BTreeSet;
+
+use membership::id::NodeId;
+use membership::time::{Instant, Millis};
+
+use super::disk::{Inspection, Ticket};
+use super::election::{Choice, Election, Responses};
+use super::group::Group;
+use super::job::{Job, JobResult, Outcome};
+use super::message::Request;
+use super::{Context, Owner, QUICK_RETRY, RETRY};
+use crate::io::volumes::{Begins, Mark, News, Origin, Part, Position, Takeover};
+
+const POLL_TIMEOUT: Millis = Millis(5_000);
+/// Interval between elections while data is being fetched.
+const FETCH_INTERVAL: Millis = Millis(1_000);
+/// A planned move compares the content again unless that was done this recently.
+const VERIFICATION_LIFETIME: Millis = Millis(120_000);
+
+#[derive(Debug)]
+enum Step {
+    Waiting {
+        until: Instant,
+    },
+    Electing {
+        ticket: Ticket,
+        poll: Option<Poll>,
+    },
+    Restoring(Origin),
+    /// `started`: the job is in flight.
+    Marking {
+        origin: Origin,
+        create: bool,
+        started: bool,
+    },
+    Reporting,
+    Done,
+}
+
+#[derive(Debug)]
+struct Poll {
+    number: u64,
+    pending: BTreeSet<NodeId>,
+    responses: Responses,
+}
+
+#[derive(Debug)]
+pub(super) struct Promotion {
+    number: u64,
+    /// The assignment and the recorded epoch that this promotion is for.
+    key: (Begins, u64),
+    since: Instant,
+    step: Step,
+    /// The host that data is fetched from.
+    pub(super) source: Option<NodeId>,
+    /// The operator's data is in place, with this origin.
+    restored: Option<Origin>,
+    /// Why the task waits, as last reported.
+    reason: Option<String>,
+}
+
+/// Restores the seal of a copy that was marked for a task which never started.
+#[derive(Debug)]
+pub(super) struct Undo {
+    epoch: u64,
+    position: Position,
+    fingerprints: Vec<u64>,
+}
+
+impl Promotion {
+    pub(super) fn reason(&self) -> Option<String> {
+        self.reason.clone()
+    }
+
+    /// Discards an election in progress, whose inputs have changed.
+    pub(super) fn retry_now(&mut self, at: Instant) {
+        if matches!(self.step, Step::Waiting { .. } | Step::Electing { .. }) {
+            self.step = Step::Waiting { until: at };
+        }
+    }
+
+    fn is_committing(&self) -> bool {
+        matches!(self.step, Step::Marking { .. } | Step::Reporting | Step::Done)
+    }
+}
+
+impl Group {
+    pub(super) fn update_promotion(&mut self, context: &mut Context) {
+        let Some(Part::Begins(begins)) = self.part() else {
+            self.promotion = None;
+            return;
+        };
+        // The hosts to ask change whenever a member comes or goes, which is no reason to start again.
+        let key = (Begins { ask: BTreeSet::new(), ..begins.clone() }, self.epoch());
+        if self.promotion.as_ref().is_some_and(|promotion| promotion.key == key) {
+            return;
+        }
+        let source = begins.last.filter(|_| begins.reached && begins.takeover.is_none());
+        let same_takeover = |old: &Promotion| old.key.0.epoch == begins.epoch;
+        let restored =
+            self.promotion.as_ref().filter(|old| same_takeover(old)).and_then(|old| old.restored);
+        let at = context.now.at;
+        let (number, step) = (context.next_id(), Step::Waiting { until: at });
+        self.promotion =
+            Some(Promotion { number, key, since: at, step, source, restored, reason: None });
+        self.standby.require_verification(at - VERIFICATION_LIFETIME, context);
+    }
+
+    pub(super) fn advance_promotion(&mut self, context: &mut Context) {
+        let Some(Part::Begins(begins)) = self.part().cloned() else { return };
+        let Some(mut promotion) = self.promotion.take() else { return };
+        if matches!(promotion.step, Step::Waiting { until } if context.is_due(until)) {
+            if promotion.source.is_some()
+                && self.standby.is_connected()
+                && self.standby.final_position().is_none()
+            {
+                // The stream wakes the promotion when the final round is here.
+                self.wait(&mut promotion, None, FETCH_INTERVAL, context);
+            } else {
+                promotion.step = Step::Electing { ticket: self.disk.ticket(), poll: None };
+            }
+        }
+        if let Step::Electing { ticket, .. } = promotion.step {
+            match self.disk.inspection(ticket) {
+                Some(found) => self.elect(&mut promotion, &begins, &found, context),
+                None if self.disk.error.is_some() => {
+                    self.wait(&mut promotion, self.disk.error.clone(), RETRY, context);
+                }
+                None => {}
+            }
+        }
+        if let Step::Marking { create, started: started @ false, .. } = &mut promotion.step {
+            let create = create.then(|| begins.labels.clone());
+            *started =
+                self.start_on_disk(Job::MarkWritten { epoch: begins.epoch, create }, context);
+        }
+        self.promotion = Some(promotion);
+    }
+
+    fn elect(
+        &mut self,
+        promotion: &mut Promotion,
+        begins: &Begins,
+        found: &Inspection,
+        context: &mut Context,
+    ) {
+        let Step::Electing { poll, .. } = &mut promotion.step else { return };
+        if poll.as_ref().is_some_and(|poll| !poll.pending.is_empty()) {
+            return;
+        }
+        let (volume, at) = (self.name(), context.now.at);
+        let wrote_last = begins.last == Some(context.me);
+        let election = Election {
+            me: context.me,
+            volume: &volume,
+            epoch: self.epoch(),
+            begins,
+            found,
+            is_current: wrote_last && self.is_current(found),
+            has_data: self.has_adoptable_data(found),
+            lost: begins.last.and_then(|last| self.standby.lost(Some(last), at)),
+            received: self.standby.final_position(),
+            responses: poll.as_ref().map(|poll| &poll.responses),
+            waited: at.since(promotion.since),
+            uptime: context.uptime(),
+        };
+        let restore = match &begins.takeover {
+            Some(Takeover::Restore { volume, from }) if promotion.restored.is_none() => {
+                Some(Job::Restore { volume: volume.clone(), from: from.clone() })
+            }
+            _ => None,
+        };
+        let choice = match promotion.restored {
+            Some(origin) => Choice::Start { origin, create: true },
+            // A single volume is replaced as a whole, so its previous data need not be here.
+            None if restore.is_some() && self.volumes.len() == 1 && !election.is_current => {
+                Choice::Start {
+                    origin: Origin { base: found.position(), ..Origin::default() },
+                    create: true,
+                }
+            }
+            None => election.choose(),
+        };
+        match choice {
+            Choice::Poll => {
+                let started = self.poll(begins, context);
+                let finished = started.pending.is_empty();
+                *poll = Some(started);
+                if finished {
+                    self.elect(promotion, begins, found, context);
+                }
+            }
+            Choice::Fetch(source) => {
+                promotion.source = Some(source);
+                let fetched = self.standby.final_position().is_some();
+                // The source needs a moment to seal its side. One that takes long is asked less often.
+                let pause = if fetched {
+                    Millis(at.since(promotion.since).0 / 10).clamp(Millis(20), FETCH_INTERVAL)
+                } else {
+                    FETCH_INTERVAL
+                };
+                self.wait(promotion, None, pause, context);
+            }
+            Choice::Wait(reason) => {
+                promotion.source = None;
+                self.wait(promotion, Some(reason), FETCH_INTERVAL, context);
+            }
+            Choice::Start { .. }
+                if begins.last != Some(context.me)
+                    && found.any(|it| it.in_use)
+                    && begins.last.is_some() =>
+            {
+                let reason = format!("a container on this host is writing volume {volume}");
+                self.wait(promotion, Some(reason), FETCH_INTERVAL, context);
+            }
+            Choice::Start { origin, create } => {
+                promotion.source = None;
+                self.standby.disconnect(context);
+                let Some(job) = restore else {
+                    return self.commit(promotion, origin, create, found);
+                };
+                self.close_senders(context);
+                if self.start_on_disk(job, context) {
+                    promotion.step =
+                        Step::Restoring(Origin { replaced: true, lost: None, ..origin });
+                }
+            }
+        }
+    }
+
+    fn commit(
+        &mut self,
+        promotion: &mut Promotion,
+        origin: Origin,
+        create: bool,
+        found: &Inspection,
+    ) {
+        let epoch = promotion.key.0.epoch;
+        let undo = |position| Undo { epoch, position, fingerprints: found.fingerprints() };
+        self.undo = found.position().map(undo);
+        promotion.step = Step::Marking { origin, create, started: false };
+    }
+
+    fn poll(&self, begins: &Begins, context: &mut Context) -> Poll {
+        let writer = begins.last.filter(|_| begins.reached);
+        // With the writer's final round here, only the writer's confirmation is missing.
+        let handover = writer.is_some()
+            && begins.takeover.is_none()
+            && self.standby.final_position().is_some()
+            && self.standby.is_from(writer);
+        let others = begins.ask.iter().copied().filter(|_| !handover);
+        let pending: BTreeSet<NodeId> = others.chain(writer).collect();
+        let number = context.next_id();
+        for &to in &pending {
+            let request = Request::Describe { volume: self.name() };
+            let ask = Job::Ask { to, request, timeout: POLL_TIMEOUT };
+            context.start(&self.volumes, Owner::Poll(number, to), ask);
+        }
+        Poll { number, pending, responses: Responses::new() }
+    }
+
+    /// Without a reason, the task waits for data that is being fetched.
+    fn wait(
+        &self,
+        promotion: &mut Promotion,
+        reason: Option<String>,
+        pause: Millis,
+        context: &mut Context,
+    ) {
+        let (volume, epoch) = (self.name(), promotion.key.0.epoch);
+        let reason = reason.unwrap_or_else(|| match &self.standby.problem {
+            Some(problem) => format!("fetching volume {volume} from another host: {problem}"),
+            None => {
+                format!("waiting for the last changes from the host that wrote volume {volume}")
+            }
+        });
+        promotion.step = Step::Waiting { until: context.now.at + pause };
+        context.is_due(context.now.at + pause);
+        if promotion.reason.as_ref() != Some(&reason) {
+            promotion.reason = Some(reason.clone());
+            let report = Job::Report(News::Waits { volume, epoch, why: reason });
+            context.start(&self.volumes, Owner::Nobody, report);
+        }
+    }
+
+    pub(super) fn finish_question(&mut self, number: u64, member: NodeId, result: JobResult) {
+        let step = self.promotion.as_mut().map(|promotion| &mut promotion.step);
+        let Some(Step::Electing { poll: Some(poll), .. }) = step else { return };
+        if poll.number == number && poll.pending.remove(&member) {
+            let response = if let Ok(Outcome::Response(it)) = result { Some(it) } else { None };
+            poll.responses.insert(member, response);
+        }
+    }
+
+    pub(super) fn finish_restoring(&mut self, result: JobResult, context: &mut Context) {
+        let volume = self.name();
+        let Some(promotion) = &mut self.promotion else { return };
+        let Step::Restoring(origin) = promotion.step else { return };
+        match result {
+            Ok(_) => {
+                promotion.restored = Some(origin);
+                promotion.step = Step::Marking { origin, create: true, started: false };
+            }
+            Err(failure) => {
+                promotion.step = Step::Done;
+                let news = News::RestoreFailed { volume, why: failure.to_string() };
+                context.start(&self.volumes, Owner::Promotion(promotion.number), Job::Report(news));
+            }
+        }
+    }
+
+    pub(super) fn finish_marking(&mut self, epoch: u64, succeeded: bool, context: &mut Context) {
+        let (volumes, after) = (self.volumes.clone(), self.epoch());
+        let Some(promotion) = self.promotion.as_mut().filter(|it| it.key.0.epoch == epoch) else {
+            return;
+        };
+        let Step::Marking { origin, started: true, .. } = promotion.step else { return };
+        if !succeeded {
+            promotion.step = Step::Waiting { until: context.now.at + QUICK_RETRY };
+            return;
+        }
+        (promotion.step, promotion.reason) = (Step::Reporting, None);
+        let news = News::Ready { volumes, epoch, task: promotion.key.0.task, after, origin };
+        context.start(&self.volumes, Owner::Promotion(promotion.number), Job::Report(news));
+    }
+
+    pub(super) fn finish_ready_report(&mut self, number: u64, accepted: bool, context: &Context) {
+        if let Some(promotion) = self.promotion.as_mut().filter(|it| it.number == number) {
+            promotion.step = match accepted {
+                true => Step::Done,
+                false => Step::Waiting { until: context.now.at + FETCH_INTERVAL },
+            };
+        }
+    }
+
+    pub(super) fn advance_undo(&mut self, context: &mut Context) {
+        let Some(epoch) = self.undo.as_ref().map(|undo| undo.epoch) else { return };
+        if epoch == self.epoch() {
+            self.undo = None;
+        }
+        if self.undo.is_none() || self.promotion.as_ref().is_some_and(Promotion::is_committing) {
+            return;
+        }
+        let Some(found) = self.disk.current() else { return };
+        let untouched = |undo: &&Undo| {
+            undo.fingerprints == found.fingerprints()
+                && !found
+                    .any(|volume| volume.in_use || volume.mark != Some(Mark::Written { epoch }))
+        };
+        let seal = self.undo.as_ref().filter(untouched).map(|undo| Job::Seal {
+            position: undo.position,
+            fingerprints: undo.fingerprints.clone(),
+        });
+        if seal.is_none_or(|seal| self.start_on_disk(seal, context)) {
+            self.undo = None;
+        }
+    }
+}

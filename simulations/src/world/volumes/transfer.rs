@@ -1,0 +1,351 @@
+//! The replication jobs that use a simulated call between two hosts.
+//!
+//! A frame arrives when the job that sends it ends, so the job's duration is its latency. A job waits while the hosts cannot talk,
+//! and fails when their connection is gone.
+
+use std::collections::VecDeque;
+
+use membership::id::NodeId;
+use node::io::volumes::{Mark, Position};
+use node::replication::{
+    Failure, Job, JobId, JobResult, Outcome, Request, Response, Snapshot, StreamId,
+};
+
+use super::{Running, Sloppy, World};
+use crate::engine::Boot;
+use crate::links::HostIx;
+use crate::time::{At, Span};
+use crate::volumes::{Entry, Volume};
+
+/// The ids of calls that belong to a single job begin here.
+const FIRST_PRIVATE_STREAM: u64 = 1 << 62;
+/// A connection that carries nothing for this long is closed.
+const IDLE_TIMEOUT: Span = Span::secs(10);
+const BROKEN: &str = "the connection broke";
+
+/// One end of a call.
+#[derive(Debug)]
+pub(super) struct Endpoint {
+    peer: (HostIx, Boot, StreamId),
+    inbox: VecDeque<Frame>,
+    closed_by_peer: bool,
+    /// On the sending side: the other side's inventory, until the first difference is sent.
+    inventory: Option<Vec<Volume>>,
+    /// On the sending side: the volumes as they were at the last snapshot, and when that was.
+    snapshot: Option<(Vec<Volume>, At)>,
+}
+
+#[derive(Clone, Debug)]
+enum Frame {
+    Response(Response),
+    Inventory(Vec<Volume>),
+    /// `base` is the inventory that it was computed from, or `None` if it follows another difference.
+    Difference {
+        entries: Vec<Entry>,
+        base: Option<Vec<Volume>>,
+    },
+}
+
+impl Endpoint {
+    fn new(peer: (HostIx, Boot, StreamId)) -> Self {
+        Self {
+            peer,
+            inbox: VecDeque::new(),
+            closed_by_peer: false,
+            inventory: None,
+            snapshot: None,
+        }
+    }
+}
+
+/// `Ok(None)`: the job has to wait.
+type Progress = Result<Option<Outcome>, Failure>;
+
+fn private_stream(job: JobId) -> StreamId {
+    StreamId(FIRST_PRIVATE_STREAM + job.0)
+}
+
+impl World {
+    /// The hosts have a connection, and both can use it.
+    pub(super) fn talks(&self, a: HostIx, b: HostIx) -> bool {
+        self.is_connected(a, b)
+            && self.links.both_ways(a, b)
+            && self.hosts[a.i()].is_awake()
+            && self.hosts[b.i()].is_awake()
+    }
+
+    /// The host of a node, as `ix` reaches it.
+    pub(in crate::world) fn named(&self, ix: HostIx, node: NodeId) -> Option<HostIx> {
+        let host = self.reached(ix, self.host_of(node)?);
+        (host != ix && self.hosts[host.i()].id == node).then_some(host)
+    }
+
+    fn endpoint(&mut self, ix: HostIx, stream: StreamId) -> Result<&mut Endpoint, Failure> {
+        self.driver(ix)
+            .and_then(|driver| driver.streams.get_mut(&stream))
+            .ok_or_else(|| BROKEN.into())
+    }
+
+    /// `None` while the job has to wait.
+    pub(super) fn run_transfer(
+        &mut self,
+        ix: HostIx,
+        id: JobId,
+        running: &Running,
+    ) -> Option<JobResult> {
+        let timeout = match running.job {
+            Job::Receive { timeout, .. } | Job::Ask { timeout, .. } => Span::from(timeout),
+            Job::FetchInventory { .. } | Job::Fill { .. } => IDLE_TIMEOUT + Span::secs(50),
+            _ => IDLE_TIMEOUT,
+        };
+        let late = self.now.since(running.started) > timeout;
+        let result = self.advance_transfer(ix, id, running).transpose();
+        let result = result.or_else(|| late.then(|| Err("the other host does not respond".into())));
+        if result.is_some() {
+            self.close_stream(ix, private_stream(id), None);
+        }
+        result
+    }
+
+    fn advance_transfer(&mut self, ix: HostIx, id: JobId, running: &Running) -> Progress {
+        let volumes = &running.volumes;
+        match &running.job {
+            Job::Open { stream, to, request } => self.call(ix, *stream, *to, request),
+            Job::Notify { to, request } => self.call(ix, private_stream(id), *to, request),
+            Job::Receive { stream, .. } => self.receive(ix, *stream).map(as_response),
+            Job::Ask { to, request, .. } => self.exchange(ix, id, *to, request).map(as_response),
+            Job::FetchInventory { stream, from } => {
+                let request = Request::Inventory { volume: volumes[0].clone() };
+                let Some(Frame::Inventory(theirs)) = self.exchange(ix, id, *from, &request)? else {
+                    return Ok(None);
+                };
+                self.endpoint(ix, *stream)?.inventory = Some(theirs);
+                Ok(Some(Outcome::Done))
+            }
+            Job::SendInventory { stream } => {
+                self.endpoint(ix, *stream)?;
+                let here = &mut self.hosts[ix.i()].volumes.here;
+                let mut all: Vec<Volume> =
+                    volumes.iter().map(|it| *here.entry(it.clone()).or_default()).collect();
+                if self.sloppy == Some(Sloppy::SkipsVerification) {
+                    all.iter_mut().for_each(|volume| volume.corrupt_since = None);
+                }
+                self.send_frames(ix, *stream, vec![Frame::Inventory(all)])
+            }
+            Job::Send { stream, response } => {
+                self.send_frames(ix, *stream, vec![Frame::Response(response.clone())])
+            }
+            Job::Fill { stream } => {
+                let snapshot = (self.read(ix, volumes)?, self.now);
+                self.endpoint(ix, *stream)?.snapshot = Some(snapshot);
+                Ok(self
+                    .send_difference(ix, *stream, Response::Fill)?
+                    .map(|_| Outcome::Filled { bytes: 0 }))
+            }
+            Job::Snapshot { stream, force, fingerprints, .. } => {
+                let snapshot =
+                    self.snapshot(ix, *stream, volumes, *force, fingerprints.as_deref())?;
+                Ok(Some(Outcome::Snapshot(snapshot)))
+            }
+            Job::SendRound { stream, position, last } => self.send_difference(
+                ix,
+                *stream,
+                Response::Round { position: *position, last: *last },
+            ),
+            Job::Apply { stream, position, .. } => self.apply(ix, *stream, volumes, *position),
+            _ => Err("this job needs no stream".into()),
+        }
+    }
+
+    fn call(&mut self, ix: HostIx, stream: StreamId, to: NodeId, request: &Request) -> Progress {
+        let peer = self.named(ix, to).filter(|peer| self.is_connected(ix, *peer)).ok_or(BROKEN)?;
+        if !self.talks(ix, peer) {
+            return Ok(None);
+        }
+        let (me, boot, peer_boot) =
+            (self.hosts[ix.i()].id, self.hosts[ix.i()].boots, self.hosts[peer.i()].boots);
+        let theirs =
+            self.replicate(peer, |replicator, now| replicator.accept(now, me, request.clone()));
+        let theirs = theirs.ok_or(BROKEN)?;
+        self.driver(peer).ok_or(BROKEN)?.streams.insert(theirs, Endpoint::new((ix, boot, stream)));
+        self.driver(ix)
+            .ok_or(BROKEN)?
+            .streams
+            .insert(stream, Endpoint::new((peer, peer_boot, theirs)));
+        Ok(Some(Outcome::Done))
+    }
+
+    /// Sends a job's own request, and then waits for the first frame of the response.
+    fn exchange(
+        &mut self,
+        ix: HostIx,
+        id: JobId,
+        to: NodeId,
+        request: &Request,
+    ) -> Result<Option<Frame>, Failure> {
+        let stream = private_stream(id);
+        if self.endpoint(ix, stream).is_err() {
+            self.call(ix, stream, to, request)?;
+            return Ok(None);
+        }
+        self.receive(ix, stream)
+    }
+
+    fn receive(&mut self, ix: HostIx, stream: StreamId) -> Result<Option<Frame>, Failure> {
+        let endpoint = self.endpoint(ix, stream)?;
+        if let Some(frame) = endpoint.inbox.pop_front() {
+            return Ok(Some(frame));
+        }
+        self.peer_of(ix, stream).map(|_| None)
+    }
+
+    /// The other end of a stream that is still open.
+    fn peer_of(&mut self, ix: HostIx, stream: StreamId) -> Result<(HostIx, StreamId), Failure> {
+        let endpoint = self.endpoint(ix, stream)?;
+        let ((peer, boot, theirs), closed) = (endpoint.peer, endpoint.closed_by_peer);
+        let open = !closed && self.hosts[peer.i()].runs(boot) && self.is_connected(ix, peer);
+        open.then_some((peer, theirs)).ok_or_else(|| BROKEN.into())
+    }
+
+    fn send_frames(&mut self, ix: HostIx, stream: StreamId, frames: Vec<Frame>) -> Progress {
+        let (peer, theirs) = self.peer_of(ix, stream)?;
+        if !self.talks(ix, peer) {
+            return Ok(None);
+        }
+        self.endpoint(peer, theirs)?.inbox.extend(frames);
+        self.wake_jobs(peer, theirs);
+        Ok(Some(Outcome::Done))
+    }
+
+    /// Lets the jobs that wait on a stream continue now.
+    fn wake_jobs(&mut self, ix: HostIx, stream: StreamId) {
+        let now = self.now;
+        for (id, running) in self.driver(ix).into_iter().flat_map(|driver| &mut driver.jobs) {
+            if private_stream(*id) == stream
+                || matches!(running.job, Job::Receive { stream: it, .. } if it == stream)
+            {
+                running.due = now;
+            }
+        }
+        self.plan_look(ix, now);
+    }
+
+    pub(super) fn close_stream(&mut self, ix: HostIx, stream: StreamId, last: Option<Response>) {
+        if let Some(response) = last {
+            // It is lost if the hosts cannot talk just now.
+            let _ = self.send_frames(ix, stream, vec![Frame::Response(response)]);
+        }
+        if let Ok((peer, theirs)) = self.peer_of(ix, stream)
+            && let Ok(endpoint) = self.endpoint(peer, theirs)
+        {
+            endpoint.closed_by_peer = true;
+            self.wake_jobs(peer, theirs);
+        }
+        let Some(driver) = self.driver(ix) else { return };
+        driver.streams.remove(&stream);
+        let users = driver.jobs.iter().filter(|(_, running)| running.job.stream() == Some(stream));
+        for id in users.map(|(id, _)| *id).collect::<Vec<_>>() {
+            self.close_stream(ix, private_stream(id), None);
+            self.finish_job(ix, id, Err("the stream was closed".into()));
+        }
+    }
+
+    fn read(&mut self, ix: HostIx, volumes: &[String]) -> Result<Vec<Volume>, Failure> {
+        volumes.iter().map(|name| self.volume(ix, name).map(|volume| *volume)).collect()
+    }
+
+    fn snapshot(
+        &mut self,
+        ix: HostIx,
+        stream: StreamId,
+        volumes: &[String],
+        force: bool,
+        expected: Option<&[u64]>,
+    ) -> Result<Snapshot, Failure> {
+        let (now, sloppy) = (self.now, self.sloppy);
+        if sloppy == Some(Sloppy::WritesBeneath) && expected.is_none() {
+            let volume = self.volume(ix, &volumes[0])?;
+            volume.last = volume.last.saturating_sub(3);
+        }
+        let found = self.read(ix, volumes)?;
+        let fingerprints =
+            |volumes: &[Volume]| volumes.iter().map(|it| it.fingerprint).collect::<Vec<_>>();
+        let in_use = volumes.iter().any(|name| self.is_used(ix, name));
+        if expected.is_some_and(|expected| in_use || fingerprints(&found) != expected) {
+            return Ok(Snapshot::Disturbed);
+        }
+        let endpoint = self.endpoint(ix, stream)?;
+        let unchanged = endpoint.snapshot.as_ref().is_some_and(|(before, at)| match sloppy {
+            Some(Sloppy::NeverRests) => false,
+            Some(Sloppy::SendsSeldom) => now.since(*at) < Span::secs(60),
+            _ => fingerprints(before) == fingerprints(&found),
+        });
+        if unchanged && !force {
+            return Ok(Snapshot::Unchanged);
+        }
+        endpoint.snapshot = Some((found, now));
+        Ok(Snapshot::Taken { frozen: membership::time::Millis(10) })
+    }
+
+    fn send_difference(&mut self, ix: HostIx, stream: StreamId, response: Response) -> Progress {
+        let endpoint = self.endpoint(ix, stream)?;
+        let entries = endpoint.snapshot.iter().flat_map(|(all, _)| all).map(|it| it.last).collect();
+        let difference = Frame::Difference { entries, base: endpoint.inventory.clone() };
+        let sent = self.send_frames(ix, stream, vec![Frame::Response(response), difference])?;
+        if sent.is_some() {
+            self.endpoint(ix, stream)?.inventory = None;
+        }
+        Ok(sent)
+    }
+
+    fn apply(
+        &mut self,
+        ix: HostIx,
+        stream: StreamId,
+        volumes: &[String],
+        position: Option<Position>,
+    ) -> Progress {
+        let Some(Frame::Difference { entries, base }) = self.receive(ix, stream)? else {
+            return Err(BROKEN.into());
+        };
+        let found = self.read(ix, volumes)?;
+        let modified = |volume: &Volume| volume.seal.is_some_and(|seal| seal != volume.fingerprint);
+        if found.iter().any(modified) && self.sloppy != Some(Sloppy::IgnoresSeals) {
+            return Err("the copy was modified by another program".into());
+        }
+        let follows = match &base {
+            Some(base) => {
+                base.iter().map(|it| it.fingerprint).eq(found.iter().map(|it| it.fingerprint))
+            }
+            None => found.iter().all(|it| it.seal.is_some() || it.filled == Some(it.fingerprint)),
+        };
+        if !follows || entries.len() != volumes.len() {
+            return Err("the difference does not follow the local content".into());
+        }
+        for (index, (name, entry)) in volumes.iter().zip(entries).enumerate() {
+            let fingerprint = self.writes.next_fingerprint();
+            let volume = self.volume(ix, name)?;
+            // Only a difference from an inventory repairs content that has changed without a trace.
+            volume
+                .corrupt_since
+                .take_if(|_| base.as_ref().is_some_and(|it| it[index].corrupt_since.is_some()));
+            (volume.last, volume.fingerprint) = (entry, fingerprint);
+            volume.set_mark(Some(position.map_or(Mark::Filling, Mark::Copy)));
+            (volume.seal, volume.filled) = (position.map(|_| fingerprint), Some(fingerprint));
+            self.became(ix, name, entry);
+            self.trace.note(
+                self.now,
+                false,
+                format_args!("{ix} has {name} up to {entry} at {position:?}"),
+            );
+        }
+        Ok(Some(Outcome::Done))
+    }
+}
+
+fn as_response(frame: Option<Frame>) -> Option<Outcome> {
+    match frame? {
+        Frame::Response(response) => Some(Outcome::Response(response)),
+        Frame::Inventory(_) | Frame::Difference { .. } => None,
+    }
+}

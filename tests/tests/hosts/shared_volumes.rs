@@ -1,0 +1,79 @@
+//! An application with two replicated volumes, and services that share them, move together through a drain and a crash.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use tests::image::BUSYBOX;
+use tests::{Testbed, secs, wait_for};
+
+const SETTLE: Duration = secs(90);
+const SERVICES: [&str; 3] = ["app", "cron", "backup"];
+
+fn create(bed: &Testbed, name: &str, flags: &[&str], script: &str) -> Result<()> {
+    let create = ["service", "create", "--detach", "--stop-grace-period", "5s", "--name", name];
+    let command = [&create, flags, &[BUSYBOX, "sh", "-c", script]].concat();
+    bed.host(0).docker_by_shoal_with(&command).map(drop)
+}
+
+/// A server that appends a line to each file when it starts, and another one a second after it is told to stop.
+fn server(files: &str) -> String {
+    format!(
+        "note() {{ for f in {files}; do echo $1 >>$f; done; sync; }}; \
+         trap 'sleep 1; note stop; exit' TERM; note start; while :; do sleep 0.1; done"
+    )
+}
+
+/// Waits until every service runs on one of `hosts`, and returns their common host.
+fn common_host(bed: &Testbed, hosts: &[usize]) -> Result<usize> {
+    let mut found = Vec::new();
+    for service in SERVICES {
+        bed.wait_running_on(hosts, service, 1, SETTLE)?;
+        found.push(bed.running_on(hosts, service).containers().next().context("it is gone")?.0);
+    }
+    ensure!(found.iter().all(|host| *host == found[0]), "they run on {found:?}");
+    Ok(found[0])
+}
+
+/// Waits until the logs of both servers, in both volumes, have these lines on a host's disk.
+fn wait_logged(bed: &Testbed, host: usize, lines: &str) -> Result<()> {
+    for (volume, file) in [("config", "app"), ("files", "app"), ("files", "cron")] {
+        let inspect = ["volume", "inspect", "--format", "{{.Mountpoint}}", volume];
+        let path = format!("{}/{file}", bed.host(host).docker(inspect)?.trim());
+        wait_for(&format!("{lines:?} in {volume}/{file}"), SETTLE, || {
+            let text = bed.host(host).tool(&["cat", &path]).map_err(|e| format!("{e:#}"))?;
+            if text.split_whitespace().eq(lines.split(' ')) { Ok(()) } else { Err(text) }
+        })?;
+    }
+    Ok(())
+}
+
+#[test]
+fn services_that_share_two_volumes_move_together() -> Result<()> {
+    let mut bed = Testbed::up(3)?;
+    bed.shoal_up_all()?;
+    let config = "--mount=type=volume,source=config,target=/config,volume-label=shoal.copies=1";
+    let files = "--mount=type=volume,source=files,target=/files,volume-label=shoal.copies=1";
+    let start_first = "--update-order=start-first";
+    create(&bed, "app", &[config, files, start_first], &server("/config/app /files/app"))?;
+    create(&bed, "cron", &[files], &server("/files/cron"))?;
+    let read_only = "--mount=type=volume,source=files,target=/files,readonly";
+    create(&bed, "backup", &[read_only], &server("/dev/null"))?;
+    let other_than = |host: usize| Vec::from_iter((0..3).filter(|other| *other != host));
+
+    let first = common_host(&bed, &[0, 1, 2])?;
+    let standby = bed.wait_copied("files", 1, SETTLE)?;
+    ensure!(bed.wait_copied("config", 1, SETTLE)? == standby, "the volumes have two standbys");
+
+    // The lines that both servers write while they stop arrive on the next host.
+    let name = format!("h{first}");
+    bed.host(0).docker_by_shoal(["node", "update", "--availability", "drain", &name])?;
+    let second = common_host(&bed, &other_than(first))?;
+    wait_logged(&bed, second, "start stop start")?;
+    bed.host(0).docker_by_shoal(["node", "update", "--availability", "active", &name])?;
+
+    let standby = bed.wait_copied("files", 1, SETTLE)?;
+    wait_logged(&bed, standby[0], "start stop start")?;
+    bed.crash(second)?;
+    let third = common_host(&bed, &other_than(second))?;
+    wait_logged(&bed, third, "start stop start start")
+}

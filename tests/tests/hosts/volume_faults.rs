@@ -1,0 +1,84 @@
+//! Replicated volumes survive what operators do behind shoal's back: existing data, deleted and changed copies, restores by hand.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use tests::image::BUSYBOX;
+use tests::{Testbed, secs, wait_for};
+
+const SETTLE: Duration = secs(90);
+
+/// Runs a script on the volume through the engine's own socket.
+fn edit(bed: &Testbed, host: usize, script: &str) -> Result<String> {
+    let run = ["run", "--rm", "--network", "none", "-v", "pages:/d", BUSYBOX, "sh", "-c", script];
+    bed.host(host).docker(run)
+}
+
+fn directory(bed: &Testbed, host: usize, volume: &str) -> String {
+    bed.host(host).directory().join("docker/volumes").join(volume).display().to_string()
+}
+
+/// Waits until the file on a host's disk has this content.
+fn wait_content(bed: &Testbed, host: usize, volume: &str, content: &str) -> Result<()> {
+    let file = format!("{}/_data/file", directory(bed, host, volume));
+    wait_for(&format!("{volume} on h{host} to hold {content}"), SETTLE, || {
+        let found = bed.host(host).tool(&["cat", &file]).map_err(|error| format!("{error:#}"))?;
+        if found.trim() == content { Ok(()) } else { Err(found) }
+    })
+    .map(drop)
+}
+
+/// Starts the service on this host, and nowhere else.
+fn run_on(bed: &Testbed, host: usize) -> Result<()> {
+    for other in 0..3 {
+        let availability = if other == host { "active" } else { "drain" };
+        let update = ["node", "update", "--availability", availability, &format!("h{other}")];
+        bed.host(0).docker_by_shoal(update)?;
+    }
+    bed.host(0).docker_by_shoal(["service", "scale", "--detach", "wiki=1"])?;
+    bed.wait_running_on(&[host], "wiki", 1, SETTLE).map(drop)
+}
+
+#[test]
+fn adopted_data_survives_damaged_copies_and_a_restore_by_hand() -> Result<()> {
+    let mut bed = Testbed::up(3)?;
+    bed.shoal_up_all()?;
+
+    // The only existing data is on a host that the service may not run on.
+    edit(&bed, 2, "echo first >/d/file")?;
+    let mount = "type=volume,source=pages,target=/d,volume-label=shoal.copies=1";
+    let create = ["service", "create", "--detach", "--name", "wiki", "--mount", mount];
+    let flags = ["--constraint", "node.hostname!=h2", "--stop-signal", "SIGKILL"];
+    bed.host(0).docker_by_shoal_with(&[&create[..], &flags, &[BUSYBOX, "sleep", "1d"]].concat())?;
+    bed.wait_running("wiki", 1, SETTLE)?;
+    let writer = bed.running("wiki").containers().next().context("it does not run")?.0;
+    let standby = 1 - writer;
+    wait_content(&bed, writer, "pages", "first")?;
+    wait_content(&bed, standby, "pages", "first")?;
+    bed.wait_copied("pages", 1, SETTLE)?;
+
+    // A standby copy of an idle volume is deleted, and then changed. It is rebuilt both times, and the change is kept.
+    bed.host(standby).tool(&["rm", "-r", &directory(&bed, standby, "pages")])?;
+    wait_content(&bed, standby, "pages", "first")?;
+    bed.wait_said(0, &["volume", "ls"], &format!("h{standby}: in sync"), SETTLE)?;
+    edit(&bed, standby, "echo misplaced >/d/file")?;
+    bed.wait_said(0, &["conflicts", "ls"], "pages.kept-", SETTLE)?;
+    let names = bed.host(standby).docker(["volume", "ls", "--quiet"])?;
+    let conflict =
+        names.lines().find(|name| name.starts_with("pages.kept-")).context(names.clone())?;
+    wait_content(&bed, standby, conflict, "misplaced")?;
+    wait_content(&bed, standby, "pages", "first")?;
+
+    // A restore on the last writer's host becomes the volume's content, wherever the next task starts.
+    bed.host(0).docker_by_shoal(["service", "scale", "--detach", "wiki=0"])?;
+    bed.wait_running("wiki", 0, SETTLE)?;
+    edit(&bed, writer, "rm /d/file; echo restored >/d/file")?;
+    run_on(&bed, standby)?;
+    let file = format!("{}/_data/file", directory(&bed, standby, "pages"));
+    let found = bed.host(standby).tool(&["cat", &file])?;
+    ensure!(found.trim() == "restored", "the task started on {found:?}");
+    let conflicts = bed.host(0).shoal(["conflicts", "ls"])?;
+    let lines = conflicts.lines().filter(|line| line.contains("pages.kept-"));
+    ensure!(lines.count() == 1, "{conflicts}");
+    bed.done()
+}
