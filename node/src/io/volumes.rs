@@ -162,6 +162,8 @@ pub struct Begins {
     pub reached: bool,
     /// Other live members that may have data of the volume.
     pub ask: BTreeSet<NodeId>,
+    /// The writer and standbys that this node believes to be down. An overloaded node is wrong about that, so they are asked too.
+    pub suspects: BTreeSet<NodeId>,
     pub takeover: Option<Takeover>,
     /// For volumes that have to be created.
     pub labels: Labels,

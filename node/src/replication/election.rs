@@ -90,7 +90,8 @@ impl Election<'_> {
         let response = responses.get(&last).and_then(Option::as_ref);
         let writer_has_nothing =
             last == self.me || matches!(response, Some(Response::Missing { .. }));
-        if self.begins.reached && !forced && !writer_has_nothing {
+        let reached = self.begins.reached || response.is_some();
+        if reached && !forced && !writer_has_nothing {
             return self.hand_over(last, response);
         }
         self.fail_over(responses, writer_has_nothing)

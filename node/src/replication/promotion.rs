@@ -15,6 +15,8 @@ use super::{Context, Owner, QUICK_RETRY, RETRY};
 use crate::io::volumes::{Begins, Mark, News, Origin, Part, Position, Takeover};
 
 const POLL_TIMEOUT: Millis = Millis(5_000);
+/// For a host that is believed to be down. Every failover waits this long.
+const SUSPECT_TIMEOUT: Millis = Millis(400);
 /// Interval between elections while data is being fetched.
 const FETCH_INTERVAL: Millis = Millis(1_000);
 /// A planned move compares the content again unless that was done this recently.
@@ -94,7 +96,10 @@ impl Group {
             return;
         };
         // The hosts to ask change whenever a member comes or goes, which is no reason to start again.
-        let key = (Begins { ask: BTreeSet::new(), ..begins.clone() }, self.epoch());
+        let key = (
+            Begins { ask: BTreeSet::new(), suspects: BTreeSet::new(), ..begins.clone() },
+            self.epoch(),
+        );
         if self.promotion.as_ref().is_some_and(|promotion| promotion.key == key) {
             return;
         }
@@ -251,12 +256,14 @@ impl Group {
             && begins.takeover.is_none()
             && self.standby.final_position().is_some()
             && self.standby.is_from(writer);
-        let others = begins.ask.iter().copied().filter(|_| !handover);
+        let others = begins.ask.iter().chain(&begins.suspects).copied().filter(|_| !handover);
         let pending: BTreeSet<NodeId> = others.chain(writer).collect();
         let number = context.next_id();
         for &to in &pending {
             let request = Request::Describe { volume: self.name() };
-            let ask = Job::Ask { to, request, timeout: POLL_TIMEOUT };
+            let timeout =
+                if begins.suspects.contains(&to) { SUSPECT_TIMEOUT } else { POLL_TIMEOUT };
+            let ask = Job::Ask { to, request, timeout };
             context.start(&self.volumes, Owner::Poll(number, to), ask);
         }
         Poll { number, pending, responses: Responses::new() }

@@ -170,6 +170,10 @@ impl Node {
         let reached = |id: &NodeId| *id != self.me && members.holds_claims(*id);
         let mut ask: BTreeSet<NodeId> =
             group.iter().flat_map(|it| &it.copies | &it.whole).collect();
+        let is_down = |id: &NodeId| {
+            *id != self.me && !reached(id) && members.get(*id).is_some_and(|it| it.belongs())
+        };
+        let suspects = ask.iter().copied().chain(last).filter(is_down).collect();
         match place.filter(|_| last.is_some()) {
             Some(place) => ask.extend(self.may_have_kept(place, &ask)),
             None => ask.extend(members.other_live(self.me)),
@@ -180,7 +184,16 @@ impl Node {
         };
         ask.retain(|id| reached(id) && has_engine(id));
         let reached = last.as_ref().is_some_and(reached);
-        Begins { epoch, task: None, last, reached, ask, takeover: None, labels: Labels::new() }
+        Begins {
+            epoch,
+            task: None,
+            last,
+            reached,
+            ask,
+            suspects,
+            takeover: None,
+            labels: Labels::new(),
+        }
     }
 }
 

@@ -17,6 +17,7 @@ pub(super) fn told(how: Mutation, duties: &Duties) -> Arc<Duties> {
             (Part::Begins(begins), Mutation::TakesOldData) => {
                 begins.reached = false;
                 begins.ask.clear();
+                begins.suspects.clear();
             }
             (Part::Keeps { .. }, Mutation::KeepsNoCopies) => {
                 duty.part = Part::Rests { redundant: true };

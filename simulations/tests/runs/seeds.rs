@@ -94,3 +94,9 @@ fn an_end_from_before_an_update_stops_nothing() {
 fn who_is_said_to_have_written_last_looks_at_its_folder_first() {
     clean(1_099_511_700_130..1_099_511_700_131);
 }
+
+/// A host that was short of CPU declared all others down, and started from its own copy although the writer responded.
+#[test]
+fn a_writer_that_is_wrongly_believed_to_be_down_is_asked_before_a_failover() {
+    clean(1_099_511_700_374..1_099_511_700_375);
+}
