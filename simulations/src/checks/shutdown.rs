@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use membership::id::TaskId;
+use node::slot::{Place, TemplateId};
 
 use super::{Check, Found, Truth};
 use crate::engine::Became;
@@ -33,6 +34,8 @@ pub(super) struct Shutdowns {
     together: BTreeMap<(HostIx, HostIx), At>,
     lossy: BTreeSet<(HostIx, HostIx)>,
     interrupted: BTreeSet<TaskId>,
+    /// The slots whose work was done by a task that ended by itself.
+    completed: BTreeSet<(Place, Option<TemplateId>)>,
 }
 
 impl Shutdowns {
@@ -114,7 +117,17 @@ impl Check for Shutdowns {
             Seen::Container { task, what: Became::Interrupted, .. } => {
                 self.interrupted.insert(*task);
             }
-            Seen::Completed { host, task } if self.interrupted.remove(task) => {
+            Seen::Completed { task, .. } if !self.interrupted.contains(task) => {
+                self.completed.extend(truth.tasks.get(task).map(|it| (it.place, it.template)));
+            }
+            // Unless another task has done the slot's work, which is then not run again.
+            Seen::Completed { host, task }
+                if truth
+                    .tasks
+                    .get(task)
+                    .is_none_or(|it| !self.completed.contains(&(it.place, it.template))) =>
+            {
+                self.interrupted.remove(task);
                 let text = format!(
                     "{host} takes {} for complete, which its engine stopped",
                     ShortTask(*task)
