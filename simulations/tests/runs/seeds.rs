@@ -100,3 +100,9 @@ fn who_is_said_to_have_written_last_looks_at_its_folder_first() {
 fn a_writer_that_is_wrongly_believed_to_be_down_is_asked_before_a_failover() {
     clean(1_099_511_700_374..1_099_511_700_375);
 }
+
+/// An operator wrote into an empty standby volume between its inspection and its inventory, and the first fill overwrote that.
+#[test]
+fn files_that_appear_before_the_first_fill_are_kept() {
+    clean(2_199_024_000_072..2_199_024_000_073);
+}

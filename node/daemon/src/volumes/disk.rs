@@ -54,7 +54,7 @@ fn dirs_of(folders: Folders) -> Dirs {
     Dirs { data: folders.data, beside: folders.beside }
 }
 
-fn has_files(dirs: &Dirs) -> Result<bool, Failure> {
+pub(super) fn has_files(dirs: &Dirs) -> Result<bool, Failure> {
     Ok(std::fs::read_dir(&dirs.data).map_err(failure)?.next().is_some())
 }
 

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use copies::{Dirs, Error, FreezeError, GroupDifference, Source, Target, group_of};
+use copies::{Copy, Dirs, Error, FreezeError, GroupDifference, Source, Target, group_of};
 use gossip::{CallReader, CallWriter};
 use membership::id::NodeId;
 use membership::time::Millis;
@@ -17,7 +17,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
-use super::disk::{disk_failure, stored};
+use super::disk::{disk_failure, has_files, stored};
 use super::room::{self, WhileRoom};
 use super::{Host, blocking, failure, pipe};
 use crate::rate::Rate;
@@ -141,6 +141,12 @@ impl Host {
         let listing = self.on_disk(volumes, move |target| {
             let target = target.insert(Target::open(&group).map_err(disk_failure)?);
             target.inventory(&mut out).map_err(disk_failure)?;
+            // An unmarked volume was empty when it was inspected, and has no seal that would protect files written since.
+            for dirs in &group {
+                if Copy::mark_of(&dirs.beside).map_err(failure)?.is_none() && has_files(dirs)? {
+                    return Err("files have appeared in the volume".into());
+                }
+            }
             out.flush().map_err(failure)
         });
         let unlimited = Rate::new(None);

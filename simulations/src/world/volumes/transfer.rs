@@ -15,7 +15,7 @@ use super::{Running, Sloppy, World};
 use crate::engine::Boot;
 use crate::links::HostIx;
 use crate::time::{At, Span};
-use crate::volumes::{Entry, Volume};
+use crate::volumes::{Entry, NOTHING, Volume};
 
 /// The ids of calls that belong to a single job begin here.
 const FIRST_PRIVATE_STREAM: u64 = 1 << 62;
@@ -127,6 +127,9 @@ impl World {
                 let here = &mut self.hosts[ix.i()].volumes.here;
                 let mut all: Vec<Volume> =
                     volumes.iter().map(|it| *here.entry(it.clone()).or_default()).collect();
+                if all.iter().any(|volume| volume.mark.is_none() && volume.last != NOTHING) {
+                    return Err("files have appeared in the volume".into());
+                }
                 if self.sloppy == Some(Sloppy::SkipsVerification) {
                     all.iter_mut().for_each(|volume| volume.corrupt_since = None);
                 }
