@@ -3,6 +3,7 @@
 //! Each transaction adds one amount to an account, and to what else there is, and writes it down in a history. So all sums are equal
 //! in every state that a database may be in, and the history says when it answered.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::process::Command;
 use std::time::Duration;
@@ -21,6 +22,8 @@ pub struct Program {
     pub image: &'static str,
     /// Makes the image on the first host and loads it into all engines.
     pub load_image: fn(&Testbed) -> Result<()>,
+    /// The names and mount points of its volumes.
+    pub(crate) volumes: &'static [(&'static str, &'static str)],
     /// So many transactions a second leave who asks it something a turn.
     pub(crate) rate: u32,
     /// Whose programs are run in the container.
@@ -68,7 +71,8 @@ impl<'a> Database<'a> {
         Ok(self.container()?.0)
     }
 
-    fn container(&self) -> Result<(usize, String)> {
+    /// Its host and the id of its container.
+    pub(crate) fn container(&self) -> Result<(usize, String)> {
         let count = self.bed.running_on(&self.hosts, self.service);
         count.is_exactly(1).map_err(anyhow::Error::msg)?;
         let (host, container) = count.containers().next().context("nowhere")?;
@@ -124,26 +128,13 @@ impl<'a> Database<'a> {
         self.wait_said(&query, |said| said.parse::<u64>().is_ok_and(|count| count > 0))
     }
 
-    /// When the transactions of the last minute before a moment were.
-    pub fn last_minute_until(&self, moment: Duration) -> Result<Vec<Duration>> {
+    /// The times of the transactions in its history.
+    pub(crate) fn history_since(&self, since: Duration) -> Result<BTreeSet<Duration>> {
         let Program { history, seconds, .. } = self.program;
-        let moment = moment.as_secs_f64();
-        let all = self.ask(&format!(
-            "select {seconds} from {history} where {seconds} between {moment} - 60 and {moment} order by 1"
-        ))?;
+        let since = since.as_secs_f64();
+        let all =
+            self.ask(&format!("select {seconds} from {history} where {seconds} >= {since}"))?;
         all.lines().map(|line| Ok(Duration::from_secs_f64(line.parse()?))).collect()
-    }
-
-    /// The longest time without a transaction since then.
-    pub fn longest_silence(&self, since: Duration) -> Result<Duration> {
-        let Program { history, seconds, .. } = self.program;
-        // A database may say less digits of it than it has.
-        let since = since.as_secs_f64() - 0.001;
-        let longest = self.ask(&format!(
-            "select max(gap) from (select {seconds} - lag({seconds}) over (order by mtime) as gap \
-             from {history} where {seconds} >= {since}) gaps"
-        ))?;
-        Ok(Duration::from_secs_f64(longest.parse()?))
     }
 
     /// Whether it is in a state that a database may be in.

@@ -20,7 +20,8 @@ const IMAGE: &str = "shoal/postgres:1";
 pub static POSTGRES: Program = Program {
     image: IMAGE,
     load_image,
-    rate: 100,
+    volumes: &[("db", "/data")],
+    rate: 50,
     user: "postgres",
     client: &["psql", "-h", "/tmp", "-XAtq", "-v", "ON_ERROR_STOP=1", "-c"],
     history: "pgbench_history",
@@ -40,6 +41,12 @@ if ! [ -e /data/pg/ready ]; then
 fi
 [ -z "$RATE" ] || while :; do
     as_postgres pgbench -n -h /tmp -c 4 -j 2 -R "$RATE" -T 86400 >/dev/null 2>&1
+    sleep 0.1
+done &
+[ -z "$RATE" ] || while :; do
+    while echo "insert into pgbench_history (delta, mtime) values (0, clock_timestamp())
+        returning extract(epoch from mtime::timestamptz);"; do usleep 50000; done |
+        psql -U postgres -h /tmp -XAtq -v ON_ERROR_STOP=1 >>/log/acknowledged 2>/dev/null
     sleep 0.1
 done &
 exec su -s /bin/sh postgres -c 'exec postgres -D /data/pg -k /tmp -c listen_addresses= -c jit=off -c max_wal_size=512MB'

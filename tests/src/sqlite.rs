@@ -1,4 +1,4 @@
-//! SQLite in containers, under load: two files that change together.
+//! SQLite in containers, under load: two files, on two volumes, that change together.
 //!
 //! The image is made of this machine's own program (Debian's package `sqlite3`). A transaction adds an amount to an account in one
 //! file and writes it down in the history in another. SQLite commits both or none, by a journal for each and one that names them: a
@@ -17,6 +17,7 @@ const IMAGE: &str = "shoal/sqlite:1";
 pub static SQLITE: Program = Program {
     image: IMAGE,
     load_image,
+    volumes: &[("db", "/data"), ("history", "/history")],
     rate: 20,
     user: "root",
     client: &["/ask"],
@@ -30,7 +31,7 @@ pub static SQLITE: Program = Program {
 const START: &str = r#"#!/bin/sh
 cat >/ask <<'END'
 #!/bin/sh
-exec sqlite3 -batch -bail -cmd '.timeout 30000' -cmd "attach '/data/history.db' as h" /data/accounts.db "$@"
+exec sqlite3 -batch -bail -cmd '.timeout 30000' -cmd "attach '/history/history.db' as h" /data/accounts.db "$@"
 END
 chmod 755 /ask
 [ -z "$RATE" ] || while :; do
@@ -39,9 +40,10 @@ chmod 755 /ask
             insert into h.history values (abs(random()) % 1000, (julianday('now') - 2440587.5) * 86400);
             update accounts set balance = balance + (select delta from h.history where rowid = last_insert_rowid())
                 where id = (select delta from h.history where rowid = last_insert_rowid());
-            commit;"
+            commit;
+            select mtime from h.history where rowid = last_insert_rowid();" || break
         usleep $((1000000 / RATE))
-    done | /ask >/dev/null 2>&1
+    done | /ask >>/log/acknowledged 2>/dev/null
     sleep 0.1
 done &
 exec sleep 1000000

@@ -3,18 +3,21 @@
 //! Three real hosts of this machine, each with a link of its own. First a volume of 1 GB, of which one page in a hundred is
 //! changed before its host is drained. Then PostgreSQL under `pgbench`, with a copy and without one, in turn on the same host.
 //!
-//! With `--strikes N` it measures nothing of that: a database under load loses its host in one way after another, and must
-//! always go on with what it had.
+//! With `--strikes N` it runs an endurance test instead: a database under load goes through N random operations and failures.
 #![allow(clippy::print_stdout, reason = "this is a command line: it speaks to a person")]
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use clap::Parser;
+use clap::{Parser, ValueEnum};
+use rand::SeedableRng;
+use rand::seq::IndexedRandom;
+use rand_chacha::ChaCha8Rng;
 use tests::database::Database;
 use tests::image::BUSYBOX;
-use tests::ordeal::{self, Blow};
+use tests::ordeal::{Operation, Ordeal, Outcome};
 use tests::postgres::POSTGRES;
 use tests::sqlite::SQLITE;
 use tests::{Act, Host, Options, Testbed, secs};
@@ -39,11 +42,16 @@ struct Arguments {
     /// So fast is each host's link, in 10^6 bits a second
     #[arg(long, value_name = "MBIT", default_value_t = 1000)]
     wire: u32,
-    /// Only let the database lose its host so often: drained and crashed in turn, each twentieth time cut off, and each
-    /// twentieth time with all other hosts
+    /// Run the endurance test, with this many random operations
     #[arg(long, value_name = "N")]
     strikes: Option<usize>,
-    /// That database is SQLite
+    /// The seed of their order
+    #[arg(long, default_value_t = 1, requires = "strikes")]
+    seed: u64,
+    /// Draw only from these operations
+    #[arg(long, value_delimiter = ',', requires = "strikes")]
+    only: Vec<Operation>,
+    /// Test SQLite instead of PostgreSQL
     #[arg(long, requires = "strikes")]
     sqlite: bool,
     /// The shoal binary; build it with --release
@@ -72,15 +80,27 @@ fn main() -> Result<()> {
 
 fn endure(bed: &mut Testbed, strikes: usize, arguments: &Arguments) -> Result<()> {
     let program = if arguments.sqlite { &SQLITE } else { &POSTGRES };
-    ordeal::start(bed, program, arguments.database)?;
-    for strike in 1..=strikes {
-        let blow = match strike % 20 {
-            0 => Blow::Outage,
-            10 => Blow::Cut,
-            other if other % 2 == 0 => Blow::Crash,
-            _ => Blow::Drain,
+    let mut ordeal = Ordeal::start(bed, program, arguments.database)?;
+    let mut random = ChaCha8Rng::seed_from_u64(arguments.seed);
+    let choices =
+        if arguments.only.is_empty() { Operation::value_variants() } else { &arguments.only };
+    let mut outcomes: BTreeMap<Operation, Vec<Outcome>> = BTreeMap::new();
+    for round in 1..=strikes {
+        let operation = *choices.choose(&mut random).context("no operation")?;
+        let outcome =
+            ordeal.perform(operation).with_context(|| format!("round {round}: {operation:?}"))?;
+        println!("{round}: {outcome}");
+        outcomes.entry(operation).or_default().push(outcome);
+    }
+    println!("operation: rounds; seconds of downtime (median, most); seconds lost (median, most)");
+    for (operation, all) in outcomes {
+        let summarise = |figure: fn(&Outcome) -> Duration| {
+            let mut values: Vec<f64> = all.iter().map(|it| figure(it).as_secs_f64()).collect();
+            values.sort_by(f64::total_cmp);
+            format!("{:.1}, {:.1}", values[values.len() / 2], values[values.len() - 1])
         };
-        println!("{strike}: {}", ordeal::strike(bed, program, blow)?);
+        let (downtime, lost) = (summarise(|it| it.downtime), summarise(|it| it.lost));
+        println!("{operation:?}: {}; {downtime}; {lost}", all.len());
     }
     Ok(())
 }

@@ -1,32 +1,29 @@
-//! Databases under load, whose data follows them through all that may happen to their host.
+//! Real databases under load keep their acknowledged transactions through failures and routine operations.
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
+use tests::Testbed;
 use tests::database::Program;
-use tests::ordeal::{self, Blow};
+use tests::ordeal::{Operation, Ordeal};
 use tests::postgres::POSTGRES;
 use tests::sqlite::SQLITE;
-use tests::{Testbed, secs};
-
-/// Five seconds and one round, and what a busy machine is late.
-const LOST: std::time::Duration = secs(15);
 
 #[test]
-fn postgres_goes_on_elsewhere_with_its_data() -> Result<()> {
-    goes_on(&POSTGRES, &[Blow::Crash, Blow::Cut, Blow::Outage, Blow::Drain])
+fn postgres_survives_failures_and_a_drain_to_a_damaged_copy() -> Result<()> {
+    use Operation::{Crash, EditCopy, Outage, Partition};
+    survives(&POSTGRES, &[Crash, Partition, Outage, EditCopy])
 }
 
 #[test]
-fn sqlite_goes_on_elsewhere_with_its_data() -> Result<()> {
-    goes_on(&SQLITE, &[Blow::Crash, Blow::Drain])
+fn sqlite_on_two_volumes_survives_a_crash_a_rename_and_a_reboot() -> Result<()> {
+    survives(&SQLITE, &[Operation::Crash, Operation::Rename, Operation::Reboot])
 }
 
-fn goes_on(program: &'static Program, blows: &[Blow]) -> Result<()> {
+fn survives(program: &'static Program, operations: &[Operation]) -> Result<()> {
     let mut bed = Testbed::up(3)?;
     bed.shoal_up_all()?;
-    ordeal::start(&bed, program, 30)?;
-    for blow in blows {
-        let outcome = ordeal::strike(&mut bed, program, *blow)?;
-        ensure!(outcome.lost < LOST, "{outcome}");
+    let mut ordeal = Ordeal::start(&mut bed, program, 30)?;
+    for operation in operations {
+        ordeal.perform(*operation)?;
     }
     bed.done()
 }
