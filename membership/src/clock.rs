@@ -3,7 +3,7 @@
 //! A stamp is a wall-clock millisecond with a counter behind it, and is always greater than every
 //! stamp its maker has seen: an edit made after reading another one sorts after it, whatever the two
 //! hosts' clocks say (Kulkarni et al., "Logical Physical Clocks", 2014). A stamp far ahead of the
-//! local clock is refused: otherwise one host with a bad clock would win every edit for years.
+//! local clock does not advance it: otherwise one bad clock would take all others along.
 
 use serde::{Deserialize, Serialize};
 

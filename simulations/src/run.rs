@@ -9,7 +9,6 @@ mod volumes;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use membership::clock::MAX_AHEAD;
 use membership::member::Resources;
 use node::io::command::{CommandError, Reply};
 
@@ -21,7 +20,7 @@ use crate::faults::{After, Fault, Ground, Kind, Mix};
 use crate::figures::{Balance, Figures};
 use crate::gossip::Pace;
 use crate::history::{Mark, MarkKind};
-use crate::host::{HostSpec, WALL_ORIGIN_MS};
+use crate::host::HostSpec;
 use crate::links::{HostIx, Quality};
 use crate::operators::{CommandNo, Operators};
 use crate::scene::{Told, Watcher};
@@ -391,7 +390,6 @@ impl Run {
         }
         self.world.build_again();
         self.note(Seen::Disturbed);
-        self.let_the_future_come();
         self.note(Seen::Healed);
         // What the last commands did may still be on its way to some nodes' disks: they look until there
         // has been nothing to do for a while.
@@ -406,18 +404,6 @@ impl Run {
             if clean == 4 {
                 break;
             }
-        }
-    }
-
-    /// A record that was stamped by a clock far ahead is refused everywhere else until its time has
-    /// come; only then can all agree.
-    fn let_the_future_come(&mut self) {
-        let records = self.world.hosts.iter().flat_map(|host| host.disk.content().records.values());
-        let latest = records.map(|record| record.stamp.ms).max().unwrap_or(0);
-        let wall = WALL_ORIGIN_MS + self.world.now.0 / 1_000;
-        if latest > wall + MAX_AHEAD.0 {
-            self.world.trace.note(self.world.now, true, format_args!("waits for {latest}"));
-            self.pass(Span::ms(latest - wall));
         }
     }
 

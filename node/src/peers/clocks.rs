@@ -1,8 +1,7 @@
 //! Which time it is: by this host's wall clock, unless that runs ahead of most others'.
 //!
-//! Stamps come from wall clocks, and one that lies far ahead is refused wherever it comes to
-//! ([`membership::clock`]). A host whose clock is an hour ahead would so go by changes that nobody takes from it, and
-//! its view would differ for an hour. Therefore members tell each other what their clocks show. Where this host's is
+//! Stamps come from wall clocks, so a host whose clock is an hour ahead would win against every concurrent edit
+//! for an hour. Therefore members tell each other what their clocks show. Where this host's is
 //! ahead of the middle one of all that are alive, the middle one counts, here too, until the clock is set;
 //! operators are told. (Of two clocks the one behind is taken, so that none runs ahead with nobody but itself to say so.
 //! A clock that is behind is never put forward: stamps rise all the same, and to believe a time that has not come

@@ -46,13 +46,12 @@ impl Doubt {
     }
 }
 
-/// Slots that have ended by records which this host may not take yet: whoever wrote them had a clock that was ahead. The service's
-/// own record may be older and come before them.
+/// Slots that have ended according to records which this host could not store. The service's own record may arrive before them.
 #[derive(Debug, Default)]
 pub(crate) struct Unread(BTreeMap<(Place, TemplateId), Instant>);
 
 impl Unread {
-    /// It was refused for its stamp, or by the disk.
+    /// The record was invalid, or the disk refused it.
     pub(crate) fn refused(&mut self, record: &Record, at: Instant) {
         self.0.retain(|_, heard| at.since(*heard) < OFFERED);
         self.0.extend(recorded_ends(record).into_iter().map(|end| (end, at)));

@@ -8,12 +8,12 @@ mod unstored;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-use membership::clock::{Clock, Stamp};
+use membership::clock::{Clock, MAX_AHEAD, Stamp, TooFarAhead};
 use membership::id::NodeId;
 use membership::member::MemberState;
 use membership::message::Message;
 use membership::record::{Key, Kind, Record};
-use membership::registers::{Refusal, Registers};
+use membership::registers::Registers;
 use membership::time::{Instant, Now, Wall};
 use serde::Serialize;
 
@@ -107,6 +107,14 @@ impl Records {
     }
 }
 
+/// The time of a stamp that a wrong clock has put far into the future. Such a record is accepted, because refusing it would split the
+/// cluster's state until that time. It can win against a concurrent edit, but never against a later one.
+fn future_time(stamp: Stamp, wall: Wall) -> Option<Wall> {
+    /// 2090-01-01. The index of a later stamp would soon exceed the integers of JSON.
+    const LATEST_MS: u64 = 3_786_912_000_000;
+    (wall.0.saturating_add(MAX_AHEAD.0)..LATEST_MS).contains(&stamp.ms).then_some(Wall(stamp.ms))
+}
+
 impl Node {
     /// A record over what stands under a key now; `None` when that says the same already.
     ///
@@ -119,11 +127,13 @@ impl Node {
         body: Option<Vec<u8>>,
         now: Now,
     ) -> Result<Option<Record>, CommandError> {
-        let wall = self.wall(now);
-        self.view
-            .registers()
-            .draft(Key { kind, id }, body, self.me, &mut self.records.clock, wall)
-            .map_err(|e| CommandError::new(Refused::Invalid, e.to_string()))
+        let (key, wall, registers) = (Key { kind, id }, self.wall(now), self.view.registers());
+        let future = registers.get(&key).and_then(|present| future_time(present.stamp, wall));
+        // A register that a wrong clock has stamped must stay writable, without taking this node's clock along.
+        let mut detached = Clock::default();
+        let clock = if future.is_some() { &mut detached } else { &mut self.records.clock };
+        let drafted = registers.draft(key, body, self.me, clock, future.unwrap_or(wall));
+        drafted.map_err(|e| CommandError::new(Refused::Invalid, e.to_string()))
     }
 
     /// Queues records of this node's own making (a steward's step, an admission).
@@ -340,15 +350,20 @@ impl Node {
         let mut known = Vec::new();
         let wall = self.wall(now);
         for record in records {
-            let checked = record.check(wall);
-            if let Err(Refusal::TooFarAhead { .. }) = &checked {
-                self.records.unread.refused(&record, now.at);
+            let checked = record.check(future_time(record.stamp, wall).unwrap_or(wall));
+            if checked.is_ok()
+                && let Err(TooFarAhead { ahead }) = self.records.clock.observe(record.stamp, wall)
+                && self.view.registers().would_change(&record)
+            {
+                let text = format!(
+                    "a change made on {} is stamped {ahead} ahead of this host's clock: check NTP on both hosts",
+                    self.node_name(record.writer)
+                );
+                self.out.push(Effect::Notice(Notice::Warning { text }));
             }
-            let checked = checked.map_err(|e| e.to_string()).and_then(|()| {
-                self.records.clock.observe(record.stamp, wall).map_err(|e| e.to_string())
-            });
             match checked {
                 Err(reason) => {
+                    self.records.unread.refused(&record, now.at);
                     // It may be the word that a slot of a job has ended. Not asked for at once: it would be
                     // refused again.
                     self.records.doubt = self.records.doubt.again(now.at);

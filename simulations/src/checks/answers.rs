@@ -16,8 +16,6 @@ const BOUND: Span = Span::secs(90);
 pub(super) struct Answers {
     open: BTreeMap<CommandNo, (HostIx, At)>,
     strained: BTreeSet<HostIx>,
-    /// What a clock that was ahead has stamped is not taken by others until its time has come.
-    clock_was_ahead: bool,
 }
 
 fn calm(at: At, truth: &Truth) -> bool {
@@ -32,7 +30,7 @@ impl Check for Answers {
             }
             Seen::Answered { host, command, stored } => {
                 self.open.remove(command);
-                if !stored && calm(at, truth) && !self.clock_was_ahead {
+                if !stored && calm(at, truth) {
                     let text = format!("{host} refuses command {} in a calm cluster", command.0);
                     found.push(at, "answers", text);
                 }
@@ -44,7 +42,6 @@ impl Check for Answers {
             Seen::Strained { host, strained: false } => {
                 self.strained.remove(host);
             }
-            Seen::ClockSetBack { .. } => self.clock_was_ahead = true,
             _ => {}
         }
     }

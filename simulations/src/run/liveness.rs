@@ -353,8 +353,6 @@ impl Run {
                 return;
             }
         }
-        // A clock that was ahead when it was last asked stamps what is written after healing, too.
-        self.let_the_future_come();
         // Nothing but time tells that evening out has ended: in zones, or by constraints, replicas need not lie evenly. A host that was
         // given back its work a moment ago has not begun, however long nothing has happened before.
         let whole_at = self.world.now;

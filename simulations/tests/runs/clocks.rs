@@ -90,7 +90,25 @@ fn two_that_each_want_the_other_empty_do_not_fight_over_slots() {
     assert!(starts < 40, "{starts} starts in two minutes");
     assert_eq!(script.counts(web).iter().sum::<usize>(), 2, "it serves");
     turn(&mut script, h(0), -HOUR_MS);
-    // The records from the future are taken when their time has come.
-    script.pass(3_700);
+    script.pass(60);
+    script.done();
+}
+
+#[test]
+fn a_change_stamped_in_the_future_by_an_isolated_host_spreads_and_can_be_overwritten() {
+    let mut script = Script::of(99, 3);
+    let web = script.create_web(4);
+    let cut = script.cut_off(&[h(0)]);
+    script.kill_shoal(h(0));
+    turn(&mut script, h(0), 24 * HOUR_MS);
+    script.start_shoal(h(0));
+    script.pass(30);
+    script.scale(h(0), web, 6).expect("a host that is alone takes commands");
+    turn(&mut script, h(0), -24 * HOUR_MS);
+    script.mend(cut);
+    script.wait("all know of it", 60, |script| all_want(script, 6));
+    script.scale(h(1), web, 5).expect("the register is writable");
+    script.wait("all know of it", 5, |script| all_want(script, 5));
+    script.wait_whole(60);
     script.done();
 }
