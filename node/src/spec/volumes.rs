@@ -51,8 +51,10 @@ impl Following {
 
     /// The volume that the mount source `name` stands for in a slot.
     pub(crate) fn expand(&self, name: &str, slot: u32) -> Result<String, SpecError> {
-        if !name.contains("{{") {
-            return Ok(name.to_owned());
+        // Names are expanded at every lease renewal, and most need no template engine.
+        let simple = name.replace("{{.Task.Slot}}", &slot.to_string());
+        if !simple.contains("{{") {
+            return Ok(simple);
         }
         let words = json!({ "Service": self.service, "Task": { "Slot": slot.to_string() } });
         template::expand(name, &words).map_err(|error| {

@@ -105,13 +105,15 @@ impl Node {
 
     /// A member has lent this node volumes.
     pub(crate) fn borrowed(&mut self, from: NodeId, seq: u64, volumes: &[u128]) {
-        let lending = &mut self.volumes.lending;
-        let Some(until) = lending.asked.get(&seq).copied() else { return };
+        let Some(until) = self.volumes.lending.asked.get(&seq).copied() else { return };
         for volume in volumes {
-            if let Some(had) = lending.had.get_mut(volume) {
+            let before = self.lent_until(*volume);
+            if let Some(had) = self.volumes.lending.had.get_mut(volume) {
                 let known = had.entry(from).or_default();
                 *known = until.max(*known);
-                self.volumes.stale = true;
+                // Of all grants for one request, only the one that completes the majority changes the lease.
+                let is_expired = from == self.me && before <= self.handled;
+                self.volumes.stale |= is_expired || self.lent_until(*volume) != before;
             }
         }
     }
