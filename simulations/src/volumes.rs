@@ -3,7 +3,7 @@
 //! A volume is a list that its container adds to. The list is not kept: each entry is numbered once in a run and the checks know what
 //! it was written after, so the last one says all that is there. What is on the disk outlives the processes and power cuts.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 pub use node::io::volumes::Mark;
 use node::spec::volumes::COPIES;
@@ -46,10 +46,8 @@ pub struct Kept {
     /// What it was called.
     pub of: String,
     pub last: Entry,
-    /// The core has said that it is written down.
+    /// It belongs on the list of conflict copies.
     pub listed: bool,
-    /// Since then a store was put back to an earlier day: the record may have gone with it, as any other.
-    pub may_be_forgotten: bool,
 }
 
 /// All such volumes of a host.
@@ -60,11 +58,23 @@ pub struct Volumes {
     pub kept: BTreeMap<String, Kept>,
 }
 
-/// The volume in the template of a task that is to follow it, by its full name.
-pub fn mounted(template: &Value) -> Option<String> {
-    let mounts = template["ContainerSpec"]["Mounts"].as_array()?;
-    let follows = |mount: &&Value| !mount["VolumeOptions"]["Labels"][COPIES].is_null();
-    Some(mounts.iter().find(follows)?["Source"].as_str()?.to_owned())
+/// The sorted sources of a task template's replicated mounts.
+pub fn mounted(template: &Value) -> Vec<String> {
+    let mounts = template["ContainerSpec"]["Mounts"].as_array().into_iter().flatten();
+    let replicated = mounts.filter(|mount| !mount["VolumeOptions"]["Labels"][COPIES].is_null());
+    let sources: BTreeSet<&str> = replicated.filter_map(|mount| mount["Source"].as_str()).collect();
+    sources.into_iter().map(str::to_owned).collect()
+}
+
+/// Adds a second replicated volume to a service that has one.
+pub fn mount_log(spec: &mut Value) {
+    let Some(mounts) = spec["TaskTemplate"]["ContainerSpec"]["Mounts"].as_array_mut() else {
+        return;
+    };
+    let mut log = mounts[0].clone();
+    log["Source"] = format!("{}-log", log["Source"].as_str().unwrap_or_default()).into();
+    log["Target"] = "/log".into();
+    mounts.push(log);
 }
 
 /// Has each replica of a service write a volume of its own, with so many copies.

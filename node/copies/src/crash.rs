@@ -113,13 +113,13 @@ mod tests {
             after();
             let is_moved = look(&copy).is_empty();
             assert!(look(if is_moved { &there } else { &copy }) == all, "{point}");
-            assert_eq!(kept(&home).is_unlisted(), is_moved, "{point}");
+            assert_eq!(kept(&home).is_listed(), is_moved, "{point}");
             assert!(!is_moved || Copy::mark_of(&beside).unwrap().is_none(), "an empty copy");
             // The next process goes on, and never puts anything back.
             assert_eq!(kept(&home).take(&copy, &beside).is_err(), is_moved, "{point}");
             assert!(look(&there) == all && look(&copy).is_empty(), "{point}");
-            kept(&home).listed().unwrap();
-            assert!(!kept(&home).is_unlisted());
+            kept(&home).dismiss().unwrap();
+            assert!(!kept(&home).is_listed());
             moved.push(is_moved);
             if ended_well {
                 break;

@@ -3,7 +3,7 @@
 //! Wherever the power goes, all of it is in one of the two folders, and no mark stands beside a folder that it is not true of:
 //!
 //! 1. The mark goes. A folder with files and without a mark is somebody's own, and is kept again the next time.
-//! 2. A note beside the other folder says that nobody knows of it yet.
+//! 2. A note beside the other folder says that it belongs on the list of conflict copies.
 //! 3. When both are on the disk, the folders change places.
 
 use std::fs::{self, File};
@@ -88,16 +88,16 @@ impl Kept {
         Ok(syncfs(empty)?)
     }
 
-    /// Whether something is kept here that nobody knows of.
-    pub fn is_unlisted(&self) -> bool {
+    /// Whether data is kept here that belongs on the list of conflict copies.
+    pub fn is_listed(&self) -> bool {
         self.note.exists() && has_files(&self.root).unwrap_or(true)
     }
 
-    /// It is written down elsewhere that this is kept.
+    /// Takes the data off that list.
     ///
     /// # Errors
-    /// When the disk fails. It is unlisted still then.
-    pub fn listed(&self) -> Result<(), Error> {
+    /// When the disk fails.
+    pub fn dismiss(&self) -> Result<(), Error> {
         fs::remove_file(&self.note).map_err(Error::file("remove", &self.note))
     }
 }

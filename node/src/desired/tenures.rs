@@ -47,6 +47,7 @@ pub struct Tenure {
 pub struct Lack {
     /// Whose tenure it was: that host keeps it.
     pub writer: NodeId,
+    /// `u64::MAX`: the next term continued on the same disk.
     pub after: u64,
 }
 
@@ -94,10 +95,8 @@ impl Tenure {
             let writer = self.lacks.get(&epoch).map_or(writer, |lack| lack.writer);
             self.lacks(epoch, Lack { writer, after: 0 });
         }
-        match origin.base.filter(|base| base.epoch != self.epoch) {
-            Some(base) if base.round == u64::MAX => _ = self.lacks.remove(&base.epoch),
-            Some(base) => self.lacks(base.epoch, Lack { writer, after: base.round }),
-            None => {}
+        if let Some(base) = origin.base.filter(|base| base.epoch != self.epoch) {
+            self.lacks(base.epoch, Lack { writer, after: base.round });
         }
         self.copies.extend(origin.giver);
         self.whole.extend(origin.giver);

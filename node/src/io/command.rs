@@ -184,6 +184,8 @@ pub enum Reply {
         epoch: u64,
         task: Option<membership::id::TaskId>,
     },
+    /// The reported conflict copy was taken off the list by an operator.
+    Dismissed,
 }
 
 /// What kind of refusal, so that the API can choose Docker's status code.

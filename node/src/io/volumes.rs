@@ -81,6 +81,8 @@ impl History {
             // Data from before the first term has no common history: only the adopted state itself is contained.
             last if epoch == 0 => own && last != Some(&round),
             _ if epoch == current => false,
+            // Its writer's final state has exactly one round. Any other is that of a host with a copy of the writer's identity.
+            Some(last) if own => round != *last,
             Some(last) => round > *last,
             None if self.epochs.is_empty() || self.epochs.contains(&epoch) => false,
             // A term in another network partition, which its writer keeps; or one from before the volume was created.
@@ -219,7 +221,7 @@ pub enum News {
     Verified { volume: String, epoch: u64 },
     /// This member's disk has no room for a copy.
     Full { volume: String, member: NodeId },
-    /// Local data of `volume` has become the conflict copy `kept`.
+    /// This host has the conflict copy `kept` of `volume`. May be repeated.
     Aside { volume: String, kept: String },
     /// A [`Takeover::Restore`] is given up.
     RestoreFailed { volume: String, why: String },
@@ -248,6 +250,8 @@ mod tests {
         let last_rounds = [(0, 9), (10, 6), (15, 7)].into();
         let history = History { last_rounds, epochs: [0, 5, 10, 15, 20].into() };
         assert_eq!(excluded(&history, false), [false, true, false, false, false]);
+        let is_written = |round| !history.excludes(Position { epoch: 15, round }, true, 20);
+        assert_eq!([6, 7, 8].map(is_written), [false, true, false]);
         let adopted = |round| !history.excludes(Position { epoch: 0, round }, true, 20);
         assert_eq!([8, 9].map(adopted), [false, true]);
     }

@@ -10,6 +10,8 @@ use crate::io::volumes::{Mark, News, Part};
 
 /// A host that is no longer a standby keeps its copy this long.
 const RETENTION: Millis = Millis(60_000);
+/// Interval at which conflict copies are reported again, so that a dismissal is noticed long before its tombstone expires.
+const RELISTING: Millis = Millis(3_600_000);
 
 #[derive(Debug, Default)]
 pub(super) struct Cleanup {
@@ -99,7 +101,8 @@ impl Group {
     }
 }
 
-/// Reports each conflict copy to the core exactly once, also across a crash: the disk notes which ones were reported.
+/// Keeps every conflict copy on the disk listed until an operator dismisses it. Each process reports all of them, because the
+/// records may have been lost or restored from a backup; the disk notes which ones were dismissed.
 #[derive(Debug)]
 pub(super) struct ConflictListing {
     /// When to search the disk.
@@ -147,14 +150,18 @@ impl ConflictListing {
 
     pub(super) fn finish(&mut self, result: JobResult, context: &mut Context) {
         match (self.step.take(), result) {
-            (Some(ListingStep::Searching), Ok(Outcome::Conflicts(found))) => self.queue = found,
-            (Some(ListingStep::Reporting), Ok(_)) => {
+            (Some(ListingStep::Searching), Ok(Outcome::Conflicts(found))) => {
+                let again = (!found.is_empty()).then(|| context.now.at + RELISTING);
+                (self.search_at, self.queue) = (self.search_at.or(again), found);
+            }
+            (Some(ListingStep::Reporting), Ok(Outcome::Dismissed)) => {
                 if let Some((_, conflict)) = self.queue.pop() {
                     self.step = Some(ListingStep::Marking);
-                    context.start(&[], Owner::Conflicts, Job::MarkReported { conflict });
+                    context.start(&[], Owner::Conflicts, Job::MarkDismissed { conflict });
                 }
             }
-            // A failure is not retried: the conflict would be listed again each time an operator has dismissed it.
+            (Some(ListingStep::Reporting), Ok(_)) => _ = self.queue.pop(),
+            // The next search repeats a failed one.
             (Some(ListingStep::Marking), _) => {}
             _ => {
                 self.queue.clear();

@@ -91,7 +91,13 @@ impl Election<'_> {
         let writer_has_nothing =
             last == self.me || matches!(response, Some(Response::Missing { .. }));
         let reached = self.begins.reached || response.is_some();
-        if reached && !forced && !writer_has_nothing {
+        // A takeover that finds no copy anywhere would wait forever, although the writer offers its data.
+        let asks_writer = if forced {
+            response.is_some() && self.candidates(responses).is_empty()
+        } else {
+            reached
+        };
+        if asks_writer && !writer_has_nothing {
             return self.hand_over(last, response);
         }
         self.fail_over(responses, writer_has_nothing)

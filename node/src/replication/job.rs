@@ -5,6 +5,7 @@ use membership::time::Millis;
 
 use super::disk::Inspection;
 use super::message::{Request, Response};
+use crate::io::command::Reply;
 use crate::io::volumes::{Labels, News, Position};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -72,10 +73,10 @@ pub enum Job {
 
     /// Give a report to the core and wait for its reply.
     Report(News),
-    /// Find the conflict copies that were not reported yet: [`Outcome::Conflicts`].
+    /// Find the conflict copies that were not dismissed: [`Outcome::Conflicts`].
     FindConflicts,
-    /// Note on the disk that a conflict copy was reported.
-    MarkReported { conflict: String },
+    /// Note on the disk that a conflict copy was dismissed.
+    MarkDismissed { conflict: String },
 }
 
 impl Job {
@@ -126,6 +127,14 @@ pub enum Outcome {
     Snapshot(Snapshot),
     /// Pairs of a volume and its conflict copy.
     Conflicts(Vec<(String, String)>),
+    /// An operator has taken the reported conflict copy off the list.
+    Dismissed,
+}
+
+impl From<&Reply> for Outcome {
+    fn from(reply: &Reply) -> Self {
+        if *reply == Reply::Dismissed { Self::Dismissed } else { Self::Done }
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

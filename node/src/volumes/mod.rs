@@ -234,9 +234,15 @@ impl Node {
                 continue;
             }
             let mut tenure = Tenure::begin(record.as_ref(), volume, self.me, epoch, now.wall);
-            if let Some(other) = record.as_ref().filter(|other| other.writer != self.me) {
-                tenure.lacks(other.epoch, Lack { writer: other.writer, after: 0 });
-                tenure.whole.clear();
+            match record.as_ref().filter(|_| !is_mine) {
+                Some(own) if own.writer == self.me => {
+                    tenure.lacks(own.epoch, Lack { writer: self.me, after: u64::MAX });
+                }
+                Some(other) => {
+                    tenure.lacks(other.epoch, Lack { writer: other.writer, after: 0 });
+                    tenure.whole.clear();
+                }
+                None => {}
             }
             tenure.set_group(volumes);
             asserts |= !is_mine;

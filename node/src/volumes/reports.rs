@@ -63,12 +63,16 @@ impl Node {
                 self.agenda.now(place.map(|place| place.service));
             }
             News::Aside { volume, kept } => {
+                let key = Aside::key(self.me, &kept);
+                if let Some(record) = self.view.registers().get(&key) {
+                    let reply = if record.is_tombstone() { Reply::Dismissed } else { done() };
+                    return Ok((records, reply));
+                }
                 let text = format!(
                     "volume {volume} had data on {} that no other host has: it is kept there as the conflict copy {kept} (shoal conflicts ls)",
                     self.node_name(self.me)
                 );
                 self.out.push(Effect::Notice(Notice::Conflict { text }));
-                let key = Aside::key(self.me, &kept);
                 let aside = Aside { v: 1, of: volume, kept, host: self.me, since_ms: now.wall.0 };
                 records.extend(self.draft(key.kind, key.id, Self::body(&aside)?, now)?);
             }

@@ -27,13 +27,17 @@ const WELL: Span = Span::secs(90);
 #[derive(Debug, Default)]
 pub(super) struct Volumes {
     /// What each container wrote last.
-    tasks: BTreeMap<TaskId, Entry>,
+    tasks: BTreeMap<(TaskId, String), Entry>,
+    /// The latest write: its task, its volume, and the entry that it followed.
+    latest: Option<(TaskId, String, Entry)>,
+    /// The entries that were written to the second volume of a group, each directly after one to the first.
+    paired: BTreeSet<Entry>,
     /// What was there when the driver said that a tenure can begin.
     begun: BTreeMap<(HostIx, String), Entry>,
     /// Who writes or wrote: by volume, when last.
     writers: BTreeMap<String, BTreeMap<HostIx, At>>,
-    /// The containers that wrote each volume, in the order in which they began to.
-    order: BTreeMap<String, Vec<(TaskId, HostIx)>>,
+    /// The containers that wrote each volume, in the order in which they began to, with their nodes.
+    order: BTreeMap<String, Vec<(TaskId, HostIx, Option<NodeId>)>>,
     /// The disks on which it stood that a node writes a volume.
     tenures: BTreeMap<(String, NodeId, u64), BTreeSet<HostIx>>,
     /// Since when two hosts have been in one part.
@@ -97,7 +101,23 @@ impl Volumes {
     ) {
         let Data::Wrote { task, entry, after, .. } = what else { return };
         let key = (host, volume.to_owned());
-        let own = self.tasks.insert(*task, *entry);
+        let own = self.tasks.insert((*task, volume.to_owned()), *entry);
+        let before = self.latest.replace((*task, volume.to_owned(), *after));
+        if let Some((_, first, theirs)) =
+            before.filter(|it| it.0 == *task && it.1.as_str() < volume)
+        {
+            self.paired.insert(*entry);
+            // An operator may have replaced either volume, with data that no container wrote.
+            if self.paired.contains(after)
+                && self.paired.contains(&(theirs + 1))
+                && theirs + 1 != *after
+            {
+                let text = format!(
+                    "a container on {host} finds {first} at entry {theirs} and {volume} at {after}, which are of different moments"
+                );
+                found.push(at, "history", text);
+            }
+        }
         let expected = own.or_else(|| self.begun.get(&key).copied());
         // Another container of this host may have written in between: that is one history still.
         let goes_on =
@@ -123,12 +143,14 @@ impl Volumes {
         found: &mut Found,
     ) {
         let order = self.order.entry(volume.to_owned()).or_default();
-        let Some(turn) = order.iter().position(|(known, _)| *known == task) else {
-            order.push((task, host));
+        let Some(turn) = order.iter().position(|(known, ..)| *known == task) else {
+            order.push((task, host, truth.processes.get(&host).copied()));
             return;
         };
-        let mut later = order.iter().skip(turn).map(|(_, other)| *other);
-        let Some(other) = later.find(|other| *other != host) else { return };
+        // Leases are granted to nodes, so they cannot fence a host from its own clone.
+        let is_clone = |node: Option<NodeId>| node.is_some() && node == order[turn].2;
+        let mut later = order.iter().skip(turn).filter(|(.., node)| !is_clone(*node));
+        let Some(&(_, other, _)) = later.find(|(_, other, _)| *other != host) else { return };
         let key = (host.min(other), host.max(other), volume.to_owned());
         if !truth.any_clone(at) && self.reported.insert(key) {
             let text =

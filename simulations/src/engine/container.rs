@@ -82,8 +82,8 @@ pub struct Container {
     pub pieces: String,
     /// The configs that it has as files.
     pub configs: BTreeMap<AssetId, Content>,
-    /// The volume that it writes, where the data of that follows it.
-    pub volume: Option<String>,
+    /// The replicated volumes that it writes.
+    pub volumes: Vec<String>,
     /// Being stopped on request: not counted on any more.
     pub stopping: bool,
     /// A stop of it has been begun at some time. Written on the container, so it outlives the stop, and
@@ -124,7 +124,7 @@ impl Container {
             pieces: start.pieces(),
             addresses: start.networks.iter().map(|on| (on.network.id, on.address)).collect(),
             configs: start.files.files.iter().map(|f| (f.id, f.content.clone())).collect(),
-            volume: mounted(&start.template_json),
+            volumes: mounted(&start.template_json),
             stopping: false,
             marked: false,
             predates_engine: false,
@@ -235,7 +235,7 @@ impl Container {
             stopping: self.marked,
             interrupted: self.predates_engine,
             stop_grace: None,
-            volumes: self.volume.iter().cloned().collect(),
+            volumes: self.volumes.clone(),
             pid: None,
             ports: self.ports.clone(),
             pieces: self.pieces.clone(),

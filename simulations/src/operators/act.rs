@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::service;
 use crate::chance::Chance;
-use crate::volumes::mount;
+use crate::volumes::{mount, mount_log};
 use crate::world::volumes::VolumeAct;
 
 impl fmt::Display for Act {
@@ -89,6 +89,9 @@ pub struct Draft {
     /// Each replica writes a volume whose data follows it, with so many copies; 0 for none.
     #[serde(default, skip_serializing_if = "is_default")]
     pub copies: u32,
+    /// It writes a second replicated volume too.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub with_log: bool,
     /// It is the renamed service of this number, and has its volumes.
     #[serde(default, skip_serializing_if = "is_default")]
     pub renames: Option<u32>,
@@ -118,6 +121,7 @@ impl Draft {
             networks: Vec::new(),
             port: None,
             copies: 0,
+            with_log: false,
             renames: None,
         }
     }
@@ -245,6 +249,9 @@ impl Draft {
             if let Some(old) = self.renames {
                 let source = format!("{}-{{{{.Task.Slot}}}}", super::name_of(old));
                 spec["TaskTemplate"]["ContainerSpec"]["Mounts"][0]["Source"] = source.into();
+            }
+            if self.with_log {
+                mount_log(&mut spec);
             }
         }
         if let Some(policy) = &self.partition {

@@ -62,8 +62,9 @@ impl Run {
             for slot in 1..=u32::try_from(desired).unwrap_or(u32::MAX) {
                 let place = Place { service, slot: Slot::Index(slot) };
                 if !self.waits_for_data(&text, place) {
-                    let volume = follows.of_slot(slot).map_err(|error| error.to_string())?;
-                    self.is_copied(&volume, follows.copies, &self.suited(&text).nodes)?;
+                    for volume in follows.volumes(slot).map_err(|error| error.to_string())? {
+                        self.is_copied(&volume, follows.copies, &self.suited(&text).nodes)?;
+                    }
                 }
             }
         }
@@ -74,7 +75,7 @@ impl Run {
         let hosts = || self.world.hosts.iter().filter(|host| host.acts());
         let writes = |host: &&Host| {
             let mut running = host.engine.containers().filter(|found| found.is_running());
-            running.any(|found| found.volume.as_deref() == Some(volume))
+            running.any(|found| found.volumes.iter().any(|it| it == volume))
         };
         let writers: Vec<&Host> = hosts().filter(writes).collect();
         let [writer] = writers[..] else {
@@ -115,7 +116,7 @@ impl Run {
             let listed = host.process.iter().flat_map(|process| process.core.conflicts());
             let listed: Vec<String> = listed.map(|conflict| conflict.text).collect();
             for other in hosts() {
-                let names = other.volumes.kept.iter().filter(|(_, kept)| !kept.may_be_forgotten);
+                let names = other.volumes.kept.iter().filter(|(_, kept)| kept.listed);
                 if let Some(name) = names.map(|(name, _)| name).find(|name| {
                     !listed.iter().any(|text| text.contains(&format!("VOLUME {name}:")))
                 }) {

@@ -107,7 +107,9 @@ impl Schedule {
         };
         for service in FIRST_DATABASE..FIRST_DATABASE + chance.between(1, 2) as u32 {
             let mut at_ms = chance.between(UP_MS + 1_000, UP_MS + CALM_MS);
-            let mut act = Act::Create { service, draft: Draft::draw_database(&mut chance) };
+            let with_log = self.seed >= WITH_TAMPERING && self.seed % 7 < 2;
+            let draft = Draft { with_log, ..Draft::draw_database(&mut chance) };
+            let mut act = Act::Create { service, draft };
             while at_ms < self.heal_ms {
                 step(at_ms, act, &mut chance);
                 at_ms += chance.tailed(Span::secs(10), Span::secs(200)).as_ms();

@@ -179,7 +179,7 @@ impl World {
                 let view = views.get(&start.service).cloned();
                 let (task, epoch, template) = (start.task, start.epoch, start.template);
                 self.seen.push(Seen::Start { host: ix, place, task, epoch, template, view });
-                if let Some(volume) = mounted(&start.template_json) {
+                for volume in mounted(&start.template_json) {
                     self.writes.any = true;
                     if self.is_shared(ix, start.service) {
                         let (volume, what) = (volume.clone(), Data::Shared);

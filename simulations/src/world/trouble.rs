@@ -91,9 +91,6 @@ impl World {
     /// An old copy of its disk takes the place of what a host without power knows.
     pub fn restore_disk(&mut self, ix: HostIx, content: Content) {
         let records = content.records.values().map(stored).collect();
-        for kept in self.hosts.iter_mut().flat_map(|host| host.volumes.kept.values_mut()) {
-            kept.may_be_forgotten |= kept.listed;
-        }
         let host = &mut self.hosts[ix.i()];
         host.disk.restore(content);
         self.trace.note(self.now, true, format_args!("{ix} gets an old copy of its disk"));

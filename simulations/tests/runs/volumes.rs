@@ -13,9 +13,9 @@ use simulations::run::{Run, RunSpec};
 use simulations::script::h;
 use simulations::seen::Seen;
 use simulations::time::{At, Span};
-use simulations::volumes::{Mark, Volume, mount};
+use simulations::volumes::{Mark, Volume, mount, mount_log};
 use simulations::world::Maker;
-use simulations::world::volumes::Sloppy;
+use simulations::world::volumes::{Sloppy, VolumeAct};
 
 fn begin(maker: Maker, sloppy: Option<Sloppy>, partition: &str) -> Run {
     let mut run = Run::new(&RunSpec::plain(91, 5), maker);
@@ -24,6 +24,9 @@ fn begin(maker: Maker, sloppy: Option<Sloppy>, partition: &str) -> Run {
     let mut db = service("db", "sim/web", 1);
     db["Labels"] = json!({ "shoal.partition": partition });
     mount(&mut db, 2);
+    if sloppy == Some(Sloppy::TearsGroups) {
+        mount_log(&mut db);
+    }
     run.operators.create(&mut run.world, h(0), db);
     run.pass(Span::secs(60));
     run
@@ -32,7 +35,7 @@ fn begin(maker: Maker, sloppy: Option<Sloppy>, partition: &str) -> Run {
 /// Who writes the database now.
 fn writer(run: &Run) -> Option<HostIx> {
     let writes = |host: &&simulations::host::Host| {
-        host.engine.containers().any(|found| found.is_running() && found.volume.is_some())
+        host.engine.containers().any(|found| found.is_running() && !found.volumes.is_empty())
     };
     run.world.hosts.iter().find(writes).map(|host| host.ix)
 }
@@ -113,7 +116,7 @@ fn broken(how: Mutation) -> Maker {
 fn successor(run: &Run, of: HostIx) -> Option<HostIx> {
     let writes = |host: &&simulations::host::Host| {
         host.ix != of
-            && host.engine.containers().any(|found| found.is_running() && found.volume.is_some())
+            && host.engine.containers().any(|found| found.is_running() && !found.volumes.is_empty())
     };
     run.world.hosts.iter().find(writes).map(|host| host.ix)
 }
@@ -416,4 +419,75 @@ fn a_driver_that_is_sloppy_is_seen() {
         let checks = cut_off(real(), Some(how), "available");
         assert!(checks.contains(&check), "{how:?}: {checks:?}");
     }
+}
+
+#[test]
+fn a_failover_to_volumes_of_different_moments_is_detected() {
+    let checks = moved_and_lost(real(), Some(Sloppy::TearsGroups));
+    assert!(checks.contains(&"history"), "{checks:?}");
+}
+
+/// Every standby copy is damaged, and some minutes later the writer is drained.
+fn drain_to_damaged_copies(sloppy: Option<Sloppy>, damage: VolumeAct) -> Vec<&'static str> {
+    let mut run = begin(real(), sloppy, "fenced");
+    let first = writer(&run).expect("it runs");
+    for standby in (0..5).map(h).filter(|host| *host != first) {
+        run.world.tamper(standby, "db-1", damage);
+    }
+    run.pass(Span::secs(200));
+    let id = run.world.hosts[first.i()].id;
+    run.operators.availability(&mut run.world, h(0), id, "drain");
+    run.pass(Span::secs(60));
+    assert!(successor(&run, first).is_some());
+    end(run)
+}
+
+#[test]
+fn damaged_standby_copies_are_repaired_before_a_planned_move() {
+    for (damage, mutant, check) in [
+        (VolumeAct::Edit, Sloppy::IgnoresSeals, "kept data"),
+        (VolumeAct::Corrupt, Sloppy::SkipsVerification, "verified data"),
+    ] {
+        assert_eq!(drain_to_damaged_copies(None, damage), Vec::<&str>::new());
+        let checks = drain_to_damaged_copies(Some(mutant), damage);
+        assert!(checks.contains(&check), "{mutant:?}: {checks:?}");
+    }
+}
+
+#[test]
+fn a_takeover_on_a_host_without_data_fetches_it_from_the_writer() {
+    let mut run = begin(real(), None, "available");
+    let (first, db) = (writer(&run).expect("it runs"), run.operators.services()[0]);
+    run.operators.scale(&mut run.world, h(0), db, 0);
+    run.pass(Span::secs(20));
+    let has_copy = |host: &HostIx| run.world.hosts[host.i()].volumes.here.contains_key("db-1");
+    let (holders, empty): (Vec<HostIx>, Vec<HostIx>) = (0..5).map(h).partition(has_copy);
+    holders.iter().filter(|host| **host != first).for_each(|host| run.world.power_off(*host));
+    run.world.tamper(first, "db-1", VolumeAct::Edit);
+    let edited = run.world.hosts[first.i()].volumes.here["db-1"].last;
+    let take = run.world.tamper(empty[0], "db-1", VolumeAct::Take).expect("a command");
+    run.operators.command(&mut run.world, empty[0], take);
+    run.pass(Span::secs(60));
+    let taken = run.world.hosts[empty[0].i()].volumes.here.get("db-1");
+    assert_eq!(taken.map(|volume| volume.last), Some(edited));
+    run.operators.scale(&mut run.world, empty[0], db, 1);
+    assert_eq!(end(run), Vec::<&str>::new());
+}
+
+#[test]
+fn a_conflict_copy_is_listed_again_after_all_stores_were_restored() {
+    let mut run = begin(real(), None, "fenced");
+    let first = writer(&run).expect("it runs");
+    let backups: Vec<_> = run.world.hosts.iter().map(|it| it.disk.content().clone()).collect();
+    for standby in (0..5).map(h).filter(|host| *host != first) {
+        run.world.tamper(standby, "db-1", VolumeAct::Edit);
+    }
+    run.pass(Span::secs(30));
+    assert!(run.world.hosts.iter().any(|host| !host.volumes.kept.is_empty()));
+    for (host, backup) in (0..5).map(h).zip(backups) {
+        run.world.power_off(host);
+        run.world.restore_disk(host, backup);
+    }
+    run.note(Seen::Disturbed);
+    assert_eq!(end(run), Vec::<&str>::new());
 }

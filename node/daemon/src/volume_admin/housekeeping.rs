@@ -75,8 +75,8 @@ impl VolumeAdmin {
         let protected = |volume: &&Volume| {
             catalog.protects(&volume.name)
                 || self.is_reserved(&volume.name)
-                // A new conflict copy, which has no record yet.
-                || copies::Kept::at(&volume.mountpoint, &volume.metadata()).is_unlisted()
+                // A conflict copy may have no record yet.
+                || copies::Kept::at(&volume.mountpoint, &volume.metadata()).is_listed()
         };
         let wanted = volumes.iter().filter(|_| self.protect).filter(protected);
         let wanted: BTreeSet<String> = wanted.map(|volume| volume.name.clone()).collect();

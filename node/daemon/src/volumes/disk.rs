@@ -248,19 +248,19 @@ impl Host {
     pub(super) async fn find_conflicts(&self) -> Result<Vec<(String, String)>, Failure> {
         let all = self.engine.labelled(CONFLICT_LABEL).await?;
         blocking(move || {
-            let unreported =
-                all.into_iter().filter(|(_, it)| Kept::at(&it.data, &it.beside).is_unlisted());
+            let listed =
+                all.into_iter().filter(|(_, it)| Kept::at(&it.data, &it.beside).is_listed());
             let pair = |(name, _): (String, _)| {
                 Some((name.rsplit_once(CONFLICT_INFIX)?.0.to_owned(), name))
             };
-            Ok(unreported.filter_map(pair).collect())
+            Ok(listed.filter_map(pair).collect())
         })
         .await
     }
 
-    pub(super) async fn mark_reported(&self, conflict: &str) -> Result<(), Failure> {
+    pub(super) async fn mark_dismissed(&self, conflict: &str) -> Result<(), Failure> {
         let dirs = self.dirs(conflict, None).await?;
-        blocking(move || Kept::at(&dirs.data, &dirs.beside).listed().map_err(failure)).await
+        blocking(move || Kept::at(&dirs.data, &dirs.beside).dismiss().map_err(failure)).await
     }
 }
 

@@ -103,7 +103,7 @@ impl Host {
             Job::Restore { volume, from } => self.restore(volumes, &volume, &from).await.map(done),
             Job::Remove => self.remove(volumes).await.map(done),
             Job::FindConflicts => self.find_conflicts().await.map(Outcome::Conflicts),
-            Job::MarkReported { conflict } => self.mark_reported(&conflict).await.map(done),
+            Job::MarkDismissed { conflict } => self.mark_dismissed(&conflict).await.map(done),
             Job::SendInventory { .. } => self.send_inventory(volumes, stream).await.map(done),
             Job::Apply { position, reserve, .. } => {
                 self.apply(volumes, stream, position, reserve).await.map(done)
@@ -133,7 +133,7 @@ impl Host {
             Job::Send { response, .. } => stream.send(&response).await.map(done),
             Job::Report(news) => {
                 let reply = self.core.command(Command::Volume(news)).await;
-                reply.map(|_| Outcome::Done).map_err(failure)
+                reply.map(|reply| Outcome::from(&reply)).map_err(failure)
             }
         }
     }

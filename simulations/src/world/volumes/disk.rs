@@ -15,7 +15,7 @@ impl World {
                 let volumes = volumes.iter().map(|name| self.inspect(ix, name)).collect();
                 return Ok(Outcome::Inspected(Inspection { volumes, free: u64::MAX / 2 }));
             }
-            Job::FindConflicts => return Ok(Outcome::Conflicts(self.unreported_conflicts(ix))),
+            Job::FindConflicts => return Ok(Outcome::Conflicts(self.listed_conflicts(ix))),
             Job::MarkWritten { epoch, create } => {
                 let create = create.is_some() || self.sloppy == Some(Sloppy::TrustsItsFolder);
                 for name in volumes {
@@ -53,9 +53,9 @@ impl World {
                     }
                 }
             }
-            Job::MarkReported { conflict } => {
+            Job::MarkDismissed { conflict } => {
                 let kept = self.hosts[ix.i()].volumes.kept.get_mut(conflict);
-                kept.into_iter().for_each(|kept| kept.listed = true);
+                kept.into_iter().for_each(|kept| kept.listed = false);
             }
             _ => return Err("this job needs a stream".into()),
         }
@@ -108,7 +108,7 @@ impl World {
             return Ok(());
         }
         let conflict = format!("{name}.kept-{}", self.now.0 / 1_000);
-        let kept = Kept { of: name.to_owned(), last, listed: false, may_be_forgotten: false };
+        let kept = Kept { of: name.to_owned(), last, listed: true };
         self.hosts[ix.i()].volumes.kept.insert(conflict.clone(), kept);
         self.trace.note(self.now, true, format_args!("{ix} keeps {name} as {conflict}: {last}"));
         self.driver(ix)
@@ -138,7 +138,7 @@ impl World {
         Ok(())
     }
 
-    fn unreported_conflicts(&self, ix: HostIx) -> Vec<(String, String)> {
+    fn listed_conflicts(&self, ix: HostIx) -> Vec<(String, String)> {
         let host = &self.hosts[ix.i()];
         let forgets = self.sloppy == Some(Sloppy::ForgetsWhatItKept);
         let is_new = |name: &String| {
@@ -148,7 +148,7 @@ impl World {
             .volumes
             .kept
             .iter()
-            .filter(|(name, kept)| !kept.listed && (!forgets || is_new(name)));
+            .filter(|(name, kept)| kept.listed && (!forgets || is_new(name)));
         found.map(|(name, kept)| (kept.of.clone(), name.clone())).collect()
     }
 

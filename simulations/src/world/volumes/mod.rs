@@ -54,6 +54,8 @@ pub enum Sloppy {
     IgnoresSeals,
     /// The inventory lists what was sent instead of the content on the disk.
     SkipsVerification,
+    /// The second volume of a group is one entry behind the first in rounds that are sent while a container writes.
+    TearsGroups,
 }
 
 /// The replication state of one process.
@@ -273,7 +275,7 @@ impl World {
         id: CommandId,
         result: &Result<Reply, CommandError>,
     ) {
-        let result = result.as_ref().map(|_| Outcome::Done);
+        let result = result.as_ref().map(Outcome::from);
         let result = result.map_err(|error| Failure::Other(error.to_string()));
         self.finish_job(ix, JobId(id.0 - FIRST_COMMAND), result);
     }

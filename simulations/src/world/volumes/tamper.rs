@@ -78,8 +78,7 @@ impl World {
             VolumeAct::Import => {
                 let (entry, from) =
                     (self.writes.next_entry(), format!("{name}.kept-import-{}", now.0));
-                let kept =
-                    Kept { of: volume.clone(), last: entry, listed: true, may_be_forgotten: true };
+                let kept = Kept { of: volume.clone(), last: entry, listed: false };
                 self.hosts[ix.i()].volumes.kept.insert(from.clone(), kept);
                 self.seen.push(see(Data::Unpacked { entry, kept: from.clone() }));
                 return Some(Command::PromoteVolume { name: volume, from });

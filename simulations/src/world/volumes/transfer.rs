@@ -270,7 +270,10 @@ impl World {
             let volume = self.volume(ix, &volumes[0])?;
             volume.last = volume.last.saturating_sub(3);
         }
-        let found = self.read(ix, volumes)?;
+        let mut found = self.read(ix, volumes)?;
+        if sloppy == Some(Sloppy::TearsGroups) && expected.is_none() {
+            found.iter_mut().skip(1).for_each(|volume| volume.last = volume.last.saturating_sub(2));
+        }
         let fingerprints =
             |volumes: &[Volume]| volumes.iter().map(|it| it.fingerprint).collect::<Vec<_>>();
         let in_use = volumes.iter().any(|name| self.is_used(ix, name));

@@ -38,8 +38,8 @@ impl Writes {
     }
 }
 
-/// A container that writes: its volume, its task and its service.
-pub type Writer = (String, TaskId, ServiceId);
+/// A container that writes: its volumes, its task and its service.
+pub type Writer = (Vec<String>, TaskId, ServiceId);
 
 impl World {
     /// The containers of a host that write, by their names.
@@ -48,15 +48,14 @@ impl World {
             return BTreeMap::new();
         }
         let running = self.hosts[ix.i()].engine.containers().filter(|found| found.is_running());
-        let writes = running.filter_map(|found| {
-            Some((found.id.clone(), (found.volume.clone()?, found.task, found.service)))
-        });
-        writes.collect()
+        let writing = running.filter(|found| !found.volumes.is_empty());
+        writing.map(|it| (it.id.clone(), (it.volumes.clone(), it.task, it.service))).collect()
     }
 
     /// A container on this host has the volume.
     pub(super) fn is_used(&self, ix: HostIx, name: &str) -> bool {
-        self.writers(ix).values().any(|(volume, ..)| volume == name)
+        let mut containers = self.hosts[ix.i()].engine.containers();
+        containers.any(|found| found.is_running() && found.volumes.iter().any(|it| it == name))
     }
 
     /// Whether the host's node knows another service with the same replicated mount.
@@ -64,8 +63,9 @@ impl World {
         let process = self.hosts[ix.i()].process.as_ref();
         let services = process.map(|process| process.core.services()).unwrap_or_default();
         let (own, others): (Vec<_>, Vec<_>) = services.iter().partition(|it| it.id == service);
-        let source = own.first().and_then(|it| mounted(&it.spec["TaskTemplate"]));
-        source.is_some() && others.iter().any(|it| mounted(&it.spec["TaskTemplate"]) == source)
+        let sources = own.first().map(|it| mounted(&it.spec["TaskTemplate"])).unwrap_or_default();
+        let mut theirs = others.iter().flat_map(|it| mounted(&it.spec["TaskTemplate"]));
+        theirs.any(|source| sources.contains(&source))
     }
 
     /// Something may have started or ended on a host.
@@ -76,7 +76,7 @@ impl World {
         let powered = self.hosts[ix.i()].powered;
         let ended = before.iter().filter(|(id, _)| powered && !now.contains_key(*id));
         let due: Vec<Writer> = began.chain(ended).map(|(_, writer)| writer.clone()).collect();
-        due.iter().for_each(|writer| self.write_entry(ix, writer));
+        due.iter().for_each(|writer| self.write_entries(ix, writer));
     }
 
     /// Once a virtual second.
@@ -86,25 +86,30 @@ impl World {
         }
         for ix in self.hosts.iter().map(|host| host.ix).collect::<Vec<_>>() {
             let writers = self.writers(ix);
-            writers.values().for_each(|writer| self.write_entry(ix, writer));
+            writers.values().for_each(|writer| self.write_entries(ix, writer));
         }
     }
 
-    fn write_entry(&mut self, ix: HostIx, (name, task, service): &Writer) {
-        let over = self.hosts[ix.i()].leases.get(name).is_some_and(|until| *until <= self.now);
-        if over && self.sloppy != Some(Sloppy::NeverStandsStill) {
-            return;
+    /// One entry in each volume, unless the container is frozen for an expired lease.
+    fn write_entries(&mut self, ix: HostIx, (volumes, task, service): &Writer) {
+        let mut leases = volumes.iter().filter_map(|name| self.hosts[ix.i()].leases.get(name));
+        if !leases.any(|until| *until <= self.now) || self.sloppy == Some(Sloppy::NeverStandsStill)
+        {
+            let fenced = self.is_fenced(*service);
+            volumes.iter().for_each(|name| self.write_entry(ix, name, *task, fenced));
         }
+    }
+
+    fn write_entry(&mut self, ix: HostIx, name: &str, task: TaskId, fenced: bool) {
         let entry = self.writes.next_entry();
-        let fenced = self.is_fenced(*service);
         let fingerprint = self.writes.next_fingerprint();
-        let volume = self.hosts[ix.i()].volumes.here.entry(name.clone()).or_default();
+        let volume = self.hosts[ix.i()].volumes.here.entry(name.to_owned()).or_default();
         if self.now >= volume.in_flight_until {
             volume.fingerprint = fingerprint;
         }
         let after = std::mem::replace(&mut volume.last, entry);
-        let what = Data::Wrote { task: *task, entry, after, fenced };
-        self.seen.push(Seen::Volume { host: ix, volume: name.clone(), what });
+        let what = Data::Wrote { task, entry, after, fenced };
+        self.seen.push(Seen::Volume { host: ix, volume: name.to_owned(), what });
     }
 
     /// By the label, or by what was decided when the service was made.

@@ -170,9 +170,10 @@ pub(crate) async fn update(
     let (reply, differs) = tokio::join!(changing, distribution::warning(&api, &image));
     let warnings = match reply? {
         Reply::Done { warnings } | Reply::Created { warnings, .. } => warnings,
-        Reply::AssetCreated { .. } | Reply::NetworkCreated { .. } | Reply::Tenure { .. } => {
-            Vec::new()
-        }
+        Reply::AssetCreated { .. }
+        | Reply::NetworkCreated { .. }
+        | Reply::Tenure { .. }
+        | Reply::Dismissed => Vec::new(),
     };
     said.extend(warnings);
     said.extend(differs);
