@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -166,6 +166,19 @@ impl<'a> Ordeal<'a> {
         let may_lose = matches!(operation, Operation::Crash | Operation::Partition);
         ensure!(missing.is_empty() || may_lose && lost < CRASH_WINDOW, "h{writer}: {outcome}");
         Ok(outcome)
+    }
+
+    /// Restarts a host's shoal with another binary, which must cost no transaction.
+    pub fn upgrade(&mut self, host: usize, binary: &Path) -> Result<()> {
+        let since = self.wait_acknowledged(now())?;
+        let host = self.bed.host_mut(host);
+        host.stop_shoal()?;
+        host.shoal_settings().binary = Some(binary.to_owned());
+        host.start_shoal()?;
+        self.bed.wait_copied(VOLUME, 1, TIMEOUT)?;
+        self.wait_acknowledged(now())?;
+        ensure!(self.missing_since(since)?.is_empty(), "the upgrade lost transactions");
+        Ok(())
     }
 
     fn database(&self) -> Database<'_> {

@@ -7,7 +7,7 @@
 #![allow(clippy::print_stdout, reason = "this is a command line: it speaks to a person")]
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -51,6 +51,9 @@ struct Arguments {
     /// Draw only from these operations
     #[arg(long, value_delimiter = ',', requires = "strikes")]
     only: Vec<Operation>,
+    /// Start with this older binary, and upgrade one host after each quarter of the rounds
+    #[arg(long, value_name = "BINARY", requires = "only")]
+    upgrade_from: Option<PathBuf>,
     /// Test SQLite instead of PostgreSQL
     #[arg(long, requires = "strikes")]
     sqlite: bool,
@@ -62,11 +65,12 @@ struct Arguments {
 fn main() -> Result<()> {
     let arguments = Arguments::parse();
     let binary = arguments.shoal.clone().or_else(tests::shoal::find_binary);
+    let first = arguments.upgrade_from.clone().or_else(|| binary.clone());
     let env = vec![("SHOAL_LOG".to_owned(), "info,daemon::volumes=debug".to_owned())];
-    let mut bed = Testbed::with(Options { shoal: binary, env, ..Options::hosts(3) })?;
+    let mut bed = Testbed::with(Options { shoal: first, env, ..Options::hosts(3) })?;
     bed.shoal_up_all()?;
     if let Some(strikes) = arguments.strikes {
-        endure(&mut bed, strikes, &arguments)?;
+        endure(&mut bed, strikes, binary.as_deref(), &arguments)?;
         return bed.done();
     }
     for host in bed.hosts() {
@@ -78,7 +82,12 @@ fn main() -> Result<()> {
     bed.done()
 }
 
-fn endure(bed: &mut Testbed, strikes: usize, arguments: &Arguments) -> Result<()> {
+fn endure(
+    bed: &mut Testbed,
+    strikes: usize,
+    binary: Option<&Path>,
+    arguments: &Arguments,
+) -> Result<()> {
     let program = if arguments.sqlite { &SQLITE } else { &POSTGRES };
     let mut ordeal = Ordeal::start(bed, program, arguments.database)?;
     let mut random = ChaCha8Rng::seed_from_u64(arguments.seed);
@@ -91,6 +100,11 @@ fn endure(bed: &mut Testbed, strikes: usize, arguments: &Arguments) -> Result<()
             ordeal.perform(operation).with_context(|| format!("round {round}: {operation:?}"))?;
         println!("{round}: {outcome}");
         outcomes.entry(operation).or_default().push(outcome);
+        let upgraded = (1..=3).position(|quarter| round == strikes * quarter / 4);
+        if let Some(host) = upgraded.filter(|_| arguments.upgrade_from.is_some()) {
+            ordeal.upgrade(host, binary.context("there is no shoal binary to upgrade to")?)?;
+            println!("h{host} is upgraded");
+        }
     }
     println!("operation: rounds; seconds of downtime (median, most); seconds lost (median, most)");
     for (operation, all) in outcomes {
