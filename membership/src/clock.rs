@@ -72,9 +72,11 @@ impl Clock {
     pub fn tick(&mut self, wall: Wall) -> Stamp {
         let physical = Stamp { ms: wall.0, counter: 0 };
         let after = |last: Stamp| if physical > last { physical } else { last.next() };
+        let is_future = |stamp: &Stamp| Millis(stamp.ms.saturating_sub(wall.0)) > MAX_AHEAD;
         let next = after(self.last);
-        if Millis(next.ms.saturating_sub(wall.0)) > MAX_AHEAD {
-            self.sane = after(self.sane);
+        if is_future(&next) {
+            // The wall clock may have been set back once more.
+            self.sane = Some(after(self.sane)).filter(|it| !is_future(it)).unwrap_or(physical);
             return self.sane;
         }
         self.last = next;
@@ -106,7 +108,7 @@ impl Clock {
         if ahead > MAX_AHEAD {
             return Err(TooFarAhead { ahead });
         }
-        self.last = self.last.max(stamp);
+        (self.last, self.sane) = (self.last.max(stamp), self.sane.max(stamp));
         Ok(())
     }
 }
@@ -156,6 +158,17 @@ mod tests {
         // Near enough it counts again.
         let near = clock.tick(Wall(wall + hour - 10_000));
         assert!(near > future && near > before);
+    }
+
+    #[test]
+    fn stamps_follow_a_wall_clock_that_is_set_back_twice() {
+        let (wall, hour) = (1_900_000_000_000, 3_600_000);
+        let mut clock = Clock::starting_after(Stamp { ms: wall + 2 * hour, counter: 0 });
+        assert_eq!(clock.tick(Wall(wall + hour)).ms, wall + hour);
+        assert_eq!(clock.tick(Wall(wall)).ms, wall);
+        let seen = Stamp { ms: wall + 5_000, counter: 3 };
+        clock.observe(seen, Wall(wall)).unwrap();
+        assert_eq!(clock.tick(Wall(wall)), seen.next());
     }
 
     #[test]
