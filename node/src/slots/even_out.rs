@@ -162,7 +162,7 @@ impl Node {
                 return true;
             }
             // It is left to the others, and must not come back.
-            let mut cluster = self.view.cluster().clone();
+            let mut cluster = self.view.cluster_for_planning(id);
             cluster.remove_load(self.me, &wanted.request);
             held.remove(&pull.slot);
             let planned = plan(&cluster, &wanted.request, &held, &[pull.slot]);

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use membership::id::{NodeId, ServiceId};
 use membership::time::{Instant, Millis};
-use placement::{Part, Plan, plan_my_orphans, plan_orphans, plan_together};
+use placement::{Cluster, Part, Plan, plan_my_orphans, plan_orphans, plan_together};
 
 use crate::slot::{Epoch, Place, Slot};
 use crate::spec::{Partition, ServiceSpec};
@@ -130,6 +130,20 @@ impl View {
         let plans = plan_together(&mut self.cluster, &parts);
         let kept = ids.into_iter().zip(plans);
         self.plans = kept.map(|(id, plan)| (id, KeptPlan::new(plan, self, at))).collect();
+    }
+
+    /// The loads with which a service's open slots are planned. Services are planned in the order of their ids, so the claims of
+    /// later services count only once they are ready.
+    pub(crate) fn cluster_for_planning(&self, id: ServiceId) -> Cluster {
+        let mut cluster = self.cluster.clone();
+        let later = self.moving.iter().filter(|other| **other > id);
+        let later = later.filter(|_| self.cluster.hosts().len() <= TOGETHER);
+        for standing in later.filter_map(|other| self.standings.get(other)) {
+            standing
+                .starting()
+                .for_each(|node| _ = cluster.remove_load(node, &standing.wanted.request));
+        }
+        cluster
     }
 
     /// The service's slots changed: drops from its plan what was carried out, and notes what departed from it.

@@ -356,6 +356,7 @@ impl Run {
         // Nothing but time tells that evening out has ended: in zones, or by constraints, replicas need not lie evenly. A host that was
         // given back its work a moment ago has not begun, however long nothing has happened before.
         let whole_at = self.world.now;
+        self.demand_end_of_moves();
         let rests = |run: &Self| run.world.now.since(run.figures.last_action.max(whole_at)) >= REST;
         let rest = self.until_true(REST_LIMIT, |run| rests(run) && run.even().is_ok());
         let at = self.world.now;

@@ -128,7 +128,10 @@ impl Run {
     }
 
     /// Rebalancing moves one database at a time, with a pause before each. It must come to an end.
-    fn demand_end_of_moves(&mut self) {
+    pub(super) fn demand_end_of_moves(&mut self) {
+        if !self.world.writes.any {
+            return;
+        }
         let writers = |run: &Self| -> Vec<_> {
             run.world.hosts.iter().map(|host| run.world.writers(host.ix)).collect()
         };
@@ -146,7 +149,6 @@ impl Run {
         if !self.world.writes.any {
             return;
         }
-        self.demand_end_of_moves();
         self.world.writes.ended = true;
         if self.until_true(EQUAL, |run| run.copies_are_equal().is_ok()).is_none()
             && let Err(why) = self.copies_are_equal()

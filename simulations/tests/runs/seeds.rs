@@ -106,3 +106,17 @@ fn a_writer_that_is_wrongly_believed_to_be_down_is_asked_before_a_failover() {
 fn files_that_appear_before_the_first_fill_are_kept() {
     clean(2_199_024_000_072..2_199_024_000_073);
 }
+
+/// A database was handed over every two minutes and always came back, because a task that waited on its host made that look full.
+#[test]
+fn a_database_is_not_handed_over_if_it_would_come_back() {
+    clean(2_199_030_000_011..2_199_030_000_012);
+}
+
+/// Cloned hosts wrote one volume, and the data of the original was overwritten.
+#[test]
+fn the_data_of_a_writer_that_has_a_clone_is_kept() {
+    for seed in [2_199_024_000_043, 2_199_024_000_156] {
+        clean(seed..seed + 1);
+    }
+}
