@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 pub use node::io::volumes::Mark;
+use node::io::volumes::Position;
 use node::spec::volumes::COPIES;
 use serde_json::Value;
 
@@ -25,6 +26,8 @@ pub struct Volume {
     /// Stands for the time stamps of its files.
     pub fingerprint: u64,
     pub seal: Option<u64>,
+    /// The position and seal that it had before it was first marked as written.
+    pub former: Option<(Position, u64)>,
     /// The fingerprint after the last difference that was applied.
     pub filled: Option<u64>,
     /// Since when its content has been damaged in a way that time stamps do not show.
@@ -36,6 +39,10 @@ pub struct Volume {
 impl Volume {
     /// Replaces the mark and what is stored with it.
     pub fn set_mark(&mut self, mark: Option<Mark>) {
+        self.former = match (self.mark, mark) {
+            (Some(Mark::Copy(at)), Some(Mark::Written { .. })) => self.seal.map(|seal| (at, seal)),
+            _ => None,
+        };
         (self.mark, self.own, self.seal, self.filled) = (mark, false, None, None);
     }
 }

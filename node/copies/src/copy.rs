@@ -248,14 +248,16 @@ impl Copy {
         self.store(Mark::Copy(position), None)
     }
 
-    /// A task is about to write here: the directory is not a copy until it is marked again.
+    /// A task is about to write here: the directory is not a copy until it is marked again. A copy keeps its seal until
+    /// the second call, so that it can be recognised if the task never starts.
     ///
     /// # Errors
     /// When the disk fails, or a committed round cannot be applied.
     pub fn begin_writing(&mut self, epoch: u64) -> Result<(), Error> {
         self.settle()?;
+        let was_copy = matches!(self.stored, Some(Stored { mark: Mark::Copy(_), .. }));
         self.store(Mark::Written { epoch }, None)?;
-        seal::remove(&self.beside)
+        if was_copy { Ok(()) } else { seal::remove(&self.beside) }
     }
 
     /// The mark of the directory that belongs to `beside`, without opening it. None if it was never marked.

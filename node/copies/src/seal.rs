@@ -17,7 +17,7 @@ use crate::journal::remove_if_present;
 use crate::mark::Stored;
 use crate::original::{clock_step, is_over};
 use crate::tree::{Found, Kind, Tree};
-use crate::{Error, Mark};
+use crate::{Error, Mark, Position};
 
 const NAME: &str = "seal";
 
@@ -78,14 +78,27 @@ impl Versioned for Seals {
 /// The seal that belongs to this mark, if any.
 pub(crate) fn read(beside: &Path, stored: Option<Stored>) -> Result<Option<u64>, Error> {
     let Some(stored @ Stored { mark: Mark::Copy(_), .. }) = stored else { return Ok(None) };
+    Ok(read_all(beside)?.into_iter().find(|(of, _)| *of == stored).map(|(_, seal)| seal))
+}
+
+/// The position of the copy that had this fingerprint, whatever the directory is marked as now.
+pub(crate) fn position_of(beside: &Path, fingerprint: u64) -> Option<Position> {
+    // An unreadable seal is no evidence.
+    read_all(beside).ok()?.into_iter().find_map(|(stored, seal)| match stored.mark {
+        Mark::Copy(position) if seal == fingerprint => Some(position),
+        _ => None,
+    })
+}
+
+fn read_all(beside: &Path) -> Result<Vec<(Stored, u64)>, Error> {
     let path = beside.join(NAME);
     let bytes = match std::fs::read(&path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         read => read.map_err(Error::file("read", &path))?,
     };
     let Seals(seals) = wire::decode(&bytes)
         .map_err(|error| Error::Damaged(format!("{}: {error}", path.display())))?;
-    Ok(seals.into_iter().find(|(of, _)| *of == stored).map(|(_, fingerprint)| fingerprint))
+    Ok(seals)
 }
 
 /// Records a seal for the mark `next`, and keeps the seal of the mark `current`.
@@ -110,7 +123,6 @@ pub(crate) fn remove(beside: &Path) -> Result<(), Error> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Position;
     use crate::steps::Name;
     use crate::tree::Stamp;
 

@@ -32,6 +32,8 @@ pub struct Inspection {
     pub fingerprint: u64,
     /// The fingerprint when the directory last became a copy. None for other marks, and for copies made by protocol 8.
     pub seal: Option<u64>,
+    /// It is marked as written, but still has the files of the copy at this position.
+    pub former: Option<Position>,
     /// Allocated size.
     pub bytes: u64,
 }
@@ -58,11 +60,14 @@ pub fn peek(dirs: &Dirs) -> Result<Inspection, Error> {
         Kind::File if found.stamp.links > 1 => linked.insert(found.stamp.inode),
         _ => true,
     });
+    let fingerprint = seal::fingerprint(&entries);
+    let is_written = matches!(stored, Some(Stored { mark: Mark::Written { .. }, .. }));
     Ok(Inspection {
         mark: stored.map(|stored| stored.mark),
         own: stored.is_some_and(Stored::is_own),
         empty: entries.len() == 1,
-        fingerprint: seal::fingerprint(&entries),
+        fingerprint,
+        former: is_written.then(|| seal::position_of(&dirs.beside, fingerprint)).flatten(),
         seal: seal::read(&dirs.beside, stored)?,
         bytes: counted.map(|found| found.blocks * BLOCK).sum(),
     })

@@ -65,9 +65,6 @@ impl Group {
             Some(Part::Removed) => None,
             _ => return,
         };
-        if self.undo.is_some() {
-            return;
-        }
         let Some(found) = self.disk.inspection(self.cleanup.removing.unwrap_or_default()) else {
             return;
         };

@@ -23,6 +23,8 @@ pub struct VolumeState {
     pub fingerprint: u64,
     /// The fingerprint when it became a copy. Copies made by protocol 8 have none.
     pub seal: Option<u64>,
+    /// It was marked as written once, and still has the files of the copy at this position.
+    pub former: Option<Position>,
     /// A running container mounts it read-write.
     pub in_use: bool,
     pub bytes: u64,

@@ -10,7 +10,7 @@ use super::disk::{Disk, Ticket};
 use super::job::{Job, JobResult, StreamId};
 use super::message::{Request, Response};
 use super::primary::Primary;
-use super::promotion::{Promotion, Undo};
+use super::promotion::Promotion;
 use super::sender::Sender;
 use super::standby::Standby;
 use super::{Context, Owner};
@@ -45,7 +45,6 @@ pub(super) struct Group {
     pub(super) senders: BTreeMap<StreamId, Sender>,
     pub(super) standby: Standby,
     pub(super) promotion: Option<Promotion>,
-    pub(super) undo: Option<Undo>,
     pub(super) cleanup: Cleanup,
     /// `Describe` requests that wait for an inspection.
     questions: Vec<(StreamId, NodeId, Ticket)>,
@@ -86,7 +85,7 @@ impl Group {
             self.close_senders(context);
             self.standby.disconnect(context);
             (self.primary, self.standby) = Default::default();
-            (self.promotion, self.undo, self.volumes) = (None, None, volumes);
+            (self.promotion, self.volumes) = (None, volumes);
             self.disk.invalidate();
         }
         let role = |duty: &Option<Duty>| duty.as_ref().map(|duty| (duty.epoch, duty.part.role()));
@@ -165,7 +164,7 @@ impl Group {
     }
 
     pub(super) fn advance(&mut self, context: &mut Context) {
-        self.advance_undo(context);
+        self.undo_marking(context);
         self.advance_primary(context);
         self.advance_promotion(context);
         self.advance_standby(context);

@@ -149,7 +149,7 @@ impl Group {
             duty.is_some_and(|duty| matches!(duty.part, Part::Writes { running: true, .. }))
         };
         if running(self.duty.as_ref()) && (!running(before) || old_term != new_term) {
-            (primary.unmarked, primary.final_state, self.undo) = (new_term, None, None);
+            (primary.unmarked, primary.final_state) = (new_term, None);
         }
         let part = self.duty.as_ref().map(|duty| &duty.part);
         if old_term != new_term || !matches!(part, Some(Part::Writes { running: false, .. })) {
@@ -215,7 +215,7 @@ impl Group {
     fn mark_written(&mut self, context: &mut Context) {
         let Some(epoch) = self.primary.unmarked else { return };
         let Some((found, duty)) = self.disk.current().zip(self.duty.as_ref()) else { return };
-        if !found.any(|volume| volume.mark != Some(Mark::Written { epoch })) {
+        if !found.any(|it| it.mark != Some(Mark::Written { epoch }) || it.former.is_some()) {
             self.primary.unmarked = None;
         } else if found.volumes.iter().zip(&duty.volumes).all(|(volume, member)| {
             let known = volume.mark.map_or(duty.adopts(member), |mark| mark != Mark::Filling);

@@ -6,13 +6,13 @@ use std::collections::BTreeSet;
 use membership::id::NodeId;
 use membership::time::{Instant, Millis};
 
-use super::disk::{Inspection, Ticket};
+use super::disk::{Inspection, Ticket, VolumeState};
 use super::election::{Choice, Election, Responses};
 use super::group::Group;
 use super::job::{Job, JobResult, Outcome};
 use super::message::Request;
 use super::{Context, Owner, QUICK_RETRY, RETRY};
-use crate::io::volumes::{Begins, Mark, News, Origin, Part, Position, Takeover};
+use crate::io::volumes::{Begins, Mark, Member, News, Origin, Part, Takeover};
 
 const POLL_TIMEOUT: Millis = Millis(5_000);
 /// For a host that is believed to be down. Every failover waits this long.
@@ -62,14 +62,6 @@ pub(super) struct Promotion {
     restored: Option<Origin>,
     /// Why the task waits, as last reported.
     reason: Option<String>,
-}
-
-/// Restores the seal of a copy that was marked for a task which never started.
-#[derive(Debug)]
-pub(super) struct Undo {
-    epoch: u64,
-    position: Position,
-    fingerprints: Vec<u64>,
 }
 
 impl Promotion {
@@ -225,7 +217,8 @@ impl Group {
                 promotion.source = None;
                 self.standby.disconnect(context);
                 let Some(job) = restore else {
-                    return self.commit(promotion, origin, create, found);
+                    promotion.step = Step::Marking { origin, create, started: false };
+                    return;
                 };
                 self.close_senders(context);
                 if self.start_on_disk(job, context) {
@@ -234,19 +227,6 @@ impl Group {
                 }
             }
         }
-    }
-
-    fn commit(
-        &mut self,
-        promotion: &mut Promotion,
-        origin: Origin,
-        create: bool,
-        found: &Inspection,
-    ) {
-        let epoch = promotion.key.0.epoch;
-        let undo = |position| Undo { epoch, position, fingerprints: found.fingerprints() };
-        self.undo = found.position().map(undo);
-        promotion.step = Step::Marking { origin, create, started: false };
     }
 
     fn poll(&self, begins: &Begins, context: &mut Context) -> Poll {
@@ -343,26 +323,24 @@ impl Group {
         }
     }
 
-    pub(super) fn advance_undo(&mut self, context: &mut Context) {
-        let Some(epoch) = self.undo.as_ref().map(|undo| undo.epoch) else { return };
-        if epoch == self.epoch() {
-            self.undo = None;
-        }
-        if self.undo.is_none() || self.promotion.as_ref().is_some_and(Promotion::is_committing) {
-            return;
-        }
-        let Some(found) = self.disk.current() else { return };
-        let untouched = |undo: &&Undo| {
-            undo.fingerprints == found.fingerprints()
-                && !found
-                    .any(|volume| volume.in_use || volume.mark != Some(Mark::Written { epoch }))
+    /// Seals a copy again that was marked for a term which was never recorded, so that it counts in a failover. The promotion may
+    /// have been called off, or the host may have crashed.
+    pub(super) fn undo_marking(&mut self, context: &mut Context) {
+        let (Some(found), Some(duty)) = (self.disk.peek(), &self.duty) else { return };
+        let Some(position) = found.volumes.iter().find_map(|volume| volume.former) else { return };
+        let is_intact = |(volume, member): (&VolumeState, &Member)| match volume.mark {
+            Some(Mark::Written { epoch }) => {
+                let is_recorded = epoch == duty.epoch || member.history.epochs.contains(&epoch);
+                volume.former == Some(position) && !is_recorded
+            }
+            _ => volume.position() == Some(position),
         };
-        let seal = self.undo.as_ref().filter(untouched).map(|undo| Job::Seal {
-            position: undo.position,
-            fingerprints: undo.fingerprints.clone(),
-        });
-        if seal.is_none_or(|seal| self.start_on_disk(seal, context)) {
-            self.undo = None;
+        let is_busy = found.any(|volume| volume.in_use)
+            || matches!(duty.part, Part::InUse | Part::Writes { running: true, .. })
+            || self.promotion.as_ref().is_some_and(Promotion::is_committing);
+        if !is_busy && found.volumes.iter().zip(&duty.volumes).all(is_intact) {
+            let fingerprints = found.fingerprints();
+            self.start_on_disk(Job::Seal { position, fingerprints }, context);
         }
     }
 }

@@ -491,3 +491,29 @@ fn a_conflict_copy_is_listed_again_after_all_stores_were_restored() {
     run.note(Seen::Disturbed);
     assert_eq!(end(run), Vec::<&str>::new());
 }
+
+#[test]
+fn a_standby_that_crashes_in_its_promotion_still_has_a_valid_copy() {
+    let mut run = begin(real(), None, "available");
+    let first = writer(&run).expect("it runs");
+    run.world.power_off(first);
+    run.note(Seen::Disturbed);
+    let volume =
+        |run: &Run, host: HostIx| run.world.hosts[host.i()].volumes.here.get("db-1").copied();
+    let is_marked = |it: Volume| matches!(it.mark, Some(Mark::Written { .. }));
+    let lost_at = run.world.now;
+    let second = loop {
+        assert!(run.world.now.since(lost_at) < Span::secs(60), "no standby is promoted");
+        run.pass(Span::us(100));
+        let mut others = (0..5).map(h).filter(|host| *host != first);
+        if let Some(host) = others.find(|host| volume(&run, *host).is_some_and(is_marked)) {
+            break host;
+        }
+    };
+    (0..5).map(h).for_each(|host| run.world.power_off(host));
+    run.world.power_on(second);
+    run.note(Seen::Disturbed);
+    run.pass(Span::secs(400));
+    assert_eq!(writer(&run), Some(second));
+    assert_eq!(end(run), Vec::<&str>::new());
+}

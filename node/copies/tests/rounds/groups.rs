@@ -235,6 +235,22 @@ fn volumes_join_and_leave_a_group() {
 }
 
 #[test]
+fn a_copy_that_is_marked_for_a_task_is_recognised_until_it_changes_or_is_marked_again() {
+    let mut group = Group::in_sync(2);
+    let Some(Mark::Copy(position)) = inspect(&group.there).unwrap()[0].mark else { panic!() };
+    let former = |group: &Group| -> Vec<_> {
+        inspect(&group.there).unwrap().iter().map(|it| it.former).collect()
+    };
+    assert_eq!(former(&group), [None, None]);
+    group.target.begin_writing(2).unwrap();
+    assert_eq!(former(&group), [Some(position); 2]);
+    overwrite_keeping_the_time(group.there[1].data.join("busy"));
+    assert_eq!(former(&group), [Some(position), None]);
+    group.target.begin_writing(2).unwrap();
+    assert_eq!(former(&group), [None, None]);
+}
+
+#[test]
 fn a_writer_seals_the_state_that_it_inspected() {
     let mut group = Group::in_sync(2);
     group.target.begin_writing(2).unwrap();

@@ -40,11 +40,13 @@ pub(super) fn stored(Position { epoch, round }: Position) -> copies::Position {
     copies::Position { epoch, round }
 }
 
+fn position_of(copies::Position { epoch, round }: copies::Position) -> Position {
+    Position { epoch, round }
+}
+
 fn mark_of(mark: copies::Mark) -> Mark {
     match mark {
-        copies::Mark::Copy(copies::Position { epoch, round }) => {
-            Mark::Copy(Position { epoch, round })
-        }
+        copies::Mark::Copy(position) => Mark::Copy(position_of(position)),
         copies::Mark::Filling => Mark::Filling,
         copies::Mark::Written { epoch } => Mark::Written { epoch },
     }
@@ -139,6 +141,7 @@ impl Host {
             own: found.own,
             fingerprint: found.fingerprint,
             seal: found.seal,
+            former: found.former.map(position_of),
             in_use,
             bytes: found.bytes,
         };

@@ -81,6 +81,7 @@ impl World {
                 own: volume.own,
                 fingerprint: volume.fingerprint,
                 seal: volume.seal,
+                former: volume.former.filter(|it| it.1 == volume.fingerprint).map(|it| it.0),
                 in_use: self.is_used(ix, name),
                 bytes: 0,
             });
