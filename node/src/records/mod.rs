@@ -351,9 +351,11 @@ impl Node {
         let wall = self.wall(now);
         for record in records {
             let checked = record.check(future_time(record.stamp, wall).unwrap_or(wall));
+            // Later edits of the register inherit the stamp, whatever their writers' clocks show.
+            let is_past = |present: &Record| future_time(present.stamp, wall).is_none();
             if checked.is_ok()
                 && let Err(TooFarAhead { ahead }) = self.records.clock.observe(record.stamp, wall)
-                && self.view.registers().would_change(&record)
+                && self.view.registers().get(&record.key).is_none_or(is_past)
             {
                 let text = format!(
                     "a change made on {} is stamped {ahead} ahead of this host's clock: check NTP on both hosts",
