@@ -1,5 +1,7 @@
 //! How patient a node is. Three profiles cover what people run; each number says what it bounds.
 
+use std::net::Ipv4Addr;
+
 use membership::detector::Timing;
 use membership::time::Millis;
 
@@ -60,6 +62,8 @@ pub struct Settings {
     pub leave_timeout: Millis,
     /// Where this node has a program that orders hosts.
     pub pool: Option<Pool>,
+    /// This host's name servers. A range that shoal chooses for a network contains none of them.
+    pub name_servers: Vec<Ipv4Addr>,
     /// Ended tasks kept for each slot, as Swarm's `TaskHistoryRetentionLimit`.
     pub history: usize,
 }
@@ -98,6 +102,7 @@ impl Settings {
             lease_ask: Millis(750),
             leave_timeout: Millis(120_000),
             pool: None,
+            name_servers: Vec::new(),
             history: 5,
         }
     }

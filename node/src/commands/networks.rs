@@ -96,13 +96,15 @@ impl Node {
         let (subnet, encrypted) = self.view.networks().own_ingress();
         let is_first = spec.is_reached_by_all() && !self.view.attached().is_reached_by_all();
         let own = self.view.networks().ingress().is_some_and(|one| one.id == INGRESS);
-        if !is_first || !own || encrypted {
+        if !is_first || !own {
             return Ok(None);
         }
-        if !encryption::decided(None, self.reached_at()) {
+        let range = self.range_for_ingress(subnet);
+        let encrypts = encrypted || encryption::decided(None, self.reached_at());
+        if (range, encrypts) == (subnet, encrypted) {
             return Ok(None);
         }
-        let bytes = serde_json::to_vec(&NetworkBody::own_ingress(subnet, true))
+        let bytes = serde_json::to_vec(&NetworkBody::own_ingress(range, encrypts))
             .map_err(|e| refused(Refused::Invalid, e.to_string()))?;
         self.draft(Kind::Network, INGRESS.0, Some(bytes), now)
     }

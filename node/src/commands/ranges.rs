@@ -78,7 +78,8 @@ impl Node {
     /// Where the ingress network can go when another one gets this range. Nowhere if the operator has named pools: the rest of
     /// 10.0.0.0/8 may be somebody's own then.
     fn range_beside(&self, subnet: Subnet) -> Option<Subnet> {
-        let free = self.view.networks().free_range(INGRESS, self.reached_at(), None, Some(subnet));
+        let free =
+            self.view.networks().free_range(INGRESS, self.needed_addresses(), None, Some(subnet));
         free.filter(|_| self.pools().is_none())
     }
 
@@ -86,8 +87,21 @@ impl Node {
         self.cluster_spec().1.and_then(|spec| Pools::of_cluster(&spec))
     }
 
-    fn free_range(&self, id: NetworkId) -> Result<Subnet, CommandError> {
+    /// The addresses that hosts must go on reaching. A network's route would hide any that are in its range.
+    fn needed_addresses(&self) -> impl Iterator<Item = IpAddr> {
         let hosts = self.view.members().iter().filter_map(|(_, known)| Some(known.addr()?.ip()));
+        hosts.chain(self.settings.name_servers.iter().copied().map(IpAddr::V4))
+    }
+
+    /// The range for the built-in ingress network at its first use: `present`, unless that would hide a member or a name server.
+    pub(super) fn range_for_ingress(&self, present: Subnet) -> Subnet {
+        let mut needed = self.needed_addresses();
+        let hides = needed.any(|address| matches!(address, IpAddr::V4(ip) if present.contains(ip)));
+        if hides { self.free_range(INGRESS).unwrap_or(present) } else { present }
+    }
+
+    fn free_range(&self, id: NetworkId) -> Result<Subnet, CommandError> {
+        let hosts = self.needed_addresses();
         let pools = self.pools();
         self.view.networks().free_range(id, hosts, pools.as_ref(), None).ok_or_else(|| {
             let ranges = pools.map_or("all ranges from 10.1.0.0/16 to 10.254.0.0/16", |_| {

@@ -10,6 +10,7 @@ mod host;
 mod job_core;
 mod older_members;
 mod pauses;
+mod ranges;
 mod room;
 mod volume_core;
 mod volume_groups;

@@ -581,5 +581,6 @@ fn core_settings(settings: &Settings) -> node::Settings {
         core.rebalance_every = membership::time::Millis::ZERO;
     }
     core.pool = settings.hosts.as_ref().map(|hosts| hosts.pool.clone());
+    core.name_servers = crate::network::resolvers::of_host();
     core
 }

@@ -21,6 +21,7 @@ pub mod names;
 mod places;
 mod powers;
 mod proxied;
+pub(crate) mod resolvers;
 mod round;
 mod tables;
 mod tool;

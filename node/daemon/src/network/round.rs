@@ -18,7 +18,7 @@ use super::flows::{Living, forget_gone};
 use super::links::{Kernel, switches};
 use super::listening::Programs;
 use super::tables::{Loaded, Tables};
-use super::{DriveError, engines, firewall};
+use super::{DriveError, engines, firewall, resolvers};
 
 /// Comparisons in a row: a device that was made is looked at again for what it lacks.
 const PASSES: usize = 4;
@@ -126,7 +126,8 @@ impl Driver {
         self.host.listening = self.programs.on_published(picture).await;
         let new = self.done.as_ref().is_none_or(|done| !Arc::ptr_eq(done, picture));
         let wanted = self.devices(picture, !new).await;
-        self.refuse(wanted.complaints.clone());
+        let hidden = resolvers::hidden(picture, &resolvers::of_host());
+        self.refuse([wanted.complaints.clone(), hidden].concat());
         if all {
             self.failed_rules.clear();
             self.rules(&wanted, !new).await;

@@ -17,14 +17,13 @@ use tokio::sync::Notify;
 
 use super::engine::{CallError, READ_DEADLINE};
 use super::{Shared, apart};
+use crate::network::resolvers;
 
 /// Stacks attach many at a time: one look for all of them.
 const SETTLE: Duration = Duration::from_millis(100);
 /// After a look that failed.
 const AGAIN: Duration = Duration::from_secs(5);
 
-/// Where hosts name their resolvers; the second where a resolver of the host's own stands in the first, as engines read them.
-const RESOLVERS: [&str; 2] = ["/etc/resolv.conf", "/run/systemd/resolve/resolv.conf"];
 /// Whom containers ask by an engine's own choice where a host names nobody whom they could reach.
 const ENGINES_CHOICE: [Ipv4Addr; 2] = [Ipv4Addr::new(8, 8, 8, 8), Ipv4Addr::new(8, 8, 4, 4)];
 /// Newer engines write down in a container's own file whom they ask for it.
@@ -142,15 +141,8 @@ fn asked_for(file: Option<&str>) -> Vec<Ipv4Addr> {
         let list = list.split(']').next().unwrap_or_default();
         return list.split_whitespace().filter_map(|server| server.parse().ok()).collect();
     }
-    let of_host = RESOLVERS.iter().map(|path| servers(&text(path)));
+    let of_host = resolvers::FILES.iter().map(|path| resolvers::parse(&text(path)));
     of_host.into_iter().find(|found| !found.is_empty()).unwrap_or(ENGINES_CHOICE.to_vec())
-}
-
-/// Those that a container reaches, too.
-fn servers(text: &str) -> Vec<Ipv4Addr> {
-    let named = text.lines().filter_map(|line| line.trim().strip_prefix("nameserver"));
-    let read = named.filter_map(|server| server.trim().parse::<Ipv4Addr>().ok());
-    read.filter(|server| !server.is_loopback()).collect()
 }
 
 #[cfg(test)]
@@ -186,7 +178,7 @@ mod tests {
     fn resolvers_of_a_host_alone_are_not_asked() {
         let text =
             "# nameserver 1.1.1.1\nnameserver 127.0.0.53\nnameserver 10.0.0.2\nnameserver ::1\n";
-        assert_eq!(servers(text), [Ipv4Addr::new(10, 0, 0, 2)]);
+        assert_eq!(resolvers::parse(text), [Ipv4Addr::new(10, 0, 0, 2)]);
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("resolv.conf");
         std::fs::write(&file, "nameserver 127.0.0.11\n# ExtServers: [10.0.0.3 host(127.0.0.1)]\n")
