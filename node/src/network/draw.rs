@@ -55,6 +55,7 @@ impl Node {
         let ingress = self.view.networks().ingress().map(|network| network.id);
         let ingress = ingress.filter(|id| networks.contains_key(id));
         Picture {
+            ingress_network: ingress,
             ingress: ingress.map(|id| self.pictured_ports(id)).unwrap_or_default(),
             routes: ingress.map(|id| self.pictured_routes(id)).unwrap_or_default(),
             plain: self.pictured_containers(&networks),
@@ -105,6 +106,8 @@ impl Node {
     fn pictured_service(&self, id: NetworkId, service: &Service) -> Option<Attached> {
         let spec = service.active()?;
         let attachment = spec.networks.iter().find(|attachment| attachment.network == id)?;
+        let is_internal = |id| self.view.networks().get(id).is_some_and(|it| it.flag("Internal"));
+        let is_external = spec.networks.iter().any(|other| !is_internal(other.network));
         Some(Attached {
             name: service.name().to_owned(),
             aliases: attachment.aliases.clone(),
@@ -112,6 +115,7 @@ impl Node {
             backends: self.backends(id, service),
             prefer_local: spec.prefer_local,
             resolvers: spec.resolvers.clone(),
+            has_egress: is_external || spec.is_reached_by_all(),
         })
     }
 

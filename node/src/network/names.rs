@@ -5,6 +5,9 @@
 //! and only those that are ready and stay are given out. A name that no network here knows is somebody else's: the
 //! server asks the host's own resolvers. A name that is known and has nothing behind it is answered as empty, so that
 //! nobody goes looking for it on the internet.
+//!
+//! Only containers of the cluster's networks are answered, each with the names of its own networks. Queries of a container
+//! that has only internal networks are not forwarded: they would be a channel to the outside.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -86,20 +89,42 @@ pub fn resolvers(picture: &Picture, network: NetworkId, from: Ipv4Addr) -> &[IpA
     asking.next().map(|service| service.resolvers.as_slice()).unwrap_or_default()
 }
 
-/// The network that was asked on, first, and the others that the same container is on.
+/// Whether the name server of `network` answers `from` at all.
+#[must_use]
+pub fn is_client(picture: &Picture, network: NetworkId, from: Ipv4Addr) -> bool {
+    networks_of(picture, network, from).next().is_some()
+}
+
+/// Whether queries of the container at `from` may be forwarded to upstream resolvers: it has a network that is not internal.
+#[must_use]
+pub fn may_forward(picture: &Picture, network: NetworkId, from: Ipv4Addr) -> bool {
+    let is_internal = |address: &Ipv4Addr| {
+        picture.networks.values().any(|it| it.internal && it.subnet.contains(*address))
+    };
+    let has_egress = |service: &Attached| {
+        service.has_egress && service.backends.iter().any(|backend| backend.address == from)
+    };
+    let mut plain = picture.plain.iter().filter(|plain| plain.here.contains(&from));
+    networks_of(picture, network, from)
+        .any(|(_, it)| !it.internal || it.services.values().any(has_egress))
+        || plain.any(|plain| !plain.here.iter().all(is_internal))
+}
+
+/// The networks of the container at `from`, beginning with the one that it sent its query to.
 fn networks_of(
     picture: &Picture,
     network: NetworkId,
     from: Ipv4Addr,
 ) -> impl Iterator<Item = (NetworkId, &Network)> {
+    let has_plain =
+        move |id| picture.plain.iter().any(|one| one.network == id && one.here.contains(&from));
     let asked = picture.networks.get(&network);
+    let asked = asked.filter(|asked| asked.subnet.contains(from) || has_plain(network));
     let task = asked.and_then(|asked| local_task(asked, |one| one.address == from));
     let others = picture.networks.iter().filter(move |(id, other)| {
-        let plain =
-            || picture.plain.iter().any(|one| one.network == **id && one.here.contains(&from));
         **id != network
             && (task.is_some_and(|task| local_task(other, |one| one.task == task).is_some())
-                || plain())
+                || has_plain(**id))
     });
     asked.map(|asked| (network, asked)).into_iter().chain(others.map(|(id, other)| (*id, other)))
 }
@@ -226,6 +251,7 @@ mod tests {
         rows.push(Backend { draining: true, ..backend("10.2.6.4", 6, 24, false) });
         let front = network("front", vec![service("web", Some("10.1.0.9"), web)]);
         let back = network("back", vec![service("web", None, both), service("rows", None, rows)]);
+        let back = Network { subnet: Subnet { first: at("10.2.0.0"), prefix: 16 }, ..back };
         Picture { networks: BTreeMap::from([(FRONT, front), (BACK, back)]), ..Picture::default() }
     }
 
@@ -334,6 +360,44 @@ mod tests {
         assert!(resolvers(&picture, FRONT, at("10.1.6.1")).is_empty());
         // Nobody that is known.
         assert!(resolvers(&picture, BACK, at("10.2.4.9")).is_empty());
+    }
+
+    fn plain_on_back(here: &[&str]) -> Plain {
+        let here: Vec<Ipv4Addr> = here.iter().map(|text| at(text)).collect();
+        Plain { network: BACK, address: here[0], names: Vec::new(), here, asks: Vec::new() }
+    }
+
+    #[test]
+    fn only_containers_of_the_network_are_answered() {
+        let mut picture = picture();
+        picture.plain = vec![plain_on_back(&["10.2.4.20", "172.17.0.2"])];
+        for from in ["10.2.5.2", "10.2.6.2", "10.2.4.20", "172.17.0.2"] {
+            assert!(is_client(&picture, BACK, at(from)), "{from}");
+        }
+        for from in ["10.1.6.1", "172.17.0.3", "192.168.1.9"] {
+            assert!(!is_client(&picture, BACK, at(from)), "{from}");
+        }
+        // A plain container keeps its name server when it is disconnected from that server's network.
+        assert!(addresses(&picture, FRONT, at("10.2.4.20"), "rows", 0).is_some());
+        assert_eq!(addresses(&picture, FRONT, at("10.2.4.20"), "web.front", 0), None);
+    }
+
+    #[test]
+    fn queries_are_forwarded_unless_all_networks_of_the_container_are_internal() {
+        let mut picture = picture();
+        picture.plain =
+            vec![plain_on_back(&["10.2.4.20", "172.17.0.2"]), plain_on_back(&["10.2.4.21"])];
+        picture.networks.get_mut(&BACK).unwrap().internal = true;
+        let forwards = |picture: &Picture, from| may_forward(picture, BACK, at(from));
+        for from in ["10.2.5.2", "10.2.6.2", "10.2.4.21", "10.2.4.9"] {
+            assert!(!forwards(&picture, from), "{from}");
+        }
+        // A task that is on the front network too, and a plain container that is on the engine's bridge too.
+        assert!(forwards(&picture, "10.2.5.1") && forwards(&picture, "10.2.4.20"));
+        // A task on another host that uses this one as its second name server.
+        let back = picture.networks.get_mut(&BACK).unwrap();
+        back.services.values_mut().for_each(|service| service.has_egress = true);
+        assert!(forwards(&picture, "10.2.6.2"));
     }
 
     #[test]

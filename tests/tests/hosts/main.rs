@@ -18,6 +18,7 @@ mod hosts_follow;
 mod http;
 mod image_faults;
 mod images;
+mod isolation;
 mod jobs;
 mod join;
 mod migrate;

@@ -59,7 +59,8 @@ pub(super) async fn missing(
     if !host.sees_bridged {
         missing.push(
             "this kernel does not show bridged packets to its rules (br_netfilter): replicas see this host's address \
-             instead of the client's when they are asked by their virtual address. Load the module 'br_netfilter'"
+             instead of the client's when they are asked by their virtual address, and services on the ingress \
+             network reach all of each other's ports. Load the module 'br_netfilter'"
                 .to_owned(),
         );
     }

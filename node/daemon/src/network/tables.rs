@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use node::network::kernel::reload::in_place;
 use node::network::kernel::rules::{FAMILIES, TABLE, no_rules, service_of};
 
 use super::DriveError;
@@ -41,19 +42,27 @@ impl Tables {
     pub(super) async fn ensure(&mut self, wanted: Option<&str>) -> Result<Loaded, DriveError> {
         let Some(script) = wanted else { return self.ensure_none().await };
         let mut done = Loaded::New;
-        match self.loaded.take() {
-            Some((loaded, listed)) if loaded == script => {
-                if self.list(&FAMILIES).await.is_ok_and(|now| now == listed) {
+        let mut update = None;
+        if let Some((loaded, listed)) = self.loaded.take() {
+            // This also collects the counters, which are lost with the old rules.
+            let is_intact = self.list(&FAMILIES).await.is_ok_and(|now| now == listed);
+            match (loaded == script, is_intact) {
+                (true, true) => {
                     self.loaded = Some((loaded, listed));
                     return Ok(Loaded::Nothing);
                 }
-                done = Loaded::Mended;
+                (true, false) => done = Loaded::Mended,
+                (false, true) => update = Some(in_place(&loaded, script)),
+                (false, false) => {}
             }
-            // What was counted goes with the old rules; it matters less than the new ones.
-            Some(_) => drop(self.list(&FAMILIES[..1]).await),
-            None => {}
         }
-        run("nft", &["-f", "-"], Some(script)).await?;
+        let is_updated = match update {
+            Some(update) => load(&update).await.is_ok(),
+            None => false,
+        };
+        if !is_updated {
+            load(script).await?;
+        }
         self.counted.clear();
         self.loaded = Some((script.to_owned(), self.list(&FAMILIES).await?));
         if self.connections.len() > REMEMBERED {
@@ -91,9 +100,14 @@ impl Tables {
         if !there.lines().any(|line| line.split(' ').next_back() == Some(TABLE)) {
             return Ok(Loaded::Nothing);
         }
-        run("nft", &["-f", "-"], Some(&no_rules())).await?;
+        load(&no_rules()).await?;
         Ok(Loaded::New)
     }
+}
+
+/// Runs a script as one transaction.
+async fn load(script: &str) -> Result<(), DriveError> {
+    run("nft", &["-f", "-"], Some(script)).await.map(drop)
 }
 
 #[derive(Debug, Default)]

@@ -25,7 +25,8 @@ fn gateway(last: u8) -> Ipv4Addr {
 fn network(gateway: Ipv4Addr, services: Vec<Attached>) -> Network {
     Network {
         name: "front".to_owned(),
-        subnet: Subnet { first: Ipv4Addr::new(127, 77, 0, 0), prefix: 16 },
+        // It includes 127.0.0.1, which clients send from by default.
+        subnet: Subnet { first: Ipv4Addr::new(127, 0, 0, 0), prefix: 9 },
         vni: 1,
         internal: false,
         encrypted: false,
@@ -264,4 +265,35 @@ async fn resolvers_are_asked_in_the_order_that_is_written() {
     settles(&udp, "web.", 2).await;
     assert!(ask(&udp, "elsewhere.").await.is_empty());
     assert!(denies.load(Ordering::Relaxed) > 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn outsiders_are_refused_and_queries_of_internal_networks_stay_on_the_host() {
+    let [here, upstream] = [11, 12].map(gateway);
+    let port = free_port(&[here, upstream]);
+    let forwarded = stranger(upstream, port, true);
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("resolv.conf");
+    std::fs::write(&file, format!("nameserver {upstream}\n")).unwrap();
+    let external = picture(here, vec![replicas("web", 2)]);
+    let (tell, pictures) = watch::channel(Arc::clone(&external));
+    tokio::spawn(serve(pictures, port, Upstream::from_file(file, port)));
+    let member = client(here, port, vec![ConnectionConfig::udp()]);
+    settles(&member, "web.", 2).await;
+
+    let outsider = client_from(Ipv4Addr::new(127, 200, 0, 1), here, port);
+    for name in ["web.", "outside.example."] {
+        let error = outsider.lookup(name, RecordType::A).await.unwrap_err();
+        assert!(error.to_string().contains("Refused"), "{name}: {error}");
+    }
+    let mut internal = Picture::clone(&external);
+    internal.networks.values_mut().for_each(|network| network.internal = true);
+    tell.send(Arc::new(internal)).unwrap();
+    assert_eq!(ask(&member, "web.").await.len(), 2);
+    assert!(ask(&member, "outside.example.").await.is_empty());
+    assert_eq!(forwarded.load(Ordering::Relaxed), 0);
+
+    tell.send(external).unwrap();
+    assert!(ask(&member, "outside.example.").await.is_empty());
+    assert!(forwarded.load(Ordering::Relaxed) > 0);
 }

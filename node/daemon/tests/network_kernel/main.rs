@@ -3,6 +3,8 @@
 #![allow(clippy::unwrap_used)]
 
 mod address;
+mod isolation;
+mod reload;
 mod sandbox;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -27,6 +27,8 @@ pub struct Subnet {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Picture {
     pub networks: BTreeMap<NetworkId, Network>,
+    /// The network that published ports and HTTP routes lead into, if this host has it.
+    pub ingress_network: Option<NetworkId>,
     /// Ports that are published on every node, whether it runs a replica or not.
     pub ingress: Vec<Ingress>,
     /// Requests over HTTP that any node takes for a service.
@@ -88,6 +90,8 @@ pub struct Attached {
     pub prefer_local: bool,
     /// Whom its containers ask for names that no network here knows; empty: whom their host asks.
     pub resolvers: Vec<IpAddr>,
+    /// Its containers are on at least one network that is not internal.
+    pub has_egress: bool,
 }
 
 /// A container that somebody started by himself, on one of its networks.

@@ -1,7 +1,6 @@
 //! The packet rules that spread connections over replicas, as one text for `nft`.
 //!
-//! The text replaces shoal's own tables in one transaction, and connections that are established keep the replica that they
-//! have. A first packet that is between two chains at that moment may meet neither the old rules nor the new ones. What the rules say:
+//! The text replaces shoal's own tables in one transaction, and established connections keep their replica. The rules:
 //!
 //! - A new connection to a virtual address, or to a published port of this host, goes to one of the service's ready
 //!   replicas in turn ([`eligible`] says to which); and is refused if there is none.
@@ -11,16 +10,18 @@
 //!   replica on another host reached by a published port, a container that is given itself, a client on the loopback; and
 //!   UDP and SCTP from outside for a replica that is on other networks too, which may answer them from its address there.
 //! - Each host answers for virtual addresses itself; questions for them do not cross to other hosts.
-//! - What comes from outside reaches containers by published ports, and by no other way.
-//! - Only hosts of the cluster may put packets into a network from outside.
+//! - A new connection that misses its translation during a [reload](super::reload) is dropped, so that the client
+//!   retransmits, instead of being refused.
+//!
+//! The rules that keep packets out are in `isolation`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::Ipv4Addr;
 
-use crate::io::network::devices::{ENCRYPTED, WIREGUARD};
 use crate::io::network::picture::{Backend, Ingress, Picture, Subnet};
 use crate::network::eligible::eligible;
+use crate::network::kernel::isolation;
 use crate::network::kernel::wanted::{Host, Overlay, within};
 use crate::network::kernel::withheld::WithheldPorts;
 use crate::slot::Protocol;
@@ -58,7 +59,6 @@ pub(crate) fn script(
     overlays: &BTreeMap<String, Overlay>,
     host: &Host,
     kept: &WithheldPorts,
-    closed: &BTreeSet<String>,
 ) -> String {
     let mut script = Script::default();
     for overlay in overlays.values() {
@@ -78,21 +78,8 @@ pub(crate) fn script(
         asks(picture, overlays),
     ));
     script.sets.push_str(&set("kept", "ipv4_addr . inet_proto . inet_service", on_one));
-    script.chains.push_str(&direct(closed));
+    script.chains.push_str(&isolation::ipv4(picture, overlays, host));
     script.finish(overlays, host)
-}
-
-/// Containers that published ports lead to are reached by those ports alone. Engines see to that for their networks, but
-/// one with nftables would keep away what comes by the ports, too, so it is told to leave this network to us.
-fn direct(closed: &BTreeSet<String>) -> String {
-    let mut text = "\tchain direct {\n\t\ttype filter hook forward priority -5\n\
-                    \t\tct state established,related return\n\t\tct status dnat return\n"
-        .to_owned();
-    for bridge in closed {
-        let _ = writeln!(text, "\t\toifname \"{bridge}\" iifname != \"{bridge}\" drop");
-    }
-    text.push_str("\t}\n");
-    text
 }
 
 #[derive(Default)]
@@ -101,6 +88,8 @@ struct Script {
     by_bridge: Vec<String>,
     by_address: Vec<String>,
     by_port: BTreeMap<String, String>,
+    /// Virtual addresses that have a replica to go to.
+    served: BTreeSet<Ipv4Addr>,
     /// Containers that may be given themselves.
     itself: BTreeSet<Ipv4Addr>,
     /// Sets of this host's own replicas, by network.
@@ -121,6 +110,7 @@ impl Script {
             let chain = format!("v_{service}_{bridge}");
             let _ = writeln!(self.chains, "\tchain {chain} {{\n\t\tcounter dnat to {target}\n\t}}");
             self.by_bridge.push(format!("\"{bridge}\" . {address} : goto {chain}"));
+            self.served.insert(address);
             self.by_address.push(format!("{address} : goto {chain}"));
         }
         for ingress in &picture.ingress {
@@ -176,7 +166,12 @@ impl Script {
         text.push_str(&set("itself", "ipv4_addr . ipv4_addr", itself));
         text.push_str(&set("ranges", "ipv4_addr; flags interval", ranges));
         text.push_str(&self.sets);
-        text.push_str(&senders(overlays, "ipv4_addr", IpAddr::is_ipv4));
+        text.push_str(&set("served", "ipv4_addr", self.served.iter().map(ToString::to_string)));
+        text.push_str(&set(
+            "served_ports",
+            "inet_proto . inet_service",
+            self.by_port.keys().cloned(),
+        ));
         text.push_str(&self.chains);
         text.push_str(TRANSLATE);
         let _ = writeln!(
@@ -184,9 +179,12 @@ impl Script {
             "\tchain answers {{\n\t\ttype nat hook postrouting priority 95\n{}\t}}",
             self.answers
         );
-        text.push_str(&guards(overlays, host));
+        // After all destination translation (-100), and before the connection is tracked without any.
+        text.push_str(&chain("missed", "filter hook prerouting priority -95", UNTRANSLATED));
+        text.push_str(&chain("missed_here", "filter hook output priority -95", UNTRANSLATED));
+        text.push_str(&guards(overlays));
         text.push_str("}\n");
-        text.push_str(&guard_v6(overlays, host));
+        text.push_str(&isolation::ipv6(overlays, host));
         text.push_str(&questions(overlays));
         text
     }
@@ -209,6 +207,16 @@ const TRANSLATE: &str = "\
 \t\tip daddr . meta l4proto . th dport @kept return
 \t\tfib daddr type local meta l4proto . th dport vmap @published
 \t}
+";
+
+/// Drops a first packet that [`TRANSLATE`] should have translated. That happens when the maps change while it is looked up.
+const UNTRANSLATED: &str = "\
+\t\tct state != new return
+\t\tct status dnat return
+\t\tip daddr @served drop
+\t\tip daddr @ranges return
+\t\tip daddr . meta l4proto . th dport @kept return
+\t\tmeta l4proto . th dport @served_ports fib daddr type local drop
 ";
 
 /// Containers that joined a network after their start, or without shoal, ask their host's resolvers for names. What they ask
@@ -247,64 +255,19 @@ fn answers(overlay: &Overlay, host: &Host) -> String {
     text
 }
 
-/// What is refused or dropped. These chains see every packet, also when there are many networks: what few packets are comes
-/// before the name of a device in each rule, which is slow to compare.
-fn guards(overlays: &BTreeMap<String, Overlay>, host: &Host) -> String {
-    let mut arriving = String::new();
-    let mut leaving = String::new();
+/// Refuses connections to virtual addresses without a replica, and suppresses ICMP redirects.
+fn guards(overlays: &BTreeMap<String, Overlay>) -> String {
+    let mut redirects = String::new();
     for bridge in overlays.keys() {
-        let _ = writeln!(arriving, "\t\tip daddr 127.0.0.0/8 iifname \"{bridge}\" drop");
         // A host that sends back where it came from tells the sender of a shorter way; there is none.
-        let _ = writeln!(leaving, "\t\ticmp type redirect oifname \"{bridge}\" drop");
+        let _ = writeln!(redirects, "\t\ticmp type redirect oifname \"{bridge}\" drop");
     }
-    let tunnels = overlays.values().any(|overlay| overlay.tunnel.is_some());
-    let outsiders = if tunnels && host.address.is_ipv4() {
-        format!("\t\tudp dport {} fib daddr type local ip saddr != @senders drop\n", host.port)
-    } else {
-        String::new()
-    };
     // What is left for a virtual address after translation has no replica to go to. Without this the host itself
     // would answer, with whatever listens on it.
-    format!(
-        "\tchain foreign {{\n\t\ttype filter hook prerouting priority -300\n{arriving}{outsiders}\t}}\n\
-         \tchain unserved {{\n\t\ttype filter hook input priority -5\n\
-         \t\tip daddr @ranges meta l4proto tcp reject with tcp reset\n\
-         \t\tip daddr @ranges reject with icmp port-unreachable\n\t}}\n\
-         \tchain redirects {{\n\t\ttype filter hook output priority -5\n{leaving}\t}}\n"
-    )
-}
-
-/// The same for tunnels over IPv6. What comes by the device that decrypts was vouched for there.
-fn guard_v6(overlays: &BTreeMap<String, Overlay>, host: &Host) -> String {
-    let port = host.port;
-    let foreign = if overlays.values().any(|overlay| overlay.tunnel.is_some()) {
-        format!(
-            "\t\tudp dport {port} fib daddr type local iifname != {{ \"{ENCRYPTED}\", \"{WIREGUARD}\" }} ip6 saddr != @senders drop\n"
-        )
-    } else {
-        String::new()
-    };
-    let senders = senders(overlays, "ipv6_addr", IpAddr::is_ipv6);
-    format!(
-        "table ip6 {TABLE} {{\n{senders}\
-         \tchain foreign {{\n\t\ttype filter hook prerouting priority -300\n{foreign}\t}}\n}}\n"
-    )
-}
-
-fn senders(
-    overlays: &BTreeMap<String, Overlay>,
-    kind: &str,
-    version: fn(&IpAddr) -> bool,
-) -> String {
-    let peers: BTreeSet<String> = overlays
-        .values()
-        .filter_map(|overlay| overlay.tunnel.as_ref())
-        .filter(|tunnel| tunnel.over.is_none())
-        .flat_map(|tunnel| &tunnel.peers)
-        .filter(|peer| version(peer))
-        .map(ToString::to_string)
-        .collect();
-    set("senders", kind, peers.into_iter())
+    let unserved = "\t\tip daddr @ranges meta l4proto tcp reject with tcp reset\n\
+                    \t\tip daddr @ranges reject with icmp port-unreachable\n";
+    chain("unserved", "filter hook input priority -5", unserved)
+        + &chain("redirects", "filter hook output priority -5", &redirects)
 }
 
 /// Which questions for addresses (ARP) do not cross between hosts.
@@ -347,7 +310,7 @@ fn target(backends: &[Backend], prefer_local: bool) -> Option<String> {
 }
 
 /// As every `nft` reads it: for SCTP some need `/etc/protocols`, and one word that is not understood costs all rules.
-fn protocol_name(protocol: Protocol) -> &'static str {
+pub(super) fn protocol_name(protocol: Protocol) -> &'static str {
     match protocol {
         Protocol::Tcp => "tcp",
         Protocol::Udp => "udp",
@@ -359,7 +322,12 @@ fn cidr(range: Subnet) -> String {
     format!("{}/{}", range.first, range.prefix)
 }
 
-fn set(name: &str, kind: &str, elements: impl Iterator<Item = String>) -> String {
+/// A chain that is hooked into the kernel. `rules` are complete lines.
+pub(super) fn chain(name: &str, hook: &str, rules: &str) -> String {
+    format!("\tchain {name} {{\n\t\ttype {hook}\n{rules}\t}}\n")
+}
+
+pub(super) fn set(name: &str, kind: &str, elements: impl Iterator<Item = String>) -> String {
     named("set", name, kind, elements)
 }
 

@@ -173,6 +173,8 @@ fn a_port_that_shoal_takes_itself_has_no_rule() {
     port.proxy = Some(ProxyProtocol::V2);
     let script = of(&picture(backends, vec![port]), true).rules.unwrap();
     assert!(!script.contains("8080"), "{script}");
+    // Other hosts' proxies connect to the replica.
+    assert!(script.contains("elements = { 10.1.9.1 . tcp . 80 }"), "{script}");
 }
 
 #[test]

@@ -11,7 +11,7 @@ use membership::id::{NetworkId, NodeId};
 
 use crate::desired::encryption;
 use crate::io::network::devices::{ENCRYPTED, WIREGUARD, bridge_name, mtu, tunnel_name};
-use crate::io::network::picture::{Backend, Network, Picture, Subnet, Wireguard};
+use crate::io::network::picture::{Network, Picture, Subnet, Wireguard};
 use crate::network::kernel::rules;
 use crate::network::kernel::wireguard;
 use crate::network::kernel::withheld::{Listener, WithheldPorts};
@@ -109,18 +109,15 @@ pub fn wanted(picture: &Picture, host: &Host) -> Wanted {
     if overlays.is_empty() {
         return Wanted::default();
     }
-    let with = |backends: Vec<&Backend>| -> BTreeSet<String> {
-        let has =
-            |overlay: &&Overlay| backends.iter().any(|one| within(overlay.subnet, one.address));
-        overlays.values().filter(has).map(|overlay| overlay.bridge.clone()).collect()
-    };
-    let by_port = picture.ingress.iter().flat_map(|ingress| &ingress.backends);
-    let by_route = picture.routes.iter().flat_map(|routed| &routed.backends);
-    let published = with(by_port.clone().collect());
-    let closed = with(by_port.chain(by_route).collect());
+    let backends = || picture.ingress.iter().flat_map(|ingress| &ingress.backends);
+    let published = overlays
+        .values()
+        .filter(|overlay| backends().any(|backend| within(overlay.subnet, backend.address)))
+        .map(|overlay| overlay.bridge.clone())
+        .collect();
     let own = overlays.values().map(|overlay| overlay.gateway).collect();
     let kept = WithheldPorts::of(picture, &host.listening, &own);
-    let rules = Some(rules::script(picture, &overlays, host, &kept, &closed));
+    let rules = Some(rules::script(picture, &overlays, host, &kept));
     complaints.extend(kept.complaints);
     let switches = switches(&overlays, host);
     let encrypted = |network: &Network| network.encrypted;

@@ -43,6 +43,9 @@ impl Answers {
     async fn look_up(&self, from: SocketAddr, name: &Name, kind: RecordType) -> Found {
         let IpAddr::V4(from) = from.ip().to_canonical() else { return Found::refused() };
         let picture = self.pictures.borrow().clone();
+        if !names::is_client(&picture, self.network, from) {
+            return Found::refused();
+        }
         let record = |data| Record::from_rdata(name.clone(), KEEP_FOR_S, data);
         if kind == RecordType::PTR {
             let of = address_of(name);
@@ -61,6 +64,10 @@ impl Answers {
                     known.into_iter().filter(|_| wanted).map(|one| record(RData::A(A(one))));
                 return Found::here(answers.collect());
             }
+        }
+        if !names::may_forward(&picture, self.network, from) {
+            // After any other error, resolvers retry elsewhere or abandon their search list.
+            return Found::elsewhere(ResponseCode::NXDomain, Vec::new());
         }
         let own = names::resolvers(&picture, self.network, from);
         self.upstream.ask(name.clone(), kind, own).await

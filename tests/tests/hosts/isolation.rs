@@ -1,0 +1,90 @@
+//! Services that share no network reach only each other's published ports, and name servers answer only their own containers.
+
+use anyhow::{Context, Result, ensure};
+use tests::image::BUSYBOX;
+use tests::{Testbed, secs, wait_for};
+
+/// Serves a published and an unpublished port.
+const SERVER: &str =
+    "hostname > /www/index.html; httpd -p 5432 -h /www; exec httpd -f -p 80 -h /www";
+
+/// The one container of a service.
+struct Task<'b> {
+    bed: &'b Testbed,
+    host: usize,
+    id: String,
+}
+
+impl Task<'_> {
+    fn run(&self, line: &str) -> Result<String, String> {
+        self.bed
+            .host(self.host)
+            .docker(["exec", &self.id, "sh", "-c", line])
+            .map_err(|e| format!("{e:#}"))
+    }
+
+    fn fetch(&self, address: &str, port: u16) -> Result<String, String> {
+        self.run(&format!("timeout 2 wget -qO- http://{address}:{port}/"))
+    }
+
+    /// What nslookup prints, whatever its exit code.
+    fn look_up(&self, arguments: &str) -> Result<String> {
+        self.run(&format!("nslookup -type=a {arguments} 2>&1; true")).map_err(anyhow::Error::msg)
+    }
+
+    fn inspect(&self, format: &str) -> Result<String> {
+        Ok(self.bed.host(self.host).docker(["inspect", "-f", format, &self.id])?.trim().to_owned())
+    }
+
+    fn address(&self, network: &str) -> Result<String> {
+        self.inspect(&format!("{{{{.NetworkSettings.Networks.{network}.IPAddress}}}}"))
+    }
+}
+
+fn start<'b>(bed: &'b Testbed, name: &str, host: usize, flags: &str) -> Result<Task<'b>> {
+    let create = format!(
+        "service create --detach --no-resolve-image --stop-signal SIGKILL --name {name} --constraint node.hostname==h{host} {flags}"
+    );
+    let words: Vec<&str> = create.split(' ').chain([BUSYBOX, "sh", "-c", SERVER]).collect();
+    bed.host(0).docker_by_shoal_with(&words)?;
+    bed.wait_running(name, 1, secs(90))?;
+    let id = bed.running(name).ids().pop_first().context("its container")?;
+    Ok(Task { bed, host, id })
+}
+
+#[test]
+fn services_on_different_networks_are_isolated() -> Result<()> {
+    let mut bed = Testbed::up(2)?;
+    bed.shoal_up_all()?;
+    for network in ["shop", "blog"] {
+        bed.host(0).shoal(["network", "create", network])?;
+    }
+    bed.host(0).docker_by_shoal(["network", "create", "-d", "overlay", "--internal", "inner"])?;
+    let blog = start(&bed, "blog", 0, "--network blog --publish 8081:80")?;
+    let near = start(&bed, "near", 0, "--network shop --publish 8082:80")?;
+    let far = start(&bed, "far", 1, "--network shop --publish 8083:80")?;
+
+    wait_for("an unpublished port on a shared network", secs(60), || near.fetch("far", 5432))?;
+    for other in [&near, &far] {
+        let address = other.address("ingress")?;
+        wait_for("a published port on the ingress network", secs(60), || blog.fetch(&address, 80))?;
+        ensure!(blog.fetch(&address, 5432).is_err(), "an unpublished port is open at {address}");
+    }
+    wait_for("the routing mesh", secs(60), || blog.fetch(bed.host(0).address(), 8083))?;
+
+    let query = format!("tasks.far {}", near.inspect("{{index .HostConfig.Dns 0}}")?);
+    let (own, foreign) = (near.look_up(&query)?, blog.look_up(&query)?);
+    ensure!(own.contains(&far.address("shop")?), "{own}");
+    ensure!(foreign.contains("REFUSED"), "{foreign}");
+
+    // Nothing listens at this upstream resolver, so a forwarded query fails.
+    let dns = format!("--dns {}", bed.host(1).address());
+    let inner = start(&bed, "inner", 0, &format!("--network inner {dns}"))?;
+    let both = start(&bed, "both", 0, &format!("--network inner --network blog {dns}"))?;
+    let query = format!("outside.example {}", inner.inspect("{{index .HostConfig.Dns 0}}")?);
+    let (kept, forwarded) = (inner.look_up(&query)?, both.look_up(&query)?);
+    ensure!(kept.contains("NXDOMAIN"), "{kept}");
+    ensure!(forwarded.contains("SERVFAIL"), "{forwarded}");
+    wait_for("names on an internal network", secs(60), || inner.fetch("both", 5432))?;
+    bed.done()
+}
