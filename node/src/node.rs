@@ -387,6 +387,7 @@ impl Node {
             self.peers.forget_returns(now.at);
             self.tasks.forget_gone(now.at);
             self.ensure_admitted(now);
+            self.restore_removals(now);
             self.retire_predecessors(now);
         }
         let every = self.settings.rebalance_every;

@@ -342,7 +342,7 @@ impl Node {
 
     /// Losing concurrent edits that nobody has dismissed, and services whose name another one bears.
     pub fn conflicts(&self) -> Vec<ConflictInfo> {
-        let edits = self.view.registers().conflicts().into_iter().map(|c| self.conflict_view(&c));
+        let edits = self.view.open_conflicts().into_iter().map(|c| self.conflict_view(&c));
         let copies = conflict_copies::with_discarded(self.view.registers());
         let copies = copies.filter(|(_, _, discarded)| !discarded);
         edits.chain(copies.map(|(id, copy, _)| self.aside_view(id, &copy))).collect()

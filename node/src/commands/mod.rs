@@ -390,7 +390,7 @@ impl Node {
             let record = self.draft(Kind::Volume, id, None, now)?;
             return Ok((record.into_iter().collect(), done()));
         }
-        let open = self.view.registers().conflicts();
+        let open = self.view.open_conflicts();
         let Some(conflict) = open.into_iter().find(|c| c.id.id == id) else {
             let text = "there is no such conflict (any more): `shoal conflicts ls` lists them";
             return Err(refused(Refused::NotFound, text));

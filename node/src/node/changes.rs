@@ -15,6 +15,7 @@ use crate::node::Node;
 use crate::records::queue::{Batch, Unconfirmed, Write};
 use crate::spec::files::AssetKind;
 use crate::view::members::NodeSettings;
+use crate::view::removals;
 
 impl Node {
     pub(super) fn advance_writes(&mut self, now: Now) {
@@ -109,7 +110,7 @@ impl Node {
 
     /// Brings everything that is derived from records in step with those that changed.
     fn records_changed(&mut self, keys: &[Key], now: Now) {
-        let mut members = false;
+        let (mut members, mut has_conflicts) = (false, false);
         let mut services: BTreeMap<ServiceId, Kind> = BTreeMap::new();
         // Routes ask for certificates.
         let about = |key: &Key| matches!(key.kind, Kind::Certificate | Kind::Service);
@@ -126,6 +127,7 @@ impl Node {
                     *kind = (*kind).min(key.kind);
                 }
                 Kind::Admission | Kind::NodeSettings => members = true,
+                Kind::Conflict => has_conflicts = true,
                 // Below: with these a service may have changed, too, and what of it is told by its own records.
                 Kind::Completions => {}
                 Kind::Network => self.network_changed(key),
@@ -148,7 +150,7 @@ impl Node {
                 self.missed_an_execution(now);
             }
         }
-        if members {
+        if members || has_conflicts && !removals::overwritten(self.view.registers()).is_empty() {
             let before = self.set_on(keys);
             self.view.read_members(now);
             self.tell_of_nodes(before);

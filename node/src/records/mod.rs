@@ -27,6 +27,7 @@ use crate::records::queue::{
 use crate::records::unstored::Unstored;
 use crate::slot::{Place, TemplateId};
 use crate::view::members::{Admission, AdmissionBody};
+use crate::view::removals;
 
 #[derive(Debug)]
 pub(crate) struct Records {
@@ -288,14 +289,27 @@ impl Node {
         self.write_own(Kind::Admission, self.me.0, &body, now);
     }
 
-    /// Marks a member as gone for good.
+    /// Writes overwritten removals again, for members of older versions, which go by the winning record alone. All nodes write
+    /// the same body, so these writes do not conflict.
+    pub(crate) fn restore_removals(&mut self, now: Now) {
+        if self.records.writes.busy() {
+            return;
+        }
+        let overwritten: BTreeMap<_, _> =
+            removals::overwritten(self.view.registers()).into_iter().collect();
+        for (id, removal) in overwritten {
+            self.write_own(Kind::Admission, id.0, &removal, now);
+        }
+    }
+
+    /// Marks a member as having left, or as removed. A removal is never overwritten.
     pub(crate) fn write_admission(
         &mut self,
         id: NodeId,
         state: Admission,
         now: Now,
     ) -> Option<Record> {
-        let known = self.view.members().get(id)?;
+        let known = self.view.members().get(id).filter(|known| !known.is_removed())?;
         let body = AdmissionBody {
             v: 1,
             state,
@@ -346,6 +360,10 @@ impl Node {
         confirm: bool,
         now: Now,
     ) {
+        // They were sent before its connection was closed.
+        if self.view.is_removed_member(from) {
+            return;
+        }
         let mut new = Vec::new();
         let mut known = Vec::new();
         let wall = self.wall(now);

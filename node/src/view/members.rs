@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::io::answers::Availability;
+use crate::view::removals;
 
 /// The body of a `Kind::Admission` record: who belongs to the cluster and where it was last reached.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -325,6 +326,9 @@ impl Members {
             if let Some(body) = body {
                 self.entry(NodeId(id), now).admission = Some(body);
             }
+        }
+        for (id, removal) in removals::overwritten(registers) {
+            self.entry(id, now).admission = Some(removal);
         }
         for (id, known) in &mut self.all {
             let key = Key { kind: Kind::NodeSettings, id: id.0 };

@@ -17,6 +17,7 @@ pub(crate) mod losses;
 pub(crate) mod members;
 pub mod networks;
 pub(crate) mod plans;
+pub(crate) mod removals;
 pub(crate) mod removed;
 pub(crate) mod standing;
 pub(crate) mod to_placement;

@@ -11,6 +11,7 @@ mod job_core;
 mod older_members;
 mod pauses;
 mod ranges;
+mod removal;
 mod room;
 mod volume_core;
 mod volume_groups;

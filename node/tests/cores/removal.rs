@@ -1,0 +1,84 @@
+//! Removing a member: it is final, also against later records, and works on a member that is running.
+
+use std::collections::BTreeMap;
+
+use membership::clock::Stamp;
+use membership::id::NodeId;
+use membership::message::Message;
+use membership::record::{Key, Kind, Record};
+use node::{Admission, AdmissionBody, Input};
+
+use crate::bench::{addr, id, now, records};
+use crate::host::Host;
+
+const REMOVED: usize = 2;
+
+fn key() -> Key {
+    Key { kind: Kind::Admission, id: id(REMOVED).0 }
+}
+
+/// The first of three members, with a service of so many replicas.
+fn first_member(replicas: u32) -> Host {
+    let disk = records(3, replicas).into_iter().map(|record| (record.key, record)).collect();
+    Host::boot(0, disk, BTreeMap::new(), 0, 1)
+}
+
+/// A record about the removed member, written at `at` over the one that the cluster began with.
+fn admission(state: Admission, writer: NodeId, at: u64) -> Record {
+    let first =
+        records(3, 0).into_iter().find(|record| record.key == key()).expect("it is a member");
+    let body = AdmissionBody { v: 1, state, name: "host-2".to_owned(), addr: addr(9), since_ms: 1 };
+    Record {
+        stamp: Stamp { ms: now(at).wall.0, counter: 0 },
+        writer,
+        ancestors: vec![first.digest()],
+        body: serde_json::to_vec(&body).ok(),
+        ..first
+    }
+}
+
+fn receive(host: &mut Host, from: usize, record: Record) {
+    let message = Message::Records { records: vec![record], confirm: false };
+    host.put(Input::Message { from: id(from), message });
+}
+
+fn is_listed(host: &Host, seat: usize) -> bool {
+    host.node.members().iter().any(|member| member.id == id(seat))
+}
+
+fn stored_state(host: &Host) -> Option<Admission> {
+    let body: AdmissionBody = serde_json::from_slice(host.disk[&key()].body.as_deref()?).ok()?;
+    Some(body.state)
+}
+
+#[test]
+fn a_removal_wins_over_a_later_admission_in_either_order() {
+    for later in [Admission::Admitted, Admission::Left] {
+        let both =
+            [admission(Admission::Removed, id(1), 1_000), admission(later, id(REMOVED), 2_000)];
+        for order in [[0, 1], [1, 0]] {
+            let mut host = first_member(0);
+            order.iter().for_each(|index| receive(&mut host, 1, both[*index].clone()));
+            assert!(!is_listed(&host, REMOVED), "{later:?} {order:?}");
+            assert_eq!(host.node.conflicts(), []);
+            // The process ends before it has written the removal again.
+            assert_eq!(stored_state(&host), Some(later));
+            let host = host.again();
+            assert!(!is_listed(&host, REMOVED), "{later:?} {order:?}");
+            assert_eq!(
+                stored_state(&host),
+                Some(Admission::Removed),
+                "older members need the record itself"
+            );
+        }
+    }
+}
+
+#[test]
+fn records_from_a_removed_member_are_ignored() {
+    let mut host = first_member(0);
+    receive(&mut host, 1, admission(Admission::Removed, id(1), 1_000));
+    let retaliation = admission(Admission::Removed, id(REMOVED), 2_000);
+    receive(&mut host, REMOVED, Record { key: Key { id: id(1).0, ..key() }, ..retaliation });
+    assert!(is_listed(&host, 1));
+}
