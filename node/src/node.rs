@@ -213,6 +213,7 @@ impl Node {
             Input::Tick => {}
             Input::Connected { peer, addr } => self.on_connected(peer, addr, now),
             Input::Disconnected { peer } => self.peers.set_connected(peer, false),
+            Input::Removed { by } => self.on_removed(by, now),
             Input::HostAnswer { target, refused } => self.on_host_answer(target, refused, now),
             Input::Runtime(event) => self.on_runtime(event, now),
             Input::Done { id, result } => {

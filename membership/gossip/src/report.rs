@@ -61,7 +61,9 @@ pub enum DisconnectReason {
     Silent,
     /// Its process was started again: the new one did not know the connection.
     Restarted,
-    /// It was closed for what the peer sent or because it was removed.
+    /// The peer closed it because this node was removed from the cluster.
+    Removed,
+    /// The peer closed it because of a malformed message or a changed token.
     Refused(String),
     Other(String),
 }

@@ -35,9 +35,12 @@ pub(crate) enum NodeCommand {
         #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = duration)]
         timeout: i64,
     },
-    /// Forget members that are down or have left
+    /// Remove members that are down or have left; their keys are refused from then on
     #[command(visible_alias = "remove")]
     Rm {
+        /// Remove a running member too, without a handover of its replicas and volumes
+        #[arg(short, long)]
+        force: bool,
         #[arg(required = true, value_name = "NODE")]
         nodes: Vec<String>,
     },
@@ -113,9 +116,10 @@ pub(crate) async fn run(client: &Client, command: NodeCommand) -> Outcome {
         NodeCommand::Handover { timeout } => {
             maintenance::prepare_shutdown(client, from_nanos(timeout)).await
         }
-        NodeCommand::Rm { nodes } => {
+        NodeCommand::Rm { force, nodes } => {
             each(&nodes, async |node: &String| {
-                let answer = client.delete(&format!("/nodes/{}", encoded(node))).await?;
+                let answer =
+                    client.delete(&format!("/nodes/{}?force={force}", encoded(node))).await?;
                 let warnings = answer["Warnings"].as_array().into_iter().flatten();
                 for warning in warnings.filter_map(Value::as_str) {
                     output::note(format!("warning: {warning}"));

@@ -114,7 +114,7 @@ impl Node {
             }
             Command::RemoveService { id } => self.remove_service(id, now),
             Command::UpdateNode { id, version, spec } => self.update_node(id, version, &spec, now),
-            Command::RemoveNode { id } => self.remove_node(id, now),
+            Command::RemoveNode { id, force } => self.remove_node(id, force, now),
             Command::DismissConflict { id } => self.dismiss_conflict(id, now),
             Command::UpdateCluster { version, spec } => self.update_cluster(version, &spec, now),
             Command::CreateAsset { kind, spec, content } => {
@@ -416,7 +416,7 @@ impl Node {
         Ok((record.into_iter().collect(), done()))
     }
 
-    fn remove_node(&mut self, id: NodeId, now: Now) -> Outcome {
+    fn remove_node(&mut self, id: NodeId, force: bool, now: Now) -> Outcome {
         let Some(known) = self.view.members().get(id) else {
             return Err(refused(Refused::NotFound, format!("node {id} not found")));
         };
@@ -424,14 +424,16 @@ impl Node {
             let text = format!("node {id} is this node: use `shoal leave` on it");
             return Err(refused(Refused::Invalid, text));
         }
-        if !matches!(known.state, MemberState::Down | MemberState::Left) {
+        let is_running = !matches!(known.state, MemberState::Down | MemberState::Left);
+        if is_running && !force {
             let text = format!(
-                "node {id} is not down and can't be removed: it would only come back; run `shoal leave` on it, or stop it first"
+                "node {id} is not down and can't be removed: run `shoal leave` on it, or use --force"
             );
             return Err(refused(Refused::Invalid, text));
         }
         let (alive, all) = self.view.members().quorum();
         let remaining = all.saturating_sub(usize::from(known.belongs()));
+        let alive = alive.saturating_sub(usize::from(is_running && known.profile.is_some()));
         let warnings = Vec::from_iter(self.view.quorum_warning((alive, remaining)));
         let record = self.write_admission(id, Admission::Removed, now);
         Ok((record.into_iter().collect(), Reply::Done { warnings }))
@@ -499,7 +501,7 @@ fn subject_of(command: &Command) -> Vec<Key> {
         | Command::RollbackService { id, .. }
         | Command::RemoveService { id } => (id.0, &[Kind::Service, Kind::Scale, Kind::Rollout]),
         Command::UpdateNode { id, .. } => (id.0, &[Kind::NodeSettings]),
-        Command::RemoveNode { id } => (id.0, &[Kind::Admission]),
+        Command::RemoveNode { id, .. } => (id.0, &[Kind::Admission]),
         Command::DismissConflict { id } => (*id, &[Kind::Conflict]),
         Command::UpdateAsset { kind, id, .. } | Command::RemoveAsset { kind, id } => match kind {
             AssetKind::Secret => (id.0, &[Kind::Secret]),

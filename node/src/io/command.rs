@@ -43,9 +43,10 @@ pub enum Command {
         version: u64,
         spec: Value,
     },
-    /// Forget a member that is down or has left.
+    /// Remove a member for good. Without `force` it must be down or have left.
     RemoveNode {
         id: NodeId,
+        force: bool,
     },
     /// Hand over everything and go.
     Leave,

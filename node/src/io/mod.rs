@@ -59,6 +59,10 @@ pub enum Input {
     Disconnected {
         peer: NodeId,
     },
+    /// A peer closed its connection because this node was removed from the cluster.
+    Removed {
+        by: NodeId,
+    },
     /// Answer to [`Effect::AskHost`].
     HostAnswer {
         target: NodeId,

@@ -8,6 +8,8 @@ use membership::time::Now;
 
 use crate::io::{Effect, Notice};
 use crate::node::Node;
+use crate::records::queue::{Batch, Origin};
+use crate::view::members::Admission;
 
 impl Node {
     /// A handler that comes late means that this process was frozen or starved: what it believes of
@@ -82,6 +84,22 @@ impl Node {
             self.members_changed(now);
         }
         self.greet(peer);
+    }
+
+    /// Records this node's own removal. It would otherwise take the silence of the others for their failure, and start all
+    /// their replicas.
+    pub(super) fn on_removed(&mut self, by: NodeId, now: Now) {
+        self.peers.set_connected(by, false);
+        // A host that was split off may have removed all the others. Its verdict must not stop the rest of the cluster.
+        if !matches!(
+            self.view.members().state(by),
+            Some(MemberState::Alive | MemberState::Draining)
+        ) {
+            return;
+        }
+        if let Some(record) = self.write_admission(self.me, Admission::Removed, now) {
+            self.records.push(Batch { records: vec![record], origin: Origin::Own });
+        }
     }
 
     /// What this node believes may be old: it asks its peers and its engine before it acts.

@@ -38,6 +38,10 @@ impl Node {
             self.end_farewells(id, now);
             return None;
         }
+        if self.view.is_removed_member(self.me) {
+            self.release_all(id, now, "this node was removed from the cluster");
+            return None;
+        }
         // One that cannot be read was written by a newer shoal, most likely: what runs goes on.
         let spec = service.spec.clone().ok()?;
         self.end_farewells(id, now);

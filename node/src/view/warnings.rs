@@ -14,6 +14,9 @@ use crate::view::members::Known;
 impl View {
     /// The warnings that `shoal status` lists for as long as their cause exists. Each says what to do.
     pub(crate) fn standing_warnings(&self) -> Vec<String> {
+        if self.whose.is_some_and(|me| self.is_removed_member(me)) {
+            return vec!["this node was removed from the cluster and runs no tasks. To join again as a new node, stop shoal and delete its data directory".to_owned()];
+        }
         let mut warnings = self.replaced_members();
         warnings.extend(self.quorum_warning(self.members().quorum()));
         warnings.extend(self.unfenced_warning());

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use membership::clock::Stamp;
 use membership::id::NodeId;
+use membership::member::MemberState;
 use membership::message::Message;
 use membership::record::{Key, Kind, Record};
 use node::{Admission, AdmissionBody, Input};
@@ -81,4 +82,16 @@ fn records_from_a_removed_member_are_ignored() {
     let retaliation = admission(Admission::Removed, id(REMOVED), 2_000);
     receive(&mut host, REMOVED, Record { key: Key { id: id(1).0, ..key() }, ..retaliation });
     assert!(is_listed(&host, 1));
+}
+
+#[test]
+fn a_member_that_is_not_alive_cannot_declare_this_node_removed() {
+    let mut host = first_member(3);
+    host.pass(60_000);
+    let running = host.running();
+    assert!(!running.is_empty());
+    host.put(Input::Removed { by: id(1) });
+    host.pass(10_000);
+    assert_eq!(host.running(), running);
+    assert!(host.node.members().iter().any(|it| it.is_me && it.state == MemberState::Alive));
 }

@@ -189,7 +189,7 @@ impl Operators {
 
     /// Removes a node from the cluster.
     pub fn expel(&mut self, world: &mut World, host: HostIx, id: NodeId) -> CommandNo {
-        self.send(world, host, Asked::Expel { id }, Command::RemoveNode { id })
+        self.send(world, host, Asked::Expel { id }, Command::RemoveNode { id, force: false })
     }
 
     fn members(world: &World, host: HostIx) -> Vec<MemberInfo> {

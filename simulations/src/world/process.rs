@@ -502,7 +502,7 @@ fn subject_of(command: &Command) -> u128 {
         Command::UpdateService { id, .. }
         | Command::RollbackService { id, .. }
         | Command::RemoveService { id } => id.0,
-        Command::UpdateNode { id, .. } | Command::RemoveNode { id } => id.0,
+        Command::UpdateNode { id, .. } | Command::RemoveNode { id, .. } => id.0,
         Command::DismissConflict { id } => *id,
         Command::UpdateAsset { id, .. }
         | Command::RemoveAsset { id, .. }

@@ -71,6 +71,7 @@ impl fmt::Display for ShortInput<'_> {
                 }
             }
             Input::Connected { peer, .. } => write!(f, "connected {}", first(peer)),
+            Input::Removed { by } => write!(f, "removed by {}", first(by)),
             Input::Disconnected { peer } => write!(f, "disconnected {}", first(peer)),
             Input::Command { id, command } => write!(f, "command {} {command:?}", id.0),
             other => write!(f, "{other:?}"),

@@ -1,4 +1,5 @@
 //! Services that share no network reach only each other's published ports, and name servers answer only their own containers.
+//! A running host can be shut out of the cluster.
 
 use anyhow::{Context, Result, ensure};
 use tests::image::BUSYBOX;
@@ -86,5 +87,28 @@ fn services_on_different_networks_are_isolated() -> Result<()> {
     ensure!(kept.contains("NXDOMAIN"), "{kept}");
     ensure!(forwarded.contains("SERVFAIL"), "{forwarded}");
     wait_for("names on an internal network", secs(60), || inner.fetch("both", 5432))?;
+    bed.done()
+}
+
+#[test]
+fn a_running_host_that_is_removed_by_force_stops_its_tasks_and_stays_out() -> Result<()> {
+    let mut bed = Testbed::up(3)?;
+    bed.shoal_up_all()?;
+    let create =
+        "service create --detach --no-resolve-image --stop-signal SIGKILL --name web --replicas 6";
+    bed.host(0).docker_by_shoal_with(
+        &create.split(' ').chain([BUSYBOX, "sleep", "1d"]).collect::<Vec<_>>(),
+    )?;
+    bed.wait_running("web", 6, secs(60))?;
+    ensure!(bed.running("web").on(2) > 0, "nothing runs on the host that is to be removed");
+
+    bed.host(0).docker_by_shoal(["node", "rm", "--force", "h2"])?;
+    bed.wait_running_on(&[0, 1], "web", 6, secs(60))?;
+    bed.wait_running_on(&[2], "web", 0, secs(60))?;
+    bed.host(1).shoal(["token", "rotate"])?;
+    let token = |host: usize| bed.host(host).shoal(["token"]);
+    ensure!(token(1)? != token(2)?, "the removed host has the new token");
+    let listed = bed.host(1).docker_by_shoal(["node", "ls", "--format", "{{.Hostname}}"])?;
+    ensure!(!listed.contains("h2"), "{listed}");
     bed.done()
 }

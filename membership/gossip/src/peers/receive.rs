@@ -140,7 +140,9 @@ fn reason_of(error: Option<ConnectionError>) -> DisconnectReason {
             let code = close.error_code;
             if code == CloseCode::Stopping.code() {
                 DisconnectReason::Stopped
-            } else if [CloseCode::Removed, CloseCode::Malformed, CloseCode::Refused]
+            } else if code == CloseCode::Removed.code() {
+                DisconnectReason::Removed
+            } else if [CloseCode::Malformed, CloseCode::Refused]
                 .iter()
                 .any(|refusal| refusal.code() == code)
             {

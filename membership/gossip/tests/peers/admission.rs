@@ -104,8 +104,7 @@ async fn a_removed_node_is_cut_off_and_told_so() {
             _ => None,
         })
         .await;
-    let DisconnectReason::Refused(text) = &reason else { panic!("{reason:?}") };
-    assert!(text.contains("removed"), "{text}");
+    assert_eq!(reason, DisconnectReason::Removed);
     let error = seed_failure(&mut b).await;
     assert_eq!(error, DialError::Removed { addr: a.handle.advertised() });
     assert!(a.peers().is_empty());

@@ -43,6 +43,7 @@ async fn members_are_listed_with_the_reason() {
     let alive = server.run(&["node", "rm", "beta"]).await;
     assert!(alive.err.contains("is not down and can't be removed"), "{alive:?}");
     assert_eq!(server.ok(&["node", "rm", "gamma"]).await.trim(), "gamma");
+    assert_eq!(server.ok(&["node", "rm", "--force", "beta"]).await.trim(), "beta");
     server.ok(&["service", "create", "-d", "--name", "agent", "--mode", "global", "x"]).await;
     assert!(server.ok(&["node", "ps"]).await.contains("agent.alpha"));
 }

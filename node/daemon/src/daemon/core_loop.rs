@@ -177,6 +177,9 @@ impl CoreLoop {
                 debug!(%peer, %addr, %observed, "connected");
                 Input::Connected { peer, addr }
             }
+            FromGossip::Disconnected { peer, reason: gossip::DisconnectReason::Removed } => {
+                Input::Removed { by: peer }
+            }
             FromGossip::Disconnected { peer, reason } => {
                 debug!(%peer, ?reason, "disconnected");
                 Input::Disconnected { peer }

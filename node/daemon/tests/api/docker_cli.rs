@@ -4,7 +4,6 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
-use membership::member::MemberState;
 use tokio::process::Command;
 
 use crate::server::Server;
@@ -147,10 +146,9 @@ async fn nodes_the_swarm_and_the_host() {
     let pretty = ok(s, &["node", "inspect", "--pretty", "beta"]).await;
     assert!(pretty.contains("rack=r1") && pretty.contains("Drain"), "{pretty}");
     ok(s, &["node", "ps", "self"]).await;
-    let refused = docker(s, &["node", "rm", "--force", "gamma"]).await;
+    let refused = docker(s, &["node", "rm", "gamma"]).await;
     assert!(refused.err.contains("is not down and can't be removed"), "{}", refused.err);
-    server.fake.world().members[2].state = MemberState::Down;
-    assert_eq!(ok(s, &["node", "rm", "gamma"]).await.trim(), "gamma");
+    assert_eq!(ok(s, &["node", "rm", "--force", "gamma"]).await.trim(), "gamma");
 
     let info = ok(s, &["info"]).await;
     assert!(info.contains("Swarm: active") && info.contains("Nodes: 2"), "{info}");

@@ -67,9 +67,9 @@ async fn a_node_update_echoes_its_spec_and_compares_versions() {
 }
 
 #[tokio::test]
-async fn only_a_node_that_is_gone_can_be_removed() {
+async fn a_running_node_is_removed_only_by_force() {
     let server = Server::start().await;
-    for path in ["/nodes/gamma", "/nodes/gamma?force=1", "/nodes/alpha?force=1"] {
+    for path in ["/nodes/gamma", "/nodes/gamma?force=0", "/nodes/alpha?force=1"] {
         let answer = server.delete(path).await;
         assert_eq!(answer.status, 400);
         assert!(answer.message().contains("is not down and can't be removed"), "{answer:?}");
@@ -78,6 +78,8 @@ async fn only_a_node_that_is_gone_can_be_removed() {
     assert_eq!(server.get("/nodes/gamma").await.json()["Status"]["State"], "down");
     assert_eq!(server.delete("/nodes/gamma").await.status, 200);
     assert_eq!(server.get("/nodes").await.names(), ["alpha", "beta"]);
+    assert_eq!(server.delete("/nodes/beta?force=1").await.status, 200);
+    assert_eq!(server.get("/nodes").await.names(), ["alpha"]);
 }
 
 #[tokio::test]

@@ -90,20 +90,22 @@ fn check(spec: &mut Value) -> Result<(), ApiError> {
     if labels_ok { Ok(()) } else { Err(ApiError::bad("invalid Labels: expected names with texts")) }
 }
 
-/// A node that is alive would gossip itself back, so that `force` changes nothing.
+/// With `force`, a running node other than this one is removed too.
 pub(crate) async fn remove(
     State(api): State<Api>,
     Path(wanted): Path<String>,
+    params: Params,
 ) -> Result<Response, ApiError> {
     let view = api.member(&wanted).await?;
-    if view.state.holds_claims() {
+    let force = params.flag("force") && !view.is_me;
+    if view.state.holds_claims() && !force {
         return Err(ApiError::bad(format!(
-            "node {} is not down and can't be removed: let it hand its replicas over with 'shoal leave' on it, or stop it first",
+            "node {} is not down and can't be removed: let it hand its replicas over with 'shoal leave' on it, or use --force on another node",
             view.name
         )));
     }
     // Docker answers without a body, and its client ignores one.
-    Ok(match api.backend.command(Command::RemoveNode { id: view.id }).await? {
+    Ok(match api.backend.command(Command::RemoveNode { id: view.id, force }).await? {
         Reply::Done { warnings } if !warnings.is_empty() => {
             Json(json!({ "Warnings": warnings })).into_response()
         }
