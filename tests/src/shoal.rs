@@ -1,5 +1,6 @@
 //! shoal on a host: how it is started there, and what its command line says.
 
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -119,7 +120,17 @@ impl Host {
         }
         // A socket left by a killed process must not look like an answer.
         let _ = std::fs::remove_file(self.shoal_socket());
-        let process = self.spawn("shoal", &self.shoal_up_argv()?, &self.shoal.env)?;
+        let mut argv = self.shoal_up_argv()?;
+        // A token among the arguments draws a warning in the log and in the status.
+        if let (Some(token), Some(at)) =
+            (&self.shoal.token, argv.iter().position(|word| word == "--token"))
+        {
+            let file = self.directory().join("join.token");
+            std::fs::write(&file, token)?;
+            std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o600))?;
+            argv.splice(at..at + 2, ["--token-file".to_owned(), file.display().to_string()]);
+        }
+        let process = self.spawn("shoal", &argv, &self.shoal.env)?;
         self.shoal.process = Some(process);
         self.shoal.enabled = true;
         Ok(process)

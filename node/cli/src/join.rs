@@ -1,6 +1,6 @@
 //! `shoal join`: this machine's node moves into another cluster, if it is alone and has nothing.
 
-use std::io::Read;
+use std::io::{IsTerminal, Read};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use crate::client::{Client, ClientError};
 use crate::exit::{Failure, Outcome};
-use crate::output::{say, short};
+use crate::output::{note, say, short};
 use crate::service::duration;
 
 const LOOK_EVERY: Duration = Duration::from_millis(250);
@@ -21,8 +21,8 @@ const MOST_BYTES: u64 = 64 * 1024;
 
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "\
-On a member, `shoal token` prints the token. Here:
-  shoal join --token SHOAL-1-… host-a
+On a member, `shoal token` prints the token. Enter this here, and paste it:
+  shoal join --token-file - host-a
 
 A node that has services or members of its own stays where it is.")]
 pub(crate) struct JoinFlags {
@@ -46,7 +46,7 @@ pub(crate) async fn run(client: &Client, flags: &JoinFlags) -> Outcome {
         (None, Some(file)) => read(file)?,
         (None, None) => {
             return Err(Failure::usage(
-                "the cluster's token is missing: `shoal token` on a member prints it; give it with --token or --token-file",
+                "the cluster's token is missing: `shoal token` on a member prints it; give it with --token-file FILE, or `--token-file -` to paste it",
             ));
         }
     };
@@ -94,7 +94,11 @@ async fn answering(client: &Client, wait: i64) -> Result<Value, Failure> {
 }
 
 fn read(file: &Path) -> Result<String, Failure> {
-    let text = if file == Path::new("-") {
+    let text = if file == Path::new("-") && std::io::stdin().is_terminal() {
+        note("Paste the token and press Enter:");
+        let mut line = String::new();
+        std::io::stdin().read_line(&mut line).map(|_| line).map_err(TextError::from)
+    } else if file == Path::new("-") {
         let mut bytes = Vec::new();
         let read = std::io::stdin().take(MOST_BYTES).read_to_end(&mut bytes);
         read.map_err(TextError::from).and_then(|_| files::decode(&bytes))

@@ -41,7 +41,7 @@ pub(crate) async fn run(client: &Client, flags: &TokenFlags) -> Outcome {
     // Alone on standard output, for $(shoal token).
     say(text(whose))?;
     note(format!(
-        "\nOn another machine:\n  shoal up --join {} --token <the line above>\n{}",
+        "\nOn another host where shoal is running, enter this and paste the line above:\n  shoal join --token-file - {0}\nOr start shoal there with the line in a file of mode 0600:\n  shoal up --join {0} --token-file FILE\n{1}",
         text("join"),
         remark(flags.ticket, &answer)
     ));

@@ -21,9 +21,9 @@ use crate::maintenance;
 Every setting can also be given as SHOAL_NAME, SHOAL_LISTEN, … or in a TOML file.
 
 Examples:
-  shoal up                                    the first node of a cluster
-  shoal token                                 on it: prints what to type on the next machine
-  shoal up --join 10.0.0.1:7946 --token …     a further node")]
+  shoal up                                           the first node of a cluster
+  shoal token                                        on it: prints the token for further nodes
+  shoal up --join 10.0.0.1:7946 --token-file FILE    a further node")]
 pub(crate) struct UpFlags {
     /// What people call this node [default: the host's name]
     #[arg(long)]
@@ -37,7 +37,7 @@ pub(crate) struct UpFlags {
     /// A member to join; any will do, and several may be given
     #[arg(long, value_name = "HOST[:PORT]")]
     join: Vec<String>,
-    /// The cluster's token, as `shoal token` prints it
+    /// The cluster's token. Other users can read it in the process list: prefer --token-file
     #[arg(long)]
     token: Option<String>,
     /// A file that holds the token, which keeps it out of the list of processes

@@ -16,6 +16,7 @@ use membership::time::Millis;
 
 pub(crate) mod advertise;
 mod authority;
+mod exposure;
 mod hosts;
 mod layers;
 mod parse;
@@ -98,6 +99,8 @@ pub struct Settings {
     pub join: Vec<String>,
     /// `--token` or `--token-file`: the secret of the cluster. Default: none.
     pub token: Option<Token>,
+    /// A warning for each place where other users of this host can read the token.
+    pub token_warnings: Vec<String>,
     /// `--data-dir`: what must survive a restart. Default [`DEFAULT_DATA_DIR`].
     pub data_dir: PathBuf,
     /// `--api`: the Unix socket of the Docker-shaped API. Default [`DEFAULT_API`].
@@ -256,6 +259,7 @@ impl Settings {
             follows: found && listen?.ip().is_unspecified(),
             join: join?,
             token: token?,
+            token_warnings: exposure::warnings(layers),
             data_dir: data_dir?,
             api: api?,
             runtime: runtime?,

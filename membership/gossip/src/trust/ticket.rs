@@ -111,6 +111,11 @@ impl Ticket {
         text.starts_with(PREFIX) || text.starts_with(STANDING)
     }
 
+    /// Whether a text is meant as a ticket for one host, and not as a rotated token.
+    pub fn is_single_use(text: &str) -> bool {
+        bare(text).starts_with(PREFIX)
+    }
+
     fn derive(&self, label: &[u8], context: &[u8]) -> [u8; KEY_BYTES] {
         derive(&self.secret, &[label, context])
     }

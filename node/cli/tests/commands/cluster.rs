@@ -86,7 +86,11 @@ async fn the_token_alone_is_on_standard_output() {
     let server = Server::start().await;
     let token = server.run(&["token"]).await;
     assert_eq!(token.out, "SHOAL-1-secret\n");
-    assert!(token.err.contains("shoal up --join 10.0.0.1:7946"), "{token:?}");
+    assert!(token.err.contains("shoal join --token-file - 10.0.0.1:7946"), "{token:?}");
+    assert!(
+        !token.err.contains("--token "),
+        "an argument is visible in the process list: {token:?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

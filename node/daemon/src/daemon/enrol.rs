@@ -22,7 +22,7 @@ pub enum EnrolError {
     #[error("a ticket is shown to a member: name the one that made it with --join")]
     NoMember,
     #[error(
-        "--join needs the cluster's token: `shoal token` on any member prints it; give it with --token, --token-file or SHOAL_TOKEN"
+        "--join needs the cluster's token: `shoal token` on any member prints it; give it with --token-file or SHOAL_TOKEN"
     )]
     NoToken,
     #[error(

@@ -154,6 +154,7 @@ async fn until_ended(
     stop: CancellationToken,
     ready: Ready,
 ) -> Result<Ended, RunError> {
+    settings.token_warnings.iter().for_each(|text| warn!("{text}"));
     let store = Arc::new(Store::open(&settings.data_dir)?);
     let mut socket = None;
     let mut ready = Some(ready);

@@ -27,12 +27,9 @@ pub(crate) struct Shown {
 
 impl Shown {
     pub(crate) fn new(settings: &Settings, profile: &Profile) -> Self {
-        Self {
-            settings: settings.clone(),
-            profile: profile.clone(),
-            holding_back: None,
-            trouble: Trouble::default(),
-        }
+        let mut trouble = Trouble::default();
+        trouble.lasting.insert("the token".to_owned(), settings.token_warnings.clone());
+        Self { settings: settings.clone(), profile: profile.clone(), holding_back: None, trouble }
     }
 
     pub(crate) fn take(&mut self, notice: &Notice, wall: Wall) {

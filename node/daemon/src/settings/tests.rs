@@ -314,3 +314,38 @@ fn an_advertised_address_without_port_takes_the_port_of_listen() {
     let settings = Settings::layered(flags, none, None).unwrap();
     assert_eq!(settings.advertise.to_string(), "10.0.0.5:7946");
 }
+
+#[test]
+fn a_token_that_other_users_can_read_draws_a_warning() {
+    use std::os::unix::fs::PermissionsExt;
+    let chmod = |path: &Path, mode| {
+        std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode)).unwrap()
+    };
+    let warnings =
+        |flags, file| Settings::layered(flags, none, file).unwrap().token_warnings.join("\n");
+    let as_flag =
+        |text: &str| warnings(PartialSettings { token: Some(text.into()), ..flags() }, None);
+    for token in ["SHOAL-1-secret", "SHOAL-2-secret"] {
+        let text = as_flag(token);
+        assert!(text.contains("--token in the process list") && !text.contains("secret"), "{text}");
+    }
+    assert_eq!(as_flag("SHOAL-TICKET-1-2"), "");
+
+    let dir = tempfile::tempdir_in("/tmp").unwrap();
+    let (config, token) = (dir.path().join("shoal.toml"), dir.path().join("token"));
+    std::fs::write(&config, "token = 'SHOAL-1-secret'").unwrap();
+    std::fs::write(&token, "SHOAL-1-secret").unwrap();
+    for (dir_mode, file_mode, is_exposed) in
+        [(0o755, 0o644, true), (0o755, 0o640, false), (0o700, 0o644, false)]
+    {
+        chmod(dir.path(), dir_mode);
+        [&config, &token].into_iter().for_each(|path| chmod(path, file_mode));
+        let text = warnings(flags(), SettingsFile::find(Some(&config), none).unwrap());
+        assert_eq!(text.contains("shoal.toml"), is_exposed, "{text}");
+        let text = warnings(
+            PartialSettings { token_file: token.to_str().map(str::to_owned), ..flags() },
+            None,
+        );
+        assert_eq!(text.contains("chmod 600"), is_exposed, "{text}");
+    }
+}
