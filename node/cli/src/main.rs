@@ -15,6 +15,7 @@ mod configs;
 mod conflicts;
 mod dashboard;
 mod demo;
+mod escape;
 mod exit;
 mod explain;
 mod host;

@@ -6,6 +6,7 @@ use clap::ValueEnum;
 use comfy_table::{ContentArrangement, Table, presets};
 use serde_json::Value;
 
+use crate::escape;
 use crate::exit::{Failure, Outcome};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
@@ -17,15 +18,16 @@ pub(crate) enum Format {
     Json,
 }
 
-/// Prints a line.
+/// Prints a line, with control characters escaped.
 pub(crate) fn say(line: impl AsRef<str>) -> Outcome {
-    writeln!(io::stdout().lock(), "{}", line.as_ref()).map_err(|e| Failure::of_output(&e))
+    let line = Palette::stdout().escape(line.as_ref());
+    writeln!(io::stdout().lock(), "{line}").map_err(|e| Failure::of_output(&e))
 }
 
 /// A remark beside the output.
 pub(crate) fn note(line: impl AsRef<str>) {
     // If even standard error is closed there is nobody left to tell.
-    let _ = writeln!(io::stderr(), "{}", line.as_ref());
+    let _ = writeln!(io::stderr(), "{}", escape::lines(line.as_ref()));
 }
 
 pub(crate) fn json(value: &Value) -> Outcome {
@@ -41,11 +43,13 @@ pub(crate) fn table(headers: &[&str], rows: &[Vec<String>]) -> Outcome {
 
 /// A table's lines, the headers first.
 pub(crate) fn lines(headers: &[&str], rows: &[Vec<String>]) -> Vec<String> {
+    let palette = Palette::stdout();
     let mut table = Table::new();
     table.load_preset(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
     table.set_header(headers.to_vec());
     for row in rows {
-        table.add_row(row);
+        // Before the widths are measured. A line break would look like another row.
+        table.add_row(row.iter().map(|cell| palette.escape(cell).replace('\n', "\\n")));
     }
     for column in table.column_iter_mut() {
         column.set_padding((0, 2));
@@ -73,9 +77,26 @@ impl Palette {
         Self(io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none())
     }
 
+    /// Escapes control characters other than line breaks and the sequences that [`Self::paint`] writes.
+    fn escape(self, text: &str) -> String {
+        let mut parts = text.split('\x1b');
+        let mut escaped = escape::lines(parts.next().unwrap_or_default());
+        for part in parts {
+            let is_colour = matches!(
+                part.as_bytes(),
+                [b'[', b'0' | b'1', b'm', ..] | [b'[', b'3', b'1'..=b'6', b'm', ..]
+            );
+            escaped += &if self.0 && is_colour { "\x1b".to_owned() } else { escape::line("\x1b") };
+            escaped += &escape::lines(part);
+        }
+        escaped
+    }
+
+    /// Colours a text, and keeps it on one line.
     pub(crate) fn paint(self, colour: Colour, text: &str) -> String {
+        let text = self.escape(text).replace('\n', "\\n");
         if !self.0 {
-            return text.to_owned();
+            return text;
         }
         let code = match colour {
             Colour::Bold => 1,
@@ -120,6 +141,20 @@ pub(crate) fn cores(milli: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_palettes_own_sequences_reach_a_terminal() {
+        let painted = Palette(true).paint(Colour::Red, "a\x1b[2J\nb");
+        assert_eq!(Palette(true).escape(&painted), "\x1b[31ma\\u001b[2J\\nb\x1b[0m");
+        assert_eq!(Palette(true).escape("\x1b]0;title\x07\n"), "\\u001b]0;title\\u0007\n");
+        assert_eq!(Palette(false).escape("\x1b[31m"), "\\u001b[31m");
+    }
+
+    #[test]
+    fn a_cell_stays_in_its_row_and_column() {
+        let rows = [vec!["a\nb\x07".to_owned(), "c".to_owned()]];
+        assert_eq!(lines(&["A", "B"], &rows), ["A           B", "a\\nb\\u0007  c"]);
+    }
 
     #[test]
     fn amounts_read_well() {

@@ -238,6 +238,7 @@ fn log_to_stderr(directives: &str) -> Outcome {
         .with_env_filter(filter)
         .with_writer(std::io::stderr)
         .with_ansi(std::io::stderr().is_terminal())
+        .fmt_fields(crate::escape::LogFields)
         .init();
     Ok(())
 }

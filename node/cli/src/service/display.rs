@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
 use super::converge::Progress;
+use crate::escape;
 use crate::output::note;
 
 /// How often a line may say that more, or fewer, are running.
@@ -41,7 +42,7 @@ impl Display {
 
     pub(super) fn say(&self, line: &str) {
         match &self.bar {
-            Some(bar) => bar.println(line),
+            Some(bar) => bar.println(escape::lines(line)),
             None if !self.quiet => note(line),
             None => {}
         }
@@ -51,7 +52,7 @@ impl Display {
     pub(super) fn show(&self, progress: &Progress, left: Option<Duration>) {
         let reasons: Vec<String> =
             progress.troubles.iter().map(|(why, count)| format!("{count} {why}")).collect();
-        let reasons = reasons.join("; ");
+        let reasons = escape::line(&reasons.join("; "));
         match &self.bar {
             Some(bar) => {
                 bar.set_length(u64::try_from(progress.wanted).unwrap_or(u64::MAX));

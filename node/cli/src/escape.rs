@@ -1,0 +1,81 @@
+//! Makes control characters in users' text visible, so that they cannot steer a terminal or forge a line of the log.
+//!
+//! All of the program's own output passes through here: by [`crate::output`] for commands, by [`LogFields`] for the node's log.
+//! The escapes are those of JSON, so JSON output keeps its meaning.
+
+use std::fmt::{self, Write};
+
+use tracing_subscriber::field::RecordFields;
+use tracing_subscriber::fmt::FormatFields;
+use tracing_subscriber::fmt::format::{DefaultFields, Writer};
+
+/// Escapes every control character except tabs, which leaves a single line.
+pub(crate) fn line(text: &str) -> String {
+    let mut escaped = String::with_capacity(text.len());
+    for character in text.chars() {
+        match character {
+            '\n' => escaped.push_str("\\n"),
+            '\r' => escaped.push_str("\\r"),
+            _ if character.is_control() && character != '\t' => {
+                let _ = write!(escaped, "\\u{:04x}", u32::from(character));
+            }
+            _ => escaped.push(character),
+        }
+    }
+    escaped
+}
+
+/// As [`line`], but keeps line breaks.
+pub(crate) fn lines(text: &str) -> String {
+    text.split('\n').map(line).collect::<Vec<_>>().join("\n")
+}
+
+/// Formats the message and fields of a log event as usual, on one line.
+pub(crate) struct LogFields;
+
+impl<'w> FormatFields<'w> for LogFields {
+    fn format_fields<R: RecordFields>(&self, mut writer: Writer<'w>, fields: R) -> fmt::Result {
+        let mut text = String::new();
+        DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
+        writer.write_str(&line(&text))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{Read, Seek};
+
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    const HOSTILE: &str = "a\x1b[7m\u{9b}2J\x07\x7f\r\nb\tü";
+
+    #[test]
+    fn control_characters_become_visible() {
+        assert_eq!(line(HOSTILE), "a\\u001b[7m\\u009b2J\\u0007\\u007f\\r\\nb\tü");
+        assert_eq!(lines("a\x08\nb\n"), "a\\u0008\nb\n");
+    }
+
+    #[test]
+    fn json_keeps_its_meaning() {
+        let value = json!({ "error": HOSTILE });
+        let printed = lines(&serde_json::to_string_pretty(&value).unwrap());
+        assert_eq!(serde_json::from_str::<Value>(&printed).unwrap(), value);
+    }
+
+    #[test]
+    fn a_log_event_is_one_line_without_control_characters() {
+        let mut file = tempfile::tempfile().unwrap();
+        let log = tracing_subscriber::fmt().with_ansi(false).fmt_fields(LogFields);
+        let log = log.with_writer(file.try_clone().unwrap()).finish();
+        tracing::subscriber::with_default(
+            log,
+            || tracing::warn!(error = %HOSTILE, "failed: {HOSTILE}"),
+        );
+        let mut text = String::new();
+        file.rewind().and_then(|()| file.read_to_string(&mut text)).unwrap();
+        assert!(text.contains("error=a\\u001b[7m"), "{text}");
+        assert!(!text.trim_end().contains(|c: char| c.is_control() && c != '\t'), "{text:?}");
+    }
+}
