@@ -17,7 +17,7 @@ use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::net::TcpListener;
 
-use crate::client::Client;
+use crate::client::{Client, filters};
 use crate::exit::{Failure, Outcome};
 use crate::output::say;
 
@@ -87,7 +87,7 @@ async fn answer(client: &Client, key: &str, port: u16, request: Request<Incoming
     }
     let (path, method) = match (file, request.method()) {
         (Some(file), &Method::GET) => (format!("/shoal/v1/page/{file}"), Method::GET),
-        (None, method) if may_be_asked(method, &path) => (path, method.clone()),
+        (None, method) if may_be_asked(method, &path) => (restrict_events(path), method.clone()),
         _ => return refusal(StatusCode::NOT_FOUND, "the page does not need this"),
     };
     if file.is_none() && !has_key(request.headers(), key) {
@@ -127,6 +127,18 @@ fn may_be_asked(method: &Method, path: &str) -> bool {
     )
 }
 
+/// Limits a request for events to the cluster's. The engine's events show the command lines of `docker exec` and of health checks.
+fn restrict_events(path: String) -> String {
+    let (endpoint, query) = path.split_once('?').unwrap_or((&path, ""));
+    if endpoint != "/events" {
+        return path;
+    }
+    let scope = filters(&serde_json::json!({ "scope": ["swarm"] }));
+    let times =
+        query.split('&').filter(|pair| pair.starts_with("since=") || pair.starts_with("until="));
+    format!("/events?{}", [scope.as_str()].into_iter().chain(times).collect::<Vec<_>>().join("&"))
+}
+
 fn refusal(status: StatusCode, text: &str) -> Answer {
     let body = serde_json::json!({ "message": text }).to_string();
     let mut answer = Response::new(Full::from(body).map_err(|never| match never {}).boxed());
@@ -161,6 +173,18 @@ mod tests {
         ] {
             assert!(!may_be_asked(&method.parse().unwrap(), path), "{method} {path}");
         }
+    }
+
+    #[test]
+    fn a_browser_cannot_ask_for_the_engines_events() {
+        let cluster = "/events?filters=%7B%22scope%22%3A%5B%22swarm%22%5D%7D";
+        assert_eq!(restrict_events("/events".to_owned()), cluster);
+        let asked = "/events?filters=%7B%7D&since=5&%66ilters=%7B%7D".to_owned();
+        assert_eq!(restrict_events(asked), format!("{cluster}&since=5"));
+        assert_eq!(
+            restrict_events("/shoal/v1/load?hour=true".to_owned()),
+            "/shoal/v1/load?hour=true"
+        );
     }
 
     #[test]
