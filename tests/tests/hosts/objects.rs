@@ -338,7 +338,7 @@ fn what_ended_leaves_no_files(bed: &Testbed) -> Result<()> {
 fn left_files(bed: &Testbed) -> Vec<PathBuf> {
     let mut left = Vec::new();
     for host in bed.running_hosts() {
-        let find = ["busybox", "find", "/run/shoal/files", "-type", "f"];
+        let find = ["busybox", "find", "/run/shoal-files", "-type", "f"];
         let said = bed.host(host).tool(&find).unwrap_or_default();
         left.extend(said.lines().map(PathBuf::from));
     }

@@ -2,7 +2,7 @@
 //! a disk.
 //!
 //! ```text
-//! /run/shoal/files/<node id>/<task id>/secret.<id>.<digest of its path>     docker: mounted one by one
+//! /run/shoal-files/<node id>/<task id>/secret.<id>.<digest of its path>     docker: mounted one by one
 //!                                     /run/secrets/<name>                   process: a tree of its own
 //!                                     /provided.<id>                        what a secret's driver gave
 //! ```
@@ -79,15 +79,15 @@ pub struct MemoryFiles {
 
 impl MemoryFiles {
     /// Chooses the first memory file system that this process may use: /run, the user's own, /dev/shm.
-    /// The choice is the same after each start.
+    /// The choice is the same after each start while tasks have files.
     pub fn open(owner: Owner, layout: Layout, vault: Arc<Vault>) -> Self {
         let user = std::env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from);
-        let candidates = [
-            Some(PathBuf::from("/run/shoal/files")),
+        let per_user = [
             user.map(|dir| dir.join("shoal/files")),
             Some(PathBuf::from(format!("/dev/shm/shoal-{}", geteuid()))),
         ];
-        Self::open_in(candidates.into_iter().flatten(), owner, layout, vault)
+        let candidates = below_run(Path::new("/run"), owner).into_iter().chain(per_user);
+        Self::open_in(candidates.flatten(), owner, layout, vault)
     }
 
     fn open_in(
@@ -138,6 +138,16 @@ impl MemoryFiles {
             Ok(placed)
         })
         .await
+    }
+
+    /// Lets a process of another user enter its task's directory, by its group. The user must not own the directory: it could
+    /// then plant a symbolic link for shoal to write through.
+    ///
+    /// # Errors
+    /// The directory's group or mode cannot be changed.
+    pub(super) fn grant(dir: &Path, gid: u32) -> io::Result<()> {
+        chown(dir, None, Some(Gid::from_raw(gid)))?;
+        fs::set_permissions(dir, fs::Permissions::from_mode(0o710))
     }
 
     /// Keeps what a secret's driver gave for a task. A driver may give something else each time, so a start that is
@@ -331,7 +341,21 @@ async fn in_background<T: Send + 'static>(
     }
 }
 
-/// Who may enter: the mounts need no path; a process that runs as another user has to get through.
+/// The directories to try below `run`, the preferred one first.
+///
+/// Tools mount `shoal/` for its socket, so files belong outside of it. They stay inside while tasks that an older version started
+/// have files there, and when shoal runs in a container that shares only that directory with the engine.
+fn below_run(run: &Path, owner: Owner) -> [Option<PathBuf>; 2] {
+    let (outside, inside) = (run.join("shoal-files"), run.join("shoal/files"));
+    let entries = fs::read_dir(inside.join(owner.node.to_string()));
+    let is_in_use = entries.is_ok_and(|mut entries| entries.next().is_some());
+    let device = |path: &Path| fs::metadata(path).ok().map(|meta| meta.dev());
+    let shared = device(&run.join("shoal"));
+    let is_visible = shared.is_none() || shared == device(&outside).or_else(|| device(run));
+    [(is_visible && !is_in_use).then_some(outside), Some(inside)]
+}
+
+/// The mode of the directories above and below a task's own. Mounts need no path; a process that runs as another user does.
 fn dir_mode(layout: Layout) -> u32 {
     match layout {
         Layout::Flat => 0o700,
@@ -364,7 +388,7 @@ fn put(
     file: &TaskFile,
     content: &[u8],
 ) -> io::Result<bool> {
-    DirBuilder::new().recursive(true).mode(dir_mode(layout)).create(dir)?;
+    DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     if let Some(parent) = host.parent() {
         DirBuilder::new().recursive(true).mode(dir_mode(layout)).create(parent)?;
     }
@@ -407,133 +431,4 @@ fn own(host: &Path, file: &TaskFile) -> io::Result<()> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use membership::id::{AssetId, ClusterId, NodeId};
-    use node::spec::files::{Content, SecretDriver};
-    use serde_json::json;
-
-    fn memory(layout: Layout) -> (Arc<MemoryFiles>, tempfile::TempDir) {
-        let dir = tempfile::tempdir_in("/dev/shm").unwrap();
-        let owner = Owner { cluster: ClusterId(1), node: NodeId(2) };
-        let candidates = [PathBuf::from("/proc/none"), dir.path().join("files")].into_iter();
-        let vault = Arc::new(Vault::new(&[1; 32]));
-        (Arc::new(MemoryFiles::open_in(candidates, owner, layout, vault)), dir)
-    }
-
-    fn file(kind: AssetKind, name: &str, path: &str, content: Content) -> TaskFile {
-        TaskFile {
-            kind,
-            id: AssetId(3),
-            name: name.to_owned(),
-            target: name.to_owned(),
-            path: path.to_owned(),
-            uid: 0,
-            gid: 0,
-            mode: 0o440,
-            content,
-            driver: None,
-            templated: false,
-            signal: None,
-        }
-    }
-
-    fn files(memory: &MemoryFiles, config: &str, templated: bool) -> Arc<TaskFiles> {
-        let sealed = memory.vault.seal("key", b"hunter2").unwrap();
-        let content = Content::new(config.as_bytes());
-        let config = file(AssetKind::Config, "site", "/etc/site.conf", content);
-        Arc::new(TaskFiles {
-            files: vec![
-                file(AssetKind::Secret, "key", "/run/secrets/key", sealed),
-                TaskFile { templated, signal: Some("HUP".into()), ..config },
-            ],
-            words: json!({"Task": {"Slot": "4"}}),
-            env: vec!["A=1".to_owned(), "A=2".to_owned()],
-            endpoint: json!(null),
-        })
-    }
-
-    const TASK: TaskId = TaskId(77);
-
-    #[tokio::test]
-    async fn files_are_written_opened_and_expanded_and_removed() {
-        let (memory, _dir) = memory(Layout::Flat);
-        let text = "{{env \"A\"}} {{secret \"key\"}} {{.Task.Slot}}";
-        let placed = memory.write(TASK, &files(&memory, text, true)).await.unwrap();
-        assert_eq!(fs::read(&placed[0].host).unwrap(), b"hunter2");
-        assert_eq!(fs::read(&placed[1].host).unwrap(), b"2 hunter2 4");
-        assert_eq!(placed[1].path, "/etc/site.conf");
-        let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
-        assert_eq!(mode(&placed[0].host), 0o440);
-        assert_eq!(mode(placed[0].host.parent().unwrap()), 0o700);
-        assert_eq!(memory.tasks(), [TASK]);
-        memory.remove(TASK).await;
-        memory.remove(TASK).await;
-        assert_eq!(memory.tasks(), []);
-    }
-
-    #[tokio::test]
-    async fn only_what_differs_is_replaced_and_in_place() {
-        let (memory, _dir) = memory(Layout::Tree);
-        let placed = memory.write(TASK, &files(&memory, "old and long", false)).await.unwrap();
-        assert!(placed[1].host.ends_with("etc/site.conf"), "{placed:?}");
-        let inode = fs::metadata(&placed[1].host).unwrap().ino();
-        let refresh = |text: &str| {
-            let files = files(&memory, text, false);
-            let memory = Arc::clone(&memory);
-            async move { memory.refresh(TASK, &files).await.unwrap() }
-        };
-        assert_eq!(refresh("old and long").await, [""; 0]);
-        assert_eq!(refresh("new").await, ["HUP"]);
-        assert_eq!(fs::read(&placed[1].host).unwrap(), b"new");
-        assert_eq!(fs::metadata(&placed[1].host).unwrap().ino(), inode);
-        fs::remove_file(&placed[1].host).unwrap();
-        assert_eq!(refresh("newer").await, [""; 0], "what a task does not have it is not given");
-    }
-
-    #[tokio::test]
-    async fn what_a_driver_gave_is_the_secret_for_as_long_as_the_task_lives() {
-        let (memory, _dir) = memory(Layout::Flat);
-        let driven = |config: &str| {
-            let mut files = TaskFiles::clone(&files(&memory, config, true));
-            files.files[0].driver =
-                Some(SecretDriver { plugin: "vault".into(), labels: json!({}) });
-            Arc::new(files)
-        };
-        let first = driven("a {{secret \"key\"}}");
-        let error = memory.write(TASK, &first).await.unwrap_err();
-        assert!(error.to_string().contains("from the plugin vault"), "{error}");
-        memory.provide(TASK, &first.files[0], b"once".to_vec().into()).await.unwrap();
-        let placed = memory.write(TASK, &first).await.unwrap();
-        memory.refresh(TASK, &driven("b {{secret \"key\"}}")).await.unwrap();
-        assert_eq!(fs::read(&placed[0].host).unwrap(), b"once");
-        assert_eq!(fs::read(&placed[1].host).unwrap(), b"b once");
-        assert!(memory.is_provided(TASK, &first.files[0]));
-        memory.remove(TASK).await;
-        assert!(!memory.is_provided(TASK, &first.files[0]));
-    }
-
-    #[tokio::test]
-    async fn what_is_wrong_is_said_without_the_bytes() {
-        let (memory, _dir) = memory(Layout::Flat);
-        let error = memory.write(TASK, &files(&memory, "{{.None}}", true)).await.unwrap_err();
-        assert!(error.to_string().contains("the config site cannot be expanded"), "{error}");
-        let other = Arc::new(MemoryFiles {
-            root: memory.root.clone(),
-            layout: Layout::Flat,
-            vault: Arc::new(Vault::new(&[2; 32])),
-        });
-        let error = other.write(TASK, &files(&memory, "x", false)).await.unwrap_err();
-        assert!(error.to_string().contains("secret key cannot be opened"), "{error}");
-        let disk = tempfile::tempdir_in("/var/tmp").unwrap();
-        let owner = Owner { cluster: ClusterId(1), node: NodeId(2) };
-        let on_disk = MemoryFiles::open_in(
-            [disk.path().join("files")].into_iter(),
-            owner,
-            Layout::Flat,
-            Arc::new(Vault::new(&[1; 32])),
-        );
-        let error = Arc::new(on_disk).write(TASK, &files(&memory, "x", false)).await.unwrap_err();
-        assert!(error.to_string().contains("not in memory"), "{error}");
-    }
-}
+mod tests;

@@ -29,7 +29,7 @@ pub(super) struct Launch {
     argv: Vec<String>,
     env: Vec<(String, String)>,
     dir: Option<PathBuf>,
-    user: Option<(u32, u32)>,
+    pub(super) user: Option<(u32, u32)>,
     /// Where the task's secrets and configs are.
     pub(super) files: Option<PathBuf>,
     pub(super) stop_signal: Signal,

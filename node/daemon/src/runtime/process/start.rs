@@ -14,6 +14,7 @@ use super::procfs::{Process, boot_id};
 use super::record::{self, Record};
 use super::task::{Task, exit_code};
 use super::{Shared, health, output};
+use crate::runtime::MemoryFiles;
 use crate::runtime::ownership;
 use crate::runtime::spec::Template;
 use crate::runtime::wallclock::wall_now;
@@ -57,6 +58,10 @@ async fn run(shared: &Arc<Shared>, start: &StartTask) -> Result<Arc<Task>, (Star
     let failed = |doing: &str, e: io::Error| {
         (StartFailure::DidNotStart, format!("starting process failed: {doing}: {e}"))
     };
+    if let (Some(files), Some((_, gid))) = (&launch.files, launch.user) {
+        MemoryFiles::grant(files, gid)
+            .map_err(|e| failed("its user cannot be given its files", e))?;
+    }
     let dir = shared.dir.of(start.task);
     let record = Record::new(
         ownership::labels(shared.owner, start),
