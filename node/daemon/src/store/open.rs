@@ -1,13 +1,14 @@
 //! From a directory to an open store: the lock, the check, the first creation.
 
-use std::fs::{DirBuilder, File, OpenOptions};
+use std::fs::{DirBuilder, DirEntry, File, Metadata, OpenOptions, Permissions};
 use std::io::{Read, Seek, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use files::Draft;
 use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
+use nix::unistd::geteuid;
 use redb::{Builder, Database};
 
 use super::OpenError;
@@ -33,6 +34,12 @@ pub(super) fn open(dir: &Path) -> Result<(Database, PathBuf, Lock), OpenError> {
         .mode(0o700)
         .create(dir)
         .map_err(|e| OpenError::from_io(dir, "make the directory", &e))?;
+    if let Err(error) = restrict(dir) {
+        tracing::warn!(
+            "the data directory {} is open to other users: {error}. Give shoal a directory of its own, with mode 0700",
+            dir.display()
+        );
+    }
     let lock = Lock { _file: lock(dir)? };
     let path = dir.join(STORE_FILE);
     match path.symlink_metadata() {
@@ -48,6 +55,24 @@ pub(super) fn open(dir: &Path) -> Result<(Database, PathBuf, Lock), OpenError> {
     let _ = Draft::forget(&path);
     let database = open_checked(&path)?;
     Ok((database, path, lock))
+}
+
+/// Closes an existing directory to other users, unless they use it: `--data-dir /tmp` must not lock them out of `/tmp`.
+fn restrict(dir: &Path) -> std::io::Result<()> {
+    const OTHERS: u32 = 0o077;
+    const STICKY: u32 = 0o1000;
+    let mode = dir.metadata()?.mode();
+    if mode & OTHERS == 0 {
+        return Ok(());
+    }
+    let is_private = |entry: DirEntry| {
+        let is_own = |meta: Metadata| meta.uid() == geteuid().as_raw() && meta.mode() & OTHERS == 0;
+        entry.file_name() == LOCK_FILE || entry.metadata().is_ok_and(is_own)
+    };
+    if mode & STICKY != 0 || !dir.read_dir()?.flatten().all(is_private) {
+        return Err(std::io::Error::other("it is shared, so its mode was not changed"));
+    }
+    std::fs::set_permissions(dir, Permissions::from_mode(0o700))
 }
 
 /// Opens a file that [`check`] has found sound, or that this process has just written.

@@ -1,4 +1,3 @@
-
 use super::*;
 use membership::id::{AssetId, ClusterId, NodeId};
 use node::spec::files::{Content, SecretDriver};

@@ -44,3 +44,24 @@ async fn filled(dir: &Path) -> Vec<(u128, Vec<u8>)> {
     store.draw_incarnation(Wall(7)).await.unwrap();
     stored(&store).await
 }
+
+#[tokio::test]
+async fn an_existing_directory_is_closed_to_other_users_unless_they_share_it() {
+    use std::os::unix::fs::PermissionsExt;
+    let chmod = |path: &Path, mode| {
+        std::fs::set_permissions(path, PermissionsExt::from_mode(mode)).unwrap()
+    };
+    for (before, has_public_file, after) in
+        [(0o777, false, 0o700), (0o755, true, 0o755), (0o1777, false, 0o1777)]
+    {
+        let dir = tempfile::tempdir().unwrap();
+        filled(dir.path()).await;
+        if has_public_file {
+            std::fs::write(dir.path().join("index.html"), "").unwrap();
+            chmod(&dir.path().join("index.html"), 0o644);
+        }
+        chmod(dir.path(), before);
+        Store::open(dir.path()).unwrap();
+        assert_eq!(dir.path().metadata().unwrap().permissions().mode() & 0o7777, after);
+    }
+}
