@@ -69,15 +69,20 @@ impl Shared {
 /// sends, and the client would report a broken pipe instead of the answer.
 pub(crate) async fn body_first(request: Request, next: Next) -> Result<Response, ApiError> {
     let (head, body) = request.into_parts();
+    let too_large = || {
+        let text = format!("the request body is larger than {MAX_BODY_BYTES} bytes");
+        ApiError::new(axum::http::StatusCode::PAYLOAD_TOO_LARGE, text)
+    };
+    // A client that is only slightly over the limit can finish sending, and then reads the answer.
+    if hyper::body::Body::size_hint(&body).lower() > 2 * MAX_BODY_BYTES as u64 {
+        return Err(too_large());
+    }
     let collected = tokio::time::timeout(BODY_TIME, Limited::new(body, MAX_BODY_BYTES).collect())
         .await
         .map_err(|_| ApiError::bad("the request body did not arrive within 30 s"))?
         .map_err(|error| {
             if error.is::<LengthLimitError>() {
-                ApiError::new(
-                    axum::http::StatusCode::PAYLOAD_TOO_LARGE,
-                    format!("the request body is larger than {MAX_BODY_BYTES} bytes"),
-                )
+                too_large()
             } else {
                 ApiError::bad("the request body was cut off")
             }

@@ -77,30 +77,12 @@ async fn a_gigabyte_that_is_only_announced_is_refused() {
     let head = b"POST /services/create HTTP/1.1\r\nHost: d\r\nContent-Length: 1073741824\r\n\r\n";
     let mut stream = UnixStream::connect(&server.socket).await.unwrap();
     stream.write_all(head).await.unwrap();
-    let chunk = vec![b' '; 1 << 20];
-    let mut sent = 0_usize;
+    // None of the body is sent.
     let mut start = [0; 12];
-    // It is answered while most of it is still to come.
-    let answered = async {
-        loop {
-            tokio::select! {
-                read = stream.readable() => {
-                    read.unwrap();
-                    match stream.try_read(&mut start) {
-                        Ok(_) => return,
-                        Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => {}
-                        Err(error) => panic!("{error}"),
-                    }
-                }
-                written = stream.writable() => {
-                    written.unwrap();
-                    sent += stream.try_write(&chunk).unwrap_or_default();
-                    assert!(sent < 64 << 20, "the server reads on and on");
-                }
-            }
-        }
-    };
-    tokio::time::timeout(PATIENCE, answered).await.expect("an answer");
+    tokio::time::timeout(PATIENCE, stream.read_exact(&mut start))
+        .await
+        .expect("an answer")
+        .unwrap();
     assert_eq!(&start, b"HTTP/1.1 413");
     still_serves(&server).await;
 }
