@@ -97,8 +97,7 @@ impl Testbed {
                 &record.group,
                 &record.directory,
                 switch.address(index),
-                options.live_restore,
-                options.disk_mib,
+                options,
                 shoal,
             )?);
         }

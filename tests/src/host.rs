@@ -17,11 +17,13 @@ use crate::cgroup::Group;
 use crate::disk::Disk;
 use crate::engine::Engine;
 use crate::namespace::Namespaces;
+use crate::options::Options;
 use crate::process::Process;
 use crate::removal;
 use crate::run::{self, Output};
 use crate::shoal::Shoal;
 use crate::switch::Switch;
+use crate::systemd;
 use crate::wait::{secs, wait_for};
 
 /// Where the engine and its containerd write their pids, in the host's own /run.
@@ -53,6 +55,8 @@ pub struct Host {
     live_restore: bool,
     dockerd: Option<Process>,
     disk: Option<Disk>,
+    /// The root disk of a host that runs systemd.
+    root: Option<Disk>,
     pub(crate) shoal: Shoal,
 }
 
@@ -63,17 +67,18 @@ impl Host {
         bed: &Group,
         bed_directory: &Path,
         address: String,
-        live_restore: bool,
-        disk_mib: Option<u32>,
+        options: &Options,
         shoal: Shoal,
     ) -> Result<Host> {
         let directory = bed_directory.join(format!("h{index}"));
         for folder in ["etc-docker", "shoal"] {
             fs::create_dir_all(directory.join(folder))?;
         }
-        let disk = disk_mib
+        let disk = options
+            .disk_mib
             .map(|mib| Disk::make(&directory.join("disk.ext4"), &directory.join("shoal"), mib))
             .transpose()?;
+        let root = options.systemd.then(|| systemd::make_root(&directory)).transpose()?;
         Ok(Host {
             index,
             group: bed.below(&format!("h{index}")),
@@ -81,9 +86,10 @@ impl Host {
             address,
             power: Power::Off,
             namespaces: None,
-            live_restore,
+            live_restore: options.live_restore,
             dockerd: None,
             disk,
+            root,
             shoal,
         })
     }
@@ -253,7 +259,11 @@ impl Host {
             disk.mount(&inside)?;
         }
         switch.plug(self.index, &self.address, &inside)?;
-        self.start_engine()
+        let Some(root) = &self.root else { return self.start_engine() };
+        root.mount(&inside)?;
+        let init = self.launch_systemd(&self.group.below("systemd"))?;
+        self.namespaces = Some(inside.with_init(init));
+        self.wait_for_boot()
     }
 
     /// Starts the engine and waits until it answers.

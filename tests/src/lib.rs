@@ -56,6 +56,7 @@ mod script;
 pub mod shoal;
 pub mod sqlite;
 pub mod switch;
+mod systemd;
 pub mod tap;
 pub mod wait;
 pub mod watch;

@@ -25,6 +25,7 @@ pub(crate) fn keep_and_show(record: &Record) {
     for host in &record.hosts {
         say(&format!("--- {} ({:?}) {}", host.name(), host.power(), host.address()));
         show("shoal", &host.log("shoal"), SHOAL_LINES);
+        show("journal", &host.log("journal"), SHOAL_LINES);
         show("dockerd", &host.log("dockerd"), OTHER_LINES);
     }
 }

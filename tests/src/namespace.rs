@@ -21,6 +21,8 @@ use crate::wait::{secs, wait_for};
 pub struct Namespaces {
     holder: Process,
     group: Group,
+    /// PID 1 of a host that runs systemd. Commands enter its namespaces instead of the holder's.
+    init: Option<Process>,
 }
 
 impl Namespaces {
@@ -41,7 +43,15 @@ impl Namespaces {
             let said = run::tail(&log, 5);
             Err(if holder.is_alive() { said } else { format!("their setup failed: {said}") })
         })?;
-        Ok(Namespaces { holder, group: group.clone() })
+        Ok(Namespaces { holder, group: group.clone(), init: None })
+    }
+
+    pub(crate) fn with_init(self, init: Process) -> Namespaces {
+        Namespaces { init: Some(init), ..self }
+    }
+
+    pub(crate) fn init(&self) -> Option<Process> {
+        self.init
     }
 
     /// Whether they still exist.
@@ -73,6 +83,14 @@ impl Namespaces {
     /// What to put before a command line so that it runs inside. Not `ip netns exec`, which hides the
     /// cgroup mounts, without which dockerd refuses to start.
     pub fn enter(&self) -> Vec<String> {
+        if let Some(init) = self.init {
+            return vec![
+                "nsenter".into(),
+                format!("--target={}", init.pid),
+                "--all".into(),
+                "--".into(),
+            ];
+        }
         let of = |flag: &str, kind: &str| format!("--{flag}=/proc/{}/ns/{kind}", self.holder.pid);
         vec!["nsenter".into(), of("net", "net"), of("mount", "mnt"), of("uts", "uts"), "--".into()]
     }
@@ -95,7 +113,7 @@ impl Namespaces {
     /// The command line that runs something inside and in the host's control group, where a crash of the
     /// host kills it.
     pub fn command_line(&self, argv: &[&str]) -> Result<Vec<String>> {
-        if !self.exist() {
+        if !self.exist() || self.init.is_some_and(|init| !init.is_alive()) {
             bail!("cannot run {argv:?}: the namespaces are gone (is the host crashed?)");
         }
         const JOIN: &str = "echo $$ > \"$1\" && shift && exec \"$@\"";

@@ -14,6 +14,8 @@ pub struct Options {
     pub disk_mib: Option<u32>,
     /// Start engines with `--live-restore`: their containers outlive them.
     pub live_restore: bool,
+    /// Boot each host with systemd, which starts the engine. shoal is then installed as a package, and the settings below do not apply.
+    pub systemd: bool,
     /// `--profile` of shoal on all hosts.
     pub profile: Option<String>,
     /// `--zone` of each host, as far as the list goes.
@@ -35,6 +37,7 @@ impl Default for Options {
             name: None,
             disk_mib: None,
             live_restore: false,
+            systemd: false,
             profile: None,
             zones: Vec::new(),
             flags: Vec::new(),

@@ -31,6 +31,7 @@ mod passthrough;
 mod plan;
 mod prometheus;
 mod rare_stack;
+mod reboot;
 mod registry;
 mod run;
 mod scaling;
