@@ -184,14 +184,14 @@ mod tests {
             std::fs::rename(made, dir.path().join(name)).unwrap();
         };
         tool("shoal", "echo SHOAL-ticket");
-        // It refuses a second server of one name, as clouds do that have unique ones.
+        // The cloud has unique names, a quota of two servers, and refuses one name.
         tool(
             "hcloud",
             r#"set -eu
             cd "${0%/*}/servers"
             case "$2" in
                 list) ls ;;
-                create) set -C; cat "${10}" >"$4" ;;
+                create) [ "$(ls | wc -l)" -lt 2 ] && [ "$4" != refused ] || exit 1; set -C; cat "${10}" >"$4" ;;
                 delete) rm "$3" ;;
             esac"#,
         );
@@ -217,6 +217,10 @@ mod tests {
             assert_eq!(call_it(&hook, &one, DEADLINE).await, Ok(()));
             assert_eq!(there(), ["b".into()].into());
         }
+        let three = ["refused".into(), "x".into(), "y".into()];
+        let over_quota = Lists { exist: three.into(), gone: ["b".into()].into() };
+        assert!(call_it(&hook, &over_quota, DEADLINE).await.is_err());
+        assert_eq!(there(), ["x".into(), "y".into()].into());
         std::fs::remove_dir_all(&servers).unwrap();
         let last = Lists { exist: Default::default(), gone: ["b".into()].into() };
         assert!(call_it(&hook, &last, DEADLINE).await.is_err());

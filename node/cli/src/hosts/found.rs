@@ -52,13 +52,13 @@ impl Found {
         self.fact("root") == "sudo"
     }
 
-    /// The version of the program that is there already.
+    /// The version of the program that is there already, if it runs.
     pub(crate) fn program(&self) -> Option<&str> {
         let said = self.facts.get("program")?;
         Some(said.strip_prefix("shoal ").unwrap_or(said))
     }
 
-    /// Where it is.
+    /// Where the program is, also one that does not run.
     pub(crate) fn path(&self) -> Option<&str> {
         self.facts.get("at").map(String::as_str)
     }
@@ -148,8 +148,10 @@ mod tests {
     fn only_what_is_missing_is_done() {
         let all = vec![Step::Program, Step::Unit, Step::Start, Step::Join];
         assert_eq!(steps(BARE), Ok(all));
-        let installed = format!("{BARE}program=shoal 0.1.0\nunit=yes\nnode=\n");
+        let installed = format!("{BARE}at=/usr/bin/shoal\nprogram=shoal 0.1.0\nunit=yes\nnode=\n");
         assert_eq!(steps(&installed), Ok(vec![Step::Start, Step::Join]));
+        let broken = installed.replace("program=shoal 0.1.0\n", "");
+        assert_eq!(steps(&broken), Ok(vec![Step::Program, Step::Start, Step::Join]));
         let alone = r#"{"cluster": {"id": "c2"}, "members": [{}]}"#;
         assert_eq!(steps(&format!("{installed}node={alone}\n")), Ok(vec![Step::Join]));
         let member = r#"{"cluster": {"id": "c1"}, "members": [{}, {}]}"#;

@@ -19,9 +19,11 @@ if $as_root test -S /var/run/docker.sock; then fact engine yes; fi
 if command -v docker >/dev/null 2>&1; then
     fact swarm "$($as_root docker -H unix:///var/run/docker.sock info --format '{{.Swarm.LocalNodeState}}' 2>/dev/null)"
 fi
-if command -v shoal >/dev/null 2>&1; then
-    fact program "$(shoal --version 2>/dev/null)"
-    fact at "$(command -v shoal)"
+if at="$(command -v shoal)"; then
+    fact at "$at"
     if systemctl cat shoal.service >/dev/null 2>&1; then fact unit yes; fi
-    fact node "$($as_root "$(command -v shoal)" --host unix:///run/shoal/docker.sock status --format json 2>/dev/null | tr -d '\n')"
+    if version="$("$at" --version 2>/dev/null)" && [ -n "$version" ]; then
+        fact program "$version"
+        fact node "$($as_root "$at" --host unix:///run/shoal/docker.sock status --format json 2>/dev/null | tr -d '\n')"
+    fi
 fi

@@ -23,6 +23,15 @@ const LOOK: &str = include_str!("look.sh");
 const UNIT: &str = include_str!("../../packaging/shoal.service");
 const PACKAGED: &str = "/usr/bin/shoal";
 const COPIED: &str = "/usr/local/bin/shoal";
+const INSTALL_FILE: &str = r#"chmod 644 "$1.new"; mv "$1.new" "$1""#;
+/// The host's C library may be too old for the program.
+const INSTALL_PROGRAM: &str = r#"chmod 755 "$1.new"
+if ! said="$("$1.new" --version 2>&1)"; then
+    rm "$1.new"
+    echo "this build of shoal does not run there ($said): install a build for that system, then add the host again" >&2
+    exit 1
+fi
+mv "$1.new" "$1""#;
 
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum HostCommand {
@@ -151,12 +160,13 @@ impl Work<'_> {
             Step::Program => {
                 let program = std::fs::read("/proc/self/exe")
                     .map_err(|error| format!("this program cannot be read to copy it: {error}"))?;
-                self.write(COPIED, "755", &program).await?;
-                Ok(format!("program copied to {COPIED}"))
+                self.write(self.program, INSTALL_PROGRAM, &program).await?;
+                Ok(format!("program copied to {}", self.program))
             }
             Step::Unit => {
-                let unit = UNIT.replace(PACKAGED, COPIED);
-                self.write("/etc/systemd/system/shoal.service", "644", unit.as_bytes()).await?;
+                let unit = unit_for(self.program);
+                self.write("/etc/systemd/system/shoal.service", INSTALL_FILE, unit.as_bytes())
+                    .await?;
                 Ok("service installed".to_owned())
             }
             Step::Start => {
@@ -168,7 +178,7 @@ impl Work<'_> {
             Step::Join => {
                 let line = format!(
                     "{sudo}{} --host unix:///run/shoal/docker.sock join --wait 60s --token-file - {}",
-                    self.program,
+                    quoted(self.program),
                     quoted(self.member)
                 );
                 let said = self.login.run(&line, self.token.as_bytes()).await?;
@@ -177,12 +187,18 @@ impl Work<'_> {
         }
     }
 
-    /// Written beside its place and then put there: a copy that breaks off replaces nothing.
-    async fn write(&self, path: &str, mode: &str, content: &[u8]) -> Result<(), String> {
-        let put = format!("chmod {mode} {path}.new && mv {path}.new {path}");
-        let line = format!("{}sh -c 'umask 077 && cat >{path}.new && {put}'", self.sudo);
+    /// Writes `PATH.new` and runs `install` on it, so that an interrupted copy replaces nothing.
+    async fn write(&self, path: &str, install: &str, content: &[u8]) -> Result<(), String> {
+        let script = quoted(&format!(r#"set -e; umask 077; cat >"$1.new"; {install}"#));
+        let line = format!("{}sh -c {script} sh {}", self.sudo, quoted(path));
         self.login.run(&line, content).await.map(drop)
     }
+}
+
+/// The package's unit, changed to start the program at `path`.
+fn unit_for(path: &str) -> String {
+    let escaped = path.replace('%', "%%");
+    UNIT.replace(PACKAGED, &if path.contains(' ') { format!("\"{escaped}\"") } else { escaped })
 }
 
 /// One word for the other host's shell, whatever is in it.
@@ -195,9 +211,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_unit_starts_the_copied_program() {
-        let unit = UNIT.replace(PACKAGED, COPIED);
-        assert!(unit.contains("ExecStart=/usr/local/bin/shoal up\n"), "{unit}");
+    fn the_unit_starts_the_program_where_it_is() {
+        assert!(unit_for(COPIED).contains("ExecStart=/usr/local/bin/shoal up\n"));
+        assert!(unit_for("/opt/100% b/shoal").contains("ExecStart=\"/opt/100%% b/shoal\" up\n"));
         assert_eq!(quoted("a'b"), r"'a'\''b'");
+    }
+
+    #[tokio::test]
+    async fn a_program_that_does_not_run_is_not_installed() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("it's shoal");
+        let program = path.to_str().unwrap();
+        // A local shell stands in for ssh, whose arguments are `--`, the host and the command.
+        let ssh = ["sh", "-c", r#"sh -c "$2""#].map(String::from).to_vec();
+        let login = Login { ssh, to: "host".to_owned() };
+        let work = Work { login: &login, sudo: "", program, member: "", token: "" };
+
+        let broken = b"#!/bin/sh\necho GLIBC_2.34 not found >&2; exit 1";
+        let error = work.write(program, INSTALL_PROGRAM, broken).await.unwrap_err();
+        assert!(error.contains("does not run there (GLIBC_2.34 not found)"), "{error}");
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
+
+        work.write(program, INSTALL_PROGRAM, b"#!/bin/sh\necho joined").await.unwrap();
+        assert_eq!(work.carry_out(Step::Join).await, Ok("joined".to_owned()));
     }
 }

@@ -156,6 +156,7 @@ async fn until_ended(
 ) -> Result<Ended, RunError> {
     settings.token_warnings.iter().for_each(|text| warn!("{text}"));
     let store = Arc::new(Store::open(&settings.data_dir)?);
+    switch::replace_unused_identity(&mut settings, &store).await?;
     let mut socket = None;
     let mut ready = Some(ready);
     let first_address = settings.advertise.ip();

@@ -226,6 +226,46 @@ pub(super) async fn carry_out(
     Ok(())
 }
 
+/// Uses the ticket of the settings on a host that was cloned from an image with the package in it. The package has started shoal, so
+/// the image contains a cluster of one node, whose key all clones share. A data directory that was ever used is left alone.
+///
+/// # Errors
+/// The data directory cannot be read or written.
+pub(super) async fn replace_unused_identity(
+    settings: &mut Settings,
+    store: &Store,
+) -> Result<(), RunError> {
+    let ticket = settings.token.as_ref().map(|token| token.reveal());
+    let Some(ticket) = ticket.filter(|text| Ticket::is_meant(text)) else { return Ok(()) };
+    let dir = settings.data_dir.clone();
+    let Ok(Some(stored)) = Token::load(&dir) else { return Ok(()) };
+    let me = NodeKey::load_or_create(&dir)
+        .map_err(|source| RunError::Key { dir: dir.clone(), source })?
+        .id();
+    let loaded = store.load_records().await;
+    let (records, damaged) =
+        loaded.map_err(|source| RunError::Read { dir: dir.clone(), source })?;
+    let is_own = |record: &Record| record.writer == me && record.key.id == me.0;
+    if !damaged.is_empty() || !records.iter().all(is_own) {
+        return Ok(());
+    }
+    match enrol::by_ticket(ticket, &settings.join).await {
+        Ok((token, entry)) if token.cluster() != stored.cluster() => {
+            std::fs::remove_file(dir.join(gossip::trust::identity::KEY_FILE))
+                .map_err(|error| RunError::Move { dir, why: error.to_string() })?;
+            let seeds = settings.join.clone();
+            carry_out(Destination { token, entry, seeds, records: Vec::new() }, settings, store)
+                .await
+        }
+        Ok(_) => Ok(()),
+        // This node may have used the ticket itself, and left that cluster since.
+        Err(error) => {
+            warn!(%error, "the ticket in the settings was not accepted; this node keeps its identity");
+            Ok(())
+        }
+    }
+}
+
 /// The members that are tried to begin with: those of the settings, and those that were joined by the API.
 pub(super) async fn seeds(settings: &Settings, store: &Store, token: &Token) -> Vec<String> {
     let mut seeds = settings.join.clone();
