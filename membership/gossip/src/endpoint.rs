@@ -25,6 +25,7 @@ use crate::peers::carrier::Carrier;
 use crate::peers::directory::Peers;
 use crate::peers::net::{Net, Notices, pump};
 use crate::peers::receive::{LARGE_READS, STREAMS_PER_PEER};
+use crate::peers::sessions::{self, Sessions};
 use crate::peers::tunnel::{self, Tunnels};
 use crate::peers::{dial, greeting};
 use crate::report::{FromGossip, REPORTS};
@@ -59,6 +60,7 @@ impl Gossip {
         let roles = tls::roles(&key, &config.token).map_err(|reason| StartError::Key { reason })?;
         let tunnels = Tunnels::new(quinn::ClientConfig::new(roles.tunnel.clone()), config.pace);
         let carriers = Carriers::new(quinn::ClientConfig::new(roles.blobs.clone()), config.pace);
+        let sessions = Sessions::new(quinn::ClientConfig::new(roles.sessions.clone()), config.pace);
         let (endpoint, client) = bind(config.listen, &key, roles, config.pace)?;
         let listen = StartError::listen(config.listen);
         let local = endpoint.local_addr().map_err(listen)?;
@@ -84,6 +86,7 @@ impl Gossip {
             counters: Arc::new(Counters::default()),
             tunnels,
             carriers,
+            sessions,
             reports: reports.clone(),
             notices: Notices::default(),
             to_chitchat: Mutex::default(),
@@ -236,6 +239,11 @@ async fn admit(net: &Arc<Net>, incoming: Incoming) -> Result<(), quinn::Connecti
             // Its life is not that of a handshake, which has a deadline.
             let task = net.clone();
             net.spawn(async move { tunnel::receive(&task, quic).await });
+            Ok(())
+        }
+        Purpose::Session => {
+            let task = net.clone();
+            net.spawn(async move { sessions::receive(&task, quic).await });
             Ok(())
         }
         Purpose::Blobs => {

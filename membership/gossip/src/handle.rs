@@ -22,6 +22,7 @@ use crate::lock::locked;
 use crate::peers::blobs::{self, BlobCall};
 use crate::peers::net::Net;
 use crate::peers::port_check;
+use crate::peers::sessions::{self, Session};
 use crate::peers::tunnel::Tunnel;
 use crate::report::FromGossip;
 use crate::stats::{ConnectionStats, Stats};
@@ -237,6 +238,19 @@ impl GossipHandle {
     /// What members ask by [`GossipHandle::call_for_blob`]. A second call takes the questions over from the first.
     pub fn blob_calls(&self) -> mpsc::Receiver<BlobCall> {
         self.net().carriers.open()
+    }
+
+    /// Opens a two-way byte stream to a member: see [`crate::peers::sessions`].
+    ///
+    /// # Errors
+    /// [`CallError::NotConnected`] if the member does not respond, or is too old to accept sessions.
+    pub async fn open_session(&self, to: NodeId) -> Result<Session, CallError> {
+        sessions::open(self.net(), to).await
+    }
+
+    /// The sessions that members open to this node. A second call replaces the first one's receiver.
+    pub fn sessions(&self) -> mpsc::Receiver<(NodeId, Session)> {
+        self.net().sessions.listen()
     }
 
     /// A ticket with which one host can join at this member.

@@ -30,6 +30,7 @@ pub use facts::PublishError;
 pub use handle::{GossipHandle, SendError};
 pub use peers::blobs::BlobCall;
 pub use peers::hello::PROTOCOL_VERSIONS;
+pub use peers::sessions::Session;
 pub use peers::tunnel::Tunnel;
 pub use report::{DisconnectReason, FromGossip, HostAnswer};
 pub use stats::{ConnectionStats, Stats, Traffic};

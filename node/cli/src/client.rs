@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::{Body, Incoming};
+use hyper::upgrade::Upgraded;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use serde_json::Value;
@@ -106,6 +107,23 @@ impl Client {
         Err(refusal(status, &within(read(response.into_body())).await?))
     }
 
+    /// Posts a request whose connection then carries raw bytes both ways.
+    pub(crate) async fn upgrade(
+        &self,
+        path: &str,
+        body: &Value,
+    ) -> Result<TokioIo<Upgraded>, ClientError> {
+        let request = Request::post(path).header("Content-Type", "application/json");
+        let request = request.header("Connection", "Upgrade").header("Upgrade", "tcp");
+        let response = within(self.send_request(request, Full::from(body.to_string()))).await?;
+        let status = response.status();
+        if status != StatusCode::SWITCHING_PROTOCOLS {
+            return Err(refusal(status, &within(read(response.into_body())).await?));
+        }
+        let upgraded = hyper::upgrade::on(response).await;
+        upgraded.map(TokioIo::new).map_err(|error| ClientError::Broken(error.to_string()))
+    }
+
     /// Reads the JSON body of a response to [`Client::transfer`].
     pub(crate) async fn json(response: Response<Incoming>) -> Result<Value, ClientError> {
         serde_json::from_slice(&within(read(response.into_body())).await?)
@@ -178,7 +196,7 @@ impl Client {
         let (mut sender, connection) =
             hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(broken)?;
         // Its errors also end the response, where they are reported.
-        tokio::spawn(connection);
+        tokio::spawn(connection.with_upgrades());
         let request = request
             .header("Host", "shoal")
             .body(body)

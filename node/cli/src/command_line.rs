@@ -9,7 +9,7 @@ use crate::exit::{Failure, Outcome};
 use crate::output::say;
 use crate::service::{self, ServiceCommand};
 use crate::{
-    configs, conflicts, dashboard, demo, explain, host, hosts, import, join, leave, networks,
+    configs, conflicts, dashboard, demo, exec, explain, host, hosts, import, join, leave, networks,
     nodes, plan, simulate, status, token, top, up, volumes,
 };
 
@@ -68,6 +68,8 @@ enum Command {
     /// Create, list, change and remove services
     #[command(subcommand)]
     Service(ServiceCommand),
+    /// Run a command in a replica on any host
+    Exec(exec::ExecFlags),
     /// Create, list and remove the networks between hosts
     #[command(subcommand)]
     Network(networks::NetworkCommand),
@@ -119,6 +121,7 @@ pub(crate) async fn run(line: Shoal) -> Outcome {
         Command::Host(command) => hosts::run(&client()?, command).await,
         Command::Node(command) => nodes::run(&client()?, command).await,
         Command::Service(command) => service::run(&client()?, command).await,
+        Command::Exec(flags) => exec::run(&client()?, &flags).await,
         Command::Network(command) => networks::run(&client()?, command).await,
         Command::Volume(command) => volumes::run(&client()?, command).await,
         Command::Plan(flags) => plan::run(&client()?, &flags).await,
@@ -176,6 +179,8 @@ mod tests {
             "shoal plan --add-label a:disk=ssd --remove-label b:disk --format json",
             "shoal explain web.3 --format json",
             "shoal completion bash",
+            "shoal exec web.2",
+            "shoal exec -it -u root web.2 ls -lH --help",
             "shoal simulate scenarios",
             "shoal simulate scenario rack-loss --seed 7 --html report.html --twice",
             "shoal simulate scenario rack-loss --from-cluster --host unix:///x",

@@ -22,6 +22,8 @@ pub(crate) enum Code {
     Usage,
     NotConverged,
     Unreachable,
+    /// The exit code of the command that `shoal exec` ran. No message is printed.
+    Command(u8),
 }
 
 impl From<Code> for ExitCode {
@@ -32,6 +34,7 @@ impl From<Code> for ExitCode {
             Code::Usage => 2,
             Code::NotConverged => 3,
             Code::Unreachable => 4,
+            Code::Command(code) => code,
         })
     }
 }

@@ -16,6 +16,7 @@ mod conflicts;
 mod dashboard;
 mod demo;
 mod escape;
+mod exec;
 mod exit;
 mod explain;
 mod host;
@@ -66,7 +67,7 @@ fn main() -> ExitCode {
     match runtime.block_on(command_line::run(line)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
-            if failure.code != exit::Code::ReaderGone {
+            if !matches!(failure.code, exit::Code::ReaderGone | exit::Code::Command(_)) {
                 output::note(format!("shoal: {failure}"));
             }
             ExitCode::from(failure.code)

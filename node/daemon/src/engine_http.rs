@@ -12,6 +12,7 @@ use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, HOST};
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use serde_json::Value;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixStream;
 
 /// The newest minor version of the engine's API 1 that is known here. A newer engine is asked in this one's way.
@@ -114,6 +115,17 @@ pub(crate) async fn send(
         .await
         .map_err(|_| format!("no connection within {CONNECT_TIME:?}"))?
         .map_err(|error| error.to_string())?;
+    send_over(stream, request).await
+}
+
+/// Sends one request over a connection that is used for nothing else.
+///
+/// # Errors
+/// Why there is no response.
+pub(crate) async fn send_over(
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    request: Request<Body>,
+) -> Result<Response<Incoming>, String> {
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
         .await
         .map_err(|error| error.to_string())?;

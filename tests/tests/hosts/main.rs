@@ -33,6 +33,7 @@ mod prometheus;
 mod rare_stack;
 mod reboot;
 mod registry;
+mod remote_containers;
 mod run;
 mod scaling;
 mod shared_volumes;

@@ -1,5 +1,5 @@
 //! Connections: one to each peer, made and made again for ever. Small messages are datagrams and pass all queues; larger ones are
-//! streams. Packets of containers ([`tunnel`]) and layers of images ([`blobs`]) have connections of their own.
+//! streams. Packets of containers ([`tunnel`]), layers of images ([`blobs`]) and [`sessions`] have connections of their own.
 
 pub mod blobs;
 pub(crate) mod carrier;
@@ -14,4 +14,5 @@ pub mod port_check;
 pub(crate) mod receive;
 #[cfg(test)]
 mod rogue_tests;
+pub mod sessions;
 pub mod tunnel;

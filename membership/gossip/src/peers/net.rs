@@ -22,6 +22,7 @@ use crate::peers::blobs::Carriers;
 use crate::peers::connection::Connection;
 use crate::peers::directory::{Peers, Sending};
 use crate::peers::hello::{Hello, PROTOCOL_VERSIONS, Verdict};
+use crate::peers::sessions::Sessions;
 use crate::peers::tunnel::Tunnels;
 use crate::report::{DisconnectReason, FromGossip};
 use crate::trust::signature::KeySigner;
@@ -44,6 +45,7 @@ pub(crate) struct Net {
     pub(crate) counters: Arc<Counters>,
     pub(crate) tunnels: Tunnels,
     pub(crate) carriers: Carriers,
+    pub(crate) sessions: Sessions,
     pub(crate) reports: mpsc::Sender<FromGossip>,
     pub(crate) notices: Notices,
     /// Where chitchat's messages go; replaced when chitchat starts again.

@@ -45,6 +45,7 @@ pub(crate) struct Roles {
     pub(crate) tunnel: Arc<QuicClientConfig>,
     /// For connections that carry layers of images.
     pub(crate) blobs: Arc<QuicClientConfig>,
+    pub(crate) sessions: Arc<QuicClientConfig>,
 }
 
 /// What a connection is for.
@@ -56,10 +57,13 @@ pub(crate) enum Purpose {
     Packets,
     /// Layers of images.
     Blobs,
+    /// One two-way byte stream.
+    Session,
 }
 
 const MEMBERS: &[u8] = b"shoal/1 ";
 const PACKETS: &[u8] = b"shoal-packets/1 ";
+const SESSION: &[u8] = b"shoal-session/1 ";
 const BLOBS: &[u8] = b"shoal-blobs/1 ";
 
 /// The protocol name that only holders of the token speak.
@@ -68,6 +72,7 @@ fn protocol_name(purpose: Purpose, token: &Token) -> Vec<u8> {
         Purpose::Members => MEMBERS.to_vec(),
         Purpose::Packets => PACKETS.to_vec(),
         Purpose::Blobs => BLOBS.to_vec(),
+        Purpose::Session => SESSION.to_vec(),
     };
     for byte in token.protocol_tag() {
         name.extend_from_slice(format!("{byte:02x}").as_bytes());
@@ -130,7 +135,7 @@ pub(crate) fn roles(key: &NodeKey, token: &Token) -> Result<Roles, String> {
         .with_client_cert_verifier(verifier)
         .with_single_cert(vec![leaf.clone()], private())
         .map_err(|error| error.to_string())?;
-    server.alpn_protocols = [Purpose::Members, Purpose::Packets, Purpose::Blobs]
+    server.alpn_protocols = [Purpose::Members, Purpose::Packets, Purpose::Blobs, Purpose::Session]
         .map(|purpose| protocol_name(purpose, token))
         .to_vec();
     // Resumption would spare 1 ms on a reconnect and let a removed node in without its key.
@@ -148,11 +153,16 @@ pub(crate) fn roles(key: &NodeKey, token: &Token) -> Result<Roles, String> {
     tunnel.alpn_protocols = vec![protocol_name(Purpose::Packets, token)];
     let mut blobs = client.clone();
     blobs.alpn_protocols = vec![protocol_name(Purpose::Blobs, token)];
+    let mut sessions = client.clone();
+    sessions.alpn_protocols = vec![protocol_name(Purpose::Session, token)];
 
     Ok(Roles {
         server: Arc::new(QuicServerConfig::try_from(server).map_err(|error| error.to_string())?),
         client: Arc::new(QuicClientConfig::try_from(client).map_err(|error| error.to_string())?),
         tunnel: Arc::new(QuicClientConfig::try_from(tunnel).map_err(|error| error.to_string())?),
+        sessions: Arc::new(
+            QuicClientConfig::try_from(sessions).map_err(|error| error.to_string())?,
+        ),
         blobs: Arc::new(QuicClientConfig::try_from(blobs).map_err(|error| error.to_string())?),
     })
 }
@@ -165,6 +175,8 @@ pub(crate) fn purpose_of(connection: &quinn::Connection) -> Purpose {
         Purpose::Packets
     } else if protocol.starts_with(BLOBS) {
         Purpose::Blobs
+    } else if protocol.starts_with(SESSION) {
+        Purpose::Session
     } else {
         Purpose::Members
     }

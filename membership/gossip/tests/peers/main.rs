@@ -4,6 +4,7 @@ mod admission;
 mod blobs;
 mod connections;
 mod gossip;
+mod sessions;
 mod support;
 mod tunnel;
 mod virtual_time;

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use futures_util::stream::BoxStream;
-use gossip::Stats;
+use gossip::{CallError, Session, Stats};
 use membership::id::{ClusterId, NodeId, ServiceId, TaskId};
 use membership::member::EngineState;
 use membership::time::{Millis, Wall};
@@ -28,7 +28,7 @@ use node::query::volumes::VolumeCatalog;
 use node::spec::files::AssetKind;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use tokio::sync::broadcast;
+use tokio::sync::{broadcast, mpsc};
 
 use crate::images::ImageThere;
 use crate::metrics::{Answered, HostLoad, Pace, ServiceHour};
@@ -144,6 +144,24 @@ pub trait Backend: Send + Sync + 'static {
         task: TaskId,
         options: LogOptions,
     ) -> Result<LogStream, LogsUnavailable>;
+
+    /// Opens a connection to another node's API, for one container request.
+    ///
+    /// # Errors
+    /// The node cannot be reached.
+    async fn open_session(&self, _node: NodeId) -> Result<Session, CallError> {
+        Err(CallError::NotConnected)
+    }
+
+    /// The connections that other nodes open with [`Backend::open_session`].
+    fn sessions(&self) -> Option<mpsc::Receiver<(NodeId, Session)>> {
+        None
+    }
+
+    /// Whether this node runs with `--allow-privileged`.
+    fn allows_privileged(&self) -> bool {
+        false
+    }
 
     /// News as it happens on this node's view. A reader that falls behind loses the oldest.
     fn notices(&self) -> broadcast::Receiver<Notice>;

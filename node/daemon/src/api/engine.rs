@@ -8,7 +8,7 @@ use std::sync::RwLock;
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::http::{HeaderMap, Method, Request, header};
+use axum::http::{HeaderMap, Method, Request, StatusCode, header};
 use bytes::Bytes;
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
@@ -145,6 +145,17 @@ impl Engine {
     /// One small GET, parsed.
     pub(crate) async fn get_json(&self, path: &str) -> Result<Value, EngineError> {
         self.json(Method::GET, path, ANSWER_TIME).await
+    }
+
+    /// Inspects one object; `None` if the engine does not have it.
+    pub(crate) async fn find(&self, path: &str) -> Result<Option<Value>, EngineError> {
+        let socket = self.socket.as_deref().ok_or(EngineError::None)?;
+        match engine_http::ask_json(socket, Method::GET, path, None).await {
+            Ok((StatusCode::NOT_FOUND, _)) => Ok(None),
+            Ok((status, found)) if status.is_success() => Ok(Some(found)),
+            Ok((status, _)) => Err(self.silent(format!("{path} gave {status}"))),
+            Err(reason) => Err(self.silent(reason)),
+        }
     }
 
     /// One POST that asks for work and has no body, its answer parsed.

@@ -16,6 +16,7 @@ use axum::body::Body;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
@@ -25,12 +26,14 @@ use crate::api::backend::Backend;
 use crate::api::engine::Engine;
 use crate::api::engine_networks::NetworkIds;
 use crate::api::event_log::EventLog;
-use crate::api::route;
+use crate::api::route::{self, Origin};
 use crate::api::state::{Api, ConnectionPermit, Shared};
 
 /// The most connections at once, taken-over ones (`exec`, `attach`) among them. One more waits a moment for another
 /// to end, and is answered with 503 and closed if none does.
 pub const MAX_CONNECTIONS: usize = 1024;
+/// The most forwarded container requests at once, from all other nodes together.
+const MAX_SESSIONS: usize = 256;
 /// How long the next connection waits while there are as many as there may be. A thousand short requests at once are
 /// over by then.
 const FULL_TIME: Duration = Duration::from_secs(1);
@@ -137,6 +140,7 @@ impl ApiSocket {
                 }
             }
         });
+        tasks.spawn(accept_sessions(Arc::clone(&api), tasks.clone(), stop.clone()));
         self.accept_all(&api, &tasks, &stop).await;
         if !stays.load(Ordering::Relaxed) && !self.lasting {
             // Gone from the file system first, so that nobody new comes while the rest ends. If the file
@@ -180,13 +184,30 @@ impl ApiSocket {
             stuck = false;
             let permit = ConnectionPermit(Arc::new(permit));
             let (api, router, stop) = (Arc::clone(api), router.clone(), stop.clone());
-            tasks.spawn(serve_connection(stream, api, router, permit, stop));
+            tasks.spawn(serve_connection(stream, Origin::Socket, api, router, permit, stop));
         }
     }
 }
 
+/// Serves the container requests that other nodes forward. They have a limit of their own, so they cannot lock local clients out.
+async fn accept_sessions(api: Api, tasks: TaskTracker, stop: CancellationToken) {
+    let Some(mut sessions) = api.backend.sessions() else { return };
+    let router = route::router(Arc::clone(&api));
+    let permits = Arc::new(Semaphore::new(MAX_SESSIONS));
+    while let Some(Some((peer, session))) = stop.run_until_cancelled(sessions.recv()).await {
+        let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else {
+            tracing::warn!(%peer, "a forwarded container request was refused: {MAX_SESSIONS} are open");
+            continue;
+        };
+        let permit = ConnectionPermit(Arc::new(permit));
+        let (api, router, stop) = (Arc::clone(&api), router.clone(), stop.clone());
+        tasks.spawn(serve_connection(session, Origin::Peer, api, router, permit, stop));
+    }
+}
+
 async fn serve_connection(
-    stream: UnixStream,
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    origin: Origin,
     api: Api,
     router: axum::Router,
     permit: ConnectionPermit,
@@ -195,7 +216,9 @@ async fn serve_connection(
     let service = service_fn(move |mut request: hyper::Request<Incoming>| {
         request.extensions_mut().insert(permit.clone());
         let (api, router) = (Arc::clone(&api), router.clone());
-        async move { Ok::<_, Infallible>(route::answer(api, router, request.map(Body::new)).await) }
+        async move {
+            Ok::<_, Infallible>(route::answer(api, router, origin, request.map(Body::new)).await)
+        }
     });
     let connection = hyper::server::conn::http1::Builder::new()
         .timer(TokioTimer::new())

@@ -12,6 +12,7 @@ use hyper::service::Service as _;
 use hyper_util::service::TowerToHyperService;
 
 use crate::api::endpoints::assets::{self, configs, secrets};
+use crate::api::endpoints::containers::{self, Routed};
 use crate::api::endpoints::passthrough::{self, AsWritten};
 use crate::api::endpoints::{
     attach, distribution, events, logs, network_ids, networks, nodes, prune, services, swarm,
@@ -85,6 +86,7 @@ pub(crate) fn router(api: Api) -> Router {
         .route("/shoal/v1/load/{service}", get(own::hour))
         .route("/shoal/v1/overview", get(page::overview))
         .route("/shoal/v1/page/{file}", get(page::file))
+        .route("/shoal/v1/containers/{name}", get(containers::resolve))
         .route("/shoal/v1/token", get(own::token))
         .route("/shoal/v1/token/rotate", post(own::change_token))
         .route("/shoal/v1/ticket", post(own::ticket))
@@ -123,18 +125,51 @@ pub(crate) fn router(api: Api) -> Router {
         .with_state(api)
 }
 
+/// Where a request comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Origin {
+    Socket,
+    /// Another node forwards it for one of its clients.
+    Peer,
+}
+
 /// Answers one request, whatever it is.
-pub(crate) async fn answer(api: Api, router: Router, mut request: Request) -> Response {
+pub(crate) async fn answer(api: Api, router: Router, origin: Origin, request: Request) -> Response {
     let facts = api.engine.facts();
-    let mut response = match without_version(&facts, &mut request) {
-        Ok(()) => match TowerToHyperService::new(router).call(request).await {
+    let mut response = match choose_host(&api, &facts, origin, request).await {
+        Ok(Routed::Local(request)) => match TowerToHyperService::new(router).call(request).await {
             Ok(response) => response,
             Err(never) => match never {},
         },
+        Ok(Routed::Remote(response)) => response,
         Err(error) => error.into_response(),
     };
     add_headers(&facts, &mut response);
     response
+}
+
+async fn choose_host(
+    api: &Api,
+    facts: &Facts,
+    origin: Origin,
+    mut request: Request,
+) -> Result<Routed, ApiError> {
+    if origin == Origin::Socket {
+        without_version(facts, &mut request)?;
+        return containers::route(api, request).await;
+    }
+    // The client negotiated its version with another host's engine, which may be older or newer than this one.
+    if let Some(uri) = with_supported_version(facts, request.uri()) {
+        *request.uri_mut() = uri;
+    }
+    without_version(facts, &mut request)?;
+    containers::authorize(api, request).await.map(Routed::Local)
+}
+
+fn with_supported_version(facts: &Facts, uri: &Uri) -> Option<Uri> {
+    let (asked, rest) = version::split(uri.path_and_query()?.as_str());
+    let nearest = asked?.min(facts.api_version).max(facts.min_version);
+    format!("/v{nearest}{rest}").parse().ok()
 }
 
 fn without_version(facts: &Facts, request: &mut Request<Body>) -> Result<(), ApiError> {
@@ -167,4 +202,21 @@ fn add_headers(facts: &Facts, response: &mut Response) {
         env!("CARGO_PKG_VERSION"),
         " (linux)"
     )));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_forwarded_request_gets_the_nearest_version_that_this_engine_supports() {
+        let adapted = |uri: &'static str| {
+            with_supported_version(&Facts::default(), &Uri::from_static(uri))
+                .map(|it| it.to_string())
+        };
+        assert_eq!(adapted("/v1.52/exec/a/resize?h=1").unwrap(), "/v1.47/exec/a/resize?h=1");
+        assert_eq!(adapted("/v1.12/exec/a/json").unwrap(), "/v1.24/exec/a/json");
+        assert_eq!(adapted("/v1.41/exec/a/json").unwrap(), "/v1.41/exec/a/json");
+        assert_eq!(adapted("/exec/a/json"), None);
+    }
 }

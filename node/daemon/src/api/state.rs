@@ -69,6 +69,11 @@ impl Shared {
 /// sends, and the client would report a broken pipe instead of the answer.
 pub(crate) async fn body_first(request: Request, next: Next) -> Result<Response, ApiError> {
     let (head, body) = request.into_parts();
+    Ok(next.run(Request::from_parts(head, Body::from(whole_body(body).await?))).await)
+}
+
+/// Reads a request's body within the limits of size and time.
+pub(crate) async fn whole_body(body: Body) -> Result<Bytes, ApiError> {
     let too_large = || {
         let text = format!("the request body is larger than {MAX_BODY_BYTES} bytes");
         ApiError::new(axum::http::StatusCode::PAYLOAD_TOO_LARGE, text)
@@ -87,7 +92,7 @@ pub(crate) async fn body_first(request: Request, next: Next) -> Result<Response,
                 ApiError::bad("the request body was cut off")
             }
         })?;
-    Ok(next.run(Request::from_parts(head, Body::from(collected.to_bytes()))).await)
+    Ok(collected.to_bytes())
 }
 
 /// Parses a JSON body, whatever its `Content-Type`: people use curl without one.

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::future::join_all;
-use gossip::{GossipHandle, Stats};
+use gossip::{CallError, GossipHandle, Session, Stats};
 use membership::id::{NodeId, TaskId};
 use membership::member::EngineState;
 use membership::time::Wall;
@@ -355,6 +355,18 @@ impl Backend for LocalNode {
             return Ok(self.runtime.logs(task, options));
         }
         super::remote_logs::open(&self.gossip, node, task, options).await
+    }
+
+    async fn open_session(&self, node: NodeId) -> Result<Session, CallError> {
+        self.gossip.open_session(node).await
+    }
+
+    fn sessions(&self) -> Option<mpsc::Receiver<(NodeId, Session)>> {
+        Some(self.gossip.sessions())
+    }
+
+    fn allows_privileged(&self) -> bool {
+        self.scout.settings.allow_privileged
     }
 
     fn notices(&self) -> broadcast::Receiver<Notice> {

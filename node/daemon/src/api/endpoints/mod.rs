@@ -2,6 +2,7 @@
 
 pub(super) mod assets;
 pub(super) mod attach;
+pub(super) mod containers;
 pub(super) mod distribution;
 pub(super) mod events;
 pub(super) mod logs;

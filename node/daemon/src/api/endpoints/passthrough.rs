@@ -6,6 +6,7 @@ use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::{HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
+use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 
 use crate::api::engine::EngineError;
@@ -26,18 +27,28 @@ pub(crate) async fn forward_or_refuse(State(api): State<Api>, request: Request) 
     if OURS.contains(&first) {
         return ApiError::no_such_page().into_response();
     }
-    match forward(&api, request).await {
-        Ok(response) => response,
-        Err(error @ EngineError::None) => ApiError::new(
+    forward(&api, request).await.unwrap_or_else(|error| refusal(&error).into_response())
+}
+
+pub(crate) fn refusal(error: &EngineError) -> ApiError {
+    match error {
+        EngineError::None => ApiError::new(
             StatusCode::NOT_IMPLEMENTED,
             format!("not supported by shoal with the process runtime: {error}"),
-        )
-        .into_response(),
-        Err(error) => ApiError::unavailable(error.to_string()).into_response(),
+        ),
+        EngineError::Silent { .. } => ApiError::unavailable(error.to_string()),
     }
 }
 
-pub(crate) async fn forward(api: &Api, mut request: Request) -> Result<Response, EngineError> {
+pub(crate) async fn forward(api: &Api, request: Request) -> Result<Response, EngineError> {
+    relay(request, |request| api.engine.send(request)).await
+}
+
+/// Sends a client's request on with `send`, and joins the two connections if the response upgrades them.
+pub(crate) async fn relay<E, F: Future<Output = Result<hyper::Response<Incoming>, E>>>(
+    mut request: Request,
+    send: impl FnOnce(Request) -> F,
+) -> Result<Response, E> {
     if let Some(AsWritten(uri)) = request.extensions_mut().remove() {
         *request.uri_mut() = origin_form(&uri);
     }
@@ -45,7 +56,7 @@ pub(crate) async fn forward(api: &Api, mut request: Request) -> Result<Response,
     let permit = request.extensions_mut().remove::<ConnectionPermit>();
     let wants_upgrade = request.headers().contains_key(header::UPGRADE);
     let client = wants_upgrade.then(|| hyper::upgrade::on(&mut request));
-    let mut response = api.engine.send(request).await?;
+    let mut response = send(request).await?;
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
         let engine = hyper::upgrade::on(&mut response);
         if let Some(client) = client {

@@ -8,6 +8,7 @@ pub(super) mod no_effect;
 pub(super) mod normalise;
 pub(super) mod registry_auth;
 mod spellings;
+pub(super) mod task_names;
 pub(super) mod unsupported;
 pub(super) mod validate;
 pub(super) mod validate_container;
