@@ -230,8 +230,19 @@ pub(crate) async fn run(flags: UpFlags) -> Outcome {
     }
 }
 
+/// Libraries that log routine events at `info` or `warn`: every DNS query, and every full transfer of gossip state.
+const VERBOSE_LIBRARIES: [&str; 2] = ["chitchat", "hickory"];
+
+/// Limits those libraries to errors, unless the directives name them or ask for `debug`.
+fn with_quiet_libraries(directives: &str) -> String {
+    let is_ordinary = |level: &str| matches!(&*level.trim().to_lowercase(), "info" | "warn");
+    let is_ordinary = directives.split(',').any(is_ordinary);
+    let quiet = VERBOSE_LIBRARIES.iter().filter(|name| is_ordinary && !directives.contains(**name));
+    quiet.fold(directives.to_owned(), |all, name| format!("{all},{name}=error"))
+}
+
 fn log_to_stderr(directives: &str) -> Outcome {
-    let filter = EnvFilter::try_new(directives).map_err(|error| {
+    let filter = EnvFilter::try_new(with_quiet_libraries(directives)).map_err(|error| {
         Failure::usage(format!("log = '{directives}': {error}. Valid: error, warn, info, debug, trace, or directives such as info,gossip=debug"))
     })?;
     tracing_subscriber::fmt()
@@ -252,4 +263,17 @@ async fn told_to_stop() -> Result<&'static str, Failure> {
         _ = terminate.recv() => "SIGTERM",
         _ = interrupt.recv() => "SIGINT",
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn libraries_are_quiet_unless_they_are_asked_for() {
+        assert_eq!(with_quiet_libraries("info"), "info,chitchat=error,hickory=error");
+        assert_eq!(with_quiet_libraries("warn,chitchat=info"), "warn,chitchat=info,hickory=error");
+        assert_eq!(with_quiet_libraries("debug"), "debug");
+        assert_eq!(with_quiet_libraries("off"), "off");
+    }
 }

@@ -11,6 +11,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use chitchat::Serializable;
 use membership::id::{Incarnation, NodeId};
 
 /// The largest message that chitchat makes or takes, in bytes (the largest UDP payload, hard-coded
@@ -70,13 +71,26 @@ pub(crate) fn read_digest(bytes: &[u8]) -> Result<(Vec<Entry>, usize), NotChitch
     Ok((entries, bytes.len() - rest.len()))
 }
 
-/// A digest's bytes with only the entries that `keep` keeps.
-pub(crate) fn rebuild(bytes: &[u8], keep: &[Entry]) -> Vec<u8> {
+/// A generation of a node, with the address that is part of its name in chitchat.
+pub(crate) type Generation = ((NodeId, Incarnation), SocketAddr);
+
+/// A digest's bytes with only the entries in `keep`, followed by entries that claim to have every version of `complete`.
+pub(crate) fn rebuild(bytes: &[u8], keep: &[Entry], complete: &[Generation]) -> Vec<u8> {
     let mut out = Vec::with_capacity(bytes.len());
-    // There were at most u16::MAX entries before, so there are not more now.
-    out.extend_from_slice(&u16::try_from(keep.len()).unwrap_or(u16::MAX).to_le_bytes());
+    // The guard admits about a thousand generations at most.
+    out.extend_from_slice(
+        &u16::try_from(keep.len() + complete.len()).unwrap_or(u16::MAX).to_le_bytes(),
+    );
     for entry in keep {
         out.extend_from_slice(bytes.get(entry.range.clone()).unwrap_or_default());
+    }
+    for ((node, generation), addr) in complete {
+        let name = node.to_string();
+        name.serialize(&mut out);
+        generation.0.serialize(&mut out);
+        addr.serialize(&mut out);
+        // A heartbeat of 0 is no sign of life.
+        [0, u64::MAX, u64::MAX].iter().for_each(|number: &u64| number.serialize(&mut out));
     }
     out
 }
@@ -182,7 +196,7 @@ pub(crate) mod tests {
         let read = ChitchatMessage::deserialize(&mut &message[..]).unwrap();
         let ChitchatMessage::Syn { digest, .. } = read else { panic!("not a SYN") };
         assert_eq!(digest.serialize_to_vec(), bytes);
-        let thinned = rebuild(&bytes, &entries[..2]);
+        let thinned = rebuild(&bytes, &entries[..2], &[]);
         let expected = digest_of(&[(&name, 3, addr("10.0.0.1:7")), (&six, 4, addr("[fd00::1]:8"))]);
         assert_eq!(thinned, expected);
     }

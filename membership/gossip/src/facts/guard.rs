@@ -5,6 +5,9 @@
 //! not enter its state: names that are no node's, generations that are over, removed nodes, and members
 //! beyond the number for which one of its messages has room. Since chitchat ignores deltas about nodes
 //! that no digest named, nothing else has to be filtered.
+//!
+//! A peer that keeps a generation out never names it, and chitchat would send that peer the generation's whole
+//! state in every round ("Node to reset"). So the guard also adds such generations to incoming digests, as complete.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -18,7 +21,7 @@ use membership::id::{ID_CHARS, Incarnation, NodeId};
 use tokio::time::Instant;
 
 use crate::config::Pace;
-use crate::facts::digest::{self, Entry, MAX_CHITCHAT_BYTES};
+use crate::facts::digest::{self, Entry, Generation, MAX_CHITCHAT_BYTES};
 
 /// Up to this many members the gossip interval is the pace's own.
 pub const FULL_PACE_MEMBERS: usize = 32;
@@ -277,7 +280,9 @@ impl Guard {
         let mut state = self.lock();
         let kept: Vec<Entry> =
             entries.into_iter().filter(|entry| state.admit(self.me, entry)).collect();
-        Some((kept.len() != before).then(|| digest::rebuild(bytes, &kept)))
+        let obsolete = state.obsolete_beyond(&kept);
+        let changed = kept.len() != before || !obsolete.is_empty();
+        Some(changed.then(|| digest::rebuild(bytes, &kept, &obsolete)))
     }
 }
 
@@ -285,6 +290,18 @@ impl State {
     fn newest(&self, node: NodeId) -> Option<Incarnation> {
         let all = (node, Incarnation(0))..=(node, Incarnation(u64::MAX));
         self.admitted.range(all).next_back().map(|((_, generation), _)| *generation)
+    }
+
+    /// The superseded generations and removed nodes that chitchat still holds and a peer's digest does not name.
+    fn obsolete_beyond(&self, named: &[Entry]) -> Vec<Generation> {
+        let is_obsolete = |(node, generation): (NodeId, Incarnation)| {
+            self.refused.contains(&node) || self.newest(node) > Some(generation)
+        };
+        let is_named = |(node, generation): (NodeId, Incarnation)| {
+            named.iter().any(|entry| entry.node == Some(node) && entry.generation == generation)
+        };
+        let held = self.admitted.iter().map(|(key, addr)| (*key, *addr));
+        held.filter(|(key, _)| is_obsolete(*key) && !is_named(*key)).collect()
     }
 
     fn has_news(&self, pace: Pace, now: Instant) -> bool {
@@ -423,6 +440,18 @@ mod tests {
         assert_eq!(guard.members(), 2);
         guard.prune(&BTreeSet::from([(ME, Incarnation(5)), (NodeId(2), Incarnation(4))]));
         assert_eq!(screen(&guard, &[(NodeId(2), 3), (NodeId(2), 4)]), [(NodeId(2), 4)]);
+    }
+
+    /// A restarted node names only its new generation.
+    #[test]
+    fn a_superseded_generation_is_not_offered_to_a_peer_that_does_not_name_it() {
+        let guard = guard();
+        screen(&guard, &[(NodeId(2), 3)]);
+        assert_eq!(screen(&guard, &[(NodeId(2), 4)]), [(NodeId(2), 4), (NodeId(2), 3)]);
+        let screened = guard.screen_digest(&digest_of(&[])).unwrap().unwrap();
+        let (entries, length) = digest::read_digest(&screened).unwrap();
+        assert_eq!((entries.len(), entries[0].addr, length), (1, addr(9), screened.len()));
+        assert!(screened.ends_with(&[[0; 8], [0xff; 8], [0xff; 8]].concat()));
     }
 
     #[test]

@@ -131,7 +131,8 @@ impl Listing {
                 }
                 // counter packets 7 bytes 420
                 "counter" => {
-                    let number = words.by_ref().take(4).nth(1).and_then(|count| count.parse().ok());
+                    let [_, packets, _, _] = std::array::from_fn(|_| words.next());
+                    let number = packets.and_then(|count| count.parse().ok());
                     *self.counted.entry(chain.to_owned()).or_default() += number.unwrap_or(0);
                 }
                 _ => {}
@@ -148,8 +149,8 @@ mod tests {
     fn what_is_counted_is_no_change_of_the_rules() {
         let rules = |first: u64, second: u64| {
             format!(
-                "table ip shoal {{\n\tchain v_web_sh1 {{\n\t\tcounter packets {first} bytes 9 dnat to 10.1.9.1\n\t}}\n\
-                 \tchain p_web_tcp_80 {{\n\t\tmeta l4proto 6 counter packets {second} bytes 9 dnat to 10.1.9.1:80\n\t}}\n}}\n"
+                "table ip shoal {{\n\tchain v_web_sh1 {{\n\t\tcounter packets {first} bytes {first}0 dnat to 10.1.9.1\n\t}}\n\
+                 \tchain p_web_tcp_80 {{\n\t\tmeta l4proto 6 counter packets {second} bytes {second}0 dnat to 10.1.9.1:80\n\t}}\n}}\n"
             )
         };
         let read = |text: &str| {
