@@ -1,6 +1,8 @@
 //! What readers see: copies of the state in Docker's terms, made on demand.
 
 pub mod networks;
+pub mod outages;
+mod spec_warnings;
 pub mod volumes;
 
 use std::cmp::Reverse;

@@ -27,6 +27,10 @@ pub(crate) enum ClientError {
         "cannot reach a shoal node at unix://{}: {reason}. Start one with `shoal up`, or name another with --host", socket.display()
     )]
     Unreachable { socket: PathBuf, reason: String },
+    #[error(
+        "cannot use unix://{}: permission denied. Use sudo, or add this user to the group docker", .0.display()
+    )]
+    Denied(PathBuf),
     #[error("{message}")]
     Refused { status: StatusCode, message: String },
     #[error(
@@ -191,7 +195,10 @@ impl Client {
         let stream = tokio::time::timeout(CONNECT_TIME, UnixStream::connect(&self.socket))
             .await
             .map_err(|_| self.unreachable("it does not accept the connection"))?
-            .map_err(|error| self.unreachable(reason(&error)))?;
+            .map_err(|error| match error.kind() {
+                io::ErrorKind::PermissionDenied => ClientError::Denied(self.socket.clone()),
+                _ => self.unreachable(reason(&error)),
+            })?;
         let broken = |error: hyper::Error| ClientError::Broken(error.to_string());
         let (mut sender, connection) =
             hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(broken)?;
@@ -222,9 +229,6 @@ fn reason(error: &io::Error) -> String {
     match error.kind() {
         io::ErrorKind::NotFound => "no such file".to_owned(),
         io::ErrorKind::ConnectionRefused => "nobody answers on it".to_owned(),
-        io::ErrorKind::PermissionDenied => {
-            "permission denied (its users are root and the group docker)".to_owned()
-        }
         _ => error.to_string(),
     }
 }

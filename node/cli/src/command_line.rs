@@ -26,7 +26,7 @@ The docker command line works as well: docker -H unix:///run/shoal/docker.sock s
 
 /// Runs containers on many Docker hosts without a manager.
 #[derive(Parser, Clone, Debug)]
-#[command(name = "shoal", version, after_help = EXIT_CODES, disable_help_subcommand = true)]
+#[command(name = "shoal", version, after_help = EXIT_CODES)]
 pub(crate) struct Shoal {
     #[command(flatten)]
     host: HostFlag,
@@ -49,7 +49,7 @@ enum Command {
     Demo(demo::DemoFlags),
     /// Hand this node's replicas over to the others and leave the cluster
     Leave(leave::LeaveFlags),
-    /// Show this node, the members and why they are in their state, and what needs looking at
+    /// Show this node, the members, and the outages and warnings of the whole cluster
     Status(service::FormatFlag),
     /// Show what hosts and services use, live
     Top(top::TopFlags),
@@ -92,6 +92,8 @@ enum Command {
     /// Play failures in virtual time, with this program's own code, before they happen
     #[command(subcommand)]
     Simulate(Box<simulations::command::Simulate>),
+    /// Print the version of this program
+    Version,
     /// Print a shell's completion script
     Completion {
         #[arg(value_enum)]
@@ -130,6 +132,7 @@ pub(crate) async fn run(line: Shoal) -> Outcome {
         Command::Import(command) => import::run(&client()?, command).await,
         Command::Conflicts(command) => conflicts::run(&client()?, command).await,
         Command::Simulate(what) => simulate::run(*what, client).await,
+        Command::Version => say(Shoal::command().render_version().trim_end()),
         Command::Completion { shell } => {
             let mut command = Shoal::command();
             let mut script = Vec::new();
@@ -179,6 +182,7 @@ mod tests {
             "shoal plan --add-label a:disk=ssd --remove-label b:disk --format json",
             "shoal explain web.3 --format json",
             "shoal completion bash",
+            "shoal version",
             "shoal exec web.2",
             "shoal exec -it -u root web.2 ls -lH --help",
             "shoal simulate scenarios",

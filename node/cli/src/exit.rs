@@ -81,7 +81,7 @@ impl std::error::Error for Failure {}
 impl From<ClientError> for Failure {
     fn from(error: ClientError) -> Self {
         let code = match error {
-            ClientError::Unreachable { .. } => Code::Unreachable,
+            ClientError::Unreachable { .. } | ClientError::Denied(_) => Code::Unreachable,
             ClientError::Refused { .. } | ClientError::Broken(_) | ClientError::TooSlow(_) => {
                 Code::Failed
             }

@@ -138,6 +138,15 @@ pub(crate) async fn run(client: &Client, command: NodeCommand) -> Outcome {
 
 /// The members as rows; `*` marks the node that answers.
 pub(crate) fn table(members: &Value) -> Outcome {
+    table_without(members, &[])
+}
+
+/// Fits 80 columns while all members are well.
+pub(crate) fn brief_table(members: &Value) -> Outcome {
+    table_without(members, &["ID", "FREE", "ZONE", "ENGINE"])
+}
+
+fn table_without(members: &Value, hidden: &[&str]) -> Outcome {
     let palette = Palette::stdout();
     let mut members: Vec<&Value> = members.as_array().into_iter().flatten().collect();
     members.sort_by_key(|member| (text(member, "name"), text(member, "id")));
@@ -154,7 +163,12 @@ pub(crate) fn table(members: &Value) -> Outcome {
         "ENGINE",
         "WHY",
     ];
-    output::table(&headers, &rows)
+    let shown = |row: Vec<String>| -> Vec<String> {
+        let cells = row.into_iter().zip(headers).filter(|(_, header)| !hidden.contains(header));
+        cells.map(|(cell, _)| cell).collect()
+    };
+    let titles: Vec<&str> = headers.into_iter().filter(|header| !hidden.contains(header)).collect();
+    output::table(&titles, &rows.into_iter().map(shown).collect::<Vec<_>>())
 }
 
 fn text(value: &Value, key: &str) -> String {

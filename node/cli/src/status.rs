@@ -8,6 +8,9 @@ use crate::exit::Outcome;
 use crate::nodes;
 use crate::output::{self, Colour, Format, Palette, say, short};
 
+/// Further outages of one kind are folded into one line.
+const OUTAGES_PER_KIND: usize = 8;
+
 pub(crate) async fn run(client: &Client, format: Format) -> Outcome {
     let status = client.get("/shoal/v1/status").await?;
     if format == Format::Json {
@@ -18,14 +21,36 @@ pub(crate) async fn run(client: &Client, format: Format) -> Outcome {
         say(line)?;
     }
     say("")?;
-    nodes::table(&status["members"])?;
-    let trouble = attention(&status);
-    if trouble.is_empty() {
-        return Ok(());
+    nodes::brief_table(&status["members"])?;
+    let sections = [
+        ("Outages", Colour::Red, outages(&status)),
+        ("Needs looking at", Colour::Yellow, attention(&status)),
+    ];
+    // An older node does not look for outages.
+    if sections.iter().all(|(.., lines)| lines.is_empty()) && status["outages"].is_array() {
+        return say(format!("\n{}", palette.paint(Colour::Green, "No problems found")));
     }
-    say("")?;
-    say(palette.paint(Colour::Bold, "Needs looking at"))?;
-    trouble.iter().try_for_each(|line| say(format!("  {}", palette.paint(Colour::Yellow, line))))
+    for (title, colour, lines) in sections.iter().filter(|(.., lines)| !lines.is_empty()) {
+        say("")?;
+        say(palette.paint(Colour::Bold, title))?;
+        lines.iter().try_for_each(|line| say(format!("  {}", palette.paint(*colour, line))))?;
+    }
+    Ok(())
+}
+
+/// The node sends them ordered by kind.
+fn outages(status: &Value) -> Vec<String> {
+    let all = status["outages"].as_array().map(Vec::as_slice).unwrap_or_default();
+    let mut lines = Vec::new();
+    for kind in all.chunk_by(|one, next| one["kind"] == next["kind"]) {
+        let (shown, rest) = kind.split_at(kind.len().min(OUTAGES_PER_KIND));
+        lines.extend(shown.iter().map(|outage| text(outage, "text")));
+        if !rest.is_empty() {
+            let names: Vec<String> = rest.iter().map(|outage| text(outage, "subject")).collect();
+            lines.push(format!("and {} more: {}", rest.len(), names.join(", ")));
+        }
+    }
+    lines
 }
 
 fn text(value: &Value, key: &str) -> String {
@@ -43,15 +68,23 @@ fn summary(status: &Value, palette: Palette) -> Vec<String> {
     } else {
         format!("{}, not answering", text(node, "runtime"))
     };
+    let outages = status["outages"].as_array().into_iter().flatten();
+    let frozen = outages.filter(|outage| outage["kind"] == "frozen").count() as u64;
+    let running = services["running"].as_u64().unwrap_or_default().saturating_sub(frozen);
+    let frozen = if frozen > 0 { format!(", {frozen} frozen") } else { String::new() };
     vec![
         format!(
-            "{} {} at {} (shoal {}, {engine}, profile {}), started {}",
+            "{} {} at {}, started {}",
             name("Node"),
             text(node, "name"),
             text(node, "addr"),
+            age::ago(&text(node, "started")),
+        ),
+        format!(
+            "{} shoal {}, {engine}, profile {}",
+            name("Software"),
             text(node, "shoal_version"),
             text(node, "profile"),
-            age::ago(&text(node, "started")),
         ),
         format!(
             "{} {}, {alive} of {} members alive",
@@ -60,10 +93,10 @@ fn summary(status: &Value, palette: Palette) -> Vec<String> {
             members.len()
         ),
         format!(
-            "{} {}, {} of {} replicas running",
+            "{} {}, {} of {} replicas running{frozen}",
             name("Services"),
             services["count"],
-            services["running"],
+            running,
             services["desired"]
         ),
     ]
@@ -120,6 +153,14 @@ fn attention(status: &Value) -> Vec<String> {
 mod tests {
     use super::*;
     use serde_json::json;
+
+    #[test]
+    fn many_outages_of_one_kind_do_not_hide_other_kinds() {
+        let outage = |kind, n| json!({"kind": kind, "subject": format!("s{n}"), "text": kind});
+        let all = (0..10).map(|n| outage("service-down", n)).chain([outage("host", 0)]);
+        let lines = outages(&json!({ "outages": all.collect::<Vec<_>>() }));
+        assert_eq!(lines[7..], ["service-down", "and 2 more: s8, s9", "host"]);
+    }
 
     #[test]
     fn what_needs_looking_at_is_said_with_what_to_do() {

@@ -34,7 +34,7 @@ use crate::records::queue::{Batch, Origin};
 use crate::spec::files::AssetKind;
 use crate::spec::networks::Chosen;
 use crate::spec::registry_auth::{AuthChange, RegistryAuth};
-use crate::spec::{Mode, ServiceSpec, scale, with_replicas};
+use crate::spec::{Mode, ServiceSpec, labels, scale, with_replicas};
 use crate::tasks::placeholders::check_templates;
 use crate::view::members::{Admission, NodeSettings};
 
@@ -186,7 +186,7 @@ impl Node {
         let mut warnings = self.route_warnings(id, &spec, &parsed);
         let volumes = self.accept_volumes(id, &parsed, &spec)?;
         warnings.extend(volumes.warnings);
-        warnings.extend(scale::warning(&spec));
+        warnings.extend(labels::warnings(&spec).into_iter().chain(scale::warning(&spec)));
         parsed.replicas =
             parsed.scale.map_or(parsed.replicas, |range| range.within(parsed.replicas));
         let created = self.stamp(now);
@@ -232,7 +232,7 @@ impl Node {
         }
         let chosen = self.choose_for(service.id, &mut parsed, &service.body.chosen)?;
         let mut warnings = self.route_warnings(service.id, &spec, &parsed);
-        warnings.extend(scale::warning(&spec));
+        warnings.extend(labels::warnings(&spec).into_iter().chain(scale::warning(&spec)));
         warnings.extend(follow_on(&mut parsed, old, &spec));
         warnings.extend(self.nowhere(service.id, old, &parsed));
         let volumes = self.accept_volumes(service.id, &parsed, &spec)?;

@@ -137,7 +137,6 @@ impl Node {
         if !self.requests_are_taken() {
             return Vec::new();
         }
-        let (_, wrong) = routes::of_spec(spec, first_port(spec));
         let closed = parsed.routes.iter().filter_map(|route| self.closed(service, parsed, route));
         let before = self.view.services().get(service).and_then(Service::active);
         let unreached = before.is_some_and(|before| {
@@ -152,7 +151,23 @@ impl Node {
                 parsed.name
             )
         });
-        wrong.iter().map(ToString::to_string).chain(closed).chain(unreached).collect()
+        self.route_errors(spec).into_iter().chain(closed).chain(unreached).collect()
+    }
+
+    /// The labels of a spec that should define routes and do not. As above, only where a node takes requests.
+    pub(crate) fn route_errors(&self, spec: &Value) -> Vec<String> {
+        let has_routers = |labels: &Value| {
+            let mut names = labels.as_object().into_iter().flat_map(|labels| labels.keys());
+            names.any(|name| name.starts_with("traefik.http.routers."))
+        };
+        let (_, wrong) = routes::of_spec(spec, first_port(spec));
+        let mut errors: Vec<String> = wrong.iter().map(ToString::to_string).collect();
+        if has_routers(&spec["TaskTemplate"]["ContainerSpec"]["Labels"])
+            && !has_routers(&spec["Labels"])
+        {
+            errors.push("the container's traefik.* labels define no route: they belong on the service (deploy.labels, or --label)".to_owned());
+        }
+        if errors.is_empty() || self.requests_are_taken() { errors } else { Vec::new() }
     }
 
     /// Routes that let nobody in, for operators.

@@ -6,6 +6,7 @@
 
 pub mod files;
 mod generic;
+pub mod labels;
 pub mod networks;
 mod partition;
 pub mod proxy_protocol;

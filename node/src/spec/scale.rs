@@ -10,6 +10,7 @@ use super::{MAX_REPLICAS, Mode, SpecError, at, wrong};
 pub const SCALE_LABEL: &str = "shoal.scale";
 const TARGET_LABEL: &str = "shoal.scale.target";
 const CALM_LABEL: &str = "shoal.scale.calm";
+pub(super) const LABELS: [&str; 3] = [SCALE_LABEL, TARGET_LABEL, CALM_LABEL];
 
 const TARGET_PERCENT: u64 = 60;
 const CALM: Millis = Millis::from_secs(300);

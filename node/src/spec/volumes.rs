@@ -65,7 +65,7 @@ impl Following {
     }
 }
 
-fn volume_mounts(task: &Value) -> impl Iterator<Item = &Value> {
+pub(crate) fn volume_mounts(task: &Value) -> impl Iterator<Item = &Value> {
     let mounts = at(task, &["ContainerSpec", "Mounts"]).and_then(Value::as_array);
     mounts.into_iter().flatten().filter(|mount| mount["Type"] == "volume")
 }

@@ -4,19 +4,23 @@
 //! the fact in which a node tells what ended. Each node keeps one ended task of a slot whatever the limit
 //! is, because a steward sees by it that an update fails.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use membership::id::ServiceId;
+use membership::id::{NodeId, ServiceId};
 use membership::record::{Key, Kind};
 use membership::registers::Registers;
+use membership::time::{Millis, Wall};
 use serde_json::Value;
 
 use crate::node::Node;
-use crate::slot::{Slot, TaskStatus};
+use crate::slot::{Slot, TaskState, TaskStatus};
+use crate::spec::ServiceSpec;
 use crate::tasks::Tasks;
 
 /// The most ended tasks of one service that one node tells of: its history has to fit one fact.
 const HISTORY_PER_SERVICE: usize = 40;
+
+const CRASH_LOOP_WINDOW: Millis = Millis::from_secs(600);
 
 /// The cluster's limit; `None` where nobody has set one.
 fn limit(registers: &Registers) -> Option<usize> {
@@ -27,6 +31,27 @@ fn limit(registers: &Registers) -> Option<usize> {
 }
 
 impl Node {
+    /// How many of a service's tasks failed lately, if that amounts to a crash loop: at least two, and half as many as it has
+    /// replicas. Tasks of earlier specs do not count.
+    pub(crate) fn repeated_failures(
+        &self,
+        id: ServiceId,
+        spec: &ServiceSpec,
+        now: Wall,
+    ) -> Option<usize> {
+        let others = self.view.histories().range((id, NodeId(0))..=(id, NodeId(u128::MAX)));
+        let ended = others.flat_map(|(_, ended)| ended.iter());
+        let ended = ended.chain(self.tasks.history().get(&id).into_iter().flatten());
+        let failed = ended.filter(|task| {
+            matches!(task.state, TaskState::Failed | TaskState::Rejected)
+                && task.template == spec.template
+                && now.since(task.since) <= CRASH_LOOP_WINDOW
+        });
+        let count = failed.map(|task| task.id).collect::<BTreeSet<_>>().len();
+        let slots = || self.view.claims().slots(id).count();
+        (count >= 2 && count * 2 >= slots()).then_some(count)
+    }
+
     /// The cluster's settings were read, or changed.
     pub(crate) fn retention_changed(&mut self) {
         let limit = limit(self.view.registers()).unwrap_or(self.settings.history);

@@ -227,6 +227,20 @@ impl Node {
         service.volumes_of(place.slot).into_iter().map(|volume| (volume, is_fenced)).collect()
     }
 
+    /// The local tasks that are frozen because a lease has expired, as `SERVICE.SLOT`.
+    pub fn tasks_without_lease(&self, at: Instant) -> Vec<String> {
+        let expired = self.volumes.lending.told.values().filter(|lease| lease.until <= at);
+        let frozen: BTreeSet<&String> = expired.flat_map(|lease| &lease.containers).collect();
+        let slots = self.tasks.slots().iter().filter(|(_, held)| {
+            held.runs()
+                .any(|run| run.status.container.as_ref().is_some_and(|it| frozen.contains(it)))
+        });
+        let name = |place: &Place| {
+            Some(format!("{}.{}", self.view.services().get(place.service)?.name(), place.slot))
+        };
+        slots.filter_map(|(place, _)| name(place)).collect()
+    }
+
     /// Whether a container that is being stopped has a replicated volume.
     pub(crate) fn has_replicated_volume(&self, task: TaskId) -> bool {
         self.volumes.lending.mounts.contains_key(&task)

@@ -9,6 +9,7 @@ mod finished_work;
 mod host;
 mod job_core;
 mod older_members;
+mod outages;
 mod pauses;
 mod ranges;
 mod removal;

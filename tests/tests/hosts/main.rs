@@ -38,6 +38,7 @@ mod run;
 mod scaling;
 mod shared_volumes;
 mod spread;
+mod status;
 mod swarm_words;
 mod testbed;
 mod volume_faults;

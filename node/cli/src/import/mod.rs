@@ -95,7 +95,7 @@ async fn read(manager: &Client, from: &str) -> Result<Swarm, Failure> {
                 "the engine at {from} is not a manager of a Swarm: run this on a manager, or name the socket of one with --from. Nothing was changed"
             )))
         }
-        Err(error @ ClientError::Unreachable { .. }) => {
+        Err(error @ (ClientError::Unreachable { .. } | ClientError::Denied(_))) => {
             let why = error.to_string();
             let why = why.split(". Start one").next().unwrap_or_default();
             let why = why.replace("a shoal node", "the Swarm's manager");

@@ -24,6 +24,7 @@ use node::io::certificates::CertificateInfo;
 use node::io::command::{Command, CommandError, Maintenance, Reply};
 use node::io::hosts::HostsInfo;
 use node::query::networks::NetworkInfo;
+use node::query::outages::Outage;
 use node::query::volumes::VolumeCatalog;
 use node::spec::files::AssetKind;
 use serde::{Deserialize, Serialize};
@@ -119,6 +120,16 @@ pub trait Backend: Send + Sync + 'static {
     async fn snapshot(&self) -> Option<Snapshot>;
 
     async fn status(&self) -> StatusInfo;
+
+    /// The outages that this node can see without asking a peer.
+    async fn outages(&self) -> Vec<Outage> {
+        Vec::new()
+    }
+
+    /// The reports of the live members that respond, with their names.
+    async fn host_reports(&self) -> Vec<(String, HostReport)> {
+        Vec::new()
+    }
 
     /// What `shoal up --token` takes on the next node. A secret: shown to whoever may use the socket.
     fn token(&self) -> String;
@@ -270,6 +281,17 @@ pub struct StatusInfo {
     pub warnings: Vec<String>,
     /// Certificates from an authority.
     pub certificates: Vec<CertificateInfo>,
+}
+
+/// The problems that only a host itself can see. Sent to peers as it is.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HostReport {
+    /// Frozen tasks as `SERVICE.SLOT`, each with the reason.
+    pub frozen: Vec<(String, String)>,
+    /// A sentence for each disk that is nearly full.
+    pub disks: Vec<String>,
+    /// The warnings of that node that last.
+    pub warnings: Vec<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

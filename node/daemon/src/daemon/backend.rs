@@ -23,16 +23,18 @@ use node::io::answers::{
 use node::io::command::{Command, CommandError, Maintenance, Refused, Reply};
 use node::io::hosts::HostsInfo;
 use node::query::networks::NetworkInfo;
+use node::query::outages::Outage;
 use node::query::volumes::VolumeCatalog;
 use node::spec::files::AssetKind;
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep};
 
 use super::core_loop::{Request, ToAsker, loop_is_gone};
+use super::host_report::Reporter;
 use super::shown::Shown;
 use super::switch::{Destination, Scout};
 use crate::api::backend::{
-    Backend, ClusterInfo, INGRESS_REMOVED, LogOptions, LogStream, LogsUnavailable,
+    Backend, ClusterInfo, HostReport, INGRESS_REMOVED, LogOptions, LogStream, LogsUnavailable,
     NOT_YET_RECORDED, ReplicatedVolume, StatusInfo, TaskQuery,
 };
 use crate::images::{ImageThere, Images};
@@ -120,6 +122,15 @@ impl LocalNode {
 
     pub(crate) fn wall(&self) -> Wall {
         self.scout.clocks.now().wall
+    }
+
+    pub(super) fn reporter(&self) -> Reporter {
+        Reporter {
+            me: self.gossip.node(),
+            engine: self.engine.clone(),
+            shown: Arc::clone(&self.shown),
+            networks: self.networks.clone(),
+        }
     }
 
     /// What this host uses.
@@ -305,6 +316,7 @@ impl Backend for LocalNode {
         let closed = self.read(|node| node.closed_routes()).await.unwrap_or_default();
         let remarks = self.read(|node| node.network_remarks()).await.unwrap_or_default();
         let standing = self.read(|node| node.standing_warnings()).await.unwrap_or_default();
+        let of_specs = self.read(Node::spec_warnings).await.unwrap_or_default();
         let shown = self.shown.lock().unwrap_or_else(PoisonError::into_inner);
         let profile = mine.as_ref().and_then(|m| m.profile.as_ref()).unwrap_or(&shown.profile);
         StatusInfo {
@@ -331,10 +343,32 @@ impl Backend for LocalNode {
                 .chain(closed)
                 .chain(remarks)
                 .chain(standing)
+                .chain(of_specs)
                 .chain(self.volume_admin.as_ref().and_then(|admin| admin.warning()))
                 .collect(),
             certificates: certificates.unwrap_or_default(),
         }
+    }
+
+    async fn outages(&self) -> Vec<Outage> {
+        let wall = self.wall();
+        self.read(move |node| node.outages(wall)).await.unwrap_or_default()
+    }
+
+    async fn host_reports(&self) -> Vec<(String, HostReport)> {
+        let live = self.members().await.into_iter().filter(|member| member.state.holds_claims());
+        let asked = live.map(async |member| {
+            if !member.is_me {
+                return Some((
+                    member.name,
+                    super::remote_logs::report(&self.gossip, member.id).await?,
+                ));
+            }
+            let clocks = self.scout.clocks;
+            let frozen = self.read(move |node| node.tasks_without_lease(clocks.now().at)).await?;
+            Some((member.name, self.reporter().report(frozen).await))
+        });
+        join_all(asked).await.into_iter().flatten().collect()
     }
 
     fn token(&self) -> String {

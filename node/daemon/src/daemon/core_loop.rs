@@ -96,6 +96,7 @@ pub(crate) struct CoreLoop {
     /// Until when they may be written here.
     pub(crate) leases: watch::Sender<Arc<Leases>>,
     pub(crate) gauges: Gauges,
+    pub(super) reporter: super::host_report::Reporter,
     pub(crate) vault: Arc<Vault>,
     /// Where the runtime's work is done: not on this thread.
     pub(crate) work: Handle,
@@ -196,11 +197,17 @@ impl CoreLoop {
                     tasks.retain(|task| task.node == Some(me));
                     HostLoad::read(self.gauges.clone(), tasks, now, hour)
                 };
+                let report = || {
+                    self.reporter
+                        .clone()
+                        .report(self.node.tasks_without_lease(self.clocks.now().at))
+                };
                 let hour = &self.gauges.hour;
                 super::remote_logs::answer(
                     &self.runtime,
                     images,
                     load,
+                    report,
                     hour,
                     &self.gauges.volumes,
                     from,

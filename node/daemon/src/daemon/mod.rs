@@ -18,6 +18,7 @@ pub(crate) mod clock;
 mod core_loop;
 mod core_thread;
 mod enrol;
+mod host_report;
 mod remote_logs;
 mod shown;
 mod switch;
@@ -346,6 +347,7 @@ async fn one_life(
         volumes,
         leases,
         gauges,
+        reporter: local.reporter(),
         vault: sealing,
         work: Handle::current(),
         stop: stop.clone(),

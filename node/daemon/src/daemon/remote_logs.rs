@@ -10,7 +10,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use tracing::debug;
 
-use crate::api::backend::{LogFrame, LogOptions, LogStream, LogsUnavailable, MAX_LOG_FRAME_BYTES};
+use crate::api::backend::{
+    HostReport, LogFrame, LogOptions, LogStream, LogsUnavailable, MAX_LOG_FRAME_BYTES,
+};
 use crate::images::{Images, Wanted};
 use crate::metrics::{HostLoad, Hour, ServiceHour};
 use crate::runtime::Runtime;
@@ -37,6 +39,8 @@ enum Question {
     },
     /// How far the host is with volumes whose data follows a replica.
     Volumes,
+    /// The problems that only the host itself can see. Since protocol 10.
+    Report,
 }
 
 impl Versioned for Question {
@@ -87,6 +91,13 @@ pub(super) async fn volumes(gossip: &GossipHandle, node: NodeId) -> Option<HostV
     Some(volumes)
 }
 
+/// A member's report of its host; `None` if it does not respond or is too old.
+pub(super) async fn report(gossip: &GossipHandle, node: NodeId) -> Option<HostReport> {
+    let mut reader = gossip.call(node, &wire::encode(&Question::Report).ok()?).await.ok()?;
+    let bytes = tokio::time::timeout(LOAD_TIME, reader.next()).await.ok()??.ok()?;
+    wire::decode(&bytes).ok()
+}
+
 /// What a service used on a member's host; `None` where it does not say.
 pub(super) async fn hour(
     gossip: &GossipHandle,
@@ -134,10 +145,14 @@ async fn read(
 
 #[expect(clippy::too_many_arguments, reason = "what a node can be asked about, each once")]
 /// Answers a peer's question in a task of its own, until the log or the asker ends. `load` is asked for what this host uses.
-pub(super) fn answer<L: Future<Output = HostLoad> + Send + 'static>(
+pub(super) fn answer<
+    L: Future<Output = HostLoad> + Send + 'static,
+    R: Future<Output = HostReport> + Send + 'static,
+>(
     runtime: &Arc<dyn Runtime>,
     images: Option<&Arc<Images>>,
     load: impl FnOnce(bool) -> L,
+    report: impl FnOnce() -> R,
     hour: &Arc<Hour>,
     volumes: &Shown,
     from: NodeId,
@@ -161,6 +176,15 @@ pub(super) fn answer<L: Future<Output = HostLoad> + Send + 'static>(
             tokio::spawn(async move {
                 if let Ok(load) = wire::encode(&load.await) {
                     let _ = writer.send(&load).await;
+                }
+            });
+            return;
+        }
+        Ok(Question::Report) => {
+            let report = report();
+            tokio::spawn(async move {
+                if let Ok(report) = wire::encode(&report.await) {
+                    let _ = writer.send(&report).await;
                 }
             });
             return;

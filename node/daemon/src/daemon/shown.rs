@@ -4,6 +4,7 @@
 //! a while. Conflicts have a list of their own.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::path::PathBuf;
 
 use membership::member::Profile;
 use membership::time::{Millis, Wall};
@@ -23,13 +24,21 @@ pub(crate) struct Shown {
     pub(super) profile: Profile,
     pub(super) holding_back: Option<HoldingBack>,
     pub(super) trouble: Trouble,
+    /// The engine's data directory, once it is known.
+    pub(super) engine_root: Option<PathBuf>,
 }
 
 impl Shown {
     pub(crate) fn new(settings: &Settings, profile: &Profile) -> Self {
         let mut trouble = Trouble::default();
         trouble.lasting.insert("the token".to_owned(), settings.token_warnings.clone());
-        Self { settings: settings.clone(), profile: profile.clone(), holding_back: None, trouble }
+        Self {
+            settings: settings.clone(),
+            profile: profile.clone(),
+            holding_back: None,
+            trouble,
+            engine_root: None,
+        }
     }
 
     pub(crate) fn take(&mut self, notice: &Notice, wall: Wall) {
@@ -70,10 +79,14 @@ impl Trouble {
         }
     }
 
+    pub(super) fn lasting(&self) -> impl Iterator<Item = String> + '_ {
+        self.lasting.values().flatten().cloned()
+    }
+
     pub(super) fn at(&self, wall: Wall) -> impl Iterator<Item = String> + '_ {
         let lately = move |at: Wall| wall.since(at) < SHOWN_FOR;
         let happened = self.happened.iter().filter(move |(at, _)| lately(*at));
-        self.lasting.values().flatten().cloned().chain(happened.map(|(_, text)| text.clone()))
+        self.lasting().chain(happened.map(|(_, text)| text.clone()))
     }
 }
 

@@ -108,8 +108,10 @@ pub async fn drive(
     };
     let missing = powers::missing(&kernel, &host, wireguard.as_ref().err()).await;
     kernel.wireguard = wireguard.ok().map(|(control, _)| control);
-    missing.iter().for_each(|text| warn!("{text}"));
-    said.send_replace(Said { complaints: missing.clone(), ..Said::default() });
+    let complaints: Vec<String> =
+        missing.iter().filter(|text| powers::matters(text, false)).cloned().collect();
+    complaints.iter().for_each(|text| warn!("{text}"));
+    said.send_replace(Said { complaints, ..Said::default() });
     let (failing, closed) = watch::channel(Vec::new());
     let mut passing_on = JoinSet::new();
     passing_on.spawn(proxied::serve(pictures.clone(), failing));

@@ -13,6 +13,8 @@ const BRIDGED: &str = "/proc/sys/net/bridge/bridge-nf-call-iptables";
 /// The bit of the right to change the network, in a process's capabilities.
 const NET_ADMIN: u32 = 12;
 
+const NO_WIREGUARD: &str = "this kernel has no WireGuard";
+
 /// Whether the kernel shows bridged packets to the rules; asks for the module if it is not there yet.
 pub(super) async fn sees_bridged() -> bool {
     if !Path::new(BRIDGED).exists() {
@@ -66,11 +68,16 @@ pub(super) async fn missing(
     }
     if let Some(why) = no_wireguard {
         missing.push(format!(
-            "this kernel has no WireGuard ({why}): shoal itself carries the packets of encrypted networks, which takes \
+            "{NO_WIREGUARD} ({why}): shoal itself carries the packets of encrypted networks, which takes \
              more of its time, and they wait while it is stopped. Load the module 'wireguard'"
         ));
     }
     missing
+}
+
+/// Whether an entry of [`missing`] matters: WireGuard only does while this host is on an encrypted network.
+pub(super) fn matters(text: &str, encrypts: bool) -> bool {
+    encrypts || !text.starts_with(NO_WIREGUARD)
 }
 
 fn may_change_the_network() -> bool {

@@ -83,7 +83,9 @@ impl Driver {
     /// What operators should know.
     pub(super) fn said(&self, picture: &Picture) -> Said {
         let failed = self.failed.iter().chain(&self.failed_rules);
-        let complaints = self.missing.iter().chain(&self.refused).chain(failed).cloned();
+        let encrypts = picture.networks.values().any(|network| network.encrypted);
+        let missing = self.missing.iter().filter(|text| super::powers::matters(text, encrypts));
+        let complaints = missing.chain(&self.refused).chain(failed).cloned();
         let complaints = complaints.chain(self.moved(picture)).collect();
         Said {
             complaints,

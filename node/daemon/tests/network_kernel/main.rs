@@ -17,7 +17,6 @@ use node::io::network::devices::{bridge_name, tunnel_name};
 use node::io::network::picture::{Attached, Backend, Ingress, Network, Peer, Picture, Subnet};
 use node::slot::Protocol;
 use sandbox::{Host, Sandbox, ask, eventually, inside, name_at, run};
-use sandbox::{on_this_thread, try_wireguard};
 
 const FRONT: NetworkId = NetworkId(u128::MAX);
 const BACK: NetworkId = NetworkId(u128::MAX / 2);
@@ -182,12 +181,8 @@ fn containers_reach_those_of_their_own_network_on_any_host() {
         assert!(name_at(from, &format!("{}:80", address(FRONT, 2, 20))).is_err());
         assert!(name_at(from, VIRTUAL).is_err());
     }
-    // The kernel has all that it takes; where it has no WireGuard, that is named.
-    let tried = inside(&scene.hosts[0].space, || on_this_thread(try_wireguard(NodeId(9))));
-    let lacks = tried.join().unwrap().is_err();
-    let said = scene.hosts[0].said.borrow().clone();
-    assert_eq!(said.complaints.len(), usize::from(lacks), "{:?}", said.complaints);
-    assert!(said.complaints.iter().all(|text| text.contains("has no WireGuard")), "{said:?}");
+    // The kernel has all that it takes. WireGuard does not matter without an encrypted network.
+    assert_eq!(scene.hosts[0].said.borrow().complaints, Vec::<String>::new());
 }
 
 #[test]

@@ -7,6 +7,7 @@ mod lost_volumes;
 pub(super) mod maintenance;
 pub(super) mod more_load;
 pub(super) mod page;
+mod problems;
 pub(super) mod volumes;
 
 use std::collections::BTreeMap;
@@ -31,7 +32,7 @@ use crate::api::state::Api;
 use crate::{metrics, plugins};
 
 pub(crate) async fn status(State(api): State<Api>) -> Json<Value> {
-    let (status, cluster, members, services, conflicts, replicated, catalog) = tokio::join!(
+    let (status, cluster, members, services, conflicts, replicated, catalog, outages, reports) = tokio::join!(
         api.backend.status(),
         api.backend.cluster(),
         api.backend.members(),
@@ -39,6 +40,8 @@ pub(crate) async fn status(State(api): State<Api>) -> Json<Value> {
         api.backend.conflicts(),
         api.backend.following(),
         api.backend.volume_catalog(),
+        api.backend.outages(),
+        api.backend.host_reports(),
     );
     let conflict = |view: &ConflictInfo| {
         let mut shown = conflict(view);
@@ -57,7 +60,8 @@ pub(crate) async fn status(State(api): State<Api>) -> Json<Value> {
         "conflict_copies": volumes::conflict_copy_summary(&catalog),
         "volume_problems": volumes::problems(&replicated, &catalog),
         "certificates": status.certificates.iter().map(|one| certificate(one, &members)).collect::<Vec<_>>(),
-        "warnings": status.warnings,
+        "outages": problems::outages(outages, &reports),
+        "warnings": problems::warnings(&status.warnings, &services, &reports),
     }))
 }
 

@@ -1,0 +1,139 @@
+//! The problems that only a host itself can see, for `shoal status` on any node: frozen containers, full disks, its own warnings.
+
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use hyper::Method;
+use membership::id::NodeId;
+use membership::wire::Versioned;
+use nix::sys::statvfs::statvfs;
+use node::io::runtime::label;
+use serde_json::{Value, json};
+
+use super::shown::Shown;
+use crate::api::backend::HostReport;
+use crate::engine_http;
+use crate::network::Said;
+use crate::volume_admin::size_text;
+
+/// Less than the time that the asking node waits, so that a slow engine does not hide the rest of the report.
+const ENGINE_TIMEOUT: Duration = Duration::from_millis(1_500);
+const DISK_TIMEOUT: Duration = Duration::from_secs(1);
+/// A disk is reported when less than a twentieth of it is free, and less than this.
+const LOW_BYTES: u64 = 2_000_000_000;
+/// Likewise for inodes.
+const LOW_INODES: u64 = 10_000;
+/// The most entries in each list of a report.
+const MAX_ENTRIES: usize = 100;
+
+impl Versioned for HostReport {
+    const TAG: u8 = b'P';
+    const VERSION: u8 = 1;
+    const LIMIT: usize = gossip::calls::MAX_FRAME_BYTES;
+}
+
+/// Makes this host's report.
+#[derive(Clone, Debug)]
+pub(super) struct Reporter {
+    pub(super) me: NodeId,
+    pub(super) engine: Option<PathBuf>,
+    pub(super) shown: Arc<Mutex<Shown>>,
+    pub(super) networks: tokio::sync::watch::Receiver<Said>,
+}
+
+impl Reporter {
+    /// `without_lease`: the tasks that the core knows to be frozen.
+    pub(super) async fn report(self, without_lease: Vec<String>) -> HostReport {
+        let (paused, engine_root) = tokio::join!(self.paused_tasks(), self.engine_root());
+        let lease = "no majority of the members grants it the lease for its fenced volume";
+        let fenced = without_lease.into_iter().map(|task| (task, lease.to_owned()));
+        let paused = paused
+            .into_iter()
+            .map(|task| (task, "its container was paused with docker pause".to_owned()));
+        let data_dir = self.shown().settings.data_dir.clone();
+        let directories = [Some(data_dir), engine_root].into_iter().flatten();
+        // A hung file system must not block a runtime thread.
+        let disks =
+            tokio::task::spawn_blocking(|| directories.filter_map(|it| low_disk(&it)).collect());
+        let disks = tokio::time::timeout(DISK_TIMEOUT, disks).await.ok().and_then(Result::ok);
+        let disks = disks.unwrap_or_default();
+        let mut warnings: Vec<String> = self.shown().trouble.lasting().collect();
+        warnings.extend(self.networks.borrow().complaints.iter().cloned());
+        warnings.truncate(MAX_ENTRIES);
+        HostReport { frozen: fenced.chain(paused).take(MAX_ENTRIES).collect(), disks, warnings }
+    }
+
+    fn shown(&self) -> MutexGuard<'_, Shown> {
+        self.shown.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    async fn ask_engine(&self, path: &str) -> Option<Value> {
+        let asking = engine_http::ask_json(self.engine.as_deref()?, Method::GET, path, None);
+        Some(tokio::time::timeout(ENGINE_TIMEOUT, asking).await.ok()?.ok()?.1)
+    }
+
+    /// As `SERVICE.SLOT`.
+    async fn paused_tasks(&self) -> Vec<String> {
+        let mine = format!("{}={}", label::NODE, self.me);
+        let filters = json!({ "status": ["paused"], "label": [mine] }).to_string();
+        let query = serde_urlencoded::to_string([("filters", filters)]).unwrap_or_default();
+        let listed =
+            self.ask_engine(&format!("/containers/json?{query}")).await.unwrap_or_default();
+        let name = |container: &Value| {
+            let full = container["Labels"][label::SWARM_TASK_NAME].as_str()?;
+            Some(full.rsplit_once('.')?.0.to_owned())
+        };
+        listed.as_array().into_iter().flatten().filter_map(name).collect()
+    }
+
+    /// Cached, because the engine starts several programs to answer `/info`.
+    async fn engine_root(&self) -> Option<PathBuf> {
+        let known = self.shown().engine_root.clone();
+        if known.is_some() {
+            return known;
+        }
+        let root = PathBuf::from(self.ask_engine("/info").await?["DockerRootDir"].as_str()?);
+        self.shown().engine_root = Some(root.clone());
+        Some(root)
+    }
+}
+
+/// A directory that this process cannot see, as from inside a container, is not reported.
+fn low_disk(directory: &Path) -> Option<String> {
+    let disk = statvfs(directory).ok()?;
+    let bytes = |blocks: u64| blocks.saturating_mul(disk.fragment_size());
+    let space = (bytes(disk.blocks_available()), bytes(disk.blocks()));
+    let shortage = shortage(space, (disk.files_available(), disk.files()))?;
+    Some(format!("the disk of {} has {shortage}", directory.display()))
+}
+
+/// Both pairs are (free, total). File systems without a fixed number of inodes report a total of 0.
+fn shortage(bytes: (u64, u64), inodes: (u64, u64)) -> Option<String> {
+    let is_low = |(free, total): (u64, u64), low: u64| free < (total / 20).min(low);
+    if is_low(bytes, LOW_BYTES) {
+        return Some(format!("{} of {} free", size_text(bytes.0), size_text(bytes.1)));
+    }
+    is_low(inodes, LOW_INODES).then(|| format!("{} of {} inodes free", inodes.0, inodes.1))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_disk_is_low_in_both_relative_and_absolute_terms() {
+        const GB: u64 = 1_000_000_000;
+        assert!(shortage((GB / 2, 20 * GB), (0, 0)).is_some());
+        assert_eq!(shortage((GB, 5 * GB), (0, 0)), None);
+        assert_eq!(shortage((40 * GB, 4_000 * GB), (50_000, 9_000_000)), None);
+        assert_eq!(shortage((GB, 5 * GB), (3, 900)).unwrap(), "3 of 900 inodes free");
+    }
+
+    #[test]
+    fn the_layout_of_a_report_is_fixed() {
+        let frozen = vec![("a".to_owned(), "b".to_owned())];
+        let report = HostReport { frozen, disks: vec!["c".to_owned()], warnings: Vec::new() };
+        assert_eq!(membership::wire::encode(&report).unwrap(), b"P\x01\x01\x01a\x01b\x01\x01c\x00");
+    }
+}

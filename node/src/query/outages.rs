@@ -1,0 +1,183 @@
+//! Outages: hosts that are down, and services that do not run as their specs ask.
+
+use membership::member::{EngineState, MemberState};
+use membership::time::{Millis, Wall};
+
+use crate::desired::services::Service;
+use crate::io::answers::{DesiredState, TaskInfo};
+use crate::node::Node;
+use crate::slot::{Phase, Place, Slot, TaskState};
+use crate::spec::ServiceSpec;
+use crate::view::standing::is_wanted;
+
+/// Replicas that start without an error, beside others that run, are not reported for this long.
+const STARTING: Millis = Millis::from_secs(60);
+
+/// In the order of their urgency.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum OutageKind {
+    /// No replica of a service runs.
+    ServiceDown,
+    /// A container exists and does nothing. Only its own host knows that.
+    Frozen,
+    Host,
+    /// A service lacks replicas, or its tasks keep failing.
+    ServiceDegraded,
+    UpdatePaused,
+    /// Only the disk's own host knows that.
+    Disk,
+}
+
+impl OutageKind {
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::ServiceDown => "service-down",
+            Self::Frozen => "frozen",
+            Self::Host => "host",
+            Self::ServiceDegraded => "service-degraded",
+            Self::UpdatePaused => "update-paused",
+            Self::Disk => "disk",
+        }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Outage {
+    pub kind: OutageKind,
+    /// The name of the service, task or host.
+    pub subject: String,
+    /// A sentence that names the subject.
+    pub text: String,
+}
+
+impl Node {
+    /// The outages that follow from this node's view, most urgent first.
+    pub fn outages(&self, now: Wall) -> Vec<Outage> {
+        let mut outages = self.host_outages(now);
+        for service in self.view.services().iter() {
+            let Some(spec) = service.active() else { continue };
+            let name = service.name();
+            let found = match &service.job {
+                Some(_) => self.job_outage(service),
+                None => self.replica_outage(service, spec, now),
+            };
+            outages.extend(found.into_iter().chain(paused_update(service)).map(|(kind, text)| {
+                Outage { kind, subject: name.to_owned(), text: format!("service {name}: {text}") }
+            }));
+        }
+        outages.sort();
+        outages
+    }
+
+    fn host_outages(&self, now: Wall) -> Vec<Outage> {
+        let outage = |member: crate::io::answers::MemberInfo| {
+            let engine = member.health.as_ref().map(|health| &health.engine);
+            let has_engine = !matches!(engine, Some(EngineState::Unavailable { .. }));
+            let state = match member.state {
+                MemberState::Down => "down",
+                MemberState::Left => return None,
+                // A node reports its own engine in more detail.
+                _ if !has_engine && member.is_me => return None,
+                _ if !has_engine => "without a container engine",
+                MemberState::Unstable => "unstable",
+                MemberState::Alive | MemberState::Draining => return None,
+            };
+            let age = duration(now.since(member.since));
+            let text = format!("host {}: {state} for {age}: {}", member.name, member.reason);
+            Some(Outage { kind: OutageKind::Host, subject: member.name, text })
+        };
+        self.members().into_iter().filter_map(outage).collect()
+    }
+
+    fn replica_outage(
+        &self,
+        service: &Service,
+        spec: &ServiceSpec,
+        now: Wall,
+    ) -> Option<(OutageKind, String)> {
+        let (running, ended, desired) = self.count(service);
+        let abandoned = self.abandoned_slots(service, spec);
+        let expected = desired.saturating_sub(ended.saturating_sub(abandoned));
+        let failures = self.repeated_failures(service.id, spec, now);
+        if running >= expected && failures.is_none() || expected == 0 {
+            return None;
+        }
+        let mut tasks = Vec::new();
+        self.tasks_of(service.id, &mut tasks);
+        let is_waiting = |task: &&TaskInfo| {
+            task.desired == DesiredState::Running && task.state() != TaskState::Running
+        };
+        let waiting = || tasks.iter().filter(is_waiting);
+        let blocked = waiting().find(|task| task.status.error.is_some());
+        let failed = tasks.iter().filter(|task| has_failed(task.state()));
+        let failed = failed.max_by_key(|task| task.status.since);
+        let failed = failed.filter(|_| failures.is_some() || abandoned > 0);
+        let slowest = waiting().min_by_key(|task| task.status.since);
+        let is_slow = slowest.is_some_and(|task| now.since(task.status.since) > STARTING);
+        if running > 0 && blocked.is_none() && failed.is_none() && !is_slow {
+            return None;
+        }
+        let mut text = format!("{running} of {expected} replicas running");
+        if abandoned > 0 {
+            text += &format!(", {abandoned} failed and will not be restarted");
+        } else if let Some(failures) = failures {
+            text += &format!(", crash loop ({failures} recent failures)");
+        }
+        text.extend(blocked.or(failed).or(slowest).map(|task| self.cause(task)));
+        let kind = if running == 0 { OutageKind::ServiceDown } else { OutageKind::ServiceDegraded };
+        Some((kind, text))
+    }
+
+    /// Counts the slots whose last task failed and whose restart policy allows no other.
+    fn abandoned_slots(&self, service: &Service, spec: &ServiceSpec) -> u64 {
+        let is_abandoned = |slot: &Slot| {
+            let claims = self.view.claims().on(Place { service: service.id, slot: *slot });
+            let mut live =
+                claims.iter().filter(|(node, _)| self.view.members().holds_claims(*node));
+            live.any(|(_, claim)| claim.phase == Phase::Complete && has_failed(claim.task.state))
+        };
+        let claimed = self.view.claims().slots(service.id).map(|(slot, _)| slot);
+        claimed.filter(|slot| is_wanted(spec, *slot)).filter(is_abandoned).count() as u64
+    }
+
+    fn job_outage(&self, service: &Service) -> Option<(OutageKind, String)> {
+        let count = Some(service.ended().failed.slots().count()).filter(|count| *count > 0)?;
+        let mut tasks = Vec::new();
+        self.tasks_of(service.id, &mut tasks);
+        let failed = tasks.iter().filter(|task| has_failed(task.state()));
+        let latest = failed.max_by_key(|task| (task.status.error.is_some(), task.status.since));
+        let cause = latest.map(|task| self.cause(task)).unwrap_or_default();
+        Some((OutageKind::ServiceDegraded, format!("{count} of the job's tasks failed{cause}")))
+    }
+
+    fn cause(&self, task: &TaskInfo) -> String {
+        let why = task.status.error.as_ref().unwrap_or(&task.status.message);
+        match task.node {
+            Some(node) => format!("; on {}: {why}", self.node_name(node)),
+            None => format!("; {why}"),
+        }
+    }
+}
+
+fn has_failed(state: TaskState) -> bool {
+    matches!(state, TaskState::Failed | TaskState::Rejected)
+}
+
+fn paused_update(service: &Service) -> Option<(OutageKind, String)> {
+    let status = service.rollout.as_ref()?.status();
+    let text = format!(
+        "{}. Deploy a corrected spec, or run `shoal service rollback {}`",
+        status.message,
+        service.name()
+    );
+    status.state.ends_with("paused").then_some((OutageKind::UpdatePaused, text))
+}
+
+fn duration(span: Millis) -> String {
+    match span.0 / 1_000 {
+        seconds @ ..120 => format!("{seconds} s"),
+        seconds @ ..7_200 => format!("{} min", seconds / 60),
+        seconds @ ..172_800 => format!("{} h", seconds / 3_600),
+        seconds => format!("{} days", seconds / 86_400),
+    }
+}

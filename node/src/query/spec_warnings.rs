@@ -1,0 +1,51 @@
+//! Warnings about stored specs. `docker stack deploy` does not print them when it creates a service, so `shoal status` lists them for
+//! as long as they apply.
+
+use std::collections::BTreeSet;
+
+use crate::desired::services::Service;
+use crate::desired::volumes;
+use crate::node::Node;
+use crate::spec::volumes::{COPIES, is_writable, volume_mounts};
+use crate::spec::{labels, scale};
+
+impl Node {
+    pub fn spec_warnings(&self) -> Vec<String> {
+        let mut services: Vec<&Service> = self.view.services().iter().collect();
+        services.sort_by_key(|service| service.name());
+        let mut warnings = Vec::new();
+        for service in &services {
+            let spec = &service.shown;
+            let found = labels::warnings(spec).into_iter().chain(scale::warning(spec));
+            let found = found.chain(self.route_errors(spec));
+            warnings.extend(found.map(|text| format!("service {}: {text}", service.name())));
+        }
+        let exposed: Vec<String> = services.iter().filter_map(|it| self.local_data(it)).collect();
+        if !exposed.is_empty() && self.view.members().quorum().1 > 1 {
+            warnings.push(format!(
+                "these services find empty volumes if they move to another host: {}. Give each volume the label {COPIES}=1 in the stack file or --mount, or {COPIES}=0 to accept that",
+                exposed.join(", ")
+            ));
+        }
+        warnings
+    }
+
+    /// The service's name, with the volumes that it writes and would leave behind.
+    fn local_data(&self, service: &Service) -> Option<String> {
+        // Plain volumes beside replicated ones have a warning of their own.
+        let spec = service.active().filter(|spec| spec.follows.is_none())?;
+        spec.volume_warning()?;
+        let task = &service.shown["TaskTemplate"];
+        let labelled =
+            volume_mounts(task).filter(|it| it["VolumeOptions"]["Labels"][COPIES].is_string());
+        let labelled: BTreeSet<&str> = labelled.filter_map(|it| it["Source"].as_str()).collect();
+        let mut names = spec.plain_volumes();
+        names.retain(|name| {
+            is_writable(task, name)
+                && !labelled.contains(name)
+                && service.shown["Labels"].get(format!("{COPIES}.{name}")).is_none()
+                && volumes::read(self.view.registers(), name).is_none()
+        });
+        (!names.is_empty()).then(|| format!("{} ({})", service.name(), names.join(", ")))
+    }
+}

@@ -1,0 +1,159 @@
+//! The `shoal.*` labels of a spec that have no effect, because they are misspelt or in the wrong place.
+//!
+//! They are warnings and not errors: a label may belong to a newer version, and stored specs must stay valid.
+
+use serde_json::Value;
+
+use super::networks::PREFER_LABEL;
+use super::volumes::{COPIES, volume_mounts};
+use super::{PARTITION_LABEL, proxy_protocol, scale};
+
+const PREFIX: &str = "shoal.";
+/// The largest edit distance at which a known label is suggested.
+const SIMILAR: usize = 3;
+
+/// What a label is attached to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Owner {
+    Service,
+    Container,
+    Volume,
+}
+
+impl Owner {
+    fn location(self) -> &'static str {
+        match self {
+            Self::Service => "the service (deploy.labels, or --label)",
+            Self::Container => "the container (labels beside image, or --container-label)",
+            Self::Volume => "the volume (labels under volumes, or volume-label in --mount)",
+        }
+    }
+}
+
+/// Every label that a spec can have.
+fn known() -> impl Iterator<Item = (&'static str, Owner)> {
+    let service = [PARTITION_LABEL, PREFER_LABEL, proxy_protocol::LABEL].into_iter();
+    let service = service.chain(scale::LABELS).map(|name| (name, Owner::Service));
+    let container = ["shoal.privileged", "shoal.devices"].map(|name| (name, Owner::Container));
+    service.chain(container).chain([COPIES, "shoal.shared"].map(|name| (name, Owner::Volume)))
+}
+
+/// One warning for each such label.
+pub fn warnings(spec: &Value) -> Vec<String> {
+    let task = &spec["TaskTemplate"];
+    let volumes: Vec<&str> = volume_mounts(task).filter_map(|it| it["Source"].as_str()).collect();
+    let on_volumes = volume_mounts(task).map(|it| (Owner::Volume, &it["VolumeOptions"]["Labels"]));
+    let own =
+        [(Owner::Service, &spec["Labels"]), (Owner::Container, &task["ContainerSpec"]["Labels"])];
+    let mut warnings = Vec::new();
+    for (owner, labels) in own.into_iter().chain(on_volumes) {
+        let names = labels.as_object().into_iter().flat_map(|labels| labels.keys());
+        for name in names.filter(|name| name.to_ascii_lowercase().starts_with(PREFIX)) {
+            let warning = problem(name, owner, &volumes)
+                .map(|why| format!("label {} has no effect: {why}", name.escape_debug()));
+            warnings.extend(warning.filter(|warning| !warnings.contains(warning)));
+        }
+    }
+    warnings
+}
+
+fn problem(name: &str, owner: Owner, volumes: &[&str]) -> Option<String> {
+    let misplaced =
+        |right: Owner| (right != owner).then(|| format!("it belongs on {}", right.location()));
+    if let Some(volume) = name.strip_prefix(COPIES).and_then(|rest| rest.strip_prefix('.')) {
+        return misplaced(Owner::Service).or_else(|| unmounted(volume, volumes));
+    }
+    if let Some((_, right)) = known().find(|(known, _)| *known == name) {
+        return misplaced(right);
+    }
+    let lowercase = name.to_ascii_lowercase();
+    let distances = known().map(|(known, right)| (distance(&lowercase, known), known, right));
+    Some(match distances.min_by_key(|(distance, ..)| *distance) {
+        Some((..=SIMILAR, known, right)) if right == owner => format!("did you mean {known}?"),
+        Some((..=SIMILAR, known, right)) => {
+            format!("did you mean {known}, on {}?", right.location())
+        }
+        _ => "this version of shoal does not know it".to_owned(),
+    })
+}
+
+/// Checks the name in `shoal.copies.NAME`. A stack's volumes have the stack's name in front, which is easily forgotten.
+fn unmounted(wanted: &str, volumes: &[&str]) -> Option<String> {
+    if volumes.contains(&wanted) {
+        return None;
+    }
+    let distance_to = |volume: &str| {
+        let in_stack = volume.match_indices('_').map(|(at, _)| &volume[at + 1..]);
+        in_stack.chain([volume]).map(|name| distance(wanted, name)).min()
+    };
+    let similar = volumes.iter().filter(|volume| !volume.is_empty());
+    let similar = similar.filter_map(|volume| Some((distance_to(volume)?, volume))).min();
+    let why = "the service mounts no volume of that name";
+    Some(match similar {
+        Some((..=SIMILAR, volume)) => {
+            format!("{why}; did you mean {COPIES}.{}?", volume.escape_debug())
+        }
+        _ => why.to_owned(),
+    })
+}
+
+/// The Levenshtein distance. Texts that are very long or differ much in length just get a large one.
+fn distance(one: &str, other: &str) -> usize {
+    if one.len().abs_diff(other.len()) > SIMILAR || one.len() > 255 {
+        return usize::MAX;
+    }
+    let mut row: Vec<usize> = (0..=other.len()).collect();
+    for (line, byte) in one.bytes().enumerate() {
+        let mut diagonal = std::mem::replace(&mut row[0], line + 1);
+        for (column, against) in other.bytes().enumerate() {
+            let replaced = diagonal + usize::from(byte != against);
+            diagonal = row[column + 1];
+            row[column + 1] = replaced.min(diagonal + 1).min(row[column] + 1);
+        }
+    }
+    row[other.len()]
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn check(owner: Owner, name: &str) -> String {
+        let on = |it| if it == owner { json!({ name: "1" }) } else { Value::Null };
+        let options = json!({ "Labels": on(Owner::Volume) });
+        let mount = json!({ "Type": "volume", "Source": "shop_data", "VolumeOptions": options });
+        let container = json!({ "Labels": on(Owner::Container), "Mounts": [mount, mount] });
+        let task = json!({ "ContainerSpec": container });
+        warnings(&json!({ "Labels": on(Owner::Service), "TaskTemplate": task })).join("\n")
+    }
+
+    #[test]
+    fn correct_and_foreign_labels_give_no_warning() {
+        let others = [("shoal.copies.shop_data", Owner::Service), ("shoals", Owner::Container)];
+        for (name, owner) in known().chain(others) {
+            assert_eq!(check(owner, name), "");
+        }
+    }
+
+    #[test]
+    fn misspelt_and_misplaced_labels_are_named_once_with_the_remedy() {
+        for (owner, name, remedy) in [
+            (Owner::Volume, "shoal.copy", "did you mean shoal.copies?"),
+            (Owner::Service, "shoal.partiton", "did you mean shoal.partition?"),
+            (Owner::Service, "Shoal.Scale", "did you mean shoal.scale?"),
+            (Owner::Container, "shoal.sclae", "did you mean shoal.scale, on the service"),
+            (Owner::Service, "shoal.copies", "it belongs on the volume"),
+            (Owner::Container, "shoal.scale", "it belongs on the service"),
+            (Owner::Container, "shoal.copies.shop_data", "it belongs on the service"),
+            (Owner::Service, "shoal.devices", "it belongs on the container"),
+            (Owner::Service, "shoal.copies.dta", "did you mean shoal.copies.shop_data?"),
+            (Owner::Service, "shoal.copies.uploads", "mounts no volume of that name"),
+            (Owner::Service, "shoal.something", "does not know it"),
+        ] {
+            let warning = check(owner, name);
+            assert!(warning.contains(remedy) && warning.lines().count() == 1, "{name}: {warning}");
+        }
+    }
+}

@@ -1,0 +1,75 @@
+//! What one core reports to `shoal status`: outages of services, and warnings that last as long as a spec has their cause.
+
+use node::query::outages::OutageKind;
+use serde_json::{Value, json};
+
+use crate::bench::now;
+use crate::host::Host;
+
+fn web(replicas: u32, restart: Value) -> Value {
+    let task = json!({ "ContainerSpec": { "Image": "x" }, "RestartPolicy": restart });
+    json!({ "Name": "web", "Mode": { "Replicated": { "Replicas": replicas } }, "TaskTemplate": task })
+}
+
+fn outages(host: &Host) -> Vec<(OutageKind, String)> {
+    host.node.outages(now(host.at).wall).into_iter().map(|it| (it.kind, it.text)).collect()
+}
+
+fn reports(host: &Host, kind: OutageKind, words: &[&str]) {
+    let found = outages(host);
+    let matches = |text: &String| words.iter().all(|word| text.contains(word));
+    assert!(found.len() == 1 && found[0].0 == kind && matches(&found[0].1), "{found:?}");
+}
+
+#[test]
+fn a_service_that_gave_up_is_an_outage_and_finished_work_is_none() {
+    let mut host = Host::new(&web(1, json!({ "Condition": "on-failure", "MaxAttempts": 1 })));
+    assert_eq!(outages(&host), []);
+    host.ends(1, 3);
+    host.ends(1, 3);
+    host.pass(900_000);
+    reports(&host, OutageKind::ServiceDown, &["0 of 1", "not be restarted", "exit (3)"]);
+    let mut host = Host::new(&web(1, json!({ "Condition": "on-failure" })));
+    host.ends(1, 0);
+    assert_eq!(outages(&host), []);
+}
+
+#[test]
+fn a_crash_loop_is_reported_between_crashes_and_for_ten_minutes() {
+    let mut host = Host::new(&web(1, Value::Null));
+    host.ends(1, 1);
+    host.pass(45_000);
+    assert_eq!(outages(&host), []);
+    host.ends(1, 1);
+    host.pass(45_000);
+    reports(&host, OutageKind::ServiceDegraded, &["1 of 1", "crash loop", "exit (1)"]);
+    host.pass(600_000);
+    assert_eq!(outages(&host), []);
+}
+
+#[test]
+fn replicas_without_a_host_are_reported_with_the_reason() {
+    let mut host = Host::new(&web(1, Value::Null));
+    host.update(|spec| {
+        spec["Mode"]["Replicated"]["Replicas"] = json!(2);
+        spec["TaskTemplate"]["Placement"] = json!({ "MaxReplicas": 1 });
+    });
+    reports(&host, OutageKind::ServiceDegraded, &["1 of 2", "no suitable node"]);
+    host.update(|spec| spec["Mode"]["Replicated"]["Replicas"] = json!(0));
+    assert_eq!(outages(&host), []);
+}
+
+#[test]
+fn warnings_about_a_spec_last_until_it_is_corrected() {
+    let mut spec = web(1, Value::Null);
+    spec["Labels"] = json!({ "shoal.partiton": "fenced" });
+    spec["TaskTemplate"]["ContainerSpec"]["Mounts"] =
+        json!([{ "Type": "volume", "Source": "cache", "Target": "/c" }]);
+    let mut host = Host::new(&spec);
+    let warnings = host.node.spec_warnings();
+    assert!(warnings[0].starts_with("service web: label shoal.partiton"), "{warnings:?}");
+    // A single host has no other to move a replica to.
+    assert_eq!(warnings.len(), 1, "{warnings:?}");
+    host.update(|spec| spec["Labels"] = json!({}));
+    assert_eq!(host.node.spec_warnings(), Vec::<String>::new());
+}

@@ -1,0 +1,73 @@
+//! `shoal status` on one host names the problems of all hosts, and the log of a healthy cluster stays quiet.
+
+use anyhow::{Context, Result, ensure};
+use tests::image::BUSYBOX;
+use tests::{Options, Testbed, secs, wait_for};
+
+fn wait_status(bed: &Testbed, host: usize, words: &str) -> Result<String> {
+    wait_for(words, secs(90), || {
+        let status = bed.host(host).shoal(["status"]).map_err(|error| format!("{error:#}"))?;
+        if status.contains(words) { Ok(status) } else { Err(status) }
+    })
+    .map(|(status, _)| status)
+}
+
+fn create(bed: &Testbed, name: &str, flags: &[&str], command: &[&str]) -> Result<()> {
+    let create = ["service", "create", "--detach", "--stop-signal", "SIGKILL", "--name", name];
+    bed.host(0).shoal_with(&[&create, flags, &[BUSYBOX], command].concat()).map(drop)
+}
+
+#[test]
+fn status_names_the_problems_of_all_hosts() -> Result<()> {
+    let mut bed = Testbed::with(Options { hosts: 3, disk_mib: Some(64), ..Options::default() })?;
+    bed.shoal_up_all()?;
+    let on_h1 = "--constraint=node.hostname==h1";
+    create(&bed, "web", &[on_h1, "--publish=8080:80"], &["httpd", "-f", "-h", "/bin"])?;
+    let mount = "--mount=type=volume,source=rows,target=/d,volume-label=shoal.copies=1";
+    create(&bed, "db", &[on_h1, mount], &["sleep", "1d"])?;
+    let healthy = wait_status(&bed, 0, "2 of 2 replicas running")?;
+    ensure!(!healthy.contains("Outages") && !healthy.contains("WireGuard"), "{healthy}");
+    ensure!(healthy.lines().take(8).all(|line| line.len() <= 80), "{healthy}");
+    let url = format!("http://{}:8080/sh", bed.host(0).address());
+    wait_for("the published port", secs(60), || {
+        let get = ["busybox", "wget", "-q", "-T", "2", "-O", "/dev/null", &url];
+        bed.host(2).tool(&get).map_err(|error| format!("{error:#}"))
+    })?;
+
+    let mistakes = ["--label=shoal.copy=1", "--mount=type=volume,source=cache,target=/c"];
+    create(&bed, "broken", &mistakes, &["false"])?;
+    let status = wait_status(&bed, 2, "crash loop")?;
+    for words in ["service broken: ", "did you mean shoal.copies", "broken (cache)"] {
+        ensure!(status.contains(words), "{words}: {status}");
+    }
+    bed.host(0).shoal([
+        "service",
+        "update",
+        "--detach",
+        "--label-add=shoal.copies.cache=0",
+        "broken",
+    ])?;
+    let status = bed.host(0).shoal(["status"])?;
+    ensure!(!status.contains("broken (cache)"), "{status}");
+    bed.host(0).shoal(["service", "rm", "broken"])?;
+
+    let web = bed.running("web").ids().pop_first().context("web does not run")?;
+    bed.host(1).docker(["pause", &web])?;
+    let status = wait_status(&bed, 0, "task web.1: frozen on h1")?;
+    ensure!(status.contains("1 of 2 replicas running, 1 frozen"), "{status}");
+    bed.host(1).docker(["unpause", &web])?;
+    bed.host(2).fill_disk()?;
+    wait_status(&bed, 0, "host h2: the disk of")?;
+    bed.host(2).free_disk()?;
+    bed.host(0).shoal(["service", "update", "--detach", "--args", "false", "web"])?;
+    wait_status(&bed, 2, "shoal service rollback web")?;
+    for host in bed.hosts() {
+        let log = std::fs::read_to_string(host.log("shoal"))?;
+        ensure!(!log.contains("packet rules mended"), "{}: {log}", host.name());
+    }
+
+    bed.crash_together(&[0, 2])?;
+    wait_status(&bed, 1, "task db.1: frozen on h1: no majority")?;
+    wait_status(&bed, 1, "host h2: down for")?;
+    bed.done()
+}
