@@ -98,7 +98,16 @@ async fn services_of_old_clients_keep_their_networks() {
     assert_eq!(server.post("/services/create", &spec).await.status, 201);
     let shown = server.get("/services/web").await.json()["Spec"].clone();
     assert_eq!(shown["TaskTemplate"]["Networks"].as_array().map(Vec::len), Some(1), "{shown}");
-    assert!(shown.get("Networks").is_none(), "{shown}");
+    assert!(!shown.to_string().contains("Legacy") && shown.get("Networks").is_none(), "{shown}");
+    let old = server.get("/v1.43/services/web").await.json()["Spec"].clone();
+    assert_eq!(old["Networks"], shown["TaskTemplate"]["Networks"]);
+    assert_eq!(server.get("/v1.43/services").await.json()[0]["Spec"], old);
+    // A client that uses the new place does not get the old one.
+    let mut newer = shown.clone();
+    newer["Name"] = json!("newer");
+    assert_eq!(server.post("/v1.43/services/create", &newer).await.status, 201);
+    assert_eq!(server.get("/v1.43/services/newer").await.json()["Spec"].get("Networks"), None);
+    assert_eq!(server.delete("/services/newer").await.status, 200);
     // One that was stored as it came, by an earlier release, is the same after an update that says the same.
     let id = *server.fake.world().services.keys().next().unwrap();
     let mut stored = shown.clone();

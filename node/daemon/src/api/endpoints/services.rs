@@ -1,21 +1,24 @@
 //! `/services`: list, create, inspect, update, roll back, remove.
 
-use axum::Json;
 use axum::body::Bytes;
 use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode};
+use axum::{Extension, Json};
 use node::io::answers::ServiceInfo;
 use node::io::command::{Command, Reply};
 use node::query::networks::NetworkInfo;
 use serde_json::{Value, json};
 
+use crate::api::endpoints::passthrough::AsWritten;
 use crate::api::endpoints::{distribution, networks};
 use crate::api::error::ApiError;
 use crate::api::read::filters::{Params, json_label};
 use crate::api::read::normalise::{normalise, random_name};
 use crate::api::read::unsupported::refuse_networks;
 use crate::api::read::validate::validate;
+use crate::api::read::version::{self, ApiVersion};
 use crate::api::read::{no_effect, registry_auth};
+use crate::api::show::legacy_networks;
 use crate::api::show::service_json::{Show, mode_name, service};
 use crate::api::state::{Api, read_json};
 
@@ -23,10 +26,15 @@ const FILTERS: &[&str] = &["id", "label", "mode", "name", "runtime"];
 
 pub(crate) async fn list(
     State(api): State<Api>,
+    Extension(uri): Extension<AsWritten>,
     params: Params,
 ) -> Result<Json<Vec<Value>>, ApiError> {
     let filters = params.filters(FILTERS)?;
-    let show = Show { status: params.strict_flag("status")?, defaults: false };
+    let show = Show {
+        status: params.strict_flag("status")?,
+        defaults: false,
+        legacy_networks: is_old_client(&api, &uri),
+    };
     let mut services = api.backend.services().await;
     services.retain(|view| {
         let labels = view.spec.get("Labels");
@@ -44,12 +52,23 @@ pub(crate) async fn list(
 pub(crate) async fn inspect(
     State(api): State<Api>,
     Path(wanted): Path<String>,
+    Extension(uri): Extension<AsWritten>,
     params: Params,
 ) -> Result<Json<Value>, ApiError> {
-    let show = Show { status: false, defaults: params.strict_flag("insertDefaults")? };
+    let show = Show {
+        status: false,
+        defaults: params.strict_flag("insertDefaults")?,
+        legacy_networks: is_old_client(&api, &uri),
+    };
     let view = api.service(&wanted).await?;
     let networks = networks_of(&api, std::slice::from_ref(&view)).await;
     Ok(Json(service(&view, &networks, show)))
+}
+
+/// Whether the request's API version still has `Spec.Networks`.
+fn is_old_client(api: &Api, AsWritten(uri): &AsWritten) -> bool {
+    let asked = version::split(uri.path()).0.unwrap_or_else(|| api.engine.facts().api_version);
+    asked < ApiVersion { major: 1, minor: 44 }
 }
 
 /// The networks that services may show addresses of: most have none.
@@ -73,6 +92,7 @@ pub(crate) async fn create(
 ) -> Result<(StatusCode, Json<Value>), ApiError> {
     let auth = registry_auth::sent(&headers)?.flatten();
     let mut spec = read_json(&body)?;
+    let is_legacy = legacy_networks::is_used(&spec);
     let mut said = normalise(&mut spec);
     if let Some(map) = spec.as_object_mut()
         && map.get("Name").is_none_or(|name| name.is_null() || name == "")
@@ -80,6 +100,7 @@ pub(crate) async fn create(
         map.insert("Name".to_owned(), json!(unused_name(&api).await));
     }
     said.extend(check(&api, &mut spec).await?);
+    legacy_networks::mark(&mut spec, is_legacy);
     let name = spec["Name"].as_str().unwrap_or_default();
     if api.backend.services().await.iter().any(|view| view.name == name) {
         return Err(ApiError::new(
@@ -140,10 +161,12 @@ pub(crate) async fn update(
     let command = match params.get("rollback").unwrap_or_default() {
         "" | "none" => {
             let mut spec = read_json(&body)?;
+            let is_legacy = legacy_networks::is_used(&spec);
             said = normalise(&mut spec);
             keep_name(&mut spec, &view);
             said.extend(check(&api, &mut spec).await?);
             keep_place_of_networks(&mut spec, &view.spec);
+            legacy_networks::mark(&mut spec, is_legacy);
             keep_identity(&spec, &view)?;
             let template = &spec["TaskTemplate"];
             let wanted = &template["ContainerSpec"]["Image"];

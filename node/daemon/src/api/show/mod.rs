@@ -1,6 +1,7 @@
 //! What goes out, in the shapes that Docker's clients expect. Pure functions.
 
 pub(super) mod defaults;
+pub(super) mod legacy_networks;
 pub(super) mod network_json;
 pub(super) mod node_json;
 pub(crate) mod rfc3339;

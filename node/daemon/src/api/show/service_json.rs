@@ -7,7 +7,7 @@ use serde_json::{Map, Value, json};
 
 use crate::api::show::defaults::insert_defaults;
 use crate::api::show::network_json::virtual_addresses;
-use crate::api::show::rfc3339;
+use crate::api::show::{legacy_networks, rfc3339};
 
 /// What a client asked to see beside the service itself.
 #[derive(Clone, Copy, Debug, Default)]
@@ -16,10 +16,12 @@ pub(crate) struct Show {
     pub(crate) status: bool,
     /// `insertDefaults=true`
     pub(crate) defaults: bool,
+    /// The client's API version has `Spec.Networks`.
+    pub(crate) legacy_networks: bool,
 }
 
 pub(crate) fn service(view: &ServiceInfo, networks: &[NetworkInfo], show: Show) -> Value {
-    let mut spec = (*view.spec).clone();
+    let mut spec = legacy_networks::shown(&view.spec, show.legacy_networks);
     if show.defaults {
         insert_defaults(&mut spec);
     }
@@ -31,7 +33,10 @@ pub(crate) fn service(view: &ServiceInfo, networks: &[NetworkInfo], show: Show) 
     out.insert("Endpoint".to_owned(), endpoint(view, networks));
     out.insert("Spec".to_owned(), spec);
     if let Some(previous) = &view.previous_spec {
-        out.insert("PreviousSpec".to_owned(), (**previous).clone());
+        out.insert(
+            "PreviousSpec".to_owned(),
+            legacy_networks::shown(previous, show.legacy_networks),
+        );
     }
     if let Some(status) = &view.update_status {
         out.insert("UpdateStatus".to_owned(), update_status(status));
