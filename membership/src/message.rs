@@ -89,6 +89,17 @@ pub enum Message {
     },
     /// The sender's process is about to restart, and renews no lease meanwhile. Since protocol 9.
     Restarting,
+    /// How busy the sender's autoscaled replicas are, for their steward. Since protocol 10.
+    Activity(Vec<Activity>),
+}
+
+/// How busy one replica is.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Activity {
+    pub service: ServiceId,
+    pub slot: u32,
+    /// In thousandths of a core, or of the load that the replica reports of itself.
+    pub level: u64,
 }
 
 /// A volume that somebody wants to write or go on writing.

@@ -8,14 +8,21 @@ use std::collections::VecDeque;
 
 use membership::time::{Instant, Millis};
 use node::scale::{EVERY, Law, Load};
-use node::spec::scale::Scale;
+use node::spec::scale::{Metric, Scale};
 
 /// What a request costs, in thousandths of a core for one a second.
 const COST: u64 = 40;
 /// What a replica can do, and is to do, in thousandths of a core.
 const CORE: u64 = 1_000;
-pub const SCALE: Scale =
-    Scale { least: 2, most: 400, each: 600, limit: Some(CORE), calm: Millis::from_secs(300) };
+pub const SCALE: Scale = Scale {
+    least: 2,
+    most: 400,
+    each: 600,
+    limit: Some(CORE),
+    calm: Millis::from_secs(300),
+    metric: Metric::Cpu,
+    warmup: None,
+};
 /// From the decision to a replica that serves, in seconds.
 pub const START: u64 = 3;
 
@@ -192,6 +199,7 @@ impl Case {
                 used: served * COST / ready.len() as u64 * warm as u64,
                 requests: Some(came * 1_000),
                 calm: true,
+                ..Load::default()
             };
             let Some(new) = who.look(seen, now).map(u64::from) else { continue };
             let direction = if new > count { 1 } else { -1 };

@@ -24,6 +24,7 @@ pub fn create(host: &Host, replicas: &str) -> Result<()> {
     for label in [
         scale.as_str(),
         "shoal.scale.calm=1m",
+        "shoal.scale.warmup=30s",
         "traefik.enable=true",
         "traefik.http.routers.web.rule=PathPrefix(`/`)",
         "traefik.http.services.web.loadbalancer.server.port=81",

@@ -216,6 +216,14 @@ fn messages() {
             "01010010010102030105",
         ),
         (Message::Restarting, "01010011"),
+        (
+            Message::Activity(vec![membership::message::Activity {
+                service: ServiceId(1),
+                slot: 2,
+                level: 300,
+            }]),
+            "01010012010102fb2c01",
+        ),
     ];
     for (message, expected) in messages {
         golden(&Envelope { cell: CellId(0), message }, expected);

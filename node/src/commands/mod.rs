@@ -2,6 +2,7 @@
 
 pub(crate) mod anew;
 pub(crate) mod assets;
+mod autoscaled;
 mod conflict_copies;
 pub(crate) mod entry;
 mod groups;
@@ -187,8 +188,7 @@ impl Node {
         let volumes = self.accept_volumes(id, &parsed, &spec)?;
         warnings.extend(volumes.warnings);
         warnings.extend(labels::warnings(&spec).into_iter().chain(scale::warning(&spec)));
-        parsed.replicas =
-            parsed.scale.map_or(parsed.replicas, |range| range.within(parsed.replicas));
+        warnings.extend(self.accept_count(&mut parsed, None, &spec)?);
         let created = self.stamp(now);
         let body = ServiceBody {
             v: BODY_VERSION,
@@ -233,7 +233,7 @@ impl Node {
         let chosen = self.choose_for(service.id, &mut parsed, &service.body.chosen)?;
         let mut warnings = self.route_warnings(service.id, &spec, &parsed);
         warnings.extend(labels::warnings(&spec).into_iter().chain(scale::warning(&spec)));
-        warnings.extend(follow_on(&mut parsed, old, &spec));
+        warnings.extend(self.accept_count(&mut parsed, old, &spec)?);
         warnings.extend(self.nowhere(service.id, old, &parsed));
         let volumes = self.accept_volumes(service.id, &parsed, &spec)?;
         warnings.extend(volumes.warnings);
@@ -341,7 +341,7 @@ impl Node {
         let mut parsed = Self::parse(&previous)?;
         self.view.assets().check(&previous)?;
         let chosen = self.choose_for(service.id, &mut parsed, &service.body.chosen)?;
-        follow_on(&mut parsed, service.spec.as_ref().ok(), &previous);
+        autoscaled::keep_count(&mut parsed, service.spec.as_ref().ok());
         let body = ServiceBody {
             v: BODY_VERSION,
             created_ms: service.created.ms,
@@ -470,21 +470,6 @@ impl Node {
             }
         }
     }
-}
-
-/// A service that follows its load keeps the replicas that this has given it: a deploy may ask for more, and is told where it
-/// asks for fewer.
-fn follow_on(parsed: &mut ServiceSpec, old: Option<&ServiceSpec>, spec: &Value) -> Option<String> {
-    let range = parsed.scale?;
-    let (asked, present) = (parsed.replicas, old.map_or(0, |old| old.replicas));
-    parsed.replicas = range.within(asked.max(present));
-    let said = spec["Mode"]["Replicated"]["Replicas"].is_u64();
-    (said && asked < parsed.replicas && asked != present).then(|| {
-        format!(
-            "the replicas of service '{}' follow its load, and stay at {} until fewer are enough: to have fewer now, lower the greatest number ({})",
-            parsed.name, parsed.replicas, range.most
-        )
-    })
 }
 
 /// As in Swarm each change of a job's spec executes it anew.

@@ -183,6 +183,8 @@ pub struct ToMeasure {
     pub host: bool,
     /// With their containers and first processes, as far as these are known.
     pub tasks: Vec<(TaskId, Option<String>, Option<u32>)>,
+    /// The tasks among them of which a metric other than processor time is needed too.
+    pub gauges: BTreeMap<TaskId, crate::spec::scale::Metric>,
     /// Services whose requests are counted, with their names.
     pub services: Vec<(ServiceId, String)>,
 }
@@ -194,6 +196,8 @@ pub struct Measured {
     pub host: bool,
     /// Processor time in microseconds.
     pub used: BTreeMap<TaskId, u64>,
+    /// The current values of [`ToMeasure::gauges`], in their metrics' units. These can fall.
+    pub gauges: BTreeMap<TaskId, u64>,
     /// Requests that have come in.
     pub taken: BTreeMap<ServiceId, u64>,
 }

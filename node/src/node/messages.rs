@@ -18,6 +18,7 @@ impl Node {
                 self.acknowledge(safe);
             }
             Message::Load(readings) => self.on_readings(from, readings, now),
+            Message::Activity(activity) => self.on_activity(&activity, now),
             Message::HostLoad(milli) => self.host_uses(from, milli, now),
             Message::Borrow { seq, wishes, back } => {
                 let volumes = self.lend(from, &wishes, &back, now.at);

@@ -279,6 +279,7 @@ impl Node {
             Message::Records { .. }
             | Message::Stored(_)
             | Message::Load(_)
+            | Message::Activity(_)
             | Message::HostLoad(_)
             | Message::Leaving
             | Message::Restarting

@@ -1,6 +1,6 @@
 //! The control law: how many replicas a load asks for.
 //!
-//! Loads are absolute (thousandths of a core), never a ratio times the replicas that there are, so that replicas which start,
+//! Loads are absolute (in the metric's unit), never a ratio times the replicas that there are, so that replicas which start,
 //! or old and new ones side by side, are no reason for more. The shorter the time over which a load was seen, the greater
 //! the excess that it must show. Less is followed slowly: the greatest need of some minutes counts.
 
@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 
 use membership::time::{Instant, Millis};
 
-use crate::spec::scale::Scale;
+use crate::spec::scale::{Metric, Scale};
 
 /// How often the load is looked at.
 pub const EVERY: Millis = Millis(2_000);
@@ -26,6 +26,8 @@ const FULL: [Millis; 2] = [Millis(4_000), Millis(20_000)];
 const DOUBLINGS: u32 = 2;
 /// There are fewer at most once in this time, and then at most a quarter fewer.
 const LOWERED: Millis = Millis(60_000);
+/// How long a busy replica can delay a scale-down.
+const SPARED: Millis = Millis(3_600_000);
 
 /// So many readings in a row tell what a request costs.
 const TELLING: usize = 5;
@@ -45,6 +47,10 @@ pub struct Load {
     pub requests: Option<u64>,
     /// Nothing has happened lately that would make less of a load than there is.
     pub calm: bool,
+    /// Its tasks keep failing. More of them would only fail more often.
+    pub failing: bool,
+    /// The highest slot that is busy while a lower one is idle, or 0.
+    pub busy_slot: u32,
 }
 
 /// More or fewer, and why.
@@ -74,11 +80,17 @@ pub struct Law {
     /// How often there were more for that, in one surge.
     steps: u32,
     lowered: Option<Instant>,
+    /// Since when a busy replica has delayed a scale-down.
+    sparing: Option<Instant>,
 }
 
 impl Law {
     /// One look, every [`EVERY`]; another number of replicas, where the load asks for one.
     pub fn look(&mut self, scale: &Scale, load: Load, at: Instant) -> Option<Want> {
+        if load.count == 0 {
+            // An operator has stopped the service.
+            return None;
+        }
         let within = scale.within(load.count);
         if within != load.count {
             let why = format!("it may have {} to {}", scale.least, scale.most);
@@ -97,7 +109,8 @@ impl Law {
         }
         self.count = load.count;
         self.take_in(load, at);
-        let want = self.more(scale, load, at).or_else(|| self.fewer(scale, load, at))?;
+        let more = self.more(scale, load, at).filter(|_| !load.failing);
+        let want = more.or_else(|| self.fewer(scale, load, at))?;
         let count = scale.within(want.count);
         (count != load.count).then(|| {
             self.count = count;
@@ -107,7 +120,7 @@ impl Law {
 
     fn take_in(&mut self, load: Load, at: Instant) {
         // As if all that are ready used as much as those that were watched.
-        let used = load.used * u64::from(load.ready) / u64::from(load.warm);
+        let used = load.used.saturating_mul(load.ready.into()) / u64::from(load.warm);
         for (kept, new) in
             [(&mut self.loads, used), (&mut self.requests, load.requests.unwrap_or(0))]
         {
@@ -161,7 +174,8 @@ impl Law {
             over(long, 110).then(|| (need(long), long))
         };
         let why = |load: u64| {
-            format!("its load was {}, and a replica is to have {}", cores(load), cores(scale.each))
+            let [load, each] = [load, scale.each].map(|load| amount(scale.metric, load));
+            format!("its load was {load}, and a replica is to have {each}")
         };
         let mut want = up.map(|(count, load)| Want { count, why: why(load) });
         if let Some(count) = hidden
@@ -212,10 +226,16 @@ impl Law {
         }
         let most = self.needs.iter().map(|(_, need)| *need).max()?.max(1);
         if most >= load.count {
+            self.sparing = None;
             return None;
         }
-        self.lowered = Some(at);
-        let count = most.max(load.count - load.count.div_ceil(4));
+        let mut count = most.max(load.count - load.count.div_ceil(4));
+        if load.busy_slot < load.count {
+            count = count.max(load.busy_slot);
+        } else if at.since(*self.sparing.get_or_insert(at)) < SPARED {
+            return None;
+        }
+        (self.lowered, self.sparing) = (Some(at), None);
         let why = format!("{most} or fewer were enough for {}", minutes(scale.calm));
         Some(Want { count, why })
     }
@@ -232,6 +252,14 @@ pub(crate) fn minutes(span: Millis) -> String {
     match span.0.div_ceil(60_000) {
         1 => "a minute".to_owned(),
         minutes => format!("{minutes} minutes"),
+    }
+}
+
+fn amount(metric: Metric, load: u64) -> String {
+    match metric {
+        Metric::Cpu => cores(load),
+        Metric::Memory => format!("{} MiB", load.div_ceil(1_024)),
+        Metric::Reported | Metric::Queue => format!("{}.{}", load / 1_000, load % 1_000 / 100),
     }
 }
 

@@ -5,12 +5,13 @@
 //! one; placement does the rest. Nothing of this is kept: a steward that takes over raises at once, and lowers nothing before
 //! it has watched for as long as less must have been enough.
 
+mod busy;
 mod law;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use membership::id::{NodeId, ServiceId, TaskId};
-use membership::message::{Message, Reading};
+use membership::message::{Activity, Message, Reading};
 use membership::record::{Key, Kind};
 use membership::time::{Instant, Millis, Now, Wall};
 
@@ -18,14 +19,17 @@ use crate::desired::rollout::Rollout;
 use crate::desired::services::{ScaleBody, Service};
 use crate::io::{Effect, Measured, ToMeasure};
 use crate::node::Node;
-use crate::slot::{Phase, Place};
+use crate::slot::{Phase, Place, Slot};
 use crate::spec::ServiceSpec;
+use crate::spec::scale::{Metric, SINCE_METRICS, Scale};
 pub use law::{EVERY, Law, Load, Want};
 
 /// The first version of what nodes say to each other that has readings.
 const SINCE_PROTOCOL: u16 = 6;
-/// A replica that has been ready for less is not measured: what a start takes is no load.
+/// The default warm-up time: the load of a replica that became ready more recently is ignored.
 const WARM: Millis = Millis(30_000);
+/// Without a health check, a replica that stays above its CPU target counts as still starting, for this long at most.
+const LONGEST_START: Millis = Millis(120_000);
 /// What a node said counts for so long.
 const FRESH: Millis = Millis(5_000);
 /// How long after a member was lost, or came back, nothing is lowered.
@@ -44,6 +48,10 @@ pub(crate) struct Scaling {
     /// Since when each task here has been ready, and what it had used when it was last measured.
     ready: BTreeMap<TaskId, Instant>,
     used: BTreeMap<TaskId, (Instant, u64)>,
+    /// The local tasks whose warm-up is over.
+    warm: BTreeSet<TaskId>,
+    /// The latest activity of each slot, of services that this node is the steward of.
+    activity: BTreeMap<ServiceId, BTreeMap<u32, (Instant, u64)>>,
     taken: BTreeMap<ServiceId, (Instant, u64)>,
     /// What each node said last, of services that this one is the steward of.
     heard: BTreeMap<ServiceId, BTreeMap<NodeId, (Instant, Reading)>>,
@@ -104,11 +112,17 @@ impl Node {
             ready.insert(run.id(), since);
             let (container, pid) = (run.status.container.clone(), run.status.pid);
             asked.tasks.push((run.id(), container, pid));
+            let scale = self.view.services().get(place.service).and_then(|it| it.active()?.scale);
+            let metric = scale.map(|scale| scale.metric).filter(|metric| *metric != Metric::Cpu);
+            asked.gauges.extend(metric.map(|metric| (run.id(), metric)));
         }
         self.scaling.ready = ready;
         for id in &self.scaling.services {
             let service = self.view.services().get(*id);
-            let routed = service.filter(|s| s.active().is_some_and(|spec| !spec.routes.is_empty()));
+            let by_requests = |spec: &ServiceSpec| {
+                !spec.routes.is_empty() && spec.scale.is_some_and(|it| it.metric == Metric::Cpu)
+            };
+            let routed = service.filter(|service| service.active().is_some_and(by_requests));
             asked.services.extend(routed.map(|service| (*id, service.name().to_owned())));
         }
         if !asked.tasks.is_empty() || !asked.services.is_empty() {
@@ -118,23 +132,9 @@ impl Node {
 
     /// What was measured here becomes readings for the stewards.
     pub(crate) fn measured(&mut self, measured: &Measured, now: Now) {
-        let mut readings: BTreeMap<ServiceId, Reading> = BTreeMap::new();
+        let (mut readings, activity) = self.read_replicas(measured, now);
+        self.send_activity(activity, now);
         let known = &mut self.scaling;
-        for (place, held) in self.tasks.slots().iter() {
-            let Some(run) = held.run.as_ref().filter(|run| run.is_ready()) else { continue };
-            let Some(since) = known.ready.get(&run.id()) else { continue };
-            let reading = readings.entry(place.service).or_insert_with(|| none(place.service));
-            reading.ready += 1;
-            let Some(total) = measured.used.get(&run.id()) else { continue };
-            let before = known.used.insert(run.id(), (now.at, *total));
-            let rate = before.and_then(|(at, before)| rate(before, *total, now.at.since(at)));
-            if let Some(rate) = rate.filter(|_| now.at.since(*since) >= WARM) {
-                reading.warm += 1;
-                // Microseconds in a second are thousandths of a thousandth.
-                reading.used += rate / 1_000;
-            }
-        }
-        known.used.retain(|task, _| known.ready.contains_key(task));
         for (id, total) in &measured.taken {
             let before = known.taken.insert(*id, (now.at, *total));
             let rate = before.and_then(|(at, before)| rate(before, *total, now.at.since(at)));
@@ -159,6 +159,73 @@ impl Node {
         }
     }
 
+    fn read_replicas(
+        &mut self,
+        measured: &Measured,
+        now: Now,
+    ) -> (BTreeMap<ServiceId, Reading>, Vec<Activity>) {
+        let (mut readings, mut activity) = (BTreeMap::new(), Vec::new());
+        let known = &mut self.scaling;
+        for (place, held) in self.tasks.slots().iter() {
+            let Some(run) = held.run.as_ref().filter(|run| run.is_ready()) else { continue };
+            let Some(since) = known.ready.get(&run.id()) else { continue };
+            let Some(service) = self.view.services().get(place.service) else { continue };
+            let Some(scale) = service.active().and_then(|spec| spec.scale) else { continue };
+            let reading = readings.entry(place.service).or_insert_with(|| none(place.service));
+            reading.ready += 1;
+            let cpu = measured.used.get(&run.id()).and_then(|total| {
+                let (at, before) = known.used.insert(run.id(), (now.at, *total))?;
+                // Microseconds in a second are thousandths of a thousandth.
+                Some(rate(before, *total, now.at.since(at))? / 1_000)
+            });
+            let gauge = measured.gauges.get(&run.id()).copied();
+            let level = if scale.metric == Metric::Reported { gauge } else { cpu };
+            if let (Slot::Index(slot), Some(level)) = (place.slot, level) {
+                activity.push(Activity { service: place.service, slot, level });
+            }
+            let Some(load) = (if scale.metric == Metric::Cpu { cpu } else { gauge }) else {
+                continue;
+            };
+            let is_starting =
+                is_still_starting(service, &scale, load, now.wall.since(run.status.since));
+            if now.at.since(*since) >= scale.warmup.unwrap_or(WARM) && !is_starting {
+                known.warm.insert(run.id());
+            }
+            if known.warm.contains(&run.id()) {
+                reading.warm += 1;
+                reading.used += load;
+            }
+        }
+        known.used.retain(|task, _| known.ready.contains_key(task));
+        known.warm.retain(|task| known.ready.contains_key(task));
+        (readings, activity)
+    }
+
+    fn send_activity(&mut self, activity: Vec<Activity>, now: Now) {
+        // The tasks are ordered by service.
+        for replicas in activity.chunk_by(|one, next| one.service == next.service) {
+            let members = self.view.members();
+            let Some(steward) = members.steward(replicas[0].service, SINCE_PROTOCOL) else {
+                continue;
+            };
+            let profile = members.get(steward).and_then(|known| known.profile.as_ref());
+            if steward == self.me {
+                self.on_activity(replicas, now);
+            } else if profile.is_some_and(|profile| profile.protocol_version >= SINCE_METRICS) {
+                for part in replicas.chunks(PER_MESSAGE) {
+                    self.send(steward, Message::Activity(part.to_vec()));
+                }
+            }
+        }
+    }
+
+    pub(crate) fn on_activity(&mut self, activity: &[Activity], now: Now) {
+        for replica in activity.iter().filter(|it| self.scaling.services.contains(&it.service)) {
+            let slots = self.scaling.activity.entry(replica.service).or_default();
+            slots.insert(replica.slot, (now.at, replica.level));
+        }
+    }
+
     pub(crate) fn on_readings(&mut self, from: NodeId, readings: Vec<Reading>, now: Now) {
         for reading in readings {
             // Of a service that this node has not heard of yet there is nothing to decide.
@@ -176,12 +243,17 @@ impl Node {
         {
             self.scaling.heard.remove(&id);
             self.scaling.laws.remove(&id);
+            self.scaling.activity.remove(&id);
             return;
         }
         let Some(service) = self.view.services().get(id) else { return };
         let Some(spec) = service.active() else { return };
         let Some(scale) = spec.scale else { return };
         let ready = self.ready_replicas(id);
+        let failing = self.repeated_failures(id, spec, now.wall).is_some();
+        let activity = self.scaling.activity.entry(id).or_default();
+        activity.retain(|slot, (at, _)| *slot <= spec.replicas && now.at.since(*at) <= FRESH);
+        let levels = activity.iter().map(|(slot, (_, level))| (*slot, *level)).collect();
         let heard = self.scaling.heard.entry(id).or_default();
         heard.retain(|_, (at, _)| now.at.since(*at) <= FRESH);
         let readings = || heard.values().map(|(_, reading)| reading);
@@ -189,11 +261,16 @@ impl Node {
         // Where most of them say nothing, nothing is known.
         let known = told.saturating_mul(2) >= ready;
         let requests = readings().filter_map(|reading| reading.requests);
+        let used = readings().map(|reading| reading.used).fold(0, u64::saturating_add);
+        // Every replica reports the whole queue, and so has an equal share of it.
+        let sharers = if scale.metric == Metric::Queue { ready.max(1) } else { 1 };
         let load = Load {
             count: spec.replicas,
             ready,
             warm: if known { readings().map(|reading| reading.warm).sum() } else { 0 },
-            used: readings().map(|reading| reading.used).sum(),
+            used: used / u64::from(sharers),
+            failing,
+            busy_slot: busy::highest_busy_slot(&levels),
             requests: requests.reduce(u64::saturating_add),
             calm: self.view.members().has_majority()
                 && now.at.since(self.view.members_turned()) >= TROUBLE.min(scale.calm)
@@ -218,12 +295,18 @@ impl Node {
         spec: &ServiceSpec,
     ) -> Option<(String, Option<Wall>)> {
         let range = spec.scale?;
+        if spec.replicas == 0 {
+            return Some((
+                "it is stopped: autoscaling resumes when it is scaled above 0".to_owned(),
+                None,
+            ));
+        }
         let (chosen, since) = match &service.scaled {
             Some((why, since)) => (format!("because {why}"), Some(*since)),
             None => ("as the last command left it".to_owned(), None),
         };
         let text = format!(
-            "its replicas follow the load, from {} to {}: {} now, {chosen}; there are fewer once fewer have been enough for {}",
+            "its replicas follow the load, from {} to {}: {} now, {chosen}; it scales down after {} of lower load",
             range.least,
             range.most,
             spec.replicas,
@@ -235,12 +318,20 @@ impl Node {
     /// Replicas that serve, by what their nodes say.
     fn ready_replicas(&self, id: ServiceId) -> u32 {
         let Some(standing) = self.view.standing(id) else { return 0 };
-        let serves = |(slot, node): &(crate::slot::Slot, NodeId)| {
+        let serves = |(slot, node): &(Slot, NodeId)| {
             let holders = self.view.claims().on(Place { service: id, slot: *slot });
             holders.iter().any(|(holder, claim)| holder == node && claim.phase == Phase::Ready)
         };
         u32::try_from(standing.best_holders().filter(serves).count()).unwrap_or(u32::MAX)
     }
+}
+
+/// Whether the load of a replica may still be that of its start. A health check or a warm-up label settles the question.
+fn is_still_starting(service: &Service, scale: &Scale, load: u64, ready_for: Millis) -> bool {
+    let test = service.task_template["ContainerSpec"]["Healthcheck"]["Test"][0].as_str();
+    let has_health_check = test.is_some_and(|test| test != "NONE");
+    let is_above_target = scale.metric == Metric::Cpu && load * 10 > scale.each * 11;
+    is_above_target && ready_for < LONGEST_START && scale.warmup.is_none() && !has_health_check
 }
 
 fn none(service: ServiceId) -> Reading {

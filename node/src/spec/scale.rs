@@ -10,24 +10,50 @@ use super::{MAX_REPLICAS, Mode, SpecError, at, wrong};
 pub const SCALE_LABEL: &str = "shoal.scale";
 const TARGET_LABEL: &str = "shoal.scale.target";
 const CALM_LABEL: &str = "shoal.scale.calm";
-pub(super) const LABELS: [&str; 3] = [SCALE_LABEL, TARGET_LABEL, CALM_LABEL];
+const WARMUP_LABEL: &str = "shoal.scale.warmup";
+const METRIC_LABEL: &str = "shoal.scale.metric";
+const PER_REPLICA_LABEL: &str = "shoal.scale.per-replica";
+pub(super) const LABELS: [&str; 6] =
+    [SCALE_LABEL, TARGET_LABEL, CALM_LABEL, WARMUP_LABEL, METRIC_LABEL, PER_REPLICA_LABEL];
+
+/// The first protocol with the activity of replicas, with metrics other than CPU, and in which a count of 0 suspends scaling.
+pub(crate) const SINCE_METRICS: u16 = 10;
+
+const MAX_WARMUP: Millis = Millis::from_secs(3_600);
+const MAX_PER_REPLICA: u64 = 1_000_000;
 
 const TARGET_PERCENT: u64 = 60;
 const CALM: Millis = Millis::from_secs(300);
 /// The shortest and the longest time for which less must have been enough.
 const CALM_BOUNDS: (Millis, Millis) = (Millis::from_secs(60), Millis::from_secs(86_400));
 
+/// The quantity that decides the replica count.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Metric {
+    /// In thousandths of a core.
+    Cpu,
+    /// In KiB.
+    Memory,
+    /// Each replica reports its own load, such as open connections. In thousandths.
+    Reported,
+    /// Each replica reports the load of the whole service, such as the length of a queue. In thousandths.
+    Queue,
+}
+
 /// What a service's labels say.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Scale {
     pub least: u32,
     pub most: u32,
-    /// So much processor time one replica is to use, in thousandths of a core.
+    pub metric: Metric,
+    /// The target load of one replica, in the metric's unit.
     pub each: u64,
-    /// And so much it can use at most, where the service says so.
+    /// Its CPU limit, if it has one and the metric is CPU.
     pub limit: Option<u64>,
     /// For so long fewer replicas must have been enough before there are fewer.
     pub calm: Millis,
+    /// How long after becoming ready a replica's load is ignored, if the label sets it.
+    pub warmup: Option<Millis>,
 }
 
 impl Scale {
@@ -35,7 +61,7 @@ impl Scale {
         replicas.clamp(self.least, self.most)
     }
 
-    /// How many replicas a load is for, in thousandths of a core.
+    /// How many replicas a load is for, in the metric's unit.
     pub fn needed(&self, load: u64) -> u32 {
         self.within(u32::try_from(load.div_ceil(self.each)).unwrap_or(u32::MAX))
     }
@@ -79,14 +105,63 @@ pub(super) fn asked(spec: &Value, task: &Value, mode: Mode) -> Result<Option<Sca
                 ))
             })?,
     };
-    let cores = |of: &str| {
-        let nanos = at(task, &["Resources", of, "NanoCPUs"]).and_then(Value::as_u64);
-        nanos.map(|nanos| nanos / 1_000_000).filter(|milli| *milli > 0)
+    let warmup = label(spec, WARMUP_LABEL).filter(|text| !text.is_empty()).map(|text| {
+        span(text).filter(|span| *span <= MAX_WARMUP).ok_or_else(|| {
+            wrong(format!(
+                "label {WARMUP_LABEL}: expected a time from 0s to 1h, such as 90s, got '{text}'"
+            ))
+        })
+    });
+    let metric = metric(spec)?;
+    let resource = |of: &str, name: &str, unit: u64| {
+        let amount = at(task, &["Resources", of, name]).and_then(Value::as_u64);
+        amount.map(|amount| amount / unit).filter(|amount| *amount > 0)
     };
-    let limit = cores("Limits");
-    let whole = limit.or_else(|| cores("Reservations")).unwrap_or(1_000);
-    let (least, most) = range;
-    Ok(Some(Scale { least, most, each: (whole * percent / 100).max(1), limit, calm }))
+    let allowed = |name, unit| {
+        resource("Limits", name, unit).or_else(|| resource("Reservations", name, unit))
+    };
+    let each = match metric {
+        Metric::Cpu => allowed("NanoCPUs", 1_000_000).unwrap_or(1_000) * percent / 100,
+        Metric::Memory => {
+            let kib = allowed("MemoryBytes", 1_024).ok_or_else(|| {
+                wrong(format!(
+                    "label {METRIC_LABEL}: scaling by memory needs a memory limit or reservation"
+                ))
+            })?;
+            kib.min(u32::MAX.into()) * percent / 100
+        }
+        Metric::Reported | Metric::Queue => per_replica(spec)? * 1_000,
+    };
+    Ok(Some(Scale {
+        least: range.0,
+        most: range.1,
+        metric,
+        each: each.max(1),
+        limit: resource("Limits", "NanoCPUs", 1_000_000).filter(|_| metric == Metric::Cpu),
+        calm,
+        warmup: warmup.transpose()?,
+    }))
+}
+
+fn metric(spec: &Value) -> Result<Metric, SpecError> {
+    match label(spec, METRIC_LABEL).unwrap_or_default() {
+        "" | "cpu" => Ok(Metric::Cpu),
+        "memory" => Ok(Metric::Memory),
+        "reported" => Ok(Metric::Reported),
+        "queue" => Ok(Metric::Queue),
+        other => Err(wrong(format!(
+            "label {METRIC_LABEL}: expected cpu, memory, reported or queue, got '{other}'"
+        ))),
+    }
+}
+
+fn per_replica(spec: &Value) -> Result<u64, SpecError> {
+    let text = label(spec, PER_REPLICA_LABEL).unwrap_or_default();
+    text.parse().ok().filter(|load| (1..=MAX_PER_REPLICA).contains(load)).ok_or_else(|| {
+        wrong(format!(
+            "label {PER_REPLICA_LABEL}: expected the reported load that one replica should handle, from 1 to {MAX_PER_REPLICA}, got '{text}'"
+        ))
+    })
 }
 
 fn range(text: &str) -> Result<(u32, u32), SpecError> {
@@ -97,7 +172,7 @@ fn range(text: &str) -> Result<(u32, u32), SpecError> {
     });
     let why = match found {
         None => "expected the least and the most replicas, such as 2..40".to_owned(),
-        Some((0, _)) => "at least one replica has to run".to_owned(),
+        Some((0, _)) => "the minimum is at least 1; to stop the service, scale it to 0".to_owned(),
         Some((least, most)) if least > most => format!("{least} is more than {most}"),
         Some((_, most)) if u64::from(most) > MAX_REPLICAS => {
             format!("a service has {MAX_REPLICAS} replicas at most")
@@ -117,7 +192,7 @@ pub fn span(text: &str) -> Option<Millis> {
         'h' => number.checked_mul(3_600)?,
         _ => return None,
     };
-    Some(Millis::from_secs(secs))
+    secs.checked_mul(1_000).map(Millis)
 }
 
 type Asked<'s> = ((u32, u32), Option<&'s str>);
@@ -137,7 +212,7 @@ fn foreign(spec: &Value) -> Option<Result<Asked<'_>, String>> {
     let metric = of(["metric", "metric"]).filter(|metric| !metric.eq_ignore_ascii_case("cpu"));
     if let Some(metric) = metric {
         return Some(Err(format!(
-            "the labels {prefix} ask for replicas by '{metric}', which shoal does not measure: their number stays as it is. Labels such as {SCALE_LABEL}=2..40 follow the processor time and the requests"
+            "the labels {prefix} ask for replicas by '{metric}', which shoal does not read from them: their number stays as it is. Use {SCALE_LABEL}=2..40 and {METRIC_LABEL}"
         )));
     }
     let number = |text: &str| text.parse::<u32>().ok().filter(|n| *n > 0);
@@ -161,14 +236,19 @@ fn foreign(spec: &Value) -> Option<Result<Asked<'_>, String>> {
 /// What somebody should know who expects labels to work that do nothing.
 pub fn warning(spec: &Value) -> Option<String> {
     if label(spec, SCALE_LABEL).is_some_and(|text| !text.is_empty()) {
-        return None;
+        let is_reported = matches!(metric(spec), Ok(Metric::Reported | Metric::Queue));
+        let unused = if is_reported { TARGET_LABEL } else { PER_REPLICA_LABEL };
+        return label(spec, unused)
+            .map(|_| format!("label {unused} has no effect with this {METRIC_LABEL}"));
     }
     match foreign(spec) {
         Some(Ok(_)) => None,
         Some(Err(text)) => Some(text),
         None => {
-            let alone =
-                [TARGET_LABEL, CALM_LABEL].into_iter().find(|one| label(spec, one).is_some());
+            let alone = LABELS
+                .into_iter()
+                .filter(|one| *one != SCALE_LABEL)
+                .find(|one| label(spec, one).is_some());
             alone.map(|one| {
                 format!(
                     "label {one} has no effect without {SCALE_LABEL}, such as {SCALE_LABEL}=2..40"
@@ -192,7 +272,18 @@ mod tests {
     #[test]
     fn one_label_is_enough() {
         let found = read(json!({ "shoal.scale": "2..40" }), Value::Null).unwrap().unwrap();
-        assert_eq!(found, Scale { least: 2, most: 40, each: 600, limit: None, calm: CALM });
+        assert_eq!(
+            found,
+            Scale {
+                least: 2,
+                most: 40,
+                metric: Metric::Cpu,
+                each: 600,
+                limit: None,
+                calm: CALM,
+                warmup: None
+            }
+        );
         assert_eq!((found.within(1), found.within(7), found.within(99)), (2, 7, 40));
         assert_eq!(read(json!({}), Value::Null), Ok(None));
         let limits =
@@ -250,6 +341,9 @@ mod tests {
             ("shoal.scale.target", "200"),
             ("shoal.scale.calm", "5 minutes"),
             ("shoal.scale.calm", "1s"),
+            ("shoal.scale.warmup", "2h"),
+            ("shoal.scale.metric", "disk"),
+            ("shoal.scale.metric", "memory"),
         ] {
             let mut labels = json!({ "shoal.scale": "2..40" });
             labels[label] = json!(text);

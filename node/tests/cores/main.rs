@@ -1,5 +1,6 @@
 //! Real cores told by hand what happens, one file for each subject; [`bench`] is the table that they lie on.
 
+mod autoscaling;
 mod bench;
 mod certificate_core;
 mod claim_settling;

@@ -95,6 +95,7 @@ impl Traffic {
             | Message::IndirectAck { .. }
             | Message::Time { .. }
             | Message::Load(_)
+            | Message::Activity(_)
             | Message::HostLoad(_)
             | Message::Borrow { .. }
             | Message::Extend { .. }

@@ -25,6 +25,7 @@ fn kind(message: &Message) -> usize {
         | Message::Welcome { .. }
         | Message::Time { .. }
         | Message::Load(_)
+        | Message::Activity(_)
         | Message::HostLoad(_)
         | Message::Borrow { .. }
         | Message::Extend { .. }

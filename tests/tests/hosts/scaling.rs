@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use tests::image::BUSYBOX;
 use tests::load::{answer, inside};
 use tests::worker::{self, wanted};
 use tests::{Testbed, holds_for, secs, wait_for};
@@ -68,6 +69,45 @@ fn replicas_follow_the_requests() -> Result<()> {
         if now <= 2 { Ok(()) } else { Err(format!("{now} wanted")) }
     })?;
     ensure!(visitors.served.load(Ordering::Relaxed) > 20, "hardly anything was answered");
+    bed.done()
+}
+
+#[test]
+fn replicas_follow_memory_and_a_reported_queue_and_zero_stops_them() -> Result<()> {
+    let mut bed = Testbed::up(2)?;
+    bed.shoal_up_all()?;
+    let create = |name: &str, flags: &[&str], script: &str| {
+        let create = ["service", "create", "--detach", "--name", name, "--stop-signal=SIGKILL"];
+        let labels = ["--label=shoal.scale.warmup=0s"];
+        bed.host(0).docker_by_shoal_with(
+            &[&create[..], &labels, flags, &[BUSYBOX, "sh", "-c", script]].concat(),
+        )
+    };
+    let queue = [
+        "--label=shoal.scale=1..6",
+        "--label=shoal.scale.metric=queue",
+        "--label=shoal.scale.per-replica=10",
+        "--health-cmd=echo shoal.load=25",
+        "--health-interval=2s",
+    ];
+    create("worker", &queue, "exec sleep 1d")?;
+    let memory =
+        ["--label=shoal.scale=1..2", "--label=shoal.scale.metric=memory", "--reserve-memory=10m"];
+    create("cache", &memory, "head -c 20000000 /dev/zero >/dev/shm/data; exec sleep 1d")?;
+    bed.wait_running("worker", 3, SETTLE)?;
+    bed.wait_running("cache", 2, SETTLE)?;
+    bed.wait_said(1, &["explain", "worker"], "its load was 25.0", SETTLE)?;
+
+    bed.host(1).docker_by_shoal(["service", "scale", "--detach", "worker=0"])?;
+    bed.wait_running("worker", 0, SETTLE)?;
+    holds_for("the service to stay stopped", secs(5), || bed.running("worker").is_exactly(0))?;
+    bed.host(1).shoal(["service", "scale", "--detach", "worker=2..2"])?;
+    bed.wait_running("worker", 2, SETTLE)?;
+    let output = bed.host(0).shoal_try(
+        &["service", "update", "--detach", "--label-rm=shoal.scale", "worker"],
+        SETTLE,
+    )?;
+    ensure!(output.stderr.contains("is no longer autoscaled"), "{output:?}");
     bed.done()
 }
 

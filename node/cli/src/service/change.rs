@@ -170,6 +170,10 @@ pub(super) async fn scale(client: &Client, flags: &ScaleFlags) -> Outcome {
                         spec["Labels"] = json!({});
                     }
                     spec["Labels"][SCALE_LABEL] = json!(range);
+                    // A count of 0 would keep autoscaling suspended.
+                    if spec["Mode"][mode][count] == 0 {
+                        spec["Mode"][mode][count] = json!(1);
+                    }
                 }
             }
             Ok(())

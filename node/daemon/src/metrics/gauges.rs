@@ -5,7 +5,9 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use futures_util::StreamExt;
+use membership::id::TaskId;
 use node::io::{Measured, ToMeasure};
+use node::spec::scale::Metric;
 
 use crate::volumes::Shown;
 
@@ -46,7 +48,7 @@ impl Gauges {
 
     /// What cannot be read is left out.
     pub(crate) async fn read(self, asked: ToMeasure) -> Measured {
-        let host = asked.host;
+        let (host, gauges) = (asked.host, self.read_gauges(&asked).await);
         let taken = asked.services.into_iter();
         let taken = taken.map(|(id, name)| (id, self.requests.taken(&name))).collect();
         // Those that are not asked for any more are closed: an open file keeps what is left of a container's group.
@@ -82,6 +84,32 @@ impl Gauges {
             open.insert(container, meter);
         }
         *self.meters() = open;
-        Measured { host, used, taken }
+        Measured { host, used, gauges, taken }
     }
+
+    /// Memory, and the loads that replicas report.
+    async fn read_gauges(&self, asked: &ToMeasure) -> BTreeMap<TaskId, u64> {
+        let wanted = asked.tasks.iter().cloned().filter_map(|(task, container, pid)| {
+            Some(read_gauge(self.engine.clone(), *asked.gauges.get(&task)?, task, container, pid))
+        });
+        let values = futures_util::stream::iter(wanted.collect::<Vec<_>>()).buffered(AT_ONCE);
+        values.filter_map(std::future::ready).collect().await
+    }
+}
+
+async fn read_gauge(
+    engine: Option<PathBuf>,
+    metric: Metric,
+    task: TaskId,
+    container: Option<String>,
+    pid: Option<u32>,
+) -> Option<(TaskId, u64)> {
+    let value = match (metric, engine) {
+        (Metric::Memory, Some(engine)) => {
+            usage::of(&engine, &container?).await?.memory_bytes / 1_024
+        }
+        (Metric::Memory, None) => usage::of_process(pid?)?.memory_bytes / 1_024,
+        (_, engine) => super::reported::load_of(&engine?, &container?).await?,
+    };
+    Some((task, value))
 }

@@ -7,6 +7,7 @@ mod gauges;
 mod hour;
 mod load;
 mod pace;
+mod reported;
 mod requests;
 mod serve;
 mod text;

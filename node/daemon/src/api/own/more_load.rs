@@ -6,6 +6,7 @@ use std::time::Duration;
 use membership::id::NodeId;
 use node::foresight::{Change, Foresight, NewHost, Snapshot};
 use node::spec::ServiceSpec;
+use node::spec::scale::Metric;
 
 use crate::api::state::Api;
 use crate::metrics::HostLoad;
@@ -50,6 +51,13 @@ pub(crate) async fn changes(api: &Api, factor: f64) -> (Vec<Change>, Vec<String>
         let Some(scale) = ServiceSpec::parse(&service.spec).ok().and_then(|spec| spec.scale) else {
             continue;
         };
+        if service.desired == 0 || scale.metric != Metric::Cpu {
+            notes.push(format!(
+                "{} is left as it is: it is stopped, or does not scale by CPU",
+                service.name
+            ));
+            continue;
+        }
         let now = used.get(&service.name).copied().unwrap_or(0);
         let load = (now as f64 * factor).ceil() as u64;
         all = all.saturating_sub(now).saturating_add(load);

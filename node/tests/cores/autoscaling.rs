@@ -1,0 +1,148 @@
+//! The autoscaler on one core, with the load of each replica under the test's control.
+
+use std::collections::BTreeMap;
+
+use membership::id::TaskId;
+use node::Input;
+use node::io::Measured;
+use node::io::runtime::ContainerState;
+use node::slot::Slot;
+use serde_json::{Value, json};
+
+use crate::bench::now;
+use crate::host::Host;
+
+const MIB: u64 = 1_024;
+
+struct Service {
+    host: Host,
+    cpu_us: BTreeMap<TaskId, u64>,
+}
+
+impl Service {
+    fn new(replicas: u32, labels: Value) -> Self {
+        let limits = json!({ "Limits": { "MemoryBytes": 100 << 20 } });
+        let task = json!({ "ContainerSpec": { "Image": "x" }, "Resources": limits });
+        let mut host = Host::new(&json!({ "Name": "web", "TaskTemplate": task }));
+        host.update(|spec| spec["Mode"] = json!({ "Replicated": { "Replicas": 0 } }));
+        host.update(|spec| {
+            spec["Labels"] = json!({ "shoal.scale": "1..8", "shoal.scale.calm": "1m" });
+            spec["Labels"]
+                .as_object_mut()
+                .expect("labels")
+                .extend(labels.as_object().cloned().expect("labels"));
+            spec["Mode"] = json!({ "Replicated": { "Replicas": replicas } });
+        });
+        assert_eq!(host.replies, ["done", "done"]);
+        Self { host, cpu_us: BTreeMap::new() }
+    }
+
+    /// `load` maps a slot and its task's age in seconds to thousandths of a core and a gauge. Returns the highest count seen.
+    fn run(&mut self, seconds: u64, load: impl Fn(u32, u64) -> (u64, u64)) -> u64 {
+        let mut highest = 0;
+        for _ in 0..seconds / 2 {
+            self.host.pass(2_000);
+            let mut measured = Measured::default();
+            for found in self.host.engine.values() {
+                let (Slot::Index(slot), ContainerState::Running { .. }) =
+                    (found.slot, &found.state)
+                else {
+                    continue;
+                };
+                let (cpu, gauge) =
+                    load(slot, now(self.host.at).wall.since(found.created).0 / 1_000);
+                let total = self.cpu_us.entry(found.task).or_default();
+                *total += cpu * 2_000;
+                measured.used.insert(found.task, *total);
+                measured.gauges.insert(found.task, gauge);
+            }
+            self.host.put(Input::Measured(measured));
+            highest = highest.max(self.count());
+        }
+        highest
+    }
+
+    fn count(&self) -> u64 {
+        self.host.view().desired
+    }
+
+    fn scale(&mut self, replicas: u32) {
+        self.host.update(|spec| spec["Mode"]["Replicated"]["Replicas"] = json!(replicas));
+    }
+}
+
+fn busy_for(seconds: u64) -> impl Fn(u32, u64) -> (u64, u64) {
+    move |_, age| (if age < seconds { 1_000 } else { 0 }, 0)
+}
+
+#[test]
+fn the_load_of_a_start_causes_no_further_start() {
+    assert_eq!(Service::new(1, json!({})).run(300, busy_for(90)), 1);
+    assert!(Service::new(1, json!({})).run(300, busy_for(200)) > 1, "lasting load counts");
+    let patient = json!({ "shoal.scale.warmup": "4m" });
+    assert_eq!(Service::new(1, patient).run(300, busy_for(200)), 1);
+    let eager = json!({ "shoal.scale.warmup": "10s" });
+    assert!(Service::new(1, eager).run(40, busy_for(90)) > 1);
+}
+
+#[test]
+fn a_replica_that_has_been_quiet_counts_at_once() {
+    let mut web = Service::new(1, json!({}));
+    assert_eq!(web.run(40, busy_for(0)), 1);
+    assert!(web.run(14, busy_for(u64::MAX)) > 1);
+}
+
+#[test]
+fn a_crash_loop_is_not_scaled_up_until_it_is_over() {
+    let mut web = Service::new(1, json!({ "shoal.scale.warmup": "10s" }));
+    web.host.ends(1, 1);
+    for _ in 0..4 {
+        web.host.pass(4_000);
+        web.host.ends(1, 1);
+        assert_eq!(web.run(44, busy_for(u64::MAX)), 1);
+    }
+    assert!(web.run(660, busy_for(u64::MAX)) > 1);
+}
+
+#[test]
+fn zero_stops_the_service_until_it_is_scaled_up() {
+    let mut web = Service::new(3, json!({ "shoal.scale": "2..8" }));
+    web.scale(0);
+    web.host.update(|spec| spec["TaskTemplate"]["ContainerSpec"]["Env"] = json!(["V=2"]));
+    assert_eq!(web.run(120, busy_for(0)), 0);
+    assert!(web.host.running().is_empty());
+    web.scale(1);
+    assert_eq!(web.count(), 2);
+}
+
+#[test]
+fn scaling_down_waits_for_a_busy_replica_but_not_for_ever() {
+    let only = |busy: u32| move |slot, _| (if slot == busy { 500 } else { 0 }, 0);
+    let mut web = Service::new(4, json!({}));
+    web.run(600, only(3));
+    assert_eq!(web.count(), 3);
+    web.run(200, only(1));
+    assert_eq!(web.count(), 1);
+    web.scale(2);
+    web.run(3_000, only(2));
+    assert_eq!(web.count(), 2);
+    web.run(900, only(2));
+    assert_eq!(web.count(), 1);
+}
+
+#[test]
+fn other_metrics_decide_instead_of_processor_time() {
+    let settles_at = |labels: Value, gauge: &dyn Fn(u64) -> u64| {
+        let mut web = Service::new(1, labels);
+        for _ in 0..300 {
+            let gauge = gauge(web.count());
+            web.run(2, |_, _| (1_000, gauge));
+        }
+        web.count()
+    };
+    // 170 MiB in all, and each replica should use 60% of its 100.
+    assert_eq!(settles_at(json!({ "shoal.scale.metric": "memory" }), &|n| 170 * MIB / n), 3);
+    let by = |metric| json!({ "shoal.scale.metric": metric, "shoal.scale.per-replica": "10" });
+    assert_eq!(settles_at(by("reported"), &|n| 38_000 / n), 4);
+    assert_eq!(settles_at(by("queue"), &|_| 47_000), 5);
+}
