@@ -39,12 +39,20 @@ fn list<'a>(value: &'a Value, key: &str) -> impl Iterator<Item = &'a Value> {
     value[key].as_array().into_iter().flatten()
 }
 
+/// A replica that waits to be restarted is in the phase `starting` too.
+fn phase(holder: &Value) -> &str {
+    match text(holder, "phase") {
+        "starting" if holder["failures"].as_u64() > Some(1) => "crash-looping",
+        phase => phase,
+    }
+}
+
 /// `host-1 for 3 minutes`
 fn holder_since(holder: &Value) -> String {
     let since = age::ago(text(holder, "since"));
     format!(
         "{} on {} for {}",
-        text(holder, "phase"),
+        phase(holder),
         text(&holder["node"], "name"),
         since.trim_end_matches(" ago")
     )
@@ -61,7 +69,7 @@ fn all(answer: &Value) -> Outcome {
             vec![
                 text(slot, "replica").to_owned(),
                 dash(&holder["node"]),
-                text(holder, "phase").to_owned(),
+                phase(holder).to_owned(),
                 if holder.is_null() {
                     String::new()
                 } else {
@@ -147,7 +155,7 @@ fn one(answer: &Value) -> Outcome {
         "TASKS",
         "CPU",
         "MEMORY",
-        "RACE",
+        "TIEBREAK",
         "WHY THERE",
     ];
     output::table(&headers, &rows)
@@ -155,9 +163,8 @@ fn one(answer: &Value) -> Outcome {
 
 fn claim(holder: &Value) -> String {
     let mut line = format!(
-        "  claimed by {} in epoch {}, task {} of {}",
+        "  claimed by {}, task {} of {}",
         text(&holder["node"], "name"),
-        holder["epoch"],
         short(text(holder, "task")),
         age::ago(text(holder, "created")),
     );
@@ -178,8 +185,7 @@ fn host(host: &Value) -> Vec<String> {
     let number = |key: &str| host[key].as_u64().map(|n| n.to_string()).unwrap_or_default();
     let percent = |key: &str| host[key].as_u64().map(|n| format!("{n}%")).unwrap_or_default();
     let rank = match host["rank"].as_u64() {
-        Some(0) => "first".to_owned(),
-        Some(rank) => rank.to_string(),
+        Some(rank) => (rank + 1).to_string(),
         None if host["refused"] == true => "no".to_owned(),
         None => "later".to_owned(),
     };

@@ -56,6 +56,12 @@ fn completed(service: &Value) -> String {
     if is_job(service) { format!(" ({done}/{all} completed)") } else { String::new() }
 }
 
+/// An image's name for a table. The digest stays if there is no tag to identify the image.
+pub(super) fn without_digest(image: &str) -> &str {
+    let has_tag = |name: &&str| name.rsplit('/').next().is_some_and(|last| last.contains(':'));
+    image.split('@').next().filter(has_tag).unwrap_or(image)
+}
+
 fn image(service: &Value) -> &str {
     text(&service["Spec"]["TaskTemplate"]["ContainerSpec"], "Image")
 }
@@ -72,7 +78,7 @@ fn row(service: &Value, palette: Palette) -> Vec<String> {
         text(&service["Spec"], "Name").to_owned(),
         mode(&service["Spec"]).0.to_owned(),
         palette.paint(colour, &format!("{running}/{desired}{}", completed(service))),
-        image(service).to_owned(),
+        without_digest(image(service)).to_owned(),
         ports(&service["Endpoint"]["Ports"]),
     ]
 }
@@ -104,4 +110,15 @@ fn as_json(service: &Value) -> Value {
         "ports": service["Endpoint"]["Ports"].as_array().cloned().unwrap_or_default(),
         "update": service["UpdateStatus"],
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_digest_is_hidden_only_behind_a_tag() {
+        assert_eq!(without_digest("h:5000/web:1@sha256:00"), "h:5000/web:1");
+        assert_eq!(without_digest("h:5000/web@sha256:00"), "h:5000/web@sha256:00");
+    }
 }

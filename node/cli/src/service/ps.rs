@@ -164,11 +164,12 @@ impl Row {
             "shutdown" | "remove" => Colour::Blue,
             _ => Colour::Yellow,
         };
+        let image = text(&self.task["Spec"]["ContainerSpec"], "Image");
         let current = format!("{} {}", capital(self.state()), age::ago(text(status, "Timestamp")));
         vec![
             if no_trunc { self.id.clone() } else { short(&self.id) },
             if repeated { format!(" \\_ {}", self.name) } else { self.name.clone() },
-            text(&self.task["Spec"]["ContainerSpec"], "Image").to_owned(),
+            if no_trunc { image } else { super::ls::without_digest(image) }.to_owned(),
             self.node.clone().unwrap_or_default(),
             capital(text(&self.task, "DesiredState")),
             palette.paint(colour, &current),

@@ -50,8 +50,8 @@ async fn a_replica_is_explained() {
     for words in [
         "web.2 is ready on gamma for ",
         "a fresh placement would put it there as well",
-        "claimed by gamma in epoch 7",
-        "first  gamma *",
+        "claimed by gamma, task",
+        "1     gamma *",
         "holds 1 of it, the one before 0",
     ] {
         assert!(one.contains(words), "{words}: {one}");
