@@ -30,7 +30,7 @@ fn status_names_the_problems_of_all_hosts() -> Result<()> {
     ensure!(healthy.lines().take(8).all(|line| line.len() <= 80), "{healthy}");
     let url = format!("http://{}:8080/sh", bed.host(0).address());
     wait_for("the published port", secs(60), || {
-        let get = ["busybox", "wget", "-q", "-T", "2", "-O", "/dev/null", &url];
+        let get = ["timeout", "3", "busybox", "wget", "-q", "-O", "/dev/null", &url];
         bed.host(2).tool(&get).map_err(|error| format!("{error:#}"))
     })?;
 
