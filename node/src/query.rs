@@ -1,5 +1,6 @@
 //! What readers see: copies of the state in Docker's terms, made on demand.
 
+mod images;
 pub mod networks;
 pub mod outages;
 mod spec_warnings;

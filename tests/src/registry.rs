@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::net::{IpAddr, SocketAddr, TcpListener};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use anyhow::{Context, Result};
 use axum::Router;
@@ -27,6 +27,7 @@ use crate::engine::runtime;
 
 const PORT: u16 = 5000;
 const MANIFEST: &str = "application/vnd.docker.distribution.manifest.v2+json";
+const INDEX: &str = "application/vnd.docker.distribution.manifest.list.v2+json";
 
 /// Ends when it is dropped.
 #[derive(Debug)]
@@ -42,8 +43,13 @@ struct Shared {
     names: Vec<String>,
     /// What the header Authorization must say.
     authorization: String,
-    manifest: Bytes,
-    blobs: BTreeMap<String, Bytes>,
+    /// What every tag stands for.
+    tagged: Mutex<Bytes>,
+    /// Manifests, configurations and the layer, by digest.
+    blobs: Mutex<BTreeMap<String, Bytes>>,
+    layer: Bytes,
+    /// The status with which every request for a manifest is refused.
+    failure: Mutex<Option<StatusCode>>,
     fetched: Mutex<Vec<(IpAddr, String)>>,
 }
 
@@ -72,6 +78,23 @@ impl Registry {
     /// `HOST:PORT`, the first part of the names of its images.
     pub fn address(&self) -> String {
         self.address.to_string()
+    }
+
+    /// Moves all tags to a new index, with an image for each of these architectures. The images have `VERSION` in their environment.
+    pub fn publish(&self, version: u32, architectures: &[&str]) {
+        let entry = |architecture: &&str| {
+            let manifest = self.shared.add_image(version, architecture);
+            let platform = json!({ "os": "linux", "architecture": architecture });
+            json!({ "mediaType": MANIFEST, "size": manifest.len(), "digest": digest(&manifest), "platform": platform })
+        };
+        let manifests: Vec<Value> = architectures.iter().map(entry).collect();
+        let index = json!({ "schemaVersion": 2, "mediaType": INDEX, "manifests": manifests });
+        *locked(&self.shared.tagged) = self.shared.add(index.to_string().into());
+    }
+
+    /// Refuses all requests for manifests with this status, or no longer.
+    pub fn fail_with(&self, status: Option<u16>) {
+        *locked(&self.shared.failure) = status.and_then(|status| StatusCode::from_u16(status).ok());
     }
 
     /// The hosts that fetched layers of this image so far, by address.
@@ -107,32 +130,48 @@ fn listen(pid: i32, address: SocketAddr) -> Result<TcpListener> {
 
 impl Shared {
     fn new(layer: Vec<u8>, names: &[&str], user: &str, password: &str) -> Shared {
-        let layer = Bytes::from(layer);
+        let shared = Shared {
+            names: names.iter().map(|name| (*name).to_owned()).collect(),
+            authorization: format!("Basic {}", STANDARD.encode(format!("{user}:{password}"))),
+            tagged: Mutex::default(),
+            blobs: Mutex::default(),
+            layer: layer.into(),
+            failure: Mutex::default(),
+            fetched: Mutex::default(),
+        };
+        *locked(&shared.tagged) = shared.add_image(0, crate::image::architecture());
+        shared
+    }
+
+    fn add(&self, blob: Bytes) -> Bytes {
+        locked(&self.blobs).insert(digest(&blob), blob.clone());
+        blob
+    }
+
+    /// Returns the image's manifest.
+    fn add_image(&self, version: u32, architecture: &str) -> Bytes {
         let config = json!({
-            "architecture": crate::image::architecture(),
+            "architecture": architecture,
             "os": "linux",
-            "config": { "Cmd": ["sh"] },
-            "rootfs": { "type": "layers", "diff_ids": [digest(&layer)] },
+            "config": { "Cmd": ["sh"], "Env": [format!("VERSION={version}")] },
+            "rootfs": { "type": "layers", "diff_ids": [digest(&self.layer)] },
         });
-        let config = Bytes::from(config.to_string());
-        let described = |kind: &str, blob: &Bytes| -> Value {
-            let kind = format!("application/vnd.docker.{kind}");
-            json!({ "mediaType": kind, "size": blob.len(), "digest": digest(blob) })
+        let described = |kind: &str, blob: Bytes| -> Value {
+            let (kind, blob) = (format!("application/vnd.docker.{kind}"), self.add(blob));
+            json!({ "mediaType": kind, "size": blob.len(), "digest": digest(&blob) })
         };
         let manifest = json!({
             "schemaVersion": 2,
             "mediaType": MANIFEST,
-            "config": described("container.image.v1+json", &config),
-            "layers": [described("image.rootfs.diff.tar", &layer)],
+            "config": described("container.image.v1+json", config.to_string().into()),
+            "layers": [described("image.rootfs.diff.tar", self.layer.clone())],
         });
-        Shared {
-            names: names.iter().map(|name| (*name).to_owned()).collect(),
-            authorization: format!("Basic {}", STANDARD.encode(format!("{user}:{password}"))),
-            manifest: Bytes::from(manifest.to_string()),
-            blobs: [config, layer].map(|blob| (digest(&blob), blob)).into(),
-            fetched: Mutex::default(),
-        }
+        self.add(manifest.to_string().into())
     }
+}
+
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn digest(bytes: &[u8]) -> String {
@@ -155,26 +194,32 @@ async fn serve(
     }
     let nothing: [(header::HeaderName, &str); 0] = [];
     if let Some((name, reference)) = path.split_once("/manifests/") {
-        let of_digest = digest(&shared.manifest);
-        let known = shared.names.iter().any(|one| one == name);
-        if !known || (reference.contains(':') && reference != of_digest) {
-            return refuse(StatusCode::NOT_FOUND, "MANIFEST_UNKNOWN", nothing).into_response();
+        if let Some(status) = *locked(&shared.failure) {
+            return refuse(status, "UNAVAILABLE", nothing).into_response();
         }
+        let manifest = match reference.contains(':') {
+            true => locked(&shared.blobs).get(reference).cloned(),
+            false => Some(locked(&shared.tagged).clone()),
+        };
+        let Some(manifest) = manifest.filter(|_| shared.names.iter().any(|one| one == name)) else {
+            return refuse(StatusCode::NOT_FOUND, "MANIFEST_UNKNOWN", nothing).into_response();
+        };
+        let is_index = String::from_utf8_lossy(&manifest).contains(INDEX);
         let head = [
-            (header::CONTENT_TYPE, MANIFEST.to_owned()),
-            (header::HeaderName::from_static("docker-content-digest"), of_digest),
+            (header::CONTENT_TYPE, if is_index { INDEX } else { MANIFEST }.to_owned()),
+            (header::HeaderName::from_static("docker-content-digest"), digest(&manifest)),
         ];
-        return (head, shared.manifest.clone()).into_response();
+        return (head, manifest).into_response();
     }
     let blob = path.split_once("/blobs/");
-    match blob.and_then(|(name, digest)| Some((name, shared.blobs.get(digest)?))) {
+    match blob.and_then(|(name, digest)| Some((name, locked(&shared.blobs).get(digest)?.clone()))) {
         Some((name, blob)) => {
             // The configuration is read for its platform, too, when somebody asks what a name stands for.
             if !blob.starts_with(b"{") {
                 let mut fetched = shared.fetched.lock().unwrap_or_else(PoisonError::into_inner);
                 fetched.push((from.ip(), name.to_owned()));
             }
-            blob.clone().into_response()
+            blob.into_response()
         }
         None => refuse(StatusCode::NOT_FOUND, "BLOB_UNKNOWN", nothing).into_response(),
     }

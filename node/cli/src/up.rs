@@ -85,6 +85,9 @@ pub(crate) struct UpFlags {
     /// The same of volumes whose data follows a replica
     #[arg(long, value_name = "MB")]
     volume_rate: Option<String>,
+    /// Whether this host keeps backups of images that no registry has [default: true]
+    #[arg(long, value_name = "BOOL")]
+    backup_images: Option<String>,
     /// Whether a small container protects the services' volumes from `docker system prune` [default: true]
     #[arg(long, value_name = "BOOL")]
     protect_volumes: Option<String>,
@@ -169,6 +172,7 @@ impl UpFlags {
             offer_api: self.offer_api,
             image_rate: self.image_rate,
             volume_rate: self.volume_rate,
+            backup_images: self.backup_images,
             protect_volumes: self.protect_volumes,
             conflict_expiry: self.conflict_expiry,
             metrics: self.metrics,

@@ -132,6 +132,8 @@ pub struct Settings {
     pub image_rate: Option<u64>,
     /// `--volume-rate`: the same of volumes whose data follows a replica.
     pub volume_rate: Option<u64>,
+    /// `--backup-images`: whether this host keeps backups of images that no registry has.
+    pub backup_images: bool,
     /// `--protect-volumes`: whether an anchor container protects volumes from `docker system prune`.
     pub protect_volumes: bool,
     /// `--conflict-expiry`: how long this host retains a conflict copy. `None` is for ever.
@@ -237,6 +239,8 @@ impl Settings {
             problems.keep(parse::switch("offer_api", layers.scalar("offer_api"), false));
         let image_rate = problems.keep(parse::rate("image_rate", layers.scalar("image_rate")));
         let volume_rate = problems.keep(parse::rate("volume_rate", layers.scalar("volume_rate")));
+        let backup_images =
+            problems.keep(parse::switch("backup_images", layers.scalar("backup_images"), true));
         let protect_volumes =
             problems.keep(parse::switch("protect_volumes", layers.scalar("protect_volumes"), true));
         let conflict_expiry =
@@ -273,6 +277,7 @@ impl Settings {
             offer_api: offer_api?,
             image_rate: image_rate?,
             volume_rate: volume_rate?,
+            backup_images: backup_images?,
             protect_volumes: protect_volumes?,
             conflict_expiry: conflict_expiry?,
             metrics: metrics?,

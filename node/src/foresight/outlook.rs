@@ -113,6 +113,31 @@ pub struct HostOutlook {
     pub tight: bool,
 }
 
+impl ServiceOutlook {
+    /// Takes back every start, for a reason that the snapshot does not know: the slots would wait instead.
+    pub fn block_starts(&mut self, why: &str) {
+        self.later.clear();
+        let [_, at_once, end] = &mut self.spread;
+        for blocked in std::mem::take(&mut self.moves) {
+            let stays_on = blocked.from.filter(|_| blocked.kind == MoveKind::Relieves);
+            at_once.entry(blocked.to).and_modify(|count| *count = count.saturating_sub(1));
+            if let Some(host) = stays_on {
+                *at_once.entry(host).or_default() += 1;
+            }
+            self.pending.push(Waiting {
+                slot: blocked.slot,
+                stays_on,
+                already: false,
+                why: why.to_owned(),
+            });
+        }
+        at_once.retain(|_, count| *count > 0);
+        end.clone_from(at_once);
+        self.running.1 = at_once.values().map(|count| u64::from(*count)).sum();
+        self.remarks.clear();
+    }
+}
+
 impl Foresight {
     fn count(&self, of: impl Fn(&ServiceOutlook) -> usize) -> usize {
         self.services.iter().map(of).sum()

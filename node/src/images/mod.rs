@@ -4,6 +4,7 @@
 //! name which means one thing here and another there never decides what runs. A host that lacks the content asks the
 //! members ([`search`]); the driver carries it over.
 
+pub mod backup;
 pub mod meaning;
 pub mod search;
 pub mod turns;

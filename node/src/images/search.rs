@@ -112,7 +112,7 @@ pub fn patience(before: usize) -> Millis {
     Millis((before as u64 * STAGGER.0).min(LONGEST_STAGGER.0))
 }
 
-fn place(wanted: Content, members: &[NodeId]) -> u64 {
+pub(super) fn place(wanted: Content, members: &[NodeId]) -> u64 {
     let [a, b, c, d, e, f, g, h, ..] = wanted.0;
     let parts = members.iter().flat_map(|member| [member.0 as u64, (member.0 >> 64) as u64]);
     parts.fold(u64::from_be_bytes([a, b, c, d, e, f, g, h]), |hash, part| mix(hash ^ part))

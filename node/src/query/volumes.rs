@@ -145,7 +145,7 @@ impl Node {
         VolumeHost { id, name: self.node_name(id), is_me, reachable }
     }
 
-    fn service_mounts(&self) -> Vec<ServiceMount> {
+    pub(super) fn service_mounts(&self) -> Vec<ServiceMount> {
         let mut mounts = Vec::new();
         for service in self.view.services().iter() {
             for source in volumes::mounted(&service.task_template) {

@@ -14,7 +14,8 @@ const SIZE: u64 = 24_000_000;
 const ARRIVED: std::time::Duration = secs(90);
 
 fn bed(hosts: usize) -> Result<Testbed> {
-    let flags = ["--image-rate", RATE].map(str::to_owned).to_vec();
+    // Backups would take images to further hosts than a test means to.
+    let flags = ["--image-rate", RATE, "--backup-images", "false"].map(str::to_owned).to_vec();
     let mut bed = Testbed::with(Options { flags, disk_mib: Some(400), ..Options::hosts(hosts) })?;
     bed.shoal_up_all()?;
     Ok(bed)

@@ -16,6 +16,7 @@ mod hardware;
 mod heal;
 mod hosts_follow;
 mod http;
+mod image_backups;
 mod image_faults;
 mod images;
 mod isolation;

@@ -20,13 +20,78 @@ const PULLED: std::time::Duration = secs(60);
 fn images_are_fetched_once_for_all_hosts_with_the_services_credentials() -> Result<()> {
     let mut bed = Testbed::up(3)?;
     bed.shoal_up_all()?;
-    let registry = Registry::start(&bed, 0, &["team/app", "team/other"], USER, PASSWORD)?;
+    let registry =
+        Registry::start(&bed, 0, &["team/app", "team/other", "team/multi"], USER, PASSWORD)?;
     log_in(&bed, &registry)?;
     it_is_fetched_once(&bed, &registry)?;
     without_credentials_the_reason_is_said_until_there_are_some(&bed, &registry)?;
     what_the_registry_does_not_have_is_said(&bed, &registry)?;
     nobody_is_shown_the_password(&bed)?;
+    a_pulled_image_keeps_no_temporary_tag(&bed)?;
+    a_member_of_another_architecture_is_no_source(&bed, &registry)?;
+    a_registry_error_brings_no_outdated_image_back(&bed, &registry)?;
     bed.done()
+}
+
+const ARCHITECTURES: [&str; 2] =
+    if cfg!(target_arch = "aarch64") { ["arm64", "amd64"] } else { ["amd64", "arm64"] };
+
+fn a_pulled_image_keeps_no_temporary_tag(bed: &Testbed) -> Result<()> {
+    for host in bed.hosts() {
+        let tags = host.docker(["images", "--format", "{{.Repository}}:{{.Tag}}"])?;
+        let is_temporary = |tag: &str| tag.starts_with("127.0.0.1") && !tag.ends_with("<none>");
+        ensure!(!tags.lines().any(is_temporary), "on {}: {tags}", host.name());
+    }
+    Ok(())
+}
+
+fn pull(bed: &Testbed, host: usize, words: &[&str]) -> Result<()> {
+    let config = bed.directory().join("login").display().to_string();
+    bed.host(host).docker_with(&[&["--config", &config, "pull"], words].concat()).map(drop)
+}
+
+/// The engine of h2 holds what that of a host of the other architecture would hold.
+fn a_member_of_another_architecture_is_no_source(bed: &Testbed, registry: &Registry) -> Result<()> {
+    registry.publish(1, &ARCHITECTURES);
+    let image = format!("{}/team/multi:1", registry.address());
+    pull(bed, 2, &["--platform", &format!("linux/{}", ARCHITECTURES[1]), &image])?;
+    let flags =
+        ["--with-registry-auth", "--constraint", "node.hostname==h1", "--stop-signal", "KILL"];
+    create(bed, "multi", &image, &flags)?;
+    bed.wait_running("multi", 3, PULLED)?;
+    let container = bed.running("multi").ids().pop_first().unwrap_or_default();
+    let id = bed.host(1).docker(["inspect", "--format", "{{.Image}}", &container])?;
+    let found =
+        bed.host(1).docker(["image", "inspect", "--format", "{{.Architecture}}", id.trim()])?;
+    ensure!(found.trim() == ARCHITECTURES[0], "h1 runs the image for {found}");
+    Ok(())
+}
+
+/// The service runs version 2. Version 1 has the tag on h2, and in the second round also on h0, where the command is given.
+fn a_registry_error_brings_no_outdated_image_back(
+    bed: &Testbed,
+    registry: &Registry,
+) -> Result<()> {
+    let image = format!("{}/team/multi:1", registry.address());
+    let template =
+        || docker(bed, &["service", "inspect", "--format", "{{json .Spec.TaskTemplate}}", "multi"]);
+    let update =
+        ["service", "update", "--detach", "--with-registry-auth", "--image", &image, "multi"];
+    for is_outdated_here in [false, true] {
+        if is_outdated_here {
+            registry.publish(1, &ARCHITECTURES);
+            pull(bed, 0, &[&image])?;
+        }
+        registry.publish(2, &ARCHITECTURES);
+        docker(bed, &update)?;
+        let before = template()?;
+        registry.fail_with(Some(429));
+        let output = run::run(&mut docker_command(bed, &update), b"", TOOL_BOUND)?;
+        registry.fail_with(None);
+        ensure!(template()? == before, "{before} became {}", template()?);
+        ensure!(output.stderr.contains("the image was not updated"), "{output:?}");
+    }
+    Ok(())
 }
 
 /// As `docker login` does, which would ask the registry first: from here it cannot be reached.
@@ -40,10 +105,14 @@ fn log_in(bed: &Testbed, registry: &Registry) -> Result<()> {
 
 /// The docker command line against shoal on the first host, by somebody who is logged in.
 fn docker(bed: &Testbed, words: &[&str]) -> Result<String> {
+    run::succeed(&mut docker_command(bed, words), b"", TOOL_BOUND)
+}
+
+fn docker_command(bed: &Testbed, words: &[&str]) -> Command {
     let mut command = Command::new("docker");
     command.arg("--config").arg(bed.directory().join("login"));
     command.args(["-H", &bed.host(0).shoal_api().url()]).args(words);
-    run::succeed(&mut command, b"", TOOL_BOUND)
+    command
 }
 
 fn create(bed: &Testbed, name: &str, image: &str, flags: &[&str]) -> Result<()> {

@@ -31,7 +31,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::sync::{broadcast, mpsc};
 
-use crate::images::ImageThere;
+use crate::images::{ImageHolder, ImageThere};
 use crate::metrics::{Answered, HostLoad, Pace, ServiceHour};
 use crate::vault::Vault;
 use crate::volume_admin::VolumeAdmin;
@@ -214,6 +214,16 @@ pub trait Backend: Send + Sync + 'static {
 
     /// What other members' engines have under an image's name.
     async fn images_there(&self, _name: &str) -> Vec<ImageThere> {
+        Vec::new()
+    }
+
+    /// Whether another member has an image under this name that came from the name's registry.
+    async fn was_pulled_by_a_member(&self, _name: &str) -> bool {
+        false
+    }
+
+    /// The reachable members, this one included, that have an image in their engine or as a backup.
+    async fn image_holders(&self, _image: node::images::Content) -> Vec<ImageHolder> {
         Vec::new()
     }
 

@@ -26,6 +26,7 @@ use crate::api::backend::Backend;
 use crate::api::engine::Engine;
 use crate::api::engine_networks::NetworkIds;
 use crate::api::event_log::EventLog;
+use crate::api::failed_lookups::FailedLookups;
 use crate::api::route::{self, Origin};
 use crate::api::state::{Api, ConnectionPermit, Shared};
 
@@ -124,6 +125,7 @@ impl ApiSocket {
             engine,
             events: EventLog::new(),
             network_ids: NetworkIds::default(),
+            failed_lookups: FailedLookups::default(),
         });
         let tasks = TaskTracker::new();
         let background = stop.child_token();

@@ -13,6 +13,7 @@ mod engine;
 mod engine_networks;
 mod error;
 mod event_log;
+mod failed_lookups;
 mod own;
 mod read;
 mod route;

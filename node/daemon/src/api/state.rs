@@ -19,6 +19,7 @@ use crate::api::engine::Engine;
 use crate::api::engine_networks::NetworkIds;
 use crate::api::error::ApiError;
 use crate::api::event_log::EventLog;
+use crate::api::failed_lookups::FailedLookups;
 use crate::api::read::lookup;
 
 /// The largest request body that shoal's own endpoints read, in bytes. A spec is a few KB; what is
@@ -33,6 +34,7 @@ pub(crate) struct Shared {
     pub(crate) engine: Engine,
     pub(crate) events: EventLog,
     pub(crate) network_ids: NetworkIds,
+    pub(crate) failed_lookups: FailedLookups,
 }
 
 pub(crate) type Api = Arc<Shared>;

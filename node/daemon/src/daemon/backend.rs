@@ -37,7 +37,7 @@ use crate::api::backend::{
     Backend, ClusterInfo, HostReport, INGRESS_REMOVED, LogOptions, LogStream, LogsUnavailable,
     NOT_YET_RECORDED, ReplicatedVolume, StatusInfo, TaskQuery,
 };
-use crate::images::{ImageThere, Images};
+use crate::images::{ImageHolder, ImageThere, Images};
 use crate::metrics::{Answered, Gauges, HostLoad, Pace, ServiceHour};
 use crate::network::Said;
 use crate::runtime::Runtime;
@@ -478,6 +478,17 @@ impl Backend for LocalNode {
             Some(images) => images.there(name).await,
             None => Vec::new(),
         }
+    }
+
+    async fn was_pulled_by_a_member(&self, name: &str) -> bool {
+        let Some(images) = &self.images else { return false };
+        images.was_pulled_by_a_member(name).await
+    }
+
+    async fn image_holders(&self, image: node::images::Content) -> Vec<ImageHolder> {
+        let Some(images) = &self.images else { return Vec::new() };
+        let holders = images.holders(image).await.into_iter();
+        holders.map(|(node, known)| ImageHolder::new(node, known, image)).collect()
     }
 
     fn requests(&self, services: &BTreeSet<&str>) -> BTreeMap<String, Answered> {

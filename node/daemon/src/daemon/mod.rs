@@ -391,7 +391,7 @@ fn share_images(
     if settings.runtime != RuntimeKind::Docker {
         return None;
     }
-    let (givers, needed) = (requests.clone(), requests.clone());
+    let (givers, needed, catalog) = (requests.clone(), requests.clone(), requests.clone());
     let cluster = Cluster {
         givers: Box::new(move || {
             let core = givers.clone();
@@ -401,9 +401,12 @@ fn share_images(
             let core = needed.clone();
             Box::pin(async move { backend::read(&core, Node::needed_images).await })
         }),
+        catalog: Box::new(move || {
+            let core = catalog.clone();
+            Box::pin(async move { backend::read(&core, Node::image_catalog).await })
+        }),
     };
-    let (engine, gossip) = (settings.docker.clone(), gossip.clone());
-    match Images::start(&settings.data_dir, engine, gossip, calls, cluster, settings.image_rate) {
+    match Images::start(settings, gossip.clone(), calls, cluster) {
         Ok(images) => {
             runtime.share_images(Arc::clone(&images));
             Some(images)

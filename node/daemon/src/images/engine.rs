@@ -9,6 +9,7 @@ use hyper::{Method, StatusCode};
 use node::images::Content;
 use node::spec::registry_auth::RegistryAuth;
 use serde_json::{Value, json};
+use tokio::sync::OnceCell;
 
 use super::LASTING;
 use crate::engine_http;
@@ -16,15 +17,19 @@ use crate::runtime::docker::pull;
 
 /// How long a push or a pull may take.
 const WORK_TIME: Duration = Duration::from_secs(15 * 60);
+/// How long a registry may take to say whether it has an image.
+const LOOKUP_TIME: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 pub(super) struct Engine {
-    socket: PathBuf,
+    pub(super) socket: PathBuf,
+    /// Its operating system and architecture, as images name them.
+    platform: OnceCell<(String, String)>,
 }
 
 /// An image, as the engine tells of it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Known {
+pub(crate) struct Known {
     pub(super) content: Content,
     pub(super) names: Vec<String>,
     pub(super) built: String,
@@ -35,7 +40,7 @@ pub(super) struct Known {
 
 impl Engine {
     pub(super) fn new(socket: PathBuf) -> Self {
-        Self { socket }
+        Self { socket, platform: OnceCell::new() }
     }
 
     async fn ask(&self, method: Method, path: &str) -> Result<(StatusCode, Value), String> {
@@ -46,6 +51,26 @@ impl Engine {
         match self.ask(method, path).await? {
             (status, _) if status.is_success() => Ok(()),
             (_, said) => Err(said["message"].as_str().unwrap_or("refused").to_owned()),
+        }
+    }
+
+    /// Whether an image is known to be for another platform than this engine's.
+    pub(super) async fn is_foreign(&self, os: &str, architecture: &str) -> bool {
+        let ask = async || {
+            let (_, version) = self.ask(Method::GET, "/version").await.map_err(drop)?;
+            let text = |key: &str| version[key].as_str().map(str::to_owned).ok_or(());
+            Ok::<_, ()>((text("Os")?, text("Arch")?))
+        };
+        let Ok(own) = self.platform.get_or_try_init(ask).await else { return false };
+        let differs = |own: &str, other: &str| !other.is_empty() && other != own;
+        differs(&own.0, os) || differs(&own.1, architecture)
+    }
+
+    /// The image under `name`, if it came from that name's registry.
+    pub(super) async fn inspect_pulled(&self, name: &str) -> Result<Option<Known>, String> {
+        match inspect(&self.socket, name).await? {
+            Some(image) if was_pulled(&image, name) => self.inspect(name).await,
+            _ => Ok(None),
         }
     }
 
@@ -156,13 +181,42 @@ impl Engine {
 /// What an engine tells of an image, as it writes it. Of one whose layers it had already unpacked, and so did not fetch, an
 /// engine with containerd's store says hardly more than its digest.
 pub(crate) async fn inspect(socket: &Path, name: &str) -> Result<Option<Value>, String> {
-    let plain = |c: char| c.is_ascii_alphanumeric() || "._-/:@".contains(c);
-    if name.is_empty() || !name.chars().all(plain) {
+    if !is_name(name) {
         return Ok(None);
     }
     let path = format!("/images/{name}/json");
     let (status, found) = engine_http::ask_json(socket, Method::GET, &path, None).await?;
     Ok(status.is_success().then_some(found))
+}
+
+/// Whether the text can be an image's name, and is safe in a path.
+fn is_name(name: &str) -> bool {
+    let plain = |c: char| c.is_ascii_alphanumeric() || "._-/:@".contains(c);
+    !name.is_empty() && name.chars().all(plain)
+}
+
+/// Whether the image's registry has it and shows it without credentials.
+pub(crate) async fn is_in_registry(socket: &Path, name: &str) -> bool {
+    let path = format!("/distribution/{name}/json");
+    let asked =
+        tokio::time::timeout(LOOKUP_TIME, engine_http::ask_json(socket, Method::GET, &path, None));
+    is_name(name) && matches!(asked.await, Ok(Ok((status, _))) if status.is_success())
+}
+
+/// Whether an inspected image was pulled from, or pushed to, the repository of `name`. An engine with containerd's store lists every
+/// image's own id as its digest in the repository, also for a local build, so that entry proves nothing.
+pub(crate) fn was_pulled(image: &Value, name: &str) -> bool {
+    let digests = image["RepoDigests"].as_array().into_iter().flatten();
+    let mut digests = digests.filter_map(|digest| digest.as_str()?.split_once('@'));
+    digests.any(|(source, digest)| repository(source) == repository(name) && image["Id"] != digest)
+}
+
+/// A name without its tag and without the default registry.
+fn repository(name: &str) -> &str {
+    let untagged = name.rsplit_once(':').filter(|(_, tag)| !tag.contains('/'));
+    let name = untagged.map_or(name, |(name, _)| name);
+    let name = name.strip_prefix("docker.io/").unwrap_or(name);
+    name.strip_prefix("library/").unwrap_or(name)
 }
 
 async fn within(
@@ -176,5 +230,20 @@ async fn within(
             other => other.to_string(),
         }),
         Err(_) => Err(format!("not done within {} minutes", time.as_secs() / 60)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_image_counts_as_pulled_only_under_the_repository_that_it_came_from() {
+        let image = |digest: &str| json!({ "Id": "sha256:1d", "RepoDigests": [digest] });
+        assert!(was_pulled(&image("nginx@sha256:ab"), "docker.io/library/nginx:1"));
+        assert!(was_pulled(&image("r:5000/app@sha256:ab"), "r:5000/app"));
+        assert!(!was_pulled(&image("nginx@sha256:ab"), "web:1"));
+        assert!(!was_pulled(&image("app@sha256:1d"), "app:dev"));
+        assert!(!was_pulled(&json!({ "Id": "sha256:1d", "RepoDigests": [] }), "app:dev"));
     }
 }

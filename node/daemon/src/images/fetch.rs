@@ -87,8 +87,13 @@ impl Images {
         name: &str,
     ) -> Result<String, NotFetched> {
         let mut wrong = BTreeSet::new();
+        let mut backup = self.restore(image).await;
         for _ in 0..ATTEMPTS {
-            let root = match self.root(image, &mut wrong).await {
+            let root = match backup.take() {
+                Some(root) => Ok((root, "this host's backup".to_owned())),
+                None => self.root(image, &mut wrong).await,
+            };
+            let root = match root {
                 // A giver whose copy was spoilt notices that when it has given it, and makes another.
                 Err(NotFetched::Nobody) if !wrong.is_empty() => {
                     wrong.clear();
@@ -122,7 +127,7 @@ impl Images {
     }
 
     /// The manifest that stands for the image, and who has it.
-    async fn root(
+    pub(super) async fn root(
         &self,
         image: Content,
         wrong: &mut BTreeSet<NodeId>,
@@ -157,6 +162,14 @@ impl Images {
         let passing = format!("{repository}:{tag}");
         let known = self.engine.inspect(&passing).await?;
         let known = known.ok_or("the engine has pulled it, and does not have it")?;
+        // The giver's engine did not say which platform it had.
+        let is_vouched =
+            self.shelf.root(trip.image).is_some_and(|root| !root.stands_for(trip.image));
+        if is_vouched && self.engine.is_foreign(&known.os, &known.architecture).await {
+            self.shelf.forget(trip.image);
+            self.engine.remove(&passing).await?;
+            return Err(format!("a member sent the image for {}/{}", known.os, known.architecture));
+        }
         // By this one it is found again after any restart, whatever the engine calls it.
         let lasting = format!("{LASTING}/{}", lasting_name(name));
         self.engine.tag(known.content, &lasting, &tag).await?;
@@ -171,7 +184,7 @@ impl Images {
 
     /// An engine with containerd's store pulls no layer that it has unpacked already, and then cannot push it either. So that
     /// this host can give the image on, those layers are taken from members as well.
-    async fn keep_the_rest(self: Arc<Self>, trip: Arc<Trip>, root: Arc<Manifest>) {
+    pub(super) async fn keep_the_rest(self: Arc<Self>, trip: Arc<Trip>, root: Arc<Manifest>) {
         let mut manifests = vec![root];
         while let Some(manifest) = manifests.pop() {
             for part in &manifest.parts {
@@ -309,7 +322,8 @@ impl Images {
                     return Err(NotFetched::Failed(reasons.join("; ")));
                 }
             };
-            let answers = join_all(some.iter().map(|member| self.ask(*member, &wanted))).await;
+            let answers =
+                join_all(some.iter().map(|member| self.ask_for_use(*member, &wanted))).await;
             for (member, answer) in some.into_iter().zip(answers) {
                 let Some(giver) = givers.iter().find(|giver| giver.id == member) else { continue };
                 let nothing = String::new;
@@ -329,6 +343,22 @@ impl Images {
                 search.on_answer(member, said);
             }
         }
+    }
+
+    /// As [`Images::ask`], for an image that is to run here. A registry's digest can name one image for each platform, and a member
+    /// has only its own.
+    pub(super) async fn ask_for_use(&self, member: NodeId, wanted: &Wanted) -> Option<Stock> {
+        let stock = self.ask(member, wanted).await?;
+        if let (
+            Wanted::Image(asked) | Wanted::Part { image: asked, .. },
+            Stock::Has { image, os, architecture, .. },
+        ) = (wanted, &stock)
+            && image != asked
+            && self.engine.is_foreign(os, architecture).await
+        {
+            return Some(Stock::Lacks);
+        }
+        Some(stock)
     }
 
     /// Whether a member has something; `None` where it does not say.

@@ -16,12 +16,12 @@ use tokio::io::{AsyncReadExt, AsyncSeekExt};
 use tokio::sync::mpsc;
 use tracing::{debug, info, warn};
 
-use super::Images;
 use super::engine::Known;
 use super::manifest::Manifest;
 use super::registry::REPOSITORY;
 use super::removal::Unneeded;
 use super::words::{Head, Order, Stock, Wanted};
+use super::{Images, LASTING};
 
 /// Layers given at once: a crowd is served faster by those who have just received than by one host that divides its
 /// link among all.
@@ -62,17 +62,17 @@ impl Images {
         }
         let known = match wanted {
             Wanted::Name(name) => self.engine.inspect(name).await,
-            Wanted::Image(image) => self.engine.find(*image).await,
+            Wanted::Pulled(name) => self.engine.inspect_pulled(name).await,
+            Wanted::Backup(image) => Ok(self.archive.find(*image)),
             Wanted::Part { image, part } if self.shelf.has(*part) => Ok(Some(Known::only(*image))),
-            Wanted::Part { image, .. } => self.engine.find(*image).await,
+            Wanted::Image(image) | Wanted::Part { image, .. } => self.find(*image).await,
         };
         let busy = match wanted {
             Wanted::Part { image, part } if self.takes_a_place(*part) => {
                 !self.may_give((*image, *part), asker, false)
                     || self.places.available_permits() == 0
             }
-            Wanted::Part { .. } => false,
-            Wanted::Name(_) | Wanted::Image(_) => false,
+            _ => false,
         };
         match known {
             Ok(Some(_)) if busy => Stock::Busy,
@@ -256,16 +256,26 @@ impl Images {
         }
     }
 
-    async fn put_on_shelf(self: &Arc<Self>, image: Content) -> Result<Arc<Manifest>, String> {
+    pub(super) async fn put_on_shelf(
+        self: &Arc<Self>,
+        image: Content,
+    ) -> Result<Arc<Manifest>, String> {
         // One at a time: compressing takes all cores. Whoever waits finds it done.
         let _turn = self.pushing.lock().await;
         if let Some(root) = self.shelf.whole(image) {
+            return Ok(root);
+        }
+        if let Some(root) = self.restore(image).await {
             return Ok(root);
         }
         let Some(known) = self.engine.find(image).await? else { return Err(String::new()) };
         let serving = self.serve().await?;
         let repository = format!("127.0.0.1:{}/{REPOSITORY}", serving.port);
         let (tag, auth) = (image.hex(), self.loopback.auth());
+        // An image that was pulled by digest has no tag, and would keep the one for the push for ever.
+        if known.names.iter().all(|name| name.starts_with(&repository)) {
+            self.engine.tag(known.content, &format!("{LASTING}/image"), &tag).await?;
+        }
         self.engine.tag(known.content, &repository, &tag).await?;
         let pushed = self.engine.push(&repository, &tag, auth.as_ref()).await;
         let untagged = self.engine.untag(&format!("{repository}:{tag}")).await;

@@ -7,6 +7,8 @@
 //!
 //! What the engine then has under `cluster.shoal/...` came from a member: by that name it is found again.
 
+mod archive;
+mod backup;
 mod engine;
 mod fetch;
 mod give;
@@ -22,33 +24,36 @@ mod words;
 use std::collections::BTreeSet;
 use std::fmt;
 use std::io;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use futures_util::future::{BoxFuture, join_all};
 use gossip::{BlobCall, GossipHandle};
 use membership::id::NodeId;
+use node::images::backup::ImageCatalog;
 use node::images::meaning::{Meaning, agreed};
 use node::images::turns::Turns;
 use node::images::{Content, Giver};
 use tokio::sync::{Mutex, Semaphore, mpsc};
 
-pub(crate) use engine::inspect;
+pub(crate) use engine::{inspect, is_in_registry, was_pulled};
 pub(crate) use fetch::NotFetched;
 pub(crate) use pull_once::Obtained;
 pub(crate) use words::{Stock, Wanted};
 
+use self::archive::Archive;
 use self::engine::{Engine, Known};
 use self::loopback::{Loopback, Serving};
 use self::pull_once::PullsUnderWay;
 use self::registry::Desk;
 use self::shelf::Shelf;
 use crate::rate::Rate;
+use crate::settings::Settings;
 
 /// The registry host in the names of images that came from members. There is none of that name.
 const LASTING: &str = "cluster.shoal";
 /// Where the shelf is, in the data directory.
 const FOLDER: &str = "images";
+const BACKUP_FOLDER: &str = "image-backups";
 
 type Asked<T> = Box<dyn Fn() -> BoxFuture<'static, T> + Send + Sync>;
 
@@ -58,6 +63,24 @@ pub(crate) struct Cluster {
     pub(crate) givers: Asked<Vec<Giver>>,
     /// What services run, or ran before their last change; `None` when the node ends.
     pub(crate) needed: Asked<Option<BTreeSet<Content>>>,
+    /// `None` when the node ends, `Some(None)` before its initial sync.
+    pub(crate) catalog: Asked<Option<Option<ImageCatalog>>>,
+}
+
+/// A member that has an image.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ImageHolder {
+    pub node: NodeId,
+    /// When the image was built, as the engine writes it.
+    pub built: String,
+    /// The digest that was asked for is the image's id there. On engines with the classic store, no registry uses that digest.
+    pub is_image_id: bool,
+}
+
+impl ImageHolder {
+    pub(crate) fn new(node: NodeId, known: Known, asked: Content) -> Self {
+        Self { node, built: known.built, is_image_id: known.content == asked }
+    }
 }
 
 /// What an image of another host is for the API.
@@ -76,6 +99,7 @@ pub struct Images {
     cluster: Cluster,
     engine: Engine,
     shelf: Arc<Shelf>,
+    archive: Archive,
     loopback: Arc<Loopback>,
     desk: Desk,
     /// For layers that are given.
@@ -98,28 +122,29 @@ impl Images {
     /// # Errors
     /// The shelf cannot be made in the data directory.
     pub(crate) fn start(
-        data: &Path,
-        engine: PathBuf,
+        settings: &Settings,
         gossip: GossipHandle,
         calls: mpsc::Receiver<BlobCall>,
         cluster: Cluster,
-        bytes_per_second: Option<u64>,
     ) -> io::Result<Arc<Self>> {
+        let data = &settings.data_dir;
         let images = Arc::new(Self {
             me: gossip.node(),
             gossip,
             cluster,
-            engine: Engine::new(engine),
+            engine: Engine::new(settings.docker.clone()),
             shelf: Arc::new(Shelf::empty(data.join(FOLDER))?),
+            archive: Archive::open(data.join(BACKUP_FOLDER)),
             loopback: Arc::new(Loopback::new()),
             desk: Desk::default(),
             places: Semaphore::new(give::GIVEN_AT_ONCE),
             turns: std::sync::Mutex::default(),
             pushing: Mutex::default(),
-            rate: Rate::new(bytes_per_second),
+            rate: Rate::new(settings.image_rate),
             pulls: PullsUnderWay::default(),
         });
         tokio::spawn(Arc::clone(&images).serve_members(calls));
+        tokio::spawn(Arc::clone(&images).keep_backups(settings.backup_images));
         Ok(images)
     }
 
@@ -147,6 +172,34 @@ impl Images {
     /// From whom an image comes and how far it is, while it is on its way to this host's engine.
     pub(crate) fn progress(&self, image: &str) -> Option<String> {
         self.desk.progress(image)
+    }
+
+    /// The image as a backup, or in this host's engine.
+    async fn find(&self, image: Content) -> Result<Option<Known>, String> {
+        match self.archive.find(image) {
+            Some(known) => Ok(Some(known)),
+            None => self.engine.find(image).await,
+        }
+    }
+
+    /// The reachable hosts that have an image, this one included.
+    pub(crate) async fn holders(&self, image: Content) -> Vec<(NodeId, Known)> {
+        let (givers, wanted) = ((self.cluster.givers)().await, Wanted::Image(image));
+        let asked = join_all(givers.iter().map(|giver| self.ask(giver.id, &wanted)));
+        let (own, answers) = tokio::join!(self.find(image), asked);
+        let others = givers.iter().zip(answers).filter_map(|(giver, answer)| {
+            let Stock::Has { image, built, os, architecture, variant } = answer? else {
+                return None;
+            };
+            Some((giver.id, Known { built, os, architecture, variant, ..Known::only(image) }))
+        });
+        own.ok().flatten().map(|known| (self.me, known)).into_iter().chain(others).collect()
+    }
+
+    pub(crate) async fn was_pulled_by_a_member(&self, name: &str) -> bool {
+        let (givers, wanted) = ((self.cluster.givers)().await, Wanted::Pulled(name.to_owned()));
+        let answers = join_all(givers.iter().map(|giver| self.ask(giver.id, &wanted))).await;
+        answers.iter().any(|answer| matches!(answer, Some(Stock::Has { .. })))
     }
 
     /// What the members have under a name.

@@ -100,7 +100,8 @@ impl Images {
     /// Whether one of these members has the image by now, or is pulling it.
     async fn is_coming_to(&self, members: &[NodeId], image: Content) -> bool {
         let wanted = Wanted::Image(image);
-        let answers = join_all(members.iter().map(|member| self.ask(*member, &wanted))).await;
+        let answers =
+            join_all(members.iter().map(|member| self.ask_for_use(*member, &wanted))).await;
         answers.into_iter().flatten().any(|answer| answer != Stock::Lacks)
     }
 }

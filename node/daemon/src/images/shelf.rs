@@ -69,7 +69,7 @@ impl Shelf {
         self.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn path(&self, content: Content) -> PathBuf {
+    pub(super) fn path(&self, content: Content) -> PathBuf {
         self.folder.join(content.hex())
     }
 
@@ -140,6 +140,32 @@ impl Shelf {
         })
     }
 
+    /// Forgets which manifest stands for an image.
+    pub(super) fn forget(&self, image: Content) {
+        self.kept().images.remove(&image);
+    }
+
+    /// Adds a verified file of the same file system as a hard link, which takes no space.
+    pub(super) fn link(&self, content: Content, file: &Path) -> io::Result<()> {
+        let mut kept = self.kept();
+        let _ = std::fs::remove_file(self.path(content));
+        std::fs::hard_link(file, self.path(content))?;
+        kept.blobs.insert(content, Blob { size: file.metadata()?.len(), used: Instant::now() });
+        Ok(())
+    }
+
+    /// Fails if an image of this size could not be here completely.
+    pub(super) fn check_fits(&self, bytes: u64) -> io::Result<()> {
+        let (_, most) = self.usage(&self.kept());
+        if bytes <= most { Ok(()) } else { Err(full(most)) }
+    }
+
+    /// The bytes in use, and their limit.
+    fn usage(&self, kept: &Shelved) -> (u64, u64) {
+        let used = kept.blobs.values().map(|blob| blob.size).sum::<u64>() + kept.arriving;
+        (used, MOST_BYTES.min((free_bytes(&self.folder) + used) / PART_OF_FREE))
+    }
+
     /// Something arrives that is to be kept.
     ///
     /// # Errors
@@ -179,9 +205,7 @@ impl Shelf {
         loop {
             let oldest = {
                 let mut kept = self.kept();
-                let stored: u64 = kept.blobs.values().map(|blob| blob.size).sum();
-                let used = stored + kept.arriving;
-                let most = MOST_BYTES.min((free_bytes(&self.folder) + used) / PART_OF_FREE);
+                let (used, most) = self.usage(&kept);
                 if used + more <= most {
                     kept.arriving += more;
                     return Ok(());

@@ -13,6 +13,11 @@ pub(crate) enum Wanted {
     Image(Content),
     /// Would you give this part of it now?
     Part { image: Content, part: Content },
+    /// As [`Wanted::Name`], but only for an image that was pulled from the name's registry. Older members do not respond, which
+    /// counts as [`Stock::Lacks`].
+    Pulled(String),
+    /// Do you have a backup of this image? Older members likewise do not respond.
+    Backup(Content),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -95,6 +100,9 @@ mod tests {
         assert_eq!(hex(encode(&Order::Image { image }).unwrap()), format!("6f0100{ones}"));
         let order = Order::Part { image, part, from: 5 };
         assert_eq!(hex(encode(&order).unwrap()), format!("6f0101{ones}{twos}05"));
+        let question = |wanted| hex(crate::daemon::about_an_image(&wanted).unwrap());
+        assert_eq!(question(Wanted::Pulled("x".to_owned())), "710101030178");
+        assert_eq!(question(Wanted::Backup(image)), format!("71010104{ones}"));
         assert_eq!(hex(encode(&Head::Wait).unwrap()), "670100");
         assert_eq!(hex(encode(&Head::Busy).unwrap()), "670101");
         assert_eq!(hex(encode(&Head::Lacks("x".to_owned())).unwrap()), "6701020178");

@@ -44,6 +44,7 @@ pub struct PartialSettings {
     pub offer_api: Option<String>,
     #[serde(deserialize_with = "scalar_text")]
     pub image_rate: Option<String>,
+    pub backup_images: Option<String>,
     #[serde(deserialize_with = "scalar_text")]
     pub volume_rate: Option<String>,
     #[serde(deserialize_with = "scalar_text")]
@@ -82,7 +83,7 @@ impl fmt::Debug for PartialSettings {
     }
 }
 
-const SCALARS: [&str; 35] = [
+const SCALARS: [&str; 36] = [
     "name",
     "listen",
     "advertise",
@@ -100,6 +101,7 @@ const SCALARS: [&str; 35] = [
     "allow_privileged",
     "offer_api",
     "image_rate",
+    "backup_images",
     "volume_rate",
     "protect_volumes",
     "conflict_expiry",
@@ -139,6 +141,7 @@ impl PartialSettings {
             "rebalance" => self.rebalance.as_ref(),
             "allow_privileged" => self.allow_privileged.as_ref(),
             "offer_api" => self.offer_api.as_ref(),
+            "backup_images" => self.backup_images.as_ref(),
             "image_rate" => self.image_rate.as_ref(),
             "volume_rate" => self.volume_rate.as_ref(),
             "protect_volumes" => self.protect_volumes.as_ref(),
@@ -188,6 +191,7 @@ impl PartialSettings {
             rebalance: get("rebalance"),
             allow_privileged: get("allow_privileged"),
             offer_api: get("offer_api"),
+            backup_images: get("backup_images"),
             image_rate: get("image_rate"),
             volume_rate: get("volume_rate"),
             protect_volumes: get("protect_volumes"),

@@ -2,7 +2,8 @@
 //! creates or updates a service, and writes the answer into the service.
 //!
 //! A registry that knows the name wins, as with Swarm. Where none does, it stands for what this host has under it; where
-//! this host has nothing, for what the members have, if they agree.
+//! this host has nothing, for what the members have, if they agree. An image that was pulled is only a
+//! copy, which may be outdated: it stands in only if its registry says that it has no such name.
 
 use std::time::Duration;
 
@@ -16,6 +17,7 @@ use serde_json::{Value, json};
 use crate::api::endpoints::passthrough;
 use crate::api::error::ApiError;
 use crate::api::state::{Api, Shared};
+use crate::images::was_pulled;
 
 /// How long a registry may take where the image is here as well: without a way to any, engines wait for name servers.
 const REGISTRY_TIME: Duration = Duration::from_secs(5);
@@ -27,23 +29,33 @@ pub(crate) async fn inspect(
     Path(path): Path<String>,
     request: Request,
 ) -> Response {
-    let name = path.strip_suffix("/json").filter(|name| is_name(name)).map(str::to_owned);
-    let here = match &name {
-        Some(name) => here(&api, name).await,
-        None => None,
-    };
     let asking = passthrough::forward_or_refuse(State(Api::clone(&api)), request);
-    let said = match &here {
-        Some(_) => tokio::time::timeout(REGISTRY_TIME, asking).await.ok(),
-        None => Some(asking.await),
+    let Some(name) = path.strip_suffix("/json").filter(|name| is_name(name)) else {
+        return asking.await;
     };
-    if let Some(said) = said {
-        let Some(name) = name.filter(|_| !said.status().is_success()) else { return said };
-        if here.is_none() {
-            return there(&api, &name).await.unwrap_or(said);
-        }
+    let here = api.engine.get_json(&format!("/images/{name}/json")).await.ok();
+    let said = match &here {
+        Some(_) => tokio::time::timeout(REGISTRY_TIME, asking).await.unwrap_or_else(|_| {
+            let text = format!("the registry of {name} did not respond within {REGISTRY_TIME:?}");
+            ApiError::new(StatusCode::GATEWAY_TIMEOUT, text).into_response()
+        }),
+        None => asking.await,
+    };
+    if said.status().is_success() {
+        return said;
     }
-    Json(here).into_response()
+    let may_be_outdated = said.status() != StatusCode::NOT_FOUND && !name.contains('@');
+    let substitute = match here {
+        Some(image) if may_be_outdated && was_pulled(&image, name) => None,
+        Some(image) => describe(&image).map(|answer| Json(answer).into_response()),
+        None if may_be_outdated && api.backend.was_pulled_by_a_member(name).await => None,
+        None => there(&api, name).await,
+    };
+    let response = substitute.unwrap_or(said);
+    if !response.status().is_success() {
+        api.failed_lookups.add(name);
+    }
+    response
 }
 
 /// Whether it may be the name of an image: it becomes part of a path.
@@ -65,9 +77,8 @@ fn answer(content: &str, os: &str, architecture: &str, variant: &str) -> Value {
     })
 }
 
-/// What this host's engine has under the name.
-async fn here(api: &Shared, name: &str) -> Option<Value> {
-    let found = api.engine.get_json(&format!("/images/{name}/json")).await.ok()?;
+/// The answer for an image of this host's engine.
+fn describe(found: &Value) -> Option<Value> {
     let text = |key: &str| found[key].as_str().unwrap_or_default();
     Some(answer(found["Id"].as_str()?, text("Os"), text("Architecture"), text("Variant")))
 }

@@ -13,6 +13,7 @@ pub(super) mod passthrough;
 pub(super) mod ports;
 pub(super) mod prune;
 pub(super) mod services;
+pub(super) mod stale_images;
 pub(super) mod swarm;
 pub(super) mod system;
 pub(super) mod tasks;

@@ -10,7 +10,7 @@ use node::query::networks::NetworkInfo;
 use serde_json::{Value, json};
 
 use crate::api::endpoints::passthrough::AsWritten;
-use crate::api::endpoints::{distribution, networks};
+use crate::api::endpoints::{distribution, networks, stale_images};
 use crate::api::error::ApiError;
 use crate::api::read::filters::{Params, json_label};
 use crate::api::read::normalise::{normalise, random_name};
@@ -110,6 +110,7 @@ pub(crate) async fn create(
     }
     let image = spec["TaskTemplate"]["ContainerSpec"]["Image"].as_str();
     let image = image.unwrap_or_default().to_owned();
+    api.failed_lookups.take(&image);
     let creating = api.backend.command(Command::CreateService { spec, auth });
     let (reply, differs) = tokio::join!(creating, distribution::warning(&api, &image));
     let Reply::Created { id, warnings } = reply? else {
@@ -168,6 +169,7 @@ pub(crate) async fn update(
             keep_place_of_networks(&mut spec, &view.spec);
             legacy_networks::mark(&mut spec, is_legacy);
             keep_identity(&spec, &view)?;
+            said.extend(stale_images::keep_digest(&api.failed_lookups, &mut spec, &view.spec));
             let template = &spec["TaskTemplate"];
             let wanted = &template["ContainerSpec"]["Image"];
             let present = &view.spec["TaskTemplate"];
@@ -189,6 +191,9 @@ pub(crate) async fn update(
         "previous" => Command::RollbackService { id: view.id, version },
         other => return Err(ApiError::bad(format!("unrecognized rollback option {other}"))),
     };
+    said.extend(
+        stale_images::warn_if_older(&api, stale_images::image_of(&view.spec), &image).await,
+    );
     let changing = api.backend.command(command);
     let (reply, differs) = tokio::join!(changing, distribution::warning(&api, &image));
     let warnings = match reply? {

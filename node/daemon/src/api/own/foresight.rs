@@ -20,6 +20,7 @@ use serde_json::{Value, json};
 use crate::api::backend::TaskQuery;
 use crate::api::error::ApiError;
 use crate::api::own::foresight_json as shown;
+use crate::api::own::lost_images;
 use crate::api::own::lost_volumes;
 use crate::api::own::more_load;
 use crate::api::read::lookup;
@@ -125,16 +126,18 @@ pub(crate) async fn plan(State(api): State<Api>, body: Bytes) -> Result<Json<Val
     }
     let taken = now();
     let volumes = api.backend.following().await;
-    let answer = aside(move || {
+    let planned = aside(move || {
         let mut foresight = snapshot.foresee(&changes)?;
         foresight.notes.extend(lost_volumes::notes(&foresight, &volumes));
         if more.is_some() {
             foresight.notes.extend(more_load::hosts(&snapshot, &changes, &foresight));
             foresight.notes.extend(notes);
         }
-        Ok::<_, ChangeError>(shown::foresight(&snapshot, &foresight, taken))
+        Ok::<_, ChangeError>((snapshot, foresight))
     });
-    Ok(Json(answer.await??))
+    let (snapshot, mut foresight) = planned.await??;
+    lost_images::block_starts(&api, &mut foresight).await;
+    Ok(Json(aside(move || shown::foresight(&snapshot, &foresight, taken)).await?))
 }
 
 /// From names to ids.

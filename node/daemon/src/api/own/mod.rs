@@ -3,6 +3,7 @@
 pub(super) mod backup;
 pub(super) mod foresight;
 pub(super) mod foresight_json;
+mod lost_images;
 mod lost_volumes;
 pub(super) mod maintenance;
 pub(super) mod more_load;

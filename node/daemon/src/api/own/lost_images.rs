@@ -1,0 +1,40 @@
+//! Corrects a plan for images that only the lost hosts have. Who has an image is not part of any snapshot, so the members are asked.
+
+use futures_util::future::join_all;
+use membership::member::MemberState;
+use node::foresight::{Foresight, ServiceOutlook};
+use node::images::Content;
+
+use crate::api::endpoints::stale_images::image_of;
+use crate::api::state::Shared;
+use crate::images::is_in_registry;
+
+/// Turns the starts that would find no image into slots that wait.
+pub(super) async fn block_starts(api: &Shared, plan: &mut Foresight) {
+    let lost = plan.hosts.iter().filter(|host| host.state.1 == MemberState::Down);
+    let lost: Vec<_> = lost.collect();
+    if lost.is_empty() {
+        return;
+    }
+    let services = api.backend.services().await;
+    let check = async |outlook: &mut ServiceOutlook| {
+        let image = image_of(&services.iter().find(|service| service.id == outlook.id)?.spec);
+        let content = Content::pinned(image)?;
+        let holders = api.backend.image_holders(content).await;
+        let name_if_lost = |node| Some(lost.iter().find(|host| host.id == node)?.name.as_str());
+        let hosts: Vec<&str> =
+            holders.iter().map(|it| name_if_lost(it.node)).collect::<Option<_>>()?;
+        let engine = api.backend.engine()?;
+        if !holders.iter().any(|it| it.is_image_id) || is_in_registry(&engine, image).await {
+            return None;
+        }
+        let name = image.split('@').next()?;
+        outlook.block_starts(&format!("the image {name} is only on {}", hosts.join(", ")));
+        Some(())
+    };
+    let mut checks = Vec::new();
+    for outlook in plan.services.iter_mut().filter(|outlook| !outlook.moves.is_empty()) {
+        checks.push(check(outlook));
+    }
+    join_all(checks).await;
+}

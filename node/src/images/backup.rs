@@ -1,0 +1,71 @@
+//! Which hosts keep a backup of an image that no registry has.
+//!
+//! Every node computes the same choice from its own view, so no record is needed. Hosts with a standby copy of the service's volumes
+//! come first, because a failover starts there.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use membership::id::NodeId;
+
+use super::Content;
+use super::search::place;
+
+/// The least number of backups of an image, if the cluster has that many hosts.
+const BACKUPS: usize = 2;
+
+/// The images that services name, and the hosts that could keep them.
+#[derive(Clone, Debug, Default)]
+pub struct ImageCatalog {
+    pub images: BTreeMap<Content, NeededImage>,
+    /// Reachable members with a Docker engine, and whether each is draining.
+    pub hosts: BTreeMap<NodeId, bool>,
+}
+
+/// An image in a current or previous spec.
+#[derive(Clone, Debug, Default)]
+pub struct NeededImage {
+    /// As a spec has it, with the digest.
+    pub name: String,
+    /// Hosts with a standby copy of a volume of a service that runs this image.
+    pub standbys: BTreeSet<NodeId>,
+}
+
+impl ImageCatalog {
+    /// The hosts that should have a backup of `image`. Empty if no service names it.
+    pub fn backup_hosts(&self, image: Content) -> Vec<NodeId> {
+        let Some(NeededImage { standbys, .. }) = self.images.get(&image) else { return Vec::new() };
+        let mut hosts: Vec<NodeId> = self.hosts.keys().copied().collect();
+        hosts.sort_by_cached_key(|id| {
+            (!standbys.contains(id), self.hosts[id], place(image, &[*id]))
+        });
+        hosts.truncate(BACKUPS.max(hosts.iter().filter(|id| standbys.contains(id)).count()));
+        hosts
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn standby_hosts_come_first_and_a_lost_host_moves_only_its_own_backup() {
+        let image = Content([7; 32]);
+        let mut catalog = ImageCatalog {
+            images: [(image, NeededImage::default())].into(),
+            hosts: (1..=9).map(|id| (NodeId(id), false)).collect(),
+        };
+        assert_eq!(catalog.backup_hosts(Content([8; 32])), []);
+        let [first, second] = catalog.backup_hosts(image)[..] else { panic!("not two hosts") };
+        catalog.hosts.remove(&first);
+        let [kept, third] = catalog.backup_hosts(image)[..] else { panic!("not two hosts") };
+        assert_eq!(kept, second);
+
+        catalog.hosts.insert(second, true);
+        assert!(!catalog.backup_hosts(image).contains(&second), "a draining host was chosen");
+
+        let others = catalog.hosts.keys().copied().filter(|id| *id != third);
+        let standbys: BTreeSet<NodeId> = others.take(3).collect();
+        catalog.images.get_mut(&image).unwrap().standbys = &standbys | &BTreeSet::from([first]);
+        assert_eq!(BTreeSet::from_iter(catalog.backup_hosts(image)), standbys);
+    }
+}

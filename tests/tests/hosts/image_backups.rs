@@ -1,0 +1,91 @@
+//! Images without a registry are backed up on two hosts, and `shoal plan` knows when an image would be lost.
+
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use tests::{Options, Testbed, run, secs, wait_for};
+
+use crate::images::{build, docker};
+
+const SETTLE: Duration = secs(60);
+
+#[test]
+fn images_survive_a_prune_on_all_hosts_and_the_loss_of_their_builder() -> Result<()> {
+    let flags = ["--backup-images", "false"].map(str::to_owned).to_vec();
+    let mut bed = Testbed::with(Options { flags, ..Options::hosts(3) })?;
+    bed.shoal_up_all()?;
+    build(&bed, 1, "app:dev", "old")?;
+    build(&bed, 0, "app:dev", "new")?;
+    let create = "service create --detach --stop-signal SIGKILL --name app";
+    docker(&bed, 0, &format!("{create} --constraint node.hostname==h0 app:dev"))?;
+    bed.wait_running_on(&[0], "app", 1, SETTLE)?;
+    // The task stays where it is, and so does the image.
+    docker(&bed, 0, "service update --detach --constraint-rm node.hostname==h0 app")?;
+    let plan = bed.host(2).shoal_try(&["plan", "--kill", "h0"], SETTLE)?;
+    let is_named = plan.stdout.contains("the image app:dev is only on h0");
+    ensure!(is_named && plan.status.code() == Some(3), "{plan:?}");
+
+    for host in 0..3 {
+        bed.host_mut(host).stop_shoal()?;
+        bed.host_mut(host).shoal_settings().flags.clear();
+        bed.host_mut(host).start_shoal()?;
+    }
+    bed.wait_members(&[0, 1, 2], SETTLE)?;
+    wait_for_backups(&bed, 1)?;
+    bed.wait_said(2, &["plan", "--kill", "h0"], "nothing would be left waiting", SETTLE)?;
+
+    let mut update = Command::new("docker");
+    update.args(["-H", &bed.host(1).shoal_api().url()]);
+    update.args("service update --detach --replicas 0 --image app:dev app".split(' '));
+    let output = run::run(&mut update, b"", SETTLE)?;
+    ensure!(output.stderr.contains("app:dev resolves to an older image"), "{output:?}");
+    bed.wait_running("app", 0, SETTLE)?;
+    wait_for_backups(&bed, 2)?;
+
+    for host in bed.hosts() {
+        host.docker(["system", "prune", "--all", "--force"])?;
+    }
+    bed.crash(0)?;
+    docker(&bed, 1, "service rollback --detach app")?;
+    wait_for_word(&bed, "new")?;
+    docker(&bed, 1, "service rollback --detach app")?;
+    docker(&bed, 1, "service scale --detach app=1")?;
+    wait_for_word(&bed, "old")?;
+
+    docker(&bed, 1, "service rm app")?;
+    wait_for_backups(&bed, 0)?;
+    bed.done()
+}
+
+/// Waits until exactly so many images have backups, each on at least two running hosts.
+fn wait_for_backups(bed: &Testbed, images: usize) -> Result<()> {
+    wait_for(&format!("backups of {images} images"), SETTLE, || {
+        let mut counts = std::collections::BTreeMap::new();
+        for host in bed.running_hosts() {
+            let files = std::fs::read_dir(bed.host(host).shoal_data().join("image-backups"));
+            let files = files.into_iter().flatten().flatten();
+            for file in
+                files.filter(|file| file.path().extension().is_some_and(|end| end == "json"))
+            {
+                *counts.entry(file.file_name()).or_insert(0) += 1;
+            }
+        }
+        let is_reached = counts.len() == images && counts.values().all(|count| *count >= 2);
+        if is_reached { Ok(()) } else { Err(format!("{counts:?}")) }
+    })
+    .map(drop)
+}
+
+fn wait_for_word(bed: &Testbed, word: &str) -> Result<()> {
+    let read = || {
+        let running = bed.running("app");
+        let (host, container) = running.containers().next().context("no task runs")?;
+        bed.host(host).docker(["exec", &container.id, "cat", "/word"])
+    };
+    wait_for(&format!("the {word} build to run"), SETTLE, || match read() {
+        Ok(found) if found == word => Ok(()),
+        other => Err(format!("{other:?}")),
+    })
+    .map(drop)
+}
