@@ -100,6 +100,12 @@ pub enum Event {
         pair: Pair,
         conn: ConnId,
     },
+    /// The connection's closing frame tells `host` that `by` knows of its removal.
+    Removed {
+        host: HostIx,
+        by: HostIx,
+        conn: ConnId,
+    },
     Reset {
         pair: Pair,
         conn: ConnId,
@@ -402,6 +408,7 @@ impl World {
             Event::DialUp { from, boot, to, to_boot } => self.dial_up(from, boot, to, to_boot),
             Event::DialFailed { from, boot, to } => self.dial_failed(from, boot, to),
             Event::Idle { pair, conn } => self.idle(pair, conn),
+            Event::Removed { host, by, conn } => self.closed_as_removed(host, by, conn),
             Event::Reset { pair, conn } => self.disconnect(pair, conn),
             Event::Written { host, boot } => self.written(host, boot),
             Event::Incarnation { host, boot, above } => self.incarnation_drawn(host, boot, above),

@@ -335,6 +335,26 @@ impl World {
         }
     }
 
+    /// Closes a host's connections to the running nodes that it refuses.
+    pub(super) fn close_to_removed(&mut self, by: HostIx, removed: &[NodeId]) {
+        if removed.is_empty() {
+            return;
+        }
+        let hosts = self.hosts.iter().filter(|host| removed.contains(&host.id));
+        for host in hosts.map(|host| host.ix).collect::<Vec<_>>() {
+            if let Some(conn) = self.usable(by, host).filter(|_| self.is_connected(by, host)) {
+                self.later(Span::ms(1), Event::Removed { host, by, conn });
+            }
+        }
+    }
+
+    pub(super) fn closed_as_removed(&mut self, host: HostIx, by: HostIx, conn: ConnId) {
+        if self.usable(host, by) == Some(conn) && self.links.both_ways(host, by) {
+            self.feed(host, Input::Removed { by: self.hosts[by.i()].id });
+        }
+        self.disconnect(pair(host, by), conn);
+    }
+
     /// Ends a connection: both sides that still know it are told, and dial again.
     pub(super) fn disconnect(&mut self, pair: Pair, id: ConnId) {
         let Some(conn) = self.net.conns.get(&pair).copied().filter(|conn| conn.id == id) else {

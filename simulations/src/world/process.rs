@@ -266,7 +266,10 @@ impl World {
                     process.wants = peers;
                     self.plan_dials(ix, Span::ms(1));
                 }
-                Effect::Refuse(nodes) => process.refused = nodes.into_iter().collect(),
+                Effect::Refuse(nodes) => {
+                    process.refused = nodes.iter().copied().collect();
+                    self.close_to_removed(ix, &nodes);
+                }
                 Effect::Runtime { id, action } => {
                     self.with_engine(ix, |engine, chance, out| {
                         engine.act(boot, id, action, chance, out)

@@ -17,6 +17,7 @@ mod membership;
 mod mutants;
 mod networks;
 mod once_runs;
+mod removal;
 mod replay;
 mod routes;
 mod scenarios;

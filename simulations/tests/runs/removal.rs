@@ -1,0 +1,51 @@
+//! Removing members: one that is running, and one that comes back through a member that has not heard of its removal.
+
+use membership::member::MemberState;
+use node::io::command::Command;
+use simulations::script::{Script, h};
+
+#[test]
+fn a_running_member_that_is_removed_stops_its_tasks_and_takes_none_over() {
+    let mut script = Script::of(81, 3);
+    let web = script.create_web(6);
+    script.wait_whole(60);
+    assert_eq!(script.counts(web), [2, 2, 2]);
+    let id = script.id(h(2));
+    assert!(script.command(h(0), Command::RemoveNode { id, force: false }).is_err());
+    script.command(h(0), Command::RemoveNode { id, force: true }).expect("it is removed");
+    script.wait("its replicas to move", 60, |script| script.counts(web) == [3, 3, 0]);
+    // It considers the others down by now, and has its removal on disk.
+    script.pass(120);
+    script.kill_shoal(h(2));
+    script.start_shoal(h(2));
+    script.pass(120);
+    assert_eq!(script.counts(web), [3, 3, 0]);
+    assert_eq!(script.state_of(h(1), h(2)), None);
+}
+
+#[test]
+fn a_late_member_cannot_undo_a_removal() {
+    let mut script = Script::of(82, 3);
+    let web = script.create_web(4);
+    script.wait_whole(60);
+    script.crash(h(1));
+    script.crash(h(2));
+    let are_down = |script: &mut Script| {
+        [1, 2].map(|n| script.state_of(h(0), h(n))) == [Some(MemberState::Down); 2]
+    };
+    script.wait("both to be down", 120, are_down);
+    let id = script.id(h(2));
+    script.command(h(0), Command::RemoveNode { id, force: false }).expect("it is down");
+    script.crash(h(0));
+    // With another name it writes its admission again.
+    script.run.world.hosts[2].spec.name = "renamed".to_owned();
+    script.boot(h(1));
+    script.boot(h(2));
+    script.pass(90);
+    assert_eq!(script.state_of(h(1), h(2)), Some(MemberState::Alive));
+    script.boot(h(0));
+    script.pass(120);
+    assert_eq!([0, 1].map(|n| script.state_of(h(n), h(2))), [None, None]);
+    let counts = script.counts(web);
+    assert_eq!((counts[0] + counts[1], counts[2]), (4, 0));
+}
