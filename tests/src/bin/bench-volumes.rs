@@ -244,7 +244,8 @@ fn throughput(bed: &Testbed, arguments: &Arguments) -> Result<()> {
     let middle = ratios[(ratios.len() - 1) / 2].midpoint(ratios[ratios.len() / 2]);
     println!("of the throughput without a copy: {middle:.3} (median)");
     let log = std::fs::read_to_string(bed.host(0).log("shoal"))?;
-    let rounds = || log.lines().filter(|line| line.contains("volume=\"with\""));
+    // Only one volume is replicated from the creation of that service on.
+    let rounds = || log.lines().skip_while(|line| !line.contains("name=with "));
     let median = |mut all: Vec<f64>| {
         all.sort_by(f64::total_cmp);
         Some((*all.get(all.len() / 2)?, *all.last()?))
