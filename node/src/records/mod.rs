@@ -1,6 +1,7 @@
 //! Driving changes to the disks and out to the peers (`queue` has the queue, this file the flow).
 
 mod doubt;
+mod future;
 pub(crate) mod queue;
 mod solo;
 mod unstored;
@@ -8,7 +9,7 @@ mod unstored;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-use membership::clock::{Clock, MAX_AHEAD, Stamp, TooFarAhead};
+use membership::clock::{Clock, Stamp};
 use membership::id::NodeId;
 use membership::member::MemberState;
 use membership::message::Message;
@@ -21,6 +22,7 @@ use crate::io::command::{CommandError, Refused, refused};
 use crate::io::{Effect, Notice, PersistId};
 use crate::node::Node;
 use crate::records::doubt::{Doubt, Unread};
+use crate::records::future::{FutureRecords, future_time};
 use crate::records::queue::{
     Batch, OFFER_AGAIN, Origin, RecordName, Unconfirmed, Write, Writes, name_of,
 };
@@ -37,6 +39,7 @@ pub(crate) struct Records {
     reached: BTreeMap<NodeId, Wall>,
     doubt: Doubt,
     unread: Unread,
+    future: FutureRecords,
     unstored: Unstored,
     solo: solo::Solo,
 }
@@ -49,6 +52,7 @@ impl Records {
             reached: BTreeMap::new(),
             doubt: Doubt::at(at),
             unread: Unread::default(),
+            future: FutureRecords::default(),
             unstored: Unstored::default(),
             solo: solo::Solo::default(),
         }
@@ -106,14 +110,6 @@ impl Records {
     pub(crate) fn next_wake(&self) -> Option<Instant> {
         self.writes.next_wake()
     }
-}
-
-/// The time of a stamp that a wrong clock has put far into the future. Such a record is accepted, because refusing it would split the
-/// cluster's state until that time. It can win against a concurrent edit, but never against a later one.
-fn future_time(stamp: Stamp, wall: Wall) -> Option<Wall> {
-    /// 2090-01-01. The index of a later stamp would soon exceed the integers of JSON.
-    const LATEST_MS: u64 = 3_786_912_000_000;
-    (wall.0.saturating_add(MAX_AHEAD.0)..LATEST_MS).contains(&stamp.ms).then_some(Wall(stamp.ms))
 }
 
 impl Node {
@@ -368,18 +364,12 @@ impl Node {
         let mut known = Vec::new();
         let wall = self.wall(now);
         for record in records {
-            let checked = record.check(future_time(record.stamp, wall).unwrap_or(wall));
-            // Later edits of the register inherit the stamp, whatever their writers' clocks show.
-            let is_past = |present: &Record| future_time(present.stamp, wall).is_none();
-            if checked.is_ok()
-                && let Err(TooFarAhead { ahead }) = self.records.clock.observe(record.stamp, wall)
-                && self.view.registers().get(&record.key).is_none_or(is_past)
-            {
-                let text = format!(
-                    "a change made on {} is stamped {ahead} ahead of this host's clock: check NTP on both hosts",
-                    self.node_name(record.writer)
-                );
-                self.out.push(Effect::Notice(Notice::Warning { text }));
+            let present = self.view.registers().get(&record.key);
+            let verdict = self.records.future.judge(&record, present, wall, now.at);
+            let checked = record.check(verdict.unwrap_or(wall));
+            if checked.is_ok() {
+                // A stamp from the future leaves the clock as it is.
+                let _ = self.records.clock.observe(record.stamp, wall);
             }
             match checked {
                 Err(reason) => {

@@ -1,0 +1,53 @@
+//! Records that a wrong clock has stamped far into the future.
+//!
+//! Such a record is refused the first time, with a warning: the stamp may be damaged. If it is offered again, a member really
+//! holds it, and refusing it would split the cluster's state until that time. So it is accepted then. It can win against a
+//! concurrent edit, but never against a later one.
+
+use std::collections::BTreeMap;
+
+use membership::clock::{MAX_AHEAD, Stamp};
+use membership::record::{Digest, Record};
+use membership::time::{Instant, Wall};
+
+use super::doubt::OFFERED;
+
+/// 2090-01-01. The index of a later stamp would soon exceed the integers of JSON, so it is always refused.
+const LATEST_MS: u64 = 3_786_912_000_000;
+/// The most refusals that are remembered. Further records are accepted in later rounds of anti-entropy.
+const REMEMBERED: usize = 1_024;
+
+/// The stamp's time, if that is far in the future and still valid.
+pub(super) fn future_time(stamp: Stamp, wall: Wall) -> Option<Wall> {
+    (wall.0.saturating_add(MAX_AHEAD.0)..LATEST_MS).contains(&stamp.ms).then_some(Wall(stamp.ms))
+}
+
+/// The records that were refused once, and when.
+#[derive(Debug, Default)]
+pub(super) struct FutureRecords(BTreeMap<Digest, Instant>);
+
+impl FutureRecords {
+    /// The time against which a record from the future is checked, if it is to be accepted. `present` is in its register.
+    pub(super) fn judge(
+        &mut self,
+        record: &Record,
+        present: Option<&Record>,
+        wall: Wall,
+        at: Instant,
+    ) -> Option<Wall> {
+        let time = future_time(record.stamp, wall)?;
+        // Later edits inherit the register's stamp, whatever their writers' clocks show.
+        let is_inherited = present.is_some_and(|it| record.stamp.ms <= it.stamp.ms + 1);
+        let digest = record.digest();
+        if is_inherited || self.0.remove(&digest).is_some() {
+            return Some(time);
+        }
+        if self.0.len() >= REMEMBERED {
+            self.0.retain(|_, refused| at.since(*refused) < OFFERED);
+        }
+        if self.0.len() < REMEMBERED {
+            self.0.insert(digest, at);
+        }
+        None
+    }
+}
