@@ -85,7 +85,8 @@ fn services_on_different_networks_are_isolated() -> Result<()> {
     let query = format!("outside.example {}", inner.inspect("{{index .HostConfig.Dns 0}}")?);
     let (kept, forwarded) = (inner.look_up(&query)?, both.look_up(&query)?);
     ensure!(kept.contains("NXDOMAIN"), "{kept}");
-    ensure!(forwarded.contains("SERVFAIL"), "{forwarded}");
+    // The node may wait longer for that resolver than nslookup waits for the node.
+    ensure!(["SERVFAIL", "timed out"].iter().any(|it| forwarded.contains(it)), "{forwarded}");
     wait_for("names on an internal network", secs(60), || inner.fetch("both", 5432))?;
     bed.done()
 }
