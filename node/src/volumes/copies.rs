@@ -82,7 +82,10 @@ impl Node {
         let group = service.group_of(place.slot);
         let companions = group.map(|it| self.view.companion_requests(it)).unwrap_or_default();
         let unsuited = |id: NodeId| companions.iter().filter(|it| !suits(cluster, it, id)).count();
+        let is_drained =
+            |id: &NodeId| self.view.members().state(*id) == Some(MemberState::Draining);
         let choice = Choice {
+            drained: tenure.copies.iter().copied().filter(is_drained).collect(),
             unsuited: cluster.hosts().map(|host| (host.id, unsuited(host.id))).collect(),
             standbys: self.standbys_beside(place),
             target: self.rebalancing_target(place, now),
@@ -137,6 +140,8 @@ struct Choice<'t> {
     full: BTreeSet<NodeId>,
     /// Hosts that keep one and have been away for a short while.
     away: BTreeSet<NodeId>,
+    /// Drained hosts that have a copy, in sync or not.
+    drained: BTreeSet<NodeId>,
     /// For each host, the number of companions whose constraints it does not satisfy.
     unsuited: BTreeMap<NodeId, usize>,
     /// See [`Node::standbys_beside`].
@@ -153,7 +158,7 @@ fn choose<O: Ord>(
     cluster: &Cluster,
     order: impl Fn(NodeId) -> O,
 ) -> BTreeSet<NodeId> {
-    let Choice { open, full, away, unsuited, standbys, target, writer, tenure } = choice;
+    let Choice { open, full, away, drained, unsuited, standbys, target, writer, tenure } = choice;
     let zone = |id: NodeId| cluster.host(id).map(|host| host.zone.clone()).unwrap_or_default();
     let mut zones = BTreeSet::from([zone(*writer)]);
     let mut chosen: Vec<NodeId> = Vec::new();
@@ -182,7 +187,11 @@ fn choose<O: Ord>(
     let whole = chosen.iter().filter(|id| tenure.whole.contains(id)).count();
     let leaving = tenure.whole.iter().copied().filter(|id| !chosen.contains(id) && id != writer);
     let spare: Vec<NodeId> = leaving.take(wanted - whole.min(wanted)).collect();
-    chosen.into_iter().chain(spare).collect()
+    let mut chosen: BTreeSet<NodeId> = chosen.into_iter().chain(spare).collect();
+    // Without another host to take it, a copy on a drained host is rebuilt rather than given up.
+    let missing = wanted.saturating_sub(chosen.len());
+    chosen.extend((drained - &chosen).into_iter().take(missing));
+    chosen
 }
 
 #[cfg(test)]
@@ -236,6 +245,7 @@ mod tests {
                     open: nodes(open),
                     full: nodes(full),
                     away: nodes(away),
+                    drained: &tenure.copies - &(&nodes(open) | &nodes(away)),
                     unsuited: BTreeMap::new(),
                     standbys: BTreeMap::new(),
                     target: None,
@@ -257,6 +267,9 @@ mod tests {
         );
         assert_eq!(pick(1, &[1, 2, 4], &[], &[], &kept), [2, 3], "until the new one is whole");
         assert_eq!(pick(1, &[1, 2, 4], &[], &[], &tenure(&[2, 3], &[2, 3])), [2]);
+        let damaged = tenure(&[3], &[]);
+        assert_eq!(pick(1, &[], &[], &[], &damaged), [3], "a drained host is better than none");
+        assert_eq!(pick(1, &[2], &[], &[], &damaged), [2]);
         assert_eq!(pick(1, &[1, 2, 3], &[2, 3], &[], &tenure(&[2], &[])), [1], "it has room");
         assert_eq!(pick(1, &[2, 3], &[2, 3], &[], &tenure(&[2], &[])), [2], "none has");
     }
