@@ -118,7 +118,7 @@ impl Node {
             spec.partition
         } else if spec.follows.as_ref().is_none_or(|follows| follows.copies == 0) {
             return;
-        } else if self.view.members().quorum().1 >= 3 {
+        } else if self.view.members().count() >= 3 {
             Partition::Fenced
         } else {
             accepted.warnings.push(format!(

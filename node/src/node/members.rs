@@ -9,7 +9,7 @@ use membership::time::Now;
 use crate::io::{Effect, Notice};
 use crate::node::Node;
 use crate::records::queue::{Batch, Origin};
-use crate::view::members::Admission;
+use crate::view::members::{Admission, Known};
 
 impl Node {
     /// A handler that comes late means that this process was frozen or starved: what it believes of
@@ -66,6 +66,9 @@ impl Node {
         self.follow_members();
         self.tell_entry();
         self.judge(now);
+        if self.view.members().get(self.me).is_some_and(Known::is_learner) {
+            self.ensure_admitted(now);
+        }
     }
 
     /// The asking is over: say so, and take up what is this node's.

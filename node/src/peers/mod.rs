@@ -105,7 +105,7 @@ impl Node {
     }
 
     pub(crate) fn passes_on(&self) -> bool {
-        self.view.members().quorum().1 > DIRECT + 1
+        self.view.members().count() > DIRECT + 1
     }
 
     /// This node's own news: into chitchat, and to peers at once.

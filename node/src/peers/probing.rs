@@ -23,7 +23,7 @@ impl Node {
             let reason = "it asks its peers what they run before it takes anything over";
             Some((reason.to_owned(), self.settings.settle))
         } else if self.view.losses().any(now.at) {
-            let members = self.view.members().quorum().1;
+            let members = self.view.members().count();
             let spread = self.view.losses().brake(members, now.at);
             spread.map(|spread| (braked(members, spread), BRAKE_WINDOW))
         } else {

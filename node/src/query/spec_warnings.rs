@@ -21,7 +21,7 @@ impl Node {
             warnings.extend(found.map(|text| format!("service {}: {text}", service.name())));
         }
         let exposed: Vec<String> = services.iter().filter_map(|it| self.local_data(it)).collect();
-        if !exposed.is_empty() && self.view.members().quorum().1 > 1 {
+        if !exposed.is_empty() && self.view.members().count() > 1 {
             warnings.push(format!(
                 "these services find empty volumes if they move to another host: {}. Give each volume the label {COPIES}=1 in the stack file or --mount, or {COPIES}=0 to accept that",
                 exposed.join(", ")

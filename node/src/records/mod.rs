@@ -28,7 +28,7 @@ use crate::records::queue::{
 };
 use crate::records::unstored::Unstored;
 use crate::slot::{Place, TemplateId};
-use crate::view::members::{Admission, AdmissionBody};
+use crate::view::members::{Admission, AdmissionBody, Known};
 use crate::view::removals;
 
 #[derive(Debug)]
@@ -267,8 +267,12 @@ impl Node {
             return;
         }
         let known = self.view.members().get(self.me).and_then(|k| k.admission.clone());
+        let members = self.view.members();
+        let is_voter = members.get(self.me).is_some_and(Known::is_voter);
+        let learner = !is_voter && !members.may_become_voter(self.me);
         let same = known.as_ref().is_some_and(|a| {
             a.state == Admission::Admitted
+                && a.learner == learner
                 && a.name == self.peers.profile().name
                 && a.addr == self.peers.profile().addr
         });
@@ -281,6 +285,7 @@ impl Node {
             name: self.peers.profile().name.clone(),
             addr: self.peers.profile().addr,
             since_ms: known.map_or(now.wall.0, |a| a.since_ms),
+            learner,
         };
         self.write_own(Kind::Admission, self.me.0, &body, now);
     }
@@ -312,6 +317,7 @@ impl Node {
             name: known.name(),
             addr: known.addr().unwrap_or(self.peers.profile().addr),
             since_ms: now.wall.0,
+            learner: false,
         };
         let bytes = serde_json::to_vec(&body).ok()?;
         self.draft(Kind::Admission, id.0, Some(bytes), now).ok().flatten()

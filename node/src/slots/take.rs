@@ -243,7 +243,7 @@ impl Node {
         reasons.extend(
             companions.filter_map(|at| Some((*at, self.why_companion_waits(service, *at)?))),
         );
-        let members = self.view.members().quorum().1;
+        let members = self.view.members().count();
         if let Some(spread) = self.view.losses().brake(members, self.handled) {
             let was_held = |index: &u32| {
                 let place = Place { service: service.id, slot: Slot::Index(*index) };

@@ -29,6 +29,9 @@ pub struct AdmissionBody {
     pub name: String,
     pub addr: SocketAddr,
     pub since_ms: u64,
+    /// A new member that cannot complete a majority yet, see [`Members::is_majority`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub learner: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -161,6 +164,14 @@ impl Known {
         self.admission.as_ref().is_none_or(|a| a.state == Admission::Admitted)
     }
 
+    pub(crate) fn is_voter(&self) -> bool {
+        self.admission.as_ref().is_some_and(|a| a.state == Admission::Admitted && !a.learner)
+    }
+
+    pub(crate) fn is_learner(&self) -> bool {
+        self.admission.as_ref().is_some_and(|a| a.learner)
+    }
+
     pub(crate) fn is_removed(&self) -> bool {
         self.admission.as_ref().is_some_and(|a| a.state == Admission::Removed)
     }
@@ -199,6 +210,8 @@ pub(crate) struct Members {
 struct Sums {
     alive: usize,
     total: usize,
+    alive_voters: usize,
+    voters: usize,
     /// Members that belong, are not down, and whose claims were not known for certain.
     mute: BTreeSet<NodeId>,
     engine_grace_runs: bool,
@@ -264,9 +277,42 @@ impl Members {
         old.map(Known::name).collect()
     }
 
-    /// (alive, all) of the last agreed membership, for `majority`.
+    /// The number of members that have neither left nor been removed.
+    pub(crate) fn count(&self) -> usize {
+        self.sums.total
+    }
+
+    /// (alive, all). Counts only the voters if the learners alone would make it look like a majority.
     pub(crate) fn quorum(&self) -> (usize, usize) {
-        (self.sums.alive, self.sums.total)
+        let Sums { alive, total, alive_voters, voters, .. } = self.sums;
+        if alive * 2 > total && voters > 0 && alive_voters * 2 <= voters {
+            (alive_voters, voters)
+        } else {
+            (alive, total)
+        }
+    }
+
+    /// Whether these distinct nodes are more than half of the members, and more than half of the voters.
+    ///
+    /// Hosts that join during a network partition are unknown to the other side. If they could complete a majority,
+    /// both sides would have one. So they are learners until a majority of the voters knows them.
+    pub(crate) fn is_majority(&self, nodes: impl Iterator<Item = NodeId>) -> bool {
+        let (mut members, mut voters) = (0, 0);
+        for id in nodes {
+            let known = self.get(id);
+            members += usize::from(Some(id) == self.whose || known.is_some_and(Known::belongs));
+            voters += usize::from(known.is_some_and(Known::is_voter));
+        }
+        members * 2 > self.sums.total && (self.sums.voters == 0 || voters * 2 > self.sums.voters)
+    }
+
+    /// Whether the learner `me` has completed a handshake with a majority, and may therefore become a voter.
+    pub(crate) fn may_become_voter(&self, me: NodeId) -> bool {
+        let others = || self.iter().filter(|(id, known)| *id != me && known.belongs());
+        // A new cluster has no voters. Neither has a cluster whose records have not arrived here yet.
+        let is_founding = || self.count() > 1 && others().all(|(_, it)| it.admission.is_some());
+        let met = others().filter(|(_, known)| known.seen_at.is_some()).map(|(id, _)| id);
+        (self.sums.voters > 0 || is_founding()) && self.is_majority(met.chain([me]))
     }
 
     pub(crate) fn has_majority(&self) -> bool {
@@ -308,7 +354,10 @@ impl Members {
             }
             sums.total += 1;
             let counted = Some(*id) == self.whose || known.profile.is_some();
-            sums.alive += usize::from(counted && known.state.holds_claims());
+            let is_alive = counted && known.state.holds_claims();
+            sums.alive += usize::from(is_alive);
+            sums.voters += usize::from(known.is_voter());
+            sums.alive_voters += usize::from(is_alive && known.is_voter());
             let uncertain = known.mute_since.is_some() || known.settled_since.is_some();
             if uncertain && known.state != MemberState::Down {
                 sums.mute.insert(*id);

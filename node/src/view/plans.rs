@@ -222,7 +222,7 @@ impl View {
                 due += fence_wait;
             }
             if let (Slot::Index(index), Some(spread)) =
-                (place.slot, self.losses.brake(self.members.quorum().1, at))
+                (place.slot, self.losses.brake(self.members.count(), at))
             {
                 let spot = (place.service.0 as u64) ^ (u64::from(index) * 0x9e37_79b9);
                 due += Millis(spot % spread.0.max(1));

@@ -65,7 +65,7 @@ impl View {
         let unfenced = self.replicating().filter(|(service, spec)| {
             spec.partition == Partition::Available && by_default(service)
         });
-        let services = names(unfenced).filter(|_| self.members().quorum().1 >= 3)?;
+        let services = names(unfenced).filter(|_| self.members().count() >= 3)?;
         Some(format!(
             "services {services} were created with fewer than three hosts, so both sides of a network partition would write their volumes. Set the label {PARTITION_LABEL}=fenced on each to allow one writer, or {PARTITION_LABEL}=available to keep this"
         ))

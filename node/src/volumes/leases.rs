@@ -92,7 +92,7 @@ impl Node {
         }
         // An earlier process of this node may have lent it to somebody else, but not if this one has it.
         let is_new = at < self.started.at + self.settings.lease_term;
-        if is_new && !wish.has_it && self.view.members().quorum().1 > 1 {
+        if is_new && !wish.has_it && self.view.members().count() > 1 {
             return false;
         }
         // Who was cut off and has not heard yet that others went on is not to go on for a moment.
@@ -120,14 +120,14 @@ impl Node {
 
     /// Until when nobody but this node writes the volume.
     fn lent_until(&self, volume: u128) -> Instant {
-        let belongs =
-            |id: &NodeId| self.view.members().get(*id).is_some_and(|known| known.belongs());
-        let had = self.volumes.lending.had.get(&volume).into_iter().flatten();
-        let had = had.filter(|(member, _)| **member == self.me || belongs(member));
-        let mut until: Vec<Instant> = had.map(|(_, until)| *until).collect();
-        until.sort_unstable_by(|one, other| other.cmp(one));
-        let more_than_half = self.view.members().quorum().1 / 2;
-        until.get(more_than_half).copied().unwrap_or_default()
+        let Some(had) = self.volumes.lending.had.get(&volume) else { return Instant::default() };
+        let mut ends: Vec<Instant> = had.values().copied().collect();
+        ends.sort_unstable();
+        let has_majority = |end: &Instant| {
+            let grants = had.iter().filter(|(_, until)| *until >= end);
+            self.view.members().is_majority(grants.map(|(member, _)| *member))
+        };
+        ends[..ends.partition_point(has_majority)].last().copied().unwrap_or_default()
     }
 
     /// Whether a task here may begin to write it.

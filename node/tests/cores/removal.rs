@@ -28,7 +28,14 @@ fn first_member(replicas: u32) -> Host {
 fn admission(state: Admission, writer: NodeId, at: u64) -> Record {
     let first =
         records(3, 0).into_iter().find(|record| record.key == key()).expect("it is a member");
-    let body = AdmissionBody { v: 1, state, name: "host-2".to_owned(), addr: addr(9), since_ms: 1 };
+    let body = AdmissionBody {
+        v: 1,
+        state,
+        name: "host-2".to_owned(),
+        addr: addr(9),
+        since_ms: 1,
+        learner: false,
+    };
     Record {
         stamp: Stamp { ms: now(at).wall.0, counter: 0 },
         writer,

@@ -30,8 +30,8 @@ pub(super) struct Minority {
     /// When each host's process started: one that starts in the smaller part counts from there, for it cannot
     /// know since when it has been one.
     started: BTreeMap<HostIx, At>,
-    /// When each host knew of no member but itself, last: one that was set up anew while nobody could reach it is a
-    /// whole cluster.
+    /// When each host was last in a majority of the members it knows, without knowing all. It cannot count hosts that
+    /// joined on the other side of a partition, and a host that was reinstalled while isolated is a whole cluster.
     alone: BTreeMap<HostIx, At>,
 }
 
@@ -63,8 +63,9 @@ impl Check for Minority {
             Seen::Start { host, place, view: Some(view), .. }
                 if view.partition != Partition::Available && !view.global =>
             {
-                let noticed =
-                    self.small_since.get(host).is_some_and(|since| at.since(*since) > NOTICE);
+                let alone = self.alone.get(host).copied().unwrap_or_default();
+                let since = self.small_since.get(host).map(|since| alone.max(*since));
+                let noticed = since.is_some_and(|since| at.since(since) > NOTICE);
                 let had_it =
                     truth.claims.get(place).is_some_and(|claims| claims.contains_key(host));
                 if noticed && !had_it {
@@ -85,7 +86,9 @@ impl Check for Minority {
 
     fn second(&mut self, at: At, truth: &Truth, found: &mut Found) {
         for (host, disk) in &truth.disks {
-            if disk.keys().filter(|key| key.kind == Kind::Admission).count() == 1 {
+            let known = disk.keys().filter(|key| key.kind == Kind::Admission).count();
+            let reachable = truth.part.get(host).map_or(1, |part| truth.part_sizes[*part]);
+            if known > 0 && known < truth.capacity.len() && reachable * 2 > known {
                 self.alone.insert(*host, at);
             }
         }

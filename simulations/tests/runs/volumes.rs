@@ -18,7 +18,10 @@ use simulations::world::Maker;
 use simulations::world::volumes::{Sloppy, VolumeAct};
 
 fn begin(maker: Maker, sloppy: Option<Sloppy>, partition: &str) -> Run {
-    let mut run = Run::new(&RunSpec::plain(91, 5), maker);
+    with_database(Run::new(&RunSpec::plain(91, 5), maker), sloppy, partition)
+}
+
+fn with_database(mut run: Run, sloppy: Option<Sloppy>, partition: &str) -> Run {
     run.world.sloppy = sloppy;
     run.until(At(10_000_000));
     let mut db = service("db", "sim/web", 1);
@@ -515,5 +518,43 @@ fn a_standby_that_crashes_in_its_promotion_still_has_a_valid_copy() {
     run.note(Seen::Disturbed);
     run.pass(Span::secs(400));
     assert_eq!(writer(&run), Some(second));
+    assert_eq!(end(run), Vec::<&str>::new());
+}
+
+#[test]
+fn hosts_that_join_a_minority_partition_do_not_give_it_a_lease() {
+    let spec = RunSpec { spare: 5, ..RunSpec::plain(91, 10) };
+    let mut run = with_database(Run::new(&spec, real()), None, "fenced");
+    let first = writer(&run).expect("it runs");
+    // A standby is in the minority. New hosts join through one of the first three.
+    let is_standby =
+        |host: HostIx| host != first && run.world.hosts[host.i()].volumes.here.contains_key("db-1");
+    let mut minority: Vec<HostIx> = (0..5).map(h).filter(|host| *host != first).collect();
+    minority.sort_by_key(|host| !is_standby(*host));
+    minority.truncate(2);
+    assert!(is_standby(minority[0]) && minority.iter().any(|host| host.0 < 3), "{minority:?}");
+    let groups = (0..10).map(|n| u8::from(n >= 5 || minority.contains(&h(n)))).collect();
+    run.world.cut(Cut::Groups(groups));
+    (5..10).for_each(|n| run.world.join(h(n)));
+    run.note(Seen::Disturbed);
+    run.pass(Span::secs(120));
+    assert_eq!((writer(&run), successor(&run, first)), (Some(first), None));
+    assert_eq!(end(run), Vec::<&str>::new());
+}
+
+#[test]
+fn hosts_that_joined_a_healthy_cluster_count_towards_a_lease() {
+    let spec = RunSpec { spare: 3, ..RunSpec::plain(91, 5) };
+    let mut run = with_database(Run::new(&spec, real()), None, "fenced");
+    (2..5).for_each(|n| run.world.join(h(n)));
+    run.note(Seen::Disturbed);
+    run.pass(Span::secs(300));
+    // One of the two founders is no majority of the founders.
+    let first = writer(&run).expect("it runs");
+    let lost = if first == h(0) { h(1) } else { h(0) };
+    run.world.power_off(lost);
+    run.note(Seen::Disturbed);
+    run.pass(Span::secs(60));
+    assert_eq!(writer(&run), Some(first));
     assert_eq!(end(run), Vec::<&str>::new());
 }

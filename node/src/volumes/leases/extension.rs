@@ -89,9 +89,10 @@ impl Node {
         // The extended grant of a member that has been away since is no support that will be renewed.
         let stays =
             |(id, until): &(&NodeId, &Instant)| **until > at && !restarting.contains_key(id);
-        let members = self.view.members().quorum().1;
+        let members = self.view.members();
+        let mut grants = lending.had.values();
         let at_risk =
-            lending.had.values().any(|had| had.iter().filter(stays).count() * 2 <= members);
+            grants.any(|had| !members.is_majority(had.iter().filter(stays).map(|(id, _)| *id)));
         if at_risk && lending.extension.until + Millis(term.0 / 2) < at + hold {
             self.extend_leases(at);
         }
