@@ -7,34 +7,34 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} cannot be read"
-          description: Its host is gone, or shoal does not run there. `shoal node ls` on any other host says which.
+          summary: "{{ $labels.instance }} cannot be scraped"
+          description: The host is down, or shoal is not running on it. `shoal node ls` on any other host shows which.
       - alert: ShoalMemberDown
         expr: max by (node) (1 - shoal_member_up) == 1
         for: 2m
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.node }} is down"
-          description: Its replicas run elsewhere. If the host is gone for good, remove it with `docker node rm`.
+          description: Its replicas run elsewhere. If the host is permanently lost, remove it with `docker node rm`.
       - alert: ShoalEngineDown
         expr: shoal_engine_up == 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: The container engine of {{ $labels.instance }} does not answer
+          summary: The container engine of {{ $labels.instance }} is not responding
       - alert: ShoalServiceIncomplete
         expr: max by (service) (shoal_service_replicas_wanted) > max by (service) (shoal_service_replicas_ready)
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.service }} has fewer replicas than it should"
-          description: "`shoal explain {{ $labels.service }}` says why."
+          summary: "{{ $labels.service }} has fewer replicas than desired"
+          description: "`shoal explain {{ $labels.service }}` shows the reason."
       - alert: ShoalUpdatePaused
         expr: max by (service, state) (shoal_service_update{state=~"paused|rollback_paused"}) == 1
         labels: {severity: warning}
         annotations:
-          summary: The update of {{ $labels.service }} has stopped
-          description: "`docker service ps {{ $labels.service }}` says which task failed."
+          summary: The update of {{ $labels.service }} is paused
+          description: "`docker service ps {{ $labels.service }}` shows which task failed."
       - alert: ShoalServiceErrors
         expr: |
           sum by (service) (rate(shoal_http_requests_total{code="5xx"}[5m]))
@@ -42,20 +42,20 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: More than one in twenty requests to {{ $labels.service }} fails
+          summary: More than 5% of requests to {{ $labels.service }} fail
       - alert: ShoalNodeLate
         expr: |
           histogram_quantile(0.95, sum by (instance, le) (rate(shoal_deadline_lateness_seconds_bucket[5m]))) > 0.5
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: shoal on {{ $labels.instance }} comes to its deadlines late
-          description: The host has more to do than it can. Others may take it for unstable, and its replicas may be started elsewhere.
+          summary: shoal on {{ $labels.instance }} is missing its timer deadlines
+          description: The host is overloaded. Other nodes may mark it unstable and start its replicas elsewhere.
       - alert: ShoalDiskSlow
         expr: |
           histogram_quantile(0.95, sum by (instance, le) (rate(shoal_disk_write_seconds_bucket[15m]))) > 1
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: The disk of {{ $labels.instance }} takes over a second for a change
-          description: Commands on that host take as long. Look for what else writes to the disk of its data directory.
+          summary: Disk writes on {{ $labels.instance }} take over a second
+          description: Commands on that host are equally slow. Check for other processes writing to the disk of its data directory.

@@ -25,31 +25,31 @@ tests:
           - exp_labels: {severity: critical, node: h1}
             exp_annotations:
               summary: h1 is down
-              description: Its replicas run elsewhere. If the host is gone for good, remove it with `docker node rm`.
+              description: Its replicas run elsewhere. If the host is permanently lost, remove it with `docker node rm`.
       - eval_time: 7m
         alertname: ShoalServiceIncomplete
         exp_alerts:
           - exp_labels: {severity: warning, service: web}
             exp_annotations:
-              summary: web has fewer replicas than it should
-              description: "`shoal explain web` says why."
+              summary: web has fewer replicas than desired
+              description: "`shoal explain web` shows the reason."
       - eval_time: 12m
         alertname: ShoalServiceErrors
         exp_alerts:
           - exp_labels: {severity: warning, service: web}
             exp_annotations:
-              summary: More than one in twenty requests to web fails
+              summary: More than 5% of requests to web fail
       - eval_time: 12m
         alertname: ShoalNodeLate
         exp_alerts:
           - exp_labels: {severity: warning, instance: a}
             exp_annotations:
-              summary: shoal on a comes to its deadlines late
-              description: The host has more to do than it can. Others may take it for unstable, and its replicas may be started elsewhere.
+              summary: shoal on a is missing its timer deadlines
+              description: The host is overloaded. Other nodes may mark it unstable and start its replicas elsewhere.
       - eval_time: 12m
         alertname: ShoalDiskSlow
         exp_alerts:
           - exp_labels: {severity: warning, instance: a}
             exp_annotations:
-              summary: The disk of a takes over a second for a change
-              description: Commands on that host take as long. Look for what else writes to the disk of its data directory.
+              summary: Disk writes on a take over a second
+              description: Commands on that host are equally slow. Check for other processes writing to the disk of its data directory.

@@ -1,9 +1,9 @@
-//! The hybrid logical clock that stamps records.
+//! The hybrid logical clock that timestamps records.
 //!
-//! A stamp is a wall-clock millisecond with a counter behind it, and is always greater than every
-//! stamp its maker has seen: an edit made after reading another one sorts after it, whatever the two
-//! hosts' clocks say (Kulkarni et al., "Logical Physical Clocks", 2014). A stamp far ahead of the
-//! local clock does not advance it: otherwise one bad clock would take all others along.
+//! A stamp is a wall-clock millisecond plus a counter, and is greater than every stamp that its writer has seen. An
+//! edit made after reading another therefore sorts after it, regardless of clock skew (Kulkarni et al., "Logical
+//! Physical Clocks", 2014). Stamps far ahead of the local clock do not advance it, so that one bad clock cannot drag
+//! all others forward.
 
 use serde::{Deserialize, Serialize};
 
@@ -13,10 +13,10 @@ use crate::time::{Millis, Wall};
 pub const MAX_AHEAD: Millis = Millis(30_000);
 
 const COUNTER_BITS: u32 = 12;
-/// 2024-01-01T00:00:00Z. Indexes count from here, so that they stay below 2^53 until the year 2093.
+/// 2024-01-01T00:00:00Z, the origin of indexes. It keeps them below 2^53 until the year 2093.
 const INDEX_ORIGIN_MS: u64 = 1_704_067_200_000;
 
-/// When a record was written: wall-clock milliseconds, then a counter below 4096.
+/// A record's timestamp: wall-clock milliseconds, then a counter below 4096.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -26,8 +26,8 @@ pub struct Stamp {
 }
 
 impl Stamp {
-    /// The stamp as one number that rises with the stamp and fits in 53 bits, for Docker's
-    /// `Version.Index` and for epochs. Clients read it as a JSON number.
+    /// Returns the stamp as one monotonic number, used for Docker's `Version.Index` and for epochs. It fits in 53 bits
+    /// because clients read it as a JSON number.
     pub fn index(self) -> u64 {
         (self.ms.saturating_sub(INDEX_ORIGIN_MS) << COUNTER_BITS)
             | u64::from(self.counter & ((1 << COUNTER_BITS) - 1))
@@ -42,7 +42,7 @@ impl Stamp {
     }
 }
 
-/// A stamp that was refused because it lies too far ahead of the local clock.
+/// A stamp that was rejected because it is too far ahead of the local clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "its stamp is {ahead} ahead of this host's clock (more than {MAX_AHEAD}): one of the two clocks is wrong; nothing was changed"
@@ -55,60 +55,65 @@ pub struct TooFarAhead {
 #[derive(Clone, Debug, Default)]
 pub struct Clock {
     last: Stamp,
-    /// The last stamp of those that go by the wall clock alone, because `last` lies too far ahead of it.
-    sane: Stamp,
+    /// The last stamp issued from the wall clock alone, while `last` is too far ahead of it.
+    fallback: Stamp,
 }
 
 impl Clock {
-    /// A clock that goes on above `last`, the greatest stamp found on disk, with the exception that
-    /// [`tick`](Self::tick) makes for stamps from the future.
+    /// Creates a clock that continues after `last`, the greatest stamp on disk. See [`tick`](Self::tick) for the
+    /// handling of stamps from the future.
     pub fn starting_after(last: Stamp) -> Self {
-        Self { last, sane: Stamp::default() }
+        Self { last, fallback: Stamp::default() }
     }
 
-    /// A new stamp, greater than all that this clock has made or seen, but for those that lie more than
-    /// [`MAX_AHEAD`] in front of `wall`: they were made or taken while the wall clock was wrong, nobody takes
-    /// one like them, and a host that went by them could change nothing until their time has come.
+    /// Returns a stamp greater than all issued or observed so far, ignoring those more than [`MAX_AHEAD`] ahead of
+    /// `wall`. Such stamps date from a time when the wall clock was wrong. Peers would reject their successors, so
+    /// following them would block all writes until the wall clock caught up.
     pub fn tick(&mut self, wall: Wall) -> Stamp {
         let physical = Stamp { ms: wall.0, counter: 0 };
         let after = |last: Stamp| if physical > last { physical } else { last.next() };
         let is_future = |stamp: &Stamp| Millis(stamp.ms.saturating_sub(wall.0)) > MAX_AHEAD;
         let next = after(self.last);
         if is_future(&next) {
-            // The wall clock may have been set back once more.
-            self.sane = Some(after(self.sane)).filter(|it| !is_future(it)).unwrap_or(physical);
-            return self.sane;
+            // The wall clock may have been set back again.
+            self.fallback =
+                Some(after(self.fallback)).filter(|it| !is_future(it)).unwrap_or(physical);
+            return self.fallback;
         }
         self.last = next;
         next
     }
 
-    /// A new stamp that sorts after this one as well: what is written over something must, however far ahead
-    /// of a wall clock that jumped back that lies.
+    /// Returns a new stamp that also sorts after `present`. An overwrite must, even if the wall clock has jumped back
+    /// far behind it.
     pub fn tick_after(&mut self, present: Stamp, wall: Wall) -> Stamp {
         let stamp = self.tick(wall);
         if stamp > present { stamp } else { present.next() }
     }
 
-    /// A number that is greater than all that this clock has made or seen, however far ahead: for epochs, which
-    /// only rise.
-    pub fn rise(&mut self, wall: Wall) -> u64 {
+    /// Returns an index greater than that of every stamp issued or observed, however far ahead. Used for epochs, which
+    /// must only increase.
+    pub fn next_epoch(&mut self, wall: Wall) -> u64 {
         let physical = Stamp { ms: wall.0, counter: 0 };
         self.last = if physical > self.last { physical } else { self.last.next() };
         self.last.index()
     }
+    /// Deprecated alias of [`Self::next_epoch`].
+    #[deprecated(note = "renamed to `next_epoch`")]
+    pub fn rise(&mut self, wall: Wall) -> u64 {
+        self.next_epoch(wall)
+    }
 
-    /// Takes note of a stamp from elsewhere.
+    /// Advances the clock past a remote stamp.
     ///
     /// # Errors
-    /// [`TooFarAhead`] when the stamp is more than [`MAX_AHEAD`] in front of `wall`; the clock is then
-    /// unchanged.
+    /// [`TooFarAhead`] if the stamp is more than [`MAX_AHEAD`] ahead of `wall`. The clock is then unchanged.
     pub fn observe(&mut self, stamp: Stamp, wall: Wall) -> Result<(), TooFarAhead> {
         let ahead = Millis(stamp.ms.saturating_sub(wall.0));
         if ahead > MAX_AHEAD {
             return Err(TooFarAhead { ahead });
         }
-        (self.last, self.sane) = (self.last.max(stamp), self.sane.max(stamp));
+        (self.last, self.fallback) = (self.last.max(stamp), self.fallback.max(stamp));
         Ok(())
     }
 }
@@ -119,9 +124,9 @@ mod tests {
     use proptest::prelude::*;
 
     proptest! {
-        // From the first millisecond on that an index can tell from no stamp at all.
+        // Start at the first millisecond whose index differs from that of the default stamp.
         #[test]
-        fn stamps_and_indexes_only_rise(walls in proptest::collection::vec(1 + INDEX_ORIGIN_MS..INDEX_ORIGIN_MS + 10_000, 1..200)) {
+        fn stamps_and_indexes_are_monotonic(walls in proptest::collection::vec(1 + INDEX_ORIGIN_MS..INDEX_ORIGIN_MS + 10_000, 1..200)) {
             let mut clock = Clock::default();
             let mut before = Stamp::default();
             for wall in walls {
@@ -143,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn what_lies_too_far_ahead_is_written_over_and_not_gone_by() {
+    fn future_stamp_can_be_overwritten_but_is_not_followed() {
         let (wall, hour) = (1_900_000_000_000, 3_600_000);
         let future = Stamp { ms: wall + hour, counter: 0 };
         let mut clock = Clock::starting_after(future);
@@ -154,8 +159,8 @@ mod tests {
             before = stamp;
         }
         assert!(clock.tick_after(future, Wall(wall)) > future);
-        assert!(clock.rise(Wall(wall)) > future.index());
-        // Near enough it counts again.
+        assert!(clock.next_epoch(Wall(wall)) > future.index());
+        // Once the wall clock is close enough, the future stamp applies again.
         let near = clock.tick(Wall(wall + hour - 10_000));
         assert!(near > future && near > before);
     }
@@ -172,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_counter_borrows_a_millisecond() {
+    fn counter_overflow_carries_into_milliseconds() {
         let mut clock = Clock::starting_after(Stamp { ms: 5, counter: 4095 });
         assert_eq!(clock.tick(Wall(5)), Stamp { ms: 6, counter: 0 });
     }

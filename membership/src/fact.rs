@@ -1,12 +1,11 @@
-//! Observed state: what a node says about itself.
+//! Observed state: the facts that a node publishes about itself.
 //!
-//! A fact is one value under one key, written only by the node it is about. Facts travel two ways:
-//! pushed over open connections as soon as they change, and through chitchat, which repairs what a
-//! push missed. chitchat lets any member write any key, so each fact is signed by its owner and
-//! carries a rising sequence number; whoever passes it on passes the signature on.
+//! A fact is one value under one key, written only by the node that it describes. It is pushed over open connections as
+//! soon as it changes, and chitchat repairs missed pushes. chitchat lets any member write any key, so each fact has an
+//! increasing sequence number and is signed by its owner; relays forward the signature.
 //!
-//! Values are small on purpose: chitchat silently stops delivering a node's later keys behind a value
-//! that is larger than one of its messages. What may grow (claims) is split over several keys.
+//! Values must be small: chitchat silently stops delivering a node's later keys after a value that exceeds one message.
+//! Data that can grow (claims) is split across several keys.
 
 use serde::{Deserialize, Serialize};
 use serde_bytes::Bytes;
@@ -15,36 +14,36 @@ use crate::id::{CellId, Incarnation, NetworkId, NodeId, ServiceId};
 use crate::record::{Key, Kind};
 use crate::wire;
 
-/// The largest value that is published under one key, in bytes before any text encoding.
+/// Maximum size of a fact's value in bytes, before text encoding.
 pub const MAX_FACT_BYTES: usize = 12 * 1024;
 
 const SIGNING_DOMAIN: &[u8] = b"shoal fact 1\0";
 
-/// What a fact is about. Append only: the order is part of the wire format.
+/// The subject of a fact. Append only: the order is part of the wire format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum FactKey {
     /// [`crate::member::Profile`]: name, address, capacity, labels, versions. Changes rarely.
     Profile,
-    /// [`crate::member::Health`]: engine state, leaving, record root. Changes now and then.
+    /// [`crate::member::Health`]: engine state, leaving, record root. Changes occasionally.
     Health,
-    /// [`crate::detector::EdgeReport`]: which observed members do not answer this node.
+    /// [`crate::detector::EdgeReport`]: the observed members that do not respond to this node.
     Edges,
     /// The node's claims on slots of one service, in parts of at most [`MAX_FACT_BYTES`].
     Claims { service: ServiceId, part: u16 },
     /// Tasks of one service that ended on this node, newest first.
     History { service: ServiceId },
-    /// Which blocks of a network's addresses the node has.
+    /// The address blocks of a network that the node owns.
     Blocks { network: NetworkId },
-    /// The addresses of the node's tasks of one service, in the parts that its claims have.
+    /// The addresses of the node's tasks of one service, split into the same parts as its claims.
     Endpoints { service: ServiceId, part: u16 },
-    /// How the node is reached by WireGuard, where its kernel has it.
+    /// The node's WireGuard endpoint, if its kernel supports WireGuard.
     Wireguard,
-    /// Containers of a network on the node that no service started.
+    /// The node's standalone containers (not started by a service) on one network.
     Containers { network: NetworkId },
 }
 
 impl FactKey {
-    /// The service or network that it is about, if it is about one.
+    /// Returns the key of the service or network that the fact refers to, if any.
     pub fn about(&self) -> Option<Key> {
         match self {
             Self::Claims { service, .. }
@@ -57,7 +56,7 @@ impl FactKey {
         }
     }
 
-    /// The first version of the protocol whose nodes understand it: others cannot read a message that holds it.
+    /// Returns the first protocol version that supports this key. Older nodes cannot decode a message that contains it.
     pub fn since_protocol(&self) -> u16 {
         match self {
             Self::Profile
@@ -72,13 +71,13 @@ impl FactKey {
     }
 }
 
-/// One fact with the evidence that its owner wrote it.
+/// A fact with its owner's signature.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SignedFact {
     pub cell: CellId,
     pub owner: NodeId,
     pub incarnation: Incarnation,
-    /// Rises with every publication of one incarnation, over all keys.
+    /// Incremented at every publication within one incarnation, across all keys.
     pub seq: u64,
     pub key: FactKey,
     /// `None` withdraws the key.
@@ -90,12 +89,11 @@ pub struct SignedFact {
 }
 
 impl SignedFact {
-    /// True if this is later news from its owner than `other`, under the same key.
+    /// Returns true if this fact is newer than `other`, which must have the same owner and key.
     pub fn supersedes(&self, other: &Self) -> bool {
         (self.incarnation, self.seq) > (other.incarnation, other.seq)
     }
-    /// What the signature covers: everything but itself, behind a prefix that keeps the signature from
-    /// being taken for one over anything else.
+    /// Returns the bytes that the signature covers: a domain separation prefix, then every other field.
     pub fn signed_bytes(&self) -> Vec<u8> {
         let value = self.value.as_deref().map(Bytes::new);
         let covered = (self.cell, self.owner, self.incarnation, self.seq, self.key, value);

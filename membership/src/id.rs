@@ -1,17 +1,17 @@
-//! Identities. Each is a newtype over 128 bits and is written the way Docker writes its Swarm ids:
-//! 25 characters of `[0-9a-z]`, so that what people paste from one tool works in the other.
+//! Identifiers. Each is a 128-bit newtype formatted like a Docker Swarm id (25 characters of `[0-9a-z]`), so that ids
+//! can be pasted between the two tools.
 
 use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// How many characters an id has in text: the fewest base-36 digits that hold 128 bits.
+/// The length of an id's text form: the fewest base-36 digits that hold 128 bits.
 pub const ID_CHARS: usize = 25;
 
 const DIGITS: &[u8; 36] = b"0123456789abcdefghijklmnopqrstuvwxyz";
 
-/// Text that is not an id.
+/// An error parsing an id.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("'{0}' is not an id: expected 25 characters of 0-9 and a-z")]
 pub struct ParseIdError(String);
@@ -19,30 +19,30 @@ pub struct ParseIdError(String);
 fn write_base36(value: u128, f: &mut fmt::Formatter<'_>) -> fmt::Result {
     let mut text = [b'0'; ID_CHARS];
     let mut rest = value;
-    for place in text.iter_mut().rev() {
+    for digit in text.iter_mut().rev() {
         // The remainder is below 36, so the cast loses nothing.
-        *place = DIGITS[(rest % 36) as usize];
+        *digit = DIGITS[(rest % 36) as usize];
         rest /= 36;
     }
     f.write_str(std::str::from_utf8(&text).unwrap_or_default())
 }
 
 fn parse_base36(text: &str) -> Result<u128, ParseIdError> {
-    let wrong = || ParseIdError(text.chars().take(64).collect());
+    let invalid = || ParseIdError(text.chars().take(64).collect());
     if text.len() != ID_CHARS {
-        return Err(wrong());
+        return Err(invalid());
     }
     let mut value: u128 = 0;
     for byte in text.bytes() {
         let digit = match byte {
             b'0'..=b'9' => byte - b'0',
             b'a'..=b'z' => byte - b'a' + 10,
-            _ => return Err(wrong()),
+            _ => return Err(invalid()),
         };
         value = value
             .checked_mul(36)
             .and_then(|v| v.checked_add(u128::from(digit)))
-            .ok_or_else(wrong)?;
+            .ok_or_else(invalid)?;
     }
     Ok(value)
 }
@@ -77,24 +77,24 @@ macro_rules! id {
 }
 
 id!(
-    /// One host running shoal: the first 128 bits of the SHA-256 of its public key, so that an
-    /// address may change and a name may be taken twice without anybody being mistaken for another.
+    /// A host running shoal: the first 128 bits of the SHA-256 of its public key. It stays unique when addresses change
+    /// or names are reused.
     NodeId
 );
 id!(
-    /// One cluster. Derived from the token's secret; in each handshake and each peer message.
+    /// A cluster. Derived from the token's secret, and checked in each handshake.
     ClusterId
 );
 id!(
-    /// One service. Random, drawn by the node that took the `create`.
+    /// A service. Generated randomly by the node that handled the `create`.
     ServiceId
 );
 id!(
-    /// One secret or config. Random, drawn by the node that took the `create`.
+    /// A secret or config. Generated randomly by the node that handled the `create`.
     AssetId
 );
 id!(
-    /// One network of the whole cluster. Random, drawn by the node that took the `create`.
+    /// A cluster-wide network. Generated randomly by the node that handled the `create`.
     NetworkId
 );
 id!(
@@ -102,16 +102,15 @@ id!(
     TaskId
 );
 
-/// The gossip group that something belongs to. Today every cluster is one cell, number 0; the field
-/// is in members, records and messages from the start so that larger clusters can be made of cells
-/// without changing a format.
+/// A gossip group. Every cluster currently consists of cell 0. Members, records and messages already carry the field so
+/// that larger clusters can be split into cells without a format change.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct CellId(pub u16);
 
-/// A number that only the member itself raises: once for each start of its process (persisted, so
-/// that it is never used twice) and once to refute a false verdict.
+/// A counter that only the member itself increments: at each process start, and to refute a false verdict. It is
+/// persisted so that no value is reused.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]

@@ -1,15 +1,14 @@
-//! WHO is here and WHAT was agreed.
+//! Cluster membership and replicated desired state.
 //!
-//! This crate decides and never acts: no sockets, no files, no clock, no ambient randomness and no
-//! hash-ordered map. Time and chance are arguments, so the daemon and the simulator run the same code.
+//! This crate is sans-IO: it uses no sockets, files, clocks, ambient randomness or hash-ordered maps. Time and
+//! randomness are arguments, so the daemon and the simulator run the same code.
 //!
-//! Three things live here:
-//! - **members**: what each node says about itself ([`fact`], [`member`]) and the failure detector
-//!   that turns many observers' probes into one verdict ([`detector`]);
-//! - **records**: the desired state as last-writer-wins registers with visible conflicts ([`record`],
-//!   [`registers`]), stamped by a hybrid logical clock ([`clock`]) and kept equal everywhere by
-//!   hash-root anti-entropy ([`sync`]);
-//! - **messages**: what nodes say to each other ([`message`]) and its only encoding ([`wire`]).
+//! It has three parts:
+//! - **members**: the facts that each node publishes about itself ([`fact`], [`member`]), and the failure detector that
+//!   turns many observers' probes into one verdict ([`detector`]);
+//! - **records**: the desired state as last-writer-wins registers with visible conflicts ([`record`], [`registers`]),
+//!   timestamped by a hybrid logical clock ([`clock`]) and synchronised by hash-tree anti-entropy ([`sync`]);
+//! - **messages**: the peer protocol ([`message`]) and its encoding ([`wire`]).
 
 pub mod clock;
 pub mod detector;

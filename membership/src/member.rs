@@ -1,5 +1,4 @@
-//! What the cluster says about a node: the facts that a member publishes about itself, and the state
-//! that the others agree on.
+//! Member data: the facts that a member publishes about itself, and the state that the other members agree on.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -10,7 +9,7 @@ use crate::id::{Incarnation, NodeId};
 use crate::record::Digest;
 use crate::time::{Instant, Wall};
 
-/// What a host can hold, or what something needs.
+/// An amount of CPU and memory, used for both capacity and reservations.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Resources {
     /// Thousandths of a core.
@@ -18,18 +17,18 @@ pub struct Resources {
     pub memory_bytes: u64,
 }
 
-/// What a member says about itself and seldom changes.
+/// A member's rarely changing description of itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Profile {
-    /// What people call it. Unique only by custom: two hosts may bear one name.
+    /// The display name. Uniqueness is not enforced.
     pub name: String,
-    /// Where its QUIC endpoint is reached. May change from one incarnation to the next.
+    /// The address of its QUIC endpoint. May change between incarnations.
     pub addr: SocketAddr,
     /// `--zone`, empty when none was given.
     pub zone: String,
     /// `--label`: the host's own labels (`engine.labels.*` and placement).
     pub labels: BTreeMap<String, String>,
-    /// Declared capacity: what placement ranks by.
+    /// The declared capacity, from which placement derives the host's weight.
     pub capacity: Resources,
     pub os: String,
     pub arch: String,
@@ -37,68 +36,69 @@ pub struct Profile {
     pub runtime: String,
     pub engine_version: String,
     pub shoal_version: String,
-    /// Versions this node can speak and compute; the cluster uses the lowest that all know.
+    /// The highest versions that this node supports. The cluster uses the lowest among its members.
     pub protocol_version: u16,
     pub placement_version: u16,
     pub started: Wall,
 }
 
 impl Profile {
-    /// Whether its tasks can be on networks of the cluster. Plain processes share the network of their host. The runtime travels
-    /// as text, so that a member can read the profile of one whose runtime it does not know.
+    /// Returns whether the member's tasks can attach to cluster networks. Plain processes use the host network. The
+    /// runtime is a string so that members can decode profiles with runtimes that they do not know.
     pub fn has_networks(&self) -> bool {
         self.runtime != "process"
     }
 }
 
-/// What the member's container engine is doing.
+/// The state of the member's container engine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EngineState {
     Ok,
-    /// It does not answer; its containers may still serve.
+    /// The engine is not responding; its containers may still be serving.
     Unavailable {
         since: Wall,
         reason: String,
     },
 }
 
-/// What a member says about itself that changes now and then.
+/// A member's occasionally changing status.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Health {
     pub engine: EngineState,
-    /// It was told to leave and is handing over.
+    /// The member is leaving and handing over its replicas.
     pub leaving: bool,
-    /// It has started or was cut off, and does not take anything over until it has asked its peers.
+    /// The member is in initial sync after a start or a partition, and takes nothing over until it has queried its
+    /// peers.
     pub settling: bool,
-    /// What its replicas reserve, by its own exact count.
+    /// The member's own exact total of its replicas' reservations.
     pub reserved: Resources,
-    /// Root of its desired state: equal roots mean equal records.
+    /// The root digest of its desired state. Equal roots mean equal records.
     pub root: Digest,
 }
 
-/// What the cluster thinks of a member.
+/// The cluster's view of a member's state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum MemberState {
     Alive,
-    /// Some of its observers cannot reach it, or its shoal process is gone while its host answers:
-    /// nothing new is put there, nothing is stopped.
+    /// Some observers cannot reach it, or its shoal process is gone while its host responds. It gets no new replicas,
+    /// and existing ones keep running.
     Unstable,
-    /// Agreed to be gone: its slots are orphans.
+    /// Declared down. Its slots are orphans.
     Down,
-    /// It, or an operator, asked for its replicas to be moved away.
+    /// The member or an operator has requested that its replicas be moved away.
     Draining,
-    /// It said goodbye.
+    /// The member left the cluster gracefully.
     Left,
 }
 
 impl MemberState {
-    /// Its claims count: what it says it runs, it is believed to run.
+    /// Returns whether the claims of a member in this state are trusted.
     pub fn holds_claims(self) -> bool {
         matches!(self, Self::Alive | Self::Unstable | Self::Draining)
     }
 }
 
-/// One line of the view.
+/// One member in a node's view.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
     pub id: NodeId,
@@ -106,9 +106,9 @@ pub struct Member {
     pub profile: Profile,
     pub health: Health,
     pub state: MemberState,
-    /// Why it is in this state, in the operator's words.
+    /// An operator-facing explanation of the state.
     pub reason: String,
-    /// When this node's view put it there.
+    /// When the member entered this state in this node's view.
     pub since: Instant,
     pub since_wall: Wall,
 }

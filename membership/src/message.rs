@@ -1,8 +1,8 @@
-//! What one node's core says to another's. Encoded by [`crate::wire`], carried by the `gossip` crate:
-//! small messages as QUIC datagrams (which may be lost), larger ones as streams.
+//! Messages between the cores of two nodes. They are encoded by [`crate::wire`] and carried by the `gossip` crate:
+//! small ones as QUIC datagrams (which may be lost), larger ones as streams.
 //!
-//! Every message may arrive twice, late, out of order or not at all; handling one twice changes
-//! nothing. Append only: the order of the variants is part of the wire format.
+//! Any message may be duplicated, delayed, reordered or lost, and handling is idempotent. Append only: the order of the
+//! variants is part of the wire format.
 
 use serde::{Deserialize, Serialize};
 
@@ -13,7 +13,7 @@ use crate::record::{Key, Record};
 use crate::sync::SyncMessage;
 use crate::time::{Millis, Wall};
 
-/// A message with the cell it belongs to. The sender is known from the connection, never from here.
+/// A message and its cell. The sender is identified by the connection, never by the message.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Envelope {
     pub cell: CellId,
@@ -22,15 +22,15 @@ pub struct Envelope {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Message {
-    /// Are you there? Answered by [`Message::Ack`] from the core itself, so that a stuck loop does
-    /// not look alive because its network task still runs.
+    /// A liveness probe. The core itself responds with [`Message::Ack`], so that a stuck loop does not appear alive
+    /// merely because its network task still runs.
     Ping {
         seq: u64,
     },
     Ack {
         seq: u64,
     },
-    /// Please ping `target` for me; answered by [`Message::IndirectAck`] if it answers.
+    /// Requests an indirect probe of `target`. Answered by [`Message::IndirectAck`] if the target responds.
     PingFor {
         seq: u64,
         target: NodeId,
@@ -39,10 +39,10 @@ pub enum Message {
         seq: u64,
         target: NodeId,
     },
-    /// Urgent news about observed state.
+    /// Pushed updates to observed state.
     Facts(Vec<SignedFact>),
-    /// Urgent news about desired state. Whoever has put them on its disk answers `Stored` to the
-    /// sender when `confirm` is set.
+    /// Pushed updates to desired state. If `confirm` is set, the receiver responds with `Stored` once they are on its
+    /// disk.
     Records {
         records: Vec<Record>,
         confirm: bool,
@@ -51,77 +51,82 @@ pub enum Message {
     Stored(Vec<(Key, Stamp, NodeId)>),
     /// Anti-entropy of desired state.
     Sync(SyncMessage),
-    /// The sender is going away on purpose and has handed over what it ran.
+    /// The sender is shutting down gracefully and has handed over its replicas.
     Leaving,
-    /// Asks for every fact the receiver holds: a node that starts or was cut off asks before it acts.
+    /// Requests all facts that the receiver has. A node sends this after a start or a partition, before it acts.
     Hello {
         want_facts: bool,
     },
-    /// Answer to `Hello`, beside the facts it asked for: there are so many of them. It may overtake them.
+    /// The response to `Hello`, with the number of facts sent separately. It may arrive before them.
     Welcome {
         facts: u32,
     },
-    /// What the sender's wall clock shows; `asks`: and what does yours? Since protocol 2.
+    /// The sender's wall-clock time. `asks` requests the receiver's time in return. Since protocol 2.
     Time {
         wall: Wall,
         asks: bool,
     },
-    /// What services use on the sender's host, for their steward. Since protocol 6.
+    /// Per-service load on the sender's host, sent to the service coordinators. Since protocol 6.
     Load(Vec<Reading>),
-    /// What all replicas on the sender's host use together, in thousandths of a core, for who orders hosts. Since protocol 7.
+    /// The total CPU usage of all replicas on the sender's host in millicores, sent to the node that provisions hosts.
+    /// Since protocol 7.
     HostLoad(u64),
-    /// May the sender write these volumes, and nobody else? It needs those of `back` no more. Since protocol 7.
+    /// Requests exclusive write leases for the volumes in `wishes`, and releases those in `back`. Since protocol 7.
     Borrow {
         seq: u64,
-        wishes: Vec<Wish>,
+        wishes: Vec<VolumeLeaseRequest>,
         back: Vec<u128>,
     },
-    /// For a while nobody else gets these from the sender. Since protocol 7.
+    /// Grants leases: for a while, the sender grants these volumes to no other node. Since protocol 7.
     Lent {
         seq: u64,
         volumes: Vec<u128>,
     },
-    /// As `Borrow`, from a volume's writer that will count on the grant for `hold`. Answered by `Lent`. Since protocol 9.
+    /// Like `Borrow`, from a volume's writer that will rely on the grant for `hold`. Answered by `Lent`. Since protocol
+    /// 9.
     Extend {
         seq: u64,
-        wishes: Vec<Wish>,
+        wishes: Vec<VolumeLeaseRequest>,
         hold: Millis,
     },
-    /// The sender's process is about to restart, and renews no lease meanwhile. Since protocol 9.
+    /// The sender's process is about to restart and will not renew its leases meanwhile. Since protocol 9.
     Restarting,
-    /// How busy the sender's autoscaled replicas are, for their steward. Since protocol 10.
+    /// The load of the sender's autoscaled replicas, sent to their coordinators. Since protocol 10.
     Activity(Vec<Activity>),
 }
+/// Deprecated alias of [`VolumeLeaseRequest`].
+#[deprecated(note = "renamed to `VolumeLeaseRequest`")]
+pub type Wish = VolumeLeaseRequest;
 
-/// How busy one replica is.
+/// The load of one replica.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Activity {
     pub service: ServiceId,
     pub slot: u32,
-    /// In thousandths of a core, or of the load that the replica reports of itself.
+    /// In millicores, or in thousandths of the replica's self-reported load.
     pub level: u64,
 }
 
-/// A volume that somebody wants to write or go on writing.
+/// A request to acquire or renew the write lease on one volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Wish {
-    /// The id of its record.
+pub struct VolumeLeaseRequest {
+    /// The id of the volume's record.
     pub volume: u128,
-    /// The claim on the slot that writes it.
+    /// The epoch of the claim on the slot that writes the volume.
     pub epoch: u64,
-    /// More than half of the members have lent it to the sender.
+    /// Whether a majority of members has already granted the lease to the sender.
     pub has_it: bool,
 }
 
-/// What one service uses on one host.
+/// The load of one service on one host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reading {
     pub service: ServiceId,
-    /// Replicas that serve there.
+    /// The number of ready replicas on the host.
     pub ready: u32,
-    /// Those of them that were measured, and the processor time that they use together, in thousandths of a core.
+    /// The number of ready replicas that were measured. `used` is their total CPU usage in millicores.
     pub warm: u32,
     pub used: u64,
-    /// Requests that this host takes for the service, in a thousand seconds; `None` where it has no routes.
+    /// Requests that this host receives for the service per 1000 seconds, or `None` if it has no routes.
     pub requests: Option<u64>,
 }

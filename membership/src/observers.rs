@@ -1,93 +1,91 @@
-//! Who watches whom.
+//! Assignment of observers to members.
 //!
-//! Every member has a place on each of [`K`] rings, drawn by hashing its id with the ring's number; on
-//! each ring the next member watches it. The watchers of a member are thereby a pure function of the
-//! set of members, spread evenly, and a join or a leave changes only a handful of them (Suresh et al.,
-//! "Stable and Consistent Membership at Scale with Rapid", ATC 2018). Rapid lets one member sit on
-//! several rings of another and so have fewer observers; here the rings are walked on until there are
-//! [`K`] different ones. Small clusters watch each other all-to-all.
+//! Every member has a position on each of [`K`] rings, computed by hashing its id with the ring number, and is observed
+//! by its successor on each ring. Observers are therefore a pure function of the member set and evenly distributed, and
+//! a join or leave changes only a few of them (Suresh et al., "Stable and Consistent Membership at Scale with Rapid",
+//! ATC 2018). In Rapid, one member can be the successor on several rings, which leaves fewer distinct observers; here
+//! the walk continues until there are [`K`] distinct ones. Small clusters probe all-to-all.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
 
 use crate::id::NodeId;
 
-/// How many observers a member has, where there are enough others.
+/// The number of observers per member, if the cluster is large enough.
 pub const K: usize = 10;
 
-/// The rings over one set of members, kept so that many questions about one set cost one sorting.
+/// The rings for one member set, sorted once and reused across queries.
 #[derive(Clone, Debug, Default)]
 pub struct Rings {
-    /// Each ring in the order of its hash.
+    /// Each ring, sorted by hash.
     rings: Vec<Vec<(u64, NodeId)>>,
     members: BTreeSet<NodeId>,
-    /// How many each observes, once somebody has asked.
+    /// The number of targets per observer, computed lazily.
     loads: OnceLock<BTreeMap<NodeId, usize>>,
 }
 
 impl Rings {
     pub fn new(members: &BTreeSet<NodeId>) -> Self {
         let rings = (0..K).map(|ring| {
-            let mut places: Vec<_> = members.iter().map(|m| (place(ring, *m), *m)).collect();
-            places.sort_unstable();
-            places
+            let mut positions: Vec<_> = members.iter().map(|m| (position(ring, *m), *m)).collect();
+            positions.sort_unstable();
+            positions
         });
         Self { rings: rings.collect(), members: members.clone(), loads: OnceLock::new() }
     }
 
-    /// Adds one member; much cheaper than building the rings anew.
+    /// Adds one member. Much cheaper than rebuilding the rings.
     pub fn insert(&mut self, id: NodeId) {
         if self.members.insert(id) {
             self.loads.take();
             self.rings.resize_with(K, Vec::new);
-            for (ring, places) in self.rings.iter_mut().enumerate() {
-                let here = (place(ring, id), id);
-                places.insert(places.partition_point(|p| *p < here), here);
+            for (ring, positions) in self.rings.iter_mut().enumerate() {
+                let here = (position(ring, id), id);
+                positions.insert(positions.partition_point(|p| *p < here), here);
             }
         }
     }
 
-    /// Takes one member out.
+    /// Removes one member.
     pub fn remove(&mut self, id: NodeId) {
         if self.members.remove(&id) {
             self.loads.take();
-            self.rings.iter_mut().for_each(|places| places.retain(|(_, m)| *m != id));
+            self.rings.iter_mut().for_each(|positions| positions.retain(|(_, m)| *m != id));
         }
     }
 
-    /// So few members that each observes all others.
+    /// Returns true if the cluster is so small that each member observes all others.
     pub fn is_all_to_all(&self) -> bool {
         self.members.len() <= K + 1
     }
 
-    /// The rings as they would be if only `eligible` members existed: who must look when the regular
-    /// observers cannot be asked.
+    /// Returns the rings with only the `eligible` members. Used to find stand-ins for unreachable observers.
     pub fn restricted_to(&self, eligible: impl Fn(NodeId) -> bool) -> Self {
         let members = self.members.iter().copied().filter(|id| eligible(*id)).collect();
-        let keep = |places: &Vec<(u64, NodeId)>| {
-            places.iter().copied().filter(|(_, id)| eligible(*id)).collect()
+        let keep = |positions: &Vec<(u64, NodeId)>| {
+            positions.iter().copied().filter(|(_, id)| eligible(*id)).collect()
         };
         let rings = self.rings.iter().map(keep).collect();
         Self { rings, members, loads: OnceLock::new() }
     }
 
-    /// The members that probe `target`: exactly min([`K`], others) distinct ones, never `target`. It need
-    /// not be a member itself.
+    /// Returns the members that probe `target`: exactly min([`K`], others) distinct ones, excluding `target`, which
+    /// need not be a member.
     pub fn observers_of(&self, target: NodeId) -> BTreeSet<NodeId> {
         if self.is_all_to_all() {
             return self.members.iter().copied().filter(|id| *id != target).take(K).collect();
         }
-        // One walker for each ring, starting behind the target. In each round every ring hands in its
-        // next member, until there are enough or all rings have gone round once.
+        // Walk all rings in lockstep, starting after the target, until there are enough observers or every ring is
+        // exhausted.
         let mut walkers: Vec<_> = self
             .rings
             .iter()
             .enumerate()
-            .map(|(ring, places)| {
-                let here = (place(ring, target), target);
-                let start = places.partition_point(|p| *p <= here);
-                let (before, behind) = places.split_at(start);
-                behind.iter().chain(before).map(|(_, id)| *id).filter(|id| *id != target)
+            .map(|(ring, positions)| {
+                let here = (position(ring, target), target);
+                let start = positions.partition_point(|p| *p <= here);
+                let (before, after) = positions.split_at(start);
+                after.iter().chain(before).map(|(_, id)| *id).filter(|id| *id != target)
             })
             .collect();
         let mut observers = BTreeSet::new();
@@ -108,7 +106,8 @@ impl Rings {
         }
     }
 
-    /// How many members `me` probes. Worked out for all at once, and kept until members come or go.
+    /// Returns the number of members that `me` probes. Computed for all members at once and cached until the membership
+    /// changes.
     pub fn load_of(&self, me: NodeId) -> usize {
         let loads = self.loads.get_or_init(|| {
             let mut loads = BTreeMap::new();
@@ -120,7 +119,7 @@ impl Rings {
         loads.get(&me).copied().unwrap_or_default()
     }
 
-    /// The members that `me` probes: the inverse of [`Self::observers_of`].
+    /// Returns the members that `me` probes: the inverse of [`Self::observers_of`].
     pub fn observed_by(&self, me: NodeId) -> BTreeSet<NodeId> {
         if !self.members.contains(&me) {
             return BTreeSet::new();
@@ -128,31 +127,31 @@ impl Rings {
         if self.is_all_to_all() {
             return self.members.iter().copied().filter(|id| *id != me).collect();
         }
-        // Every ring hands in a new observer in each round, so nobody's observers lie further than K
-        // places behind it on any ring.
+        // After n steps a single ring has yielded n distinct observers, so no observer is more than K positions after
+        // its target on the ring that selected it.
         let mut candidates = BTreeSet::new();
-        for (ring, places) in self.rings.iter().enumerate() {
-            let here = places.partition_point(|p| *p < (place(ring, me), me));
-            let (before, behind) = places.split_at(here);
-            candidates.extend(before.iter().rev().chain(behind.iter().rev()).take(K).map(|p| p.1));
+        for (ring, positions) in self.rings.iter().enumerate() {
+            let here = positions.partition_point(|p| *p < (position(ring, me), me));
+            let (before, after) = positions.split_at(here);
+            candidates.extend(before.iter().rev().chain(after.iter().rev()).take(K).map(|p| p.1));
         }
         candidates.retain(|target| *target != me && self.observers_of(*target).contains(&me));
         candidates
     }
 }
 
-/// [`Rings::observers_of`] for a single question.
+/// Calls [`Rings::observers_of`] for a single query.
 pub fn observers_of(target: NodeId, members: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
     Rings::new(members).observers_of(target)
 }
 
-/// [`Rings::observed_by`] for a single question.
+/// Calls [`Rings::observed_by`] for a single query.
 pub fn observed_by(me: NodeId, members: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
     Rings::new(members).observed_by(me)
 }
 
-/// Where a member sits on a ring. Part of the protocol: all nodes must compute the same.
-fn place(ring: usize, id: NodeId) -> u64 {
+/// Returns a member's position on a ring. This is part of the protocol and must be identical on all nodes.
+fn position(ring: usize, id: NodeId) -> u64 {
     // Ids are hashes already; the finalizer of splitmix64 (Steele et al., 2014) makes the rings
     // independent of each other.
     let folded = (id.0 >> 64) as u64 ^ mix(id.0 as u64);
@@ -179,16 +178,16 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(40))]
 
         #[test]
-        fn everyone_has_k_different_others(ids in proptest::collection::btree_set(any::<u128>(), 0..30)) {
+        fn every_member_has_k_distinct_observers(ids in proptest::collection::btree_set(any::<u128>(), 0..30)) {
             let members: BTreeSet<NodeId> = ids.into_iter().map(NodeId).collect();
             let rings = Rings::new(&members);
-            // Built up one by one, with one that comes and goes.
+            // Build incrementally, with one member that joins and leaves again.
             let mut grown = Rings::default();
             members.iter().for_each(|id| grown.insert(*id));
-            let passer_by = NodeId(u128::MAX / 2);
-            if !members.contains(&passer_by) {
-                grown.insert(passer_by);
-                grown.remove(passer_by);
+            let transient = NodeId(u128::MAX / 2);
+            if !members.contains(&transient) {
+                grown.insert(transient);
+                grown.remove(transient);
             }
             for target in &members {
                 let observers = rings.observers_of(*target);
@@ -208,7 +207,7 @@ mod tests {
         }
 
         #[test]
-        fn restricted_rings_are_those_of_fewer_members(seed: u128, n in 12u128..60) {
+        fn restricted_rings_equal_rings_of_the_subset(seed: u128, n in 12u128..60) {
             let fewer: BTreeSet<NodeId> =
                 members(n).into_iter().filter(|m| seed >> m.0 & 1 == 1).collect();
             let restricted = Rings::new(&members(n)).restricted_to(|id| fewer.contains(&id));
@@ -219,28 +218,28 @@ mod tests {
         }
 
         #[test]
-        fn a_join_changes_few_watchers(n in 13u128..80) {
+        fn a_join_changes_few_observers(n in 13u128..80) {
             let (before, after) = (Rings::new(&members(n - 1)), Rings::new(&members(n)));
             let changed: usize = members(n - 1)
                 .iter()
                 .map(|t| before.observers_of(*t).difference(&after.observers_of(*t)).count())
                 .sum();
-            // The newcomer takes about K places; each can cost one other observer its place.
+            // The new member takes about K positions, each of which can displace one observer.
             prop_assert!(changed <= 3 * K, "{} of {} changed", changed, K as u128 * n);
         }
     }
 
     #[test]
-    fn the_work_is_spread() {
+    fn probe_load_is_balanced() {
         let rings = Rings::new(&members(200));
         let most = members(200).iter().map(|m| rings.observed_by(*m).len()).max();
         assert!(most.is_some_and(|most| most <= 3 * K), "{most:?}");
     }
 
     #[test]
-    fn the_places_are_frozen() {
-        let watchers: Vec<u128> =
+    fn ring_positions_are_stable() {
+        let observers: Vec<u128> =
             observers_of(NodeId(1), &members(100)).iter().map(|id| id.0).collect();
-        assert_eq!(watchers, [2, 6, 11, 22, 28, 42, 58, 61, 62, 82]);
+        assert_eq!(observers, [2, 6, 11, 22, 28, 42, 58, 61, 62, 82]);
     }
 }

@@ -1,14 +1,13 @@
-//! Desired state: what operators and stewards asked for, one register at a time.
+//! Desired state, written by operators and service coordinators as last-writer-wins registers.
 //!
-//! A record is one whole value of one register. Of two records for the same key the one with the
-//! greater (stamp, writer) stands, on every node, whatever the order in which they arrive: that makes
-//! merging commutative, associative and idempotent (a join-semilattice; the laws are property-tested
-//! in `registers`). Last-writer-wins alone loses edits silently, so each record also carries the
-//! digests of its ancestors: a loser that the winner does not descend from was written concurrently
-//! and is kept as a conflict until somebody dismisses it.
+//! A record is a complete value of one register. Of two records with the same key, the one with the greater (stamp,
+//! writer) wins on every node, regardless of arrival order. Merging is therefore commutative, associative and
+//! idempotent (a join-semilattice, property-tested in `registers`). Last-writer-wins alone would lose edits silently,
+//! so each record also lists the digests of its ancestors. A losing record that is not an ancestor of the winner was a
+//! concurrent edit, and is kept as a conflict until it is dismissed.
 //!
-//! The body is bytes. What is inside (the JSON that a client sent, a replica count) is the business
-//! of the `node` crate; an older node carries fields it does not know without touching them.
+//! The body is opaque bytes, interpreted by the `node` crate (a client's JSON, a replica count). Older nodes therefore
+//! preserve fields that they do not know.
 
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
@@ -17,50 +16,51 @@ use crate::clock::Stamp;
 use crate::id::{CellId, NodeId};
 use crate::wire;
 
-/// The largest body of a record, in bytes. Docker's own limits (500 KiB for a secret, 1000 KiB for a
-/// config) fit.
+/// Maximum size of a record's body in bytes. Large enough for Docker's limits (500 KiB for a secret, 1000 KiB for a
+/// config).
 pub const MAX_BODY_BYTES: usize = 1024 * 1024 + 64 * 1024;
 
-/// How many ancestors a record names. A node that missed more edits than this in a row reports a
-/// conflict that may be none: too many warnings rather than a lost edit.
+/// Maximum number of ancestors that a record lists. A node that misses more consecutive edits reports a possibly
+/// spurious conflict, which is preferable to losing an edit.
 pub const MAX_ANCESTORS: usize = 32;
 
-/// The last byte of a replica count that a program chose, which goes by what stands: that it lost against another one is no
-/// news. A space, so that JSON stays JSON for everybody who reads it.
+/// The trailing byte that marks a body as written automatically, such as an autoscaler's replica count. Such a record
+/// can lose without creating a conflict, since its writer adapts to the winner. It is a space, so the body remains
+/// valid JSON.
 pub const AUTOMATIC: u8 = b' ';
 
-/// What kind of thing a register holds. Append only: the order is part of the wire format.
+/// The kind of data in a register. Append only: the order is part of the wire format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Kind {
     /// A service's spec, as JSON.
     Service,
-    /// A service's replica count, apart from its spec so that a deploy and an autoscaler never conflict.
+    /// A service's replica count, separate from its spec so that a deploy and an autoscaler never conflict.
     Scale,
-    /// How far a rolling update has come; written by the service's steward.
+    /// The progress of a rolling update, written by the service's coordinator.
     Rollout,
-    /// Labels, role and availability that operators gave a node.
+    /// The labels, role and availability that operators set on a node.
     NodeSettings,
-    /// That a node was admitted, left or was removed.
+    /// A node's membership status: admitted, left or removed.
     Admission,
     /// A losing concurrent edit, kept until dismissed.
     Conflict,
-    /// Settings of the whole cluster.
+    /// Cluster-wide settings.
     Cluster,
     Network,
     Secret,
     Config,
     Volume,
-    /// Which slots of a job have ended on the node that writes it.
+    /// The slots of a job that have finished on the writing node.
     Completions,
-    /// An account with a certificate authority, an order there, or a certificate.
+    /// An ACME account, an order or a certificate.
     Certificate,
-    /// Which hosts the operator's program is to have, and which may go. Since protocol 7.
+    /// The hosts that the operator's provisioning hook should provide or may deprovision. Since protocol 7.
     Hosts,
-    /// What new hosts need to join, since the cluster's token has been changed. Since protocol 7.
+    /// The secret that new hosts need to join after a token rotation. Since protocol 7.
     Entry,
 }
 
-/// The name of one register.
+/// The key of one register.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Key {
     pub kind: Kind,
@@ -74,7 +74,7 @@ pub struct Key {
 pub struct Digest(pub u128);
 
 impl Digest {
-    /// The digest of any bytes.
+    /// Computes the digest of arbitrary bytes.
     pub fn of_bytes(bytes: &[u8]) -> Self {
         let hash = Sha256::digest(bytes);
         let mut first = [0u8; 16];
@@ -90,22 +90,22 @@ pub struct Record {
     pub key: Key,
     pub stamp: Stamp,
     pub writer: NodeId,
-    /// What this record was written over, nearest first; empty for the first of its key. The head of
-    /// the list is the parent. At most [`MAX_ANCESTORS`].
+    /// The records that this one overwrote, parent first; empty for the first record of a key. At most
+    /// [`MAX_ANCESTORS`].
     pub ancestors: Vec<Digest>,
-    /// `None` is a tombstone: the thing was removed, and stays removed.
+    /// The value, or `None` for a tombstone, which records a deletion.
     #[serde(with = "serde_bytes")]
     pub body: Option<Vec<u8>>,
 }
 
 impl Record {
-    /// The total order that decides which of two records for a key stands.
+    /// Returns the sort key that decides which of two records for a register wins.
     pub fn order(&self) -> (Stamp, NodeId) {
         (self.stamp, self.writer)
     }
 
-    /// What names this record among the ancestors of later ones: the first 128 bits of the SHA-256 of
-    /// its encoded form.
+    /// Returns the digest by which later records list this one as an ancestor: the first 128 bits of the SHA-256 of its
+    /// encoding.
     pub fn digest(&self) -> Digest {
         Digest::of_bytes(&wire::canonical_bytes(self))
     }

@@ -3,16 +3,16 @@
 //!
 //! ```text
 //! A                              B
-//! Root(a)              ->        equal: nothing more to say
+//! Root(a)              ->        equal: done
 //!                      <-        Buckets: all of B's bucket digests
 //! Keys: what A holds   ->
 //! in differing buckets <-        Records: what A lacks;  Want: what B lacks
 //! Records              ->
 //! ```
 //!
-//! Each step is answered from the message alone: nothing is remembered between steps, any of them may be
-//! lost, doubled or late, and the next round finds what is still missing. One answer is bounded
-//! ([`MAX_ANSWER_BYTES`]); what does not fit waits for the next round, which finds less to do.
+//! The protocol is stateless: each response depends only on the message and the local records. Any step may be lost,
+//! duplicated or delayed, and the next round repairs the remaining differences. Each response is bounded by
+//! [`MAX_ANSWER_BYTES`]; the rest waits for the next round.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,43 +24,41 @@ use crate::message::Message;
 use crate::record::{Digest, Key, Record};
 use crate::registers::{BUCKETS, Registers};
 
-/// How large one message of records may grow, in bytes. A single larger record goes alone.
+/// Maximum size of one message of records, in bytes. A larger record is sent on its own.
 pub const MAX_BATCH_BYTES: usize = 256 * 1024;
-/// How many bytes of records one step is answered with. The rest waits for the next round.
+/// Maximum bytes of records in the response to one step. The rest waits for the next round.
 pub const MAX_ANSWER_BYTES: usize = 4 * 1024 * 1024;
-/// How many keys one [`SyncMessage::Keys`] or [`SyncMessage::Want`] names: about 30 KiB.
+/// Maximum keys in one [`SyncMessage::Keys`] or [`SyncMessage::Want`]: about 30 KiB.
 pub const MAX_KEYS: usize = 512;
-/// How many ranges one [`SyncMessage::Keys`] has, so that a node with no records at all does not ask
-/// for everything in one step.
+/// Maximum ranges in one [`SyncMessage::Keys`], so that an empty node does not request everything in one step.
 const MAX_RANGES: usize = 16;
 
-/// One step of a comparison between two nodes. Append only.
+/// One step of the anti-entropy protocol. Append only.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SyncMessage {
-    /// The sender's root. Not answered when the receiver's is equal.
+    /// The sender's root. There is no response if the receiver's root is equal.
     Root(Digest),
-    /// The digests of the sender's buckets; those that hold nothing are left out.
+    /// The digests of the sender's non-empty buckets.
     Buckets(Vec<(u8, Digest)>),
-    /// What the sender holds in some buckets, for the receiver to fill in what is missing or older.
+    /// The sender's record versions in some buckets, so that the receiver can send missing or newer records.
     Keys(Vec<KeyRange>),
-    /// The sender wants these.
+    /// A request for these records.
     Want(Vec<Key>),
 }
 
-/// Everything that the sender holds in one bucket, within some bounds. Tombstones too old to count in
-/// the root are named, so that a node that was away for days learns of them, but are not sent to one
-/// that does not hold the thing they removed.
+/// The sender's record versions in a key range of one bucket. Expired tombstones are listed, so that a node that was
+/// offline for days learns of them, but are not sent to a node that lacks the deleted record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyRange {
     pub bucket: u8,
-    /// The range begins behind this key; `None` begins with the bucket.
+    /// The exclusive lower bound, or `None` for the start of the bucket.
     pub after: Option<Key>,
-    /// The range ends with this key; `None` ends with the bucket.
+    /// The inclusive upper bound, or `None` for the end of the bucket.
     pub until: Option<Key>,
     pub held: Vec<Holding>,
 }
 
-/// What the sender holds under one key.
+/// The version of the sender's record for one key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Holding {
     pub key: Key,
@@ -75,19 +73,19 @@ impl KeyRange {
     }
 }
 
-/// The message that opens a round: send it to some peer now and then, and to one whose published root
+/// Returns the message that starts a round. Send it periodically to some peer, and to any peer whose published root
 /// keeps differing.
 pub fn start(registers: &Registers) -> SyncMessage {
     SyncMessage::Root(registers.root())
 }
 
-/// What to send back to the peer that sent `step`. [`Message::Records`] come without `confirm`.
+/// Returns the responses to a peer's `step`. [`Message::Records`] are sent without `confirm`.
 pub fn answer(registers: &Registers, step: &SyncMessage) -> Vec<Message> {
     match step {
         SyncMessage::Root(root) if *root == registers.root() => Vec::new(),
         SyncMessage::Root(_) => vec![Message::Sync(SyncMessage::Buckets(digests(registers)))],
         SyncMessage::Buckets(theirs) => differing_keys(registers, theirs),
-        SyncMessage::Keys(ranges) => fill_in(registers, ranges),
+        SyncMessage::Keys(ranges) => reconcile_ranges(registers, ranges),
         SyncMessage::Want(keys) => {
             let mut batches = Batches::default();
             for key in keys.iter().collect::<BTreeSet<_>>() {
@@ -109,12 +107,12 @@ fn digests(registers: &Registers) -> Vec<(u8, Digest)> {
     digests
 }
 
-/// What this node holds where its buckets differ from `theirs`.
+/// Lists this node's record versions in the buckets that differ from `theirs`.
 fn differing_keys(registers: &Registers, theirs: &[(u8, Digest)]) -> Vec<Message> {
     let theirs: BTreeMap<u8, Digest> = theirs.iter().copied().collect();
     let mut messages = Vec::new();
     let mut ranges: Vec<KeyRange> = Vec::new();
-    let mut named = 0;
+    let mut key_count = 0;
     let mut flush = |ranges: &mut Vec<KeyRange>| {
         if !ranges.is_empty() {
             messages.push(Message::Sync(SyncMessage::Keys(std::mem::take(ranges))));
@@ -125,12 +123,12 @@ fn differing_keys(registers: &Registers, theirs: &[(u8, Digest)]) -> Vec<Message
         if their == registers.bucket_digest(bucket) {
             continue;
         }
-        for range in split(bucket, &registers.holdings_in(bucket).collect::<Vec<_>>()) {
-            if named + range.held.len() > MAX_KEYS || ranges.len() == MAX_RANGES {
+        for range in split(bucket, &registers.versions_in(bucket).collect::<Vec<_>>()) {
+            if key_count + range.held.len() > MAX_KEYS || ranges.len() == MAX_RANGES {
                 flush(&mut ranges);
-                named = 0;
+                key_count = 0;
             }
-            named += range.held.len();
+            key_count += range.held.len();
             ranges.push(range);
         }
     }
@@ -138,7 +136,7 @@ fn differing_keys(registers: &Registers, theirs: &[(u8, Digest)]) -> Vec<Message
     messages
 }
 
-/// A bucket as ranges of at most [`MAX_KEYS`] keys that together cover all of it.
+/// Splits a bucket into ranges of at most [`MAX_KEYS`] keys that together cover all of it.
 fn split(bucket: u8, held: &[Holding]) -> Vec<KeyRange> {
     let mut ranges: Vec<KeyRange> = held
         .chunks(MAX_KEYS)
@@ -163,26 +161,26 @@ fn split(bucket: u8, held: &[Holding]) -> Vec<KeyRange> {
     ranges
 }
 
-/// Sends what the peer lacks within the ranges and asks for what it has newer.
-fn fill_in(registers: &Registers, ranges: &[KeyRange]) -> Vec<Message> {
+/// Sends the records in the ranges that the peer lacks, and requests those that are newer on the peer.
+fn reconcile_ranges(registers: &Registers, ranges: &[KeyRange]) -> Vec<Message> {
     let mut batches = Batches::default();
-    let mut wanted = BTreeSet::new();
+    let mut requested = BTreeSet::new();
     for range in ranges {
         let theirs: BTreeMap<Key, &Holding> = range.held.iter().map(|h| (h.key, h)).collect();
         for their in theirs.values() {
-            let Some(ours) = registers.holding(&their.key) else {
-                wanted.insert(their.key);
+            let Some(ours) = registers.version_of(&their.key) else {
+                requested.insert(their.key);
                 continue;
             };
             if ours.digest == their.digest {
                 continue;
             }
-            // Both, if one writer used a stamp twice: the digest decides where they meet.
+            // If a writer reused a stamp, both send and request; the digest breaks the tie during the merge.
             if (ours.stamp, ours.writer) >= (their.stamp, their.writer) {
                 registers.get(&their.key).into_iter().for_each(|record| batches.add(record));
             }
             if (ours.stamp, ours.writer) <= (their.stamp, their.writer) {
-                wanted.insert(their.key);
+                requested.insert(their.key);
             }
         }
         registers
@@ -192,12 +190,13 @@ fn fill_in(registers: &Registers, ranges: &[KeyRange]) -> Vec<Message> {
             .for_each(|record| batches.add(record));
     }
     let mut messages = batches.finish();
-    let wanted: Vec<Key> = wanted.into_iter().collect();
-    messages.extend(wanted.chunks(MAX_KEYS).map(|c| Message::Sync(SyncMessage::Want(c.to_vec()))));
+    let requested: Vec<Key> = requested.into_iter().collect();
+    messages
+        .extend(requested.chunks(MAX_KEYS).map(|c| Message::Sync(SyncMessage::Want(c.to_vec()))));
     messages
 }
 
-/// Records cut into messages, up to the budget of one answer.
+/// Splits records into messages, up to the size limit of one response.
 #[derive(Default)]
 struct Batches {
     messages: Vec<Message>,
@@ -210,7 +209,7 @@ impl Batches {
     fn add(&mut self, record: &Record) {
         // An upper bound of the encoded size: ids and digests take up to 17 bytes each.
         let bytes = 128 + 17 * record.ancestors.len() + record.body.as_ref().map_or(0, Vec::len);
-        // The first always goes, however large, or it would never.
+        // Always include the first record, however large, or it would never be sent.
         if self.total_bytes > 0 && self.total_bytes + bytes > MAX_ANSWER_BYTES {
             return;
         }

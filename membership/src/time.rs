@@ -1,17 +1,15 @@
-//! Time as the pure crates see it: numbers that somebody hands in.
+//! Time types for the sans-IO crates, which receive the time as an argument.
 //!
-//! Nothing in `membership`, `placement` or `node` reads a clock. The daemon passes the operating
-//! system's clocks, the simulator passes virtual ones, and the same code runs under both. Two clocks
-//! exist because they answer different questions: [`Instant`] only ever moves forward and measures
-//! how long something took; [`Wall`] is what people read, may jump, and is used for stamps and for
-//! showing ages, never for timers.
+//! Nothing in `membership`, `placement` or `node` reads a clock. The daemon passes the operating system's clocks and
+//! the simulator passes virtual ones. [`Instant`] is monotonic and measures durations. [`Wall`] may jump, and is used
+//! for stamps and for displaying ages, never for timers.
 
 use std::fmt;
 use std::ops::{Add, AddAssign, Mul, Sub};
 
 use serde::{Deserialize, Serialize};
 
-/// A length of time in milliseconds.
+/// A duration in milliseconds.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -24,8 +22,8 @@ impl Millis {
         Self(secs.saturating_mul(1000))
     }
 
-    /// Nanoseconds, as Docker's API writes durations, rounded up to a whole millisecond. Negative
-    /// values, which Docker's clients use for "none", become zero.
+    /// Converts a Docker API duration in nanoseconds, rounding up. Negative values, which Docker clients use for
+    /// "none", become zero.
     pub fn from_nanos(nanos: i64) -> Self {
         Self(u64::try_from(nanos).map_or(0, |n| n.div_ceil(1_000_000)))
     }
@@ -61,7 +59,7 @@ impl Mul<u64> for Millis {
 pub struct Instant(pub u64);
 
 impl Instant {
-    /// How long ago `earlier` was; zero if it lies ahead.
+    /// Returns the time elapsed since `earlier`, or zero if it is in the future.
     pub fn since(self, earlier: Self) -> Millis {
         Millis(self.0.saturating_sub(earlier.0))
     }
@@ -94,7 +92,7 @@ impl Sub<Millis> for Instant {
 pub struct Wall(pub u64);
 
 impl Wall {
-    /// How long ago `earlier` was by the wall clock; zero if it lies ahead.
+    /// Returns the wall-clock time elapsed since `earlier`, or zero if it is in the future.
     pub fn since(self, earlier: Self) -> Millis {
         Millis(self.0.saturating_sub(earlier.0))
     }

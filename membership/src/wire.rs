@@ -1,38 +1,36 @@
-//! The only place that knows how values become bytes.
+//! The binary encoding of everything that is stored or sent.
 //!
-//! Whatever is stored or sent starts with two bytes: a tag that says which type it is and the version
-//! of that type's layout. A node that meets a newer version says so instead of guessing; a type whose
-//! layout changes raises its version and reads the old one in [`Versioned::upgrade`]. Inside the
-//! codec is bincode 2 (unmaintained, RUSTSEC-2025-0141; accepted because it is pinned, finished and
-//! named in this file only). It neither bounds allocations nor notices trailing bytes by itself, so both
-//! are done here: bytes from a peer are measured before they are read and must be consumed to the last.
+//! Every value starts with two bytes: a type tag and the version of that type's layout. A newer version is rejected
+//! with an error. When a layout changes, the type increments its version and reads the old one in
+//! [`Versioned::upgrade`]. The codec is bincode 2 (unmaintained, RUSTSEC-2025-0141; accepted because it is pinned,
+//! finished and used only in this file). By default it neither bounds allocations nor detects trailing bytes, so this
+//! module checks the size before decoding and requires all input to be consumed.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// The version of what nodes say to each other. Exchanged in every handshake; the cluster speaks the
-/// lowest that all members know.
+/// The peer protocol version, exchanged in every handshake. The cluster uses the lowest version among its members.
 pub const PROTOCOL_VERSION: u16 = 10;
 
-/// The largest encoding of anything, in bytes. A type's own [`Versioned::LIMIT`] may only be lower.
+/// Maximum encoded size of any value, in bytes. [`Versioned::LIMIT`] can only lower it.
 pub const MAX_ENCODED_BYTES: usize = 4 * 1024 * 1024;
 
 const HEADER_BYTES: usize = 2;
 
 /// A type that is stored or sent.
 ///
-/// Tags 1 to 31 belong to this crate, 32 to 127 to the crates above it, the rest is free. A golden-bytes
-/// test holds the layout of each type still.
+/// Tags 1 to 31 belong to this crate and 32 to 127 to its dependents; the rest are unassigned. A golden-bytes test pins
+/// the layout of each type.
 pub trait Versioned: Serialize + DeserializeOwned {
-    /// Which type it is; different for every implementer.
+    /// The type tag, unique to each implementer.
     const TAG: u8;
     /// The layout that [`encode`] writes. Starts at 1.
     const VERSION: u8;
     /// The largest encoding in bytes, header included, that is written or accepted.
     const LIMIT: usize;
 
-    /// Reads an older layout: `payload` is what followed the header. Implementers decode the old type
-    /// with [`decode_payload`] and convert it.
+    /// Decodes an older layout from `payload`, the bytes after the header. Implementers decode the old type with
+    /// [`decode_payload`] and convert it.
     ///
     /// # Errors
     /// By default every older version is refused with [`WireError::OlderVersion`].
@@ -42,24 +40,24 @@ pub trait Versioned: Serialize + DeserializeOwned {
     }
 }
 
-/// Why bytes could not be written or read. Nothing was changed in any case.
+/// An encoding or decoding error.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WireError {
-    #[error("the message ends after {have} bytes, in the middle of a value: it was cut short")]
+    #[error("the message is truncated: it ends after {have} bytes, in the middle of a value")]
     Truncated { have: usize },
     #[error("expected a value with tag {expected}, found tag {found}")]
     WrongTag { expected: u8, found: u8 },
     #[error(
-        "a value with tag {tag} has layout {found}, this shoal knows up to {known}: upgrade shoal on this host"
+        "a value with tag {tag} has layout version {found}, but this version of shoal supports up to {known}: upgrade shoal on this host"
     )]
     NewerVersion { tag: u8, found: u8, known: u8 },
     #[error(
-        "a value with tag {tag} has layout {found}, this shoal knows only {known}: upgrade shoal on the host that sent or stored it"
+        "a value with tag {tag} has layout version {found}, but this version of shoal supports only {known}: upgrade shoal on the host that sent or stored it"
     )]
     OlderVersion { tag: u8, found: u8, known: u8 },
-    #[error("{left} bytes are left over behind the value: it is not what its header says")]
+    #[error("{left} bytes are left over after the value: the data does not match its header")]
     Trailing { left: usize },
-    #[error("{bytes} bytes are more than the {limit} that a value with tag {tag} may have")]
+    #[error("{bytes} bytes exceed the limit of {limit} for a value with tag {tag}")]
     TooLarge { tag: u8, bytes: usize, limit: usize },
     #[error("the bytes are not a value with tag {tag}: {reason}")]
     Malformed { tag: u8, reason: String },
@@ -67,7 +65,7 @@ pub enum WireError {
     Unencodable { tag: u8, reason: String },
 }
 
-/// Header and value as bytes.
+/// Encodes a value with its header.
 ///
 /// # Errors
 /// [`WireError::TooLarge`] when the result would exceed the type's limit.
@@ -79,10 +77,10 @@ pub fn encode<T: Versioned>(value: &T) -> Result<Vec<u8>, WireError> {
     Ok(bytes)
 }
 
-/// The value that `bytes` hold, whoever sent them.
+/// Decodes a value from untrusted bytes.
 ///
 /// # Errors
-/// Says which check failed; allocates at most a small multiple of `bytes.len()` before it knows.
+/// Returns the check that failed. Allocates at most a small multiple of `bytes.len()` before failing.
 pub fn decode<T: Versioned>(bytes: &[u8]) -> Result<T, WireError> {
     check_size::<T>(bytes.len())?;
     let [tag, version, payload @ ..] = bytes else {
@@ -100,14 +98,14 @@ pub fn decode<T: Versioned>(bytes: &[u8]) -> Result<T, WireError> {
     decode_payload(T::TAG, payload)
 }
 
-/// A value without its header: what [`Versioned::upgrade`] reads old layouts with.
+/// Decodes a value without a header. [`Versioned::upgrade`] uses this to read old layouts.
 ///
 /// # Errors
-/// As [`decode`], except for what concerns the header.
+/// Same as [`decode`], except for header errors.
 pub fn decode_payload<T: DeserializeOwned>(tag: u8, payload: &[u8]) -> Result<T, WireError> {
-    // The codec's limit counts decoded sizes (16 bytes for a one-byte u128) and bounds what a hostile
-    // length makes it allocate, so it must be at least 16 times the input and not much more. It is a
-    // const generic; three steps are close enough.
+    // bincode's limit counts decoded sizes (16 bytes for a one-byte u128) and bounds the allocation caused by a
+    // malicious length, so it must be at least 16 times the input size but not much more. It is a const generic, and
+    // three size classes are precise enough.
     let result = match payload.len() {
         0..=0xFFF => read::<T, { 1 << 16 }>(payload),
         0x1000..=0xF_FFFF => read::<T, { 1 << 24 }>(payload),
@@ -131,10 +129,10 @@ fn read<T: DeserializeOwned, const LIMIT: usize>(
     bincode::serde::decode_from_slice(payload, bincode::config::standard().with_limit::<LIMIT>())
 }
 
-/// The bytes of a value that is hashed or signed and never read back: no header, no limit.
+/// Encodes a value for hashing or signing, without a header or size limit. The result is never decoded.
 pub(crate) fn canonical_bytes<T: Serialize>(value: &T) -> Vec<u8> {
-    // Fails only for types that serde cannot write without a length or whose Serialize fails by itself;
-    // the callers' types are plain structs of integers and byte vectors.
+    // Fails only for sequences of unknown length or a failing `Serialize` impl. Callers pass plain structs of integers
+    // and byte vectors.
     bincode::serde::encode_to_vec(value, bincode::config::standard()).unwrap_or_default()
 }
 
@@ -146,7 +144,7 @@ fn check_size<T: Versioned>(bytes: usize) -> Result<(), WireError> {
     Ok(())
 }
 
-/// Gives a type its tag, version and limit.
+/// Implements [`Versioned`] with the given tag, version and limit.
 macro_rules! versioned {
     ($($ty:ty: tag $tag:literal, version $version:literal, limit $limit:expr;)*) => {
         $(impl Versioned for $ty {
@@ -158,9 +156,9 @@ macro_rules! versioned {
 }
 
 versioned! {
-    // One batch of records, or one record of the largest size, with room for the rest.
+    // One batch of records or one maximum-size record, plus overhead.
     crate::message::Envelope: tag 1, version 1, limit 2 * 1024 * 1024;
-    // A conflict carries a whole losing record in its body, hence the room above the largest body.
+    // A conflict's body is an entire losing record, hence the margin above the maximum body size.
     crate::record::Record: tag 2, version 1, limit crate::record::MAX_BODY_BYTES + 8 * 1024;
     crate::fact::SignedFact: tag 3, version 1, limit crate::fact::MAX_FACT_BYTES + 512;
     crate::member::Profile: tag 4, version 1, limit crate::fact::MAX_FACT_BYTES;

@@ -1,4 +1,4 @@
-//! Which services are looked at next: in the next pass, or at a time of their own.
+//! Schedules services for reconciliation, either in the next pass or at a per-service deadline.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,52 +8,52 @@ use membership::time::Instant;
 #[derive(Debug, Default)]
 pub(crate) struct Agenda {
     dirty: BTreeSet<ServiceId>,
-    later: Times,
+    deadlines: ServiceDeadlines,
 }
 
 impl Agenda {
-    /// In the next pass.
-    pub(crate) fn now(&mut self, services: impl IntoIterator<Item = ServiceId>) {
+    /// Marks services for the next pass.
+    pub(crate) fn mark_dirty(&mut self, services: impl IntoIterator<Item = ServiceId>) {
         self.dirty.extend(services);
     }
 
-    /// At this time at the latest.
+    /// Schedules a service for `at`, unless it is already scheduled earlier.
     pub(crate) fn at(&mut self, service: ServiceId, at: Instant) {
-        self.later.no_later_than(service, at);
+        self.deadlines.schedule(service, at);
     }
 
     pub(crate) fn forget(&mut self, service: ServiceId) {
-        self.later.forget(service);
+        self.deadlines.forget(service);
     }
 
-    /// What is due by then belongs to the next pass.
+    /// Moves the services that are due at `at` into the next pass.
     pub(crate) fn advance(&mut self, at: Instant) {
-        self.dirty.extend(self.later.take_due(at));
+        self.dirty.extend(self.deadlines.take_due(at));
     }
 
-    pub(crate) fn wants_pass(&self) -> bool {
+    pub(crate) fn needs_pass(&self) -> bool {
         !self.dirty.is_empty()
     }
 
-    pub(crate) fn take_pass(&mut self) -> BTreeSet<ServiceId> {
+    pub(crate) fn take_dirty(&mut self) -> BTreeSet<ServiceId> {
         std::mem::take(&mut self.dirty)
     }
 
     pub(crate) fn next_wake(&self) -> Option<Instant> {
-        self.later.next()
+        self.deadlines.next()
     }
 }
 
-/// One time for each service.
+/// At most one deadline per service.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Times {
+pub(crate) struct ServiceDeadlines {
     times: BTreeMap<ServiceId, Instant>,
     order: BTreeSet<(Instant, ServiceId)>,
 }
 
-impl Times {
-    /// At this time, or at an earlier one that is set already.
-    pub(crate) fn no_later_than(&mut self, id: ServiceId, at: Instant) {
+impl ServiceDeadlines {
+    /// Sets the deadline of a service, unless it already has an earlier one.
+    pub(crate) fn schedule(&mut self, id: ServiceId, at: Instant) {
         if self.times.get(&id).is_none_or(|set| at < *set) {
             self.forget(id);
             self.times.insert(id, at);
@@ -67,7 +67,7 @@ impl Times {
         }
     }
 
-    /// Takes out what is due, in the order of time.
+    /// Removes and returns the services that are due, earliest first.
     pub(crate) fn take_due(&mut self, at: Instant) -> Vec<ServiceId> {
         let mut due = Vec::new();
         while let Some((_, id)) = self.order.first().copied().filter(|(when, _)| *when <= at) {
@@ -87,10 +87,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_service_comes_once_at_its_earliest_time() {
-        let mut agenda = Times::default();
+    fn each_service_is_due_once_at_its_earliest_deadline() {
+        let mut agenda = ServiceDeadlines::default();
         for (id, at) in [(1, 30), (2, 20), (1, 10), (1, 40), (3, 50)] {
-            agenda.no_later_than(ServiceId(id), Instant(at));
+            agenda.schedule(ServiceId(id), Instant(at));
         }
         agenda.forget(ServiceId(3));
         assert_eq!(agenda.next(), Some(Instant(10)));

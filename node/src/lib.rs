@@ -1,40 +1,39 @@
-//! WHAT this host does next: `Node::handle(now, Input) -> Effects`.
+//! The sans-IO state machine of a node: `Node::handle(now, Input) -> Effects`.
 //!
-//! The whole behaviour of a node is one function from inputs to effects. It reads no clock, opens no
-//! socket and draws no randomness of its own, so the daemon and the simulator drive the very same
-//! code. Inputs mark services dirty; one pass plans each dirty service from scratch against the view,
-//! the desired and the observed state (level-triggered: a lost event costs time, never correctness).
+//! All of a node's behaviour is one function from inputs to effects. It reads no clock, opens no socket and uses no
+//! randomness other than its seed, so the daemon and the simulator drive the same code. Inputs mark services dirty. A
+//! reconciliation pass then plans each dirty service from scratch, from the cluster view, the desired state and the
+//! observed state. This is level-triggered: a lost event delays convergence but does not affect correctness.
 //!
-//! Each folder is a room that answers one question. From the top floor down, and a room uses what is below it:
+//! The modules are layered. Each one depends only on those listed below it:
 //!
-//! | room | question |
+//! | module | responsibility |
 //! | --- | --- |
-//! | [`replication`] | how is the data of volumes moved? A state machine of its own, beside the node |
-//! | `node` | what happens next, and which room hears of it? |
-//! | [`foresight`], [`query`] | what would happen? what do readers see? |
-//! | `commands` | what do operators ask? |
-//! | [`hosts`] | which further hosts shall exist? |
-//! | `slots` | which slots does this node take, replace or give up? |
-//! | `volumes` | whose is a volume, and who keeps copies? |
-//! | [`certificates`] | who orders which certificate? |
-//! | [`network`] | which networks does this host need? |
-//! | [`images`] | what does an image's name stand for, and who has it? |
-//! | [`scale`] | how many replicas does the load ask for? |
-//! | `records` | how does a change get to two disks? |
-//! | `peers` | who is there, and what are they told? |
-//! | `tasks` | what runs on this host? |
-//! | [`view`] | what does this node believe? |
-//! | [`desired`] | what do the records say? |
-//! | `agenda` | which services are looked at next? |
-//! | [`io`] | what goes in, what comes out? |
-//! | [`spec`] | what did the operator write? |
-//! | [`slot`], `settings` | the words; the patience |
+//! | [`replication`] | volume replication protocol, a separate state machine beside the node |
+//! | `node` | input dispatch and timers |
+//! | [`what_if`], [`query`] | what-if plans; read-only queries |
+//! | `commands` | validation and execution of operator commands |
+//! | [`hosts`] | host provisioning and deprovisioning |
+//! | `slots` | claiming, replacing and releasing slots |
+//! | `volumes` | volume writers, standby copies and leases |
+//! | [`certificates`] | ACME certificate ordering and renewal |
+//! | [`network`] | this host's desired network config |
+//! | [`images`] | image name resolution and image sources |
+//! | [`scale`] | autoscaling |
+//! | `records` | persisting and replicating records |
+//! | `peers` | peer tracking and messaging |
+//! | `tasks` | lifecycle of the tasks on this host |
+//! | [`view`] | this node's view of the cluster |
+//! | [`desired`] | desired state, decoded from records |
+//! | `agenda` | queue of services to reconcile |
+//! | [`io`] | input and effect types |
+//! | [`spec`] | service spec parsing and validation |
+//! | [`slot`], `settings` | shared slot types; timeouts and intervals |
 
 pub(crate) mod agenda;
 pub mod certificates;
 pub(crate) mod commands;
 pub mod desired;
-pub mod foresight;
 pub mod hosts;
 pub mod images;
 pub mod io;
@@ -52,13 +51,14 @@ pub mod spec;
 pub(crate) mod tasks;
 pub mod view;
 pub(crate) mod volumes;
+pub mod what_if;
 
-pub use commands::entry::entry_of;
-pub use desired::completions::recorded_ends;
+pub use commands::join_policy::join_policy_of;
+pub use desired::completions::recorded_completions;
 pub use io::{Effect, Input, Notice};
-pub use node::{Node, Start, cohort};
-pub use settings::{Pool, Settings};
+pub use node::{Node, NodeInit, cohort};
+pub use settings::{HostPool, Settings};
 pub use spec::MAX_JOB_SLOTS;
 pub use tasks::placeholders::check_templates;
 pub use view::facts::Sign;
-pub use view::members::{Admission, AdmissionBody, joining_as};
+pub use view::members::{Admission, AdmissionBody, initial_availability_record};

@@ -1,8 +1,8 @@
-//! The core of one node: its state, and the one way in.
+//! The sans-IO state machine of a node and its single entry point.
 //!
-//! [`Node::handle`] takes one input, changes the state, and then, if anything is dirty, makes one
-//! pass: plan each dirty service from scratch, start what is queued, publish what changed. Each room keeps
-//! its state in a type whose fields are private to it. What concerns several rooms is told to each of them from here.
+//! [`Node::handle`] applies one input and then, if any service is dirty, runs one pass: it plans each dirty service
+//! from scratch, starts queued tasks and publishes the changes. Each module keeps its state in a type with private
+//! fields. Events that affect several modules are dispatched from here.
 
 mod changes;
 pub mod cohort;
@@ -19,11 +19,11 @@ use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 
 use crate::agenda::Agenda;
-use crate::certificates::Issuing;
-use crate::commands::Commands;
+use crate::certificates::CertificateState;
+use crate::commands::CommandState;
 use crate::desired::services::Service;
-use crate::hosts::Keeping;
-use crate::io::network::picture::Wireguard;
+use crate::hosts::ProvisionerState;
+use crate::io::network::config::Wireguard;
 use crate::io::runtime::ActionResult;
 use crate::io::{Effect, Input};
 use crate::network::networking::Networking;
@@ -34,21 +34,21 @@ use crate::settings::Settings;
 use crate::slots::Slots;
 use crate::slots::misplaced::is_forbidden;
 use crate::tasks::Tasks;
-use crate::tasks::start::Starter;
+use crate::tasks::start::NodeContext;
 use crate::view::View;
 use crate::view::facts::Sign;
 use crate::volumes::Volumes;
 
-/// What a node is made from. Everything that another process of the same node would find again is on
-/// disk: the key behind `me`, the records, and an incarnation that was never used before.
+/// The parameters for creating a node. State that survives a restart comes from disk: the key behind `me`, the records,
+/// and an incarnation that was never used before.
 #[derive(Debug)]
-pub struct Start {
+pub struct NodeInit {
     pub me: NodeId,
     pub cluster: ClusterId,
     pub cell: CellId,
     pub incarnation: Incarnation,
     pub profile: Profile,
-    /// How this host's kernel is reached by WireGuard; none: it has none, or may not be used.
+    /// This host's WireGuard key and port, or `None` if kernel WireGuard is unavailable or disabled.
     pub wireguard: Option<Wireguard>,
     pub settings: Settings,
     pub records: Vec<Record>,
@@ -57,7 +57,7 @@ pub struct Start {
     pub now: Now,
 }
 
-/// One node.
+/// The state machine of one node.
 #[derive(Debug)]
 pub struct Node {
     pub(crate) me: NodeId,
@@ -65,33 +65,33 @@ pub struct Node {
     pub(crate) cell: CellId,
     pub(crate) settings: Settings,
     pub(crate) started: Now,
-    /// When the latest input came.
+    /// When the latest input was handled.
     pub(crate) handled: Instant,
-    /// Another number in every process: a cloned host has this one's key as well.
-    pub(crate) life: u64,
+    /// Unique to each process, unlike the node id, which a cloned host shares.
+    pub(crate) run_id: u64,
     pub(crate) rng: ChaCha8Rng,
-    /// What it believes.
+    /// This node's view of the cluster.
     pub(crate) view: Box<View>,
     pub(crate) tasks: Tasks,
     pub(crate) peers: Peers,
     pub(crate) records: Records,
     pub(crate) agenda: Agenda,
     pub(crate) slots: Slots,
-    pub(crate) commands: Commands,
+    pub(crate) commands: CommandState,
     pub(crate) networking: Networking,
-    pub(crate) issuing: Issuing,
+    pub(crate) issuing: CertificateState,
     pub(crate) scaling: Scaling,
-    pub(crate) keeping: Keeping,
+    pub(crate) provisioning: ProvisionerState,
     pub(crate) volumes: Volumes,
     pub(crate) out: Vec<Effect>,
     timers: Timers,
 }
 
-/// When the regular things are due.
+/// Deadlines of periodic work.
 #[derive(Debug)]
 struct Timers {
-    /// When a tick was last asked for.
-    tick_wanted: Instant,
+    /// The most recently requested tick time.
+    next_tick: Instant,
     last_pass: Instant,
     sync: Instant,
     resync: Instant,
@@ -99,27 +99,27 @@ struct Timers {
     housekeeping: Instant,
 }
 
-/// How often facts, clocks and memories are tidied.
+/// Interval for cleaning up facts, clocks and other expired state.
 const HOUSEKEEPING: Millis = Millis(10_000);
 
 impl Node {
-    /// So many reports of peers are handled together at most, before timers and other sources get their turn again. A node that
-    /// falls behind has larger bursts, and less to do for each report.
+    /// Maximum number of peer messages handled in one batch before timers and other sources get a turn. A node that
+    /// falls behind has larger batches and thus less work per message.
     pub const BURST: usize = 64;
 
-    /// A node and what it does first. The runtime is asked at once what it runs; until the answer has
-    /// come and the peers have been asked, nothing is started or taken over.
-    pub fn new(mut start: Start, signer: Box<dyn Sign>) -> (Self, Vec<Effect>) {
-        let (whose, records) = (Some(start.me), std::mem::take(&mut start.records));
-        let view = View::new(whose, start.cell, records, &start.settings, start.now);
+    /// Creates a node and returns its initial effects. The node immediately lists the runtime's containers. It starts
+    /// nothing and takes nothing over until that listing and the initial sync with its peers are complete.
+    pub fn new(mut start: NodeInit, signer: Box<dyn Sign>) -> (Self, Vec<Effect>) {
+        let (owner, records) = (Some(start.me), std::mem::take(&mut start.records));
+        let view = View::new(owner, start.cell, records, &start.settings, start.now);
         let mut node = Self::with(start, signer, Box::new(view));
         let effects = node.begin();
         (node, effects)
     }
 
-    pub(crate) fn with(start: Start, signer: Box<dyn Sign>, view: Box<View>) -> Self {
+    pub(crate) fn with(start: NodeInit, signer: Box<dyn Sign>, view: Box<View>) -> Self {
         let now = start.now;
-        let starter = Starter {
+        let starter = NodeContext {
             cluster: start.cluster,
             node: start.me,
             hostname: start.profile.name.clone(),
@@ -131,7 +131,7 @@ impl Node {
             cluster_id: start.cluster,
             cell: start.cell,
             started: now,
-            life: start.seed,
+            run_id: start.seed,
             rng: ChaCha8Rng::seed_from_u64(start.seed),
             handled: now.at,
             peers: Peers::new(&start, signer),
@@ -139,10 +139,10 @@ impl Node {
             view,
             agenda: Agenda::default(),
             slots: Slots::default(),
-            commands: Commands::default(),
+            commands: CommandState::default(),
             tasks: Tasks::new(start.settings.clone(), starter),
             timers: Timers {
-                tick_wanted: now.at,
+                next_tick: now.at,
                 last_pass: now.at,
                 sync: now.at,
                 resync: now.at + start.settings.resync,
@@ -150,63 +150,63 @@ impl Node {
                 housekeeping: now.at + HOUSEKEEPING,
             },
             networking: Networking::default(),
-            issuing: Issuing::default(),
+            issuing: CertificateState::default(),
             scaling: Scaling::at_start(),
-            keeping: Keeping::default(),
+            provisioning: ProvisionerState::default(),
             volumes: Volumes::at_start(),
             settings: start.settings,
             out: Vec::new(),
         }
     }
 
-    /// What it does first.
+    /// Runs the startup work and returns the initial effects.
     pub(crate) fn begin(&mut self) -> Vec<Effect> {
         let now = self.started;
-        self.look_for_missed_executions(now);
+        self.check_for_missed_executions(now);
         self.tasks.list(now.at);
         self.tasks.declare(declared(&self.peers.profile().labels));
         self.retention_changed();
         self.members_changed(now);
         self.view.refresh(now.at);
-        self.mark_news();
+        self.mark_changed_services();
         self.pass(now);
         if !self.view.is_shared() {
-            self.timers.tick_wanted = self.work_out_wake();
+            self.timers.next_tick = self.compute_next_wake();
         }
         std::mem::take(&mut self.out)
     }
 
-    /// The one way in.
+    /// Handles one input and returns the resulting effects.
     pub fn handle(&mut self, now: Now, input: Input) -> Vec<Effect> {
         self.handle_all(now, [input])
     }
 
-    /// As [`Node::handle`], for a burst: all is taken in before anything is done about it.
+    /// Like [`Node::handle`], but applies a batch of inputs before acting on any of them.
     pub fn handle_all(&mut self, now: Now, inputs: impl IntoIterator<Item = Input>) -> Vec<Effect> {
-        self.notice_lateness(now);
-        self.notice_clock(now);
-        // Who shares a view does not hear by an input what is new in it.
-        let mut stirred = now.at >= self.timers.tick_wanted || self.view.is_shared();
+        self.detect_stall(now);
+        self.check_clock_jump(now);
+        // A shared view changes without an input to this node.
+        let mut needs_work = now.at >= self.timers.next_tick || self.view.is_shared();
         let was_probing = self.peers.is_probing();
         for input in inputs {
-            stirred |= self.take_in(input, now);
+            needs_work |= self.apply_input(input, now);
         }
-        if stirred {
+        if needs_work {
             self.work(now);
-            // Readers between two inputs find everything in step.
+            // Keep the view consistent for readers between two inputs.
             self.view.refresh(now.at);
-            self.mark_news();
-            self.tasks.note_due();
+            self.mark_changed_services();
+            self.tasks.update_deadline_cache();
         }
-        if stirred || was_probing && !self.peers.is_probing() {
-            self.timers.tick_wanted = self.work_out_wake();
+        if needs_work || was_probing && !self.peers.is_probing() {
+            self.timers.next_tick = self.compute_next_wake();
         }
         std::mem::take(&mut self.out)
     }
 
-    /// False when nothing can follow from it but what was answered already. So it is with nearly all that members say
-    /// to each other while nothing happens: looking at everything for each of those would be most of an idle node's work.
-    fn take_in(&mut self, input: Input, now: Now) -> bool {
+    /// Applies an input. Returns `false` if it needs no work beyond the reply already sent. That holds for nearly all
+    /// peer messages in a quiet cluster, where a full check for each would dominate the cost of an idle node.
+    fn apply_input(&mut self, input: Input, now: Now) -> bool {
         match input {
             Input::Message { from, message } => return self.on_message(from, message, now),
             Input::Fact(fact) => return self.on_fact(fact, None, now),
@@ -214,26 +214,26 @@ impl Node {
             Input::Connected { peer, addr } => self.on_connected(peer, addr, now),
             Input::Disconnected { peer } => self.peers.set_connected(peer, false),
             Input::Removed { by } => self.on_removed(by, now),
-            Input::HostAnswer { target, refused } => self.on_host_answer(target, refused, now),
+            Input::HostProbed { target, refused } => self.on_host_answer(target, refused, now),
             Input::Runtime(event) => self.on_runtime(event, now),
             Input::Done { id, result } => {
                 let listed = matches!(result, ActionResult::Listed(_));
                 match &result {
                     ActionResult::Networks { found, failed } => {
-                        self.networks_found(Ok((found.clone(), failed.clone())), now);
+                        self.on_networks_result(Ok((found.clone(), failed.clone())), now);
                     }
                     ActionResult::NetworksFailed { message } => {
-                        self.networks_found(Err(message.clone()), now);
+                        self.on_networks_result(Err(message.clone()), now);
                     }
                     _ => {}
                 }
-                self.tasks.done(id, result, self.view.services(), now);
+                self.tasks.on_action_result(id, result, self.view.services(), now);
                 if listed {
                     self.peers.engine_listed();
                 }
             }
             Input::Persisted { id, result } => self.on_persisted(id, result, now),
-            Input::StoreFailed => self.records.distrust(now.at),
+            Input::StoreFailed => self.records.mark_store_failed(now.at),
             Input::Command { id, command } => self.on_command(id, command),
             Input::Incarnation(incarnation) => {
                 self.on_incarnation(incarnation, now);
@@ -241,134 +241,136 @@ impl Node {
             }
             Input::Measured(measured) if measured.host => self.host_measured(&measured, now),
             Input::Measured(measured) => self.measured(&measured, now),
-            Input::Room(room) => self.room_found(room),
+            Input::Capacity(room) => self.on_capacity_report(room),
             Input::Republish => self.republish(),
         }
         true
     }
 
-    /// When [`Node::handle`] wants an [`Input::Tick`] at the latest.
+    /// The latest time at which [`Node::handle`] must receive an [`Input::Tick`].
     pub fn next_wake(&self) -> Instant {
-        self.timers.tick_wanted
+        self.timers.next_tick
     }
 
-    fn work_out_wake(&self) -> Instant {
+    fn compute_next_wake(&self) -> Instant {
         let pass_due = self.timers.last_pass + self.settings.pass_interval;
         let dirty =
-            (self.agenda.wants_pass() || !self.tasks.changed().is_empty()).then_some(pass_due);
-        let regular = [
+            (self.agenda.needs_pass() || !self.tasks.changed().is_empty()).then_some(pass_due);
+        let periodic = [
             self.peers.next_wake(),
             self.timers.sync,
             self.timers.resync,
             self.timers.housekeeping,
         ];
-        regular
+        periodic
             .into_iter()
             .chain(dirty)
-            .chain(self.view.jury().next_look())
+            .chain(self.view.aggregator().next_evaluation())
             .chain(self.tasks.next_wake())
             .chain(self.records.next_wake())
             .chain(self.agenda.next_wake())
-            .chain(self.view.next_forgetting())
+            .chain(self.view.next_fact_expiry())
             .chain(self.commands.next_wake())
             .chain(self.networking.next_wake())
             .chain(self.issuing.next_wake())
             .chain(self.scaling.next_wake())
-            .chain(self.keeping.next_wake())
+            .chain(self.provisioning.next_wake())
             .chain(self.volumes.next_wake())
             .min()
             .unwrap_or(pass_due)
             .max(pass_due)
     }
 
-    /// Everything that follows from time and from what the input changed.
+    /// Runs all work that is due or was triggered by the inputs.
     fn work(&mut self, now: Now) {
-        if self.view.members_moved() {
+        if self.view.has_member_list_changed() {
             self.members_changed(now);
         }
-        if self.view.take_look_everywhere() {
-            self.look_at_all();
+        if self.view.take_all_dirty() {
+            self.mark_all_dirty();
         }
         self.probe(now);
-        self.judge(now);
-        self.outdo_impostor(now);
+        self.apply_member_verdicts(now);
+        self.supersede_impostor(now);
         self.advance_writes(now);
-        self.regular(now);
-        if self.peers.settle(self.me, self.view.members(), now.at) {
-            self.on_settled(now);
+        self.run_periodic(now);
+        if self.peers.advance_initial_sync(self.me, self.view.members(), now.at) {
+            self.on_initial_sync_done(now);
         }
         self.agenda.advance(now.at);
-        self.notice_holding_back(now);
+        self.report_failover_suspension(now);
         self.tasks.expire_starts(self.view.services(), now);
-        self.tasks.push_stops(now.at);
+        self.tasks.issue_stops(now.at);
         let delays: Vec<ServiceId> = self.tasks.due_services(now.at);
-        self.agenda.now(delays);
+        self.agenda.mark_dirty(delays);
         self.refund_attempts(now.at);
         self.advance_leave(now);
         self.advance_shutdown(now);
         self.advance_scaling(now);
         self.advance_hosts(now);
         self.view.refresh(now.at);
-        self.mark_news();
+        self.mark_changed_services();
         self.advance_networks(now);
         let pass_due = self.timers.last_pass + self.settings.pass_interval;
-        let something = self.agenda.wants_pass() || !self.tasks.changed().is_empty();
-        if something && now.at >= pass_due {
+        let has_dirty = self.agenda.needs_pass() || !self.tasks.changed().is_empty();
+        if has_dirty && now.at >= pass_due {
             self.pass(now);
-            // What was just claimed may need a network.
+            // A newly claimed slot may need a network.
             self.advance_networks(now);
         }
-        self.draw_network(now);
+        self.emit_network_config(now);
         self.advance_certificates(now);
         self.advance_leases(now);
         self.advance_volumes();
         self.flush_tasks();
     }
 
-    /// Marks what the news concerns.
-    fn mark_news(&mut self) {
+    /// Marks the services affected by changes in the view as dirty.
+    fn mark_changed_services(&mut self) {
         if self.view.is_shared() {
-            // Whoever keeps it tells each node what concerns it.
+            // The owner of a shared view notifies each node of the changes that affect it.
             return;
         }
-        for id in self.view.take_news() {
+        for id in self.view.take_updated_services() {
             self.view.review_plan(id);
-            if self.concerns(id) {
-                self.agenda.now([id]);
+            if self.is_relevant(id) {
+                self.agenda.mark_dirty([id]);
             }
         }
     }
 
-    /// Whether this node has anything to do with a service: it holds some of it, others need somebody, or
-    /// what is remembered of it must go.
-    fn concerns(&self, id: ServiceId) -> bool {
-        self.view.is_restless(id) || self.tasks.holds(id) || self.view.services().get(id).is_none()
+    /// Whether this node must reconcile a service: it owns some of its slots, other slots need a node, or the service
+    /// is gone and its state must be dropped.
+    fn is_relevant(&self, id: ServiceId) -> bool {
+        self.view.is_unconverged(id)
+            || self.tasks.owns_any(id)
+            || self.view.services().get(id).is_none()
     }
 
-    /// One planning pass.
+    /// Runs one reconciliation pass.
     fn pass(&mut self, now: Now) {
         self.timers.last_pass = now.at;
-        self.agenda.now(self.tasks.changed().iter().copied());
-        for id in self.agenda.take_pass() {
+        self.agenda.mark_dirty(self.tasks.changed().iter().copied());
+        for id in self.agenda.take_dirty() {
             if let Some(reason) = self.reconcile(id, now) {
                 self.roll_back(id, &reason, now);
             }
         }
-        let mut waiting = self.jobs_with_news(now);
+        let mut waiting = self.jobs_with_pending_completions(now);
         waiting.extend(self.services_awaiting_second_disk());
-        let mut handout = self.handout();
+        let mut allocator = self.address_allocator();
         let (view, me) = (&self.view, self.me);
-        // A label may have gone since it was queued.
-        let may =
+        // A node label may have been removed since the task was queued.
+        let may_start =
             |service: &&Service| !waiting.contains(&service.id) && !is_forbidden(view, service, me);
-        let service = |id| view.services().get(id).filter(may).cloned();
-        self.tasks.start_queued(now, self.view.assets(), &mut handout, service);
+        let service = |id| view.services().get(id).filter(may_start).cloned();
+        self.tasks.start_queued(now, self.view.assets(), &mut allocator, service);
         self.publish_changes();
         self.flush_tasks();
     }
 
-    fn regular(&mut self, now: Now) {
-        self.view.forget_earlier(now.at);
+    fn run_periodic(&mut self, now: Now) {
+        self.view.expire_earlier_facts(now.at);
         if now.at >= self.timers.sync {
             self.timers.sync = now.at + self.settings.sync_interval;
             self.start_sync(now);
@@ -377,8 +379,8 @@ impl Node {
         if now.at >= self.timers.resync {
             self.timers.resync = now.at + self.settings.resync;
             self.tasks.list(now.at);
-            self.ask_networks_again(now.at);
-            self.look_at_all();
+            self.schedule_networks_request(now.at);
+            self.mark_all_dirty();
         }
         if now.at >= self.timers.housekeeping {
             self.timers.housekeeping = now.at + HOUSEKEEPING;

@@ -1,4 +1,4 @@
-//! What readers see: copies of the state in Docker's terms, made on demand.
+//! Read-only queries: copies of the node's state in Docker's terms, made on demand.
 
 mod images;
 pub mod networks;
@@ -16,15 +16,15 @@ use membership::time::Wall;
 use serde_json::Value;
 
 use crate::desired::assets::asset_of;
-use crate::desired::conflict_copies::{self, Aside};
+use crate::desired::conflict_copies::{self, ConflictCopyRecord};
 use crate::desired::job::Job;
 use crate::desired::services::{Service, ServiceBody, without_secrets};
 use crate::io::answers::{ConflictInfo, DesiredState, JobInfo, MemberInfo, ServiceInfo, TaskInfo};
 use crate::node::Node;
-use crate::slot::{Claim, Phase, Place, Slot, TaskState, TaskStatus};
+use crate::slot::{Claim, Phase, Slot, SlotId, TaskState, TaskStatus};
 use crate::spec::Mode;
-use crate::view::members::{Known, node_version};
-use crate::view::standing::is_wanted;
+use crate::view::members::{MemberEntry, node_version};
+use crate::view::occupancy::is_desired;
 
 impl Node {
     pub fn me(&self) -> NodeId {
@@ -39,11 +39,11 @@ impl Node {
         self.cell
     }
 
-    pub fn is_settling(&self) -> bool {
-        self.peers.is_settling()
+    pub fn is_syncing(&self) -> bool {
+        self.peers.in_initial_sync()
     }
 
-    /// (alive, all) members, as `majority` counts them.
+    /// Returns the numbers of (alive, all) members, as the `majority` policy counts them.
     pub fn quorum(&self) -> (usize, usize) {
         self.view.members().quorum()
     }
@@ -72,7 +72,7 @@ impl Node {
             created: Wall(service.created.ms),
             updated: service.updated(),
             name: service.name().to_owned(),
-            spec: Arc::clone(&service.shown),
+            spec: Arc::clone(&service.api_spec),
             previous_spec: service.previous(),
             update_status: service.rollout.as_ref().map(crate::desired::rollout::Rollout::status),
             running,
@@ -87,35 +87,35 @@ impl Node {
         }
     }
 
-    /// Replicas that run, slots whose work is done, and how many slots there should be.
+    /// Returns the numbers of running replicas, completed slots and desired slots.
     fn count(&self, service: &Service) -> (u64, u64, u64) {
-        let (mut running, mut completed, mut places) = (0, 0, 0);
+        let (mut running, mut completed, mut claimed) = (0, 0, 0);
         for (slot, holders) in self.view.claims().slots(service.id) {
-            let wanted = service.active().is_some_and(|spec| is_wanted(spec, slot));
+            let is_desired = service.active().is_some_and(|spec| is_desired(spec, slot));
             let live =
                 || holders.iter().filter(|(node, _)| self.view.members().holds_claims(*node));
-            if wanted && live().next().is_some() {
-                places += 1;
+            if is_desired && live().next().is_some() {
+                claimed += 1;
                 running += live().filter(|(_, c)| c.phase == Phase::Ready).count() as u64;
                 completed += u64::from(live().any(|(_, c)| c.phase == Phase::Complete));
             }
         }
-        // Where the node that did it is gone, the records say so.
-        let told = |slot: &Slot| {
+        // Add the completed slots that no live node claims any more, from the records.
+        let is_claimed = |slot: &Slot| {
             let mut holders =
-                self.view.claims().on(Place { service: service.id, slot: *slot }).iter();
+                self.view.claims().on(SlotId { service: service.id, slot: *slot }).iter();
             holders.any(|(node, _)| self.view.members().holds_claims(*node))
         };
-        completed += service.finished.done.slots().filter(|slot| !told(slot)).count() as u64;
+        completed += service.finished.done.slots().filter(|slot| !is_claimed(slot)).count() as u64;
         let desired = match service.spec.as_ref() {
             Ok(spec) if spec.mode == Mode::Replicated => u64::from(spec.replicas),
-            _ => places,
+            _ => claimed,
         };
         (running, completed, desired)
     }
 
-    /// The same of a job's present execution; wanted are, as in Swarm, `MaxConcurrent` slots of a replicated
-    /// job and of a global one those that have not ended.
+    /// Like `count`, for a job's current iteration. As in Swarm, the desired count is `MaxConcurrent` for a replicated
+    /// job and the number of unfinished slots for a global job.
     fn count_job(&self, service: &Service, job: &Job) -> (u64, u64, u64) {
         let Some(spec) = service.active() else { return (0, 0, 0) };
         let mut done: BTreeSet<Slot> = job.ended.done.slots().collect();
@@ -138,7 +138,7 @@ impl Node {
         (running, done.len() as u64, desired)
     }
 
-    /// Every task that this node knows of: held slots, what is still pending, and what ended.
+    /// Lists all tasks known to this node: claimed, pending and finished.
     pub fn tasks(&self) -> Vec<TaskInfo> {
         let mut tasks = Vec::new();
         let removed =
@@ -153,7 +153,7 @@ impl Node {
         let service = self.view.services().get(id);
         let first = tasks.len();
         for (_, holders) in self.view.claims().slots(id) {
-            for (node, claim) in holders.iter().filter(|(_, claim)| !claim.is_farewell()) {
+            for (node, claim) in holders.iter().filter(|(_, claim)| !claim.is_lingering()) {
                 let live = self.view.members().holds_claims(*node);
                 let desired = match service {
                     Some(service) if live => desired_of(service, claim),
@@ -162,24 +162,24 @@ impl Node {
                 tasks.push(self.task_view(id, service, Some(*node), claim.task.clone(), desired));
             }
         }
-        self.pending_of(id, service, tasks);
-        self.recorded_of(id, service, first, tasks);
-        self.untold_of(id, service, first, tasks);
+        self.add_pending_tasks(id, service, tasks);
+        self.add_recorded_tasks(id, service, first, tasks);
+        self.add_placeholder_tasks(id, service, first, tasks);
         let mine = self.tasks.history().get(&id).into_iter().flatten().map(|t| (self.me, t));
         let others = self
             .view
             .histories()
             .range((id, NodeId(0))..=(id, NodeId(u128::MAX)))
             .flat_map(|((_, node), ended)| ended.iter().map(|t| (*node, t)));
-        // The last attempt of a slot is told twice while its holder waits to try again.
-        let told: BTreeSet<TaskId> = tasks[first..].iter().map(|t| t.status.id).collect();
+        // A slot's last attempt is in both its claim and the history while its owner waits to retry.
+        let listed: BTreeSet<TaskId> = tasks[first..].iter().map(|t| t.status.id).collect();
         let mut ended: Vec<(NodeId, &TaskStatus)> = mine
             .chain(others)
-            .filter(|(_, task)| service.is_some() && !told.contains(&task.id))
+            .filter(|(_, task)| service.is_some() && !listed.contains(&task.id))
             .filter(|(_, task)| !is_scaled_away(service, task.slot))
             .collect();
-        // Each node keeps so many for a slot; of all together as many are shown, the newest, and as in Swarm
-        // what the slot has now is one of them.
+        // Each node applies the retention limit per slot. Apply it again across nodes, keeping the newest tasks. As in
+        // Swarm, the slot's current task counts towards the limit.
         ended.sort_by_key(|(_, task)| (task.slot, Reverse(task.created), task.id));
         let mut shown: BTreeMap<Slot, usize> = BTreeMap::new();
         for task in &tasks[first..] {
@@ -195,8 +195,8 @@ impl Node {
         }
     }
 
-    /// Tasks that are only told of by the records: their nodes have let go of them, or are gone.
-    fn recorded_of(
+    /// Adds finished tasks that exist only in the records, because their nodes have released them or are gone.
+    fn add_recorded_tasks(
         &self,
         id: ServiceId,
         service: Option<&Service>,
@@ -204,9 +204,9 @@ impl Node {
         tasks: &mut Vec<TaskInfo>,
     ) {
         let Some(service) = service else { return };
-        let mut told: BTreeSet<TaskId> = tasks[first..].iter().map(|t| t.status.id).collect();
+        let mut listed: BTreeSet<TaskId> = tasks[first..].iter().map(|t| t.status.id).collect();
         for task in &service.ended().tasks {
-            if told.insert(task.status.id) {
+            if listed.insert(task.status.id) {
                 let desired = desired_of_ended(service, task.status.state);
                 let status = task.status.clone();
                 tasks.push(self.task_view(id, Some(service), Some(task.node), status, desired));
@@ -214,8 +214,9 @@ impl Node {
         }
     }
 
-    /// Ended slots of which no record has more than the number: services of thousands have such.
-    fn untold_of(
+    /// Adds placeholder tasks for finished slots whose status is no longer recorded, as in services with thousands of
+    /// slots.
+    fn add_placeholder_tasks(
         &self,
         id: ServiceId,
         service: Option<&Service>,
@@ -224,29 +225,34 @@ impl Node {
     ) {
         let Some(service) = service else { return };
         let (ended, Some(spec)) = (service.ended(), service.active()) else { return };
-        let present = tasks[first..].iter().filter(|t| t.status.template == spec.template);
-        let over = present.filter(|t| t.state().is_over());
-        let told: BTreeSet<Slot> = over.map(TaskInfo::slot).collect();
+        let current = tasks[first..].iter().filter(|t| t.status.template == spec.template);
+        let over = current.filter(|t| t.state().is_terminal());
+        let listed: BTreeSet<Slot> = over.map(TaskInfo::slot).collect();
         let done = ended.done.slots().map(|slot| (slot, TaskState::Complete));
         let failed = ended.failed.slots().map(|slot| (slot, TaskState::Failed));
-        for (slot, state) in done.chain(failed).filter(|(slot, _)| !told.contains(slot)) {
+        for (slot, state) in done.chain(failed).filter(|(slot, _)| !listed.contains(slot)) {
             let desired = desired_of_ended(service, state);
             let status = TaskStatus {
                 state,
                 message: "ended".to_owned(),
-                ..unknown_task(service, Place { service: id, slot })
+                ..placeholder_task(service, SlotId { service: id, slot })
             };
             let node = if let Slot::Node(node) = slot { Some(node) } else { None };
             tasks.push(self.task_view(id, Some(service), node, status, desired));
         }
     }
 
-    fn pending_of(&self, id: ServiceId, service: Option<&Service>, tasks: &mut Vec<TaskInfo>) {
+    fn add_pending_tasks(
+        &self,
+        id: ServiceId,
+        service: Option<&Service>,
+        tasks: &mut Vec<TaskInfo>,
+    ) {
         let Some(service) = service else { return };
         let slots: Vec<u32> = match (service.active(), &service.job) {
             (Some(spec), None) if spec.mode == Mode::Replicated => (1..=spec.replicas).collect(),
             (Some(_), Some(job)) => job.due.iter().copied().collect(),
-            // A shadowed service shows one line that says why it does not run.
+            // A shadowed service shows one task that explains why it does not run.
             (None, _) => vec![1],
             (Some(_), None) => return,
         };
@@ -254,17 +260,19 @@ impl Node {
             if service.job.is_some() { DesiredState::Complete } else { DesiredState::Running };
         let mut reasons = None;
         for index in slots {
-            let place = Place { service: id, slot: Slot::Index(index) };
-            if service.ended().contains(place.slot) {
+            let slot_id = SlotId { service: id, slot: Slot::Index(index) };
+            if service.ended().contains(slot_id.slot) {
                 continue;
             }
-            let held = self.view.claims().on(place);
+            let held = self.view.claims().on(slot_id);
             if held.iter().any(|(node, _)| self.view.members().holds_claims(*node)) {
                 continue;
             }
             let reasons = reasons.get_or_insert_with(|| self.pending_reasons(service));
-            let status =
-                TaskStatus { error: reasons.get(&index).cloned(), ..unknown_task(service, place) };
+            let status = TaskStatus {
+                error: reasons.get(&index).cloned(),
+                ..placeholder_task(service, slot_id)
+            };
             tasks.push(self.task_view(id, Some(service), None, status, desired));
         }
     }
@@ -292,35 +300,35 @@ impl Node {
         }
     }
 
-    /// Slots that failed on this node and are left to others for a while.
-    pub fn kept_away(&self) -> BTreeSet<Place> {
-        self.slots.kept_away(self.handled)
+    /// Returns the slots that failed on this node and are temporarily left to other nodes.
+    pub fn avoided_slots(&self) -> BTreeSet<SlotId> {
+        self.slots.backed_off(self.handled)
     }
 
     /// Warnings about volumes and members that last for as long as their cause does.
-    pub fn standing_warnings(&self) -> Vec<String> {
-        self.view.standing_warnings()
+    pub fn active_warnings(&self) -> Vec<String> {
+        self.view.persistent_warnings()
     }
 
-    /// All but those that were removed: nobody wants to hear of them again.
+    /// Lists all members except removed ones.
     pub fn members(&self) -> Vec<MemberInfo> {
         let all = self.view.members().iter();
-        // A host that was reinstalled has taken the place of its old entry.
-        let is_replaced = |old: &Known| {
+        // Hide the old entry of a reinstalled host.
+        let is_replaced = |old: &MemberEntry| {
             let mut others = self.view.members().iter().map(|(_, known)| known);
-            !old.belongs()
+            !old.is_member()
                 && others
-                    .any(|it| it.belongs() && it.addr() == old.addr() && it.name() == old.name())
+                    .any(|it| it.is_member() && it.addr() == old.addr() && it.name() == old.name())
         };
-        let stays =
+        let visible =
             all.filter(|(id, known)| *id == self.me || !known.is_removed() && !is_replaced(known));
-        stays.map(|(id, known)| self.member_view(id, known)).collect()
+        visible.map(|(id, known)| self.member_view(id, known)).collect()
     }
 
-    fn member_view(&self, id: NodeId, known: &Known) -> MemberInfo {
+    fn member_view(&self, id: NodeId, known: &MemberEntry) -> MemberInfo {
         let replicas = self.view.claims().replicas_of(id);
         let since = known.admission.as_ref().map_or(0, |a| a.since_ms);
-        // What it is called itself a node knows before it tells anybody.
+        // A node knows its own name before it has published its profile.
         let own = (id == self.me).then(|| self.peers.profile().name.clone());
         MemberInfo {
             id,
@@ -343,23 +351,23 @@ impl Node {
         }
     }
 
-    /// Losing concurrent edits that nobody has dismissed, and services whose name another one bears.
+    /// Lists the undismissed losing edits and the conflict copies.
     pub fn conflicts(&self) -> Vec<ConflictInfo> {
         let edits = self.view.open_conflicts().into_iter().map(|c| self.conflict_view(&c));
         let copies = conflict_copies::with_discarded(self.view.registers());
         let copies = copies.filter(|(_, _, discarded)| !discarded);
-        edits.chain(copies.map(|(id, copy, _)| self.aside_view(id, &copy))).collect()
+        edits.chain(copies.map(|(id, copy, _)| self.conflict_copy_view(id, &copy))).collect()
     }
 
-    fn aside_view(&self, id: u128, aside: &Aside) -> ConflictInfo {
+    fn conflict_copy_view(&self, id: u128, copy: &ConflictCopyRecord) -> ConflictInfo {
         let text = format!(
             "VOLUME {0}: a conflict copy on {1}, with data of volume {2} that no other host has. Inspect it with `shoal volume export {0} | tar -tv`, make it the current data with `shoal volume promote {0}`, or delete it with `shoal volume rm {0}`",
-            aside.kept,
-            self.node_name(aside.host),
-            aside.of,
+            copy.name,
+            self.node_name(copy.host),
+            copy.volume,
         );
-        let when = Wall(aside.since_ms);
-        ConflictInfo { id, text, service: None, writer: aside.host, when, body: None }
+        let when = Wall(copy.since_ms);
+        ConflictInfo { id, text, service: None, writer: copy.host, when, body: None }
     }
 
     fn conflict_view(&self, conflict: &membership::registers::Conflict) -> ConflictInfo {
@@ -399,27 +407,27 @@ impl Node {
     }
 }
 
-/// What a task that its node claims is wanted to become.
+/// Returns the desired state of a claimed task.
 fn desired_of(service: &Service, claim: &Claim) -> DesiredState {
     let Some(spec) = service.active() else { return DesiredState::Shutdown };
     let complete = claim.phase == Phase::Complete;
     if let Some(job) = &service.job {
-        let present = claim.task.template == spec.template;
+        let current = claim.task.template == spec.template;
         let ended_well = complete && claim.task.state == TaskState::Complete;
-        let wanted = present && (ended_well || !complete && job.wants(claim.slot));
-        return if wanted { DesiredState::Complete } else { DesiredState::Shutdown };
+        let is_desired = current && (ended_well || !complete && job.is_due(claim.slot));
+        return if is_desired { DesiredState::Complete } else { DesiredState::Shutdown };
     }
-    let wanted = is_wanted(spec, claim.slot) && !complete;
-    if wanted { DesiredState::Running } else { DesiredState::Shutdown }
+    let is_desired = is_desired(spec, claim.slot) && !complete;
+    if is_desired { DesiredState::Running } else { DesiredState::Shutdown }
 }
 
-/// The same of one that has ended for good. In Swarm only a job's is wanted to be complete.
+/// Returns the desired state of a finished task. As in Swarm, it is `Complete` only for a job.
 fn desired_of_ended(service: &Service, state: TaskState) -> DesiredState {
     let complete = service.job.is_some() && state == TaskState::Complete;
     if complete { DesiredState::Complete } else { DesiredState::Shutdown }
 }
 
-/// Nothing is told of a slot that is not wanted any more, as in Swarm.
+/// Whether a slot was removed by scaling down. As in Swarm, its tasks are not listed.
 fn is_scaled_away(service: Option<&Service>, slot: Slot) -> bool {
     match (service.and_then(Service::active), slot) {
         (Some(spec), Slot::Index(index)) if spec.mode == Mode::Replicated => index > spec.replicas,
@@ -428,15 +436,15 @@ fn is_scaled_away(service: Option<&Service>, slot: Slot) -> bool {
     }
 }
 
-/// What can be said of a slot of which there is no task, or no word of it: that it waits.
-fn unknown_task(service: &Service, place: Place) -> TaskStatus {
+/// Returns a placeholder `pending` status for a slot without a known task.
+fn placeholder_task(service: &Service, slot_id: SlotId) -> TaskStatus {
     let job = service.job.as_ref();
-    // Clients want an id that stays the same while it waits.
+    // Clients need an id that is stable while the slot is pending.
     let execution = job.map_or(String::new(), |job| format!(" {}", job.iteration));
-    let text = format!("pending {} {}{execution}", place.service, place.slot);
+    let text = format!("pending {} {}{execution}", slot_id.service, slot_id.slot);
     TaskStatus {
         id: TaskId(Digest::of_bytes(text.as_bytes()).0),
-        slot: place.slot,
+        slot: slot_id.slot,
         template: service.active().map(|s| s.template).unwrap_or_default(),
         created: service.updated(),
         state: TaskState::Pending,

@@ -1,9 +1,9 @@
-//! Slots, epochs, claims and tasks: who runs what, as the node that runs it says.
+//! Slots, epochs, claims and task statuses: the types with which a node reports what it runs.
 //!
-//! A *slot* is a numbered place of a service; a *task* is one attempt to fill it and is never
-//! restarted. A *claim* is "I run this slot", written only by the node that runs it. Of two claims on
-//! one slot the better is the greater of (ready, epoch, rank order), on every node; the holder of the
-//! worse one drains and stops once the better one is ready, never before.
+//! A *slot* is a numbered position in a service. A *task* is one attempt to fill it and is never restarted. A *claim*
+//! states "I run this slot" and is written only by the node that runs it. Every node orders two claims on the same slot
+//! by (ready, epoch, rank), and the greater one wins. The losing node drains and stops its task once the winner is
+//! ready, never before.
 
 use std::fmt;
 
@@ -12,7 +12,7 @@ use membership::time::Wall;
 use membership::wire::Versioned;
 use serde::{Deserialize, Serialize};
 
-/// A place of a service: numbered from 1 for replicated services, one on each host for global ones.
+/// A position in a service: numbered from 1 for replicated services, one per node for global services.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Slot {
     Index(u32),
@@ -28,22 +28,22 @@ impl fmt::Display for Slot {
     }
 }
 
-/// One slot of one service.
+/// Identifies one slot of one service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Place {
+pub struct SlotId {
     pub service: ServiceId,
     pub slot: Slot,
 }
 
-/// The rising number of a claim. Drawn from the hybrid logical clock, so that it stays above every
-/// earlier one even if the node that takes over has never heard of them.
+/// The monotonically increasing number of a claim. It comes from the hybrid logical clock, so it exceeds all earlier
+/// epochs even if the node that takes over has never seen them.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct Epoch(pub u64);
 
-/// A digest of what of a spec makes a task: a task whose template differs from the service's is out
-/// of date and is replaced by the rollout.
+/// A digest of the parts of a spec that define a task. A task whose template differs from the service's is outdated and
+/// is replaced by the rollout.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -55,15 +55,15 @@ impl fmt::Display for TemplateId {
     }
 }
 
-/// How far the holder of a slot has come.
+/// The progress of a slot's owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Phase {
-    /// The holder means to run the slot, and no container of it is ready yet: being started, waiting
-    /// for its first healthy report, or waiting out a restart delay.
+    /// The owner intends to run the slot but has no ready container yet: it is starting one, waiting for the first
+    /// successful health check, or waiting out a restart delay.
     Starting,
-    /// A container of the slot is running (and healthy, where it can tell).
+    /// A container of the slot is running, and is healthy if it has a health check.
     Ready,
-    /// The slot's work is done and stays done (a job, or exit 0 under `on-failure`).
+    /// The slot has completed permanently (a job, or exit 0 under `on-failure`).
     Complete,
 }
 
@@ -88,7 +88,7 @@ pub enum TaskState {
 }
 
 impl TaskState {
-    /// As Docker's API spells it.
+    /// The name in Docker's API.
     pub fn name(self) -> &'static str {
         match self {
             Self::New => "new",
@@ -109,8 +109,8 @@ impl TaskState {
         }
     }
 
-    /// The task has ended and will not change again.
-    pub fn is_over(self) -> bool {
+    /// Whether the task has reached a terminal state.
+    pub fn is_terminal(self) -> bool {
         self >= Self::Complete
     }
 }
@@ -123,7 +123,7 @@ pub enum Protocol {
 }
 
 impl Protocol {
-    /// As Docker's API spells it.
+    /// The name in Docker's API.
     pub fn name(self) -> &'static str {
         match self {
             Self::Tcp => "tcp",
@@ -133,7 +133,7 @@ impl Protocol {
     }
 }
 
-/// A port of a container that is open on its host.
+/// A container port that is published on its host.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct PortStatus {
     pub protocol: Protocol,
@@ -141,7 +141,7 @@ pub struct PortStatus {
     pub published: u16,
 }
 
-/// What is known of one task.
+/// The status of a task.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskStatus {
     pub id: TaskId,
@@ -151,11 +151,11 @@ pub struct TaskStatus {
     pub state: TaskState,
     /// When it entered `state`, by the wall clock of the node that runs it.
     pub since: Wall,
-    /// What is happening, in Swarm's words where Swarm has them. At most [`MAX_TEXT_BYTES`].
+    /// The status message, in Swarm's wording where Swarm has one. At most [`MAX_TEXT_BYTES`].
     pub message: String,
-    /// Why it is not running. At most [`MAX_TEXT_BYTES`].
+    /// Why the task is not running. At most [`MAX_TEXT_BYTES`].
     pub error: Option<String>,
-    /// The runtime's name for it: a Docker container id, or the process runtime's.
+    /// The container id assigned by Docker or by the process runtime.
     pub container: Option<String>,
     pub pid: Option<u32>,
     pub exit_code: Option<i32>,
@@ -163,58 +163,57 @@ pub struct TaskStatus {
 }
 
 impl TaskStatus {
-    /// From where its image comes and how far it is, while it does.
-    pub fn on_its_way(&self) -> Option<&str> {
-        let comes = self.state == TaskState::Preparing && self.message != self.state.name();
-        comes.then_some(self.message.as_str())
+    /// The source and progress of the image pull, while one is in progress.
+    pub fn pull_progress(&self) -> Option<&str> {
+        let is_pulling = self.state == TaskState::Preparing && self.message != self.state.name();
+        is_pulling.then_some(self.message.as_str())
     }
 }
 
 /// The longest message or error that a task status carries, in bytes: facts must stay small.
 pub const MAX_TEXT_BYTES: usize = 240;
 
-/// What stands for the middle of a text that is cut.
-const LEFT_OUT: &str = " … ";
+/// Replaces the middle of a truncated text.
+const ELLIPSIS: &str = " … ";
 
-/// Makes a text fit into [`MAX_TEXT_BYTES`].
+/// Truncates a text to [`MAX_TEXT_BYTES`].
 pub fn short_text(text: &str) -> String {
-    shortened(text, MAX_TEXT_BYTES)
+    truncate_middle(text, MAX_TEXT_BYTES)
 }
 
-/// Makes a text fit into so many bytes by leaving out its middle: reasons follow each other in a line, and the last one is the
-/// cause.
-pub fn shortened(text: &str, most: usize) -> String {
+/// Truncates a text to `max_bytes` by removing its middle, because the root cause comes last in a chain of errors.
+pub fn truncate_middle(text: &str, max_bytes: usize) -> String {
     let text = text.trim();
-    if text.len() <= most {
+    if text.len() <= max_bytes {
         return text.to_owned();
     }
-    let part = most.saturating_sub(LEFT_OUT.len()) / 2;
-    let (mut begins, mut ends) = (part, text.len() - part);
-    while !text.is_char_boundary(begins) {
-        begins -= 1;
+    let part = max_bytes.saturating_sub(ELLIPSIS.len()) / 2;
+    let (mut head_end, mut tail_start) = (part, text.len() - part);
+    while !text.is_char_boundary(head_end) {
+        head_end -= 1;
     }
-    while !text.is_char_boundary(ends) {
-        ends += 1;
+    while !text.is_char_boundary(tail_start) {
+        tail_start += 1;
     }
-    format!("{}{LEFT_OUT}{}", text[..begins].trim_end(), text[ends..].trim_start())
+    format!("{}{ELLIPSIS}{}", text[..head_end].trim_end(), text[tail_start..].trim_start())
 }
 
-/// "I run this slot."
+/// A node's statement that it runs a slot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Claim {
     pub slot: Slot,
     pub epoch: Epoch,
     pub phase: Phase,
-    /// Attempts of the present template that failed in a row on this node. The steward of a rollout
-    /// reads it; everybody else sees why a slot is not ready.
+    /// Consecutive failed attempts of the current template on this node. The rollout coordinator reads it, and it shows
+    /// other nodes why the slot is not ready.
     pub failures: u32,
     pub task: TaskStatus,
 }
 
 impl Claim {
-    /// Its node has let go of the slot because a record says that nobody is to run it. It says so instead of nothing, which
-    /// would look like an orphan to whoever has not read that record yet (`slots::farewell`).
-    pub fn is_farewell(&self) -> bool {
+    /// Whether the node has released the slot because a record removes it. The claim lingers so that nodes that have
+    /// not read the record yet do not see an orphan (see `slots::lingering`).
+    pub fn is_lingering(&self) -> bool {
         self.task.state == TaskState::Remove
     }
 }
@@ -248,7 +247,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_a_long_text_the_beginning_and_the_end_stay() {
+    fn truncation_keeps_the_start_and_the_end() {
         assert_eq!(short_text(" no such image \n"), "no such image");
         let long = format!("No such image: a ({}: no basic auth credentials)", "é".repeat(400));
         let short = short_text(&long);

@@ -1,10 +1,9 @@
-//! How long planning takes at the largest size we speak of: 1,000,000 replicas of 10,000 services on
-//! 5,000 hosts in three zones, then the loss of one host, of one rack and of one zone. And the loss of one host of a
-//! hundred, where nodes plan all services together.
+//! Planning benchmarks at the largest target size: 1,000,000 replicas of 10,000 services on 5,000 hosts in three zones,
+//! followed by the loss of one host, one rack and one zone. Also covers the loss of one host in a hundred, where nodes
+//! plan all services together.
 //!
-//! Hosts have 2 to 32 cores and 2, 4 or 8 GiB for each; service sizes follow Zipf's law; about half of
-//! the scarcer resource is reserved. Run with `cargo bench -p placement`; the quality of what was
-//! planned is printed first, the times follow.
+//! Hosts have 2 to 32 cores and 2, 4 or 8 GiB per core. Service sizes follow Zipf's law, and about half of the scarcer
+//! resource is reserved. Run with `cargo bench -p placement`, which prints the plan quality and then the timings.
 #![allow(clippy::print_stderr, reason = "a benchmark reports to the terminal")]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,7 +18,7 @@ use placement::{
     plan_my_orphans, plan_orphans, plan_together,
 };
 
-/// How large a cluster is.
+/// The size of a cluster.
 struct Size {
     hosts: u32,
     services: u32,
@@ -27,14 +26,14 @@ struct Size {
 }
 
 const LARGE: Size = Size { hosts: 5_000, services: 10_000, replicas: 1_000_000 };
-/// The largest in which nodes plan all services together.
+/// The largest cluster in which nodes plan all services together.
 const SMALL: Size = Size { hosts: 100, services: 500, replicas: 10_000 };
 const RACK: usize = 40;
 
-/// SplitMix64: the benchmark's own numbers, the same in every run.
-struct Draws(u64);
+/// A SplitMix64 generator, so that every run uses the same inputs.
+struct SplitMix(u64);
 
-impl Draws {
+impl SplitMix {
     fn next(&mut self, below: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut x = self.0;
@@ -60,13 +59,13 @@ struct World {
     cluster: Cluster,
 }
 
-fn hosts(draws: &mut Draws, size: &Size) -> Vec<Host> {
+fn hosts(rng: &mut SplitMix, size: &Size) -> Vec<Host> {
     (0..size.hosts)
         .map(|number| {
-            let cores = [2, 4, 8, 16, 32][draws.next(5) as usize];
-            let gib = cores * [2, 4, 8][draws.next(3) as usize];
+            let cores = [2, 4, 8, 16, 32][rng.next(5) as usize];
+            let gib = cores * [2, 4, 8][rng.next(3) as usize];
             Host {
-                id: NodeId(draws.id()),
+                id: NodeId(rng.id()),
                 name: format!("host-{number}"),
                 zone: ["a", "b", "c"][number as usize % 3].to_owned(),
                 node_labels: BTreeMap::new(),
@@ -82,8 +81,8 @@ fn hosts(draws: &mut Draws, size: &Size) -> Vec<Host> {
         .collect()
 }
 
-/// Sizes by Zipf's law, requests so that half of the cores and of the memory is reserved on average.
-fn services(draws: &mut Draws, hosts: &[Host], size: &Size) -> Vec<Service> {
+/// Generates services with Zipf-distributed sizes that reserve half of the CPU and memory on average.
+fn services(rng: &mut SplitMix, hosts: &[Host], size: &Size) -> Vec<Service> {
     let (count, all) = (u64::from(size.services), size.replicas);
     let cores: u64 = hosts.iter().map(|host| host.capacity.cpu_milli).sum();
     let memory: u64 = hosts.iter().map(|host| host.capacity.memory_bytes >> 20).sum();
@@ -91,11 +90,11 @@ fn services(draws: &mut Draws, hosts: &[Host], size: &Size) -> Vec<Service> {
     (1..=count)
         .map(|rank| {
             let replicas = (all * (1_000_000_000 / rank) / harmonic).max(1) as u32;
-            let mut around = |mean: u64| mean * (40 + draws.next(121)) / 100;
+            let mut around = |mean: u64| mean * (40 + rng.next(121)) / 100;
             let cpu_milli = around(cores * 50 / 100 / all);
             let memory_bytes = around(memory * 50 / 100 * 1024 / all) * 1024;
             let request = Request {
-                service: ServiceId(draws.id()),
+                service: ServiceId(rng.id()),
                 resources: Resources { cpu_milli, memory_bytes },
                 ..Request::default()
             };
@@ -104,7 +103,7 @@ fn services(draws: &mut Draws, hosts: &[Host], size: &Size) -> Vec<Service> {
         .collect()
 }
 
-/// Plans everything from nothing; gives the number of replicas without a place.
+/// Places all replicas on an empty cluster and returns the number left pending.
 fn place(cluster: &mut Cluster, services: &mut [Service]) -> usize {
     let mut pending = 0;
     for service in services {
@@ -131,9 +130,9 @@ fn small_world() -> &'static World {
 
 impl World {
     fn new(size: &Size) -> Self {
-        let mut draws = Draws(1);
-        let hosts = hosts(&mut draws, size);
-        let mut services = services(&mut draws, &hosts, size);
+        let mut rng = SplitMix(1);
+        let hosts = hosts(&mut rng, size);
+        let mut services = services(&mut rng, &hosts, size);
         let mut cluster = Cluster::new(hosts.clone());
         let pending = place(&mut cluster, &mut services);
         let replicas: usize = services.iter().map(|service| service.held.len()).sum();
@@ -142,7 +141,7 @@ impl World {
     }
 }
 
-/// The hottest host over the average, for cores and memory, in hundredths.
+/// Formats the ratio of the most loaded host to the average, for CPU and memory.
 fn quality(cluster: &Cluster) -> String {
     let open = || cluster.hosts().filter(|host| host.accepts == Accepts::Yes);
     let hottest = |dimension: fn(&Resources) -> u64| {
@@ -161,18 +160,18 @@ fn quality(cluster: &Cluster) -> String {
 }
 
 /// A service that lost slots.
-struct Dirty {
+struct AffectedService {
     request: &'static Request,
-    /// Who holds the rest, slot by slot and counted.
+    /// The holders of the remaining slots, both per slot and as a roster.
     held: BTreeMap<u32, Holder>,
     roster: Roster,
     lost: Vec<u32>,
 }
 
 struct Failure {
-    /// Without the dead.
+    /// The cluster with the failed hosts marked down.
     cluster: Cluster,
-    dirty: Vec<Dirty>,
+    affected: Vec<AffectedService>,
     survivors: Vec<NodeId>,
 }
 
@@ -191,7 +190,7 @@ fn failure(name: &str, world: &'static World, lost: impl Fn(usize, &Host) -> boo
             cluster.set_load(host.id, load.clone());
         }
     }
-    let mut dirty = Vec::new();
+    let mut affected = Vec::new();
     for service in &world.services {
         let orphans: Vec<u32> =
             service.held.iter().filter(|(_, h)| dead.contains(&h.node)).map(|(s, _)| *s).collect();
@@ -199,30 +198,35 @@ fn failure(name: &str, world: &'static World, lost: impl Fn(usize, &Host) -> boo
             let mut held = service.held.clone();
             held.retain(|_, held| !dead.contains(&held.node));
             let roster = Roster::of(&cluster, &held);
-            dirty.push(Dirty { request: &service.request, held, roster, lost: orphans });
+            affected.push(AffectedService {
+                request: &service.request,
+                held,
+                roster,
+                lost: orphans,
+            });
         }
     }
     let survivors: Vec<NodeId> =
         world.hosts.iter().map(|host| host.id).filter(|id| !dead.contains(id)).collect();
-    let failure = Failure { cluster, dirty, survivors };
-    let orphans: usize = failure.dirty.iter().map(|dirty| dirty.lost.len()).sum();
+    let failure = Failure { cluster, affected, survivors };
+    let orphans: usize = failure.affected.iter().map(|affected| affected.lost.len()).sum();
     let mut after = failure.cluster.clone();
-    let pending = recover(&mut after, &failure.dirty);
+    let pending = recover(&mut after, &failure.affected);
     eprintln!(
         "{name}: {orphans} orphans of {} services, {pending} pending; {}",
-        failure.dirty.len(),
+        failure.affected.len(),
         quality(&after)
     );
     failure
 }
 
-fn recover(cluster: &mut Cluster, dirty: &[Dirty]) -> usize {
+fn recover(cluster: &mut Cluster, affected: &[AffectedService]) -> usize {
     let mut pending = 0;
-    for dirty in dirty {
-        let plan = plan_orphans(cluster, dirty.request, &dirty.roster, &dirty.lost);
+    for affected in affected {
+        let plan = plan_orphans(cluster, affected.request, &affected.roster, &affected.lost);
         pending += plan.pending.len();
         for candidates in plan.choices.values() {
-            cluster.add_load(candidates[0], dirty.request);
+            cluster.add_load(candidates[0], affected.request);
         }
     }
     pending
@@ -235,7 +239,7 @@ fn node() -> &'static Failure {
 
 fn rack() -> &'static Failure {
     static FAILURE: OnceLock<Failure> = OnceLock::new();
-    // Every third host from one on: all of one zone.
+    // Take every third host, so that the rack is within one zone.
     FAILURE.get_or_init(|| failure("one rack", world(), |at, _| at % 3 == 1 && at / 3 < RACK))
 }
 
@@ -244,27 +248,32 @@ fn zone() -> &'static Failure {
     FAILURE.get_or_init(|| failure("one zone", world(), |_, host| host.zone == "b"))
 }
 
-fn whole(bencher: Bencher, failure: &Failure) {
+fn full_plan(bencher: Bencher, failure: &Failure) {
     bencher
         .with_inputs(|| failure.cluster.clone())
-        .bench_local_values(|mut cluster| black_box(recover(&mut cluster, &failure.dirty)));
+        .bench_local_values(|mut cluster| black_box(recover(&mut cluster, &failure.affected)));
 }
 
-/// One survivor looks for its own share in every service that lost something.
+/// Measures one survivor planning its own share of every affected service.
 fn survivor(bencher: Bencher, failure: &Failure) {
-    share_of_one(bencher, failure, |dirty, me| {
-        plan_my_orphans(&failure.cluster, dirty.request, &dirty.roster, &dirty.lost, me).len()
+    bench_share(bencher, failure, |affected, me| {
+        plan_my_orphans(&failure.cluster, affected.request, &affected.roster, &affected.lost, me)
+            .len()
     });
 }
 
-/// The same for a survivor that counts all that is held once more.
+/// Like `survivor`, but rebuilds each roster from scratch.
 fn survivor_from_scratch(bencher: Bencher, failure: &Failure) {
-    share_of_one(bencher, failure, |dirty, me| {
-        plan_mine(&failure.cluster, dirty.request, &dirty.held, &dirty.lost, me).len()
+    bench_share(bencher, failure, |affected, me| {
+        plan_mine(&failure.cluster, affected.request, &affected.held, &affected.lost, me).len()
     });
 }
 
-fn share_of_one(bencher: Bencher, failure: &Failure, share: impl Fn(&Dirty, NodeId) -> usize) {
+fn bench_share(
+    bencher: Bencher,
+    failure: &Failure,
+    share: impl Fn(&AffectedService, NodeId) -> usize,
+) {
     let mut turn = 0;
     bencher
         .with_inputs(|| {
@@ -272,16 +281,16 @@ fn share_of_one(bencher: Bencher, failure: &Failure, share: impl Fn(&Dirty, Node
             failure.survivors[turn % failure.survivors.len()]
         })
         .bench_local_values(|me| {
-            black_box(failure.dirty.iter().map(|dirty| share(dirty, me)).sum::<usize>())
+            black_box(failure.affected.iter().map(|affected| share(affected, me)).sum::<usize>())
         });
 }
 
 #[divan::bench(sample_count = 1, sample_size = 1)]
 fn a_million_replicas_from_nothing(bencher: Bencher) {
     let world = world();
-    let mut draws = Draws(1);
-    let hosts = hosts(&mut draws, &LARGE);
-    let mut services = services(&mut draws, &hosts, &LARGE);
+    let mut rng = SplitMix(1);
+    let hosts = hosts(&mut rng, &LARGE);
+    let mut services = services(&mut rng, &hosts, &LARGE);
     bencher
         .with_inputs(|| Cluster::new(world.hosts.clone()))
         .bench_local_values(|mut cluster| black_box(place(&mut cluster, &mut services)));
@@ -294,7 +303,7 @@ fn view_of_5000_hosts(bencher: Bencher) {
 
 #[divan::bench(sample_count = 5, sample_size = 1)]
 fn node_dies_whole_batch(bencher: Bencher) {
-    whole(bencher, node());
+    full_plan(bencher, node());
 }
 
 #[divan::bench(sample_count = 100, sample_size = 1)]
@@ -309,7 +318,7 @@ fn node_dies_one_survivor_from_scratch(bencher: Bencher) {
 
 #[divan::bench(sample_count = 3, sample_size = 1)]
 fn rack_dies_whole_batch(bencher: Bencher) {
-    whole(bencher, rack());
+    full_plan(bencher, rack());
 }
 
 #[divan::bench(sample_count = 50, sample_size = 1)]
@@ -324,7 +333,7 @@ fn rack_dies_one_survivor_from_scratch(bencher: Bencher) {
 
 #[divan::bench(sample_count = 1, sample_size = 1)]
 fn zone_dies_whole_batch(bencher: Bencher) {
-    whole(bencher, zone());
+    full_plan(bencher, zone());
 }
 
 #[divan::bench(sample_count = 3, sample_size = 1)]
@@ -337,22 +346,22 @@ fn zone_dies_one_survivor_from_scratch(bencher: Bencher) {
     survivor_from_scratch(bencher, zone());
 }
 
-/// What each survivor works out in a small cluster: everybody's share of all services that lost something.
+/// Measures a survivor's work in a small cluster: the full plan for all affected services.
 #[divan::bench(sample_count = 100, sample_size = 1)]
 fn node_of_a_hundred_dies_all_services_together(bencher: Bencher) {
     static FAILURE: OnceLock<Failure> = OnceLock::new();
     let lost = |at: usize, _: &Host| at == 17;
     let failure = FAILURE.get_or_init(|| failure("one of a hundred", small_world(), lost));
-    let mut dirty: Vec<&Dirty> = failure.dirty.iter().collect();
-    dirty.sort_by_key(|dirty| dirty.request.service);
-    let part = |dirty: &&'static Dirty| Part {
-        request: dirty.request,
-        roster: &dirty.roster,
-        orphans: dirty.lost.clone(),
+    let mut affected: Vec<&AffectedService> = failure.affected.iter().collect();
+    affected.sort_by_key(|affected| affected.request.service);
+    let part = |affected: &&'static AffectedService| Part {
+        request: affected.request,
+        roster: &affected.roster,
+        orphans: affected.lost.clone(),
         starting: Vec::new(),
         may_start: true,
     };
-    let parts: Vec<Part<'_>> = dirty.iter().map(part).collect();
+    let parts: Vec<Part<'_>> = affected.iter().map(part).collect();
     bencher
         .with_inputs(|| failure.cluster.clone())
         .bench_local_values(|mut cluster| black_box(plan_together(&mut cluster, &parts)));

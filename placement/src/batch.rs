@@ -1,13 +1,13 @@
-//! One service's batch in progress: what is counted so far, and who comes next.
+//! The state of planning one service's batch of slots: the running counts and the choice of candidates.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::cluster::{Cluster, Index, Totals};
-use crate::eligible::{Own, fixed, has_room, verdict};
-use crate::fair::Fair;
-use crate::floor::{Finalist, Floor, Shelf};
+use crate::buckets::{BucketKey, Finalist, HostBuckets};
+use crate::cluster::{Cluster, HostIndex, Totals};
+use crate::eligible::{BatchUsage, check_host, has_capacity, is_suitable};
+use crate::fair::FairShare;
 use crate::hash::slot_seed;
 use crate::pending::Pending;
 use crate::plan::CHOICES;
@@ -15,11 +15,11 @@ use crate::request::{MaxPerNode, Request};
 use crate::roster::Roster;
 use crate::spread::Spread;
 
-/// What happens at one slot of the batch.
+/// The work for one slot of the batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Step {
-    /// Somebody has claimed it and is starting it.
-    Holder(Index),
+pub(crate) enum BatchStep {
+    /// This host has claimed the slot and is starting it.
+    Holder(HostIndex),
     Orphan,
 }
 
@@ -28,30 +28,30 @@ pub(crate) struct Batch<'c> {
     pub(crate) cluster: &'c Cluster,
     pub(crate) request: &'c Request,
     roster: &'c Roster,
-    /// Slots still to be walked, in order.
-    pub(crate) steps: BTreeMap<u32, Step>,
+    /// The remaining slots, in order.
+    pub(crate) steps: BTreeMap<u32, BatchStep>,
     pub(crate) spread: Spread<'c>,
-    /// For each leaf, once it was needed.
-    floors: Vec<Option<Floor>>,
-    counted: Counted,
-    pub(crate) fair: Fair,
-    /// Scratch: leaves in the order in which they are due.
+    /// The bucketed hosts of each leaf, built lazily.
+    buckets: Vec<Option<HostBuckets>>,
+    counts: CountStore,
+    pub(crate) fair: FairShare,
+    /// Scratch buffer for the leaves in priority order.
     order: Vec<usize>,
-    /// The last reason for which nothing was left, as long as nothing has changed since.
-    stuck: Option<Arc<Pending>>,
+    /// The cached reason that no host was available, valid until another replica is counted.
+    cached_pending: Option<Arc<Pending>>,
 }
 
-/// What is counted on each host so far.
+/// The running counts per host.
 #[derive(Debug)]
-enum Counted {
-    /// Hosts whose count is not simply that of the roster. A look at few hosts costs nothing for the others.
-    Changed(BTreeMap<Index, Own>),
-    /// Every host, side by side in memory: for plans that look at all of them.
-    All(Vec<Own>),
+enum CountStore {
+    /// Only the hosts whose counts differ from the roster. Cheap when few hosts are examined.
+    Sparse(BTreeMap<HostIndex, BatchUsage>),
+    /// A dense array, for plans that examine all hosts.
+    Dense(Vec<BatchUsage>),
 }
 
 impl<'c> Batch<'c> {
-    /// `orphans` in any order; one that the roster has as starting is taken as held.
+    /// Creates a batch. `orphans` may be in any order; any that the roster lists as starting are treated as claimed.
     pub(crate) fn new(
         cluster: &'c Cluster,
         request: &'c Request,
@@ -62,127 +62,137 @@ impl<'c> Batch<'c> {
         let (mut spread, mut totals) = if plain && request.preferences.is_empty() {
             (Spread::over_zones(cluster, request), cluster.totals)
         } else {
-            let suited: Vec<Index> =
-                cluster.indexes().filter(|at| fixed(cluster, request, *at)).collect();
+            let suitable: Vec<HostIndex> =
+                cluster.indexes().filter(|idx| is_suitable(cluster, request, *idx)).collect();
             let mut totals = Totals::default();
-            for at in &suited {
-                totals.add_host(cluster.host_at(*at), cluster.weight(*at), cluster.load_at(*at));
+            for idx in &suitable {
+                totals.add_host(cluster.host_at(*idx), cluster.weight(*idx), cluster.load_at(*idx));
             }
-            (Spread::over(cluster, request, &suited), totals)
+            (Spread::over(cluster, request, &suitable), totals)
         };
         spread.count_roster(cluster, roster);
-        let mut steps: BTreeMap<u32, Step> =
-            orphans.iter().map(|orphan| (*orphan, Step::Orphan)).collect();
+        let mut steps: BTreeMap<u32, BatchStep> =
+            orphans.iter().map(|orphan| (*orphan, BatchStep::Orphan)).collect();
         let mut changed = BTreeMap::new();
         for (slot, node) in roster.starting() {
-            let Some(at) = cluster.index(node) else {
-                // Held by somebody outside the view: nothing to count, and not ours to place.
+            let Some(idx) = cluster.index(node) else {
+                // Claimed by a node outside the view, so it is neither counted nor placed.
                 steps.remove(&slot);
                 continue;
             };
-            steps.insert(slot, Step::Holder(at));
-            let own: &mut Own = changed
-                .entry(at)
-                .or_insert_with(|| Own { count: roster.on(node), ..Own::default() });
-            own.shift -= 1;
-            if spread.leaf_of(at).is_some() && cluster.is_open(at) {
+            steps.insert(slot, BatchStep::Holder(idx));
+            let usage: &mut BatchUsage = changed
+                .entry(idx)
+                .or_insert_with(|| BatchUsage { count: roster.on(node), ..BatchUsage::default() });
+            usage.shift -= 1;
+            if spread.leaf_of(idx).is_some() && cluster.is_open(idx) {
                 totals.remove_replica(request);
             }
         }
         let batch = u32::try_from(steps.len()).unwrap_or(u32::MAX);
-        let fair = Fair::new(&totals, request, batch, roster.settled() + u64::from(batch));
-        let floors = vec![None; spread.leaves()];
-        let counted = Counted::Changed(changed);
+        let fair = FairShare::new(&totals, request, batch, roster.settled() + u64::from(batch));
+        let buckets = vec![None; spread.leaves()];
+        let counts = CountStore::Sparse(changed);
         let order = Vec::new();
-        Self { cluster, request, roster, steps, spread, floors, counted, fair, order, stuck: None }
+        Self {
+            cluster,
+            request,
+            roster,
+            steps,
+            spread,
+            buckets,
+            counts,
+            fair,
+            order,
+            cached_pending: None,
+        }
     }
 
-    /// As [`Self::new`], for a plan that will look at most hosts.
-    pub(crate) fn whole(
+    /// Like [`Self::new`], for a plan that will examine most hosts.
+    pub(crate) fn new_dense(
         cluster: &'c Cluster,
         request: &'c Request,
         roster: &'c Roster,
         orphans: &[u32],
     ) -> Self {
         let mut batch = Self::new(cluster, request, roster, orphans);
-        batch.spread_out();
+        batch.densify();
         batch
     }
 
-    /// Prepares for looking at most hosts.
-    pub(crate) fn spread_out(&mut self) {
-        let Counted::Changed(changed) = &self.counted else { return };
-        let mut all = vec![Own::default(); self.cluster.keys.len()];
-        for (at, count) in self.roster.hosts(self.cluster) {
-            all[at as usize].count = count;
+    /// Switches to dense counts, in preparation for examining most hosts.
+    pub(crate) fn densify(&mut self) {
+        let CountStore::Sparse(changed) = &self.counts else { return };
+        let mut all = vec![BatchUsage::default(); self.cluster.keys.len()];
+        for (idx, count) in self.roster.hosts(self.cluster) {
+            all[idx as usize].count = count;
         }
-        for (at, own) in changed {
-            all[*at as usize] = *own;
+        for (idx, usage) in changed {
+            all[*idx as usize] = *usage;
         }
-        self.counted = Counted::All(all);
+        self.counts = CountStore::Dense(all);
     }
 
-    /// What is counted on a host so far.
-    pub(crate) fn own(&self, at: Index) -> Own {
-        match &self.counted {
-            Counted::All(all) => all[at as usize],
-            Counted::Changed(changed) => changed.get(&at).copied().unwrap_or_else(|| Own {
-                count: self.roster.on(self.cluster.id(at)),
-                ..Own::default()
+    /// Returns a host's running counts.
+    pub(crate) fn usage(&self, idx: HostIndex) -> BatchUsage {
+        match &self.counts {
+            CountStore::Dense(all) => all[idx as usize],
+            CountStore::Sparse(changed) => changed.get(&idx).copied().unwrap_or_else(|| {
+                BatchUsage { count: self.roster.on(self.cluster.id(idx)), ..BatchUsage::default() }
             }),
         }
     }
 
     /// Counts one replica of the batch on a host.
-    pub(crate) fn pass(&mut self, at: Index) {
-        let before = self.shelf(at);
-        let own = self.own(at);
-        let own = Own { count: own.count + 1, shift: own.shift + 1 };
-        match &mut self.counted {
-            Counted::All(all) => all[at as usize] = own,
-            Counted::Changed(changed) => _ = changed.insert(at, own),
+    pub(crate) fn count_replica(&mut self, idx: HostIndex) {
+        let before = self.bucket(idx);
+        let usage = self.usage(idx);
+        let usage = BatchUsage { count: usage.count + 1, shift: usage.shift + 1 };
+        match &mut self.counts {
+            CountStore::Dense(all) => all[idx as usize] = usage,
+            CountStore::Sparse(changed) => _ = changed.insert(idx, usage),
         }
-        if !self.cluster.is_open(at) {
+        if !self.cluster.is_open(idx) {
             return;
         }
-        self.spread.count(at);
-        self.stuck = None;
-        let Some(leaf) = self.spread.leaf_of(at) else { return };
-        let after = self.shelf(at);
-        if let Some(floor) = &mut self.floors[leaf] {
+        self.spread.count(idx);
+        self.cached_pending = None;
+        let Some(leaf) = self.spread.leaf_of(idx) else { return };
+        let after = self.bucket(idx);
+        if let Some(buckets) = &mut self.buckets[leaf] {
             if let Some(before) = before {
-                floor.remove(before, at);
+                buckets.remove(before, idx);
             }
             if let Some(after) = after {
-                floor.insert(after, self.cluster.keys[at as usize], at);
+                buckets.insert(after, self.cluster.keys[idx as usize], idx);
             }
         }
     }
 
-    /// Where a host stands now; `None` if it has no room.
-    pub(crate) fn shelf(&self, at: Index) -> Option<Shelf> {
-        let own = self.own(at);
-        if !has_room(self.cluster, self.request, at, own) {
+    /// Returns a host's current bucket, or `None` if it has no capacity.
+    pub(crate) fn bucket(&self, idx: HostIndex) -> Option<BucketKey> {
+        let usage = self.usage(idx);
+        if !has_capacity(self.cluster, self.request, idx, usage) {
             return None;
         }
-        let weight = self.cluster.weight(at);
-        let over = self.fair.is_over(self.cluster, self.request, at, own);
-        let full = over && (own.count > 0 || !self.fair.entitles(weight));
-        Some(Shelf {
+        let weight = self.cluster.weight(idx);
+        let over = self.fair.is_over(self.cluster, self.request, idx, usage);
+        let full = over && (usage.count > 0 || !self.fair.entitles(weight));
+        Some(BucketKey {
             at_limit: matches!(self.request.max_per_node,
-                Some(MaxPerNode::Soft(limit)) if own.count >= limit),
+                Some(MaxPerNode::Soft(limit)) if usage.count >= limit),
             full,
-            level: if full { 0 } else { Shelf::level(own.count, weight) },
+            level: if full { 0 } else { BucketKey::level(usage.count, weight) },
             over,
             weight: Reverse(weight),
         })
     }
 
-    /// The candidates of an orphan, in rank order, at least one.
-    pub(crate) fn choose(&mut self, slot: u32) -> Result<Vec<Index>, Arc<Pending>> {
+    /// Returns an orphan's candidates in rank order (at least one), or the reason that there are none.
+    pub(crate) fn choose(&mut self, slot: u32) -> Result<Vec<HostIndex>, Arc<Pending>> {
         let skip = self.skipped(slot);
         if skip.is_empty()
-            && let Some(pending) = &self.stuck
+            && let Some(pending) = &self.cached_pending
         {
             return Err(Arc::clone(pending));
         }
@@ -192,7 +202,7 @@ impl<'c> Batch<'c> {
         let mut chosen = Vec::with_capacity(2 * CHOICES);
         'search: for at_limit in [false, true] {
             for leaf in &order {
-                if !self.gather(*leaf, seed, at_limit, &skip, &mut chosen) {
+                if !self.collect_candidates(*leaf, seed, at_limit, &skip, &mut chosen) {
                     break 'search;
                 }
             }
@@ -204,84 +214,84 @@ impl<'c> Batch<'c> {
         if chosen.is_empty() {
             let pending = Arc::new(self.pending(&skip));
             if skip.is_empty() {
-                self.stuck = Some(Arc::clone(&pending));
+                self.cached_pending = Some(Arc::clone(&pending));
             }
             return Err(pending);
         }
         Ok(chosen)
     }
 
-    /// Adds the candidates of one leaf; false once there are enough.
-    fn gather(
+    /// Appends the candidates of one leaf. Returns false once there are enough.
+    fn collect_candidates(
         &mut self,
         leaf: usize,
         seed: u64,
         at_limit: bool,
-        skip: &[Index],
-        chosen: &mut Vec<Index>,
+        skip: &[HostIndex],
+        chosen: &mut Vec<HostIndex>,
     ) -> bool {
-        let floor = match self.floors[leaf].take() {
-            Some(floor) => floor,
-            None => self.build_floor(leaf),
+        let buckets = match self.buckets[leaf].take() {
+            Some(buckets) => buckets,
+            None => self.build_buckets(leaf),
         };
-        let more = floor.finalists(seed, at_limit, skip, |rung| {
-            self.least_loaded_first(rung);
-            chosen.extend(rung.iter().map(|finalist| finalist.at));
+        let more = buckets.finalists(seed, at_limit, skip, |tier| {
+            self.least_loaded_first(tier);
+            chosen.extend(tier.iter().map(|finalist| finalist.idx));
             chosen.len() < CHOICES
         });
-        self.floors[leaf] = Some(floor);
+        self.buckets[leaf] = Some(buckets);
         more
     }
 
-    fn build_floor(&self, leaf: usize) -> Floor {
+    fn build_buckets(&self, leaf: usize) -> HostBuckets {
         let members = self.spread.members(leaf).iter();
-        Floor::new(members.filter_map(|at| {
-            self.shelf(*at).map(|shelf| (shelf, self.cluster.keys[*at as usize], *at))
+        HostBuckets::new(members.filter_map(|idx| {
+            self.bucket(*idx).map(|bucket| (bucket, self.cluster.keys[*idx as usize], *idx))
         }))
     }
 
-    /// Among the first of the race the least loaded leads; the race settles what load does not.
-    fn least_loaded_first(&self, rung: &mut [Finalist]) {
-        rung.sort_by_cached_key(|finalist| {
-            let own = self.own(finalist.at);
-            let fullness = self.fair.fullness(self.cluster, self.request, finalist.at, own);
-            (fullness, finalist.race, finalist.at)
+    /// Sorts a tier's finalists by load, breaking ties by rendezvous order.
+    fn least_loaded_first(&self, tier: &mut [Finalist]) {
+        tier.sort_by_cached_key(|finalist| {
+            let usage = self.usage(finalist.idx);
+            let fullness = self.fair.utilisation(self.cluster, self.request, finalist.idx, usage);
+            (fullness, finalist.race, finalist.idx)
         });
     }
 
     /// Among the candidates that keep the service itself equally even, prefers the hosts with the fewest replicas that have a
     /// replicated volume. A host failure then interrupts as few databases as possible.
-    fn fewest_stateful_first(&self, leaves: &[usize], candidates: &mut [Index]) {
-        let Some(first) = candidates.first().and_then(|at| self.spread.leaf_of(*at)) else {
+    fn fewest_stateful_first(&self, leaves: &[usize], candidates: &mut [HostIndex]) {
+        let Some(first) = candidates.first().and_then(|idx| self.spread.leaf_of(*idx)) else {
             return;
         };
-        candidates.sort_by_cached_key(|at| {
-            let leaf = self.spread.leaf_of(*at).filter(|leaf| !self.spread.is_tied(*leaf, first));
+        candidates.sort_by_cached_key(|idx| {
+            let leaf = self.spread.leaf_of(*idx).filter(|leaf| !self.spread.is_tied(*leaf, first));
             let later = leaf.and_then(|leaf| leaves.iter().position(|other| *other == leaf));
-            let own = self.own(*at);
-            let at_limit = self.shelf(*at).is_some_and(|shelf| shelf.at_limit);
-            let level = Shelf::level(own.count, self.cluster.weight(*at));
-            let stateful = i64::from(self.cluster.stateful(self.cluster.id(*at))) + own.shift;
+            let usage = self.usage(*idx);
+            let at_limit = self.bucket(*idx).is_some_and(|bucket| bucket.at_limit);
+            let level = BucketKey::level(usage.count, self.cluster.weight(*idx));
+            let stateful = i64::from(self.cluster.stateful(self.cluster.id(*idx))) + usage.shift;
             (at_limit, later, level, stateful)
         });
     }
 
-    fn skipped(&self, slot: u32) -> Vec<Index> {
+    fn skipped(&self, slot: u32) -> Vec<HostIndex> {
         let nodes = (slot, membership::id::NodeId(0))..=(slot, membership::id::NodeId(u128::MAX));
         let passed_over: &BTreeSet<_> = &self.request.passed_over;
         passed_over.range(nodes).filter_map(|(_, node)| self.cluster.index(*node)).collect()
     }
 
-    /// Why nobody is left.
-    fn pending(&self, skip: &[Index]) -> Pending {
+    /// Summarises why every host was refused.
+    fn pending(&self, skip: &[HostIndex]) -> Pending {
         let mut pending = Pending::default();
-        for at in self.cluster.indexes() {
-            let own = self.own(at);
-            let refusal = verdict(self.cluster, self.request, at, own).err();
-            // Room but no candidate: only a host that was skipped is left to be that.
-            debug_assert!(refusal.is_some() || skip.contains(&at));
-            let name = &self.cluster.host_at(at).name;
-            pending.add(name, refusal.unwrap_or_else(|| self.request.passing_over()));
+        for idx in self.cluster.indexes() {
+            let usage = self.usage(idx);
+            let refusal = check_host(self.cluster, self.request, idx, usage).err();
+            // A host with capacity can only be missing from the candidates because it was skipped.
+            debug_assert!(refusal.is_some() || skip.contains(&idx));
+            let name = &self.cluster.host_at(idx).name;
+            pending.add(name, refusal.unwrap_or_else(|| self.request.exclusion_reason()));
         }
         pending
     }

@@ -1,4 +1,4 @@
-//! Why one candidate comes after another, in the order in which planning compares them.
+//! Explains why one candidate ranks after another, using the planner's order of comparisons.
 
 use std::fmt;
 
@@ -6,27 +6,27 @@ use crate::cluster::Cluster;
 use crate::explain::HostVerdict;
 use crate::request::Request;
 
-/// The first comparison that puts a host behind the one before it.
+/// The first comparison that ranks a host after the previous candidate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Behind {
-    /// Another value of a label that the service is spread over.
+    /// It has a different value for a spread preference label.
     Group { value: String, before: String },
-    /// Its zone comes later: it holds more of the service for its size, or lost the race of zones.
+    /// Its zone ranks later: it has more replicas of the service for its weight, or lost the tie-break between zones.
     Zone { zone: String, holds: u64, before: String, before_holds: u64 },
-    /// It holds more of the service for its size.
+    /// It has more replicas of the service for its weight.
     Holds { replicas: u32, before: u32 },
-    /// One more would lift it a quarter above its fair share.
+    /// One more replica would put it more than 25% above its fair share.
     AboveFairShare,
-    /// On the same level, but fuller.
+    /// It is on the same level, but has a higher load.
     Fuller,
-    /// Nothing else tells them apart but the race.
+    /// Only the rendezvous hash distinguishes the two hosts.
     Race { place: u32 },
 }
 
-/// Why `later` comes after `earlier`, both from one [`crate::Explanation`], `earlier` first.
+/// Returns why `later` ranks after `earlier`. Both must come from the same [`crate::Explanation`].
 ///
-/// Between hosts that are equally full within 1/64 the race decides; that rounding is not in a verdict,
-/// so where a host is a little fuller *and* later in the race, its fullness is named.
+/// Hosts whose loads are equal to within 1/64 are ordered by rendezvous hash. Verdicts do not expose that rounding, so
+/// if a host is both slightly more loaded *and* later in hash order, its load is given as the reason.
 pub fn behind(
     cluster: &Cluster,
     request: &Request,
@@ -50,7 +50,7 @@ pub fn behind(
             before_holds: earlier.zone_replicas,
         };
     }
-    // Full hosts are on one level: then load decides.
+    // Overloaded hosts share one level and are ordered by load.
     let full = |host: &HostVerdict| host.above_fair_share && host.replicas > 0;
     let level = |host: &HostVerdict, other: &HostVerdict| {
         u64::from(host.replicas) * u64::from(other.weight)
@@ -73,24 +73,24 @@ pub fn behind(
 
 impl fmt::Display for Behind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let named =
+        let display_name =
             |zone: &str| if zone.is_empty() { "(none)".to_owned() } else { zone.to_owned() };
         match self {
             Self::Group { value, before } => {
-                write!(f, "its group {} comes after {}", named(value), named(before))
+                write!(f, "its group {} ranks after {}", display_name(value), display_name(before))
             }
             Self::Zone { zone, holds, before, before_holds } => write!(
                 f,
-                "zone {} (holds {holds}) comes after zone {} (holds {before_holds}), by size",
-                named(zone),
-                named(before)
+                "zone {} (replicas: {holds}) ranks after zone {} (replicas: {before_holds}), relative to size",
+                display_name(zone),
+                display_name(before)
             ),
             Self::Holds { replicas, before } => {
-                write!(f, "holds {replicas} of it, the one before {before}")
+                write!(f, "runs {replicas} of this service, the previous candidate runs {before}")
             }
-            Self::AboveFairShare => f.write_str("would be above its fair share of load"),
-            Self::Fuller => f.write_str("is fuller"),
-            Self::Race { place } => write!(f, "place {} in the race decides", place + 1),
+            Self::AboveFairShare => f.write_str("would exceed its fair share of load"),
+            Self::Fuller => f.write_str("has a higher load"),
+            Self::Race { place } => write!(f, "tie broken by hash rank {}", place + 1),
         }
     }
 }
@@ -111,9 +111,9 @@ mod tests {
     }
 
     proptest! {
-        /// A reason that speaks of the race or of the count must be true of both.
+        /// Each reported reason must be consistent with the two verdicts.
         #[test]
-        fn what_is_named_is_so(world in worlds(), slot in 0..40u32) {
+        fn reported_reasons_are_accurate(world in worlds(), slot in 0..40u32) {
             let cluster = world.cluster();
             let why = explain(&cluster, &world.request, &world.held, &world.orphans, slot);
             for pair in ranked(&why).windows(2) {
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn zones_then_counts_then_load_then_the_race() {
+    fn candidates_rank_by_zone_then_count_then_load_then_hash() {
         let mut hosts = equal_hosts(3);
         hosts.push(host(3, "b", 4, 8));
         let request = request(1);
@@ -147,11 +147,12 @@ mod tests {
             .windows(2)
             .map(|pair| behind(&cluster, &request, &pair[0], &pair[1]).to_string())
             .collect();
-        // The zone without a name holds two on three hosts, zone b one on its only one.
+        // The unnamed zone has two replicas on three hosts; zone b has one on its only host.
         assert_eq!(order[0].node, hosts[2].id, "{why}");
-        assert_eq!(reasons[0], "holds 1 of it, the one before 0", "{why}");
+        assert_eq!(reasons[0], "runs 1 of this service, the previous candidate runs 0", "{why}");
         assert_eq!(
-            reasons[2], "zone b (holds 1) comes after zone (none) (holds 2), by size",
+            reasons[2],
+            "zone b (replicas: 1) ranks after zone (none) (replicas: 2), relative to size",
             "{why}"
         );
     }

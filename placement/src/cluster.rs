@@ -1,8 +1,7 @@
-//! The hosts of one view with what they carry, laid out for planning.
+//! The hosts of one view and their loads, indexed for planning.
 //!
-//! Built when hosts join; afterwards loads change one replica at a time and hosts open and close one by
-//! one, and every sum that planning needs is kept up to date on the way. A cluster of 5,000 hosts takes
-//! about two milliseconds to build.
+//! The index is built when hosts join. After that, load changes and hosts opening or closing update all aggregates
+//! incrementally. Building it for 5,000 hosts takes about two milliseconds.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -15,11 +14,11 @@ use crate::hash::{name_key, node_key};
 use crate::host::{Accepts, Host};
 use crate::request::{HostPorts, Request};
 
-/// What one host carries, of all services: the sum over the claims it publishes.
+/// A host's total load across all services: the sum of its published claims.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Load {
     pub reserved: Resources,
-    /// Claims, whether they reserve anything or not.
+    /// The number of claims, including those that reserve nothing.
     pub tasks: u32,
     pub host_ports: HostPorts,
     pub generic: Amounts,
@@ -28,7 +27,7 @@ pub struct Load {
 impl Load {
     /// Adds one replica.
     pub fn add(&mut self, request: &Request) {
-        self.reserved = plus(self.reserved, request.resources, 1);
+        self.reserved = add_scaled(self.reserved, request.resources, 1);
         self.tasks = self.tasks.saturating_add(1);
         self.count_generic(request, 1);
         for port in &request.host_ports {
@@ -36,9 +35,9 @@ impl Load {
         }
     }
 
-    /// Takes one replica away; what is not there stays zero.
+    /// Removes one replica, saturating at zero.
     pub fn remove(&mut self, request: &Request) {
-        self.reserved = plus(self.reserved, request.resources, -1);
+        self.reserved = add_scaled(self.reserved, request.resources, -1);
         self.tasks = self.tasks.saturating_sub(1);
         self.count_generic(request, -1);
         for port in &request.host_ports {
@@ -53,7 +52,7 @@ impl Load {
 
     fn count_generic(&mut self, request: &Request, replicas: i64) {
         for (kind, each) in &request.generic {
-            let used = shifted(self.generic.remove(kind).unwrap_or(0), *each, replicas);
+            let used = add_scaled_amount(self.generic.remove(kind).unwrap_or(0), *each, replicas);
             if used > 0 {
                 self.generic.insert(kind.clone(), used);
             }
@@ -61,32 +60,32 @@ impl Load {
     }
 }
 
-/// `base` with `count` (which may be negative) times `each`, within the bounds of the type.
-pub(crate) fn plus(base: Resources, each: Resources, count: i64) -> Resources {
+/// Returns `base + count * each`, saturating. `count` may be negative.
+pub(crate) fn add_scaled(base: Resources, each: Resources, count: i64) -> Resources {
     Resources {
-        cpu_milli: shifted(base.cpu_milli, each.cpu_milli, count),
-        memory_bytes: shifted(base.memory_bytes, each.memory_bytes, count),
+        cpu_milli: add_scaled_amount(base.cpu_milli, each.cpu_milli, count),
+        memory_bytes: add_scaled_amount(base.memory_bytes, each.memory_bytes, count),
     }
 }
 
-pub(crate) fn shifted(base: u64, each: u64, count: i64) -> u64 {
+pub(crate) fn add_scaled_amount(base: u64, each: u64, count: i64) -> u64 {
     let change = each.saturating_mul(count.unsigned_abs());
     if count < 0 { base.saturating_sub(change) } else { base.saturating_add(change) }
 }
 
-/// A host's number inside one [`Cluster`]: its place in the order of ids.
-pub(crate) type Index = u32;
+/// A host's position within one [`Cluster`], in id order.
+pub(crate) type HostIndex = u32;
 
-/// Hosts, loads, and sums over both.
+/// The hosts, their loads, and aggregates over both.
 #[derive(Clone, Debug, Default)]
 pub struct Cluster {
-    /// In the order of ids.
+    /// Sorted by id.
     hosts: Vec<Host>,
     loads: Vec<Load>,
     ids: Vec<NodeId>,
-    /// For each value of an id's first bits the first host that has it or a greater one.
-    starts: Vec<Index>,
-    /// Beside the hosts once more, dense: planning reads these for every host of a zone.
+    /// For each id prefix, the index of the first host with that prefix or a greater one.
+    prefix_starts: Vec<HostIndex>,
+    /// Dense copies of host fields that planning reads for every host of a zone.
     capacities: Vec<Resources>,
     open: Vec<bool>,
     pub(crate) keys: Vec<u64>,
@@ -95,18 +94,18 @@ pub struct Cluster {
     pub(crate) zone_of: Vec<u32>,
     pub(crate) zones: Vec<Zone>,
     pub(crate) totals: Totals,
-    /// Hosts that take nothing new and hold something.
-    pub(crate) closed_and_loaded: BTreeSet<Index>,
+    /// Hosts that accept no new replicas but still run some.
+    pub(crate) closed_and_loaded: BTreeSet<HostIndex>,
     /// Replicas with a replicated volume ([`Request::volume`]) on each host that has any.
     stateful: BTreeMap<NodeId, u32>,
 }
 
-/// The hosts of one zone that take new replicas.
+/// The hosts of one zone that accept new replicas.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Zone {
     pub(crate) key: u64,
-    /// By (weight, id), so that equals stand together.
-    pub(crate) open: Vec<Index>,
+    /// Sorted by (weight, id), so that hosts of equal weight are adjacent.
+    pub(crate) open: Vec<HostIndex>,
     /// Sum of the weights of `open`.
     pub(crate) weight: u64,
 }
@@ -125,56 +124,56 @@ impl Totals {
     pub(crate) fn add_host(&mut self, host: &Host, weight: u32, load: &Load) {
         self.hosts += 1;
         self.weight = self.weight.saturating_add(u64::from(weight));
-        self.capacity = plus(self.capacity, host.capacity, 1);
+        self.capacity = add_scaled(self.capacity, host.capacity, 1);
         self.add_load(load);
     }
 
     fn remove_host(&mut self, host: &Host, weight: u32, load: &Load) {
         self.hosts -= 1;
         self.weight = self.weight.saturating_sub(u64::from(weight));
-        self.capacity = plus(self.capacity, host.capacity, -1);
+        self.capacity = add_scaled(self.capacity, host.capacity, -1);
         self.remove_load(load);
     }
 
-    /// Takes out one replica.
+    /// Subtracts one replica.
     pub(crate) fn remove_replica(&mut self, request: &Request) {
-        self.reserved = plus(self.reserved, request.resources, -1);
+        self.reserved = add_scaled(self.reserved, request.resources, -1);
         self.tasks = self.tasks.saturating_sub(1);
     }
 
     fn add_load(&mut self, load: &Load) {
-        self.reserved = plus(self.reserved, load.reserved, 1);
+        self.reserved = add_scaled(self.reserved, load.reserved, 1);
         self.tasks = self.tasks.saturating_add(u64::from(load.tasks));
     }
 
     fn remove_load(&mut self, load: &Load) {
-        self.reserved = plus(self.reserved, load.reserved, -1);
+        self.reserved = add_scaled(self.reserved, load.reserved, -1);
         self.tasks = self.tasks.saturating_sub(u64::from(load.tasks));
     }
 }
 
 impl Cluster {
-    /// From the members of a view, in any order, without load. Of two hosts with one id the later
-    /// stands.
+    /// Builds a cluster with no load from the members of a view, in any order. If two hosts have the same id, the later
+    /// one wins.
     pub fn new(hosts: impl IntoIterator<Item = Host>) -> Self {
         let hosts: BTreeMap<NodeId, Host> = hosts.into_iter().map(|host| (host.id, host)).collect();
-        Self::laid_out(hosts)
+        Self::build(hosts)
     }
 
-    fn laid_out(hosts: BTreeMap<NodeId, Host>) -> Self {
+    fn build(hosts: BTreeMap<NodeId, Host>) -> Self {
         let mut names: Vec<String> = hosts.values().map(|host| host.zone.clone()).collect();
         names.sort();
         names.dedup();
         let hosts: Vec<Host> = hosts.into_values().collect();
         let mut cluster = Self {
             ids: hosts.iter().map(|host| host.id).collect(),
-            starts: starts(&hosts),
+            prefix_starts: prefix_starts(&hosts),
             capacities: hosts.iter().map(|host| host.capacity).collect(),
             open: hosts.iter().map(|host| host.accepts == Accepts::Yes).collect(),
             loads: vec![Load::default(); hosts.len()],
             keys: hosts.iter().map(|host| node_key(host.id)).collect(),
             weights: hosts.iter().map(Host::weight).collect(),
-            zone_of: hosts.iter().map(|host| place(&names, &host.zone)).collect(),
+            zone_of: hosts.iter().map(|host| position_of(&names, &host.zone)).collect(),
             zones: names.iter().map(|n| Zone { key: name_key(n), ..Zone::default() }).collect(),
             totals: Totals::default(),
             closed_and_loaded: BTreeSet::new(),
@@ -185,30 +184,30 @@ impl Cluster {
         cluster
     }
 
-    /// Makes the zones and totals anew.
+    /// Recomputes the zones and totals.
     fn recount(&mut self) {
         self.totals = Totals::default();
         for zone in &mut self.zones {
             (zone.open, zone.weight) = (Vec::new(), 0);
         }
-        let mut order: Vec<Index> = self.indexes().filter(|at| self.is_open(*at)).collect();
-        order.sort_by_key(|at| (self.weight(*at), *at));
-        for at in order {
-            let (i, weight) = (at as usize, self.weight(at));
+        let mut order: Vec<HostIndex> = self.indexes().filter(|idx| self.is_open(*idx)).collect();
+        order.sort_by_key(|idx| (self.weight(*idx), *idx));
+        for idx in order {
+            let (i, weight) = (idx as usize, self.weight(idx));
             let zone = &mut self.zones[self.zone_of[i] as usize];
-            zone.open.push(at);
+            zone.open.push(idx);
             zone.weight += u64::from(weight);
             self.totals.add_host(&self.hosts[i], weight, &self.loads[i]);
         }
     }
 
-    /// Counts one replica of `request` on `node`. False if there is no such host.
+    /// Adds one replica of `request` to the load of `node`. Returns false if there is no such host.
     pub fn add_load(&mut self, node: NodeId, request: &Request) -> bool {
         self.count_stateful(node, request, 1);
         self.change_load(node, |load| load.add(request))
     }
 
-    /// Counts one replica of `request` less on `node`. False if there is no such host.
+    /// Removes one replica of `request` from the load of `node`. Returns false if there is no such host.
     pub fn remove_load(&mut self, node: NodeId, request: &Request) -> bool {
         self.count_stateful(node, request, -1);
         self.change_load(node, |load| load.remove(request))
@@ -229,15 +228,15 @@ impl Cluster {
         self.stateful.get(&node).copied().unwrap_or(0)
     }
 
-    /// Replaces what `node` carries. False if there is no such host.
+    /// Replaces the load of `node`. Returns false if there is no such host.
     pub fn set_load(&mut self, node: NodeId, load: Load) -> bool {
         self.change_load(node, |old| *old = load)
     }
 
     fn change_load(&mut self, node: NodeId, change: impl FnOnce(&mut Load)) -> bool {
-        let Some(at) = self.index(node) else { return false };
-        let open = self.is_open(at);
-        let load = &mut self.loads[at as usize];
+        let Some(idx) = self.index(node) else { return false };
+        let open = self.is_open(idx);
+        let load = &mut self.loads[idx as usize];
         if open {
             self.totals.remove_load(load);
         }
@@ -245,23 +244,23 @@ impl Cluster {
         if open {
             self.totals.add_load(load);
         } else {
-            self.note_closed(at);
+            self.note_closed(idx);
         }
         true
     }
 
-    fn note_closed(&mut self, at: Index) {
-        if !self.is_open(at) && self.load_at(at).tasks > 0 {
-            self.closed_and_loaded.insert(at);
+    fn note_closed(&mut self, idx: HostIndex) {
+        if !self.is_open(idx) && self.load_at(idx).tasks > 0 {
+            self.closed_and_loaded.insert(idx);
         } else {
-            self.closed_and_loaded.remove(&at);
+            self.closed_and_loaded.remove(&idx);
         }
     }
 
-    /// Opens or closes a host: no other host is looked at. False if there is no such host.
+    /// Opens or closes one host incrementally. Returns false if there is no such host.
     pub fn set_accepts(&mut self, node: NodeId, accepts: Accepts) -> bool {
-        let Some(at) = self.index(node) else { return false };
-        let i = at as usize;
+        let Some(idx) = self.index(node) else { return false };
+        let i = idx as usize;
         let (was_open, is_open) = (self.open[i], accepts == Accepts::Yes);
         self.open[i] = is_open;
         self.hosts[i].accepts = accepts;
@@ -271,34 +270,35 @@ impl Cluster {
         let weight = self.weights[i];
         let zone = &mut self.zones[self.zone_of[i] as usize];
         let weights = &self.weights;
-        let place = zone.open.binary_search_by_key(&(weight, at), |o| (weights[*o as usize], *o));
-        match place {
-            Ok(place) if !is_open => {
-                zone.open.remove(place);
+        let position =
+            zone.open.binary_search_by_key(&(weight, idx), |o| (weights[*o as usize], *o));
+        match position {
+            Ok(position) if !is_open => {
+                zone.open.remove(position);
                 zone.weight -= u64::from(weight);
                 self.totals.remove_host(&self.hosts[i], weight, &self.loads[i]);
             }
-            Err(place) if is_open => {
-                zone.open.insert(place, at);
+            Err(position) if is_open => {
+                zone.open.insert(position, idx);
                 zone.weight += u64::from(weight);
                 self.totals.add_host(&self.hosts[i], weight, &self.loads[i]);
             }
             _ => {}
         }
-        self.note_closed(at);
+        self.note_closed(idx);
         true
     }
 
-    /// Brings hosts up to date: new ones come in without load, known ones keep theirs. Costs one step for
-    /// each of them, unless one is new or has another zone or capacity: then all are laid out anew.
+    /// Inserts or updates hosts. New hosts have no load, and existing ones keep theirs. Takes constant work per host,
+    /// unless a host is new or its zone or capacity has changed, which rebuilds the whole index.
     pub fn put(&mut self, hosts: impl IntoIterator<Item = Host>) {
         let mut moved: BTreeMap<NodeId, Host> = BTreeMap::new();
         for host in hosts {
-            let known = self.index(host.id).map(|at| (at, self.host_at(at)));
+            let known = self.index(host.id).map(|idx| (idx, self.host_at(idx)));
             match known.filter(|(_, k)| k.zone == host.zone && k.capacity == host.capacity) {
-                Some((at, _)) => {
+                Some((idx, _)) => {
                     self.set_accepts(host.id, host.accepts.clone());
-                    self.hosts[at as usize] = host;
+                    self.hosts[idx as usize] = host;
                 }
                 None => _ = moved.insert(host.id, host),
             }
@@ -311,82 +311,82 @@ impl Cluster {
         let mut hosts: BTreeMap<NodeId, Host> =
             self.ids.iter().copied().zip(std::mem::take(&mut self.hosts)).collect();
         hosts.append(&mut moved);
-        *self = Self { stateful: std::mem::take(&mut self.stateful), ..Self::laid_out(hosts) };
+        *self = Self { stateful: std::mem::take(&mut self.stateful), ..Self::build(hosts) };
         for (node, load) in loads {
             self.set_load(node, load);
         }
     }
 
-    /// All hosts in the order of their ids.
+    /// Returns all hosts in id order.
     pub fn hosts(&self) -> impl ExactSizeIterator<Item = &Host> {
         self.hosts.iter()
     }
 
     pub fn host(&self, node: NodeId) -> Option<&Host> {
-        self.index(node).map(|at| self.host_at(at))
+        self.index(node).map(|idx| self.host_at(idx))
     }
 
     pub fn load(&self, node: NodeId) -> Option<&Load> {
-        self.index(node).map(|at| self.load_at(at))
+        self.index(node).map(|idx| self.load_at(idx))
     }
 
-    pub(crate) fn index(&self, node: NodeId) -> Option<Index> {
-        let first = first_bits(node, self.starts.len().checked_sub(2)?);
-        // Ids are digests and so spread evenly: about one host has the same first bits.
-        let range = self.starts[first] as usize..self.starts[first + 1] as usize;
-        let at = self.ids[range.clone()].binary_search(&node).ok()?;
-        Index::try_from(range.start + at).ok()
+    pub(crate) fn index(&self, node: NodeId) -> Option<HostIndex> {
+        let first = id_prefix(node, self.prefix_starts.len().checked_sub(2)?);
+        // Ids are uniformly distributed digests, so each prefix has about one host.
+        let range = self.prefix_starts[first] as usize..self.prefix_starts[first + 1] as usize;
+        let idx = self.ids[range.clone()].binary_search(&node).ok()?;
+        HostIndex::try_from(range.start + idx).ok()
     }
 
-    pub(crate) fn indexes(&self) -> Range<Index> {
-        // More hosts than u32 numbers would not fit any memory.
-        0..Index::try_from(self.hosts.len()).unwrap_or(Index::MAX)
+    pub(crate) fn indexes(&self) -> Range<HostIndex> {
+        // More than `u32::MAX` hosts would not fit in memory.
+        0..HostIndex::try_from(self.hosts.len()).unwrap_or(HostIndex::MAX)
     }
 
-    pub(crate) fn host_at(&self, at: Index) -> &Host {
-        &self.hosts[at as usize]
+    pub(crate) fn host_at(&self, idx: HostIndex) -> &Host {
+        &self.hosts[idx as usize]
     }
 
-    pub(crate) fn load_at(&self, at: Index) -> &Load {
-        &self.loads[at as usize]
+    pub(crate) fn load_at(&self, idx: HostIndex) -> &Load {
+        &self.loads[idx as usize]
     }
 
-    pub(crate) fn capacity(&self, at: Index) -> Resources {
-        self.capacities[at as usize]
+    pub(crate) fn capacity(&self, idx: HostIndex) -> Resources {
+        self.capacities[idx as usize]
     }
 
-    pub(crate) fn id(&self, at: Index) -> NodeId {
-        self.ids[at as usize]
+    pub(crate) fn id(&self, idx: HostIndex) -> NodeId {
+        self.ids[idx as usize]
     }
 
-    pub(crate) fn weight(&self, at: Index) -> u32 {
-        self.weights[at as usize]
+    pub(crate) fn weight(&self, idx: HostIndex) -> u32 {
+        self.weights[idx as usize]
     }
 
-    pub(crate) fn is_open(&self, at: Index) -> bool {
-        self.open[at as usize]
+    pub(crate) fn is_open(&self, idx: HostIndex) -> bool {
+        self.open[idx as usize]
     }
 }
 
-/// As many of an id's first bits as tell `most + 1` (a power of two) values apart.
-fn first_bits(node: NodeId, most: usize) -> usize {
-    let bits = usize::BITS - most.leading_zeros();
+/// Returns the id's leading bits as a value in `0..=max`, where `max + 1` is a power of two.
+fn id_prefix(node: NodeId, max: usize) -> usize {
+    let bits = usize::BITS - max.leading_zeros();
     (node.0 >> 64).checked_shr(64 - bits).unwrap_or(0) as usize
 }
 
-fn starts(hosts: &[Host]) -> Vec<Index> {
+fn prefix_starts(hosts: &[Host]) -> Vec<HostIndex> {
     let values = hosts.len().next_power_of_two();
-    let mut starts = Vec::with_capacity(values + 1);
+    let mut prefix_starts = Vec::with_capacity(values + 1);
     for value in 0..=values {
-        let at = hosts.partition_point(|host| first_bits(host.id, values - 1) < value);
-        starts.push(at as Index);
+        let idx = hosts.partition_point(|host| id_prefix(host.id, values - 1) < value);
+        prefix_starts.push(idx as HostIndex);
     }
-    starts
+    prefix_starts
 }
 
-/// The place of a name that is in the sorted list.
-fn place(names: &[String], name: &str) -> u32 {
-    names.binary_search_by(|other| other.as_str().cmp(name)).map_or(0, |at| at as u32)
+/// Returns the position of `name`, which must be in the sorted list.
+fn position_of(names: &[String], name: &str) -> u32 {
+    names.binary_search_by(|other| other.as_str().cmp(name)).map_or(0, |idx| idx as u32)
 }
 
 #[cfg(test)]
@@ -398,29 +398,29 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_host_is_found_and_nobody_else(
+        fn index_finds_exactly_the_known_hosts(
             ids in proptest::collection::btree_set(any::<u128>(), 0..40),
-            // As a peer might choose them, all alike.
+            // Clustered ids, as a malicious peer might choose.
             close in proptest::collection::btree_set(0..20u128, 0..10),
             other: u128,
         ) {
             let ids: Vec<u128> = ids.union(&close).copied().collect();
             let host = |id: &u128| Host { id: NodeId(*id), ..host(0, "", 4, 8) };
             let cluster = Cluster::new(ids.iter().rev().map(host));
-            for (at, id) in ids.iter().enumerate() {
-                prop_assert_eq!(cluster.index(NodeId(*id)), Some(at as Index));
+            for (idx, id) in ids.iter().enumerate() {
+                prop_assert_eq!(cluster.index(NodeId(*id)), Some(idx as HostIndex));
             }
             prop_assert_eq!(cluster.index(NodeId(other)).is_some(), ids.contains(&other));
         }
 
         #[test]
-        fn sums_kept_on_the_way_are_the_sums(
+        fn incremental_totals_equal_recomputed_totals(
             changes in proptest::collection::vec((0..6u32, 0..6u8, 0..3u64), 0..60),
         ) {
             let hosts: Vec<Host> = (0..6).map(|n| host(n, ["a", "b"][n as usize % 2], 4, 8)).collect();
             let mut cluster = Cluster::new(hosts.clone());
-            for (at, change, size) in changes {
-                let node = hosts[at as usize].id;
+            for (idx, change, size) in changes {
+                let node = hosts[idx as usize].id;
                 let mut request = request(1);
                 request.resources = Resources { cpu_milli: size * 100, memory_bytes: size * GIB };
                 match change {
@@ -428,20 +428,20 @@ mod tests {
                     2 => prop_assert!(cluster.remove_load(node, &request)),
                     3 => {
                         let zone = ["a", "b", "c"][size as usize];
-                        cluster.put([Host { zone: zone.to_owned(), ..hosts[at as usize].clone() }]);
+                        cluster.put([Host { zone: zone.to_owned(), ..hosts[idx as usize].clone() }]);
                     }
                     _ if size == 0 => prop_assert!(cluster.set_accepts(node, Accepts::Yes)),
                     _ => prop_assert!(cluster.set_accepts(node, Accepts::No(Closed::Paused))),
                 }
             }
-            let mut anew = cluster.clone();
-            anew.recount();
-            prop_assert_eq!(anew.totals, cluster.totals);
-            let closed = cluster.indexes().filter(|at| !cluster.is_open(*at));
-            let loaded = closed.filter(|at| cluster.load_at(*at).tasks > 0).collect();
+            let mut recomputed = cluster.clone();
+            recomputed.recount();
+            prop_assert_eq!(recomputed.totals, cluster.totals);
+            let closed = cluster.indexes().filter(|idx| !cluster.is_open(*idx));
+            let loaded = closed.filter(|idx| cluster.load_at(*idx).tasks > 0).collect();
             prop_assert_eq!(&cluster.closed_and_loaded, &loaded);
-            for (anew, kept) in anew.zones.iter().zip(&cluster.zones) {
-                prop_assert_eq!((&anew.open, anew.weight), (&kept.open, kept.weight));
+            for (recomputed, incremental) in recomputed.zones.iter().zip(&cluster.zones) {
+                prop_assert_eq!((&recomputed.open, recomputed.weight), (&incremental.open, incremental.weight));
             }
         }
     }

@@ -1,18 +1,17 @@
 //! Constraints, in Swarm's grammar and with Swarm's meaning: `key == value` or `key != value`.
 //!
 //! Keys: `node.id`, `node.hostname`, `node.role`, `node.ip` (an address or a CIDR), `node.platform.os`,
-//! `node.platform.arch`, `node.labels.NAME`, `engine.labels.NAME`, and shoal's own `node.zone`. Keys and
-//! values are compared without regard to case, label names with it. A label that a host does not have
-//! counts as empty, so `!=` holds and `==` does not. A key nobody knows never holds, not even with `!=`:
-//! a typing error must not place replicas everywhere. (Behaviour and error texts as in swarmkit's
-//! manager/constraint, because people and scripts look for them.)
+//! `node.platform.arch`, `node.labels.NAME`, `engine.labels.NAME`, and shoal's own `node.zone`. Keys and values are
+//! case-insensitive; label names are case-sensitive. A missing label counts as empty, so `!=` matches and `==` does
+//! not. An unknown key never matches, even with `!=`, so that a typo cannot place replicas everywhere. Behaviour and
+//! error messages follow swarmkit's manager/constraint, because users and scripts rely on them.
 
 use std::fmt;
 use std::net::IpAddr;
 
 use crate::host::Host;
 
-/// One constraint that parsed.
+/// A parsed constraint.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Constraint {
     key: String,
@@ -26,10 +25,10 @@ enum Operator {
     NotEqual,
 }
 
-/// In the order in which Swarm looks for them.
+/// In the order in which Swarm tries them.
 const OPERATORS: [(&str, Operator); 2] = [("==", Operator::Equal), ("!=", Operator::NotEqual)];
 
-/// Text that is not a constraint, in Swarm's words.
+/// A constraint parse error, with Swarm's wording.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConstraintError {
     #[error("constraint expected one operator from ==, !=")]
@@ -58,20 +57,20 @@ impl Constraint {
         Ok(Self { key: key.to_owned(), operator, value: value.to_owned() })
     }
 
-    /// All of a service's constraints; the first error stands for the rest.
+    /// Parses all constraints of a service, stopping at the first error.
     pub fn parse_all<'t>(
         texts: impl IntoIterator<Item = &'t str>,
     ) -> Result<Vec<Self>, ConstraintError> {
         texts.into_iter().map(Self::parse).collect()
     }
 
-    /// Only one host can satisfy it, whoever joins later.
+    /// Returns true if the constraint pins the service to one host, whichever hosts join later.
     pub fn names_one_host(&self) -> bool {
         let key = self.key.to_ascii_lowercase();
         self.operator == Operator::Equal && matches!(key.as_str(), "node.id" | "node.hostname")
     }
 
-    /// True if `host` satisfies it.
+    /// Returns true if `host` satisfies the constraint.
     pub fn holds(&self, host: &Host) -> bool {
         let key = self.key.to_ascii_lowercase();
         match key.as_str() {
@@ -86,7 +85,7 @@ impl Constraint {
                 let labels =
                     [("node.labels.", &host.node_labels), ("engine.labels.", &host.engine_labels)];
                 labels.iter().any(|(prefix, labels)| {
-                    // The name as written: labels are compared with regard to case.
+                    // Use the original key, since label names are case-sensitive.
                     key.starts_with(prefix)
                         && key.len() > prefix.len()
                         && self.matches(labels.get(&self.key[prefix.len()..]).map_or("", |v| v))
@@ -95,13 +94,13 @@ impl Constraint {
         }
     }
 
-    fn matches(&self, what: &str) -> bool {
-        let equal = self.value == what
-            || self.value.len() == what.len() && self.value.eq_ignore_ascii_case(what);
+    fn matches(&self, actual: &str) -> bool {
+        let equal = self.value == actual
+            || self.value.len() == actual.len() && self.value.eq_ignore_ascii_case(actual);
         equal == (self.operator == Operator::Equal)
     }
 
-    /// An address or a CIDR. What is neither never holds, with either operator, as in Swarm.
+    /// Matches an address or a CIDR. As in Swarm, any other value fails with both operators.
     fn matches_ip(&self, ip: IpAddr) -> bool {
         let inside = match self.value.parse::<IpAddr>() {
             Ok(single) => Some(single == ip),
@@ -136,7 +135,7 @@ fn is_value(value: &str) -> bool {
         && value.bytes().all(|b| b.is_ascii_alphanumeric() || PUNCTUATION.contains(&b))
 }
 
-/// Whether `ip` lies in `cidr`; `None` if that is no CIDR.
+/// Returns whether `ip` is in `cidr`, or `None` if `cidr` is invalid.
 fn in_cidr(cidr: &str, ip: IpAddr) -> Option<bool> {
     let (net, bits) = cidr.split_once('/')?;
     let bits: u32 = bits.parse().ok()?;
@@ -199,18 +198,18 @@ mod tests {
         }
         let id = example().id.to_string();
         assert!(holds(&format!("node.id=={id}")));
-        assert!(!holds("node.labels.Disk==ssd"), "label names are compared with regard to case");
+        assert!(!holds("node.labels.Disk==ssd"), "label names are case-sensitive");
     }
 
     #[test]
-    fn what_nobody_knows_never_holds() {
+    fn unknown_keys_never_match() {
         for text in ["node.lables.disk!=ssd", "disk!=ssd", "node.labels.!=x", "node.ip != 10.0.0"] {
             assert!(!holds(text), "{text}");
         }
     }
 
     #[test]
-    fn errors_are_in_swarms_words() {
+    fn errors_match_swarm() {
         let error = |text: &str| Constraint::parse(text).unwrap_err().to_string();
         assert_eq!(error("node.role=manager"), "constraint expected one operator from ==, !=");
         assert_eq!(error(""), "constraint expected one operator from ==, !=");

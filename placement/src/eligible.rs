@@ -1,25 +1,25 @@
-//! The checks of one host: what it is (fixed while the view stands) and what room it has (changes with
-//! every replica). Each can say why not.
+//! Per-host eligibility checks: static properties (fixed for a given view) and free capacity (which changes with every
+//! replica). Each check reports its reason for refusing.
 
 use membership::id::NodeId;
 use membership::member::Resources;
 
-use crate::cluster::{Cluster, Index, plus, shifted};
+use crate::cluster::{Cluster, HostIndex, add_scaled, add_scaled_amount};
 use crate::generic::{Stock, declared};
 use crate::host::Accepts;
 use crate::host::PLUGINS;
 use crate::refusal::Refusal;
 use crate::request::{MaxPerNode, Request};
 
-/// Whether `node` can take one more replica now: for global services, and for a host's own last word
-/// on its exact load. Replicas per host are not counted here; [`admits`] does.
+/// Checks whether `node` can accept one more replica now. Used for global services, and for a host's final check
+/// against its exact load. Unlike [`admits`], it ignores the number of replicas per host.
 pub fn eligible(cluster: &Cluster, request: &Request, node: NodeId) -> Result<(), Refusal> {
-    let at = cluster.index(node).ok_or(Refusal::Unknown)?;
-    verdict(cluster, request, at, Own::default())
+    let idx = cluster.index(node).ok_or(Refusal::Unknown)?;
+    check_host(cluster, request, idx, BatchUsage::default())
 }
 
-/// As [`eligible`], for one slot and with `holds` replicas of the service already on `node` (counted
-/// in its load): also checks the limit per node and whether the node is passed over for this slot.
+/// Like [`eligible`], for one slot and with `holds` replicas of the service already on `node` (included in its load).
+/// Also checks the per-node limit and whether the node is excluded for this slot.
 pub fn admits(
     cluster: &Cluster,
     request: &Request,
@@ -28,63 +28,72 @@ pub fn admits(
     holds: u32,
 ) -> Result<(), Refusal> {
     eligible(cluster, request, node)?;
-    below_limit(request, holds)?;
+    check_limit(request, holds)?;
     if request.passed_over.contains(&(slot, node)) {
-        return Err(request.passing_over());
+        return Err(request.exclusion_reason());
     }
     Ok(())
 }
 
-/// What a plan in progress knows beyond the published load.
+/// A host's running counts in a plan in progress, relative to its published load.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Own {
+pub(crate) struct BatchUsage {
     /// Replicas of the service counted on the host so far.
     pub(crate) count: u32,
-    /// How many of them the published load lacks; negative while it contains some that are not yet
-    /// counted.
+    /// The number of those replicas that the published load does not include. Negative while the load includes replicas
+    /// that have not been counted yet.
     pub(crate) shift: i64,
 }
 
-/// All checks in Swarm's order (readiness, resources, constraints, platform, ports, limit), so that a
-/// host is counted under the reason that Swarm would give.
-pub(crate) fn verdict(
+/// Runs all checks in Swarm's order (readiness, resources, constraints, platform, ports, limit), so that a host is
+/// refused for the same reason as in Swarm.
+pub(crate) fn check_host(
     cluster: &Cluster,
     request: &Request,
-    at: Index,
-    own: Own,
+    idx: HostIndex,
+    usage: BatchUsage,
 ) -> Result<(), Refusal> {
-    open(cluster, at)?;
-    has_resources(cluster, request, at, own)?;
-    suits(cluster, request, at)?;
-    has_plugins(cluster, request, at)?;
-    has_ports(cluster, request, at, own)?;
-    below_limit(request, own.count)
+    check_open(cluster, idx)?;
+    check_resources(cluster, request, idx, usage)?;
+    check_constraints(cluster, request, idx)?;
+    check_plugins(cluster, request, idx)?;
+    check_ports(cluster, request, idx, usage)?;
+    check_limit(request, usage.count)
 }
 
-/// Takes new replicas at all, and is a host of the wanted kind: nothing that load could change.
-pub(crate) fn fixed(cluster: &Cluster, request: &Request, at: Index) -> bool {
-    cluster.is_open(at)
-        && suits(cluster, request, at).is_ok()
-        && has_plugins(cluster, request, at).is_ok()
+/// Runs the checks that do not depend on load: availability, constraints, platform and plugins.
+pub(crate) fn is_suitable(cluster: &Cluster, request: &Request, idx: HostIndex) -> bool {
+    cluster.is_open(idx)
+        && check_constraints(cluster, request, idx).is_ok()
+        && check_plugins(cluster, request, idx).is_ok()
 }
 
-/// Has room for one more: nothing but load.
-pub(crate) fn has_room(cluster: &Cluster, request: &Request, at: Index, own: Own) -> bool {
-    has_resources(cluster, request, at, own).is_ok()
-        && has_ports(cluster, request, at, own).is_ok()
-        && below_limit(request, own.count).is_ok()
+/// Runs the checks that depend on load: resources, ports and the per-node limit.
+pub(crate) fn has_capacity(
+    cluster: &Cluster,
+    request: &Request,
+    idx: HostIndex,
+    usage: BatchUsage,
+) -> bool {
+    check_resources(cluster, request, idx, usage).is_ok()
+        && check_ports(cluster, request, idx, usage).is_ok()
+        && check_limit(request, usage.count).is_ok()
 }
 
-fn open(cluster: &Cluster, at: Index) -> Result<(), Refusal> {
-    match &cluster.host_at(at).accepts {
+fn check_open(cluster: &Cluster, idx: HostIndex) -> Result<(), Refusal> {
+    match &cluster.host_at(idx).accepts {
         Accepts::Yes => Ok(()),
         Accepts::No(closed) => Err(Refusal::Closed(closed.clone())),
     }
 }
 
-/// Constraints and platform.
-pub(crate) fn suits(cluster: &Cluster, request: &Request, at: Index) -> Result<(), Refusal> {
-    let host = cluster.host_at(at);
+/// Checks constraints and platform.
+pub(crate) fn check_constraints(
+    cluster: &Cluster,
+    request: &Request,
+    idx: HostIndex,
+) -> Result<(), Refusal> {
+    let host = cluster.host_at(idx);
     if let Some(constraint) = request.constraints.iter().find(|c| !c.holds(host)) {
         return Err(Refusal::Constraint { constraint: constraint.to_string() });
     }
@@ -94,33 +103,45 @@ pub(crate) fn suits(cluster: &Cluster, request: &Request, at: Index) -> Result<(
     Ok(())
 }
 
-/// The engine can start it. What runs there already stays, also when the plugin goes.
-fn has_plugins(cluster: &Cluster, request: &Request, at: Index) -> Result<(), Refusal> {
+/// Checks that the engine has the required plugins. Running replicas stay even if a plugin is removed.
+fn check_plugins(cluster: &Cluster, request: &Request, idx: HostIndex) -> Result<(), Refusal> {
     if request.plugins.is_empty() {
         return Ok(());
     }
-    // Every engine has volumes of its own: where not even these are told, nothing is known.
-    let told = cluster.host_at(at).engine_labels.get(PLUGINS);
-    let Some(told) = told.filter(|told| told.split(' ').any(|word| word == "Volume/local")) else {
+    // Every engine has `Volume/local`. If even that is not listed, the host's plugins are unknown.
+    let installed = cluster.host_at(idx).engine_labels.get(PLUGINS);
+    let Some(installed) =
+        installed.filter(|installed| installed.split(' ').any(|word| word == "Volume/local"))
+    else {
         return Ok(());
     };
-    let has = |wanted: &&String| {
-        let latest = |word: &str| word.strip_suffix(":latest") == Some(wanted.as_str());
-        told.split(' ').any(|word| word == wanted.as_str() || latest(word))
+    let has = |required: &&String| {
+        let latest = |word: &str| word.strip_suffix(":latest") == Some(required.as_str());
+        installed.split(' ').any(|word| word == required.as_str() || latest(word))
     };
-    let lacks = request.plugins.iter().find(|wanted| !has(wanted));
-    lacks.map_or(Ok(()), |plugin| Err(Refusal::Plugin(plugin.clone())))
+    let missing = request.plugins.iter().find(|required| !has(required));
+    missing.map_or(Ok(()), |plugin| Err(Refusal::Plugin(plugin.clone())))
 }
 
-/// What is reserved on the host when `own` is taken into account.
-pub(crate) fn reserved(cluster: &Cluster, request: &Request, at: Index, own: Own) -> Resources {
-    plus(cluster.load_at(at).reserved, request.resources, own.shift)
+/// Returns the host's reservations, adjusted by `usage`.
+pub(crate) fn reserved(
+    cluster: &Cluster,
+    request: &Request,
+    idx: HostIndex,
+    usage: BatchUsage,
+) -> Resources {
+    add_scaled(cluster.load_at(idx).reserved, request.resources, usage.shift)
 }
 
-/// The hard bound: declared capacity, where it is known.
-fn has_resources(cluster: &Cluster, request: &Request, at: Index, own: Own) -> Result<(), Refusal> {
-    let capacity = cluster.capacity(at);
-    let reserved = reserved(cluster, request, at, own);
+/// Enforces the hard limit: the declared capacity, if known.
+fn check_resources(
+    cluster: &Cluster,
+    request: &Request,
+    idx: HostIndex,
+    usage: BatchUsage,
+) -> Result<(), Refusal> {
+    let capacity = cluster.capacity(idx);
+    let reserved = reserved(cluster, request, idx, usage);
     let free_milli = capacity.cpu_milli.saturating_sub(reserved.cpu_milli);
     let wanted_milli = request.resources.cpu_milli;
     if capacity.cpu_milli > 0 && wanted_milli > free_milli {
@@ -131,34 +152,46 @@ fn has_resources(cluster: &Cluster, request: &Request, at: Index, own: Own) -> R
     if capacity.memory_bytes > 0 && wanted_bytes > free_bytes {
         return Err(Refusal::Memory { free_bytes, wanted_bytes });
     }
-    for (kind, wanted) in &request.generic {
-        let free = free_generic(cluster, at, own, kind, *wanted);
-        if *wanted > free {
-            return Err(Refusal::Generic { kind: kind.clone(), free, wanted: *wanted });
+    for (kind, required) in &request.generic {
+        let free = free_generic(cluster, idx, usage, kind, *required);
+        if *required > free {
+            return Err(Refusal::Generic { kind: kind.clone(), free, wanted: *required });
         }
     }
     Ok(())
 }
 
-/// What is left of a generic resource of which a replica takes `each`. A host that declares none has none.
-pub(crate) fn free_generic(cluster: &Cluster, at: Index, own: Own, kind: &str, each: u64) -> u64 {
-    let has = Stock::of(declared(&cluster.host_at(at).engine_labels), kind).count();
-    let used = cluster.load_at(at).generic.get(kind).copied().unwrap_or(0);
-    has.saturating_sub(shifted(used, each, own.shift))
+/// Returns the free amount of a generic resource, of which each replica uses `each`. An undeclared resource counts as
+/// zero.
+pub(crate) fn free_generic(
+    cluster: &Cluster,
+    idx: HostIndex,
+    usage: BatchUsage,
+    kind: &str,
+    each: u64,
+) -> u64 {
+    let has = Stock::of(declared(&cluster.host_at(idx).engine_labels), kind).count();
+    let used = cluster.load_at(idx).generic.get(kind).copied().unwrap_or(0);
+    has.saturating_sub(add_scaled_amount(used, each, usage.shift))
 }
 
-fn has_ports(cluster: &Cluster, request: &Request, at: Index, own: Own) -> Result<(), Refusal> {
-    let used = &cluster.load_at(at).host_ports;
+fn check_ports(
+    cluster: &Cluster,
+    request: &Request,
+    idx: HostIndex,
+    usage: BatchUsage,
+) -> Result<(), Refusal> {
+    let used = &cluster.load_at(idx).host_ports;
     for port in &request.host_ports {
         let users = i64::from(used.get(port).copied().unwrap_or(0));
-        if users.saturating_add(own.shift) > 0 {
+        if users.saturating_add(usage.shift) > 0 {
             return Err(Refusal::HostPort(*port));
         }
     }
     Ok(())
 }
 
-fn below_limit(request: &Request, count: u32) -> Result<(), Refusal> {
+fn check_limit(request: &Request, count: u32) -> Result<(), Refusal> {
     match request.max_per_node {
         Some(MaxPerNode::Hard(limit)) if count >= limit => Err(Refusal::MaxPerNode { limit }),
         _ => Ok(()),
@@ -171,7 +204,7 @@ mod tests {
     use crate::tests::worlds::{GIB, host, request};
     use crate::{Closed, Host, HostPort, Load, Platform, Protocol};
 
-    /// One host of 4 cores and 8 GiB, with 3 cores and 6 GiB reserved and port 80 taken.
+    /// Checks a host with 4 cores and 8 GiB, of which 3 cores and 6 GiB are reserved, and with port 80 in use.
     fn check(change: impl Fn(&mut Host, &mut Request)) -> Result<(), Refusal> {
         let (mut host, mut request) = (host(0, "", 4, 8), request(1));
         change(&mut host, &mut request);
@@ -187,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn declared_capacity_is_filled_to_the_last_byte_and_no_further() {
+    fn declared_capacity_is_an_exact_limit() {
         assert_eq!(check(|_, r| r.resources.memory_bytes = 2 * GIB), Ok(()));
         let (free_bytes, wanted_bytes) = (2 * GIB, 2 * GIB + 1);
         let refusal = Refusal::Memory { free_bytes, wanted_bytes };
@@ -198,10 +231,10 @@ mod tests {
     }
 
     #[test]
-    fn unknown_capacity_sets_no_limit_and_who_reserves_nothing_always_fits() {
+    fn unknown_capacity_and_zero_reservations_always_fit() {
         let unknown = |host: &mut Host| host.capacity = Resources::default();
-        let wants = Resources { cpu_milli: u64::MAX, memory_bytes: u64::MAX };
-        assert_eq!(check(|h, r| (unknown(h), r.resources = wants).1), Ok(()));
+        let requested = Resources { cpu_milli: u64::MAX, memory_bytes: u64::MAX };
+        assert_eq!(check(|h, r| (unknown(h), r.resources = requested).1), Ok(()));
         assert_eq!(check(|h, _| h.capacity = Resources { cpu_milli: 1, memory_bytes: 1 }), Ok(()));
     }
 
@@ -229,25 +262,25 @@ mod tests {
 
     #[test]
     fn an_engine_without_the_plugin_is_no_candidate() {
-        let with = |told: &'static str, wanted: &'static str| {
+        let with = |installed: &'static str, required: &'static str| {
             check(|host, request| {
-                host.engine_labels.insert(PLUGINS.to_owned(), told.to_owned());
-                request.plugins.insert(wanted.to_owned());
+                host.engine_labels.insert(PLUGINS.to_owned(), installed.to_owned());
+                request.plugins.insert(required.to_owned());
             })
         };
-        let told = "Log/syslog Volume/local Volume/rclone:latest";
-        assert_eq!(with(told, "Volume/rclone"), Ok(()));
-        assert_eq!(with(told, "Volume/ebs"), Err(Refusal::Plugin("Volume/ebs".to_owned())));
-        assert_eq!(with("", "Volume/ebs"), Ok(()), "nothing is known of it");
+        let installed = "Log/syslog Volume/local Volume/rclone:latest";
+        assert_eq!(with(installed, "Volume/rclone"), Ok(()));
+        assert_eq!(with(installed, "Volume/ebs"), Err(Refusal::Plugin("Volume/ebs".to_owned())));
+        assert_eq!(with("", "Volume/ebs"), Ok(()), "the host's plugins are unknown");
     }
 
     #[test]
-    fn a_closed_host_says_why() {
+    fn closed_host_reports_its_reason() {
         let closed = Closed::EngineUnavailable { reason: "no answer for 10 s".to_owned() };
         let refusal = check(|h, _| h.accepts = Accepts::No(closed.clone())).unwrap_err();
         assert_eq!(
             refusal.to_string(),
-            "has a container engine that does not answer (no answer for 10 s)"
+            "has a container engine that is not responding (no answer for 10 s)"
         );
         let cluster = Cluster::new([]);
         assert_eq!(eligible(&cluster, &request(1), NodeId(1)), Err(Refusal::Unknown));

@@ -1,13 +1,12 @@
-//! Everything at once: what the nodes would do if the view became this one.
+//! What-if planning: predicts what the nodes would do with a given view.
 //!
-//! [`crate::plan()`] answers for one service. Here all services of a cluster are walked as the nodes
-//! walk them, in the order of their ids, each one planned beside what those before it have claimed.
-//! The answer is what every node works out for itself once it has the same view, so it foretells what
-//! a failure, a drain or a new count moves, as long as claims do not overtake each other (a candidate
-//! that is late or busy is stepped in for by the next in rank).
+//! [`crate::plan()`] handles one service. This module processes all services in id order, as the nodes do, planning
+//! each on top of the earlier ones' claims. Every node computes the same result from the same view, so this predicts
+//! the effect of a failure, a drain or a new replica count, provided that no backup candidate takes over from a late or
+//! busy one.
 //!
-//! Two steps, as in the cluster: [`foresee`] is what must happen, at once; [`even_out`] is what the
-//! emptier hosts pull afterwards, when the view has been quiet for a while.
+//! As in a real cluster there are two phases: [`plan_what_if`] computes the immediate moves, and [`plan_rebalance`] the
+//! rebalancing that follows once the view has been stable for a while.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,144 +21,166 @@ use crate::rebalance::{misplaced, next_pull};
 use crate::refusal::Refusal;
 use crate::request::Request;
 
-/// One service as it stands, with what is wanted of it.
+/// The current and desired state of one service.
 #[derive(Clone, Debug)]
-pub struct Work {
+pub struct ServiceLayout {
     pub request: Request,
-    pub seats: Seats,
-    /// False where nothing of it may be started, whatever room there is (no majority).
+    pub seats: ReplicaClaims,
+    /// False if no replica may be started regardless of capacity (no majority).
     pub may_start: bool,
-    /// False while it must not be evened out (a rollout is under way).
+    /// False while the service must not be rebalanced (during a rollout).
     pub may_pull: bool,
-    /// A job: what has to leave its host stops there first, whether another one can take it or not.
+    /// True for jobs: a replica that must leave its host stops there first, even if no other host can take it.
     pub breaks_first: bool,
 }
+/// Deprecated alias of [`ServiceLayout`].
+#[deprecated(note = "renamed to `ServiceLayout`")]
+pub type Work = ServiceLayout;
 
-/// The places of a service, and who has them.
+/// The desired replicas of a service and their current holders.
 #[derive(Clone, Debug)]
-pub enum Seats {
-    /// The slots that are wanted; for each who claims it, the best claim first, the others by id. Others
-    /// that are held are given up.
+pub enum ReplicaClaims {
+    /// A replicated service: the desired slots and the claims on each, with the best claim first and the rest in id
+    /// order. Claims on other slots are released.
     Slots { wanted: BTreeSet<u32>, held: BTreeMap<u32, Vec<Holder>> },
-    /// One on each host that suits, or on each of `only` these.
+    /// A global service: one replica on each suitable host, restricted to `only` if set. `on` lists the current hosts.
     EachHost { on: BTreeSet<NodeId>, only: Option<BTreeSet<NodeId>> },
 }
+/// Deprecated alias of [`ReplicaClaims`].
+#[deprecated(note = "renamed to `ReplicaClaims`")]
+pub type Seats = ReplicaClaims;
 
-/// What becomes of one service.
+/// The predicted changes to one service.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Outlook {
-    /// Slots that are started somewhere, with their candidates in rank order; never an empty list.
+pub struct PlannedChanges {
+    /// Slots that will be started, each with a non-empty list of candidates in rank order.
     pub chosen: BTreeMap<u32, Vec<NodeId>>,
-    /// Slots that must leave the host that holds them, and why. Those that are not in `chosen` find no
-    /// other host: they stay where the host is only closed, unless the service breaks first.
+    /// Slots that must leave their current host, with the reason. Those not in `chosen` have no other host. They stay
+    /// if their host is merely closed, unless the service is stop-first (`breaks_first`).
     pub leaving: BTreeMap<u32, (NodeId, Refusal)>,
-    /// Slots that are being handed over already: from, to.
+    /// Slots whose start-first replacement is already in progress, as (from, to).
     pub relieving: BTreeMap<u32, (NodeId, NodeId)>,
-    /// Slots that nobody can take.
+    /// Slots that no host can take.
     pub pending: BTreeMap<u32, Arc<Pending>>,
-    /// Slots that nobody may start, though there may be room; those also in `leaving` stay.
+    /// Slots that may not be started, regardless of capacity. Those also in `leaving` stay where they are.
     pub barred: BTreeSet<u32>,
-    /// Global services: hosts that start one, and hosts that end theirs and why.
+    /// For global services: the hosts that start a replica, and (`ends_on`) those that stop theirs, with the reason.
     pub starts_on: BTreeSet<NodeId>,
     pub ends_on: BTreeMap<NodeId, Refusal>,
 }
+/// Deprecated alias of [`PlannedChanges`].
+#[deprecated(note = "renamed to `PlannedChanges`")]
+pub type Outlook = PlannedChanges;
 
-/// A move of evening out.
+/// One rebalancing move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Evening {
+pub struct RebalanceMove {
     pub service: ServiceId,
     pub slot: u32,
     pub from: NodeId,
     pub to: NodeId,
 }
+/// Deprecated alias of [`RebalanceMove`].
+#[deprecated(note = "renamed to `RebalanceMove`")]
+pub type Evening = RebalanceMove;
 
-/// What happens at once.
+/// Predicts the immediate moves.
 ///
-/// Loads in `cluster` count every claim of every service. Afterwards they and the seats are those after
-/// all moves are done. Costs what planning the services with open slots costs.
-pub fn foresee(
+/// The loads in `cluster` must include every claim of every service. On return, the loads and claims reflect the state
+/// after all moves. The cost is that of planning the services with open slots.
+pub fn plan_what_if(
     cluster: &mut Cluster,
-    works: &mut BTreeMap<ServiceId, Work>,
-) -> BTreeMap<ServiceId, Outlook> {
-    let mut outlooks = round(cluster, works);
-    // What finds no host looks again once the others have moved: there may be room then, and if not, what
-    // is short is what is short in the end.
-    while outlooks.values().any(|outlook| !outlook.pending.is_empty()) {
+    services: &mut BTreeMap<ServiceId, ServiceLayout>,
+) -> BTreeMap<ServiceId, PlannedChanges> {
+    let mut forecasts = plan_round(cluster, services);
+    // Retry pending slots after the other moves, which may have freed capacity. If not, this reports the shortage in
+    // the final state.
+    while forecasts.values().any(|forecast| !forecast.pending.is_empty()) {
         let mut moved = false;
-        for ((_, outlook), again) in outlooks.iter_mut().zip(round(cluster, works).into_values()) {
-            moved |= !again.chosen.is_empty() || !again.starts_on.is_empty();
-            outlook.chosen.extend(again.chosen);
-            outlook.starts_on.extend(again.starts_on);
-            outlook.pending = again.pending;
+        for ((_, forecast), retry) in
+            forecasts.iter_mut().zip(plan_round(cluster, services).into_values())
+        {
+            moved |= !retry.chosen.is_empty() || !retry.starts_on.is_empty();
+            forecast.chosen.extend(retry.chosen);
+            forecast.starts_on.extend(retry.starts_on);
+            forecast.pending = retry.pending;
         }
         if !moved {
             break;
         }
     }
-    outlooks
+    forecasts
+}
+/// Deprecated alias of [`plan_what_if`].
+#[deprecated(note = "renamed to `plan_what_if`")]
+pub fn foresee(
+    cluster: &mut Cluster,
+    services: &mut BTreeMap<ServiceId, ServiceLayout>,
+) -> BTreeMap<ServiceId, PlannedChanges> {
+    plan_what_if(cluster, services)
 }
 
-/// Every service has one turn.
-fn round(
+/// Plans every service once.
+fn plan_round(
     cluster: &mut Cluster,
-    works: &mut BTreeMap<ServiceId, Work>,
-) -> BTreeMap<ServiceId, Outlook> {
-    for work in works.values_mut() {
-        let Seats::Slots { wanted, held } = &mut work.seats else { continue };
+    services: &mut BTreeMap<ServiceId, ServiceLayout>,
+) -> BTreeMap<ServiceId, PlannedChanges> {
+    for layout in services.values_mut() {
+        let ReplicaClaims::Slots { wanted, held } = &mut layout.seats else { continue };
         for (_, claims) in held.iter().filter(|(slot, _)| !wanted.contains(slot)) {
             for gone in claims {
-                cluster.remove_load(gone.node, &work.request);
+                cluster.remove_load(gone.node, &layout.request);
             }
         }
         held.retain(|slot, _| wanted.contains(slot));
     }
-    // What is still starting counts from its service's turn on, and not before: so claims
-    // that follow the plan change nothing for the services walked earlier.
-    each_starting(works, |node, request| cluster.remove_load(node, request));
-    let mut outlooks = BTreeMap::new();
-    for (id, work) in works.iter() {
-        starting(work, &mut |node, request| cluster.add_load(node, request));
-        let outlook = match &work.seats {
-            Seats::Slots { wanted, held } => slots(cluster, work, wanted, held),
-            Seats::EachHost { on, only } => each_host(cluster, work, on, only.as_ref()),
+    // Starting replicas count only from their own service's turn, so claims that follow the plan do not affect earlier
+    // services.
+    for_all_starting(services, |node, request| cluster.remove_load(node, request));
+    let mut forecasts = BTreeMap::new();
+    for (id, layout) in services.iter() {
+        for_each_starting(layout, &mut |node, request| cluster.add_load(node, request));
+        let forecast = match &layout.seats {
+            ReplicaClaims::Slots { wanted, held } => plan_slots(cluster, layout, wanted, held),
+            ReplicaClaims::EachHost { on, only } => plan_global(cluster, layout, on, only.as_ref()),
         };
-        let starts = outlook.chosen.values().filter_map(|candidates| candidates.first());
-        for node in starts.chain(&outlook.starts_on) {
-            cluster.add_load(*node, &work.request);
+        let starts = forecast.chosen.values().filter_map(|candidates| candidates.first());
+        for node in starts.chain(&forecast.starts_on) {
+            cluster.add_load(*node, &layout.request);
         }
-        outlooks.insert(*id, outlook);
+        forecasts.insert(*id, forecast);
     }
-    // Make before break: what is left behind is counted until everybody has claimed.
-    for (work, outlook) in works.values_mut().zip(outlooks.values()) {
-        settle(cluster, work, outlook);
+    // Make before break: old replicas count until all new ones are claimed.
+    for (layout, forecast) in services.values_mut().zip(forecasts.values()) {
+        apply_forecast(cluster, layout, forecast);
     }
-    outlooks
+    forecasts
 }
 
-fn each_starting(
-    works: &BTreeMap<ServiceId, Work>,
+fn for_all_starting(
+    services: &BTreeMap<ServiceId, ServiceLayout>,
     mut change: impl FnMut(NodeId, &Request) -> bool,
 ) {
-    for work in works.values() {
-        starting(work, &mut change);
+    for layout in services.values() {
+        for_each_starting(layout, &mut change);
     }
 }
 
 /// Calls `change` for each claim that is not ready.
-fn starting(work: &Work, change: &mut impl FnMut(NodeId, &Request) -> bool) {
-    let Seats::Slots { held, .. } = &work.seats else { return };
+fn for_each_starting(layout: &ServiceLayout, change: &mut impl FnMut(NodeId, &Request) -> bool) {
+    let ReplicaClaims::Slots { held, .. } = &layout.seats else { return };
     for claim in held.values().flatten().filter(|claim| !claim.settled) {
-        change(claim.node, &work.request);
+        change(claim.node, &layout.request);
     }
 }
 
-fn slots(
+fn plan_slots(
     cluster: &Cluster,
-    work: &Work,
+    layout: &ServiceLayout,
     wanted: &BTreeSet<u32>,
     claims: &BTreeMap<u32, Vec<Holder>>,
-) -> Outlook {
-    let mut outlook = Outlook::default();
+) -> PlannedChanges {
+    let mut forecast = PlannedChanges::default();
     let (mut open, mut held) = (Vec::new(), BTreeMap::new());
     for &slot in wanted {
         let claims = claims.get(&slot).map(Vec::as_slice).unwrap_or_default();
@@ -167,73 +188,73 @@ fn slots(
             open.push(slot);
             continue;
         };
-        match (misplaced(cluster, &work.request, best.node), others.first()) {
+        match (misplaced(cluster, &layout.request, best.node), others.first()) {
             (None, _) => {
                 held.insert(slot, *best);
             }
-            (Some(_), Some(relief)) => {
-                outlook.relieving.insert(slot, (best.node, relief.node));
-                held.insert(slot, Holder { node: relief.node, settled: false });
+            (Some(_), Some(replacement)) => {
+                forecast.relieving.insert(slot, (best.node, replacement.node));
+                held.insert(slot, Holder { node: replacement.node, settled: false });
             }
             (Some(refusal), None) => {
-                outlook.leaving.insert(slot, (best.node, refusal));
+                forecast.leaving.insert(slot, (best.node, refusal));
                 open.push(slot);
             }
         }
     }
     if open.is_empty() {
-        return outlook;
+        return forecast;
     }
-    if !work.may_start {
-        outlook.barred = open.into_iter().collect();
-        return outlook;
+    if !layout.may_start {
+        forecast.barred = open.into_iter().collect();
+        return forecast;
     }
-    let planned = plan(cluster, &work.request, &held, &open);
-    outlook.pending = planned.pending;
-    outlook.chosen = planned.choices;
-    outlook
+    let planned = plan(cluster, &layout.request, &held, &open);
+    forecast.pending = planned.pending;
+    forecast.chosen = planned.choices;
+    forecast
 }
 
-fn each_host(
+fn plan_global(
     cluster: &Cluster,
-    work: &Work,
+    layout: &ServiceLayout,
     on: &BTreeSet<NodeId>,
     only: Option<&BTreeSet<NodeId>>,
-) -> Outlook {
-    let mut outlook = Outlook::default();
+) -> PlannedChanges {
+    let mut forecast = PlannedChanges::default();
     for host in cluster.hosts() {
         if on.contains(&host.id) {
-            if let Some(refusal) = misplaced(cluster, &work.request, host.id) {
-                outlook.ends_on.insert(host.id, refusal);
+            if let Some(refusal) = misplaced(cluster, &layout.request, host.id) {
+                forecast.ends_on.insert(host.id, refusal);
             }
-        } else if work.may_start
+        } else if layout.may_start
             && only.is_none_or(|only| only.contains(&host.id))
-            && eligible(cluster, &work.request, host.id).is_ok()
+            && eligible(cluster, &layout.request, host.id).is_ok()
         {
-            outlook.starts_on.insert(host.id);
+            forecast.starts_on.insert(host.id);
         }
     }
-    outlook
+    forecast
 }
 
-/// Every claim is ready, each slot is held once, and whoever was relieved has let go.
-fn settle(cluster: &mut Cluster, work: &mut Work, outlook: &Outlook) {
-    match &mut work.seats {
-        Seats::Slots { held, .. } => {
+/// Applies a forecast: all claims become ready, each slot has one holder, and replaced replicas are released.
+fn apply_forecast(cluster: &mut Cluster, layout: &mut ServiceLayout, forecast: &PlannedChanges) {
+    match &mut layout.seats {
+        ReplicaClaims::Slots { held, .. } => {
             for (slot, claims) in held.iter_mut() {
-                let relief = outlook.relieving.get(slot).map(|(_, to)| *to);
-                let chosen = outlook.chosen.get(slot).and_then(|c| c.first()).copied();
+                let replacement = forecast.relieving.get(slot).map(|(_, to)| *to);
+                let chosen = forecast.chosen.get(slot).and_then(|c| c.first()).copied();
                 let forbidden = |refusal: &Refusal| !matches!(refusal, Refusal::Closed(_));
-                let leaves = outlook.leaving.get(slot).map(|(_, refusal)| refusal);
-                let breaks = leaves.is_some_and(|why| work.breaks_first || forbidden(why));
+                let leaves = forecast.leaving.get(slot).map(|(_, refusal)| refusal);
+                let breaks = leaves.is_some_and(|reason| layout.breaks_first || forbidden(reason));
                 let best = claims.first().filter(|_| !breaks).map(|best| best.node);
-                let stays = chosen.or(relief).or(best);
+                let stays = chosen.or(replacement).or(best);
                 for old in claims.iter().filter(|old| Some(old.node) != stays) {
-                    cluster.remove_load(old.node, &work.request);
+                    cluster.remove_load(old.node, &layout.request);
                 }
                 *claims = stays.map(|node| Holder { node, settled: true }).into_iter().collect();
             }
-            for (slot, candidates) in &outlook.chosen {
+            for (slot, candidates) in &forecast.chosen {
                 let node = candidates.first().copied();
                 held.insert(
                     *slot,
@@ -241,49 +262,65 @@ fn settle(cluster: &mut Cluster, work: &mut Work, outlook: &Outlook) {
                 );
             }
         }
-        Seats::EachHost { on, .. } => {
-            on.extend(&outlook.starts_on);
-            for node in outlook.ends_on.keys() {
+        ReplicaClaims::EachHost { on, .. } => {
+            on.extend(&forecast.starts_on);
+            for node in forecast.ends_on.keys() {
                 on.remove(node);
-                cluster.remove_load(*node, &work.request);
+                cluster.remove_load(*node, &layout.request);
             }
         }
     }
 }
 
-/// What is pulled afterwards, in order, at most `most` moves; all of it if the answer is shorter.
+/// Predicts the subsequent rebalancing moves in order, up to `max_moves`. A shorter result is complete.
 ///
-/// Only services of which every slot is held once and ready take part, as in the cluster. Which of two
-/// hosts is quicker decides there; here it is the one with the smaller id.
-pub fn even_out(
+/// As in a real cluster, only services with exactly one ready claim per slot are rebalanced. There the faster of two
+/// hosts moves first; here it is the one with the smaller id.
+pub fn plan_rebalance(
     cluster: &mut Cluster,
-    works: &mut BTreeMap<ServiceId, Work>,
-    most: usize,
-) -> Vec<Evening> {
+    services: &mut BTreeMap<ServiceId, ServiceLayout>,
+    max_moves: usize,
+) -> Vec<RebalanceMove> {
     let mut moves = Vec::new();
     loop {
         let before = moves.len();
-        for (service, work) in works.iter_mut() {
-            let Seats::Slots { wanted, held: claims } = &mut work.seats else { continue };
-            let Some(mut held) = whole(wanted, claims).filter(|_| work.may_pull) else { continue };
-            while moves.len() < most
-                && let Some((to, pull)) = next_pull(cluster, &work.request, &held)
+        for (service, layout) in services.iter_mut() {
+            let ReplicaClaims::Slots { wanted, held: claims } = &mut layout.seats else { continue };
+            let Some(mut held) = stable_holders(wanted, claims).filter(|_| layout.may_pull) else {
+                continue;
+            };
+            while moves.len() < max_moves
+                && let Some((to, pull)) = next_pull(cluster, &layout.request, &held)
             {
-                cluster.add_load(to, &work.request);
-                cluster.remove_load(pull.from, &work.request);
+                cluster.add_load(to, &layout.request);
+                cluster.remove_load(pull.from, &layout.request);
                 held.insert(pull.slot, Holder { node: to, settled: true });
-                moves.push(Evening { service: *service, slot: pull.slot, from: pull.from, to });
+                moves.push(RebalanceMove {
+                    service: *service,
+                    slot: pull.slot,
+                    from: pull.from,
+                    to,
+                });
             }
             *claims = held.into_iter().map(|(slot, held)| (slot, vec![held])).collect();
         }
-        if moves.len() == before || moves.len() >= most {
+        if moves.len() == before || moves.len() >= max_moves {
             return moves;
         }
     }
 }
+/// Deprecated alias of [`plan_rebalance`].
+#[deprecated(note = "renamed to `plan_rebalance`")]
+pub fn even_out(
+    cluster: &mut Cluster,
+    services: &mut BTreeMap<ServiceId, ServiceLayout>,
+    max_moves: usize,
+) -> Vec<RebalanceMove> {
+    plan_rebalance(cluster, services, max_moves)
+}
 
-/// The holders of a service that has each slot once.
-fn whole(
+/// Returns the holders if every desired slot has exactly one ready claim.
+fn stable_holders(
     wanted: &BTreeSet<u32>,
     claims: &BTreeMap<u32, Vec<Holder>>,
 ) -> Option<BTreeMap<u32, Holder>> {

@@ -1,26 +1,26 @@
-//! Generic resources: things of which a host has a few and a task needs some for itself, such as GPUs.
+//! Generic resources: countable host resources, such as GPUs, that tasks reserve exclusively.
 //!
-//! A host declares them in a label, which every release carries along: `gpu=GPU-a gpu=GPU-b licence=3`. As for Docker's engine a kind
-//! with one number has that many, and each other value names one piece.
+//! A host declares them in a label, which all releases preserve: `gpu=GPU-a gpu=GPU-b licence=3`. As in Docker Engine,
+//! a single numeric value is a count, and otherwise each value names one unit.
 
 use std::collections::BTreeMap;
 
-/// The label of a host.
+/// The host label that declares generic resources.
 pub const RESOURCES: &str = "shoal.resources";
 
-/// How many of each kind.
+/// A count per resource kind.
 pub type Amounts = BTreeMap<String, u64>;
 
-/// What a host has of one kind.
+/// A host's supply of one resource kind.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Stock<'a> {
     Counted(u64),
-    /// Each once, in the order of their names.
+    /// Unique names, sorted.
     Named(Vec<&'a str>),
 }
 
 impl<'a> Stock<'a> {
-    /// By the text of the label.
+    /// Parses the supply of `kind` from the label's value.
     pub fn of(declared: &'a str, kind: &str) -> Self {
         let mut values: Vec<&str> =
             pairs(declared).filter(|(of, _)| *of == kind).map(|(_, value)| value).collect();
@@ -42,12 +42,12 @@ impl<'a> Stock<'a> {
     }
 }
 
-/// What a host with these labels declares.
+/// Returns the value of the resources label, or an empty string.
 pub fn declared(labels: &BTreeMap<String, String>) -> &str {
     labels.get(RESOURCES).map_or("", String::as_str)
 }
 
-/// Kinds and values.
+/// Splits the label's value into (kind, value) pairs.
 pub fn pairs(declared: &str) -> impl Iterator<Item = (&str, &str)> {
     declared.split_whitespace().filter_map(|word| word.split_once('='))
 }

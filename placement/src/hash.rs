@@ -1,66 +1,72 @@
-//! The race that decides: one 64-bit hash for each (service, slot, node), turned into an exponential
-//! arrival time by a fixed-point logarithm and divided by the node's weight. The earliest arrival wins.
+//! Weighted rendezvous hashing, modelled as a race. Each (service, slot, node) has a 64-bit hash, which a fixed-point
+//! logarithm turns into an exponentially distributed arrival time. That is divided by the node's weight, and the
+//! earliest arrival wins.
 //!
-//! That is weighted rendezvous hashing (Thaler and Ravishankar 1998; the logarithm makes the chance of
-//! winning proportional to the weight, as in Ceph's straw2 buckets). A node's arrival depends on nothing
-//! but itself, so a member that comes or goes changes no other member's place in the order.
+//! The logarithm makes the chance of winning proportional to the weight (Thaler and Ravishankar 1998; also Ceph's
+//! straw2 buckets). A node's arrival time is independent of the other nodes, so a join or leave does not change their
+//! relative order.
 //!
-//! Integers only: floating point may round differently on two machines, and then two machines would
-//! start the same slot.
+//! Only integer arithmetic is used. Floating point may round differently on two machines, which would then both start
+//! the same slot.
 
 use membership::id::{NodeId, ServiceId};
 
-/// The version of everything in this crate that decides who owns a slot. It is part of the hash. A
-/// cluster uses the lowest version that all its live members know.
+/// The version of the placement algorithm. It is an input to the hash. A cluster uses the lowest version among its live
+/// members.
 pub const PLACEMENT_VERSION: u16 = 1;
 
-/// A place in the rank order of one slot: the smaller wins. Comparable only between nodes racing for
-/// the same (service, slot). Two nodes never tie in practice; compare `(Race, NodeId)` to be certain.
+/// A node's rendezvous score for one slot; the smaller wins. Scores are comparable only for the same (service, slot).
+/// Ties do not occur in practice; compare `(Race, NodeId)` to rule them out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Race {
     /// -log2(hash / 2^64) / weight, in 2^-56.
     arrival: u64,
-    /// The complement of the hash: separates equal arrivals, and keeps the order within one weight
-    /// equal to the order of the hashes alone.
-    miss: u64,
+    /// The complement of the hash. It breaks ties between equal arrivals, so that the order within one weight is
+    /// exactly the hash order.
+    tie_break: u64,
 }
 
-/// Where `node` stands in the race for `slot` of `service`; the smaller wins. `weight` is
-/// [`crate::Host::weight`]; zero counts as one.
+/// Returns the rendezvous score of `node` for `slot` of `service`; the smaller wins. `weight` is
+/// [`crate::Host::weight`], and zero counts as one.
 pub fn race(service: ServiceId, slot: u32, node: NodeId, weight: u32) -> Race {
-    Race::at(draw(slot_seed(service, slot), node_key(node)), weight)
+    Race::from_hash(draw(slot_seed(service, slot), node_key(node)), weight)
 }
 
 impl Race {
-    /// For golden tests and for showing: as one number, ordered as the race is.
+    /// Returns the score as one number with the same ordering, for golden tests and display.
     pub fn bits(self) -> u128 {
-        u128::from(self.arrival) << 64 | u128::from(self.miss)
+        u128::from(self.arrival) << 64 | u128::from(self.tie_break)
     }
 
-    /// A hash below which nobody of this weight comes before `self`. Found by the table alone, so it is
-    /// a little too low, never too high.
-    pub(crate) fn bar(self, weight: u32) -> u64 {
+    /// Returns a hash below which no node of this weight can beat `self`. It uses only the lookup table, so it may be
+    /// slightly too low but is never too high.
+    pub(crate) fn cutoff(self, weight: u32) -> u64 {
         hash_before(self.arrival.saturating_add(1).saturating_mul(u64::from(weight.max(1))))
     }
 
-    pub(crate) fn at(hash: u64, weight: u32) -> Self {
-        Self { arrival: arrival(hash) / u64::from(weight.max(1)), miss: !hash }
+    pub(crate) fn from_hash(hash: u64, weight: u32) -> Self {
+        Self { arrival: arrival(hash) / u64::from(weight.max(1)), tie_break: !hash }
     }
 }
 
-/// The node that makes a service's own decisions (rollout, autoscale): unweighted rendezvous hashing
-/// over `nodes`, whatever their order. `None` only if there are none.
-pub fn steward(service: ServiceId, nodes: impl Iterator<Item = NodeId>) -> Option<NodeId> {
-    let seed = seed(service, Purpose::Steward, 0);
+/// Returns the service's coordinator, which drives its rollouts and autoscaling. Uses unweighted rendezvous hashing
+/// over `nodes`, in any order. Returns `None` only if `nodes` is empty.
+pub fn coordinator_for(service: ServiceId, nodes: impl Iterator<Item = NodeId>) -> Option<NodeId> {
+    let seed = seed(service, Purpose::Coordinator, 0);
     nodes.max_by_key(|node| (draw(seed, node_key(*node)), *node))
 }
+/// Deprecated alias of [`coordinator_for`].
+#[deprecated(note = "renamed to `coordinator_for`")]
+pub fn steward(service: ServiceId, nodes: impl Iterator<Item = NodeId>) -> Option<NodeId> {
+    coordinator_for(service, nodes)
+}
 
-/// What a hash is for, so that the race for a slot says nothing about the race for a zone.
+/// A domain separator that makes the hashes for slots, groups and coordinators independent.
 #[derive(Clone, Copy)]
 pub(crate) enum Purpose {
     Slot = 1,
     Group = 2,
-    Steward = 3,
+    Coordinator = 3,
 }
 
 /// Mixes 64 bits so that each input bit flips each output bit with a chance of one half. A bijection
@@ -94,7 +100,7 @@ pub(crate) fn node_key(node: NodeId) -> u64 {
     absorb(absorb(0x6e6f_6465_0000_0000, high), low)
 }
 
-/// A key for a group of nodes (a zone, a label's value), from its name.
+/// Returns the hash key for a named group of nodes (a zone or a label value).
 pub(crate) fn name_key(name: &str) -> u64 {
     let mut state = 0x6e61_6d65_0000_0000 ^ name.len() as u64;
     for chunk in name.as_bytes().chunks(8) {
@@ -104,8 +110,8 @@ pub(crate) fn name_key(name: &str) -> u64 {
     state
 }
 
-/// The hash of one contender. Both sides are already well mixed; one more round makes draws of the
-/// same slot, and draws of the same node, independent of each other.
+/// Returns the hash of one contender. Both inputs are already well mixed; one more round makes hashes that share a slot
+/// or a node independent of each other.
 #[inline]
 pub(crate) const fn draw(seed: u64, key: u64) -> u64 {
     mix(seed ^ key)
@@ -113,8 +119,8 @@ pub(crate) const fn draw(seed: u64, key: u64) -> u64 {
 
 /// Fraction bits of [`arrival`].
 const FRACTION: u32 = 56;
-/// log2(1 + i/128) for i in 0..=128, in 2^-56. Linear in between: off by at most 1.2e-5, never
-/// out of order, and the same error for every weight.
+/// log2(1 + i/128) for i in 0..=128, in units of 2^-56. Linear interpolation between entries is monotonic, with an
+/// error of at most 1.2e-5 that is the same for every weight.
 const LOG2: [u64; 129] = log2_table();
 
 /// log2 of 1 + i/128 by repeated squaring: each squaring yields the next binary digit.
@@ -122,7 +128,7 @@ const fn log2_table() -> [u64; 129] {
     let mut table = [0; 129];
     let mut i = 0;
     while i < 128 {
-        // 1 + i/128 in 2^-62, so that the square fits u128 with room.
+        // 1 + i/128 in units of 2^-62, so that its square fits in a u128.
         let mut x: u128 = (128 + i as u128) << 55;
         let mut digits = 0;
         let mut bit = 0;
@@ -142,26 +148,26 @@ const fn log2_table() -> [u64; 129] {
     table
 }
 
-/// -log2(hash / 2^64) in 2^-56: falls as the hash rises. At most 2^62.
+/// Returns -log2(hash / 2^64) in units of 2^-56, which decreases as the hash increases. At most 2^62.
 pub(crate) fn arrival(hash: u64) -> u64 {
     let hash = hash.max(1);
-    let whole = hash.leading_zeros();
+    let integer_part = hash.leading_zeros();
     // The digits after the leading one, 63 of them, at the top of the word.
-    let digits = (hash << whole) << 1;
+    let digits = (hash << integer_part) << 1;
     let step = (digits >> 57) as usize;
     let rest = (digits >> 9) & ((1 << 48) - 1);
     let low = LOG2[step];
     let rise = (u128::from(LOG2[step + 1] - low) * u128::from(rest)) >> 48;
-    ((u64::from(whole) + 1) << FRACTION) - low - rise as u64
+    ((u64::from(integer_part) + 1) << FRACTION) - low - rise as u64
 }
 
-/// Every lower hash arrives at `arrival` or later.
+/// Returns a hash such that every lower hash arrives at `arrival` or later.
 fn hash_before(arrival: u64) -> u64 {
-    let whole = (arrival >> FRACTION) as u32;
+    let integer_part = (arrival >> FRACTION) as u32;
     // log2 of the digits must reach this; the table gives the last step that does not exceed it.
     let reach = (1 << FRACTION) - (arrival & ((1 << FRACTION) - 1));
     let step = LOG2.partition_point(|log| *log <= reach).saturating_sub(1) as u128;
-    let hash = ((128 + step) << 56).checked_shr(whole).unwrap_or(0);
+    let hash = ((128 + step) << 56).checked_shr(integer_part).unwrap_or(0);
     u64::try_from(hash).unwrap_or(u64::MAX)
 }
 
@@ -179,21 +185,21 @@ mod tests {
         }
 
         #[test]
-        fn nobody_below_the_bar_comes_before(hash: u64, other: u64, w in 1..1u32 << 28, v in 1..1u32 << 28) {
-            let race = Race::at(hash, w);
-            let bar = race.bar(v);
-            if other < bar {
-                prop_assert!(Race::at(other, v) > race);
+        fn no_hash_below_the_cutoff_wins(hash: u64, other: u64, w in 1..1u32 << 28, v in 1..1u32 << 28) {
+            let race = Race::from_hash(hash, w);
+            let cutoff = race.cutoff(v);
+            if other < cutoff {
+                prop_assert!(Race::from_hash(other, v) > race);
             }
-            // Not uselessly low either: one step of the table below nobody is kept out for nothing.
+            // The cutoff is also tight, to within about one table step.
             if w == v {
-                prop_assert!(bar >= hash - (hash >> 6).min(hash));
+                prop_assert!(cutoff >= hash - (hash >> 6).min(hash));
             }
         }
 
-        /// Against the exact logarithm; floating point is good enough to judge, not to decide.
+        /// Compares with the exact logarithm. Floating point is acceptable in a test.
         #[test]
-        fn the_logarithm_is_right(hash in 1u64..) {
+        fn fixed_point_logarithm_is_accurate(hash in 1u64..) {
             let exact = 64.0 - (hash as f64).log2();
             let ours = arrival(hash) as f64 / (1u64 << FRACTION) as f64;
             prop_assert!((ours - exact).abs() < 1.3e-5, "{} is {}, not {}", hash, ours, exact);
@@ -218,14 +224,17 @@ mod tests {
     }
 
     #[test]
-    fn every_node_is_steward_of_its_share() {
+    fn coordinators_are_evenly_distributed() {
         let mut services = [0u32; 10];
         for service in 0..10_000u128 {
-            let chosen = steward(ServiceId(service), (0..10).map(NodeId)).unwrap();
+            let chosen = coordinator_for(ServiceId(service), (0..10).map(NodeId)).unwrap();
             services[chosen.0 as usize] += 1;
-            assert_eq!(Some(chosen), steward(ServiceId(service), (0..10).rev().map(NodeId)));
+            assert_eq!(
+                Some(chosen),
+                coordinator_for(ServiceId(service), (0..10).rev().map(NodeId))
+            );
         }
         assert!(services.iter().all(|count| (800..1200).contains(count)), "{services:?}");
-        assert_eq!(steward(ServiceId(1), std::iter::empty()), None);
+        assert_eq!(coordinator_for(ServiceId(1), std::iter::empty()), None);
     }
 }

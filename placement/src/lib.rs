@@ -1,35 +1,33 @@
-//! WHERE a slot belongs.
+//! Deterministic placement of replicas on hosts.
 //!
-//! Every node computes the same answer from the same view, without asking anybody: sticky,
-//! capacity-bounded, zone-tiered weighted rendezvous hashing. Sticky: a slot that somebody holds stays
-//! there, so a failure moves what was on the failed host and nothing more. Zone-tiered: zones first,
-//! then the emptiest hosts of the zone. Capacity-bounded: among those, hosts far above the cluster's
-//! average are asked last. Rendezvous: the rest is decided by a race of hashes ([`hash::race`]) that
-//! depends on nothing but ids, declared capacity and [`PLACEMENT_VERSION`].
+//! Every node computes the same result from the same view, without coordination, using sticky, capacity-bounded,
+//! zone-tiered weighted rendezvous hashing. Sticky: a claimed slot stays on its host, so a failure moves only the
+//! failed host's replicas. Zone-tiered: a zone is chosen first, then its least filled hosts. Capacity-bounded: among
+//! those, hosts far above the cluster's average load rank last. Rendezvous: remaining ties are decided by a hash
+//! ([`hash::race`]) that depends only on ids, declared capacity and [`PLACEMENT_VERSION`].
 //!
-//! Where to enter:
-//! - [`plan::plan`] gives the candidates of every orphaned slot of one service;
-//! - [`mine::plan_mine`] gives the same for one node's own share;
-//! - [`together::plan_together`] plans several services, each beside what the others will claim;
-//! - [`roster::Roster`] keeps who holds what counted: planning from it costs what was lost, neither what
-//!   the service has nor what the cluster has;
-//! - [`eligible::eligible`] answers for one host, as global services and admission need it;
-//! - [`rebalance`] says what a host that stands empty may pull, and what must leave a host;
-//! - [`foresee::foresee`] says what a whole cluster would do under another view;
-//! - [`explain::explain`] says why a slot is where it is, or nowhere.
+//! Entry points:
+//! - [`plan::plan`] computes the candidates for every orphaned slot of one service;
+//! - [`mine::plan_mine`] computes only one node's share of that plan;
+//! - [`together::plan_together`] plans several services, accounting for each other's planned claims;
+//! - [`roster::Roster`] maintains holder counts incrementally, so that planning scales with the lost slots and not with
+//!   the size of the service or cluster;
+//! - [`eligible::eligible`] checks one host, for global services and admission;
+//! - [`rebalance`] finds replicas that should move to an underloaded host, or must leave their host;
+//! - [`foresee::plan_what_if`] predicts what a whole cluster would do with a different view;
+//! - [`explain::explain`] explains why a slot is on its host or is pending.
 //!
-//! No clock, no randomness, no floating point and no hash-ordered map: the golden vectors in
-//! `tests/golden.rs` hold on every machine. What is in the hash may only change together with
-//! [`PLACEMENT_VERSION`].
+//! The crate uses no clock, randomness, floating point or hash-ordered map, so the golden vectors in `tests/golden.rs`
+//! hold on every machine. Any change to the hash requires a new [`PLACEMENT_VERSION`].
 
 mod batch;
 pub mod behind;
+mod buckets;
 pub mod cluster;
 pub mod constraint;
 pub mod eligible;
 pub mod explain;
 mod fair;
-mod floor;
 pub mod foresee;
 pub mod generic;
 pub mod hash;
@@ -50,8 +48,10 @@ pub use cluster::{Cluster, Load};
 pub use constraint::Constraint;
 pub use eligible::{admits, eligible};
 pub use explain::{Explanation, HostVerdict, Verdict, explain};
-pub use foresee::{Evening, Outlook, Seats, Work, even_out, foresee};
-pub use hash::{PLACEMENT_VERSION, Race, race, steward};
+pub use foresee::{
+    PlannedChanges, RebalanceMove, ReplicaClaims, ServiceLayout, plan_rebalance, plan_what_if,
+};
+pub use hash::{PLACEMENT_VERSION, Race, coordinator_for, race};
 pub use host::{Accepts, Closed, Host};
 pub use mine::{plan_mine, plan_my_orphans};
 pub use pending::Pending;
@@ -61,6 +61,11 @@ pub use refusal::{Refusal, RefusalKind};
 pub use request::{HostPort, MaxPerNode, Platform, Preference, Protocol, Request};
 pub use roster::Roster;
 pub use together::{Part, plan_together};
+#[allow(deprecated, reason = "released names remain available")]
+pub use {
+    foresee::{Evening, Outlook, Seats, Work, even_out, foresee},
+    hash::steward,
+};
 
 #[cfg(test)]
 mod tests;

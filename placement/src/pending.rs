@@ -1,5 +1,5 @@
-//! No host is left: all refusals, counted, in the words that Swarm's users look for, followed by what
-//! Swarm leaves out: how much is missing, and which hosts are closed and why.
+//! The reason a slot is pending: a summary of all refusals in Swarm's wording, followed by details that Swarm omits,
+//! such as the size of a shortage and why hosts are closed.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,39 +9,39 @@ use crate::refusal::{Refusal, RefusalKind};
 use crate::request::HostPort;
 use crate::units::{Bytes, cpus};
 
-/// How many hosts, amounts, constraints or ports of one kind a message names.
+/// The maximum number of hosts, amounts, constraints or ports of one kind that a message lists.
 pub const NAMED: usize = 5;
 
-/// Why a slot has no candidate. Each host of the cluster is counted once, under the first check it
-/// fails. Its size does not grow with the cluster.
+/// The reason a slot has no candidate. Each host is counted once, under the first check that it fails. The size does
+/// not grow with the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Pending {
     pub counts: BTreeMap<RefusalKind, u32>,
     pub cpu: Option<Shortage>,
     pub memory: Option<Shortage>,
-    /// Generic resources, and how many hosts have too few of each.
+    /// For each generic resource, the number of hosts that have too little of it.
     pub generic: BTreeMap<String, u32>,
-    /// The first hosts that take nothing new, by id, with their names; at most [`NAMED`].
+    /// The names and reasons of the first closed hosts in id order; at most [`NAMED`].
     pub closed: Vec<(String, Closed)>,
-    /// Constraints, and for how many hosts each was the first that failed.
+    /// For each constraint, the number of hosts on which it was the first to fail.
     pub constraints: BTreeMap<String, u32>,
-    /// Platforms of the hosts that the image does not run on, as os/arch.
+    /// The host platforms (os/arch) that the image does not support.
     pub platforms: BTreeMap<String, u32>,
     pub plugins: BTreeMap<String, u32>,
     pub ports: BTreeMap<HostPort, u32>,
     pub limit: Option<u32>,
-    /// Volumes of which hosts have no whole copy.
+    /// For each volume, the number of hosts that have no in-sync copy.
     pub data: BTreeMap<String, u32>,
-    /// The first hosts that were passed over for this slot; at most [`NAMED`].
+    /// The first hosts that are temporarily excluded for this slot; at most [`NAMED`].
     pub passed_over: Vec<String>,
 }
 
-/// Hosts with too little of something.
+/// The hosts that have too little of one resource.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Shortage {
     pub wanted: u64,
     pub hosts: u32,
-    /// What they have free, the largest first; at most [`NAMED`].
+    /// Their free amounts, largest first; at most [`NAMED`].
     pub free: Vec<u64>,
 }
 
@@ -50,8 +50,8 @@ impl Shortage {
         let this = this.get_or_insert_default();
         this.wanted = wanted;
         this.hosts += 1;
-        let place = this.free.partition_point(|other| *other >= free);
-        this.free.insert(place, free);
+        let position = this.free.partition_point(|other| *other >= free);
+        this.free.insert(position, free);
         this.free.truncate(NAMED);
     }
 }
@@ -94,12 +94,12 @@ impl Pending {
         }
     }
 
-    /// How many hosts there are.
+    /// Returns the total number of hosts.
     pub fn hosts(&self) -> u32 {
         self.counts.values().sum()
     }
 
-    /// What Swarm leaves out, one text for each kind of reason.
+    /// Returns the details that Swarm omits, one string per kind of reason.
     fn details(&self) -> Vec<String> {
         let all = self.hosts();
         let mut details = Vec::new();
@@ -131,27 +131,30 @@ impl Pending {
             }));
         }
         if !self.ports.is_empty() {
-            details.push(list(&self.ports, |port, hosts| format!("{port} is taken on {hosts}")));
+            details.push(list(&self.ports, |port, hosts| format!("{port} is in use on {hosts}")));
         }
         if let Some(limit) = self.limit {
             let hosts = self.counts.get(&RefusalKind::MaxPerNode).copied().unwrap_or(0);
-            let hold = if hosts == 1 { "holds" } else { "hold" };
-            details.push(format!("{} {hold} {limit} already", nodes(hosts)));
+            let hold = if hosts == 1 { "runs" } else { "run" };
+            details.push(format!("{} already {hold} the maximum of {limit}", nodes(hosts)));
         }
         if !self.closed.is_empty() {
-            let named = self.closed.iter().map(|(host, closed)| format!("{host} {closed}"));
+            let listed = self.closed.iter().map(|(host, closed)| format!("{host} {closed}"));
             let total = self.counts.get(&RefusalKind::Closed).copied().unwrap_or(0);
-            details.push(named.collect::<Vec<_>>().join(", ") + &more(total, self.closed.len()));
+            details.push(
+                listed.collect::<Vec<_>>().join(", ") + &overflow_suffix(total, self.closed.len()),
+            );
         }
         if !self.data.is_empty() {
             details.push(list(&self.data, |volume, hosts| {
-                format!("there is no whole copy of volume {volume} on {hosts}")
+                format!("there is no in-sync copy of volume {volume} on {hosts}")
             }));
         }
         if !self.passed_over.is_empty() {
             let total = self.counts.get(&RefusalKind::PassedOver).copied().unwrap_or(0);
-            let named = self.passed_over.join(", ") + &more(total, self.passed_over.len());
-            details.push(format!("declined or failed to start it a short while ago: {named}"));
+            let listed =
+                self.passed_over.join(", ") + &overflow_suffix(total, self.passed_over.len());
+            details.push(format!("recently declined or failed to start it: {listed}"));
         }
         details
     }
@@ -161,14 +164,15 @@ fn nodes(count: u32) -> String {
     format!("{count} {}", if count == 1 { "node" } else { "nodes" })
 }
 
-fn more(total: u32, named: usize) -> String {
-    let rest = (total as usize).saturating_sub(named);
+fn overflow_suffix(total: u32, listed: usize) -> String {
+    let rest = (total as usize).saturating_sub(listed);
     if rest == 0 { String::new() } else { format!(" and {rest} more") }
 }
 
 fn list<K>(counts: &BTreeMap<K, u32>, line: impl Fn(&K, String) -> String) -> String {
-    let named = counts.iter().take(NAMED).map(|(key, count)| line(key, nodes(*count)));
-    named.collect::<Vec<_>>().join(", ") + &more(counts.len() as u32, counts.len().min(NAMED))
+    let listed = counts.iter().take(NAMED).map(|(key, count)| line(key, nodes(*count)));
+    listed.collect::<Vec<_>>().join(", ")
+        + &overflow_suffix(counts.len() as u32, counts.len().min(NAMED))
 }
 
 /// "no node has 2 GiB free: 3 have 1.2, 0.8, 0.1 GiB"
@@ -189,15 +193,15 @@ fn shortage(
             if free == wanted { format!("just under {free}") } else { free }
         })
         .collect();
-    let named = free.join(", ");
+    let listed = free.join(", ");
     let unit = if free_unit.is_empty() { String::new() } else { format!(" {free_unit}") };
     let (count, have) = (shortage.hosts, if shortage.hosts == 1 { "has" } else { "have" });
     let at_most = if free.len() < count as usize { "at most " } else { "" };
     if count == all {
-        format!("no node has {wanted} {wanted_unit} free: {count} {have} {at_most}{named}{unit}")
+        format!("no node has {wanted} {wanted_unit} free: {count} {have} {at_most}{listed}{unit}")
     } else {
         let nodes = nodes(count);
-        format!("{nodes} {have} less than {wanted} {wanted_unit} free: {at_most}{named}{unit}")
+        format!("{nodes} {have} less than {wanted} {wanted_unit} free: {at_most}{listed}{unit}")
     }
 }
 
@@ -208,22 +212,22 @@ impl fmt::Display for Pending {
         }
         f.write_str("no suitable node (")?;
         let mut counts: Vec<_> = self.counts.iter().collect();
-        // Swarm names the most frequent reason first.
+        // Swarm lists the most frequent reason first.
         counts.sort_by_key(|(kind, count)| (u32::MAX - **count, **kind));
-        for (place, (kind, count)) in counts.iter().enumerate() {
-            f.write_str(if place == 0 { "" } else { "; " })?;
+        for (position, (kind, count)) in counts.iter().enumerate() {
+            f.write_str(if position == 0 { "" } else { "; " })?;
             write_count(f, **kind, **count)?;
         }
         f.write_str(")")?;
-        for (place, detail) in self.details().iter().enumerate() {
-            f.write_str(if place == 0 { ": " } else { "; " })?;
+        for (position, detail) in self.details().iter().enumerate() {
+            f.write_str(if position == 0 { ": " } else { "; " })?;
             f.write_str(detail)?;
         }
         Ok(())
     }
 }
 
-/// As swarmkit's filters explain themselves (manager/scheduler/filter.go).
+/// Writes one reason in the wording of swarmkit's filters (manager/scheduler/filter.go).
 fn write_count(f: &mut fmt::Formatter<'_>, kind: RefusalKind, count: u32) -> fmt::Result {
     let nodes = nodes(count);
     match kind {
@@ -234,8 +238,8 @@ fn write_count(f: &mut fmt::Formatter<'_>, kind: RefusalKind, count: u32) -> fmt
         RefusalKind::Plugin => write!(f, "missing plugin on {nodes}"),
         RefusalKind::HostPort => write!(f, "host-mode port already in use on {nodes}"),
         RefusalKind::MaxPerNode => f.write_str("max replicas per node limit exceed"),
-        RefusalKind::Data => write!(f, "data not there on {nodes}"),
-        RefusalKind::PassedOver => write!(f, "passed over on {nodes}"),
+        RefusalKind::Data => write!(f, "volume data not available on {nodes}"),
+        RefusalKind::PassedOver => write!(f, "temporarily excluded on {nodes}"),
     }
 }
 
@@ -245,7 +249,7 @@ mod tests {
 
     const GIB: u64 = 1 << 30;
 
-    fn sum<const N: usize>(refusals: [(&str, Refusal); N]) -> String {
+    fn summarise<const N: usize>(refusals: [(&str, Refusal); N]) -> String {
         let mut pending = Pending::default();
         for (host, refusal) in refusals {
             pending.add(host, refusal);
@@ -262,19 +266,19 @@ mod tests {
     }
 
     #[test]
-    fn shortage_names_what_is_free() {
+    fn shortage_lists_free_amounts() {
         assert_eq!(
-            sum([("a", memory(8)), ("b", memory(12)), ("c", memory(1))]),
+            summarise([("a", memory(8)), ("b", memory(12)), ("c", memory(1))]),
             "no suitable node (insufficient resources on 3 nodes): \
              no node has 2 GiB free: 3 have 1.2, 0.8, 0.1 GiB"
         );
         assert_eq!(
-            sum([("a", Refusal::Cpu { free_milli: 250, wanted_milli: 1500 })]),
+            summarise([("a", Refusal::Cpu { free_milli: 250, wanted_milli: 1500 })]),
             "no suitable node (insufficient resources on 1 node): \
              no node has 1.5 CPUs free: 1 has 0.25"
         );
         assert_eq!(
-            sum([("a", Refusal::Memory { free_bytes: 2 * GIB - 1, wanted_bytes: 2 * GIB })]),
+            summarise([("a", Refusal::Memory { free_bytes: 2 * GIB - 1, wanted_bytes: 2 * GIB })]),
             "no suitable node (insufficient resources on 1 node): \
              no node has 2 GiB free: 1 has just under 2 GiB"
         );
@@ -283,7 +287,7 @@ mod tests {
     #[test]
     fn reasons_are_counted_and_the_most_frequent_comes_first() {
         assert_eq!(
-            sum([
+            summarise([
                 ("a", memory(8)),
                 ("b", constraint("node.role==manager")),
                 ("c", constraint("node.role==manager")),
@@ -295,17 +299,20 @@ mod tests {
              d is draining"
         );
         assert_eq!(
-            sum([("a", Refusal::MaxPerNode { limit: 1 }), ("b", Refusal::MaxPerNode { limit: 1 })]),
-            "no suitable node (max replicas per node limit exceed): 2 nodes hold 1 already"
+            summarise([
+                ("a", Refusal::MaxPerNode { limit: 1 }),
+                ("b", Refusal::MaxPerNode { limit: 1 })
+            ]),
+            "no suitable node (max replicas per node limit exceed): 2 nodes already run the maximum of 1"
         );
         assert_eq!(
-            sum([("a", Refusal::Data("db".to_owned()))]),
-            "no suitable node (data not there on 1 node): there is no whole copy of volume db on 1 node"
+            summarise([("a", Refusal::Data("db".to_owned()))]),
+            "no suitable node (volume data not available on 1 node): there is no in-sync copy of volume db on 1 node"
         );
         let port = HostPort { protocol: crate::request::Protocol::Tcp, port: 80 };
         assert_eq!(
-            sum([("a", Refusal::HostPort(port))]),
-            "no suitable node (host-mode port already in use on 1 node): 80/tcp is taken on 1 node"
+            summarise([("a", Refusal::HostPort(port))]),
+            "no suitable node (host-mode port already in use on 1 node): 80/tcp is in use on 1 node"
         );
     }
 

@@ -1,4 +1,4 @@
-//! Why not: the reason for which one host is refused. [`crate::pending`] sums them up.
+//! The reason that one host cannot take a replica. [`crate::pending`] summarises these over all hosts.
 
 use std::fmt;
 
@@ -6,12 +6,12 @@ use crate::host::Closed;
 use crate::request::HostPort;
 use crate::units::{Bytes, cpus};
 
-/// Why one host cannot take a replica. Ordered as the checks are made; the first that fails is told.
+/// The reason that one host cannot take a replica. Only the first failed check is reported.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Refusal {
-    /// It takes nothing new.
+    /// The host accepts no new replicas.
     Closed(Closed),
-    /// The first constraint that does not hold.
+    /// The first constraint that the host does not satisfy.
     Constraint {
         constraint: String,
     },
@@ -19,32 +19,32 @@ pub enum Refusal {
         os: String,
         arch: String,
     },
-    /// Free and wanted, in thousandths of a core.
+    /// Insufficient CPU: the free and requested amounts in millicores.
     Cpu {
         free_milli: u64,
         wanted_milli: u64,
     },
-    /// Free and wanted, in bytes.
+    /// Insufficient memory: the free and requested amounts in bytes.
     Memory {
         free_bytes: u64,
         wanted_bytes: u64,
     },
-    /// Of a generic resource.
+    /// An insufficient generic resource.
     Generic {
         kind: String,
         free: u64,
         wanted: u64,
     },
-    /// Its engine has no such plugin.
+    /// The host's engine lacks this plugin.
     Plugin(String),
     HostPort(HostPort),
-    /// It holds as many replicas of the service as it may.
+    /// The host already runs the maximum number of replicas of the service.
     MaxPerNode {
         limit: u32,
     },
-    /// It has no whole copy of this volume, whose data the slot goes on with.
+    /// The host has no in-sync copy of this volume, which the slot needs.
     Data(String),
-    /// It declined this slot, or failed to start it, a short while ago.
+    /// The host recently declined this slot or failed to start it.
     PassedOver,
     /// No such host in the view.
     Unknown,
@@ -55,7 +55,9 @@ impl fmt::Display for Refusal {
         match self {
             Self::Closed(closed) => closed.fmt(f),
             Self::Constraint { constraint } => write!(f, "does not satisfy {constraint}"),
-            Self::Platform { os, arch } => write!(f, "runs {os}/{arch}, which the image does not"),
+            Self::Platform { os, arch } => {
+                write!(f, "runs {os}/{arch}, which the image does not support")
+            }
             Self::Cpu { free_milli, wanted_milli } => {
                 write!(f, "has {} of {} CPUs free", cpus(*free_milli), cpus(*wanted_milli))
             }
@@ -65,17 +67,19 @@ impl fmt::Display for Refusal {
             Self::Generic { kind, free, wanted } => write!(f, "has {free} of {wanted} {kind} free"),
             Self::Plugin(plugin) => write!(f, "has no plugin {plugin}"),
             Self::HostPort(port) => write!(f, "has port {port} in use"),
-            Self::MaxPerNode { limit } => write!(f, "holds {limit} of at most {limit} replicas"),
-            Self::Data(volume) => write!(f, "has no whole copy of volume {volume}"),
+            Self::MaxPerNode { limit } => {
+                write!(f, "already runs {limit} of at most {limit} replicas")
+            }
+            Self::Data(volume) => write!(f, "has no in-sync copy of volume {volume}"),
             Self::PassedOver => {
-                f.write_str("declined or failed to start it and is passed over for a while")
+                f.write_str("declined or failed to start it and is temporarily excluded")
             }
             Self::Unknown => f.write_str("is not a member"),
         }
     }
 }
 
-/// Reasons in the granularity of Swarm's messages.
+/// Refusal categories, at the granularity of Swarm's messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RefusalKind {
     Closed,

@@ -1,4 +1,4 @@
-//! What a service asks of the hosts, in placement's words.
+//! A service's placement requirements.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -12,27 +12,27 @@ use crate::generic::Amounts;
 use crate::host::Host;
 use crate::refusal::Refusal;
 
-/// What each replica of one service needs and wants.
+/// The requirements and preferences of each replica of one service.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Request {
     pub service: ServiceId,
-    /// Reserved for each replica; zero asks for nothing in that dimension.
+    /// The reservation per replica. Zero reserves nothing in that dimension.
     pub resources: Resources,
-    /// Generic resources that each replica has for itself.
+    /// The generic resources that each replica reserves exclusively.
     pub generic: Amounts,
-    /// All must hold.
+    /// A host must satisfy all of these.
     pub constraints: Vec<Constraint>,
-    /// Spread over the values of these labels before zones, the first one first. As in Swarm each
-    /// value gets the same number, however many hosts bear it.
+    /// Labels to spread over before zones, in priority order. As in Swarm, each value gets the same number of replicas
+    /// regardless of how many hosts have it.
     pub preferences: Vec<Preference>,
     pub max_per_node: Option<MaxPerNode>,
-    /// Ports published in host mode: one replica for each host.
+    /// Ports published in host mode, which allow only one replica per host.
     pub host_ports: BTreeSet<HostPort>,
-    /// Any of these; empty for all.
+    /// A host must match one of these. Empty allows all platforms.
     pub platforms: Vec<Platform>,
-    /// Plugins that the engine needs, as `Volume/rclone`.
+    /// Required engine plugins, such as `Volume/rclone`.
     pub plugins: BTreeSet<String>,
-    /// For this slot this node is no candidate for now: it declined, or failed to start it.
+    /// (slot, node) pairs that are temporarily excluded because the node declined the slot or failed to start it.
     pub passed_over: BTreeSet<(u32, NodeId)>,
     /// The replicated volume of its replicas. Such replicas are spread over the hosts across services, and a host that is passed
     /// over is reported as having no copy of this volume.
@@ -40,16 +40,16 @@ pub struct Request {
 }
 
 impl Request {
-    /// Why a host is passed over.
-    pub(crate) fn passing_over(&self) -> Refusal {
+    /// Returns the refusal to report for a host in `passed_over`.
+    pub(crate) fn exclusion_reason(&self) -> Refusal {
         self.volume.clone().map_or(Refusal::PassedOver, Refusal::Data)
     }
 }
 
-/// How many replicas of the service one host may hold.
+/// The maximum number of replicas of the service per host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MaxPerNode {
-    /// Exceeded when nothing else is left.
+    /// May be exceeded if no other host is available.
     Soft(u32),
     /// Never exceeded (Swarm's `--replicas-max-per-node`).
     Hard(u32),
@@ -62,17 +62,15 @@ pub enum Preference {
     EngineLabel(String),
 }
 
-/// A spread descriptor that names no label.
+/// An invalid spread descriptor.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "placement preference '{0}' is not understood: expected node.labels.NAME or engine.labels.NAME"
-)]
+#[error("placement preference '{0}' is invalid: expected node.labels.NAME or engine.labels.NAME")]
 pub struct PreferenceError(String);
 
 impl Preference {
-    /// From a spread descriptor as Swarm writes it: `node.labels.NAME` or `engine.labels.NAME`.
+    /// Parses a Swarm spread descriptor: `node.labels.NAME` or `engine.labels.NAME`.
     pub fn parse(descriptor: &str) -> Result<Self, PreferenceError> {
-        let wrong = || PreferenceError(descriptor.chars().take(128).collect());
+        let invalid = || PreferenceError(descriptor.chars().take(128).collect());
         let label = |prefix: &str| {
             let (head, name) = descriptor.split_at_checked(prefix.len())?;
             (head.eq_ignore_ascii_case(prefix) && !name.is_empty()).then(|| name.to_owned())
@@ -80,10 +78,10 @@ impl Preference {
         if let Some(name) = label("node.labels.") {
             return Ok(Self::NodeLabel(name));
         }
-        label("engine.labels.").map(Self::EngineLabel).ok_or_else(wrong)
+        label("engine.labels.").map(Self::EngineLabel).ok_or_else(invalid)
     }
 
-    /// The group of `host`: its value of the label, empty without one.
+    /// Returns the host's value for the label, or an empty string if it has none.
     pub fn value<'h>(&self, host: &'h Host) -> &'h str {
         let (labels, name) = match self {
             Self::NodeLabel(name) => (&host.node_labels, name),
@@ -100,7 +98,7 @@ pub enum Protocol {
     Sctp,
 }
 
-/// A port of the host itself.
+/// A port published on the host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct HostPort {
     pub protocol: Protocol,
@@ -118,7 +116,7 @@ impl fmt::Display for HostPort {
     }
 }
 
-/// What an image runs on. An empty field fits every host.
+/// A platform that an image supports. An empty field matches every host.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Platform {
     pub os: String,
@@ -132,7 +130,7 @@ impl Platform {
     }
 }
 
-/// Architectures have two names each, the kernel's and Go's.
+/// Normalises a kernel architecture name to Go's name.
 fn go_arch(arch: &str) -> String {
     match arch.to_ascii_lowercase().as_str() {
         "x86_64" => "amd64".to_owned(),
@@ -142,5 +140,5 @@ fn go_arch(arch: &str) -> String {
     }
 }
 
-/// Host ports in use, counted, because during a handover two replicas may name the same one.
+/// Reference counts of the host ports in use. During a handover, two replicas may claim the same port.
 pub type HostPorts = BTreeMap<HostPort, u32>;

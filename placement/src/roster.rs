@@ -1,21 +1,21 @@
-//! Who holds the slots of one service: counted for each host and each zone, and kept up to date slot by
-//! slot, so that a plan for two lost slots of a hundred thousand does not count the rest again.
+//! Incrementally maintained counts of one service's replicas per host and zone, so that planning two lost slots out of
+//! a hundred thousand does not recount the rest.
 
 use std::collections::BTreeMap;
 
 use membership::id::NodeId;
 
-use crate::cluster::{Cluster, Index};
+use crate::cluster::{Cluster, HostIndex};
 use crate::hash::name_key;
 use crate::host::Host;
 use crate::plan::Holder;
 
-/// The held slots of one service. Equal rosters give equal plans.
+/// The claimed slots of one service. Equal rosters give equal plans.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Roster {
-    /// Replicas that are ready, for each host with any.
-    counts: BTreeMap<NodeId, Count>,
-    /// Of those, how many stand in each zone, by the zone's key.
+    /// The ready replicas of each host that has any.
+    counts: BTreeMap<NodeId, HostCount>,
+    /// The ready replicas per zone key.
     zones: BTreeMap<u64, u64>,
     settled: u64,
     /// Slots that are claimed and still starting.
@@ -23,51 +23,51 @@ pub struct Roster {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Count {
+struct HostCount {
     replicas: u32,
     zone: u64,
 }
 
 impl Roster {
-    /// From scratch. What is held outside `cluster` is left out, as nothing can be counted there.
+    /// Builds a roster from scratch, ignoring claims of nodes outside `cluster`.
     pub fn of(cluster: &Cluster, held: &BTreeMap<u32, Holder>) -> Self {
         let mut roster = Self::default();
         let mut counts = vec![0u32; cluster.keys.len()];
         for (slot, held) in held {
             match cluster.index(held.node) {
-                Some(at) if held.settled => counts[at as usize] += 1,
+                Some(idx) if held.settled => counts[idx as usize] += 1,
                 Some(_) => _ = roster.starting.insert(*slot, held.node),
                 None => {}
             }
         }
-        // In the order of ids, which is that of the map.
+        // Host indexes are in id order, which matches the map's order.
         let counts = cluster.indexes().zip(counts).filter(|(_, replicas)| *replicas > 0);
         roster.counts = counts
-            .map(|(at, replicas)| {
-                let zone = cluster.zones[cluster.zone_of[at as usize] as usize].key;
+            .map(|(idx, replicas)| {
+                let zone = cluster.zones[cluster.zone_of[idx as usize] as usize].key;
                 *roster.zones.entry(zone).or_insert(0) += u64::from(replicas);
                 roster.settled += u64::from(replicas);
-                (cluster.id(at), Count { replicas, zone })
+                (cluster.id(idx), HostCount { replicas, zone })
             })
             .collect();
         roster
     }
 
-    /// `host` holds `slot`, which nobody held before: see [`Self::release`].
+    /// Records that `host` has claimed `slot`. Any previous claim must be removed first with [`Self::release`].
     pub fn hold(&mut self, slot: u32, host: &Host, settled: bool) {
         if !settled {
             self.starting.insert(slot, host.id);
             return;
         }
         let zone = name_key(&host.zone);
-        // A host stands in one zone: the one it was in when its first slot was counted.
-        let count = self.counts.entry(host.id).or_insert(Count { replicas: 0, zone });
+        // A host keeps the zone that it had when its first slot was counted.
+        let count = self.counts.entry(host.id).or_insert(HostCount { replicas: 0, zone });
         count.replicas += 1;
         *self.zones.entry(count.zone).or_insert(0) += 1;
         self.settled += 1;
     }
 
-    /// `node` does not hold `slot` any more, which it held with this `settled`.
+    /// Removes the claim of `node` on `slot`. `settled` must be the value with which it was recorded.
     pub fn release(&mut self, slot: u32, node: NodeId, settled: bool) {
         if !settled {
             self.starting.remove(&slot);
@@ -88,31 +88,31 @@ impl Roster {
         self.settled -= 1;
     }
 
-    /// Replicas that are ready.
+    /// Returns the number of ready replicas.
     pub fn settled(&self) -> u64 {
         self.settled
     }
 
-    /// Replicas on one host that are ready.
+    /// Returns the number of ready replicas on one host.
     pub fn on(&self, node: NodeId) -> u32 {
         self.counts.get(&node).map_or(0, |count| count.replicas)
     }
 
-    /// Slots that are claimed and not ready, with their holders.
+    /// Returns the slots that are claimed but not ready, with their holders.
     pub fn starting(&self) -> impl Iterator<Item = (u32, NodeId)> + '_ {
         self.starting.iter().map(|(slot, node)| (*slot, *node))
     }
 
-    /// Hosts with replicas that are ready, and how many.
+    /// Returns the hosts that have ready replicas, with their counts.
     pub(crate) fn hosts<'r>(
         &'r self,
         cluster: &'r Cluster,
-    ) -> impl Iterator<Item = (Index, u32)> + 'r {
+    ) -> impl Iterator<Item = (HostIndex, u32)> + 'r {
         let counts = self.counts.iter();
         counts.filter_map(|(node, count)| Some((cluster.index(*node)?, count.replicas)))
     }
 
-    /// Ready replicas in the zone with this key.
+    /// Returns the number of ready replicas in the zone with this key.
     pub(crate) fn in_zone(&self, key: u64) -> u64 {
         self.zones.get(&key).copied().unwrap_or(0)
     }

@@ -1,37 +1,35 @@
-//! Groups before hosts: which zone is behind.
+//! Spreading across groups: picks the most under-represented zone before a host is chosen.
 //!
-//! Hosts form a tree: one level for each spread preference of the service, then one for zones. An
-//! orphan goes down the tree to the group that is behind, and the order in which groups would be tried
-//! next is the order of its backups.
+//! Hosts form a tree with one level per spread preference of the service, then one for zones. An orphan descends to the
+//! most under-represented group, and the order of the remaining groups gives its backups.
 //!
-//! The two kinds of level differ in what "behind" means. A *preference* gives every value the same
-//! number of replicas, as in Swarm: the operator asked for it. *Zones* come unasked, so a zone gets
-//! replicas in proportion to its weight, but every zone gets one before any gets two (Adams' method of
-//! apportionment: the least replicas/weight comes next). Equal zones therefore differ by at most one,
-//! and equal hosts differ by at most one also where zones are of different size.
+//! The two kinds of level have different targets. A *preference* is explicit, so it gives every value the same number
+//! of replicas, as in Swarm. *Zones* are implicit, so a zone gets replicas in proportion to its weight, but every zone
+//! gets one before any gets two (Adams' method of apportionment: the lowest replicas/weight is next). Equal zones
+//! therefore differ by at most one, and so do equal hosts, even in zones of different sizes.
 //!
-//! Only hosts that suit the request count, with their replicas. Ties are settled by a race between the
-//! groups, so that services with few replicas are spread over the groups in proportion to weight.
+//! Only suitable hosts and their replicas are counted. Ties are broken by rendezvous hashing between the groups, so
+//! that small services are distributed over the groups in proportion to weight.
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
-use crate::cluster::{Cluster, Index};
+use crate::cluster::{Cluster, HostIndex};
 use crate::hash::{Purpose, Race, draw, mix, name_key, seed};
-use crate::host::four_bits;
+use crate::host::round_to_four_bits;
 use crate::request::Request;
 use crate::roster::Roster;
 
 /// Marks a host that is in no group, because it does not suit the request.
-const NOWHERE: u32 = u32::MAX;
+const NO_LEAF: u32 = u32::MAX;
 
 /// One group of one level.
 #[derive(Clone, Debug)]
 struct Group {
     count: u64,
     weight: u64,
-    /// Settles ties; a function of the service, the group's name and its weight.
+    /// The tie-breaker, derived from the service, the group's name and its weight.
     race: Race,
     is_zone: bool,
 }
@@ -40,14 +38,15 @@ struct Group {
 #[derive(Clone, Debug)]
 pub(crate) struct Spread<'c> {
     groups: Vec<Group>,
-    /// From the top to the zone, for each leaf.
+    /// For each leaf, the groups from the root down to its zone.
     paths: Vec<Vec<u32>>,
-    members: Vec<Cow<'c, [Index]>>,
+    members: Vec<Cow<'c, [HostIndex]>>,
     leaf_of: Cow<'c, [u32]>,
 }
 
 impl<'c> Spread<'c> {
-    /// Every open host suits: the leaves are the cluster's zones. Costs one step for each zone.
+    /// Builds the tree for a request that every open host suits, with the cluster's zones as leaves. Linear in the
+    /// number of zones.
     pub(crate) fn over_zones(cluster: &'c Cluster, request: &Request) -> Self {
         let seed = seed(request.service, Purpose::Group, 0);
         let groups = cluster.zones.iter().map(|zone| Group::new(seed, zone.key, zone.weight, true));
@@ -59,31 +58,31 @@ impl<'c> Spread<'c> {
         }
     }
 
-    /// Only `suited` hosts take part, or the request has preferences.
-    pub(crate) fn over(cluster: &'c Cluster, request: &Request, suited: &[Index]) -> Self {
-        let mut leaves: BTreeMap<Vec<u64>, Vec<Index>> = BTreeMap::new();
-        for at in suited {
-            let host = cluster.host_at(*at);
+    /// Builds the tree for a request that has preferences or suits only some hosts.
+    pub(crate) fn over(cluster: &'c Cluster, request: &Request, suitable: &[HostIndex]) -> Self {
+        let mut leaves: BTreeMap<Vec<u64>, Vec<HostIndex>> = BTreeMap::new();
+        for idx in suitable {
+            let host = cluster.host_at(*idx);
             let mut path: Vec<u64> =
                 request.preferences.iter().map(|p| name_key(p.value(host))).collect();
-            path.push(cluster.zones[cluster.zone_of[*at as usize] as usize].key);
-            leaves.entry(path).or_default().push(*at);
+            path.push(cluster.zones[cluster.zone_of[*idx as usize] as usize].key);
+            leaves.entry(path).or_default().push(*idx);
         }
         let mut spread = Self {
             groups: Vec::new(),
             paths: Vec::new(),
             members: Vec::new(),
-            leaf_of: Cow::Owned(vec![NOWHERE; cluster.keys.len()]),
+            leaf_of: Cow::Owned(vec![NO_LEAF; cluster.keys.len()]),
         };
         let mut known: BTreeMap<Vec<u64>, u32> = BTreeMap::new();
         let mut keys: Vec<u64> = Vec::new();
         for (leaf, (path, mut members)) in leaves.into_iter().enumerate() {
-            members.sort_by_key(|at| (cluster.weight(*at), *at));
-            let weight: u64 = members.iter().map(|at| u64::from(cluster.weight(*at))).sum();
+            members.sort_by_key(|idx| (cluster.weight(*idx), *idx));
+            let weight: u64 = members.iter().map(|idx| u64::from(cluster.weight(*idx))).sum();
             let mut ids = Vec::with_capacity(path.len());
             for depth in 0..path.len() {
                 let id = *known.entry(path[..=depth].to_vec()).or_insert_with(|| {
-                    // The parent is in the key: zone "a" of one rack is another than that of the next.
+                    // Include the parent in the key, so that zone "a" is a different group under each rack.
                     let parent = ids.last().map_or(0, |parent: &u32| mix(keys[*parent as usize]));
                     keys.push(parent ^ path[depth]);
                     spread.groups.push(Group::new(0, 0, 0, depth + 1 == path.len()));
@@ -92,8 +91,8 @@ impl<'c> Spread<'c> {
                 spread.groups[id as usize].weight += weight;
                 ids.push(id);
             }
-            for at in &members {
-                spread.leaf_of.to_mut()[*at as usize] = leaf as u32;
+            for idx in &members {
+                spread.leaf_of.to_mut()[*idx as usize] = leaf as u32;
             }
             spread.paths.push(ids);
             spread.members.push(Cow::Owned(members));
@@ -105,11 +104,11 @@ impl<'c> Spread<'c> {
         spread
     }
 
-    /// Counts what a roster has as settled on open hosts.
+    /// Counts the roster's ready replicas on open hosts.
     pub(crate) fn count_roster(&mut self, cluster: &Cluster, roster: &Roster) {
         if matches!(self.leaf_of, Cow::Owned(_)) {
-            for (at, count) in roster.hosts(cluster) {
-                if let Some(leaf) = self.leaf_of(at).filter(|_| cluster.is_open(at)) {
+            for (idx, count) in roster.hosts(cluster) {
+                if let Some(leaf) = self.leaf_of(idx).filter(|_| cluster.is_open(idx)) {
                     self.count_in(leaf, u64::from(count));
                 }
             }
@@ -118,17 +117,17 @@ impl<'c> Spread<'c> {
         for (group, zone) in self.groups.iter_mut().zip(&cluster.zones) {
             group.count = roster.in_zone(zone.key);
         }
-        // Few: hosts that are gone hold nothing.
-        for at in &cluster.closed_and_loaded {
-            let count = u64::from(roster.on(cluster.id(*at)));
-            let group = &mut self.groups[cluster.zone_of[*at as usize] as usize];
+        // This set is small, because failed hosts have no load.
+        for idx in &cluster.closed_and_loaded {
+            let count = u64::from(roster.on(cluster.id(*idx)));
+            let group = &mut self.groups[cluster.zone_of[*idx as usize] as usize];
             group.count = group.count.saturating_sub(count);
         }
     }
 
     /// Counts one replica on a host.
-    pub(crate) fn count(&mut self, at: Index) {
-        if let Some(leaf) = self.leaf_of(at) {
+    pub(crate) fn count(&mut self, idx: HostIndex) {
+        if let Some(leaf) = self.leaf_of(idx) {
             self.count_in(leaf, 1);
         }
     }
@@ -140,22 +139,22 @@ impl<'c> Spread<'c> {
         }
     }
 
-    /// The leaf that is due next.
+    /// Returns the leaf that should get the next replica.
     pub(crate) fn first(&self) -> Option<usize> {
-        self.inhabited().min_by(|a, b| self.compare(*a, *b))
+        self.non_empty_leaves().min_by(|a, b| self.compare(*a, *b))
     }
 
-    /// The leaf of a host; `None` if it does not suit the request.
-    pub(crate) fn leaf_of(&self, at: Index) -> Option<usize> {
-        let leaf = self.leaf_of[at as usize];
-        (leaf != NOWHERE).then_some(leaf as usize)
+    /// Returns a host's leaf, or `None` if it does not suit the request.
+    pub(crate) fn leaf_of(&self, idx: HostIndex) -> Option<usize> {
+        let leaf = self.leaf_of[idx as usize];
+        (leaf != NO_LEAF).then_some(leaf as usize)
     }
 
-    pub(crate) fn members(&self, leaf: usize) -> &[Index] {
+    pub(crate) fn members(&self, leaf: usize) -> &[HostIndex] {
         &self.members[leaf]
     }
 
-    /// Replicas counted in the zone of a leaf.
+    /// Returns the number of replicas counted in a leaf's zone.
     pub(crate) fn replicas(&self, leaf: usize) -> u64 {
         self.paths[leaf].last().map_or(0, |zone| self.groups[*zone as usize].count)
     }
@@ -164,15 +163,15 @@ impl<'c> Spread<'c> {
         self.paths.len()
     }
 
-    /// Puts the leaves in the order in which they are due, the one that is behind first.
+    /// Fills `leaves` in priority order, most under-represented first.
     pub(crate) fn order(&self, leaves: &mut Vec<usize>) {
         leaves.clear();
-        leaves.extend(self.inhabited());
+        leaves.extend(self.non_empty_leaves());
         leaves.sort_unstable_by(|a, b| self.compare(*a, *b));
     }
 
-    /// Without the zones whose hosts are all closed.
-    fn inhabited(&self) -> impl Iterator<Item = usize> {
+    /// Returns the leaves that have at least one open host.
+    fn non_empty_leaves(&self) -> impl Iterator<Item = usize> {
         (0..self.paths.len()).filter(|leaf| !self.members[*leaf].is_empty())
     }
 
@@ -186,21 +185,22 @@ impl<'c> Spread<'c> {
         Ordering::Equal
     }
 
-    /// Whether a replica that moves from leaf `from` to leaf `to` brings their groups closer together
-    /// (`Greater`), leaves them as even as they were (`Equal`), or drives them apart (`Less`). Decided
-    /// at the level where the two part, as the levels above do not notice.
+    /// Returns whether moving a replica from leaf `from` to leaf `to` makes their groups more even (`Greater`), equally
+    /// even (`Equal`) or less even (`Less`). The comparison is made at the level where their paths diverge, since
+    /// higher levels are unaffected.
     pub(crate) fn gain(&self, from: usize, to: usize) -> Ordering {
         for (x, y) in self.paths[from].iter().zip(&self.paths[to]) {
             if x != y {
                 let (from, to) = (&self.groups[*x as usize], &self.groups[*y as usize]);
-                let (gives, takes) = if from.is_zone { (from.weight, to.weight) } else { (1, 1) };
-                return gain((from.count, gives), (to.count, takes));
+                let (from_weight, to_weight) =
+                    if from.is_zone { (from.weight, to.weight) } else { (1, 1) };
+                return gain((from.count, from_weight), (to.count, to_weight));
             }
         }
         Ordering::Equal
     }
 
-    /// Whether only the race orders two leaves: the service is equally far along in their groups.
+    /// Returns whether the groups of two leaves are equally filled, so that only the tie-breaker orders them.
     pub(crate) fn is_tied(&self, one: usize, other: usize) -> bool {
         let mut pairs = self.paths[one].iter().zip(&self.paths[other]);
         pairs.all(|(x, y)| {
@@ -209,9 +209,9 @@ impl<'c> Spread<'c> {
     }
 }
 
-/// What a move from one (count, weight) to another does to evenness in Adams' sense: the giver's last
-/// replica, at `(count - 1) / weight`, against the taker's next one, at `count / weight`. Every gain
-/// lowers the sum of `count * (count - 1) / weight`, so that gains come to an end.
+/// Returns the effect on evenness, by Adams' method, of a move between two (count, weight) pairs. It compares the
+/// source's last replica, at `(count - 1) / weight`, with the target's next, at `count / weight`. Every gain lowers the
+/// sum of `count * (count - 1) / weight`, so a sequence of gains terminates.
 pub(crate) fn gain(from: (u64, u64), to: (u64, u64)) -> Ordering {
     let Some(last) = from.0.checked_sub(1) else { return Ordering::Less };
     (u128::from(last) * u128::from(to.1)).cmp(&(u128::from(to.0) * u128::from(from.1)))
@@ -219,9 +219,9 @@ pub(crate) fn gain(from: (u64, u64), to: (u64, u64)) -> Ordering {
 
 impl Group {
     fn new(seed: u64, key: u64, weight: u64, is_zone: bool) -> Self {
-        // Rounded: a host more or less in a zone seldom changes who wins a tie.
-        let rounded = u32::try_from(four_bits(weight)).unwrap_or(u32::MAX);
-        Self { count: 0, weight, race: Race::at(draw(seed, key), rounded), is_zone }
+        // Round, so that adding or removing one host rarely changes which zone wins a tie.
+        let rounded = u32::try_from(round_to_four_bits(weight)).unwrap_or(u32::MAX);
+        Self { count: 0, weight, race: Race::from_hash(draw(seed, key), rounded), is_zone }
     }
 
     fn compare(&self, other: &Self) -> Ordering {

@@ -1,15 +1,14 @@
-//! Several services at once: each is planned beside what those before it will have claimed.
+//! Planning several services at once, each on top of the planned claims of the earlier ones.
 //!
-//! A lost host opens slots of many services in one moment. Among hosts that are equally good for a slot
-//! the least loaded leads (see `batch`), and loads change while everybody claims. So that all nodes plan
-//! the same all the same, services take turns in the order of their ids: until a service's turn nothing
-//! of it counts but what is ready, from its turn on its planned owners count as if they had claimed.
-//! A claim that follows the plan then changes nothing for the others, neither for those of its own
-//! service (see [`crate::plan()`]) nor for those of another one, whenever a node hears of it.
+//! A host failure orphans slots of many services at once. Among equally ranked hosts the least loaded comes first (see
+//! `batch`), and loads change as nodes claim slots. To give all nodes the same plan regardless, services are planned in
+//! id order. Before a service's turn only its ready replicas count; from then on its planned owners count as if they
+//! had claimed. A claim that follows the plan therefore changes no other choice, in its own service (see
+//! [`crate::plan()`]) or in any other, whenever it arrives.
 //!
-//! The cost is that of planning each of them as a whole: it grows with the hosts, unlike that of one's own
-//! share of one service ([`crate::plan_my_orphans`]). Where there are many hosts, few of which are asked
-//! for any slot, services seldom meet, and that share is enough.
+//! The cost is that of a full plan for each service. It grows with the number of hosts, unlike that of one node's share
+//! ([`crate::plan_my_orphans`]). In large clusters each slot involves few of the hosts and services rarely interact, so
+//! the share is enough.
 
 use membership::id::NodeId;
 
@@ -18,23 +17,23 @@ use crate::plan::{Plan, plan_orphans};
 use crate::request::Request;
 use crate::roster::Roster;
 
-/// What takes part of one service.
+/// One service's input to [`plan_together`].
 #[derive(Clone, Debug)]
 pub struct Part<'s> {
     pub request: &'s Request,
     pub roster: &'s Roster,
     /// As for [`plan_orphans`].
     pub orphans: Vec<u32>,
-    /// The host of each claim that is not ready and that counts in the host's load: once for each claim.
+    /// The host of each claim that is included in the host's load but is not ready, once per claim.
     pub starting: Vec<NodeId>,
-    /// False where nobody may claim any of the orphans: then they are planned, but nobody counts them.
+    /// False if no node may claim the orphans. They are still planned, but do not count towards any load.
     pub may_start: bool,
 }
 
-/// Plans services in the given order, which must be that of their ids, and answers in the same order.
+/// Plans the services, which must be sorted by id, and returns their plans in the same order.
 ///
-/// `parts` has every service with orphans or with claims that are not ready. Loads in `cluster` count
-/// every claim of every service; afterwards they are what they were.
+/// `parts` must contain every service with orphans or with claims that are not ready. The loads in `cluster` must
+/// include every claim of every service, and are restored before returning.
 pub fn plan_together(cluster: &mut Cluster, parts: &[Part<'_>]) -> Vec<Plan> {
     for part in parts {
         for node in &part.starting {

@@ -1,13 +1,13 @@
-//! Amounts as people write them.
+//! Human-readable formatting of CPU and memory amounts.
 
 use std::fmt;
 
-/// Thousandths of a core as a decimal: 1500 is "1.5".
+/// Formats millicores as cores: 1500 is "1.5".
 pub(crate) fn cpus(milli: u64) -> String {
     decimal(milli, 1000)
 }
 
-/// `value / unit`, rounded to hundredths, without zeros at the end.
+/// Formats `value / unit`, rounded to two decimals, without trailing zeros.
 fn decimal(value: u64, unit: u64) -> String {
     let hundredths = (u128::from(value) * 100 + u128::from(unit) / 2) / u128::from(unit);
     let (whole, rest) = (hundredths / 100, hundredths % 100);
@@ -26,12 +26,12 @@ const UNITS: [(&str, u64); 4] =
     [("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
 
 impl Bytes {
-    /// The largest unit that fits in it at least once.
+    /// Returns the largest unit that does not exceed the value.
     pub(crate) fn unit(self) -> (&'static str, u64) {
         UNITS.iter().copied().find(|(_, unit)| self.0 >= *unit).unwrap_or(("B", 1))
     }
 
-    /// In a unit of somebody else's, without its name.
+    /// Formats the value in the given unit, without the unit's name.
     pub(crate) fn in_unit(self, unit: u64) -> String {
         decimal(self.0, unit)
     }
@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn amounts_read_as_people_write_them() {
+    fn amounts_are_human_readable() {
         assert_eq!(cpus(1500), "1.5");
         assert_eq!(cpus(2000), "2");
         assert_eq!(cpus(250), "0.25");

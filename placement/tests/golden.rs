@@ -1,5 +1,5 @@
-//! Golden vectors of placement version 1. Every node must compute the same, on every architecture and
-//! with every later build: a change here is a new [`placement::PLACEMENT_VERSION`], never an edit.
+//! Golden vectors for placement version 1. Results must be identical on every architecture and in every later build.
+//! Never edit these values: a change requires a new [`placement::PLACEMENT_VERSION`].
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -7,7 +7,8 @@ use std::net::{IpAddr, Ipv4Addr};
 use membership::id::{NodeId, ServiceId};
 use membership::member::Resources;
 use placement::{
-    Accepts, Cluster, Holder, Host, PLACEMENT_VERSION, Preference, Request, plan, race, steward,
+    Accepts, Cluster, Holder, Host, PLACEMENT_VERSION, Preference, Request, coordinator_for, plan,
+    race,
 };
 
 const NODE: NodeId = NodeId(0x0123_4567_89ab_cdef_0011_2233_4455_6677);
@@ -53,13 +54,13 @@ fn weights() {
 }
 
 #[test]
-fn stewards() {
+fn coordinators() {
     let nodes = || (0..16u128).map(|n| NodeId(n << 100));
-    let stewards: Vec<u128> = (0..12u128)
-        .filter_map(|service| steward(ServiceId(service), nodes()))
+    let coordinators: Vec<u128> = (0..12u128)
+        .filter_map(|service| coordinator_for(ServiceId(service), nodes()))
         .map(|node| node.0 >> 100)
         .collect();
-    assert_eq!(stewards, STEWARDS);
+    assert_eq!(coordinators, COORDINATORS);
 }
 
 fn hosts() -> Vec<Host> {
@@ -85,7 +86,7 @@ fn hosts() -> Vec<Host> {
         .collect()
 }
 
-/// The candidates of 12 orphans, as numbers of hosts, with some slots held and some load about.
+/// Returns the candidates of each orphan as host numbers, with some slots claimed and some background load.
 fn candidates(request: &Request) -> Vec<String> {
     let hosts = hosts();
     let mut cluster = Cluster::new(hosts.clone());
@@ -109,8 +110,8 @@ fn candidates(request: &Request) -> Vec<String> {
     let plan = plan(&cluster, request, &held, &orphans);
     assert!(plan.pending.is_empty());
     let number = |node: &NodeId| {
-        let place = hosts.iter().position(|host| host.id == *node);
-        place.map_or_else(|| "?".to_owned(), |place| place.to_string())
+        let position = hosts.iter().position(|host| host.id == *node);
+        position.map_or_else(|| "?".to_owned(), |position| position.to_string())
     };
     plan.choices.values().map(|c| c.iter().map(number).collect::<Vec<_>>().join(" ")).collect()
 }
@@ -135,7 +136,7 @@ const RACES: [&str; 6] = [
     "001b2ec9a2e4cf62122a2962c7ff0084",
     "000027039099811f568d3f4326b0fb9f",
 ];
-const STEWARDS: [u128; 12] = [3, 8, 6, 15, 11, 3, 5, 13, 0, 12, 1, 13];
+const COORDINATORS: [u128; 12] = [3, 8, 6, 15, 11, 3, 5, 13, 0, 12, 1, 13];
 const OVER_ZONES: [&str; 11] = [
     "6 12 9 3 0 8 5 10 11 2 13 7",
     "12 9 3 0 6 8 10 5 2 11 7 13",

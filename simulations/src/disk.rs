@@ -1,9 +1,9 @@
-//! A host's disk: what the store of the daemon would have on it.
+//! A host's disk: the contents of the daemon's store.
 //!
-//! Writes are transactions, as redb's are: after a crash a write that was under way is there whole or
-//! not at all. The options are the ways in which real disks break that: full, lying (a write that was
-//! reported done is gone after the power fails), failing a sync (the system tells of it once, and then shows
-//! what is not on the disk) and replaced (empty, or restored from an old copy).
+//! Writes are transactions, as in redb: after a crash, a write that was in progress is either complete or absent. The
+//! options model how real disks break this: a full disk, a lying disk (an acknowledged write is lost on power failure),
+//! a failed sync (the OS reports it once, then serves data that never reached the disk) and a replaced disk (empty, or
+//! restored from an old copy).
 
 use std::collections::BTreeMap;
 
@@ -12,38 +12,38 @@ use membership::id::{Incarnation, NodeId};
 use membership::record::{Key, Record};
 use membership::time::Wall;
 
-use crate::chance::Chance;
+use crate::rng::SimRng;
 use crate::time::Span;
 
 /// How a disk behaves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct DiskManner {
-    /// How long a synced write takes, least and most.
+pub struct DiskBehavior {
+    /// Minimum and maximum duration of a synced write.
     pub write: (Span, Span),
-    /// Every write fails, with the words of a full disk.
+    /// Every write fails with `ENOSPC`.
     pub full: bool,
-    /// Writes of the last moments before a power loss are gone although they were reported done.
+    /// The last writes before a power loss are lost although they were acknowledged.
     pub lies: bool,
 }
 
-impl Default for DiskManner {
+impl Default for DiskBehavior {
     /// A plain solid-state disk: 1 to 40 ms for a sync.
     fn default() -> Self {
         Self { write: (Span::ms(1), Span::ms(40)), full: false, lies: false }
     }
 }
 
-/// What survives a crash.
+/// The state that survives a crash.
 #[derive(Clone, Debug, Default)]
 pub struct Content {
     pub records: BTreeMap<Key, Record>,
-    /// The last incarnation that was used: the next start takes one more.
+    /// The last incarnation used. The next start uses a higher one.
     pub incarnation: Incarnation,
 }
 
 const SYNC_FAILED: &str = "Input/output error (os error 5)";
 
-/// How many old contents a disk remembers, for a restore or a lie.
+/// How many earlier versions a disk keeps, to simulate lost writes.
 const HISTORY: usize = 4;
 
 #[derive(Clone, Debug, Default)]
@@ -51,44 +51,44 @@ pub struct Disk {
     content: Content,
     /// Contents before the latest writes, newest last.
     before: Vec<Content>,
-    manner: DiskManner,
+    behavior: DiskBehavior,
     /// The next sync fails, once.
     pub sync_fails: bool,
-    /// A sync of the store's file has failed: what is on the disk itself, while reads show the content. It stays
-    /// so, whatever is written to that file and said to be done.
-    beneath: Option<Content>,
-    /// The store finds the file damaged and refuses it: shoal does not start.
+    /// After a failed sync, the data actually on disk, while reads return `content`. Later writes to the same file do
+    /// not change it, even if they are acknowledged.
+    persisted: Option<Content>,
+    /// The store rejects the file as corrupt, so shoal does not start.
     pub damaged: bool,
 }
 
 impl Disk {
-    pub fn manner(&self) -> DiskManner {
-        self.manner
+    pub fn behavior(&self) -> DiskBehavior {
+        self.behavior
     }
 
-    pub fn set_manner(&mut self, manner: DiskManner) {
-        self.manner = manner;
+    pub fn set_behavior(&mut self, behavior: DiskBehavior) {
+        self.behavior = behavior;
     }
 
     pub fn content(&self) -> &Content {
         &self.content
     }
 
-    pub fn write_time(&self, chance: &mut Chance) -> Span {
-        chance.tailed(self.manner.write.0, self.manner.write.1)
+    pub fn write_time(&self, rng: &mut SimRng) -> Span {
+        rng.long_tailed(self.behavior.write.0, self.behavior.write.1)
     }
 
-    /// All or nothing, replacing what is there under the same keys.
+    /// Writes the records atomically, replacing those with the same keys.
     ///
     /// # Errors
-    /// The words of the operating system when the disk is full, and nothing was written, or when a sync fails.
+    /// The operating system's message if the disk is full (nothing is written) or the sync fails.
     pub fn write(&mut self, records: &[Record]) -> Result<(), String> {
-        self.takes_writes()?;
+        self.check_writable()?;
         let synced = !std::mem::take(&mut self.sync_fails);
-        if !synced && self.beneath.is_none() {
-            self.beneath = Some(self.content.clone());
+        if !synced && self.persisted.is_none() {
+            self.persisted = Some(self.content.clone());
         }
-        if self.manner.lies {
+        if self.behavior.lies {
             if self.before.len() == HISTORY {
                 self.before.remove(0);
             }
@@ -100,41 +100,41 @@ impl Disk {
         if synced { Ok(()) } else { Err(SYNC_FAILED.to_owned()) }
     }
 
-    /// Puts a new file with these records, and no others, in the place of the old one.
+    /// Replaces the store's file with a new one that contains exactly these records.
     ///
     /// # Errors
-    /// As [`Disk::write`]; the old file is still in its place.
+    /// As for [`Disk::write`]. The old file stays in place.
     pub fn rewrite(&mut self, records: &[Record]) -> Result<(), String> {
-        self.takes_writes()?;
+        self.check_writable()?;
         if std::mem::take(&mut self.sync_fails) {
             return Err(SYNC_FAILED.to_owned());
         }
         self.content.records = records.iter().map(|record| (record.key, record.clone())).collect();
-        self.beneath = None;
+        self.persisted = None;
         Ok(())
     }
 
-    fn takes_writes(&self) -> Result<(), String> {
-        if self.manner.full {
+    fn check_writable(&self) -> Result<(), String> {
+        if self.behavior.full {
             Err("No space left on device (os error 28)".to_owned())
         } else {
             Ok(())
         }
     }
 
-    /// What reads show is on the disk.
-    pub fn is_sound(&self) -> bool {
-        self.beneath.is_none()
+    /// Whether the data that reads return is actually on disk.
+    pub fn is_synced(&self) -> bool {
+        self.persisted.is_none()
     }
 
-    /// Whoever opens the store reads it from the disk, and not from the system's memory.
+    /// Reopens the store, which then reads from the disk instead of the page cache.
     pub fn reopen(&mut self) {
-        if let Some(beneath) = self.beneath.take() {
-            self.content.records = beneath.records;
+        if let Some(persisted) = self.persisted.take() {
+            self.content.records = persisted.records;
         }
     }
 
-    /// Deletes records, each only if it is this very one that is there.
+    /// Deletes each record that is still the current one for its key.
     pub fn forget(&mut self, records: &[Record]) {
         for record in records {
             if self.content.records.get(&record.key) == Some(record) {
@@ -143,21 +143,21 @@ impl Disk {
         }
     }
 
-    /// Draws the next incarnation and keeps it. A driver that cannot persist it must not start, so a
-    /// full disk still has the reserved page for it here, as the daemon's store has.
+    /// Allocates and persists the next incarnation. A driver that cannot persist it must not start, so this works on a
+    /// full disk too, like the reserved page in the daemon's store.
     ///
-    /// As the daemon's store it draws above the time, so that a copy of a disk, or an old one that is put back,
-    /// does not draw numbers again that were used since the copy was made.
+    /// As in the daemon's store, the result exceeds the wall clock, so a cloned or restored disk does not reuse numbers
+    /// allocated since the copy was made.
     pub fn next_incarnation(&mut self, above: Incarnation, wall: Wall) -> Incarnation {
         let last = self.content.incarnation.max(above).0.max(wall.0);
         self.content.incarnation = Incarnation(last + 1);
         self.content.incarnation
     }
 
-    /// The power failed: a lying disk forgets its latest writes (never the incarnation).
+    /// Simulates a power failure: a lying disk loses its latest writes, but never the incarnation.
     pub fn power_lost(&mut self) {
         self.reopen();
-        if self.manner.lies
+        if self.behavior.lies
             && let Some(old) = self.before.first().cloned()
         {
             self.content.records = old.records;
@@ -165,18 +165,18 @@ impl Disk {
         self.before.clear();
     }
 
-    /// The disk was replaced by an empty one. The node's key is lost with it, so the host comes back
-    /// as another node; the simulator gives it a new id.
+    /// Replaces the disk with an empty one. The node's key is lost with it, so the simulator gives the host a new node
+    /// ID.
     pub fn wipe(&mut self) {
-        *self = Self { manner: self.manner, ..Self::default() };
+        *self = Self { behavior: self.behavior, ..Self::default() };
     }
 
-    /// An old copy takes the place of what is there.
+    /// Replaces the contents with an old copy.
     pub fn restore(&mut self, content: Content) {
         *self = Self { content, ..Self::default() };
     }
 
-    /// What it holds under a key, as an order.
+    /// Returns the stamp and writer of the record stored under `key`.
     pub fn holds(&self, key: &Key) -> Option<(Stamp, NodeId)> {
         self.content.records.get(key).map(Record::order)
     }
@@ -200,28 +200,28 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_takes_nothing_and_a_crash_keeps_what_was_written() {
+    fn full_disk_rejects_writes_and_crash_keeps_earlier_ones() {
         let mut disk = Disk::default();
         disk.write(&[record(1, 5)]).unwrap();
-        disk.set_manner(DiskManner { full: true, ..DiskManner::default() });
+        disk.set_behavior(DiskBehavior { full: true, ..DiskBehavior::default() });
         assert!(disk.write(&[record(2, 5)]).is_err());
         disk.power_lost();
         assert!(disk.holds(&record(1, 5).key).is_some() && disk.holds(&record(2, 5).key).is_none());
     }
 
     #[test]
-    fn after_a_failed_sync_only_a_new_file_keeps_anything() {
+    fn after_failed_sync_only_a_rewrite_is_durable() {
         let mut disk = Disk::default();
         disk.write(&[record(1, 5)]).unwrap();
         disk.sync_fails = true;
         assert!(disk.write(&[record(2, 5)]).is_err());
         disk.write(&[record(3, 5)]).unwrap();
         let holds = |disk: &Disk| [1, 2, 3].map(|id| disk.holds(&record(id, 5).key).is_some());
-        assert_eq!(holds(&disk), [true; 3], "reads show it all");
+        assert_eq!(holds(&disk), [true; 3], "reads return all records");
         disk.power_lost();
         assert_eq!(holds(&disk), [true, false, false]);
         disk.sync_fails = true;
-        assert!(disk.write(&[record(2, 5)]).is_err() && !disk.is_sound());
+        assert!(disk.write(&[record(2, 5)]).is_err() && !disk.is_synced());
         disk.rewrite(&[record(1, 5), record(3, 5)]).unwrap();
         disk.power_lost();
         assert_eq!(holds(&disk), [true, false, true]);
@@ -231,7 +231,7 @@ mod tests {
     fn a_lying_disk_loses_the_latest_writes_but_never_the_incarnation() {
         let mut disk = Disk::default();
         disk.write(&[record(1, 5)]).unwrap();
-        disk.set_manner(DiskManner { lies: true, ..DiskManner::default() });
+        disk.set_behavior(DiskBehavior { lies: true, ..DiskBehavior::default() });
         disk.write(&[record(2, 5)]).unwrap();
         let incarnation = disk.next_incarnation(Incarnation(0), Wall(5));
         disk.power_lost();

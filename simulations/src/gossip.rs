@@ -1,24 +1,24 @@
-//! What carries facts between hosts beside the pushes: one interface, two fidelities.
+//! The gossip layer that spreads facts in addition to pushes: one interface, two implementations.
 //!
-//! `real` is chitchat itself ([`crate::real_gossip`]); `modelled` is the same exchange in a few lines:
-//! every interval a node compares versions with three random live members, sometimes one that is
-//! silent, and each side sends what the other lacks; without news it does so at a quarter of the pace, as
-//! the gossip crate's guard lets chitchat. [`crate::fidelity`] shows that the two agree (Scuttlebutt: van Renesse et al.,
-//! "Efficient Reconciliation and Flow Control for Anti-Entropy Protocols", 2008). The modelled one
-//! draws its choices from the run's seed, which makes it replayable and cheap.
+//! `real` is chitchat itself ([`crate::real_gossip`]). `modelled` is a compact model of the same exchange (Scuttlebutt:
+//! van Renesse et al., "Efficient Reconciliation and Flow Control for Anti-Entropy Protocols", 2008). In every interval
+//! a node compares versions with three random live members, and sometimes a silent one, and each side sends the facts
+//! that the other lacks. Without updates it gossips at a quarter of the rate, as chitchat does under the gossip crate's
+//! guard. The model draws its choices from the run's seed, which makes it replayable and cheap. [`crate::fidelity`]
+//! shows that the two agree.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use gossip::facts::{FULL_PACE_MEMBERS, quiet_factor};
+use gossip::facts::{FULL_RATE_MEMBERS, quiet_factor};
 use membership::fact::{FactKey, SignedFact};
 use membership::id::{Incarnation, NodeId};
 
-use crate::chance::Chance;
 use crate::links::HostIx;
+use crate::rng::SimRng;
 use crate::time::{At, Span};
 
-/// What travels. The links only need its size.
+/// A gossip message. The links only need its size.
 #[derive(Debug)]
 pub enum Payload {
     Modelled(Box<Exchange>),
@@ -34,16 +34,16 @@ pub struct Outgoing {
     pub payload: Payload,
 }
 
-/// What a carrier wants done.
+/// The effects of a call to the gossip layer.
 #[derive(Debug, Default)]
 pub struct GossipOut {
     pub sends: Vec<Outgoing>,
-    /// For the core of this host: news that the carrier brought.
+    /// Newly received facts, for the core of each host.
     pub facts: Vec<(HostIx, SignedFact)>,
 }
 
-/// The interface of both fidelities. Nothing is delivered except by [`Carrier::deliver`].
-pub trait Carrier: std::fmt::Debug {
+/// The interface of both implementations. Messages arrive only through [`GossipLayer::deliver`].
+pub trait GossipLayer: std::fmt::Debug {
     /// A shoal process starts on a host.
     fn start(
         &mut self,
@@ -53,45 +53,45 @@ pub trait Carrier: std::fmt::Debug {
         incarnation: Incarnation,
         seeds: &[HostIx],
     );
-    /// It ends, without a word.
+    /// The process exits without notifying its peers.
     fn stop(&mut self, host: HostIx);
-    /// It stands still, or goes on.
+    /// The process is frozen or thawed.
     fn freeze(&mut self, at: At, host: HostIx, frozen: bool);
-    /// A connection between the two came up: they compare at once.
+    /// A connection came up, so the two hosts exchange digests immediately.
     fn connected(&mut self, at: At, host: HostIx, peer: HostIx, out: &mut GossipOut);
     fn publish(&mut self, at: At, host: HostIx, fact: SignedFact);
     fn deliver(&mut self, at: At, to: HostIx, from: HostIx, payload: Payload, out: &mut GossipOut);
-    /// When [`Carrier::due`] wants to be called next.
+    /// When [`GossipLayer::due`] must be called next.
     fn next_due(&self) -> Option<At>;
-    fn due(&mut self, at: At, chance: &mut Chance, out: &mut GossipOut);
+    fn due(&mut self, at: At, rng: &mut SimRng, out: &mut GossipOut);
 }
 
-/// How often, with how many, and how long before a silent member counts as dead.
+/// The gossip interval, the fanout, and the timeout after which a silent member counts as dead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Pace {
+pub struct GossipTiming {
     pub interval: Span,
     pub fanout: usize,
     pub silence: Span,
 }
 
-impl Default for Pace {
-    /// chitchat's, at the `lan` profile's half second.
+impl Default for GossipTiming {
+    /// chitchat's defaults, with the `lan` profile's 500 ms interval.
     fn default() -> Self {
         Self { interval: Span::ms(500), fanout: 3, silence: Span::secs(10) }
     }
 }
 
-impl Pace {
-    /// As the gossip crate stretches it: a digest names every member, so larger groups compare less often.
+impl GossipTiming {
+    /// Scales the interval as the gossip crate does: a digest names every member, so larger groups gossip less often.
     fn interval_for(self, members: usize) -> Span {
-        let factor = members.clamp(FULL_PACE_MEMBERS, FULL_PACE_MEMBERS * 30) as u64;
-        Span(self.interval.0 * factor / FULL_PACE_MEMBERS as u64)
+        let factor = members.clamp(FULL_RATE_MEMBERS, FULL_RATE_MEMBERS * 30) as u64;
+        Span(self.interval.0 * factor / FULL_RATE_MEMBERS as u64)
     }
 
-    /// How long after a round the next one comes in a group of so many members; without news more seldom.
-    pub fn round_every(self, members: usize, news: bool) -> Span {
+    /// Returns the time between rounds for a group of this size. It is longer without recent updates.
+    pub fn round_every(self, members: usize, active: bool) -> Span {
         let mut interval = self.interval_for(members);
-        if !news {
+        if !active {
             interval = interval.max(self.quiet_for(members));
         }
         self.between_rounds(interval)
@@ -101,20 +101,20 @@ impl Pace {
         Span(self.interval.0 * u64::from(quiet_factor(members)))
     }
 
-    /// For how long after a piece of news rounds come at full pace.
-    pub fn news_lasts(self, members: usize) -> Span {
-        Span(self.interval_for(members).0 * NEWS_ROUNDS)
+    /// Returns how long rounds run at the full rate after an update.
+    pub fn active_period(self, members: usize) -> Span {
+        Span(self.interval_for(members).0 * ACTIVE_ROUNDS)
     }
 
-    /// The time between two rounds: chitchat ticks at the base interval, and a round is the first tick
-    /// after the interval but for half a tick.
+    /// Returns the time between two rounds: chitchat ticks at the base interval, and a round runs on the first tick
+    /// after `interval` minus half a tick.
     fn between_rounds(self, interval: Span) -> Span {
         let wait = interval.0.saturating_sub(self.interval.0 / 2);
         Span(wait.div_ceil(self.interval.0.max(1)).max(1) * self.interval.0)
     }
 }
 
-/// What one side knows of one owner, as numbers.
+/// The version of one owner's state that a node has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Version {
     incarnation: Incarnation,
@@ -142,14 +142,14 @@ pub enum Exchange {
 
 /// Bytes of one line of a digest, by chitchat 0.11 with our names and IPv4.
 pub(crate) const DIGEST_LINE_BYTES: usize = 66;
-/// A delta stops growing here; the rest goes in the next round.
+/// Maximum size of a delta. The rest is sent in the next round.
 const MAX_DELTA_BYTES: usize = 60_000;
 pub(crate) const FACT_HEADER_BYTES: usize = 120;
-/// Rounds at full pace after news was said or heard; and who is sent this much lags behind and asks again at once (the
-/// guard's settings).
-const NEWS_ROUNDS: u64 = 10;
+/// The guard's settings: the number of full-rate rounds after an update, and the delta size at which the receiver
+/// counts as lagging and gossips again immediately.
+const ACTIVE_ROUNDS: u64 = 10;
 const CATCH_UP_BYTES: usize = 8 * 1024;
-/// Rounds without a sign of life after which a member counts as silent, where that is longer.
+/// Rounds without a heartbeat after which a member counts as silent, if that exceeds the silence timeout.
 const SILENT_ROUNDS: u64 = 8;
 
 #[derive(Debug)]
@@ -157,41 +157,41 @@ struct Owner {
     host: HostIx,
     version: Version,
     facts: BTreeMap<FactKey, Arc<SignedFact>>,
-    heard: At,
+    last_heard: At,
 }
 
 #[derive(Debug)]
-struct Side {
+struct GossipNode {
     me: NodeId,
     seeds: Vec<HostIx>,
     owners: BTreeMap<NodeId, Owner>,
     next_round: At,
     last_round: Option<At>,
-    /// When something was last said or heard that somebody did not know.
-    news: Option<At>,
+    /// When an update was last published, sent or received.
+    last_update: Option<At>,
     frozen: bool,
 }
 
-/// The modelled carrier.
+/// The modelled gossip layer.
 #[derive(Debug, Default)]
 pub struct Modelled {
-    pace: Pace,
-    sides: BTreeMap<HostIx, Side>,
+    timing: GossipTiming,
+    sides: BTreeMap<HostIx, GossipNode>,
     due: BTreeSet<(At, HostIx)>,
 }
 
 impl Modelled {
-    pub fn new(pace: Pace) -> Self {
-        Self { pace, ..Self::default() }
+    pub fn new(timing: GossipTiming) -> Self {
+        Self { timing, ..Self::default() }
     }
 }
 
-impl Side {
+impl GossipNode {
     fn digest(&self) -> Digest {
         self.owners.iter().map(|(id, owner)| (*id, owner.version)).collect()
     }
 
-    /// What the other side lacks, oldest first within an owner, so that a cut-off delta leaves no hole.
+    /// Returns the facts that the peer lacks, oldest first per owner, so that a truncated delta leaves no gap.
     fn delta(&self, theirs: &Digest) -> (Vec<Delta>, usize) {
         let (mut deltas, mut bytes) = (Vec::new(), 0);
         for (id, owner) in &self.owners {
@@ -225,7 +225,7 @@ impl Side {
         (deltas, bytes)
     }
 
-    /// Signs of life of others.
+    /// Takes other members' heartbeats from a digest.
     fn on_digest(&mut self, at: At, digest: &Digest) {
         for (id, version) in digest {
             let Some(owner) = self.owners.get_mut(id).filter(|_| *id != self.me) else { continue };
@@ -233,30 +233,31 @@ impl Side {
                 && owner.version.heartbeat < version.heartbeat
             {
                 owner.version.heartbeat = version.heartbeat;
-                owner.heard = at;
+                owner.last_heard = at;
             }
         }
     }
 
-    fn has_news(&self, at: At, pace: Pace) -> bool {
-        let recent = pace.news_lasts(self.owners.len());
-        self.news.is_some_and(|news| at < news + recent)
+    fn is_active(&self, at: At, timing: GossipTiming) -> bool {
+        let recent = timing.active_period(self.owners.len());
+        self.last_update.is_some_and(|last_update| at < last_update + recent)
     }
 
-    /// News was said or heard: full pace for a while. A pause that is under way is cut short.
-    fn note_news(&mut self, at: At, pace: Pace, bytes: usize) {
-        if !self.has_news(at, pace)
+    /// Switches to the full rate after an update, shortening the current pause.
+    fn mark_active(&mut self, at: At, timing: GossipTiming, bytes: usize) {
+        if !self.is_active(at, timing)
             && let Some(last) = self.last_round
         {
-            let full = pace.between_rounds(pace.interval_for(self.owners.len()));
-            let ticks = at.since(last).0.div_ceil(pace.interval.0.max(1));
-            let next = (last + full).max(last + Span(ticks * pace.interval.0));
+            let full = timing.between_rounds(timing.interval_for(self.owners.len()));
+            let ticks = at.since(last).0.div_ceil(timing.interval.0.max(1));
+            let next = (last + full).max(last + Span(ticks * timing.interval.0));
             self.next_round = self.next_round.min(next);
         }
-        self.news = Some(at);
+        self.last_update = Some(at);
         if bytes >= CATCH_UP_BYTES {
-            let ticks = self.last_round.map_or(0, |last| at.since(last).0 / pace.interval.0.max(1));
-            let next = self.last_round.map(|last| last + Span((ticks + 1) * pace.interval.0));
+            let ticks =
+                self.last_round.map_or(0, |last| at.since(last).0 / timing.interval.0.max(1));
+            let next = self.last_round.map(|last| last + Span((ticks + 1) * timing.interval.0));
             self.next_round = self.next_round.min(next.unwrap_or(at));
         }
     }
@@ -264,7 +265,7 @@ impl Side {
     fn apply(&mut self, at: At, me: HostIx, deltas: Vec<Delta>, out: &mut GossipOut) {
         for delta in deltas {
             if delta.owner == self.me {
-                // Somebody bears this node's key in a later life: it has to know.
+                // Another process uses this node's key with a higher incarnation. The core must learn of it.
                 let own = self.owners.get(&self.me).map(|owner| owner.version.incarnation);
                 let later = own.is_some_and(|own| delta.version.incarnation > own);
                 let fact = delta.facts.first().filter(|_| later);
@@ -275,7 +276,7 @@ impl Side {
                 host: delta.host,
                 version: Version { incarnation: Incarnation(0), heartbeat: 0, seq: 0 },
                 facts: BTreeMap::new(),
-                heard: at,
+                last_heard: at,
             });
             if delta.version.incarnation < owner.version.incarnation {
                 continue;
@@ -283,11 +284,11 @@ impl Side {
             if delta.version.incarnation > owner.version.incarnation {
                 owner.facts.clear();
                 owner.version = Version { seq: 0, ..delta.version };
-                owner.heard = at;
+                owner.last_heard = at;
             }
             if delta.version.heartbeat > owner.version.heartbeat {
                 owner.version.heartbeat = delta.version.heartbeat;
-                owner.heard = at;
+                owner.last_heard = at;
             }
             for fact in delta.facts {
                 if fact.seq > owner.version.seq {
@@ -299,30 +300,30 @@ impl Side {
         }
     }
 
-    fn peers(&self, at: At, pace: Pace, chance: &mut Chance) -> Vec<HostIx> {
+    fn peers(&self, at: At, timing: GossipTiming, rng: &mut SimRng) -> Vec<HostIx> {
         let others = || self.owners.iter().filter(|(id, _)| **id != self.me);
         let members = self.owners.len();
-        let quiet = pace.quiet_for(members).max(pace.interval_for(members));
-        let silence = pace.silence.max(Span(quiet.0 * SILENT_ROUNDS));
-        let silent = |owner: &Owner| at.since(owner.heard) > silence;
+        let quiet = timing.quiet_for(members).max(timing.interval_for(members));
+        let silence = timing.silence.max(Span(quiet.0 * SILENT_ROUNDS));
+        let silent = |owner: &Owner| at.since(owner.last_heard) > silence;
         let mut live: Vec<HostIx> =
             others().filter(|(_, o)| !silent(o)).map(|(_, o)| o.host).collect();
         let dead: Vec<HostIx> = others().filter(|(_, o)| silent(o)).map(|(_, o)| o.host).collect();
-        chance.shuffle(&mut live);
-        live.truncate(pace.fanout);
-        // As chitchat: a silent member with a chance that grows with their number, so that halves find each
-        // other again, and a seed when alone.
-        if !dead.is_empty() && chance.below((live.len() + 1) as u64) < dead.len() as u64 {
-            live.extend(chance.pick(&dead));
+        rng.shuffle(&mut live);
+        live.truncate(timing.fanout);
+        // Like chitchat, add a silent member with a probability that grows with their number, so that partitions
+        // reconnect, and a seed if there is no other peer.
+        if !dead.is_empty() && rng.below((live.len() + 1) as u64) < dead.len() as u64 {
+            live.extend(rng.pick(&dead));
         }
         if live.is_empty() {
-            live.extend(chance.pick(&self.seeds));
+            live.extend(rng.pick(&self.seeds));
         }
         live
     }
 }
 
-impl Carrier for Modelled {
+impl GossipLayer for Modelled {
     fn start(
         &mut self,
         at: At,
@@ -333,12 +334,13 @@ impl Carrier for Modelled {
     ) {
         self.stop(host);
         let version = Version { incarnation, heartbeat: 1, seq: 0 };
-        let owners = [(id, Owner { host, version, facts: BTreeMap::new(), heard: at })].into();
-        // Spread over the interval by number, as independent starts would be.
-        let next_round = at + Span(self.pace.interval.0 / 16 * u64::from(host.0 % 16 + 1));
+        let owners = [(id, Owner { host, version, facts: BTreeMap::new(), last_heard: at })].into();
+        // Stagger hosts over the interval by index, as independent starts would be.
+        let next_round = at + Span(self.timing.interval.0 / 16 * u64::from(host.0 % 16 + 1));
         let seeds = seeds.iter().copied().filter(|seed| *seed != host).collect();
-        let (last_round, news, frozen) = (None, Some(at), false);
-        let side = Side { me: id, seeds, owners, next_round, last_round, news, frozen };
+        let (last_round, last_update, frozen) = (None, Some(at), false);
+        let side =
+            GossipNode { me: id, seeds, owners, next_round, last_round, last_update, frozen };
         self.sides.insert(host, side);
         self.due.insert((next_round, host));
     }
@@ -368,37 +370,37 @@ impl Carrier for Modelled {
     }
 
     fn publish(&mut self, at: At, host: HostIx, fact: SignedFact) {
-        let pace = self.pace;
+        let timing = self.timing;
         self.with_side(host, |side| {
             side.publish(fact);
-            side.note_news(at, pace, 0);
+            side.mark_active(at, timing, 0);
         });
     }
 
     fn deliver(&mut self, at: At, to: HostIx, from: HostIx, payload: Payload, out: &mut GossipOut) {
         let Payload::Modelled(exchange) = payload else { return };
-        let pace = self.pace;
-        self.with_side(to, |side| side.take(at, pace, (to, from), *exchange, out));
+        let timing = self.timing;
+        self.with_side(to, |side| side.receive(at, timing, (to, from), *exchange, out));
     }
 
     fn next_due(&self) -> Option<At> {
         self.due.first().map(|(at, _)| *at)
     }
 
-    fn due(&mut self, at: At, chance: &mut Chance, out: &mut GossipOut) {
+    fn due(&mut self, at: At, rng: &mut SimRng, out: &mut GossipOut) {
         while let Some((when, host)) = self.due.first().copied().filter(|(when, _)| *when <= at) {
             self.due.remove(&(when, host));
             let Some(side) = self.sides.get_mut(&host) else { continue };
-            let pause = self.pace.round_every(side.owners.len(), side.has_news(at, self.pace));
+            let pause = self.timing.round_every(side.owners.len(), side.is_active(at, self.timing));
             side.last_round = Some(at);
             side.next_round = at + pause;
             self.due.insert((side.next_round, host));
             if let Some(own) = side.owners.get_mut(&side.me) {
                 own.version.heartbeat += 1;
-                own.heard = at;
+                own.last_heard = at;
             }
             let digest = side.digest();
-            for to in side.peers(at, self.pace, chance) {
+            for to in side.peers(at, self.timing, rng) {
                 let bytes = digest.len() * DIGEST_LINE_BYTES;
                 let payload = Payload::Modelled(Box::new(Exchange::Syn(digest.clone())));
                 out.sends.push(Outgoing { from: host, to, bytes, payload });
@@ -408,8 +410,8 @@ impl Carrier for Modelled {
 }
 
 impl Modelled {
-    /// Lets a side do something that may bring its next round forward.
-    fn with_side(&mut self, host: HostIx, f: impl FnOnce(&mut Side)) {
+    /// Runs `f` on a host's state and reschedules its next round if `f` moved it.
+    fn with_side(&mut self, host: HostIx, f: impl FnOnce(&mut GossipNode)) {
         let Some(side) = self.sides.get_mut(&host) else { return };
         let before = side.next_round;
         f(side);
@@ -420,7 +422,7 @@ impl Modelled {
     }
 }
 
-impl Side {
+impl GossipNode {
     fn publish(&mut self, fact: SignedFact) {
         let Some(own) = self.owners.get_mut(&self.me) else { return };
         if fact.owner != self.me {
@@ -435,10 +437,10 @@ impl Side {
         own.facts.insert(fact.key, Arc::new(fact));
     }
 
-    fn take(
+    fn receive(
         &mut self,
         at: At,
-        pace: Pace,
+        timing: GossipTiming,
         (to, from): (HostIx, HostIx),
         exchange: Exchange,
         out: &mut GossipOut,
@@ -454,7 +456,7 @@ impl Side {
                 let digest = self.digest();
                 let size = bytes + digest.len() * DIGEST_LINE_BYTES;
                 if !deltas.is_empty() {
-                    self.note_news(at, pace, 0);
+                    self.mark_active(at, timing, 0);
                 }
                 send(Exchange::SynAck(digest, deltas), size);
                 return;
@@ -462,9 +464,9 @@ impl Side {
             Exchange::SynAck(theirs, deltas) => {
                 self.on_digest(at, &theirs);
                 let (mine, bytes) = self.delta(&theirs);
-                // An answer without content is not sent.
+                // Empty replies are not sent.
                 if !mine.is_empty() {
-                    self.note_news(at, pace, 0);
+                    self.mark_active(at, timing, 0);
                     send(Exchange::Ack(mine), bytes);
                 }
                 deltas
@@ -474,7 +476,7 @@ impl Side {
         if !deltas.is_empty() {
             let facts = deltas.iter().flat_map(|delta| &delta.facts);
             let bytes = facts.map(|fact| fact.value.as_ref().map_or(0, Vec::len)).sum();
-            self.note_news(at, pace, bytes);
+            self.mark_active(at, timing, bytes);
         }
         self.apply(at, to, deltas, out);
     }
@@ -483,7 +485,7 @@ impl Side {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::chance::Stream;
+    use crate::rng::Stream;
     use membership::id::CellId;
 
     fn fact(owner: u128, incarnation: u64, seq: u64, key: FactKey) -> SignedFact {
@@ -498,17 +500,17 @@ mod tests {
         }
     }
 
-    /// Runs rounds with instant delivery and gives what each host heard.
-    fn run(carrier: &mut Modelled, rounds: u64, from: At) -> BTreeMap<HostIx, Vec<SignedFact>> {
-        let mut chance = Chance::new(1, Stream::Gossip);
+    /// Runs rounds with instant delivery and returns the facts that each host received.
+    fn run(layer: &mut Modelled, rounds: u64, from: At) -> BTreeMap<HostIx, Vec<SignedFact>> {
+        let mut rng = SimRng::new(1, Stream::Gossip);
         let mut heard: BTreeMap<HostIx, Vec<SignedFact>> = BTreeMap::new();
         for n in 0..rounds {
             let at = from + Span::ms(100 * n);
             let mut out = GossipOut::default();
-            carrier.due(at, &mut chance, &mut out);
+            layer.due(at, &mut rng, &mut out);
             while !out.sends.is_empty() {
                 for send in std::mem::take(&mut out.sends) {
-                    carrier.deliver(at, send.to, send.from, send.payload, &mut out);
+                    layer.deliver(at, send.to, send.from, send.payload, &mut out);
                 }
             }
             out.facts
@@ -519,10 +521,10 @@ mod tests {
     }
 
     #[test]
-    fn everybody_hears_of_everybody_once_and_a_restart_replaces_what_was_known() {
-        let mut carrier = Modelled::new(Pace::default());
+    fn every_fact_arrives_once_and_a_restart_replaces_old_facts() {
+        let mut layer = Modelled::new(GossipTiming::default());
         for n in 0..10u32 {
-            carrier.start(
+            layer.start(
                 At::ZERO,
                 HostIx(n),
                 NodeId(u128::from(n) + 1),
@@ -531,16 +533,16 @@ mod tests {
             );
             let facts = [(1, FactKey::Profile), (2, FactKey::Health)];
             for (seq, key) in facts {
-                carrier.publish(At::ZERO, HostIx(n), fact(u128::from(n) + 1, 1, seq, key));
+                layer.publish(At::ZERO, HostIx(n), fact(u128::from(n) + 1, 1, seq, key));
             }
         }
-        let heard = run(&mut carrier, 100, At::ZERO);
+        let heard = run(&mut layer, 100, At::ZERO);
         for n in 0..10 {
             assert_eq!(heard[&HostIx(n)].len(), 18, "host {n}");
         }
-        carrier.start(At(10_000_000), HostIx(3), NodeId(4), Incarnation(2), &[HostIx(0)]);
-        carrier.publish(At(10_000_000), HostIx(3), fact(4, 2, 1, FactKey::Profile));
-        let heard = run(&mut carrier, 100, At(10_000_000));
+        layer.start(At(10_000_000), HostIx(3), NodeId(4), Incarnation(2), &[HostIx(0)]);
+        layer.publish(At(10_000_000), HostIx(3), fact(4, 2, 1, FactKey::Profile));
+        let heard = run(&mut layer, 100, At(10_000_000));
         for n in (0..10).filter(|n| *n != 3) {
             let own: Vec<_> = heard[&HostIx(n)].iter().map(|f| (f.incarnation.0, f.seq)).collect();
             assert_eq!(own, [(2, 1)], "host {n}");

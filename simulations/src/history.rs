@@ -1,14 +1,14 @@
-//! What a run looked like from second to second, kept for the report: replicas, hosts, and the marks of
-//! what was done to them.
+//! The per-second history of a run, recorded for the report: replicas, host states, and timeline marks for faults and
+//! commands.
 
 use std::cell::RefCell;
 use std::rc::Rc;
 
 use crate::links::HostIx;
-use crate::scene::{Sample, Scene, Sight, State, Watcher};
+use crate::snapshot::{ClusterSnapshot, HostSnapshot, HostState, Sample, Watcher};
 use crate::time::At;
 
-/// What kind of thing a mark on the time axis is.
+/// The kind of a timeline mark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MarkKind {
     Fault,
@@ -17,7 +17,7 @@ pub enum MarkKind {
     Note,
 }
 
-/// Something that was done to the cluster, and until when it lasted.
+/// An action applied to the cluster, and its end time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mark {
     pub at: At,
@@ -28,17 +28,17 @@ pub struct Mark {
 }
 
 impl Mark {
-    /// The first word of its text: what was done.
-    pub fn what(&self) -> &str {
+    /// Returns the action name: the first word of the text.
+    pub fn action(&self) -> &str {
         self.text.split(' ').next().unwrap_or_default()
     }
 }
 
-/// One host over time: only changes are kept.
+/// The history of one host. Only changes are stored.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HostRow {
     pub name: String,
-    pub states: Vec<(At, State)>,
+    pub states: Vec<(At, HostState)>,
     pub replicas: Vec<(At, u64)>,
 }
 
@@ -48,43 +48,45 @@ pub struct History {
     pub hosts: Vec<HostRow>,
 }
 
-/// Where a recorder writes while a run is played.
-pub type Written = Rc<RefCell<History>>;
+/// A shared handle to the history that a recorder writes during a run.
+pub type SharedHistory = Rc<RefCell<History>>;
 
-/// Watches a run and keeps its history.
+/// A watcher that records the history of a run.
 #[derive(Debug, Default)]
 pub struct Recorder {
-    history: Written,
+    history: SharedHistory,
 }
 
 impl Recorder {
-    /// The recorder, and where its history will be.
-    pub fn new() -> (Self, Written) {
+    /// Returns a recorder and a handle to its history.
+    pub fn new() -> (Self, SharedHistory) {
         let recorder = Self::default();
         let history = Rc::clone(&recorder.history);
         (recorder, history)
     }
 }
 
-fn note<T: PartialEq>(row: &mut Vec<(At, T)>, at: At, now: T) {
+fn push_if_changed<T: PartialEq>(row: &mut Vec<(At, T)>, at: At, now: T) {
     if row.last().is_none_or(|(_, before)| *before != now) {
         row.push((at, now));
     }
 }
 
 impl Watcher for Recorder {
-    fn second(&mut self, scene: &Scene<'_>) {
-        let at = scene.sample.at;
+    fn second(&mut self, snapshot: &ClusterSnapshot<'_>) {
+        let at = snapshot.sample.at;
         let mut history = self.history.borrow_mut();
-        history.samples.push(scene.sample);
+        history.samples.push(snapshot.sample);
         if history.hosts.is_empty() {
-            let row =
-                |host: &Sight<'_>| HostRow { name: host.name.to_owned(), ..HostRow::default() };
-            history.hosts = scene.hosts.iter().map(row).collect();
+            let row = |host: &HostSnapshot<'_>| HostRow {
+                name: host.name.to_owned(),
+                ..HostRow::default()
+            };
+            history.hosts = snapshot.hosts.iter().map(row).collect();
         }
-        for (row, host) in history.hosts.iter_mut().zip(&scene.hosts) {
-            note(&mut row.states, at, host.state);
-            note(&mut row.replicas, at, host.replicas);
+        for (row, host) in history.hosts.iter_mut().zip(&snapshot.hosts) {
+            push_if_changed(&mut row.states, at, host.state);
+            push_if_changed(&mut row.replicas, at, host.replicas);
         }
     }
 }
@@ -96,12 +98,12 @@ mod tests {
     use crate::script::{Script, h};
 
     #[test]
-    fn a_crash_and_a_freeze_are_seen_and_changes_alone_are_kept() {
+    fn records_crash_and_freeze_as_changes_only() {
         let mut script = Script::of(5, 4);
         let (recorder, history) = Recorder::new();
         script.run.watch(Box::new(recorder));
         script.create(h(0), service("web", "sim/web", 8));
-        script.wait_whole(60);
+        script.wait_converged(60);
         script.pass(5);
         script.crash(h(3));
         script.freeze(h(2), true);
@@ -109,16 +111,16 @@ mod tests {
         script.freeze(h(2), false);
         script.pass(60);
         let history = history.borrow();
-        let states = |host: usize| -> Vec<State> {
+        let states = |host: usize| -> Vec<HostState> {
             history.hosts[host].states.iter().map(|(_, state)| *state).collect()
         };
-        assert_eq!(states(0), [State::Up]);
-        assert_eq!(states(2), [State::Up, State::Frozen, State::Up]);
-        assert_eq!(states(3), [State::Up, State::Off]);
-        let lost = history.samples.iter().find(|sample| sample.wanted == 8 && sample.ready == 6);
+        assert_eq!(states(0), [HostState::Up]);
+        assert_eq!(states(2), [HostState::Up, HostState::Frozen, HostState::Up]);
+        assert_eq!(states(3), [HostState::Up, HostState::Off]);
+        let lost = history.samples.iter().find(|sample| sample.desired == 8 && sample.ready == 6);
         assert!(lost.is_some(), "two slots were not served for a while");
         assert_eq!(
-            history.samples.last().map(|sample| (sample.wanted, sample.ready)),
+            history.samples.last().map(|sample| (sample.desired, sample.ready)),
             Some((8, 8))
         );
         assert!(history.hosts[3].replicas.ends_with(&[(history.hosts[3].states[1].0, 0)]));

@@ -9,14 +9,14 @@ use membership::member::Resources;
 use membership::message::Message;
 use membership::record::Record;
 use membership::time::{Instant, Now, Wall};
-use node::io::certificates::{Certificates, Errand};
-use node::io::hosts::Lists;
+use node::io::certificates::{AcmeAction, Certificates};
+use node::io::hosts::HostLists;
 use node::io::{Effect, Input, PersistId};
 
-use crate::core::Core;
 use crate::disk::Disk;
 use crate::engine::{Boot, Engine};
 use crate::links::HostIx;
+use crate::node_core::Core;
 use crate::time::{At, Span};
 use crate::volumes::Volumes;
 use crate::world::maintenance::Exit;
@@ -25,13 +25,13 @@ use crate::world::volumes::Driver;
 /// The wall clock of the run starts here: 2026-01-01T00:00:00Z.
 pub const WALL_ORIGIN_MS: u64 = 1_767_225_600_000;
 
-/// Where a host is reached.
+/// Returns a host's address.
 pub fn addr_of(ix: HostIx) -> SocketAddr {
     let [.., high, middle, low] = ix.0.to_be_bytes();
     SocketAddr::new(IpAddr::V4(Ipv4Addr::new(10, high, middle, low)), 4646)
 }
 
-/// What a host is like before anything happens to it.
+/// A host's initial configuration.
 #[derive(Clone, Debug)]
 pub struct HostSpec {
     pub name: String,
@@ -43,36 +43,36 @@ pub struct HostSpec {
 #[derive(Debug)]
 pub struct Host {
     pub ix: HostIx,
-    /// The name of the node whose key is on this host's disk; another one after the disk was replaced.
+    /// The ID of the node whose key is on this host's disk. It changes when the disk is replaced.
     pub id: NodeId,
     pub spec: HostSpec,
     pub addr: SocketAddr,
     pub powered: bool,
     pub disk: Disk,
-    /// On the same disk.
+    /// Stored on the same disk.
     pub volumes: Volumes,
-    /// Until when containers may write them. Whoever sees to that outlives the process.
+    /// Until when containers may write each volume. The lease keeper that enforces this outlives the process.
     pub leases: BTreeMap<String, At>,
     pub engine: Engine,
-    /// What its monotonic clock showed when the run began: another number on each host.
+    /// The host's monotonic clock at the start of the run. It differs between hosts.
     pub uptime_ms: u64,
     /// Milliseconds by which its wall clock is off.
     pub clock_off_ms: i64,
-    /// How long its loop takes for one input; zero when it is well.
+    /// The time its loop takes per input; zero when healthy.
     pub slow: Span,
     pub boots: Boot,
     pub process: Option<Process>,
-    /// The process reported that it has left for good.
+    /// The process reported that it has left the cluster permanently.
     pub left: bool,
-    /// Has never been started: it may join one day.
+    /// The host has never been started and may join later.
     pub spare: bool,
-    /// Runs shoal and knows the others' addresses, but was never let in: it has no token.
+    /// The host runs shoal and knows its peers' addresses, but has no token and was never admitted.
     pub outsider: bool,
-    /// Runs a release from before the present one.
+    /// The host runs an older release.
     pub older: bool,
     /// The disk is a copy of this other host's.
     pub clone_of: Option<HostIx>,
-    /// Power fails in the middle of the next write: for how long, and whether the file is damaged by it.
+    /// Power fails during the next write: the outage's duration, and whether the file is corrupted.
     pub torn: Option<(Span, bool)>,
 }
 
@@ -108,7 +108,7 @@ impl Host {
         Now { at: Instant(at.0 / 1_000 + self.uptime_ms), wall: Wall(wall) }
     }
 
-    /// The moment of the run at which the host's monotonic clock shows `instant`.
+    /// Returns the simulation time at which the host's monotonic clock shows `instant`.
     pub fn moment(&self, instant: Instant) -> At {
         At(instant.0.saturating_sub(self.uptime_ms).saturating_mul(1_000))
     }
@@ -117,7 +117,7 @@ impl Host {
         self.process.as_ref().is_some_and(|process| process.boot == boot)
     }
 
-    /// Replicas on it that serve.
+    /// Returns the number of ready replicas.
     pub fn ready(&self) -> usize {
         self.engine.containers().filter(|container| container.is_ready()).count()
     }
@@ -127,29 +127,29 @@ impl Host {
         self.process.as_ref().is_some_and(|process| !process.frozen)
     }
 
-    /// It is awake and belongs to the cluster.
-    pub fn acts(&self) -> bool {
+    /// Whether its process is running, not frozen, and a member of the cluster.
+    pub fn is_active(&self) -> bool {
         self.is_awake() && !self.outsider
     }
 }
 
-/// How many inputs wait for a frozen or slow process; datagrams beyond that are dropped, as a full
-/// socket buffer does.
+/// Maximum number of inputs queued for a frozen or slow process. Further datagrams are dropped, as with a full socket
+/// buffer.
 pub const BACKLOG: usize = 4096;
 
-/// A write under way.
+/// A write in progress.
 #[derive(Debug)]
-pub struct Writing {
+pub struct PendingWrite {
     pub id: PersistId,
     pub records: Vec<Record>,
-    /// Into a new file, which takes the place of the old one.
-    pub anew: bool,
+    /// The write goes to a new file that replaces the old one.
+    pub rewrite: bool,
 }
 
 #[derive(Debug)]
 pub struct Process {
     pub boot: Boot,
-    /// What peers are told in greetings.
+    /// The incarnation sent to peers in handshakes.
     pub incarnation: Incarnation,
     pub core: Box<dyn Core>,
     pub frozen: bool,
@@ -157,20 +157,20 @@ pub struct Process {
     /// A turn of the loop is scheduled (slow hosts take one input at a time).
     pub turn_due: bool,
     pub outbox: VecDeque<Effect>,
-    /// Writes under way, the first of them on the disk's head.
-    pub writing: VecDeque<Writing>,
-    pub wants: BTreeMap<NodeId, SocketAddr>,
+    /// Pending writes. The first is in progress.
+    pub writing: VecDeque<PendingWrite>,
+    pub desired_peers: BTreeMap<NodeId, SocketAddr>,
     pub refused: BTreeSet<NodeId>,
     /// Messages for peers that are being dialled.
     pub unsent: BTreeMap<NodeId, Vec<Message>>,
     pub wake_at: Option<At>,
-    /// What it serves HTTPS with, and what it is to do about it.
+    /// Its HTTPS certificates and the ACME action to perform.
     pub certificates: Arc<Certificates>,
-    /// The errand to the certificate authority that is under way, and the last one whose outcome the core has heard.
-    pub errand: Option<Errand>,
-    pub ran: Option<Errand>,
-    /// Which hosts it wants, where it is the one that orders them.
-    pub hosts: Option<Arc<Lists>>,
+    /// The ACME action in progress. The next field is the last action whose outcome the core has received.
+    pub acme_action: Option<AcmeAction>,
+    pub last_acme_action: Option<AcmeAction>,
+    /// The desired hosts, if this node is the provisioner.
+    pub hosts: Option<Arc<HostLists>>,
     pub volumes: Driver,
     pub exit: Option<Exit>,
 }
@@ -186,13 +186,13 @@ impl Process {
             turn_due: false,
             outbox: VecDeque::new(),
             writing: VecDeque::new(),
-            wants: BTreeMap::new(),
+            desired_peers: BTreeMap::new(),
             refused: BTreeSet::new(),
             unsent: BTreeMap::new(),
             wake_at: None,
             certificates: Arc::default(),
-            errand: None,
-            ran: None,
+            acme_action: None,
+            last_acme_action: None,
             hosts: None,
             volumes: Driver::default(),
             exit: None,

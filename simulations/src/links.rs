@@ -1,15 +1,15 @@
-//! The network: what happens to a packet between two hosts.
+//! The simulated network between hosts.
 //!
-//! A link has a delay with a tail, loses, duplicates and reorders datagrams, and may be cut, in one
-//! direction or both. Streams are what QUIC makes of the same link: a lost packet costs a
-//! retransmission, and only a cut that outlasts the idle timeout loses the message.
+//! A link has a long-tailed delay, loses, duplicates and reorders datagrams, and may be partitioned in one or both
+//! directions. Streams model QUIC on the same link: a lost packet costs a retransmission, and a message is lost only if
+//! a partition outlasts the idle timeout.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::chance::Chance;
+use crate::rng::SimRng;
 use crate::time::Span;
 
-/// A host of the run, by number. Its `NodeId` is in `Host::id`.
+/// The index of a host in the run. Its `NodeId` is in `Host::id`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct HostIx(pub u32);
 
@@ -31,10 +31,10 @@ impl std::fmt::Display for HostIx {
     }
 }
 
-/// How good one host's access to the network is. A path is as bad as both ends together.
+/// The quality of a host's network access. A path combines the impairments of both ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Quality {
-    /// One-way delay, least and most.
+    /// Minimum and maximum one-way delay.
     pub delay: (Span, Span),
     /// Datagrams lost, per thousand.
     pub loss: u32,
@@ -50,19 +50,19 @@ impl Default for Quality {
     }
 }
 
-/// Something that keeps packets from passing.
+/// A network partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Cut {
-    /// Hosts talk only within their group; the group of each host, by number.
+pub enum NetPartition {
+    /// Hosts can only reach their own group. Holds each host's group, by host index.
     Groups(Vec<u8>),
-    /// Nothing passes from the first to the second; the other direction works.
+    /// Drops packets from `from` to `to`. The other direction works.
     OneWay { from: BTreeSet<HostIx>, to: BTreeSet<HostIx> },
-    /// Nothing passes between the two sets; everybody else reaches both (a bridge).
+    /// Drops packets between the two sets. All other hosts reach both (a bridge).
     Between(BTreeSet<HostIx>, BTreeSet<HostIx>),
 }
 
-impl Cut {
-    fn stops(&self, from: HostIx, to: HostIx) -> bool {
+impl NetPartition {
+    fn blocks(&self, from: HostIx, to: HostIx) -> bool {
         match self {
             Self::Groups(groups) => groups.get(from.i()) != groups.get(to.i()),
             Self::OneWay { from: sources, to: targets } => {
@@ -74,7 +74,7 @@ impl Cut {
         }
     }
 
-    /// Hosts with equal marks are treated alike by this cut.
+    /// Returns the host's class. The partition treats hosts of the same class alike.
     fn mark(&self, host: HostIx) -> u8 {
         match self {
             Self::Groups(groups) => groups.get(host.i()).copied().unwrap_or(u8::MAX),
@@ -85,12 +85,12 @@ impl Cut {
     }
 }
 
-/// Whose packets fare worse for a while.
+/// The links affected by a degradation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scope {
     All,
     Host(HostIx),
-    /// Both ways between two hosts.
+    /// Both directions between two hosts.
     Link(HostIx, HostIx),
 }
 
@@ -104,13 +104,13 @@ impl Scope {
     }
 }
 
-/// Names a cut, or bad links, so that they can be healed.
+/// Identifies a partition or link degradation, so that it can be healed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct CutId(pub u32);
+pub struct LinkFaultId(pub u32);
 
-/// What becomes of a datagram.
+/// The outcome of sending a datagram.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fate {
+pub enum Delivery {
     Lost,
     Arrives { after: Span, again: Option<Span> },
 }
@@ -120,9 +120,9 @@ pub enum Fate {
 pub struct Links {
     base: Quality,
     hosts: BTreeMap<HostIx, Quality>,
-    cuts: BTreeMap<CutId, Cut>,
-    worse: BTreeMap<CutId, (Scope, Quality)>,
-    next_cut: u32,
+    partitions: BTreeMap<LinkFaultId, NetPartition>,
+    degraded: BTreeMap<LinkFaultId, (Scope, Quality)>,
+    next_id: u32,
 }
 
 impl Links {
@@ -145,39 +145,39 @@ impl Links {
         };
     }
 
-    pub fn cut(&mut self, cut: Cut) -> CutId {
-        let id = CutId(self.next_cut);
-        self.next_cut += 1;
-        self.cuts.insert(id, cut);
+    pub fn partition(&mut self, partition: NetPartition) -> LinkFaultId {
+        let id = LinkFaultId(self.next_id);
+        self.next_id += 1;
+        self.partitions.insert(id, partition);
         id
     }
 
-    /// From now on packets fare at least as badly as this says. Several such things at once add up their
-    /// losses and take the worst of the rest.
-    pub fn worsen(&mut self, scope: Scope, quality: Quality) -> CutId {
-        let id = CutId(self.next_cut);
-        self.next_cut += 1;
-        self.worse.insert(id, (scope, quality));
+    /// Degrades the links in `scope` to at best `quality`. Overlapping degradations add their loss rates and take the
+    /// worst of the other values.
+    pub fn degrade(&mut self, scope: Scope, quality: Quality) -> LinkFaultId {
+        let id = LinkFaultId(self.next_id);
+        self.next_id += 1;
+        self.degraded.insert(id, (scope, quality));
         id
     }
 
-    /// Takes a cut or what makes links worse away; false if it was not there any more.
-    pub fn mend(&mut self, id: CutId) -> bool {
-        self.worse.remove(&id).is_some() | self.cuts.remove(&id).is_some()
+    /// Removes a partition or degradation. Returns false if it was already removed.
+    pub fn remove_fault(&mut self, id: LinkFaultId) -> bool {
+        self.degraded.remove(&id).is_some() | self.partitions.remove(&id).is_some()
     }
 
     pub fn heal(&mut self) {
-        self.cuts.clear();
+        self.partitions.clear();
         self.hosts.clear();
-        self.worse.clear();
+        self.degraded.clear();
     }
 
-    pub fn is_whole(&self) -> bool {
-        self.cuts.is_empty()
+    pub fn is_unpartitioned(&self) -> bool {
+        self.partitions.is_empty()
     }
 
     pub fn passes(&self, from: HostIx, to: HostIx) -> bool {
-        !self.cuts.values().any(|cut| cut.stops(from, to))
+        !self.partitions.values().any(|partition| partition.blocks(from, to))
     }
 
     pub fn both_ways(&self, a: HostIx, b: HostIx) -> bool {
@@ -187,8 +187,8 @@ impl Links {
     fn path(&self, from: HostIx, to: HostIx) -> Quality {
         let mut path = self.base;
         let ends = [from, to].into_iter().filter_map(|end| self.hosts.get(&end));
-        let worse = self.worse.values().filter(|(scope, _)| scope.covers(from, to));
-        for own in ends.chain(worse.map(|(_, quality)| quality)) {
+        let degraded = self.degraded.values().filter(|(scope, _)| scope.covers(from, to));
+        for own in ends.chain(degraded.map(|(_, quality)| quality)) {
             path.delay.0 = path.delay.0.max(own.delay.0);
             path.delay.1 = path.delay.1.max(own.delay.1);
             path.loss = (path.loss + own.loss).min(1000);
@@ -198,15 +198,14 @@ impl Links {
         path
     }
 
-    /// More gets lost between two hosts than everywhere: they may take each other for dead.
-    pub fn loses(&self, a: HostIx, b: HostIx) -> bool {
+    /// Whether the loss between two hosts exceeds the baseline, so that they may mark each other down.
+    pub fn is_lossy(&self, a: HostIx, b: HostIx) -> bool {
         self.path(a, b).loss.max(self.path(b, a).loss) > self.base.loss
     }
 
-    /// The pairs of so many hosts between which things were made worse, with the share of packets, per
-    /// thousand, that is lost on the way.
+    /// Returns the degraded pairs among the first `hosts` hosts, with their packet loss per thousand.
     pub fn lossy(&self, hosts: usize) -> Vec<(HostIx, HostIx, u32)> {
-        if self.worse.is_empty() {
+        if self.degraded.is_empty() {
             return Vec::new();
         }
         let all = || (0..hosts as u32).map(HostIx);
@@ -217,44 +216,43 @@ impl Links {
             .collect()
     }
 
-    pub fn delay(&self, from: HostIx, to: HostIx, chance: &mut Chance) -> Span {
+    pub fn delay(&self, from: HostIx, to: HostIx, rng: &mut SimRng) -> Span {
         let path = self.path(from, to);
-        chance.tailed(path.delay.0, path.delay.1)
+        rng.long_tailed(path.delay.0, path.delay.1)
     }
 
-    pub fn datagram(&self, from: HostIx, to: HostIx, chance: &mut Chance) -> Fate {
+    pub fn datagram(&self, from: HostIx, to: HostIx, rng: &mut SimRng) -> Delivery {
         let path = self.path(from, to);
-        if !self.passes(from, to) || chance.per_mille(path.loss) {
-            return Fate::Lost;
+        if !self.passes(from, to) || rng.per_mille(path.loss) {
+            return Delivery::Lost;
         }
-        let mut after = chance.tailed(path.delay.0, path.delay.1);
-        if chance.per_mille(path.reordered) {
-            after += chance.span(Span::ms(1), Span::ms(50));
+        let mut after = rng.long_tailed(path.delay.0, path.delay.1);
+        if rng.per_mille(path.reordered) {
+            after += rng.span(Span::ms(1), Span::ms(50));
         }
-        let again = chance
-            .per_mille(path.duplicated)
-            .then(|| after + chance.span(Span::ZERO, Span::ms(20)));
-        Fate::Arrives { after, again }
+        let again =
+            rng.per_mille(path.duplicated).then(|| after + rng.span(Span::ZERO, Span::ms(20)));
+        Delivery::Arrives { after, again }
     }
 
-    /// One attempt to bring a stream across: `None` when its packets or their acknowledgements were
-    /// lost and it has to be sent again.
-    pub fn stream(&self, from: HostIx, to: HostIx, chance: &mut Chance) -> Option<Span> {
+    /// Makes one attempt to deliver a stream. Returns `None` if its packets or their acknowledgements were lost and it
+    /// must be retransmitted.
+    pub fn stream(&self, from: HostIx, to: HostIx, rng: &mut SimRng) -> Option<Span> {
         let path = self.path(from, to);
-        if !self.both_ways(from, to) || chance.per_mille(path.loss) {
+        if !self.both_ways(from, to) || rng.per_mille(path.loss) {
             return None;
         }
-        Some(chance.tailed(path.delay.0, path.delay.1))
+        Some(rng.long_tailed(path.delay.0, path.delay.1))
     }
 
-    /// The hosts of `of`, divided into the parts that can talk both ways, directly or over others.
-    /// Parts and their members come in the order of host numbers.
-    pub fn parts(&self, of: &[HostIx]) -> Vec<Vec<HostIx>> {
-        // Hosts that every cut treats alike are one class; only classes are compared pairwise, so this
-        // stays cheap for ten thousand hosts.
+    /// Splits `of` into components that are connected in both directions, directly or through other hosts. Components
+    /// and their members are sorted by host index.
+    pub fn components(&self, of: &[HostIx]) -> Vec<Vec<HostIx>> {
+        // Hosts that every partition treats alike form one class. Only classes are compared pairwise, so this stays
+        // cheap for ten thousand hosts.
         let mut classes: BTreeMap<Vec<u8>, Vec<HostIx>> = BTreeMap::new();
         for host in of {
-            let mark = self.cuts.values().map(|cut| cut.mark(*host)).collect();
+            let mark = self.partitions.values().map(|partition| partition.mark(*host)).collect();
             classes.entry(mark).or_default().push(*host);
         }
         let classes: Vec<Vec<HostIx>> = classes.into_values().collect();
@@ -281,58 +279,64 @@ impl Links {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::chance::Stream;
+    use crate::rng::Stream;
 
     fn hosts(numbers: &[u32]) -> Vec<HostIx> {
         numbers.iter().map(|n| HostIx(*n)).collect()
     }
 
     #[test]
-    fn a_cut_in_two_makes_two_parts_and_heals() {
+    fn partition_splits_hosts_and_heals() {
         let mut links = Links::new(Quality::default());
         let all = hosts(&[0, 1, 2, 3]);
-        assert_eq!(links.parts(&all), vec![all.clone()]);
-        let id = links.cut(Cut::Groups(vec![0, 1, 0, 1]));
-        assert_eq!(links.parts(&all), vec![hosts(&[0, 2]), hosts(&[1, 3])]);
-        assert!(links.mend(id) && !links.mend(id));
-        assert_eq!(links.parts(&all), vec![all]);
+        assert_eq!(links.components(&all), vec![all.clone()]);
+        let id = links.partition(NetPartition::Groups(vec![0, 1, 0, 1]));
+        assert_eq!(links.components(&all), vec![hosts(&[0, 2]), hosts(&[1, 3])]);
+        assert!(links.remove_fault(id) && !links.remove_fault(id));
+        assert_eq!(links.components(&all), vec![all]);
     }
 
     #[test]
-    fn one_way_is_not_both_ways_and_a_bridge_joins() {
+    fn one_way_partition_disconnects_unless_bridged() {
         let mut links = Links::new(Quality::default());
-        links.cut(Cut::OneWay { from: [HostIx(0)].into(), to: [HostIx(1)].into() });
+        links.partition(NetPartition::OneWay { from: [HostIx(0)].into(), to: [HostIx(1)].into() });
         assert!(!links.passes(HostIx(0), HostIx(1)) && links.passes(HostIx(1), HostIx(0)));
-        assert_eq!(links.parts(&hosts(&[0, 1])).len(), 2);
-        assert_eq!(links.parts(&hosts(&[0, 1, 2])).len(), 1, "over the third");
+        assert_eq!(links.components(&hosts(&[0, 1])).len(), 2);
+        assert_eq!(
+            links.components(&hosts(&[0, 1, 2])).len(),
+            1,
+            "connected through the third host"
+        );
         links.heal();
-        links.cut(Cut::Between([HostIx(0)].into(), [HostIx(1)].into()));
-        assert_eq!(links.parts(&hosts(&[0, 1, 2])).len(), 1);
+        links.partition(NetPartition::Between([HostIx(0)].into(), [HostIx(1)].into()));
+        assert_eq!(links.components(&hosts(&[0, 1, 2])).len(), 1);
         assert!(!links.both_ways(HostIx(0), HostIx(1)));
     }
 
     #[test]
-    fn loss_is_about_as_asked() {
+    fn loss_rate_matches_configuration() {
         let mut links = Links::new(Quality { loss: 50, ..Quality::default() });
         links.set_host(HostIx(1), Some(Quality { loss: 150, ..Quality::default() }));
-        let mut chance = Chance::new(3, Stream::Links);
+        let mut rng = SimRng::new(3, Stream::Links);
         let mut lost = |a, b| {
             (0..10_000)
-                .filter(|_| links.datagram(HostIx(a), HostIx(b), &mut chance) == Fate::Lost)
+                .filter(|_| links.datagram(HostIx(a), HostIx(b), &mut rng) == Delivery::Lost)
                 .count()
         };
         assert!((400..600).contains(&lost(0, 2)));
         let mut links = links.clone();
-        let id = links
-            .worsen(Scope::Link(HostIx(2), HostIx(0)), Quality { loss: 450, ..Quality::default() });
+        let id = links.degrade(
+            Scope::Link(HostIx(2), HostIx(0)),
+            Quality { loss: 450, ..Quality::default() },
+        );
         let mut lost = |links: &Links, a, b| {
             (0..10_000)
-                .filter(|_| links.datagram(HostIx(a), HostIx(b), &mut chance) == Fate::Lost)
+                .filter(|_| links.datagram(HostIx(a), HostIx(b), &mut rng) == Delivery::Lost)
                 .count()
         };
         assert!((4800..5200).contains(&lost(&links, 0, 2)));
         assert!((400..600).contains(&lost(&links, 0, 3)), "another link");
-        assert!(links.mend(id) && !links.mend(id));
+        assert!(links.remove_fault(id) && !links.remove_fault(id));
         assert!((400..600).contains(&lost(&links, 0, 2)));
         let mut lost = |a, b| lost(&links, a, b);
         assert!((1850..2150).contains(&lost(0, 1)));

@@ -1,12 +1,12 @@
-//! The simulator as a program of its own. What it can do is in [`simulations::command`]; `shoal simulate`
-//! does the same.
+//! The simulator as a standalone binary. Its subcommands are in [`simulations::command`] and match those of `shoal
+//! simulate`.
 
 mod randomness;
 
 use clap::Parser;
 use simulations::command::{self, Simulate};
 
-/// Runs clusters in virtual time, with the product's own code and any failure, replayed from a seed.
+/// Simulate clusters in virtual time, running shoal's own code under injected faults, reproducibly from a seed.
 #[derive(Parser)]
 #[command(name = "simulations")]
 struct Cli {
@@ -16,6 +16,6 @@ struct Cli {
 
 fn main() -> std::process::ExitCode {
     let what = Cli::parse().what;
-    randomness::begin(what.seed());
+    randomness::reseed(what.seed());
     command::run(what, command::Program::Simulations, None).into()
 }

@@ -1,6 +1,5 @@
-//! Nodes that are broken on purpose, each in one way: a real node that mishears its inputs or whose
-//! effects are carried out wrongly. A test runs each and sees the check that is made for it strike; a
-//! check that no mutant can wake is worth nothing.
+//! Nodes with one deliberate bug each: a real node whose inputs or effects are tampered with. A test runs each mutant
+//! and expects the corresponding check to fail, since a check that no mutant can trigger proves nothing.
 
 mod volumes;
 
@@ -17,49 +16,49 @@ use membership::record::{Kind, Record};
 use membership::time::{Instant, Millis, Now};
 use membership::wire;
 use node::Settings;
-use node::foresight::Snapshot;
 use node::io::answers::{AssetInfo, ConflictInfo, MemberInfo, ServiceInfo, TaskInfo};
 use node::io::command::{Command, Maintenance};
-use node::io::hosts::Lists;
-use node::io::network::picture::Picture as NetworkPicture;
+use node::io::hosts::HostLists;
+use node::io::network::config::DesiredNetworkConfig as NetworkPicture;
 use node::io::runtime::{ActionId, ActionResult, RuntimeAction, StartTask};
 use node::io::{Effect, Input, Notice};
 use node::query::networks::NetworkInfo;
-use node::slot::{ClaimPart, Epoch, Phase, Place, TaskState};
+use node::slot::{ClaimPart, Epoch, Phase, SlotId, TaskState};
 use node::spec::PARTITION_LABEL;
+use node::what_if::Snapshot;
 use serde_json::{Value, json};
 
-use crate::core::Core;
-use crate::cores;
-use crate::world::{Maker, StartArgs};
+use crate::node_core::Core;
+use crate::node_factory;
+use crate::world::{CoreFactory, StartArgs};
 
-/// How often one that fidgets does: seldom enough for the cluster to come to rest in between.
+/// The restart interval of `Fidgets`: long enough for the cluster to converge in between.
 const FIDGETS_EVERY: Millis = Millis(170_000);
-/// How often one that never rests does: too often for that.
+/// The restart interval of `NeverRests`: too short for the cluster to converge.
 const NEVER_RESTS: Millis = Millis(50_000);
-/// Between two times that one which chatters says the same.
+/// The interval at which `Chatters` resends its facts.
 const CHATTERS_EVERY: Millis = Millis(45_000);
-/// How long one that repeats jobs waits, at least.
+/// The minimum interval at which `RepeatsJobs` reruns a slot.
 const REPEATS_AFTER: Millis = Millis(60_000);
-/// Deafness to answers sets in after this: it shall be a change for the worse.
+/// `HearsNoAnswers` starts dropping acks after this delay, so that it first sees its peers alive.
 const DEAF_AFTER: Millis = Millis(60_000);
 
-/// The ways of being broken.
+/// The available bugs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mutation {
-    /// Takes a write for done when it has only been asked for.
+    /// Treats a write as complete as soon as it is requested.
     TrustsTheDisk,
-    /// Goes on with a store on which a write has failed.
+    /// Keeps using a store after a failed write.
     TrustsTheFile,
-    /// Confirms to its peers what it never wrote.
+    /// Confirms records to its peers without storing them.
     ConfirmsUnread,
-    /// Takes every claim of others for a ready one.
+    /// Treats every claim from a peer as ready.
     BelievesClaimsReady,
-    /// Never hears of other nodes' claims.
+    /// Drops other nodes' claims.
     IgnoresClaims,
-    /// Never hears an answer to its probes, nor what others report of theirs.
+    /// Drops probe acks and its peers' probe reports.
     HearsNoAnswers,
-    /// Takes every stop for done and carries none out.
+    /// Treats every stop as complete without executing it.
     NeverStops,
     /// Publishes its claims under ever lower epochs.
     EpochsFall,
@@ -67,98 +66,98 @@ pub enum Mutation {
     ForgetsItsIncarnation,
     /// Declares twice the capacity that it has.
     Boasts,
-    /// Never hears that something was removed.
+    /// Drops tombstones.
     DeafToRemovals,
-    /// Stops and starts what it runs now and then, for no reason.
+    /// Occasionally restarts its tasks for no reason.
     Fidgets,
-    /// Takes commands and never answers one.
+    /// Accepts commands but never responds.
     NeverAnswers,
-    /// Finds nothing when it asks its engine what runs.
+    /// Sees an empty list when it lists its containers.
     ForgetsContainers,
-    /// Does not see where a service may run.
+    /// Ignores placement constraints and limits.
     OverlooksPlacement,
-    /// Does not see that a service must not run twice.
+    /// Ignores that a service must not run twice.
     OverlooksPartition,
-    /// Does not see that a service mounts another service's replicated volume.
+    /// Ignores that a service mounts another service's replicated volume.
     OverlooksSharing,
-    /// Keeps no edit that lost.
+    /// Discards losing edits.
     HidesConflicts,
-    /// Says the same again and again.
+    /// Keeps resending the same facts.
     Chatters,
-    /// Starts what others run when it hears that somebody is down.
+    /// Starts other nodes' slots whenever a member goes down.
     MovesForNothing,
-    /// Refuses nobody.
+    /// Does not reject removed nodes.
     KeepsTheRemoved,
-    /// Goes on with the first picture of the networks.
+    /// Keeps its first network config forever.
     KeepsItsPicture,
-    /// Starts tasks without the addresses that they are to have.
+    /// Starts tasks without their addresses.
     OverlooksNetworks,
-    /// Never hears which addresses others have.
+    /// Drops other nodes' address blocks.
     DeafToBlocks,
-    /// Takes records whose time has not come for good ones.
+    /// Accepts records with future stamps.
     BelievesTheFuture,
-    /// Takes every start for done and carries none out.
+    /// Never executes a start.
     NeverStarts,
-    /// Never evens load out.
+    /// Never rebalances.
     NeverEvensOut,
-    /// Stops what it runs every minute, and starts it again.
+    /// Restarts one of its tasks about every minute.
     NeverRests,
-    /// Starts tasks without the files that they are to have.
+    /// Starts tasks without their secrets and configs.
     OverlooksFiles,
-    /// Runs a slot of a job once more after it has ended.
+    /// Reruns a finished slot of a job.
     RepeatsJobs,
-    /// Asks nobody for the images that it lacks.
+    /// Does not request missing images from peers.
     AsksForNoImages,
-    /// Ceases to speak of a slot at once when it lets go of it.
+    /// Publishes no lingering claim when it releases a slot.
     SaysNoFarewell,
-    /// Does not feel what its replicas have to do.
+    /// Measures zero load on its replicas.
     FeelsNoLoad,
-    /// Gives hosts back that have not handed over what they run.
+    /// Deprovisions hosts before they have handed over their replicas.
     GivesHostsBackAtOnce,
-    /// Has a volume written from the copy on its own host, whoever has a newer one.
+    /// Promotes its local copy of a volume even if a peer has a newer one.
     TakesOldData,
-    /// Keeps no copies of what others write.
+    /// Keeps no standby copies of volumes.
     KeepsNoCopies,
-    /// Does not write down what was set aside.
+    /// Does not record conflict copies.
     HidesAsides,
-    /// Does not see which GPUs the containers have that it finds.
+    /// Ignores the GPUs of the containers that it adopts.
     ForgetsPieces,
-    /// Lets its host go down, or its process end, without waiting for anything.
+    /// Lets its host shut down or its process exit without waiting for anything.
     ExitsAtOnce,
-    /// Takes the exit code of a container for the reason of its exit.
+    /// Trusts a container's exit code even if the engine interrupted it.
     TrustsExitCodes,
 }
 
 #[derive(Debug)]
 struct Mutant {
     core: Box<dyn Core>,
-    how: Mutation,
-    /// Falls with every publication.
+    mutation: Mutation,
+    /// Decreases with every publication.
     epoch: u64,
-    /// When it was first asked anything, and when it last fidgeted.
+    /// When it handled its first input.
     began: Option<Instant>,
-    fidgeted: Instant,
-    /// Effects of the start that have follow-ups of their own.
-    fed: VecDeque<Input>,
-    /// What was taken out of the specs that any of them was given, by the service's name.
-    overlooked: Rc<RefCell<BTreeMap<String, Value>>>,
+    last_misbehaved: Instant,
+    /// Fabricated inputs that are still to be fed to the core.
+    injected: VecDeque<Input>,
+    /// The parts removed from service specs, by service name. Shared by all mutants of a run.
+    stripped: Rc<RefCell<BTreeMap<String, Value>>>,
     last_facts: Option<Effect>,
     /// The latest start of each service, and all slots that it has run.
     starts: BTreeMap<ServiceId, StartTask>,
-    /// The first picture of networks that it drew.
-    first_picture: RefCell<Option<Arc<NetworkPicture>>>,
-    ran: BTreeSet<Place>,
+    /// The first network config that it computed.
+    first_network_config: RefCell<Option<Arc<NetworkPicture>>>,
+    ran: BTreeSet<SlotId>,
 }
 
-/// Nodes that are all broken in one way.
-pub fn mutant(how: Mutation, mut settings: Settings) -> Maker {
-    if how == Mutation::NeverEvensOut {
+/// Returns a factory for nodes that all have the given bug.
+pub fn mutant(mutation: Mutation, mut settings: Settings) -> CoreFactory {
+    if mutation == Mutation::NeverEvensOut {
         settings.rebalance_every = Millis::ZERO;
     }
-    let real = cores::real(settings);
-    let overlooked: Rc<RefCell<BTreeMap<String, Value>>> = Rc::default();
+    let real = node_factory::real(settings);
+    let stripped: Rc<RefCell<BTreeMap<String, Value>>> = Rc::default();
     Box::new(move |mut args: StartArgs| {
-        match how {
+        match mutation {
             Mutation::ForgetsItsIncarnation => args.incarnation = Incarnation(1),
             Mutation::Boasts => args.profile.capacity.cpu_milli *= 2,
             _ => {}
@@ -168,30 +167,30 @@ pub fn mutant(how: Mutation, mut settings: Settings) -> Maker {
         let (core, effects) = real(args);
         let mut mutant = Mutant {
             core,
-            how,
+            mutation,
             epoch: u64::MAX / 2,
             began: None,
-            fidgeted: args_now,
-            fed: VecDeque::new(),
-            overlooked: overlooked.clone(),
+            last_misbehaved: args_now,
+            injected: VecDeque::new(),
+            stripped: stripped.clone(),
             last_facts: None,
             starts: BTreeMap::new(),
             ran: BTreeSet::new(),
-            first_picture: RefCell::new(None),
+            first_network_config: RefCell::new(None),
         };
-        let effects = mutant.say(now, effects);
+        let effects = mutant.mutate_effects(now, effects);
         (Box::new(mutant) as Box<dyn Core>, effects)
     })
 }
 
 impl Mutant {
-    /// What it hears of an input.
-    fn distort(&self, input: Input, deaf: bool) -> Option<Input> {
-        match (self.how, input) {
+    /// Alters or drops an input.
+    fn mutate_input(&self, input: Input, deaf: bool) -> Option<Input> {
+        match (self.mutation, input) {
             (Mutation::HearsNoAnswers, input) if !deaf => Some(input),
-            (_, Input::Fact(fact)) => self.distort_fact(fact).map(Input::Fact),
+            (_, Input::Fact(fact)) => self.mutate_fact(fact).map(Input::Fact),
             (_, Input::Message { from, message: Message::Facts(facts) }) => {
-                let facts = facts.into_iter().filter_map(|fact| self.distort_fact(fact)).collect();
+                let facts = facts.into_iter().filter_map(|fact| self.mutate_fact(fact)).collect();
                 Some(Input::Message { from, message: Message::Facts(facts) })
             }
             (Mutation::TrustsTheDisk, Input::Persisted { .. }) => None,
@@ -199,7 +198,7 @@ impl Mutant {
                 Mutation::ForgetsPieces,
                 Input::Done { id, result: ActionResult::Listed(mut all) },
             ) => {
-                all.iter_mut().for_each(|found| found.pieces.clear());
+                all.iter_mut().for_each(|found| found.generic_resources.clear());
                 Some(Input::Done { id, result: ActionResult::Listed(all) })
             }
             (
@@ -241,16 +240,16 @@ impl Mutant {
     }
 
     fn confirms_blindly(&self, records: &[Record]) -> bool {
-        match self.how {
+        match self.mutation {
             Mutation::ConfirmsUnread => true,
             Mutation::DeafToRemovals => records.iter().any(Record::is_tombstone),
             _ => false,
         }
     }
 
-    fn distort_fact(&self, mut fact: SignedFact) -> Option<SignedFact> {
+    fn mutate_fact(&self, mut fact: SignedFact) -> Option<SignedFact> {
         let claims = matches!(fact.key, FactKey::Claims { .. });
-        match self.how {
+        match self.mutation {
             Mutation::IgnoresClaims if claims => None,
             Mutation::HearsNoAnswers if fact.key == FactKey::Edges => None,
             Mutation::DeafToBlocks if matches!(fact.key, FactKey::Blocks { .. }) => None,
@@ -264,45 +263,47 @@ impl Mutant {
         }
     }
 
-    /// What becomes of its effects, those included that follow from what it is told at once.
-    fn say(&mut self, now: Now, effects: Vec<Effect>) -> Vec<Effect> {
-        let mut said = Vec::new();
+    /// Applies the mutation to the effects, including those caused by fabricated inputs.
+    fn mutate_effects(&mut self, now: Now, effects: Vec<Effect>) -> Vec<Effect> {
+        let mut mutated = Vec::new();
         let mut waiting: VecDeque<Effect> = effects.into();
         loop {
             while let Some(effect) = waiting.pop_front() {
-                said.extend(self.carry_out(effect));
+                mutated.extend(self.mutate_effect(effect));
             }
-            let Some(input) = self.fed.pop_front() else { return said };
+            let Some(input) = self.injected.pop_front() else { return mutated };
             waiting.extend(self.core.handle(now, input));
         }
     }
 
-    fn carry_out(&mut self, effect: Effect) -> Option<Effect> {
-        match (self.how, effect) {
+    fn mutate_effect(&mut self, effect: Effect) -> Option<Effect> {
+        match (self.mutation, effect) {
             (Mutation::TrustsTheDisk, Effect::Persist { id, records }) => {
-                self.fed.push_back(Input::Persisted { id, result: Ok(()) });
+                self.injected.push_back(Input::Persisted { id, result: Ok(()) });
                 Some(Effect::Persist { id, records })
             }
             (Mutation::TrustsTheFile, Effect::Rewrite { id, .. }) => {
-                self.fed.push_back(Input::Persisted { id, result: Ok(()) });
+                self.injected.push_back(Input::Persisted { id, result: Ok(()) });
                 None
             }
             (Mutation::GivesHostsBackAtOnce, Effect::Hosts(Some(lists))) => {
-                let mut lists = Lists::clone(&lists);
-                // Of three one at least has come.
+                let mut lists = HostLists::clone(&lists);
+                // With three hosts requested, at least one has joined.
                 if lists.exist.len() > 2 {
                     lists.gone.append(&mut lists.exist);
                 }
                 Some(Effect::Hosts(Some(Arc::new(lists))))
             }
             (Mutation::NeverAnswers, Effect::Reply { .. }) => None,
-            (how, Effect::Volumes(duties)) => Some(Effect::Volumes(volumes::told(how, &duties))),
+            (mutation, Effect::Volumes(assignments)) => {
+                Some(Effect::Volumes(volumes::mutate_assignments(mutation, &assignments)))
+            }
             (Mutation::KeepsTheRemoved, Effect::Refuse(_)) => Some(Effect::Refuse(Vec::new())),
             (Mutation::HidesConflicts, Effect::Persist { id, mut records }) => {
                 records.retain(|record| record.key.kind != Kind::Conflict);
                 Some(Effect::Persist { id, records })
             }
-            // Nor does it tell of what it does not keep: that would be another fault.
+            // Do not send the discarded conflicts either: that would be a different bug.
             (
                 Mutation::HidesConflicts,
                 Effect::Send { to, message: Message::Records { mut records, confirm } },
@@ -312,13 +313,13 @@ impl Mutant {
                     .then_some(Effect::Send { to, message: Message::Records { records, confirm } })
             }
             (Mutation::Chatters, Effect::Send { to, message: Message::Facts(facts) }) => {
-                let said = Effect::Send { to, message: Message::Facts(facts) };
-                self.last_facts = Some(said.clone());
-                Some(said)
+                let mutated = Effect::Send { to, message: Message::Facts(facts) };
+                self.last_facts = Some(mutated.clone());
+                Some(mutated)
             }
             (Mutation::MovesForNothing | Mutation::RepeatsJobs, Effect::Runtime { id, action }) => {
                 if let RuntimeAction::Start(start) = &action {
-                    self.ran.insert(Place { service: start.service, slot: start.slot });
+                    self.ran.insert(SlotId { service: start.service, slot: start.slot });
                     self.starts.insert(start.service, (**start).clone());
                 }
                 Some(Effect::Runtime { id, action })
@@ -341,7 +342,7 @@ impl Mutant {
                 None
             }
             (Mutation::NeverStops, Effect::Runtime { id, action: RuntimeAction::Stop { .. } }) => {
-                self.fed.push_back(Input::Done { id, result: ActionResult::Stopped });
+                self.injected.push_back(Input::Done { id, result: ActionResult::Stopped });
                 None
             }
             (Mutation::EpochsFall, Effect::Publish(mut fact))
@@ -355,50 +356,50 @@ impl Mutant {
                 Some(Effect::Publish(fact))
             }
             (Mutation::SaysNoFarewell, Effect::Publish(mut fact)) => {
-                without_farewells(&mut fact);
+                drop_lingering_claims(&mut fact);
                 Some(Effect::Publish(fact))
             }
             (Mutation::SaysNoFarewell, Effect::Send { to, message: Message::Facts(mut facts) }) => {
-                facts.iter_mut().for_each(without_farewells);
+                facts.iter_mut().for_each(drop_lingering_claims);
                 Some(Effect::Send { to, message: Message::Facts(facts) })
             }
             (_, effect) => Some(effect),
         }
     }
 
-    /// Takes a part out of the spec that a client sends, and remembers it.
-    fn overlook(&mut self, command: &mut Command) {
+    /// Removes a part from a client's service spec and saves it.
+    fn strip_spec(&mut self, command: &mut Command) {
         let (Command::CreateService { spec, .. } | Command::UpdateService { spec, .. }) = command
         else {
             return;
         };
         let name = spec["Name"].as_str().unwrap_or_default().to_owned();
-        let part = match self.how {
+        let part = match self.mutation {
             Mutation::OverlooksPlacement => spec["TaskTemplate"]["Placement"].take(),
             Mutation::OverlooksSharing => {
                 let mounts = spec["TaskTemplate"]["ContainerSpec"]["Mounts"].as_array_mut();
                 let is_labelled = |mount: &Value| !mount["VolumeOptions"]["Labels"].is_null();
                 return mounts.into_iter().for_each(|mounts| mounts.retain(is_labelled));
             }
-            // What nobody asks for may be decided: it is to go on everywhere.
+            // An unset policy may be chosen automatically, so force `available`.
             Mutation::OverlooksPartition => {
                 std::mem::replace(&mut spec["Labels"], json!({ PARTITION_LABEL: "available" }))
             }
             _ => return,
         };
-        self.overlooked.borrow_mut().insert(name, part);
+        self.stripped.borrow_mut().insert(name, part);
     }
 
-    /// A start of what another node runs.
+    /// Returns a start of a slot that another node runs.
     fn move_something(&self, now: Now) -> Option<Effect> {
         let others = self.core.members().into_iter().filter(|member| !member.is_me);
         let alive = others.filter(|member| member.state == MemberState::Alive);
         let alive: BTreeSet<_> = alive.map(|member| member.id).collect();
         let theirs = |task: &TaskInfo| {
-            let place = Place { service: task.service, slot: task.slot() };
+            let slot_id = SlotId { service: task.service, slot: task.slot() };
             task.node.is_some_and(|node| alive.contains(&node))
                 && task.state() == TaskState::Running
-                && !self.ran.contains(&place)
+                && !self.ran.contains(&slot_id)
                 && self.starts.contains_key(&task.service)
         };
         let task = self.core.tasks().into_iter().find(theirs)?;
@@ -410,16 +411,16 @@ impl Mutant {
         Some(Effect::Runtime { id: ActionId(u64::MAX - now.at.0), action })
     }
 
-    /// A start of what it ran once and has ended.
+    /// Returns a start of a slot that this node has already completed.
     fn repeat(&mut self, now: Now) -> Option<Effect> {
-        if now.at.since(self.fidgeted) < REPEATS_AFTER {
+        if now.at.since(self.last_misbehaved) < REPEATS_AFTER {
             return None;
         }
-        self.fidgeted = now.at;
+        self.last_misbehaved = now.at;
         let done = |task: &TaskInfo| task.state() == TaskState::Complete;
         let task = self.core.tasks().into_iter().find(|task| {
-            let place = Place { service: task.service, slot: task.slot() };
-            done(task) && self.ran.contains(&place)
+            let slot_id = SlotId { service: task.service, slot: task.slot() };
+            done(task) && self.ran.contains(&slot_id)
         })?;
         let mut start = self.starts.get(&task.service)?.clone();
         start.slot = task.slot();
@@ -429,24 +430,24 @@ impl Mutant {
         Some(Effect::Runtime { id: ActionId(u64::MAX - now.at.0), action })
     }
 
-    fn chatter(&mut self, now: Now) -> Option<Effect> {
-        if now.at.since(self.fidgeted) < CHATTERS_EVERY {
+    fn resend_facts(&mut self, now: Now) -> Option<Effect> {
+        if now.at.since(self.last_misbehaved) < CHATTERS_EVERY {
             return None;
         }
-        self.fidgeted = now.at;
+        self.last_misbehaved = now.at;
         self.last_facts.clone()
     }
 
-    fn fidget(&mut self, now: Now) -> Option<Effect> {
-        let every = match self.how {
+    fn spurious_stop(&mut self, now: Now) -> Option<Effect> {
+        let every = match self.mutation {
             Mutation::Fidgets => FIDGETS_EVERY,
             Mutation::NeverRests => NEVER_RESTS,
             _ => return None,
         };
-        if now.at.since(self.fidgeted) < every {
+        if now.at.since(self.last_misbehaved) < every {
             return None;
         }
-        self.fidgeted = now.at;
+        self.last_misbehaved = now.at;
         let me = self.core.members().into_iter().find(|member| member.is_me)?.id;
         let mine = |task: &TaskInfo| task.node == Some(me) && task.status.container.is_some();
         let task = self.core.tasks().into_iter().find(mine)?;
@@ -465,18 +466,18 @@ fn rewrite(fact: &mut SignedFact, change: impl FnOnce(&mut ClaimPart)) {
     }
 }
 
-fn without_farewells(fact: &mut SignedFact) {
+fn drop_lingering_claims(fact: &mut SignedFact) {
     if matches!(fact.key, FactKey::Claims { .. }) {
-        rewrite(fact, |part| part.claims.retain(|claim| !claim.is_farewell()));
+        rewrite(fact, |part| part.claims.retain(|claim| !claim.is_lingering()));
     }
 }
 
 impl Core for Mutant {
     fn handle(&mut self, now: Now, mut input: Input) -> Vec<Effect> {
         if let Input::Command { command, .. } = &mut input {
-            self.overlook(command);
+            self.strip_spec(command);
         }
-        if self.how == Mutation::BelievesTheFuture
+        if self.mutation == Mutation::BelievesTheFuture
             && let Input::Message { message: Message::Records { records, .. }, .. } = &mut input
         {
             for record in records {
@@ -493,27 +494,27 @@ impl Core for Mutant {
             let names =
                 records.iter().map(|record| (record.key, record.stamp, record.writer)).collect();
             effects.push(Effect::Send { to: *from, message: Message::Stored(names) });
-        } else if let Some(answer) = volumes::hides(self.how, &input) {
+        } else if let Some(answer) = volumes::swallow_report(self.mutation, &input) {
             effects.push(answer);
-        } else if let Some(input) = self.distort(input, deaf) {
+        } else if let Some(input) = self.mutate_input(input, deaf) {
             effects = self.core.handle(now, input);
         }
-        // From the first one that it drew.
-        drop(self.network_picture());
-        effects.extend(self.fidget(now));
-        if self.how == Mutation::RepeatsJobs {
+        // Capture the first network config.
+        drop(self.network_config());
+        effects.extend(self.spurious_stop(now));
+        if self.mutation == Mutation::RepeatsJobs {
             effects.extend(self.repeat(now));
         }
-        if self.how == Mutation::Chatters {
-            effects.extend(self.chatter(now));
+        if self.mutation == Mutation::Chatters {
+            effects.extend(self.resend_facts(now));
         }
         let down = |effect: &Effect| {
             matches!(effect, Effect::Notice(Notice::Member { to: MemberState::Down, .. }))
         };
-        if self.how == Mutation::MovesForNothing && effects.iter().any(down) {
+        if self.mutation == Mutation::MovesForNothing && effects.iter().any(down) {
             effects.extend(self.move_something(now));
         }
-        self.say(now, effects)
+        self.mutate_effects(now, effects)
     }
 
     fn next_wake(&self) -> Instant {
@@ -523,10 +524,10 @@ impl Core for Mutant {
     fn services(&self) -> Vec<ServiceInfo> {
         let mut services = self.core.services();
         for view in &mut services {
-            let overlooked = self.overlooked.borrow();
-            let Some(part) = overlooked.get(&view.name) else { continue };
+            let stripped = self.stripped.borrow();
+            let Some(part) = stripped.get(&view.name) else { continue };
             let mut spec = (*view.spec).clone();
-            match self.how {
+            match self.mutation {
                 Mutation::OverlooksPlacement => spec["TaskTemplate"]["Placement"] = part.clone(),
                 _ => spec["Labels"] = part.clone(),
             }
@@ -555,27 +556,35 @@ impl Core for Mutant {
         self.core.snapshot()
     }
 
-    fn kept_away(&self) -> BTreeSet<Place> {
-        self.core.kept_away()
+    fn excluded_slots(&self) -> BTreeSet<SlotId> {
+        self.core.excluded_slots()
     }
 
     fn networks(&self) -> Vec<NetworkInfo> {
         self.core.networks()
     }
 
-    fn network_picture(&self) -> Arc<NetworkPicture> {
-        let picture = self.core.network_picture();
-        if self.how != Mutation::KeepsItsPicture || picture.networks.is_empty() {
-            return picture;
+    fn network_config(&self) -> Arc<NetworkPicture> {
+        let config = self.core.network_config();
+        if self.mutation != Mutation::KeepsItsPicture || config.networks.is_empty() {
+            return config;
         }
-        Arc::clone(self.first_picture.borrow_mut().get_or_insert(picture))
+        Arc::clone(self.first_network_config.borrow_mut().get_or_insert(config))
     }
 
     fn pending(&self, maintenance: Maintenance) -> Vec<String> {
-        if self.how == Mutation::ExitsAtOnce { Vec::new() } else { self.core.pending(maintenance) }
+        if self.mutation == Mutation::ExitsAtOnce {
+            Vec::new()
+        } else {
+            self.core.pending(maintenance)
+        }
     }
 
-    fn givers(&self) -> Vec<NodeId> {
-        if self.how == Mutation::AsksForNoImages { Vec::new() } else { self.core.givers() }
+    fn image_sources(&self) -> Vec<NodeId> {
+        if self.mutation == Mutation::AsksForNoImages {
+            Vec::new()
+        } else {
+            self.core.image_sources()
+        }
     }
 }

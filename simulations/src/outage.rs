@@ -1,20 +1,19 @@
-//! The directed run behind `simulations run`: so many hosts run so many replicas, a share of the hosts
-//! is lost at once, and the rest takes over. The figures are what an operator wants to know before he
-//! trusts the cluster with a rack.
+//! The outage run behind `simulations run`: a cluster runs a number of replicas, a fraction of its hosts fails at once,
+//! and the rest take over. The metrics show an operator how the cluster copes with the loss of a rack.
 
 use membership::member::MemberState;
 
 use crate::checks::Violation;
 use crate::history::MarkKind;
 use crate::links::HostIx;
+use crate::observation::Observation;
 use crate::operators::service;
 use crate::run::{Outcome, Run, RunSpec};
-use crate::scene::Watcher;
-use crate::seen::Seen;
+use crate::snapshot::Watcher;
 use crate::time::{At, Span};
-use crate::world::{Fidelity, Maker, Traffic};
+use crate::world::{CoreFactory, Fidelity, Traffic};
 
-/// What is lost, and how.
+/// The parameters of an outage.
 #[derive(Clone, Debug)]
 pub struct OutageSpec {
     pub seed: u64,
@@ -22,17 +21,17 @@ pub struct OutageSpec {
     pub replicas: u64,
     /// Hosts lost, per thousand.
     pub kill_per_mille: u32,
-    /// Hosts come back after this; never if `None`.
+    /// The delay after which the hosts come back; never if `None`.
     pub back_after: Option<Span>,
     pub gossip: Fidelity,
-    pub tell: bool,
+    pub verbose: bool,
 }
 
-/// What was measured, beyond [`Outcome`].
+/// The measurements of an outage, in addition to [`Outcome`].
 #[derive(Clone, Debug)]
 pub struct OutageReport {
     pub outcome: Outcome,
-    /// When the cluster had been filled, and figures begin to count.
+    /// When all replicas were running and measurement began.
     pub origin: At,
     pub killed: usize,
     pub lost_replicas: u64,
@@ -44,29 +43,36 @@ pub struct OutageReport {
     /// From the loss to the first replacement ready, and to all.
     pub first_recovered: Option<Span>,
     pub recovered: Option<Span>,
-    /// Replicas of surviving hosts that were stopped during recovery: a failure moves what was lost only.
+    /// Replicas stopped on surviving hosts during recovery. A failure should move only the lost replicas.
     pub moved_needlessly: u64,
-    /// Per node and second while nothing happened.
+    /// Idle traffic: messages and bytes per node and second.
     pub idle: Option<(u64, u64)>,
 }
 
 fn fail(run: &mut Run, check: &'static str, text: String) {
     let at = run.world.now;
-    run.checks.found.violations.push(Violation { at, check, text });
+    run.checks.findings.violations.push(Violation { at, check, text });
 }
 
-/// Runs it.
-pub fn run(spec: &OutageSpec, maker: Maker) -> OutageReport {
-    watched(spec, maker, None)
+/// Runs the outage.
+pub fn run(spec: &OutageSpec, factory: CoreFactory) -> OutageReport {
+    run_watched(spec, factory, None)
 }
 
-/// Runs it while somebody looks on.
-pub fn watched(spec: &OutageSpec, maker: Maker, watcher: Option<Box<dyn Watcher>>) -> OutageReport {
-    let mut run_spec =
-        RunSpec { tell: spec.tell, gossip: spec.gossip, ..RunSpec::plain(spec.seed, spec.hosts) };
-    // Room for everything on the survivors.
+/// Runs the outage with an optional watcher.
+pub fn run_watched(
+    spec: &OutageSpec,
+    factory: CoreFactory,
+    watcher: Option<Box<dyn Watcher>>,
+) -> OutageReport {
+    let mut run_spec = RunSpec {
+        verbose: spec.verbose,
+        gossip: spec.gossip,
+        ..RunSpec::plain(spec.seed, spec.hosts)
+    };
+    // Give the survivors enough capacity for all replicas.
     run_spec.hosts.iter_mut().for_each(|host| host.capacity.cpu_milli = 64_000);
-    let mut run = Run::new(&run_spec, maker);
+    let mut run = Run::new(&run_spec, factory);
     if let Some(watcher) = watcher {
         run.watch(watcher);
     }
@@ -81,7 +87,7 @@ pub fn watched(spec: &OutageSpec, maker: Maker, watcher: Option<Box<dyn Watcher>
     }
     run.pass(Span::secs(5));
     let origin = run.world.now;
-    run.figures.counts_from = Some(origin);
+    run.metrics.measure_from = Some(origin);
     let before = run.world.traffic;
     run.pass(Span::secs(20));
     let idle = per_node_second(before, run.world.traffic, spec.hosts, 20);
@@ -91,12 +97,12 @@ pub fn watched(spec: &OutageSpec, maker: Maker, watcher: Option<Box<dyn Watcher>
     let lost_from: Vec<HostIx> =
         run.world.hosts.iter().rev().take(killed).map(|host| host.ix).collect();
     let lost_replicas = spec.replicas - run.ready_outside(&lost_from);
-    let stops_before = run.figures.stops;
+    let stops_before = run.metrics.stops;
     let lost_at = run.world.now;
     run.watch_verdicts();
     let text = format!("crash of {killed} hosts");
     run.mark(MarkKind::Fault, None, text, lost_from.clone());
-    run.figures.fault("crash");
+    run.metrics.record_fault("crash");
     for host in &lost_from {
         run.world.power_off(*host);
     }
@@ -112,7 +118,7 @@ pub fn watched(spec: &OutageSpec, maker: Maker, watcher: Option<Box<dyn Watcher>
         let ready = run.ready();
         fail(&mut run, "recovery", format!("{ready} of {} replicas ready", spec.replicas));
     }
-    let moved_needlessly = run.figures.stops - stops_before;
+    let moved_needlessly = run.metrics.stops - stops_before;
     let detected = run
         .verdicts_about(&lost_from, started)
         .map(|(first, last)| (first.since(lost_at), last.since(lost_at)));
@@ -120,7 +126,7 @@ pub fn watched(spec: &OutageSpec, maker: Maker, watcher: Option<Box<dyn Watcher>
         run.pass(after);
         run.mark(MarkKind::Heal, None, "everything is healed".to_owned(), Vec::new());
         run.heal();
-        run.demand_liveness();
+        run.require_liveness();
     }
     OutageReport {
         outcome: run.finish(),
@@ -146,36 +152,36 @@ fn per_node_second(before: Traffic, after: Traffic, hosts: usize, secs: u64) -> 
 }
 
 impl Run {
-    /// Slots that are ready somewhere.
+    /// Returns the number of slots that are ready on some host.
     pub fn ready(&self) -> u64 {
         self.checks.truth.ready.len() as u64
     }
 
     fn ready_outside(&self, lost: &[HostIx]) -> u64 {
         let outside =
-            |place| self.checks.truth.holders(place).iter().any(|host| !lost.contains(host));
-        self.checks.truth.ready.keys().filter(|place| outside(**place)).count() as u64
+            |slot_id| self.checks.truth.holders(slot_id).iter().any(|host| !lost.contains(host));
+        self.checks.truth.ready.keys().filter(|slot_id| outside(**slot_id)).count() as u64
     }
 
-    /// Least and most replicas on a host.
+    /// Returns the minimum and maximum number of replicas per host.
     fn spread(&self) -> (usize, usize) {
         let counts = self.world.hosts.iter().map(crate::host::Host::ready);
         (counts.clone().min().unwrap_or(0), counts.max().unwrap_or(0))
     }
 
     fn watch_verdicts(&mut self) {
-        self.figures.verdicts.clear();
+        self.metrics.verdicts.clear();
     }
 
-    /// Something was done to the world by hand: the checks hear of it.
+    /// Notifies the checks that the world was changed directly.
     pub fn disturbed(&mut self) {
-        self.note(Seen::Disturbed);
+        self.note(Observation::Disturbed);
     }
 
-    /// When the first and the last verdict of "down" about any of these fell.
+    /// Returns the times of the first and last down verdicts about any of these hosts.
     fn verdicts_about(&self, hosts: &[HostIx], since: At) -> Option<(At, At)> {
         let ids: Vec<_> = hosts.iter().map(|host| self.world.hosts[host.i()].id).collect();
-        let about = self.figures.verdicts.iter().filter(|(at, about, to)| {
+        let about = self.metrics.verdicts.iter().filter(|(at, about, to)| {
             *at >= since && *to == MemberState::Down && ids.contains(about)
         });
         let times: Vec<At> = about.map(|(at, _, _)| *at).collect();

@@ -1,5 +1,5 @@
-//! What is still to happen, in order. Two things at the same microsecond happen in the order in which
-//! they were scheduled: the key is (time, sequence number), so nothing is left to the heap's shape.
+//! The event queue. Events at the same microsecond run in the order in which they were scheduled: the key is (time,
+//! sequence number), so the order never depends on the heap's layout.
 
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
@@ -10,7 +10,7 @@ use crate::time::At;
 struct Entry<E> {
     at: At,
     seq: u64,
-    what: E,
+    event: E,
 }
 
 impl<E> PartialEq for Entry<E> {
@@ -28,7 +28,7 @@ impl<E> PartialOrd for Entry<E> {
 }
 
 impl<E> Ord for Entry<E> {
-    /// Reversed: the heap gives its greatest first, and the earliest is wanted.
+    /// Reversed, so that the max-heap yields the earliest entry first.
     fn cmp(&self, other: &Self) -> Ordering {
         (other.at, other.seq).cmp(&(self.at, self.seq))
     }
@@ -48,9 +48,9 @@ impl<E> Default for Queue<E> {
 }
 
 impl<E> Queue<E> {
-    pub fn push(&mut self, at: At, what: E) {
+    pub fn push(&mut self, at: At, event: E) {
         self.seq += 1;
-        self.heap.push(Entry { at, seq: self.seq, what });
+        self.heap.push(Entry { at, seq: self.seq, event });
     }
 
     pub fn next_at(&self) -> Option<At> {
@@ -58,7 +58,7 @@ impl<E> Queue<E> {
     }
 
     pub fn pop(&mut self) -> Option<(At, E)> {
-        self.heap.pop().map(|entry| (entry.at, entry.what))
+        self.heap.pop().map(|entry| (entry.at, entry.event))
     }
 
     pub fn len(&self) -> usize {
@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn things_come_in_time_order_and_ties_in_the_order_of_scheduling() {
+    fn events_pop_in_time_order_then_insertion_order() {
         let mut queue = Queue::default();
         for (at, name) in [(5, "c"), (1, "a"), (5, "d"), (1, "b"), (9, "e")] {
             queue.push(At(at), name);

@@ -1,25 +1,24 @@
-//! The operating system's randomness, replaced in this one program by numbers from a seed.
+//! Replaces the operating system's randomness with a seeded generator, in this binary only.
 //!
-//! chitchat draws its peers from `rand`'s thread generator, tokio draws the order of a `select!`, and
-//! every std hash map its keys; all three begin with `getrandom(2)`. A symbol of that name in the program
-//! itself comes before the C library's, so whoever asks is answered from here and a run with real
-//! gossip becomes its seed. Only the simulator's own program does this: `shoal` draws keys and must
-//! never be linked with it, which is why this file belongs to `main.rs` and not to the library.
+//! chitchat's peer selection (`rand`'s thread generator), the branch order of tokio's `select!` and the keys of std
+//! hash maps are all seeded by `getrandom(2)`. A symbol of that name in the binary overrides the C library's, which
+//! makes a run with real gossip deterministic. `shoal` generates keys and must never be linked with this file, which is
+//! why it belongs to `main.rs` and not to the library.
 #![allow(
     unsafe_code,
-    reason = "taking the place of a C function cannot be said in safe Rust; nothing else here is unsafe"
+    reason = "overriding a C function is impossible in safe Rust; nothing else here is unsafe"
 )]
 
 use std::cell::Cell;
 use std::ffi::{c_uint, c_void};
 
 thread_local! {
-    /// Each thread has numbers of its own, so that what one draws does not depend on the others.
+    /// Per-thread state, so that one thread's numbers do not depend on other threads.
     static STATE: Cell<u64> = const { Cell::new(0) };
 }
 
-/// Lets this thread's randomness begin again at a seed.
-pub(crate) fn begin(seed: u64) {
+/// Reseeds this thread's generator.
+pub(crate) fn reseed(seed: u64) {
     STATE.set(seed);
 }
 
@@ -33,17 +32,17 @@ fn next(state: &Cell<u64>) -> u64 {
     mixed ^ (mixed >> 31)
 }
 
-/// Fills the buffer, always wholly. `flags` mean nothing here.
+/// Fills the whole buffer and ignores `flags`.
 ///
 /// # Safety
 /// As for the C library's function: `buffer` points to `length` bytes that may be written.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn getrandom(buffer: *mut c_void, length: usize, _flags: c_uint) -> isize {
-    let late = Cell::new(0);
+    let fallback = Cell::new(0);
     for n in 0..length {
-        // A thread that ends has no state any more; then any numbers will do.
-        let byte = STATE.try_with(next).unwrap_or_else(|_| next(&late)) as u8;
-        // SAFETY: the caller vouches for `length` bytes.
+        // An exiting thread has lost its state, so any numbers will do.
+        let byte = STATE.try_with(next).unwrap_or_else(|_| next(&fallback)) as u8;
+        // SAFETY: the caller guarantees that `length` bytes are writable.
         unsafe { buffer.cast::<u8>().add(n).write(byte) };
     }
     isize::try_from(length).unwrap_or(isize::MAX)

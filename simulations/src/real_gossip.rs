@@ -1,10 +1,10 @@
-//! chitchat itself under the simulator's links: the gossip crate's own wiring of it, over a transport
-//! whose packets are handed to the world, in a tokio runtime whose clock stands still but for us.
+//! The real chitchat over the simulator's links. It uses the gossip crate's own setup, a transport that hands packets
+//! to the world, and a tokio runtime with a paused clock that the simulator advances.
 //!
-//! chitchat draws its choices from the operating system. The program `simulations` answers for the system
-//! (its `randomness`), so there one seed in one process is one run, to the byte; elsewhere a run
-//! with it measures and is not replayed. The clock goes forward in steps of [`STEP`], and what is sent
-//! within one step is on its way from the end of it.
+//! chitchat takes its randomness from the operating system. The `simulations` binary overrides that (see its
+//! `randomness` module), so there one seed in one process gives a byte-identical run. In other binaries such a run can
+//! be measured but not replayed. The clock advances in steps of [`STEP`], and packets sent during a step depart at its
+//! end.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -16,27 +16,27 @@ use async_trait::async_trait;
 use chitchat::transport::{Socket, Transport};
 use chitchat::{ChitchatMessage, Serializable};
 use gossip::facts::{FactGossip, FactGossipConfig};
-use gossip::{FromGossip, Unsigned};
+use gossip::{GossipEvent, Unsigned};
 use membership::fact::SignedFact;
 use membership::id::{CellId, Incarnation, NodeId};
 use tokio::runtime::Runtime;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use crate::chance::Chance;
-use crate::cores::CLUSTER;
-use crate::gossip::{Carrier, GossipOut, Outgoing, Payload};
+use crate::gossip::{GossipLayer, GossipOut, Outgoing, Payload};
 use crate::host::addr_of;
 use crate::links::HostIx;
+use crate::node_factory::CLUSTER;
+use crate::rng::SimRng;
 use crate::time::{At, Span};
 
 const STEP: Span = Span::ms(5);
-/// Packets that wait for one chitchat, and reports that wait for the world; more are dropped.
+/// Capacity of each chitchat inbox and each report channel. Further items are dropped.
 const BUFFER: usize = 4096;
 
 type Packet = (SocketAddr, ChitchatMessage);
 
-/// What is between the sockets and the world.
+/// The queues between the sockets and the world.
 #[derive(Default)]
 struct Wire {
     sent: Vec<(SocketAddr, SocketAddr, ChitchatMessage)>,
@@ -44,33 +44,33 @@ struct Wire {
 }
 
 #[derive(Clone, Default)]
-struct Ether(Arc<Mutex<Wire>>);
+struct SimTransport(Arc<Mutex<Wire>>);
 
-impl Ether {
+impl SimTransport {
     fn wire(&self) -> MutexGuard<'_, Wire> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-struct EtherSocket {
-    ether: Ether,
+struct SimSocket {
+    transport: SimTransport,
     addr: SocketAddr,
     inbox: mpsc::Receiver<Packet>,
 }
 
 #[async_trait]
-impl Transport for Ether {
+impl Transport for SimTransport {
     async fn open(&self, addr: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
         let (sender, inbox) = mpsc::channel(BUFFER);
         self.wire().inboxes.insert(addr, sender);
-        Ok(Box::new(EtherSocket { ether: self.clone(), addr, inbox }))
+        Ok(Box::new(SimSocket { transport: self.clone(), addr, inbox }))
     }
 }
 
 #[async_trait]
-impl Socket for EtherSocket {
+impl Socket for SimSocket {
     async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
-        self.ether.wire().sent.push((self.addr, to, message));
+        self.transport.wire().sent.push((self.addr, to, message));
         Ok(())
     }
 
@@ -79,21 +79,21 @@ impl Socket for EtherSocket {
     }
 }
 
-struct Side {
+struct GossipNode {
     facts: FactGossip,
-    reports: mpsc::Receiver<FromGossip>,
+    reports: mpsc::Receiver<GossipEvent>,
     incarnation: Incarnation,
     frozen: bool,
 }
 
-/// The `real` carrier.
+/// The `real` gossip layer.
 pub struct Chitchat {
     runtime: Runtime,
     origin: Instant,
     reached: At,
-    ether: Ether,
+    transport: SimTransport,
     hosts: BTreeMap<SocketAddr, HostIx>,
-    sides: BTreeMap<HostIx, Side>,
+    sides: BTreeMap<HostIx, GossipNode>,
 }
 
 impl fmt::Debug for Chitchat {
@@ -104,7 +104,7 @@ impl fmt::Debug for Chitchat {
 
 impl Chitchat {
     /// # Errors
-    /// When the runtime cannot be made (the machine is out of file descriptors).
+    /// Fails if the runtime cannot be created (the machine is out of file descriptors).
     pub fn new() -> std::io::Result<Self> {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_time()
@@ -115,14 +115,14 @@ impl Chitchat {
             runtime,
             origin,
             reached: At::ZERO,
-            ether: Ether::default(),
+            transport: SimTransport::default(),
             hosts: BTreeMap::new(),
             sides: BTreeMap::new(),
         })
     }
 
     fn collect(&mut self, out: &mut GossipOut) {
-        for (from, to, message) in std::mem::take(&mut self.ether.wire().sent) {
+        for (from, to, message) in std::mem::take(&mut self.transport.wire().sent) {
             let (Some(from), Some(to)) = (self.hosts.get(&from), self.hosts.get(&to)) else {
                 continue;
             };
@@ -136,8 +136,8 @@ impl Chitchat {
         for (host, side) in &mut self.sides {
             while let Ok(report) = side.reports.try_recv() {
                 match report {
-                    FromGossip::Fact(fact) => out.facts.push((*host, fact)),
-                    FromGossip::IncarnationNeeded { above, .. } => {
+                    GossipEvent::Fact(fact) => out.facts.push((*host, fact)),
+                    GossipEvent::IncarnationNeeded { above, .. } => {
                         side.incarnation = Incarnation(side.incarnation.max(above).0 + 1);
                         side.facts.set_incarnation(side.incarnation);
                     }
@@ -148,7 +148,7 @@ impl Chitchat {
     }
 }
 
-impl Carrier for Chitchat {
+impl GossipLayer for Chitchat {
     fn start(
         &mut self,
         _: At,
@@ -166,21 +166,21 @@ impl Carrier for Chitchat {
             cell: CellId(0),
             generation: incarnation,
             advertise: addr,
-            pace: gossip::Pace::Lan,
+            profile: gossip::NetworkProfile::Lan,
         };
-        let (ether, signer) = (Arc::new(self.ether.clone()), Arc::new(Unsigned(id)));
+        let (transport, signer) = (Arc::new(self.transport.clone()), Arc::new(Unsigned(id)));
         let _guard = self.runtime.enter();
-        let facts = FactGossip::spawn(config, ether, signer, out);
+        let facts = FactGossip::spawn(config, transport, signer, out);
         for seed in seeds.iter().filter(|seed| **seed != host) {
-            facts.greet(addr_of(*seed));
+            facts.sync_with(addr_of(*seed));
         }
-        self.sides.insert(host, Side { facts, reports, incarnation, frozen: false });
+        self.sides.insert(host, GossipNode { facts, reports, incarnation, frozen: false });
     }
 
     fn stop(&mut self, host: HostIx) {
         let _guard = self.runtime.enter();
         self.sides.remove(&host);
-        self.ether.wire().inboxes.remove(&addr_of(host));
+        self.transport.wire().inboxes.remove(&addr_of(host));
     }
 
     fn freeze(&mut self, _: At, host: HostIx, frozen: bool) {
@@ -191,21 +191,21 @@ impl Carrier for Chitchat {
 
     fn connected(&mut self, _: At, host: HostIx, peer: HostIx, _: &mut GossipOut) {
         if let Some(side) = self.sides.get(&host) {
-            side.facts.greet(addr_of(peer));
+            side.facts.sync_with(addr_of(peer));
         }
     }
 
     fn publish(&mut self, _: At, host: HostIx, fact: SignedFact) {
         if let Some(side) = self.sides.get(&host) {
             let _guard = self.runtime.enter();
-            // Refusals concern sizes and owners; the core is checked for those elsewhere.
+            // Errors concern sizes and owners, which other tests of the core cover.
             let _ = side.facts.publish(fact);
         }
     }
 
     fn deliver(&mut self, _: At, to: HostIx, from: HostIx, payload: Payload, _: &mut GossipOut) {
         let Payload::Real(message) = payload else { return };
-        if let Some(inbox) = self.ether.wire().inboxes.get(&addr_of(to)) {
+        if let Some(inbox) = self.transport.wire().inboxes.get(&addr_of(to)) {
             // A full inbox drops, as a socket does.
             let _ = inbox.try_send((addr_of(from), *message));
         }
@@ -215,7 +215,7 @@ impl Carrier for Chitchat {
         (!self.sides.is_empty()).then(|| self.reached + STEP)
     }
 
-    fn due(&mut self, at: At, _: &mut Chance, out: &mut GossipOut) {
+    fn due(&mut self, at: At, _: &mut SimRng, out: &mut GossipOut) {
         let until = self.origin + Duration::from_micros(at.0);
         self.runtime.block_on(async move { tokio::time::sleep_until(until).await });
         self.reached = self.reached.max(at);

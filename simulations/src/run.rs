@@ -1,10 +1,10 @@
-//! One run: hosts come up and operators work, faults strike, everything is healed, and then every slot
-//! has to run exactly once and the cluster has to fall silent.
+//! A single run: hosts start, operators issue commands, faults are injected and then healed. Afterwards every slot must
+//! run exactly once and the cluster must go quiet.
 
+mod eligible;
 mod files;
 mod liveness;
 mod networks;
-mod suited;
 mod volumes;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,32 +12,32 @@ use std::collections::{BTreeMap, BTreeSet};
 use membership::member::Resources;
 use node::io::command::{CommandError, Reply};
 
-use crate::chance::{Chance, Stream};
 use crate::checks::{Checks, Violation};
-use crate::disk::DiskManner;
-use crate::engine::EngineManner;
-use crate::faults::{After, Fault, Ground, Kind, Mix};
-use crate::figures::{Balance, Figures};
-use crate::gossip::Pace;
+use crate::disk::DiskBehavior;
+use crate::engine::EngineBehavior;
+use crate::faults::{FailureDomains, Fault, FollowUp, Kind, Mix};
+use crate::gossip::GossipTiming;
 use crate::history::{Mark, MarkKind};
 use crate::host::HostSpec;
 use crate::links::{HostIx, Quality};
+use crate::metrics::{Balance, RunMetrics};
+use crate::observation::Observation;
 use crate::operators::{CommandNo, Operators};
-use crate::scene::{Told, Watcher};
-use crate::schedule::{Schedule, Step, What};
-use crate::seen::Seen;
+use crate::rng::{SimRng, Stream};
+use crate::schedule::{Schedule, Step, StepAction};
+use crate::snapshot::{EventCursor, Watcher};
 use crate::time::{At, Span};
-use crate::world::{Fidelity, Maker, Traffic, World, WorldSpec};
+use crate::world::{CoreFactory, Fidelity, Traffic, World, WorldSpec};
 
-/// What the runner put into the queue for itself.
+/// An event that the runner schedules for itself.
 #[derive(Clone, Debug)]
-enum Todo {
+enum RunnerEvent {
     Boot(HostIx),
-    Second,
+    Tick,
     Operator,
-    /// The next fault of a kind is due, and how long the pause after it is at most.
+    /// The next fault of this kind is due. The span is the longest pause after it.
     Fault(Kind, Span),
-    After(After),
+    FollowUp(FollowUp),
     Step(Step),
 }
 
@@ -46,24 +46,24 @@ enum Todo {
 pub struct RunSpec {
     pub seed: u64,
     pub hosts: Vec<HostSpec>,
-    /// So many of them, the last, are not started: they join when a fault lets them.
+    /// The number of spare hosts, at the end of `hosts`. They start only when a fault makes them join.
     pub spare: usize,
     pub quality: Quality,
-    pub engine: EngineManner,
-    /// Clocks are off by up to this at the start, in milliseconds.
+    pub engine: EngineBehavior,
+    /// The maximum initial clock offset, in milliseconds.
     pub clocks_off_ms: u64,
-    pub most_services: usize,
-    pub most_replicas: u64,
+    pub max_services: usize,
+    pub max_replicas: u64,
     pub gossip: Fidelity,
-    pub tell: bool,
-    /// Hosts that are not there yet: they start when somebody gives them power.
+    pub verbose: bool,
+    /// Hosts that start powered off.
     pub absent: BTreeSet<HostIx>,
     /// Hosts without a token.
     pub outsiders: BTreeSet<HostIx>,
 }
 
 impl RunSpec {
-    /// So many equal hosts, in no zone, with good clocks, on a good network.
+    /// Returns a spec with identical hosts, no zones, accurate clocks and a healthy network.
     pub fn plain(seed: u64, hosts: usize) -> Self {
         let capacity = Resources { cpu_milli: 8_000, memory_bytes: 32 << 30 };
         let host = |n| HostSpec {
@@ -77,12 +77,12 @@ impl RunSpec {
             hosts: (0..hosts).map(host).collect(),
             spare: 0,
             quality: Quality::default(),
-            engine: EngineManner::default(),
+            engine: EngineBehavior::default(),
             clocks_off_ms: 0,
-            most_services: 5,
-            most_replicas: 10,
-            gossip: Fidelity::Modelled(Pace::default()),
-            tell: false,
+            max_services: 5,
+            max_replicas: 10,
+            gossip: Fidelity::Modelled(GossipTiming::default()),
+            verbose: false,
             absent: BTreeSet::new(),
             outsiders: BTreeSet::new(),
         }
@@ -96,7 +96,7 @@ pub struct Outcome {
     pub trace: String,
     pub violations: Vec<Violation>,
     pub count: u64,
-    pub figures: Figures,
+    pub metrics: RunMetrics,
     pub traffic: Traffic,
     pub hosts: usize,
     pub lasted: Span,
@@ -113,26 +113,26 @@ impl Outcome {
 pub struct Run {
     pub world: World,
     pub checks: Checks,
-    pub figures: Figures,
+    pub metrics: RunMetrics,
     pub operators: Operators,
-    /// Answers to all commands, until somebody takes them.
-    pub answers: BTreeMap<CommandNo, Result<Reply, CommandError>>,
+    /// Replies to all commands, until the caller removes them.
+    pub replies: BTreeMap<CommandNo, Result<Reply, CommandError>>,
     seed: u64,
-    todo: BTreeMap<u64, Todo>,
+    todo: BTreeMap<u64, RunnerEvent>,
     next_todo: u64,
-    faults: Chance,
+    faults: SimRng,
     mix: Option<Mix>,
-    undone: bool,
+    healed: bool,
     working: bool,
     watcher: Option<Box<dyn Watcher>>,
-    told: Told,
+    cursor: EventCursor,
 }
 
 /// Between the first host's start and the last one's.
 const BOOT_SPREAD: Span = Span::secs(3);
 
 impl Run {
-    pub fn new(spec: &RunSpec, maker: Maker) -> Self {
+    pub fn new(spec: &RunSpec, factory: CoreFactory) -> Self {
         let world = WorldSpec {
             seed: spec.seed,
             hosts: spec.hosts.clone(),
@@ -140,89 +140,88 @@ impl Run {
             quality: spec.quality,
             engine: spec.engine,
             gossip: spec.gossip,
-            tell: spec.tell,
+            verbose: spec.verbose,
         };
-        let mut chance = Chance::new(spec.seed, Stream::Workload);
-        let operators = Chance::new(spec.seed, Stream::Operators);
+        let mut rng = SimRng::new(spec.seed, Stream::Workload);
+        let operators = SimRng::new(spec.seed, Stream::Operators);
         let mut run = Self {
-            world: World::new(&world, maker),
+            world: World::new(&world, factory),
             checks: Checks::default(),
-            figures: Figures::default(),
-            operators: Operators::new(operators, spec.most_services, spec.most_replicas),
-            answers: BTreeMap::new(),
+            metrics: RunMetrics::default(),
+            operators: Operators::new(operators, spec.max_services, spec.max_replicas),
+            replies: BTreeMap::new(),
             seed: spec.seed,
             todo: BTreeMap::new(),
             next_todo: 0,
-            faults: Chance::new(spec.seed, Stream::Faults),
+            faults: SimRng::new(spec.seed, Stream::Faults),
             mix: None,
-            undone: true,
+            healed: true,
             working: false,
             watcher: None,
-            told: Told::default(),
+            cursor: EventCursor::default(),
         };
-        spec.outsiders.iter().for_each(|host| run.world.keep_out(*host));
+        spec.outsiders.iter().for_each(|host| run.world.make_outsider(*host));
         for n in 0..spec.hosts.len() {
             let off = spec.clocks_off_ms;
             let host = &mut run.world.hosts[n];
-            host.clock_off_ms = i64::try_from(chance.between(0, 2 * off)).unwrap_or(0)
+            host.clock_off_ms = i64::try_from(rng.between(0, 2 * off)).unwrap_or(0)
                 - i64::try_from(off).unwrap_or(0);
             let ix = host.ix;
-            // The first host is up before the others: somebody has to be there to join.
-            let at =
-                if n == 0 { At::ZERO } else { At::ZERO + chance.span(Span::ms(50), BOOT_SPREAD) };
+            // The first host starts before the others, so that they have a seed to join.
+            let at = if n == 0 { At::ZERO } else { At::ZERO + rng.span(Span::ms(50), BOOT_SPREAD) };
             if spec.absent.contains(&ix) {
                 run.world.hosts[n].powered = false;
             } else if !run.world.hosts[n].spare {
-                run.plan(at, Todo::Boot(ix));
+                run.plan(at, RunnerEvent::Boot(ix));
             }
         }
-        run.plan(At(1_000_000), Todo::Second);
+        run.plan(At(1_000_000), RunnerEvent::Tick);
         run
     }
 
-    fn plan(&mut self, at: At, todo: Todo) {
+    fn plan(&mut self, at: At, todo: RunnerEvent) {
         self.next_todo += 1;
         self.todo.insert(self.next_todo, todo);
         self.world.schedule(at, self.next_todo);
     }
 
-    /// Lets somebody look at the run from now on.
+    /// Installs a watcher for the rest of the run.
     pub fn watch(&mut self, watcher: Box<dyn Watcher>) {
         self.watcher = Some(watcher);
     }
 
-    /// Replicas that the first host which can be asked believes are wanted.
-    fn wanted(&self) -> Option<u64> {
-        let acting = self.world.hosts.iter().filter(|host| host.acts());
-        let core = &acting.clone().next()?.process.as_ref()?.core;
+    /// Returns the total desired replicas, as seen by the first active host.
+    fn desired(&self) -> Option<u64> {
+        let active = self.world.hosts.iter().filter(|host| host.is_active());
+        let core = &active.clone().next()?.process.as_ref()?.core;
         Some(core.services().iter().map(|service| service.desired).sum())
     }
 
-    /// Lets operators do things from now on, or no more.
-    pub fn operators_work(&mut self, working: bool) {
+    /// Enables or disables random operator actions.
+    pub fn set_operators_enabled(&mut self, working: bool) {
         if working && !self.working {
-            self.plan(self.world.now + Span::secs(1), Todo::Operator);
+            self.plan(self.world.now + Span::secs(1), RunnerEvent::Operator);
         }
         self.working = working;
     }
 
-    /// Lets faults of a mix strike from now on, or no more.
-    pub fn faults_strike(&mut self, mix: Option<Mix>) {
+    /// Starts injecting faults from `mix`, or stops if it is `None`.
+    pub fn set_fault_mix(&mut self, mix: Option<Mix>) {
         for (kind, longest) in mix.iter().flat_map(|mix| &mix.rates) {
             let at = self.world.now + self.faults.span(Span::ms(1), *longest);
-            self.plan(at, Todo::Fault(*kind, *longest));
+            self.plan(at, RunnerEvent::Fault(*kind, *longest));
         }
         self.mix = mix;
     }
 
-    /// Does what is on a list, each step at its time.
-    pub fn follow(&mut self, steps: &[Step]) {
+    /// Schedules each step at its time.
+    pub fn schedule_steps(&mut self, steps: &[Step]) {
         for step in steps {
-            self.plan(At::ZERO + Span::ms(step.at_ms), Todo::Step(step.clone()));
+            self.plan(At::ZERO + Span::ms(step.at_ms), RunnerEvent::Step(step.clone()));
         }
     }
 
-    /// Runs up to a moment.
+    /// Runs until `end`.
     pub fn until(&mut self, end: At) {
         while self.world.queue.next_at().is_some_and(|at| at <= end) {
             self.step();
@@ -234,7 +233,7 @@ impl Run {
         self.until(self.world.now + span);
     }
 
-    /// Runs until a condition holds, looked at every half second. Gives how long it took.
+    /// Runs until a condition holds, checking it every 500 ms. Returns the time taken, or `None` on timeout.
     pub fn until_true(
         &mut self,
         limit: Span,
@@ -262,73 +261,73 @@ impl Run {
     }
 
     fn observe(&mut self) {
-        while !self.world.seen.is_empty() {
-            for seen in std::mem::take(&mut self.world.seen) {
-                // What somebody who does not belong does at home concerns nobody.
-                if seen.host().is_some_and(|host| self.world.hosts[host.i()].outsider) {
+        while !self.world.observations.is_empty() {
+            for observation in std::mem::take(&mut self.world.observations) {
+                // Ignore events on hosts outside the cluster.
+                if observation.host().is_some_and(|host| self.world.hosts[host.i()].outsider) {
                     continue;
                 }
-                self.checks.see(self.world.now, &seen);
-                self.figures.see(self.world.now, &seen, &self.checks.truth);
+                self.checks.observe(self.world.now, &observation);
+                self.metrics.observe(self.world.now, &observation, &self.checks.truth);
             }
         }
         for replied in std::mem::take(&mut self.world.replies) {
-            if let Some(seen) = self.operators.on_reply(&replied) {
-                if let Seen::Expelled { id } = &seen {
-                    self.world.expelled.insert(*id);
+            if let Some(observation) = self.operators.on_reply(&replied) {
+                if let Observation::NodeRemoved { id } = &observation {
+                    self.world.removed_nodes.insert(*id);
                 }
-                self.checks.see(self.world.now, &seen);
-                self.figures.see(self.world.now, &seen, &self.checks.truth);
+                self.checks.observe(self.world.now, &observation);
+                self.metrics.observe(self.world.now, &observation, &self.checks.truth);
             }
-            self.answers.insert(replied.command, replied.result);
+            self.replies.insert(replied.command, replied.result);
         }
     }
 
-    /// Puts an observation of the runner's own into the stream.
-    pub fn note(&mut self, seen: Seen) {
-        self.world.seen.push(seen);
+    /// Adds an observation from the runner to the stream.
+    pub fn note(&mut self, observation: Observation) {
+        self.world.observations.push(observation);
         self.observe();
     }
 
-    fn act(&mut self, todo: Todo) {
+    fn act(&mut self, todo: RunnerEvent) {
         match todo {
-            Todo::Boot(host) => self.world.start_process(host),
-            Todo::Second => {
+            RunnerEvent::Boot(host) => self.world.start_process(host),
+            RunnerEvent::Tick => {
                 self.world.write_volumes();
-                self.checks.second(self.world.now);
-                let wanted = self.wanted();
-                self.figures.second(self.world.now, &self.checks.truth, wanted);
-                let following = self.world.following();
-                self.figures.follows(self.world.now, &following);
-                self.world.seen.extend(following.into_iter().map(Seen::Follows));
+                self.checks.tick(self.world.now);
+                let desired = self.desired();
+                self.metrics.on_second(self.world.now, &self.checks.truth, desired);
+                let following = self.world.autoscaling_samples();
+                self.metrics.sample_scaling(self.world.now, &following);
+                self.world.observations.extend(following.into_iter().map(Observation::Autoscaling));
                 if let Some(mut watcher) = self.watcher.take() {
-                    let mut told = self.told;
-                    watcher.second(&self.scene(&mut told));
-                    (self.watcher, self.told) = (Some(watcher), told);
+                    let mut cursor = self.cursor;
+                    watcher.second(&self.snapshot(&mut cursor));
+                    (self.watcher, self.cursor) = (Some(watcher), cursor);
                 }
-                self.plan(self.world.now + Span::secs(1), Todo::Second);
+                self.plan(self.world.now + Span::secs(1), RunnerEvent::Tick);
             }
-            Todo::Operator => {
+            RunnerEvent::Operator => {
                 if self.working {
-                    self.operators.do_something(&mut self.world);
-                    let pause = self.faults.tailed(Span::ms(200), Span::secs(20));
-                    self.plan(self.world.now + pause, Todo::Operator);
+                    self.operators.act_randomly(&mut self.world);
+                    let pause = self.faults.long_tailed(Span::ms(200), Span::secs(20));
+                    self.plan(self.world.now + pause, RunnerEvent::Operator);
                 }
             }
-            Todo::Fault(kind, longest) => self.draw_fault(kind, longest),
-            Todo::Step(Step { what: What::Fault(fault), .. }) => {
-                self.strike(&fault);
+            RunnerEvent::Fault(kind, longest) => self.draw_fault(kind, longest),
+            RunnerEvent::Step(Step { what: StepAction::Fault(fault), .. }) => {
+                self.inject(&fault);
             }
-            Todo::Step(Step { what: What::Operator { on, act }, .. }) => {
+            RunnerEvent::Step(Step { what: StepAction::Operator { on, act }, .. }) => {
                 if self.operators.act(&mut self.world, on, &act) {
                     self.mark(MarkKind::Command, None, act.to_string(), Vec::new());
                 }
             }
-            Todo::After(after) => {
-                if !self.undone {
+            RunnerEvent::FollowUp(after) => {
+                if !self.healed {
                     let later = after.apply(&mut self.world);
                     self.plan_all(later);
-                    self.note(Seen::Disturbed);
+                    self.note(Observation::Disturbed);
                 }
             }
         }
@@ -339,66 +338,68 @@ impl Run {
             return;
         }
         let present = self.world.hosts.iter().filter(|host| !host.spare);
-        let ground = Ground::of(present.map(|host| &host.spec));
-        let fault = Fault::draw(kind, &ground, &mut self.faults);
-        self.strike(&fault);
+        let domains = FailureDomains::of(present.map(|host| &host.spec));
+        let fault = Fault::draw(kind, &domains, &mut self.faults);
+        self.inject(&fault);
         let pause = Mix::pause(longest, &mut self.faults);
-        self.plan(self.world.now + pause, Todo::Fault(kind, longest));
+        self.plan(self.world.now + pause, RunnerEvent::Fault(kind, longest));
     }
 
-    /// Lets a fault happen, now. False when it found nothing to strike.
-    pub fn strike(&mut self, fault: &Fault) -> bool {
-        self.undone = false;
-        let later = fault.strike(&mut self.world);
-        let struck = later.is_some();
+    /// Injects a fault now. Returns false if it had no target.
+    pub fn inject(&mut self, fault: &Fault) -> bool {
+        self.healed = false;
+        let later = fault.inject(&mut self.world);
+        let injected = later.is_some();
         if let Some(later) = later {
-            self.figures.fault(fault.kind.to_string());
+            self.metrics.record_fault(fault.kind.to_string());
             let until = (fault.lasts_ms > 0).then(|| self.world.now + Span::ms(fault.lasts_ms));
             let all = fault.hosts.iter().map(|host| HostIx(*host));
             let hosts: Vec<HostIx> = all.filter(|host| host.i() < self.world.hosts.len()).collect();
-            let text = format!("{} {}", fault.kind, named(&hosts, self.world.hosts.len()));
+            let text = format!("{} {}", fault.kind, describe_hosts(&hosts, self.world.hosts.len()));
             self.mark(MarkKind::Fault, until, text.trim_end().to_owned(), hosts);
             self.plan_all(later);
         }
-        self.note(Seen::Disturbed);
-        struck
+        self.note(Observation::Disturbed);
+        injected
     }
 
-    /// Puts something on the time axis.
+    /// Adds a mark to the timeline.
     pub fn mark(&mut self, kind: MarkKind, until: Option<At>, text: String, hosts: Vec<HostIx>) {
         let at = self.world.now;
-        self.figures.marks.push(Mark { at, until, kind, text, hosts });
+        self.metrics.marks.push(Mark { at, until, kind, text, hosts });
     }
 
-    fn plan_all(&mut self, later: Vec<(Span, After)>) {
+    fn plan_all(&mut self, later: Vec<(Span, FollowUp)>) {
         for (after, what) in later {
-            self.plan(self.world.now + after, Todo::After(what));
+            self.plan(self.world.now + after, RunnerEvent::FollowUp(what));
         }
     }
 
-    /// Ends all faults, brings everything back, and sends the operators home.
+    /// Ends all faults, restarts everything that is down, and stops operator actions.
     pub fn heal(&mut self) {
-        self.world.trace.note(self.world.now, true, format_args!("heal"));
-        self.operators_work(false);
-        self.faults_strike(None);
-        self.undone = true;
+        self.world.trace.record(self.world.now, true, format_args!("heal"));
+        self.set_operators_enabled(false);
+        self.set_fault_mix(None);
+        self.healed = true;
         self.world.links.set_base(Quality::default());
         self.world.heal_links();
         self.world.garbling.clear();
         for ix in self.world.hosts.iter().map(|host| host.ix).collect::<Vec<_>>() {
             self.heal_host(ix);
         }
-        self.world.build_again();
-        self.note(Seen::Disturbed);
-        self.note(Seen::Healed);
-        // What the last commands did may still be on its way to some nodes' disks: they look until there
-        // has been nothing to do for a while.
+        self.world.rebuild_lost_images();
+        self.note(Observation::Disturbed);
+        self.note(Observation::Healed);
+        // The last commands may not have reached every disk yet, so keep cleaning up until there has been nothing to do
+        // for a while.
         let mut clean = 0;
         for _ in 0..20 {
             self.pass(Span::secs(5));
-            let acting = self.world.hosts.iter().filter(|host| host.acts()).map(|host| host.ix);
-            let acting: Vec<HostIx> = acting.collect();
-            let busy = acting.into_iter().any(|host| self.operators.tidy_up(&mut self.world, host));
+            let active =
+                self.world.hosts.iter().filter(|host| host.is_active()).map(|host| host.ix);
+            let active: Vec<HostIx> = active.collect();
+            let busy =
+                active.into_iter().any(|host| self.operators.clean_up(&mut self.world, host));
             self.observe();
             clean = if busy { 0 } else { clean + 1 };
             if clean == 4 {
@@ -414,13 +415,13 @@ impl Run {
         self.world.slow_down(ix, Span::ZERO);
         let usual = self.world.engine;
         let off = self.world.hosts[ix.i()].clock_off_ms;
-        self.world.turn_clock(ix, -off);
+        self.world.shift_clock(ix, -off);
         let host = &mut self.world.hosts[ix.i()];
         host.torn = None;
-        host.disk.set_manner(DiskManner::default());
+        host.disk.set_behavior(DiskBehavior::default());
         host.disk.sync_fails = false;
-        host.engine.manner =
-            EngineManner { images_act: false, start_fails: 0, events_lost: 0, ..usual };
+        host.engine.behavior =
+            EngineBehavior { image_faults: false, start_fails: 0, events_lost: 0, ..usual };
         let (older, damaged) = (std::mem::take(&mut host.older), host.disk.damaged);
         if host.clone_of.is_some() {
             self.world.unclone(ix);
@@ -440,7 +441,7 @@ impl Run {
             self.world.power_on(ix);
             return;
         }
-        self.world.with_engine(ix, |engine, chance, out| engine.recover(chance, out));
+        self.world.with_engine(ix, |engine, rng, out| engine.recover(rng, out));
         if frozen {
             self.world.freeze(ix, false);
         }
@@ -449,32 +450,32 @@ impl Run {
         }
     }
 
-    /// What each node lists shows no content of a secret or config.
-    fn look_into_lists(&mut self) {
+    /// Checks that no node's listings leak the content of a secret or config.
+    fn check_listings_for_leaks(&mut self) {
         for ix in self.world.hosts.iter().map(|host| host.ix).collect::<Vec<_>>() {
             let Some(process) = &self.world.hosts[ix.i()].process else { continue };
             let core = &process.core;
             let lists = (core.services(), core.tasks(), core.members(), core.assets());
             let conflicts = core.conflicts();
-            self.world.look_for_contents(ix, "a list", &lists);
-            self.world.look_for_contents(ix, "the list of conflicts", &conflicts);
+            self.world.check_for_leaks(ix, "a list", &lists);
+            self.world.check_for_leaks(ix, "the list of conflicts", &conflicts);
         }
     }
 
     pub fn finish(mut self) -> Outcome {
-        self.look_into_lists();
+        self.check_listings_for_leaks();
         self.observe();
         self.checks.end(self.world.now);
-        self.figures.acknowledged = self.operators.acknowledged;
-        self.figures.refused = self.operators.refused;
-        let acting = self.world.hosts.iter().filter(|host| host.acts());
-        self.figures.balance = Balance::of(acting.map(crate::host::Host::ready));
+        self.metrics.acknowledged = self.operators.acknowledged;
+        self.metrics.refused = self.operators.refused;
+        let active = self.world.hosts.iter().filter(|host| host.is_active());
+        self.metrics.balance = Balance::of(active.map(crate::host::Host::ready));
         Outcome {
             seed: self.seed,
             trace: self.world.trace.hex(),
-            count: self.checks.found.count(),
-            violations: self.checks.found.violations,
-            figures: self.figures,
+            count: self.checks.findings.count(),
+            violations: self.checks.findings.violations,
+            metrics: self.metrics,
             traffic: self.world.traffic,
             hosts: self.world.hosts.len(),
             lasted: self.world.now.since(At::ZERO),
@@ -482,8 +483,8 @@ impl Run {
     }
 }
 
-/// Hosts in words, few of them by number.
-fn named(hosts: &[HostIx], of: usize) -> String {
+/// Describes a set of hosts: by number if there are few, otherwise by count.
+fn describe_hosts(hosts: &[HostIx], of: usize) -> String {
     match hosts.len() {
         0 => String::new(),
         all if all == of && all > 1 => "all hosts".to_owned(),
@@ -492,7 +493,7 @@ fn named(hosts: &[HostIx], of: usize) -> String {
     }
 }
 
-/// A whole random run from its seed.
-pub fn random(seed: u64, tell: bool, maker: Maker) -> Outcome {
-    Schedule::draw(seed).run(tell, maker)
+/// Generates and executes the random run of a seed.
+pub fn random(seed: u64, verbose: bool, factory: CoreFactory) -> Outcome {
+    Schedule::draw(seed).run(verbose, factory)
 }

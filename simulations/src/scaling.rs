@@ -1,85 +1,85 @@
-//! How well a number of replicas follows a load: the product's own law beside the HorizontalPodAutoscaler of Kubernetes with
-//! its defaults, on one fluid model.
+//! Compares shoal's autoscaling policy with the default Kubernetes HorizontalPodAutoscaler on one fluid model.
 //!
-//! A service has so many requests in each second, spread evenly. What its replicas cannot serve waits. A start takes a while.
-//! The model leaves out busy hosts and images that have to come first: it compares laws and promises no times.
+//! A service receives a number of requests per second, spread evenly over its replicas. Requests that cannot be served
+//! are queued, and starting a replica takes time. The model ignores busy hosts and image pulls: it compares policies
+//! and does not predict real times.
 
 use std::collections::VecDeque;
 
 use membership::time::{Instant, Millis};
-use node::scale::{EVERY, Law, Load};
-use node::spec::scale::{Metric, Scale};
+use node::scale::{LoadSample, SAMPLE_INTERVAL, ScalingPolicy};
+use node::spec::scale::{AutoscaleSpec, Metric};
 
-/// What a request costs, in thousandths of a core for one a second.
+/// The CPU cost of one request per second, in millicores.
 const COST: u64 = 40;
-/// What a replica can do, and is to do, in thousandths of a core.
+/// The CPU limit of a replica, in millicores.
 const CORE: u64 = 1_000;
-pub const SCALE: Scale = Scale {
-    least: 2,
-    most: 400,
-    each: 600,
+pub const SCALE: AutoscaleSpec = AutoscaleSpec {
+    min: 2,
+    max: 400,
+    target_load: 600,
     limit: Some(CORE),
-    calm: Millis::from_secs(300),
+    scale_down_delay: Millis::from_secs(300),
     metric: Metric::Cpu,
     warmup: None,
 };
-/// From the decision to a replica that serves, in seconds.
+/// Seconds from a scaling decision until the new replica serves.
 pub const START: u64 = 3;
 
-/// Who decides, once a second, how many there shall be.
-pub trait Decides {
-    fn look(&mut self, load: Load, second: u64) -> Option<u32>;
+/// An autoscaler, polled once per second for a new replica count.
+pub trait Autoscaler {
+    fn poll(&mut self, load: LoadSample, second: u64) -> Option<u32>;
 }
 
-/// The product. `routes`: it sees requests, too.
+/// shoal's autoscaler. With `routes`, it also sees the request rate.
 #[derive(Debug, Default)]
-pub struct Product {
+pub struct ShoalAutoscaler {
     pub routes: bool,
-    law: Law,
+    policy: ScalingPolicy,
     sums: (u64, u64),
 }
 
-impl Product {
+impl ShoalAutoscaler {
     pub fn new(routes: bool) -> Self {
         Self { routes, ..Self::default() }
     }
 }
 
-impl Decides for Product {
-    fn look(&mut self, load: Load, second: u64) -> Option<u32> {
-        let seconds = EVERY.0 / 1_000;
+impl Autoscaler for ShoalAutoscaler {
+    fn poll(&mut self, load: LoadSample, second: u64) -> Option<u32> {
+        let seconds = SAMPLE_INTERVAL.0 / 1_000;
         self.sums.0 += load.used;
         self.sums.1 += load.requests.unwrap_or(0);
         if !second.is_multiple_of(seconds) {
             return None;
         }
         let (used, requests) = std::mem::take(&mut self.sums);
-        let seen = Load {
+        let seen = LoadSample {
             used: used / seconds,
             requests: self.routes.then_some(requests / seconds),
             ..load
         };
-        Some(self.law.look(&SCALE, seen, Instant(second * 1_000))?.count)
+        Some(self.policy.evaluate(&SCALE, seen, Instant(second * 1_000))?.count)
     }
 }
 
-/// The HorizontalPodAutoscaler (v2, processor time) with its defaults: metrics over 15 s, looked at every 15 s, a tolerance of a
-/// tenth, twice as many or four more in 15 s, and fewer only after 300 s.
+/// The HorizontalPodAutoscaler (v2, CPU) with its defaults: a 15 s metrics window, a 15 s sync period, a 10% tolerance,
+/// scale-up by at most 100% or four pods per 15 s, and a 300 s scale-down stabilization window.
 /// Source: kubernetes/website, content/en/docs/tasks/run-application/horizontal-pod-autoscale.md.
 #[derive(Debug, Default)]
 pub struct Kubernetes {
-    /// Mean use of a pod, and how many there were, of each second.
+    /// Mean usage per pod and the pod count, for each second.
     seen: VecDeque<(u64, u32)>,
-    wanted: VecDeque<(u64, u32)>,
+    desired: VecDeque<(u64, u32)>,
 }
 
 const SYNC: u64 = 15;
 const WINDOW: u64 = 300;
 
-impl Decides for Kubernetes {
-    fn look(&mut self, load: Load, second: u64) -> Option<u32> {
+impl Autoscaler for Kubernetes {
+    fn poll(&mut self, load: LoadSample, second: u64) -> Option<u32> {
         self.seen.push_back((load.used / u64::from(load.warm.max(1)), load.ready));
-        // What was measured is some seconds old when it is looked at.
+        // Measurements are a few seconds old when they are read.
         if self.seen.len() as u64 > SYNC + 6 {
             self.seen.pop_front();
         }
@@ -89,58 +89,61 @@ impl Decides for Kubernetes {
         let measured = self.seen.iter().take(SYNC as usize);
         let use_ = measured.map(|(used, _)| used).sum::<u64>() / SYNC;
         let pods = self.seen.front().map_or(load.ready, |(_, ready)| *ready);
-        let ratio = use_ * 1_000 / SCALE.each;
-        // Pods that are not measured count as idle on the way up.
+        let ratio = use_ * 1_000 / SCALE.target_load;
+        // When scaling up, pods without metrics count as idle.
         let ratio = if ratio > 1_000 && pods < load.count {
             ratio * u64::from(pods) / u64::from(load.count)
         } else {
             ratio
         };
-        let calm = (900..=1_100).contains(&ratio);
-        let now =
-            if calm { load.count } else { (ratio * u64::from(load.count)).div_ceil(1_000) as u32 };
-        self.wanted.push_back((second, now));
-        while self.wanted.front().is_some_and(|(when, _)| when + WINDOW < second) {
-            self.wanted.pop_front();
+        let within_tolerance = (900..=1_100).contains(&ratio);
+        let now = if within_tolerance {
+            load.count
+        } else {
+            (ratio * u64::from(load.count)).div_ceil(1_000) as u32
+        };
+        self.desired.push_back((second, now));
+        while self.desired.front().is_some_and(|(when, _)| when + WINDOW < second) {
+            self.desired.pop_front();
         }
-        let most = self.wanted.iter().map(|(_, count)| *count).max().unwrap_or(now);
+        let most = self.desired.iter().map(|(_, count)| *count).max().unwrap_or(now);
         let count = if now < load.count {
             most.min(load.count)
         } else {
             now.min((load.count * 2).max(load.count + 4))
         };
-        let count = SCALE.within(count);
+        let count = SCALE.clamp_replicas(count);
         (count != load.count).then_some(count)
     }
 }
 
-/// What came of a run.
+/// The results of a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Outcome {
     /// Seconds from the step in the load until enough replicas served.
     pub enough: Option<u64>,
-    /// The greatest excess in the five minutes after it, in percent of what was needed.
+    /// The peak overshoot in the five minutes after the step, in percent of the replicas needed.
     pub over: u64,
-    /// How often it went up after it had gone down, or down after up.
-    pub turns: u32,
-    /// Replicas times seconds, in percent of what somebody without delay would have taken.
+    /// The number of changes of scaling direction.
+    pub reversals: u32,
+    /// Replica-seconds, in percent of those of an ideal autoscaler without delay.
     pub hours: u64,
 }
 
 fn needed(requests: u64) -> u64 {
-    (requests * COST).div_ceil(SCALE.each).max(u64::from(SCALE.least))
+    (requests * COST).div_ceil(SCALE.target_load).max(u64::from(SCALE.min))
 }
 
-/// So many seconds of a load.
+/// A load curve.
 #[derive(Debug)]
 pub struct Case {
     pub name: &'static str,
     pub secs: u64,
-    /// When it steps.
+    /// The second at which the load steps.
     pub step: u64,
-    /// A share that comes and goes, in percent.
+    /// The amplitude of the noise, in percent.
     pub noise: i64,
-    /// Requests in a second.
+    /// Requests per second at a given time.
     pub load: fn(u64) -> u64,
 }
 
@@ -148,41 +151,41 @@ fn five_times(now: u64) -> u64 {
     if now < 900 { 100 } else { 500 }
 }
 
-/// From 100 to 1,000 and back in straight lines.
+/// Rises linearly from 100 to 1,000 and falls back.
 fn day(now: u64) -> u64 {
     100 + 900 * (now % 86_400).min(86_400 - now % 86_400) / 43_200
 }
 
 pub const CASES: [Case; 3] = [
-    Case { name: "five times as much at once", secs: 1_800, step: 900, noise: 5, load: five_times },
-    Case { name: "a day, from 1 to 10", secs: 86_400, step: 86_400, noise: 5, load: day },
+    Case { name: "fivefold load step", secs: 1_800, step: 900, noise: 5, load: five_times },
+    Case { name: "daily curve, 1x to 10x", secs: 86_400, step: 86_400, noise: 5, load: day },
     Case { name: "noise of 20%, two hours", secs: 7_200, step: 7_200, noise: 20, load: |_| 500 },
 ];
 
 impl Case {
-    pub fn play(&self, who: &mut dyn Decides) -> Outcome {
+    pub fn play(&self, autoscaler: &mut dyn Autoscaler) -> Outcome {
         let mut ready = vec![0_u64; needed((self.load)(0)) as usize];
         let mut starting = VecDeque::new();
-        let (mut waiting, mut used, mut wanted, mut turned) = (0_u64, 0, 0, 0_i32);
-        let (mut outcome, mut chance) = (Outcome::default(), 0x9E37_79B9_7F4A_7C15_u64);
+        let (mut waiting, mut used, mut desired, mut turned) = (0_u64, 0, 0, 0_i32);
+        let (mut outcome, mut rng) = (Outcome::default(), 0x9E37_79B9_7F4A_7C15_u64);
         for now in 1..=self.secs {
             while starting.front().is_some_and(|when| *when <= now) {
                 starting.pop_front();
                 ready.push(now);
             }
-            // A generator of Marsaglia's: three shifts.
-            chance ^= chance << 13;
-            chance ^= chance >> 7;
-            chance ^= chance << 17;
-            let off = (chance % 2_001) as i64 - 1_000;
-            let came =
+            // Marsaglia's xorshift generator.
+            rng ^= rng << 13;
+            rng ^= rng >> 7;
+            rng ^= rng << 17;
+            let off = (rng % 2_001) as i64 - 1_000;
+            let arrived =
                 ((self.load)(now) as i64 * (100_000 + off * self.noise) / 100_000).max(0) as u64;
-            let room = ready.len() as u64 * CORE / COST;
-            let served = (came + waiting).min(room);
-            waiting = (waiting + came - served).min(room * 10);
+            let capacity = ready.len() as u64 * CORE / COST;
+            let served = (arrived + waiting).min(capacity);
+            waiting = (waiting + arrived - served).min(capacity * 10);
             let count = (ready.len() + starting.len()) as u64;
             let need = needed((self.load)(now));
-            (used, wanted) = (used + count, wanted + need);
+            (used, desired) = (used + count, desired + need);
             if now >= self.step {
                 if outcome.enough.is_none() && ready.len() as u64 * 111 >= need * 100 {
                     outcome.enough = Some(now - self.step);
@@ -192,18 +195,18 @@ impl Case {
                 }
             }
             let warm = ready.iter().filter(|since| **since == 0 || now - **since >= 30).count();
-            let seen = Load {
+            let seen = LoadSample {
                 count: count as u32,
                 ready: ready.len() as u32,
                 warm: warm as u32,
                 used: served * COST / ready.len() as u64 * warm as u64,
-                requests: Some(came * 1_000),
-                calm: true,
-                ..Load::default()
+                requests: Some(arrived * 1_000),
+                stable: true,
+                ..LoadSample::default()
             };
-            let Some(new) = who.look(seen, now).map(u64::from) else { continue };
+            let Some(new) = autoscaler.poll(seen, now).map(u64::from) else { continue };
             let direction = if new > count { 1 } else { -1 };
-            outcome.turns += u32::from(turned != 0 && turned != direction);
+            outcome.reversals += u32::from(turned != 0 && turned != direction);
             turned = direction;
             starting.extend((count..new).map(|_| now + START));
             for _ in new..count {
@@ -212,30 +215,32 @@ impl Case {
                 }
             }
         }
-        outcome.hours = used * 100 / wanted;
+        outcome.hours = used * 100 / desired;
         outcome
     }
 }
 
-/// A line for each case and each who decides.
+/// Returns a table with one row per case and autoscaler.
 pub fn table() -> String {
     let mut lines = vec![format!(
         "{:<28}{:<34}{:>8}{:>7}{:>7}{:>8}",
         "", "", "enough", "over", "turns", "hours"
     )];
     for case in &CASES {
-        let all: [(&str, &mut dyn Decides); 3] = [
-            ("shoal, with HTTP routes", &mut Product::new(true)),
-            ("shoal, processor time only", &mut Product::new(false)),
+        let all: [(&str, &mut dyn Autoscaler); 3] = [
+            ("shoal, with HTTP routes", &mut ShoalAutoscaler::new(true)),
+            ("shoal, CPU only", &mut ShoalAutoscaler::new(false)),
             ("HorizontalPodAutoscaler", &mut Kubernetes::default()),
         ];
-        for (n, (name, who)) in all.into_iter().enumerate() {
-            let Outcome { enough, over, turns, hours } = case.play(who);
+        for (n, (name, autoscaler)) in all.into_iter().enumerate() {
+            let Outcome { enough, over, reversals, hours } = case.play(autoscaler);
             let enough = enough.filter(|_| case.step < case.secs);
             let enough = enough.map_or_else(|| "-".to_owned(), |secs| format!("{secs} s"));
             let title = if n == 0 { case.name } else { "" };
             let over = if case.step < case.secs { format!("{over}%") } else { "-".to_owned() };
-            lines.push(format!("{title:<28}{name:<34}{enough:>8}{over:>7}{turns:>7}{hours:>7}%"));
+            lines.push(format!(
+                "{title:<28}{name:<34}{enough:>8}{over:>7}{reversals:>7}{hours:>7}%"
+            ));
         }
     }
     lines.join("\n")
@@ -246,26 +251,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_load_that_grows_five_times_at_once_is_met_within_seconds() {
-        let by_requests = CASES[0].play(&mut Product::new(true));
+    fn fivefold_load_step_is_met_within_seconds() {
+        let by_requests = CASES[0].play(&mut ShoalAutoscaler::new(true));
         assert!(by_requests.enough.is_some_and(|secs| secs <= START + 10), "{by_requests:?}");
         assert!(by_requests.over <= 10, "{by_requests:?}");
-        let by_time = CASES[0].play(&mut Product::new(false));
+        let by_time = CASES[0].play(&mut ShoalAutoscaler::new(false));
         assert!(by_time.enough.is_some_and(|secs| secs <= START + 25), "{by_time:?}");
-        // What replicas at their limit could not do comes on top, for minutes.
+        // The backlog from saturated replicas adds to the load for minutes.
         assert!(by_time.over <= 50, "{by_time:?}");
-        // As others measured it: about a minute and a half.
+        // Consistent with third-party measurements of about 90 s.
         let other = CASES[0].play(&mut Kubernetes::default());
         assert!(other.enough.is_some_and(|secs| (45..=120).contains(&secs)), "{other:?}");
     }
 
     #[test]
-    fn a_day_goes_up_once_and_down_once_and_noise_changes_nothing() {
+    fn daily_curve_and_noise_cause_no_flapping() {
         for routes in [true, false] {
-            let day = CASES[1].play(&mut Product::new(routes));
-            assert!(day.turns <= 2 && (95..=105).contains(&day.hours), "{day:?}");
-            let noise = CASES[2].play(&mut Product::new(routes));
-            assert_eq!(noise.turns, 0, "{noise:?}");
+            let day = CASES[1].play(&mut ShoalAutoscaler::new(routes));
+            assert!(day.reversals <= 2 && (95..=105).contains(&day.hours), "{day:?}");
+            let noise = CASES[2].play(&mut ShoalAutoscaler::new(routes));
+            assert_eq!(noise.reversals, 0, "{noise:?}");
         }
     }
 }

@@ -1,8 +1,7 @@
-//! Runs that are written down instead of drawn: a cluster, what is done to it, and what must follow.
-//! The checks watch all the while, so a script only says what is special about it.
+//! Scripted runs for tests: a cluster, a sequence of actions, and the expected results. All checks run throughout, so a
+//! script only asserts what is specific to it.
 //!
-//! A condition that does not come about, or a violation, ends the script with a panic that says when and
-//! why: scripts are for tests.
+//! An unmet condition or a violation panics with the time and the cause.
 
 use std::collections::BTreeSet;
 
@@ -14,12 +13,12 @@ use node::io::command::{Command, CommandError, Reply};
 use node::slot::Slot;
 use serde_json::Value;
 
-use crate::cores;
-use crate::engine::{Engine, Out};
-use crate::links::{Cut, CutId, HostIx};
+use crate::engine::{Engine, EngineOutput};
+use crate::links::{HostIx, LinkFaultId, NetPartition};
+use crate::node_factory;
+use crate::observation::Observation;
 use crate::operators::{CommandNo, service};
 use crate::run::{Run, RunSpec};
-use crate::seen::Seen;
 use crate::time::{At, Span};
 
 #[derive(Debug)]
@@ -33,20 +32,20 @@ pub fn h(number: u32) -> HostIx {
 }
 
 impl Script {
-    /// Equal hosts that have found each other.
+    /// Creates a cluster of identical hosts and waits for it to form.
     pub fn of(seed: u64, hosts: usize) -> Self {
         Self::with(&RunSpec::plain(seed, hosts))
     }
 
     pub fn with(spec: &RunSpec) -> Self {
-        Self::with_settings(spec, cores::settings())
+        Self::with_settings(spec, node_factory::settings())
     }
 
-    /// As [`Self::with`], of nodes with other settings.
+    /// Like [`Self::with`], with custom node settings.
     pub fn with_settings(spec: &RunSpec, settings: Settings) -> Self {
-        let mut script = Self { run: Run::new(spec, cores::real(settings)) };
+        let mut script = Self { run: Run::new(spec, node_factory::real(settings)) };
         let hosts = spec.hosts.len();
-        script.wait("all see all alive", 20, |script| {
+        script.wait("all members alive on all nodes", 20, |script| {
             (0..hosts).all(|n| {
                 script.states(h(n as u32)).iter().filter(|s| **s == MemberState::Alive).count()
                     == hosts
@@ -63,10 +62,10 @@ impl Script {
         self.run.pass(Span::secs(secs));
     }
 
-    /// Waits for a condition; gives how long it took.
+    /// Waits for a condition and returns the time taken.
     ///
     /// # Panics
-    /// If it does not come about in time.
+    /// If the condition does not hold in time.
     pub fn wait(
         &mut self,
         what: &str,
@@ -78,70 +77,70 @@ impl Script {
             let waited = self.now().since(start);
             assert!(
                 waited < Span::secs(secs),
-                "at {}: not {what} within {secs} s; {:?}",
+                "at {}: condition '{what}' not met within {secs} s; {:?}",
                 self.now(),
-                self.whole()
+                self.check_converged()
             );
             self.run.pass(Span::ms(100));
         }
         self.now().since(start)
     }
 
-    /// Every wanted slot runs exactly once; in words where not.
+    /// Checks that every desired slot runs exactly once.
     ///
     /// # Errors
-    /// What is missing or too much.
-    pub fn whole(&self) -> Result<(), String> {
-        self.run.whole()
+    /// A description of the missing or surplus task.
+    pub fn check_converged(&self) -> Result<(), String> {
+        self.run.check_converged()
     }
 
-    pub fn wait_whole(&mut self, secs: u64) -> Span {
-        self.wait("every slot exactly once", secs, |script| script.whole().is_ok())
+    pub fn wait_converged(&mut self, secs: u64) -> Span {
+        self.wait("every slot exactly once", secs, |script| script.check_converged().is_ok())
     }
 
     // ---- operators
 
-    fn answer(&mut self, number: CommandNo) -> Result<Reply, CommandError> {
-        self.wait("answered", 30, |script| script.run.answers.contains_key(&number));
-        self.run.answers.remove(&number).unwrap_or_else(|| unreachable!("waited for it"))
+    fn wait_reply(&mut self, number: CommandNo) -> Result<Reply, CommandError> {
+        self.wait("reply received", 30, |script| script.run.replies.contains_key(&number));
+        self.run.replies.remove(&number).unwrap_or_else(|| unreachable!("waited for it"))
     }
 
-    /// Has a node carry out any command.
+    /// Sends an arbitrary command to a node and waits for the reply.
     ///
     /// # Errors
-    /// The node's refusal.
+    /// The node's error if it rejects the command.
     pub fn command(&mut self, on: HostIx, command: Command) -> Result<Reply, CommandError> {
         let number = self.run.operators.command(&mut self.run.world, on, command);
-        self.answer(number)
+        self.wait_reply(number)
     }
 
     /// Creates a service and waits for the acknowledgement.
     ///
     /// # Panics
-    /// If it is refused.
+    /// If the node rejects it.
     pub fn create(&mut self, on: HostIx, spec: Value) -> ServiceId {
         match self.try_create(on, spec) {
             Ok(Reply::Created { id, .. }) => id,
-            other => panic!("the create was answered {other:?}"),
+            other => panic!("unexpected reply to create: {other:?}"),
         }
     }
 
     /// # Errors
-    /// The node's refusal.
+    /// The node's error if it rejects the command.
     pub fn try_create(&mut self, on: HostIx, spec: Value) -> Result<Reply, CommandError> {
         let number = self.run.operators.create(&mut self.run.world, on, spec);
-        self.answer(number)
+        self.wait_reply(number)
     }
 
-    /// A plain service of so many replicas that run.
+    /// Creates a plain service and waits until its replicas run.
     pub fn create_web(&mut self, replicas: u64) -> ServiceId {
         let id = self.create(h(0), service("web", "sim/web", replicas));
-        self.wait_whole(60);
+        self.wait_converged(60);
         id
     }
 
     /// # Errors
-    /// The node's refusal.
+    /// The node's error if it rejects the command.
     pub fn scale(
         &mut self,
         on: HostIx,
@@ -149,11 +148,11 @@ impl Script {
         replicas: u64,
     ) -> Result<Reply, CommandError> {
         let number = self.run.operators.scale(&mut self.run.world, on, id, replicas);
-        self.answer(number.unwrap_or_else(|| panic!("{on} does not know the service")))
+        self.wait_reply(number.unwrap_or_else(|| panic!("{on} does not know the service")))
     }
 
     /// # Errors
-    /// The node's refusal.
+    /// The node's error if it rejects the command.
     pub fn update(
         &mut self,
         on: HostIx,
@@ -161,20 +160,20 @@ impl Script {
         change: impl FnOnce(&mut Value),
     ) -> Result<Reply, CommandError> {
         let number = self.run.operators.update(&mut self.run.world, on, id, change);
-        self.answer(number.unwrap_or_else(|| panic!("{on} does not know the service")))
+        self.wait_reply(number.unwrap_or_else(|| panic!("{on} does not know the service")))
     }
 
     /// # Errors
-    /// The node's refusal.
+    /// The node's error if it rejects the command.
     pub fn remove(&mut self, on: HostIx, id: ServiceId) -> Result<Reply, CommandError> {
         let number = self.run.operators.remove(&mut self.run.world, on, id);
-        self.answer(number)
+        self.wait_reply(number)
     }
 
     pub fn availability(&mut self, on: HostIx, of: HostIx, availability: &str) {
         let id = self.id(of);
         let number = self.run.operators.availability(&mut self.run.world, on, id, availability);
-        let answer = self.answer(number.unwrap_or_else(|| panic!("{on} does not know {of}")));
+        let answer = self.wait_reply(number.unwrap_or_else(|| panic!("{on} does not know {of}")));
         assert!(answer.is_ok(), "{answer:?}");
     }
 
@@ -182,54 +181,54 @@ impl Script {
 
     pub fn crash(&mut self, host: HostIx) {
         self.run.world.power_off(host);
-        self.run.note(Seen::Disturbed);
+        self.run.note(Observation::Disturbed);
     }
 
     pub fn boot(&mut self, host: HostIx) {
         self.run.world.power_on(host);
-        self.run.note(Seen::Disturbed);
+        self.run.note(Observation::Disturbed);
     }
 
     /// `kill -9` of shoal alone.
     pub fn kill_shoal(&mut self, host: HostIx) {
         self.run.world.kill_process(host, None);
-        self.run.note(Seen::Disturbed);
+        self.run.note(Observation::Disturbed);
     }
 
     pub fn start_shoal(&mut self, host: HostIx) {
         self.run.world.start_process(host);
-        self.run.note(Seen::Disturbed);
+        self.run.note(Observation::Disturbed);
     }
 
     pub fn freeze(&mut self, host: HostIx, frozen: bool) {
         self.run.world.freeze(host, frozen);
-        self.run.note(Seen::Disturbed);
+        self.run.note(Observation::Disturbed);
     }
 
-    /// Cuts these off from the rest, both ways.
-    pub fn cut_off(&mut self, hosts: &[HostIx]) -> CutId {
+    /// Partitions these hosts from the rest, in both directions.
+    pub fn isolate(&mut self, hosts: &[HostIx]) -> LinkFaultId {
         let group = |host: &crate::host::Host| u8::from(hosts.contains(&host.ix));
-        let cut = Cut::Groups(self.run.world.hosts.iter().map(group).collect());
-        let id = self.run.world.cut(cut);
-        self.run.note(Seen::Disturbed);
+        let partition = NetPartition::Groups(self.run.world.hosts.iter().map(group).collect());
+        let id = self.run.world.partition(partition);
+        self.run.note(Observation::Disturbed);
         id
     }
 
-    pub fn mend(&mut self, cut: CutId) {
-        self.run.world.mend(cut);
-        self.run.note(Seen::Disturbed);
+    pub fn heal_partition(&mut self, partition: LinkFaultId) {
+        self.run.world.remove_link_fault(partition);
+        self.run.note(Observation::Disturbed);
     }
 
     pub fn engine(
         &mut self,
         host: HostIx,
-        f: impl FnOnce(&mut Engine, &mut crate::chance::Chance, &mut Out),
+        f: impl FnOnce(&mut Engine, &mut crate::rng::SimRng, &mut EngineOutput),
     ) {
         self.run.world.with_engine(host, f);
-        self.run.note(Seen::Disturbed);
+        self.run.note(Observation::Disturbed);
     }
 
-    // ---- looks
+    // ---- queries
 
     pub fn id(&self, host: HostIx) -> NodeId {
         self.run.world.hosts[host.i()].id
@@ -244,7 +243,7 @@ impl Script {
         self.members(on).into_iter().map(|member| member.state).collect()
     }
 
-    /// What one node thinks of another's host.
+    /// Returns the member state of host `of` as seen by host `on`.
     pub fn state_of(&self, on: HostIx, of: HostIx) -> Option<MemberState> {
         let id = self.id(of);
         self.members(on).into_iter().find(|member| member.id == id).map(|member| member.state)
@@ -282,15 +281,15 @@ impl Script {
         process.map(|process| process.core.tasks()).unwrap_or_default()
     }
 
-    /// Starts and stops that cores have ordered so far.
+    /// Returns the numbers of starts and stops that cores have requested so far.
     pub fn actions(&self) -> (u64, u64) {
-        (self.run.figures.starts, self.run.figures.stops)
+        (self.run.metrics.starts, self.run.metrics.stops)
     }
 
     /// Ends the script.
     ///
     /// # Panics
-    /// If a check found something.
+    /// If any check was violated.
     pub fn done(self) {
         let outcome = self.run.finish();
         assert!(outcome.count == 0, "{:#?}", outcome.violations);

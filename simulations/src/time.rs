@@ -1,13 +1,13 @@
-//! Virtual time. The simulator counts microseconds since the start of the run, because a datagram on
-//! one switch takes a fifth of a millisecond; the cores count milliseconds, as in production. The
-//! conversion rounds down, so a core never sees a time that has not come.
+//! Virtual time. The simulator counts microseconds since the start of the run, because a datagram on one switch takes
+//! 0.2 ms; the cores count milliseconds, as in production. The conversion rounds down, so a core never sees a future
+//! time.
 
 use std::fmt;
 use std::ops::{Add, AddAssign, Sub};
 
 use membership::time::Millis;
 
-/// A moment of the run: microseconds since its start.
+/// An instant, in microseconds since the start of the run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct At(pub u64);
 
@@ -44,7 +44,7 @@ impl From<Millis> for Span {
 impl At {
     pub const ZERO: Self = Self(0);
 
-    /// How long ago `earlier` was; zero if it lies ahead.
+    /// Returns the time elapsed since `earlier`, or zero if it is in the future.
     pub fn since(self, earlier: Self) -> Span {
         Span(self.0.saturating_sub(earlier.0))
     }

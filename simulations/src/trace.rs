@@ -1,6 +1,6 @@
-//! The fingerprint of a run: 128 bits of XXH3 over everything that went into a core, came out of one, or was
-//! done to the world, with its time. Two runs of one seed must end with the same one; CI compares. Nobody forges
-//! it, so it need not be a hash for cryptography, which takes a tenth of a run.
+//! The fingerprint of a run: a 128-bit XXH3 hash of every core input, core effect and change to the world, with its
+//! time. Two runs of one seed must produce the same hash, which CI verifies. Forgery is no concern, and a cryptographic
+//! hash would cost a tenth of the run time.
 
 use std::fmt;
 
@@ -8,15 +8,14 @@ use twox_hash::XxHash3_128;
 
 use crate::time::At;
 
-/// Collects what happens. With `tell` it also prints each line to the standard error stream, which is
-/// how a failing seed is read.
+/// Hashes the events of a run. If `verbose`, it also prints them to stderr, for debugging a failing seed.
 #[derive(Default)]
 pub struct Trace {
     hasher: XxHash3_128,
-    /// The line that is being noted: hashing it whole takes a fraction of hashing it word by word.
+    /// A buffer for the current line: hashing it in one piece is much faster than hashing each fragment.
     line: String,
     lines: u64,
-    tell: bool,
+    verbose: bool,
 }
 
 impl fmt::Debug for Trace {
@@ -26,30 +25,29 @@ impl fmt::Debug for Trace {
 }
 
 impl Trace {
-    pub fn new(tell: bool) -> Self {
-        Self { tell, ..Self::default() }
+    pub fn new(verbose: bool) -> Self {
+        Self { verbose, ..Self::default() }
     }
 
-    pub fn tells(&self) -> bool {
-        self.tell
+    pub fn is_verbose(&self) -> bool {
+        self.verbose
     }
 
-    /// Notes one thing that happened. `told` lines are also printed when the run was asked to tell;
-    /// the rest (pings, gossip) is only hashed.
-    #[allow(clippy::print_stderr, reason = "telling a failing seed is what it was asked for")]
-    pub fn note(&mut self, at: At, told: bool, what: fmt::Arguments<'_>) {
+    /// Records an event. In verbose mode, `printable` lines are also printed; the rest (pings, gossip) is only hashed.
+    #[allow(clippy::print_stderr, reason = "verbose mode prints the trace")]
+    pub fn record(&mut self, at: At, printable: bool, what: fmt::Arguments<'_>) {
         self.lines += 1;
         self.line.clear();
         // Writing into a string cannot fail.
         let _ = fmt::write(&mut self.line, what);
         self.hasher.write(&at.0.to_le_bytes());
         self.hasher.write(self.line.as_bytes());
-        if told && self.tell {
+        if printable && self.verbose {
             eprintln!("{at:>12}  {what}");
         }
     }
 
-    /// Notes what belongs to the last line and is nothing to read.
+    /// Hashes binary data that belongs to the last line and is not printed.
     pub fn bytes(&mut self, bytes: &[u8]) {
         self.hasher.write(bytes);
     }
@@ -58,7 +56,7 @@ impl Trace {
         self.lines
     }
 
-    /// In hexadecimal.
+    /// Returns the hash in hexadecimal.
     pub fn hex(&self) -> String {
         format!("{:032x}", self.hasher.finish_128())
     }
@@ -69,11 +67,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn time_and_content_and_order_all_count() {
+    fn hash_depends_on_time_content_and_order() {
         let hash = |notes: &[(u64, &str)]| {
             let mut trace = Trace::default();
             for (at, text) in notes {
-                trace.note(At(*at), false, format_args!("{text}"));
+                trace.record(At(*at), false, format_args!("{text}"));
             }
             trace.hex()
         };

@@ -1,18 +1,19 @@
-//! What lies in the volumes of a host whose data follows a replica.
+//! The contents of a host's replicated volumes.
 //!
-//! A volume is a list that its container adds to. The list is not kept: each entry is numbered once in a run and the checks know what
-//! it was written after, so the last one says all that is there. What is on the disk outlives the processes and power cuts.
+//! A volume is a list that its container appends to. The list itself is not stored: entries are numbered uniquely
+//! within a run and the checks know each one's predecessor, so the last entry determines the content. Volumes survive
+//! process restarts and power failures.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-pub use node::io::volumes::Mark;
 use node::io::volumes::Position;
+pub use node::io::volumes::VolumeMark;
 use node::spec::volumes::COPIES;
 use serde_json::Value;
 
 use crate::time::At;
 
-/// One thing that a container wrote. The first is 1; [`NOTHING`] stands where nothing was.
+/// One write by a container, numbered from 1. [`NOTHING`] represents an empty volume.
 pub type Entry = u64;
 
 pub const NOTHING: Entry = 0;
@@ -20,10 +21,10 @@ pub const NOTHING: Entry = 0;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Volume {
     pub last: Entry,
-    pub mark: Option<Mark>,
+    pub mark: Option<VolumeMark>,
     /// It became a copy by being sealed here, not by a round.
     pub own: bool,
-    /// Stands for the time stamps of its files.
+    /// Represents the timestamps of its files.
     pub fingerprint: u64,
     pub seal: Option<u64>,
     /// The position and seal that it had before it was first marked as written.
@@ -38,31 +39,33 @@ pub struct Volume {
 
 impl Volume {
     /// Replaces the mark and what is stored with it.
-    pub fn set_mark(&mut self, mark: Option<Mark>) {
+    pub fn set_mark(&mut self, mark: Option<VolumeMark>) {
         self.former = match (self.mark, mark) {
-            (Some(Mark::Copy(at)), Some(Mark::Written { .. })) => self.seal.map(|seal| (at, seal)),
+            (Some(VolumeMark::Copy(at)), Some(VolumeMark::Written { .. })) => {
+                self.seal.map(|seal| (at, seal))
+            }
             _ => None,
         };
         (self.mark, self.own, self.seal, self.filled) = (mark, false, None, None);
     }
 }
 
-/// What was set aside.
+/// A conflict copy.
 #[derive(Clone, Debug)]
-pub struct Kept {
-    /// What it was called.
+pub struct KeptCopy {
+    /// The name of the original volume.
     pub of: String,
     pub last: Entry,
     /// It belongs on the list of conflict copies.
     pub listed: bool,
 }
 
-/// All such volumes of a host.
+/// All replicated volumes of a host.
 #[derive(Clone, Debug, Default)]
 pub struct Volumes {
-    pub here: BTreeMap<String, Volume>,
-    /// What was set aside, by the names it has now.
-    pub kept: BTreeMap<String, Kept>,
+    pub local: BTreeMap<String, Volume>,
+    /// Conflict copies, by their current names.
+    pub kept: BTreeMap<String, KeptCopy>,
 }
 
 /// The sorted sources of a task template's replicated mounts.
@@ -84,7 +87,7 @@ pub fn mount_log(spec: &mut Value) {
     mounts.push(log);
 }
 
-/// Has each replica of a service write a volume of its own, with so many copies.
+/// Gives each replica of a service its own replicated volume with `copies` copies.
 pub fn mount(spec: &mut Value, copies: u32) {
     let name = spec["Name"].as_str().unwrap_or_default();
     let source = format!("{name}-{{{{.Task.Slot}}}}");

@@ -1,4 +1,4 @@
-# What people keep in a playbook for a Swarm. Played twice, the second time changes nothing.
+# A typical playbook for a Swarm. A second run must change nothing.
 - hosts: localhost
   gather_facts: false
   tasks:

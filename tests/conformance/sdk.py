@@ -1,4 +1,4 @@
-"""What people do with docker-py. Prints one line for each step: its name, and what came of it."""
+"""Typical uses of docker-py. Prints one line per step, with its name and result."""
 
 import json
 import sys
@@ -17,7 +17,7 @@ def step(name, act):
             said = json.dumps(said, sort_keys=True)
     except docker.errors.APIError as error:
         said = f"{error.response.status_code} {error.explanation}"
-    except Exception as error:  # what the SDK itself stumbles over
+    except Exception as error:  # an error raised by the SDK itself
         said = f"{type(error).__name__}: {error}"
     print(f"{name} => {said}", flush=True)
 

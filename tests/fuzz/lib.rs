@@ -1,5 +1,5 @@
-//! The parsers of `node/cli/tests/commands/inputs`, for `cargo fuzz`: each target is one of them.
-#![allow(clippy::expect_used, reason = "a target without its samples is of no use")]
+//! `cargo fuzz` support for the parsers in `node/cli/tests/commands/inputs`, with one target per parser.
+#![allow(clippy::expect_used, reason = "a target without its samples is useless")]
 
 use std::path::Path;
 
@@ -8,16 +8,17 @@ pub mod parsers;
 #[path = "../../node/cli/tests/commands/inputs/samples.rs"]
 pub mod samples;
 
-/// Puts what the parser is usually given into the folder from which the fuzzer begins.
+/// Seeds the corpus directory with the parser's sample inputs.
 pub fn begin(samples: &[Vec<u8>]) {
     let Some(corpus) = std::env::args().skip(1).find(|word| Path::new(word).is_dir()) else { return };
     for (number, sample) in samples.iter().enumerate() {
         let file = Path::new(&corpus).join(format!("sample-{number}"));
-        std::fs::write(file, sample).expect("the corpus takes a sample");
+        std::fs::write(file, sample).expect("the corpus directory is writable");
     }
 }
 
-/// A target with this parser and no other: after every input the fuzzer looks at all the code in the program.
+/// Defines a target that links only one parser, because the fuzzer scans the coverage of the whole binary after every
+/// input.
 #[macro_export]
 macro_rules! target {
     ($name:ident) => {

@@ -1,13 +1,12 @@
-//! All processes of a host, and no others: a control group per host.
+//! Tracks the processes of each host in a dedicated cgroup.
 //!
-//! A crash must kill everything on a host, the engine's shims and the containers included, and nothing of
-//! the machine or of another host. Each process the testbed starts enters a control group of the host's
-//! own, which its children inherit; the engine is told to make its containers' groups below it. Whatever
-//! runs in that subtree is the host. Names of groups are unique to a bed, so that leftovers of a bed whose
-//! records are lost can be told from everything else.
+//! A crash must kill everything on a host, including the engine's shims and containers, and nothing else. Each process
+//! that the testbed starts joins its host's cgroup, which its children inherit, and the engine creates its containers'
+//! cgroups below it. That subtree therefore defines the host. Cgroup names are unique per testbed, so leftovers can be
+//! identified even if the state file is lost.
 //!
-//! Works on both layouts: with cgroup v2 the one tree, with v1 the `freezer` hierarchy, which runc always
-//! joins (the engine's other v1 groups are only removed at the end).
+//! With cgroup v2 this uses the unified hierarchy. With v1 it uses the `freezer` hierarchy, which runc always joins;
+//! the engine's other v1 cgroups are only removed at the end.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -25,16 +24,16 @@ const MOUNT: &str = "/sys/fs/cgroup";
 
 /// A subtree of control groups.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Group {
+pub struct Cgroup {
     /// Where processes are tracked: the v2 mount, or v1's freezer.
     tracking: PathBuf,
     /// Path below any hierarchy, without a leading slash: `shoal-k3x/h0`.
     path: String,
 }
 
-impl Group {
-    /// Names a group; [`Group::make`] creates it.
-    pub fn named(path: &str) -> Result<Group> {
+impl Cgroup {
+    /// Names a group; [`Cgroup::make`] creates it.
+    pub fn named(path: &str) -> Result<Cgroup> {
         let v2 = Path::new(MOUNT).join("cgroup.controllers");
         let freezer = Path::new(MOUNT).join("freezer");
         let tracking = if v2.exists() {
@@ -47,20 +46,20 @@ impl Group {
                  In a container, start that with --privileged --cgroupns=host"
             );
         };
-        Ok(Group { tracking, path: path.to_string() })
+        Ok(Cgroup { tracking, path: path.to_string() })
     }
 
-    /// A group below this one.
-    pub fn below(&self, name: &str) -> Group {
-        Group { tracking: self.tracking.clone(), path: format!("{}/{name}", self.path) }
+    /// Returns a child group.
+    pub fn child(&self, name: &str) -> Cgroup {
+        Cgroup { tracking: self.tracking.clone(), path: format!("{}/{name}", self.path) }
     }
 
-    /// The path as Docker's `--cgroup-parent` wants it.
+    /// Returns the path in the format of Docker's `--cgroup-parent`.
     pub fn as_parent(&self) -> String {
         format!("/{}", self.path)
     }
 
-    /// Creates the group; one that exists is fine.
+    /// Creates the group if it does not exist.
     pub fn make(&self) -> Result<()> {
         fs::create_dir_all(self.directory())
             .with_context(|| format!("cannot create {}: not root?", self.directory().display()))
@@ -78,86 +77,96 @@ impl Group {
         pids.into_iter().filter_map(Process::with_pid).filter(Process::is_alive).collect()
     }
 
-    /// SIGKILLs everything until nothing is left: what forks meanwhile is met in the next pass.
+    /// Sends SIGKILL until the group is empty, so that processes forked in the meantime are killed too.
     ///
-    /// The group is frozen first, as far as the kernel can, so that no process acts on the death of another
-    /// (an engine would write down that its containers ended): power fails for all at the same moment.
-    pub fn kill(&self, bound: Duration) -> Result<()> {
+    /// The group is frozen first, as far as the kernel allows. As in a power failure, no process can then react to
+    /// another's death; otherwise the engine would record that its containers exited.
+    pub fn kill(&self, timeout: Duration) -> Result<()> {
         if self.directory().is_dir() {
-            self.hold(true);
-            let _ = self.pass(Signal::SIGKILL, |process| !process.is_alive());
-            self.hold(false);
-            // Nobody dies while it is held, and shoal may have held a container.
+            self.set_frozen(true);
+            let _ = self.signal_pending(Signal::SIGKILL, |process| !process.is_alive());
+            self.set_frozen(false);
+            // Frozen processes cannot die, and shoal may have frozen a container.
             thaw_below(&self.directory());
         }
-        let what = format!("all processes of {} to be gone", self.path);
-        wait_for(&what, bound, || self.pass(Signal::SIGKILL, |process| !process.is_alive()))?;
+        let description = format!("all processes of {} to exit", self.path);
+        wait_for(&description, timeout, || {
+            self.signal_pending(Signal::SIGKILL, |process| !process.is_alive())
+        })?;
         Ok(())
     }
 
     /// SIGSTOPs everything until all are stopped.
-    pub fn stop(&self, bound: Duration) -> Result<()> {
-        let what = format!("all processes of {} to be stopped", self.path);
-        wait_for(&what, bound, || self.pass(Signal::SIGSTOP, Process::is_stopped))?;
+    pub fn stop(&self, timeout: Duration) -> Result<()> {
+        let description = format!("all processes of {} to be stopped", self.path);
+        wait_for(&description, timeout, || {
+            self.signal_pending(Signal::SIGSTOP, Process::is_stopped)
+        })?;
         Ok(())
     }
 
     /// SIGCONTs everything.
-    pub fn thaw(&self, bound: Duration) -> Result<()> {
-        let what = format!("all processes of {} to go on", self.path);
-        wait_for(&what, bound, || self.pass(Signal::SIGCONT, |process| !process.is_stopped()))?;
+    pub fn thaw(&self, timeout: Duration) -> Result<()> {
+        let description = format!("all processes of {} to resume", self.path);
+        wait_for(&description, timeout, || {
+            self.signal_pending(Signal::SIGCONT, |process| !process.is_stopped())
+        })?;
         Ok(())
     }
 
-    /// Removes the groups of all hierarchies; needs the processes to be gone.
-    pub fn remove(&self, bound: Duration) -> Result<()> {
-        let what = format!("the control groups {} to be removed", self.path);
-        wait_for(&what, bound, || {
-            for directory in self.everywhere() {
+    /// Removes the group from all hierarchies. Its processes must have exited.
+    pub fn remove(&self, timeout: Duration) -> Result<()> {
+        let description = format!("the control groups {} to be removed", self.path);
+        wait_for(&description, timeout, || {
+            for directory in self.existing_dirs() {
                 remove_tree(&directory);
             }
-            match self.everywhere().first() {
+            match self.existing_dirs().first() {
                 None => Ok(()),
-                Some(left) => Err(format!("{} is still there", left.display())),
+                Some(left) => Err(format!("{} still exists", left.display())),
             }
         })?;
         Ok(())
     }
 
     /// The directories of this group that exist, in all hierarchies.
-    pub fn everywhere(&self) -> Vec<PathBuf> {
+    pub fn existing_dirs(&self) -> Vec<PathBuf> {
         let mut roots = vec![PathBuf::from(MOUNT)];
         roots.extend(fs::read_dir(MOUNT).into_iter().flatten().flatten().map(|entry| entry.path()));
         roots.into_iter().map(|root| root.join(&self.path)).filter(|path| path.is_dir()).collect()
     }
 
-    /// Holds everything in the group still, or lets it go on: cgroup v2's `cgroup.freeze`, v1's freezer.
-    fn hold(&self, still: bool) {
+    /// Freezes or thaws the group, using `cgroup.freeze` on v2 and the freezer on v1.
+    fn set_frozen(&self, freeze: bool) {
         let v1 = self.directory().join("freezer.state");
         let v2 = self.directory().join("cgroup.freeze");
-        let _ = match still {
+        let _ = match freeze {
             true if v1.exists() => fs::write(&v1, "FROZEN"),
             false if v1.exists() => fs::write(&v1, "THAWED"),
             true => fs::write(&v2, "1"),
             false => fs::write(&v2, "0"),
         };
-        if still && v1.exists() {
+        if freeze && v1.exists() {
             let frozen = || match fs::read_to_string(&v1).unwrap_or_default().trim() {
                 "FROZEN" => Ok(()),
                 other => Err(other.to_string()),
             };
-            // A process in the middle of a disk write may take longer; then it dies a moment later.
-            let _ = wait_for("the group to be still", Duration::from_millis(300), frozen);
+            // A process in the middle of a disk write may take longer to freeze; it then dies slightly later.
+            let _ = wait_for("the group to freeze", Duration::from_millis(300), frozen);
         }
     }
 
-    fn pass(&self, signal: Signal, done: impl Fn(&Process) -> bool) -> Result<(), String> {
+    fn signal_pending(
+        &self,
+        signal: Signal,
+        done: impl Fn(&Process) -> bool,
+    ) -> Result<(), String> {
         let waiting: Vec<Process> =
             self.processes().into_iter().filter(|process| !done(process)).collect();
         for process in &waiting {
             process.signal(signal).map_err(|error| error.to_string())?;
         }
-        // Signals act at once nearly always: look again before the caller sleeps.
+        // Signals almost always take effect immediately, so check again before the caller sleeps.
         let left: Vec<i32> =
             self.processes().iter().filter(|process| !done(process)).map(|p| p.pid).collect();
         if left.is_empty() { Ok(()) } else { Err(format!("pids {left:?}")) }
@@ -191,13 +200,13 @@ fn collect_pids(directory: &Path, into: &mut BTreeSet<i32>) {
     }
 }
 
-/// Deepest first; the files in a control group are the kernel's and go with it.
+/// Removes directories depth-first. The kernel removes a cgroup's files with it.
 fn remove_tree(directory: &Path) {
     for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
         if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
             remove_tree(&entry.path());
         }
     }
-    // Busy while the last process is being reaped: the caller looks again.
+    // Fails with EBUSY while the last process is being reaped; the caller retries.
     let _ = fs::remove_dir(directory);
 }

@@ -1,4 +1,4 @@
-//! What runs where, as the engines tell it: the answer a scenario is judged by.
+//! Running containers as reported by the engines: the ground truth for test assertions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -9,77 +9,80 @@ use crate::engine::{Container, Engine, SERVICE_LABEL, block_on};
 
 /// The running containers of one service on some hosts.
 #[derive(Clone, Debug)]
-pub struct Count {
+pub struct RunningContainers {
     service: String,
-    /// By host index: its containers, or why its engine did not say.
+    /// Each host's containers, or the error from its engine, by host index.
     hosts: BTreeMap<usize, Result<Vec<Container>, String>>,
 }
 
-impl Count {
-    /// Asks all given engines at the same time.
-    pub fn ask(service: &str, engines: &[(usize, Engine)]) -> Count {
+impl RunningContainers {
+    /// Queries the given engines concurrently.
+    pub fn query(service: &str, engines: &[(usize, Engine)]) -> RunningContainers {
         let label = format!("{SERVICE_LABEL}={service}");
         let label = &label;
-        let asked = engines.iter().map(|(host, engine)| async move {
-            let answer = engine.containers(label, false).await;
-            // "Not running" may still be listed while an engine starts or pauses it.
-            let answer = answer.map(|list| list.into_iter().filter(|one| one.running).collect());
-            (*host, answer.map_err(|error| format!("{error:#}")))
+        let queries = engines.iter().map(|(host, engine)| async move {
+            let response = engine.containers(label, false).await;
+            // A container that is not running may still be listed while the engine starts or pauses it.
+            let response =
+                response.map(|list| list.into_iter().filter(|item| item.running).collect());
+            (*host, response.map_err(|error| format!("{error:#}")))
         });
-        let hosts = block_on(join_all(asked)).into_iter().collect();
-        Count { service: service.to_string(), hosts }
+        let hosts = block_on(join_all(queries)).into_iter().collect();
+        RunningContainers { service: service.to_string(), hosts }
     }
 
     /// All running containers.
     pub fn containers(&self) -> impl Iterator<Item = (usize, &Container)> {
-        self.hosts.iter().flat_map(|(host, answer)| answer.iter().flatten().map(|one| (*host, one)))
+        self.hosts
+            .iter()
+            .flat_map(|(host, response)| response.iter().flatten().map(|item| (*host, item)))
     }
 
-    /// How many run in all.
+    /// Returns the total number of running containers.
     pub fn total(&self) -> usize {
         self.containers().count()
     }
 
-    /// How many run on one host.
+    /// Returns the number running on `host`.
     pub fn on(&self, host: usize) -> usize {
         self.containers().filter(|(on, _)| *on == host).count()
     }
 
-    /// How many run on each host that was asked.
+    /// Returns the number running on each queried host.
     pub fn per_host(&self) -> BTreeMap<usize, usize> {
         self.hosts.keys().map(|host| (*host, self.on(*host))).collect()
     }
 
-    /// Most minus fewest on the hosts that were asked: at most 1 when evenly spread.
-    pub fn unevenness(&self) -> usize {
+    /// Returns the difference between the highest and lowest per-host count. It is at most 1 for an even spread.
+    pub fn imbalance(&self) -> usize {
         let per_host = self.per_host();
         let most = per_host.values().max().copied().unwrap_or(0);
         most - per_host.values().min().copied().unwrap_or(0)
     }
 
-    /// How many containers run for each slot.
+    /// Returns the number of running containers per slot.
     pub fn per_slot(&self) -> BTreeMap<u64, usize> {
         let mut slots = BTreeMap::new();
-        for slot in self.containers().filter_map(|(_, one)| one.slot) {
+        for slot in self.containers().filter_map(|(_, item)| item.slot) {
             *slots.entry(slot).or_insert(0) += 1;
         }
         slots
     }
 
-    /// Ids of the containers, to see later that they are the same ones.
+    /// Returns the container ids, for checking later that none was replaced.
     pub fn ids(&self) -> BTreeSet<String> {
-        self.containers().map(|(_, one)| one.id.clone()).collect()
+        self.containers().map(|(_, item)| item.id.clone()).collect()
     }
 
-    /// Hosts whose engine gave no answer.
-    pub fn silent(&self) -> Vec<usize> {
-        self.hosts.iter().filter(|(_, answer)| answer.is_err()).map(|(host, _)| *host).collect()
+    /// Returns the hosts whose engine did not respond.
+    pub fn unresponsive(&self) -> Vec<usize> {
+        self.hosts.iter().filter(|(_, response)| response.is_err()).map(|(host, _)| *host).collect()
     }
 
-    /// Whether exactly `wanted` run and none of their slots twice; `Err` is what is seen.
-    pub fn is_exactly(&self, wanted: usize) -> Result<(), String> {
+    /// Checks that exactly `expected` containers run and no slot runs twice. The error describes the actual state.
+    pub fn is_exactly(&self, expected: usize) -> Result<(), String> {
         let twice = self.per_slot().values().any(|&times| times > 1);
-        if self.silent().is_empty() && self.total() == wanted && !twice {
+        if self.unresponsive().is_empty() && self.total() == expected && !twice {
             Ok(())
         } else {
             Err(self.to_string())
@@ -87,14 +90,14 @@ impl Count {
     }
 }
 
-impl fmt::Display for Count {
+impl fmt::Display for RunningContainers {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} of {} running (", self.total(), self.service)?;
-        for (nth, (host, answer)) in self.hosts.iter().enumerate() {
+        for (nth, (host, response)) in self.hosts.iter().enumerate() {
             let comma = if nth == 0 { "" } else { ", " };
-            match answer {
+            match response {
                 Ok(list) => write!(f, "{comma}h{host}: {}", list.len())?,
-                Err(why) => write!(f, "{comma}h{host}: {why}")?,
+                Err(reason) => write!(f, "{comma}h{host}: {reason}")?,
             }
         }
         f.write_str(")")?;

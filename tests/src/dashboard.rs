@@ -1,4 +1,4 @@
-//! `shoal dashboard`, as a user starts it.
+//! Runs `shoal dashboard` as a user would.
 
 use std::io::{BufRead, BufReader};
 use std::path::Path;
@@ -6,21 +6,21 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
 
-/// It runs until it is dropped.
+/// A dashboard process, killed on drop.
 #[derive(Debug)]
 pub struct Dashboard {
     process: Child,
-    /// It ends when nobody reads on.
-    _said: BufReader<ChildStdout>,
-    /// Where the page is, with its key.
+    /// Kept open because the process exits when its stdout is closed.
+    _stdout: BufReader<ChildStdout>,
+    /// The dashboard's URL, including its key.
     pub address: String,
 }
 
 impl Dashboard {
-    /// Of the node that answers at `host`, a URL.
+    /// Starts a dashboard for the node at the URL `host`.
     ///
     /// # Errors
-    /// When it does not start, or says no address.
+    /// Fails if the process does not start or prints no address.
     pub fn open(binary: &Path, host: &str) -> Result<Self> {
         let mut process = Command::new(binary)
             .args(["--host", host, "dashboard"])
@@ -28,10 +28,10 @@ impl Dashboard {
             .stdout(Stdio::piped())
             .spawn()?;
         let mut address = String::new();
-        let mut said = BufReader::new(process.stdout.take().context("no output")?);
-        said.read_line(&mut address)?;
+        let mut stdout = BufReader::new(process.stdout.take().context("no output")?);
+        stdout.read_line(&mut address)?;
         ensure!(address.starts_with("http://127.0.0.1:"), "{address}");
-        Ok(Self { process, _said: said, address: address.trim().to_owned() })
+        Ok(Self { process, _stdout: stdout, address: address.trim().to_owned() })
     }
 }
 

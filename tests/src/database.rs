@@ -1,7 +1,7 @@
-//! Databases that run as a service under load, and what their data must say whatever happened to their host.
+//! Databases that run as a service under load, and the consistency checks on their data.
 //!
-//! Each transaction adds one amount to an account, and to what else there is, and writes it down in a history. So all sums are equal
-//! in every state that a database may be in, and the history says when it answered.
+//! Each transaction adds the same amount to an account and to the other tables, and appends it to a history table. The
+//! sums are therefore equal in every consistent state, and the history shows when the database was available.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -10,36 +10,36 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 
-use crate::bed::Testbed;
 use crate::run;
+use crate::testbed::Testbed;
 use crate::wait::{secs, wait_for};
 
-/// Bound for loading an image of some 100 MB, and for what looks at a whole database.
-pub(crate) const LONG: Duration = secs(180);
+/// Timeout for loading an image of about 100 MB, and for commands that scan a whole database.
+pub(crate) const LONG_TIMEOUT: Duration = secs(180);
 
-/// A database program: how it is asked, and what its data must be like.
-pub struct Program {
+/// A database system: how to run, query and check it.
+pub struct Dbms {
     pub image: &'static str,
-    /// Makes the image on the first host and loads it into all engines.
+    /// Builds the image on the first host and loads it into all engines.
     pub load_image: fn(&Testbed) -> Result<()>,
     /// The names and mount points of its volumes.
     pub(crate) volumes: &'static [(&'static str, &'static str)],
-    /// So many transactions a second leave who asks it something a turn.
+    /// Transactions per second, low enough that other queries are not starved.
     pub(crate) rate: u32,
-    /// Whose programs are run in the container.
+    /// The user that runs commands in the container.
     pub(crate) user: &'static str,
-    /// The command line before a query.
+    /// The client command line, to which a query is appended.
     pub(crate) client: &'static [&'static str],
     pub(crate) history: &'static str,
-    /// When a transaction of the history was, in seconds since 1970.
+    /// SQL expression for the time of a history row, in seconds since 1970.
     pub(crate) seconds: &'static str,
-    /// Makes the tables with so many megabytes.
+    /// Creates the tables, with the given size in megabytes.
     pub(crate) fill: fn(&Database<'_>, u32) -> Result<()>,
-    /// Whether it is in a state that a database may be in, by its own check and by the sums.
+    /// Runs the database's own integrity check and compares the sums.
     pub(crate) check: fn(&Database<'_>) -> Result<()>,
 }
 
-impl fmt::Debug for Program {
+impl fmt::Debug for Dbms {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.image)
     }
@@ -50,95 +50,93 @@ impl fmt::Debug for Program {
 pub struct Database<'a> {
     bed: &'a Testbed,
     service: &'a str,
-    program: &'static Program,
+    dbms: &'static Dbms,
     hosts: Vec<usize>,
 }
 
 impl<'a> Database<'a> {
-    /// Wherever it runs.
-    pub fn of(bed: &'a Testbed, service: &'a str, program: &'static Program) -> Database<'a> {
-        Database { bed, service, program, hosts: bed.running_hosts() }
+    /// Addresses the service on whichever running host it is on.
+    pub fn of(bed: &'a Testbed, service: &'a str, dbms: &'static Dbms) -> Database<'a> {
+        Database { bed, service, dbms, hosts: bed.running_hosts() }
     }
 
-    /// On some hosts: the others are not looked at.
+    /// Restricts the search for the container to `hosts`.
     #[must_use]
     pub fn on(self, hosts: &[usize]) -> Database<'a> {
         Database { hosts: hosts.to_vec(), ..self }
     }
 
-    /// The host where it runs now.
+    /// Returns the host that currently runs the database.
     pub fn host(&self) -> Result<usize> {
         Ok(self.container()?.0)
     }
 
-    /// Its host and the id of its container.
+    /// Returns the database's host and container id.
     pub(crate) fn container(&self) -> Result<(usize, String)> {
         let count = self.bed.running_on(&self.hosts, self.service);
         count.is_exactly(1).map_err(anyhow::Error::msg)?;
-        let (host, container) = count.containers().next().context("nowhere")?;
+        let (host, container) = count.containers().next().context("the database is not running")?;
         Ok((host, container.id.clone()))
     }
 
-    /// Runs a program in its container, as the database's own user.
-    pub fn run(&self, words: &[&str]) -> Result<String> {
+    /// Runs a command in the container as the database user.
+    pub fn run(&self, args: &[&str]) -> Result<String> {
         let (host, container) = self.container()?;
         let engine = self.bed.host(host).engine().url();
         loop {
             let mut command = Command::new("docker");
-            command
-                .args(["-H", &engine, "exec", "--user", self.program.user, &container])
-                .args(words);
-            let output = run::run(&mut command, b"", LONG)?;
+            command.args(["-H", &engine, "exec", "--user", self.dbms.user, &container]).args(args);
+            let output = run::run(&mut command, b"", LONG_TIMEOUT)?;
             if output.status.success() {
                 return Ok(output.stdout);
             }
-            // It stands still for a moment while a copy is brought up to date: engines refuse this then.
-            let said = output.complaint();
-            ensure!(said.contains("cannot exec in a paused container"), "{words:?} failed: {said}");
+            // The container is briefly frozen during a replication round, and the engine then refuses to exec.
+            let text = output.error_text();
+            ensure!(text.contains("cannot exec in a paused container"), "{args:?} failed: {text}");
             std::thread::sleep(Duration::from_millis(100));
         }
     }
 
-    /// What a query says.
-    pub fn ask(&self, query: &str) -> Result<String> {
-        let said = self.run(&[self.program.client, &[query]].concat())?;
-        Ok(said.trim().to_owned())
+    /// Runs a query and returns its output.
+    pub fn query(&self, query: &str) -> Result<String> {
+        let text = self.run(&[self.dbms.client, &[query]].concat())?;
+        Ok(text.trim().to_owned())
     }
 
-    /// Waits until a query says something that is wanted.
-    pub(crate) fn wait_said(&self, query: &str, wanted: impl Fn(&str) -> bool) -> Result<()> {
-        wait_for(query, LONG, || match self.ask(query) {
-            Ok(said) if wanted(&said) => Ok(()),
-            Ok(said) => Err(said),
+    /// Waits until a query's output satisfies `accept`.
+    pub(crate) fn wait_query(&self, query: &str, accept: impl Fn(&str) -> bool) -> Result<()> {
+        wait_for(query, LONG_TIMEOUT, || match self.query(query) {
+            Ok(text) if accept(&text) => Ok(()),
+            Ok(text) => Err(text),
             Err(error) => Err(format!("{error:#}")),
         })?;
         Ok(())
     }
 
-    /// Makes the tables, once it answers.
+    /// Creates the tables once the database is up.
     pub fn fill(&self, megabytes: u32) -> Result<()> {
-        (self.program.fill)(self, megabytes)
+        (self.dbms.fill)(self, megabytes)
     }
 
-    /// Waits until its clients have done something since a moment.
+    /// Waits until the history has a transaction later than `moment`.
     pub fn wait_busy_since(&self, moment: Duration) -> Result<()> {
-        let Program { history, seconds, .. } = self.program;
+        let Dbms { history, seconds, .. } = self.dbms;
         let moment = moment.as_secs_f64();
         let query = format!("select count(*) from {history} where {seconds} > {moment}");
-        self.wait_said(&query, |said| said.parse::<u64>().is_ok_and(|count| count > 0))
+        self.wait_query(&query, |text| text.parse::<u64>().is_ok_and(|count| count > 0))
     }
 
-    /// The times of the transactions in its history.
+    /// Returns the times of the transactions in the history from `since` on.
     pub(crate) fn history_since(&self, since: Duration) -> Result<BTreeSet<Duration>> {
-        let Program { history, seconds, .. } = self.program;
+        let Dbms { history, seconds, .. } = self.dbms;
         let since = since.as_secs_f64();
         let all =
-            self.ask(&format!("select {seconds} from {history} where {seconds} >= {since}"))?;
+            self.query(&format!("select {seconds} from {history} where {seconds} >= {since}"))?;
         all.lines().map(|line| Ok(Duration::from_secs_f64(line.parse()?))).collect()
     }
 
-    /// Whether it is in a state that a database may be in.
+    /// Checks that the database is consistent.
     pub fn check(&self) -> Result<()> {
-        (self.program.check)(self)
+        (self.dbms.check)(self)
     }
 }

@@ -1,8 +1,7 @@
-//! A small disk of a host's own, which can be full, read-only or torn.
+//! A small per-host disk that can be filled, made read-only or corrupted.
 //!
-//! An ext4 image on a loop device, mounted where shoal keeps its data, so that the errors are the real
-//! ones (ENOSPC, EROFS) and survive a reboot of the host as a real disk does. Without it a host's data is
-//! a plain directory, which is quicker.
+//! The disk is an ext4 image on a loop device, mounted at shoal's data directory. Errors are therefore real (ENOSPC,
+//! EROFS) and persist across a reboot. Without it, a host's data is in a plain directory, which is faster.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -22,19 +21,19 @@ pub struct Disk {
 }
 
 impl Disk {
-    /// Makes an empty disk of `mib` MiB.
+    /// Creates an empty disk of `mib` MiB.
     pub fn make(image: &Path, mount_point: &Path, mib: u32) -> Result<Disk> {
-        ensure!(mib >= 8, "a disk of {mib} MiB has no room for a file system: ask for 8 or more");
+        ensure!(mib >= 8, "a disk of {mib} MiB is too small for a file system: use 8 or more");
         fs::File::create(image)?.set_len(u64::from(mib) << 20)?;
         run::tool(["mkfs.ext4", "-q", "-F", "-m", "0", &image.to_string_lossy()])?;
         Ok(Disk { image: image.to_path_buf(), mount_point: mount_point.to_path_buf() })
     }
 
-    /// Mounts it in a host's namespaces, which it leaves when they end.
+    /// Mounts the disk in a host's namespaces. It is unmounted when they are destroyed.
     pub fn mount(&self, host: &Namespaces) -> Result<()> {
-        // Two loop devices over one file would corrupt it: the last reboot's must be gone.
+        // Two loop devices on one file would corrupt it, so wait until the previous boot's device is released.
         let (image, mount_point) = (self.image.to_string_lossy(), self.mount_point());
-        wait_for("the disk's old loop device to go", secs(10), || {
+        wait_for("the disk's old loop device to be released", secs(10), || {
             let used = run::tool(["losetup", "-j", &image]).map_err(|error| error.to_string())?;
             if used.trim().is_empty() { Ok(()) } else { Err(used.trim().to_string()) }
         })?;
@@ -42,23 +41,23 @@ impl Disk {
         Ok(())
     }
 
-    /// Fills it to the last byte.
+    /// Fills the disk completely.
     pub fn fill(&self, host: &Namespaces) -> Result<()> {
         let ballast = format!("of={}", self.ballast());
-        let output = host.run(&["dd", "if=/dev/zero", &ballast, "bs=4k"], run::TOOL_BOUND)?;
-        let said = output.complaint();
-        ensure!(said.contains("No space left"), "the disk could not be filled: {said}");
+        let output = host.run(&["dd", "if=/dev/zero", &ballast, "bs=4k"], run::TOOL_TIMEOUT)?;
+        let message = output.error_text();
+        ensure!(message.contains("No space left"), "the disk could not be filled: {message}");
         Ok(())
     }
 
-    /// Takes away what [`Disk::fill`] put there.
+    /// Frees the space taken by [`Disk::fill`].
     pub fn free(&self, host: &Namespaces) -> Result<()> {
         host.tool(&["rm", "-f", &self.ballast()])?;
         Ok(())
     }
 
-    /// Makes it read-only. While files are open for writing the kernel refuses to do that politely: then
-    /// the file system is told that it is broken, which is how disks become read-only in real life.
+    /// Makes the disk read-only. The kernel refuses a remount while files are open for writing; in that case this
+    /// triggers a file system error, which is how real disks become read-only.
     pub fn make_read_only(&self, host: &Namespaces) -> Result<()> {
         let mount_point = self.mount_point();
         if host.tool(&["mount", "-o", "remount,ro", &mount_point]).is_ok() {
@@ -72,14 +71,15 @@ impl Disk {
         Ok(())
     }
 
-    /// Makes it writable again, with a repair, as an operator would; nothing may have it open.
+    /// Repairs the disk and remounts it writable, as an operator would. The disk must not be in use.
     pub fn make_writable(&self, host: &Namespaces) -> Result<()> {
         let (image, mount_point) = (self.image.to_string_lossy(), self.mount_point());
-        host.tool(&["umount", &mount_point]).context("stop what uses the disk first")?;
+        host.tool(&["umount", &mount_point])
+            .context("stop all processes that use the disk first")?;
         // 0: clean, 1: repaired; more: not repaired.
-        let repaired = host.run(&["e2fsck", "-f", "-p", &image], run::TOOL_BOUND)?;
+        let repaired = host.run(&["e2fsck", "-f", "-p", &image], run::TOOL_TIMEOUT)?;
         if !matches!(repaired.status.code(), Some(0 | 1)) {
-            bail!("the disk could not be repaired: {}", repaired.complaint());
+            bail!("the disk could not be repaired: {}", repaired.error_text());
         }
         self.mount(host)
     }
@@ -106,7 +106,7 @@ impl Disk {
     }
 }
 
-/// Newer kernels say `emergency_ro` beside `rw`, older ones `ro`.
+/// Newer kernels report `emergency_ro` alongside `rw`; older ones report `ro`.
 fn is_read_only(options: &str) -> bool {
     options.split(',').any(|option| matches!(option, "ro" | "emergency_ro"))
 }

@@ -1,7 +1,7 @@
-//! Asking a Docker engine (or a shoal node, which speaks the same API) over its socket.
+//! A client for the Docker API of an engine or a shoal node, over a Unix socket.
 //!
-//! The scenarios count containers by asking the engines, never shoal: what shoal believes is what is being
-//! tested. Every question has a deadline, for engines hang here on purpose.
+//! Tests count containers by querying the engines, never shoal, because shoal's view is what is under test. Every
+//! request has a timeout, since tests hang engines on purpose.
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -18,30 +18,30 @@ use tokio::runtime::{Builder, Runtime};
 
 use crate::wait::secs;
 
-/// Deadline of one question. Busy engines on two cores answer within a second or two.
-pub const ANSWER_BOUND: Duration = secs(10);
+/// Timeout of one request. Busy engines on two cores respond within a second or two.
+pub const REQUEST_TIMEOUT: Duration = secs(10);
 
-/// Labels that Swarm puts on its containers, and shoal after it.
+/// Labels that Swarm and shoal put on their containers.
 pub const SERVICE_LABEL: &str = "com.docker.swarm.service.name";
 pub const TASK_LABEL: &str = "com.docker.swarm.task.name";
 
-/// Something that answers Docker's API on a Unix socket.
+/// A Docker API endpoint on a Unix socket.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Engine {
     socket: PathBuf,
 }
 
-/// One container, as its engine tells it.
+/// A container as reported by its engine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Container {
     pub id: String,
     pub name: String,
-    /// The service whose label it carries.
+    /// The value of its service label.
     pub service: Option<String>,
-    /// Its slot, from a task name like `web.3.k2x…`; a global service's have none.
+    /// The slot from a task name like `web.3.k2x…`. Tasks of global services have none.
     pub slot: Option<u64>,
     pub running: bool,
-    /// Docker's words: `Up 3 seconds (healthy)`.
+    /// Docker's status text, such as `Up 3 seconds (healthy)`.
     pub status: String,
     pub labels: HashMap<String, String>,
 }
@@ -60,37 +60,38 @@ impl Engine {
         Engine { socket: socket.to_path_buf() }
     }
 
-    /// As DOCKER_HOST and `--host` want it.
+    /// Returns the URL in the format of `DOCKER_HOST` and `--host`.
     pub fn url(&self) -> String {
         format!("unix://{}", self.socket.display())
     }
 
-    /// A client, for what is not wrapped here; its calls have bollard's own deadline, `bound`.
-    pub fn client(&self, bound: Duration) -> Result<Docker> {
+    /// Returns a bollard client with the given request timeout, for calls that are not wrapped here.
+    pub fn client(&self, timeout: Duration) -> Result<Docker> {
         let _entered = runtime().enter();
         let path = self.socket.to_string_lossy();
-        Docker::connect_with_unix(&path, bound.as_secs().max(1), bollard::API_DEFAULT_VERSION)
+        Docker::connect_with_unix(&path, timeout.as_secs().max(1), bollard::API_DEFAULT_VERSION)
             .with_context(|| format!("no Docker API at {path}"))
     }
 
-    /// Whether it answers at all; `Err` is why not.
-    pub fn answers(&self, bound: Duration) -> Result<(), String> {
-        let ask = async { self.client(bound)?.ping().await.context("ping") };
-        match block_on(async { tokio::time::timeout(bound, ask).await }) {
+    /// Pings the API. The error describes the failure.
+    pub fn ping(&self, timeout: Duration) -> Result<(), String> {
+        let request = async { self.client(timeout)?.ping().await.context("ping") };
+        match block_on(async { tokio::time::timeout(timeout, request).await }) {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(error)) => Err(format!("{error:#}")),
-            Err(_) => Err(format!("no answer within {:.1} s", bound.as_secs_f64())),
+            Err(_) => Err(format!("no response within {:.1} s", timeout.as_secs_f64())),
         }
     }
 
-    /// Containers that carry a label (`key` or `key=value`); with `all`, those that do not run too.
+    /// Lists the containers with a label (`key` or `key=value`). `all` includes stopped ones.
     pub async fn containers(&self, label: &str, all: bool) -> Result<Vec<Container>> {
         let filters = HashMap::from([("label", vec![label])]);
         let options = ListContainersOptionsBuilder::new().all(all).filters(&filters).build();
-        let ask = async { Ok(self.client(ANSWER_BOUND)?.list_containers(Some(options)).await?) };
+        let request =
+            async { Ok(self.client(REQUEST_TIMEOUT)?.list_containers(Some(options)).await?) };
         let list: Result<Vec<ContainerSummary>> =
-            tokio::time::timeout(ANSWER_BOUND, ask).await.unwrap_or_else(|_| {
-                anyhow::bail!("no answer within {} s", ANSWER_BOUND.as_secs());
+            tokio::time::timeout(REQUEST_TIMEOUT, request).await.unwrap_or_else(|_| {
+                anyhow::bail!("no response within {} s", REQUEST_TIMEOUT.as_secs());
             });
         let list = list.with_context(|| format!("listing the containers of {}", self.url()))?;
         Ok(list.into_iter().map(Container::from).collect())
@@ -98,17 +99,17 @@ impl Engine {
 
     /// The nodes as this manager (Swarm) or node (shoal) sees them.
     pub fn nodes(&self) -> Result<Vec<NodeLine>> {
-        let ask =
-            async { Ok(self.client(ANSWER_BOUND)?.list_nodes(None::<ListNodesOptions>).await?) };
-        let answer: Result<Vec<bollard::models::Node>> =
-            block_on(async { tokio::time::timeout(ANSWER_BOUND, ask).await })?;
-        let answer = answer.with_context(|| format!("listing the nodes of {}", self.url()))?;
+        let request =
+            async { Ok(self.client(REQUEST_TIMEOUT)?.list_nodes(None::<ListNodesOptions>).await?) };
+        let response: Result<Vec<bollard::models::Node>> =
+            block_on(async { tokio::time::timeout(REQUEST_TIMEOUT, request).await })?;
+        let response = response.with_context(|| format!("listing the nodes of {}", self.url()))?;
         let line = |node: bollard::models::Node| NodeLine {
             id: node.id.unwrap_or_default(),
             host_name: node.description.and_then(|known| known.hostname).unwrap_or_default(),
             ready: node.status.and_then(|status| status.state) == Some(NodeState::READY),
         };
-        Ok(answer.into_iter().map(line).collect())
+        Ok(response.into_iter().map(line).collect())
     }
 }
 
@@ -133,17 +134,17 @@ pub fn slot_of(task: &str) -> Option<u64> {
     task.rsplit('.').nth(1)?.parse().ok()
 }
 
-/// The one runtime for all calls: scripts are plain blocking code.
+/// Returns the shared runtime for all API calls. The tests themselves are blocking code.
 pub fn runtime() -> &'static Runtime {
     static RUNTIME: OnceLock<Runtime> = OnceLock::new();
     RUNTIME.get_or_init(|| {
         let built = Builder::new_multi_thread().worker_threads(2).enable_all().build();
-        #[expect(clippy::expect_used, reason = "without threads or epoll no test can go on")]
+        #[expect(clippy::expect_used, reason = "no test can run without threads or epoll")]
         built.expect("a tokio runtime can be started")
     })
 }
 
-/// Waits for a future from plain code.
+/// Runs a future to completion from blocking code.
 pub fn block_on<F: Future>(future: F) -> F::Output {
     runtime().block_on(future)
 }
@@ -153,7 +154,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_slot_is_the_last_word_but_one_of_a_task_name() {
+    fn parses_slot_from_task_name() {
         assert_eq!(slot_of("web.3.k2xabc"), Some(3));
         assert_eq!(slot_of("shop.front.12.k2xabc"), Some(12));
         assert_eq!(slot_of("agent.nodeid.k2xabc"), None);

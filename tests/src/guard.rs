@@ -1,8 +1,8 @@
-//! Removes the bed of a program that can no longer do it.
+//! Removes a testbed whose owning process has died.
 //!
-//! Ctrl-C and SIGKILL end a test without running its destructors. So each bed has a guard, a process in a
-//! session of its own that holds the end of a pipe: it ends quietly when told so, and removes the bed when
-//! the pipe breaks.
+//! Ctrl-C and SIGKILL end a test without running its destructors. Each testbed therefore has a guard: a process in its
+//! own session that reads from a pipe. It exits quietly when dismissed, and removes the testbed if the pipe closes
+//! first.
 
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
@@ -10,69 +10,69 @@ use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, Result, bail};
 
-use crate::record::Record;
+use crate::state::TestbedState;
 use crate::{logs, removal, shoal};
 
-/// What dismisses the guard; anything else, above all nothing, is an accident.
+/// The byte that dismisses the guard. Any other input, or none, means that the owner died.
 const DISMISSED: u8 = b'.';
 
-/// The running guard of a bed.
+/// The guard process of a testbed.
 #[derive(Debug)]
 pub(crate) struct Guard {
     child: Child,
 }
 
 impl Guard {
-    /// Starts one for the bed in `directory`.
+    /// Starts a guard for the testbed in `directory`.
     pub(crate) fn start(directory: &Path) -> Result<Guard> {
         let child = Command::new("setsid")
-            .arg(program()?)
+            .arg(testbed_binary()?)
             .arg("guard")
             .arg(directory)
             .current_dir("/")
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .spawn()
-            .context("cannot start the bed's guard")?;
+            .context("cannot start the testbed's guard")?;
         Ok(Guard { child })
     }
 
-    /// Tells it that all is well.
+    /// Makes the guard exit without removing anything.
     pub(crate) fn dismiss(mut self) -> Result<()> {
         if let Some(mut stdin) = self.child.stdin.take() {
-            stdin.write_all(&[DISMISSED]).context("the bed's guard is gone")?;
+            stdin.write_all(&[DISMISSED]).context("the testbed's guard has exited")?;
         }
         self.child.wait()?;
         Ok(())
     }
 }
 
-/// What `testbed guard DIRECTORY` does: waits on standard input.
-pub fn stand(directory: &Path) -> Result<()> {
-    let mut heard = Vec::new();
-    std::io::stdin().read_to_end(&mut heard)?;
-    if heard == [DISMISSED] || !directory.exists() {
+/// Implements `testbed guard DIRECTORY`: waits for stdin to close, then cleans up unless dismissed.
+pub fn run(directory: &Path) -> Result<()> {
+    let mut input = Vec::new();
+    std::io::stdin().read_to_end(&mut input)?;
+    if input == [DISMISSED] || !directory.exists() {
         return Ok(());
     }
-    let record = Record::load(directory)?;
-    logs::say(&format!("the program of bed {} ended before it was done", record.name));
-    logs::keep_and_show(&record);
+    let record = TestbedState::load(directory)?;
+    logs::print(&format!("the owner of testbed {} exited without removing it", record.name));
+    logs::save_and_print(&record);
     removal::remove(&record)
 }
 
-/// The `testbed` program, in the same profile as the running one.
-fn program() -> Result<PathBuf> {
-    let myself = std::env::current_exe()?;
-    for folder in myself.ancestors().skip(1).take(2) {
-        let path = folder.join("testbed");
+/// Finds the `testbed` binary built with the same profile as the running one.
+fn testbed_binary() -> Result<PathBuf> {
+    let current_exe = std::env::current_exe()?;
+    for dir in current_exe.ancestors().skip(1).take(2) {
+        let path = dir.join("testbed");
         if path.is_file() {
             return Ok(path);
         }
     }
     let target = shoal::target_directory().unwrap_or_default();
     bail!(
-        "the program `testbed` is not beside {}; build it: cargo build -p tests --bins (target {})",
-        myself.display(),
+        "the `testbed` binary is not next to {}; build it: cargo build -p tests --bins (target {})",
+        current_exe.display(),
         target.display()
     )
 }

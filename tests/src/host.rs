@@ -1,7 +1,7 @@
-//! One host: namespaces, an engine of its own, perhaps a small disk, and shoal.
+//! One host: its namespaces, its engine, an optional small disk, and shoal.
 //!
-//! A host survives its crash as a real one does: its directory stays, everything in memory (processes,
-//! mounts, addresses, `/run`) is gone, and starting it again makes all of that anew over the same data.
+//! A crash behaves as on real hardware: the host's directory survives, everything in memory (processes, mounts,
+//! addresses, `/run`) is lost, and the next boot recreates it over the same data.
 
 use std::fs::{self, OpenOptions};
 use std::os::unix::fs::FileExt;
@@ -13,7 +13,7 @@ use anyhow::{Context, Result, bail, ensure};
 use nix::sys::signal::Signal;
 use serde::{Deserialize, Serialize};
 
-use crate::cgroup::Group;
+use crate::cgroup::Cgroup;
 use crate::disk::Disk;
 use crate::engine::Engine;
 use crate::namespace::Namespaces;
@@ -29,12 +29,12 @@ use crate::wait::{secs, wait_for};
 /// Where the engine and its containerd write their pids, in the host's own /run.
 const DOCKERD_PID: &str = "/run/docker.pid";
 const CONTAINERD_PID: &str = "/run/docker/containerd/containerd.pid";
-/// Bound of an engine's start; a second on a quiet machine, more when five start at once.
-const ENGINE_START_BOUND: Duration = secs(60);
-/// Bound of killing or stopping all of a host: a hundred containers and their shims.
-const SIGNAL_BOUND: Duration = secs(30);
+/// Timeout for engine startup, which takes a second on an idle machine and longer when several start at once.
+const ENGINE_START_TIMEOUT: Duration = secs(60);
+/// Timeout for killing or stopping a whole host, which may run a hundred containers and their shims.
+const SIGNAL_TIMEOUT: Duration = secs(30);
 
-/// Whether a host runs.
+/// The power state of a host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Power {
     On,
@@ -43,13 +43,13 @@ pub enum Power {
     Off,
 }
 
-/// One Docker host of a bed.
+/// One Docker host of a testbed.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Host {
     index: usize,
     directory: PathBuf,
     address: String,
-    group: Group,
+    group: Cgroup,
     power: Power,
     namespaces: Option<Namespaces>,
     live_restore: bool,
@@ -61,18 +61,18 @@ pub struct Host {
 }
 
 impl Host {
-    /// Lays the host's directory out; [`Host::boot`] starts it.
+    /// Creates the host's directory. [`Host::boot`] starts the host.
     pub(crate) fn new(
         index: usize,
-        bed: &Group,
+        bed: &Cgroup,
         bed_directory: &Path,
         address: String,
         options: &Options,
         shoal: Shoal,
     ) -> Result<Host> {
         let directory = bed_directory.join(format!("h{index}"));
-        for folder in ["etc-docker", "shoal"] {
-            fs::create_dir_all(directory.join(folder))?;
+        for dir in ["etc-docker", "shoal"] {
+            fs::create_dir_all(directory.join(dir))?;
         }
         let disk = options
             .disk_mib
@@ -81,7 +81,7 @@ impl Host {
         let root = options.systemd.then(|| systemd::make_root(&directory)).transpose()?;
         Ok(Host {
             index,
-            group: bed.below(&format!("h{index}")),
+            group: bed.child(&format!("h{index}")),
             directory,
             address,
             power: Power::Off,
@@ -94,70 +94,69 @@ impl Host {
         })
     }
 
-    /// `h0`, `h1`, …: its host name, and shoal's name for the node.
+    /// Returns the host name (`h0`, `h1`, …), which is also the shoal node's name.
     pub fn name(&self) -> String {
         format!("h{}", self.index)
     }
 
-    /// Its place in the bed, from 0.
+    /// Returns the host's zero-based index in the testbed.
     pub fn index(&self) -> usize {
         self.index
     }
 
-    /// Its IPv4 address on the switch.
+    /// Returns the host's IPv4 address on the switch.
     pub fn address(&self) -> &str {
         &self.address
     }
 
-    /// Where its files and logs are.
+    /// Returns the directory that holds the host's files and logs.
     pub fn directory(&self) -> &Path {
         &self.directory
     }
 
-    /// Whether it runs.
+    /// Returns the power state.
     pub fn power(&self) -> Power {
         self.power
     }
 
-    /// Its Docker engine.
+    /// Returns the host's Docker engine.
     pub fn engine(&self) -> Engine {
         Engine::at(&self.directory.join("docker.sock"))
     }
 
-    /// Its engine's process.
+    /// Returns the `dockerd` process.
     pub fn dockerd(&self) -> Option<Process> {
         self.dockerd
     }
 
-    /// What `nsenter` needs to get inside, as words to put before a command.
+    /// Returns the `nsenter` prefix that runs a command in the host's namespaces.
     pub fn enter(&self) -> Result<Vec<String>> {
-        Ok(self.inside()?.enter())
+        Ok(self.namespaces()?.enter())
     }
 
-    /// The command line that runs something on the host, as part of it.
+    /// Returns a command line that runs `argv` in the host's namespaces and cgroup.
     pub fn command_line(&self, argv: &[&str]) -> Result<Vec<String>> {
-        self.inside()?.command_line(argv)
+        self.namespaces()?.command_line(argv)
     }
 
-    /// Runs a program on the host to its end; any exit status is an answer.
-    pub fn run(&self, argv: &[&str], bound: Duration) -> Result<Output> {
-        self.inside()?.run(argv, bound)
+    /// Runs a command on the host to completion. A non-zero exit status is not an error.
+    pub fn run(&self, argv: &[&str], timeout: Duration) -> Result<Output> {
+        self.namespaces()?.run(argv, timeout)
     }
 
-    /// Runs a program on the host that must succeed within 30 s, and returns its output.
+    /// Runs a command on the host and returns its output. It must succeed within 30 s.
     pub fn tool(&self, argv: &[&str]) -> Result<String> {
-        self.inside()?.tool(argv)
+        self.namespaces()?.tool(argv)
     }
 
-    /// Starts a program on the host that goes on by itself; its output goes to `NAME.log`. It dies when
-    /// the host crashes.
+    /// Starts a background process on the host, with its output in `NAME.log`. It dies when the host crashes.
     pub fn spawn(&self, name: &str, argv: &[String], env: &[(String, String)]) -> Result<Process> {
-        let mut words = self.inside()?.enter();
-        words.extend_from_slice(argv);
-        run::detach(&self.group.below("host"), name, &words, env, &self.log(name))
+        let mut args = self.namespaces()?.enter();
+        args.extend_from_slice(argv);
+        run::detach(&self.group.child("host"), name, &args, env, &self.log(name))
     }
 
-    /// The log of a program started on the host.
+    /// Returns the log path of a process started with [`Host::spawn`].
     pub fn log(&self, name: &str) -> PathBuf {
         self.directory.join(format!("{name}.log"))
     }
@@ -172,27 +171,27 @@ impl Host {
         docker(&self.shoal_api(), &arguments).with_context(|| self.name())
     }
 
-    /// As [`Host::docker`], for a list made at run time.
+    /// Like [`Host::docker`], but takes a slice.
     pub fn docker_with(&self, arguments: &[&str]) -> Result<String> {
         docker(&self.engine(), arguments).with_context(|| self.name())
     }
 
-    /// As [`Host::docker_by_shoal`], for a list made at run time.
+    /// Like [`Host::docker_by_shoal`], but takes a slice.
     pub fn docker_by_shoal_with(&self, arguments: &[&str]) -> Result<String> {
         docker(&self.shoal_api(), arguments).with_context(|| self.name())
     }
 
-    /// Whether it answers pings of another host.
+    /// Returns whether this host can ping `other`.
     pub fn reaches(&self, other: &Host) -> Result<bool> {
         let argv = ["busybox", "ping", "-c", "1", "-W", "1", &other.address];
         Ok(self.run(&argv, secs(10))?.status.success())
     }
 
-    /// Where shoal's data is, as seen from outside the host.
+    /// Returns shoal's data directory as seen from outside the host.
     pub fn shoal_data(&self) -> PathBuf {
         let path = self.directory.join("shoal");
         match (&self.disk, &self.namespaces) {
-            // A mounted disk is only visible inside: look through the holder's eyes.
+            // The disk is only mounted in the host's namespace, so go through the holder process's root.
             (Some(_), Some(inside)) => {
                 let inside = PathBuf::from(format!("/proc/{}/root", inside.pid()));
                 inside.join(path.strip_prefix("/").unwrap_or(&path))
@@ -201,8 +200,8 @@ impl Host {
         }
     }
 
-    /// Cuts a file of shoal's data to its first `length` bytes: what a crash in the middle of a write may
-    /// leave. The name is relative to the data directory.
+    /// Truncates a file in shoal's data directory to `length` bytes, as a crash during a write might. `file` is
+    /// relative to that directory.
     pub fn truncate(&self, file: &str, length: u64) -> Result<()> {
         let path = self.shoal_data().join(file);
         let opened = OpenOptions::new().write(true).open(&path);
@@ -210,7 +209,7 @@ impl Host {
         Ok(())
     }
 
-    /// Overwrites bytes in a file of shoal's data: a torn or rotten sector.
+    /// Overwrites bytes of a file in shoal's data directory, to simulate a torn write or bit rot.
     pub fn overwrite(&self, file: &str, offset: u64, bytes: &[u8]) -> Result<()> {
         let path = self.shoal_data().join(file);
         let opened = OpenOptions::new().write(true).open(&path);
@@ -219,33 +218,33 @@ impl Host {
         Ok(())
     }
 
-    /// Makes the disk full, to the last byte.
+    /// Fills the disk completely.
     pub fn fill_disk(&self) -> Result<()> {
-        self.disk()?.fill(self.inside()?)
+        self.disk()?.fill(self.namespaces()?)
     }
 
-    /// Gives the room back.
+    /// Frees the space taken by [`Host::fill_disk`].
     pub fn free_disk(&self) -> Result<()> {
-        self.disk()?.free(self.inside()?)
+        self.disk()?.free(self.namespaces()?)
     }
 
-    /// Makes the disk read-only under whatever uses it.
+    /// Makes the disk read-only, even while it is in use.
     pub fn make_disk_read_only(&self) -> Result<()> {
-        self.disk()?.make_read_only(self.inside()?)
+        self.disk()?.make_read_only(self.namespaces()?)
     }
 
-    /// Repairs the disk and makes it writable; shoal must not run meanwhile.
+    /// Repairs the disk and makes it writable. shoal must not be running.
     pub fn make_disk_writable(&self) -> Result<()> {
-        self.disk()?.make_writable(self.inside()?)
+        self.disk()?.make_writable(self.namespaces()?)
     }
 
-    /// Starts the host: namespaces, disk, network, engine. Shoal is started by the bed.
+    /// Starts the host's namespaces, disk, network and engine. The testbed starts shoal separately.
     pub(crate) fn boot(&mut self, switch: &Switch) -> Result<()> {
         ensure!(self.power == Power::Off, "{} is already running", self.name());
-        let group = self.group.below("host");
+        let group = self.group.child("host");
         group.make()?;
         let etc = self.directory.join("etc-docker");
-        // /run is memory and so empty after a boot; /etc/docker holds the engine's identity.
+        // /run is a tmpfs and so is empty after a boot; /etc/docker holds the engine's identity.
         let setup = format!(
             "hostname {}; mount -t tmpfs -o mode=755 tmpfs /run; mkdir -p /run/lock /etc/docker; \
              mount --bind '{}' /etc/docker",
@@ -261,21 +260,22 @@ impl Host {
         switch.plug(self.index, &self.address, &inside)?;
         let Some(root) = &self.root else { return self.start_engine() };
         root.mount(&inside)?;
-        let init = self.launch_systemd(&self.group.below("systemd"))?;
+        let init = self.launch_systemd(&self.group.child("systemd"))?;
         self.namespaces = Some(inside.with_init(init));
         self.wait_for_boot()
     }
 
-    /// Starts the engine and waits until it answers.
+    /// Starts the engine and waits until it responds.
     pub fn start_engine(&mut self) -> Result<()> {
         self.start_engine_with(&[])
     }
 
-    /// The same, with further flags of `dockerd`.
+    /// Like [`Host::start_engine`], with extra `dockerd` flags.
     pub fn start_engine_with(&mut self, flags: &[&str]) -> Result<()> {
         let socket = self.directory.join("docker.sock");
         let _ = fs::remove_file(&socket);
-        // A killed engine leaves these, and takes anything that has such a pid, a zombie even, for itself.
+        // A killed engine leaves its pid files behind, and mistakes any process with such a pid, even a zombie, for
+        // itself.
         self.tool(&["rm", "-f", DOCKERD_PID, CONTAINERD_PID])?;
         let path = |name: &str| self.directory.join(name).to_string_lossy().into_owned();
         let mut argv: Vec<String> = vec!["dockerd".into(), "--data-root".into(), path("docker")];
@@ -283,69 +283,69 @@ impl Host {
             ["--exec-root", "/run/docker", "--pidfile", "/run/docker.pid"].map(String::from),
         );
         argv.extend(["--host".into(), format!("unix://{}", socket.display())]);
-        argv.extend(["--cgroup-parent".into(), self.group.below("containers").as_parent()]);
+        argv.extend(["--cgroup-parent".into(), self.group.child("containers").as_parent()]);
         argv.extend(flags.iter().map(|flag| (*flag).to_owned()));
         if self.live_restore {
             argv.push("--live-restore".into());
         }
-        // Registries of the bed speak plain HTTP.
+        // The testbed's registries use plain HTTP.
         if let Some((network, _)) = self.address.rsplit_once('.') {
             argv.extend(["--insecure-registry".into(), format!("{network}.0/24")]);
         }
         let dockerd = self.spawn("dockerd", &argv, &[])?;
         self.dockerd = Some(dockerd);
         let (engine, log) = (self.engine(), self.log("dockerd"));
-        let what = format!("the engine of {}", self.name());
-        let answers = || engine.answers(secs(2));
-        run::wait_until_it_answers(&what, ENGINE_START_BOUND, dockerd, &log, answers)
+        let description = format!("the engine of {}", self.name());
+        let probe = || engine.ping(secs(2));
+        run::wait_until_ready(&description, ENGINE_START_TIMEOUT, dockerd, &log, probe)
     }
 
-    /// Stops the engine politely (SIGTERM), which stops its containers too unless live-restore is on.
+    /// Stops the engine gracefully (SIGTERM). This also stops its containers unless live-restore is on.
     pub fn stop_engine(&mut self) -> Result<()> {
-        self.end_engine(Signal::SIGTERM)
+        self.signal_engine(Signal::SIGTERM)
     }
 
-    /// Kills the engine's daemon, and nothing else: containers go on under their shims.
+    /// Kills only `dockerd`. Containers keep running under their shims.
     pub fn kill_engine(&mut self) -> Result<()> {
-        self.end_engine(Signal::SIGKILL)
+        self.signal_engine(Signal::SIGKILL)
     }
 
-    fn end_engine(&mut self, signal: Signal) -> Result<()> {
+    fn signal_engine(&mut self, signal: Signal) -> Result<()> {
         let Some(dockerd) = self.dockerd.take() else { return Ok(()) };
-        // The engine's containerd is its child, and dies with it, a moment later.
+        // containerd is a child of dockerd and exits shortly after it.
         let pid = self.tool(&["cat", CONTAINERD_PID])?;
         let containerd = pid.trim().parse().ok().and_then(Process::with_pid);
         dockerd.signal(signal)?;
-        wait_for("dockerd and its containerd to end", secs(60), || {
+        wait_for("dockerd and its containerd to exit", secs(60), || {
             let mut both = std::iter::once(&dockerd).chain(&containerd);
             match both.find(|process| process.is_alive()) {
-                Some(process) => Err(format!("pid {} lives", process.pid)),
+                Some(process) => Err(format!("pid {} is alive", process.pid)),
                 None => Ok(()),
             }
         })?;
         Ok(())
     }
 
-    /// Makes the engine hang: it takes connections and never answers.
+    /// Makes the engine hang: it accepts connections but never responds.
     pub fn hang_engine(&self) -> Result<()> {
-        self.dockerd.context("no engine runs")?.stop()
+        self.dockerd.context("the engine is not running")?.stop()
     }
 
-    /// Lets a hanging engine go on.
+    /// Resumes a hung engine.
     pub fn unhang_engine(&self) -> Result<()> {
-        self.dockerd.context("no engine runs")?.signal(Signal::SIGCONT)
+        self.dockerd.context("the engine is not running")?.signal(Signal::SIGCONT)
     }
 
-    /// Power lost: nobody hears a word of it. The link goes first, so that no closing connection and no
-    /// reset gets out; then every process of the host is killed, and with them all it had in memory.
+    /// Simulates a power failure. The link goes down first, so that no FIN or RST reaches the peers; then all of the
+    /// host's processes are killed.
     pub(crate) fn crash(&mut self, switch: &Switch) -> Result<()> {
         if self.power == Power::Off {
             bail!("{} is already off", self.name());
         }
         switch.link_down(self.index)?;
-        let inhabitants = self.inhabitants();
-        self.group.kill(SIGNAL_BOUND)?;
-        removal::all_gone(&inhabitants)?;
+        let namespace_processes = self.namespace_processes();
+        self.group.kill(SIGNAL_TIMEOUT)?;
+        removal::wait_exited(&namespace_processes)?;
         self.power = Power::Off;
         self.namespaces = None;
         self.dockerd = None;
@@ -355,21 +355,21 @@ impl Host {
 
     /// Stops every process on the host, containers included.
     pub(crate) fn freeze(&mut self) -> Result<()> {
-        self.group.stop(SIGNAL_BOUND)?;
+        self.group.stop(SIGNAL_TIMEOUT)?;
         self.power = Power::Frozen;
         Ok(())
     }
 
-    /// It gets this address when it is started next.
+    /// Sets the address for the next boot.
     pub(crate) fn move_to(&mut self, address: String) -> Result<()> {
         ensure!(self.power == Power::Off, "{} is running: crash it first", self.name());
         self.address = address;
         Ok(())
     }
 
-    /// Lets a frozen host go on.
+    /// Resumes a frozen host.
     pub(crate) fn thaw(&mut self) -> Result<()> {
-        self.group.thaw(SIGNAL_BOUND)?;
+        self.group.thaw(SIGNAL_TIMEOUT)?;
         self.power = Power::On;
         Ok(())
     }
@@ -379,12 +379,12 @@ impl Host {
         self.group.processes()
     }
 
-    /// Every process in its namespaces, whether in its group or not.
-    pub(crate) fn inhabitants(&self) -> Vec<Process> {
-        self.namespaces.as_ref().map(Namespaces::inhabitants).unwrap_or_default()
+    /// Returns every process in the host's namespaces, including any outside its cgroup.
+    pub(crate) fn namespace_processes(&self) -> Vec<Process> {
+        self.namespaces.as_ref().map(Namespaces::processes).unwrap_or_default()
     }
 
-    pub(crate) fn inside(&self) -> Result<&Namespaces> {
+    pub(crate) fn namespaces(&self) -> Result<&Namespaces> {
         self.namespaces.as_ref().with_context(|| format!("{} is off", self.name()))
     }
 

@@ -1,8 +1,8 @@
-//! The images the scenarios run: busybox, put into an engine without a registry.
+//! The busybox images that the tests run, loaded into the engines without a registry.
 //!
-//! A tarball of the statically linked busybox with a link per applet is enough for `sh`, `sleep`, `httpd`,
-//! `nc` and `wget`. It is made once per bed. Every engine loads the same archive of it, and so has the same images: known
-//! by the same digests, which `docker import` would make anew on each.
+//! A tarball of a statically linked busybox with one symlink per applet provides `sh`, `sleep`, `httpd`, `nc` and
+//! `wget`. It is built once per testbed. Every engine loads the same archive, so the images have the same digests
+//! everywhere; `docker import` would generate different ones on each host.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -21,9 +21,9 @@ pub const BUSYBOX: &str = "shoal/busybox:1";
 /// Busybox with a health check: unhealthy within about two seconds of `touch /sick` in the container.
 pub const HEALTHY: &str = "shoal/healthy:1";
 
-/// Makes the tarball in `directory` and returns its path.
+/// Builds the tarball in `directory` and returns its path.
 pub fn make_tarball(directory: &Path) -> Result<PathBuf> {
-    let busybox = crate::needs::find("busybox").context("busybox is not on PATH")?;
+    let busybox = crate::prerequisites::find("busybox").context("busybox is not on PATH")?;
     let program = fs::read(&busybox)?;
     if program.windows(9).any(|bytes| bytes == b"/ld-linux") {
         bail!(
@@ -33,13 +33,13 @@ pub fn make_tarball(directory: &Path) -> Result<PathBuf> {
         );
     }
     let root = directory.join("image");
-    for folder in ["bin", "etc", "proc", "sys", "dev", "tmp", "run", "root", "www"] {
-        fs::create_dir_all(root.join(folder))?;
+    for dir in ["bin", "etc", "proc", "sys", "dev", "tmp", "run", "root", "www"] {
+        fs::create_dir_all(root.join(dir))?;
     }
     fs::write(root.join("etc/passwd"), "root:x:0:0:root:/root:/bin/sh\n")?;
     fs::write(root.join("etc/group"), "root:x:0:\n")?;
     fs::copy(&busybox, root.join("bin/busybox"))?;
-    let applets = run::succeed(Command::new(&busybox).arg("--list"), b"", run::TOOL_BOUND)?;
+    let applets = run::succeed(Command::new(&busybox).arg("--list"), b"", run::TOOL_TIMEOUT)?;
     for applet in applets.lines().filter(|applet| *applet != "busybox") {
         std::os::unix::fs::symlink("busybox", root.join("bin").join(applet))?;
     }
@@ -50,7 +50,7 @@ pub fn make_tarball(directory: &Path) -> Result<PathBuf> {
     Ok(tarball)
 }
 
-/// Makes an archive of both images, as `docker save` would, and returns its path.
+/// Builds an archive of both images in `docker save` format and returns its path.
 pub fn make_archive(directory: &Path, tarball: &Path) -> Result<PathBuf> {
     let layer = digest(&fs::read(tarball)?);
     let second = 1_000_000_000_u64;
@@ -81,13 +81,13 @@ pub fn make_archive(directory: &Path, tarball: &Path) -> Result<PathBuf> {
     fs::write(directory.join("manifest.json"), Value::from(manifest).to_string())?;
     let archive = directory.join("images.tar");
     let (from, to) = (directory.to_string_lossy(), archive.to_string_lossy());
-    let mut words = vec!["tar", "-C", &from, "-cf", &to];
-    words.extend(files.iter().map(String::as_str));
-    run::tool_with_input(&words, b"")?;
+    let mut args = vec!["tar", "-C", &from, "-cf", &to];
+    args.extend(files.iter().map(String::as_str));
+    run::tool_with_input(&args, b"")?;
     Ok(archive)
 }
 
-/// This machine's, as images have it.
+/// Returns this machine's architecture as image manifests name it.
 pub(crate) fn architecture() -> &'static str {
     match std::env::consts::ARCH {
         "x86_64" => "amd64",

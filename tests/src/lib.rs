@@ -1,8 +1,7 @@
-//! Real Docker hosts on one machine, and what can happen to them.
+//! A testbed of real Docker hosts on one machine, with fault injection.
 //!
-//! A [`Testbed`] is a switch and some hosts. Each host is a set of Linux namespaces with a Docker engine of
-//! its own, so that it can crash, freeze, lose its network or its disk without the machine noticing. The
-//! scenarios read as scripts:
+//! A [`Testbed`] consists of a switch and several hosts. Each host is a set of Linux namespaces with its own Docker
+//! engine, so it can crash, freeze, or lose its network or disk without affecting the machine. Tests read like scripts:
 //!
 //! ```no_run
 //! use tests::{Testbed, secs};
@@ -19,13 +18,11 @@
 //! }
 //! ```
 //!
-//! Where to look: [`bed`] for what can be done to hosts, [`script`](crate::Testbed) and [`count`] for what
-//! is asked of them, [`host`] for one host, [`switch`] and [`rules`] for the network, [`cgroup`] and
-//! [`namespace`] for how a host is kept apart, [`removal`] and [`guard`] for how everything goes away again.
-//! It needs root and Linux; [`needs`] says what else.
+//! See [`testbed`] for fault injection, [`Testbed`] and [`count`] for queries and waits, [`host`] for a single host,
+//! [`switch`] and [`rules`] for the network, [`cgroup`] and [`namespace`] for host isolation, and [`removal`] and
+//! [`guard`] for cleanup. The testbed requires Linux and root; [`prerequisites`] lists the other requirements.
 
-pub mod authority;
-pub mod bed;
+pub mod acme_ca;
 pub mod browser;
 pub mod cgroup;
 pub mod conformance;
@@ -33,39 +30,40 @@ pub mod count;
 pub mod dashboard;
 pub mod database;
 pub mod disk;
+pub mod endurance;
 pub mod engine;
 pub mod guard;
 pub mod host;
 pub mod image;
 pub mod link;
 pub mod load;
+mod local_image;
 mod logs;
 pub mod namespace;
-pub mod needs;
 mod options;
-pub mod ordeal;
-mod packed;
 pub mod postgres;
+pub mod prerequisites;
 pub mod process;
-mod record;
 pub mod registry;
 pub mod removal;
 pub mod rules;
 pub mod run;
-mod script;
 pub mod shoal;
 pub mod sqlite;
+mod state;
+mod steps;
 pub mod switch;
 mod systemd;
 pub mod tap;
+pub mod testbed;
 pub mod wait;
 pub mod watch;
 pub mod worker;
 
-pub use bed::Testbed;
-pub use count::Count;
+pub use count::RunningContainers;
 pub use engine::{Container, Engine};
 pub use host::{Host, Power};
 pub use options::Options;
+pub use testbed::Testbed;
 pub use wait::{holds_for, secs, wait_for};
-pub use watch::{Act, Happening, Watch};
+pub use watch::{ContainerEvent, EventKind, Watch};

@@ -1,18 +1,18 @@
-//! A host's link: how fast it is, and what it has carried.
+//! Rate limiting and traffic counters for a host's network link.
 
 use anyhow::{Context, Result};
 
 use crate::host::Host;
 
-/// Bytes.
+/// Byte counters of a link.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Carried {
+pub struct Traffic {
     pub received: f64,
     pub sent: f64,
 }
 
 impl Host {
-    /// Makes its link so slow, in 10^6 bits a second, as a real one would be.
+    /// Limits the host's link to `megabits` Mbit/s.
     pub fn slow_down_link(&self, megabits: u32) -> Result<()> {
         let rate = format!("{megabits}mbit");
         let device = ["tc", "qdisc", "replace", "dev", "eth0", "root", "tbf"];
@@ -20,15 +20,15 @@ impl Host {
         Ok(())
     }
 
-    /// What its link has carried.
-    pub fn carried(&self) -> Result<Carried> {
-        let said = self.tool(&["cat", "/proc/self/net/dev"])?;
-        let link = said.lines().find_map(|line| line.trim().strip_prefix("eth0:"));
-        // Eight columns of what was received come before those of what was sent.
-        let words: Vec<&str> = link.context("no eth0")?.split_whitespace().collect();
-        let figure = |column: usize| {
-            words.get(column).context("no figure").and_then(|word| Ok(word.parse()?))
+    /// Returns the link's byte counters.
+    pub fn traffic(&self) -> Result<Traffic> {
+        let output = self.tool(&["cat", "/proc/self/net/dev"])?;
+        let link = output.lines().find_map(|line| line.trim().strip_prefix("eth0:"));
+        // Eight receive columns precede the transmit columns.
+        let columns: Vec<&str> = link.context("no eth0")?.split_whitespace().collect();
+        let counter = |column: usize| {
+            columns.get(column).context("missing column").and_then(|word| Ok(word.parse()?))
         };
-        Ok(Carried { received: figure(0)?, sent: figure(8)? })
+        Ok(Traffic { received: counter(0)?, sent: counter(8)? })
     }
 }

@@ -1,7 +1,7 @@
-//! A load generator: HTTP requests from inside a host or a container, one connection each, counted one by one.
+//! A load generator that sends HTTP requests from inside a host or container and records every result.
 //!
-//! Each request is a new connection, for that is what is spread over replicas. What is no complete answer with status
-//! 200 within the time limit is an error, and is kept with the moment it happened.
+//! Each request uses a new connection, because load is balanced per connection. Anything but a complete 200 response
+//! within the timeout is recorded as an error, with its time.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -16,45 +16,45 @@ use anyhow::{Context, Result, anyhow};
 use nix::sched::{CloneFlags, setns};
 
 /// How long a request may take before it counts as failed.
-const REQUEST_BOUND: Duration = Duration::from_secs(3);
-/// Between two requests of one thread: load, but not all that the machine has.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+/// Pause between a thread's requests, so that the load does not saturate the machine.
 const PAUSE: Duration = Duration::from_millis(5);
 
-/// Requests that are being made.
+/// A running load generator.
 #[derive(Debug)]
 pub struct Load {
     stop: Arc<AtomicBool>,
-    threads: Vec<JoinHandle<Served>>,
+    threads: Vec<JoinHandle<LoadReport>>,
 }
 
-/// What came of them.
+/// The results of a load run.
 #[derive(Clone, Debug, Default)]
-pub struct Served {
-    /// How often each body was answered: what answers says who it is.
-    pub answers: BTreeMap<String, usize>,
-    /// When requests failed, since the start, and how.
+pub struct LoadReport {
+    /// Number of responses per body. The body identifies the replica that served it.
+    pub responses: BTreeMap<String, usize>,
+    /// Failed requests, with the time since the start and the error.
     pub errors: Vec<(Duration, String)>,
     pub slowest: Duration,
-    /// How long each answer took.
+    /// Latency of each successful request.
     pub times: Vec<Duration>,
 }
 
-impl Served {
+impl LoadReport {
     pub fn requests(&self) -> usize {
-        self.answers.values().sum::<usize>() + self.errors.len()
+        self.responses.values().sum::<usize>() + self.errors.len()
     }
 
-    /// What so many percent of the answers did not take longer than; zero where nothing was answered.
+    /// Returns a latency percentile, or zero if no request succeeded.
     pub fn percentile(&self, percent: usize) -> Duration {
         let mut times = self.times.clone();
         times.sort_unstable();
-        let place = (times.len() * percent / 100).min(times.len().saturating_sub(1));
-        times.get(place).copied().unwrap_or_default()
+        let index = (times.len() * percent / 100).min(times.len().saturating_sub(1));
+        times.get(index).copied().unwrap_or_default()
     }
 
-    fn add(&mut self, other: Served) {
-        for (answer, times) in other.answers {
-            *self.answers.entry(answer).or_default() += times;
+    fn add(&mut self, other: LoadReport) {
+        for (body, times) in other.responses {
+            *self.responses.entry(body).or_default() += times;
         }
         self.errors.extend(other.errors);
         self.errors.sort();
@@ -64,55 +64,55 @@ impl Served {
 }
 
 impl Load {
-    /// Starts `threads` of it in the network namespace of a process, at these targets in turn.
+    /// Starts `threads` threads in the network namespace of process `pid`. Each cycles through `targets`.
     pub fn start(pid: i32, targets: &[SocketAddr], threads: usize) -> Result<Load> {
-        Self::patient(pid, targets, threads, REQUEST_BOUND)
+        Self::with_timeout(pid, targets, threads, REQUEST_TIMEOUT)
     }
 
-    /// As [`Self::start`], but connecting and each wait for an answer may take as long as `bound`: where packets are
-    /// lost they are sent again after 1, 3, 7 and 15 s.
-    pub fn patient(
+    /// Like [`Self::start`], with a custom connect and read timeout. Under packet loss, TCP retransmits after 1, 3, 7
+    /// and 15 s.
+    pub fn with_timeout(
         pid: i32,
         targets: &[SocketAddr],
         threads: usize,
-        bound: Duration,
+        timeout: Duration,
     ) -> Result<Load> {
         let stop = Arc::new(AtomicBool::new(false));
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let threads = (0..threads)
             .map(|first| {
                 let (stop, targets) = (Arc::clone(&stop), targets.to_vec());
-                inside(pid, move || {
-                    let mut served = Served::default();
+                in_netns(pid, move || {
+                    let mut report = LoadReport::default();
                     for target in targets.iter().cycle().skip(first) {
                         if stop.load(Ordering::Relaxed) {
                             break;
                         }
-                        let asked = Instant::now();
-                        match ask(*target, bound) {
-                            Ok(answer) => {
-                                *served.answers.entry(answer).or_default() += 1;
-                                served.times.push(asked.elapsed());
+                        let sent_at = Instant::now();
+                        match get_root(*target, timeout) {
+                            Ok(body) => {
+                                *report.responses.entry(body).or_default() += 1;
+                                report.times.push(sent_at.elapsed());
                             }
                             Err(error) => {
-                                let what = format!("{target}: {error:#}");
-                                served.errors.push((begun.elapsed(), what));
+                                let description = format!("{target}: {error:#}");
+                                report.errors.push((started_at.elapsed(), description));
                             }
                         }
-                        served.slowest = served.slowest.max(asked.elapsed());
+                        report.slowest = report.slowest.max(sent_at.elapsed());
                         std::thread::sleep(PAUSE);
                     }
-                    served
+                    report
                 })
             })
             .collect::<Result<_>>()?;
         Ok(Load { stop, threads })
     }
 
-    /// Ends it and says what came of it.
-    pub fn stop(self) -> Result<Served> {
+    /// Stops the generator and returns its results.
+    pub fn stop(self) -> Result<LoadReport> {
         self.stop.store(true, Ordering::Relaxed);
-        let mut all = Served::default();
+        let mut all = LoadReport::default();
         for thread in self.threads {
             all.add(thread.join().map_err(|_| anyhow!("a thread of the load generator failed"))?);
         }
@@ -120,124 +120,126 @@ impl Load {
     }
 }
 
-/// Makes some requests from the network namespace of a process, one after another.
-pub fn requests(pid: i32, target: SocketAddr, many: usize) -> Result<Served> {
-    let thread = inside(pid, move || {
-        let mut served = Served::default();
-        for _ in 0..many {
-            match ask(target, REQUEST_BOUND) {
-                Ok(answer) => *served.answers.entry(answer).or_default() += 1,
-                Err(error) => served.errors.push((Duration::ZERO, format!("{target}: {error:#}"))),
+/// Sends `count` sequential requests from the network namespace of process `pid`.
+pub fn requests(pid: i32, target: SocketAddr, count: usize) -> Result<LoadReport> {
+    let thread = in_netns(pid, move || {
+        let mut report = LoadReport::default();
+        for _ in 0..count {
+            match get_root(target, REQUEST_TIMEOUT) {
+                Ok(body) => *report.responses.entry(body).or_default() += 1,
+                Err(error) => report.errors.push((Duration::ZERO, format!("{target}: {error:#}"))),
             }
         }
-        served
+        report
     })?;
     thread.join().map_err(|_| anyhow!("a thread of the load generator failed"))
 }
 
-/// Asks once, from the network namespace of a process, for a path of a host name; the status and the body.
-pub fn answer(pid: i32, target: SocketAddr, host: &str, path: &str) -> Result<(String, String)> {
+/// Requests `path` of virtual host `host` from the network namespace of process `pid`. Returns the status and body.
+pub fn get(pid: i32, target: SocketAddr, host: &str, path: &str) -> Result<(String, String)> {
     let (host, path) = (host.to_owned(), path.to_owned());
-    let thread = inside(pid, move || from_here(target, &host, &path))?;
+    let thread = in_netns(pid, move || get_from_here(target, &host, &path))?;
     thread.join().map_err(|_| anyhow!("a request failed"))?
 }
 
-/// The same from where this thread is.
-pub fn from_here(target: SocketAddr, host: &str, path: &str) -> Result<(String, String)> {
-    exchange(target, &format!("GET {path} HTTP/1.0\r\nHost: {host}\r\n\r\n"), REQUEST_BOUND)
+/// Like [`get`], from the calling thread's network namespace.
+pub fn get_from_here(target: SocketAddr, host: &str, path: &str) -> Result<(String, String)> {
+    exchange(target, &format!("GET {path} HTTP/1.0\r\nHost: {host}\r\n\r\n"), REQUEST_TIMEOUT)
 }
 
-/// Answers datagrams, in the network namespace of a process, with a text, until it is dropped.
+/// A UDP server in a process's network namespace that replies with a fixed text until it is dropped.
 #[derive(Debug)]
-pub struct Datagrams {
+pub struct UdpResponder {
     stop: Arc<AtomicBool>,
 }
 
-impl Datagrams {
-    pub fn answer(pid: i32, port: u16, text: String) -> Result<Datagrams> {
+impl UdpResponder {
+    pub fn start(pid: i32, port: u16, text: String) -> Result<UdpResponder> {
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = Arc::clone(&stop);
-        let (bound, answer) = std::sync::mpsc::channel();
-        inside(pid, move || {
+        let (bound_tx, bind_result) = std::sync::mpsc::channel();
+        in_netns(pid, move || {
             let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port)).and_then(|socket| {
                 socket.set_read_timeout(Some(Duration::from_millis(200))).map(|()| socket)
             });
             let socket = match socket {
                 Ok(socket) => {
-                    let _ = bound.send(Ok(()));
+                    let _ = bound_tx.send(Ok(()));
                     socket
                 }
-                Err(error) => return drop(bound.send(Err(error))),
+                Err(error) => return drop(bound_tx.send(Err(error))),
             };
-            let mut question = [0; 64];
+            let mut buffer = [0; 64];
             while !stopped.load(Ordering::Relaxed) {
-                if let Ok((_, from)) = socket.recv_from(&mut question) {
-                    // Who asked may not be there any more.
+                if let Ok((_, from)) = socket.recv_from(&mut buffer) {
+                    // The sender may be gone.
                     let _ = socket.send_to(text.as_bytes(), from);
                 }
             }
         })?;
-        answer.recv()?.with_context(|| format!("listening for datagrams at port {port}"))?;
-        Ok(Datagrams { stop })
+        bind_result.recv()?.with_context(|| format!("listening for datagrams at port {port}"))?;
+        Ok(UdpResponder { stop })
     }
 }
 
-impl Drop for Datagrams {
+impl Drop for UdpResponder {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
     }
 }
 
-/// What answers a datagram, asked from the network namespace of a process and from a port of its own.
+/// Sends a datagram from a new port in the network namespace of process `pid` and returns the reply.
 pub fn datagram(pid: i32, target: SocketAddr) -> Result<String> {
-    let thread = inside(pid, move || {
+    let thread = in_netns(pid, move || {
         let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
         socket.set_read_timeout(Some(Duration::from_secs(1)))?;
         socket.connect(target)?;
         socket.send(b"who")?;
-        let mut answer = [0; 64];
-        let length = socket.recv(&mut answer).with_context(|| format!("an answer of {target}"))?;
-        Ok(String::from_utf8_lossy(&answer[..length]).into_owned())
+        let mut reply = [0; 64];
+        let length = socket
+            .recv(&mut reply)
+            .with_context(|| format!("waiting for a reply from {target}"))?;
+        Ok(String::from_utf8_lossy(&reply[..length]).into_owned())
     })?;
     thread.join().map_err(|_| anyhow!("a datagram failed"))?
 }
 
-/// Does something in a thread that is in the network namespace of a process.
-pub fn inside<T: Send + 'static>(
+/// Runs `work` on a thread in the network namespace of process `pid`.
+pub fn in_netns<T: Send + 'static>(
     pid: i32,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<JoinHandle<T>> {
     let path = format!("/proc/{pid}/ns/net");
     let space = File::open(&path).with_context(|| path)?;
-    let (entered, answer) = std::sync::mpsc::channel();
+    let (entered, entered_rx) = std::sync::mpsc::channel();
     let thread = std::thread::spawn(move || {
-        // Whoever starts the load hears of it; without the namespace nothing must be asked.
+        // Report the result to the caller. The work must never run in the wrong namespace.
         let result = setns(space, CloneFlags::CLONE_NEWNET);
         let inside = result.is_ok();
         let _ = entered.send(result);
         inside.then(work)
     });
-    answer.recv()?.context("entering a network namespace")?;
+    entered_rx.recv()?.context("entering a network namespace")?;
     Ok(std::thread::spawn(move || match thread.join() {
         Ok(Some(done)) => done,
         _ => panic!("the load generator failed"),
     }))
 }
 
-/// The body of what is answered at `GET /`.
-fn ask(target: SocketAddr, bound: Duration) -> Result<String> {
-    let (status, body) = exchange(target, "GET / HTTP/1.0\r\n\r\n", bound)?;
+/// Returns the response body of `GET /`.
+fn get_root(target: SocketAddr, timeout: Duration) -> Result<String> {
+    let (status, body) = exchange(target, "GET / HTTP/1.0\r\n\r\n", timeout)?;
     anyhow::ensure!(status == "200", "status '{status}'");
     Ok(body)
 }
 
-fn exchange(target: SocketAddr, request: &str, bound: Duration) -> Result<(String, String)> {
-    let mut stream = TcpStream::connect_timeout(&target, bound).context("connecting")?;
-    stream.set_read_timeout(Some(bound))?;
-    stream.write_all(request.as_bytes()).context("asking")?;
+fn exchange(target: SocketAddr, request: &str, timeout: Duration) -> Result<(String, String)> {
+    let mut stream = TcpStream::connect_timeout(&target, timeout).context("connecting")?;
+    stream.set_read_timeout(Some(timeout))?;
+    stream.write_all(request.as_bytes()).context("sending the request")?;
     let mut text = String::new();
-    stream.read_to_string(&mut text).context("reading the answer")?;
-    let (head, body) = text.split_once("\r\n\r\n").context("no whole answer")?;
+    stream.read_to_string(&mut text).context("reading the response")?;
+    let (head, body) = text.split_once("\r\n\r\n").context("incomplete response")?;
     let status = head.split(' ').nth(1).unwrap_or_default();
     Ok((status.to_owned(), body.trim().to_owned()))
 }

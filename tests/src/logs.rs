@@ -1,5 +1,4 @@
-//! What is kept of a bed whose test failed: every log, what the engines held at that moment, and the last
-//! lines of each shown where the failure is.
+//! Diagnostics for a failed test: saves all logs and the engines' container lists, and prints the end of each log.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,51 +7,55 @@ use std::process::Command;
 use anyhow::Result;
 
 use crate::host::{Host, Power};
-use crate::record::Record;
 use crate::run;
+use crate::state::TestbedState;
 use crate::wait::secs;
 
 const SHOAL_LINES: usize = 25;
 const OTHER_LINES: usize = 5;
 
-/// Copies the logs out of the bed and shows the end of each. Never fails: it runs when something has.
-pub(crate) fn keep_and_show(record: &Record) {
-    let kept = folder(&record.name);
-    match keep(record, &kept) {
-        Ok(()) => say(&format!("the logs of bed {} are kept in {}", record.name, kept.display())),
-        Err(error) => say(&format!("the logs of bed {} could not be kept: {error:#}", record.name)),
+/// Copies the logs out of the testbed and prints the end of each. Never fails, because it runs during failure handling.
+pub(crate) fn save_and_print(record: &TestbedState) {
+    let kept = log_dir(&record.name);
+    match save(record, &kept) {
+        Ok(()) => {
+            print(&format!("the logs of testbed {} are saved in {}", record.name, kept.display()))
+        }
+        Err(error) => {
+            print(&format!("the logs of testbed {} could not be saved: {error:#}", record.name))
+        }
     }
     for host in &record.hosts {
-        say(&format!("--- {} ({:?}) {}", host.name(), host.power(), host.address()));
-        show("shoal", &host.log("shoal"), SHOAL_LINES);
-        show("journal", &host.log("journal"), SHOAL_LINES);
-        show("dockerd", &host.log("dockerd"), OTHER_LINES);
+        print(&format!("--- {} ({:?}) {}", host.name(), host.power(), host.address()));
+        print_tail("shoal", &host.log("shoal"), SHOAL_LINES);
+        print_tail("journal", &host.log("journal"), SHOAL_LINES);
+        print_tail("dockerd", &host.log("dockerd"), OTHER_LINES);
     }
 }
 
-/// Says something beside the test's own output.
-#[expect(clippy::print_stderr, reason = "this is where the person who runs the tests reads")]
-pub(crate) fn say(words: &str) {
-    eprintln!("{words}");
+/// Prints a message to stderr.
+#[expect(clippy::print_stderr, reason = "diagnostics for a failed test")]
+pub(crate) fn print(message: &str) {
+    eprintln!("{message}");
 }
 
-fn folder(bed: &str) -> PathBuf {
+fn log_dir(bed: &str) -> PathBuf {
     let base = std::env::var_os("SHOAL_TEST_LOGS").map(PathBuf::from);
     base.unwrap_or_else(|| std::env::temp_dir().join("shoal-test-logs")).join(bed)
 }
 
-fn keep(record: &Record, into: &Path) -> Result<()> {
+fn save(record: &TestbedState, into: &Path) -> Result<()> {
     for host in &record.hosts {
-        let folder = into.join(host.name());
-        fs::create_dir_all(&folder)?;
+        let host_dir = into.join(host.name());
+        fs::create_dir_all(&host_dir)?;
         for entry in fs::read_dir(host.directory())?.flatten() {
             let path = entry.path();
             if path.extension().is_some_and(|extension| extension == "log") {
-                fs::copy(&path, folder.join(entry.file_name()))?;
+                fs::copy(&path, host_dir.join(entry.file_name()))?;
             }
         }
         if host.power() == Power::On {
-            fs::write(folder.join("containers.txt"), containers(host))?;
+            fs::write(host_dir.join("containers.txt"), containers(host))?;
         }
     }
     Ok(())
@@ -67,9 +70,9 @@ fn containers(host: &Host) -> String {
     }
 }
 
-fn show(what: &str, log: &Path, lines: usize) {
+fn print_tail(name: &str, log: &Path, lines: usize) {
     let end = run::tail(log, lines);
     if !end.is_empty() {
-        say(&format!("--- end of its {what} log:\n{end}"));
+        print(&format!("--- end of its {name} log:\n{end}"));
     }
 }

@@ -1,8 +1,8 @@
-//! Namespaces that exist as long as we want: a sleeping process holds each set.
+//! Sets of Linux namespaces, each kept alive by a sleeping holder process.
 //!
-//! A namespace lives while a process is in it. One `sleep` per host (and one for the switch) keeps it, so
-//! that nothing has to be mounted or named on the machine itself: when the processes are killed, the
-//! kernel removes namespaces, interfaces, mounts and loop devices alike. A rebooted host is simply a new set.
+//! A namespace exists as long as a process is in it. With one `sleep` per host and one for the switch, nothing has to
+//! be mounted or named on the machine itself: once the processes are killed, the kernel removes the namespaces,
+//! interfaces, mounts and loop devices. A rebooted host simply gets a new set.
 
 use std::path::Path;
 use std::process::Command;
@@ -11,7 +11,7 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 use serde::{Deserialize, Serialize};
 
-use crate::cgroup::Group;
+use crate::cgroup::Cgroup;
 use crate::process::Process;
 use crate::run;
 use crate::wait::{secs, wait_for};
@@ -20,14 +20,14 @@ use crate::wait::{secs, wait_for};
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Namespaces {
     holder: Process,
-    group: Group,
+    group: Cgroup,
     /// PID 1 of a host that runs systemd. Commands enter its namespaces instead of the holder's.
     init: Option<Process>,
 }
 
 impl Namespaces {
-    /// Makes a new set, runs `setup` (shell) as root in it, and keeps it. `directory` is for the log.
-    pub fn make(group: &Group, name: &str, directory: &Path, setup: &str) -> Result<Namespaces> {
+    /// Creates a new set and runs the shell script `setup` in it as root. The log goes to `directory`.
+    pub fn make(group: &Cgroup, name: &str, directory: &Path, setup: &str) -> Result<Namespaces> {
         let log = directory.join(format!("{name}.log"));
         let ready = directory.join(format!(".{name}.ready"));
         let _ = std::fs::remove_file(&ready);
@@ -40,8 +40,8 @@ impl Namespaces {
             if ready.exists() {
                 return Ok(());
             }
-            let said = run::tail(&log, 5);
-            Err(if holder.is_alive() { said } else { format!("their setup failed: {said}") })
+            let output = run::tail(&log, 5);
+            Err(if holder.is_alive() { output } else { format!("their setup failed: {output}") })
         })?;
         Ok(Namespaces { holder, group: group.clone(), init: None })
     }
@@ -64,8 +64,9 @@ impl Namespaces {
         self.holder.pid
     }
 
-    /// Every process that is in its network or mount namespace now, in whatever group: they keep it alive.
-    pub fn inhabitants(&self) -> Vec<Process> {
+    /// Returns every process in the network or mount namespace, regardless of cgroup. Any of them keeps the namespace
+    /// alive.
+    pub fn processes(&self) -> Vec<Process> {
         let proc = Path::new("/proc");
         let of_holder = |kind: &str| inode(&proc.join(self.holder.pid.to_string()), kind);
         let (net, mnt) = (of_holder("net"), of_holder("mnt"));
@@ -80,8 +81,8 @@ impl Namespaces {
         pids.filter_map(Process::with_pid).collect()
     }
 
-    /// What to put before a command line so that it runs inside. Not `ip netns exec`, which hides the
-    /// cgroup mounts, without which dockerd refuses to start.
+    /// Returns the command prefix that enters the namespaces. This avoids `ip netns exec`, which hides the cgroup
+    /// mounts that dockerd needs.
     pub fn enter(&self) -> Vec<String> {
         if let Some(init) = self.init {
             return vec![
@@ -100,39 +101,39 @@ impl Namespaces {
         self.tool_with_input(argv, b"")
     }
 
-    /// As [`Namespaces::tool`], with something to read.
+    /// Like [`Namespaces::tool`], with `input` on stdin.
     pub fn tool_with_input(&self, argv: &[&str], input: &[u8]) -> Result<String> {
-        run::succeed(&mut self.command(argv)?, input, run::TOOL_BOUND)
+        run::succeed(&mut self.command(argv)?, input, run::TOOL_TIMEOUT)
     }
 
-    /// Runs a program inside, any exit status being an answer.
-    pub fn run(&self, argv: &[&str], bound: Duration) -> Result<run::Output> {
-        run::run(&mut self.command(argv)?, b"", bound)
+    /// Runs a command inside. A non-zero exit status is not an error.
+    pub fn run(&self, argv: &[&str], timeout: Duration) -> Result<run::Output> {
+        run::run(&mut self.command(argv)?, b"", timeout)
     }
 
-    /// The command line that runs something inside and in the host's control group, where a crash of the
-    /// host kills it.
+    /// Returns a command line that runs `argv` in the namespaces and in the host's cgroup, so that a host crash kills
+    /// it.
     pub fn command_line(&self, argv: &[&str]) -> Result<Vec<String>> {
         if !self.exist() || self.init.is_some_and(|init| !init.is_alive()) {
             bail!("cannot run {argv:?}: the namespaces are gone (is the host crashed?)");
         }
         const JOIN: &str = "echo $$ > \"$1\" && shift && exec \"$@\"";
-        let mut words = ["sh", "-c", JOIN, "sh"].map(String::from).to_vec();
-        words.push(self.group.procs_file().to_string_lossy().into_owned());
-        words.extend(self.enter());
-        words.extend(argv.iter().map(|word| word.to_string()));
-        Ok(words)
+        let mut args = ["sh", "-c", JOIN, "sh"].map(String::from).to_vec();
+        args.push(self.group.procs_file().to_string_lossy().into_owned());
+        args.extend(self.enter());
+        args.extend(argv.iter().map(|word| word.to_string()));
+        Ok(args)
     }
 
     fn command(&self, argv: &[&str]) -> Result<Command> {
-        let words = self.command_line(argv)?;
-        let mut command = Command::new(&words[0]);
-        command.args(&words[1..]).env_clear().envs(run::inherited_environment());
+        let args = self.command_line(argv)?;
+        let mut command = Command::new(&args[0]);
+        command.args(&args[1..]).env_clear().envs(run::inherited_environment());
         Ok(command)
     }
 }
 
-/// The number that names a process's namespace, unique while that exists and reused afterwards.
+/// Returns the inode that identifies a process's namespace. It can be reused once the namespace is destroyed.
 fn inode(process: &Path, kind: &str) -> Option<u64> {
     use std::os::unix::fs::MetadataExt;
     Some(process.join("ns").join(kind).metadata().ok()?.ino())

@@ -1,16 +1,16 @@
-//! How a bed is made: everything that can be chosen about its hosts and the shoal on them.
+//! Options for a testbed's hosts and the shoal nodes on them.
 
 use std::path::PathBuf;
 
-/// How a bed is made. `Options::default()` is three hosts.
+/// Testbed options. The default is three hosts.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// How many hosts.
+    /// Number of hosts.
     pub hosts: usize,
-    /// A name, for a bed that is kept until it is taken down by hand; without one it lives as long as the
-    /// program, and is removed even if that is killed.
+    /// The name of a persistent testbed, which runs until it is removed manually. An unnamed testbed is removed when
+    /// its process exits or is killed.
     pub name: Option<String>,
-    /// A disk of this many MiB of its own for shoal's data on each host, which can be filled and broken.
+    /// Size in MiB of a separate disk for shoal's data on each host, for injecting disk faults.
     pub disk_mib: Option<u32>,
     /// Start engines with `--live-restore`: their containers outlive them.
     pub live_restore: bool,
@@ -18,15 +18,15 @@ pub struct Options {
     pub systemd: bool,
     /// `--profile` of shoal on all hosts.
     pub profile: Option<String>,
-    /// `--zone` of each host, as far as the list goes.
+    /// `--zone` of each host, by index. Hosts beyond the end of the list have none.
     pub zones: Vec<String>,
-    /// Further flags of `shoal up`.
+    /// Extra flags for `shoal up`.
     pub flags: Vec<String>,
     /// Environment of `shoal up`.
     pub env: Vec<(String, String)>,
-    /// Give the hosts addresses that are none of a private network.
+    /// Give the hosts public instead of private addresses.
     pub public: bool,
-    /// The shoal binary; found beside the running program or by SHOAL_BIN when not given.
+    /// The shoal binary. Defaults to `SHOAL_BIN` or a binary in the target directory.
     pub shoal: Option<PathBuf>,
 }
 

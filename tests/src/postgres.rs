@@ -1,8 +1,8 @@
-//! PostgreSQL in containers, under load, and what its data must say whatever happened to its host.
+//! PostgreSQL in a container under load, and its consistency check.
 //!
-//! The image is made of this machine's own programs (Debian's package `postgresql`). The container starts its clients,
-//! too, so that they are there again wherever it is started. They play `pgbench`: each transaction adds one amount to
-//! an account, a teller and a branch, and writes it down in a history.
+//! The image is built from this machine's binaries (Debian's `postgresql` package). The container also starts the
+//! clients, so the load follows it to any host. The clients run `pgbench`: each transaction adds one amount to an
+//! account, a teller and a branch, and appends it to a history table.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -10,14 +10,14 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 
-use crate::bed::Testbed;
-use crate::database::{Database, Program};
-use crate::packed::Packed;
+use crate::database::{Database, Dbms};
+use crate::local_image::LocalImage;
+use crate::testbed::Testbed;
 
 const IMAGE: &str = "shoal/postgres:1";
 
-/// With clients of its own: as many transactions a second as the variable `RATE` says, none without it.
-pub static POSTGRES: Program = Program {
+/// PostgreSQL with built-in clients that run `RATE` transactions per second, or none if that variable is unset.
+pub static POSTGRES: Dbms = Dbms {
     image: IMAGE,
     load_image,
     volumes: &[("db", "/data")],
@@ -25,13 +25,13 @@ pub static POSTGRES: Program = Program {
     user: "postgres",
     client: &["psql", "-h", "/tmp", "-XAtq", "-v", "ON_ERROR_STOP=1", "-c"],
     history: "pgbench_history",
-    // The container's time zone is that of all clocks here.
+    // The container uses the same time zone as all other clocks here.
     seconds: "extract(epoch from mtime::timestamptz)",
     fill,
     check,
 };
 
-/// A folder that was not finished is made anew: `ready` comes last.
+/// The entrypoint. It reinitialises the data directory unless the `ready` marker, written last, exists.
 const START: &str = r#"#!/bin/sh
 as_postgres() { su -s /bin/sh postgres -c "$*"; }
 chmod 1777 /tmp; mkdir -p /data/pg && chown postgres /data/pg && chmod 700 /data/pg || exit 1
@@ -52,40 +52,40 @@ done &
 exec su -s /bin/sh postgres -c 'exec postgres -D /data/pg -k /tmp -c listen_addresses= -c jit=off -c max_wal_size=512MB'
 "#;
 
-/// Where Debian has the newest of them.
-fn programs() -> Result<PathBuf> {
+/// Returns the `bin` directory of the newest installed PostgreSQL.
+fn bin_dir() -> Result<PathBuf> {
     let all = fs::read_dir("/usr/lib/postgresql").context("apt-get install postgresql")?;
     let version = |path: &PathBuf| path.file_name()?.to_str()?.parse::<u32>().ok();
-    let newest = all.flatten().map(|one| one.path()).max_by_key(version);
+    let newest = all.flatten().map(|item| item.path()).max_by_key(version);
     Ok(newest.context("apt-get install postgresql")?.join("bin"))
 }
 
 fn load_image(bed: &Testbed) -> Result<()> {
-    let programs = programs()?;
-    let home = programs.parent().context("programs without a folder")?;
-    let version = home.file_name().context("programs without a version")?;
+    let bin_dir = bin_dir()?;
+    let home = bin_dir.parent().context("the bin directory has no parent")?;
+    let version = home.file_name().context("no version in the PostgreSQL path")?;
     let mut all: BTreeSet<PathBuf> = ["postgres", "initdb", "psql", "pgbench", "pg_amcheck"]
-        .map(|name| programs.join(name))
+        .map(|name| bin_dir.join(name))
         .into();
     let opened = ["amcheck.so", "dict_snowball.so", "plpgsql.so"];
     all.extend(opened.map(|name| home.join("lib").join(name)));
     let data = [Path::new("/usr/share/postgresql").join(version), "/usr/share/zoneinfo/UTC".into()];
-    // Engines that stop it by SIGTERM would wait for its clients.
-    let lines = format!("ENV PATH=/bin:{}\nSTOPSIGNAL SIGINT", programs.display());
-    Packed { name: IMAGE, programs: all, data: data.into(), start: START, lines }.load(bed)
+    // On SIGTERM, PostgreSQL would wait for its clients to disconnect.
+    let lines = format!("ENV PATH=/bin:{}\nSTOPSIGNAL SIGINT", bin_dir.display());
+    LocalImage { name: IMAGE, binaries: all, data: data.into(), start: START, lines }.load(bed)
 }
 
-/// Some 15 MB for each unit of pgbench's scale.
+/// Each unit of pgbench's scale factor adds about 15 MB.
 fn fill(database: &Database<'_>, megabytes: u32) -> Result<()> {
-    database.wait_said("select 1", |said| said == "1")?;
+    database.wait_query("select 1", |output| output == "1")?;
     let scale = megabytes.div_ceil(15).to_string();
     database.run(&["pgbench", "-h", "/tmp", "-i", "-q", "-s", &scale])?;
     Ok(())
 }
 
-/// Every amount is in all four tables, and every page and index is what PostgreSQL's own check wants.
+/// Checks that the sums of all four tables match and that `pg_amcheck` finds no damaged page or index.
 fn check(database: &Database<'_>) -> Result<()> {
-    let sums = database.ask(
+    let sums = database.query(
         "select (select sum(abalance) from pgbench_accounts), (select sum(tbalance) from pgbench_tellers), \
          (select sum(bbalance) from pgbench_branches), (select sum(delta) from pgbench_history)",
     )?;

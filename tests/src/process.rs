@@ -1,8 +1,7 @@
-//! A process named so that it can never be mistaken for another one.
+//! A process identity that is safe against pid reuse.
 //!
-//! The testbed outlives the programs that use it (`testbed up` returns and leaves a cluster behind), so it
-//! writes down which processes it started. A pid alone is reused by the kernel sooner or later; together
-//! with the time the process was started it is not.
+//! A testbed can outlive the process that created it (`testbed up` exits and leaves the cluster running), so it records
+//! the processes it started. The kernel eventually reuses a pid, but the pair of pid and start time is unique.
 
 use std::fs;
 
@@ -28,18 +27,17 @@ impl Process {
     }
 
     /// The calling process.
-    pub fn myself() -> Result<Process> {
+    pub fn current() -> Result<Process> {
         let pid = nix::unistd::getpid().as_raw();
         Process::with_pid(pid).context("/proc/self/stat cannot be read: is /proc mounted?")
     }
 
-    /// Whether it still exists; a zombie does not, for it does nothing any more.
+    /// Returns whether the process is still running. A zombie is not.
     pub fn is_alive(&self) -> bool {
         self.stat().is_some_and(|stat| !stat.is_zombie())
     }
 
-    /// Whether it is stopped by a signal (SIGSTOP), every thread of it: on a busy machine the last one may
-    /// go on for a moment.
+    /// Returns whether all threads are stopped by SIGSTOP. On a busy machine, some may keep running briefly.
     pub fn is_stopped(&self) -> bool {
         let tasks = fs::read_dir(format!("/proc/{}/task", self.pid)).into_iter().flatten();
         let stats = tasks.flatten().map(|task| fs::read_to_string(task.path().join("stat")));
@@ -47,16 +45,16 @@ impl Process {
         self.is_alive() && threads.all(|thread| thread.state == 'T' || thread.is_zombie())
     }
 
-    /// Stops it (SIGSTOP) and waits until no thread of it runs any more.
+    /// Sends SIGSTOP and waits until all threads have stopped.
     pub fn stop(&self) -> Result<()> {
         self.signal(Signal::SIGSTOP)?;
         wait_for(&format!("process {} to be stopped", self.pid), secs(10), || {
-            if self.is_stopped() { Ok(()) } else { Err("it runs".to_string()) }
+            if self.is_stopped() { Ok(()) } else { Err("still running".to_string()) }
         })?;
         Ok(())
     }
 
-    /// Sends a signal; to a process that is gone this does nothing.
+    /// Sends a signal. Does nothing if the process has exited.
     pub fn signal(&self, signal: Signal) -> Result<()> {
         if !self.is_alive() {
             return Ok(());
@@ -77,7 +75,7 @@ impl Process {
         kib.unwrap_or(0) * 1024
     }
 
-    /// Processor time used so far, in clock ticks (100 per second on Linux).
+    /// Returns the CPU time used so far, in clock ticks (100 per second on Linux).
     pub fn cpu_ticks(&self) -> u64 {
         self.stat().map_or(0, |stat| stat.cpu_ticks)
     }
@@ -98,7 +96,7 @@ impl Stat {
         Stat::parse(&fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)
     }
 
-    /// The command name, field 2, may contain spaces and brackets: count from the last closing one.
+    /// The command name (field 2) may contain spaces and parentheses, so count fields from the last `)`.
     fn parse(text: &str) -> Option<Stat> {
         let fields: Vec<&str> = text.get(text.rfind(')')? + 1..)?.split_whitespace().collect();
         let number = |field: usize| fields.get(field - 3)?.parse::<u64>().ok();
@@ -119,17 +117,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_command_name_with_brackets_and_spaces_is_read_past() {
+    fn parses_stat_with_parentheses_and_spaces_in_name() {
         let text = "42 (a) b (c)) S 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 17 18 987 20 21";
         let stat = Stat::parse(text).expect("well formed");
         assert_eq!((stat.state, stat.cpu_ticks, stat.started), ('S', 11 + 12, 987));
     }
 
     #[test]
-    fn a_process_is_alive_until_it_ends_and_its_pid_alone_does_not_make_it_alive() -> Result<()> {
-        let myself = Process::myself()?;
-        assert!(myself.is_alive());
-        assert!(!Process { started: myself.started + 1, ..myself }.is_alive());
+    fn liveness_requires_matching_start_time() -> Result<()> {
+        let current = Process::current()?;
+        assert!(current.is_alive());
+        assert!(!Process { started: current.started + 1, ..current }.is_alive());
         Ok(())
     }
 }

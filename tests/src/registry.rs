@@ -1,8 +1,8 @@
-//! A registry of one image, on a host of the bed: registry API version 2 over plain HTTP.
+//! A single-image registry on a testbed host, serving registry API version 2 over plain HTTP.
 //!
-//! The machine reaches no registry, and a pull that never worked is not tested by one that fails. This one
-//! serves busybox under the names it is given, to whoever shows the right name and password, and notes which
-//! hosts fetched what. Engines of a bed take plain HTTP from their own network.
+//! The machine cannot reach a real registry, but successful pulls need testing too. This one serves busybox under the
+//! given names, requires basic authentication, and records which hosts fetched layers. The testbed's engines accept
+//! plain HTTP from their own subnet.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -22,14 +22,14 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use tokio::task::JoinHandle;
 
-use crate::bed::Testbed;
 use crate::engine::runtime;
+use crate::testbed::Testbed;
 
 const PORT: u16 = 5000;
 const MANIFEST: &str = "application/vnd.docker.distribution.manifest.v2+json";
 const INDEX: &str = "application/vnd.docker.distribution.manifest.list.v2+json";
 
-/// Ends when it is dropped.
+/// A running registry, stopped on drop.
 #[derive(Debug)]
 pub struct Registry {
     address: SocketAddr,
@@ -41,9 +41,9 @@ pub struct Registry {
 struct Shared {
     /// Names without tag under which the image is served.
     names: Vec<String>,
-    /// What the header Authorization must say.
+    /// The expected `Authorization` header.
     authorization: String,
-    /// What every tag stands for.
+    /// The manifest that every tag resolves to.
     tagged: Mutex<Bytes>,
     /// Manifests, configurations and the layer, by digest.
     blobs: Mutex<BTreeMap<String, Bytes>>,
@@ -54,7 +54,7 @@ struct Shared {
 }
 
 impl Registry {
-    /// Starts one on a host's own address, with busybox as `names`, for whoever is `user` with `password`.
+    /// Starts a registry on a host's address that serves busybox as `names` and requires the given credentials.
     pub fn start(
         bed: &Testbed,
         host: usize,
@@ -64,7 +64,7 @@ impl Registry {
     ) -> Result<Registry> {
         let layer = std::fs::read(bed.directory().join("image.tar"))?;
         let address = SocketAddr::new(bed.host(host).address().parse()?, PORT);
-        let listener = listen(bed.host(host).inside()?.pid(), address)?;
+        let listener = listen(bed.host(host).namespaces()?.pid(), address)?;
         let shared = Arc::new(Shared::new(layer, names, user, password));
         let router = Router::new().fallback(serve).with_state(shared.clone());
         let router = router.into_make_service_with_connect_info::<SocketAddr>();
@@ -75,7 +75,7 @@ impl Registry {
         Ok(Registry { address, shared, server })
     }
 
-    /// `HOST:PORT`, the first part of the names of its images.
+    /// Returns `HOST:PORT`, the prefix of this registry's image names.
     pub fn address(&self) -> String {
         self.address.to_string()
     }
@@ -92,7 +92,7 @@ impl Registry {
         *locked(&self.shared.tagged) = self.shared.add(index.to_string().into());
     }
 
-    /// Refuses all requests for manifests with this status, or no longer.
+    /// Fails all manifest requests with `status`. `None` restores normal operation.
     pub fn fail_with(&self, status: Option<u16>) {
         *locked(&self.shared.failure) = status.and_then(|status| StatusCode::from_u16(status).ok());
     }
@@ -101,7 +101,7 @@ impl Registry {
     pub fn fetched(&self, name: &str) -> Vec<IpAddr> {
         let fetched = self.shared.fetched.lock().unwrap_or_else(PoisonError::into_inner);
         let mut hosts: Vec<IpAddr> =
-            fetched.iter().filter(|(_, one)| one == name).map(|(host, _)| *host).collect();
+            fetched.iter().filter(|(_, item)| item == name).map(|(host, _)| *host).collect();
         hosts.sort();
         hosts.dedup();
         hosts
@@ -114,8 +114,8 @@ impl Drop for Registry {
     }
 }
 
-/// A socket belongs to the network in which it was made, wherever it is used afterwards: a thread goes in
-/// there, makes it and ends.
+/// Binds a listener from a short-lived thread in the network namespace of `pid`. A socket stays in the namespace in
+/// which it was created.
 fn listen(pid: i32, address: SocketAddr) -> Result<TcpListener> {
     let made = std::thread::spawn(move || -> Result<TcpListener> {
         let network = File::open(format!("/proc/{pid}/ns/net"))?;
@@ -201,7 +201,8 @@ async fn serve(
             true => locked(&shared.blobs).get(reference).cloned(),
             false => Some(locked(&shared.tagged).clone()),
         };
-        let Some(manifest) = manifest.filter(|_| shared.names.iter().any(|one| one == name)) else {
+        let Some(manifest) = manifest.filter(|_| shared.names.iter().any(|item| item == name))
+        else {
             return refuse(StatusCode::NOT_FOUND, "MANIFEST_UNKNOWN", nothing).into_response();
         };
         let is_index = String::from_utf8_lossy(&manifest).contains(INDEX);
@@ -214,7 +215,7 @@ async fn serve(
     let blob = path.split_once("/blobs/");
     match blob.and_then(|(name, digest)| Some((name, locked(&shared.blobs).get(digest)?.clone()))) {
         Some((name, blob)) => {
-            // The configuration is read for its platform, too, when somebody asks what a name stands for.
+            // Do not count config blobs: resolving a tag also reads them, to learn the platform.
             if !blob.starts_with(b"{") {
                 let mut fetched = shared.fetched.lock().unwrap_or_else(PoisonError::into_inner);
                 fetched.push((from.ip(), name.to_owned()));
@@ -229,7 +230,7 @@ fn is_authorized(shared: &Shared, headers: &HeaderMap) -> bool {
     headers.get(header::AUTHORIZATION).is_some_and(|sent| sent == shared.authorization.as_str())
 }
 
-/// An error as the registry API writes it.
+/// Builds an error response in the registry API's format.
 fn refuse<const N: usize>(
     status: StatusCode,
     code: &str,

@@ -1,9 +1,8 @@
-//! Removing a bed, and seeing that nothing of it is left.
+//! Removes a testbed and checks for leftovers.
 //!
-//! A bed is removed when its test ends, when that fails, and by the guard when the test was interrupted or
-//! killed; whatever still remains (the machine ran out of memory, the guard was killed too) is swept up by
-//! the next bed or by `testbed sweep`. Only what carries a bed's name is touched, and only if the program
-//! the bed belongs to is gone.
+//! A testbed is removed when its test passes or fails, or by its guard if the test was interrupted or killed. Anything
+//! that still remains (for example because the guard was OOM-killed too) is removed by the next testbed or by `testbed
+//! sweep`. Only resources that carry a testbed's name are touched, and only if the owning process is gone.
 
 use std::fs;
 use std::path::Path;
@@ -12,57 +11,57 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 
 use crate::process::Process;
-use crate::record::{DIRECTORY_PREFIX, Record};
+use crate::state::{DIRECTORY_PREFIX, TestbedState};
 use crate::wait::{secs, wait_for};
 
-/// Bound of killing all processes of a bed: hundreds of containers on two busy cores.
-const KILL_BOUND: Duration = secs(60);
+/// Timeout for killing all of a testbed's processes: up to hundreds of containers on two busy cores.
+const KILL_TIMEOUT: Duration = secs(60);
 
-/// Kills every process of the bed and removes its groups and files. Namespaces, interfaces, mounts and
-/// loop devices go with the processes. Doing it twice does no harm.
-pub(crate) fn remove(record: &Record) -> Result<()> {
-    let mut inhabitants: Vec<Process> =
-        record.hosts.iter().flat_map(|host| host.inhabitants()).collect();
-    inhabitants.extend(record.switch.iter().flat_map(|switch| switch.namespaces.inhabitants()));
-    record.group.kill(KILL_BOUND).with_context(|| format!("removing bed {}", record.name))?;
-    record.group.remove(KILL_BOUND)?;
-    all_gone(&inhabitants)?;
+/// Kills all of the testbed's processes and removes its cgroups and files. Namespaces, interfaces, mounts and loop
+/// devices disappear with the processes. Idempotent.
+pub(crate) fn remove(record: &TestbedState) -> Result<()> {
+    let mut processes: Vec<Process> =
+        record.hosts.iter().flat_map(|host| host.namespace_processes()).collect();
+    processes.extend(record.switch.iter().flat_map(|switch| switch.namespaces.processes()));
+    record.group.kill(KILL_TIMEOUT).with_context(|| format!("removing testbed {}", record.name))?;
+    record.group.remove(KILL_TIMEOUT)?;
+    wait_exited(&processes)?;
     remove_files(&record.directory)
 }
 
-/// Checks that the last processes of namespaces ended, and the namespaces with them. One that lives on got
-/// out of its host's control group, which must not happen: it would survive every crash.
-pub(crate) fn all_gone(inhabitants: &[Process]) -> Result<()> {
-    wait_for("the last processes to end", secs(10), || {
-        let alive = inhabitants.iter().filter(|process| process.is_alive());
+/// Waits for the last processes in a set of namespaces to exit. A survivor must have escaped its host's cgroup, which
+/// is an error because it would survive every crash.
+pub(crate) fn wait_exited(processes: &[Process]) -> Result<()> {
+    wait_for("the last processes to exit", secs(10), || {
+        let alive = processes.iter().filter(|process| process.is_alive());
         let pids: Vec<i32> = alive.map(|process| process.pid).collect();
-        if pids.is_empty() { Ok(()) } else { Err(format!("outside their group: pids {pids:?}")) }
+        if pids.is_empty() { Ok(()) } else { Err(format!("outside their cgroup: pids {pids:?}")) }
     })?;
     Ok(())
 }
 
-/// What is left of a bed that was removed; empty when all is well. Namespaces are freed a moment after
-/// their last process: they get some seconds.
-pub(crate) fn leftovers(record: &Record) -> Vec<String> {
-    let looked = wait_for("nothing to be left", secs(10), || match look(record) {
+/// Lists the leftovers of a removed testbed. Waits a few seconds first if necessary, because namespaces are freed
+/// asynchronously after their last process exits.
+pub(crate) fn leftovers(record: &TestbedState) -> Vec<String> {
+    let result = wait_for("nothing to be left", secs(10), || match find_leftovers(record) {
         left if left.is_empty() => Ok(()),
         left => Err(left.join("; ")),
     });
-    match looked {
+    match result {
         Ok(_) => Vec::new(),
-        Err(_) => look(record),
+        Err(_) => find_leftovers(record),
     }
 }
 
-/// Removes the beds of programs that are gone, and says which.
+/// Removes the testbeds whose owners are gone and returns their names.
 pub fn sweep() -> Result<Vec<String>> {
     let mut swept = Vec::new();
-    for record in beds() {
+    for record in testbeds() {
         let abandoned = match (&record.owner, &record.switch) {
             (Some(owner), _) => !owner.is_alive(),
-            // Kept by hand, but the machine was restarted since: only files are left.
+            // A persistent testbed from before a reboot of the machine: only its files remain.
             (None, Some(switch)) => !switch.namespaces.exist(),
-            // Kept by hand, and just being made.
+            // A persistent testbed that is still being created.
             (None, None) => false,
         };
         if abandoned {
@@ -73,17 +72,17 @@ pub fn sweep() -> Result<Vec<String>> {
     Ok(swept)
 }
 
-/// The beds there are on this machine.
-pub(crate) fn beds() -> Vec<Record> {
+/// Returns all testbeds on this machine.
+pub(crate) fn testbeds() -> Vec<TestbedState> {
     let entries = fs::read_dir(std::env::temp_dir()).into_iter().flatten().flatten();
     let named =
         entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(DIRECTORY_PREFIX));
-    named.filter_map(|entry| Record::load(&entry.path()).ok()).collect()
+    named.filter_map(|entry| TestbedState::load(&entry.path()).ok()).collect()
 }
 
 fn remove_files(directory: &Path) -> Result<()> {
-    let what = format!("{} to be removed", directory.display());
-    wait_for(&what, secs(30), || match fs::remove_dir_all(directory) {
+    let description = format!("{} to be removed", directory.display());
+    wait_for(&description, secs(30), || match fs::remove_dir_all(directory) {
         Ok(()) => Ok(()),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
         Err(error) => Err(error.to_string()),
@@ -91,12 +90,14 @@ fn remove_files(directory: &Path) -> Result<()> {
     Ok(())
 }
 
-fn look(record: &Record) -> Vec<String> {
+fn find_leftovers(record: &TestbedState) -> Vec<String> {
     let mut left = Vec::new();
     if record.directory.exists() {
         left.push(format!("directory {}", record.directory.display()));
     }
-    left.extend(record.group.everywhere().iter().map(|path| format!("group {}", path.display())));
+    left.extend(
+        record.group.existing_dirs().iter().map(|path| format!("group {}", path.display())),
+    );
     let name = record.directory.to_string_lossy().into_owned();
     for mounts in ["/proc/self/mountinfo", "/proc/1/mountinfo"] {
         let text = fs::read_to_string(mounts).unwrap_or_default();

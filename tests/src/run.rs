@@ -1,7 +1,7 @@
-//! Running a program to its end, with a bound, and starting one that outlives us.
+//! Runs commands with a timeout, and starts detached processes.
 //!
-//! Every call to a tool (`ip`, `nft`, `docker`, `shoal`) goes through here, so that none can hang a test
-//! and each failure shows the command line and what the tool said.
+//! Every tool invocation (`ip`, `nft`, `docker`, `shoal`) goes through this module, so that none can hang a test and
+//! every failure shows the command line and its output.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{Read, Write};
@@ -12,14 +12,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail};
 
-use crate::cgroup::Group;
+use crate::cgroup::Cgroup;
 use crate::process::Process;
 use crate::wait::wait_for;
 
-/// Deadline of ordinary tools, all of which answer within milliseconds on a quiet machine.
-pub const TOOL_BOUND: Duration = Duration::from_secs(30);
+/// Timeout for ordinary tools, which finish within milliseconds on an idle machine.
+pub const TOOL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What a program left behind.
+/// The result of a finished command.
 #[derive(Clone, Debug)]
 pub struct Output {
     pub status: ExitStatus,
@@ -29,11 +29,11 @@ pub struct Output {
     pub took: Duration,
 }
 
-/// Runs a program to its end; any exit status is an answer. Fails when it cannot be started or is not
-/// done within the bound (it is killed then).
-pub fn run(command: &mut Command, input: &[u8], bound: Duration) -> Result<Output> {
+/// Runs a command to completion. A non-zero exit status is not an error. Fails if the command cannot be started or
+/// times out, in which case it is killed.
+pub fn run(command: &mut Command, input: &[u8], timeout: Duration) -> Result<Output> {
     let shown = show(command);
-    let begun = Instant::now();
+    let start = Instant::now();
     let mut child = command
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -41,7 +41,7 @@ pub fn run(command: &mut Command, input: &[u8], bound: Duration) -> Result<Outpu
         .spawn()
         .with_context(|| format!("cannot start `{shown}`"))?;
     if let Some(mut stdin) = child.stdin.take() {
-        // A program may end without reading its input; that is its business, and its status tells.
+        // A command may exit without reading its input; its exit status shows whether that is a problem.
         let _ = stdin.write_all(input);
     }
     let stdout = drain(child.stdout.take());
@@ -50,21 +50,21 @@ pub fn run(command: &mut Command, input: &[u8], bound: Duration) -> Result<Outpu
         if let Some(status) = child.try_wait()? {
             break status;
         }
-        if begun.elapsed() > bound {
+        if start.elapsed() > timeout {
             child.kill()?;
             child.wait()?;
-            let said = stderr.recv_timeout(Duration::from_secs(1)).unwrap_or_default();
-            bail!("`{shown}` was not done after {:.1} s: {}", bound.as_secs_f64(), said.trim());
+            let printed = stderr.recv_timeout(Duration::from_secs(1)).unwrap_or_default();
+            bail!("`{shown}` timed out after {:.1} s: {}", timeout.as_secs_f64(), printed.trim());
         }
         std::thread::sleep(Duration::from_millis(5));
     };
-    // A child of the program may hold the pipes open: what was read until shortly after the end is enough.
-    let patience = Duration::from_secs(5);
+    // A child of the command may keep the pipes open, so wait only briefly for the output.
+    let drain_timeout = Duration::from_secs(5);
     Ok(Output {
         status,
-        stdout: stdout.recv_timeout(patience).unwrap_or_default(),
-        stderr: stderr.recv_timeout(patience).unwrap_or_default(),
-        took: begun.elapsed(),
+        stdout: stdout.recv_timeout(drain_timeout).unwrap_or_default(),
+        stderr: stderr.recv_timeout(drain_timeout).unwrap_or_default(),
+        took: start.elapsed(),
     })
 }
 
@@ -73,37 +73,37 @@ pub fn tool<const N: usize>(argv: [&str; N]) -> Result<String> {
     tool_with_input(&argv, b"")
 }
 
-/// As [`tool`], with something to read.
+/// Like [`tool`], with `input` on stdin.
 pub fn tool_with_input(argv: &[&str], input: &[u8]) -> Result<String> {
     let (program, arguments) = argv.split_first().context("an empty command line")?;
     let mut command = Command::new(program);
     command.args(arguments);
-    succeed(&mut command, input, TOOL_BOUND)
+    succeed(&mut command, input, TOOL_TIMEOUT)
 }
 
-/// Runs a program that must succeed, and returns its standard output.
-pub fn succeed(command: &mut Command, input: &[u8], bound: Duration) -> Result<String> {
-    let output = run(command, input, bound)?;
+/// Runs a command that must succeed, and returns its standard output.
+pub fn succeed(command: &mut Command, input: &[u8], timeout: Duration) -> Result<String> {
+    let output = run(command, input, timeout)?;
     if !output.status.success() {
-        bail!("`{}` failed ({}): {}", show(command), output.status, output.complaint());
+        bail!("`{}` failed ({}): {}", show(command), output.status, output.error_text());
     }
     Ok(output.stdout)
 }
 
 impl Output {
-    /// What it said about its failure: standard error, or standard output when that is empty.
-    pub fn complaint(&self) -> &str {
+    /// Returns standard error, or standard output if that is empty.
+    pub fn error_text(&self) -> &str {
         match self.stderr.trim() {
             "" => self.stdout.trim(),
-            said => said,
+            printed => printed,
         }
     }
 }
 
-/// Starts a program that goes on after us, in a session of its own (Ctrl-C at our terminal is not meant
-/// for it) and in `group`, so that it and all it starts can be found again. Output is appended to `log`.
+/// Starts a process that outlives this one. It runs in its own session, out of reach of Ctrl-C, and in `group`, so that
+/// it and its descendants can be found again. Output is appended to `log`.
 pub fn detach(
-    group: &Group,
+    group: &Cgroup,
     name: &str,
     argv: &[String],
     env: &[(String, String)],
@@ -116,7 +116,7 @@ pub fn detach(
         .append(true)
         .open(log)
         .with_context(|| format!("cannot write {}", log.display()))?;
-    // Joining the group before the program starts leaves no moment in which a child could escape it.
+    // Join the cgroup before the exec, so that no child can escape it.
     const ENTER: &str = "echo $$ > \"$1\" && echo $$ > \"$2.new\" && mv \"$2.new\" \"$2\" && shift 2 && exec \"$@\"";
     let mut command = Command::new("setsid");
     command
@@ -130,43 +130,45 @@ pub fn detach(
     if !status.success() {
         bail!("`setsid` could not start {name} ({status}); its log: {}", log.display());
     }
-    let begun = Instant::now();
+    let start = Instant::now();
     loop {
         let pid =
             fs::read_to_string(&pid_file).ok().and_then(|text| text.trim().parse::<i32>().ok());
         if let Some(pid) = pid {
-            // A program that ended at once is a process all the same: one that is not alive.
+            // If the process has already exited, return an identity that is never alive.
             return Ok(Process::with_pid(pid).unwrap_or(Process { pid, started: 0 }));
         }
-        if begun.elapsed() > TOOL_BOUND {
+        if start.elapsed() > TOOL_TIMEOUT {
             bail!("{name} did not start; its log {} ends with:\n{}", log.display(), tail(log, 10));
         }
         std::thread::sleep(Duration::from_millis(2));
     }
 }
 
-/// Waits until a program that was just started answers; fails at once when it ends instead, with the end of
-/// its log.
-pub fn wait_until_it_answers(
-    what: &str,
-    bound: Duration,
+/// Waits until a newly started process responds. If it exits instead, fails immediately with the end of its log.
+pub fn wait_until_ready(
+    description: &str,
+    timeout: Duration,
     process: Process,
     log: &Path,
-    mut answers: impl FnMut() -> Result<(), String>,
+    mut probe: impl FnMut() -> Result<(), String>,
 ) -> Result<()> {
-    let (outcome, _) = wait_for(what, bound, || {
+    let (outcome, _) = wait_for(description, timeout, || {
         if !process.is_alive() {
-            return Ok(Err(anyhow!("{what} ended at once; its log ends with:\n{}", tail(log, 10))));
+            return Ok(Err(anyhow!(
+                "{description} exited during startup; its log ends with:\n{}",
+                tail(log, 10)
+            )));
         }
-        answers().map(Ok)
+        probe().map(Ok)
     })?;
     outcome
 }
 
-/// What programs on a host get of our environment. Nothing that would point docker or shoal elsewhere.
+/// Returns the environment for processes on a host. It omits anything that could point docker or shoal elsewhere.
 ///
-/// Docker's programs collect garbage more rarely than they would: the engine starts itself anew several times for each
-/// container, and nearly a third of what that takes is garbage of its first moments.
+/// `GOGC` is raised because the engine re-executes itself several times per container, and garbage collection accounts
+/// for nearly a third of that startup time.
 pub fn inherited_environment() -> Vec<(String, String)> {
     const KEPT: [&str; 5] = ["PATH", "HOME", "LANG", "RUST_LOG", "RUST_BACKTRACE"];
     let kept = KEPT.iter().filter_map(|key| Some((key.to_string(), std::env::var(key).ok()?)));
@@ -198,9 +200,9 @@ fn drain(pipe: Option<impl Read + Send + 'static>) -> mpsc::Receiver<String> {
 }
 
 fn show(command: &Command) -> String {
-    let mut words = vec![command.get_program().to_string_lossy().into_owned()];
-    words.extend(command.get_args().map(|argument| argument.to_string_lossy().into_owned()));
-    words.join(" ")
+    let mut args = vec![command.get_program().to_string_lossy().into_owned()];
+    args.extend(command.get_args().map(|argument| argument.to_string_lossy().into_owned()));
+    args.join(" ")
 }
 
 #[cfg(test)]
@@ -208,21 +210,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failure_shows_the_command_and_what_it_said() {
+    fn failure_includes_command_and_stderr() {
         let failed = tool(["sh", "-c", "echo the reason >&2; exit 3"]).expect_err("exit 3");
         let message = failed.to_string();
         assert!(message.contains("exit 3") && message.contains("the reason"), "{message}");
     }
 
     #[test]
-    fn a_program_that_hangs_is_killed_at_its_bound() {
+    fn hanging_command_is_killed_on_timeout() {
         let failed = run(Command::new("sleep").arg("60"), b"", Duration::from_millis(100));
         let message = failed.expect_err("too slow").to_string();
-        assert!(message.contains("`sleep 60` was not done after 0.1 s"), "{message}");
+        assert!(message.contains("`sleep 60` timed out after 0.1 s"), "{message}");
     }
 
     #[test]
-    fn input_reaches_the_program() -> Result<()> {
+    fn input_is_passed_on_stdin() -> Result<()> {
         assert_eq!(tool_with_input(&["cat"], b"words")?, "words");
         Ok(())
     }

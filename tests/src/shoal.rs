@@ -1,4 +1,4 @@
-//! shoal on a host: how it is started there, and what its command line says.
+//! Starts and stops shoal on a host, and runs its CLI.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -15,19 +15,19 @@ use crate::process::Process;
 use crate::run::{self, Output};
 use crate::wait::{secs, wait_for};
 
-/// The port that members speak QUIC on.
+/// The QUIC port for traffic between members.
 pub const PORT: u16 = 7946;
-/// Bound of one command line; those that wait for progress get longer ones of their own.
-const COMMAND_BOUND: Duration = secs(120);
-/// Bound from starting the process to its first answer.
-const START_BOUND: Duration = secs(30);
+/// Default timeout of a CLI command. Commands that wait for progress pass a longer one.
+const COMMAND_TIMEOUT: Duration = secs(120);
+/// Timeout from starting the process to its first API response.
+const START_TIMEOUT: Duration = secs(30);
 
-/// How shoal is started on one host, and the process it then is.
+/// A host's shoal settings and process.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Shoal {
-    /// The binary; none when the bed runs engines only.
+    /// The binary, or `None` if the testbed runs engines only.
     pub binary: Option<PathBuf>,
-    /// `--name`, where it is not the host's own.
+    /// `--name`, if it differs from the host name.
     pub name: Option<String>,
     /// `--join`, each a HOST:PORT; empty for the node that starts the cluster.
     pub joins: Vec<String>,
@@ -39,12 +39,12 @@ pub struct Shoal {
     pub profile: Option<String>,
     /// `--label`, each `key=value`.
     pub labels: Vec<String>,
-    /// Further flags, as they are.
+    /// Extra flags, passed verbatim.
     pub flags: Vec<String>,
     /// Environment of the process.
     pub env: Vec<(String, String)>,
     pub(crate) process: Option<Process>,
-    /// Whether it was started and not stopped on purpose: a host that boots then starts it again.
+    /// Whether shoal starts when the host boots. Set on start and cleared by a graceful stop.
     pub(crate) enabled: bool,
 }
 
@@ -59,7 +59,7 @@ impl Shoal {
 }
 
 impl Host {
-    /// shoal's API on this host; speaks Docker's.
+    /// Returns shoal's Docker-compatible API on this host.
     pub fn shoal_api(&self) -> Engine {
         Engine::at(&self.shoal_socket())
     }
@@ -69,7 +69,7 @@ impl Host {
         self.shoal.process.filter(Process::is_alive)
     }
 
-    /// The settings shoal is started with here; a change holds from its next start on.
+    /// Returns shoal's settings on this host. Changes apply from its next start.
     pub fn shoal_settings(&mut self) -> &mut Shoal {
         &mut self.shoal
     }
@@ -104,13 +104,13 @@ impl Host {
         Ok(argv)
     }
 
-    /// Starts shoal and waits until its API answers.
+    /// Starts shoal and waits until its API responds.
     pub fn start_shoal(&mut self) -> Result<()> {
         let process = self.launch_shoal()?;
         let (api, log) = (self.shoal_api(), self.log("shoal"));
-        let what = format!("shoal on {}", self.name());
-        let answers = || api.answers(secs(2));
-        run::wait_until_it_answers(&what, START_BOUND, process, &log, answers)
+        let description = format!("shoal on {}", self.name());
+        let probe = || api.ping(secs(2));
+        run::wait_until_ready(&description, START_TIMEOUT, process, &log, probe)
     }
 
     /// Starts shoal and returns at once, for starts that are meant to fail or to race.
@@ -118,10 +118,10 @@ impl Host {
         if let Some(process) = self.shoal_process() {
             bail!("shoal already runs on {} (pid {})", self.name(), process.pid);
         }
-        // A socket left by a killed process must not look like an answer.
+        // Remove any stale socket left by a killed process.
         let _ = std::fs::remove_file(self.shoal_socket());
         let mut argv = self.shoal_up_argv()?;
-        // A token among the arguments draws a warning in the log and in the status.
+        // Use a token file, because a token on the command line causes a warning in the log and the status.
         if let (Some(token), Some(at)) =
             (&self.shoal.token, argv.iter().position(|word| word == "--token"))
         {
@@ -136,47 +136,51 @@ impl Host {
         Ok(process)
     }
 
-    /// Stops shoal politely (SIGTERM) and waits for its end.
+    /// Stops shoal gracefully (SIGTERM) and waits for it to exit.
     pub fn stop_shoal(&mut self) -> Result<()> {
         self.shoal.enabled = false;
-        self.end_shoal(Signal::SIGTERM)
+        self.signal_shoal(Signal::SIGTERM)
     }
 
-    /// `kill -9` of shoal alone.
+    /// Sends SIGKILL to shoal only.
     pub fn kill_shoal(&mut self) -> Result<()> {
-        self.end_shoal(Signal::SIGKILL)
+        self.signal_shoal(Signal::SIGKILL)
     }
 
-    /// Stops shoal's process alone (SIGSTOP); containers and engine go on.
+    /// Sends SIGSTOP to shoal only. The engine and containers keep running.
     pub fn freeze_shoal(&self) -> Result<()> {
         self.running_shoal()?.stop()
     }
 
-    /// Lets a frozen shoal go on.
+    /// Resumes a frozen shoal.
     pub fn thaw_shoal(&self) -> Result<()> {
         self.running_shoal()?.signal(Signal::SIGCONT)
     }
 
-    /// Runs the command line on this host; it must succeed. Returns its standard output.
+    /// Runs the shoal CLI on this host and returns its standard output. The command must succeed.
     pub fn shoal<const N: usize>(&self, arguments: [&str; N]) -> Result<String> {
         self.shoal_with(&arguments)
     }
 
-    /// As [`Host::shoal`], for a list made at run time.
+    /// Like [`Host::shoal`], but takes a slice.
     pub fn shoal_with(&self, arguments: &[&str]) -> Result<String> {
-        let output = self.shoal_try(arguments, COMMAND_BOUND)?;
+        let output = self.shoal_try(arguments, COMMAND_TIMEOUT)?;
         if !output.status.success() {
-            let (status, said) = (output.status, output.complaint());
-            bail!("`shoal {}` on {} failed ({status}): {said}", arguments.join(" "), self.name());
+            let (status, printed) = (output.status, output.error_text());
+            bail!(
+                "`shoal {}` on {} failed ({status}): {printed}",
+                arguments.join(" "),
+                self.name()
+            );
         }
         Ok(output.stdout)
     }
 
-    /// Runs the command line with `--format json` and reads what it prints: one value, or one a line.
+    /// Runs the CLI with `--format json` and parses the output. Several values are returned as an array.
     pub fn shoal_json<const N: usize>(&self, arguments: [&str; N]) -> Result<serde_json::Value> {
-        let mut words = arguments.to_vec();
-        words.extend(["--format", "json"]);
-        let text = self.shoal_with(&words)?;
+        let mut args = arguments.to_vec();
+        args.extend(["--format", "json"]);
+        let text = self.shoal_with(&args)?;
         let values = serde_json::Deserializer::from_str(&text).into_iter();
         let mut values: Vec<serde_json::Value> =
             values.collect::<Result<_, _>>().with_context(|| {
@@ -185,24 +189,24 @@ impl Host {
         Ok(if values.len() == 1 { values.remove(0) } else { values.into() })
     }
 
-    /// Runs the command line; it must fail, and what it says about it is returned.
+    /// Runs a CLI command that must fail, and returns its error message.
     pub fn shoal_refuses<const N: usize>(&self, arguments: [&str; N]) -> Result<String> {
-        let output = self.shoal_try(&arguments, COMMAND_BOUND)?;
+        let output = self.shoal_try(&arguments, COMMAND_TIMEOUT)?;
         if output.status.success() {
             bail!("`shoal {}` on {} should have failed", arguments.join(" "), self.name());
         }
-        Ok(output.complaint().to_string())
+        Ok(output.error_text().to_string())
     }
 
-    /// Runs the command line; any exit status is an answer.
-    pub fn shoal_try(&self, arguments: &[&str], bound: Duration) -> Result<Output> {
+    /// Runs the CLI. A non-zero exit status is not an error.
+    pub fn shoal_try(&self, arguments: &[&str], timeout: Duration) -> Result<Output> {
         let mut command = Command::new(self.binary()?);
         command.env_clear().envs(run::inherited_environment());
         command.args(["--host", &self.shoal_api().url()]).args(arguments);
-        run::run(&mut command, b"", bound)
+        run::run(&mut command, b"", timeout)
     }
 
-    /// Host names of the nodes that this node calls ready.
+    /// Returns the host names of the nodes that this node reports as ready.
     pub fn ready_nodes(&self) -> Result<Vec<String>> {
         let nodes = self.shoal_api().nodes()?;
         let ready = nodes.into_iter().filter(|node| node.ready);
@@ -211,19 +215,19 @@ impl Host {
         Ok(names)
     }
 
-    fn end_shoal(&mut self, signal: Signal) -> Result<()> {
+    fn signal_shoal(&mut self, signal: Signal) -> Result<()> {
         let Some(process) = self.shoal.process.take() else { return Ok(()) };
         process.signal(signal)?;
-        // Stopped processes act on SIGTERM only when they go on.
+        // A stopped process only handles SIGTERM after it is resumed.
         process.signal(Signal::SIGCONT)?;
-        wait_for(&format!("shoal on {} to end", self.name()), secs(30), || {
-            if process.is_alive() { Err(format!("pid {} lives", process.pid)) } else { Ok(()) }
+        wait_for(&format!("shoal on {} to exit", self.name()), secs(30), || {
+            if process.is_alive() { Err(format!("pid {} is alive", process.pid)) } else { Ok(()) }
         })?;
         Ok(())
     }
 
     fn running_shoal(&self) -> Result<Process> {
-        self.shoal_process().with_context(|| format!("shoal does not run on {}", self.name()))
+        self.shoal_process().with_context(|| format!("shoal is not running on {}", self.name()))
     }
 
     fn shoal_socket(&self) -> PathBuf {
@@ -238,8 +242,7 @@ impl Host {
     }
 }
 
-/// The binary to test: `SHOAL_BIN`, or the newest of `TARGET/{release,quick,debug}/shoal` beside the
-/// running program.
+/// Finds the binary under test: `SHOAL_BIN`, or the newest of `TARGET/{release,quick,debug}/shoal`.
 pub fn find_binary() -> Option<PathBuf> {
     if let Some(named) = std::env::var_os("SHOAL_BIN") {
         return Some(PathBuf::from(named));
@@ -255,10 +258,10 @@ pub fn find_binary() -> Option<PathBuf> {
     newest.map(|(_, path)| path)
 }
 
-/// Cargo's target directory: programs are in `TARGET/PROFILE`, tests in `TARGET/PROFILE/deps`.
+/// Returns Cargo's target directory. Binaries are in `TARGET/PROFILE`, tests in `TARGET/PROFILE/deps`.
 pub(crate) fn target_directory() -> Option<PathBuf> {
     let program = std::env::current_exe().ok()?;
-    let folder = program.parent()?;
-    let profile = if folder.ends_with("deps") { folder.parent()? } else { folder };
+    let dir = program.parent()?;
+    let profile = if dir.ends_with("deps") { dir.parent()? } else { dir };
     Some(profile.parent()?.to_path_buf())
 }

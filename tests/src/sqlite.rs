@@ -1,20 +1,20 @@
-//! SQLite in containers, under load: two files, on two volumes, that change together.
+//! SQLite in a container under load, with transactions that span two files on two volumes.
 //!
-//! The image is made of this machine's own program (Debian's package `sqlite3`). A transaction adds an amount to an account in one
-//! file and writes it down in the history in another. SQLite commits both or none, by a journal for each and one that names them: a
-//! copy in which one file is of another moment than the rest does not open whole.
+//! The image is built from this machine's binary (Debian's `sqlite3` package). A transaction adds an amount to an
+//! account in one file and appends it to the history in the other. SQLite commits both atomically, using one journal
+//! per file and a super-journal, so a copy whose files are from different points in time is inconsistent.
 
 use anyhow::{Context, Result, ensure};
 
-use crate::bed::Testbed;
-use crate::database::{Database, Program};
-use crate::needs;
-use crate::packed::Packed;
+use crate::database::{Database, Dbms};
+use crate::local_image::LocalImage;
+use crate::prerequisites;
+use crate::testbed::Testbed;
 
 const IMAGE: &str = "shoal/sqlite:1";
 
-/// With a client of its own: some `RATE` transactions a second, none without that variable.
-pub static SQLITE: Program = Program {
+/// SQLite with a built-in client that runs about `RATE` transactions per second, or none if that variable is unset.
+pub static SQLITE: Dbms = Dbms {
     image: IMAGE,
     load_image,
     volumes: &[("db", "/data"), ("history", "/history")],
@@ -27,7 +27,8 @@ pub static SQLITE: Program = Program {
     check,
 };
 
-/// Both clients wait for each other. Who cannot begin a transaction must not go on with the next line.
+/// The entrypoint. The load client and test queries wait for each other's locks; `-bail` stops a client that fails to
+/// begin a transaction.
 const START: &str = r#"#!/bin/sh
 cat >/ask <<'END'
 #!/bin/sh
@@ -50,16 +51,16 @@ exec sleep 1000000
 "#;
 
 fn load_image(bed: &Testbed) -> Result<()> {
-    let program = needs::find("sqlite3").context("apt-get install sqlite3")?;
+    let program = prerequisites::find("sqlite3").context("apt-get install sqlite3")?;
     let lines = "ENV PATH=/bin:/usr/bin\nSTOPSIGNAL SIGKILL".to_owned();
-    Packed { name: IMAGE, programs: [program].into(), data: [].into(), start: START, lines }
+    LocalImage { name: IMAGE, binaries: [program].into(), data: [].into(), start: START, lines }
         .load(bed)
 }
 
-/// Accounts with a kilobyte of something each.
+/// Creates accounts with 1 kB of filler each.
 fn fill(database: &Database<'_>, megabytes: u32) -> Result<()> {
     let rows = megabytes * 1000;
-    database.ask(&format!(
+    database.query(&format!(
         "begin; create table h.history (delta integer, mtime real); \
          create table accounts (id integer primary key, balance integer, filler blob); \
          with recursive n(i) as (select 0 union all select i + 1 from n where i < {rows}) \
@@ -70,10 +71,10 @@ fn fill(database: &Database<'_>, megabytes: u32) -> Result<()> {
 }
 
 fn check(database: &Database<'_>) -> Result<()> {
-    let found = database.ask("pragma main.integrity_check; pragma h.integrity_check;")?;
+    let found = database.query("pragma main.integrity_check; pragma h.integrity_check;")?;
     ensure!(found == "ok\nok", "{found}");
     let sums = database
-        .ask("select (select sum(balance) from accounts), (select sum(delta) from h.history)")?;
+        .query("select (select sum(balance) from accounts), (select sum(delta) from h.history)")?;
     ensure!(
         sums.split_once('|').is_some_and(|(one, other)| one == other),
         "the sums differ: {sums}"

@@ -1,19 +1,19 @@
-//! The switch that joins the hosts: a bridge in a namespace of its own.
+//! The switch that connects the hosts: a bridge in its own network namespace.
 //!
-//! Nothing of it is on the machine's own network, so several beds may even use the same addresses, and no
-//! firewall, route or interface of the machine can be touched by mistake. Hosts get no default route: with
-//! one, the engine's image look-ups wait for DNS.
+//! It is isolated from the machine's network, so testbeds may use the same addresses and cannot affect the machine's
+//! firewall, routes or interfaces. Hosts get no default route, because with one the engine's image lookups would wait
+//! for DNS.
 
 use std::path::Path;
 
 use anyhow::Result;
 use serde::{Deserialize, Serialize};
 
-use crate::cgroup::Group;
+use crate::cgroup::Cgroup;
 use crate::namespace::Namespaces;
 use crate::rules::{Faults, port};
 
-/// The bridge, its ports and what it drops.
+/// The bridge, its ports and its injected faults.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Switch {
     pub namespaces: Namespaces,
@@ -24,14 +24,14 @@ pub struct Switch {
     faults: Faults,
 }
 
-/// Of addresses in a private network, and of others (in no network that this machine could reach by the switch).
+/// First octet of private and of public addresses. The switch has no route to the real public network.
 const PRIVATE: u8 = 10;
 const PUBLIC: u8 = 51;
 
 impl Switch {
-    /// Makes the bridge. `subnet` is the second byte of its addresses; with `public` they are none of a private network.
-    pub fn make(bed: &Group, directory: &Path, subnet: u8, public: bool) -> Result<Switch> {
-        let group = bed.below("switch");
+    /// Creates the bridge. `subnet` is the second octet of its addresses; `public` selects a non-private range.
+    pub fn make(bed: &Cgroup, directory: &Path, subnet: u8, public: bool) -> Result<Switch> {
+        let group = bed.child("switch");
         group.make()?;
         // Without the sysctl, packets that are merely bridged would pass iptables' chains too.
         let setup = "ip link set lo up; ip link add br0 type bridge forward_delay 0 stp_state 0; \
@@ -43,22 +43,22 @@ impl Switch {
         Ok(Switch { namespaces, first, subnet, faults: Faults::default() })
     }
 
-    /// The address that a host is given first.
+    /// Returns a host's initial address.
     pub fn address(&self, host: usize) -> String {
         format!("{}.{}.0.{}", self.first, self.subnet, 10 + host)
     }
 
-    /// Another address for a host, not used by any.
+    /// Returns an alternative address for a host that no other host uses.
     pub fn other_address(&self, host: usize) -> String {
         format!("{}.{}.0.{}", self.first, self.subnet, 110 + host)
     }
 
-    /// Plugs a host in: `eth0` there, a port here. The MAC address stays the host's own over restarts, as
-    /// that of a real one would.
+    /// Connects a host with a veth pair: `eth0` on the host and a port on the bridge. The MAC address is stable across
+    /// reboots, as on real hardware.
     pub fn plug(&self, host: usize, address: &str, inside: &Namespaces) -> Result<()> {
         let (port, pid) = (port(host), inside.pid());
         let mac = format!("02:5a:00:{:02x}:00:{:02x}", self.subnet, 10 + host);
-        // The old port goes with the old namespace, but some time later: take it away now.
+        // The previous boot's port is destroyed asynchronously with its namespace, so delete it explicitly.
         self.shell(&format!(
             "ip link del {port} 2>/dev/null || true; \
              ip link add {port} type veth peer name eth0 address {mac} netns {pid}; \
@@ -71,22 +71,22 @@ impl Switch {
         Ok(())
     }
 
-    /// Takes the carrier away at the switch's end: what the host still sends reaches nobody.
+    /// Takes a host's port down at the switch, so that nothing the host sends is delivered.
     pub fn link_down(&self, host: usize) -> Result<()> {
         self.shell(&format!("ip link set {} down", port(host)))
     }
 
-    /// Gives the carrier back.
+    /// Brings a host's port back up.
     pub fn link_up(&self, host: usize) -> Result<()> {
         self.shell(&format!("ip link set {} up", port(host)))
     }
 
-    /// What is dropped now.
+    /// Returns the current faults.
     pub fn faults(&self) -> &Faults {
         &self.faults
     }
 
-    /// Replaces what is dropped, at once and as a whole.
+    /// Replaces the faults atomically.
     pub fn set_faults(&mut self, faults: Faults) -> Result<()> {
         self.namespaces.tool_with_input(&["nft", "-f", "-"], faults.ruleset().as_bytes())?;
         self.faults = faults;

@@ -12,20 +12,20 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
 
-use crate::bed::{Testbed, on_all};
-use crate::cgroup::Group;
+use crate::cgroup::Cgroup;
 use crate::disk::Disk;
 use crate::host::Host;
 use crate::process::Process;
 use crate::run;
 use crate::shoal::find_binary;
+use crate::testbed::{Testbed, on_all};
 use crate::wait::{secs, wait_for};
 
 /// The image is a sparse file.
 const ROOT_MIB: u32 = 4096;
-const BOOT_BOUND: Duration = secs(90);
+const BOOT_TIMEOUT: Duration = secs(90);
 /// Shorter than the five minutes after which shoal abandons a handover.
-const SHUTDOWN_BOUND: Duration = secs(120);
+const SHUTDOWN_TIMEOUT: Duration = secs(120);
 
 /// Creates the root disk of the host in `directory`.
 pub(crate) fn make_root(directory: &Path) -> Result<Disk> {
@@ -35,20 +35,20 @@ pub(crate) fn make_root(directory: &Path) -> Result<Disk> {
 
 impl Host {
     /// Starts systemd in `group` on the mounted root disk, and returns its process.
-    pub(crate) fn launch_systemd(&self, group: &Group) -> Result<Process> {
+    pub(crate) fn launch_systemd(&self, group: &Cgroup) -> Result<Process> {
         let path = |name: &str| self.directory().join(name);
         let text = |path: &Path| path.to_string_lossy().into_owned();
         let (script, pid_file) = (path("systemd.sh"), path("init.pid"));
         fs::write(&script, include_str!("systemd.sh"))?;
         fs::write(&pid_file, "")?;
-        let shared = self.directory().parent().context("a host outside a bed")?;
+        let shared = self.directory().parent().context("a host outside a testbed")?;
         let (root, cgroup) = (text(&path("root")), group.as_parent());
         let argv = ["sh".into(), text(&script), root, cgroup, text(shared), text(&pid_file)];
         let launcher = self.spawn("systemd", &argv, &[])?;
         let read = || fs::read_to_string(&pid_file).ok()?.trim().parse::<i32>().ok();
         let started = || read().map(drop).ok_or_else(|| "no PID yet".to_owned());
-        run::wait_until_it_answers("systemd", BOOT_BOUND, launcher, &self.log("systemd"), started)?;
-        let init = read().and_then(Process::with_pid).context("systemd ended at once")?;
+        run::wait_until_ready("systemd", BOOT_TIMEOUT, launcher, &self.log("systemd"), started)?;
+        let init = read().and_then(Process::with_pid).context("systemd exited during startup")?;
         for (link, socket) in [("docker.sock", "docker.sock"), ("shoal.sock", "shoal/docker.sock")]
         {
             let _ = fs::remove_file(path(link));
@@ -63,7 +63,7 @@ impl Host {
     /// Waits until the boot is complete, and copies the journal to the log `journal` from then on.
     pub(crate) fn wait_for_boot(&self) -> Result<()> {
         let wait_for_unit = |unit: &str| {
-            wait_for(&format!("{unit} on {}", self.name()), BOOT_BOUND, || {
+            wait_for(&format!("{unit} on {}", self.name()), BOOT_TIMEOUT, || {
                 self.tool(&["systemctl", "is-active", unit]).map_err(|error| format!("{error:#}"))
             })
         };
@@ -83,7 +83,7 @@ impl Host {
     pub fn install(&self, package: &Path) -> Result<String> {
         let package = package.to_string_lossy();
         let output = self.run(&["dpkg", "--force-depends", "--install", &package], secs(120))?;
-        ensure!(output.status.success(), "dpkg on {}: {}", self.name(), output.complaint());
+        ensure!(output.status.success(), "dpkg on {}: {}", self.name(), output.error_text());
         Ok(output.stdout)
     }
 }
@@ -91,21 +91,21 @@ impl Host {
 impl Testbed {
     /// Builds the Debian package of the binary under test, in a directory that the hosts can read.
     pub fn build_package(&self) -> Result<PathBuf> {
-        let folder = self.directory().join("package");
+        let dir = self.directory().join("package");
         let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../node/cli/packaging/build-deb");
         let mut build = Command::new(script);
-        build.arg(find_binary().context("no shoal binary")?).arg(&folder);
+        build.arg(find_binary().context("no shoal binary")?).arg(&dir);
         run::succeed(build.args(["--fast", "--compress-type=gz"]), b"", secs(180))?;
-        let mut made = fs::read_dir(&folder)?.flatten().map(|entry| entry.path());
+        let mut made = fs::read_dir(&dir)?.flatten().map(|entry| entry.path());
         made.find(|path| path.extension().is_some_and(|end| end == "deb")).context("no package")
     }
 
     /// Installs the package on all hosts, and waits until each node runs as a cluster of its own.
     pub fn install_on_all(&mut self) -> Result<()> {
         let package = self.build_package()?;
-        on_all(&mut self.record.hosts, |host| host.install(&package).map(drop))?;
+        on_all(&mut self.state.hosts, |host| host.install(&package).map(drop))?;
         (0..self.hosts().len())
-            .try_for_each(|host| self.wait_members(&[host], BOOT_BOUND).map(drop))
+            .try_for_each(|host| self.wait_members(&[host], BOOT_TIMEOUT).map(drop))
     }
 
     /// Runs `systemctl VERB` (`poweroff` or `reboot`) on these hosts, and waits until they are off. [`Testbed::boot`] starts one again.
@@ -113,11 +113,11 @@ impl Testbed {
         let mut inits = Vec::new();
         for &index in indices {
             let host = self.host(index);
-            inits.push(host.inside()?.init().context("the host has no systemd")?);
+            inits.push(host.namespaces()?.init().context("the host has no systemd")?);
             // The shutdown may kill systemctl before it exits, so its status means nothing.
-            host.run(&["systemctl", verb], run::TOOL_BOUND)?;
+            host.run(&["systemctl", verb], run::TOOL_TIMEOUT)?;
         }
-        wait_for("systemd to shut down", SHUTDOWN_BOUND, || {
+        wait_for("systemd to shut down", SHUTDOWN_TIMEOUT, || {
             // systemd stops all processes for a moment. An nsenter outside then stops itself too, and would never reap its child.
             for process in indices.iter().flat_map(|index| self.host(*index).processes()) {
                 if process.is_stopped() {

@@ -115,6 +115,6 @@ umount --lazy .
 cd /
 mount --make-rshared /
 echo "$outer_pid" >&3
-# In a PID namespace a reboot only ends that namespace. The capabilities are dropped as a second line of defence.
+# In a PID namespace, a reboot only terminates that namespace. The capabilities are dropped as a second line of defence.
 exec unshare --cgroup setpriv --bounding-set -sys_boot,-sys_time,-sys_module,-sys_rawio,-syslog,-audit_control,-audit_read \
     env -i container=shoal-test /lib/systemd/systemd 3>&-

@@ -1,33 +1,33 @@
-//! What goes by on a device, packet by packet: whether a text could be read there.
+//! Packet capture for checking whether a text is visible on a network device.
 //!
-//! A small program in a host's or the switch's namespaces looks at every packet. It says at its end how many there were,
-//! in how many each text stood, and how many the kernel dropped because it was too slow, for what was not looked at
-//! proves nothing.
+//! A small script in the namespaces of a host or the switch inspects every packet. On exit it reports the bytes
+//! captured, the number of packets that contained each text, and the number of packets that the kernel dropped. A
+//! capture with drops proves nothing.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
 
-use crate::bed::Testbed;
 use crate::host::Host;
+use crate::testbed::Testbed;
 
-/// Looks at packets until it is closed.
+/// A running packet capture.
 #[derive(Debug)]
 pub struct Tap {
     process: Child,
 }
 
-/// What a tap saw.
+/// The result of a capture.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Seen {
+pub struct Capture {
     pub bytes: u64,
-    /// Packets in which each text could be read, in the order in which they were asked for.
-    pub marked: Vec<u64>,
+    /// Number of packets that contained each text, in the order the texts were given.
+    pub matches: Vec<u64>,
 }
 
-/// Ends a second after there is something to read for it: what is on the way then is seen too.
-const LOOK: &str = "
+/// The capture script. It exits one second after input arrives on stdin, so that packets in flight are captured too.
+const CAPTURE_SCRIPT: &str = "
 import select, socket, struct, sys, time
 tap = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.ntohs(3))
 SO_RCVBUFFORCE, SOL_PACKET, PACKET_STATISTICS = 33, 263, 6
@@ -52,37 +52,37 @@ print(dropped, count, *marked, flush=True)
 ";
 
 impl Tap {
-    /// Looks for texts on a device of a host.
+    /// Starts searching for `texts` on a host's device.
     pub fn on_host(host: &Host, device: &str, texts: &[&str]) -> Result<Tap> {
         Tap::open(&host.enter()?, device, texts)
     }
 
-    /// Looks for texts on all ports of the switch: at everything that any two hosts say to each other, each packet twice,
-    /// whatever happens to the hosts meanwhile.
+    /// Starts searching for `texts` on all switch ports. This captures every packet between hosts twice, and is
+    /// unaffected by host crashes.
     pub fn between_hosts(bed: &Testbed, texts: &[&str]) -> Result<Tap> {
-        Tap::open(&bed.record.switch()?.namespaces.enter(), "", texts)
+        Tap::open(&bed.state.switch()?.namespaces.enter(), "", texts)
     }
 
     fn open(enter: &[String], device: &str, texts: &[&str]) -> Result<Tap> {
-        let (first, rest) = enter.split_first().context("no way into the namespaces")?;
+        let (first, rest) = enter.split_first().context("empty nsenter command")?;
         let mut process = Command::new(first)
             .args(rest)
-            .args(["python3", "-c", LOOK, device])
+            .args(["python3", "-c", CAPTURE_SCRIPT, device])
             .args(texts)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()?;
         let mut ready = [0; 6];
         let output = process.stdout.as_mut().context("no output")?;
-        output.read_exact(&mut ready).context("it does not begin")?;
+        output.read_exact(&mut ready).context("the capture did not start")?;
         Ok(Tap { process })
     }
 
-    /// Ends it.
+    /// Stops the capture and returns its result.
     ///
     /// # Errors
-    /// Also when there were packets at which it did not look.
-    pub fn close(mut self) -> Result<Seen> {
+    /// Fails if the script's output is invalid or the kernel dropped any packets.
+    pub fn close(mut self) -> Result<Capture> {
         let mut input = self.process.stdin.take().context("closed already")?;
         input.write_all(b"end\n")?;
         drop(input);
@@ -92,19 +92,19 @@ impl Tap {
         self.process.wait()?;
         let numbers: Vec<u64> = line
             .split_whitespace()
-            .map(|word| word.parse().with_context(|| format!("it said '{line}'")))
+            .map(|word| word.parse().with_context(|| format!("unexpected output '{line}'")))
             .collect::<Result<_>>()?;
-        let [dropped, bytes, marked @ ..] = numbers.as_slice() else {
-            anyhow::bail!("it said '{line}'");
+        let [dropped, bytes, matches @ ..] = numbers.as_slice() else {
+            anyhow::bail!("unexpected output '{line}'");
         };
-        ensure!(*dropped == 0, "{dropped} packets went by unseen");
-        Ok(Seen { bytes: *bytes, marked: marked.to_vec() })
+        ensure!(*dropped == 0, "the capture dropped {dropped} packets");
+        Ok(Capture { bytes: *bytes, matches: matches.to_vec() })
     }
 }
 
 impl Drop for Tap {
     fn drop(&mut self) {
-        // Ended already, unless the test failed in between.
+        // The process has already exited unless the test failed before closing the tap.
         let _ = self.process.kill();
         let _ = self.process.wait();
     }

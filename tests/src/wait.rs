@@ -1,64 +1,64 @@
-//! Waiting for a condition with a bound, and saying what was seen when the bound is over.
+//! Polls a condition with a timeout.
 //!
-//! No test sleeps for luck. It names what it waits for and how long that may take at most; when the time is
-//! over the failure tells the last thing that was seen, which is nearly always what explains it.
+//! Tests never rely on fixed sleeps. They name the condition and a timeout; on timeout, the error includes the last
+//! observed state, which almost always explains the failure.
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 
-/// How often a condition is looked at, at first. Looking is a few engine calls or a run of the docker command, and many
-/// tests wait at the same time: what takes long is looked at less often, see [`pause`].
-pub const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// However long it takes.
-const LOOK_AT_LEAST_EVERY: Duration = Duration::from_millis(500);
+/// Initial polling interval. A poll costs a few engine calls or a docker command, and many tests wait concurrently, so
+/// long waits back off; see [`pause`].
+pub const MIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Upper limit of the polling interval.
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Seconds, for scripts: `secs(30)`.
+/// Shorthand for [`Duration::from_secs`].
 pub const fn secs(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
 }
 
-/// Looks until `look` says `Ok`, and returns what it found and how long it took. `Err` is what is seen
-/// instead, kept for the failure.
+/// Polls `check` until it returns `Ok`, and returns the value and the elapsed time. An `Err` describes the current
+/// state and is included in the timeout error.
 pub fn wait_for<T>(
-    what: &str,
-    bound: Duration,
-    mut look: impl FnMut() -> Result<T, String>,
+    description: &str,
+    timeout: Duration,
+    mut check: impl FnMut() -> Result<T, String>,
 ) -> Result<(T, Duration)> {
-    let begun = Instant::now();
+    let start = Instant::now();
     loop {
-        let seen = match look() {
-            Ok(found) => return Ok((found, begun.elapsed())),
-            Err(seen) => seen,
+        let state = match check() {
+            Ok(found) => return Ok((found, start.elapsed())),
+            Err(state) => state,
         };
-        if begun.elapsed() >= bound {
-            bail!("waited {:.1} s for {what}; last seen: {seen}", bound.as_secs_f64());
+        if start.elapsed() >= timeout {
+            bail!("waited {:.1} s for {description}; last seen: {state}", timeout.as_secs_f64());
         }
-        std::thread::sleep(pause(begun.elapsed()).min(bound));
+        std::thread::sleep(pause(start.elapsed()).min(timeout));
     }
 }
 
-/// A twentieth of the time that was waited: what is measured by waiting is right to 5%, or to a tenth of a second.
+/// Returns 5% of the time waited so far, so that measured waits are accurate to 5% or 100 ms.
 fn pause(waited: Duration) -> Duration {
-    (waited / 20).clamp(LOOK_EVERY, LOOK_AT_LEAST_EVERY)
+    (waited / 20).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL)
 }
 
-/// Looks for the whole `span` and fails as soon as `look` says `Err`: for what must stay as it is.
+/// Polls `check` for the whole `duration` and fails on the first `Err`.
 pub fn holds_for(
-    what: &str,
-    span: Duration,
-    mut look: impl FnMut() -> Result<(), String>,
+    description: &str,
+    duration: Duration,
+    mut check: impl FnMut() -> Result<(), String>,
 ) -> Result<()> {
-    let begun = Instant::now();
-    while begun.elapsed() < span {
-        if let Err(seen) = look() {
+    let start = Instant::now();
+    while start.elapsed() < duration {
+        if let Err(state) = check() {
             bail!(
-                "{what} held for {:.1} s only, not {:.1} s: {seen}",
-                begun.elapsed().as_secs_f64(),
-                span.as_secs_f64()
+                "{description} held for {:.1} s only, not {:.1} s: {state}",
+                start.elapsed().as_secs_f64(),
+                duration.as_secs_f64()
             );
         }
-        std::thread::sleep(LOOK_EVERY);
+        std::thread::sleep(MIN_POLL_INTERVAL);
     }
     Ok(())
 }
@@ -68,30 +68,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_seen_last_is_in_the_failure() {
-        let mut looks = 0;
-        let failed = wait_for::<()>("the fourth look", Duration::from_millis(250), || {
-            looks += 1;
-            Err(format!("look {looks}"))
+    fn timeout_error_includes_last_state() {
+        let mut polls = 0;
+        let failed = wait_for::<()>("the fourth poll", Duration::from_millis(250), || {
+            polls += 1;
+            Err(format!("poll {polls}"))
         });
         let message = failed.expect_err("never Ok").to_string();
-        assert!(message.contains("the fourth look"), "{message}");
-        assert!(message.ends_with(&format!("last seen: look {looks}")), "{message}");
+        assert!(message.contains("the fourth poll"), "{message}");
+        assert!(message.ends_with(&format!("last seen: poll {polls}")), "{message}");
     }
 
     #[test]
-    fn long_waits_look_less_often_and_never_lose_sight() {
-        assert_eq!(pause(Duration::ZERO), LOOK_EVERY);
+    fn poll_interval_backs_off_up_to_a_limit() {
+        assert_eq!(pause(Duration::ZERO), MIN_POLL_INTERVAL);
         assert_eq!(pause(secs(4)), Duration::from_millis(200));
-        assert_eq!(pause(secs(600)), LOOK_AT_LEAST_EVERY);
+        assert_eq!(pause(secs(600)), MAX_POLL_INTERVAL);
     }
 
     #[test]
-    fn a_condition_that_is_met_late_is_met() -> Result<()> {
-        let mut looks = 0;
-        let (found, _) = wait_for("the third look", secs(10), || {
-            looks += 1;
-            if looks == 3 { Ok(looks) } else { Err(looks.to_string()) }
+    fn retries_until_condition_is_met() -> Result<()> {
+        let mut polls = 0;
+        let (found, _) = wait_for("the third poll", secs(10), || {
+            polls += 1;
+            if polls == 3 { Ok(polls) } else { Err(polls.to_string()) }
         })?;
         assert_eq!(found, 3);
         Ok(())

@@ -1,8 +1,7 @@
-//! A record of what the engines did: containers created, started, ended, each with the engine's own time.
+//! Records the engines' container events (create, start, die, destroy) with the engines' timestamps.
 //!
-//! Counting says what runs now; only the events say that nothing was started twice meanwhile, that no
-//! container was restarted, and at which moment the hundredth one ran. All hosts share the machine's
-//! clock, so their times can be compared.
+//! A container count only shows the current state. Events also show whether anything was started twice or restarted,
+//! and exactly when. All hosts share the machine's clock, so their timestamps are comparable.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -16,123 +15,125 @@ use tokio::task::JoinHandle;
 
 use crate::engine::{Engine, SERVICE_LABEL, TASK_LABEL, runtime, slot_of};
 
-/// What happened to a container.
+/// The kind of a container event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Act {
+pub enum EventKind {
     Created,
     Started,
     Died,
     Removed,
 }
 
-/// One thing an engine did.
+/// A container event reported by an engine.
 #[derive(Clone, Debug)]
-pub struct Happening {
+pub struct ContainerEvent {
     pub host: usize,
     /// Time since 1970, as the engine gave it.
     pub at: Duration,
-    pub act: Act,
+    pub kind: EventKind,
     pub container: String,
     pub service: Option<String>,
     pub slot: Option<u64>,
 }
 
-/// Watches engines until dropped. An engine that ends or restarts is asked again, from where it was left.
+/// Records engine events until dropped. If an engine restarts, the stream resumes where it left off.
 #[derive(Debug)]
 pub struct Watch {
-    seen: Arc<Mutex<Vec<Happening>>>,
+    recorded: Arc<Mutex<Vec<ContainerEvent>>>,
     tasks: Vec<JoinHandle<()>>,
 }
 
 impl Watch {
-    /// Starts watching. What happened before `begun` on the machine's clock is not recorded.
+    /// Starts recording. Earlier events are ignored.
     pub fn start(engines: Vec<(usize, Engine)>) -> Watch {
-        let seen = Arc::new(Mutex::new(Vec::new()));
-        let begun = now();
+        let recorded = Arc::new(Mutex::new(Vec::new()));
+        let started_at = now();
         let follow = |(host, engine)| {
-            let seen = Arc::clone(&seen);
+            let recorded = Arc::clone(&recorded);
             let known = BTreeSet::new();
-            let follower = Follower { host, engine, begun, latest: begun, known, seen };
+            let follower =
+                Follower { host, engine, started_at, latest: started_at, known, recorded };
             runtime().spawn(follower.follow())
         };
-        Watch { tasks: engines.into_iter().map(follow).collect(), seen }
+        Watch { tasks: engines.into_iter().map(follow).collect(), recorded }
     }
 
-    /// Everything so far, in the order of the engines' times.
-    pub fn happenings(&self) -> Vec<Happening> {
-        let mut all = self.seen.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        all.sort_by_key(|one| one.at);
+    /// Returns all events so far, ordered by engine timestamp.
+    pub fn events(&self) -> Vec<ContainerEvent> {
+        let mut all = self.recorded.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        all.sort_by_key(|event| event.at);
         all
     }
 
-    /// The moments at which containers of a service were started.
-    pub fn starts(&self, service: &str) -> Vec<Happening> {
-        self.of(service, Act::Started)
+    /// Returns the start events of a service's containers.
+    pub fn starts(&self, service: &str) -> Vec<ContainerEvent> {
+        self.of(service, EventKind::Started)
     }
 
-    /// What happened to a service's containers.
-    pub fn of(&self, service: &str, act: Act) -> Vec<Happening> {
-        let all = self.happenings().into_iter();
-        all.filter(|one| one.act == act && one.service.as_deref() == Some(service)).collect()
+    /// Returns a service's events of one kind.
+    pub fn of(&self, service: &str, kind: EventKind) -> Vec<ContainerEvent> {
+        let all = self.events().into_iter();
+        all.filter(|event| event.kind == kind && event.service.as_deref() == Some(service))
+            .collect()
     }
 
     /// How often each slot of a service was started.
     pub fn starts_per_slot(&self, service: &str) -> BTreeMap<u64, usize> {
         let mut slots = BTreeMap::new();
-        for slot in self.starts(service).into_iter().filter_map(|one| one.slot) {
+        for slot in self.starts(service).into_iter().filter_map(|event| event.slot) {
             *slots.entry(slot).or_insert(0) += 1;
         }
         slots
     }
 
-    /// The fewest and the most containers of a service that ran at one moment since the watch began, given
-    /// those that ran then. A crashed host tells of no deaths: what ran there does not belong into `before`.
-    pub fn fewest_and_most(&self, service: &str, before: &BTreeSet<String>) -> (usize, usize) {
+    /// Returns the minimum and maximum number of a service's containers that ran at once since the watch began.
+    /// `before` holds the containers that were running then; leave out those of a crashed host, which reports no exits.
+    pub fn min_max_running(&self, service: &str, before: &BTreeSet<String>) -> (usize, usize) {
         let mut running = before.clone();
         let (mut fewest, mut most) = (running.len(), running.len());
-        for one in self.happenings() {
-            if one.service.as_deref() != Some(service) {
+        for event in self.events() {
+            if event.service.as_deref() != Some(service) {
                 continue;
             }
-            match one.act {
-                Act::Started => {
-                    running.insert(one.container);
+            match event.kind {
+                EventKind::Started => {
+                    running.insert(event.container);
                 }
-                Act::Died | Act::Removed => {
-                    running.remove(&one.container);
+                EventKind::Died | EventKind::Removed => {
+                    running.remove(&event.container);
                 }
-                Act::Created => {}
+                EventKind::Created => {}
             }
             (fewest, most) = (fewest.min(running.len()), most.max(running.len()));
         }
         (fewest, most)
     }
 
-    /// The moment from which on `wanted` containers of the service ran on `hosts`, given those that ran
-    /// when the watch began.
+    /// Returns the time at which `expected` containers of the service were first running on `hosts`. `before` holds the
+    /// containers that were running when the watch began.
     pub fn when_running(
         &self,
         service: &str,
         hosts: &[usize],
         before: &BTreeSet<String>,
-        wanted: usize,
+        expected: usize,
     ) -> Option<Duration> {
         let mut running = before.clone();
-        for one in self.happenings() {
-            if one.service.as_deref() != Some(service) || !hosts.contains(&one.host) {
+        for event in self.events() {
+            if event.service.as_deref() != Some(service) || !hosts.contains(&event.host) {
                 continue;
             }
-            match one.act {
-                Act::Started => {
-                    running.insert(one.container);
+            match event.kind {
+                EventKind::Started => {
+                    running.insert(event.container);
                 }
-                Act::Died | Act::Removed => {
-                    running.remove(&one.container);
+                EventKind::Died | EventKind::Removed => {
+                    running.remove(&event.container);
                 }
-                Act::Created => {}
+                EventKind::Created => {}
             }
-            if running.len() >= wanted {
-                return Some(one.at);
+            if running.len() >= expected {
+                return Some(event.at);
             }
         }
         None
@@ -147,28 +148,28 @@ impl Drop for Watch {
     }
 }
 
-/// The machine's clock, in the same terms as the engines' times.
+/// Returns the current time on the same scale as the engines' timestamps.
 pub fn now() -> Duration {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
 }
 
-/// One engine's stream of events, over its restarts.
+/// Follows one engine's event stream across restarts.
 struct Follower {
     host: usize,
     engine: Engine,
-    begun: Duration,
-    /// The latest moment seen.
+    started_at: Duration,
+    /// The latest timestamp seen.
     latest: Duration,
-    /// What was recorded already: a stream taken up again repeats the last moments.
+    /// Events already recorded. A resumed stream repeats the most recent ones.
     known: BTreeSet<(Duration, String)>,
-    seen: Arc<Mutex<Vec<Happening>>>,
+    recorded: Arc<Mutex<Vec<ContainerEvent>>>,
 }
 
 impl Follower {
     async fn follow(mut self) {
         loop {
-            // Whatever ends the stream (engine restarted, host crashed) is what is being watched for, not
-            // an error: ask again, from where it was left.
+            // Tests restart engines and crash hosts on purpose, so a broken stream is not an error. Reconnect and
+            // resume.
             let _ = self.follow_once().await;
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
@@ -176,38 +177,38 @@ impl Follower {
 
     async fn follow_once(&mut self) -> Result<()> {
         const FOREVER: Duration = Duration::from_secs(24 * 3600);
-        // Engines stamp events before they queue them, so their times are not quite in order.
-        const DISORDER: Duration = Duration::from_secs(2);
-        let since = self.begun.max(self.latest.saturating_sub(DISORDER));
+        // Engines timestamp events before queueing them, so events can arrive slightly out of order.
+        const REORDER_WINDOW: Duration = Duration::from_secs(2);
+        let since = self.started_at.max(self.latest.saturating_sub(REORDER_WINDOW));
         let since = format!("{}.{:09}", since.as_secs(), since.subsec_nanos());
         let filters = HashMap::from([("type", vec!["container"])]);
         let options = EventsOptionsBuilder::new().since(&since).filters(&filters).build();
         let mut stream = self.engine.client(FOREVER)?.events(Some(options));
         while let Some(message) = stream.next().await {
-            let Some(happening) = read(self.host, message?) else { continue };
-            self.latest = self.latest.max(happening.at);
-            if self.known.insert((happening.at, happening.container.clone())) {
-                self.seen.lock().unwrap_or_else(PoisonError::into_inner).push(happening);
+            let Some(event) = read(self.host, message?) else { continue };
+            self.latest = self.latest.max(event.at);
+            if self.known.insert((event.at, event.container.clone())) {
+                self.recorded.lock().unwrap_or_else(PoisonError::into_inner).push(event);
             }
         }
         Ok(())
     }
 }
 
-fn read(host: usize, message: EventMessage) -> Option<Happening> {
-    let act = match message.action?.as_str() {
-        "create" => Act::Created,
-        "start" => Act::Started,
-        "die" => Act::Died,
-        "destroy" => Act::Removed,
+fn read(host: usize, message: EventMessage) -> Option<ContainerEvent> {
+    let kind = match message.action?.as_str() {
+        "create" => EventKind::Created,
+        "start" => EventKind::Started,
+        "die" => EventKind::Died,
+        "destroy" => EventKind::Removed,
         _ => return None,
     };
     let actor = message.actor?;
     let attributes = actor.attributes.unwrap_or_default();
-    Some(Happening {
+    Some(ContainerEvent {
         host,
         at: Duration::from_nanos(u64::try_from(message.time_nano?).ok()?),
-        act,
+        kind,
         container: actor.id?,
         service: attributes.get(SERVICE_LABEL).cloned(),
         slot: attributes.get(TASK_LABEL).and_then(|task| slot_of(task)),

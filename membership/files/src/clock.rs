@@ -1,14 +1,14 @@
-//! The time that passes for everybody, also while this machine is suspended.
+//! A monotonic clock that keeps running while the machine is suspended.
 
 use std::time::Duration;
 
 use nix::time::{ClockId, clock_gettime};
 
-/// Since the machine was started. It only goes forward and, unlike [`std::time::Instant`], does not stand still while the
-/// machine is suspended: a laptop that slept, or a virtual machine that was saved, has been away for that long.
+/// Returns the time since boot. Unlike [`std::time::Instant`], it includes time spent suspended, such as a laptop's
+/// sleep or the time a virtual machine was saved to disk.
 pub fn since_boot() -> Duration {
     let clock = clock_gettime(ClockId::CLOCK_BOOTTIME);
-    // Every kernel that shoal runs on has the first one.
+    // Every kernel that shoal supports has `CLOCK_BOOTTIME`.
     clock
         .or_else(|_| clock_gettime(ClockId::CLOCK_MONOTONIC))
         .map_or(Duration::ZERO, Duration::from)

@@ -1,12 +1,12 @@
-//! Files that outlive a power cut, text as people save it, and a clock that outlives a suspend.
+//! Crash-safe file writes, tolerant text decoding, and a clock that counts suspended time.
 //!
-//! Everything that a node must find again after its host has lost power is written through [`Draft`]: whole, or
-//! not at all. Everything that people write for shoal (settings, tokens, scenarios) is read through [`text`].
+//! All state that must survive a power failure is written through [`AtomicFile`]. All user-written files (settings,
+//! tokens, scenarios) are read through [`text`].
 
+mod atomic;
 mod clock;
-mod draft;
 mod text;
 
+pub use atomic::{AtomicFile, drop_page_cache, write_atomic};
 pub use clock::since_boot;
-pub use draft::{Draft, forget_cache, write_whole};
-pub use text::{TextError, decode, read_bytes, read_text, with_unseen_cause};
+pub use text::{TextError, decode, read_bytes, read_text, with_hidden_char_hint};

@@ -1,26 +1,26 @@
-//! Text as people save it: with a byte-order mark or without, in UTF-8 or in UTF-16, with the line ends of any system.
+//! Decoding of user-written text: UTF-8 or UTF-16, with or without a byte-order mark, with any line endings.
 //!
-//! What a file says of itself is heeded. What cannot be told (a code page of one country) is refused with its cause:
-//! a guess would turn a name into another one.
+//! A byte-order mark is honoured. Encodings that cannot be detected (legacy code pages) are rejected with the cause,
+//! because a wrong guess would silently change names.
 
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 
-/// Why a text file cannot be read, as the end of a sentence about it.
+/// An error reading a text file. The message is phrased to follow a mention of the file.
 #[derive(Debug, thiserror::Error)]
 pub enum TextError {
     #[error(transparent)]
     Io(#[from] io::Error),
-    #[error("it has more than {most} bytes")]
+    #[error("it is larger than {most} bytes")]
     TooLong { most: u64 },
     #[error("it is saved as {what}: save it as UTF-8")]
     Encoding { what: &'static str },
     #[error(
-        "line {line} is not UTF-8 (byte {byte:#04x}): it is saved in an older code page. Save it as UTF-8"
+        "line {line} is not UTF-8 (byte {byte:#04x}): it uses a legacy code page. Save it as UTF-8"
     )]
     CodePage { line: usize, byte: u8 },
-    #[error("line {line} has a zero byte in it: it is damaged, or no text")]
+    #[error("line {line} contains a NUL byte: the file is corrupt or is not text")]
     NotText { line: usize },
 }
 
@@ -37,17 +37,17 @@ pub fn read_text(path: &Path, most: u64) -> Result<String, TextError> {
     decode(&bytes)
 }
 
-/// Reads a file for a parser of bytes, such as that of certificates: as [`read_text`] where it is text, else as it is,
-/// since there may be anything between the parts that count.
+/// Reads a file for a byte-oriented parser, such as a certificate parser. Text is decoded as by [`read_text`]; other
+/// content is returned unchanged, since arbitrary bytes may appear between the relevant parts.
 ///
 /// # Errors
-/// What the system says.
+/// Returns any IO error.
 pub fn read_bytes(path: &Path) -> io::Result<Vec<u8>> {
     let bytes = std::fs::read(path)?;
     Ok(decode(&bytes).map(String::into_bytes).unwrap_or(bytes))
 }
 
-/// The text in these bytes, without a byte-order mark and with `\n` at the end of each line.
+/// Decodes text, strips the byte-order mark and normalises line endings to `\n`.
 ///
 /// # Errors
 /// See [`TextError`].
@@ -59,7 +59,7 @@ pub fn decode(bytes: &[u8]) -> Result<String, TextError> {
         }
         [0xFF, 0xFE, rest @ ..] => utf16(rest, u16::from_le_bytes)?,
         [0xFE, 0xFF, rest @ ..] => utf16(rest, u16::from_be_bytes)?,
-        // Without a mark: no text that people write for shoal has a zero byte in it.
+        // UTF-16 without a byte-order mark: valid input never contains NUL.
         [1..=255, 0, 1..=255, 0, ..] => utf16(bytes, u16::from_le_bytes)?,
         [0, 1..=255, 0, 1..=255, ..] => utf16(bytes, u16::from_be_bytes)?,
         _ => utf8(bytes)?,
@@ -67,35 +67,31 @@ pub fn decode(bytes: &[u8]) -> Result<String, TextError> {
     if let Some(at) = text.find('\0') {
         return Err(TextError::NotText { line: line_of(&text.as_bytes()[..at]) });
     }
-    // What editors of old systems put at the end of a file.
+    // The DOS end-of-file marker.
     let text = text.strip_suffix('\u{1a}').unwrap_or(&text);
     Ok(text.replace("\r\n", "\n").replace('\r', "\n"))
 }
 
-/// A parser's complaint about the byte `at`, with its likely cause where that cannot be seen: a character that came along when the
-/// line was copied from a page or a document.
-pub fn with_unseen_cause(complaint: &str, text: &str, at: Option<usize>) -> String {
-    let complaint = complaint.trim_end();
+/// Appends a hint to a parse error at byte `at` if that line contains a hard-to-see character, typically pasted from a
+/// web page or a document.
+pub fn with_hidden_char_hint(message: &str, text: &str, at: Option<usize>) -> String {
+    let message = message.trim_end();
     let Some((before, after)) = at.and_then(|at| text.split_at_checked(at)) else {
-        return complaint.to_owned();
+        return message.to_owned();
     };
     let line = before.rsplit('\n').take(1).chain(after.split('\n').take(1));
-    let cause = line.flat_map(str::chars).find_map(|letter| match letter {
+    let cause = line.flat_map(str::chars).find_map(|ch| match ch {
         '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}' | '\u{ad}' => {
-            Some((letter, "an invisible character: remove it"))
+            Some((ch, "an invisible character: remove it"))
         }
-        '\u{2018}'..='\u{201f}' => Some((letter, "a typographic quote: write a plain one")),
-        _ if letter.is_whitespace() && !letter.is_ascii() => {
-            Some((letter, "a no-break or other special space: write a plain one"))
+        '\u{2018}'..='\u{201f}' => Some((ch, "a typographic quote: use an ASCII quote")),
+        _ if ch.is_whitespace() && !ch.is_ascii() => {
+            Some((ch, "a no-break or other special space: use an ASCII space"))
         }
         _ => None,
     });
-    let Some((letter, what)) = cause else { return complaint.to_owned() };
-    format!(
-        "{complaint}\nLine {} has U+{:04X}, {what}.",
-        line_of(before.as_bytes()),
-        u32::from(letter)
-    )
+    let Some((ch, what)) = cause else { return message.to_owned() };
+    format!("{message}\nLine {} has U+{:04X}, {what}.", line_of(before.as_bytes()), u32::from(ch))
 }
 
 fn line_of(before: &[u8]) -> usize {
@@ -114,25 +110,25 @@ fn utf8(bytes: &[u8]) -> Result<String, TextError> {
 }
 
 fn utf16(bytes: &[u8], unit: impl Fn([u8; 2]) -> u16) -> Result<String, TextError> {
-    let cut = TextError::Encoding { what: "UTF-16, and damaged" };
-    let (pairs, []) = bytes.as_chunks::<2>() else { return Err(cut) };
+    let malformed = TextError::Encoding { what: "malformed UTF-16" };
+    let (pairs, []) = bytes.as_chunks::<2>() else { return Err(malformed) };
     let units: Vec<u16> = pairs.iter().map(|pair| unit(*pair)).collect();
-    String::from_utf16(&units).map_err(|_| cut)
+    String::from_utf16(&units).map_err(|_| malformed)
 }
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, reason = "a test that cannot go on shall say where")]
+    #![allow(clippy::unwrap_used, reason = "tests should panic at the point of failure")]
 
     use super::*;
 
     #[test]
-    fn one_text_in_every_dress() {
+    fn decodes_every_supported_encoding() {
         let text = "name = \"höst\"\nzone = \"a\"\n";
         let units = || text.encode_utf16();
         let little: Vec<u8> = units().flat_map(u16::to_le_bytes).collect();
         let big: Vec<u8> = units().flat_map(u16::to_be_bytes).collect();
-        let dressed = [
+        let encodings = [
             text.as_bytes().to_vec(),
             [b"\xEF\xBB\xBF", text.as_bytes()].concat(),
             text.replace('\n', "\r\n").into_bytes(),
@@ -143,24 +139,24 @@ mod tests {
             little,
             big,
         ];
-        for bytes in dressed {
+        for bytes in encodings {
             assert_eq!(decode(&bytes).unwrap(), text, "{bytes:?}");
         }
         assert_eq!(decode(b"").unwrap(), "");
     }
 
     #[test]
-    fn what_cannot_be_told_is_refused_with_its_cause() {
-        let says = |bytes: &[u8]| decode(bytes).unwrap_err().to_string();
-        let latin = says(b"zone = 'a'\nname = 'h\xF6st'\n");
+    fn unsupported_encoding_is_rejected_with_cause() {
+        let error_for = |bytes: &[u8]| decode(bytes).unwrap_err().to_string();
+        let latin = error_for(b"zone = 'a'\nname = 'h\xF6st'\n");
         assert!(latin.contains("line 2") && latin.contains("Save it as UTF-8"), "{latin}");
-        assert!(says(b"\xFF\xFE\0\0a\0\0\0").contains("UTF-32"));
-        assert!(says(b"\xFF\xFEa\0b").contains("damaged"));
-        assert!(says(b"a\nb\0c").contains("line 2 has a zero byte"));
+        assert!(error_for(b"\xFF\xFE\0\0a\0\0\0").contains("UTF-32"));
+        assert!(error_for(b"\xFF\xFEa\0b").contains("malformed"));
+        assert!(error_for(b"a\nb\0c").contains("line 2 contains a NUL byte"));
     }
 
     #[test]
-    fn a_file_that_is_too_long_is_not_read_whole() {
+    fn oversized_file_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("text");
         std::fs::write(&path, "12345").unwrap();
@@ -169,11 +165,11 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_seen_in_the_line_of_a_complaint_is_named() {
+    fn parse_error_names_hidden_character_on_its_line() {
         let text = "a = 1\nb =\u{a0}2\nc = \u{201c}x\u{201d}\n";
-        let said = |at| with_unseen_cause("wrong\n", text, at);
-        assert!(said(Some(7)).starts_with("wrong\nLine 2 has U+00A0, a no-break"));
-        assert!(said(Some(13)).contains("Line 3 has U+201C"));
-        assert_eq!([None, Some(2), Some(10), Some(99)].map(said), ["wrong"; 4]);
+        let hint_at = |at| with_hidden_char_hint("wrong\n", text, at);
+        assert!(hint_at(Some(7)).starts_with("wrong\nLine 2 has U+00A0, a no-break"));
+        assert!(hint_at(Some(13)).contains("Line 3 has U+201C"));
+        assert_eq!([None, Some(2), Some(10), Some(99)].map(hint_at), ["wrong"; 4]);
     }
 }

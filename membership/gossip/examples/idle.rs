@@ -1,15 +1,15 @@
-//! What an idle node costs: resident memory and processor time of this process.
+//! Measures the resident memory and CPU time of an idle node.
 //!
-//! `cargo run -p gossip --example idle -- 3 30` starts three processes of one node each and prints, after 30
-//! seconds, what each took and what it sent.
+//! `cargo run -p gossip --example idle -- 3 30` starts three single-node processes and prints the resource usage and
+//! traffic of each after 30 seconds.
 #![allow(clippy::print_stdout, reason = "the measurement is this program's output")]
-#![allow(clippy::unwrap_used, reason = "a measurement that cannot go on shall say where")]
+#![allow(clippy::unwrap_used, reason = "a benchmark should panic at the point of failure")]
 
 use std::net::SocketAddr;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use gossip::{Config, FromGossip, Gossip, NodeKey, Pace, Token};
+use gossip::{Config, Gossip, GossipEvent, NetworkProfile, NodeKey, Token};
 use membership::fact::{FactKey, SignedFact};
 use membership::id::{CellId, Incarnation};
 use membership::message::Message;
@@ -25,14 +25,19 @@ fn main() {
                 .unwrap();
             let seeds = seeds.iter().map(|seed| (*seed).to_owned()).collect();
             let seconds = seconds.parse().unwrap();
-            runtime.block_on(node(token.parse().unwrap(), seconds, listen.parse().unwrap(), seeds));
+            runtime.block_on(run_node(
+                token.parse().unwrap(),
+                seconds,
+                listen.parse().unwrap(),
+                seeds,
+            ));
         }
-        [count, seconds] => many(count.parse().unwrap(), seconds),
+        [count, seconds] => run_cluster(count.parse().unwrap(), seconds),
         _ => println!("usage: idle COUNT SECONDS"),
     }
 }
 
-fn many(count: u16, seconds: &str) {
+fn run_cluster(count: u16, seconds: &str) {
     let token = Token::generate().unwrap().reveal();
     let first = "127.0.0.1:27946";
     let children: Vec<_> = (0..count)
@@ -51,7 +56,7 @@ fn many(count: u16, seconds: &str) {
     }
 }
 
-async fn node(token: Token, seconds: u64, listen: SocketAddr, seeds: Vec<String>) {
+async fn run_node(token: Token, seconds: u64, listen: SocketAddr, seeds: Vec<String>) {
     let config = Config {
         key: NodeKey::generate().unwrap(),
         token,
@@ -60,8 +65,8 @@ async fn node(token: Token, seconds: u64, listen: SocketAddr, seeds: Vec<String>
         listen,
         advertise: listen,
         seeds,
-        pace: Pace::Lan,
-        entry: None,
+        profile: NetworkProfile::Lan,
+        rotation: None,
     };
     let (handle, mut reports) = Gossip::start(config).await.unwrap();
     let fact = SignedFact {
@@ -75,8 +80,8 @@ async fn node(token: Token, seconds: u64, listen: SocketAddr, seeds: Vec<String>
     };
     handle.publish(fact).unwrap();
     tokio::time::sleep(Duration::from_secs(5)).await;
-    let (before, sent) = (cpu(), handle.stats().chitchat.bytes_out);
-    // Probes as the core sends them: each peer every 250 ms.
+    let (before, sent) = (cpu_seconds(), handle.stats().chitchat.bytes_out);
+    // Mimic the core: probe each peer every 250 ms.
     let mut tick = tokio::time::interval(Duration::from_millis(250));
     let end = tokio::time::Instant::now() + Duration::from_secs(seconds);
     let mut seq = 0;
@@ -89,7 +94,7 @@ async fn node(token: Token, seconds: u64, listen: SocketAddr, seeds: Vec<String>
                 }
             }
             Some(report) = reports.recv() => {
-                if let FromGossip::Disconnected { peer, reason } = report {
+                if let GossipEvent::Disconnected { peer, reason } = report {
                     println!("{listen}: lost {peer}: {reason:?}");
                 }
             }
@@ -100,19 +105,19 @@ async fn node(token: Token, seconds: u64, listen: SocketAddr, seeds: Vec<String>
         "{listen}: {} peers, {} members, {:.2}% of a core, {:.1} MB resident, {} B/s of chitchat, rtt {:?}",
         stats.connections.len(),
         stats.gossip_members,
-        (cpu() - before) * 100.0 / seconds as f64,
+        (cpu_seconds() - before) * 100.0 / seconds as f64,
         resident_mb(),
         (stats.chitchat.bytes_out - sent) / seconds,
         stats.connections.first().map(|connection| connection.rtt),
     );
 }
 
-/// Seconds of processor time, user and system. Linux counts in hundredths.
-fn cpu() -> f64 {
+/// Returns user plus system CPU time in seconds. Linux counts in ticks of 10 ms.
+fn cpu_seconds() -> f64 {
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap();
     let after_name = stat.rsplit_once(')').unwrap().1;
     let ticks = |field: usize| -> u64 {
-        // proc(5) counts from 1, and the name and what precedes it are gone.
+        // proc(5) numbers fields from 1, and the first two (pid and name) have been stripped.
         after_name.split_whitespace().nth(field - 3).unwrap().parse().unwrap()
     };
     (ticks(14) + ticks(15)) as f64 / 100.0

@@ -1,59 +1,61 @@
-//! A question to one peer, and an answer that may go on for long: how the log of a task on another
-//! host is read. The core knows nothing of it; the two daemons speak over a stream of their own on the
-//! connection that they have, so that a slow reader holds up nothing but itself (QUIC's flow control
-//! reaches back to the writer).
+//! Request/response calls to one peer with a streamed response, used for example to read the logs of a remote task.
+//! Calls bypass the core. Each has its own stream on the existing connection, so a slow reader blocks only its own call
+//! (QUIC flow control applies backpressure to the writer).
 //!
 //! ```text
-//! asker:    request (at most MAX_REQUEST_BYTES), end
-//! answerer: frames (a length of four bytes, then so many bytes), end
+//! caller:    request (at most MAX_REQUEST_BYTES), end of stream
+//! responder: frames (a four-byte length, then the payload), end of stream
 //! ```
 //!
-//! Either side ends a call by dropping its part.
+//! Either side ends a call by dropping its half.
 
 use bytes::Bytes;
 use quinn::{RecvStream, SendStream, VarInt};
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// Calls that one peer may have open to this node at once; further ones wait at the asker.
+/// Maximum concurrent calls from one peer to this node. Further calls wait at the caller.
 pub const CALLS_PER_PEER: u32 = 64;
-/// The largest request, in bytes.
+/// Maximum request size in bytes.
 pub const MAX_REQUEST_BYTES: usize = 16 * 1024;
-/// The largest frame of an answer, in bytes.
+/// Maximum size of a response frame in bytes.
 pub const MAX_FRAME_BYTES: usize = 256 * 1024;
-/// How long a request may take to arrive, or to be sent.
+/// Timeout for sending or receiving a request.
 const REQUEST_DEADLINE: Duration = Duration::from_secs(5);
 
 const ABANDONED: VarInt = VarInt::from_u32(1);
 
-/// Why a call did not come about, or ended early.
+/// The reason a call could not be started or ended early.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
-    #[error("this node has no connection to it at the moment")]
+    #[error("this node is not currently connected to it")]
     NotConnected,
-    #[error("the request has {0} bytes, more than the {MAX_REQUEST_BYTES} that may be sent")]
+    #[error("the request is {0} bytes, which exceeds the limit of {MAX_REQUEST_BYTES}")]
     TooLarge(usize),
-    #[error("it did not take the request within {REQUEST_DEADLINE:?}")]
-    Slow,
+    #[error("it did not accept the request within {REQUEST_DEADLINE:?}")]
+    Timeout,
     #[error("the connection to it was lost")]
     Lost,
-    #[error("it sent a frame of {0} bytes, more than the {MAX_FRAME_BYTES} that are taken")]
+    #[error("it sent a frame of {0} bytes, which exceeds the limit of {MAX_FRAME_BYTES}")]
     FrameTooLarge(usize),
 }
 
-/// The asker's end.
+/// The caller's half of a call.
 #[derive(Debug)]
 pub struct CallReader {
     stream: RecvStream,
 }
 
-/// The answerer's end. Dropping it ends the answer; so does the asker's going away.
+/// The responder's half of a call. The response ends when this is dropped or the caller disconnects.
 #[derive(Debug)]
 pub struct CallWriter {
     stream: SendStream,
 }
 
-pub(crate) async fn ask(quic: &quinn::Connection, request: &[u8]) -> Result<CallReader, CallError> {
+pub(crate) async fn send_request(
+    quic: &quinn::Connection,
+    request: &[u8],
+) -> Result<CallReader, CallError> {
     if request.len() > MAX_REQUEST_BYTES {
         return Err(CallError::TooLarge(request.len()));
     }
@@ -63,21 +65,24 @@ pub(crate) async fn ask(quic: &quinn::Connection, request: &[u8]) -> Result<Call
         send.finish().map_err(|_| CallError::Lost)?;
         Ok(CallReader { stream })
     };
-    timeout(REQUEST_DEADLINE, open).await.map_err(|_| CallError::Slow)?
+    timeout(REQUEST_DEADLINE, open).await.map_err(|_| CallError::Timeout)?
 }
 
-/// The request of a call that a peer opened; `None` when it is broken off, too slow or too large.
-pub(crate) async fn take(send: SendStream, mut receive: RecvStream) -> Option<(Bytes, CallWriter)> {
+/// Reads the request of an incoming call. Returns `None` if it is aborted, times out or is too large.
+pub(crate) async fn read_request(
+    send: SendStream,
+    mut receive: RecvStream,
+) -> Option<(Bytes, CallWriter)> {
     let read = timeout(REQUEST_DEADLINE, receive.read_to_end(MAX_REQUEST_BYTES)).await;
     let request = read.ok()?.ok()?;
     Some((request.into(), CallWriter { stream: send }))
 }
 
 impl CallReader {
-    /// The next frame; `None` when the answer has ended.
+    /// Returns the next frame, or `None` at the end of the response.
     ///
     /// # Errors
-    /// [`CallError::Lost`] or [`CallError::FrameTooLarge`]; nothing more comes then.
+    /// [`CallError::Lost`] or [`CallError::FrameTooLarge`]; no further frames follow.
     pub async fn next(&mut self) -> Option<Result<Bytes, CallError>> {
         let mut length = [0; 4];
         match self.stream.read_exact(&mut length).await {
@@ -99,16 +104,16 @@ impl CallReader {
 
 impl Drop for CallReader {
     fn drop(&mut self) {
-        // Tells the answerer that nobody reads any more; fails only when the stream has ended.
+        // Signals the responder to stop. Fails only if the stream has already ended.
         let _ = self.stream.stop(ABANDONED);
     }
 }
 
 impl CallWriter {
-    /// Sends one frame; waits while the asker does not read.
+    /// Sends one frame, waiting while the caller is not reading.
     ///
     /// # Errors
-    /// [`CallError`]; the asker is gone, or the frame is too large.
+    /// [`CallError`] if the caller is gone or the frame is too large.
     pub async fn send(&mut self, frame: &[u8]) -> Result<(), CallError> {
         if frame.len() > MAX_FRAME_BYTES {
             return Err(CallError::FrameTooLarge(frame.len()));
@@ -118,7 +123,7 @@ impl CallWriter {
         self.stream.write_all(frame).await.map_err(|_| CallError::Lost)
     }
 
-    /// Waits until the asker has gone away: for an answerer that has nothing to say at the moment.
+    /// Waits until the caller drops the call. Lets an idle responder detect cancellation.
     pub async fn abandoned(&mut self) {
         let _ = self.stream.stopped().await;
     }

@@ -1,29 +1,29 @@
-//! What a node is told when it starts, and why it may refuse to.
+//! Startup configuration and startup errors.
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use membership::id::{CellId, Incarnation};
 
-use crate::trust::entry::Entry;
 use crate::trust::identity::NodeKey;
+use crate::trust::rotation::TokenRotation;
 use crate::trust::token::Token;
 
-/// Which network the cluster lives on. Sets the intervals below; the daemon's `--profile`.
+/// The kind of network the cluster runs on (the daemon's `--profile`). Determines the intervals and timeouts below.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Pace {
+pub enum NetworkProfile {
     /// All nodes on one machine: tests and `shoal demo`.
     Local,
-    /// One site, round trips below some 10 ms.
+    /// One site, with round trips below about 10 ms.
     #[default]
     Lan,
-    /// Several sites, round trips of up to some 300 ms.
+    /// Several sites, with round trips of up to about 300 ms.
     Wan,
 }
 
-impl Pace {
-    /// How often chitchat compares notes with three other nodes while the cluster is small:
-    /// 100 ms, 500 ms or 1 s. [`crate::facts::gossip_interval`] says how it grows.
+impl NetworkProfile {
+    /// The interval at which chitchat gossips with three peers in a small cluster: 100 ms, 500 ms or 1 s.
+    /// [`crate::facts::gossip_interval`] scales it with the cluster size.
     pub const fn gossip_interval(self) -> Duration {
         match self {
             Self::Local => Duration::from_millis(100),
@@ -32,8 +32,8 @@ impl Pace {
         }
     }
 
-    /// What QUIC takes a round trip to be before it has measured one. A lost first packet is sent
-    /// again after three times this: 60 ms, 300 ms or 1 s.
+    /// QUIC's RTT estimate before the first measurement. A lost first packet is retransmitted after three times this
+    /// value: 60 ms, 300 ms or 1 s.
     pub(crate) const fn initial_rtt(self) -> Duration {
         match self {
             Self::Local => Duration::from_millis(20),
@@ -42,26 +42,25 @@ impl Pace {
         }
     }
 
-    /// A connection that hears nothing for this long ends: 10 s, or 20 s between sites. The core finds out much sooner. There is a
-    /// connection between any two members, and to say that all is well over each is most of what a large cluster does while
-    /// nothing happens: it is said twice in that time.
-    pub(crate) const fn idle(self) -> Duration {
+    /// The QUIC idle timeout: 10 s, or 20 s between sites. The core detects failures much sooner. Members form a full
+    /// mesh, so keep-alives are most of a large cluster's idle traffic; only two are sent per timeout period.
+    pub(crate) const fn idle_timeout(self) -> Duration {
         match self {
             Self::Local | Self::Lan => Duration::from_secs(10),
             Self::Wan => Duration::from_secs(20),
         }
     }
 
-    /// How long a connection for packets of containers is kept that carries none: 2 s on one machine, else 10 s.
-    pub(crate) const fn tunnel_idle(self) -> Duration {
+    /// How long an unused container-packet tunnel stays open: 2 s on one machine, otherwise 10 s.
+    pub(crate) const fn tunnel_idle_timeout(self) -> Duration {
         match self {
             Self::Local => Duration::from_secs(2),
             Self::Lan | Self::Wan => Duration::from_secs(10),
         }
     }
 
-    /// How long a handshake may take, and the greeting after it: 2 s, 3 s or 8 s each.
-    pub(crate) const fn dial_deadline(self) -> Duration {
+    /// Timeout for the TLS handshake, and again for the hello exchange: 2 s, 3 s or 8 s each.
+    pub(crate) const fn dial_timeout(self) -> Duration {
         match self {
             Self::Local => Duration::from_secs(2),
             Self::Lan => Duration::from_secs(3),
@@ -70,56 +69,54 @@ impl Pace {
     }
 }
 
-/// Everything that [`crate::Gossip::start`] needs.
+/// Configuration for [`crate::Gossip::start`].
 #[derive(Debug)]
 pub struct Config {
     pub key: NodeKey,
     pub token: Token,
-    /// Persisted by the daemon, raised at each start and never used twice: it is chitchat's
-    /// generation, and two runs under one generation never agree again.
+    /// Persisted by the daemon, incremented at each start and never reused. It serves as chitchat's generation, and two
+    /// runs that share a generation never converge.
     pub incarnation: Incarnation,
     pub cell: CellId,
-    /// Where the UDP socket is bound. Port 0 lets the system choose; an unspecified IPv6 address
-    /// takes IPv4 as well.
+    /// The UDP bind address. Port 0 picks an ephemeral port; an unspecified IPv6 address also accepts IPv4.
     pub listen: SocketAddr,
-    /// Where others are told to reach this node. Port 0 stands for the port that was bound, an
-    /// unspecified IP for the address with which this host reaches its first seed (or, without
-    /// seeds, the outer world).
+    /// The address advertised to peers. Port 0 means the bound port. An unspecified IP means the source address of the
+    /// route to the first seed or, without seeds, of the default route.
     pub advertise: SocketAddr,
-    /// `HOST:PORT` of members to join, any will do; names are resolved again at each attempt.
+    /// `HOST:PORT` of members to join; any one is enough. Names are resolved on every attempt.
     pub seeds: Vec<String>,
-    pub pace: Pace,
-    /// Where the token has been changed.
-    pub entry: Option<Entry>,
+    pub profile: NetworkProfile,
+    /// Set if the cluster token has been rotated.
+    pub rotation: Option<TokenRotation>,
 }
 
-/// Why a node did not start. Nothing was left running.
+/// The reason a node failed to start. Nothing is left running.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     #[error(
-        "cannot listen on {addr}/udp: the address is in use. Another shoal node or another program has it: stop that one, or choose another with --listen IP:PORT"
+        "cannot listen on {addr}/udp: the address is in use. Stop the shoal node or other program that is using it, or choose another address with --listen IP:PORT"
     )]
     AddressInUse { addr: SocketAddr },
     #[error(
-        "cannot listen on {addr}/udp: {source}. Choose an address that this host has with --listen IP:PORT"
+        "cannot listen on {addr}/udp: {source}. Choose one of this host's addresses with --listen IP:PORT"
     )]
     Listen { addr: SocketAddr, source: std::io::Error },
     #[error(
-        "cannot tell under which address the other nodes reach this host ({source}): say it with --advertise IP:PORT"
+        "cannot determine the address at which other nodes can reach this host ({source}): set it with --advertise IP:PORT"
     )]
     NoAdvertise { source: std::io::Error },
     #[error(
-        "'{seed}' is not HOST:PORT: correct --join. A member's address is in its `shoal status`"
+        "'{seed}' is not HOST:PORT: correct --join. Run `shoal status` on a member to see its address"
     )]
     BadSeed { seed: String },
     #[error(
-        "this node's key cannot be used for TLS ({reason}): it is damaged, restore it from a backup or remove the data directory to start as a new node"
+        "this node's key cannot be used for TLS ({reason}): it is corrupt. Restore it from a backup, or remove the data directory to start as a new node"
     )]
     Key { reason: String },
 }
 
 impl StartError {
-    /// What a failed bind of `addr` means.
+    /// Returns a function that converts an error from binding `addr`.
     pub(crate) fn listen(addr: SocketAddr) -> impl FnOnce(std::io::Error) -> Self {
         move |source| match source.kind() {
             std::io::ErrorKind::AddrInUse => Self::AddressInUse { addr },

@@ -1,15 +1,15 @@
-//! The numbers behind [`crate::Stats`].
+//! The atomic counters behind [`crate::Stats`].
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::frame::Class;
+use crate::frame::TrafficClass;
 use crate::stats::{Drops, Traffic};
 
-/// A number that only grows. Nothing is decided on it, so no order with other memory is needed.
+/// A monotonic counter. It is used only for statistics, so relaxed ordering is enough.
 #[derive(Debug, Default)]
-pub(crate) struct Count(AtomicU64);
+pub(crate) struct Counter(AtomicU64);
 
-impl Count {
+impl Counter {
     pub(crate) fn add(&self, n: u64) {
         self.0.fetch_add(n, Ordering::Relaxed);
     }
@@ -20,14 +20,14 @@ impl Count {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Flow {
-    messages_in: Count,
-    bytes_in: Count,
-    messages_out: Count,
-    bytes_out: Count,
+pub(crate) struct TrafficCounters {
+    messages_in: Counter,
+    bytes_in: Counter,
+    messages_out: Counter,
+    bytes_out: Counter,
 }
 
-impl Flow {
+impl TrafficCounters {
     pub(crate) fn sent(&self, bytes: usize) {
         self.messages_out.add(1);
         self.bytes_out.add(bytes as u64);
@@ -50,34 +50,34 @@ impl Flow {
 
 #[derive(Debug, Default)]
 pub(crate) struct Counters {
-    pub(crate) datagrams: Flow,
-    pub(crate) streams: Flow,
-    pub(crate) chitchat: Flow,
-    pub(crate) unconnected: Count,
-    pub(crate) queue_full: Count,
-    pub(crate) reports_full: Count,
-    pub(crate) too_large: Count,
-    pub(crate) slow_stream: Count,
-    pub(crate) malformed: Count,
-    pub(crate) forged_facts: Count,
-    pub(crate) refused: Count,
-    pub(crate) flooded: Count,
+    pub(crate) datagrams: TrafficCounters,
+    pub(crate) streams: TrafficCounters,
+    pub(crate) chitchat: TrafficCounters,
+    pub(crate) unconnected: Counter,
+    pub(crate) queue_full: Counter,
+    pub(crate) reports_full: Counter,
+    pub(crate) too_large: Counter,
+    pub(crate) slow_stream: Counter,
+    pub(crate) malformed: Counter,
+    pub(crate) forged_facts: Counter,
+    pub(crate) refused: Counter,
+    pub(crate) flooded: Counter,
 }
 
 impl Counters {
-    fn flow(&self, class: Class, stream: bool) -> &Flow {
+    fn flow(&self, class: TrafficClass, stream: bool) -> &TrafficCounters {
         match (class, stream) {
-            (Class::Chitchat, _) => &self.chitchat,
-            (Class::Core, true) => &self.streams,
-            (Class::Core, false) => &self.datagrams,
+            (TrafficClass::Chitchat, _) => &self.chitchat,
+            (TrafficClass::Core, true) => &self.streams,
+            (TrafficClass::Core, false) => &self.datagrams,
         }
     }
 
-    pub(crate) fn sent(&self, class: Class, stream: bool, bytes: usize) {
+    pub(crate) fn sent(&self, class: TrafficClass, stream: bool, bytes: usize) {
         self.flow(class, stream).sent(bytes);
     }
 
-    pub(crate) fn received(&self, class: Class, stream: bool, bytes: usize) {
+    pub(crate) fn received(&self, class: TrafficClass, stream: bool, bytes: usize) {
         self.flow(class, stream).received(bytes);
     }
 

@@ -1,63 +1,63 @@
-//! Why no connection came about, in the operator's words.
+//! Operator-facing errors for failed connection attempts.
 
 use std::net::SocketAddr;
 
 use membership::id::{CellId, NodeId};
 
-/// Why a node could not be connected to, in words for the operator. Attempts go on.
+/// The reason a connection attempt failed. The node keeps retrying.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DialError {
     #[error(
         "the name '{host}' cannot be resolved ({reason}): check the spelling and this host's DNS, or give an IP address"
     )]
-    Name { host: String, reason: String },
+    Resolve { host: String, reason: String },
     #[error(
-        "nothing answers at {addr}/udp: check that shoal runs there, the address and port, and that no firewall drops UDP in between"
+        "no response from {addr}/udp: check that shoal is running there, that the address and port are correct, and that no firewall drops UDP"
     )]
     Unreachable { addr: SocketAddr },
     #[error(
-        "the member at {addr} does not accept this node's token: it belongs to another cluster (or speaks a version that this shoal does not know). Get the token with `shoal token` on that member"
+        "the member at {addr} does not accept this node's token: it belongs to another cluster (or uses an unknown protocol version). Get the token with `shoal token` on that member"
     )]
     OtherToken { addr: SocketAddr },
     #[error(
-        "what answers at {addr} does not hold this cluster's token: it is a member of another cluster, or not shoal at all"
+        "the server at {addr} does not have this cluster's token: it belongs to another cluster, or is not a shoal node"
     )]
     NotAMember { addr: SocketAddr },
-    #[error("the member at {addr} is of another cluster: nothing was exchanged")]
+    #[error("the member at {addr} belongs to another cluster: no data was exchanged")]
     OtherCluster { addr: SocketAddr },
-    #[error("the member at {addr} is of cell {theirs}, this node of cell {ours}: join a member of its own cell", theirs = .theirs.0, ours = .ours.0)]
+    #[error("the member at {addr} is in cell {theirs}, but this node is in cell {ours}: join a member of the same cell", theirs = .theirs.0, ours = .ours.0)]
     OtherCell { addr: SocketAddr, theirs: CellId, ours: CellId },
     #[error(
-        "the member at {addr} speaks protocol versions {theirs:?}, this node {ours:?}: upgrade the older of the two"
+        "the member at {addr} supports protocol versions {theirs:?}, but this node supports {ours:?}: upgrade the older of the two"
     )]
     Version { addr: SocketAddr, theirs: (u16, u16), ours: (u16, u16) },
     #[error(
-        "this node was removed from the cluster, the member at {addr} says: to join again as a new node, remove its data directory"
+        "this node was removed from the cluster, according to the member at {addr}: remove its data directory to rejoin as a new node"
     )]
     Removed { addr: SocketAddr },
     #[error(
-        "the member at {addr} does not let this node in: the cluster's token has been changed since this node got it. Start it with an empty data directory and the token that `shoal token` prints there"
+        "the member at {addr} rejected this node: the cluster token has been rotated since this node received it. Restart this node with an empty data directory and the token that `shoal token` prints on that member"
     )]
-    NotLetIn { addr: SocketAddr },
+    StaleToken { addr: SocketAddr },
     #[error(
-        "the node at {addr} was removed from this cluster: it is not connected to. Join through another member"
+        "the node at {addr} was removed from this cluster, so this node will not connect to it. Join through another member"
     )]
-    RemovedThere { addr: SocketAddr },
+    PeerRemoved { addr: SocketAddr },
     #[error(
-        "the group of the member at {addr} is full ({members} members): it takes no more, start a second cluster"
+        "the gossip group of the member at {addr} is full ({members} members) and accepts no more nodes: start a second cluster"
     )]
     Full { addr: SocketAddr, members: usize },
     #[error(
-        "another running process holds this node's key and is connected to the member at {addr}: was the data directory copied? Each node needs its own"
+        "another running process uses this node's key and is connected to the member at {addr}: was the data directory copied? Each node needs its own"
     )]
     Superseded { addr: SocketAddr },
     #[error(
-        "{addr} cannot be reached from this node's socket: it listens on one address family only. Listen on [::] for both, or join under an address of the other family"
+        "{addr} cannot be reached from this node's socket: it listens on only one address family. Listen on [::] to use both, or join using an address of the other family"
     )]
-    Family { addr: SocketAddr },
-    #[error("{addr} is this node itself")]
-    Myself { addr: SocketAddr },
-    #[error("at {addr} answers {found}, not {wanted}: the address has changed hands")]
+    AddressFamily { addr: SocketAddr },
+    #[error("{addr} is this node's own address")]
+    SelfDial { addr: SocketAddr },
+    #[error("the node at {addr} is {found}, not {wanted}: the address has been reassigned")]
     OtherNode { addr: SocketAddr, wanted: NodeId, found: NodeId },
     #[error("the member at {addr} closed the connection: {reason}")]
     Closed { addr: SocketAddr, reason: String },

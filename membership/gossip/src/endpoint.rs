@@ -1,4 +1,4 @@
-//! One UDP socket for everything: QUIC server and client, and so one address for each node.
+//! The QUIC endpoint. Server and client share one UDP socket, so each node has a single address.
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -15,60 +15,66 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::{debug, info};
 
-use crate::config::{Config, Pace, StartError};
+use crate::config::{Config, NetworkProfile, StartError};
 use crate::counters::Counters;
+use crate::event::{EVENT_QUEUE_CAPACITY, GossipEvent};
 use crate::facts::{FactGossip, FactGossipConfig};
-use crate::handle::{GossipHandle, OPEN_QUESTIONS};
+use crate::handle::{GossipHandle, MAX_PORT_CHECKS};
 use crate::lock::locked;
-use crate::peers::blobs::{self, Carriers};
-use crate::peers::carrier::Carrier;
-use crate::peers::directory::Peers;
-use crate::peers::net::{Net, Notices, pump};
+use crate::peers::blobs::{self, BlobConnections};
+use crate::peers::chitchat_transport::QuicTransport;
+use crate::peers::directory::PeerTable;
+use crate::peers::net::{ConnectionEvents, Net, forward_connection_events};
 use crate::peers::receive::{LARGE_READS, STREAMS_PER_PEER};
 use crate::peers::sessions::{self, Sessions};
 use crate::peers::tunnel::{self, Tunnels};
-use crate::peers::{dial, greeting};
-use crate::report::{FromGossip, REPORTS};
+use crate::peers::{admission, dial};
 use crate::trust::identity::NodeKey;
 use crate::trust::signature::KeySigner;
-use crate::trust::tls::{self, Purpose, Roles};
+use crate::trust::tls::{self, Purpose, TlsConfigs};
 
-/// Handshakes that may be under way at once; further ones are ignored and come again.
-const HANDSHAKES: usize = 128;
+/// Maximum concurrent incoming handshakes. Further attempts are ignored, and the client retransmits.
+const MAX_HANDSHAKES: usize = 128;
 
-/// From this many handshakes on, a client must first prove that it is where it says (a QUIC retry), so
-/// that forged addresses cannot take all the places.
-const HANDSHAKES_UNPROVEN: usize = 16;
+/// Above this many concurrent handshakes, clients must validate their address (QUIC retry), so that spoofed addresses
+/// cannot exhaust the permits.
+const RETRY_THRESHOLD: usize = 16;
 
-/// The running network side of a node.
+/// The entry point that starts a node's networking.
 #[derive(Debug)]
 pub struct Gossip;
 
 impl Gossip {
-    /// Binds the socket, starts serving, dialling and gossiping.
+    /// Binds the socket and starts accepting, dialling and gossiping.
     ///
     /// # Errors
-    /// [`StartError`]; nothing is left running then. An unreachable seed is no error: it is reported
-    /// as [`FromGossip::SeedFailed`] and tried on.
+    /// [`StartError`]; nothing is left running. An unreachable seed is not an error: it is reported as
+    /// [`GossipEvent::SeedFailed`] and retried.
     pub async fn start(
         config: Config,
-    ) -> Result<(GossipHandle, mpsc::Receiver<FromGossip>), StartError> {
+    ) -> Result<(GossipHandle, mpsc::Receiver<GossipEvent>), StartError> {
         for seed in &config.seeds {
             check_seed(seed)?;
         }
         let key = config.key;
-        let roles = tls::roles(&key, &config.token).map_err(|reason| StartError::Key { reason })?;
-        let tunnels = Tunnels::new(quinn::ClientConfig::new(roles.tunnel.clone()), config.pace);
-        let carriers = Carriers::new(quinn::ClientConfig::new(roles.blobs.clone()), config.pace);
-        let sessions = Sessions::new(quinn::ClientConfig::new(roles.sessions.clone()), config.pace);
-        let (endpoint, client) = bind(config.listen, &key, roles, config.pace)?;
+        let tls_configs =
+            tls::build_configs(&key, &config.token).map_err(|reason| StartError::Key { reason })?;
+        let tunnels =
+            Tunnels::new(quinn::ClientConfig::new(tls_configs.tunnel.clone()), config.profile);
+        let blob_connections = BlobConnections::new(
+            quinn::ClientConfig::new(tls_configs.blobs.clone()),
+            config.profile,
+        );
+        let sessions =
+            Sessions::new(quinn::ClientConfig::new(tls_configs.sessions.clone()), config.profile);
+        let (endpoint, client) = bind(config.listen, &key, tls_configs, config.profile)?;
         let listen = StartError::listen(config.listen);
         let local = endpoint.local_addr().map_err(listen)?;
-        let advertised = advertised(config.advertise, local, &config.seeds)
+        let advertised = resolve_advertised(config.advertise, local, &config.seeds)
             .await
             .map_err(|source| StartError::NoAdvertise { source })?;
 
-        let (reports, receiver) = mpsc::channel(REPORTS);
+        let (events, receiver) = mpsc::channel(EVENT_QUEUE_CAPACITY);
         let signer = Arc::new(KeySigner::new(key.clone()));
         let net = Arc::new(Net {
             me: key.id(),
@@ -78,59 +84,59 @@ impl Gossip {
             incarnation: AtomicU64::new(config.incarnation.0),
             local,
             advertised,
-            pace: config.pace,
+            profile: config.profile,
             endpoint,
             client,
             signer: signer.clone(),
-            peers: Mutex::new(Peers::new(key.id(), advertised, config.pace)),
+            peers: Mutex::new(PeerTable::new(key.id(), advertised, config.profile)),
             counters: Arc::new(Counters::default()),
             tunnels,
-            carriers,
+            blob_connections,
             sessions,
-            reports: reports.clone(),
-            notices: Notices::default(),
+            events: events.clone(),
+            connection_events: ConnectionEvents::default(),
             to_chitchat: Mutex::default(),
             facts: OnceLock::new(),
             dial: Notify::new(),
             large_reads: Semaphore::new(LARGE_READS),
-            questions: Arc::new(Semaphore::new(OPEN_QUESTIONS)),
-            scolded: Mutex::default(),
+            port_checks: Arc::new(Semaphore::new(MAX_PORT_CHECKS)),
+            warned_peers: Mutex::default(),
             tickets: Arc::default(),
             tasks: TaskTracker::new(),
             stop: CancellationToken::new(),
             runtime: tokio::runtime::Handle::current(),
         });
-        net.tickets.set_entry(config.entry.as_ref().map(|entry| entry.secret.clone()));
-        // Nobody is connected yet.
-        let _ = locked(&net.peers).set_entry(config.entry);
+        net.tickets.set_rotation(config.rotation.as_ref().map(|entry| entry.secret.clone()));
+        // There are no connections to close yet.
+        let _ = locked(&net.peers).set_rotation(config.rotation);
         let facts = FactGossipConfig {
             cluster: net.cluster,
             cell: net.cell,
             generation: config.incarnation,
             advertise: advertised,
-            pace: config.pace,
+            profile: config.profile,
         };
-        let carrier = Arc::new(Carrier(Arc::downgrade(&net)));
-        // Set once, here.
-        let _ = net.facts.set(FactGossip::spawn(facts, carrier, signer, reports));
+        let chitchat_transport = Arc::new(QuicTransport(Arc::downgrade(&net)));
+        // This is the only place that sets it.
+        let _ = net.facts.set(FactGossip::spawn(facts, chitchat_transport, signer, events));
 
         net.spawn(accept(net.clone()));
         net.spawn(dial::run(net.clone()));
-        net.spawn(crate::peers::port_check::sign_of_life(
+        net.spawn(crate::peers::port_check::listen_tcp(
             local,
             Arc::clone(&net.tickets),
             config.token.clone(),
         ));
-        net.spawn(pump(net.clone()));
+        net.spawn(forward_connection_events(net.clone()));
         for seed in config.seeds {
-            net.spawn(dial::seed(net.clone(), seed));
+            net.spawn(dial::maintain_seed(net.clone(), seed));
         }
         info!(node = %net.me, cluster = %net.cluster, %local, %advertised, "listening for peers");
         Ok((GossipHandle::new(net), receiver))
     }
 }
 
-/// `HOST:PORT`; whether the name exists is found out later, and again and again.
+/// Checks the `HOST:PORT` syntax. The name is resolved later, on every attempt.
 fn check_seed(seed: &str) -> Result<(), StartError> {
     let well_formed = seed.parse::<SocketAddr>().is_ok()
         || seed.rsplit_once(':').is_some_and(|(host, port)| {
@@ -144,19 +150,18 @@ fn check_seed(seed: &str) -> Result<(), StartError> {
 fn bind(
     listen: SocketAddr,
     key: &NodeKey,
-    roles: Roles,
-    pace: Pace,
+    tls_configs: TlsConfigs,
+    profile: NetworkProfile,
 ) -> Result<(quinn::Endpoint, quinn::ClientConfig), StartError> {
-    let transport = Arc::new(transport(pace));
-    let mut server = quinn::ServerConfig::with_crypto(roles.server);
+    let transport = Arc::new(transport_config(profile));
+    let mut server = quinn::ServerConfig::with_crypto(tls_configs.server);
     server.transport_config(transport.clone());
-    server.max_incoming(HANDSHAKES).incoming_buffer_size(64 * 1024);
-    let mut client = quinn::ClientConfig::new(roles.client);
+    server.max_incoming(MAX_HANDSHAKES).incoming_buffer_size(64 * 1024);
+    let mut client = quinn::ClientConfig::new(tls_configs.client);
     client.transport_config(transport);
 
-    // A restarted node must be able to say "I do not know this connection" in a way that its peers
-    // believe: the reset key and the key that marks its connection ids are the same at each start.
-    // Without both, peers notice a restart only when the connection idles out (10 s against 0.2 ms).
+    // Derive the stateless reset key and the connection id key from the node key, so that peers accept a restarted
+    // node's stateless resets. Without both, peers detect a restart only at the idle timeout (10 s instead of 0.2 ms).
     let reset = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, &key.derive("stateless reset"));
     let mut config = EndpointConfig::new(Arc::new(reset));
     let [a, b, c, d, e, f, g, h, ..] = key.derive("connection ids");
@@ -171,60 +176,60 @@ fn bind(
     Ok((endpoint, client))
 }
 
-/// The standard library leaves a wildcard IPv6 socket as the system has it, which on Linux takes IPv4
-/// as well unless `net.ipv6.bindv6only` says otherwise.
+/// Binds the socket. A wildcard IPv6 socket keeps the system default, which on Linux is dual-stack unless
+/// `net.ipv6.bindv6only` is set.
 fn bind_socket(listen: SocketAddr) -> io::Result<std::net::UdpSocket> {
     std::net::UdpSocket::bind(listen)
 }
 
-/// Windows are small, since most connections are idle and there is one to each member: 512 KiB for a
-/// stream and 1 MiB for a connection move a record of the largest size in a few round trips.
-fn transport(pace: Pace) -> TransportConfig {
+/// Builds the transport config. Windows are small because there is a connection to every member and most are idle. With
+/// 512 KiB per stream and 1 MiB per connection, the largest record takes a few round trips.
+fn transport_config(profile: NetworkProfile) -> TransportConfig {
     let mut transport = TransportConfig::default();
-    // Seconds are within what the type holds.
-    transport.max_idle_timeout(IdleTimeout::try_from(pace.idle()).ok());
+    // A few seconds always fit in an `IdleTimeout`.
+    transport.max_idle_timeout(IdleTimeout::try_from(profile.idle_timeout()).ok());
     transport
-        .keep_alive_interval(Some(pace.idle() * 2 / 5))
-        .initial_rtt(pace.initial_rtt())
+        .keep_alive_interval(Some(profile.idle_timeout() * 2 / 5))
+        .initial_rtt(profile.initial_rtt())
         .max_concurrent_bidi_streams(VarInt::from_u32(1))
         .max_concurrent_uni_streams(VarInt::from_u32(STREAMS_PER_PEER))
         .stream_receive_window(VarInt::from_u32(512 * 1024))
         .receive_window(VarInt::from_u32(1024 * 1024))
         .send_window(1024 * 1024)
-        // Also for containers' packets, which come over connections that the peer made: see `tunnel`.
+        // Also holds container packets, which arrive on connections that the peer opened; see `tunnel`.
         .datagram_receive_buffer_size(Some(1024 * 1024))
         .datagram_send_buffer_size(64 * 1024);
     transport
 }
 
-/// Takes connections for ever.
+/// Accepts connections until the endpoint closes.
 async fn accept(net: Arc<Net>) {
-    let places = Arc::new(Semaphore::new(HANDSHAKES));
+    let permits = Arc::new(Semaphore::new(MAX_HANDSHAKES));
     while let Some(incoming) = net.endpoint.accept().await {
-        let Ok(place) = places.clone().try_acquire_owned() else {
+        let Ok(permit) = permits.clone().try_acquire_owned() else {
             incoming.ignore();
             continue;
         };
-        let crowded = HANDSHAKES - places.available_permits() > HANDSHAKES_UNPROVEN;
-        if crowded && !incoming.remote_address_validated() && incoming.may_retry() {
-            // Refused only when it was validated already.
+        let under_load = MAX_HANDSHAKES - permits.available_permits() > RETRY_THRESHOLD;
+        if under_load && !incoming.remote_address_validated() && incoming.may_retry() {
+            // Fails only if the address is already validated.
             let _ = incoming.retry();
             continue;
         }
         let task = net.clone();
         net.spawn(async move {
-            let _place = place;
+            let _permit = permit;
             let from = incoming.remote_address();
-            let admitted = timeout(task.pace.dial_deadline() * 2, admit(&task, incoming)).await;
+            let admitted = timeout(task.profile.dial_timeout() * 2, admit(&task, incoming)).await;
             match admitted {
                 Ok(Ok(())) => {}
                 Ok(Err(error)) => {
                     task.counters.refused.add(1);
-                    debug!(%from, %error, "a connection attempt failed");
+                    debug!(%from, %error, "incoming connection failed");
                 }
                 Err(_) => {
                     task.counters.refused.add(1);
-                    debug!(%from, "a connection attempt took too long");
+                    debug!(%from, "incoming connection timed out");
                 }
             }
         });
@@ -234,9 +239,9 @@ async fn accept(net: Arc<Net>) {
 async fn admit(net: &Arc<Net>, incoming: Incoming) -> Result<(), quinn::ConnectionError> {
     let quic = incoming.accept()?.await?;
     match tls::purpose_of(&quic) {
-        Purpose::Members => greeting::acceptor(net, quic).await,
+        Purpose::Members => admission::run_acceptor(net, quic).await,
         Purpose::Packets => {
-            // Its life is not that of a handshake, which has a deadline.
+            // Spawn, so that the connection is not subject to the handshake timeout.
             let task = net.clone();
             net.spawn(async move { tunnel::receive(&task, quic).await });
             Ok(())
@@ -254,8 +259,8 @@ async fn admit(net: &Arc<Net>, incoming: Incoming) -> Result<(), quinn::Connecti
     }
 }
 
-/// Fills in what `advertise` leaves open.
-async fn advertised(
+/// Fills in an unspecified IP or port in `advertise`.
+async fn resolve_advertised(
     advertise: SocketAddr,
     local: SocketAddr,
     seeds: &[String],
@@ -277,15 +282,15 @@ async fn advertised(
             }
         }
     }
-    // Documentation addresses (RFC 5737, RFC 3849): nothing is sent to them, only a route is chosen.
-    let four = SocketAddr::from(([192, 0, 2, 1], 9));
-    let six = SocketAddr::from(([0x2001, 0xdb8, 0, 0, 0, 0, 0, 1], 9));
-    local_ip_towards(four)
-        .or_else(|error| if local.is_ipv6() { local_ip_towards(six) } else { Err(error) })
+    // Documentation addresses (RFC 5737, RFC 3849), used only for a route lookup. Nothing is sent.
+    let ipv4 = SocketAddr::from(([192, 0, 2, 1], 9));
+    let ipv6 = SocketAddr::from(([0x2001, 0xdb8, 0, 0, 0, 0, 0, 1], 9));
+    local_ip_towards(ipv4)
+        .or_else(|error| if local.is_ipv6() { local_ip_towards(ipv6) } else { Err(error) })
         .map(|ip| SocketAddr::new(ip, port))
 }
 
-/// The address from which this host would send to `to`. Sends nothing.
+/// Returns the source address of the route to `to`, without sending anything.
 fn local_ip_towards(to: SocketAddr) -> io::Result<std::net::IpAddr> {
     let any: SocketAddr = match to {
         SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
@@ -313,11 +318,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_advertised_is_filled_in() {
+    async fn unspecified_advertise_address_is_filled_in() {
         let addr = |text: &str| text.parse::<SocketAddr>().unwrap();
-        let fill = async |said, local, seeds: &[&str]| {
+        let fill = async |advertise, local, seeds: &[&str]| {
             let seeds: Vec<String> = seeds.iter().map(|seed| (*seed).to_owned()).collect();
-            advertised(addr(said), addr(local), &seeds).await.ok()
+            resolve_advertised(addr(advertise), addr(local), &seeds).await.ok()
         };
         assert_eq!(fill("1.2.3.4:0", "0.0.0.0:7", &[]).await, Some(addr("1.2.3.4:7")));
         assert_eq!(fill("1.2.3.4:9", "0.0.0.0:7", &[]).await, Some(addr("1.2.3.4:9")));

@@ -1,24 +1,24 @@
-//! What both ends of a connection agree on: a frame is one tag byte and the payload, on datagrams and streams alike, and who
-//! closes a connection says why.
+//! Framing and close codes. A frame is one tag byte followed by the payload, in both datagrams and streams. The side
+//! that closes a connection sends a close code.
 
 use quinn::VarInt;
 
-/// First byte of a frame with a message of the core: an encoded `Envelope`.
+/// Tag of a frame that carries a core message (an encoded `Envelope`).
 pub(crate) const TAG_CORE: u8 = 1;
 
-/// First byte of a frame with a message of chitchat.
+/// Tag of a frame that carries a chitchat message.
 pub(crate) const TAG_CHITCHAT: u8 = 2;
 
-/// Why this side closed a connection; the peer reads it. Append only.
+/// The application close code sent to the peer. Append only.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CloseCode {
     Stopping = 1,
-    /// Another connection between the two is the better one.
+    /// Another connection to the same peer won the tie-break.
     Replaced = 2,
     Removed = 3,
     Malformed = 4,
     Refused = 5,
-    /// Nothing was carried over it for a while.
+    /// The connection was idle.
     Unused = 6,
 }
 
@@ -29,7 +29,7 @@ impl CloseCode {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Class {
+pub(crate) enum TrafficClass {
     Core,
     Chitchat,
 }

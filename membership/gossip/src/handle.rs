@@ -1,4 +1,4 @@
-//! What the daemon holds: methods that never block.
+//! The daemon's non-blocking handle to the gossip layer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -16,28 +16,27 @@ use tokio::time::{Instant, timeout};
 use tracing::debug;
 
 use crate::calls::{self, CallError, CallReader};
+use crate::event::GossipEvent;
 use crate::facts::PublishError;
-use crate::frame::{Class, CloseCode, TAG_CORE};
+use crate::frame::{CloseCode, TAG_CORE, TrafficClass};
 use crate::lock::locked;
 use crate::peers::blobs::{self, BlobCall};
 use crate::peers::net::Net;
 use crate::peers::port_check;
 use crate::peers::sessions::{self, Session};
 use crate::peers::tunnel::Tunnel;
-use crate::report::FromGossip;
 use crate::stats::{ConnectionStats, Stats};
-use crate::trust::entry::Entry;
+use crate::trust::rotation::TokenRotation;
 use crate::trust::signature::Signer;
 use crate::trust::ticket::{Ticket, TicketError};
 
-/// How many questions to hosts are open at once. Further ones are answered with silence, as a lost
-/// packet would be; the core asks again.
-pub(crate) const OPEN_QUESTIONS: usize = 64;
+/// Maximum concurrent port checks. Further requests are dropped like a lost packet, and the core retries.
+pub(crate) const MAX_PORT_CHECKS: usize = 64;
 
-/// Why a message was not even queued. Nothing was sent.
+/// The reason a message could not be queued. Nothing was sent.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SendError {
-    #[error("a message of {bytes} bytes is more than the {limit} that may be sent at once")]
+    #[error("a message of {bytes} bytes exceeds the limit of {limit}")]
     TooLarge { bytes: usize, limit: usize },
     #[error("the message cannot be encoded: {0}")]
     Encode(String),
@@ -45,60 +44,59 @@ pub enum SendError {
     ShuttingDown,
 }
 
-/// Ends everything when the last handle goes.
+/// Shuts everything down when the last handle is dropped.
 #[derive(Debug)]
-struct Owner {
+struct ShutdownGuard {
     net: Arc<Net>,
 }
 
-impl Drop for Owner {
+impl Drop for ShutdownGuard {
     fn drop(&mut self) {
         self.net.endpoint.close(CloseCode::Stopping.code(), b"stopping");
         self.net.stop.cancel();
         self.net.tunnels.stop();
-        self.net.carriers.stop();
+        self.net.blob_connections.stop();
     }
 }
 
-/// Cheap to clone. No method blocks or awaits, except [`GossipHandle::shutdown`]. When the last clone
-/// is dropped everything ends.
+/// A handle to the running gossip layer. Cheap to clone, and no method blocks. Dropping the last clone shuts the layer
+/// down.
 #[derive(Clone, Debug)]
 pub struct GossipHandle {
-    owner: Arc<Owner>,
+    guard: Arc<ShutdownGuard>,
 }
 
 impl GossipHandle {
     pub(crate) fn new(net: Arc<Net>) -> Self {
-        Self { owner: Arc::new(Owner { net }) }
+        Self { guard: Arc::new(ShutdownGuard { net }) }
     }
 
     fn net(&self) -> &Arc<Net> {
-        &self.owner.net
+        &self.guard.net
     }
 
     pub fn node(&self) -> NodeId {
         self.net().me
     }
 
-    /// The bound address, with the port that the system chose.
+    /// Returns the bound address, including the port that the system chose.
     pub fn local_addr(&self) -> SocketAddr {
         self.net().local
     }
 
-    /// Where others are told to reach this node.
+    /// Returns the address advertised to peers.
     pub fn advertised(&self) -> SocketAddr {
         self.net().advertised
     }
 
-    /// Sends to one peer: at once if it is connected, else it is dialled and the message waits for
-    /// that, for at most the dial's deadline. Facts of this node inside that are not signed yet are
-    /// signed.
+    /// Sends a message to one peer. If the peer is not connected, it is dialled and the message is queued until the
+    /// dial completes or times out. Any of this node's unsigned facts in the message are signed first.
     ///
-    /// A message that fits a packet (about 1,400 bytes) may be lost; a larger one arrives or is counted
-    /// among the drops.
+    /// A message that fits in one packet (about 1,400 bytes) may be lost. A larger one is either delivered or counted
+    /// as dropped.
     ///
     /// # Errors
-    /// [`SendError`]. `Ok` promises nothing: the core tolerates loss.
+    /// [`SendError`]. `Ok` does not guarantee delivery; the core tolerates loss.
     pub fn send(&self, to: NodeId, mut message: Message) -> Result<(), SendError> {
         let net = self.net();
         if net.stop.is_cancelled() {
@@ -119,16 +117,16 @@ impl GossipHandle {
         let mut frame = Vec::with_capacity(1 + encoded.len());
         frame.push(TAG_CORE);
         frame.extend_from_slice(&encoded);
-        net.send(to, Class::Core, Bytes::from(frame));
+        net.send(to, TrafficClass::Core, Bytes::from(frame));
         Ok(())
     }
 
-    /// Puts a fact about this node into its chitchat key space, replacing an earlier one of its key;
-    /// a value of `None` withdraws the key. An empty signature is filled in. Returns the signed fact,
-    /// for pushing. A fact that is not later than the standing one changes nothing.
+    /// Publishes a fact about this node in its chitchat key space, replacing any earlier fact with that key. A value of
+    /// `None` withdraws the key. Signs the fact if it is unsigned, and returns it for pushing. A fact that is not newer
+    /// than the current one is ignored.
     ///
     /// # Errors
-    /// [`PublishError`]; what stood under the key still stands.
+    /// [`PublishError`]; the key keeps its previous value.
     pub fn publish(&self, fact: SignedFact) -> Result<SignedFact, PublishError> {
         match self.net().facts.get() {
             Some(facts) if !self.net().stop.is_cancelled() => facts.publish(fact),
@@ -136,52 +134,53 @@ impl GossipHandle {
         }
     }
 
-    /// Stay connected to these members, for ever and with back-off; forget others, except those that
-    /// are connected or that chitchat has heard of in the last ten minutes.
+    /// Sets the members to stay connected to, retrying indefinitely with backoff. Other peers are dropped unless they
+    /// are connected or appeared in a chitchat digest in the last ten minutes.
     pub fn set_peers(&self, peers: BTreeMap<NodeId, SocketAddr>) {
-        locked(&self.net().peers).set_wanted(&peers, Instant::now());
+        locked(&self.net().peers).set_desired(&peers, Instant::now());
         self.net().dial.notify_one();
     }
 
-    /// Refuse these nodes: they were removed. Their connections are closed and their state is not taken in
-    /// again. Replaces the earlier set.
+    /// Replaces the set of removed nodes. Their connections are closed and their state is no longer accepted.
     pub fn set_refused(&self, refused: BTreeSet<NodeId>) {
         let net = self.net();
         if let Some(facts) = net.facts.get() {
             facts.set_refused(refused.clone());
         }
         net.tunnels.close(|node| refused.contains(&node));
-        net.carriers.close(|node| refused.contains(&node));
+        net.blob_connections.close(|node| refused.contains(&node));
         let closing = locked(&net.peers).set_refused(refused);
         for connection in closing {
             connection.close(CloseCode::Removed, "this node was removed from the cluster");
         }
     }
 
-    /// The cluster's token has been changed to this; or never was. Who is no member and does not know it is not connected to.
-    pub fn set_entry(&self, entry: Option<Entry>) {
+    /// Sets the current token rotation (`None` if the token was never rotated). Rejects peers that are not members and
+    /// do not know its secret.
+    pub fn set_rotation(&self, rotation: Option<TokenRotation>) {
         let net = self.net();
-        net.tickets.set_entry(entry.as_ref().map(|entry| entry.secret.clone()));
-        let (closing, inside) = {
+        net.tickets.set_rotation(rotation.as_ref().map(|rotation| rotation.secret.clone()));
+        let (closing, admitted) = {
             let mut peers = locked(&net.peers);
-            (peers.set_entry(entry), peers.inside())
+            (peers.set_rotation(rotation), peers.admitted_nodes())
         };
-        let outside = |node| inside.as_ref().is_some_and(|inside| !inside.contains(&node));
-        net.tunnels.close(outside);
-        net.carriers.close(outside);
+        let is_excluded =
+            |node| admitted.as_ref().is_some_and(|admitted| !admitted.contains(&node));
+        net.tunnels.close(is_excluded);
+        net.blob_connections.close(is_excluded);
         for connection in closing {
             connection.close(CloseCode::Refused, "the cluster's token has been changed");
         }
     }
 
-    /// What new hosts are given since the token has been changed.
-    pub fn changed_token(&self) -> Option<String> {
-        let entry = locked(&self.net().peers).entry().cloned();
-        entry.map(|secret| Ticket::standing(&secret).reveal())
+    /// Returns the join token for new hosts if the token has been rotated.
+    pub fn rotated_token(&self) -> Option<String> {
+        let rotation = locked(&self.net().peers).rotation_secret().cloned();
+        rotation.map(|secret| Ticket::reusable(&secret).reveal())
     }
 
-    /// The number that later greetings carry; it only rises. After [`FromGossip::IncarnationNeeded`] it
-    /// must be one that was never used, and starts chitchat again.
+    /// Raises the incarnation sent in future hellos. After [`GossipEvent::IncarnationNeeded`] it must be a previously
+    /// unused value, and this call restarts chitchat.
     pub fn set_incarnation(&self, incarnation: Incarnation) {
         self.net().incarnation.fetch_max(incarnation.0, Ordering::Relaxed);
         if let Some(facts) = self.net().facts.get() {
@@ -189,55 +188,55 @@ impl GossipHandle {
         }
     }
 
-    /// Asks the host of `target`, outside QUIC, whether it is there; the answer comes as
-    /// [`FromGossip::HostAnswer`] within about a second. No answer comes for a node whose address is
-    /// unknown, and when this host itself cannot send.
-    pub fn ask_host(&self, target: NodeId) {
+    /// Checks the port of `target` outside QUIC. The result arrives as [`GossipEvent::PortChecked`] within about a
+    /// second. No event is sent if the node's address is unknown or this host cannot send.
+    pub fn check_port(&self, target: NodeId) {
         let net = self.net();
         let addr = locked(&net.peers).addr_of(target);
-        let (Some(addr), Ok(place)) = (addr, net.questions.clone().try_acquire_owned()) else {
+        let (Some(addr), Ok(permit)) = (addr, net.port_checks.clone().try_acquire_owned()) else {
             return;
         };
         let task = net.clone();
         net.spawn(async move {
-            let _place = place;
-            match port_check::ask_host(addr).await {
+            let _permit = permit;
+            match port_check::check_port(addr).await {
                 Ok(answer) => {
-                    let _ = task.reports.send(FromGossip::HostAnswer { target, answer }).await;
+                    let _ =
+                        task.events.send(GossipEvent::PortChecked { target, status: answer }).await;
                 }
-                Err(error) => debug!(%target, %addr, %error, "could not ask the host"),
+                Err(error) => debug!(%target, %addr, %error, "port check failed"),
             }
         });
     }
 
-    /// Asks one peer for something that its daemon answers on a stream of its own
-    /// ([`FromGossip::Call`] there).
+    /// Starts a call to one peer, which receives it as [`GossipEvent::Call`] and responds on a dedicated stream.
     ///
     /// # Errors
-    /// [`CallError`] when there is no connection to the peer or it does not take the request.
+    /// [`CallError`] if the peer is not connected or does not accept the request.
     pub async fn call(&self, to: NodeId, request: &[u8]) -> Result<CallReader, CallError> {
         let quic = locked(&self.net().peers).live(to).map(|c| c.quic.clone());
-        calls::ask(&quic.ok_or(CallError::NotConnected)?, request).await
+        calls::send_request(&quic.ok_or(CallError::NotConnected)?, request).await
     }
 
-    /// Carries packets of containers: see [`crate::peers::tunnel`]. What comes in is each packet with the member that
-    /// sent it; a second call takes it over from the first.
+    /// Opens the tunnel for container packets; see [`crate::peers::tunnel`]. The receiver yields each packet with its
+    /// sender. A second call replaces the first one's receiver.
     pub fn tunnel(&self) -> (Tunnel, mpsc::Receiver<(NodeId, Bytes)>) {
         Tunnel::open(self.net().clone())
     }
 
-    /// As [`GossipHandle::call`], for answers of many megabytes: over a connection of its own, so that they never fill
-    /// the buffers that probes and news wait in. See [`crate::peers::blobs`].
+    /// Like [`GossipHandle::call`], but for responses of many megabytes. Uses a separate connection so that they never
+    /// fill the buffers used by probes and updates. See [`crate::peers::blobs`].
     ///
     /// # Errors
-    /// [`CallError`] when the member cannot be reached or does not take the request.
+    /// [`CallError`] if the member is unreachable or does not accept the request.
     pub async fn call_for_blob(&self, to: NodeId, request: &[u8]) -> Result<CallReader, CallError> {
-        blobs::ask(self.net(), to, request).await
+        blobs::call(self.net(), to, request).await
     }
 
-    /// What members ask by [`GossipHandle::call_for_blob`]. A second call takes the questions over from the first.
+    /// Returns a receiver for members' [`GossipHandle::call_for_blob`] requests. A second call replaces the first one's
+    /// receiver.
     pub fn blob_calls(&self) -> mpsc::Receiver<BlobCall> {
-        self.net().carriers.open()
+        self.net().blob_connections.listen()
     }
 
     /// Opens a two-way byte stream to a member: see [`crate::peers::sessions`].
@@ -253,11 +252,11 @@ impl GossipHandle {
         self.net().sessions.listen()
     }
 
-    /// A ticket with which one host can join at this member.
+    /// Issues a single-use join token that is valid at this member.
     ///
     /// # Errors
-    /// Without randomness there is none.
-    pub fn ticket(&self) -> Result<Ticket, TicketError> {
+    /// Fails if the system random number generator fails.
+    pub fn issue_ticket(&self) -> Result<Ticket, TicketError> {
         self.net().tickets.issue()
     }
 
@@ -273,7 +272,7 @@ impl GossipHandle {
                     incarnation: connection.incarnation,
                     addr: connection.advertised,
                     observed: connection.observed(),
-                    moved: connection.moved(),
+                    moved: connection.has_migrated(),
                     rtt: connection.quic.rtt(),
                     up_for: now.duration_since(connection.since),
                     dialled: connection.dialled,
@@ -292,19 +291,18 @@ impl GossipHandle {
             streams: net.counters.streams.read(),
             chitchat: net.counters.chitchat.read(),
             packets,
-            tunnels: net.tunnels.open(),
+            tunnels: net.tunnels.open_count(),
             drops,
             gossip_members: facts.members,
             chitchat_restarts: facts.restarts,
         }
     }
 
-    /// Tells the peers and ends all tasks, within `deadline`. Messages sent just before are given a
-    /// moment of it to leave.
+    /// Notifies the peers and stops all tasks within `deadline`. Recently queued messages get a short time to be sent.
     pub async fn shutdown(&self, deadline: Duration) {
         let net = self.net();
         let orderly = async {
-            // A close discards what QUIC has not sent: a last `Leaving` needs one turn of its loop.
+            // Closing discards unsent data, and a final `Leaving` needs one iteration of QUIC's event loop.
             tokio::time::sleep(Duration::from_millis(20).min(deadline / 4)).await;
             net.endpoint.close(CloseCode::Stopping.code(), b"stopping");
             net.stop.cancel();
@@ -315,10 +313,10 @@ impl GossipHandle {
             net.tasks.wait().await;
             net.endpoint.wait_idle().await;
         };
-        // What is not done by then goes with the process.
+        // Anything unfinished by then ends with the process.
         let _ = timeout(deadline, orderly).await;
         net.stop.cancel();
         net.tunnels.stop();
-        net.carriers.stop();
+        net.blob_connections.stop();
     }
 }

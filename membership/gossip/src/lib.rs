@@ -1,41 +1,42 @@
-//! Everything between two shoal processes.
+//! The network layer between shoal processes.
 //!
-//! This crate carries bytes and decides nothing about the cluster: the pure core in `node` decides
-//! whom to probe, what to pass on and what follows from silence. Here live
-//! - [`trust`]: who may talk;
-//! - [`facts`]: chitchat's anti-entropy, with each value signed by its owner, since chitchat lets any member write any key;
-//! - [`peers`]: the connections that carry all of it, and the question behind a silence: is the host gone, or only its shoal?
+//! This crate only transports data. The sans-IO core in `node` decides which members to probe, what to relay and how to
+//! react to timeouts.
+//! - [`trust`]: authentication and admission;
+//! - [`facts`]: anti-entropy through chitchat, with each value signed by its owner because chitchat lets any member
+//!   write any key;
+//! - [`peers`]: connections, and the port check that distinguishes a dead host from a dead shoal process.
 //!
-//! The daemon holds a [`GossipHandle`], whose methods never block, and reads [`FromGossip`].
+//! The daemon holds a non-blocking [`GossipHandle`] and receives [`GossipEvent`]s.
 
 pub mod calls;
 pub mod config;
 mod counters;
 mod dial_error;
 mod endpoint;
+pub mod event;
 pub mod facts;
 mod frame;
 pub mod handle;
 mod lock;
 pub mod peers;
-pub mod report;
 pub mod stats;
 pub mod trust;
 
 pub use calls::{CallError, CallReader, CallWriter};
-pub use config::{Config, Pace, StartError};
+pub use config::{Config, NetworkProfile, StartError};
 pub use dial_error::DialError;
 pub use endpoint::Gossip;
+pub use event::{DisconnectReason, GossipEvent, PortStatus};
 pub use facts::PublishError;
 pub use handle::{GossipHandle, SendError};
 pub use peers::blobs::BlobCall;
 pub use peers::hello::PROTOCOL_VERSIONS;
 pub use peers::sessions::Session;
 pub use peers::tunnel::Tunnel;
-pub use report::{DisconnectReason, FromGossip, HostAnswer};
 pub use stats::{ConnectionStats, Stats, Traffic};
-pub use trust::entry::{Entry, EntrySecret};
 pub use trust::identity::{KeyError, NodeKey, node_id_of};
+pub use trust::rotation::{RotationSecret, TokenRotation};
 pub use trust::signature::{KeySigner, Signer, Unsigned};
 pub use trust::ticket::{Ticket, TicketError};
 pub use trust::token::{Token, TokenError, TokenFileError};

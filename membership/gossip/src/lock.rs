@@ -1,9 +1,9 @@
-//! Locks that outlive a panic of their holder.
+//! Mutex locking that ignores poisoning.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// A guard whatever happened: no code panics while it holds one of these locks, and if it did, maps
-/// would still be whole.
+/// Locks `mutex` even if it is poisoned. No code panics while holding these locks, and the maps would stay consistent
+/// if it did.
 pub(crate) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,30 +1,30 @@
-//! Counters for `shoal status`, and what was dropped and why.
+//! Traffic and drop counters for `shoal status`.
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use membership::id::{Incarnation, NodeId};
 
-/// One connection, as `shoal status` shows it.
+/// One connection, as shown by `shoal status`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConnectionStats {
     pub peer: NodeId,
     pub incarnation: Incarnation,
-    /// Where the peer says that it is reached.
+    /// The peer's advertised address.
     pub addr: SocketAddr,
-    /// Where its packets come from.
+    /// The source address of its packets.
     pub observed: SocketAddr,
-    /// They came from another host address when the connection was made.
+    /// Whether the source IP has changed since the connection was established.
     pub moved: bool,
     /// QUIC's smoothed round-trip time.
     pub rtt: Duration,
     /// How long the connection has been up.
     pub up_for: Duration,
-    /// This node made the connection, not the peer.
+    /// Whether this node opened the connection.
     pub dialled: bool,
 }
 
-/// Messages and bytes of one class, frame tags included, QUIC's own overhead not.
+/// Message and byte counts for one traffic class, including frame tags but not QUIC overhead.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Traffic {
     pub messages_in: u64,
@@ -33,49 +33,49 @@ pub struct Traffic {
     pub bytes_out: u64,
 }
 
-/// What this node did not pass on since it started, by cause.
+/// Drops since the node started, by cause.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Drops {
-    /// A message for a peer that was not connected in time.
+    /// Messages for a peer that was not connected in time.
     pub unconnected: u64,
-    /// A peer's queue was full: its oldest gossip or its newest message was dropped.
+    /// Messages dropped from a full peer queue: the oldest gossip message or the newest core message.
     pub queue_full: u64,
-    /// The daemon did not take reports fast enough: datagrams were dropped.
+    /// Datagrams dropped because the daemon did not consume events fast enough.
     pub reports_full: u64,
-    /// A message was larger than may be sent.
+    /// Messages that exceeded the size limit.
     pub too_large: u64,
-    /// A stream was not taken or not delivered within its deadline.
+    /// Streams that timed out while being sent or received.
     pub slow_stream: u64,
     /// Frames that could not be decoded; each closes its connection.
     pub malformed: u64,
-    /// Facts with a wrong signature or under another node's name.
+    /// Facts with an invalid signature or in another node's key space.
     pub forged_facts: u64,
-    /// Datagrams beyond what one peer may send in a second.
+    /// Datagrams that exceeded the per-peer rate limit.
     pub flooded: u64,
-    /// Connections refused at the handshake or the greeting.
+    /// Connections rejected during the handshake or hello exchange.
     pub refused: u64,
-    /// Digest entries of chitchat for more members than a group holds, or under wrong names.
+    /// chitchat entries dropped because of an invalid node id or a full queue.
     pub gossip_entries: u64,
-    /// Containers' packets: no connection to the host in time, no room, or nobody here who takes them.
+    /// Container packets dropped for lack of a connection, buffer space or a local receiver.
     pub packets: u64,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Stats {
     pub connections: Vec<ConnectionStats>,
-    /// The core's messages that went as datagrams.
+    /// Core messages carried as datagrams.
     pub datagrams: Traffic,
-    /// The core's messages that went as streams.
+    /// Core messages carried as streams.
     pub streams: Traffic,
-    /// chitchat's messages, both ways of carrying together.
+    /// chitchat messages, in datagrams and streams combined.
     pub chitchat: Traffic,
-    /// Containers' packets on encrypted networks.
+    /// Container packets on encrypted networks.
     pub packets: Traffic,
-    /// Connections for them, those that others made included.
+    /// Open tunnel connections, both outgoing and incoming.
     pub tunnels: usize,
     pub drops: Drops,
-    /// Members that chitchat holds state of, this node included.
+    /// Members in chitchat's state, including this node.
     pub gossip_members: usize,
-    /// How often chitchat had to be started again.
+    /// The number of times chitchat was restarted.
     pub chitchat_restarts: u64,
 }

@@ -1,142 +1,141 @@
-//! One edge: what this node's latest probes of one member came to.
+//! Edge state: a sliding window of this node's probe results for one member.
 
 use super::Timing;
 use super::report::EdgeState;
 use crate::id::Incarnation;
 
-/// After so many questions without a refusal the host counts as silent again. More than one, because
-/// Linux sends at most about one "port unreachable" a second to one asker.
-const SILENT_AFTER_ASKS: u32 = 4;
+/// After this many port checks without a refusal, the host counts as silent again. More than one is needed because
+/// Linux sends only about one "port unreachable" per second to each source.
+const SILENT_AFTER_CHECKS: u32 = 4;
 
-/// How many probes in a row may be void before the next counts after all: a loop that is late all the
-/// time must still notice that a member is gone.
-const MAX_VOIDS_IN_A_ROW: u32 = 3;
+/// Maximum consecutive probes that are discarded because this node was late. A loop that is always late must still
+/// detect failures.
+const MAX_CONSECUTIVE_DISCARDS: u32 = 3;
 
-/// How many failures bring the edge of a stand-in down. Its word is only one more against ten silent
-/// observers, so it may be quick; and it must, for a partition is recognised one layer of witnesses at a
-/// time.
+/// Failures that mark a stand-in's edge down. It can be low because a stand-in adds only one vote against ten observers
+/// that report nothing. It must be low because a partition is detected one layer of witnesses at a time.
 const STAND_IN_DOWN_AT: u32 = 3;
 
-/// An edge that comes and goes is up again only after up to 2^5 windows of answers.
+/// A flapping edge needs up to 2^5 windows of successes before it is up again.
 const MAX_PROBATION_DOUBLINGS: u32 = 5;
-/// After so many good results in a row earlier returns are forgotten.
-const FORGIVEN_AFTER: u32 = 1_000;
+/// This many consecutive good results reset the flap count.
+const FLAP_RESET_AFTER: u32 = 1_000;
 
-/// A member that this node probes.
+/// The probe history of one observed member.
 #[derive(Clone, Debug)]
-pub(super) struct Observed {
+pub(super) struct EdgeHistory {
     pub(super) incarnation: Incarnation,
     is_stand_in: bool,
     /// The latest results, newest in the lowest bit, 1 for a failure.
     results: u32,
-    known: u32,
+    samples: u32,
     down: bool,
-    /// Results in a row for which the window was good enough to be up.
-    good_for: u32,
-    /// How often the edge came up again lately.
-    returns: u32,
-    voids: u32,
-    /// Questions to the host since it last refused; `None` if it never did.
-    asks_since_refusal: Option<u32>,
+    /// Consecutive results for which the window met the threshold for being up.
+    good_streak: u32,
+    /// The number of recent recoveries.
+    recoveries: u32,
+    discards: u32,
+    /// Port checks since the host last refused, or `None` if it never did.
+    checks_since_refusal: Option<u32>,
 }
 
-impl Observed {
+impl EdgeHistory {
     pub(super) fn new(incarnation: Incarnation, is_stand_in: bool) -> Self {
         Self {
             incarnation,
             is_stand_in,
             results: 0,
-            known: 0,
+            samples: 0,
             down: false,
-            good_for: 0,
-            returns: 0,
-            voids: 0,
-            asks_since_refusal: None,
+            good_streak: 0,
+            recoveries: 0,
+            discards: 0,
+            checks_since_refusal: None,
         }
     }
 
     pub(super) fn record(&mut self, failed: bool, timing: &Timing) {
-        // 32 results fit; a profile with a longer window gets 31.
+        // The bit mask limits the window to 31 results.
         let window = timing.window.clamp(1, 31);
         self.results = (self.results << 1 | u32::from(failed)) & ((1 << window) - 1);
-        self.known = (self.known + 1).min(window);
-        self.voids = 0;
+        self.samples = (self.samples + 1).min(window);
+        self.discards = 0;
         let failures = self.results.count_ones();
         let down_at = match self.is_stand_in {
             true => STAND_IN_DOWN_AT.min(timing.edge_down_at),
             false => timing.edge_down_at,
         };
-        self.good_for =
-            if failures <= timing.edge_up_at { self.good_for.saturating_add(1) } else { 0 };
+        self.good_streak =
+            if failures <= timing.edge_up_at { self.good_streak.saturating_add(1) } else { 0 };
         if failures >= down_at {
             self.down = true;
-        } else if self.down && self.good_for >= self.probation(timing) {
+        } else if self.down && self.good_streak >= self.probation(timing) {
             self.down = false;
-            self.returns += 1;
-            self.asks_since_refusal = None;
-        } else if !self.down && self.good_for >= FORGIVEN_AFTER {
-            self.returns = 0;
+            self.recoveries += 1;
+            self.checks_since_refusal = None;
+        } else if !self.down && self.good_streak >= FLAP_RESET_AFTER {
+            self.recoveries = 0;
         }
     }
 
-    /// How many results in a row the window must be good for before the edge is up: at first one, then
-    /// more from return to return. All nodes see the edge alike, so the damping is here and not in the
-    /// verdict, where two nodes could come to differ.
+    /// Returns the number of consecutive good windows needed before the edge is up again: one at first, then
+    /// exponentially more per recovery. Flap damping is applied to the published edge, which all nodes see alike, and
+    /// not to verdicts, where nodes could diverge.
     fn probation(&self, timing: &Timing) -> u32 {
-        match self.returns {
+        match self.recoveries {
             0 => 1,
             n => timing.window << n.min(MAX_PROBATION_DOUBLINGS),
         }
     }
 
-    /// A probe's answer may lie unread because this node was late. True if the probe shall not count.
-    pub(super) fn excuse(&mut self) -> bool {
-        self.voids += 1;
-        self.voids <= MAX_VOIDS_IN_A_ROW
+    /// Notes that this node was late, so a probe's response may still be unread. Returns true if the probe should be
+    /// discarded.
+    pub(super) fn try_discard(&mut self) -> bool {
+        self.discards += 1;
+        self.discards <= MAX_CONSECUTIVE_DISCARDS
     }
 
-    /// The member says that it is well, or was started again: what it did before is not held against it,
-    /// except that it comes and goes.
-    pub(super) fn renew(&mut self, incarnation: Incarnation) {
-        *self = Self { returns: self.returns, ..Self::new(incarnation, self.is_stand_in) };
+    /// Resets the history after the member refutes or restarts. Only the flap count is kept.
+    pub(super) fn reset(&mut self, incarnation: Incarnation) {
+        *self = Self { recoveries: self.recoveries, ..Self::new(incarnation, self.is_stand_in) };
     }
 
-    /// The rings say now whether this node is its observer or stands in for one.
-    pub(super) fn stand_in(&mut self, is_stand_in: bool) {
+    /// Sets whether this node is a stand-in or a regular observer of the member.
+    pub(super) fn set_stand_in(&mut self, is_stand_in: bool) {
         self.is_stand_in = is_stand_in;
     }
 
-    pub(super) fn host_asked(&mut self) {
-        self.asks_since_refusal = self.asks_since_refusal.map(|n| n.saturating_add(1));
+    pub(super) fn note_port_check(&mut self) {
+        self.checks_since_refusal = self.checks_since_refusal.map(|n| n.saturating_add(1));
     }
 
-    pub(super) fn host_refused(&mut self) {
-        self.asks_since_refusal = Some(0);
+    pub(super) fn note_port_refused(&mut self) {
+        self.checks_since_refusal = Some(0);
     }
 
     pub(super) fn is_down(&self) -> bool {
         self.down
     }
 
-    /// The latest two probes failed: one alone is loss.
+    /// Returns true if the last two probes failed. A single failure is treated as packet loss.
     pub(super) fn is_failing(&self) -> bool {
-        self.known >= 2 && self.results & 0b11 == 0b11
+        self.samples >= 2 && self.results & 0b11 == 0b11
     }
 
-    /// It is down and has not answered since: no hurry with the next probe.
+    /// Returns true if the edge is down and the last probe failed, so it can be probed less often.
     pub(super) fn is_silent(&self) -> bool {
         self.down && self.results & 1 == 1
     }
 
-    /// A whole window of answers, and nothing else that speaks against it.
-    pub(super) fn is_sound(&self, timing: &Timing) -> bool {
-        let flawless = self.results == 0 && self.good_for >= timing.window;
-        flawless && !self.down && self.returns == 0 && !self.is_stand_in
+    /// Returns true after a full window of successes on a regular edge with no recent flaps.
+    pub(super) fn is_healthy(&self, timing: &Timing) -> bool {
+        let flawless = self.results == 0 && self.good_streak >= timing.window;
+        flawless && !self.down && self.recoveries == 0 && !self.is_stand_in
     }
 
-    /// What to report about it, if anything.
+    /// Returns the state to report, or `None` if the edge is up.
     pub(super) fn state(&self) -> Option<EdgeState> {
-        let refusing = self.asks_since_refusal.is_some_and(|asks| asks < SILENT_AFTER_ASKS);
+        let refusing = self.checks_since_refusal.is_some_and(|checks| checks < SILENT_AFTER_CHECKS);
         self.down.then_some(if refusing { EdgeState::Refused } else { EdgeState::Down })
     }
 }
@@ -145,28 +144,31 @@ impl Observed {
 mod tests {
     use super::*;
 
-    fn fed(results: &[bool]) -> Observed {
-        let mut edge = Observed::new(Incarnation(1), false);
+    fn edge_with(results: &[bool]) -> EdgeHistory {
+        let mut edge = EdgeHistory::new(Incarnation(1), false);
         results.iter().for_each(|failed| edge.record(*failed, &Timing::lan()));
         edge
     }
 
     #[test]
-    fn six_failures_in_ten_are_down_and_nine_answers_are_up() {
-        assert!(!fed(&[true; 5]).is_down());
-        assert!(fed(&[true; 6]).is_down());
-        assert!(!fed(&[true, true, true, false, false, false, false, false, true, true]).is_down());
-        let mut edge = fed(&[true; 10]);
+    fn six_failures_mark_down_and_nine_successes_mark_up() {
+        assert!(!edge_with(&[true; 5]).is_down());
+        assert!(edge_with(&[true; 6]).is_down());
+        assert!(
+            !edge_with(&[true, true, true, false, false, false, false, false, true, true])
+                .is_down()
+        );
+        let mut edge = edge_with(&[true; 10]);
         for answered in 1..=9 {
-            assert!(edge.is_down(), "after {answered} answers");
+            assert!(edge.is_down(), "after {answered} successes");
             edge.record(false, &Timing::lan());
         }
         assert!(!edge.is_down());
     }
 
     #[test]
-    fn an_edge_that_comes_and_goes_is_on_probation_for_longer_and_longer() {
-        let mut edge = fed(&[]);
+    fn flapping_edge_has_exponentially_longer_probation() {
+        let mut edge = edge_with(&[]);
         let mut waits = Vec::new();
         for _ in 0..8 {
             (0..10).for_each(|_| edge.record(true, &Timing::lan()));
@@ -179,7 +181,7 @@ mod tests {
             waits.push(wait);
         }
         assert_eq!(waits, [9, 28, 48, 88, 168, 328, 328, 328]);
-        (0..FORGIVEN_AFTER).for_each(|_| edge.record(false, &Timing::lan()));
+        (0..FLAP_RESET_AFTER).for_each(|_| edge.record(false, &Timing::lan()));
         (0..6).for_each(|_| edge.record(true, &Timing::lan()));
         (0..9).for_each(|_| edge.record(false, &Timing::lan()));
         assert!(!edge.is_down());
@@ -187,19 +189,19 @@ mod tests {
 
     #[test]
     fn old_results_fall_out_of_the_window() {
-        let mut edge = fed(&[true; 5]);
+        let mut edge = edge_with(&[true; 5]);
         (0..10).for_each(|_| edge.record(false, &Timing::lan()));
         (0..5).for_each(|_| edge.record(true, &Timing::lan()));
         assert!(!edge.is_down());
     }
 
     #[test]
-    fn a_refusal_is_forgotten_when_the_host_falls_silent() {
-        let mut edge = fed(&[true; 6]);
+    fn refusal_expires_when_the_host_stops_responding() {
+        let mut edge = edge_with(&[true; 6]);
         assert_eq!(edge.state(), Some(EdgeState::Down));
-        edge.host_refused();
+        edge.note_port_refused();
         assert_eq!(edge.state(), Some(EdgeState::Refused));
-        (0..SILENT_AFTER_ASKS).for_each(|_| edge.host_asked());
+        (0..SILENT_AFTER_CHECKS).for_each(|_| edge.note_port_check());
         assert_eq!(edge.state(), Some(EdgeState::Down));
     }
 }

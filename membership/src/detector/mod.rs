@@ -1,77 +1,77 @@
-//! Who is up: from many observers' probes to one verdict that all nodes share.
+//! The failure detector, which turns many observers' probes into one verdict shared by all nodes.
 //!
-//! Three steps, each in a file of its own. A node probes the members it observes (`pace`, `probes`) and keeps the
-//! last ten results for each (`edge`). The edges that are down it publishes ([`report`]). Every node
-//! computes the same verdict from everybody's reports (`verdict`). In between a node doubts itself
-//! before it accuses others (`suspicion`).
+//! A node probes the members that it observes (`schedule`, `probes`) and keeps the last ten results for each (`edge`).
+//! It publishes the edges that are down ([`report`]). Every node computes the same verdicts from all reports
+//! (`verdict`). Before accusing others, a node checks whether it may be at fault itself (`suspicion`).
 //!
-//! Two halves: the [`Detector`] is what one node sees and doubts itself, the [`Jury`] what everybody has
-//! reported and what follows from it. The driver feeds what it hears and the time; [`Detector::tick`] says
-//! what to send. After anything fed look at [`Detector::take_changed_report`], [`Jury::verdicts`] and
-//! [`Detector::refute_needed`].
+//! [`Detector`] holds one node's own observations, and [`ReportAggregator`] holds all reports and the resulting
+//! verdicts. The driver supplies messages and the time, and [`Detector::tick`] returns the messages to send. After each
+//! input, check [`Detector::take_changed_report`], [`ReportAggregator::verdicts`] and [`Detector::refute_needed`].
 
+mod aggregator;
 mod edge;
-mod judge;
-mod jury;
-mod pace;
 mod probes;
 pub mod report;
+mod schedule;
 mod suspicion;
 pub mod timing;
+mod update;
 mod verdict;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use rand::{Rng, RngExt};
 
-use edge::Observed;
-use pace::Pace;
+use edge::EdgeHistory;
 use probes::Probes;
-use suspicion::Suspicion;
+use schedule::ProbeSchedule;
+use suspicion::SelfSuspicion;
 
-pub use jury::Jury;
+pub use aggregator::ReportAggregator;
 pub use report::{Edge, EdgeReport, EdgeState};
 pub use timing::Timing;
 
 use crate::id::{Incarnation, NodeId};
 use crate::time::{Instant, Millis};
 
-/// How many returns from down are remembered of one member.
+/// Maximum number of recoveries remembered per member.
 const MAX_FLAPS: usize = 32;
+/// Deprecated alias of [`ReportAggregator`].
+#[deprecated(note = "renamed to `ReportAggregator`")]
+pub type Jury = ReportAggregator;
 
-/// Something to send. Each is to be sent once; what gets lost is made up for by the next.
+/// A message for the driver to send once. Later probes compensate for losses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProbeAction {
     /// `Message::Ping { seq }` to `to`.
     Ping { to: NodeId, seq: u64 },
     /// `Message::PingFor { seq, target }` to `helper`.
     PingFor { helper: NodeId, seq: u64, target: NodeId },
-    /// `Message::IndirectAck { seq, target }` to `to`, who asked for it.
+    /// `Message::IndirectAck { seq, target }` to `to`, which requested the probe.
     IndirectAck { to: NodeId, seq: u64, target: NodeId },
-    /// A UDP datagram to the port of `target`, outside QUIC; what comes back goes to
-    /// [`Detector::on_host_answer`].
+    /// A check of `target`'s port outside QUIC. Pass the result to [`Detector::on_host_answer`].
     AskHost { target: NodeId },
 }
 
-/// What the cluster's reports say about one member.
+/// A member's state according to the cluster's reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
     Up,
-    /// So many of its counted edges are down that nothing new should be put there; it is not gone.
+    /// The member is not down, but so many of its counted edges are that it should get no new replicas.
     Unstable {
         down_edges: usize,
         of: usize,
     },
-    /// Its host answers, its shoal process does not exist: its containers still serve. Becomes
-    /// [`Verdict::Down`] after [`Timing::gone_grace`]. A member that is down does not become this: its
-    /// host may have been restarted.
+    /// The host responds but its shoal process is gone, so its containers are still serving. Becomes [`Verdict::Down`]
+    /// after [`Timing::gone_grace`]. A member that is already down never returns to this state, since its host may have
+    /// rebooted.
     ProcessGone {
         since: Instant,
     },
     Down,
 }
 
-fn remember_flap(flaps: &mut VecDeque<Instant>, now: Instant) {
+fn record_flap(flaps: &mut VecDeque<Instant>, now: Instant) {
     flaps.push_back(now);
     if flaps.len() > MAX_FLAPS {
         flaps.pop_front();
@@ -82,33 +82,35 @@ fn recent_flaps(flaps: &VecDeque<Instant>, timing: &Timing, now: Instant) -> usi
     flaps.iter().filter(|at| now.since(**at) < timing.flap_memory).count()
 }
 
-/// What one node sees of the others itself.
+/// One node's own probes and observations of other members.
 #[derive(Clone, Debug)]
 pub struct Detector {
     me: NodeId,
     timing: Timing,
     incarnation: Incarnation,
-    /// The membership and the session of the jury that this node has followed.
-    followed: (u64, u64),
-    /// Whom this node observes by the rings.
+    /// The aggregator's membership version and evaluation count that were last applied.
+    applied_versions: (u64, u64),
+    /// The members that the rings assign to this node.
     assigned: BTreeSet<NodeId>,
-    /// Whom it probes besides, see [`verdict`].
-    checks: BTreeSet<NodeId>,
-    observed: BTreeMap<NodeId, Observed>,
+    /// The witnesses that this node probes as a stand-in; see [`verdict`].
+    stand_in_targets: BTreeSet<NodeId>,
+    observed: BTreeMap<NodeId, EdgeHistory>,
     probes: Probes,
-    pace: Pace,
-    /// Has kept another observer waiting while this node rested: the probe that it would have had then is made up for.
-    left_out: Option<NodeId>,
+    schedule: ProbeSchedule,
+    /// A member that another observer found unresponsive while this node was idle. It gets an extra probe to make up
+    /// for the skipped one.
+    catch_up_probe: Option<NodeId>,
     next_round: Option<Instant>,
-    suspicion: Suspicion,
+    suspicion: SelfSuspicion,
     published: EdgeReport,
-    /// Accusations of members that were removed, and until when they are published still (none: from the next look on).
+    /// Accusations of removed members, and the time until which they stay published (`None` until the next update sets
+    /// it).
     removed: BTreeMap<NodeId, (Edge, Option<Instant>)>,
     is_report_new: bool,
-    /// Something was heard since the last tick that changes what follows.
-    is_stirred: bool,
-    /// The others agree that this node is down.
-    is_called_down: bool,
+    /// An input since the last tick requires an early tick.
+    needs_tick: bool,
+    /// The other members have declared this node down.
+    is_declared_down: bool,
     refute: bool,
     refuted: VecDeque<Instant>,
 }
@@ -119,48 +121,48 @@ impl Detector {
             me,
             timing,
             incarnation: Incarnation::default(),
-            followed: (0, 0),
+            applied_versions: (0, 0),
             assigned: BTreeSet::new(),
-            checks: BTreeSet::new(),
+            stand_in_targets: BTreeSet::new(),
             observed: BTreeMap::new(),
             probes: Probes::default(),
-            pace: Pace::default(),
-            left_out: None,
+            schedule: ProbeSchedule::default(),
+            catch_up_probe: None,
             next_round: None,
-            suspicion: Suspicion::default(),
+            suspicion: SelfSuspicion::default(),
             published: EdgeReport::default(),
             removed: BTreeMap::new(),
             is_report_new: true,
-            is_stirred: false,
-            is_called_down: false,
+            needs_tick: false,
+            is_declared_down: false,
             refute: false,
             refuted: VecDeque::new(),
         }
     }
 
-    /// Follows the membership that the jury was told last: whom to observe, and what is held against whom.
-    /// Cheap when nothing changed.
-    pub fn follow(&mut self, jury: &mut Jury) {
-        if self.followed.0 == jury.membership {
+    /// Applies the aggregator's current membership to the probe targets and accusations. Cheap if nothing changed.
+    pub fn follow(&mut self, aggregator: &mut ReportAggregator) {
+        if self.applied_versions.0 == aggregator.membership_version {
             return;
         }
-        self.followed.0 = jury.membership;
-        let incarnation = jury.members.get(&self.me).copied().unwrap_or_default();
+        self.applied_versions.0 = aggregator.membership_version;
+        let incarnation = aggregator.members.get(&self.me).copied().unwrap_or_default();
         if incarnation != self.incarnation {
             self.incarnation = incarnation;
-            (self.is_called_down, self.refute) = (false, false);
+            (self.is_declared_down, self.refute) = (false, false);
         }
-        self.assigned = jury.rings.observed_by(self.me);
-        let members = &jury.members;
+        self.assigned = aggregator.rings.observed_by(self.me);
+        let members = &aggregator.members;
         self.observed.retain(|id, _| members.contains_key(id));
         for (id, edge) in &mut self.observed {
             if let Some(incarnation) = members.get(id).filter(|now| **now != edge.incarnation) {
-                edge.renew(*incarnation);
+                edge.reset(*incarnation);
             }
         }
         self.removed.retain(|id, _| !members.contains_key(id));
         self.published.edges.retain(|id, edge| {
-            // To those who have not heard yet that it was removed, silence would say that this node hears it.
+            // Keep the accusation: nodes that do not know of the removal yet would take its absence to mean that the
+            // member is up.
             if !members.contains_key(id) {
                 self.removed.entry(*id).or_insert((*edge, None));
                 return true;
@@ -169,19 +171,24 @@ impl Detector {
             self.is_report_new |= !keep;
             keep
         });
-        self.choose_observed(jury);
-        jury.adopt(self.me, &self.published);
+        self.update_targets(aggregator);
+        aggregator.set_local_report(self.me, &self.published);
     }
 
-    /// Whom this node probes at present.
+    /// Returns the members that this node currently probes.
     pub fn observed(&self) -> impl Iterator<Item = NodeId> + use<'_> {
         self.observed.keys().copied()
     }
 
-    /// What is due at `now`. Call it at [`Self::next_wake`], and before anything else that is fed once that
-    /// moment has passed: it notices by itself when it is called late.
-    pub fn tick(&mut self, jury: &mut Jury, now: Instant, rng: &mut impl Rng) -> Vec<ProbeAction> {
-        self.follow(jury);
+    /// Returns the actions due at `now`. Call it at [`Self::next_wake`] and, once that time has passed, before any
+    /// other input. It detects late calls itself.
+    pub fn tick(
+        &mut self,
+        aggregator: &mut ReportAggregator,
+        now: Instant,
+        rng: &mut impl Rng,
+    ) -> Vec<ProbeAction> {
+        self.follow(aggregator);
         let late = self.overdue(now);
         if late >= self.timing.loop_late {
             self.on_late(late, now);
@@ -190,21 +197,22 @@ impl Detector {
         for target in self.probes.expire(now, &self.timing) {
             if let Some(edge) = self.observed.get_mut(&target) {
                 edge.record(true, &self.timing);
-                edge.host_asked();
+                edge.note_port_check();
                 actions.push(ProbeAction::AskHost { target });
             }
         }
-        self.seek_help(jury, now, rng, &mut actions);
-        self.open_round(now, rng, &mut actions);
-        self.reconsider(jury, now);
-        self.is_stirred = false;
+        self.request_indirect_probes(aggregator, now, rng, &mut actions);
+        self.start_round(now, rng, &mut actions);
+        self.update(aggregator, now);
+        self.needs_tick = false;
         actions
     }
 
-    /// Asks others to try where an answer is late. If this node was at rest, the member's other observers may be: all are asked.
-    fn seek_help(
+    /// Requests indirect probes for late responses. If this node was idle, the target's other observers may be too, so
+    /// all of them are asked.
+    fn request_indirect_probes(
         &mut self,
-        jury: &Jury,
+        aggregator: &ReportAggregator,
         now: Instant,
         rng: &mut impl Rng,
         actions: &mut Vec<ProbeAction>,
@@ -213,14 +221,21 @@ impl Detector {
         if late.is_empty() {
             return;
         }
-        let is_news = |target| self.observed.get(target).is_some_and(|edge| !edge.is_down());
-        let rested = late.iter().any(|(_, target)| is_news(target)) && self.wake(now);
-        let mut others: Vec<NodeId> = jury.up.iter().copied().filter(|id| *id != self.me).collect();
+        let is_considered_up =
+            |target| self.observed.get(target).is_some_and(|edge| !edge.is_down());
+        let was_idle = late.iter().any(|(_, target)| is_considered_up(target)) && self.wake(now);
+        let mut others: Vec<NodeId> =
+            aggregator.up.iter().copied().filter(|id| *id != self.me).collect();
         for (seq, target) in late {
-            // One lost datagram must not count for much where there are few helpers or none.
+            // Also retry directly, so that one lost datagram is not decisive when there are few or no helpers.
             actions.push(ProbeAction::Ping { to: target, seq });
-            let helpers = if rested {
-                jury.rings.observers_of(target).into_iter().filter(|id| *id != self.me).collect()
+            let helpers = if was_idle {
+                aggregator
+                    .rings
+                    .observers_of(target)
+                    .into_iter()
+                    .filter(|id| *id != self.me)
+                    .collect()
             } else {
                 probes::choose(&mut others, self.timing.indirect_helpers, target, rng)
             };
@@ -232,29 +247,34 @@ impl Detector {
         }
     }
 
-    /// Probes everybody for a while. Whether this node was at rest: it begins at once then.
+    /// Switches to probing all targets for a while. If the node was idle, starts a round immediately and returns true.
     fn wake(&mut self, now: Instant) -> bool {
-        let rested = self.pace.wake(self.observed.len(), &self.timing);
-        if rested {
+        let was_idle = self.schedule.wake(self.observed.len(), &self.timing);
+        if was_idle {
             self.next_round = self.next_round.map(|next| next.min(now));
-            self.is_stirred = true;
+            self.needs_tick = true;
         }
-        rested
+        was_idle
     }
 
-    /// Whether something was heard that [`Self::tick`] should be called for before its time.
+    /// Returns whether an input requires calling [`Self::tick`] ahead of schedule.
+    pub fn needs_tick(&self) -> bool {
+        self.needs_tick
+    }
+    /// Deprecated alias of [`Self::needs_tick`].
+    #[deprecated(note = "renamed to `needs_tick`")]
     pub fn is_stirred(&self) -> bool {
-        self.is_stirred
+        self.needs_tick()
     }
 
-    /// Whether probes are under way. With the last answer the next wake is later than it was.
+    /// Returns whether probes are in flight. [`Self::next_wake`] moves later when the last response arrives.
     pub fn is_probing(&self) -> bool {
-        self.probes.are_under_way()
+        self.probes.any_in_flight()
     }
 
-    /// Probes those that are due, once in each interval. All at one moment: that wakes an idle host four
-    /// times a second instead of eighty; the nodes' own moments differ by chance.
-    fn open_round(&mut self, now: Instant, rng: &mut impl Rng, actions: &mut Vec<ProbeAction>) {
+    /// Sends the probes that are due, once per interval. Sending them together wakes an idle host four times per second
+    /// instead of eighty. Each node has a random phase.
+    fn start_round(&mut self, now: Instant, rng: &mut impl Rng, actions: &mut Vec<ProbeAction>) {
         if self.observed.is_empty() {
             self.next_round = None;
             return;
@@ -266,51 +286,61 @@ impl Detector {
         if now < due {
             return;
         }
-        self.pace.begin_round();
+        self.schedule.begin_round();
         let next = due + interval;
         self.next_round = Some(if next > now { next } else { now + interval });
-        actions.extend(self.left_out.take().map(|target| self.probes.send(target, now)));
+        actions.extend(self.catch_up_probe.take().map(|target| self.probes.send(target, now)));
         for (nth, (target, edge)) in self.observed.iter().enumerate() {
-            if self.pace.is_due(self.me, edge, nth, self.observed.len(), &self.timing) {
+            if self.schedule.is_due(self.me, edge, nth, self.observed.len(), &self.timing) {
                 actions.push(self.probes.send(*target, now));
             }
         }
     }
 
-    /// One round of probes whose outcomes are known already: `fails` says of each that is due whether it
-    /// fails, its indirect ways included. It does to edges, doubts and reports what sending, answers
-    /// and [`Self::tick`] do, and sends nothing: for simulations of days, which could not send so
-    /// many messages. The node never rests, as on a network that loses messages. Do not mix it with `tick`.
-    pub fn round_of(
+    /// Runs one probe round without sending messages: `fails` decides whether each due probe fails, including its
+    /// indirect attempts. Edges, self-suspicion and reports are updated as by real probes and [`Self::tick`]. Intended
+    /// for simulations spanning days, where real messages would be too expensive. The node never idles, as on a lossy
+    /// network. Do not mix this with `tick`.
+    pub fn simulate_round(
         &mut self,
-        jury: &mut Jury,
+        aggregator: &mut ReportAggregator,
         now: Instant,
         mut fails: impl FnMut(NodeId) -> bool,
     ) {
-        self.follow(jury);
-        self.pace.begin_round();
+        self.follow(aggregator);
+        self.schedule.begin_round();
         let observed = self.observed.len();
-        self.pace.wake(observed, &self.timing);
-        let mut news = false;
+        self.schedule.wake(observed, &self.timing);
+        let mut changed = false;
         for (nth, (target, edge)) in self.observed.iter_mut().enumerate() {
-            if !self.pace.is_due(self.me, edge, nth, observed, &self.timing) {
+            if !self.schedule.is_due(self.me, edge, nth, observed, &self.timing) {
                 continue;
             }
             let (failed, before) = (fails(*target), (edge.is_down(), edge.is_failing()));
             edge.record(failed, &self.timing);
-            news |= failed || before != (edge.is_down(), edge.is_failing());
+            changed |= failed || before != (edge.is_down(), edge.is_failing());
         }
-        if news {
-            self.reconsider(jury, now);
+        if changed {
+            self.update(aggregator, now);
         }
     }
+    /// Deprecated alias of [`Self::simulate_round`].
+    #[deprecated(note = "renamed to `simulate_round`")]
+    pub fn round_of(
+        &mut self,
+        aggregator: &mut ReportAggregator,
+        now: Instant,
+        fails: impl FnMut(NodeId) -> bool,
+    ) {
+        self.simulate_round(aggregator, now, fails);
+    }
 
-    /// When [`Self::tick`] has something to do next.
+    /// Returns when [`Self::tick`] should be called next.
     pub fn next_wake(&self) -> Instant {
         match self.due() {
             Some(due) => due,
             None if self.observed.is_empty() => Instant(u64::MAX),
-            // The first round is not planned yet.
+            // The first round has not been scheduled yet.
             None => Instant(0),
         }
     }
@@ -323,104 +353,123 @@ impl Detector {
         self.due().map_or(Millis::ZERO, |due| now.since(due))
     }
 
-    /// `Message::Ack` from a member; the action, if any, passes it on to whoever asked for it.
+    /// Handles `Message::Ack`. If it answers an indirect probe, returns the action that relays it to the requester.
     pub fn on_ack(
         &mut self,
-        jury: &mut Jury,
+        aggregator: &mut ReportAggregator,
         from: NodeId,
         seq: u64,
         now: Instant,
     ) -> Option<ProbeAction> {
-        if self.probes.answered(from, seq) {
-            self.succeeded(jury, from, now);
+        if self.probes.complete(from, seq) {
+            self.record_success(aggregator, from, now);
             return None;
         }
-        self.probes.relayed(from, seq)
+        self.probes.complete_relay(from, seq)
     }
 
-    /// `Message::PingFor` from a member: what to send to find out for it. `None` for strangers and when too
-    /// much is under way. It may leave this node [stirred](Self::is_stirred).
+    /// Handles `Message::PingFor` and returns the probe to send. Returns `None` for unknown nodes, or if too many
+    /// indirect probes are in flight. May [require an early tick](Self::needs_tick).
     pub fn on_ping_for(
         &mut self,
-        jury: &Jury,
-        asker: NodeId,
+        aggregator: &ReportAggregator,
+        requester: NodeId,
         seq: u64,
         target: NodeId,
         now: Instant,
     ) -> Option<ProbeAction> {
-        let known = jury.members.contains_key(&asker) && jury.members.contains_key(&target);
+        let known =
+            aggregator.members.contains_key(&requester) && aggregator.members.contains_key(&target);
         if !known || target == self.me {
             return None;
         }
         if self.observed.get(&target).is_some_and(|edge| !edge.is_down()) && self.wake(now) {
-            self.left_out = Some(target);
+            self.catch_up_probe = Some(target);
         }
-        self.probes.relay(asker, seq, target, now)
+        self.probes.relay(requester, seq, target, now)
     }
 
-    /// `Message::IndirectAck` from a helper.
-    pub fn on_indirect_ack(&mut self, jury: &mut Jury, target: NodeId, seq: u64, now: Instant) {
-        if self.probes.answered(target, seq) {
-            self.succeeded(jury, target, now);
+    /// Handles `Message::IndirectAck` from a helper.
+    pub fn on_indirect_ack(
+        &mut self,
+        aggregator: &mut ReportAggregator,
+        target: NodeId,
+        seq: u64,
+        now: Instant,
+    ) {
+        if self.probes.complete(target, seq) {
+            self.record_success(aggregator, target, now);
         }
     }
 
-    fn succeeded(&mut self, jury: &mut Jury, target: NodeId, now: Instant) {
+    fn record_success(&mut self, aggregator: &mut ReportAggregator, target: NodeId, now: Instant) {
         if let Some(edge) = self.observed.get_mut(&target) {
             let before = (edge.is_down(), edge.is_failing());
             edge.record(false, &self.timing);
-            // Nearly every answer is one of many.
+            // Most responses do not change the edge's state.
             if before != (edge.is_down(), edge.is_failing()) {
-                self.reconsider(jury, now);
+                self.update(aggregator, now);
             }
         }
     }
 
-    /// The outcome of [`ProbeAction::AskHost`]: `refused` when the host said that nobody listens on
-    /// the port (ICMP port unreachable). Silence need not be reported.
-    pub fn on_host_answer(&mut self, jury: &mut Jury, target: NodeId, refused: bool, now: Instant) {
-        // One silence says nothing: the answer may be lost. Silence is what follows from many questions
+    /// Handles the result of [`ProbeAction::AskHost`]. `refused` means that the host reported the port closed. Timeouts
+    /// need not be reported.
+    pub fn on_host_answer(
+        &mut self,
+        aggregator: &mut ReportAggregator,
+        target: NodeId,
+        refused: bool,
+        now: Instant,
+    ) {
+        // One timeout proves nothing, since the response may be lost. A host counts as silent only after several checks
         // without a refusal.
         if let Some(edge) = self.observed.get_mut(&target).filter(|_| refused) {
-            edge.host_refused();
-            self.reconsider(jury, now);
+            edge.note_port_refused();
+            self.update(aggregator, now);
         }
     }
 
-    /// The driver's loop was `late` (frozen, starved). From [`Timing::loop_late`] on the probes in flight
-    /// are void, from [`Timing::freeze`] on the node holds back. [`Self::tick`] calls this by itself.
+    /// Handles the driver's loop running `late` (frozen or starved). At [`Timing::loop_late`] the probes in flight are
+    /// discarded, and at [`Timing::freeze`] failover is suspended. [`Self::tick`] calls this automatically.
     pub fn on_late(&mut self, late: Millis, now: Instant) {
         if late >= self.timing.loop_late {
             let observed = &mut self.observed;
-            self.probes.void(|target| observed.get_mut(&target).is_none_or(Observed::excuse));
+            self.probes
+                .discard(|target| observed.get_mut(&target).is_none_or(EdgeHistory::try_discard));
         }
         if late >= self.timing.freeze {
             self.wake(now);
-            self.suspicion.froze(late, now, &self.timing);
+            self.suspicion.on_stall(late, now, &self.timing);
         }
     }
 
-    /// What this node publishes under `FactKey::Edges`.
+    /// Returns the report that this node publishes under `FactKey::Edges`.
     pub fn report(&self) -> &EdgeReport {
         &self.published
     }
 
-    /// The report, if it has changed since this was last called; `Some` on the first call of a process,
-    /// so that the report of an earlier incarnation is replaced.
+    /// Returns the report if it has changed since the last call. The first call always returns it, so that the previous
+    /// incarnation's report is replaced.
     pub fn take_changed_report(&mut self) -> Option<EdgeReport> {
         std::mem::take(&mut self.is_report_new).then(|| self.published.clone())
     }
 
-    /// This node doubts itself: it must not take anything over now. Lasts at most
-    /// [`Timing::self_suspect_hold`] for one cause.
+    /// Returns true while this node suspects itself and must not take over any slots. Lasts at most
+    /// [`Timing::self_suspect_hold`] per cause.
+    pub fn is_failover_suspended(&self, now: Instant) -> bool {
+        // The first condition covers a node that has resumed from a freeze but has not ticked yet.
+        self.overdue(now) >= self.timing.freeze || self.suspicion.is_active(now, &self.timing)
+    }
+    /// Deprecated alias of [`Self::is_failover_suspended`].
+    #[deprecated(note = "renamed to `is_failover_suspended`")]
     pub fn holds_back(&self, now: Instant) -> bool {
-        // Thawed, and not even ticked yet.
-        self.overdue(now) >= self.timing.freeze || self.suspicion.holds_back(now, &self.timing)
+        self.is_failover_suspended(now)
     }
 
-    /// The others agree that this node is down, as of the last tick: raise the incarnation, tell them, and
-    /// pass it to [`Jury::set_members`]; true until then. Not while most probes
-    /// fail, and at growing intervals when it happens again and again.
+    /// Returns true if this node had been declared down as of the last tick. The caller must raise the incarnation,
+    /// announce it and pass it to [`ReportAggregator::set_members`], which clears the flag. Refutation is suppressed
+    /// while most probes fail, and backs off when it is needed repeatedly.
     pub fn refute_needed(&self) -> bool {
         self.refute
     }

@@ -1,4 +1,4 @@
-//! What an observer publishes: the members that do not answer it.
+//! Edge reports, in which an observer publishes the members that do not respond to it.
 
 use std::collections::BTreeMap;
 
@@ -6,28 +6,28 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::{Incarnation, NodeId};
 
-/// How many down edges one report names at most, so that it fits a fact. Above that the ones with the
-/// greatest ids are left out: a node that cannot reach 400 members is hardly an authority on them.
+/// Maximum edges per report, so that it fits in a fact. The greatest ids are omitted beyond that; a node that cannot
+/// reach 400 members is an unreliable observer anyway.
 pub const MAX_REPORTED_EDGES: usize = 400;
 
-/// How an observed member fails to answer.
+/// The way in which an observed member fails to respond.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum EdgeState {
-    /// Silence.
+    /// No response.
     Down,
-    /// The host answers that nobody listens there: only the shoal process is gone.
+    /// The host reports the port closed, so only the shoal process is gone.
     Refused,
 }
 
-/// One member that does not answer.
+/// An accusation against one unresponsive member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Edge {
-    /// The incarnation that did not answer; says nothing about a later one.
+    /// The incarnation that did not respond. The accusation does not apply to later ones.
     pub incarnation: Incarnation,
     pub state: EdgeState,
 }
 
-/// The observed members whose edge is not up, by id. Whoever is not named is up.
+/// The observed members whose edge is not up, by id. Unlisted members are up.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EdgeReport {
     pub edges: BTreeMap<NodeId, Edge>,

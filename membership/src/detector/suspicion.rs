@@ -1,58 +1,60 @@
-//! A node doubts itself before it accuses others (Lifeguard: Dadgar, Phillips, Currey, 2017).
+//! Self-suspicion: a node considers its own health before accusing others (Lifeguard: Dadgar, Phillips, Currey, 2017).
 //!
-//! Two reasons for doubt: most of what it probes does not answer, or its own loop stood still. Either
-//! makes it hold accusations and takeovers back, for a bounded time: the last survivor of three must
-//! go on alone, and a host that is always a little late must not be mute for ever.
+//! A node suspects itself if most of its probes fail or if its own loop has stalled. Either suspends accusations and
+//! failover for a bounded time. The bound lets the last survivor of three continue alone, and keeps a host that is
+//! always slightly late from being silenced permanently.
 
 use super::Timing;
 use crate::time::{Instant, Millis};
 
-/// After a hold for lateness, lateness shorter than the hold itself starts no other one for this many times
-/// its length.
-const REST_FACTOR: u64 = 3;
+/// The cooldown after a suspension for a stall, as a multiple of its length. During the cooldown, only a stall at least
+/// as long as a suspension starts another.
+const COOLDOWN_FACTOR: u64 = 3;
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Suspicion {
-    /// Since when most probes fail, short recoveries included.
-    lonely_since: Option<Instant>,
-    /// Since when they do not any more. `None` while they do.
-    answered_since: Option<Instant>,
-    late_until: Option<Instant>,
+pub(super) struct SelfSuspicion {
+    /// The time since which most probes have been failing, ignoring brief recoveries.
+    isolated_since: Option<Instant>,
+    /// The time since which most probes have been succeeding; `None` while most fail.
+    recovered_since: Option<Instant>,
+    stall_hold_until: Option<Instant>,
 }
 
-impl Suspicion {
-    /// How many of the members that should answer fail to, at the moment.
+impl SelfSuspicion {
+    /// Records how many of the members that should respond are currently failing.
     pub(super) fn observe(&mut self, failing: usize, others: usize, now: Instant, timing: &Timing) {
         if 2 * failing > others {
-            self.lonely_since.get_or_insert(now);
-            self.answered_since = None;
+            self.isolated_since.get_or_insert(now);
+            self.recovered_since = None;
         } else {
-            let since = *self.answered_since.get_or_insert(now);
-            // Those that were given up do not count any more, which looks like a recovery until the next
-            // are given up: one doubt must not be followed by another for the same cause.
+            let since = *self.recovered_since.get_or_insert(now);
+            // Members declared down no longer count, which looks like a recovery until the next ones fail. Wait, so
+            // that one cause does not trigger two suspensions.
             if now >= since + timing.self_suspect_hold {
-                self.lonely_since = None;
+                self.isolated_since = None;
             }
         }
     }
 
-    /// Most of those that should answer fail to.
-    pub(super) fn is_lonely(&self) -> bool {
-        self.lonely_since.is_some() && self.answered_since.is_none()
+    /// Returns true if most of the members that should respond are failing.
+    pub(super) fn is_isolated(&self) -> bool {
+        self.isolated_since.is_some() && self.recovered_since.is_none()
     }
 
-    /// The loop stood still for `late`.
-    pub(super) fn froze(&mut self, late: Millis, now: Instant, timing: &Timing) {
+    /// Records that the loop stalled for `late`.
+    pub(super) fn on_stall(&mut self, late: Millis, now: Instant, timing: &Timing) {
         let hold = timing.self_suspect_hold;
-        let rested = self.late_until.is_none_or(|end| now >= end + hold * REST_FACTOR);
-        if rested || late >= hold {
-            self.late_until = Some(now + hold);
+        let cooled_down =
+            self.stall_hold_until.is_none_or(|end| now >= end + hold * COOLDOWN_FACTOR);
+        if cooled_down || late >= hold {
+            self.stall_hold_until = Some(now + hold);
         }
     }
 
-    pub(super) fn holds_back(&self, now: Instant, timing: &Timing) -> bool {
-        let lonely = self.lonely_since.is_some_and(|since| now < since + timing.self_suspect_hold);
-        lonely || self.late_until.is_some_and(|end| now < end)
+    pub(super) fn is_active(&self, now: Instant, timing: &Timing) -> bool {
+        let isolated =
+            self.isolated_since.is_some_and(|since| now < since + timing.self_suspect_hold);
+        isolated || self.stall_hold_until.is_some_and(|end| now < end)
     }
 }
 
@@ -61,35 +63,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn loneliness_is_held_back_once_and_not_for_ever() {
-        let (mut doubt, timing) = (Suspicion::default(), Timing::lan());
-        doubt.observe(1, 2, Instant(0), &timing);
-        assert!(!doubt.holds_back(Instant(0), &timing), "one of two is not most");
-        doubt.observe(2, 2, Instant(1_000), &timing);
-        assert!(doubt.holds_back(Instant(3_999), &timing));
-        doubt.observe(2, 2, Instant(3_999), &timing);
-        assert!(!doubt.holds_back(Instant(4_000), &timing));
-        // Two are given up, the third fails a little later: the same cause.
-        doubt.observe(0, 1, Instant(4_100), &timing);
-        doubt.observe(1, 1, Instant(5_000), &timing);
-        assert!(!doubt.holds_back(Instant(5_000), &timing));
-        // Long after it is another.
-        doubt.observe(0, 1, Instant(6_000), &timing);
-        doubt.observe(0, 1, Instant(9_000), &timing);
-        doubt.observe(1, 1, Instant(9_500), &timing);
-        assert!(doubt.holds_back(Instant(9_500), &timing));
+    fn isolation_suspends_failover_once_for_a_bounded_time() {
+        let (mut suspicion, timing) = (SelfSuspicion::default(), Timing::lan());
+        suspicion.observe(1, 2, Instant(0), &timing);
+        assert!(!suspicion.is_active(Instant(0), &timing), "one of two is not a majority");
+        suspicion.observe(2, 2, Instant(1_000), &timing);
+        assert!(suspicion.is_active(Instant(3_999), &timing));
+        suspicion.observe(2, 2, Instant(3_999), &timing);
+        assert!(!suspicion.is_active(Instant(4_000), &timing));
+        // Two members are declared down and the third fails shortly after: the same cause.
+        suspicion.observe(0, 1, Instant(4_100), &timing);
+        suspicion.observe(1, 1, Instant(5_000), &timing);
+        assert!(!suspicion.is_active(Instant(5_000), &timing));
+        // A much later failure is a new cause.
+        suspicion.observe(0, 1, Instant(6_000), &timing);
+        suspicion.observe(0, 1, Instant(9_000), &timing);
+        suspicion.observe(1, 1, Instant(9_500), &timing);
+        assert!(suspicion.is_active(Instant(9_500), &timing));
     }
 
     #[test]
-    fn a_host_that_is_always_late_may_act_most_of_the_time() {
-        let (mut doubt, timing) = (Suspicion::default(), Timing::lan());
-        let held = (0..60_000)
+    fn chronically_late_host_is_rarely_suspended() {
+        let (mut suspicion, timing) = (SelfSuspicion::default(), Timing::lan());
+        let suspended = (0..60_000)
             .step_by(1_000)
             .filter(|now| {
-                doubt.froze(timing.freeze, Instant(*now), &timing);
-                doubt.holds_back(Instant(*now), &timing)
+                suspicion.on_stall(timing.freeze, Instant(*now), &timing);
+                suspicion.is_active(Instant(*now), &timing)
             })
             .count();
-        assert!((10..=20).contains(&held), "{held} of 60");
+        assert!((10..=20).contains(&suspended), "{suspended} of 60");
     }
 }

@@ -1,45 +1,44 @@
-//! The detector's settings, as three profiles.
+//! Failure detector settings and their three profiles.
 
 use crate::time::Millis;
 
-/// How fast, and how sure. All values are checked by nobody: use a profile.
+/// The detector's intervals and thresholds. The values are not validated, so prefer one of the profiles.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
     /// Milliseconds between two rounds of probes.
     pub probe_interval: Millis,
-    /// How long an answer may take, the indirect ways included; these are tried at half of it. Must
-    /// exceed twice the slowest round trip.
+    /// The probe timeout, including indirect probes, which start at half of it. Must exceed twice the slowest round
+    /// trip.
     pub probe_timeout: Millis,
-    /// How many results of an edge count.
+    /// The number of results in an edge's sliding window.
     pub window: u32,
-    /// An edge is down when so many results of the window are failures. A crash is seen after about
-    /// `edge_down_at * probe_interval + probe_timeout`.
+    /// An edge goes down when the window has this many failures. A crash is detected after about `edge_down_at *
+    /// probe_interval + probe_timeout`.
     pub edge_down_at: u32,
-    /// A down edge is up again when no more than so many results of the window are failures. Far below
-    /// `edge_down_at`, or a bad link comes and goes, and the member with it; the price is a return that
-    /// takes `(window - edge_up_at) * probe_interval`.
+    /// A down edge comes up when the window has at most this many failures. Keep it far below `edge_down_at`, or a bad
+    /// link makes the member flap. The cost is a recovery time of `(window - edge_up_at) * probe_interval`.
     pub edge_up_at: u32,
-    /// How many others are asked to try before a probe counts as failed.
+    /// The number of members asked for an indirect probe before a probe counts as failed.
     pub indirect_helpers: usize,
-    /// An edge that is down is probed at every n-th interval only, until it answers once.
+    /// An edge that is down is probed only every n-th interval, until it responds.
     pub down_probe_every: u64,
-    /// A tick this late makes the probes in flight void: their answers may wait unread.
+    /// A tick this late discards the probes in flight, since their responses may be waiting unread.
     pub loop_late: Millis,
-    /// A tick this late was a freeze: the node holds back.
+    /// A tick this late counts as a freeze, and suspends failover.
     pub freeze: Millis,
-    /// How long a node that has reason to doubt itself holds accusations and takeovers back, counted
-    /// from the first doubt. The last survivor goes on alone after this.
+    /// How long a node that suspects itself suspends accusations and failover, counted from the start of the suspicion.
+    /// The last survivor continues alone after this.
     pub self_suspect_hold: Millis,
-    /// How long a member whose host answers but whose shoal process is gone is waited for.
+    /// The grace period for a member whose host responds but whose shoal process is gone.
     pub gone_grace: Millis,
-    /// How long a return from down is remembered as a flap.
+    /// How long a recovery from down counts as a flap.
     pub flap_memory: Millis,
-    /// In a cluster of many members, how long reports are gathered before it is worked out what follows from them.
+    /// How long reports are batched before evaluation in a large cluster.
     pub gathers: Millis,
 }
 
 impl Timing {
-    /// One machine, as in `shoal demo` and tests: a crash is agreed on in about 1 s.
+    /// The profile for one machine, as in `shoal demo` and tests. A crash is agreed on in about 1 s.
     pub const fn local() -> Self {
         Self {
             probe_interval: Millis(100),
@@ -51,7 +50,7 @@ impl Timing {
         }
     }
 
-    /// The default: a crash is agreed on in about 2 s, a freeze of 1 s is not noticed.
+    /// The default profile. A crash is agreed on in about 2 s, and a 1 s freeze goes unnoticed.
     pub const fn lan() -> Self {
         Self {
             probe_interval: Millis(250),
@@ -70,7 +69,7 @@ impl Timing {
         }
     }
 
-    /// Between sites, round trips up to 800 ms: a crash is agreed on in about 8 s.
+    /// The profile for multiple sites with round trips of up to 800 ms. A crash is agreed on in about 8 s.
     pub const fn wan() -> Self {
         Self {
             probe_interval: Millis(1_000),

@@ -1,23 +1,21 @@
-//! From everybody's edge reports to one verdict for each member.
+//! The algorithm that derives one verdict per member from all edge reports.
 //!
-//! A member is down when at least nine in ten of the edges that count are down. The reports of members
-//! that are down themselves do not count: they are old news. So who is down depends on who is down, and
-//! the answer is found in two steps, both starting from everybody who is accused by anybody.
+//! A member is down if at least 90% of its counted edges are down. Reports from members that are themselves down are
+//! stale and do not count. The definition is recursive, so it is solved in two steps, starting from the set of all
+//! accused members.
 //!
-//! 1. Clear whoever is spoken for by enough observers that are not accused, or cleared, even if every
-//!    accusation against it were true. A voice cleared is one more voice for others, so this only ever
-//!    clears more, and its outcome does not depend on the order: the greatest consistent set. Trust
-//!    spreads from this node itself, which is never in the set.
-//! 2. Of the rest, clear whoever is not accused by nine in ten of the observers that are outside the set:
-//!    those that are accused by members that are down, and by nobody else.
+//! 1. Clear each member that enough unaccused or cleared observers vouch for, even if every accusation against it were
+//!    true. Each cleared member can then vouch for others, so the step is monotonic and order-independent, and yields
+//!    the greatest consistent set. Trust spreads from the local node, which is never in the set.
+//! 2. Of the rest, clear each member that is not accused by 90% of its observers outside the set, for example one
+//!    accused only by members that are down.
 //!
-//! That decides rightly when observers crash together with the observed, down to a single survivor, and
-//! it is a pure function of the reports: equal reports, equal verdicts.
+//! This gives the right result when observers crash together with their targets, down to a single survivor. It is a
+//! pure function of the reports.
 //!
-//! One more thing is needed where not everybody observes everybody. Cut off from most of a cluster, a
-//! few nodes still hold the old reports of members that none of them observes, and these vouch for
-//! others. Such *witnesses* are probed in addition by stand-ins: whoever would observe them if only
-//! unaccused members existed.
+//! Clusters too large for all-to-all probing need one more rule. A small partition still holds stale reports from
+//! members that none of its nodes observes, and those reports vouch for others. Such *witnesses* are also probed by
+//! *stand-ins*: the nodes that would observe them if only unaccused members existed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,36 +23,36 @@ use super::report::{EdgeReport, EdgeState};
 use crate::id::{Incarnation, NodeId};
 use crate::observers::Rings;
 
-/// How many witnesses that it does not accuse yet one node probes in addition. The rest of them has its turn when
-/// these are accused: whom a node accuses it goes on probing, for who is not probed is not accused either, and
-/// would speak for others again.
-const MAX_CHECKS: usize = 64;
+/// Maximum number of not yet accused witnesses that one node probes as a stand-in. The rest follow once these are
+/// accused. Accused witnesses stay probed, because their accusations would otherwise lapse and they would vouch for
+/// others again.
+const MAX_NEW_STAND_IN_TARGETS: usize = 64;
 
-/// A report as it was received.
+/// A report with the incarnation of its sender.
 #[derive(Clone, Debug)]
-pub(super) struct Received {
+pub(super) struct ReceivedReport {
     pub(super) incarnation: Incarnation,
     pub(super) report: EdgeReport,
 }
 
-/// How many counted edges of a member there are, and how many of them are down.
+/// The number of a member's counted edges, and how many of them are down.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Tally {
-    pub(super) of: usize,
+    pub(super) total: usize,
     pub(super) down: usize,
-    /// Of those that are down, how many say that the host refuses.
+    /// The number of down edges that report a closed port.
     pub(super) refused: usize,
 }
 
 impl Tally {
-    /// At least nine in ten, rounded up, of at least one.
+    /// Returns true if there are counted edges and at least 90% of them, rounded up, are down.
     pub(super) fn is_down(self) -> bool {
-        self.of > 0 && self.down >= (9 * self.of).div_ceil(10)
+        self.total > 0 && self.down >= (9 * self.total).div_ceil(10)
     }
 
-    /// At least three in ten, rounded up: Rapid's lower threshold.
+    /// Returns true if at least 30% of the edges, rounded up, are down (Rapid's lower threshold).
     pub(super) fn is_unstable(self) -> bool {
-        self.down > 0 && self.down >= (3 * self.of).div_ceil(10)
+        self.down > 0 && self.down >= (3 * self.total).div_ceil(10)
     }
 
     pub(super) fn is_refused(self) -> bool {
@@ -62,33 +60,34 @@ impl Tally {
     }
 }
 
-/// Everything that is held against anybody, with who may speak about whom.
+/// All current accusations, with the observers of each accused member.
 #[derive(Debug)]
 pub(super) struct Evidence<'a> {
-    whose: Option<NodeId>,
+    local_node: Option<NodeId>,
     rings: &'a Rings,
-    /// By the accused, then by the accuser.
+    /// Indexed by the accused member, then by the accuser.
     accusations: BTreeMap<NodeId, BTreeMap<NodeId, EdgeState>>,
-    /// The regular observers of the accused, and of some who were.
+    /// The regular observers of currently accused members, and of some formerly accused ones.
     observers: BTreeMap<NodeId, BTreeSet<NodeId>>,
 }
 
 impl<'a> Evidence<'a> {
-    /// Accusations by and of present members, of the incarnation that they have now or a later one. `observers` is what
-    /// an earlier [`Self::into_observers`] gave, for the same rings.
+    /// Collects accusations between current members that name the target's current or a later incarnation. `observers`
+    /// is the cache from an earlier [`Self::into_observers`] for the same rings.
     pub(super) fn gather(
-        whose: Option<NodeId>,
+        local_node: Option<NodeId>,
         members: &BTreeMap<NodeId, Incarnation>,
         rings: &'a Rings,
         mut observers: BTreeMap<NodeId, BTreeSet<NodeId>>,
-        reports: &BTreeMap<NodeId, Received>,
+        reports: &BTreeMap<NodeId, ReceivedReport>,
     ) -> Self {
         let mut accusations: BTreeMap<NodeId, BTreeMap<NodeId, EdgeState>> = BTreeMap::new();
         for (owner, received) in reports.iter().filter(|(owner, _)| members.contains_key(owner)) {
             for (target, edge) in &received.report.edges {
-                // One of a later life than is known here counts as well: its accuser has heard more.
-                let is_of_now = members.get(target).is_some_and(|known| edge.incarnation >= *known);
-                if target != owner && is_of_now {
+                // A later incarnation than we know also counts: the accuser has newer information.
+                let is_current =
+                    members.get(target).is_some_and(|known| edge.incarnation >= *known);
+                if target != owner && is_current {
                     accusations.entry(*target).or_default().insert(*owner, edge.state);
                 }
             }
@@ -96,60 +95,60 @@ impl<'a> Evidence<'a> {
         for target in accusations.keys() {
             observers.entry(*target).or_insert_with(|| rings.observers_of(*target));
         }
-        Self { whose, rings, accusations, observers }
+        Self { local_node, rings, accusations, observers }
     }
 
     pub(super) fn into_observers(self) -> BTreeMap<NodeId, BTreeSet<NodeId>> {
         self.observers
     }
 
-    /// The members that are down; never whoever's this is.
+    /// Returns the members that are down. The local node is never included.
     pub(super) fn down(&self) -> BTreeSet<NodeId> {
         let mut down = self.suspects();
         loop {
-            let left: BTreeSet<NodeId> =
+            let remaining: BTreeSet<NodeId> =
                 down.iter().copied().filter(|id| self.tally(*id, &down).is_down()).collect();
-            if left.len() == down.len() {
+            if remaining.len() == down.len() {
                 return down;
             }
-            down = left;
+            down = remaining;
         }
     }
 
-    /// The greatest set of accused whose defence comes from within the set: step 1.
+    /// Step 1: returns the greatest set of accused members that too few observers outside the set vouch for.
     fn suspects(&self) -> BTreeSet<NodeId> {
         let mut suspects: BTreeSet<NodeId> = self.accusations.keys().copied().collect();
-        if let Some(whose) = self.whose {
-            suspects.remove(&whose);
+        if let Some(local_node) = self.local_node {
+            suspects.remove(&local_node);
         }
-        let mut defended: BTreeMap<NodeId, usize> =
-            suspects.iter().map(|id| (*id, self.silent(*id, &suspects))).collect();
-        // For whom each suspect would speak, were it cleared. Looked up once: large partitions are
-        // cleared in many small steps.
-        let mut clients: BTreeMap<NodeId, Vec<NodeId>> = BTreeMap::new();
+        let mut vouchers: BTreeMap<NodeId, usize> =
+            suspects.iter().map(|id| (*id, self.count_vouchers(*id, &suspects))).collect();
+        // The targets that each suspect would vouch for if cleared. Precomputed, because large partitions are cleared
+        // in many small steps.
+        let mut vouches_for: BTreeMap<NodeId, Vec<NodeId>> = BTreeMap::new();
         for target in &suspects {
             let observers = self.observers.get(target).into_iter().flatten();
             for observer in
                 observers.filter(|id| suspects.contains(id) && !self.accuses(**id, *target))
             {
-                clients.entry(*observer).or_default().push(*target);
+                vouches_for.entry(*observer).or_default().push(*target);
             }
         }
-        let is_cleared = |id: &NodeId, defended: &BTreeMap<NodeId, usize>| {
-            let believed = self.accusations.get(id).map_or(0, BTreeMap::len);
-            let of = believed + defended.get(id).copied().unwrap_or_default();
-            !Tally { of, down: believed, refused: 0 }.is_down()
+        let is_cleared = |id: &NodeId, vouchers: &BTreeMap<NodeId, usize>| {
+            let accusers = self.accusations.get(id).map_or(0, BTreeMap::len);
+            let total = accusers + vouchers.get(id).copied().unwrap_or_default();
+            !Tally { total, down: accusers, refused: 0 }.is_down()
         };
         let mut cleared: Vec<NodeId> =
-            suspects.iter().copied().filter(|id| is_cleared(id, &defended)).collect();
+            suspects.iter().copied().filter(|id| is_cleared(id, &vouchers)).collect();
         while let Some(id) = cleared.pop() {
             if !suspects.remove(&id) {
                 continue;
             }
-            for client in clients.remove(&id).unwrap_or_default() {
-                *defended.entry(client).or_default() += 1;
-                if suspects.contains(&client) && is_cleared(&client, &defended) {
-                    cleared.push(client);
+            for vouched in vouches_for.remove(&id).unwrap_or_default() {
+                *vouchers.entry(vouched).or_default() += 1;
+                if suspects.contains(&vouched) && is_cleared(&vouched, &vouchers) {
+                    cleared.push(vouched);
                 }
             }
         }
@@ -160,22 +159,22 @@ impl<'a> Evidence<'a> {
         self.accusations.get(&target).is_some_and(|accusers| accusers.contains_key(&observer))
     }
 
-    /// How many regular observers of `target` outside `down` do not accuse it.
-    fn silent(&self, target: NodeId, down: &BTreeSet<NodeId>) -> usize {
+    /// Counts the regular observers of `target` outside `down` that do not accuse it.
+    fn count_vouchers(&self, target: NodeId, down: &BTreeSet<NodeId>) -> usize {
         let observers = self.observers.get(&target).into_iter().flatten();
         observers.filter(|id| !down.contains(id) && !self.accuses(**id, target)).count()
     }
 
-    /// The edges of `target` whose observers are not in `down`.
+    /// Tallies the edges of `target` whose observers are not in `down`.
     pub(super) fn tally(&self, target: NodeId, down: &BTreeSet<NodeId>) -> Tally {
         let mut tally = Tally::default();
         let Some(accusers) = self.accusations.get(&target) else { return tally };
         for (_, state) in accusers.iter().filter(|(id, _)| !down.contains(id)) {
-            tally.of += 1;
+            tally.total += 1;
             tally.down += 1;
             tally.refused += usize::from(*state == EdgeState::Refused);
         }
-        tally.of += self.silent(target, down);
+        tally.total += self.count_vouchers(target, down);
         tally
     }
 
@@ -183,54 +182,57 @@ impl<'a> Evidence<'a> {
         self.accusations.keys().copied()
     }
 
-    /// Whom members must probe although they are not their observers: witnesses for which they stand in. Of
-    /// one node's own evidence only what that node must do.
-    pub(super) fn checks(&self, down: &BTreeSet<NodeId>) -> BTreeMap<NodeId, BTreeSet<NodeId>> {
+    /// Returns the witnesses that each member must probe as a stand-in. If there is a local node, only its entry is
+    /// returned.
+    pub(super) fn stand_in_targets(
+        &self,
+        down: &BTreeSet<NodeId>,
+    ) -> BTreeMap<NodeId, BTreeSet<NodeId>> {
         let mut witnesses = BTreeSet::new();
         for (target, accusers) in self.accusations.iter().filter(|(id, _)| !down.contains(id)) {
-            let silent = self.observers.get(target).into_iter().flatten();
-            witnesses.extend(silent.filter(|id| {
-                Some(**id) != self.whose && !accusers.contains_key(id) && !down.contains(id)
+            let observers = self.observers.get(target).into_iter().flatten();
+            witnesses.extend(observers.filter(|id| {
+                Some(**id) != self.local_node && !accusers.contains_key(id) && !down.contains(id)
             }));
         }
-        let mut checks: BTreeMap<NodeId, BTreeSet<NodeId>> = BTreeMap::new();
+        let mut stand_in_targets: BTreeMap<NodeId, BTreeSet<NodeId>> = BTreeMap::new();
         if witnesses.is_empty() {
-            return checks;
+            return stand_in_targets;
         }
         let mut fresh: BTreeMap<NodeId, usize> = BTreeMap::new();
-        let unaccused = |id| Some(id) == self.whose || !self.accusations.contains_key(&id);
+        let unaccused = |id| Some(id) == self.local_node || !self.accusations.contains_key(&id);
         let stand_ins = self.rings.restricted_to(unaccused);
-        let left_alone = self.left_alone();
+        let isolated = self.isolated_members();
         for witness in witnesses {
-            let mut asked = stand_ins.observers_of(witness);
-            asked.extend(left_alone.iter().copied().filter(|id| *id != witness));
-            for stand_in in asked {
-                if self.whose.is_some_and(|whose| whose != stand_in) {
+            let mut probers = stand_ins.observers_of(witness);
+            probers.extend(isolated.iter().copied().filter(|id| *id != witness));
+            for stand_in in probers {
+                if self.local_node.is_some_and(|local_node| local_node != stand_in) {
                     continue;
                 }
                 if !self.accuses(stand_in, witness) {
                     let fresh = fresh.entry(stand_in).or_default();
-                    if *fresh == MAX_CHECKS {
+                    if *fresh == MAX_NEW_STAND_IN_TARGETS {
                         continue;
                     }
                     *fresh += 1;
                 }
-                checks.entry(stand_in).or_default().insert(witness);
+                stand_in_targets.entry(stand_in).or_default().insert(witness);
             }
         }
-        checks
+        stand_in_targets
     }
 
-    /// Unaccused members that accuse most of those they observe: what is left of a cluster, perhaps. That others
-    /// are unaccused means little to them, and they stand in for everybody.
-    fn left_alone(&self) -> Vec<NodeId> {
+    /// Returns the unaccused members that accuse most of their targets. They may be the only survivors, so they cannot
+    /// rely on other unaccused members and stand in for every witness.
+    fn isolated_members(&self) -> Vec<NodeId> {
         let mut accusers: BTreeMap<NodeId, usize> = BTreeMap::new();
         for accuser in self.accusations.values().flat_map(BTreeMap::keys) {
             *accusers.entry(*accuser).or_default() += 1;
         }
-        let unaccused = accusers.into_iter().filter(|(id, accused)| match self.whose {
-            Some(whose) => *id == whose,
-            // Where all are looked at, few accuse so many that a closer look is worth what it costs.
+        let unaccused = accusers.into_iter().filter(|(id, accused)| match self.local_node {
+            Some(local_node) => *id == local_node,
+            // When checking all members, filter cheaply first: few accuse enough targets to need the exact check.
             None => !self.accusations.contains_key(id) && 2 * accused > self.rings.load_of(*id),
         });
         unaccused
@@ -254,13 +256,16 @@ mod tests {
         (1..=n).map(|id| (NodeId(id), Incarnation(1))).collect()
     }
 
-    fn reports(down_edges: &[(u128, u128)]) -> BTreeMap<NodeId, Received> {
+    fn reports(down_edges: &[(u128, u128)]) -> BTreeMap<NodeId, ReceivedReport> {
         let mut reports = BTreeMap::new();
         for (owner, target) in down_edges {
             let edge = Edge { incarnation: Incarnation(1), state: EdgeState::Down };
             reports
                 .entry(NodeId(*owner))
-                .or_insert(Received { incarnation: Incarnation(1), report: EdgeReport::default() })
+                .or_insert(ReceivedReport {
+                    incarnation: Incarnation(1),
+                    report: EdgeReport::default(),
+                })
                 .report
                 .edges
                 .insert(NodeId(*target), edge);
@@ -268,7 +273,7 @@ mod tests {
         reports
     }
 
-    /// The down members as `me` of `n` sees them.
+    /// Returns the down members as seen by `me` in a cluster of `n`.
     fn down(me: u128, n: u128, down_edges: &[(u128, u128)]) -> Vec<u128> {
         let members = members(n);
         let rings = Rings::new(&members.keys().copied().collect());
@@ -287,13 +292,13 @@ mod tests {
     }
 
     #[test]
-    fn who_is_down_is_not_heard() {
+    fn reports_of_down_members_are_ignored() {
         // 2 and 3 crash at once; the last survivor decides alone.
         assert_eq!(down(1, 3, &[(1, 2), (1, 3)]), [2, 3]);
-        // 1 was cut off from 2 and 3, who accuse it: neither their word nor 1's alone can move the other.
-        let cut = [(1, 2), (1, 3), (2, 1), (3, 1)];
-        assert_eq!(down(1, 3, &cut), [2, 3]);
-        assert_eq!(down(2, 3, &cut), [1]);
+        // 1 is partitioned from 2 and 3. Each side declares the other down and ignores its accusations.
+        let partitioned = [(1, 2), (1, 3), (2, 1), (3, 1)];
+        assert_eq!(down(1, 3, &partitioned), [2, 3]);
+        assert_eq!(down(2, 3, &partitioned), [1]);
     }
 
     #[test]
@@ -317,8 +322,8 @@ mod tests {
     }
 
     #[test]
-    fn an_accusation_of_a_later_life_than_is_known_counts() {
-        // 3 had begun a new life, of which only 2 has heard; it died before it could tell the others.
+    fn accusation_of_a_later_incarnation_counts() {
+        // 3 raised its incarnation and died after only 2 had learned of it.
         let members = members(3);
         let rings = Rings::new(&members.keys().copied().collect());
         let mut reports = reports(&[(1, 3), (2, 3)]);
@@ -330,7 +335,7 @@ mod tests {
     }
 
     proptest! {
-        /// Step 1 against a naive oracle: the union of all sets that are consistent with themselves.
+        /// Checks step 1 against a naive oracle: the union of all self-consistent sets.
         #[test]
         fn suspects_are_the_greatest_consistent_set((n, edges) in accusations()) {
             let accusers = |target| edges.iter().filter(|(_, t)| *t == target).count();
@@ -338,11 +343,11 @@ mod tests {
             for bits in 0u32..1 << n {
                 let set: Vec<u128> = (2..=n).filter(|id| bits >> (id - 1) & 1 == 1).collect();
                 let consistent = set.iter().all(|target| {
-                    let defended = (1..=n)
+                    let vouchers = (1..=n)
                         .filter(|o| o != target && !set.contains(o) && !edges.contains(&(*o, *target)))
                         .count();
                     let accused = accusers(*target);
-                    accused > 0 && 10 * accused >= 9 * (accused + defended)
+                    accused > 0 && 10 * accused >= 9 * (accused + vouchers)
                 });
                 if consistent {
                     greatest.extend(set.into_iter().map(NodeId));
@@ -354,13 +359,13 @@ mod tests {
             prop_assert_eq!(evidence.suspects(), greatest);
         }
 
-        /// Whoever is called down is so by those who are not, this node included.
+        /// Every down member is accused by all members that are not down, including this node.
         #[test]
-        fn the_answer_agrees_with_itself((n, edges) in accusations()) {
-            let answer = down(1, n, &edges);
-            for target in &answer {
-                let mut counted = (1..=n).filter(|o| o != target && !answer.contains(o));
-                // So few that nine in ten are all.
+        fn down_set_is_self_consistent((n, edges) in accusations()) {
+            let result = down(1, n, &edges);
+            for target in &result {
+                let mut counted = (1..=n).filter(|o| o != target && !result.contains(o));
+                // With so few observers, 90% means all of them.
                 prop_assert!(counted.all(|observer| edges.contains(&(observer, *target))));
                 prop_assert!(edges.contains(&(1, *target)));
             }
@@ -376,27 +381,30 @@ mod tests {
         )
     }
 
-    /// Whom each of the living believes to be down when all others died at once, round after round of probes: what
-    /// a node observes or stands in for fails, and what it probes no more it accuses no more.
-    fn agreed_after(n: u128, living: &[u128], rounds: usize) -> Option<usize> {
+    /// Returns the number of rounds until all survivors agree that every other member is down. In each round, a node
+    /// accuses exactly the dead members that it observes or stands in for.
+    fn rounds_to_agree(n: u128, survivors: &[u128], rounds: usize) -> Option<usize> {
         let members = members(n);
         let rings = Rings::new(&members.keys().copied().collect());
-        let is_dead = |id: &NodeId| !living.contains(&id.0);
-        let mut checks: BTreeMap<NodeId, BTreeSet<NodeId>> = BTreeMap::new();
+        let is_dead = |id: &NodeId| !survivors.contains(&id.0);
+        let mut stand_in_targets: BTreeMap<NodeId, BTreeSet<NodeId>> = BTreeMap::new();
         for round in 0..rounds {
             let mut edges = Vec::new();
-            for me in living {
+            for me in survivors {
                 let mut probed = rings.observed_by(NodeId(*me));
-                probed.extend(checks.remove(&NodeId(*me)).unwrap_or_default());
+                probed.extend(stand_in_targets.remove(&NodeId(*me)).unwrap_or_default());
                 edges.extend(probed.into_iter().filter(is_dead).map(|target| (*me, target.0)));
             }
             let reports = reports(&edges);
-            let all_agree = living.iter().all(|me| {
-                let whose = Some(NodeId(*me));
-                let evidence = Evidence::gather(whose, &members, &rings, BTreeMap::new(), &reports);
+            let all_agree = survivors.iter().all(|me| {
+                let local_node = Some(NodeId(*me));
+                let evidence =
+                    Evidence::gather(local_node, &members, &rings, BTreeMap::new(), &reports);
                 let down = evidence.down();
-                checks.extend(evidence.checks(&down).into_iter().filter(|(of, _)| of.0 == *me));
-                down.len() + living.len() == members.len()
+                stand_in_targets.extend(
+                    evidence.stand_in_targets(&down).into_iter().filter(|(of, _)| of.0 == *me),
+                );
+                down.len() + survivors.len() == members.len()
             });
             if all_agree {
                 return Some(round);
@@ -406,8 +414,8 @@ mod tests {
     }
 
     #[test]
-    fn the_few_that_are_left_agree_that_all_others_are_gone() {
-        for (n, living) in [
+    fn few_survivors_agree_that_all_others_are_down() {
+        for (n, survivors) in [
             (30, vec![7]),
             (78, vec![5, 20, 40, 60, 78]),
             (100, vec![1]),
@@ -415,14 +423,14 @@ mod tests {
             (300, vec![150]),
             (300, vec![1, 100, 200, 300]),
         ] {
-            let agreed = agreed_after(n, &living, 40);
-            assert!(agreed.is_some(), "{} of {n} never agree", living.len());
+            let agreed = rounds_to_agree(n, &survivors, 40);
+            assert!(agreed.is_some(), "{} of {n} never agree", survivors.len());
         }
     }
 
     #[test]
-    fn one_liar_among_the_observers_changes_nothing() {
-        // 12 accuses everybody, so everybody is accused; 1 has really crashed.
+    fn one_false_accuser_changes_nothing() {
+        // 12 falsely accuses all other members; only 1 has really crashed.
         let n = 12;
         let members: BTreeSet<NodeId> = (1..=n).map(NodeId).collect();
         let observers = Rings::new(&members).observers_of(NodeId(1));

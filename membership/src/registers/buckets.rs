@@ -1,8 +1,7 @@
-//! The digest tree that anti-entropy compares: a root over 256 buckets over the records.
+//! The hash tree that anti-entropy compares: one root over 256 buckets of records.
 //!
-//! A bucket's digest is the XOR of its records' digests and the root the XOR of the buckets', so a
-//! change costs two XORs. XOR would let a forger cancel digests out; a forger among admitted nodes could
-//! as well write the record it wants.
+//! A bucket's digest is the XOR of its records' digests, and the root is the XOR of the bucket digests, so an update
+//! costs two XORs. XOR would let an attacker cancel digests out, but an admitted node can write any record anyway.
 
 use std::collections::BTreeMap;
 
@@ -10,13 +9,13 @@ use super::Registers;
 use crate::record::{Digest, Key};
 use crate::sync::Holding;
 
-/// How many buckets there are: one for each value of a byte.
+/// The number of buckets: one per byte value.
 pub const BUCKETS: usize = 256;
 
 #[derive(Clone, Debug, Default)]
 struct Bucket {
     digest: u128,
-    /// The digest that each key is counted with; `None` for what is held and not counted.
+    /// The digest that each key contributes, or `None` if the key is stored but excluded from the tree.
     keys: BTreeMap<Key, Option<Digest>>,
 }
 
@@ -33,7 +32,7 @@ impl Default for Buckets {
 }
 
 impl Buckets {
-    /// From now on `key` is held and counted with `digest`, or not counted.
+    /// Inserts or updates `key` with the digest that it contributes, if any.
     pub(super) fn set(&mut self, key: Key, digest: Option<Digest>) {
         let bucket = &mut self.buckets[usize::from(bucket_of(&key))];
         let before = bucket.keys.insert(key, digest).flatten();
@@ -42,22 +41,21 @@ impl Buckets {
         self.root ^= change;
     }
 
-    /// From now on `key` is not held.
+    /// Removes `key`.
     pub(super) fn remove(&mut self, key: &Key) {
         self.set(*key, None);
         self.buckets[usize::from(bucket_of(key))].keys.remove(key);
     }
 }
 
-/// The bucket of a key. Part of the protocol: all nodes must sort alike.
+/// Returns a key's bucket. This is part of the protocol and must be identical on all nodes.
 pub(crate) fn bucket_of(key: &Key) -> u8 {
-    // Ids are random or hashes, but for a few small constants; all bytes are folded so that neither
-    // kind crowds one bucket.
+    // Most ids are random or hashes, but a few are small constants. Folding all bytes distributes both kinds evenly.
     key.id.to_be_bytes().iter().fold(key.kind as u8, |folded, byte| folded ^ byte)
 }
 
 impl Registers {
-    /// One digest for all that is held; equal roots mean equal records, old tombstones aside.
+    /// Returns the root digest. Equal roots mean equal records, apart from expired tombstones.
     pub fn root(&self) -> Digest {
         Digest(self.buckets.root)
     }
@@ -66,18 +64,18 @@ impl Registers {
         Digest(self.buckets.buckets[usize::from(bucket)].digest)
     }
 
-    /// What is held in one bucket, old tombstones too, in order of key.
-    pub(crate) fn holdings_in(&self, bucket: u8) -> impl Iterator<Item = Holding> + use<'_> {
-        self.buckets.buckets[usize::from(bucket)].keys.keys().filter_map(|key| self.holding(key))
+    /// Returns the record versions in one bucket in key order, including expired tombstones.
+    pub(crate) fn versions_in(&self, bucket: u8) -> impl Iterator<Item = Holding> + use<'_> {
+        self.buckets.buckets[usize::from(bucket)].keys.keys().filter_map(|key| self.version_of(key))
     }
 
-    /// The part of it that is counted in the root.
+    /// Returns the keys in one bucket that contribute to the root.
     pub(crate) fn counted_in(&self, bucket: u8) -> impl Iterator<Item = Key> + use<'_> {
         let keys = &self.buckets.buckets[usize::from(bucket)].keys;
         keys.iter().filter(|(_, counted)| counted.is_some()).map(|(key, _)| *key)
     }
 
-    pub(crate) fn holding(&self, key: &Key) -> Option<Holding> {
+    pub(crate) fn version_of(&self, key: &Key) -> Option<Holding> {
         self.entries.get(key).map(|entry| Holding {
             key: *key,
             stamp: entry.record.stamp,
@@ -93,7 +91,7 @@ mod tests {
     use crate::record::Kind;
 
     #[test]
-    fn the_bucket_of_a_key_is_frozen() {
+    fn bucket_assignment_is_stable() {
         assert_eq!(bucket_of(&Key { kind: Kind::Service, id: 0 }), 0);
         assert_eq!(bucket_of(&Key { kind: Kind::Scale, id: 0 }), 1);
         assert_eq!(

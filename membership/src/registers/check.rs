@@ -1,4 +1,4 @@
-//! What a record must satisfy before it may be merged, whoever wrote it.
+//! Validation that every record must pass before it is merged.
 
 use crate::clock::{MAX_AHEAD, Stamp, TooFarAhead};
 use crate::id::NodeId;
@@ -7,22 +7,22 @@ use crate::time::{Millis, Wall};
 
 use super::conflict;
 
-/// How much larger than other bodies that of a conflict may be: it is a whole record.
+/// Extra size allowed for a conflict's body, which contains an entire record.
 const CONFLICT_EXTRA_BYTES: usize = 4 * 1024;
-/// Counters of stamps stay below this, see [`Stamp::index`].
+/// The exclusive upper bound of stamp counters; see [`Stamp::index`].
 const COUNTER_LIMIT: u16 = 1 << 12;
 
-/// Why a record was refused. Nothing was changed.
+/// The reason a record was rejected. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     #[error("a record written by node {writer} was refused: {reason}")]
     TooFarAhead { writer: NodeId, reason: TooFarAhead },
     #[error(
-        "a record written by node {writer} was refused: its body has {bytes} bytes and {limit} are allowed; nothing was changed"
+        "a record written by node {writer} was refused: its body is {bytes} bytes, but the limit is {limit}; nothing was changed"
     )]
     BodyTooLarge { writer: NodeId, bytes: usize, limit: usize },
     #[error(
-        "a record written by node {writer} was refused: it names {count} ancestors and {MAX_ANCESTORS} are allowed; nothing was changed"
+        "a record written by node {writer} was refused: it lists {count} ancestors, but the limit is {MAX_ANCESTORS}; nothing was changed"
     )]
     TooManyAncestors { writer: NodeId, count: usize },
     #[error(
@@ -31,16 +31,16 @@ pub enum Refusal {
     )]
     BadStamp { writer: NodeId, stamp: Stamp },
     #[error(
-        "a record written by node {writer} was refused: it is filed as a conflict but does not hold the edit it is named after; nothing was changed"
+        "a record written by node {writer} was refused: it is a conflict record whose body does not match its key; nothing was changed"
     )]
     NotAConflict { writer: NodeId },
 }
 
 impl Record {
-    /// Whether a record from a peer, or one's own draft, may be merged.
+    /// Validates a record from a peer, or a local draft, before it is merged.
     ///
     /// # Errors
-    /// Says which rule it breaks.
+    /// Returns the rule that the record violates.
     pub fn check(&self, wall: Wall) -> Result<(), Refusal> {
         let writer = self.writer;
         let ahead = Millis(self.stamp.ms.saturating_sub(wall.0));
@@ -63,7 +63,7 @@ impl Record {
         }
         if self.key.kind == Kind::Conflict {
             let loser = conflict::loser_of(self).ok_or(Refusal::NotAConflict { writer })?;
-            // One level deep: a conflict about a conflict is none.
+            // The recursion is one level deep, since a conflict cannot contain a conflict.
             loser.check(wall)?;
         }
         Ok(())
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn each_rule_is_named() {
+    fn each_violation_has_its_own_error() {
         assert_eq!(record(KEY, vec![1]).check(WALL), Ok(()));
 
         let mut ahead = record(KEY, vec![]);
@@ -114,20 +114,20 @@ mod tests {
     }
 
     #[test]
-    fn a_conflict_must_be_what_its_name_says() {
+    fn conflict_body_must_match_its_key() {
         let id = Key { kind: Kind::Conflict, id: 3 };
         let refused = Err(Refusal::NotAConflict { writer: NodeId(1) });
         assert_eq!(record(id, b"not a record".to_vec()).check(WALL), refused);
         let other = wire::encode(&record(KEY, vec![1])).unwrap();
         assert_eq!(record(id, other).check(WALL), refused);
-        // A tombstone dismisses a conflict and holds nothing.
+        // A tombstone dismisses a conflict and has no body.
         let mut dismissal = record(id, vec![]);
         dismissal.body = None;
         assert_eq!(dismissal.check(WALL), Ok(()));
     }
 
     #[test]
-    fn the_largest_record_and_the_conflict_about_it_can_be_sent() {
+    fn largest_record_and_its_conflict_can_be_encoded() {
         let mut registers = Registers::new(CellId(u16::MAX));
         let key = Key { kind: Kind::Config, id: u128::MAX };
         let mut edits = [1, 2].map(|byte| record(key, vec![byte; MAX_BODY_BYTES]));
@@ -145,34 +145,34 @@ mod tests {
     }
 
     #[test]
-    fn what_a_writer_would_refuse_does_not_answer_for_its_record() {
+    fn write_is_not_confirmed_by_a_record_its_writer_would_reject() {
         let mut registers = Registers::new(CellId(0));
         let of = |kind| record(Key { kind, ..KEY }, vec![1]);
-        assert!(!registers.answer_for(&of(Kind::Volume)));
+        assert!(!registers.can_confirm(&of(Kind::Volume)));
         for ahead in [1_000, 3_600_000] {
             for kind in [Kind::Volume, Kind::Service] {
-                let mut standing = of(kind);
-                (standing.stamp.ms, standing.body) = (WALL.0 + ahead, Some(vec![2]));
-                registers.merge(standing.clone());
-                assert!(registers.answer_for(&standing));
+                let mut current = of(kind);
+                (current.stamp.ms, current.body) = (WALL.0 + ahead, Some(vec![2]));
+                registers.merge(current.clone());
+                assert!(registers.can_confirm(&current));
             }
-            assert_eq!(registers.answer_for(&of(Kind::Volume)), ahead == 1_000);
+            assert_eq!(registers.can_confirm(&of(Kind::Volume)), ahead == 1_000);
         }
-        // An edit that lost is kept, and this says where.
-        assert!(!registers.answer_for(&of(Kind::Service)));
+        // A losing edit can be confirmed once its conflict record exists.
+        assert!(!registers.can_confirm(&of(Kind::Service)));
         assert!(registers.merge(of(Kind::Service)).conflict.is_some());
-        assert!(registers.answer_for(&of(Kind::Service)));
+        assert!(registers.can_confirm(&of(Kind::Service)));
     }
 
     #[test]
-    fn a_draft_over_what_lies_far_ahead_is_refused_and_one_beside_it_is_not() {
+    fn future_stamp_blocks_drafts_only_for_its_own_key() {
         let future = Stamp { ms: WALL.0 + 60_000, counter: 0 };
         let mut registers = Registers::new(CellId(0));
         registers.merge(Record { stamp: future, ..record(KEY, vec![0]) });
         let mut clock = Clock::starting_after(future);
         let mut draft = |key| registers.draft(key, Some(vec![1]), NodeId(1), &mut clock, WALL);
         assert!(matches!(draft(KEY), Err(Refusal::TooFarAhead { .. })));
-        let beside = draft(Key { id: KEY.id + 1, ..KEY });
-        assert!(beside.is_ok_and(|record| record.is_some_and(|r| r.stamp < future)));
+        let other_key = draft(Key { id: KEY.id + 1, ..KEY });
+        assert!(other_key.is_ok_and(|record| record.is_some_and(|r| r.stamp < future)));
     }
 }

@@ -1,9 +1,9 @@
-//! Concurrent edits that lost, kept until somebody has looked at them.
+//! Conflicts: losing concurrent edits, kept until an operator dismisses them.
 //!
-//! The record of a conflict is made from the loser alone: its key from the loser's key and digest, its
-//! stamp and writer the loser's, its body the loser itself. Whichever nodes notice the conflict make
-//! the same record, so conflicts need no coordination: they merge and spread like any other record,
-//! and a dismissal is a tombstone over them.
+//! A conflict record is derived from the losing record alone. Its key comes from the loser's key and digest, its stamp
+//! and writer are the loser's, and its body is the encoded loser. Every node that detects the conflict creates the same
+//! record, so no coordination is needed. Conflicts merge and replicate like other records, and are dismissed with a
+//! tombstone.
 
 use sha2::{Digest as _, Sha256};
 
@@ -13,47 +13,47 @@ use crate::wire;
 
 const NAMING_DOMAIN: &[u8] = b"shoal conflict 1\0";
 
-/// A concurrent edit that lost, waiting for somebody to look at it.
+/// A losing concurrent edit that has not been dismissed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Conflict {
-    /// The key of the conflict record: drafting `None` over it dismisses the conflict.
+    /// The key of the conflict record. Writing a tombstone to it dismisses the conflict.
     pub id: Key,
-    /// The register that was edited twice.
+    /// The register that was edited concurrently.
     pub key: Key,
-    /// The edit that lost. Its stamp and writer say when and by whom; `None` as body was a removal.
+    /// The losing edit, with its stamp and writer. A body of `None` was a deletion.
     pub loser: Record,
-    /// Conflicts about edits that the loser was built upon. Not listed by themselves; dismiss them too.
+    /// Conflicts for the loser's ancestors. They are not listed separately, and should be dismissed with this one.
     pub covers: Vec<Key>,
 }
 
-/// The conflict record if `loser` was written without knowledge of `winner` and says something else.
-pub(super) fn between(winner: &Record, loser: &Record, loser_digest: Digest) -> Option<Record> {
-    let heeded = match loser.key.kind {
-        // Conflicts are not edited, rollouts are written by stewards, who go by what stands, and what ended
-        // of a job is written by its node alone. A certificate that lost is as good as the one that won. Hosts are ordered by
-        // one node, which goes by what stands. Of two tokens the one that `shoal token` prints is good.
+/// Returns the conflict record if `loser` is concurrent with `winner` and has a different body.
+pub(super) fn detect(winner: &Record, loser: &Record, loser_digest: Digest) -> Option<Record> {
+    let is_reportable = match loser.key.kind {
+        // These kinds never conflict. Conflicts are not edited, and completions have a single writer. The writers of
+        // rollouts and hosts adapt to the winning record. A losing certificate is as good as the winner. Of two tokens,
+        // the valid one is whichever `shoal token` prints.
         Kind::Conflict
         | Kind::Rollout
         | Kind::Completions
         | Kind::Certificate
         | Kind::Hosts
         | Kind::Entry => false,
-        // Of volumes: who writes one, which goes by who runs the slot.
+        // For volumes, the automatic record names the writer, which follows from the slot's owner.
         Kind::Scale | Kind::Volume => {
             loser.body.as_ref().and_then(|body| body.last()) != Some(&AUTOMATIC)
         }
         _ => true,
     };
     let concurrent = !winner.ancestors.contains(&loser_digest);
-    if !heeded || !concurrent || winner.body == loser.body {
+    if !is_reportable || !concurrent || winner.body == loser.body {
         return None;
     }
-    // The loser passed `check` when it came in, so it is within the size limit; were it not, the
-    // conflict could be neither stored nor sent.
+    // The loser passed `check` on arrival, so it is within the size limit. Otherwise the conflict could be neither
+    // stored nor sent.
     let body = wire::encode(loser).ok()?;
     Some(Record {
         cell: loser.cell,
-        key: name(loser.key, loser_digest),
+        key: conflict_key(loser.key, loser_digest),
         stamp: loser.stamp,
         writer: loser.writer,
         ancestors: Vec::new(),
@@ -61,7 +61,7 @@ pub(super) fn between(winner: &Record, loser: &Record, loser_digest: Digest) -> 
     })
 }
 
-fn name(key: Key, digest: Digest) -> Key {
+fn conflict_key(key: Key, digest: Digest) -> Key {
     let mut hash = Sha256::new();
     hash.update(NAMING_DOMAIN);
     hash.update(wire::canonical_bytes(&(key, digest)));
@@ -70,11 +70,11 @@ fn name(key: Key, digest: Digest) -> Key {
     Key { kind: Kind::Conflict, id: u128::from_be_bytes(first) }
 }
 
-/// The losing edit inside a conflict record; `None` if it is dismissed or not what its key says.
+/// Extracts the losing edit from a conflict record. Returns `None` if it was dismissed or does not match its key.
 pub(super) fn loser_of(conflict: &Record) -> Option<Record> {
     let loser: Record = wire::decode(conflict.body.as_ref()?).ok()?;
     let genuine = loser.key.kind != Kind::Conflict
-        && conflict.key == name(loser.key, loser.digest())
+        && conflict.key == conflict_key(loser.key, loser.digest())
         && conflict.order() == loser.order()
         && conflict.cell == loser.cell
         && conflict.ancestors.is_empty();
@@ -82,8 +82,8 @@ pub(super) fn loser_of(conflict: &Record) -> Option<Record> {
 }
 
 /// See [`Registers::conflicts`].
-pub(super) fn open(registers: &Registers) -> Vec<Conflict> {
-    let lost: Vec<(Key, Record, Digest)> = registers
+pub(super) fn open_conflicts(registers: &Registers) -> Vec<Conflict> {
+    let losers: Vec<(Key, Record, Digest)> = registers
         .live(Kind::Conflict)
         .filter_map(|(_, record)| loser_of(record).map(|loser| (record.key, loser)))
         .map(|(id, loser)| {
@@ -91,15 +91,15 @@ pub(super) fn open(registers: &Registers) -> Vec<Conflict> {
             (id, loser, digest)
         })
         .collect();
-    let is_built_upon = |key: &Key, digest: &Digest| {
+    let is_ancestor = |key: &Key, digest: &Digest| {
         let by_winner = registers.get(key).is_some_and(|now| now.ancestors.contains(digest));
-        by_winner || lost.iter().any(|(_, l, _)| l.key == *key && l.ancestors.contains(digest))
+        by_winner || losers.iter().any(|(_, l, _)| l.key == *key && l.ancestors.contains(digest))
     };
-    let mut conflicts: Vec<Conflict> = lost
+    let mut conflicts: Vec<Conflict> = losers
         .iter()
-        .filter(|(_, loser, digest)| !is_built_upon(&loser.key, digest))
+        .filter(|(_, loser, digest)| !is_ancestor(&loser.key, digest))
         .map(|(id, loser, _)| {
-            let covers = lost
+            let covers = losers
                 .iter()
                 .filter(|(_, l, digest)| l.key == loser.key && loser.ancestors.contains(digest));
             Conflict {
@@ -132,10 +132,10 @@ mod tests {
     }
 
     #[test]
-    fn a_count_that_a_program_chose_may_lose_and_one_of_an_operator_is_kept() {
-        let between =
-            |loser: &Record| between(&count(9, "{\"replicas\":5}"), loser, loser.digest());
-        assert_eq!(between(&count(1, "{\"replicas\":3} ")), None);
-        assert!(between(&count(1, "{\"replicas\":3}")).is_some());
+    fn only_manual_replica_counts_create_conflicts() {
+        let conflict_for =
+            |loser: &Record| detect(&count(9, "{\"replicas\":5}"), loser, loser.digest());
+        assert_eq!(conflict_for(&count(1, "{\"replicas\":3} ")), None);
+        assert!(conflict_for(&count(1, "{\"replicas\":3}")).is_some());
     }
 }

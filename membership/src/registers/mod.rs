@@ -1,12 +1,11 @@
-//! All records of one node, and the one rule by which they merge.
+//! A node's set of records and their last-writer-wins merge rule.
 //!
-//! Of two records for a key the greater (stamp, writer) stands, whatever the order of arrival. A loser
-//! that the winner was not written over was a concurrent edit: it is kept as a record of
-//! [`Kind::Conflict`], built from the loser alone and therefore the same on every node, until somebody
-//! dismisses it by writing a tombstone over it.
+//! Of two records for a key, the greater (stamp, writer) wins regardless of arrival order. A loser that is not an
+//! ancestor of the winner was a concurrent edit. It is kept as a [`Kind::Conflict`] record, which is derived from the
+//! loser alone and thus identical on every node, until it is dismissed with a tombstone.
 //!
-//! This type is the memory image; before it merges records the caller puts their [`Registers::outcome`] on
-//! disk, and sends on what [`Registers::merge`] then reports as changed and every conflict it hands back.
+//! [`Registers`] is in memory only. The caller persists [`Registers::outcome`] before merging, and then forwards each
+//! record that [`Registers::merge`] reports as changed and each conflict that it returns.
 
 mod buckets;
 mod check;
@@ -26,44 +25,44 @@ use crate::id::{CellId, NodeId};
 use crate::record::{Digest, Key, Kind, MAX_ANCESTORS, Record};
 use crate::time::Wall;
 
-/// What a merge did.
+/// The result of a merge.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Merge {
-    /// The record stands now and did not before: pass it on.
+    /// The record became the current value and should be forwarded.
     pub changed: bool,
-    /// A concurrent edit lost and is kept: pass this record on too. Already merged.
+    /// A new conflict record for a losing concurrent edit. It is already merged, and should be forwarded too.
     pub conflict: Option<Record>,
 }
 
 #[derive(Clone, Debug)]
-struct Entry {
+struct StoredRecord {
     record: Record,
     digest: Digest,
 }
 
-impl Entry {
+impl StoredRecord {
     fn new(record: Record) -> Self {
         let digest = record.digest();
         Self { record, digest }
     }
 
-    /// [`Record::order`], made total: a writer that used a stamp twice (a restored disk) must not make
-    /// two nodes keep different records for ever.
+    /// Extends [`Record::order`] to a total order, so that nodes converge even if a writer reuses a stamp (after
+    /// restoring a disk, for example).
     fn order(&self) -> (Stamp, NodeId, Digest) {
         (self.record.stamp, self.record.writer, self.digest)
     }
 }
 
-/// The records of one node by key.
+/// A node's records, indexed by key.
 #[derive(Clone, Debug)]
 pub struct Registers {
     cell: CellId,
-    entries: BTreeMap<Key, Entry>,
+    entries: BTreeMap<Key, StoredRecord>,
     buckets: Buckets,
-    /// Tombstones stamped before this are not counted in the root.
+    /// Tombstones stamped before this time are expired and excluded from the root.
     horizon: Wall,
-    /// Where such tombstones stand.
-    old: BTreeSet<Key>,
+    /// The keys of expired tombstones.
+    expired: BTreeSet<Key>,
 }
 
 impl Registers {
@@ -73,12 +72,12 @@ impl Registers {
             entries: BTreeMap::new(),
             buckets: Buckets::default(),
             horizon: Wall(0),
-            old: BTreeSet::new(),
+            expired: BTreeSet::new(),
         }
     }
 
-    /// The registers as they were on disk. Conflicts between them were found when they were merged the
-    /// first time. Follow it with [`Self::expire`].
+    /// Rebuilds the registers from stored records. Their conflicts were detected when they were first merged. Call
+    /// [`Self::expire`] afterwards.
     pub fn load(cell: CellId, records: impl IntoIterator<Item = Record>) -> Self {
         let mut registers = Self::new(cell);
         for record in records {
@@ -87,22 +86,22 @@ impl Registers {
         registers
     }
 
-    /// The greatest stamp held: what [`Clock::starting_after`] wants after a restart.
+    /// Returns the greatest stamp, to pass to [`Clock::starting_after`] after a restart.
     pub fn last_stamp(&self) -> Stamp {
         self.iter().map(|record| record.stamp).max().unwrap_or_default()
     }
 
-    /// The record that stands under `key`, a tombstone too.
+    /// Returns the current record for `key`, which may be a tombstone.
     pub fn get(&self, key: &Key) -> Option<&Record> {
         self.entries.get(key).map(|entry| &entry.record)
     }
 
-    /// The digest of what stands under `key`: what a draft over it would name as its parent.
+    /// Returns the digest of the current record for `key`, which a new draft would list as its parent.
     pub fn digest(&self, key: &Key) -> Option<Digest> {
         self.entries.get(key).map(|entry| entry.digest)
     }
 
-    /// What stands and is not a tombstone, of one kind, in order of id.
+    /// Returns the records of one kind in id order, excluding tombstones.
     pub fn live(&self, kind: Kind) -> impl Iterator<Item = (u128, &Record)> {
         self.entries
             .range(Key { kind, id: 0 }..=Key { kind, id: u128::MAX })
@@ -110,7 +109,7 @@ impl Registers {
             .filter(|(_, record)| !record.is_tombstone())
     }
 
-    /// As [`Self::live`], of the ids within a range.
+    /// Like [`Self::live`], restricted to a range of ids.
     pub fn live_within(
         &self,
         kind: Kind,
@@ -121,7 +120,7 @@ impl Registers {
         entries.filter(|record| !record.is_tombstone())
     }
 
-    /// Everything, tombstones too, in order of key.
+    /// Returns all records in key order, including tombstones.
     pub fn iter(&self) -> impl Iterator<Item = &Record> {
         self.entries.values().map(|entry| &entry.record)
     }
@@ -134,70 +133,76 @@ impl Registers {
         self.entries.is_empty()
     }
 
-    /// True if merging `record` would do anything at all, be it to make a conflict.
+    /// Returns true if merging `record` would replace the current value or create a conflict.
     pub fn would_change(&self, record: &Record) -> bool {
-        let (stands, conflict) = judge(|key| self.entries.get(key), &Entry::new(record.clone()));
-        stands || conflict.is_some()
+        let (wins, conflict) =
+            resolve(|key| self.entries.get(key), &StoredRecord::new(record.clone()));
+        wins || conflict.is_some()
     }
 
-    /// Whether whoever wrote a record may rely on what is held here in its place: the record itself, one that it takes over
-    /// its own, or the conflict that tells of it. A later one that is stamped far ahead its writer would refuse, and go on
-    /// with a record that is on no other disk.
-    pub fn answer_for(&self, record: &Record) -> bool {
-        let Some(standing) = self.entries.get(&record.key) else { return false };
-        let ahead = standing.record.stamp.ms.saturating_sub(record.stamp.ms);
+    /// Returns whether the write of `record` can be confirmed to its writer. That requires the record itself, a newer
+    /// one that the writer would accept, or a conflict that preserves it. The writer would reject a newer record
+    /// stamped far ahead, and would keep using a record that is on no other disk.
+    pub fn can_confirm(&self, record: &Record) -> bool {
+        let Some(current) = self.entries.get(&record.key) else { return false };
+        let ahead = current.record.stamp.ms.saturating_sub(record.stamp.ms);
         ahead <= MAX_AHEAD.0
-            || conflict::between(&standing.record, record, record.digest())
+            || conflict::detect(&current.record, record, record.digest())
                 .is_some_and(|conflict| self.entries.contains_key(&conflict.key))
     }
+    /// Deprecated alias of [`Self::can_confirm`].
+    #[deprecated(note = "renamed to `can_confirm`")]
+    pub fn answer_for(&self, record: &Record) -> bool {
+        self.can_confirm(record)
+    }
 
-    /// What merging these records one after the other would change: those that would stand afterwards, and the
-    /// conflicts of edits that would lose. Put on a disk in one write, it loses nothing: what is written over
-    /// there is kept as a conflict by the same write or not written over.
+    /// Returns the changes that merging these records in order would make: the new winners, and the conflicts for
+    /// losing edits. Persisting the result in one write loses nothing, because every concurrent edit that it overwrites
+    /// is kept as a conflict in the same write.
     pub fn outcome<'r>(&self, records: impl IntoIterator<Item = &'r Record>) -> Vec<Record> {
-        let mut changed: BTreeMap<Key, Entry> = BTreeMap::new();
+        let mut changed: BTreeMap<Key, StoredRecord> = BTreeMap::new();
         for record in records {
-            let new = Entry::new(record.clone());
-            let held = |key: &Key| changed.get(key).or_else(|| self.entries.get(key));
-            let (stands, conflict) = judge(held, &new);
-            changed.extend(stands.then_some((new.record.key, new)));
-            changed.extend(conflict.map(|conflict| (conflict.key, Entry::new(conflict))));
+            let new = StoredRecord::new(record.clone());
+            let lookup = |key: &Key| changed.get(key).or_else(|| self.entries.get(key));
+            let (wins, conflict) = resolve(lookup, &new);
+            changed.extend(wins.then_some((new.record.key, new)));
+            changed.extend(conflict.map(|conflict| (conflict.key, StoredRecord::new(conflict))));
         }
         changed.into_values().map(|entry| entry.record).collect()
     }
 
-    /// Takes a record in. The caller has put it through [`Record::check`] and shown its stamp to the
-    /// clock. Commutative, associative and idempotent in what stands afterwards.
+    /// Merges a record. The caller must have validated it with [`Record::check`] and passed its stamp to the clock. The
+    /// choice of winner is commutative, associative and idempotent.
     pub fn merge(&mut self, record: Record) -> Merge {
-        let entry = Entry::new(record);
-        let (changed, conflict) = judge(|key| self.entries.get(key), &entry);
+        let entry = StoredRecord::new(record);
+        let (changed, conflict) = resolve(|key| self.entries.get(key), &entry);
         if changed {
             self.put(entry);
         }
         if let Some(conflict) = &conflict {
-            self.put(Entry::new(conflict.clone()));
+            self.put(StoredRecord::new(conflict.clone()));
         }
         Merge { changed, conflict }
     }
 
-    fn put(&mut self, entry: Entry) {
+    fn put(&mut self, entry: StoredRecord) {
         let key = entry.record.key;
         if self.is_expired(&entry.record) {
             self.buckets.set(key, None);
-            self.old.insert(key);
+            self.expired.insert(key);
         } else {
             self.buckets.set(key, Some(entry.digest));
-            self.old.remove(&key);
+            self.expired.remove(&key);
         }
         self.entries.insert(key, entry);
     }
 
-    /// The record to write over what stands under `key`; `None` when it says that already (a write
-    /// that changes nothing is not gossiped). Does not merge it.
+    /// Builds the record that would overwrite `key`, without merging it. Returns `None` if the value is unchanged, so
+    /// that no-op writes are not gossiped.
     ///
     /// # Errors
-    /// When peers would refuse it: the body is too large, or what stands under `key` is stamped so far ahead of
-    /// `wall` that what is written over it would be too.
+    /// Fails if peers would reject the record: the body is too large, or the current record is stamped so far ahead of
+    /// `wall` that its successor would be too.
     pub fn draft(
         &self,
         key: Key,
@@ -215,30 +220,33 @@ impl Registers {
             ancestors.push(entry.digest);
             ancestors.extend(entry.record.ancestors.iter().take(MAX_ANCESTORS - 1));
         }
-        let present = current.map(|entry| entry.record.stamp).unwrap_or_default();
-        let stamp = clock.tick_after(present, wall);
+        let current_stamp = current.map(|entry| entry.record.stamp).unwrap_or_default();
+        let stamp = clock.tick_after(current_stamp, wall);
         let record = Record { cell: self.cell, key, stamp, writer, ancestors, body };
         record.check(wall)?;
         Ok(Some(record))
     }
 
-    /// The conflicts that are still open, in order of the key they are about. One whose edit was
-    /// built upon by what stands now, or by another that lost as well, is not listed by itself.
+    /// Returns the open conflicts, ordered by the affected key. A losing edit that is an ancestor of the current record
+    /// or of another loser is not listed separately.
     pub fn conflicts(&self) -> Vec<Conflict> {
-        conflict::open(self)
+        conflict::open_conflicts(self)
     }
 }
 
-/// Whether `new` will stand over what is held, and the conflict record to put beside it if there is a new one.
-fn judge<'e>(held: impl Fn(&Key) -> Option<&'e Entry>, new: &Entry) -> (bool, Option<Record>) {
-    let Some(standing) = held(&new.record.key) else { return (true, None) };
-    if standing.digest == new.digest {
+/// Returns whether `new` beats the current record, and the new conflict record, if any.
+fn resolve<'e>(
+    lookup: impl Fn(&Key) -> Option<&'e StoredRecord>,
+    new: &StoredRecord,
+) -> (bool, Option<Record>) {
+    let Some(current) = lookup(&new.record.key) else { return (true, None) };
+    if current.digest == new.digest {
         return (false, None);
     }
-    let stands = standing.order() < new.order();
-    let (winner, loser) = if stands { (new, standing) } else { (standing, new) };
-    let conflict = conflict::between(&winner.record, &loser.record, loser.digest)
-        // Not a second time, and not after it was dismissed.
-        .filter(|c| held(&c.key).is_none_or(|known| known.record.order() < c.order()));
-    (stands, conflict)
+    let wins = current.order() < new.order();
+    let (winner, loser) = if wins { (new, current) } else { (current, new) };
+    let conflict = conflict::detect(&winner.record, &loser.record, loser.digest)
+        // Skip conflicts that already exist or were dismissed.
+        .filter(|c| lookup(&c.key).is_none_or(|known| known.record.order() < c.order()));
+    (wins, conflict)
 }

@@ -1,22 +1,21 @@
-//! When a tombstone may be forgotten.
+//! Garbage collection of tombstones.
 //!
-//! Too early, and a node that missed it brings the removed thing back. So a tombstone goes only when it
-//! is old *and* every member said, after it had grown old, that it holds the same records as this node
-//! (Garage does alike, and calls the age alone a weakness: doc/book/design/internals.md).
+//! If a tombstone is dropped too early, a node that missed it resurrects the deleted record. A tombstone is therefore
+//! dropped only when it is old *and* every member has reported the same records as this node since it became old.
+//! (Garage does the same, and calls relying on age alone a weakness: doc/book/design/internals.md.)
 //!
-//! Nodes forget at different times, which must not make their roots differ: a tombstone leaves the
-//! root when it is old, by everybody's clock in the same hour. That is safe because a node that
-//! missed it still counts the removed record, so the roots differ exactly as long as it matters.
+//! Nodes collect garbage at different times, which must not make their roots differ. A tombstone is therefore excluded
+//! from the root once it is old, at the same full hour on every node. This is safe because a node that missed it still
+//! includes the deleted record, so the roots differ exactly as long as it matters.
 
 use super::Registers;
 use crate::record::{Digest, Key, Record};
 use crate::time::{Millis, Wall};
 
-/// How old a tombstone must be before it is forgotten.
+/// The minimum age at which a tombstone can be garbage-collected.
 pub const TOMBSTONE_AGE: Millis = Millis::from_secs(24 * 60 * 60);
 
-/// Tombstones leave the root at full hours, so that clocks a second apart disagree about one for a
-/// second in an hour at most.
+/// Tombstones expire at full hours, so clocks that differ by a second disagree for at most one second per hour.
 const STEP_MS: u64 = 60 * 60 * 1000;
 
 impl Registers {
@@ -24,9 +23,9 @@ impl Registers {
         record.is_tombstone() && record.stamp.ms < self.horizon.0
     }
 
-    /// Stops counting tombstones older than [`TOMBSTONE_AGE`] in the root, and counts them again where the
-    /// clock was set back by more than an hour: what one wrong clock calls old is young to all others. To be
-    /// called every minute or so; cheap except once an hour.
+    /// Excludes tombstones older than [`TOMBSTONE_AGE`] from the root. If the clock was set back by more than an hour,
+    /// includes them again, since they looked old only to this node. Call it about once a minute; it does real work
+    /// only once an hour.
     pub fn expire(&mut self, wall: Wall) {
         let horizon = Wall(wall.0.saturating_sub(TOMBSTONE_AGE.0) / STEP_MS * STEP_MS);
         let jitter = horizon < self.horizon && self.horizon.0 - horizon.0 <= STEP_MS;
@@ -44,52 +43,57 @@ impl Registers {
             let old = self.get(&key).is_some_and(|record| self.is_expired(record));
             self.buckets.set(key, (!old).then_some(digest));
             if old {
-                self.old.insert(key);
+                self.expired.insert(key);
             } else {
-                self.old.remove(&key);
+                self.expired.remove(&key);
             }
         }
     }
 
-    /// How many tombstones wait to be forgotten.
+    /// Returns the number of expired tombstones that await garbage collection.
+    pub fn expired_tombstones(&self) -> usize {
+        self.expired.len()
+    }
+    /// Deprecated alias of [`Self::expired_tombstones`].
+    #[deprecated(note = "renamed to `expired_tombstones`")]
     pub fn waiting_to_be_forgotten(&self) -> usize {
-        self.old.len()
+        self.expired_tombstones()
     }
 
-    /// Forgets the tombstones that are older than [`TOMBSTONE_AGE`] and that every member is known to
-    /// have, and returns them, for the caller to delete from disk.
+    /// Drops the tombstones that are older than [`TOMBSTONE_AGE`] and that every member is known to have. Returns them
+    /// for the caller to delete from disk.
     ///
-    /// `heard` has one entry for each other member that has not left, down ones included: the root it
-    /// last published, and when that was last known to be true (now, for a member that is alive; the time
-    /// it went down, for one that is down, which therefore keeps every younger tombstone in place).
+    /// `peer_roots` has one entry for every other member that has not left, including those that are down: its last
+    /// published root, and when that was last known to be current. That is now for a live member. For a member that is
+    /// down it is the time it went down, which keeps all younger tombstones in place.
     pub fn collect_garbage(
         &mut self,
         wall: Wall,
-        heard: impl IntoIterator<Item = (Digest, Wall)>,
+        peer_roots: impl IntoIterator<Item = (Digest, Wall)>,
     ) -> Vec<Record> {
         self.expire(wall);
         let mut agreed_at = wall;
-        for (root, at) in heard {
+        for (root, at) in peer_roots {
             if root != self.root() {
                 return Vec::new();
             }
             agreed_at = agreed_at.min(at);
         }
-        let forgotten: Vec<Key> = self
-            .old
+        let collectable: Vec<Key> = self
+            .expired
             .iter()
             .filter(|key| {
                 self.get(key).is_some_and(|r| agreed_at.since(Wall(r.stamp.ms)) > TOMBSTONE_AGE)
             })
             .copied()
             .collect();
-        let mut gone = Vec::with_capacity(forgotten.len());
-        for key in forgotten {
-            self.old.remove(&key);
+        let mut collected = Vec::with_capacity(collectable.len());
+        for key in collectable {
+            self.expired.remove(&key);
             self.buckets.remove(&key);
-            gone.extend(self.entries.remove(&key).map(|entry| entry.record));
+            collected.extend(self.entries.remove(&key).map(|entry| entry.record));
         }
-        gone
+        collected
     }
 }
 
@@ -104,7 +108,7 @@ mod tests {
     const START: Wall = Wall(1_800_000_000_000);
     const KEY: Key = Key { kind: Kind::Service, id: 7 };
 
-    /// Registers in which something was written and removed at `START`.
+    /// Returns registers in which a record was written and deleted at `START`.
     fn removed() -> (Registers, Record) {
         let (mut registers, mut clock) = (Registers::new(CellId(0)), Clock::default());
         let mut write = |registers: &mut Registers, body| {
@@ -127,21 +131,21 @@ mod tests {
     }
 
     #[test]
-    fn an_old_tombstone_goes_when_all_have_said_so() {
+    fn expired_tombstone_is_collected_once_all_members_agree() {
         let (mut registers, _) = removed();
         let now = later(DAY + STEP_MS);
         assert!(registers.collect_garbage(later(DAY - 1), []).is_empty());
-        // A member that was last heard before the tombstone was old may have missed it.
+        // A member last seen before the tombstone expired may have missed it.
         let early = (Digest(0), later(DAY - 1));
         assert!(registers.collect_garbage(now, [(Digest(0), now), early]).is_empty());
-        // So may one whose root differs.
+        // So may a member whose root differs.
         assert!(registers.collect_garbage(now, [(Digest(9), now)]).is_empty());
         assert_eq!(keys(registers.collect_garbage(now, [(Digest(0), now)])), [KEY]);
         assert!(registers.is_empty());
     }
 
     #[test]
-    fn forgetting_does_not_change_the_root() {
+    fn garbage_collection_does_not_change_the_root() {
         let (mut one, _) = removed();
         let mut other = one.clone();
         let now = later(DAY + STEP_MS);
@@ -152,14 +156,14 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_was_days_ahead_for_a_while_makes_nothing_old() {
+    fn temporary_clock_jump_does_not_expire_tombstones() {
         let (mut registers, _) = removed();
         let root = registers.root();
         registers.expire(later(3 * DAY));
-        assert_eq!((registers.root(), registers.waiting_to_be_forgotten()), (Digest(0), 1));
+        assert_eq!((registers.root(), registers.expired_tombstones()), (Digest(0), 1));
         registers.expire(later(5_000));
-        assert_eq!((registers.root(), registers.waiting_to_be_forgotten()), (root, 0));
-        // Seconds to and fro at the full hour are no such thing.
+        assert_eq!((registers.root(), registers.expired_tombstones()), (root, 0));
+        // Jitter of a few seconds around the full hour does not undo the expiry.
         let hour = later(DAY + STEP_MS - START.0 % STEP_MS);
         registers.expire(hour);
         assert_eq!(registers.root(), Digest(0));
@@ -168,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_again_over_an_old_tombstone_counts_again() {
+    fn rewrite_over_expired_tombstone_is_included_in_root() {
         let (mut registers, _) = removed();
         let now = later(DAY + STEP_MS);
         registers.expire(now);
@@ -180,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn a_removed_record_that_comes_back_late_meets_the_old_tombstone() {
+    fn expired_tombstone_still_prevents_resurrection() {
         let (mut registers, written) = removed();
         registers.expire(later(DAY + STEP_MS));
         assert!(!registers.merge(written).changed);

@@ -1,4 +1,4 @@
-//! What must hold for whoever uses this crate: merging, comparing, encoding, finding out who is gone.
+//! Tests of the crate's public guarantees: merging, anti-entropy, encoding and failure detection.
 
 mod detector;
 mod registers;

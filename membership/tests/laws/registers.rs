@@ -1,5 +1,5 @@
-//! The laws of the registers, for histories as a cluster makes them: nodes edit what they hold, and
-//! records reach other nodes late, doubled, out of order, or only at the end.
+//! Property tests of the registers over realistic histories: nodes edit their own state, and records arrive late,
+//! duplicated, reordered or only at the end.
 #![allow(clippy::unwrap_used, reason = "a test may fail")]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,7 +18,7 @@ fn key(id: u128) -> Key {
     Key { kind: Kind::Service, id }
 }
 
-/// One node: its registers and its clock, which runs `skew` ahead.
+/// One node with its registers and a skewed clock.
 struct Node {
     id: NodeId,
     registers: Registers,
@@ -37,7 +37,7 @@ impl Node {
     }
 
     /// Merges and returns everything that changed.
-    fn take(&mut self, record: &Record) -> Vec<Record> {
+    fn receive(&mut self, record: &Record) -> Vec<Record> {
         record.check(self.wall).unwrap();
         self.clock.observe(record.stamp, self.wall).unwrap();
         let would = self.registers.would_change(record);
@@ -49,8 +49,8 @@ impl Node {
     fn edit(&mut self, key: Key, body: Option<Vec<u8>>) -> Vec<Record> {
         let draft = self.registers.draft(key, body, self.id, &mut self.clock, self.wall).unwrap();
         let Some(record) = draft else { return Vec::new() };
-        let changed = self.take(&record);
-        assert_eq!(changed, vec![record], "a draft stands at once and conflicts with nothing");
+        let changed = self.receive(&record);
+        assert_eq!(changed, vec![record], "a local draft wins without a conflict");
         changed
     }
 }
@@ -62,7 +62,7 @@ enum Step {
         key: u128,
         body: Option<u8>,
     },
-    /// Some record made so far reaches some node, perhaps once more.
+    /// Delivers an existing record to a node, possibly as a duplicate.
     Deliver {
         node: usize,
         pick: usize,
@@ -76,21 +76,21 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     proptest::collection::vec(prop_oneof![edit, deliver], 1..60)
 }
 
-/// Plays the steps; returns the nodes, all edits that were acknowledged, and all records made.
+/// Runs the steps and returns the nodes, all acknowledged edits and all records created.
 fn play(steps: &[Step]) -> (Vec<Node>, Vec<Record>, Vec<Record>) {
     let mut nodes: Vec<Node> = (0..NODES).map(Node::new).collect();
     let (mut edits, mut pool) = (Vec::new(), Vec::new());
     for step in steps {
         match step {
             Step::Edit { node, key: id, body } => {
-                let made = nodes[*node].edit(key(*id), body.map(|byte| vec![byte]));
-                edits.extend(made.clone());
-                pool.extend(made);
+                let created = nodes[*node].edit(key(*id), body.map(|byte| vec![byte]));
+                edits.extend(created.clone());
+                pool.extend(created);
             }
             Step::Deliver { node, pick } if !pool.is_empty() => {
                 let record: Record = pool[pick % pool.len()].clone();
-                let made = nodes[*node].take(&record);
-                pool.extend(made);
+                let created = nodes[*node].receive(&record);
+                pool.extend(created);
             }
             Step::Deliver { .. } => {}
         }
@@ -98,14 +98,14 @@ fn play(steps: &[Step]) -> (Vec<Node>, Vec<Record>, Vec<Record>) {
     (nodes, edits, pool)
 }
 
-/// Every node tells every other everything it holds until nothing changes.
+/// Exchanges all records between all nodes until nothing changes.
 fn exchange(nodes: &mut [Node]) {
     loop {
-        let held: Vec<Record> = nodes.iter().flat_map(|n| n.registers.iter().cloned()).collect();
+        let records: Vec<Record> = nodes.iter().flat_map(|n| n.registers.iter().cloned()).collect();
         let mut changed = false;
         for node in nodes.iter_mut() {
-            for record in &held {
-                changed |= !node.take(record).is_empty();
+            for record in &records {
+                changed |= !node.receive(record).is_empty();
             }
         }
         if !changed {
@@ -114,12 +114,12 @@ fn exchange(nodes: &mut [Node]) {
     }
 }
 
-fn holdings(registers: &Registers) -> Vec<Record> {
+fn all_records(registers: &Registers) -> Vec<Record> {
     registers.iter().cloned().collect()
 }
 
-/// The edits that nobody can miss: what stands and what is shown as a conflict, whatever these were
-/// built upon, and edits that said the same as one of them.
+/// Returns the edits that are not lost: current records, listed conflicts, their ancestors, and edits with the same
+/// body as any of these.
 fn accounted_for(registers: &Registers, edits: &[Record]) -> BTreeSet<Digest> {
     let shown = registers.conflicts().into_iter().map(|conflict| conflict.loser);
     let mut open: Vec<Record> = registers.iter().cloned().chain(shown).collect();
@@ -127,8 +127,8 @@ fn accounted_for(registers: &Registers, edits: &[Record]) -> BTreeSet<Digest> {
     while let Some(record) = open.pop() {
         if accounted.insert(record.digest()) {
             let ancestor = |e: &&Record| record.ancestors.contains(&e.digest());
-            let twin = |e: &&Record| e.key == record.key && e.body == record.body;
-            open.extend(edits.iter().filter(|e| ancestor(e) || twin(e)).cloned());
+            let has_same_body = |e: &&Record| e.key == record.key && e.body == record.body;
+            open.extend(edits.iter().filter(|e| ancestor(e) || has_same_body(e)).cloned());
         }
     }
     accounted
@@ -138,12 +138,12 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 200, failure_persistence: None, ..Default::default() })]
 
     #[test]
-    fn all_nodes_end_equal_and_no_edit_vanishes(steps in steps()) {
+    fn nodes_converge_and_no_edit_is_lost(steps in steps()) {
         let (mut nodes, edits, _) = play(&steps);
         exchange(&mut nodes);
         for node in &nodes[1..] {
             prop_assert_eq!(node.registers.root(), nodes[0].registers.root());
-            prop_assert_eq!(holdings(&node.registers), holdings(&nodes[0].registers));
+            prop_assert_eq!(all_records(&node.registers), all_records(&nodes[0].registers));
         }
         let accounted = accounted_for(&nodes[0].registers, &edits);
         for edit in &edits {
@@ -152,14 +152,14 @@ proptest! {
     }
 
     #[test]
-    fn the_order_of_arrival_decides_nothing(
+    fn arrival_order_does_not_matter(
         steps in steps(),
         shuffle in proptest::collection::vec(any::<(u16, u16)>(), 1..80),
     ) {
         let (_, _, pool) = play(&steps);
         prop_assume!(!pool.is_empty());
         let mut forward = Node::new(0);
-        pool.iter().for_each(|record| { forward.take(record); });
+        pool.iter().for_each(|record| { forward.receive(record); });
         let mut shuffled = pool.clone();
         for (a, b) in shuffle {
             let (a, b) = (usize::from(a) % shuffled.len(), usize::from(b) % shuffled.len());
@@ -167,7 +167,7 @@ proptest! {
             shuffled.push(shuffled[a].clone());
         }
         let mut other = Node::new(0);
-        shuffled.iter().for_each(|record| { other.take(record); });
+        shuffled.iter().for_each(|record| { other.receive(record); });
         for id in 0..2 {
             prop_assert_eq!(forward.registers.get(&key(id)), other.registers.get(&key(id)));
         }
@@ -176,10 +176,10 @@ proptest! {
         prop_assert_eq!(both[0].registers.root(), both[1].registers.root());
     }
 
-    /// The semilattice laws hold for any records at all, made by a buggy writer too: stamps used twice,
-    /// ancestors that never were.
+    /// The semilattice laws hold for arbitrary records, including reused stamps and nonexistent ancestors from a buggy
+    /// writer.
     #[test]
-    fn what_stands_is_a_join(records in proptest::collection::vec(any_record(), 1..30), cut: usize) {
+    fn merge_is_a_semilattice_join(records in proptest::collection::vec(any_record(), 1..30), split: usize) {
         let merged = |parts: &[&[Record]]| {
             let mut registers = Registers::new(CellId(0));
             for record in parts.iter().copied().flatten() {
@@ -192,10 +192,10 @@ proptest! {
                 .collect();
             winners
         };
-        let (a, b) = records.split_at(cut % records.len());
+        let (a, b) = records.split_at(split % records.len());
         prop_assert_eq!(merged(&[a, b]), merged(&[b, a]));
         prop_assert_eq!(merged(&[a, b, a, b, b]), merged(&[a, b]));
-        // And it is the greatest of what came in, by a naive look.
+        // The winner is the maximum of the inputs, computed naively.
         let mut naive: BTreeMap<Key, &Record> = BTreeMap::new();
         for record in &records {
             let best = naive.entry(record.key).or_insert(record);
@@ -207,12 +207,12 @@ proptest! {
         prop_assert_eq!(merged(&[a, b]), naive);
     }
 
-    /// The root kept up to date by XOR is the root computed from scratch.
+    /// The incrementally maintained root equals the root computed from scratch.
     #[test]
-    fn the_root_is_that_of_what_is_held(steps in steps()) {
+    fn incremental_root_equals_recomputed_root(steps in steps()) {
         let (nodes, ..) = play(&steps);
         for node in nodes {
-            let fresh = Registers::load(CellId(0), holdings(&node.registers));
+            let fresh = Registers::load(CellId(0), all_records(&node.registers));
             prop_assert_eq!(fresh.root(), node.registers.root());
             prop_assert_eq!(fresh.len(), node.registers.len());
             prop_assert_eq!(fresh.conflicts(), node.registers.conflicts());
@@ -229,24 +229,24 @@ fn any_record() -> impl Strategy<Value = Record> {
     })
 }
 
-/// Two nodes that both hold a first edit.
+/// Returns two nodes that share an initial edit.
 fn pair() -> (Node, Node) {
     let (mut a, mut b) = (Node::new(0), Node::new(1));
     for record in a.edit(key(1), Some(b"first".to_vec())) {
-        b.take(&record);
+        b.receive(&record);
     }
     (a, b)
 }
 
 #[test]
-fn of_two_concurrent_edits_one_is_shown_until_dismissed() {
+fn losing_concurrent_edit_is_listed_until_dismissed() {
     let (mut a, mut b) = pair();
     let lost = a.edit(key(1), Some(b"a".to_vec()));
     let won = b.edit(key(1), Some(b"b".to_vec()));
-    let made = a.take(&won[0]);
-    assert_eq!(made.len(), 2, "the winner and the conflict are to be stored and passed on");
-    // The node that wrote the winner finds the very same conflict by itself.
-    assert_eq!(b.take(&lost[0]), vec![made[1].clone()]);
+    let created = a.receive(&won[0]);
+    assert_eq!(created.len(), 2, "the winner and the conflict must be stored and forwarded");
+    // The winner's writer independently derives the same conflict.
+    assert_eq!(b.receive(&lost[0]), vec![created[1].clone()]);
 
     let open = a.registers.conflicts();
     assert_eq!(open.len(), 1);
@@ -254,34 +254,34 @@ fn of_two_concurrent_edits_one_is_shown_until_dismissed() {
     assert_eq!(a.registers.get(&key(1)), Some(&won[0]));
 
     let dismissal = a.edit(open[0].id, None);
-    b.take(&dismissal[0]);
-    // The loser turning up again does not bring the conflict back.
+    b.receive(&dismissal[0]);
+    // Redelivering the loser does not reopen the conflict.
     for node in [&mut a, &mut b] {
-        assert!(node.take(&lost[0]).is_empty());
+        assert!(node.receive(&lost[0]).is_empty());
         assert!(node.registers.conflicts().is_empty());
     }
 }
 
 #[test]
-fn an_edit_on_top_of_another_is_no_conflict_whatever_arrives_first() {
+fn sequential_edits_do_not_conflict_in_any_order() {
     let (mut a, mut b) = pair();
     let second = a.edit(key(1), Some(b"second".to_vec()));
     let third = a.edit(key(1), Some(b"third".to_vec()));
-    b.take(&third[0]);
-    assert!(b.take(&second[0]).is_empty());
+    b.receive(&third[0]);
+    assert!(b.receive(&second[0]).is_empty());
     assert!(b.registers.conflicts().is_empty());
 }
 
 #[test]
-fn the_later_of_two_lost_edits_speaks_for_the_earlier() {
+fn later_losing_edit_covers_its_ancestor() {
     let (mut a, mut b) = pair();
     let first = a.edit(key(1), Some(b"a1".to_vec()));
     let second = a.edit(key(1), Some(b"a2".to_vec()));
     let won = b.edit(key(1), Some(b"b".to_vec()));
-    // b hears of both, so both are kept; a, who knows how they relate, keeps one.
-    b.take(&first[0]);
-    b.take(&second[0]);
-    a.take(&won[0]);
+    // b receives both and keeps two conflicts; a has already overwritten the first and keeps one.
+    b.receive(&first[0]);
+    b.receive(&second[0]);
+    a.receive(&won[0]);
     let mut nodes = [a, b];
     exchange(&mut nodes);
     for node in &mut nodes {
@@ -289,7 +289,7 @@ fn the_later_of_two_lost_edits_speaks_for_the_earlier() {
         assert_eq!(open.len(), 1);
         assert_eq!(open[0].loser, second[0]);
         assert_eq!(open[0].covers.len(), 1);
-        // Dismissed with what it covers, nothing resurfaces.
+        // Dismissing the conflict together with its `covers` leaves none open.
         for id in open[0].covers.iter().chain([&open[0].id]) {
             node.edit(*id, None);
         }
@@ -298,29 +298,29 @@ fn the_later_of_two_lost_edits_speaks_for_the_earlier() {
 }
 
 #[test]
-fn an_edit_that_is_built_upon_after_all_is_no_open_conflict() {
+fn ancestor_of_the_winner_is_not_an_open_conflict() {
     let (mut a, mut b) = pair();
     let one = a.edit(key(1), Some(b"a1".to_vec()));
     let two = b.edit(key(1), Some(b"b".to_vec()));
-    // A third node sees both while a goes on from its own: now b's edit is the one that lost.
+    // A third node sees both. Then a overwrites its own edit, which makes b's edit the loser.
     let mut c = Node::new(2);
     for record in one.iter().chain(&two) {
-        c.take(record);
+        c.receive(record);
     }
     assert_eq!(c.registers.conflicts().len(), 1);
     a.wall = Wall(a.wall.0 + 20_000);
     let three = a.edit(key(1), Some(b"a2".to_vec()));
     c.wall = a.wall;
-    c.take(&three[0]);
+    c.receive(&three[0]);
     let open: Vec<Record> = c.registers.conflicts().into_iter().map(|o| o.loser).collect();
     assert_eq!(open, two);
 }
 
 #[test]
-fn a_write_that_changes_nothing_is_no_record() {
+fn no_op_write_creates_no_record() {
     let (mut a, _) = pair();
     assert!(a.edit(key(1), Some(b"first".to_vec())).is_empty());
-    assert!(a.edit(key(2), None).is_empty(), "removing what never was");
+    assert!(a.edit(key(2), None).is_empty(), "removing a missing key");
     assert_eq!(a.edit(key(1), None).len(), 1);
     assert!(a.edit(key(1), None).is_empty(), "removing twice");
     assert_eq!(a.registers.live(Kind::Service).count(), 0);
@@ -328,15 +328,15 @@ fn a_write_that_changes_nothing_is_no_record() {
 }
 
 #[test]
-fn stewards_and_equal_edits_make_no_conflicts() {
+fn rollouts_and_identical_edits_do_not_conflict() {
     let (mut a, mut b) = pair();
     let rollout = Key { kind: Kind::Rollout, id: 1 };
-    let mut made = a.edit(rollout, Some(b"1".to_vec()));
-    made.extend(a.edit(key(5), Some(b"same".to_vec())));
+    let mut created = a.edit(rollout, Some(b"1".to_vec()));
+    created.extend(a.edit(key(5), Some(b"same".to_vec())));
     b.edit(rollout, Some(b"2".to_vec()));
     b.edit(key(5), Some(b"same".to_vec()));
-    for record in &made {
-        b.take(record);
+    for record in &created {
+        b.receive(record);
     }
     assert!(b.registers.conflicts().is_empty());
 }

@@ -1,4 +1,4 @@
-//! Anti-entropy between two nodes over a network that loses, doubles and reorders.
+//! Anti-entropy between two nodes over a network that loses, duplicates and reorders messages.
 #![allow(clippy::unwrap_used, reason = "a test may fail")]
 
 use membership::clock::{Clock, Stamp};
@@ -26,8 +26,8 @@ fn record(id: u128, ms: u64, writer: u128, body: Option<Vec<u8>>) -> Record {
     }
 }
 
-/// One round opened by `from`, each message lost with `loss` in 100 and sometimes doubled or late.
-/// Returns how many messages were sent and how many bytes.
+/// Runs one round started by `from`, with `loss` percent loss and some duplication and reordering. Returns the number
+/// of messages and bytes sent.
 fn round(
     nodes: &mut [Registers; 2],
     from: usize,
@@ -39,7 +39,7 @@ fn round(
     while !network.is_empty() {
         let (to, message) = network.swap_remove(rng.random_range(0..network.len()));
         sent += 1;
-        assert!(sent < 100_000, "the round does not end");
+        assert!(sent < 100_000, "the round does not terminate");
         let envelope = Envelope { cell: CellId(0), message };
         bytes += wire::encode(&envelope).unwrap().len();
         if rng.random_range(0..100) < loss {
@@ -50,8 +50,8 @@ fn round(
         }
         match envelope.message {
             Message::Sync(step) => {
-                let answers = sync::answer(&nodes[to], &step);
-                network.extend(answers.into_iter().map(|answer| (1 - to, answer)));
+                let responses = sync::answer(&nodes[to], &step);
+                network.extend(responses.into_iter().map(|response| (1 - to, response)));
             }
             Message::Records { records, confirm } => {
                 assert!(!confirm);
@@ -63,7 +63,7 @@ fn round(
     (sent, bytes)
 }
 
-fn holdings(registers: &Registers) -> Vec<Record> {
+fn all_records(registers: &Registers) -> Vec<Record> {
     registers.iter().cloned().collect()
 }
 
@@ -76,8 +76,8 @@ fn some_records() -> impl Strategy<Value = Vec<Record>> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 100, failure_persistence: None, ..Default::default() })]
 
-    // A difference is mended by a round of which no message is lost: with four in ten lost one in twelve is that, with six
-    // in ten one in a hundred, and then 400 are sometimes too few.
+    // A difference is repaired by a round that loses no message. At 40% loss that is one round in twelve. At 60% it is
+    // one in a hundred, and 400 rounds would sometimes be too few.
     #[test]
     fn repeated_rounds_make_both_sides_equal(
         left in some_records(), right in some_records(), loss in 0..40u32, seed: u64,
@@ -90,16 +90,16 @@ proptest! {
             rounds += 1;
             prop_assert!(rounds < 400);
         }
-        prop_assert_eq!(holdings(&nodes[0]), holdings(&nodes[1]));
-        // Without loss one round moves everything; a second may be needed for the conflicts that both
-        // sides then find.
+        prop_assert_eq!(all_records(&nodes[0]), all_records(&nodes[1]));
+        // Without loss, one round transfers everything. Another may be needed for the conflicts that both sides then
+        // detect.
         prop_assert!(loss > 0 || rounds <= 3, "{} rounds", rounds);
         let (sent, bytes) = round(&mut nodes, 0, 0, &mut rng);
         prop_assert!(sent == 1 && bytes < 32, "equal nodes: {} messages, {} bytes", sent, bytes);
     }
 
     #[test]
-    fn a_step_made_up_by_a_peer_is_answered_within_bounds(
+    fn response_to_arbitrary_step_is_bounded(
         buckets in proptest::collection::vec(any::<(u8, u128)>(), 0..600),
         keys in proptest::collection::vec(any::<u128>(), 0..2000),
     ) {
@@ -107,8 +107,8 @@ proptest! {
         let keys = keys.into_iter().map(|id| Key { kind: Kind::Service, id: id % 600 }).collect();
         let buckets = buckets.into_iter().map(|(b, d)| (b, membership::record::Digest(d))).collect();
         for step in [SyncMessage::Buckets(buckets), SyncMessage::Want(keys)] {
-            for answer in sync::answer(&registers, &step) {
-                let sent = wire::encode(&Envelope { cell: CellId(0), message: answer }).unwrap();
+            for response in sync::answer(&registers, &step) {
+                let sent = wire::encode(&Envelope { cell: CellId(0), message: response }).unwrap();
                 prop_assert!(sent.len() <= MAX_BATCH_BYTES);
             }
         }
@@ -126,7 +126,7 @@ fn one_changed_record_among_thousands_costs_little() {
 }
 
 #[test]
-fn an_empty_node_gets_everything_in_bounded_pieces() {
+fn empty_node_receives_everything_in_bounded_batches() {
     let large = (0..40u128).map(|id| record(id << 100, 1, 1, Some(vec![1; 600 * 1024])));
     let small = (0..3_000u128).map(|id| record(id * 0x1_0001 + 1, 1, 1, Some(vec![2; 1_000])));
     let full = Registers::load(CellId(0), large.chain(small));
@@ -139,8 +139,8 @@ fn an_empty_node_gets_everything_in_bounded_pieces() {
         assert!(rounds < 10);
     }
     let everything = SyncMessage::Want(nodes[0].iter().map(|r| r.key).collect());
-    let answer = sync::answer(&nodes[0], &everything);
-    let sizes: Vec<usize> = answer
+    let response = sync::answer(&nodes[0], &everything);
+    let sizes: Vec<usize> = response
         .iter()
         .map(|m| wire::encode(&Envelope { cell: CellId(0), message: m.clone() }).unwrap().len())
         .collect();
@@ -148,7 +148,7 @@ fn an_empty_node_gets_everything_in_bounded_pieces() {
 }
 
 #[test]
-fn a_node_back_from_days_away_learns_of_a_removal_nobody_counts_any_more() {
+fn long_offline_node_learns_of_an_expired_tombstone() {
     let key = Key { kind: Kind::Service, id: 9 };
     let (mut here, mut clock) = (Registers::new(CellId(0)), Clock::default());
     let mut write = |body| {
@@ -160,12 +160,12 @@ fn a_node_back_from_days_away_learns_of_a_removal_nobody_counts_any_more() {
     write(None);
     here.expire(Wall(WALL + 3 * 24 * 3_600_000));
     let mut nodes = [here, away];
-    for opener in 0..2 {
+    for initiator in 0..2 {
         let mut nodes = nodes.clone();
-        round(&mut nodes, opener, 0, &mut ChaCha8Rng::seed_from_u64(3));
+        round(&mut nodes, initiator, 0, &mut ChaCha8Rng::seed_from_u64(3));
         assert!(nodes[1].get(&key).is_some_and(Record::is_tombstone));
     }
-    // Both hold it now, and hold it alike as soon as both let it expire.
+    // Both now have the tombstone, and their roots match once both have expired it.
     round(&mut nodes, 0, 0, &mut ChaCha8Rng::seed_from_u64(3));
     nodes[1].expire(Wall(WALL + 3 * 24 * 3_600_000));
     assert_eq!(nodes[0].root(), nodes[1].root());
@@ -175,8 +175,8 @@ fn a_node_back_from_days_away_learns_of_a_removal_nobody_counts_any_more() {
 fn a_stamp_used_twice_by_one_writer_still_converges() {
     let twice = [1u8, 2].map(|byte| record(1, 1, 1, Some(vec![byte])));
     let mut nodes = twice.map(|r| Registers::load(CellId(0), [r]));
-    for opener in 0..3 {
-        round(&mut nodes, opener % 2, 0, &mut ChaCha8Rng::seed_from_u64(5));
+    for initiator in 0..3 {
+        round(&mut nodes, initiator % 2, 0, &mut ChaCha8Rng::seed_from_u64(5));
     }
-    assert_eq!(holdings(&nodes[0]), holdings(&nodes[1]));
+    assert_eq!(all_records(&nodes[0]), all_records(&nodes[1]));
 }

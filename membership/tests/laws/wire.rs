@@ -1,6 +1,6 @@
-//! The bytes of everything that is stored or sent, held still; and what is said about bytes that are
-//! something else. A test here that fails after a change of a type means: older nodes and disks would
-//! not understand. Raise the type's version and read the old layout in `Versioned::upgrade`.
+//! Golden bytes for everything that is stored or sent, and decoding errors for invalid input. If a test here fails
+//! after a type has changed, the change is incompatible with older nodes and stored data: increment the type's version
+//! and read the old layout in `Versioned::upgrade`.
 #![allow(clippy::unwrap_used, reason = "a test may fail")]
 
 use std::collections::BTreeMap;
@@ -11,7 +11,7 @@ use membership::detector::{Edge, EdgeReport, EdgeState};
 use membership::fact::{FactKey, SignedFact};
 use membership::id::{CellId, Incarnation, NetworkId, NodeId, ServiceId};
 use membership::member::{EngineState, Health, Profile, Resources};
-use membership::message::{Envelope, Message, Reading, Wish};
+use membership::message::{Envelope, Message, Reading, VolumeLeaseRequest};
 use membership::record::{Digest, Key, Kind, Record};
 use membership::sync::{Holding, KeyRange, SyncMessage};
 use membership::time::Wall;
@@ -23,7 +23,8 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// The value has these bytes, these bytes are the value, and neither fewer nor more are.
+/// Asserts that the value encodes to exactly these bytes and round-trips, and that shorter or longer input and wrong
+/// headers are rejected.
 fn golden<T: Versioned + PartialEq + Debug>(value: &T, expected: &str) {
     let bytes = wire::encode(value).unwrap();
     assert_eq!(hex(&bytes), expected, "the layout of {value:?}");
@@ -155,13 +156,13 @@ fn facts_about_a_member() {
 
 #[test]
 fn messages() {
-    let held = Holding {
+    let version = Holding {
         key: record().key,
         stamp: record().stamp,
         writer: record().writer,
         digest: Digest(0x55),
     };
-    let range = KeyRange { bucket: 9, after: None, until: Some(record().key), held: vec![held] };
+    let range = KeyRange { bucket: 9, after: None, until: Some(record().key), held: vec![version] };
     let messages = [
         (Message::Ping { seq: 1 }, "0101000001"),
         (Message::Ack { seq: 300 }, "01010001fb2c01"),
@@ -201,7 +202,7 @@ fn messages() {
         (
             Message::Borrow {
                 seq: 1,
-                wishes: vec![Wish { volume: 2, epoch: 3, has_it: true }],
+                wishes: vec![VolumeLeaseRequest { volume: 2, epoch: 3, has_it: true }],
                 back: vec![4],
             },
             "0101000e01010203010104",
@@ -210,7 +211,7 @@ fn messages() {
         (
             Message::Extend {
                 seq: 1,
-                wishes: vec![Wish { volume: 2, epoch: 3, has_it: true }],
+                wishes: vec![VolumeLeaseRequest { volume: 2, epoch: 3, has_it: true }],
                 hold: membership::time::Millis(5),
             },
             "01010010010102030105",
@@ -237,14 +238,14 @@ fn the_tags_are_all_different() {
     assert_eq!(tags, [1, 2, 3, 4, 5, 6]);
 }
 
-/// A type of which a second layout exists.
+/// A type at layout version 2.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
-struct Second {
+struct TwoVersions {
     number: u64,
     added: Option<String>,
 }
 
-impl Versioned for Second {
+impl Versioned for TwoVersions {
     const TAG: u8 = 250;
     const VERSION: u8 = 2;
     const LIMIT: usize = 64;
@@ -258,35 +259,38 @@ impl Versioned for Second {
 }
 
 #[test]
-fn an_older_layout_is_read_or_refused_in_words() {
-    assert_eq!(wire::decode(&[250, 1, 42]), Ok(Second { number: 42, added: None }));
-    assert_eq!(wire::decode::<Second>(&[250, 1, 42, 0]), Err(WireError::Trailing { left: 1 }));
+fn older_layout_is_upgraded_or_rejected() {
+    assert_eq!(wire::decode(&[250, 1, 42]), Ok(TwoVersions { number: 42, added: None }));
+    assert_eq!(wire::decode::<TwoVersions>(&[250, 1, 42, 0]), Err(WireError::Trailing { left: 1 }));
     let refused = Err(WireError::OlderVersion { tag: 250, found: 0, known: 2 });
-    assert_eq!(wire::decode::<Second>(&[250, 0, 42]), refused);
+    assert_eq!(wire::decode::<TwoVersions>(&[250, 0, 42]), refused);
     let older = Err(WireError::OlderVersion { tag: 2, found: 0, known: 1 });
     assert_eq!(wire::decode::<Record>(&[2, 0]), older);
 }
 
 #[test]
-fn what_is_too_large_is_neither_written_nor_read() {
-    let large = Second { number: 1, added: Some("x".repeat(80)) };
+fn oversized_value_is_neither_encoded_nor_decoded() {
+    let large = TwoVersions { number: 1, added: Some("x".repeat(80)) };
     assert!(matches!(wire::encode(&large), Err(WireError::TooLarge { limit: 64, .. })));
     let refused = Err(WireError::TooLarge { tag: 250, bytes: 65, limit: 64 });
-    assert_eq!(wire::decode::<Second>(&[250; 65]), refused);
+    assert_eq!(wire::decode::<TwoVersions>(&[250; 65]), refused);
 }
 
 #[test]
-fn a_hostile_length_is_an_error_and_no_allocation() {
-    // "This string has 2^62 bytes", and then nothing.
+fn malicious_length_fails_without_allocating() {
+    // A string length of 2^62 bytes, with no data after it.
     let bytes = [250, 2, 1, 1, 253, 0, 0, 0, 0, 0, 0, 0, 64];
-    assert!(matches!(wire::decode::<Second>(&bytes), Err(WireError::Malformed { tag: 250, .. })));
+    assert!(matches!(
+        wire::decode::<TwoVersions>(&bytes),
+        Err(WireError::Malformed { tag: 250, .. })
+    ));
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..Default::default() })]
 
     #[test]
-    fn no_bytes_panic(tag in 0..7u8, version in 0..3u8, body in proptest::collection::vec(any::<u8>(), 0..300)) {
+    fn arbitrary_bytes_never_panic(tag in 0..7u8, version in 0..3u8, body in proptest::collection::vec(any::<u8>(), 0..300)) {
         let bytes = [&[tag, version], &body[..]].concat();
         let _ = wire::decode::<Envelope>(&bytes);
         let _ = wire::decode::<Record>(&bytes);
@@ -296,15 +300,15 @@ proptest! {
         let _ = wire::decode::<EdgeReport>(&bytes);
     }
 
-    /// Damage to a valid message is an error or another valid message, never a panic.
+    /// A corrupted message decodes to an error or another valid message, and never panics.
     #[test]
-    fn damaged_messages_do_not_panic(place: usize, change: u8, cut: usize) {
+    fn corrupted_messages_do_not_panic(offset: usize, change: u8, truncate_by: usize) {
         let records = vec![record(), record()];
         let message = Message::Records { records, confirm: false };
         let mut bytes = wire::encode(&Envelope { cell: CellId(0), message }).unwrap();
-        let place = place % bytes.len();
-        bytes[place] ^= change;
-        bytes.truncate(bytes.len() - cut % 3);
+        let offset = offset % bytes.len();
+        bytes[offset] ^= change;
+        bytes.truncate(bytes.len() - truncate_by % 3);
         let _ = wire::decode::<Envelope>(&bytes);
     }
 

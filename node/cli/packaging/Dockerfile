@@ -1,4 +1,4 @@
-# shoal in a container, for those who run everything that way. docs/OPERATING.md says how it is started.
+# Runs shoal itself in a container. docs/OPERATING.md explains how to start it.
 FROM debian:stable-slim
 RUN apt-get update \
     && apt-get install -y --no-install-recommends ca-certificates nftables iptables \

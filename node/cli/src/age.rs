@@ -1,8 +1,8 @@
-//! Times for people: "3 minutes ago".
+//! Human-readable relative times, such as "3 minutes ago".
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// Seconds since 1970 of an RFC 3339 time in UTC, as the API writes them.
+/// Parses an RFC 3339 time in UTC, as the API formats it, into seconds since the Unix epoch.
 fn unix_seconds(text: &str) -> Option<i64> {
     let number = |range: std::ops::Range<usize>| text.get(range)?.parse::<i64>().ok();
     let (year, month, day) = (number(0..4)?, number(5..7)?, number(8..10)?);
@@ -30,16 +30,16 @@ pub(crate) fn seconds_since(text: &str) -> Option<i64> {
     Some(now().saturating_sub(unix_seconds(text)?))
 }
 
-/// `about a minute ago`; what cannot be read is shown as it is.
+/// Formats a time as, for example, `about a minute ago`. Unparsable input is returned unchanged.
 pub(crate) fn ago(text: &str) -> String {
     match unix_seconds(text) {
-        Some(then) => format!("{} ago", span(now().saturating_sub(then))),
+        Some(then) => format!("{} ago", format_duration(now().saturating_sub(then))),
         None => text.to_owned(),
     }
 }
 
-/// In the docker CLI's words, which people's eyes are used to.
-pub(crate) fn span(seconds: i64) -> String {
+/// Formats a duration with the docker CLI's wording.
+pub(crate) fn format_duration(seconds: i64) -> String {
     match seconds {
         ..=0 => "less than a second".to_owned(),
         1 => "1 second".to_owned(),
@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_read_as_written() {
+    fn rfc3339_times_are_parsed() {
         assert_eq!(unix_seconds("1970-01-01T00:00:00.000Z"), Some(0));
         assert_eq!(unix_seconds("2024-02-29T12:34:56.789Z"), Some(1_709_210_096));
         assert_eq!(unix_seconds("2026-01-31T12:00:00Z"), Some(1_769_860_800));
@@ -71,15 +71,15 @@ mod tests {
     }
 
     #[test]
-    fn spans_are_dockers() {
-        for (seconds, words) in [
+    fn durations_use_dockers_wording() {
+        for (seconds, expected) in [
             (-5, "less than a second"),
             (59, "59 seconds"),
             (61, "about a minute"),
             (3600, "about an hour"),
             (90_000, "25 hours"),
         ] {
-            assert_eq!(span(seconds), words);
+            assert_eq!(format_duration(seconds), expected);
         }
     }
 }

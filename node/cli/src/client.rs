@@ -1,4 +1,4 @@
-//! HTTP over the node's Unix socket: small requests with deadlines, and streams without an end.
+//! HTTP client for the node's Unix socket: small requests with timeouts, and unbounded streams.
 
 use std::io;
 use std::path::PathBuf;
@@ -13,14 +13,14 @@ use hyper_util::rt::TokioIo;
 use serde_json::Value;
 use tokio::net::UnixStream;
 
-/// How long a node may take to accept the connection.
-const CONNECT_TIME: Duration = Duration::from_secs(5);
-/// How long it may take to answer. A command waits for two disks; the node gives up before we do.
-const ANSWER_TIME: Duration = Duration::from_secs(60);
-/// The largest answer that is read: some ten thousand tasks.
-const MAX_ANSWER_BYTES: usize = 256 * 1024 * 1024;
+/// Timeout for the node to accept the connection.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Response timeout. A command waits until two nodes have persisted it, and the node's own timeout for that is shorter.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum response size, enough for tens of thousands of tasks.
+const MAX_RESPONSE_BYTES: usize = 256 * 1024 * 1024;
 
-/// Why there is no answer, or not the wanted one.
+/// A failed or rejected API request.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum ClientError {
     #[error(
@@ -34,11 +34,11 @@ pub(crate) enum ClientError {
     #[error("{message}")]
     Refused { status: StatusCode, message: String },
     #[error(
-        "the node's answer was cut off: {0}. What was asked may or may not have happened; look with `shoal service ls`"
+        "the node's response was interrupted: {0}. The request may or may not have been applied; check with `shoal service ls`"
     )]
-    Broken(String),
-    #[error("the node did not answer within {} s. What was asked may or may not have happened; look with `shoal status`", .0.as_secs())]
-    TooSlow(Duration),
+    Interrupted(String),
+    #[error("the node did not respond within {} s. The request may or may not have been applied; check with `shoal status`", .0.as_secs())]
+    Timeout(Duration),
 }
 
 impl ClientError {
@@ -46,7 +46,7 @@ impl ClientError {
         matches!(self, Self::Refused { status, .. } if *status == StatusCode::NOT_FOUND)
     }
 
-    /// Somebody else changed the thing between our reading and our writing.
+    /// Whether the update was rejected because the object was modified concurrently.
     pub(crate) fn is_out_of_sequence(&self) -> bool {
         matches!(self, Self::Refused { message, .. } if message.ends_with("update out of sequence"))
     }
@@ -60,7 +60,7 @@ pub(crate) trait RequestBody:
 impl<B: Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static> RequestBody for B {}
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// One node's API.
+/// A client for one node's API.
 #[derive(Clone, Debug)]
 pub(crate) struct Client {
     socket: PathBuf,
@@ -83,18 +83,19 @@ impl Client {
         self.exchange(Method::DELETE, path, None).await
     }
 
-    /// A stream: only its head has a deadline. Dropping it ends the call.
+    /// Starts a streaming GET. Only the response head has a timeout. Dropping the body cancels the request.
     pub(crate) async fn stream(&self, path: &str) -> Result<Incoming, ClientError> {
-        let response = within(self.send(Method::GET, path, None)).await?;
+        let response = with_timeout(self.send(Method::GET, path, None)).await?;
         if response.status().is_success() {
             return Ok(response.into_body());
         }
         let status = response.status();
-        let body = within(read(response.into_body())).await?;
-        Err(refusal(status, &body))
+        let body = with_timeout(read(response.into_body())).await?;
+        Err(error_from_response(status, &body))
     }
 
-    /// A request without a deadline, whose body and response may be of any size. Dropping it ends the call.
+    /// Sends a request with no timeout and no size limit on its body or response. Dropping the response cancels the
+    /// request.
     pub(crate) async fn transfer(
         &self,
         method: Method,
@@ -108,7 +109,7 @@ impl Client {
         if status.is_success() {
             return Ok(response);
         }
-        Err(refusal(status, &within(read(response.into_body())).await?))
+        Err(error_from_response(status, &with_timeout(read(response.into_body())).await?))
     }
 
     /// Posts a request whose connection then carries raw bytes both ways.
@@ -119,29 +120,33 @@ impl Client {
     ) -> Result<TokioIo<Upgraded>, ClientError> {
         let request = Request::post(path).header("Content-Type", "application/json");
         let request = request.header("Connection", "Upgrade").header("Upgrade", "tcp");
-        let response = within(self.send_request(request, Full::from(body.to_string()))).await?;
+        let response =
+            with_timeout(self.send_request(request, Full::from(body.to_string()))).await?;
         let status = response.status();
         if status != StatusCode::SWITCHING_PROTOCOLS {
-            return Err(refusal(status, &within(read(response.into_body())).await?));
+            return Err(error_from_response(
+                status,
+                &with_timeout(read(response.into_body())).await?,
+            ));
         }
         let upgraded = hyper::upgrade::on(response).await;
-        upgraded.map(TokioIo::new).map_err(|error| ClientError::Broken(error.to_string()))
+        upgraded.map(TokioIo::new).map_err(|error| ClientError::Interrupted(error.to_string()))
     }
 
     /// Reads the JSON body of a response to [`Client::transfer`].
     pub(crate) async fn json(response: Response<Incoming>) -> Result<Value, ClientError> {
-        serde_json::from_slice(&within(read(response.into_body())).await?)
-            .map_err(|error| ClientError::Broken(format!("it is not JSON ({error})")))
+        serde_json::from_slice(&with_timeout(read(response.into_body())).await?)
+            .map_err(|error| ClientError::Interrupted(format!("it is not JSON ({error})")))
     }
 
-    /// Passes a question of somebody else on, and the answer back as it comes.
-    pub(crate) async fn pass(
+    /// Proxies a request to the node and returns the response as a stream.
+    pub(crate) async fn forward(
         &self,
         method: Method,
         path: &str,
         body: Bytes,
     ) -> Result<Response<Incoming>, ClientError> {
-        within(self.send_bytes(method, path, body)).await
+        with_timeout(self.send_bytes(method, path, body)).await
     }
 
     async fn exchange(
@@ -150,20 +155,20 @@ impl Client {
         path: &str,
         body: Option<&Value>,
     ) -> Result<Value, ClientError> {
-        let (status, body) = within(async {
+        let (status, body) = with_timeout(async {
             let response = self.send(method, path, body).await?;
             let status = response.status();
             Ok((status, read(response.into_body()).await?))
         })
         .await?;
         if !status.is_success() {
-            return Err(refusal(status, &body));
+            return Err(error_from_response(status, &body));
         }
         if body.is_empty() {
             return Ok(Value::Null);
         }
         serde_json::from_slice(&body)
-            .map_err(|error| ClientError::Broken(format!("it is not JSON ({error})")))
+            .map_err(|error| ClientError::Interrupted(format!("it is not JSON ({error})")))
     }
 
     async fn send(
@@ -192,22 +197,22 @@ impl Client {
         request: hyper::http::request::Builder,
         body: impl RequestBody,
     ) -> Result<Response<Incoming>, ClientError> {
-        let stream = tokio::time::timeout(CONNECT_TIME, UnixStream::connect(&self.socket))
+        let stream = tokio::time::timeout(CONNECT_TIMEOUT, UnixStream::connect(&self.socket))
             .await
-            .map_err(|_| self.unreachable("it does not accept the connection"))?
+            .map_err(|_| self.unreachable("connection timed out"))?
             .map_err(|error| match error.kind() {
                 io::ErrorKind::PermissionDenied => ClientError::Denied(self.socket.clone()),
                 _ => self.unreachable(reason(&error)),
             })?;
-        let broken = |error: hyper::Error| ClientError::Broken(error.to_string());
+        let broken = |error: hyper::Error| ClientError::Interrupted(error.to_string());
         let (mut sender, connection) =
             hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(broken)?;
-        // Its errors also end the response, where they are reported.
+        // Connection errors also fail the response, and are reported there.
         tokio::spawn(connection.with_upgrades());
         let request = request
             .header("Host", "shoal")
             .body(body)
-            .map_err(|error| ClientError::Broken(error.to_string()))?;
+            .map_err(|error| ClientError::Interrupted(error.to_string()))?;
         sender.send_request(request).await.map_err(broken)
     }
 
@@ -216,41 +221,47 @@ impl Client {
     }
 }
 
-async fn within<T>(work: impl Future<Output = Result<T, ClientError>>) -> Result<T, ClientError> {
-    tokio::time::timeout(ANSWER_TIME, work).await.unwrap_or(Err(ClientError::TooSlow(ANSWER_TIME)))
+async fn with_timeout<T>(
+    work: impl Future<Output = Result<T, ClientError>>,
+) -> Result<T, ClientError> {
+    tokio::time::timeout(RESPONSE_TIMEOUT, work)
+        .await
+        .unwrap_or(Err(ClientError::Timeout(RESPONSE_TIMEOUT)))
 }
 
 async fn read(body: Incoming) -> Result<Bytes, ClientError> {
-    let whole = Limited::new(body, MAX_ANSWER_BYTES).collect().await;
-    whole.map(http_body_util::Collected::to_bytes).map_err(|e| ClientError::Broken(e.to_string()))
+    let collected = Limited::new(body, MAX_RESPONSE_BYTES).collect().await;
+    collected
+        .map(http_body_util::Collected::to_bytes)
+        .map_err(|e| ClientError::Interrupted(e.to_string()))
 }
 
 fn reason(error: &io::Error) -> String {
     match error.kind() {
         io::ErrorKind::NotFound => "no such file".to_owned(),
-        io::ErrorKind::ConnectionRefused => "nobody answers on it".to_owned(),
+        io::ErrorKind::ConnectionRefused => "connection refused".to_owned(),
         _ => error.to_string(),
     }
 }
 
-fn refusal(status: StatusCode, body: &[u8]) -> ClientError {
+fn error_from_response(status: StatusCode, body: &[u8]) -> ClientError {
     let message = serde_json::from_slice::<Value>(body)
         .ok()
         .and_then(|value| value["message"].as_str().map(str::to_owned))
-        .unwrap_or_else(|| format!("the node answered {status}"));
-    // What a dockerd outside a swarm says to everything that is not its own.
+        .unwrap_or_else(|| format!("the node responded with {status}"));
+    // A dockerd that is not in a swarm returns this for every swarm endpoint.
     let message = if message.starts_with("This node is not a swarm manager") {
-        "this is the socket of a Docker engine, not of a shoal node: name the node's with --host (its default is unix:///run/shoal/docker.sock)".to_owned()
+        "this is the socket of a Docker engine, not of a shoal node: pass the node's socket with --host (the default is unix:///run/shoal/docker.sock)".to_owned()
     } else if message == "page not found" {
-        "page not found: is this the socket of a shoal node, and of a version that knows this command?".to_owned()
+        "page not found: is this the socket of a shoal node, and does its version support this command?".to_owned()
     } else {
         message
     };
     ClientError::Refused { status, message }
 }
 
-/// A value in a path or a query.
-pub(crate) fn encoded(text: &str) -> String {
+/// Percent-encodes a path segment or query value.
+pub(crate) fn url_encode(text: &str) -> String {
     text.bytes()
         .map(|byte| match byte {
             b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'_' | b'.' => {
@@ -261,7 +272,7 @@ pub(crate) fn encoded(text: &str) -> String {
         .collect()
 }
 
-/// `?filters=…`
+/// Builds the `filters=…` query parameter.
 pub(crate) fn filters(filters: &Value) -> String {
-    format!("filters={}", encoded(&filters.to_string()))
+    format!("filters={}", url_encode(&filters.to_string()))
 }

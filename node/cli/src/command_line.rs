@@ -1,4 +1,4 @@
-//! The commands, and where each goes.
+//! Top-level command definitions and dispatch.
 
 use std::path::PathBuf;
 
@@ -6,7 +6,7 @@ use clap::{Args, CommandFactory, Parser, Subcommand};
 
 use crate::client::Client;
 use crate::exit::{Failure, Outcome};
-use crate::output::say;
+use crate::output::print_line;
 use crate::service::{self, ServiceCommand};
 use crate::{
     configs, conflicts, dashboard, demo, exec, explain, host, hosts, import, join, leave, networks,
@@ -15,19 +15,19 @@ use crate::{
 
 const EXIT_CODES: &str = "\
 Exit codes:
-  0  done
-  1  refused or failed; the text says why and what is still true
-  2  the command line is wrong; nothing was sent
-  3  the change is stored and has not come about (yet); of `plan`: something would be left waiting
+  0  success
+  1  rejected or failed; the message gives the cause and the resulting state
+  2  invalid usage; no request was sent
+  3  the change is stored but has not converged (yet); for `plan`: replicas would stay pending
   4  no shoal node could be reached
 
-The node is found by --host, else SHOAL_HOST, else DOCKER_HOST, else unix:///run/shoal/docker.sock.
-The docker command line works as well: docker -H unix:///run/shoal/docker.sock service ls";
+The node's address comes from --host, SHOAL_HOST or DOCKER_HOST, in that order, and defaults to unix:///run/shoal/docker.sock.
+The docker CLI also works: docker -H unix:///run/shoal/docker.sock service ls";
 
 /// Runs containers on many Docker hosts without a manager.
 #[derive(Parser, Clone, Debug)]
 #[command(name = "shoal", version, after_help = EXIT_CODES)]
-pub(crate) struct Shoal {
+pub(crate) struct Cli {
     #[command(flatten)]
     host: HostFlag,
     #[command(subcommand)]
@@ -36,77 +36,78 @@ pub(crate) struct Shoal {
 
 #[derive(Args, Clone, Debug)]
 struct HostFlag {
-    /// The node to ask, as unix:///path
+    /// API socket of the node, as unix:///path
     #[arg(long, short = 'H', global = true, env = "SHOAL_HOST", value_name = "ADDRESS")]
     host: Option<String>,
 }
 
 #[derive(Subcommand, Clone, Debug)]
 enum Command {
-    /// Start a node on this machine, and join others
+    /// Start a node on this machine, optionally joining a cluster
     Up(Box<up::UpFlags>),
-    /// Watch a cluster on this machine lose a host and recover; needs nothing and leaves nothing
+    /// Run a temporary cluster on this machine and watch it recover from a host failure; needs no setup and cleans up
+    /// afterwards
     Demo(demo::DemoFlags),
-    /// Hand this node's replicas over to the others and leave the cluster
+    /// Move this node's replicas to other nodes and leave the cluster
     Leave(leave::LeaveFlags),
     /// Show this node, the members, and the outages and warnings of the whole cluster
     Status(service::FormatFlag),
-    /// Show what hosts and services use, live
+    /// Show live resource usage of hosts and services
     Top(top::TopFlags),
-    /// Show the cluster in a browser: hosts, replicas, load, and what would happen if a host died
+    /// Open a web dashboard with hosts, replicas, load and what-if plans for host failures
     Dashboard(dashboard::DashboardFlags),
-    /// Print the token and the command with which another machine joins
+    /// Print the join token and the command that joins another machine
     Token(token::TokenFlags),
-    /// Join another cluster with this machine's node, which must be alone and have nothing
+    /// Join this node to another cluster; it must be an empty single-node cluster
     Join(join::JoinFlags),
-    /// Bring further hosts into the cluster
+    /// Add hosts to the cluster, and list provisioned hosts
     #[command(subcommand)]
     Host(hosts::HostCommand),
-    /// List, inspect and change the members
+    /// List, inspect and update nodes
     #[command(subcommand)]
     Node(nodes::NodeCommand),
-    /// Create, list, change and remove services
+    /// Create, list, update and remove services
     #[command(subcommand)]
     Service(ServiceCommand),
     /// Run a command in a replica on any host
     Exec(exec::ExecFlags),
-    /// Create, list and remove the networks between hosts
+    /// Create, list and remove overlay networks
     #[command(subcommand)]
     Network(networks::NetworkCommand),
     /// List, back up and restore replicated volumes, and manage their conflict copies
     #[command(subcommand)]
     Volume(volumes::VolumeCommand),
-    /// Foresee what would move where if hosts were lost, drained or added, or services scaled
+    /// Preview how replicas would move if hosts failed, were drained or added, or services were scaled
     Plan(Box<plan::PlanFlags>),
-    /// Say why a replica is where it is, or nowhere
+    /// Explain the placement of a replica, or why it is pending
     Explain(explain::ExplainFlags),
     /// Replace the content of configs in place
     #[command(subcommand)]
     Config(configs::ConfigCommand),
-    /// Create here what another orchestrator runs
+    /// Import services from another orchestrator
     #[command(subcommand)]
     Import(import::ImportCommand),
-    /// Look at edits that lost against a concurrent one
+    /// Review edits that were overwritten by a concurrent edit
     #[command(subcommand)]
     Conflicts(conflicts::ConflictsCommand),
-    /// Play failures in virtual time, with this program's own code, before they happen
+    /// Simulate failures in virtual time, using the same code as a real node
     #[command(subcommand)]
     Simulate(Box<simulations::command::Simulate>),
-    /// Print the version of this program
+    /// Print the version of shoal
     Version,
-    /// Print a shell's completion script
+    /// Print a shell completion script
     Completion {
         #[arg(value_enum)]
         shell: clap_complete::Shell,
     },
-    /// Write the manual pages into a folder
+    /// Write the man pages to a directory
     Manual {
         #[arg(value_name = "DIR")]
         folder: PathBuf,
     },
 }
 
-pub(crate) async fn run(line: Shoal) -> Outcome {
+pub(crate) async fn run(line: Cli) -> Outcome {
     let client = || -> Result<Client, Failure> {
         let docker_host = std::env::var("DOCKER_HOST").ok();
         Ok(Client::new(host::socket(line.host.host.as_deref(), docker_host.as_deref())?))
@@ -131,16 +132,16 @@ pub(crate) async fn run(line: Shoal) -> Outcome {
         Command::Config(command) => configs::run(&client()?, command).await,
         Command::Import(command) => import::run(&client()?, command).await,
         Command::Conflicts(command) => conflicts::run(&client()?, command).await,
-        Command::Simulate(what) => simulate::run(*what, client).await,
-        Command::Version => say(Shoal::command().render_version().trim_end()),
+        Command::Simulate(simulation) => simulate::run(*simulation, client).await,
+        Command::Version => print_line(Cli::command().render_version().trim_end()),
         Command::Completion { shell } => {
-            let mut command = Shoal::command();
+            let mut command = Cli::command();
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut command, "shoal", &mut script);
-            say(String::from_utf8_lossy(&script).trim_end())
+            print_line(String::from_utf8_lossy(&script).trim_end())
         }
         Command::Manual { folder } => {
-            clap_mangen::generate_to(Shoal::command(), &folder).map_err(|error| {
+            clap_mangen::generate_to(Cli::command(), &folder).map_err(|error| {
                 Failure::failed(format!("cannot write to {}: {error}", folder.display()))
             })
         }
@@ -152,16 +153,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_definition_is_sound() {
-        Shoal::command().debug_assert();
+    fn clap_definition_is_valid() {
+        Cli::command().debug_assert();
     }
 
     fn accepts(line: &str) -> bool {
-        Shoal::try_parse_from(line.split(' ')).is_ok()
+        Cli::try_parse_from(line.split(' ')).is_ok()
     }
 
     #[test]
-    fn what_people_type_is_understood() {
+    fn valid_command_lines_are_accepted() {
         for line in [
             "shoal up --name a --listen 0.0.0.0:7946 --join b:7946 --join c:7946 --label k=v",
             "shoal service create --name web --replicas 100 nodejs",
@@ -192,6 +193,12 @@ mod tests {
             "shoal config update site ./site.conf --signal HUP",
             "shoal import swarm",
             "shoal token rotate",
+            "shoal token --single-use",
+            "shoal token --ticket",
+            "shoal volume force-promote db",
+            "shoal volume take db",
+            "shoal up --hosts-scale-down-delay 5m",
+            "shoal up --hosts-calm 5m",
             "shoal host ls",
             "shoal import swarm --from unix:///x --stopped --secrets . --dry-run --format json web db",
             "shoal service create --secret key --config source=site,target=/etc/site busybox",
@@ -207,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_sense_is_wrong_usage() {
+    fn invalid_command_lines_are_rejected() {
         for line in [
             "shoal",
             "shoal service create",

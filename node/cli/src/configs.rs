@@ -1,5 +1,5 @@
-//! `shoal config`: what Docker has no word for. Configs are created, listed and removed with
-//! `docker config`; here a config is given another content, in place.
+//! `shoal config`: replaces a config's content in place, which Docker has no command for. Configs are created, listed
+//! and removed with `docker config`.
 
 use std::io::Read;
 use std::path::PathBuf;
@@ -9,25 +9,24 @@ use base64::engine::general_purpose::STANDARD;
 use clap::Subcommand;
 use serde_json::{Value, json};
 
-use crate::client::{Client, encoded};
+use crate::client::{Client, url_encode};
 use crate::exit::{Failure, Outcome};
-use crate::output::say;
+use crate::output::print_line;
 
-/// More than any config may have: what is larger is refused by the node, in words.
-const MOST_BYTES: u64 = 2 * 1024 * 1024;
+/// Read limit. It exceeds the maximum config size, so the node rejects oversized content with its own message.
+const MAX_BYTES: u64 = 2 * 1024 * 1024;
 
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum ConfigCommand {
-    /// Give a config another content; running tasks get the file replaced
+    /// Replace a config's content, and update the file in running tasks
     ///
-    /// The file is written in place, without a new container. Give --signal to have the tasks read it
-    /// again.
+    /// The file is rewritten in place, without recreating containers. Use --signal to make the tasks reload it.
     Update {
-        /// Name, id, or the beginning of the id
+        /// Name, id or id prefix
         config: String,
-        /// The new content; - reads it from standard input
+        /// File with the new content; - reads standard input
         file: PathBuf,
-        /// Sent to each task whose file was replaced, such as HUP
+        /// Signal to send to each task whose file was replaced, such as HUP
         #[arg(long)]
         signal: Option<String>,
     },
@@ -39,25 +38,25 @@ pub(crate) async fn run(client: &Client, command: ConfigCommand) -> Outcome {
         let text = format!("cannot read {}: {error}; nothing was changed", file.display());
         Failure::failed(text)
     })?;
-    let mut path = format!("/shoal/v1/configs/{}/data", encoded(&config));
+    let mut path = format!("/shoal/v1/configs/{}/data", url_encode(&config));
     if let Some(signal) = &signal {
-        path = format!("{path}?signal={}", encoded(signal));
+        path = format!("{path}?signal={}", url_encode(signal));
     }
-    let answer = client.post(&path, &json!({ "Data": STANDARD.encode(content) })).await?;
-    let services = answer["services"].as_array().map(Vec::as_slice).unwrap_or_default();
+    let response = client.post(&path, &json!({ "Data": STANDARD.encode(content) })).await?;
+    let services = response["services"].as_array().map(Vec::as_slice).unwrap_or_default();
     let names: Vec<&str> = services.iter().filter_map(Value::as_str).collect();
     match names.as_slice() {
-        [] => say(format!("{config}: no service uses it")),
-        names => say(format!("{config}: goes to the tasks of {}", names.join(", "))),
+        [] => print_line(format!("{config}: no service uses it")),
+        names => print_line(format!("{config}: updating the tasks of {}", names.join(", "))),
     }
 }
 
 fn read(file: &PathBuf) -> std::io::Result<Vec<u8>> {
     let mut content = Vec::new();
     if file.as_os_str() == "-" {
-        std::io::stdin().take(MOST_BYTES).read_to_end(&mut content)?;
+        std::io::stdin().take(MAX_BYTES).read_to_end(&mut content)?;
     } else {
-        std::fs::File::open(file)?.take(MOST_BYTES).read_to_end(&mut content)?;
+        std::fs::File::open(file)?.take(MAX_BYTES).read_to_end(&mut content)?;
     }
     Ok(content)
 }

@@ -1,7 +1,7 @@
-//! `shoal dashboard`: the cluster's page in a browser.
+//! `shoal dashboard`: serves the cluster's web dashboard to a local browser.
 //!
-//! The node serves the page and what it asks for on its socket. This lets a browser of this machine have them: on a port of
-//! the loopback address, and only whoever has the key that is in the printed address. Nothing can be changed by it.
+//! The node serves the page and its data on the API socket. This command is a read-only proxy for them on a loopback
+//! port. Data requests need the random key in the printed URL.
 
 use std::convert::Infallible;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -19,61 +19,66 @@ use tokio::net::TcpListener;
 
 use crate::client::{Client, filters};
 use crate::exit::{Failure, Outcome};
-use crate::output::say;
+use crate::output::print_line;
 
 const KEY_HEADER: &str = "x-shoal-key";
-const MAX_QUESTION_BYTES: usize = 64 * 1024;
+const MAX_REQUEST_BYTES: usize = 64 * 1024;
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct DashboardFlags {
-    /// The port of 127.0.0.1 that the browser asks; a free one where it is not given
+    /// Port to listen on at 127.0.0.1; 0 picks a free port
     #[arg(long, default_value_t = 0)]
     port: u16,
 }
 
-type Answer = Response<BoxBody<Bytes, hyper::Error>>;
+type ProxyResponse = Response<BoxBody<Bytes, hyper::Error>>;
 
 pub(crate) async fn run(client: &Client, flags: &DashboardFlags) -> Outcome {
-    // Better now than in the browser.
+    // Report an unreachable node here rather than in the browser.
     client.get("/shoal/v1/overview").await?;
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, flags.port));
     let listener = TcpListener::bind(address)
         .await
-        .map_err(|error| Failure::failed(format!("cannot listen at {address}: {error}")))?;
+        .map_err(|error| Failure::failed(format!("cannot listen on {address}: {error}")))?;
     let port = listener.local_addr().map_err(|e| Failure::failed(e.to_string()))?.port();
-    let key = key()?;
-    say(format!("http://127.0.0.1:{port}/#key={key}"))?;
-    say(
-        "Open this in a browser of this machine. Who has the address sees the cluster, and changes nothing; Ctrl-C ends it.",
+    let key = generate_key()?;
+    print_line(format!("http://127.0.0.1:{port}/#key={key}"))?;
+    print_line(
+        "Open this URL in a browser on this machine. Anyone with the URL has read-only access to the cluster. Press Ctrl-C to stop.",
     )?;
-    say(format!("From another machine: ssh -L {port}:127.0.0.1:{port} THIS-HOST"))?;
+    print_line(format!("From another machine: ssh -L {port}:127.0.0.1:{port} THIS-HOST"))?;
     loop {
         let Ok((stream, _)) = listener.accept().await else { continue };
         let (client, key) = (client.clone(), key.clone());
         tokio::spawn(async move {
-            let answer = service_fn(move |request| {
+            let service = service_fn(move |request| {
                 let (client, key) = (client.clone(), key.clone());
-                async move { Ok::<_, Infallible>(answer(&client, &key, port, request).await) }
+                async move { Ok::<_, Infallible>(handle_request(&client, &key, port, request).await) }
             });
-            // A browser that goes away in the middle is no error.
+            // A browser that disconnects mid-request is not an error.
             let _ = hyper::server::conn::http1::Builder::new()
                 .timer(TokioTimer::new())
-                .serve_connection(TokioIo::new(stream), answer)
+                .serve_connection(TokioIo::new(stream), service)
                 .await;
         });
     }
 }
 
-fn key() -> Result<String, Failure> {
+fn generate_key() -> Result<String, Failure> {
     use std::io::Read;
     let mut bytes = [0; 16];
     let random =
         std::fs::File::open("/dev/urandom").and_then(|mut file| file.read_exact(&mut bytes));
-    random.map_err(|error| Failure::failed(format!("cannot draw a key: {error}")))?;
+    random.map_err(|error| Failure::failed(format!("cannot generate a key: {error}")))?;
     Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
-async fn answer(client: &Client, key: &str, port: u16, request: Request<Incoming>) -> Answer {
+async fn handle_request(
+    client: &Client,
+    key: &str,
+    port: u16,
+    request: Request<Incoming>,
+) -> ProxyResponse {
     let path = request.uri().path_and_query().map_or("/", |path| path.as_str()).to_owned();
     let file = match path.as_str() {
         "/" => Some("index.html"),
@@ -81,42 +86,45 @@ async fn answer(client: &Client, key: &str, port: u16, request: Request<Incoming
         "/style.css" => Some("style.css"),
         _ => None,
     };
-    // A page of another site can make the browser ask, by a name of its own that leads here.
-    if !is_meant(request.headers(), port) {
-        return refusal(StatusCode::MISDIRECTED_REQUEST, "ask 127.0.0.1");
+    // Defends against DNS rebinding: another site can point its own name at this address.
+    if !is_expected_host(request.headers(), port) {
+        return error_response(
+            StatusCode::MISDIRECTED_REQUEST,
+            "unexpected Host header: use 127.0.0.1",
+        );
     }
     let (path, method) = match (file, request.method()) {
         (Some(file), &Method::GET) => (format!("/shoal/v1/page/{file}"), Method::GET),
-        (None, method) if may_be_asked(method, &path) => (restrict_events(path), method.clone()),
-        _ => return refusal(StatusCode::NOT_FOUND, "the page does not need this"),
+        (None, method) if is_allowed(method, &path) => (restrict_events(path), method.clone()),
+        _ => return error_response(StatusCode::NOT_FOUND, "not available through the dashboard"),
     };
     if file.is_none() && !has_key(request.headers(), key) {
-        let text = "open the address that `shoal dashboard` printed, with its key";
-        return refusal(StatusCode::FORBIDDEN, text);
+        let text = "open the URL that `shoal dashboard` printed, including its key";
+        return error_response(StatusCode::FORBIDDEN, text);
     }
-    let Ok(body) = Limited::new(request.into_body(), MAX_QUESTION_BYTES).collect().await else {
-        return refusal(StatusCode::PAYLOAD_TOO_LARGE, "too long a question");
+    let Ok(body) = Limited::new(request.into_body(), MAX_REQUEST_BYTES).collect().await else {
+        return error_response(StatusCode::PAYLOAD_TOO_LARGE, "request body too large");
     };
-    match client.pass(method, &path, body.to_bytes()).await {
+    match client.forward(method, &path, body.to_bytes()).await {
         Ok(response) => response.map(BodyExt::boxed),
-        Err(error) => refusal(StatusCode::BAD_GATEWAY, &error.to_string()),
+        Err(error) => error_response(StatusCode::BAD_GATEWAY, &error.to_string()),
     }
 }
 
-fn is_meant(headers: &HeaderMap, port: u16) -> bool {
+fn is_expected_host(headers: &HeaderMap, port: u16) -> bool {
     let host = headers.get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
     [format!("127.0.0.1:{port}"), format!("localhost:{port}")].iter().any(|known| known == host)
 }
 
 fn has_key(headers: &HeaderMap, key: &str) -> bool {
-    let said = headers.get(KEY_HEADER).map(|said| said.as_bytes()).unwrap_or_default();
-    // As long for a wrong key as for the right one.
-    said.len() == key.len()
-        && said.iter().zip(key.as_bytes()).fold(0, |odd, (a, b)| odd | (a ^ b)) == 0
+    let provided = headers.get(KEY_HEADER).map(|provided| provided.as_bytes()).unwrap_or_default();
+    // Constant-time comparison.
+    provided.len() == key.len()
+        && provided.iter().zip(key.as_bytes()).fold(0, |diff, (a, b)| diff | (a ^ b)) == 0
 }
 
-/// What the page asks. None of it changes anything.
-fn may_be_asked(method: &Method, path: &str) -> bool {
+/// Whether the dashboard uses this endpoint. All such endpoints are read-only.
+fn is_allowed(method: &Method, path: &str) -> bool {
     let path = path.split('?').next().unwrap_or_default();
     let parts: Vec<&str> = path.split('/').skip(1).collect();
     matches!(
@@ -127,7 +135,8 @@ fn may_be_asked(method: &Method, path: &str) -> bool {
     )
 }
 
-/// Limits a request for events to the cluster's. The engine's events show the command lines of `docker exec` and of health checks.
+/// Restricts an events request to cluster events. Engine events expose the command lines of `docker exec` and of health
+/// checks.
 fn restrict_events(path: String) -> String {
     let (endpoint, query) = path.split_once('?').unwrap_or((&path, ""));
     if endpoint != "/events" {
@@ -139,11 +148,11 @@ fn restrict_events(path: String) -> String {
     format!("/events?{}", [scope.as_str()].into_iter().chain(times).collect::<Vec<_>>().join("&"))
 }
 
-fn refusal(status: StatusCode, text: &str) -> Answer {
+fn error_response(status: StatusCode, text: &str) -> ProxyResponse {
     let body = serde_json::json!({ "message": text }).to_string();
-    let mut answer = Response::new(Full::from(body).map_err(|never| match never {}).boxed());
-    *answer.status_mut() = status;
-    answer
+    let mut response = Response::new(Full::from(body).map_err(|never| match never {}).boxed());
+    *response.status_mut() = status;
+    response
 }
 
 #[cfg(test)]
@@ -151,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_the_page_needs_is_passed_on() {
+    fn only_dashboard_endpoints_are_proxied() {
         for (method, path) in [
             ("GET", "/shoal/v1/overview"),
             ("GET", "/shoal/v1/load?hour=true"),
@@ -160,7 +169,7 @@ mod tests {
             ("GET", "/services/abc/logs?stdout=1"),
             ("GET", "/events?since=5"),
         ] {
-            assert!(may_be_asked(&method.parse().unwrap(), path), "{method} {path}");
+            assert!(is_allowed(&method.parse().unwrap(), path), "{method} {path}");
         }
         for (method, path) in [
             ("GET", "/shoal/v1/token"),
@@ -171,16 +180,16 @@ mod tests {
             ("GET", "/services/../shoal/v1/token"),
             ("GET", "//shoal/v1/overview"),
         ] {
-            assert!(!may_be_asked(&method.parse().unwrap(), path), "{method} {path}");
+            assert!(!is_allowed(&method.parse().unwrap(), path), "{method} {path}");
         }
     }
 
     #[test]
-    fn a_browser_cannot_ask_for_the_engines_events() {
+    fn engine_events_are_not_exposed() {
         let cluster = "/events?filters=%7B%22scope%22%3A%5B%22swarm%22%5D%7D";
         assert_eq!(restrict_events("/events".to_owned()), cluster);
-        let asked = "/events?filters=%7B%7D&since=5&%66ilters=%7B%7D".to_owned();
-        assert_eq!(restrict_events(asked), format!("{cluster}&since=5"));
+        let requested = "/events?filters=%7B%7D&since=5&%66ilters=%7B%7D".to_owned();
+        assert_eq!(restrict_events(requested), format!("{cluster}&since=5"));
         assert_eq!(
             restrict_events("/shoal/v1/load?hour=true".to_owned()),
             "/shoal/v1/load?hour=true"
@@ -188,14 +197,14 @@ mod tests {
     }
 
     #[test]
-    fn another_name_or_another_key_gets_nothing() {
+    fn wrong_host_or_key_is_rejected() {
         let mut headers = HeaderMap::new();
-        assert!(!is_meant(&headers, 80) && !has_key(&headers, "abc"));
+        assert!(!is_expected_host(&headers, 80) && !has_key(&headers, "abc"));
         headers.insert(HOST, "evil.example:80".parse().unwrap());
         headers.insert(KEY_HEADER, "abd".parse().unwrap());
-        assert!(!is_meant(&headers, 80) && !has_key(&headers, "abc"));
+        assert!(!is_expected_host(&headers, 80) && !has_key(&headers, "abc"));
         headers.insert(HOST, "localhost:80".parse().unwrap());
         headers.insert(KEY_HEADER, "abc".parse().unwrap());
-        assert!(is_meant(&headers, 80) && has_key(&headers, "abc"));
+        assert!(is_expected_host(&headers, 80) && has_key(&headers, "abc"));
     }
 }

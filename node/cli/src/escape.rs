@@ -1,6 +1,7 @@
-//! Makes control characters in users' text visible, so that they cannot steer a terminal or forge a line of the log.
+//! Escapes control characters in user-supplied text, to prevent terminal escape injection and forged log lines.
 //!
-//! All of the program's own output passes through here: by [`crate::output`] for commands, by [`LogFields`] for the node's log.
+//! All of shoal's own output passes through here: via [`crate::output`] for commands, via [`LogFields`] for the node's
+//! log.
 //! The escapes are those of JSON, so JSON output keeps its meaning.
 
 use std::fmt::{self, Write};

@@ -10,11 +10,11 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
-use crate::client::{Client, encoded};
+use crate::client::{Client, url_encode};
 use crate::exit::{Code, Failure, Outcome};
 
 const BUFFER_BYTES: usize = 32 * 1024;
-/// The engine records the exit code shortly after the output ends. It is polled this often, this far apart.
+/// Attempts and interval for polling the exit code, which the engine records shortly after the output ends.
 const EXIT_POLLS: (u32, Duration) = (50, Duration::from_millis(100));
 
 #[derive(Args, Clone, Debug)]
@@ -40,7 +40,7 @@ pub(crate) struct ExecFlags {
     /// Run in this directory
     #[arg(long, short = 'w', value_name = "DIR")]
     workdir: Option<String>,
-    /// Set an environment variable; without a value, pass on this shell's
+    /// Set an environment variable; NAME alone takes its value from the current environment
     #[arg(long, short = 'e', value_name = "NAME[=VALUE]")]
     env: Vec<String>,
     /// SERVICE.SLOT, SERVICE.HOST or SERVICE (its first running replica), then the command [default: sh]
@@ -57,7 +57,7 @@ pub(crate) async fn run(client: &Client, flags: &ExecFlags) -> Outcome {
         [replica, command @ ..] => (replica, command),
     };
     let tty = flags.tty || !flags.no_tty && io::stdin().is_terminal() && io::stdout().is_terminal();
-    let container = client.get(&format!("/shoal/v1/containers/{}", encoded(replica))).await?;
+    let container = client.get(&format!("/shoal/v1/containers/{}", url_encode(replica))).await?;
     let env = flags.env.iter().filter_map(|entry| match entry.contains('=') {
         true => Some(entry.clone()),
         false => Some(format!("{entry}={}", std::env::var(entry).ok()?)),
@@ -67,9 +67,9 @@ pub(crate) async fn run(client: &Client, flags: &ExecFlags) -> Outcome {
         "Env": env.collect::<Vec<_>>(), "ConsoleSize": terminal_size().filter(|_| tty),
         "AttachStdin": true, "AttachStdout": true, "AttachStderr": true,
     });
-    let id = encoded(container["id"].as_str().unwrap_or_default());
+    let id = url_encode(container["id"].as_str().unwrap_or_default());
     let created = client.post(&format!("/containers/{id}/exec"), &exec).await?;
-    let path = format!("/exec/{}", encoded(created["Id"].as_str().unwrap_or_default()));
+    let path = format!("/exec/{}", url_encode(created["Id"].as_str().unwrap_or_default()));
     let stream = client.upgrade(&format!("{path}/start"), &json!({ "Tty": tty })).await?;
     let (output, input) = tokio::io::split(stream);
     let raw_mode = tty.then(RawMode::enter);
@@ -81,19 +81,19 @@ pub(crate) async fn run(client: &Client, flags: &ExecFlags) -> Outcome {
     };
     drop(raw_mode);
     let host = container["host"].as_str().unwrap_or_default();
-    let lost = |why: &str| {
+    let lost = |reason: &str| {
         Failure::failed(format!(
-            "the session on host {host} ended early ({why}); the command may still be running"
+            "the session on host {host} ended early ({reason}); the command may still be running"
         ))
     };
     match copied {
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {
-            return Err(Failure::of_output(&error));
+            return Err(Failure::from_output_error(&error));
         }
         Err(error) => return Err(lost(&error.to_string())),
         Ok(()) => {}
     }
-    match exit_code(client, &path).await.map_err(|why| lost(&why))? {
+    match exit_code(client, &path).await.map_err(|reason| lost(&reason))? {
         0 => Ok(()),
         code => Err(Failure::new(Code::Command(code), "")),
     }
@@ -142,7 +142,7 @@ async fn copy(mut from: impl AsyncRead + Unpin, mut to: impl Write) -> io::Resul
 /// Never returns: the command's output continues after its input has ended.
 async fn copy_input(mut stream: impl AsyncWrite + Unpin) {
     let (sender, mut chunks) = mpsc::channel(4);
-    // A read of standard input cannot be cancelled, and the runtime would wait for a thread of its own at exit.
+    // A read of standard input cannot be cancelled, so a Tokio blocking thread would delay exit.
     std::thread::spawn(move || {
         let mut buffer = vec![0; BUFFER_BYTES];
         while let Ok(length @ 1..) = io::stdin().read(&mut buffer) {
@@ -160,13 +160,13 @@ async fn copy_input(mut stream: impl AsyncWrite + Unpin) {
     std::future::pending().await
 }
 
-/// Rows and columns.
+/// Returns the terminal's rows and columns.
 fn terminal_size() -> Option<[u16; 2]> {
     let size = termios::tcgetwinsize(io::stdout()).ok()?;
     (size.ws_row > 0).then_some([size.ws_row, size.ws_col])
 }
 
-/// Never returns.
+/// Forwards terminal resizes to the exec session. Never returns.
 async fn follow_terminal_size(client: &Client, path: &str) {
     let Ok(mut changes) = signal(SignalKind::window_change()) else {
         return std::future::pending().await;

@@ -1,11 +1,11 @@
-//! How a command ends, for people and for scripts.
+//! Exit codes and error messages of commands.
 //!
 //! | code | meaning |
 //! | --- | --- |
-//! | 0 | done |
-//! | 1 | refused or failed; the text says why and what is still true |
-//! | 2 | the command line is wrong; nothing was sent |
-//! | 3 | the change was accepted and has not come about (yet): waited too long, paused, interrupted; of `plan`: something would be left waiting |
+//! | 0 | success |
+//! | 1 | rejected or failed; the message gives the cause and the resulting state |
+//! | 2 | invalid usage; no request was sent |
+//! | 3 | the change was accepted but has not converged (yet): timed out, paused or interrupted; for `plan`: replicas would stay pending |
 //! | 4 | no shoal node could be reached |
 
 use std::fmt;
@@ -15,9 +15,9 @@ use crate::client::ClientError;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Code {
-    /// Whoever read our output has gone away (`| head`): an end, not a failure, and nothing is said.
-    /// It is passed up like a failure so that whatever was started is ended first.
-    ReaderGone,
+    /// Standard output was closed (`| head`). The command exits successfully and silently. This propagates like a
+    /// failure so that cleanup still runs.
+    BrokenPipe,
     Failed,
     Usage,
     NotConverged,
@@ -29,7 +29,7 @@ pub(crate) enum Code {
 impl From<Code> for ExitCode {
     fn from(code: Code) -> Self {
         Self::from(match code {
-            Code::ReaderGone => 0,
+            Code::BrokenPipe => 0,
             Code::Failed => 1,
             Code::Usage => 2,
             Code::NotConverged => 3,
@@ -39,7 +39,7 @@ impl From<Code> for ExitCode {
     }
 }
 
-/// Why a command did not do what it was asked.
+/// A command's error message and exit code.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Failure {
     pub(crate) code: Code,
@@ -55,10 +55,10 @@ impl Failure {
         Self::new(Code::Failed, message)
     }
 
-    /// From writing to standard output.
-    pub(crate) fn of_output(error: &std::io::Error) -> Self {
+    /// Converts an error from writing to standard output.
+    pub(crate) fn from_output_error(error: &std::io::Error) -> Self {
         let code = if error.kind() == std::io::ErrorKind::BrokenPipe {
-            Code::ReaderGone
+            Code::BrokenPipe
         } else {
             Code::Failed
         };
@@ -82,7 +82,7 @@ impl From<ClientError> for Failure {
     fn from(error: ClientError) -> Self {
         let code = match error {
             ClientError::Unreachable { .. } | ClientError::Denied(_) => Code::Unreachable,
-            ClientError::Refused { .. } | ClientError::Broken(_) | ClientError::TooSlow(_) => {
+            ClientError::Refused { .. } | ClientError::Interrupted(_) | ClientError::Timeout(_) => {
                 Code::Failed
             }
         };

@@ -1,34 +1,34 @@
-//! `shoal explain …`: why a replica is where it is, or nowhere.
+//! `shoal explain`: explains the placement of a replica, or why it is pending.
 
 use clap::Args;
 use serde_json::Value;
 
 use crate::age;
-use crate::client::{Client, encoded};
+use crate::client::{Client, url_encode};
 use crate::exit::Outcome;
-use crate::output::{self, Colour, Format, Palette, say, short};
+use crate::output::{self, Colour, Format, Palette, print_line, short_id};
 use crate::service::FormatFlag;
 
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "\
 Examples:
-  shoal explain web.3          one replica: who holds it, and how every node ranks for it
-  shoal explain web            all replicas of a service, a line each
+  shoal explain web.3          one replica: its node, and the ranking of all candidates
+  shoal explain web            all replicas of a service, one per line
   shoal explain agent.host-1   a global service on one node")]
 pub(crate) struct ExplainFlags {
-    /// SERVICE.SLOT, a service, or the id of a task
-    #[arg(value_name = "WHAT")]
+    /// SERVICE.SLOT, a service, or a task id
+    #[arg(value_name = "TARGET")]
     what: String,
     #[command(flatten)]
     format: FormatFlag,
 }
 
 pub(crate) async fn run(client: &Client, flags: &ExplainFlags) -> Outcome {
-    let answer = client.get(&format!("/shoal/v1/explain/{}", encoded(&flags.what))).await?;
+    let response = client.get(&format!("/shoal/v1/explain/{}", url_encode(&flags.what))).await?;
     if flags.format.format == Format::Json {
-        return output::json(&answer);
+        return output::json(&response);
     }
-    if answer["slots"].is_array() { all(&answer) } else { one(&answer) }
+    if response["slots"].is_array() { print_service(&response) } else { print_replica(&response) }
 }
 
 fn text<'a>(value: &'a Value, key: &str) -> &'a str {
@@ -39,7 +39,8 @@ fn list<'a>(value: &'a Value, key: &str) -> impl Iterator<Item = &'a Value> {
     value[key].as_array().into_iter().flatten()
 }
 
-/// A replica that waits to be restarted is in the phase `starting` too.
+/// Returns the phase to display. A replica awaiting a restart is also `starting`, so repeated failures show as
+/// crash-looping.
 fn phase(holder: &Value) -> &str {
     match text(holder, "phase") {
         "starting" if holder["failures"].as_u64() > Some(1) => "crash-looping",
@@ -47,7 +48,7 @@ fn phase(holder: &Value) -> &str {
     }
 }
 
-/// `host-1 for 3 minutes`
+/// Formats, for example, `ready on host-1 for 3 minutes`.
 fn holder_since(holder: &Value) -> String {
     let since = age::ago(text(holder, "since"));
     format!(
@@ -58,12 +59,12 @@ fn holder_since(holder: &Value) -> String {
     )
 }
 
-fn all(answer: &Value) -> Outcome {
+fn print_service(response: &Value) -> Outcome {
     let dash = |value: &Value| match value["name"].as_str() {
         Some(name) => name.to_owned(),
         None => "-".to_owned(),
     };
-    let rows: Vec<Vec<String>> = list(answer, "slots")
+    let rows: Vec<Vec<String>> = list(response, "slots")
         .map(|slot| {
             let holder = &slot["holder"];
             vec![
@@ -82,98 +83,90 @@ fn all(answer: &Value) -> Outcome {
         })
         .collect();
     output::table(
-        &["REPLICA", "NODE", "PHASE", "FOR", "FRESH CHOICE", "WHAT FOLLOWS", "WHY"],
+        &["REPLICA", "NODE", "PHASE", "FOR", "PREFERRED NODE", "OUTLOOK", "REASON"],
         &rows,
     )?;
-    let count = &answer["count"];
-    if let Some(why) = count["text"].as_str() {
+    let count = &response["count"];
+    if let Some(reason) = count["text"].as_str() {
         let since = count["since"].as_str().map(|since| format!(" (since {})", age::ago(since)));
-        let name = text(&answer["service"], "name");
-        say(format!("\n{name}: {why}{}", since.unwrap_or_default()))?;
+        let name = text(&response["service"], "name");
+        print_line(format!("\n{name}: {reason}{}", since.unwrap_or_default()))?;
     }
-    let of = answer["of"].as_u64().unwrap_or_default();
-    if of > rows.len() as u64 {
-        let name = text(&answer["service"], "name");
-        say(format!(
-            "the first {} of {of}; `shoal explain {name}.N` explains any of them",
+    let total = response["of"].as_u64().unwrap_or_default();
+    if total > rows.len() as u64 {
+        let name = text(&response["service"], "name");
+        print_line(format!(
+            "showing the first {} of {total}; `shoal explain {name}.N` explains any of them",
             rows.len()
         ))?;
     }
     Ok(())
 }
 
-fn one(answer: &Value) -> Outcome {
+fn print_replica(response: &Value) -> Outcome {
     let palette = Palette::stdout();
-    let title = palette.paint(Colour::Bold, text(answer, "replica"));
-    let holders: Vec<&Value> = list(answer, "holders").collect();
+    let title = palette.paint(Colour::Bold, text(response, "replica"));
+    let holders: Vec<&Value> = list(response, "holders").collect();
     match holders.first().filter(|holder| holder["live"] == true) {
-        Some(holder) => say(format!("{title} is {}", holder_since(holder)))?,
-        None if matches!(text(answer, "fate"), "done" | "failed for good") => {
-            say(format!("{title} is {}", text(answer, "fate")))?;
+        Some(holder) => print_line(format!("{title} is {}", holder_since(holder)))?,
+        None if matches!(text(response, "fate"), "done" | "failed for good") => {
+            print_line(format!("{title} is {}", text(response, "fate")))?;
         }
-        None => say(format!("{title} is held by nobody"))?,
+        None => print_line(format!("{title} is not assigned to any node"))?,
     }
-    say(text(answer, "text"))?;
+    print_line(text(response, "text"))?;
     for holder in &holders {
-        say(claim(holder))?;
+        print_line(format_claim(holder))?;
     }
-    let task = &answer["task"];
+    let task = &response["task"];
     if !task.is_null() {
-        let why = match task["error"].as_str() {
+        let reason = match task["error"].as_str() {
             Some(error) => format!(": {error}"),
             None => String::new(),
         };
-        say(format!(
-            "  task {} is {} since {}{why}",
-            short(text(task, "id")),
+        print_line(format!(
+            "  task {} is {} since {}{reason}",
+            short_id(text(task, "id")),
             text(task, "state"),
             age::ago(text(task, "since")),
         ))?;
     }
-    list(answer, "caveats")
+    list(response, "caveats")
         .filter_map(Value::as_str)
-        .try_for_each(|caveat| say(palette.paint(Colour::Cyan, caveat)))?;
-    let rows: Vec<Vec<String>> = list(answer, "hosts").map(host).collect();
+        .try_for_each(|caveat| print_line(palette.paint(Colour::Cyan, caveat)))?;
+    let rows: Vec<Vec<String>> = list(response, "hosts").map(host).collect();
     if rows.is_empty() {
         return Ok(());
     }
-    say("")?;
-    if list(answer, "hosts").all(|host| host["tasks"].is_null()) {
+    print_line("")?;
+    if list(response, "hosts").all(|host| host["tasks"].is_null()) {
         let rows: Vec<Vec<String>> = rows
             .into_iter()
             .map(|row| vec![row[1].clone(), row[2].clone(), row[9].clone()])
             .collect();
-        return output::table(&["NODE", "ZONE", "WHY"], &rows);
+        return output::table(&["NODE", "ZONE", "REASON"], &rows);
     }
-    say("If it had to be placed now (figures with it there):")?;
+    print_line("Ranking if it were placed now (values include this replica):")?;
     let headers = [
-        "RANK",
-        "NODE",
-        "ZONE",
-        "IN ZONE",
-        "ON NODE",
-        "TASKS",
-        "CPU",
-        "MEMORY",
-        "TIEBREAK",
-        "WHY THERE",
+        "RANK", "NODE", "ZONE", "IN ZONE", "ON NODE", "TASKS", "CPU", "MEMORY", "TIEBREAK",
+        "REASON",
     ];
     output::table(&headers, &rows)
 }
 
-fn claim(holder: &Value) -> String {
+fn format_claim(holder: &Value) -> String {
     let mut line = format!(
-        "  claimed by {}, task {} of {}",
+        "  claimed by {}, task {} created {}",
         text(&holder["node"], "name"),
-        short(text(holder, "task")),
+        short_id(text(holder, "task")),
         age::ago(text(holder, "created")),
     );
     if holder["live"] != true {
-        line += ", which does not count: its node is gone";
+        line += " (ignored because that node is gone)";
     }
     let failures = holder["failures"].as_u64().unwrap_or_default();
     if failures > 0 {
-        line += &format!(", {failures} failed in a row");
+        line += &format!(", {failures} consecutive failures");
     }
     if let Some(error) = holder["error"].as_str() {
         line += &format!(": {error}");
@@ -189,10 +182,10 @@ fn host(host: &Value) -> Vec<String> {
         None if host["refused"] == true => "no".to_owned(),
         None => "later".to_owned(),
     };
-    let here = if host["holds_it"] == true { " *" } else { "" };
+    let marker = if host["holds_it"] == true { " *" } else { "" };
     vec![
         rank,
-        format!("{}{here}", text(&host["node"], "name")),
+        format!("{}{marker}", text(&host["node"], "name")),
         text(host, "zone").to_owned(),
         number("zone_replicas"),
         number("replicas"),

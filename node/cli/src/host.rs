@@ -1,4 +1,4 @@
-//! Which node the command line speaks to.
+//! Resolves the address of the node that the CLI connects to.
 
 use std::path::PathBuf;
 
@@ -6,28 +6,30 @@ use crate::exit::Failure;
 
 pub(crate) const DEFAULT_HOST: &str = "unix:///run/shoal/docker.sock";
 
-/// `--host` (or SHOAL_HOST, which clap reads), else DOCKER_HOST, else the default socket.
+/// Returns the socket path from `--host` (or SHOAL_HOST, which clap reads), then DOCKER_HOST, then the default.
 ///
 /// # Errors
 /// A usage failure when the address is not a Unix socket.
 pub(crate) fn socket(flag: Option<&str>, docker_host: Option<&str>) -> Result<PathBuf, Failure> {
-    let filled = |text: &&str| !text.is_empty();
+    let non_empty = |text: &&str| !text.is_empty();
     let (host, from) = flag
-        .filter(filled)
+        .filter(non_empty)
         .map(|host| (host, "--host or SHOAL_HOST"))
-        .or(docker_host.filter(filled).map(|host| (host, "DOCKER_HOST")))
+        .or(docker_host.filter(non_empty).map(|host| (host, "DOCKER_HOST")))
         .unwrap_or((DEFAULT_HOST, "the default"));
     let path = match host.split_once("://") {
         Some(("unix", path)) => path,
         None if host.starts_with('/') => host,
         _ => {
             return Err(Failure::usage(format!(
-                "cannot use the address '{host}' (from {from}): shoal speaks to a node on this machine, over its Unix socket; give one as unix:///path"
+                "cannot use the address '{host}' (from {from}): shoal connects only to a local node's Unix socket; use the form unix:///path"
             )));
         }
     };
     if path.is_empty() {
-        return Err(Failure::usage(format!("the address '{host}' (from {from}) names no socket")));
+        return Err(Failure::usage(format!(
+            "the address '{host}' (from {from}) has no socket path"
+        )));
     }
     Ok(PathBuf::from(path))
 }
@@ -37,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_flag_goes_before_the_environment() {
+    fn flag_takes_precedence_over_environment() {
         let path = |flag, docker| socket(flag, docker).map(|p| p.display().to_string());
         assert_eq!(path(Some("unix:///a"), Some("unix:///b")), Ok("/a".to_owned()));
         assert_eq!(path(None, Some("unix:///b")), Ok("/b".to_owned()));

@@ -1,4 +1,4 @@
-//! `shoal join`: this machine's node moves into another cluster, if it is alone and has nothing.
+//! `shoal join`: moves this machine's node into another cluster, provided that it is an empty single-node cluster.
 
 use std::io::{IsTerminal, Read};
 use std::path::{Path, PathBuf};
@@ -12,30 +12,30 @@ use tokio::time::Instant;
 
 use crate::client::{Client, ClientError};
 use crate::exit::{Failure, Outcome};
-use crate::output::{note, say, short};
+use crate::output::{note, print_line, short_id};
 use crate::service::duration;
 
-const LOOK_EVERY: Duration = Duration::from_millis(250);
-/// More than any token has, whatever stands around it.
-const MOST_BYTES: u64 = 64 * 1024;
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Read limit, far larger than a token with any surrounding whitespace.
+const MAX_TOKEN_BYTES: u64 = 64 * 1024;
 
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "\
-On a member, `shoal token` prints the token. Enter this here, and paste it:
+Run `shoal token` on a member. Then run this command here and paste the token:
   shoal join --token-file - host-a
 
-A node that has services or members of its own stays where it is.")]
+A node that already has services or peers cannot join another cluster.")]
 pub(crate) struct JoinFlags {
-    /// Members of the cluster; any one will do
+    /// Addresses of cluster members; one is enough
     #[arg(required = true, value_name = "HOST[:PORT]")]
     members: Vec<String>,
-    /// The cluster's token, as `shoal token` prints it, or a ticket of the member that is named
+    /// The join token from `shoal token`, or a single-use token issued by the given member
     #[arg(long, env = "SHOAL_TOKEN", hide_env_values = true, conflicts_with = "token_file")]
     token: Option<String>,
-    /// A file that holds the token, which keeps it out of the list of processes; `-` is standard input
+    /// Read the token from a file, which keeps it out of the process list; `-` is standard input
     #[arg(long, value_name = "FILE")]
     token_file: Option<PathBuf>,
-    /// Wait so long for a node that is just starting
+    /// How long to wait for the local node to start
     #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = duration)]
     wait: i64,
 }
@@ -46,31 +46,32 @@ pub(crate) async fn run(client: &Client, flags: &JoinFlags) -> Outcome {
         (None, Some(file)) => read(file)?,
         (None, None) => {
             return Err(Failure::usage(
-                "the cluster's token is missing: `shoal token` on a member prints it; give it with --token-file FILE, or `--token-file -` to paste it",
+                "no join token given: run `shoal token` on a member and pass the token with --token-file FILE, or `--token-file -` to paste it",
             ));
         }
     };
-    let wanted = cluster_of(text.trim())?;
-    let status = answering(client, flags.wait).await?;
-    if wanted.as_deref() == Some(cluster(&status)) {
-        return say("is a member already");
+    let target = cluster_of(text.trim())?;
+    let status = wait_for_status(client, flags.wait).await?;
+    if target.as_deref() == Some(cluster(&status)) {
+        return print_line("is already a member");
     }
     let body = json!({ "RemoteAddrs": flags.members, "JoinToken": text.trim() });
     client.post("/swarm/join", &body).await?;
-    say(match wanted {
-        Some(wanted) => format!("joined the cluster {}", short(&wanted)),
+    print_line(match target {
+        Some(target) => format!("joined the cluster {}", short_id(&target)),
         None => "joined the cluster".to_owned(),
     })
 }
 
-/// Which cluster a token is of. Tickets, and tokens that were changed, say that to its members only.
+/// Returns the id of a token's cluster. Single-use and rotated tokens do not reveal it to non-members, and yield
+/// `None`.
 fn cluster_of(text: &str) -> Result<Option<String>, Failure> {
-    if Ticket::is_meant(text) {
+    if Ticket::has_ticket_prefix(text) {
         return Ok(None);
     }
     let token = text.parse::<Token>().map_err(|error| {
         Failure::usage(format!(
-            "the token cannot be used: {error}. `shoal token` on a member prints it"
+            "invalid join token: {error}. Run `shoal token` on a member to print it"
         ))
     })?;
     Ok(Some(token.cluster().to_string()))
@@ -80,13 +81,13 @@ fn cluster(status: &Value) -> &str {
     status["cluster"]["id"].as_str().unwrap_or_default()
 }
 
-/// What the node says of itself, once it answers.
-async fn answering(client: &Client, wait: i64) -> Result<Value, Failure> {
-    let until = Instant::now() + Duration::from_nanos(u64::try_from(wait).unwrap_or(0));
+/// Returns the node's status, retrying for up to `wait` nanoseconds while the node is unreachable.
+async fn wait_for_status(client: &Client, wait: i64) -> Result<Value, Failure> {
+    let deadline = Instant::now() + Duration::from_nanos(u64::try_from(wait).unwrap_or(0));
     loop {
         match client.get("/shoal/v1/status").await {
-            Err(ClientError::Unreachable { .. }) if Instant::now() < until => {
-                tokio::time::sleep(LOOK_EVERY).await;
+            Err(ClientError::Unreachable { .. }) if Instant::now() < deadline => {
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
             other => return Ok(other?),
         }
@@ -100,10 +101,10 @@ fn read(file: &Path) -> Result<String, Failure> {
         std::io::stdin().read_line(&mut line).map(|_| line).map_err(TextError::from)
     } else if file == Path::new("-") {
         let mut bytes = Vec::new();
-        let read = std::io::stdin().take(MOST_BYTES).read_to_end(&mut bytes);
+        let read = std::io::stdin().take(MAX_TOKEN_BYTES).read_to_end(&mut bytes);
         read.map_err(TextError::from).and_then(|_| files::decode(&bytes))
     } else {
-        files::read_text(file, MOST_BYTES)
+        files::read_text(file, MAX_TOKEN_BYTES)
     };
     text.map_err(|error| {
         Failure::usage(format!("cannot read the token from {}: {error}", file.display()))
@@ -115,18 +116,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_file_is_read_as_people_save_it() {
+    fn token_file_may_be_utf16_with_crlf() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let saved: Vec<u8> =
             "\u{feff}SHOAL-1-x\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
         std::fs::write(file.path(), saved).unwrap();
         assert_eq!(read(file.path()).unwrap(), "SHOAL-1-x\n");
         std::fs::write(file.path(), b"SHOAL-1-\0").unwrap();
-        assert!(read(file.path()).unwrap_err().to_string().contains("no text"));
+        assert!(read(file.path()).unwrap_err().to_string().contains("not text"));
     }
 
     #[test]
-    fn every_kind_of_token_is_taken() {
+    fn every_kind_of_token_is_accepted() {
         let token = Token::generate().unwrap();
         assert_eq!(cluster_of(&token.reveal()).unwrap(), Some(token.cluster().to_string()));
         for other in ["SHOAL-TICKET-0-0", "SHOAL-2-0-0"] {

@@ -1,7 +1,7 @@
-//! `shoal`: one binary for running a node and for asking one.
+//! The `shoal` binary: both the node and its command-line client.
 //!
-//! `up` and `demo` run nodes; every other command is a client of a node on this machine and speaks
-//! nothing but its HTTP API. What each exit code means is in [`exit`] and in `shoal --help`.
+//! `up` and `demo` run nodes. Every other command is a client of a local node, and uses only its HTTP API. Exit codes
+//! are documented in [`exit`] and in `shoal --help`.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -38,24 +38,24 @@ mod top;
 mod up;
 mod volumes;
 
-/// Threads at most, however many cores the host has: what they do for a node (its API, its calls to the engine)
-/// is mostly waiting, and the cores are the containers'.
-const THREADS: usize = 4;
+/// Maximum number of worker threads, regardless of CPU count. Their work (the API, engine calls) is IO-bound, and the
+/// CPUs are meant for containers.
+const MAX_THREADS: usize = 4;
 
 fn main() -> ExitCode {
-    // What a node starts for itself, and nobody by hand.
+    // Internal helper processes, started only by a node.
     let mut arguments = std::env::args_os().skip(1);
     match arguments.next() {
         Some(first) if first == daemon::GUARD => return daemon::guard_main(),
         Some(first) if first == daemon::KEEPER => {
-            let folder = arguments.next().unwrap_or_default();
-            return daemon::keeper_main(Path::new(&folder));
+            let dir = arguments.next().unwrap_or_default();
+            return daemon::keeper_main(Path::new(&dir));
         }
         _ => {}
     }
-    // Wrong usage ends in here, with code 2 and clap's own words.
-    let line = command_line::Shoal::parse();
-    let threads = std::thread::available_parallelism().map_or(1, usize::from).min(THREADS);
+    // On invalid usage, clap prints its message and exits with code 2.
+    let cli = command_line::Cli::parse();
+    let threads = std::thread::available_parallelism().map_or(1, usize::from).min(MAX_THREADS);
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     let runtime = match builder.worker_threads(threads).enable_all().build() {
         Ok(runtime) => runtime,
@@ -64,10 +64,10 @@ fn main() -> ExitCode {
             return ExitCode::from(exit::Code::Failed);
         }
     };
-    match runtime.block_on(command_line::run(line)) {
+    match runtime.block_on(command_line::run(cli)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
-            if !matches!(failure.code, exit::Code::ReaderGone | exit::Code::Command(_)) {
+            if !matches!(failure.code, exit::Code::BrokenPipe | exit::Code::Command(_)) {
                 output::note(format!("shoal: {failure}"));
             }
             ExitCode::from(failure.code)

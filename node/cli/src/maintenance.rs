@@ -1,4 +1,5 @@
-//! Waiting until a host may go down: `shoal node drain --wait`, `shoal node handover`, and what `shoal up` does when it is told to stop.
+//! Waits until a host is safe to shut down: `shoal node drain --wait`, `shoal node handover`, and `shoal up` on a stop
+//! signal.
 
 use std::path::Path;
 use std::time::Duration;
@@ -10,42 +11,43 @@ use tracing::{info, warn};
 
 use crate::client::{Client, ClientError};
 use crate::exit::{Code, Failure, Outcome};
-use crate::output::{note, say};
+use crate::output::{note, print_line};
 
-const POLL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a shutdown waits for the handover. `TimeoutStopSec` of the unit is longer.
-const SHUTDOWN_TIME: Duration = Duration::from_secs(300);
-/// The node bounds its preparations for a restart by itself. This is for a node that does not answer.
-const RESTART_TIME: Duration = Duration::from_secs(15);
-const SYSTEMCTL_TIME: Duration = Duration::from_secs(5);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(300);
+/// Timeout for an unresponsive node. A working node limits its restart preparations itself.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(15);
+const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Polls until nothing is pending or the time is over, and reports each new item once. Returns what is still pending.
+/// Polls until nothing is pending or `limit` has elapsed, and reports each new item once. Returns the items still
+/// pending.
 async fn wait(
     limit: Duration,
-    ask: impl AsyncFn() -> Result<Value, ClientError>,
+    poll: impl AsyncFn() -> Result<Value, ClientError>,
     report: impl Fn(&str),
 ) -> Result<Vec<String>, ClientError> {
-    let began = Instant::now();
+    let started = Instant::now();
     let mut before: Vec<String> = Vec::new();
     loop {
-        let answer = ask().await?;
-        let pending: Vec<String> = serde_json::from_value(answer["pending"].clone())
-            .map_err(|error| ClientError::Broken(error.to_string()))?;
-        if pending.is_empty() || began.elapsed() >= limit {
+        let response = poll().await?;
+        let pending: Vec<String> = serde_json::from_value(response["pending"].clone())
+            .map_err(|error| ClientError::Interrupted(error.to_string()))?;
+        if pending.is_empty() || started.elapsed() >= limit {
             return Ok(pending);
         }
         pending.iter().filter(|item| !before.contains(item)).for_each(|item| report(item));
         before = pending;
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
-fn show(item: &str) {
+fn print_pending(item: &str) {
     note(format!("waiting: {item}"));
 }
 
-fn timed_out(what: &str, limit: Duration, pending: &[String]) -> Failure {
-    let text = format!("{what} after {} s:\n  {}", limit.as_secs(), pending.join("\n  "));
+fn timed_out(summary: &str, limit: Duration, pending: &[String]) -> Failure {
+    let text = format!("{summary} after {} s:\n  {}", limit.as_secs(), pending.join("\n  "));
     Failure::new(Code::NotConverged, text)
 }
 
@@ -57,15 +59,15 @@ pub(crate) async fn wait_for_drain(
     limit: Duration,
 ) -> Outcome {
     let path = format!("/shoal/v1/members/{id}/drain");
-    let pending = wait(limit, async || client.get(&path).await, show).await?;
+    let pending = wait(limit, async || client.get(&path).await, print_pending).await?;
     if !pending.is_empty() {
         return Err(timed_out(
-            &format!("{name} stays drained, and is not safe to reboot"),
+            &format!("{name} remains drained but is not safe to reboot"),
             limit,
             &pending,
         ));
     }
-    say(format!("{name} is safe to reboot"))
+    print_line(format!("{name} is safe to reboot"))
 }
 
 async fn hand_over(
@@ -78,18 +80,19 @@ async fn hand_over(
 
 /// `shoal node handover`.
 pub(crate) async fn prepare_shutdown(client: &Client, limit: Duration) -> Outcome {
-    let pending = hand_over(client, limit, show).await?;
+    let pending = hand_over(client, limit, print_pending).await?;
     if !pending.is_empty() {
-        return Err(timed_out("the handover goes on, and has not finished", limit, &pending));
+        return Err(timed_out("the handover is still in progress", limit, &pending));
     }
-    say("this host is ready to shut down; it takes tasks again when shoal is next started")
+    print_line("this host is ready to shut down; it accepts tasks again when shoal is next started")
 }
 
-/// What a node does before its process exits: a handover if the host is going down, else the preparations for a restart.
+/// Prepares the node for process exit: a handover if the host is shutting down, otherwise the preparations for a
+/// restart.
 pub(crate) async fn prepare_exit(client: &Client) {
     if is_system_stopping().await {
         info!("this host is shutting down: handing its replicated volumes over first");
-        match hand_over(client, SHUTDOWN_TIME, |item| info!("waiting: {item}")).await {
+        match hand_over(client, SHUTDOWN_TIMEOUT, |item| info!("waiting: {item}")).await {
             Ok(pending) if pending.is_empty() => info!("the handover is complete"),
             Ok(pending) => warn!("the handover has timed out: {}", pending.join("; ")),
             Err(error) => warn!(%error, "the handover has failed"),
@@ -97,10 +100,10 @@ pub(crate) async fn prepare_exit(client: &Client) {
         return;
     }
     info!(
-        "shoal stops; its containers keep running, and it adopts them when it is started again. To hand them over instead: shoal leave"
+        "shoal is stopping; its containers keep running and are adopted on the next start. To hand them over instead: shoal leave"
     );
-    let ask = async || client.post("/shoal/v1/restart", &json!({})).await;
-    if !matches!(timeout(RESTART_TIME, wait(RESTART_TIME, ask, |_| {})).await, Ok(Ok(_))) {
+    let poll = async || client.post("/shoal/v1/restart", &json!({})).await;
+    if !matches!(timeout(RESTART_TIMEOUT, wait(RESTART_TIMEOUT, poll, |_| {})).await, Ok(Ok(_))) {
         warn!(
             "leases were not extended: containers of fenced services are frozen until shoal is back"
         );
@@ -112,7 +115,7 @@ async fn is_system_stopping() -> bool {
     if !Path::new("/run/systemd/system").is_dir() {
         return false;
     }
-    let asked = Command::new("systemctl").arg("is-system-running").kill_on_drop(true).output();
-    let answer = timeout(SYSTEMCTL_TIME, asked).await;
-    matches!(answer, Ok(Ok(output)) if output.stdout.trim_ascii() == b"stopping")
+    let query = Command::new("systemctl").arg("is-system-running").kill_on_drop(true).output();
+    let response = timeout(SYSTEMCTL_TIMEOUT, query).await;
+    matches!(response, Ok(Ok(output)) if output.stdout.trim_ascii() == b"stopping")
 }

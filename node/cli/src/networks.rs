@@ -1,33 +1,33 @@
-//! `shoal network …`: the cluster's networks, for hosts without the docker CLI. What they are is in docs/NETWORKS.md.
+//! `shoal network`: manages overlay networks on hosts without the docker CLI. See docs/NETWORKS.md.
 
 use clap::{Args, Subcommand};
 use serde_json::{Map, Value, json};
 
-use crate::client::{Client, encoded, filters};
+use crate::client::{Client, filters, url_encode};
 use crate::exit::Outcome;
-use crate::output::{self, Format, say, short};
-use crate::service::{FormatFlag, each, label};
+use crate::output::{self, Format, print_line, short_id};
+use crate::service::{FormatFlag, label, try_each};
 
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum NetworkCommand {
-    /// Create a network over all hosts
+    /// Create an overlay network that spans all hosts
     #[command(
         after_help = "Example:\n  shoal network create back\n  shoal service create --name web --network back nginx"
     )]
     Create(CreateFlags),
-    /// List the cluster's networks, and how their packets travel
+    /// List overlay networks and their transports
     #[command(visible_alias = "list")]
     Ls(FormatFlag),
     /// Show networks in detail, as JSON
     Inspect {
-        /// Names, ids, or the beginnings of ids
+        /// Names, ids or id prefixes
         #[arg(required = true, value_name = "NETWORK")]
         networks: Vec<String>,
     },
     /// Remove networks that no service uses
     #[command(visible_alias = "remove")]
     Rm {
-        /// Names, ids, or the beginnings of ids
+        /// Names, ids or id prefixes
         #[arg(required = true, value_name = "NETWORK")]
         networks: Vec<String>,
     },
@@ -35,16 +35,16 @@ pub(crate) enum NetworkCommand {
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct CreateFlags {
-    /// Let plain containers (docker run) on it as well
+    /// Allow standalone containers (docker run) to attach
     #[arg(long)]
     attachable: bool,
-    /// No way from it to the outside
+    /// Block external access from the network
     #[arg(long)]
     internal: bool,
-    /// Its range, such as 10.1.0.0/16 [default: one that is free]
-    #[arg(long, value_name = "RANGE")]
+    /// Subnet in CIDR notation, such as 10.1.0.0/16 [default: a free subnet]
+    #[arg(long, value_name = "CIDR")]
     subnet: Option<String>,
-    /// encrypted, or encrypted=false [default: encrypted if a host is reached outside of private networks]
+    /// Driver option: encrypted or encrypted=false [default: encrypted if any host has a non-private address]
     #[arg(long, short = 'o', value_name = "KEY[=VALUE]", value_parser = label)]
     opt: Vec<(String, String)>,
     #[arg(long, value_name = "KEY=VALUE", value_parser = label)]
@@ -56,33 +56,33 @@ pub(crate) struct CreateFlags {
 pub(crate) async fn run(client: &Client, command: NetworkCommand) -> Outcome {
     match command {
         NetworkCommand::Create(flags) => {
-            let made = client.post("/networks/create", &spec(&flags)).await?;
-            say(made["Id"].as_str().unwrap_or_default())
+            let created = client.post("/networks/create", &spec(&flags)).await?;
+            print_line(created["Id"].as_str().unwrap_or_default())
         }
         NetworkCommand::Ls(flags) => list(client, flags.format).await,
         NetworkCommand::Inspect { networks } => {
             let mut all = Vec::with_capacity(networks.len());
             for network in &networks {
-                let path = format!("/networks/{}?scope=swarm", encoded(network));
+                let path = format!("/networks/{}?scope=swarm", url_encode(network));
                 all.push(client.get(&path).await?);
             }
             output::json(&Value::Array(all))
         }
         NetworkCommand::Rm { networks } => {
-            each(&networks, async |network: &String| {
-                // By its id: the engine of this host may have one of that name for itself.
-                let path = format!("/networks/{}?scope=swarm", encoded(network));
+            try_each(&networks, async |network: &String| {
+                // Delete by id: the local engine may have its own network with the same name.
+                let path = format!("/networks/{}?scope=swarm", url_encode(network));
                 let found = client.get(&path).await?;
                 let id = found["Id"].as_str().unwrap_or(network);
-                client.delete(&format!("/networks/{}", encoded(id))).await?;
-                say(network)
+                client.delete(&format!("/networks/{}", url_encode(id))).await?;
+                print_line(network)
             })
             .await
         }
     }
 }
 
-/// What `docker network create -d overlay` sends.
+/// Builds the same request as `docker network create -d overlay`.
 fn spec(flags: &CreateFlags) -> Value {
     let map = |pairs: &[(String, String)]| -> Map<String, Value> {
         pairs.iter().map(|(key, value)| (key.clone(), json!(value))).collect()
@@ -104,18 +104,18 @@ fn spec(flags: &CreateFlags) -> Value {
 }
 
 async fn list(client: &Client, format: Format) -> Outcome {
-    let wanted = json!({ "scope": ["swarm"], "driver": ["overlay"] });
-    let networks = client.get(&format!("/networks?{}", filters(&wanted))).await?;
+    let filter = json!({ "scope": ["swarm"], "driver": ["overlay"] });
+    let networks = client.get(&format!("/networks?{}", filters(&filter))).await?;
     if format == Format::Json {
         return output::json(&networks);
     }
     let rows: Vec<Vec<String>> = networks.as_array().into_iter().flatten().map(row).collect();
-    output::table(&["ID", "NAME", "RANGE", "FOR", "PACKETS"], &rows)
+    output::table(&["ID", "NAME", "SUBNET", "USED FOR", "TRANSPORT"], &rows)
 }
 
 fn row(network: &Value) -> Vec<String> {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let whom = match (&network["Ingress"], &network["Attachable"], &network["Internal"]) {
+    let usage = match (&network["Ingress"], &network["Attachable"], &network["Internal"]) {
         (Value::Bool(true), _, _) => "published ports",
         (_, Value::Bool(true), Value::Bool(true)) => "services, containers; internal",
         (_, Value::Bool(true), _) => "services, containers",
@@ -123,10 +123,10 @@ fn row(network: &Value) -> Vec<String> {
         _ => "services",
     };
     vec![
-        short(&text(&network["Id"])),
+        short_id(&text(&network["Id"])),
         text(&network["Name"]),
         text(&network["IPAM"]["Config"][0]["Subnet"]),
-        whom.to_owned(),
+        usage.to_owned(),
         text(&network["Options"]["shoal.network.way"]),
     ]
 }

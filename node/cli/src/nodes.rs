@@ -1,44 +1,44 @@
-//! `shoal node …`: the members, and what operators set on them.
+//! `shoal node`: lists members and changes their settings.
 
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::{Value, json};
 
-use crate::client::{Client, encoded, filters};
+use crate::client::{Client, filters, url_encode};
 use crate::exit::{Failure, Outcome};
-use crate::output::{self, Colour, Format, Palette, bytes, cores, say, short};
-use crate::service::{FormatFlag, duration, each, label, rows_of_tasks, word};
+use crate::output::{self, Colour, Format, Palette, bytes, cores, print_line, short_id};
+use crate::service::{FormatFlag, duration, label, print_tasks, try_each, value_name};
 use crate::{age, maintenance};
 
-/// How often a change is made anew on top of somebody else's that came between.
-const TRIES: usize = 5;
+/// Maximum attempts of an update that conflicts with concurrent updates.
+const MAX_ATTEMPTS: usize = 5;
 
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum NodeCommand {
-    /// List the members, their state and why
+    /// List nodes with their state and its reason
     #[command(visible_alias = "list")]
     Ls(FormatFlag),
-    /// Show members in detail, as JSON
+    /// Show nodes in detail, as JSON
     Inspect {
-        /// Names, ids, the beginnings of ids, or `self`
+        /// Names, ids, id prefixes or `self`
         #[arg(required = true, value_name = "NODE")]
         nodes: Vec<String>,
     },
     /// Set labels, role or availability
     Update(UpdateFlags),
-    /// Move all tasks and replicated volumes off a node, and keep new ones away
+    /// Move all tasks and replicated volumes off a node, and schedule no new ones on it
     Drain(DrainFlags),
-    /// Hand this host's replicated volumes over before it is shut down. Under systemd, shoal does this by itself
+    /// Hand over this host's replicated volumes before a shutdown. Under systemd this happens automatically
     Handover {
-        /// Give up waiting after this long, with exit code 3
+        /// Stop waiting after this long, with exit code 3
         #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = duration)]
         timeout: i64,
     },
-    /// Remove members that are down or have left; their keys are refused from then on
+    /// Remove nodes that are down or have left; their keys are rejected from then on
     #[command(visible_alias = "remove")]
     Rm {
-        /// Remove a running member too, without a handover of its replicas and volumes
+        /// Also remove a running node, without handing over its replicas and volumes
         #[arg(short, long)]
         force: bool,
         #[arg(required = true, value_name = "NODE")]
@@ -51,13 +51,13 @@ pub(crate) enum NodeCommand {
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Afterwards: shoal node update --availability active NODE")]
 pub(crate) struct DrainFlags {
-    /// Return when the host is safe to reboot
+    /// Wait until the host is safe to reboot
     #[arg(long)]
     wait: bool,
-    /// Give up waiting after this long, with exit code 3; the node stays drained
+    /// Stop waiting after this long, with exit code 3; the node stays drained
     #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = duration, requires = "wait")]
     timeout: i64,
-    /// Name, id, the beginning of an id, or `self`
+    /// Name, id, id prefix or `self`
     #[arg(value_name = "NODE")]
     node: String,
 }
@@ -66,27 +66,27 @@ pub(crate) struct DrainFlags {
 pub(crate) struct PsFlags {
     #[command(flatten)]
     format: FormatFlag,
-    /// Show whole ids and errors
+    /// Do not truncate ids and errors
     #[arg(long)]
     no_trunc: bool,
-    /// Names, ids, the beginnings of ids, or `self`
+    /// Names, ids, id prefixes or `self`
     #[arg(value_name = "NODE", default_value = "self")]
     nodes: Vec<String>,
 }
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct UpdateFlags {
-    /// `drain` moves replicas away, `pause` takes no new ones
+    /// `drain` moves replicas off the node, `pause` only stops scheduling new ones
     #[arg(long, value_enum)]
     availability: Option<Availability>,
-    /// For constraints on node.role; every node takes commands whatever its role
+    /// Used only by constraints on node.role; every node accepts commands regardless of its role
     #[arg(long, value_enum)]
     role: Option<Role>,
     #[arg(long, value_name = "KEY=VALUE", value_parser = label)]
     label_add: Vec<(String, String)>,
     #[arg(long, value_name = "KEY")]
     label_rm: Vec<String>,
-    /// Name, id, the beginning of an id, or `self`
+    /// Name, id, id prefix or `self`
     #[arg(value_name = "NODE")]
     node: String,
 }
@@ -117,31 +117,31 @@ pub(crate) async fn run(client: &Client, command: NodeCommand) -> Outcome {
             maintenance::prepare_shutdown(client, from_nanos(timeout)).await
         }
         NodeCommand::Rm { force, nodes } => {
-            each(&nodes, async |node: &String| {
-                let answer =
-                    client.delete(&format!("/nodes/{}?force={force}", encoded(node))).await?;
-                let warnings = answer["Warnings"].as_array().into_iter().flatten();
+            try_each(&nodes, async |node: &String| {
+                let response =
+                    client.delete(&format!("/nodes/{}?force={force}", url_encode(node))).await?;
+                let warnings = response["Warnings"].as_array().into_iter().flatten();
                 for warning in warnings.filter_map(Value::as_str) {
                     output::note(format!("warning: {warning}"));
                 }
-                say(node)
+                print_line(node)
             })
             .await
         }
         NodeCommand::Ps(flags) => {
-            let wanted = json!({ "node": flags.nodes });
-            let tasks = client.get(&format!("/tasks?{}", filters(&wanted))).await?;
-            rows_of_tasks(client, tasks, flags.format.format, flags.no_trunc, false).await
+            let filter = json!({ "node": flags.nodes });
+            let tasks = client.get(&format!("/tasks?{}", filters(&filter))).await?;
+            print_tasks(client, tasks, flags.format.format, flags.no_trunc, false).await
         }
     }
 }
 
-/// The members as rows; `*` marks the node that answers.
+/// Prints the members as a table. `*` marks the responding node.
 pub(crate) fn table(members: &Value) -> Outcome {
     table_without(members, &[])
 }
 
-/// Fits 80 columns while all members are well.
+/// Prints a narrower table, which fits 80 columns while all members are healthy.
 pub(crate) fn brief_table(members: &Value) -> Outcome {
     table_without(members, &["ID", "FREE", "ZONE", "ENGINE"])
 }
@@ -161,7 +161,7 @@ fn table_without(members: &Value, hidden: &[&str]) -> Outcome {
         "ADDRESS",
         "ZONE",
         "ENGINE",
-        "WHY",
+        "REASON",
     ];
     let shown = |row: Vec<String>| -> Vec<String> {
         let cells = row.into_iter().zip(headers).filter(|(_, header)| !hidden.contains(header));
@@ -185,21 +185,21 @@ fn row(member: &Value, palette: Palette) -> Vec<String> {
     };
     let me = if member["is_me"] == true { " *" } else { "" };
     vec![
-        format!("{}{me}", short(&text(member, "id"))),
+        format!("{}{me}", short_id(&text(member, "id"))),
         text(member, "name"),
         palette.paint(colour, &format!("{state} {}", since(member))),
         text(member, "availability"),
-        // What a node that is gone said last is true of nobody now.
+        // The last replica count of a node that is gone is stale.
         if matches!(state.as_str(), "down" | "left") {
             "-".to_owned()
         } else {
             member["replicas"].to_string()
         },
-        free(member),
+        free_capacity(member),
         text(member, "addr"),
         text(member, "zone"),
         engine(member),
-        why(member),
+        state_reason(member),
     ]
 }
 
@@ -207,7 +207,7 @@ fn since(member: &Value) -> String {
     age::ago(&text(member, "since")).trim_end_matches(" ago").to_owned()
 }
 
-fn free(member: &Value) -> String {
+fn free_capacity(member: &Value) -> String {
     let left = |key: &str| {
         let amount = |part: &str| member[part][key].as_u64().unwrap_or_default();
         amount("capacity").saturating_sub(amount("reserved"))
@@ -228,13 +228,13 @@ fn engine(member: &Value) -> String {
     }
 }
 
-fn why(member: &Value) -> String {
+fn state_reason(member: &Value) -> String {
     let mut reasons = vec![text(member, "reason")];
     if member["engine"]["state"] == "unavailable" {
         reasons.push(format!("engine: {}", text(&member["engine"], "reason")));
     }
     if member["settling"] == true {
-        reasons.push("settling in".to_owned());
+        reasons.push("initial sync".to_owned());
     }
     if member["leaving"] == true {
         reasons.push("leaving".to_owned());
@@ -246,10 +246,10 @@ fn why(member: &Value) -> String {
 async fn inspect(client: &Client, nodes: &[String]) -> Outcome {
     let mut all = Vec::new();
     for node in nodes {
-        let docker = client.get(&format!("/nodes/{}", encoded(node))).await?;
+        let docker = client.get(&format!("/nodes/{}", url_encode(node))).await?;
         let id = text(&docker, "ID");
         let mut member = client.get(&format!("/shoal/v1/members/{id}")).await?;
-        // What the docker CLI shows of it, beside what only shoal knows.
+        // Include Docker's node object alongside shoal's own fields.
         member["docker"] = docker;
         all.push(member);
     }
@@ -263,17 +263,17 @@ async fn update(client: &Client, flags: &UpdateFlags) -> Outcome {
         && flags.label_rm.is_empty()
     {
         return Err(Failure::usage(
-            "nothing to change: give --availability, --role, --label-add or --label-rm",
+            "nothing to change: specify --availability, --role, --label-add or --label-rm",
         ));
     }
     edit(client, &flags.node, |spec| change(spec, flags)).await?;
-    say(&flags.node)
+    print_line(&flags.node)
 }
 
 async fn drain(client: &Client, flags: &DrainFlags) -> Outcome {
     let id = edit(client, &flags.node, |spec| spec["Availability"] = json!("drain")).await?;
     if !flags.wait {
-        return say(&flags.node);
+        return print_line(&flags.node);
     }
     let name = if flags.node == "self" { "this host" } else { &flags.node };
     maintenance::wait_for_drain(client, &id, name, from_nanos(flags.timeout)).await
@@ -285,9 +285,9 @@ fn from_nanos(nanos: i64) -> Duration {
 
 /// Changes a node's spec, and returns its id.
 async fn edit(client: &Client, name: &str, change: impl Fn(&mut Value)) -> Result<String, Failure> {
-    let mut tries = TRIES;
+    let mut tries = MAX_ATTEMPTS;
     loop {
-        let node = client.get(&format!("/nodes/{}", encoded(name))).await?;
+        let node = client.get(&format!("/nodes/{}", url_encode(name))).await?;
         let mut spec = node["Spec"].clone();
         change(&mut spec);
         let (id, version) = (text(&node, "ID"), &node["Version"]["Index"]);
@@ -301,10 +301,10 @@ async fn edit(client: &Client, name: &str, change: impl Fn(&mut Value)) -> Resul
 
 fn change(spec: &mut Value, flags: &UpdateFlags) {
     if let Some(availability) = &flags.availability {
-        spec["Availability"] = json!(word(availability));
+        spec["Availability"] = json!(value_name(availability));
     }
     if let Some(role) = &flags.role {
-        spec["Role"] = json!(word(role));
+        spec["Role"] = json!(value_name(role));
     }
     let mut labels = spec["Labels"].as_object().cloned().unwrap_or_default();
     labels.retain(|key, _| !flags.label_rm.contains(key));

@@ -1,4 +1,4 @@
-//! What is printed: tables for people, JSON for scripts, colours only where somebody sees them.
+//! Command output: tables, JSON for scripts, and colours on terminals only.
 
 use std::io::{self, IsTerminal, Write};
 
@@ -11,7 +11,7 @@ use crate::exit::{Failure, Outcome};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Format {
-    /// For people.
+    /// Human-readable table.
     #[default]
     Table,
     /// One JSON document, for scripts.
@@ -19,36 +19,36 @@ pub(crate) enum Format {
 }
 
 /// Prints a line, with control characters escaped.
-pub(crate) fn say(line: impl AsRef<str>) -> Outcome {
+pub(crate) fn print_line(line: impl AsRef<str>) -> Outcome {
     let line = Palette::stdout().escape(line.as_ref());
-    writeln!(io::stdout().lock(), "{line}").map_err(|e| Failure::of_output(&e))
+    writeln!(io::stdout().lock(), "{line}").map_err(|e| Failure::from_output_error(&e))
 }
 
-/// A remark beside the output.
+/// Prints a line to standard error, with control characters escaped.
 pub(crate) fn note(line: impl AsRef<str>) {
-    // If even standard error is closed there is nobody left to tell.
+    // A failure to write to standard error cannot be reported.
     let _ = writeln!(io::stderr(), "{}", escape::lines(line.as_ref()));
 }
 
 pub(crate) fn json(value: &Value) -> Outcome {
     let text = serde_json::to_string_pretty(value)
         .map_err(|error| Failure::failed(format!("cannot write the output: {error}")))?;
-    say(text)
+    print_line(text)
 }
 
-/// Columns with two spaces between them, as the docker CLI has it.
+/// Prints a table with two spaces between columns, like the docker CLI.
 pub(crate) fn table(headers: &[&str], rows: &[Vec<String>]) -> Outcome {
-    say(lines(headers, rows).join("\n"))
+    print_line(lines(headers, rows).join("\n"))
 }
 
-/// A table's lines, the headers first.
+/// Renders a table as lines, starting with the header.
 pub(crate) fn lines(headers: &[&str], rows: &[Vec<String>]) -> Vec<String> {
     let palette = Palette::stdout();
     let mut table = Table::new();
     table.load_preset(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
     table.set_header(headers.to_vec());
     for row in rows {
-        // Before the widths are measured. A line break would look like another row.
+        // Escape before widths are measured. A line break would look like another row.
         table.add_row(row.iter().map(|cell| palette.escape(cell).replace('\n', "\\n")));
     }
     for column in table.column_iter_mut() {
@@ -68,7 +68,7 @@ pub(crate) enum Colour {
     Bold,
 }
 
-/// Which output a text goes to decides whether it is coloured.
+/// Whether colours are enabled for an output stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Palette(bool);
 
@@ -111,12 +111,12 @@ impl Palette {
     }
 }
 
-/// The first twelve characters, which are enough to paste.
-pub(crate) fn short(id: &str) -> String {
+/// Truncates an id to 12 characters, which is enough to use it in commands.
+pub(crate) fn short_id(id: &str) -> String {
     id.chars().take(12).collect()
 }
 
-/// `1.5 GiB`
+/// Formats a size, for example `1.5 GiB`.
 pub(crate) fn bytes(count: u64) -> String {
     const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
     let mut unit = 0;
@@ -132,7 +132,7 @@ pub(crate) fn bytes(count: u64) -> String {
     }
 }
 
-/// `0.5` of 500 thousandths.
+/// Formats millicores as cores, for example 500 as `0.5`.
 pub(crate) fn cores(milli: u64) -> String {
     let text = format!("{}.{:03}", milli / 1000, milli % 1000);
     text.trim_end_matches('0').trim_end_matches('.').to_owned()
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn amounts_read_well() {
+    fn sizes_and_cores_are_formatted() {
         assert_eq!(bytes(0), "0 B");
         assert_eq!(bytes(1536), "1.5 KiB");
         assert_eq!(bytes(8 << 30), "8 GiB");

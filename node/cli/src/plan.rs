@@ -1,5 +1,4 @@
-//! `shoal plan …`: what would happen if hosts were lost, drained or added, or services scaled. Nothing
-//! is changed.
+//! `shoal plan`: a read-only what-if plan for host failures, drains, added hosts and scaling.
 
 use clap::Args;
 use serde_json::{Value, json};
@@ -8,83 +7,83 @@ use crate::client::Client;
 use crate::exit::{Code, Failure, Outcome};
 use crate::output::{self, Format};
 use crate::plan_table;
-use crate::service::{FormatFlag, bytes, cpus, label, scale_of};
+use crate::service::{FormatFlag, bytes, cpus, label, parse_scale};
 
 const EXAMPLES: &str = "\
 Examples:
-  shoal plan --kill host-3                      may this host fail?
+  shoal plan --kill host-3                      can the cluster survive losing this host?
   shoal plan --kill-zone rack-1                 or this rack?
-  shoal plan --drain host-3 --scale web=200     what moves where?
-  shoal plan --add 2 --like host-1              what would two more hosts take?
-  shoal plan --load 3x                          what would three times the load need?
+  shoal plan --drain host-3 --scale web=200     which replicas would move, and where?
+  shoal plan --add 2 --like host-1              which replicas would two more hosts run?
+  shoal plan --load 3x                          how many replicas would triple the load need?
 
-Ends with 0 if everything would run, with 3 if something would be left waiting for a host.
+Exits with 0 if all replicas would run, and with 3 if any would stay pending.
 
-This is how this node sees the cluster now. If the first choice is slow, the next host steps in. What changes
-meanwhile is not foreseen.";
+The plan is based on this node's current view of the cluster. Actual placement may differ if the preferred
+host is slow or the cluster changes in the meantime.";
 
 #[derive(Args, Clone, Debug)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct PlanFlags {
-    /// Suppose this node is lost (name, id, or the beginning of an id; repeatable)
+    /// Assume that this node fails (name, id or id prefix; repeatable)
     #[arg(long, value_name = "NODE")]
     kill: Vec<String>,
-    /// Suppose all nodes of this zone are lost
+    /// Assume that all nodes in this zone fail
     #[arg(long, value_name = "ZONE")]
     kill_zone: Vec<String>,
-    /// Suppose this node is drained
+    /// Assume that this node is drained
     #[arg(long, value_name = "NODE")]
     drain: Vec<String>,
-    /// Suppose this node is paused
+    /// Assume that this node is paused
     #[arg(long, value_name = "NODE")]
     pause: Vec<String>,
-    /// Suppose this node, drained or paused, is active again
+    /// Assume that this drained or paused node is active again
     #[arg(long, value_name = "NODE")]
     activate: Vec<String>,
-    /// Suppose so many hosts are added
+    /// Assume that this many hosts are added
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=1000))]
     add: Option<u16>,
-    /// The added hosts are like this one
+    /// Use this node as the template for the added hosts
     #[arg(long, value_name = "NODE", requires = "add")]
     like: Option<String>,
-    /// The zone of the added hosts (to lose a zone: --kill-zone)
+    /// Zone of the added hosts (for a zone failure, use --kill-zone)
     #[arg(long, value_name = "ZONE", requires = "add")]
     zone: Option<String>,
-    /// Cores of each added host
+    /// CPU cores of each added host
     #[arg(long, value_name = "CORES", requires = "add", value_parser = cpus)]
     cpu: Option<i64>,
-    /// Memory of each added host, as 64g
+    /// Memory of each added host, such as 64g
     #[arg(long, value_name = "BYTES", requires = "add", value_parser = bytes)]
     memory: Option<i64>,
     /// A label of the added hosts
     #[arg(long, value_name = "KEY=VALUE", requires = "add", value_parser = label)]
     label: Vec<(String, String)>,
-    /// Suppose a node has this label
-    #[arg(long, value_name = "NODE:KEY=VALUE", value_parser = label_of, alias = "label-add")]
+    /// Assume that a node has this label
+    #[arg(long, value_name = "NODE:KEY=VALUE", value_parser = parse_node_label, alias = "label-add")]
     add_label: Vec<(String, String)>,
-    /// Suppose a node does not have this label any more
-    #[arg(long, value_name = "NODE:KEY", value_parser = label_of, alias = "label-rm")]
+    /// Assume that this label is removed from a node
+    #[arg(long, value_name = "NODE:KEY", value_parser = parse_node_label, alias = "label-rm")]
     remove_label: Vec<(String, String)>,
-    /// Suppose a service has so many replicas
-    #[arg(long, value_name = "SERVICE=COUNT", value_parser = scale_of)]
+    /// Assume that a service has this many replicas
+    #[arg(long, value_name = "SERVICE=COUNT", value_parser = parse_scale)]
     scale: Vec<(String, u64)>,
-    /// Suppose services that follow their load had so many times as much of it, as 3x
-    #[arg(long, value_name = "FACTOR", value_parser = factor_of)]
+    /// Multiply the load of autoscaled services by this factor, such as 3x
+    #[arg(long, value_name = "FACTOR", value_parser = parse_factor)]
     load: Option<f64>,
     #[command(flatten)]
     format: FormatFlag,
 }
 
-/// `3x`, or `3`
-fn factor_of(text: &str) -> Result<f64, String> {
+/// Parses `3x` or `3`.
+fn parse_factor(text: &str) -> Result<f64, String> {
     let number = text.strip_suffix(['x', 'X']).unwrap_or(text).parse::<f64>().ok();
     number
         .filter(|factor| factor.is_finite() && *factor >= 0.0)
-        .ok_or_else(|| format!("'{text}' is no factor, such as 3x"))
+        .ok_or_else(|| format!("'{text}' is not a valid factor: write it like 3x"))
 }
 
-/// `NODE:REST`
-fn label_of(text: &str) -> Result<(String, String), String> {
+/// Parses `NODE:LABEL`.
+fn parse_node_label(text: &str) -> Result<(String, String), String> {
     match text.split_once(':') {
         Some((node, rest)) if !node.is_empty() && !rest.is_empty() => {
             Ok((node.to_owned(), rest.to_owned()))
@@ -95,20 +94,20 @@ fn label_of(text: &str) -> Result<(String, String), String> {
     }
 }
 
-/// What the API is asked.
-fn supposed(flags: &PlanFlags) -> Result<Value, Failure> {
+/// Builds the request body from the flags.
+fn plan_request(flags: &PlanFlags) -> Result<Value, Failure> {
     let mut added = Vec::new();
     if let Some(count) = flags.add {
-        let whole = |value: i64, what: &str| {
-            let wrong = || Failure::usage(format!("{what} must not be negative"));
+        let to_unsigned = |value: i64, flag: &str| {
+            let wrong = || Failure::usage(format!("{flag} must not be negative"));
             u64::try_from(value).map_err(|_| wrong())
         };
         added.push(json!({
             "count": count,
             "like": flags.like,
             "zone": flags.zone,
-            "cpu_milli": flags.cpu.map(|nano| whole(nano / 1_000_000, "--cpu")).transpose()?,
-            "memory_bytes": flags.memory.map(|bytes| whole(bytes, "--memory")).transpose()?,
+            "cpu_milli": flags.cpu.map(|nano| to_unsigned(nano / 1_000_000, "--cpu")).transpose()?,
+            "memory_bytes": flags.memory.map(|bytes| to_unsigned(bytes, "--memory")).transpose()?,
             "labels": flags.label.iter().cloned().collect::<std::collections::BTreeMap<_, _>>(),
         }));
     }
@@ -121,7 +120,7 @@ fn supposed(flags: &PlanFlags) -> Result<Value, Failure> {
             })
             .collect()
     };
-    let mut supposed = json!({
+    let mut request = json!({
         "kill": flags.kill,
         "kill_zones": flags.kill_zone,
         "drain": flags.drain,
@@ -132,33 +131,33 @@ fn supposed(flags: &PlanFlags) -> Result<Value, Failure> {
         "remove_labels": labels(&flags.remove_label),
         "scale": flags.scale.iter().cloned().collect::<std::collections::BTreeMap<_, _>>(),
     });
-    // A node of an older version does not know the word.
+    // Sent only when given, because older nodes do not know this field.
     if let Some(load) = flags.load {
-        supposed["load"] = json!(load);
+        request["load"] = json!(load);
     }
     let empty = |value: &Value| {
         value.as_array().is_some_and(Vec::is_empty)
             || value.as_object().is_some_and(serde_json::Map::is_empty)
     };
-    if supposed.as_object().is_some_and(|parts| parts.values().all(empty)) {
+    if request.as_object().is_some_and(|parts| parts.values().all(empty)) {
         return Err(Failure::usage(
-            "nothing to suppose: give --kill, --kill-zone, --drain, --add, --scale or another; see `shoal plan --help`",
+            "nothing to plan: specify a change such as --kill, --kill-zone, --drain, --add or --scale; see `shoal plan --help`",
         ));
     }
-    Ok(supposed)
+    Ok(request)
 }
 
 pub(crate) async fn run(client: &Client, flags: &PlanFlags) -> Outcome {
-    let answer = client.post("/shoal/v1/plan", &supposed(flags)?).await?;
+    let response = client.post("/shoal/v1/plan", &plan_request(flags)?).await?;
     if flags.format.format == Format::Json {
-        output::json(&answer)?;
+        output::json(&response)?;
     } else {
-        plan_table::print(&answer)?;
+        plan_table::print(&response)?;
     }
-    let pending = answer["counts"]["pending"].as_u64().unwrap_or_default();
+    let pending = response["counts"]["pending"].as_u64().unwrap_or_default();
     if pending > 0 {
         let replicas = if pending == 1 { "replica" } else { "replicas" };
-        let text = format!("{pending} {replicas} would be left waiting for a host");
+        let text = format!("{pending} {replicas} would stay pending");
         return Err(Failure::new(Code::NotConverged, text));
     }
     Ok(())
@@ -169,8 +168,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn labels_are_read() {
-        assert_eq!(label_of("h1:disk=ssd"), Ok(("h1".to_owned(), "disk=ssd".to_owned())));
-        assert!(label_of("h1").is_err() && label_of(":disk").is_err() && label_of("h1:").is_err());
+    fn node_labels_are_parsed() {
+        assert_eq!(parse_node_label("h1:disk=ssd"), Ok(("h1".to_owned(), "disk=ssd".to_owned())));
+        assert!(
+            parse_node_label("h1").is_err()
+                && parse_node_label(":disk").is_err()
+                && parse_node_label("h1:").is_err()
+        );
     }
 }

@@ -1,47 +1,51 @@
-//! How a plan is shown to people: one line that says it all, then what moves, what waits, and what
-//! becomes of the hosts.
+//! Prints a what-if plan: a one-line summary, then the moves, the affected hosts and the pending replicas.
 
 use std::collections::BTreeMap;
 
 use serde_json::Value;
 
 use crate::exit::Outcome;
-use crate::output::{self, Colour, Palette, bytes, cores, say};
+use crate::output::{self, Colour, Palette, bytes, cores, print_line};
 
-/// Reasons of waiting that are shown; more are counted.
-const REASONS: usize = 8;
+/// Maximum number of reasons shown for pending replicas. Further reasons are only counted.
+const MAX_REASONS: usize = 8;
 
-pub(crate) fn print(answer: &Value) -> Outcome {
+pub(crate) fn print(plan: &Value) -> Outcome {
     let palette = Palette::stdout();
-    let colour = if answer["whole"] == true { Colour::Green } else { Colour::Yellow };
-    say(format!("Suppose: {}", text(answer, "supposed")))?;
-    say(palette.paint(colour, text(answer, "summary")))?;
+    let colour = if plan["whole"] == true { Colour::Green } else { Colour::Yellow };
+    print_line(format!("Assuming: {}", text(plan, "supposed")))?;
+    print_line(palette.paint(colour, text(plan, "summary")))?;
     section(
         palette,
         "Services",
-        &["SERVICE", "RUNNING", "ON EACH NODE", "IN EACH ZONE", "REMARKS"],
-        services(answer),
-    )?;
-    section(palette, "At once", &["SERVICE", "WHAT", "FROM", "TO", "REPLICAS"], at_once(answer))?;
-    section(
-        palette,
-        "Later, to even out load",
-        &["SERVICE", "WHAT", "FROM", "TO", "REPLICAS"],
-        later(answer),
+        &["SERVICE", "RUNNING", "PER NODE", "PER ZONE", "REMARKS"],
+        services(plan),
     )?;
     section(
         palette,
-        "Nodes that change",
+        "Immediately",
+        &["SERVICE", "ACTION", "FROM", "TO", "REPLICAS"],
+        immediate_moves(plan),
+    )?;
+    section(
+        palette,
+        "Later, by rebalancing",
+        &["SERVICE", "ACTION", "FROM", "TO", "REPLICAS"],
+        rebalance_moves(plan),
+    )?;
+    section(
+        palette,
+        "Affected nodes",
         &["NODE", "ZONE", "STATE", "REPLICAS", "CPU", "MEMORY", ""],
-        nodes(answer),
+        nodes(plan),
     )?;
-    lines(palette, "Left waiting", &waiting(answer), Colour::Yellow)?;
-    let notes: Vec<String> = list(answer, "notes").map(words).collect();
+    lines(palette, "Pending", &pending_lines(plan), Colour::Yellow)?;
+    let notes: Vec<String> = list(plan, "notes").map(string_of).collect();
     lines(palette, "Note", &notes, Colour::Cyan)?;
-    let asked = text(&answer["asked"], "name");
-    say("")?;
-    say(format!(
-        "This is how {asked} sees the cluster now. If the first choice is slow, the next host steps in."
+    let node_name = text(&plan["asked"], "name");
+    print_line("")?;
+    print_line(format!(
+        "Based on {node_name}'s current view of the cluster. If the preferred host is slow, the next candidate takes over."
     ))
 }
 
@@ -49,8 +53,8 @@ fn section(palette: Palette, title: &str, headers: &[&str], rows: Vec<Vec<String
     if rows.is_empty() {
         return Ok(());
     }
-    say("")?;
-    say(palette.paint(Colour::Bold, title))?;
+    print_line("")?;
+    print_line(palette.paint(Colour::Bold, title))?;
     output::table(headers, &rows)
 }
 
@@ -58,16 +62,16 @@ fn lines(palette: Palette, title: &str, lines: &[String], colour: Colour) -> Out
     if lines.is_empty() {
         return Ok(());
     }
-    say("")?;
-    say(palette.paint(Colour::Bold, title))?;
-    lines.iter().try_for_each(|line| say(format!("  {}", palette.paint(colour, line))))
+    print_line("")?;
+    print_line(palette.paint(Colour::Bold, title))?;
+    lines.iter().try_for_each(|line| print_line(format!("  {}", palette.paint(colour, line))))
 }
 
 fn text<'a>(value: &'a Value, key: &str) -> &'a str {
     value[key].as_str().unwrap_or_default()
 }
 
-fn words(value: &Value) -> String {
+fn string_of(value: &Value) -> String {
     value.as_str().unwrap_or_default().to_owned()
 }
 
@@ -75,30 +79,30 @@ fn list<'a>(value: &'a Value, key: &str) -> impl Iterator<Item = &'a Value> {
     value[key].as_array().into_iter().flatten()
 }
 
-/// `3` or, where it changes, `3 -> 5`.
+/// Formats `3` if the value is unchanged, otherwise `3 -> 5`.
 fn change(before: &str, after: &str) -> String {
     if before == after { after.to_owned() } else { format!("{before} -> {after}") }
 }
 
-fn services(answer: &Value) -> Vec<Vec<String>> {
+fn services(plan: &Value) -> Vec<Vec<String>> {
     let of = |service: &Value, when: &str| {
         format!("{}/{}", service["running"][when], service["wanted"][when])
     };
-    let rows = list(answer, "services").map(|service| {
-        let spread = |when: &str, what: fn(&Value) -> String| what(&service["spread"][when]);
+    let rows = list(plan, "services").map(|service| {
+        let spread = |when: &str, render: fn(&Value) -> String| render(&service["spread"][when]);
         let zones = change(&spread("before", in_zones), &spread("end", in_zones));
         vec![
             text(service, "name").to_owned(),
             change(&of(service, "before"), &of(service, "after")),
             change(&spread("before", on_hosts), &spread("end", on_hosts)),
             zones,
-            list(service, "remarks").map(words).collect::<Vec<_>>().join("; "),
+            list(service, "remarks").map(string_of).collect::<Vec<_>>().join("; "),
         ]
     });
     rows.collect()
 }
 
-/// The fewest and the most replicas on a node that has any.
+/// Formats the minimum and maximum replicas per node, over the nodes that have any.
 fn on_hosts(spread: &Value) -> String {
     let counts = || list(spread, "hosts").filter_map(|host| host["replicas"].as_u64());
     match (counts().min(), counts().max()) {
@@ -119,53 +123,53 @@ fn in_zones(spread: &Value) -> String {
     named.join(", ")
 }
 
-/// Moves of one kind from one node to another are one row.
+/// Slots grouped by service, action, source node and target node: one table row each.
 type Rows = BTreeMap<(String, &'static str, String, String), Vec<Value>>;
 
-fn add(rows: &mut Rows, service: &Value, what: &'static str, one: &Value) {
-    let name = |key: &str| text(&one[key], "name").to_owned();
-    let key = (text(service, "name").to_owned(), what, name("from"), name("to"));
-    rows.entry(key).or_default().push(one["slot"].clone());
+fn add(rows: &mut Rows, service: &Value, action: &'static str, item: &Value) {
+    let name = |key: &str| text(&item[key], "name").to_owned();
+    let key = (text(service, "name").to_owned(), action, name("from"), name("to"));
+    rows.entry(key).or_default().push(item["slot"].clone());
 }
 
-fn shown(rows: Rows) -> Vec<Vec<String>> {
+fn into_table_rows(rows: Rows) -> Vec<Vec<String>> {
     let dash = |name: String| if name.is_empty() { "-".to_owned() } else { name };
     rows.into_iter()
-        .map(|((service, what, from, to), slots)| {
-            vec![service, what.to_owned(), dash(from), dash(to), ranges(&slots)]
+        .map(|((service, action, from, to), slots)| {
+            vec![service, action.to_owned(), dash(from), dash(to), ranges(&slots)]
         })
         .collect()
 }
 
-fn at_once(answer: &Value) -> Vec<Vec<String>> {
+fn immediate_moves(plan: &Value) -> Vec<Vec<String>> {
     let mut rows = Rows::new();
-    for service in list(answer, "services") {
-        for one in list(service, "moves") {
-            let what = match text(one, "kind") {
+    for service in list(plan, "services") {
+        for item in list(service, "moves") {
+            let action = match text(item, "kind") {
                 "replaces" => "starts elsewhere",
                 "relieves" => "is handed over",
-                "restarts" => "begins anew elsewhere",
+                "restarts" => "restarts elsewhere",
                 _ => "starts",
             };
-            add(&mut rows, service, what, one);
+            add(&mut rows, service, action, item);
         }
         for stop in list(service, "stops") {
-            let one = serde_json::json!({ "from": stop["node"], "slot": stop["slot"] });
-            add(&mut rows, service, "stops", &one);
+            let item = serde_json::json!({ "from": stop["node"], "slot": stop["slot"] });
+            add(&mut rows, service, "stops", &item);
         }
     }
-    shown(rows)
+    into_table_rows(rows)
 }
 
-fn later(answer: &Value) -> Vec<Vec<String>> {
+fn rebalance_moves(plan: &Value) -> Vec<Vec<String>> {
     let mut rows = Rows::new();
-    for service in list(answer, "services") {
-        list(service, "later").for_each(|one| add(&mut rows, service, "is pulled", one));
+    for service in list(plan, "services") {
+        list(service, "later").for_each(|item| add(&mut rows, service, "is moved", item));
     }
-    shown(rows)
+    into_table_rows(rows)
 }
 
-/// `1-3, 7`; global services have one on a node, and no number.
+/// Formats slots as `1-3, 7`. Returns an empty string for global services, whose slots have no numbers.
 fn ranges(slots: &[Value]) -> String {
     let mut numbers: Vec<u64> = slots.iter().filter_map(Value::as_u64).collect();
     if numbers.len() < slots.len() {
@@ -179,17 +183,17 @@ fn ranges(slots: &[Value]) -> String {
             _ => parts.push((number, number)),
         }
     }
-    let one = |(first, last): &(u64, u64)| {
+    let item = |(first, last): &(u64, u64)| {
         if first == last { first.to_string() } else { format!("{first}-{last}") }
     };
-    parts.iter().map(one).collect::<Vec<_>>().join(", ")
+    parts.iter().map(item).collect::<Vec<_>>().join(", ")
 }
 
-fn nodes(answer: &Value) -> Vec<Vec<String>> {
-    let rows = list(answer, "hosts").filter_map(|host| {
+fn nodes(plan: &Value) -> Vec<Vec<String>> {
+    let rows = list(plan, "hosts").filter_map(|host| {
         let amount = |when: &str, key: &str| host["reserved"][when][key].as_u64().unwrap_or(0);
         let (before, end) = (&host["replicas"]["before"], &host["replicas"]["end"]);
-        let state = |when: &str| host["state"][when].as_str().unwrap_or("not there");
+        let state = |when: &str| host["state"][when].as_str().unwrap_or("absent");
         if before == end && state("before") == state("after") {
             return None;
         }
@@ -213,26 +217,26 @@ fn nodes(answer: &Value) -> Vec<Vec<String>> {
     rows.collect()
 }
 
-fn waiting(answer: &Value) -> Vec<String> {
-    // One reason often stands for many replicas.
+fn pending_lines(plan: &Value) -> Vec<String> {
+    // Group by reason, because many replicas often share one.
     let mut reasons: BTreeMap<(String, String), Vec<Value>> = BTreeMap::new();
-    for service in list(answer, "services") {
-        for one in list(service, "pending") {
-            let stays = text(&one["stays_on"], "name");
+    for service in list(plan, "services") {
+        for item in list(service, "pending") {
+            let stays = text(&item["stays_on"], "name");
             let stays =
                 if stays.is_empty() { String::new() } else { format!("stays on {stays}: ") };
-            let key = (text(service, "name").to_owned(), format!("{stays}{}", text(one, "why")));
-            reasons.entry(key).or_default().push(one["slot"].clone());
+            let key = (text(service, "name").to_owned(), format!("{stays}{}", text(item, "why")));
+            reasons.entry(key).or_default().push(item["slot"].clone());
         }
     }
     let all = reasons.len();
     let mut lines: Vec<String> = reasons
         .into_iter()
-        .take(REASONS)
-        .map(|((service, why), slots)| format!("{service} {}: {why}", ranges(&slots)))
+        .take(MAX_REASONS)
+        .map(|((service, reason), slots)| format!("{service} {}: {reason}", ranges(&slots)))
         .collect();
-    if all > REASONS {
-        lines.push(format!("and for {} more reasons: --format json has them", all - REASONS));
+    if all > MAX_REASONS {
+        lines.push(format!("and {} more reasons; --format json lists them all", all - MAX_REASONS));
     }
     lines
 }

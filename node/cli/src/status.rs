@@ -1,4 +1,4 @@
-//! `shoal status`: one look at everything that matters on this node and in its view.
+//! `shoal status`: an overview of this node and of the cluster as it sees it.
 
 use serde_json::Value;
 
@@ -6,7 +6,7 @@ use crate::age;
 use crate::client::Client;
 use crate::exit::Outcome;
 use crate::nodes;
-use crate::output::{self, Colour, Format, Palette, say, short};
+use crate::output::{self, Colour, Format, Palette, print_line, short_id};
 
 /// Further outages of one kind are folded into one line.
 const OUTAGES_PER_KIND: usize = 8;
@@ -18,27 +18,29 @@ pub(crate) async fn run(client: &Client, format: Format) -> Outcome {
     }
     let palette = Palette::stdout();
     for line in summary(&status, palette) {
-        say(line)?;
+        print_line(line)?;
     }
-    say("")?;
+    print_line("")?;
     nodes::brief_table(&status["members"])?;
     let sections = [
         ("Outages", Colour::Red, outages(&status)),
-        ("Needs looking at", Colour::Yellow, attention(&status)),
+        ("Warnings", Colour::Yellow, warnings(&status)),
     ];
-    // An older node does not look for outages.
+    // Older nodes do not report outages.
     if sections.iter().all(|(.., lines)| lines.is_empty()) && status["outages"].is_array() {
-        return say(format!("\n{}", palette.paint(Colour::Green, "No problems found")));
+        return print_line(format!("\n{}", palette.paint(Colour::Green, "No problems found")));
     }
     for (title, colour, lines) in sections.iter().filter(|(.., lines)| !lines.is_empty()) {
-        say("")?;
-        say(palette.paint(Colour::Bold, title))?;
-        lines.iter().try_for_each(|line| say(format!("  {}", palette.paint(*colour, line))))?;
+        print_line("")?;
+        print_line(palette.paint(Colour::Bold, title))?;
+        lines
+            .iter()
+            .try_for_each(|line| print_line(format!("  {}", palette.paint(*colour, line))))?;
     }
     Ok(())
 }
 
-/// The node sends them ordered by kind.
+/// Formats the outages, which the node sends sorted by kind.
 fn outages(status: &Value) -> Vec<String> {
     let all = status["outages"].as_array().map(Vec::as_slice).unwrap_or_default();
     let mut lines = Vec::new();
@@ -66,7 +68,7 @@ fn summary(status: &Value, palette: Palette) -> Vec<String> {
     let engine = if node["engine"]["state"] == "ok" {
         format!("{} {}", text(node, "runtime"), text(node, "engine_version"))
     } else {
-        format!("{}, not answering", text(node, "runtime"))
+        format!("{}, not responding", text(node, "runtime"))
     };
     let outages = status["outages"].as_array().into_iter().flatten();
     let frozen = outages.filter(|outage| outage["kind"] == "frozen").count() as u64;
@@ -89,7 +91,7 @@ fn summary(status: &Value, palette: Palette) -> Vec<String> {
         format!(
             "{} {}, {alive} of {} members alive",
             name("Cluster"),
-            short(&text(&status["cluster"], "id")),
+            short_id(&text(&status["cluster"], "id")),
             members.len()
         ),
         format!(
@@ -102,31 +104,31 @@ fn summary(status: &Value, palette: Palette) -> Vec<String> {
     ]
 }
 
-/// Everything that an operator should know, most urgent first.
-fn attention(status: &Value) -> Vec<String> {
+/// Returns the warnings for the operator, most urgent first.
+fn warnings(status: &Value) -> Vec<String> {
     let mut lines = Vec::new();
     let node = &status["node"];
     if node["engine"]["state"] == "unavailable" {
         lines.push(format!(
-            "this node's engine does not answer since {}: {}",
+            "this node's engine stopped responding {}: {}",
             age::ago(&text(&node["engine"], "since")),
             text(&node["engine"], "reason")
         ));
     }
-    let holding = &node["holding_back"];
-    if !holding.is_null() {
-        let seconds = holding["at_most_ms"].as_u64().unwrap_or_default().div_ceil(1000);
+    let suspension = &node["holding_back"];
+    if !suspension.is_null() {
+        let seconds = suspension["at_most_ms"].as_u64().unwrap_or_default().div_ceil(1000);
         lines.push(format!(
-            "this node starts nothing of lost hosts for at most {seconds} s: {}",
-            text(holding, "reason")
+            "failover is suspended on this node for at most {seconds} s: {}",
+            text(suspension, "reason")
         ));
     }
     for service in status["services"]["shadowed"].as_array().into_iter().flatten() {
         lines.push(format!(
-            "service {} ({}) does not run: another one of its name, {}, was created earlier",
+            "service {} ({}) is not running: an older service, {}, has the same name",
             text(service, "name"),
-            short(&text(service, "id")),
-            short(&text(service, "shadowed_by")),
+            short_id(&text(service, "id")),
+            short_id(&text(service, "shadowed_by")),
         ));
     }
     let problems = status["volume_problems"].as_array().into_iter().flatten();
@@ -136,7 +138,7 @@ fn attention(status: &Value) -> Vec<String> {
         lines.push(format!(
             "{} (shoal conflicts show {})",
             text(conflict, "text"),
-            short(&text(conflict, "id"))
+            short_id(&text(conflict, "id"))
         ));
     }
     for certificate in status["certificates"].as_array().into_iter().flatten() {
@@ -163,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn what_needs_looking_at_is_said_with_what_to_do() {
+    fn warnings_include_the_next_command() {
         let status = json!({
             "node": {
                 "engine": {"state": "unavailable", "since": "2026-01-31T12:00:00Z", "reason": "no answer"},
@@ -174,7 +176,7 @@ mod tests {
             "certificates": [{"name": "a", "trouble": null}, {"name": "b", "trouble": "no new certificate for b"}],
             "warnings": ["disk full"],
         });
-        let lines = attention(&status);
+        let lines = warnings(&status);
         assert_eq!(lines.len(), 6);
         assert!(lines[4].contains("for b"));
         assert!(lines[0].contains("no answer"));
@@ -186,7 +188,7 @@ mod tests {
             "conflict_copies": {"text": "2 conflict copies"},
             "volume_problems": ["volume db"],
         });
-        assert_eq!(attention(&volumes), ["volume db", "2 conflict copies"]);
-        assert!(attention(&json!({"node": {"engine": {"state": "ok"}}})).is_empty());
+        assert_eq!(warnings(&volumes), ["volume db", "2 conflict copies"]);
+        assert!(warnings(&json!({"node": {"engine": {"state": "ok"}}})).is_empty());
     }
 }

@@ -1,6 +1,6 @@
-//! `shoal top`: what hosts and services use, live.
+//! `shoal top`: live resource usage of hosts and services.
 //!
-//! Nodes tell counters; two looks at them make the rates that are shown.
+//! Nodes report counters. The displayed rates are computed from two consecutive samples.
 
 use std::collections::BTreeMap;
 use std::io::{self, IsTerminal, Write};
@@ -11,17 +11,17 @@ use serde_json::Value;
 
 use crate::client::Client;
 use crate::exit::{Failure, Outcome};
-use crate::output::{self, Format, bytes, cores, say};
+use crate::output::{self, Format, bytes, cores, print_line};
 use crate::service::FormatFlag;
 
-/// Between two pictures.
-const PAUSE: Duration = Duration::from_secs(2);
-/// Before the first one: a short look is better than a long wait.
-const FIRST: Duration = Duration::from_millis(700);
-/// A replica that uses so many percent of its limit is at it.
-const FULL: u64 = 95;
-/// A service that uses less, in thousandths of a core for each replica, and gets no requests, is idle.
-const IDLE: u64 = 2;
+/// Interval between refreshes.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
+/// Interval before the first screen. It is short, trading accuracy for a quick start.
+const FIRST_INTERVAL: Duration = Duration::from_millis(700);
+/// Usage, in percent of the limit, at which a replica counts as being at its limit.
+const AT_LIMIT_PERCENT: u64 = 95;
+/// A service without requests is idle below this many millicores per replica.
+const IDLE_MILLICORES: u64 = 2;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 enum Sort {
@@ -34,10 +34,10 @@ enum Sort {
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct TopFlags {
-    /// Print one picture and end; so it is too where the output is no terminal
+    /// Print one snapshot and exit; implied if the output is not a terminal
     #[arg(long)]
     once: bool,
-    /// What the services are sorted by
+    /// Sort services by this column
     #[arg(long, value_enum, default_value_t)]
     sort: Sort,
     #[command(flatten)]
@@ -50,54 +50,55 @@ pub(crate) async fn run(client: &Client, flags: &TopFlags) -> Outcome {
         return output::json(&before);
     }
     let live = io::stdout().is_terminal() && !flags.once;
-    let mut pause = FIRST;
+    let mut pause = FIRST_INTERVAL;
     loop {
         tokio::time::sleep(pause).await;
         let now = client.get("/shoal/v1/load").await?;
         let services = client.get("/services?status=true").await?;
-        let picture = Screen::of(&before, &now, &services);
+        let screen = Screen::from_samples(&before, &now, &services);
         if live {
-            // To the upper left corner, and everything below is new.
-            write!(io::stdout().lock(), "\x1b[H\x1b[J").map_err(|e| Failure::of_output(&e))?;
+            // Move the cursor to the top left, and clear the screen.
+            write!(io::stdout().lock(), "\x1b[H\x1b[J")
+                .map_err(|e| Failure::from_output_error(&e))?;
         }
-        let room = terminal_size::terminal_size().filter(|_| live);
-        let room = room.map(|(width, height)| (usize::from(width.0), usize::from(height.0)));
-        for line in picture.lines(flags.sort, room) {
-            say(line)?;
+        let size = terminal_size::terminal_size().filter(|_| live);
+        let size = size.map(|(width, height)| (usize::from(width.0), usize::from(height.0)));
+        for line in screen.lines(flags.sort, size) {
+            print_line(line)?;
         }
         if !live {
             return Ok(());
         }
-        (before, pause) = (now, PAUSE);
+        (before, pause) = (now, REFRESH_INTERVAL);
     }
 }
 
-/// One host, in a line.
+/// Resource usage of one host.
 #[derive(Clone, Debug, Default, PartialEq)]
-struct Host {
+struct HostUsage {
     name: String,
-    /// In thousandths of a core.
+    /// CPU usage in millicores.
     used: u64,
     cores: u64,
     memory: (u64, u64),
     tasks: usize,
 }
 
-/// One service, over all hosts.
+/// Resource usage of one service, across all hosts.
 #[derive(Clone, Debug, Default, PartialEq)]
-struct Service {
+struct ServiceUsage {
     running: u64,
     desired: u64,
-    /// In thousandths of a core: of all replicas, and of the one that uses most.
+    /// CPU usage of all replicas, in millicores. The next field is that of the busiest replica.
     used: u64,
-    most: u64,
+    max_used: u64,
     replicas: u64,
     limit: Option<u64>,
     memory: u64,
-    /// Of the replica that has most, and what one may have.
-    most_memory: u64,
+    /// Highest memory usage of a single replica, in bytes.
+    max_memory: u64,
     memory_limit: Option<u64>,
-    /// In a hundred seconds; `None` where no host has taken any.
+    /// Requests per 100 seconds, or `None` if no host has received any.
     requests: Option<u64>,
     errors: u64,
     failed: u64,
@@ -105,9 +106,9 @@ struct Service {
 
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Screen {
-    hosts: Vec<Host>,
-    services: BTreeMap<String, Service>,
-    silent: Vec<(String, String)>,
+    hosts: Vec<HostUsage>,
+    services: BTreeMap<String, ServiceUsage>,
+    unreported: Vec<(String, String)>,
 }
 
 fn text<'v>(value: &'v Value, key: &str) -> &'v str {
@@ -122,48 +123,48 @@ fn list<'v>(value: &'v Value, key: &str) -> impl Iterator<Item = &'v Value> {
     value[key].as_array().into_iter().flatten()
 }
 
-/// How much a counter grew in so many milliseconds, as so much in a second. One that begins anew says nothing.
+/// Returns a counter's rate per second over `ms` milliseconds. A counter that was reset yields 0.
 fn rate(before: u64, now: u64, ms: u64) -> u64 {
     now.saturating_sub(before).saturating_mul(1_000) / ms.max(1)
 }
 
 impl Screen {
-    fn of(before: &Value, now: &Value, services: &Value) -> Self {
-        let mut picture = Self::default();
+    fn from_samples(before: &Value, now: &Value, services: &Value) -> Self {
+        let mut screen = Self::default();
         for service in services.as_array().into_iter().flatten() {
             let spec = &service["Spec"];
             let limits = &spec["TaskTemplate"]["Resources"]["Limits"];
             let limit = |name: &str| limits[name].as_u64().filter(|limit| *limit > 0);
-            let known = Service {
+            let known = ServiceUsage {
                 running: number(&service["ServiceStatus"], "RunningTasks"),
                 desired: number(&service["ServiceStatus"], "DesiredTasks"),
                 limit: limit("NanoCPUs").map(|nano| nano / 1_000_000).filter(|milli| *milli > 0),
                 memory_limit: limit("MemoryBytes"),
-                ..Service::default()
+                ..ServiceUsage::default()
             };
-            picture.services.insert(text(spec, "Name").to_owned(), known);
+            screen.services.insert(text(spec, "Name").to_owned(), known);
         }
         for host in list(now, "hosts") {
             let (name, load) = (text(host, "name"), &host["load"]);
             let earlier = list(before, "hosts").find(|host| text(host, "name") == name);
             let earlier = earlier.map_or(&Value::Null, |host| &host["load"]);
-            picture.take_in(name, earlier, load);
+            screen.add_host(name, earlier, load);
         }
-        for one in list(now, "silent") {
-            picture.silent.push((text(one, "name").to_owned(), text(one, "why").to_owned()));
+        for item in list(now, "silent") {
+            screen.unreported.push((text(item, "name").to_owned(), text(item, "why").to_owned()));
         }
-        picture
+        screen
     }
 
-    fn take_in(&mut self, name: &str, before: &Value, now: &Value) {
+    fn add_host(&mut self, name: &str, before: &Value, now: &Value) {
         let ms = number(now, "at_ms").saturating_sub(number(before, "at_ms"));
         let known = !before.is_null();
-        // Microseconds in a second are thousandths of a thousandth of a core.
+        // CPU microseconds per second, divided by 1000, are millicores.
         let used = |before: &Value, now: &Value| match known {
             true => rate(number(before, "cpu_us"), number(now, "cpu_us"), ms) / 1_000,
             false => 0,
         };
-        self.hosts.push(Host {
+        self.hosts.push(HostUsage {
             name: name.to_owned(),
             used: used(before, now),
             cores: number(now, "cores"),
@@ -178,11 +179,11 @@ impl Screen {
             let earlier = list(before, "tasks").find(same);
             let milli = earlier.map_or(0, |earlier| used(earlier, task));
             service.used += milli;
-            service.most = service.most.max(milli);
+            service.max_used = service.max_used.max(milli);
             service.replicas += 1;
             let memory = number(task, "memory_bytes");
             service.memory += memory;
-            service.most_memory = service.most_memory.max(memory);
+            service.max_memory = service.max_memory.max(memory);
         }
         for requests in list(now, "requests") {
             let Some(service) = self.services.get_mut(text(requests, "service")) else { continue };
@@ -202,13 +203,16 @@ impl Screen {
         }
     }
 
-    /// The whole picture, or what of it fits into so many columns and lines: of hosts and of services the first ones.
-    fn lines(&self, sort: Sort, room: Option<(usize, usize)>) -> Vec<String> {
-        let rows: Vec<Vec<String>> = self.hosts.iter().map(Host::row).collect();
+    /// Renders the screen. With a terminal size (columns, rows), the host and service lists are truncated to fit.
+    fn lines(&self, sort: Sort, size: Option<(usize, usize)>) -> Vec<String> {
+        let rows: Vec<Vec<String>> = self.hosts.iter().map(HostUsage::row).collect();
         let mut hosts = output::lines(&["NODE", "CPU", "OF", "MEMORY", "OF", "TASKS"], &rows);
-        let silent = self.silent.iter().map(|(name, why)| format!("{name} does not say: {why}"));
-        hosts.extend(silent);
-        let mut services: Vec<(&String, &Service)> = self.services.iter().collect();
+        let unreported = self
+            .unreported
+            .iter()
+            .map(|(name, reason)| format!("{name} reports no metrics: {reason}"));
+        hosts.extend(unreported);
+        let mut services: Vec<(&String, &ServiceUsage)> = self.services.iter().collect();
         services.sort_by_key(|(_, service)| {
             std::cmp::Reverse(match sort {
                 Sort::Cpu => service.used,
@@ -217,29 +221,29 @@ impl Screen {
                 Sort::Name => 0,
             })
         });
-        let rows: Vec<Vec<String>> = services.iter().map(|(name, one)| one.row(name)).collect();
+        let rows: Vec<Vec<String>> = services.iter().map(|(name, item)| item.row(name)).collect();
         let headers =
             ["SERVICE", "REPLICAS", "CPU", "BUSIEST", "MEMORY", "REQUESTS/S", "ERRORS/S", "REMARK"];
         let mut services = output::lines(&headers, &rows);
         let mut end = Vec::new();
-        if let Some((_, height)) = room {
-            end = vec![String::new(), "every 2 s; Ctrl-C ends it".to_owned()];
-            // Beside both lists: the line between them, the end, and the one where the cursor stays.
+        if let Some((_, height)) = size {
+            end = vec![String::new(), "every 2 s; press Ctrl-C to quit".to_owned()];
+            // Reserve lines for the separator, the footer and the cursor.
             let left = height.saturating_sub(4).max(6);
-            cut(&mut hosts, (left / 2).max(left.saturating_sub(services.len())));
-            cut(&mut services, left - hosts.len());
+            truncate(&mut hosts, (left / 2).max(left.saturating_sub(services.len())));
+            truncate(&mut services, left - hosts.len());
         }
         let all = hosts.into_iter().chain([String::new()]).chain(services).chain(end);
-        let width = room.map_or(usize::MAX, |(width, _)| width);
+        let width = size.map_or(usize::MAX, |(width, _)| width);
         all.map(|line| line.chars().take(width).collect()).collect()
     }
 }
 
-/// Leaves so many lines, and says in the last one how many are missing.
-fn cut(lines: &mut Vec<String>, most: usize) {
-    if lines.len() > most {
-        let more = lines.len() + 1 - most;
-        lines.truncate(most - 1);
+/// Truncates to `max` lines, the last of which gives the number of omitted lines.
+fn truncate(lines: &mut Vec<String>, max: usize) {
+    if lines.len() > max {
+        let more = lines.len() + 1 - max;
+        lines.truncate(max - 1);
         lines.push(format!("and {more} more"));
     }
 }
@@ -248,7 +252,7 @@ fn percent(of: u64, all: u64) -> String {
     (of * 100).checked_div(all).map_or_else(|| "-".to_owned(), |share| format!("{share}%"))
 }
 
-impl Host {
+impl HostUsage {
     fn row(&self) -> Vec<String> {
         vec![
             self.name.clone(),
@@ -261,22 +265,27 @@ impl Host {
     }
 }
 
-impl Service {
-    /// What somebody should look at first.
+impl ServiceUsage {
+    /// Returns the most important remark about the service.
     fn remark(&self) -> String {
-        let full = |used: u64| self.limit.is_some_and(|limit| used * 100 >= limit * FULL);
+        let full =
+            |used: u64| self.limit.is_some_and(|limit| used * 100 >= limit * AT_LIMIT_PERCENT);
         let average = self.used / self.replicas.max(1);
         if self.failed > 0 {
             format!("{} failed in 10 minutes", self.failed)
         } else if self.running < self.desired {
-            "not whole".to_owned()
+            "replicas missing".to_owned()
         } else if full(average) {
             "at its limit".to_owned()
-        } else if full(self.most) {
+        } else if full(self.max_used) {
             "one replica at its limit, others are not".to_owned()
-        } else if self.memory_limit.is_some_and(|limit| self.most_memory * 100 >= limit * FULL) {
+        } else if self
+            .memory_limit
+            .is_some_and(|limit| self.max_memory * 100 >= limit * AT_LIMIT_PERCENT)
+        {
             "at its memory limit".to_owned()
-        } else if self.replicas > 0 && average < IDLE && self.requests.unwrap_or(0) == 0 {
+        } else if self.replicas > 0 && average < IDLE_MILLICORES && self.requests.unwrap_or(0) == 0
+        {
             "idle".to_owned()
         } else {
             String::new()
@@ -291,8 +300,8 @@ impl Service {
             format!("{}/{}", self.running, self.desired),
             cores(self.used),
             match self.limit {
-                Some(limit) => format!("{} of {}", cores(self.most), cores(limit)),
-                None => cores(self.most),
+                Some(limit) => format!("{} of {}", cores(self.max_used), cores(limit)),
+                None => cores(self.max_used),
             },
             bytes(self.memory),
             self.requests.map_or_else(|| "-".to_owned(), per_second),
@@ -319,50 +328,52 @@ mod tests {
     }
 
     #[test]
-    fn two_looks_make_a_picture() {
+    fn rates_are_computed_from_two_samples() {
         let services = json!([{
             "Spec": { "Name": "web", "TaskTemplate": { "Resources": { "Limits": { "NanoCPUs": 500_000_000 } } } },
             "ServiceStatus": { "RunningTasks": 2, "DesiredTasks": 2 },
         }]);
-        let picture = Screen::of(&load(1_000, 0, 0), &load(3_000, 1_000_000, 50), &services);
-        let web = &picture.services["web"];
-        assert_eq!((web.used, web.most, web.memory), (500, 500, 2048));
+        let screen =
+            Screen::from_samples(&load(1_000, 0, 0), &load(3_000, 1_000_000, 50), &services);
+        let web = &screen.services["web"];
+        assert_eq!((web.used, web.max_used, web.memory), (500, 500, 2048));
         assert_eq!((web.requests, web.errors), (Some(2_500), 250));
         assert_eq!(web.remark(), "one replica at its limit, others are not");
-        assert_eq!(picture.hosts[0].row()[..4], ["a", "75%", "2 cores", "25%"]);
-        assert_eq!(picture.silent.len(), 1);
-        let first = Screen::of(&json!({}), &load(1_000, 9, 9), &services);
+        assert_eq!(screen.hosts[0].row()[..4], ["a", "75%", "2 cores", "25%"]);
+        assert_eq!(screen.unreported.len(), 1);
+        let first = Screen::from_samples(&json!({}), &load(1_000, 9, 9), &services);
         assert_eq!((first.hosts[0].used, first.services["web"].requests), (0, Some(0)));
     }
 
     #[test]
-    fn a_live_picture_fits_into_the_terminal() {
-        let host = Host { name: "a-host".to_owned(), ..Host::default() };
-        let service = |n: u64| (format!("s{n:03}"), Service { used: n, ..Service::default() });
-        let picture = Screen {
+    fn live_screen_fits_the_terminal() {
+        let host = HostUsage { name: "a-host".to_owned(), ..HostUsage::default() };
+        let service =
+            |n: u64| (format!("s{n:03}"), ServiceUsage { used: n, ..ServiceUsage::default() });
+        let screen = Screen {
             hosts: vec![host; 30],
             services: (0..300).map(service).collect(),
-            silent: Vec::new(),
+            unreported: Vec::new(),
         };
         for height in [10, 24, 50] {
-            let lines = picture.lines(Sort::Cpu, Some((60, height)));
+            let lines = screen.lines(Sort::Cpu, Some((60, height)));
             assert_eq!(lines.len(), height - 1);
             assert!(lines.iter().all(|line| line.chars().count() <= 60));
             assert!(lines[0].starts_with("NODE") && lines[1].starts_with("a-host"));
             assert!(lines.iter().any(|line| line.starts_with("s299")), "the busiest: {lines:?}");
         }
-        assert_eq!(picture.lines(Sort::Cpu, None).len(), 31 + 1 + 301);
+        assert_eq!(screen.lines(Sort::Cpu, None).len(), 31 + 1 + 301);
     }
 
     #[test]
     fn a_service_at_its_memory_limit_is_not_idle() {
-        let one = Service {
+        let item = ServiceUsage {
             replicas: 1,
             memory: 39,
-            most_memory: 39,
+            max_memory: 39,
             memory_limit: Some(40),
-            ..Service::default()
+            ..ServiceUsage::default()
         };
-        assert_eq!(one.remark(), "at its memory limit");
+        assert_eq!(item.remark(), "at its memory limit");
     }
 }

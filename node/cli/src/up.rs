@@ -1,10 +1,10 @@
-//! `shoal up`: this machine becomes a node.
+//! `shoal up`: runs a node on this machine.
 
 use std::io::IsTerminal;
 use std::path::PathBuf;
 
 use clap::Args;
-use daemon::daemon::Ended;
+use daemon::daemon::ExitReason;
 use daemon::settings::{PartialSettings, Settings, SettingsFile};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
@@ -15,38 +15,38 @@ use crate::client::Client;
 use crate::exit::{Code, Failure, Outcome};
 use crate::maintenance;
 
-/// Everything not given here is looked for in SHOAL_* variables, then in the file, then a default.
+/// Settings not given as flags come from SHOAL_* variables, then the settings file, then the defaults.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "\
 Every setting can also be given as SHOAL_NAME, SHOAL_LISTEN, … or in a TOML file.
 
 Examples:
-  shoal up                                           the first node of a cluster
-  shoal token                                        on it: prints the token for further nodes
-  shoal up --join 10.0.0.1:7946 --token-file FILE    a further node")]
+  shoal up                                           start the first node of a cluster
+  shoal token                                        print its join token
+  shoal up --join 10.0.0.1:7946 --token-file FILE    start another node and join the cluster")]
 pub(crate) struct UpFlags {
-    /// What people call this node [default: the host's name]
+    /// Node name [default: the hostname]
     #[arg(long)]
     name: Option<String>,
-    /// Where to listen for other nodes [default: 0.0.0.0:7946]
+    /// Address to listen on for other nodes [default: 0.0.0.0:7946]
     #[arg(long, value_name = "IP:PORT")]
     listen: Option<String>,
-    /// Where the other nodes reach this one [default: found out]
+    /// Address advertised to other nodes [default: auto-detected]
     #[arg(long, value_name = "IP[:PORT]")]
     advertise: Option<String>,
-    /// A member to join; any will do, and several may be given
+    /// Address of any cluster member to join; repeatable
     #[arg(long, value_name = "HOST[:PORT]")]
     join: Vec<String>,
-    /// The cluster's token. Other users can read it in the process list: prefer --token-file
+    /// The join token. Other users can read it in the process list: prefer --token-file
     #[arg(long)]
     token: Option<String>,
-    /// A file that holds the token, which keeps it out of the list of processes
+    /// Read the join token from a file, which keeps it out of the process list
     #[arg(long, value_name = "FILE")]
     token_file: Option<String>,
-    /// What must survive a restart [default: /var/lib/shoal]
+    /// Directory for persistent state [default: /var/lib/shoal]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<String>,
-    /// The socket of the API [default: unix:///run/shoal/docker.sock]
+    /// API socket [default: unix:///run/shoal/docker.sock]
     #[arg(long, value_name = "ADDRESS")]
     api: Option<String>,
     /// `docker`, or `process` for plain child processes [default: docker]
@@ -55,34 +55,34 @@ pub(crate) struct UpFlags {
     /// The Docker engine's socket [default: unix:///var/run/docker.sock]
     #[arg(long, value_name = "ADDRESS")]
     docker: Option<String>,
-    /// Replicas are spread over zones first
+    /// Failure zone of this host; replicas are spread across zones first
     #[arg(long)]
     zone: Option<String>,
     /// A label of this host, for constraints on engine.labels.KEY
     #[arg(long, value_name = "KEY=VALUE")]
     label: Vec<String>,
-    /// How far apart the nodes are: `local` (one machine), `lan` or `wan` [default: lan]
+    /// Timing profile for the network between nodes: `local` (one machine), `lan` or `wan` [default: lan]
     #[arg(long)]
     profile: Option<String>,
-    /// Cores that replicas leave to the host
+    /// CPU cores reserved for the host and unavailable to replicas
     #[arg(long, value_name = "CORES")]
     reserve_cpu: Option<String>,
-    /// Memory that replicas leave to the host
+    /// Memory reserved for the host and unavailable to replicas
     #[arg(long, value_name = "BYTES")]
     reserve_memory: Option<String>,
-    /// Whether a returning node takes load back from fuller ones [default: true]
+    /// Whether this node takes replicas from more heavily loaded nodes, for example after it rejoins [default: true]
     #[arg(long, value_name = "BOOL")]
     rebalance: Option<String>,
     /// Whether services may be privileged or use devices of this host [default: false]
     #[arg(long, value_name = "BOOL")]
     allow_privileged: Option<String>,
-    /// Whether services that mount the Docker engine's socket get this node's API in its place [default: false]
+    /// Whether services that mount the Docker engine's socket get this node's API socket instead [default: false]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
     offer_api: Option<String>,
-    /// Megabytes a second that this host sends of images to other hosts, at most [default: as fast as it can]
+    /// Bandwidth limit for sending images to other hosts, in MB/s [default: no limit]
     #[arg(long, value_name = "MB")]
     image_rate: Option<String>,
-    /// The same of volumes whose data follows a replica
+    /// Bandwidth limit for outgoing volume replication, in MB/s [default: no limit]
     #[arg(long, value_name = "MB")]
     volume_rate: Option<String>,
     /// Whether this host keeps backups of images that no registry has [default: true]
@@ -94,53 +94,55 @@ pub(crate) struct UpFlags {
     /// Delete this host's conflict copies of volumes after this time, such as 30d [default: never]
     #[arg(long, value_name = "AGE")]
     conflict_expiry: Option<String>,
-    /// Where Prometheus reads this node, at /metrics [default: only on the socket of the API]
+    /// Address that serves Prometheus metrics at /metrics [default: only the API socket]
     #[arg(long, value_name = "[IP]:PORT")]
     metrics: Option<String>,
-    /// Take HTTP requests here, for services with the label traefik.http.routers.NAME.rule [default: nowhere]
+    /// HTTP ingress address, for services with the label traefik.http.routers.NAME.rule [default: disabled]
     #[arg(long, value_name = "[IP]:PORT")]
     http: Option<String>,
-    /// Take HTTPS requests here [default: nowhere]
+    /// HTTPS ingress address [default: disabled]
     #[arg(long, value_name = "[IP]:PORT")]
     https: Option<String>,
-    /// How long to keep clients' connections over which nothing is under way [default: 180]
+    /// Timeout for idle client connections [default: 180]
     #[arg(long, value_name = "SECONDS")]
     http_idle: Option<String>,
-    /// A folder with NAME.crt and NAME.key, for HTTPS
+    /// Directory with NAME.crt and NAME.key files for HTTPS
     #[arg(long, value_name = "DIR")]
     certificates: Option<String>,
-    /// Order certificates from this authority, for routes that ask for them: `letsencrypt`, `letsencrypt-staging`, or the
-    /// address of an ACME directory [default: none]
-    #[arg(long, value_name = "AUTHORITY")]
+    /// ACME CA that issues certificates for routes that request them: `letsencrypt`, `letsencrypt-staging`, or the URL
+    /// of an ACME directory [default: none]
+    #[arg(long, value_name = "CA")]
     acme: Option<String>,
-    /// You have read the authority's terms of service and agree to them
+    /// Agree to the CA's terms of service
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
     acme_agree: Option<String>,
-    /// Where the authority may write to
+    /// Contact email address for the ACME account
     #[arg(long, value_name = "ADDRESS")]
     acme_mail: Option<String>,
     /// PEM file with the root certificate of the ACME server [default: the roots that this host trusts]
     #[arg(long, value_name = "FILE")]
     acme_ca: Option<String>,
-    /// Order and give back hosts as they are needed, between these numbers of members, such as 3..12 [default: never]
-    #[arg(long, value_name = "LEAST..MOST")]
+    /// Provision and deprovision hosts on demand, keeping the member count in this range, such as 3..12 [default:
+    /// disabled]
+    #[arg(long, value_name = "MIN..MAX")]
     hosts: Option<String>,
-    /// The program that orders them
-    #[arg(long, value_name = "PROGRAM")]
+    /// Executable that provisions and deprovisions hosts
+    #[arg(long, value_name = "PATH")]
     hosts_hook: Option<String>,
-    /// The member that ordered hosts are like [default: a plain one]
+    /// Member whose size, zone and labels new hosts are assumed to have [default: a generic host]
     #[arg(long, value_name = "NODE")]
     hosts_like: Option<String>,
-    /// How long one host less must have been enough before one is given back [default: 10m]
-    #[arg(long, value_name = "TIME")]
+    /// How long a host must be surplus before it is deprovisioned; also set by SHOAL_HOSTS_CALM or the key hosts_calm
+    /// [default: 10m]
+    #[arg(long = "hosts-scale-down-delay", alias = "hosts-calm", value_name = "TIME")]
     hosts_calm: Option<String>,
-    /// Only say which hosts would be ordered
+    /// Report which hosts would be provisioned without provisioning them
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
     hosts_dry_run: Option<String>,
-    /// `error`, `warn`, `info`, `debug`, `trace`, or directives [default: info]
+    /// Log level: `error`, `warn`, `info`, `debug`, `trace`, or filter directives [default: info]
     #[arg(long, value_name = "LEVEL")]
     log: Option<String>,
-    /// The settings file [default: /etc/shoal/shoal.toml, if there]
+    /// Settings file [default: /etc/shoal/shoal.toml, if it exists]
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
 }
@@ -150,12 +152,12 @@ impl UpFlags {
         let env = |name: &str| std::env::var(name).ok();
         let usage = |error: &dyn std::fmt::Display| Failure::new(Code::Usage, error.to_string());
         let file = SettingsFile::find(self.config.as_deref(), env).map_err(|e| usage(&e))?;
-        let some = |list: Vec<String>| (!list.is_empty()).then_some(list);
+        let non_empty = |list: Vec<String>| (!list.is_empty()).then_some(list);
         let flags = PartialSettings {
             name: self.name,
             listen: self.listen,
             advertise: self.advertise,
-            join: some(self.join),
+            join: non_empty(self.join),
             token: self.token,
             token_file: self.token_file,
             data_dir: self.data_dir,
@@ -163,7 +165,7 @@ impl UpFlags {
             runtime: self.runtime,
             docker: self.docker,
             zone: self.zone,
-            labels: some(self.label),
+            labels: non_empty(self.label),
             profile: self.profile,
             reserve_cpu: self.reserve_cpu,
             reserve_memory: self.reserve_memory,
@@ -204,13 +206,13 @@ pub(crate) async fn run(flags: UpFlags) -> Outcome {
     let mut node =
         daemon::daemon::run(settings, stop.clone(), Box::new(move |_| _ = ready.send(())));
     let stopping = async {
-        let signal = told_to_stop().await?;
-        tracing::info!(signal, "told to stop");
+        let signal = wait_for_stop_signal().await?;
+        tracing::info!(signal, "received a stop signal");
         if is_ready.try_recv().is_ok() {
-            // A second signal cuts the preparations short.
+            // A second signal skips the remaining preparations.
             tokio::select! {
                 () = maintenance::prepare_exit(&client) => {}
-                _ = told_to_stop() => {}
+                _ = wait_for_stop_signal() => {}
             }
         }
         Ok::<(), Failure>(())
@@ -224,8 +226,8 @@ pub(crate) async fn run(flags: UpFlags) -> Outcome {
         }
     };
     match ended {
-        Ok(Ended::Stopped) => Ok(()),
-        Ok(Ended::Left) => {
+        Ok(ExitReason::Stopped) => Ok(()),
+        Ok(ExitReason::Left) => {
             tracing::info!("this node has left the cluster");
             Ok(())
         }
@@ -258,7 +260,7 @@ fn log_to_stderr(directives: &str) -> Outcome {
     Ok(())
 }
 
-async fn told_to_stop() -> Result<&'static str, Failure> {
+async fn wait_for_stop_signal() -> Result<&'static str, Failure> {
     let listen =
         |kind| signal(kind).map_err(|e| Failure::failed(format!("cannot listen for signals: {e}")));
     let (mut terminate, mut interrupt) =
@@ -274,7 +276,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn libraries_are_quiet_unless_they_are_asked_for() {
+    fn libraries_are_quiet_unless_enabled_explicitly() {
         assert_eq!(with_quiet_libraries("info"), "info,chitchat=error,hickory=error");
         assert_eq!(with_quiet_libraries("warn,chitchat=info"), "warn,chitchat=info,hickory=error");
         assert_eq!(with_quiet_libraries("debug"), "debug");

@@ -12,9 +12,9 @@ use node::desired::conflict_copies::parse_age;
 use serde_json::{Value, json};
 
 use crate::age;
-use crate::client::{Client, encoded};
+use crate::client::{Client, url_encode};
 use crate::exit::Outcome;
-use crate::output::{self, Format, note, say};
+use crate::output::{self, Format, note, print_line};
 use crate::service::FormatFlag;
 
 #[derive(Subcommand, Clone, Debug)]
@@ -31,7 +31,8 @@ pub(crate) enum VolumeCommand {
     /// Write a crash-consistent tar archive of a volume, while its service keeps running
     ///
     /// Works on any node for replicated volumes and conflict copies, and for the plain local volumes of this node. Each export
-    /// covers one volume: the archives of a service's several volumes are of different moments unless the service is scaled to 0.
+    /// covers one volume: archives of several volumes are consistent with each other only if the service is scaled to
+    /// 0.
     Export {
         volume: String,
         /// Write to this file, which is replaced only by a complete archive [default: standard output]
@@ -40,14 +41,14 @@ pub(crate) enum VolumeCommand {
         /// Read this host's data, for example a standby copy, instead of the writer's
         #[arg(long, value_name = "HOST")]
         from: Option<String>,
-        /// Show no progress
+        /// Suppress progress output
         #[arg(short, long)]
         quiet: bool,
     },
     /// Replace a volume's data with a tar archive; the previous data is kept as a conflict copy
     ///
-    /// Scale the volume's services to 0 first. The volume and its service need not exist yet. A service's several volumes are
-    /// imported one by one.
+    /// Scale the volume's services to 0 first. The volume and its service need not exist yet. Each import covers one
+    /// volume.
     Import {
         volume: String,
         /// A tar archive, plain or compressed with gzip or zstd [default: standard input]
@@ -55,7 +56,7 @@ pub(crate) enum VolumeCommand {
         /// Put the data on this host [default: the last writer if it is reachable, else this node]
         #[arg(long, value_name = "HOST")]
         node: Option<String>,
-        /// Show no progress
+        /// Suppress progress output
         #[arg(short, long)]
         quiet: bool,
     },
@@ -66,10 +67,11 @@ pub(crate) enum VolumeCommand {
         /// Name or id, as in `shoal volume ls --conflicts`
         conflict_copy: String,
     },
-    /// Make one host's data the current data, although it may lack an unreachable writer's last writes
+    /// Promote one host's copy of a volume, although it may lack an unreachable writer's latest writes
     ///
-    /// Use this when a service waits for data that will not come back. If the host has no copy, the service starts with an empty
-    /// volume.
+    /// Use this when a service is waiting for data on a host that will not return. If the chosen host has no copy, the
+    /// service starts with an empty volume.
+    #[command(name = "force-promote", alias = "take")]
     Take {
         volume: String,
         /// The host whose data is used [default: this node]
@@ -85,7 +87,7 @@ pub(crate) enum VolumeCommand {
         #[arg(required = true)]
         conflict_copies: Vec<String>,
     },
-    /// Delete all conflict copies, or those of some volumes or of some age
+    /// Delete all conflict copies, optionally filtered by volume or age
     Prune {
         /// Only the conflict copies of these volumes
         volumes: Vec<String>,
@@ -114,7 +116,7 @@ pub(crate) async fn run(client: &Client, command: VolumeCommand) -> Outcome {
         VolumeCommand::Take { volume, node } => {
             client.post(&action_path(&volume, "take", node.as_deref()), &json!({})).await?;
             let host = node.as_deref().unwrap_or("this node");
-            say(format!("{volume}: its service continues with the data on {host}"))
+            print_line(format!("{volume}: its service continues with the data on {host}"))
         }
         VolumeCommand::Rm { conflict_copies } => {
             conflict_copies::remove(client, &conflict_copies).await
@@ -126,16 +128,16 @@ pub(crate) async fn run(client: &Client, command: VolumeCommand) -> Outcome {
 }
 
 fn action_path(volume: &str, action: &str, node: Option<&str>) -> String {
-    let query = node.map(|node| format!("?node={}", encoded(node))).unwrap_or_default();
-    format!("/shoal/v1/volumes/{}/{action}{query}", encoded(volume))
+    let query = node.map(|node| format!("?node={}", url_encode(node))).unwrap_or_default();
+    format!("/shoal/v1/volumes/{}/{action}{query}", url_encode(volume))
 }
 
 async fn list(client: &Client, format: Format) -> Outcome {
-    let answer = client.get("/shoal/v1/volumes").await?;
+    let response = client.get("/shoal/v1/volumes").await?;
     if format == Format::Json {
-        return output::json(&answer);
+        return output::json(&response);
     }
-    let rows: Vec<Vec<String>> = answer.as_array().into_iter().flatten().map(row).collect();
+    let rows: Vec<Vec<String>> = response.as_array().into_iter().flatten().map(row).collect();
     output::table(&["VOLUME", "WRITER", "SINCE", "SIZE", "SERVICES", "STANDBY COPIES"], &rows)?;
     if rows.is_empty() {
         note("no volume is replicated: add volume-label=shoal.copies=1 to a service's mount");
@@ -150,7 +152,7 @@ fn row(volume: &Value) -> Vec<String> {
         if items.is_empty() { "none".to_owned() } else { items.join(separator) }
     };
     let copy = |copy: &Value| {
-        let verified = copy["verified_ms"].as_i64().map(|ms| age::span(ms / 1_000));
+        let verified = copy["verified_ms"].as_i64().map(|ms| age::format_duration(ms / 1_000));
         let verified = verified.map(|span| format!(", verified {span} ago")).unwrap_or_default();
         // A node with the previous release sends only `state`.
         let status = copy.get("status").unwrap_or(&copy["state"]);

@@ -1,12 +1,13 @@
-//! Keeps a copy of a folder as it was at one moment, and says what each round cost.
+//! Maintains a point-in-time copy of a directory, and prints the cost of each round.
 //!
 //! ```text
 //! follow FROM TO GROUP MILLISECONDS ROUNDS [CHECK]
 //! ```
 //!
-//! GROUP is the folder of the control group that writes to FROM, or `-`. MILLISECONDS are between rounds. CHECK is given to a
-//! shell after each round, with TO as `$1`; the program ends when it fails. The journal stands in `TO.beside`.
-#![allow(clippy::print_stdout, reason = "it is a program for people")]
+//! GROUP is the directory of the cgroup that writes to FROM, or `-`. MILLISECONDS is the pause between rounds. CHECK
+//! runs in a shell after each round, with TO as `$1`, and the example exits if it fails. The journal is stored in
+//! `TO.beside`.
+#![allow(clippy::print_stdout, reason = "a command-line example")]
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
@@ -14,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use copies::{Copy, Freezer, Original, Position};
 
-type Anything = Box<dyn std::error::Error>;
+type BoxError = Box<dyn std::error::Error>;
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
@@ -43,16 +44,16 @@ fn follow(
     pause: &str,
     rounds: &str,
     check: Option<&str>,
-) -> Result<(), Anything> {
+) -> Result<(), BoxError> {
     let (pause, rounds) = (Duration::from_millis(pause.parse()?), rounds.parse()?);
     let mut guard = Command::new(std::env::current_exe()?);
     guard.arg("guard");
-    let beside = PathBuf::from(format!("{to}.beside"));
-    let mut copy = Copy::open(Path::new(to), &beside)?;
-    let mut freezer = Freezer::start(guard, &beside.join("frozen"))?;
+    let meta_dir = PathBuf::from(format!("{to}.beside"));
+    let mut copy = Copy::open(Path::new(to), &meta_dir)?;
+    let mut freezer = Freezer::start(guard, &meta_dir.join("frozen"))?;
     let mut original = Original::new(Path::new(from));
 
-    // Nobody stands still while it is filled.
+    // The initial fill needs no freeze.
     for _ in 0..2 {
         original.stir()?;
         let mut stream = Vec::new();
@@ -60,13 +61,13 @@ fn follow(
         copy.fill(&mut stream.as_slice(), &mut |_| {})?;
         original.accept(difference);
     }
-    let mut stands = Vec::new();
+    let mut freeze_times = Vec::new();
     for round in 0..rounds {
-        let began = Instant::now();
+        let started = Instant::now();
         let differs = original.stir()?;
-        let stirred = began.elapsed();
+        let prescan_time = started.elapsed();
         if !differs {
-            println!("{round}: nothing differs, {stirred:.1?} to see it");
+            println!("{round}: no changes, pre-scan took {prescan_time:.1?}");
             std::thread::sleep(pause);
             continue;
         }
@@ -77,33 +78,35 @@ fn follow(
             let frozen = freezer.freeze(&[group.into()], Duration::from_secs(2))?;
             original.moment(frozen, &mut stream, None)?
         };
-        let written = began.elapsed();
-        stands.push(difference.stood);
+        let written = started.elapsed();
+        freeze_times.push(difference.frozen_for);
         let apply = Instant::now();
         copy.round(&mut stream.as_slice(), Position { epoch: 1, round })?;
         println!(
-            "{round}: {} files, {:.1} MB read, {:.3} MB differ, {:.3} MB sent; stirred in {stirred:.1?}, STOOD {:.1?}, packed after {written:.1?}, applied in {:.1?}",
+            "{round}: {} files, {:.1} MB read, {:.3} MB changed, {:.3} MB sent; pre-scan {prescan_time:.1?}, FROZEN {:.1?}, compressed after {written:.1?}, applied in {:.1?}",
             difference.files,
             difference.read as f64 / 1e6,
-            difference.differ as f64 / 1e6,
+            difference.changed_bytes as f64 / 1e6,
             stream.len() as f64 / 1e6,
-            difference.stood,
+            difference.frozen_for,
             apply.elapsed(),
         );
         original.accept(difference);
         if let Some(check) = check {
             let checked = Command::new("sh").args(["-c", check, "check", to]).status()?;
             if !checked.success() {
-                return Err(format!("round {round} is no good copy").into());
+                return Err(format!("round {round} failed the check").into());
             }
         }
         std::thread::sleep(pause);
     }
-    stands.sort();
-    if let (Some(median), Some(most)) = (stands.get(stands.len() / 2), stands.last()) {
+    freeze_times.sort();
+    if let (Some(median), Some(max)) =
+        (freeze_times.get(freeze_times.len() / 2), freeze_times.last())
+    {
         println!(
-            "{} rounds; stood still {median:.1?} in the middle, {most:.1?} at most",
-            stands.len()
+            "{} rounds; freeze time: median {median:.1?}, maximum {max:.1?}",
+            freeze_times.len()
         );
     }
     Ok(())

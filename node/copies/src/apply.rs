@@ -1,8 +1,7 @@
-//! Makes a folder what a difference says.
+//! Applies a difference to a directory.
 //!
-//! Everything may be done again from the beginning, which a crash makes necessary, and comes to the same: steps say what a
-//! thing is, not how it changes. What a step needs and a later one destroys was set aside before, as another name of the
-//! same file.
+//! Applying is idempotent, so it can restart from the beginning after a crash: each step describes a final state, not a
+//! change. A file that one step needs and a later step destroys is first hard-linked into a stash.
 
 use std::fs::File;
 use std::io;
@@ -17,32 +16,32 @@ use rustix::io::Errno;
 
 use crate::Error;
 use crate::footprint::{Footprint, Watch};
-use crate::looks::Looks;
-use crate::received::Received;
-use crate::steps::{Name, Source, Step};
+use crate::metadata::FileMeta;
+use crate::received::StepReader;
+use crate::steps::{FileSource, RelPath, Step};
 use crate::tree::{Tree, is_gone};
 
-/// Where files are kept that a difference moves, by their numbers.
+/// Directory that holds the files moved by a difference, named by number.
 #[derive(Debug)]
-pub(crate) struct Asides(PathBuf);
+pub(crate) struct Stash(PathBuf);
 
-impl Asides {
-    pub(crate) fn new(beside: &Path) -> Self {
-        Self(beside.join("aside"))
+impl Stash {
+    pub(crate) fn new(meta_dir: &Path) -> Self {
+        Self(meta_dir.join("aside"))
     }
 
     fn path(&self, number: u32) -> PathBuf {
         self.0.join(number.to_string())
     }
 
-    /// Gives the file another name here, or copies it where the file system cannot.
-    pub(crate) fn add(&self, tree: &Tree, number: u32, name: &Name) -> Result<(), Error> {
-        let failed = |error| Error::file("set aside", &tree.full(name))(error);
+    /// Hard-links a file into the stash, or copies it if the file system cannot link it.
+    pub(crate) fn add(&self, tree: &Tree, number: u32, name: &RelPath) -> Result<(), Error> {
+        let failed = |error| Error::file("stash", &tree.full_path(name))(error);
         if number == 0 {
             std::fs::create_dir_all(&self.0).map_err(failed)?;
         }
-        let (folder, last) = tree.place(name).map_err(failed)?;
-        match linkat(&folder, last, CWD, self.path(number), AtFlags::empty()) {
+        let (dir, last) = tree.locate(name).map_err(failed)?;
+        match linkat(&dir, last, CWD, self.path(number), AtFlags::empty()) {
             Err(Errno::XDEV | Errno::MLINK | Errno::PERM) => {
                 let mut file = tree.file(name, OFlags::RDONLY).map_err(failed)?;
                 let mut copy = File::create_new(self.path(number)).map_err(failed)?;
@@ -52,19 +51,19 @@ impl Asides {
         }
     }
 
-    pub(crate) fn are_there(&self) -> bool {
+    pub(crate) fn exists(&self) -> bool {
         self.0.exists()
     }
 
-    /// Sees that they are still there after a power cut.
+    /// Makes the stash durable.
     pub(crate) fn sync(&self) -> Result<(), Error> {
-        if !self.are_there() {
+        if !self.exists() {
             return Ok(());
         }
-        let beside = self.0.parent().unwrap_or(&self.0);
-        for folder in [&self.0, beside] {
-            let synced = File::open(folder).and_then(|folder| folder.sync_all());
-            synced.map_err(Error::file("sync", folder))?;
+        let meta_dir = self.0.parent().unwrap_or(&self.0);
+        for dir in [&self.0, meta_dir] {
+            let synced = File::open(dir).and_then(|dir| dir.sync_all());
+            synced.map_err(Error::file("sync", dir))?;
         }
         Ok(())
     }
@@ -80,67 +79,64 @@ impl Asides {
 }
 
 /// A file that is being written.
-struct Open {
-    name: Name,
+struct OpenFile {
+    name: RelPath,
     file: File,
-    looks: Looks,
+    meta: FileMeta,
 }
 
-pub(crate) struct Applying<'a> {
+pub(crate) struct Applier<'a> {
     tree: Tree,
-    asides: &'a Asides,
+    stash: &'a Stash,
     watch: &'a mut Watch,
-    open: Option<Open>,
+    open: Option<OpenFile>,
 }
 
-impl<'a> Applying<'a> {
-    pub(crate) fn new(
-        root: &Path,
-        asides: &'a Asides,
-        watch: &'a mut Watch,
-    ) -> Result<Self, Error> {
-        Ok(Self { tree: Tree::open(root)?, asides, watch, open: None })
+impl<'a> Applier<'a> {
+    pub(crate) fn new(root: &Path, stash: &'a Stash, watch: &'a mut Watch) -> Result<Self, Error> {
+        Ok(Self { tree: Tree::open(root)?, stash, watch, open: None })
     }
 
-    /// Takes all steps. `unjournaled` is for a stream that was not read before: it collects the footprint, and files are
-    /// set aside here.
-    pub(crate) fn all(
+    /// Applies all steps. `unjournaled` is given for a stream that was not read in advance: its footprint is then
+    /// collected, and its files are stashed, during this call.
+    pub(crate) fn apply_all(
         mut self,
-        received: &mut Received<'_>,
+        received: &mut StepReader<'_>,
         mut unjournaled: Option<&mut Footprint>,
         progress: &mut dyn FnMut(u64),
     ) -> Result<(), Error> {
         if received.after().is_none() {
-            let root = Name::default();
-            let emptied =
-                empty(&self.tree.folder(&root.0).map_err(Error::file("open", root.path()))?);
-            emptied.map_err(Error::file("empty", &self.tree.full(&root)))?;
+            let root = RelPath::default();
+            let emptied = empty(&self.tree.dir(&root.0).map_err(Error::file("open", root.path()))?);
+            emptied.map_err(Error::file("empty", &self.tree.full_path(&root)))?;
         }
-        let mut told = 0;
+        let mut reported = 0;
         while let Some(step) = received.next()? {
             if let Some(footprint) = &mut unjournaled {
-                footprint.see(&step);
+                footprint.record(&step);
             }
             match &step {
-                Step::Aside { number, name } if unjournaled.is_some() => {
-                    self.asides.add(&self.tree, *number, name)?;
+                Step::Stash { number, name } if unjournaled.is_some() => {
+                    self.stash.add(&self.tree, *number, name)?;
                 }
-                _ => self.one(&step, &received.bytes)?,
+                _ => self.apply_step(&step, &received.bytes)?,
             }
             crate::crash::point();
-            if received.taken() != told {
-                told = received.taken();
-                progress(told);
+            if received.bytes_read() != reported {
+                reported = received.bytes_read();
+                progress(reported);
             }
         }
-        progress(received.taken());
+        progress(received.bytes_read());
         self.finish_file()?;
-        // What is of another program on the same disk is written as well. File by file would be slower for more than a few.
-        rustix::fs::syncfs(self.tree.root())
-            .map_err(|error| Error::file("sync", &self.tree.full(&Name::default()))(error.into()))
+        // This also flushes other processes' writes to the file system, but is faster than syncing more than a few
+        // files.
+        rustix::fs::syncfs(self.tree.root()).map_err(|error| {
+            Error::file("sync", &self.tree.full_path(&RelPath::default()))(error.into())
+        })
     }
 
-    fn one(&mut self, step: &Step, bytes: &[u8]) -> Result<(), Error> {
+    fn apply_step(&mut self, step: &Step, bytes: &[u8]) -> Result<(), Error> {
         let (action, name) = match step {
             Step::Data { .. } | Step::Hole { .. } => {
                 let Some(open) = &self.open else { return Ok(()) };
@@ -149,86 +145,87 @@ impl<'a> Applying<'a> {
                     Step::Data { at, .. } => open.file.write_all_at(bytes, at),
                     _ => Ok(()),
                 };
-                return written.map_err(Error::file("write", &self.tree.full(&open.name)));
+                return written.map_err(Error::file("write", &self.tree.full_path(&open.name)));
             }
-            Step::Begin { .. } | Step::Aside { .. } => return Ok(()),
+            Step::Begin { .. } | Step::Stash { .. } => return Ok(()),
             Step::Remove { name } => ("remove", name),
-            Step::Folder { name } | Step::Finish { name, .. } => ("make", name),
+            Step::Directory { name } | Step::Finish { name, .. } => ("create", name),
             Step::File { name, .. } => ("write", name),
             Step::Link { name, .. } | Step::Symlink { name, .. } | Step::Pipe { name, .. } => {
-                ("make", name)
+                ("create", name)
             }
         };
         self.finish_file()?;
-        self.make(step).map_err(Error::file(action, &self.tree.full(name)))
+        self.make(step).map_err(Error::file(action, &self.tree.full_path(name)))
     }
 
     fn finish_file(&mut self) -> Result<(), Error> {
         let Some(open) = self.open.take() else { return Ok(()) };
-        let put = open.looks.put_on(&open.file).and_then(|()| self.watch.after_writing(&open.file));
-        put.map_err(Error::file("write", &self.tree.full(&open.name)))
+        let put =
+            open.meta.apply_to(&open.file).and_then(|()| self.watch.after_writing(&open.file));
+        put.map_err(Error::file("write", &self.tree.full_path(&open.name)))
     }
 
     fn make(&mut self, step: &Step) -> io::Result<()> {
         let tree = &self.tree;
         match step {
             Step::Remove { name } => clear(tree, name),
-            Step::Folder { name } if name.is_root() => Ok(()),
-            Step::Folder { name } => {
-                if tree.folder(&name.0).is_ok() {
+            Step::Directory { name } if name.is_root() => Ok(()),
+            Step::Directory { name } => {
+                if tree.dir(&name.0).is_ok() {
                     return Ok(());
                 }
                 clear(tree, name)?;
-                let (folder, last) = tree.place(name)?;
-                Ok(mkdirat(&folder, last, Mode::RWXU)?)
+                let (dir, last) = tree.locate(name)?;
+                Ok(mkdirat(&dir, last, Mode::RWXU)?)
             }
-            Step::Finish { name, looks } => looks.put_on(tree.folder(&name.0)?),
-            Step::File { name, source, len, looks } => {
-                if *source != Source::Same {
+            Step::Finish { name, meta } => meta.apply_to(tree.dir(&name.0)?),
+            Step::File { name, source, len, meta } => {
+                if *source != FileSource::Same {
                     clear(tree, name)?;
                 }
-                let (folder, last) = tree.place(name)?;
-                if let Source::Aside(number) = source {
-                    linkat(CWD, self.asides.path(*number), &folder, last, AtFlags::empty())?;
+                let (dir, last) = tree.locate(name)?;
+                if let FileSource::Stash(number) = source {
+                    linkat(CWD, self.stash.path(*number), &dir, last, AtFlags::empty())?;
                 }
-                let file = if *source == Source::New {
-                    let how = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
-                    openat(&folder, last, how, Mode::RUSR | Mode::WUSR)?.into()
+                let file = if *source == FileSource::New {
+                    let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
+                    openat(&dir, last, flags, Mode::RUSR | Mode::WUSR)?.into()
                 } else {
                     let file = tree.file(name, OFlags::WRONLY)?;
                     self.watch.before_writing(&file)?;
                     file
                 };
                 file.set_len(*len)?;
-                self.open = Some(Open { name: name.clone(), file, looks: looks.clone() });
+                self.open = Some(OpenFile { name: name.clone(), file, meta: meta.clone() });
                 Ok(())
             }
             Step::Link { name, to } => {
                 clear(tree, name)?;
-                let (from, first) = tree.place(to)?;
-                let (folder, last) = tree.place(name)?;
-                Ok(linkat(&from, first, &folder, last, AtFlags::empty())?)
+                let (from, first) = tree.locate(to)?;
+                let (dir, last) = tree.locate(name)?;
+                Ok(linkat(&from, first, &dir, last, AtFlags::empty())?)
             }
-            Step::Symlink { name, target, looks } => {
+            Step::Symlink { name, target, meta } => {
                 clear(tree, name)?;
-                let (folder, last) = tree.place(name)?;
-                symlinkat(target.as_slice(), &folder, last)?;
-                looks.put_at(&folder, last, true)
+                let (dir, last) = tree.locate(name)?;
+                symlinkat(target.as_slice(), &dir, last)?;
+                meta.apply_at(&dir, last, true)
             }
-            Step::Pipe { name, looks } => {
+            Step::Pipe { name, meta } => {
                 clear(tree, name)?;
-                let (folder, last) = tree.place(name)?;
-                mknodat(&folder, last, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0)?;
-                looks.put_at(&folder, last, false)
+                let (dir, last) = tree.locate(name)?;
+                mknodat(&dir, last, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0)?;
+                meta.apply_at(&dir, last, false)
             }
-            Step::Begin { .. } | Step::Aside { .. } | Step::Data { .. } | Step::Hole { .. } => {
+            Step::Begin { .. } | Step::Stash { .. } | Step::Data { .. } | Step::Hole { .. } => {
                 Ok(())
             }
         }
     }
 }
 
-/// Makes zeros of a range, and gives its room back where the file system can.
+/// Zeroes a range, and deallocates it if the file system supports holes.
 fn clear_range(file: &File, at: u64, len: u64) -> io::Result<()> {
     let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
     match fallocate(file, hole, at, len) {
@@ -236,9 +233,9 @@ fn clear_range(file: &File, at: u64, len: u64) -> io::Result<()> {
             let zeros = vec![0; len.min(1024 * 1024) as usize];
             let (mut at, end) = (at, at + len);
             while at < end {
-                let now = zeros.len().min((end - at) as usize);
-                file.write_all_at(&zeros[..now], at)?;
-                at += now as u64;
+                let count = zeros.len().min((end - at) as usize);
+                file.write_all_at(&zeros[..count], at)?;
+                at += count as u64;
             }
             Ok(())
         }
@@ -246,31 +243,31 @@ fn clear_range(file: &File, at: u64, len: u64) -> io::Result<()> {
     }
 }
 
-/// Removes whatever stands under this name.
-fn clear(tree: &Tree, name: &Name) -> io::Result<()> {
-    let removed = tree.place(name).and_then(|(folder, last)| remove(&folder, last));
-    tree.forget_folders();
+/// Removes the entry with this name, recursively, if it exists.
+fn clear(tree: &Tree, name: &RelPath) -> io::Result<()> {
+    let removed = tree.locate(name).and_then(|(dir, last)| remove(&dir, last));
+    tree.clear_dir_cache();
     match removed {
         Err(error) if is_gone(&error) => Ok(()),
         removed => removed,
     }
 }
 
-fn remove(folder: &impl std::os::fd::AsFd, name: impl rustix::path::Arg + Copy) -> io::Result<()> {
-    match unlinkat(folder, name, AtFlags::empty()) {
+fn remove(dir: &impl std::os::fd::AsFd, name: impl rustix::path::Arg + Copy) -> io::Result<()> {
+    match unlinkat(dir, name, AtFlags::empty()) {
         Err(Errno::ISDIR | Errno::PERM) => {}
         removed => return Ok(removed?),
     }
-    let how = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    empty(&openat(folder, name, how, Mode::empty())?)?;
-    Ok(unlinkat(folder, name, AtFlags::REMOVEDIR)?)
+    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    empty(&openat(dir, name, flags, Mode::empty())?)?;
+    Ok(unlinkat(dir, name, AtFlags::REMOVEDIR)?)
 }
 
-pub(crate) fn empty(folder: &impl std::os::fd::AsFd) -> io::Result<()> {
+pub(crate) fn empty(dir: &impl std::os::fd::AsFd) -> io::Result<()> {
     let mut names = Vec::new();
-    for entry in Dir::read_from(folder)? {
+    for entry in Dir::read_from(dir)? {
         names.push(entry?.file_name().to_owned());
     }
     names.retain(|name| ![&b"."[..], b".."].contains(&name.to_bytes()));
-    names.iter().try_for_each(|name| remove(folder, name.as_c_str()))
+    names.iter().try_for_each(|name| remove(dir, name.as_c_str()))
 }

@@ -1,7 +1,8 @@
 //! Volumes as tar archives, for backup and restore.
 //!
 //! Archives are written in the pax format. Holes are written as zeros, because busybox reads no sparse format, and become holes
-//! again on import. The `tar` crate is not used: it takes an archive that is cut at an entry boundary for complete, and does not
+//! again on import. The `tar` crate is not used: it treats an archive truncated at an entry boundary as complete, and
+//! cannot
 //! read the pax sparse files that bsdtar writes by default.
 
 mod acl;
@@ -15,14 +16,14 @@ pub use import::import;
 
 use crate::Error;
 
-/// Bytes that are copied at a time.
+/// Size of the copy buffer.
 const CHUNK: usize = 256 * 1024;
 
-fn invalid(why: impl Into<String>) -> Error {
-    Error::Archive(why.into())
+fn invalid(reason: impl Into<String>) -> Error {
+    Error::Archive(reason.into())
 }
 
-/// A name from an archive, quoted and with control characters escaped.
+/// Quotes a name from an archive and escapes its control characters.
 fn quoted(name: &[u8]) -> String {
     format!("{:?}", String::from_utf8_lossy(name))
 }

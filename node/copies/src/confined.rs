@@ -1,15 +1,15 @@
-//! What has to go on when shoal's own container is stopped. The engine ends everything that is in the container's control groups, so
-//! the helpers leave them.
+//! Lets helper processes outlive shoal's own container. The engine kills everything in a stopped container's cgroups,
+//! so the helpers move out of them.
 
 use std::fs::OpenOptions;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use crate::groups::{GROUPS, container_id, group_of};
+use crate::cgroups::{CGROUP_ROOT, cgroup_of, container_id};
 
-/// The lists of processes of the whole host's groups: one for each hierarchy of version 1, or the one of version 2.
-fn lists(groups: &Path) -> Vec<PathBuf> {
-    let list = |folder: &Path| folder.join("cgroup.procs");
+/// Returns the `cgroup.procs` files of the root cgroups: one per hierarchy in cgroup v1, or a single one in v2.
+fn root_procs_files(groups: &Path) -> Vec<PathBuf> {
+    let list = |dir: &Path| dir.join("cgroup.procs");
     if groups.join("cgroup.controllers").exists() {
         return vec![list(groups)];
     }
@@ -18,41 +18,43 @@ fn lists(groups: &Path) -> Vec<PathBuf> {
 }
 
 fn is_in_a_container() -> bool {
-    std::fs::read_to_string("/proc/self/cgroup").is_ok_and(|groups| are_of_a_container(&groups))
+    std::fs::read_to_string("/proc/self/cgroup").is_ok_and(|groups| is_container_cgroup(&groups))
 }
 
-/// Engines name the group of a container by its id, with words around that where systemd makes it. A machine that is a container itself
-/// has groups of its own below.
-fn are_of_a_container(groups: &str) -> bool {
+/// Whether `/proc/self/cgroup` places this process directly in a container's cgroup. Engines name that cgroup after the
+/// container id, with a prefix and suffix under systemd. A host that is itself a container runs shoal in a child
+/// cgroup.
+fn is_container_cgroup(groups: &str) -> bool {
     groups
         .lines()
         .filter_map(|line| line.rsplit('/').next())
         .any(|last| container_id(last).is_some())
 }
 
-/// Has this process outlive the container that it was started in, if it was.
+/// Moves this process out of its container's cgroups, if it runs in a container.
 pub(crate) fn leave_container() {
     if !is_in_a_container() {
         return;
     }
-    let me = std::process::id().to_string();
-    for list in lists(Path::new(GROUPS)) {
-        // Where that is forbidden, [`ends_with_container`] says so.
+    let pid = std::process::id().to_string();
+    for list in root_procs_files(Path::new(CGROUP_ROOT)) {
+        // If this is not permitted, [`ends_with_container`] reports it.
         let _ = OpenOptions::new()
             .write(true)
             .open(list)
-            .and_then(|mut list| list.write_all(me.as_bytes()));
+            .and_then(|mut list| list.write_all(pid.as_bytes()));
     }
 }
 
-/// Whether helpers of this process end with its container, for want of the host's control groups.
+/// Whether helper processes would be killed with this container, because the host's cgroups are not accessible.
 pub fn ends_with_container() -> bool {
-    let may =
+    let check_writable =
         |list: &PathBuf| -> io::Result<()> { OpenOptions::new().write(true).open(list).map(drop) };
-    let lists = lists(Path::new(GROUPS));
-    // Where its own group is not found, what is to be seen are not the host's.
-    let sees_all = group_of(std::process::id()).is_some();
-    is_in_a_container() && (!sees_all || lists.iter().any(|list| may(list).is_err()))
+    let lists = root_procs_files(Path::new(CGROUP_ROOT));
+    // If this process's own cgroup is not visible, the mounted hierarchy is not the host's.
+    let sees_host_cgroups = cgroup_of(std::process::id()).is_some();
+    is_in_a_container()
+        && (!sees_host_cgroups || lists.iter().any(|list| check_writable(list).is_err()))
 }
 
 #[cfg(test)]
@@ -60,28 +62,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_group_of_a_container_is_known_by_its_name() {
+    fn container_cgroup_is_recognised_by_name() {
         let id = "4de782b7f14f0eeffa183f1f2c87a7ffc8e50e68ed7743978ee5c4c0cb472aca";
-        assert!(are_of_a_container(&format!("9:name=systemd:/\n8:pids:/docker/{id}\n")));
-        assert!(are_of_a_container(&format!("0::/system.slice/docker-{id}.scope\n")));
-        assert!(!are_of_a_container(&format!("0::/docker/{id}/system.slice/shoal.service\n")));
-        assert!(!are_of_a_container("0::/\n"));
+        assert!(is_container_cgroup(&format!("9:name=systemd:/\n8:pids:/docker/{id}\n")));
+        assert!(is_container_cgroup(&format!("0::/system.slice/docker-{id}.scope\n")));
+        assert!(!is_container_cgroup(&format!("0::/docker/{id}/system.slice/shoal.service\n")));
+        assert!(!is_container_cgroup("0::/\n"));
     }
 
     #[test]
-    fn the_groups_of_the_whole_host_are_found_in_both_versions() {
+    fn root_cgroups_are_found_in_v1_and_v2() {
         let dir = tempfile::tempdir().unwrap();
         let make = |name: &str| {
             std::fs::create_dir_all(dir.path().join(name).parent().unwrap()).unwrap();
             std::fs::write(dir.path().join(name), "").unwrap();
         };
         ["freezer/cgroup.procs", "pids/cgroup.procs", "notes/other"].into_iter().for_each(make);
-        let mut found = lists(dir.path());
+        let mut found = root_procs_files(dir.path());
         found.sort();
         assert_eq!(found, ["freezer", "pids"].map(|one| dir.path().join(one).join("cgroup.procs")));
         ["cgroup.controllers", "cgroup.procs", "system.slice/cgroup.procs"]
             .into_iter()
             .for_each(make);
-        assert_eq!(lists(dir.path()), [dir.path().join("cgroup.procs")]);
+        assert_eq!(root_procs_files(dir.path()), [dir.path().join("cgroup.procs")]);
     }
 }

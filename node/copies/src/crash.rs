@@ -1,9 +1,9 @@
-//! Where tests end the process, to see what is there afterwards. Without tests there is nothing here.
+//! Crash injection points for tests. They do nothing in other builds.
 
 #[cfg(not(test))]
 pub(crate) fn point() {}
 
-/// Ends the process without cleaning up, as `kill -9` does, at the point whose number the environment names.
+/// Aborts the process without cleanup, like `kill -9`, if this is the crash point numbered `SHOAL_CRASH_AT`.
 #[cfg(test)]
 pub(crate) fn point() {
     use std::sync::atomic::{AtomicU64, Ordering};
@@ -28,19 +28,19 @@ mod tests {
     use std::process::Command;
 
     use crate::pages::hashes;
-    use crate::{Copy, Kept, Mark, Original, Position};
+    use crate::{ConflictCopyDir, Copy, Mark, Original, Position};
 
-    /// Hashes of content by name, and how many names it has.
-    fn look(root: &Path) -> BTreeMap<PathBuf, (Option<Vec<u64>>, u64)> {
+    /// Returns the content hashes and link count of each path.
+    fn read_tree(root: &Path) -> BTreeMap<PathBuf, (Option<Vec<u64>>, u64)> {
         let (mut seen, mut left) = (BTreeMap::new(), vec![root.to_owned()]);
-        while let Some(folder) = left.pop() {
-            for entry in fs::read_dir(folder).unwrap().map(Result::unwrap) {
-                let about = entry.metadata().unwrap();
-                if about.is_dir() {
+        while let Some(dir) = left.pop() {
+            for entry in fs::read_dir(dir).unwrap().map(Result::unwrap) {
+                let metadata = entry.metadata().unwrap();
+                if metadata.is_dir() {
                     left.push(entry.path());
                 }
-                let content = about.is_file().then(|| hashes(&fs::read(entry.path()).unwrap()));
-                let links = if about.is_dir() { 0 } else { about.nlink() };
+                let content = metadata.is_file().then(|| hashes(&fs::read(entry.path()).unwrap()));
+                let links = if metadata.is_dir() { 0 } else { metadata.nlink() };
                 seen.insert(entry.path().strip_prefix(root).unwrap().into(), (content, links));
             }
         }
@@ -50,7 +50,7 @@ mod tests {
     const OLD: Position = Position { epoch: 1, round: 1 };
     const NEW: Position = Position { epoch: 1, round: 2 };
 
-    /// A volume, its copy of the position `OLD`, and the next round as a file.
+    /// Creates a volume, its copy at position `OLD`, and a file with the next round's stream.
     fn prepare(dir: &Path) {
         let volume = dir.join("volume");
         let at = |name: &str| volume.join(name);
@@ -66,7 +66,7 @@ mod tests {
         copy.round(&mut stream.as_slice(), OLD).unwrap();
         original.accept(difference);
 
-        // Two files change places, and everything that is done twice after a crash could go wrong in some way.
+        // Swap two files, and make other changes that would break if replaying the journal were not idempotent.
         fs::rename(at("one"), at("between")).unwrap();
         fs::rename(at("other"), at("one")).unwrap();
         fs::rename(at("between"), at("other")).unwrap();
@@ -79,7 +79,7 @@ mod tests {
         original.difference(&mut stream, None).unwrap();
     }
 
-    /// What the child process does, if this is one.
+    /// Entry point of the child process that applies a round. Does nothing in a normal test run.
     #[test]
     fn take_a_round_and_crash() {
         let Some(dir) = std::env::var_os("SHOAL_CRASH_IN").map(PathBuf::from) else { return };
@@ -87,41 +87,41 @@ mod tests {
         copy.round(&mut fs::File::open(dir.join("stream")).unwrap(), NEW).unwrap();
     }
 
-    /// The same for one that keeps what is in the copy.
+    /// Entry point of the child process that moves the data into a conflict copy.
     #[test]
     fn keep_and_crash() {
         let Some(dir) = std::env::var_os("SHOAL_CRASH_IN").map(PathBuf::from) else { return };
-        kept(&dir).take(&dir.join("copy"), &dir.join("beside")).unwrap();
+        conflict_copy(&dir).take(&dir.join("copy"), &dir.join("beside")).unwrap();
     }
 
-    fn kept(dir: &Path) -> Kept {
-        Kept::at(&dir.join("kept/data"), &dir.join("kept/beside"))
+    fn conflict_copy(dir: &Path) -> ConflictCopyDir {
+        ConflictCopyDir::at(&dir.join("kept/data"), &dir.join("kept/beside"))
     }
 
-    /// Has the copy kept until each point in turn. `after` is what else happens when the process has ended.
+    /// Crashes the creation of a conflict copy at each point in turn. `after` runs after each child process has exited.
     fn keep_until_each_point(disk: &Path, after: impl Fn()) {
         let mut moved = Vec::new();
         for point in 0.. {
             let home = disk.join(format!("keep-{point}"));
             prepare(&home);
-            let (copy, beside, there) =
+            let (copy, meta_dir, moved_to) =
                 (home.join("copy"), home.join("beside"), home.join("kept/data"));
-            fs::create_dir_all(&there).unwrap();
-            rustix::fs::syncfs(fs::File::open(&there).unwrap()).unwrap();
-            let all = look(&copy);
-            let ended_well = until("keep_and_crash", &home, point);
+            fs::create_dir_all(&moved_to).unwrap();
+            rustix::fs::syncfs(fs::File::open(&moved_to).unwrap()).unwrap();
+            let all = read_tree(&copy);
+            let finished = run_until("keep_and_crash", &home, point);
             after();
-            let is_moved = look(&copy).is_empty();
-            assert!(look(if is_moved { &there } else { &copy }) == all, "{point}");
-            assert_eq!(kept(&home).is_listed(), is_moved, "{point}");
-            assert!(!is_moved || Copy::mark_of(&beside).unwrap().is_none(), "an empty copy");
-            // The next process goes on, and never puts anything back.
-            assert_eq!(kept(&home).take(&copy, &beside).is_err(), is_moved, "{point}");
-            assert!(look(&there) == all && look(&copy).is_empty(), "{point}");
-            kept(&home).dismiss().unwrap();
-            assert!(!kept(&home).is_listed());
+            let is_moved = read_tree(&copy).is_empty();
+            assert!(read_tree(if is_moved { &moved_to } else { &copy }) == all, "{point}");
+            assert_eq!(conflict_copy(&home).is_listed(), is_moved, "{point}");
+            assert!(!is_moved || Copy::mark_of(&meta_dir).unwrap().is_none(), "an empty copy");
+            // The next process resumes the move, and never moves anything back.
+            assert_eq!(conflict_copy(&home).take(&copy, &meta_dir).is_err(), is_moved, "{point}");
+            assert!(read_tree(&moved_to) == all && read_tree(&copy).is_empty(), "{point}");
+            conflict_copy(&home).dismiss().unwrap();
+            assert!(!conflict_copy(&home).is_listed());
             moved.push(is_moved);
-            if ended_well {
+            if finished {
                 break;
             }
         }
@@ -129,34 +129,35 @@ mod tests {
     }
 
     #[test]
-    fn what_is_kept_is_whole_and_is_told_of_after_a_crash_at_any_point() {
+    fn conflict_copy_is_complete_and_listed_after_any_crash() {
         keep_until_each_point(in_memory().path(), || {});
     }
 
     #[test]
-    fn a_copy_knows_whether_it_was_written_here() {
+    fn copy_records_whether_it_was_written_locally() {
         let dir = in_memory();
         prepare(dir.path());
-        let beside = dir.path().join("beside");
-        assert!(!Copy::was_marked_here(&beside).unwrap());
-        let mut copy = Copy::open(&dir.path().join("copy"), &beside).unwrap();
+        let meta_dir = dir.path().join("beside");
+        assert!(!Copy::was_marked_here(&meta_dir).unwrap());
+        let mut copy = Copy::open(&dir.path().join("copy"), &meta_dir).unwrap();
         copy.begin_writing(NEW.epoch).unwrap();
         copy.mark(NEW).unwrap();
-        assert!(Copy::was_marked_here(&beside).unwrap());
+        assert!(Copy::was_marked_here(&meta_dir).unwrap());
     }
 
-    /// A process that is killed leaves the same on any file system, and this one does not wait for a disk.
+    /// Returns a directory on tmpfs if possible: it is faster, and a process crash has the same effect on any file
+    /// system.
     fn in_memory() -> tempfile::TempDir {
         let memory = Some(Path::new("/dev/shm")).filter(|memory| memory.is_dir());
         tempfile::tempdir_in(memory.unwrap_or(&std::env::temp_dir())).unwrap()
     }
 
     fn round_until(dir: &Path, point: u64) -> bool {
-        until("take_a_round_and_crash", dir, point)
+        run_until("take_a_round_and_crash", dir, point)
     }
 
-    /// Whether the child process came to its end. It does not if it passes the point of this number.
-    fn until(child: &str, dir: &Path, point: u64) -> bool {
+    /// Runs a child process that crashes at the given point. Returns whether it finished before reaching that point.
+    fn run_until(child: &str, dir: &Path, point: u64) -> bool {
         Command::new(std::env::current_exe().unwrap())
             .args(["--exact", &format!("crash::tests::{child}")])
             .envs([("SHOAL_CRASH_IN", dir.as_os_str())])
@@ -168,27 +169,27 @@ mod tests {
     }
 
     #[test]
-    fn a_crash_at_any_point_leaves_the_state_of_one_moment() {
+    fn crash_at_any_point_leaves_a_consistent_copy() {
         let dir = in_memory();
         prepare(dir.path());
-        let (copy, beside) = (dir.path().join("copy"), dir.path().join("beside"));
-        let (old, new) = (look(&copy), look(&dir.path().join("volume")));
+        let (copy, meta_dir) = (dir.path().join("copy"), dir.path().join("beside"));
+        let (old, new) = (read_tree(&copy), read_tree(&dir.path().join("volume")));
         let (mut point, mut reached) = (0, Vec::new());
         loop {
-            let ended_well = round_until(dir.path(), point);
-            let marked = Copy::mark_of(&beside).unwrap();
-            if !ended_well {
-                // Once more while what the first crash left is put right.
+            let finished = round_until(dir.path(), point);
+            let marked = Copy::mark_of(&meta_dir).unwrap();
+            if !finished {
+                // Crash again during recovery.
                 round_until(dir.path(), point / 2);
             }
-            let opened = Copy::open(&copy, &beside).unwrap();
+            let opened = Copy::open(&copy, &meta_dir).unwrap();
             let position = opened.position().unwrap();
-            assert_eq!(look(&copy), if position == OLD { old.clone() } else { new.clone() });
-            assert!(marked == Some(Mark::Copy(OLD)) || position == NEW, "it was of {marked:?}");
-            let left = fs::read_dir(&beside).unwrap().count();
+            assert_eq!(read_tree(&copy), if position == OLD { old.clone() } else { new.clone() });
+            assert!(marked == Some(Mark::Copy(OLD)) || position == NEW, "the mark was {marked:?}");
+            let left = fs::read_dir(&meta_dir).unwrap().count();
             assert!(position == OLD || left == 2, "only the mark and the seal are left");
             reached.push(position);
-            if ended_well {
+            if finished {
                 break;
             }
             point += 1;

@@ -1,38 +1,38 @@
-//! Why a difference could not be made, sent or applied, in words that say what to do next.
+//! Errors from creating, sending or applying a difference.
 
 use std::io;
 use std::path::{Path, PathBuf};
 
 use crate::mark::Position;
 
-/// Why something failed. Unless it says otherwise, a copy is as it was before.
+/// A replication or archive error. Unless a variant documents otherwise, the copy is unchanged.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error("cannot {action} {path}: {cause}")]
     File { action: &'static str, path: PathBuf, cause: io::Error },
-    /// Also where a quota is used up.
-    #[error("no room on the disk to {action} {path}: {cause}")]
+    /// The disk is full, or a quota is exceeded.
+    #[error("not enough disk space to {action} {path}: {cause}")]
     Full { action: &'static str, path: PathBuf, cause: io::Error },
-    /// Whoever gave the stream failed, not a disk: the connection broke, or the stream ended early.
-    #[error("the stream broke off: {0}")]
+    /// The stream failed, rather than a disk: the connection broke, or the stream ended early.
+    #[error("the stream was interrupted: {0}")]
     Stream(io::Error),
     #[error("the stream is damaged: {0}")]
     Damaged(String),
     #[error(
-        "the stream has layout {found}, this shoal knows up to {known}: upgrade shoal on the host that is older"
+        "the stream has format version {found}, but this shoal supports up to {known}: upgrade shoal on the older host"
     )]
     Version { found: u8, known: u8 },
-    /// It was made against another state than the one that is here. Send an inventory and make it anew.
+    /// The difference was computed against a different state of the copy. Send an inventory and recompute it.
     #[error(
-        "the difference does not begin with what is here: it has to be made anew, from an inventory"
+        "the difference does not match this copy's state: it must be recomputed from an inventory"
     )]
-    OtherBasis,
+    BasisMismatch,
     /// The seal does not match.
-    #[error("the copy was modified by another program")]
+    #[error("the copy was modified by another process")]
     Modified,
-    #[error("reading what changed took longer than it may")]
-    TooSlow,
-    #[error("the writers went on before everything was read")]
+    #[error("timed out reading the changes")]
+    Timeout,
+    #[error("the writers were thawed before all changes were read")]
     Thawed,
     #[error(
         "the volume changes too fast for a consistent snapshot ({attempts} attempts, the last one: {last_failure}): try again when it is less busy, or stop the service"
@@ -42,15 +42,15 @@ pub enum Error {
     Archive(String),
     #[error(transparent)]
     Freeze(crate::FreezeError),
-    #[error("what is here is no whole copy: it has to be filled first")]
+    #[error("this copy is incomplete: it must finish its initial sync first")]
     Unfilled,
-    /// The round is kept and counts; it is applied by the next call that finds the disk able to.
-    #[error("the copy is of {position}, but that is not applied yet: {cause}")]
+    /// The round is committed and kept. A later call applies it once the disk allows.
+    #[error("{position} is committed to the copy, but not applied yet: {cause}")]
     Unapplied { position: Position, cause: Box<Error> },
 }
 
 impl Error {
-    /// For `map_err`: what was done, and to what.
+    /// Returns a `map_err` adapter that records the action and the path.
     pub(crate) fn file(
         action: &'static str,
         path: &Path,
@@ -64,7 +64,7 @@ impl Error {
         }
     }
 
-    /// Whether the disk that it was to come to has no room.
+    /// Whether the destination disk is full.
     pub fn is_full(&self) -> bool {
         match self {
             Self::Full { .. } => true,
@@ -74,8 +74,8 @@ impl Error {
         }
     }
 
-    /// Whether the difference is at fault and not the disk: to apply it again would fail again.
-    pub(crate) fn is_of_the_stream(&self) -> bool {
+    /// Whether the difference itself is at fault rather than the disk, so that a retry would fail too.
+    pub(crate) fn is_stream_error(&self) -> bool {
         match self {
             Self::File { cause, .. } => matches!(
                 cause.kind(),

@@ -1,4 +1,4 @@
-//! Separates the changes that a difference makes from changes that another program makes at the same time.
+//! Distinguishes the changes made by a difference from concurrent changes by other processes.
 //!
 //! Entries that the difference does not touch must keep their fingerprint. That check is stored in the journal and survives a
 //! crash. Files that it does touch are compared by [`Watch`] just before and after they are written, in memory only.
@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 use twox_hash::XxHash3_64;
 
 use crate::seal::fingerprint;
-use crate::steps::{Name, Source, Step};
-use crate::tree::{Found, Kind};
+use crate::steps::{FileSource, RelPath, Step};
+use crate::tree::{FileKind, TreeEntry};
 
 fn key(name: &[u8]) -> u64 {
     XxHash3_64::oneshot(name)
@@ -46,15 +46,15 @@ impl Footprint {
         Self { clears_all, ..Self::default() }
     }
 
-    pub(crate) fn see(&mut self, step: &Step) {
+    pub(crate) fn record(&mut self, step: &Step) {
         match step {
             Step::Begin { .. } | Step::Data { .. } | Step::Hole { .. } => {}
-            Step::Aside { name, .. } => drop(self.optional.insert(key(&name.0))),
+            Step::Stash { name, .. } => drop(self.optional.insert(key(&name.0))),
             Step::Remove { name } => self.clear(name),
-            Step::Finish { name, .. } | Step::File { name, source: Source::Same, .. } => {
+            Step::Finish { name, .. } | Step::File { name, source: FileSource::Same, .. } => {
                 self.required.insert(key(&name.0));
             }
-            Step::Folder { name } => {
+            Step::Directory { name } => {
                 self.optional.insert(key(name.split().0));
                 self.required.insert(key(&name.0));
             }
@@ -69,12 +69,12 @@ impl Footprint {
         }
     }
 
-    fn clear(&mut self, name: &Name) {
+    fn clear(&mut self, name: &RelPath) {
         self.cleared.insert(key(&name.0));
         self.optional.insert(key(name.split().0));
     }
 
-    fn touches(&self, name: &Name) -> bool {
+    fn touches(&self, name: &RelPath) -> bool {
         let (own, path) = (key(&name.0), &name.0);
         let mut ancestors = (0..path.len()).filter(|at| path[*at] == b'/').map(|at| &path[..at]);
         self.required.contains(&own)
@@ -84,12 +84,13 @@ impl Footprint {
             || ancestors.any(|ancestor| self.cleared.contains(&key(ancestor)))
     }
 
-    /// Given the entries before the difference: the expected state, and the entries that will be touched.
-    pub(crate) fn expect(mut self, before: &[Found]) -> (Expected, Vec<&Found>) {
+    /// Returns the expected state and the entries that will be touched, given the entries before the difference.
+    pub(crate) fn expect(mut self, before: &[TreeEntry]) -> (Expected, Vec<&TreeEntry>) {
         let (mut touched, others): (Vec<_>, Vec<_>) =
             before.iter().partition(|found| self.touches(&found.name));
         // Hard links share their stamps.
-        let is_linked = |found: &Found| found.kind != Kind::Folder && found.stamp.links > 1;
+        let is_linked =
+            |found: &TreeEntry| found.kind != FileKind::Directory && found.stamp.links > 1;
         let linked = touched.iter().filter(|found| is_linked(found));
         let inodes: HashSet<u64> = linked.map(|found| found.stamp.inode).collect();
         let (links, untouched): (Vec<_>, Vec<_>) = others
@@ -103,7 +104,7 @@ impl Footprint {
 }
 
 impl Expected {
-    pub(crate) fn is_met_by(&self, after: &[Found]) -> bool {
+    pub(crate) fn is_met_by(&self, after: &[TreeEntry]) -> bool {
         let mut present = 0;
         let untouched = fingerprint(after.iter().filter(|found| {
             let key = key(&found.name.0);
@@ -115,21 +116,21 @@ impl Expected {
     }
 }
 
-/// The metadata of a file that linking and unlinking leave alone.
+/// The file metadata that linking and unlinking do not change.
 #[derive(Debug, PartialEq, Eq)]
-struct Shape {
+struct StableMeta {
     len: u64,
     modified: (i64, u32),
     access: (u16, u32, u32),
 }
 
-impl Shape {
-    fn listed(found: &Found) -> Self {
+impl StableMeta {
+    fn listed(found: &TreeEntry) -> Self {
         let access = (found.mode, found.owner, found.group);
         Self { len: found.stamp.len, modified: found.stamp.modified, access }
     }
 
-    /// With its inode number.
+    /// Returns the file's inode number and metadata.
     fn of(file: &File) -> io::Result<(u64, Self)> {
         let stat = file.metadata()?;
         let access = ((stat.mode() & 0o7777) as u16, stat.uid(), stat.gid());
@@ -141,34 +142,36 @@ impl Shape {
 /// The last known metadata of regular files, by inode, while a difference is applied.
 #[derive(Debug, Default)]
 pub(crate) struct Watch {
-    shapes: HashMap<u64, Shape>,
-    saw_foreign_change: bool,
+    shapes: HashMap<u64, StableMeta>,
+    saw_external_change: bool,
 }
 
 impl Watch {
-    pub(crate) fn new(before: &[Found]) -> Self {
-        let files = before.iter().filter(|found| found.kind == Kind::File);
-        let shapes = files.map(|found| (found.stamp.inode, Shape::listed(found))).collect();
-        Self { shapes, saw_foreign_change: false }
+    pub(crate) fn new(before: &[TreeEntry]) -> Self {
+        let files = before.iter().filter(|found| found.kind == FileKind::File);
+        let shapes = files.map(|found| (found.stamp.inode, StableMeta::listed(found))).collect();
+        Self { shapes, saw_external_change: false }
     }
 
-    /// For a file that already existed.
+    /// Checks an existing file for external changes before it is written.
     pub(crate) fn before_writing(&mut self, file: &File) -> io::Result<()> {
-        let (inode, shape) = Shape::of(file)?;
-        self.saw_foreign_change |= self.shapes.get(&inode).is_some_and(|known| *known != shape);
+        let (inode, shape) = StableMeta::of(file)?;
+        self.saw_external_change |= self.shapes.get(&inode).is_some_and(|known| *known != shape);
         Ok(())
     }
 
     pub(crate) fn after_writing(&mut self, file: &File) -> io::Result<()> {
-        self.shapes.extend([Shape::of(file)?]);
+        self.shapes.extend([StableMeta::of(file)?]);
         Ok(())
     }
 
-    pub(crate) fn is_met_by(&self, after: &[Found]) -> bool {
-        let is_as_left = |found: &Found| {
-            self.shapes.get(&found.stamp.inode).is_none_or(|shape| *shape == Shape::listed(found))
+    pub(crate) fn is_met_by(&self, after: &[TreeEntry]) -> bool {
+        let is_unchanged = |found: &TreeEntry| {
+            self.shapes
+                .get(&found.stamp.inode)
+                .is_none_or(|shape| *shape == StableMeta::listed(found))
         };
-        !self.saw_foreign_change
-            && after.iter().filter(|found| found.kind == Kind::File).all(is_as_left)
+        !self.saw_external_change
+            && after.iter().filter(|found| found.kind == FileKind::File).all(is_unchanged)
     }
 }

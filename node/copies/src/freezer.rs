@@ -1,9 +1,9 @@
-//! Lets containers stand still for a moment, and sees that they go on whoever is killed.
+//! Freezes containers briefly, and guarantees that they are thawed even if processes are killed.
 //!
-//! Three look after what is frozen. Who asked for it thaws it when it is done. The guard, a process of its own, knows before
-//! anything is frozen what will be, and thaws it when the time is up or its standard input ends, which it does when who asked
-//! is killed. When the guard is killed a thread here sees its output end, and thaws. Where both are killed, a small file
-//! names what they left, for the next [`Freezer::start`].
+//! There are several layers of protection. Normally the caller thaws the cgroups when it is done. The guard, a separate
+//! process, receives the cgroups before they are frozen, and thaws them at the deadline or when its standard input
+//! closes because the caller was killed. If the guard is killed, a thread in this process sees its output close and
+//! thaws them. If both are killed, a small file lists the frozen cgroups for the next [`Freezer::start`].
 
 use std::io::{self, BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
@@ -13,37 +13,37 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::groups::Group;
-use crate::guard::{self, thaw_the_listed};
+use crate::cgroups::Cgroup;
+use crate::guard::{self, thaw_listed};
 
-/// Which part of the time for which they may be frozen groups may take until they stand still. Some kernels never get there with
-/// some programs.
-const PATIENCE: u32 = 4;
-/// How long to wait until groups are told once more to stand still. With control groups of version 1 a process that starts another one
-/// at the wrong moment never counts as standing still, until then.
-const AGAIN: Duration = Duration::from_millis(5);
-/// How long the guard may take to answer: it has nothing else to do.
-const GUARD_PATIENCE: Duration = Duration::from_secs(2);
+/// Reaching the frozen state may take the permitted freeze time divided by this. Some workloads never freeze on some
+/// kernels.
+const FREEZE_WAIT_DIVISOR: u32 = 4;
+/// Interval for repeating the freeze request. With cgroup v1, a process that forks at the wrong moment keeps the cgroup
+/// from freezing until the request is repeated.
+const REFREEZE_INTERVAL: Duration = Duration::from_millis(5);
+/// Timeout for the guard's acknowledgement. The guard is otherwise idle.
+const GUARD_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Why nothing was frozen. Nothing is frozen after any of these.
+/// A failure to freeze. No cgroup is left frozen after any of these.
 #[derive(Debug, thiserror::Error)]
 pub enum FreezeError {
-    #[error("there is no control group {0} that can be frozen: its container is gone")]
+    #[error("cannot freeze cgroup {0}: its container no longer exists")]
     Gone(PathBuf),
-    #[error("{0} did not stand still in time")]
-    TooSlow(PathBuf),
+    #[error("{0} did not freeze in time")]
+    Timeout(PathBuf),
     #[error("cannot freeze {0}: {1}")]
     Group(PathBuf, io::Error),
-    #[error("the process that guards frozen containers cannot be used: {0}")]
+    #[error("the freeze guard process is unavailable: {0}")]
     Guard(io::Error),
-    #[error("cannot keep the list of what is frozen at {0}: {1}")]
+    #[error("cannot access the list of frozen cgroups at {0}: {1}")]
     List(PathBuf, io::Error),
 }
 
-/// What is frozen now. Whoever takes it out thaws it.
-type FrozenGroups = Arc<Mutex<Vec<Group>>>;
+/// The currently frozen cgroups. The thread that removes a cgroup from this list thaws it.
+type FrozenGroups = Arc<Mutex<Vec<Cgroup>>>;
 
-/// Freezes control groups and sees that they thaw, whoever is killed.
+/// Freezes cgroups, and guarantees that they are thawed even if processes are killed.
 #[derive(Debug)]
 pub struct Freezer {
     command: Command,
@@ -53,41 +53,43 @@ pub struct Freezer {
 
 #[derive(Debug)]
 struct Guard {
-    orders: ChildStdin,
-    /// One for each order to guard something; not empty if it cannot. Ends with the process, after what it guarded was thawed.
-    answers: Receiver<String>,
-    /// What is thawed here when it ends.
-    held: FrozenGroups,
+    requests: ChildStdin,
+    /// One reply per guard request: empty on success, otherwise an error. Closes when the guard has exited and its
+    /// cgroups are thawed.
+    replies: Receiver<String>,
+    /// The cgroups that this process thaws if the guard exits.
+    guarded: FrozenGroups,
 }
 
-fn lock(held: &FrozenGroups) -> MutexGuard<'_, Vec<Group>> {
-    held.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock(guarded: &FrozenGroups) -> MutexGuard<'_, Vec<Cgroup>> {
+    guarded.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Freezer {
-    /// `guard` is the command line of a process that runs [`crate::guard_main`]. `list` is a file of its own, which names what
-    /// is frozen; what is named there already was left by processes that were killed, and is thawed.
+    /// Starts a freezer. `guard` is the command for a process that runs [`crate::guard_main`]. `list` is a dedicated
+    /// file that lists the frozen cgroups. Any cgroups already listed were left by killed processes, and are thawed.
     ///
     /// # Errors
-    /// When the guard cannot be started, or the list not be read.
+    /// When the guard cannot be started, or the list cannot be read.
     pub fn start(guard: Command, list: &Path) -> Result<Self, FreezeError> {
-        thaw_the_listed(list)?;
+        thaw_listed(list)?;
         let mut freezer = Self { command: guard, list: list.into(), guard: None };
         freezer.guard = Some(freezer.start_guard().map_err(FreezeError::Guard)?);
         Ok(freezer)
     }
 
-    /// Gives the guard an order and waits until it has it. One that fails is forgotten, and the next call starts another.
-    fn tell_guard(&mut self, at_most: Duration, groups: &[Group]) -> io::Result<()> {
+    /// Sends a request to the guard and waits for its acknowledgement. A guard that fails is dropped, and the next call
+    /// starts a new one.
+    fn arm_guard(&mut self, at_most: Duration, groups: &[Cgroup]) -> io::Result<()> {
         let mut guard = match self.guard.take() {
             Some(guard) => guard,
             None => self.start_guard()?,
         };
-        // Before anything is frozen: whoever sees the guard end thaws these.
-        lock(&guard.held).extend_from_slice(groups);
-        let written = guard.orders.write_all(&guard::order(&self.list, at_most, groups));
-        match guard.answers.recv_timeout(GUARD_PATIENCE) {
-            Ok(answer) if answer.is_empty() => {
+        // Register these before freezing, so that the watcher thread thaws them if the guard exits.
+        lock(&guard.guarded).extend_from_slice(groups);
+        let written = guard.requests.write_all(&guard::encode_request(&self.list, at_most, groups));
+        match guard.replies.recv_timeout(GUARD_TIMEOUT) {
+            Ok(reply) if reply.is_empty() => {
                 self.guard = Some(guard);
                 Ok(())
             }
@@ -102,29 +104,29 @@ impl Freezer {
     fn start_guard(&mut self) -> io::Result<Guard> {
         let mut process = self.command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
         let pipes = process.stdin.take().zip(process.stdout.take());
-        let (orders, output) = pipes.ok_or(io::ErrorKind::BrokenPipe)?;
-        let (answer, answers) = channel();
-        let (held, list) = (FrozenGroups::default(), self.list.clone());
-        let watched = held.clone();
+        let (requests, output) = pipes.ok_or(io::ErrorKind::BrokenPipe)?;
+        let (reply, replies) = channel();
+        let (guarded, list) = (FrozenGroups::default(), self.list.clone());
+        let watched = guarded.clone();
         thread::Builder::new().name("freezer".into()).spawn(move || {
             for line in BufReader::new(output).lines().map_while(Result::ok) {
-                // Nobody listens any more when an answer came too late.
-                let _ = answer.send(line);
+                // The receiver is gone if the reply came too late.
+                let _ = reply.send(line);
             }
-            // It was killed, or is not needed any more.
+            // The guard was killed, or is no longer needed.
             for group in std::mem::take(&mut *lock(&watched)) {
                 let _ = group.thaw();
             }
-            if let Err(error) = thaw_the_listed(&list) {
-                tracing::error!(%error, "cannot thaw what a guard left");
+            if let Err(error) = thaw_listed(&list) {
+                tracing::error!(%error, "cannot thaw the cgroups left frozen by a guard");
             }
             let _ = process.wait();
         })?;
-        Ok(Guard { orders, answers, held })
+        Ok(Guard { requests, replies, guarded })
     }
 
-    /// Freezes all groups or none; waits at most a quarter of `at_most` until they stand still. They go on when the result is
-    /// dropped, at the latest after `at_most`. What somebody else has paused stays paused.
+    /// Freezes all cgroups or none, waiting up to a quarter of `at_most` for them to freeze. They are thawed when the
+    /// result is dropped, or after `at_most` at the latest. Cgroups that were already paused stay paused.
     ///
     /// # Errors
     /// See [`FreezeError`]; nothing is frozen then.
@@ -134,45 +136,46 @@ impl Freezer {
         at_most: Duration,
     ) -> Result<Frozen<'_>, FreezeError> {
         let mut all = Vec::new();
-        for folder in groups {
-            all.push(Group::at(folder).ok_or_else(|| FreezeError::Gone(folder.clone()))?);
+        for dir in groups {
+            all.push(Cgroup::at(dir).ok_or_else(|| FreezeError::Gone(dir.clone()))?);
         }
         let mut ours = Vec::new();
         for group in &all {
-            if !group.is_told_to_freeze().map_err(failed(group))? {
+            if !group.is_freeze_requested().map_err(failed(group))? {
                 ours.push(group.clone());
             }
         }
-        let began = Instant::now();
-        // The guard may have been killed since the last time.
-        let told = self.tell_guard(at_most, &ours).or_else(|_| self.tell_guard(at_most, &ours));
-        told.map_err(FreezeError::Guard)?;
-        // Thaws what is frozen by then if anything fails from here on.
-        let (since, until) = (Instant::now(), began + at_most);
-        let frozen = Frozen { freezer: self, all, ours, since, until, is_over: false };
-        let mut told = None::<Instant>;
+        let started = Instant::now();
+        // Retry once, because the guard may have been killed since the last call.
+        let armed = self.arm_guard(at_most, &ours).or_else(|_| self.arm_guard(at_most, &ours));
+        armed.map_err(FreezeError::Guard)?;
+        // From here on, dropping `frozen` on an error thaws the cgroups.
+        let (since, until) = (Instant::now(), started + at_most);
+        let frozen = Frozen { freezer: self, all, ours, since, until, is_released: false };
+        let mut requested = None::<Instant>;
         loop {
-            if told.is_none_or(|told| told.elapsed() > AGAIN) {
+            if requested.is_none_or(|requested| requested.elapsed() > REFREEZE_INTERVAL) {
                 for group in &frozen.ours {
                     group.freeze().map_err(failed(group))?;
                 }
-                // Killed before they were frozen, it was too early for others to thaw them.
+                // If the guard died before this freeze, the watcher thread has already run and will not thaw these
+                // cgroups.
                 let guard = frozen.freezer.guard.as_ref();
-                if guard.is_none_or(|guard| lock(&guard.held).len() != frozen.ours.len()) {
+                if guard.is_none_or(|guard| lock(&guard.guarded).len() != frozen.ours.len()) {
                     return Err(FreezeError::Guard(io::ErrorKind::BrokenPipe.into()));
                 }
-                told = Some(Instant::now());
+                requested = Some(Instant::now());
             }
-            let Some(group) = first_that_moves(&frozen.all)? else { return Ok(frozen) };
-            if since.elapsed() > at_most / PATIENCE {
-                return Err(FreezeError::TooSlow(group.folder().into()));
+            let Some(group) = first_unfrozen(&frozen.all)? else { return Ok(frozen) };
+            if since.elapsed() > at_most / FREEZE_WAIT_DIVISOR {
+                return Err(FreezeError::Timeout(group.dir().into()));
             }
             thread::sleep(Duration::from_micros(200));
         }
     }
 }
 
-fn first_that_moves(groups: &[Group]) -> Result<Option<&Group>, FreezeError> {
+fn first_unfrozen(groups: &[Cgroup]) -> Result<Option<&Cgroup>, FreezeError> {
     for group in groups {
         if !group.is_frozen().map_err(failed(group))? {
             return Ok(Some(group));
@@ -181,59 +184,59 @@ fn first_that_moves(groups: &[Group]) -> Result<Option<&Group>, FreezeError> {
     Ok(None)
 }
 
-fn failed(group: &Group) -> impl FnOnce(io::Error) -> FreezeError + use<> {
-    let folder = group.folder().to_owned();
+fn failed(group: &Cgroup) -> impl FnOnce(io::Error) -> FreezeError + use<> {
+    let dir = group.dir().to_owned();
     move |error| match error.raw_os_error() {
-        Some(nix::libc::ENOENT | nix::libc::ENODEV) => FreezeError::Gone(folder),
-        _ => FreezeError::Group(folder, error),
+        Some(nix::libc::ENOENT | nix::libc::ENODEV) => FreezeError::Gone(dir),
+        _ => FreezeError::Group(dir, error),
     }
 }
 
-/// Control groups that stand still until this is dropped.
+/// Cgroups that stay frozen until this is dropped.
 #[derive(Debug)]
 pub struct Frozen<'a> {
     freezer: &'a mut Freezer,
-    all: Vec<Group>,
-    /// Without those that somebody else has paused.
-    ours: Vec<Group>,
+    all: Vec<Cgroup>,
+    /// The cgroups frozen by this freezer, excluding those that were already paused.
+    ours: Vec<Cgroup>,
     since: Instant,
     until: Instant,
-    is_over: bool,
+    is_released: bool,
 }
 
 impl Frozen<'_> {
-    /// When the first of them was told to stand still.
+    /// Returns when the first freeze request was made.
     pub fn since(&self) -> Instant {
         self.since
     }
 
-    /// Lets them go on, and says whether all of them stood still until now.
-    #[must_use = "what was done meanwhile counts only if they stood still"]
+    /// Thaws the cgroups, and returns whether all of them stayed frozen until now.
+    #[must_use = "data read during the freeze is consistent only if this returns true"]
     pub fn thaw(mut self) -> bool {
-        let stood_still = self.all.iter().all(|group| group.is_frozen().unwrap_or(false));
+        let stayed_frozen = self.all.iter().all(|group| group.is_frozen().unwrap_or(false));
         let in_time = Instant::now() < self.until;
-        self.end();
-        stood_still && in_time
+        self.release();
+        stayed_frozen && in_time
     }
 
-    fn end(&mut self) {
-        if std::mem::replace(&mut self.is_over, true) {
+    fn release(&mut self) {
+        if std::mem::replace(&mut self.is_released, true) {
             return;
         }
         for group in &self.ours {
-            // What fails is a group that is gone.
+            // This fails only for a cgroup that no longer exists.
             let _ = group.thaw();
         }
         if let Some(guard) = &mut self.freezer.guard {
-            lock(&guard.held).clear();
-            // If it has ended, nothing is left for it to do.
-            let _ = guard.orders.write_all(guard::FREE);
+            lock(&guard.guarded).clear();
+            // A guard that has exited has nothing left to release.
+            let _ = guard.requests.write_all(guard::RELEASE);
         }
     }
 }
 
 impl Drop for Frozen<'_> {
     fn drop(&mut self) {
-        self.end();
+        self.release();
     }
 }

@@ -1,71 +1,71 @@
-//! How much room a difference takes on the disk beyond what it gives back, worked out before anything is changed: packed it tells
-//! nothing of that.
+//! Estimates the net disk space that a difference needs, before anything is changed. Its compressed size is no
+//! indication of that.
 
 use std::os::unix::fs::MetadataExt;
 
-use crate::steps::{Name, Source, Step};
-use crate::tree::{BLOCK, Found, Kind, Tree};
+use crate::steps::{FileSource, RelPath, Step};
+use crate::tree::{BLOCK, FileKind, Tree, TreeEntry};
 
 #[derive(Debug, Default)]
 pub(crate) struct Growth {
-    takes: u64,
-    gives: u64,
-    /// The allocated size of each file that is set aside.
-    asides: Vec<u64>,
-    /// The last file: how long it becomes, what it has already, and what came for it.
+    allocated: u64,
+    freed: u64,
+    /// The allocated size of each stashed file.
+    stashed: Vec<u64>,
+    /// For the current file: its final length, its allocated size, and the data bytes received.
     file: Option<(u64, u64, u64)>,
 }
 
 impl Growth {
-    /// Everything that is there goes first.
-    pub(crate) fn of_a_whole_copy(all: &[Found]) -> Self {
-        let files = all.iter().filter(|found| found.kind == Kind::File);
-        Self { gives: files.map(|found| found.blocks * BLOCK).sum(), ..Self::default() }
+    /// Starts an estimate for a full transfer, which first removes all existing files.
+    pub(crate) fn for_full_transfer(all: &[TreeEntry]) -> Self {
+        let files = all.iter().filter(|found| found.kind == FileKind::File);
+        Self { freed: files.map(|found| found.blocks * BLOCK).sum(), ..Self::default() }
     }
 
-    pub(crate) fn see(&mut self, step: &Step, tree: &Tree) {
+    pub(crate) fn record(&mut self, step: &Step, tree: &Tree) {
         match step {
-            Step::Aside { name, .. } => self.asides.push(tree.room_of(name)),
+            Step::Stash { name, .. } => self.stashed.push(tree.allocated_size(name)),
             Step::File { name, source, len, .. } => {
                 self.end_file();
-                let there = match source {
-                    Source::Same => tree.room_of(name),
-                    Source::Aside(number) => {
-                        self.asides.get(*number as usize).copied().unwrap_or(0)
+                let existing = match source {
+                    FileSource::Same => tree.allocated_size(name),
+                    FileSource::Stash(number) => {
+                        self.stashed.get(*number as usize).copied().unwrap_or(0)
                     }
-                    Source::New => {
-                        self.gives += tree.room_of(name);
+                    FileSource::New => {
+                        self.freed += tree.allocated_size(name);
                         0
                     }
                 };
-                self.file = Some((*len, there, 0));
+                self.file = Some((*len, existing, 0));
             }
             Step::Data { len, .. } => {
-                if let Some((_, _, came)) = &mut self.file {
-                    *came += u64::from(*len);
+                if let Some((_, _, received)) = &mut self.file {
+                    *received += u64::from(*len);
                 }
             }
-            Step::Remove { name } => self.gives += tree.room_of(name),
+            Step::Remove { name } => self.freed += tree.allocated_size(name),
             _ => {}
         }
     }
 
-    /// What is written over something takes no room.
+    /// Accounts for the current file. Overwriting allocated data needs no extra space.
     fn end_file(&mut self) {
-        if let Some((len, there, came)) = self.file.take() {
-            self.takes += came.min(len.saturating_sub(there));
+        if let Some((len, existing, received)) = self.file.take() {
+            self.allocated += received.min(len.saturating_sub(existing));
         }
     }
 
     pub(crate) fn bytes(mut self) -> u64 {
         self.end_file();
-        self.takes.saturating_sub(self.gives)
+        self.allocated.saturating_sub(self.freed)
     }
 }
 
 impl Tree {
-    /// What removing a file would give back, or what it has to be written over; nothing for all else.
-    fn room_of(&self, name: &Name) -> u64 {
+    /// Returns a regular file's allocated size, or 0 for any other entry.
+    fn allocated_size(&self, name: &RelPath) -> u64 {
         let found = self.file(name, rustix::fs::OFlags::RDONLY).and_then(|file| file.metadata());
         found.map_or(0, |found| found.blocks() * BLOCK)
     }

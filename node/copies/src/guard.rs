@@ -1,7 +1,8 @@
-//! The process that thaws what another one has frozen, when that is killed or takes too long.
+//! The guard process, which thaws cgroups if the process that froze them is killed or takes too long.
 //!
-//! It reads orders from its standard input, one a line: what will be frozen and for how long, or that all of it is free again.
-//! It answers each of the first kind with an empty line, and only then anything is frozen.
+//! It reads one request per line from standard input: either the cgroups about to be frozen and a time limit, or a
+//! release. It acknowledges each request of the first kind with an empty line, and the cgroups are frozen only after
+//! that.
 
 use std::ffi::OsStr;
 use std::io::{self, BufRead, Write};
@@ -14,25 +15,25 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::{SigSet, Signal};
 
+use crate::cgroups::Cgroup;
 use crate::confined::leave_container;
 use crate::freezer::FreezeError;
-use crate::groups::Group;
 
-/// The order that nothing is frozen any more.
-pub(crate) const FREE: &[u8] = b"\n";
+/// The request that reports that all cgroups have been thawed.
+pub(crate) const RELEASE: &[u8] = b"\n";
 
-/// The order to thaw these groups after `at_most`, and to name them in the file `list` until then.
-pub(crate) fn order(list: &Path, at_most: Duration, groups: &[Group]) -> Vec<u8> {
-    let mut order = at_most.as_millis().to_string().into_bytes();
-    for path in std::iter::once(list).chain(groups.iter().map(Group::folder)) {
-        order.push(0);
-        order.extend_from_slice(path.as_os_str().as_bytes());
+/// Encodes a request to thaw these cgroups after `at_most`, and to record them in the file `list` until then.
+pub(crate) fn encode_request(list: &Path, at_most: Duration, groups: &[Cgroup]) -> Vec<u8> {
+    let mut request = at_most.as_millis().to_string().into_bytes();
+    for path in std::iter::once(list).chain(groups.iter().map(Cgroup::dir)) {
+        request.push(0);
+        request.extend_from_slice(path.as_os_str().as_bytes());
     }
-    order.push(b'\n');
-    order
+    request.push(b'\n');
+    request
 }
 
-/// What is or will be frozen.
+/// The cgroups that are frozen, or about to be.
 #[derive(Debug, PartialEq, Eq)]
 struct Guarded {
     until: Instant,
@@ -41,7 +42,7 @@ struct Guarded {
 }
 
 impl Guarded {
-    /// None if nothing is.
+    /// Parses a request. Returns `None` for a release.
     fn read(line: &[u8], now: Instant) -> Option<Self> {
         let mut parts = line.trim_ascii_end().split(|byte| *byte == 0);
         let at_most = std::str::from_utf8(parts.next()?).ok()?.parse().ok()?;
@@ -56,21 +57,21 @@ impl Guarded {
     }
 }
 
-/// Thaws what a list names, and empties it.
-pub(crate) fn thaw_the_listed(list: &Path) -> Result<(), FreezeError> {
+/// Thaws the cgroups in a list file, and empties the file.
+pub(crate) fn thaw_listed(list: &Path) -> Result<(), FreezeError> {
     let names = match std::fs::read(list) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         names => names.map_err(|error| FreezeError::List(list.into(), error))?,
     };
     let mut thawed = Ok(());
     for name in names.split(|byte| *byte == b'\n').filter(|name| !name.is_empty()) {
-        let folder = Path::new(OsStr::from_bytes(name));
-        // One that is gone has nobody in it. One that fails does not keep the others.
-        if let Some(group) = Group::at(folder)
+        let dir = Path::new(OsStr::from_bytes(name));
+        // Skip cgroups that no longer exist. A failure does not prevent thawing the others.
+        if let Some(group) = Cgroup::at(dir)
             && let Err(error) = group.thaw()
-            && Group::at(folder).is_some()
+            && Cgroup::at(dir).is_some()
         {
-            thawed = Err(FreezeError::Group(folder.into(), error));
+            thawed = Err(FreezeError::Group(dir.into(), error));
         }
     }
     thawed?;
@@ -81,14 +82,15 @@ fn empty(list: &Path) -> Result<(), FreezeError> {
     std::fs::write(list, "").map_err(|error| FreezeError::List(list.into(), error))
 }
 
-/// Reads orders from standard input; thaws everything when that ends or the time is up.
+/// Runs the guard: reads requests from standard input, and thaws all cgroups at their deadline or when the input
+/// closes.
 pub fn guard_main() -> ExitCode {
     leave_container();
-    // Who stops a service or presses Ctrl-C tells all its processes at once. This one ends after the other.
+    // A service stop or Ctrl-C signals all processes at once, but the guard must outlive its parent.
     let signals = SigSet::from_iter([Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP]);
     let _ = signals.thread_block();
-    let (send, orders) = channel();
-    // Ends with the process, or with standard input.
+    let (send, requests) = channel();
+    // This thread runs until standard input closes or the process exits.
     thread::spawn(move || {
         let mut input = io::stdin().lock();
         let mut line = Vec::new();
@@ -98,41 +100,43 @@ pub fn guard_main() -> ExitCode {
             }
         }
     });
-    let mut answers = io::stdout();
-    match guard(&orders, &mut answers) {
+    let mut replies = io::stdout();
+    match guard(&requests, &mut replies) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            // Who asked says it. If nobody is there any more, the next one tries again by the list.
-            let _ = writeln!(answers, "{error}");
+            // The parent reports the error. If it is gone, the next freezer retries from the list file.
+            let _ = writeln!(replies, "{error}");
             ExitCode::FAILURE
         }
     }
 }
 
-fn guard(orders: &Receiver<Vec<u8>>, answers: &mut dyn Write) -> Result<(), FreezeError> {
-    let mut held: Option<Guarded> = None;
+fn guard(requests: &Receiver<Vec<u8>>, replies: &mut dyn Write) -> Result<(), FreezeError> {
+    let mut current: Option<Guarded> = None;
     loop {
-        let order = match &held {
-            Some(held) => orders.recv_timeout(held.until.saturating_duration_since(Instant::now())),
-            None => orders.recv().map_err(|_| RecvTimeoutError::Disconnected),
+        let request = match &current {
+            Some(current) => {
+                requests.recv_timeout(current.until.saturating_duration_since(Instant::now()))
+            }
+            None => requests.recv().map_err(|_| RecvTimeoutError::Disconnected),
         };
-        if let Some(before) = held.take() {
-            if order.as_deref() == Ok(FREE) {
-                // Not thawed once more: somebody else may have paused it since.
+        if let Some(before) = current.take() {
+            if request.as_deref() == Ok(RELEASE) {
+                // Do not thaw again: a cgroup may have been paused by another process since.
                 empty(&before.list)?;
             } else {
-                thaw_the_listed(&before.list)?;
+                thaw_listed(&before.list)?;
             }
         }
-        match order {
-            Ok(line) => held = Guarded::read(&line, Instant::now()),
+        match request {
+            Ok(line) => current = Guarded::read(&line, Instant::now()),
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => return Ok(()),
         }
-        if let Some(held) = &held {
-            held.write_list().map_err(|error| FreezeError::List(held.list.clone(), error))?;
-            let answered = answers.write_all(b"\n").and_then(|()| answers.flush());
-            answered.map_err(FreezeError::Guard)?;
+        if let Some(current) = &current {
+            current.write_list().map_err(|error| FreezeError::List(current.list.clone(), error))?;
+            let replied = replies.write_all(b"\n").and_then(|()| replies.flush());
+            replied.map_err(FreezeError::Guard)?;
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What a copy has, told as hashes, so that only what differs has to be sent to it.
+//! The inventory of a copy: its contents as hashes, so that only differences need to be sent.
 
 use std::collections::HashMap;
 use std::io::{Read, Write};
@@ -9,39 +9,39 @@ use rustix::fs::{Advice, OFlags, fadvise, readlinkat};
 use rustix::io::Errno;
 
 use crate::Error;
-use crate::known::{Body, Known, Thing};
-use crate::looks::Looks;
-use crate::packing::{self, Content, Gathering, Unpacking};
-use crate::pages::{PART_PAGES, Pages};
-use crate::reading::{self, Failed, Wanted};
-use crate::steps::{Name, Piece};
-use crate::tree::{Found, Kind, Tree};
+use crate::known::{RemoteEntry, RemoteFile, RemoteState};
+use crate::metadata::FileMeta;
+use crate::packing::{self, BlockReader, BlockWriter, StreamKind};
+use crate::pages::{PART_PAGES, PageHashes};
+use crate::reading::{self, PartSelection, ReadError};
+use crate::steps::{InventoryItem, RelPath};
+use crate::tree::{FileKind, Tree, TreeEntry};
 
-/// Writes the inventory of `root`, and returns the fingerprint of the listed entries and the stream's checksum. `of_the_disk`: the
-/// page cache does not count, since a write that failed is shown as if it had not.
+/// Writes the inventory of `root`, and returns the fingerprint of the listed entries and the stream's checksum.
+/// `bypass_cache` reads from the disk, because the page cache still shows writes that failed.
 pub(crate) fn write(
     root: &Path,
     out: &mut dyn Write,
-    of_the_disk: bool,
+    bypass_cache: bool,
 ) -> Result<(u64, u64), Error> {
-    packing::write(Content::Inventory, out, false, &|| false, |gathering| {
+    packing::write(StreamKind::Inventory, out, false, &|| false, |writer| {
         let tree = Tree::open(root)?;
-        if of_the_disk {
-            // Only what waits no more to be written can be forgotten. Whether it could be shows in what is read.
+        if bypass_cache {
+            // Only clean pages can be evicted. A failed sync shows up in the data that is read.
             let _ = rustix::fs::syncfs(tree.root());
         }
         let mut first_names = HashMap::new();
         let entries = tree.walk(None)?;
         let fingerprint = crate::seal::fingerprint(&entries);
         for found in entries {
-            if found.kind == Kind::File && found.stamp.links > 1 {
+            if found.kind == FileKind::File && found.stamp.links > 1 {
                 let first = first_names.entry(found.stamp.inode).or_insert(found.name.clone());
                 if *first != found.name {
-                    gathering.put(&Piece::Link { name: found.name, to: first.clone() })?;
+                    writer.put(&InventoryItem::Link { name: found.name, to: first.clone() })?;
                     continue;
                 }
             }
-            describe(&tree, &found, gathering, of_the_disk)?;
+            describe(&tree, &found, writer, bypass_cache)?;
         }
         Ok(fingerprint)
     })
@@ -49,61 +49,67 @@ pub(crate) fn write(
 
 fn describe(
     tree: &Tree,
-    found: &Found,
-    gathering: &mut Gathering,
-    of_the_disk: bool,
+    found: &TreeEntry,
+    writer: &mut BlockWriter,
+    bypass_cache: bool,
 ) -> Result<(), Error> {
-    let failed = |error| Error::file("read", &tree.full(&found.name))(error);
+    let failed = |error| Error::file("read", &tree.full_path(&found.name))(error);
     let name = found.name.clone();
     match found.kind {
-        Kind::Folder => {
-            let looks = tree.folder(&name.0).and_then(|folder| Looks::of(found, folder));
-            gathering.put(&Piece::Folder { name, looks: looks.map_err(failed)? })
+        FileKind::Directory => {
+            let meta = tree.dir(&name.0).and_then(|dir| FileMeta::of(found, dir));
+            writer.put(&InventoryItem::Directory { name, meta: meta.map_err(failed)? })
         }
-        Kind::File => {
+        FileKind::File => {
             let file = tree.file(&name, OFlags::RDONLY).map_err(failed)?;
-            if of_the_disk {
+            if bypass_cache {
                 let _ = fadvise(&file, 0, None, Advice::DontNeed);
             }
-            let looks = Looks::of(found, &file).map_err(failed)?;
+            let meta = FileMeta::of(found, &file).map_err(failed)?;
             let len = found.stamp.len;
-            gathering.put(&Piece::File { name, len, looks })?;
-            let read = reading::parts(&file, len, Wanted::Hashes, &mut |part| {
+            writer.put(&InventoryItem::File { name, len, meta })?;
+            let read = reading::parts(&file, len, PartSelection::Hashes, &mut |part| {
                 let count = part.hashes.len() as u32;
-                gathering.put(&Piece::Hashes { part: part.number, count })?;
+                writer.put(&InventoryItem::Hashes { part: part.number, count })?;
                 let bytes: Vec<u8> =
                     part.hashes.iter().flat_map(|hash| hash.to_le_bytes()).collect();
-                gathering.bytes(&bytes)
+                writer.bytes(&bytes)
             });
             match read {
-                // A bad block, or a write that was lost: some kernels show zeros for that, and others refuse. What is said last of
-                // a name stands, so the file is sent anew.
-                Err(Failed::Read(error)) if Errno::from_io_error(&error) == Some(Errno::IO) => {
-                    gathering.put(&Piece::Other { name: found.name.clone() })
+                // A bad block or a lost write: some kernels return zeros, others EIO. The last entry for a name wins,
+                // so the file is sent again in full.
+                Err(ReadError::Read(error)) if Errno::from_io_error(&error) == Some(Errno::IO) => {
+                    writer.put(&InventoryItem::Other { name: found.name.clone() })
                 }
-                read => read.map_err(|error| error.or(failed)),
+                read => read.map_err(|error| error.into_error(failed)),
             }
         }
-        Kind::Symlink => {
+        FileKind::Symlink => {
             let target = tree
-                .place(&name)
-                .and_then(|(folder, last)| Ok(readlinkat(&folder, last, Vec::new())?.into_bytes()));
+                .locate(&name)
+                .and_then(|(dir, last)| Ok(readlinkat(&dir, last, Vec::new())?.into_bytes()));
             let target = target.map_err(failed)?;
-            gathering.put(&Piece::Symlink { name, target, looks: Looks::plain(found) })
+            writer.put(&InventoryItem::Symlink {
+                name,
+                target,
+                meta: FileMeta::without_xattrs(found),
+            })
         }
-        Kind::Pipe => gathering.put(&Piece::Pipe { name, looks: Looks::plain(found) }),
-        Kind::Other => gathering.put(&Piece::Other { name }),
+        FileKind::Pipe => {
+            writer.put(&InventoryItem::Pipe { name, meta: FileMeta::without_xattrs(found) })
+        }
+        FileKind::Other => writer.put(&InventoryItem::Other { name }),
     }
 }
 
-/// What the other side has, by its inventory, and the inventory's checksum.
-pub(crate) fn read(from: &mut dyn Read) -> Result<(HashMap<Name, Known>, u64), Error> {
-    let mut from = Unpacking::new(Content::Inventory, from)?;
+/// Reads an inventory, and returns the remote entries and the inventory's checksum.
+pub(crate) fn read(from: &mut dyn Read) -> Result<(HashMap<RelPath, RemoteEntry>, u64), Error> {
+    let mut from = BlockReader::new(StreamKind::Inventory, from)?;
     let mut all = HashMap::new();
-    let mut file: Option<(Name, Body, Pages)> = None;
-    let mut extra_names: HashMap<Name, usize> = HashMap::new();
-    while let Some(piece) = from.next::<Piece>()? {
-        if let Piece::Hashes { part, count } = piece {
+    let mut file: Option<(RelPath, RemoteFile, PageHashes)> = None;
+    let mut extra_names: HashMap<RelPath, usize> = HashMap::new();
+    while let Some(piece) = from.next::<InventoryItem>()? {
+        if let InventoryItem::Hashes { part, count } = piece {
             let mut bytes = vec![0; 8 * (count as usize).min(PART_PAGES)];
             from.fill(&mut bytes)?;
             let (hashes, _) = bytes.as_chunks::<8>();
@@ -116,36 +122,41 @@ pub(crate) fn read(from: &mut dyn Read) -> Result<(HashMap<Name, Known>, u64), E
             continue;
         }
         finish(&mut all, file.take());
-        let (name, thing) = match piece {
-            Piece::File { name, len, looks } => {
-                let body = Body { looks, len, pages: Arc::default(), names: 1 };
-                file = Some((name, body, Pages::default()));
+        let (name, state) = match piece {
+            InventoryItem::File { name, len, meta } => {
+                let body = RemoteFile { meta, len, pages: Arc::default(), names: 1 };
+                file = Some((name, body, PageHashes::default()));
                 continue;
             }
-            Piece::Folder { name, looks } => (name, Thing::Folder(looks)),
-            Piece::Link { name, to } => {
+            InventoryItem::Directory { name, meta } => (name, RemoteState::Directory(meta)),
+            InventoryItem::Link { name, to } => {
                 *extra_names.entry(to.clone()).or_default() += 1;
-                (name, Thing::Link(to))
+                (name, RemoteState::Link(to))
             }
-            Piece::Symlink { name, target, looks } => (name, Thing::Symlink(target, looks)),
-            Piece::Pipe { name, looks } => (name, Thing::Pipe(looks)),
-            Piece::Other { name } => (name, Thing::Other),
-            Piece::Hashes { .. } => continue,
+            InventoryItem::Symlink { name, target, meta } => {
+                (name, RemoteState::Symlink(target, meta))
+            }
+            InventoryItem::Pipe { name, meta } => (name, RemoteState::Pipe(meta)),
+            InventoryItem::Other { name } => (name, RemoteState::Other),
+            InventoryItem::Hashes { .. } => continue,
         };
-        all.insert(name, Known { stamp: None, settled: false, confirmed: false, thing });
+        all.insert(name, RemoteEntry { stamp: None, settled: false, confirmed: false, state });
     }
     finish(&mut all, file);
     for (name, extra) in extra_names {
-        if let Some(Known { thing: Thing::File(body), .. }) = all.get_mut(&name) {
+        if let Some(RemoteEntry { state: RemoteState::File(body), .. }) = all.get_mut(&name) {
             body.names += extra;
         }
     }
     Ok((all, from.checksum()))
 }
 
-fn finish(all: &mut HashMap<Name, Known>, file: Option<(Name, Body, Pages)>) {
+fn finish(
+    all: &mut HashMap<RelPath, RemoteEntry>,
+    file: Option<(RelPath, RemoteFile, PageHashes)>,
+) {
     if let Some((name, body, pages)) = file {
-        let thing = Thing::File(Body { pages: Arc::new(pages), ..body });
-        all.insert(name, Known { stamp: None, settled: false, confirmed: false, thing });
+        let state = RemoteState::File(RemoteFile { pages: Arc::new(pages), ..body });
+        all.insert(name, RemoteEntry { stamp: None, settled: false, confirmed: false, state });
     }
 }

@@ -1,4 +1,4 @@
-//! Journal files: a received round on its way into a copy.
+//! Journal files, which hold a received round until it has been applied to a copy.
 //!
 //! ```text
 //! length of the head (1 byte)  head  difference stream  [plan  length of the plan (8, little endian)  "shoalpln"]
@@ -17,19 +17,19 @@ use membership::wire::{self, Versioned};
 use serde::{Deserialize, Serialize};
 
 use crate::footprint::Expected;
-use crate::mark::Stored;
+use crate::mark::StoredMark;
 use crate::{Error, Position};
 
 const PLAN_MAGIC: [u8; 8] = *b"shoalpln";
 
-/// How far a round has come in one volume. A rename moves it to the next stage.
+/// The progress of a round in one volume. A rename advances it to the next stage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Stage {
-    /// Received. It counts only if another volume of the group has committed the same round.
+    /// Received. It takes effect only if another volume of the group has committed the same round.
     Staged,
-    /// The round counts. No content has changed yet.
+    /// Committed. No content has changed yet.
     Committed,
-    /// Moved files are set aside, and the steps are being applied.
+    /// Moved files are stashed, and the steps are being applied.
     Applying,
     /// Applied and marked, but not sealed yet.
     Applied,
@@ -39,8 +39,8 @@ impl Stage {
     pub(crate) const ALL: [Self; 4] =
         [Self::Staged, Self::Committed, Self::Applying, Self::Applied];
 
-    pub(crate) fn path(self, beside: &Path) -> PathBuf {
-        beside.join(match self {
+    pub(crate) fn path(self, meta_dir: &Path) -> PathBuf {
+        meta_dir.join(match self {
             Self::Staged => "staged",
             Self::Committed => "committed",
             Self::Applying => "journal",
@@ -49,13 +49,13 @@ impl Stage {
     }
 
     /// Not durable before [`sync_directory`].
-    pub(crate) fn advance(self, to: Self, beside: &Path) -> Result<(), Error> {
-        let path = self.path(beside);
-        fs::rename(&path, to.path(beside)).map_err(Error::file("rename", &path))
+    pub(crate) fn advance(self, to: Self, meta_dir: &Path) -> Result<(), Error> {
+        let path = self.path(meta_dir);
+        fs::rename(&path, to.path(meta_dir)).map_err(Error::file("rename", &path))
     }
 
-    pub(crate) fn remove(self, beside: &Path) -> Result<(), Error> {
-        remove_if_present(&self.path(beside))
+    pub(crate) fn remove(self, meta_dir: &Path) -> Result<(), Error> {
+        remove_if_present(&self.path(meta_dir))
     }
 }
 
@@ -86,9 +86,11 @@ impl Versioned for Head {
 /// The facts that recovery needs to commit and seal a round.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Plan {
-    /// The mark that the round starts from. A different mark means that an older release went on with the directory.
-    pub(crate) from: Option<Stored>,
-    /// The `beside` directories of the group's other volumes, so that a volume recovers correctly even when opened alone.
+    /// The mark that the round starts from. A different mark means that an older release has since modified the
+    /// directory.
+    pub(crate) from: Option<StoredMark>,
+    /// The metadata directories of the group's other volumes, so that a volume recovers correctly even when opened
+    /// alone.
     pub(crate) peers: Vec<Vec<u8>>,
     pub(crate) expected: Expected,
 }
@@ -125,8 +127,8 @@ pub(crate) struct Journal {
 
 impl Journal {
     /// None if there is no journal at this stage.
-    pub(crate) fn open(beside: &Path, stage: Stage) -> Result<Option<Self>, Error> {
-        let path = stage.path(beside);
+    pub(crate) fn open(meta_dir: &Path, stage: Stage) -> Result<Option<Self>, Error> {
+        let path = stage.path(meta_dir);
         let file = match File::open(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             file => file.map_err(Error::file("open", &path))?,
@@ -160,7 +162,7 @@ impl Journal {
     }
 }
 
-/// Passes on what it reads, and writes it to a file as well.
+/// A reader that also writes everything it reads to a file.
 pub(crate) struct Tee<'a> {
     pub(crate) from: &'a mut dyn Read,
     pub(crate) to: &'a mut File,
@@ -193,7 +195,7 @@ mod tests {
         assert_eq!(wire::decode::<Head>(&golden).unwrap(), head);
 
         let plan = Plan {
-            from: Some(Stored { mark: Mark::Filling, last: Some(5) }),
+            from: Some(StoredMark { mark: Mark::Filling, last: Some(5) }),
             peers: vec![b"/b".to_vec()],
             expected: Expected { untouched: 9, required: [3].into(), optional: [4].into() },
         };
@@ -203,18 +205,18 @@ mod tests {
     }
 
     #[test]
-    fn a_corrupt_journal_is_given_up() {
+    fn corrupt_journal_is_discarded() {
         let dir = tempfile::tempdir().unwrap();
-        let (root, beside) = (dir.path().join("copy"), dir.path().join("beside"));
-        let journal = Stage::Applying.path(&beside);
-        Copy::open(&root, &beside).unwrap().mark(Position::default()).unwrap();
+        let (root, meta_dir) = (dir.path().join("copy"), dir.path().join("beside"));
+        let journal = Stage::Applying.path(&meta_dir);
+        Copy::open(&root, &meta_dir).unwrap().mark(Position::default()).unwrap();
         for corrupt in
             [&b""[..], b"\x06r\x01\x07\xfb\x2c\x01", b"\x06r\x01\x07\xfb\x2c\x01 and nonsense"]
         {
             fs::write(&journal, corrupt).unwrap();
-            let copy = Copy::open(&root, &beside).unwrap();
+            let copy = Copy::open(&root, &meta_dir).unwrap();
             assert_eq!((copy.position(), journal.exists()), (None, false));
-            assert_eq!(Copy::mark_of(&beside).unwrap(), Some(Mark::Filling));
+            assert_eq!(Copy::mark_of(&meta_dir).unwrap(), Some(Mark::Filling));
         }
     }
 }

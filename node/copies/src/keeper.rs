@@ -1,7 +1,8 @@
-//! The process that has containers stand still once nobody lends their host the volume any more.
+//! The lease keeper process, which freezes containers when their host's lease on a volume expires.
 //!
-//! It outlives whoever started it: a node that was killed or hangs asks nobody, and another host may go on with the volume then.
-//! It hears of leases on a socket. It ends when no container is left to look after; at SIGTERM it lets all of them go on first.
+//! It outlives the node that started it: a killed or hung node stops renewing its leases, and another host may then
+//! take over the volume. The keeper receives leases on a socket. It exits when no containers are left to supervise. On
+//! SIGTERM it thaws all of them first.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
@@ -18,40 +19,40 @@ use files::since_boot;
 use nix::sys::signal::{SigSet, Signal, kill};
 use nix::unistd::Pid;
 
+use crate::cgroups::Cgroup;
 use crate::confined::leave_container;
-use crate::groups::Group;
-use crate::guard::thaw_the_listed;
-use crate::lease::{Lease, address, connect, read};
+use crate::guard::thaw_listed;
+use crate::lease::{Lease, address, connect, decode_lease};
 
-/// How late containers stand still, at most, beside the time that freezing takes.
-const LOOK: Duration = Duration::from_millis(50);
-/// It stays for so long when nothing is left to do: the next container may come in a moment.
-const IDLE: Duration = Duration::from_secs(20);
-/// Names what stands still, for the next one should this be killed.
-const STILL: &str = "leases.still";
+/// Interval between expiry checks: the maximum delay of a freeze, not counting the time that freezing takes.
+const CHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// How long the keeper stays alive without containers, in case another one starts soon.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
+/// File that lists the frozen cgroups, for the next keeper in case this one is killed.
+const FROZEN_LIST: &str = "leases.still";
 
-/// What the threads of the process tell its first one.
-enum Told {
+/// A message from a helper thread to the main thread.
+enum KeeperEvent {
     Leases(Vec<Lease>, UnixStream),
-    Free,
+    Terminate,
 }
 
-/// Looks after the containers of which it is told by way of `folder`.
-pub fn keeper_main(folder: &Path) -> ExitCode {
+/// Runs the lease keeper, which receives leases on a socket in `dir`.
+pub fn keeper_main(dir: &Path) -> ExitCode {
     leave_container();
     let signals = SigSet::from_iter([Signal::SIGTERM]);
     let _ = signals.thread_block();
-    let listener = match listen(folder) {
+    let listener = match listen(dir) {
         Ok(Some(listener)) => listener,
-        // Another one was faster.
+        // Another keeper is already running.
         Ok(None) => return ExitCode::SUCCESS,
         Err(_) => return ExitCode::FAILURE,
     };
-    let (send, told) = channel();
-    let free = send.clone();
+    let (send, events) = channel();
+    let signal_sender = send.clone();
     thread::spawn(move || {
         let _ = signals.wait();
-        let _ = free.send(Told::Free);
+        let _ = signal_sender.send(KeeperEvent::Terminate);
     });
     thread::spawn(move || {
         for connection in listener.incoming().map_while(Result::ok) {
@@ -59,151 +60,151 @@ pub fn keeper_main(folder: &Path) -> ExitCode {
             thread::spawn(move || read_leases(connection, &send));
         }
     });
-    look_after(&told, &folder.join(STILL));
-    if let Ok((_open, path)) = address(folder) {
+    supervise(&events, &dir.join(FROZEN_LIST));
+    if let Ok((_open, path)) = address(dir) {
         let _ = std::fs::remove_file(path);
     }
     ExitCode::SUCCESS
 }
 
-fn listen(folder: &Path) -> io::Result<Option<UnixListener>> {
-    if connect(folder).is_ok() {
+fn listen(dir: &Path) -> io::Result<Option<UnixListener>> {
+    if connect(dir).is_ok() {
         return Ok(None);
     }
-    let (_open, path) = address(folder)?;
+    let (_open, path) = address(dir)?;
     let _ = std::fs::remove_file(&path);
     UnixListener::bind(&path).map(Some)
 }
 
-fn read_leases(connection: UnixStream, send: &Sender<Told>) {
+fn read_leases(connection: UnixStream, send: &Sender<KeeperEvent>) {
     let Ok(reader) = connection.try_clone() else { return };
     let mut leases = Vec::new();
     for line in BufReader::new(reader).split(b'\n').map_while(Result::ok) {
         if !line.is_empty() {
-            leases.extend(read(&line));
+            leases.extend(decode_lease(&line));
             continue;
         }
-        let Ok(answer) = connection.try_clone() else { return };
-        if send.send(Told::Leases(std::mem::take(&mut leases), answer)).is_err() {
+        let Ok(reply) = connection.try_clone() else { return };
+        if send.send(KeeperEvent::Leases(std::mem::take(&mut leases), reply)).is_err() {
             return;
         }
     }
 }
 
 #[derive(Debug, Default)]
-struct Leased {
+struct LeasedVolume {
     until: Option<Duration>,
-    ends: bool,
+    is_stopping: bool,
     groups: BTreeSet<PathBuf>,
 }
 
-/// What it knows and has done.
+/// The keeper's leases, and the cgroups that it has frozen.
 #[derive(Debug, Default)]
-struct Keeping {
-    /// Somebody has said what is lent.
-    is_told: bool,
-    volumes: BTreeMap<String, Leased>,
-    /// Groups that stand still because of it.
-    still: BTreeSet<PathBuf>,
+struct KeeperState {
+    /// Whether leases have been received at least once.
+    has_leases: bool,
+    volumes: BTreeMap<String, LeasedVolume>,
+    /// The cgroups frozen by the keeper.
+    frozen: BTreeSet<PathBuf>,
 }
 
-fn look_after(told: &Receiver<Told>, list: &Path) {
-    let mut keeping = Keeping::default();
-    // What an earlier one had stand still does so until it is known what is lent.
+fn supervise(events: &Receiver<KeeperEvent>, list: &Path) {
+    let mut state = KeeperState::default();
+    // Cgroups frozen by a previous keeper stay frozen until the leases are known.
     let left = std::fs::read(list).unwrap_or_default();
     let left = left.split(|byte| *byte == b'\n').filter(|name| !name.is_empty());
-    keeping.still = left.map(|name| PathBuf::from(OsStr::from_bytes(name))).collect();
-    let mut busy = Instant::now();
+    state.frozen = left.map(|name| PathBuf::from(OsStr::from_bytes(name))).collect();
+    let mut last_busy = Instant::now();
     loop {
-        match told.recv_timeout(LOOK) {
-            Ok(Told::Leases(leases, mut answer)) => {
-                keeping.take(leases);
-                keeping.look(since_boot(), list);
-                let _ = answer.write_all(b"\n");
+        match events.recv_timeout(CHECK_INTERVAL) {
+            Ok(KeeperEvent::Leases(leases, mut reply)) => {
+                state.update(leases);
+                state.enforce(since_boot(), list);
+                let _ = reply.write_all(b"\n");
             }
-            Ok(Told::Free) => {
-                let _ = thaw_the_listed(list);
+            Ok(KeeperEvent::Terminate) => {
+                let _ = thaw_listed(list);
                 return;
             }
-            Err(RecvTimeoutError::Timeout) => keeping.look(since_boot(), list),
+            Err(RecvTimeoutError::Timeout) => state.enforce(since_boot(), list),
             Err(RecvTimeoutError::Disconnected) => return,
         }
-        if keeping.volumes.values().any(|kept| !kept.groups.is_empty()) {
-            busy = Instant::now();
-        } else if busy.elapsed() > IDLE {
+        if state.volumes.values().any(|volume| !volume.groups.is_empty()) {
+            last_busy = Instant::now();
+        } else if last_busy.elapsed() > IDLE_TIMEOUT {
             return;
         }
     }
 }
 
-impl Keeping {
-    fn take(&mut self, leases: Vec<Lease>) {
-        self.is_told = true;
+impl KeeperState {
+    fn update(&mut self, leases: Vec<Lease>) {
+        self.has_leases = true;
         let mut before = std::mem::take(&mut self.volumes);
-        for Lease { name, until, ends, groups } in leases {
-            let mut kept = before.remove(&name).unwrap_or_default();
-            kept.until = until.or(kept.until);
-            kept.ends = ends;
-            kept.groups.extend(groups);
-            self.volumes.insert(name, kept);
+        for Lease { name, until, is_stopping, groups } in leases {
+            let mut volume = before.remove(&name).unwrap_or_default();
+            volume.until = until.or(volume.until);
+            volume.is_stopping = is_stopping;
+            volume.groups.extend(groups);
+            self.volumes.insert(name, volume);
         }
     }
 
-    /// Has those stand still whose time is over, and the others go on.
-    fn look(&mut self, now: Duration, list: &Path) {
-        let before = self.still.clone();
+    /// Freezes the cgroups whose lease has expired, and thaws those whose lease is valid.
+    fn enforce(&mut self, now: Duration, list: &Path) {
+        let before = self.frozen.clone();
         let mut known = BTreeSet::new();
-        for kept in self.volumes.values_mut() {
-            kept.groups.retain(|folder| Group::at(folder).is_some());
-            // Not known, and nobody said anything before: an earlier one has seen to it.
-            let over = kept.until.map(|until| until <= now);
-            for folder in &kept.groups {
-                known.insert(folder.clone());
-                let Some(group) = Group::at(folder) else { continue };
-                let stands = self.still.contains(folder);
-                match over {
-                    Some(true) if kept.ends => {
-                        kill_all(folder);
-                        self.still.remove(folder);
+        for volume in self.volumes.values_mut() {
+            volume.groups.retain(|dir| Cgroup::at(dir).is_some());
+            // An unknown expiry leaves the cgroups as a previous keeper left them.
+            let expired = volume.until.map(|until| until <= now);
+            for dir in &volume.groups {
+                known.insert(dir.clone());
+                let Some(group) = Cgroup::at(dir) else { continue };
+                let is_frozen = self.frozen.contains(dir);
+                match expired {
+                    Some(true) if volume.is_stopping => {
+                        kill_all(dir);
+                        self.frozen.remove(dir);
                         let _ = group.thaw();
                     }
-                    // Also where it was thawed since, after a copy was compared, and where one order was not enough. What somebody
-                    // else has paused is not this one's.
+                    // Also refreeze a cgroup that was thawed after a replication round, or for which one request was
+                    // not enough. A cgroup paused by another process is not taken over.
                     Some(true)
-                        if (stands && !group.is_frozen().unwrap_or(true)
-                            || !group.is_told_to_freeze().unwrap_or(true))
+                        if (is_frozen && !group.is_frozen().unwrap_or(true)
+                            || !group.is_freeze_requested().unwrap_or(true))
                             && group.freeze().is_ok() =>
                     {
-                        self.still.insert(folder.clone());
+                        self.frozen.insert(dir.clone());
                     }
-                    Some(false) if stands => {
-                        self.still.remove(folder);
+                    Some(false) if is_frozen => {
+                        self.frozen.remove(dir);
                         let _ = group.thaw();
                     }
                     _ => {}
                 }
             }
         }
-        // Anybody may write these now, or they are gone.
-        if self.is_told {
-            for folder in self.still.clone().difference(&known) {
-                self.still.remove(folder);
-                let _ = Group::at(folder).map(|group| group.thaw());
+        // These cgroups are gone, or their volumes no longer need a lease.
+        if self.has_leases {
+            for dir in self.frozen.clone().difference(&known) {
+                self.frozen.remove(dir);
+                let _ = Cgroup::at(dir).map(|group| group.thaw());
             }
         }
-        if self.still != before {
-            let names = self.still.iter().flat_map(|name| [name.as_os_str().as_bytes(), b"\n"]);
+        if self.frozen != before {
+            let names = self.frozen.iter().flat_map(|name| [name.as_os_str().as_bytes(), b"\n"]);
             let _ = std::fs::write(list, names.collect::<Vec<_>>().concat());
         }
     }
 }
 
-/// With the groups that the container has made itself.
-fn kill_all(folder: &Path) {
-    let inner = std::fs::read_dir(folder).into_iter().flatten().flatten();
-    let is_folder = |entry: &std::fs::DirEntry| entry.file_type().is_ok_and(|kind| kind.is_dir());
-    inner.filter(is_folder).for_each(|entry| kill_all(&entry.path()));
-    let members = std::fs::read_to_string(folder.join("cgroup.procs")).unwrap_or_default();
+/// Kills all processes in a cgroup and in its descendants.
+fn kill_all(dir: &Path) {
+    let inner = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    let is_dir = |entry: &std::fs::DirEntry| entry.file_type().is_ok_and(|kind| kind.is_dir());
+    inner.filter(is_dir).for_each(|entry| kill_all(&entry.path()));
+    let members = std::fs::read_to_string(dir.join("cgroup.procs")).unwrap_or_default();
     for id in members.lines().filter_map(|id| id.parse().ok()) {
         let _ = kill(Pid::from_raw(id), Signal::SIGKILL);
     }

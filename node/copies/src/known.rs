@@ -1,64 +1,64 @@
-//! What the other side has under each name, and the stamps that its counterpart here had when it was read.
+//! The writer's record of each entry on the standby, and of the local stamp at the time that entry was read.
 
 use std::sync::Arc;
 
-use crate::looks::Looks;
-use crate::pages::Pages;
-use crate::steps::Name;
-use crate::tree::{Found, Stamp};
+use crate::metadata::FileMeta;
+use crate::pages::PageHashes;
+use crate::steps::RelPath;
+use crate::tree::{FileStamp, TreeEntry};
 
 #[derive(Clone, Debug)]
-pub(crate) struct Known {
-    /// What it was made from. None while that was never read here.
-    pub(crate) stamp: Option<Stamp>,
+pub(crate) struct RemoteEntry {
+    /// The stamp of the local file that the entry was made from. `None` if it was never read locally.
+    pub(crate) stamp: Option<FileStamp>,
     /// Whether an equal stamp means equal content; see [`crate::original`].
     pub(crate) settled: bool,
     /// Whether it was read so long after its change that no write can have been in flight.
     pub(crate) confirmed: bool,
-    pub(crate) thing: Thing,
+    pub(crate) state: RemoteState,
 }
 
 #[derive(Clone, Debug)]
-pub(crate) enum Thing {
-    Folder(Looks),
-    File(Body),
-    /// Another name of that file.
-    Link(Name),
-    Symlink(Vec<u8>, Looks),
-    Pipe(Looks),
-    /// Something that no difference makes.
+pub(crate) enum RemoteState {
+    Directory(FileMeta),
+    File(RemoteFile),
+    /// A hard link to the named file.
+    Link(RelPath),
+    Symlink(Vec<u8>, FileMeta),
+    Pipe(FileMeta),
+    /// An entry of a kind that differences cannot create.
     Other,
-    /// Nothing, for what stands here is left out.
-    Nothing,
+    /// No entry, because the local entry is not replicated.
+    Absent,
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct Body {
-    pub(crate) looks: Looks,
+pub(crate) struct RemoteFile {
+    pub(crate) meta: FileMeta,
     pub(crate) len: u64,
-    pub(crate) pages: Arc<Pages>,
-    /// How many names it has, this one included.
+    pub(crate) pages: Arc<PageHashes>,
+    /// The number of hard links, including this name.
     pub(crate) names: usize,
 }
 
-/// What was found out while everybody went on, and holds as long as the stamp is the same.
+/// The result of pre-scanning a file without a freeze. Valid while the stamp is unchanged.
 #[derive(Debug)]
-pub(crate) struct Stirred {
-    /// From before pages were written to the disk.
-    pub(crate) stamp: Stamp,
-    /// Of a file that was read after that.
-    pub(crate) pages: Option<Arc<Pages>>,
-    /// See [`Known::confirmed`].
+pub(crate) struct Prescanned {
+    /// The stamp from before writeback.
+    pub(crate) stamp: FileStamp,
+    /// The page hashes, if the file was read after writeback.
+    pub(crate) pages: Option<Arc<PageHashes>>,
+    /// See [`RemoteEntry::confirmed`].
     pub(crate) confirmed: bool,
 }
 
-impl Known {
+impl RemoteEntry {
     /// Whether it is a file that a write in flight may have changed since it was read.
     pub(crate) fn is_recent(&self) -> bool {
-        !self.confirmed && matches!(self.thing, Thing::File(_))
+        !self.confirmed && matches!(self.state, RemoteState::File(_))
     }
 
-    pub(crate) fn is_still(&self, found: &Found) -> bool {
+    pub(crate) fn is_unchanged(&self, found: &TreeEntry) -> bool {
         self.settled && self.stamp == Some(found.stamp)
     }
 }

@@ -1,11 +1,11 @@
-//! A folder that another host keeps a copy of, always as it was at one moment.
+//! Crash-consistent replication of a directory to another host.
 //!
-//! Who writes has an [`Original`]: it knows what the other side has, and writes what differs to a stream. The other side has
-//! a [`Copy`], which takes such a stream whole or not at all, so that a database can go on there as after a power cut. For
-//! the moment to be one, the writers stand still while it is read: [`Freezer`] does that, and sees that they go on again
-//! whoever is killed.
+//! The writer has an [`Original`], which tracks the standby's contents and writes the differences to a stream. The
+//! standby has a [`Copy`], which applies each stream atomically, so that a database can recover from it as it would
+//! after a power loss. For a consistent point in time, the writing containers are frozen while the changes are read.
+//! [`Freezer`] does that, and guarantees that they are thawed even if processes are killed.
 //!
-//! A round, where `frozen` is let go as soon as everything is read:
+//! One round, in which `frozen` is thawed as soon as all changes are read:
 //!
 //! ```no_run
 //! # use std::time::{Duration, Instant};
@@ -23,49 +23,50 @@
 //! # }
 //! ```
 //!
-//! Everything here waits for the disk: callers use threads that may.
+//! All functions block on disk IO, so call them from threads that may block.
 //!
-//! # Words
+//! # Terminology
 //!
-//! | word | meaning |
+//! | term | meaning |
 //! | --- | --- |
-//! | original, copy | the folder that a container writes to; the one on another host that follows it |
-//! | difference | the steps that turn what the copy has into what the original has |
-//! | round | a difference that the copy takes as a whole, so that it goes from one moment to the next |
-//! | position | a moment in a volume's history: the epoch says who wrote, the round rises within it |
-//! | mark | what a folder is: a copy of a position, being filled, or written to since an epoch |
-//! | seal | the fingerprint of a copy's metadata, which reveals changes made by other programs |
+//! | original, copy | the directory that a container writes to; its replica on another host |
+//! | difference | the steps that turn the copy's contents into the original's |
+//! | round | a difference that the copy applies atomically, advancing from one point in time to the next |
+//! | position | a point in a volume's history: the epoch identifies the writer, and the round increases within it |
+//! | mark | a directory's state: a copy at a position, being filled, or written to since an epoch |
+//! | seal | the fingerprint of a copy's metadata, which reveals changes made by other processes |
 //! | group | volumes that are replicated as one unit, from a [`Source`] to a [`Target`] |
-//! | inventory | what a copy has, as hashes of pages |
-//! | stir | to write changed pages to the disk while everybody goes on, so that later changes show in time stamps |
-//! | settled | a time stamp that will be another one after any change |
-//! | set aside | to give a file one more name, before what it has now goes to another file |
-//! | guard | the process that thaws frozen containers when who froze them is killed |
+//! | inventory | a copy's contents, as page hashes |
+//! | pre-scan | writeback of changed pages without a freeze ([`Original::stir`]), so that later writes change timestamps |
+//! | settled | describes a timestamp that any later write is guaranteed to change |
+//! | stash | temporary hard links that preserve moved files while their old names are reused |
+//! | guard | the process that thaws frozen containers if the process that froze them is killed |
 
 mod apply;
 mod archive;
+mod cgroups;
 mod confined;
+mod conflict_copy;
 mod copy;
 mod crash;
 mod error;
 mod footprint;
 mod freezer;
-mod groups;
 mod growth;
 mod guard;
 mod inventory;
 mod journal;
 mod keeper;
-mod kept;
 mod known;
 mod lease;
-mod looks;
 mod mark;
+mod metadata;
 mod original;
 mod packing;
 mod pages;
 mod reading;
 mod received;
+mod rescan;
 mod scan;
 mod seal;
 mod snapshot;
@@ -74,18 +75,17 @@ mod sources;
 mod steps;
 mod target;
 mod tree;
-mod walked;
 
 pub use archive::{export, import};
+pub use cgroups::{cgroup_of, container_group};
 pub use confined::ends_with_container;
+pub use conflict_copy::ConflictCopyDir;
 pub use copy::Copy;
 pub use error::Error;
 pub use freezer::{FreezeError, Freezer, Frozen};
-pub use groups::{container_group, group_of};
 pub use guard::guard_main;
 pub use keeper::keeper_main;
-pub use kept::Kept;
-pub use lease::{Keeper, Lease};
+pub use lease::{Lease, LeaseKeeperClient};
 pub use mark::{Mark, Position};
 pub use original::{Difference, Original};
 pub use snapshot::{Writers, snapshot};

@@ -1,4 +1,5 @@
-//! What a folder is: a copy of one moment, a copy on its way, or what somebody writes to. Kept beside the folder, on the disk.
+//! The mark: a directory's replication state (a consistent copy, being filled, or being written), stored in its
+//! metadata directory.
 
 use std::fmt;
 use std::io;
@@ -9,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::Error;
 
-/// A moment in the history of a volume: `epoch` is who wrote, `round` rises within it.
+/// A point in a volume's history: `epoch` identifies the writer, and `round` increases within it.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -24,19 +25,19 @@ impl fmt::Display for Position {
     }
 }
 
-/// What a folder is, as [`crate::Copy::mark_of`] tells.
+/// A directory's replication state, as returned by [`crate::Copy::mark_of`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Mark {
-    /// All of it is of this moment.
+    /// A consistent copy at this position.
     Copy(Position),
-    /// It is being filled, and of no one moment.
+    /// Being filled, and not consistent.
     Filling,
-    /// Somebody writes to it since this epoch began.
+    /// Written by a task since this epoch began.
     Written { epoch: u64 },
 }
 
 impl Mark {
-    /// Who wrote last what is in the folder; None where it is of no one moment.
+    /// Returns the epoch in which the data was last written, or `None` while the directory is being filled.
     pub fn epoch(self) -> Option<u64> {
         match self {
             Self::Copy(Position { epoch, .. }) | Self::Written { epoch } => Some(epoch),
@@ -45,14 +46,15 @@ impl Mark {
     }
 }
 
-/// The file: the mark, and which stream was applied last, so that only one that follows it is taken.
+/// The contents of the mark file: the mark, and the checksum of the last applied stream, so that only its successor is
+/// accepted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Stored {
+pub(crate) struct StoredMark {
     pub(crate) mark: Mark,
     pub(crate) last: Option<u64>,
 }
 
-impl Versioned for Stored {
+impl Versioned for StoredMark {
     const TAG: u8 = b'v';
     const VERSION: u8 = 1;
     const LIMIT: usize = 64;
@@ -60,15 +62,15 @@ impl Versioned for Stored {
 
 const NAME: &str = "mark";
 
-impl Stored {
+impl StoredMark {
     /// Whether it marks a copy that was written on this host, not received.
     pub(crate) fn is_own(self) -> bool {
         matches!(self, Self { mark: Mark::Copy(_), last: None })
     }
 
-    /// None where there was none.
-    pub(crate) fn read(beside: &Path) -> Result<Option<Self>, Error> {
-        let path = beside.join(NAME);
+    /// Returns `None` if there is no mark file.
+    pub(crate) fn read(meta_dir: &Path) -> Result<Option<Self>, Error> {
+        let path = meta_dir.join(NAME);
         let bytes = match std::fs::read(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             read => read.map_err(Error::file("read", &path))?,
@@ -78,14 +80,14 @@ impl Stored {
             .map_err(|error| Error::Damaged(format!("{}: {error}", path.display())))
     }
 
-    pub(crate) fn remove(beside: &Path) -> Result<(), Error> {
-        crate::journal::remove_if_present(&beside.join(NAME))
+    pub(crate) fn remove(meta_dir: &Path) -> Result<(), Error> {
+        crate::journal::remove_if_present(&meta_dir.join(NAME))
     }
 
-    pub(crate) fn write(self, beside: &Path) -> Result<(), Error> {
-        let path = beside.join(NAME);
+    pub(crate) fn write(self, meta_dir: &Path) -> Result<(), Error> {
+        let path = meta_dir.join(NAME);
         let bytes = wire::encode(&self).map_err(|error| Error::Damaged(error.to_string()))?;
-        files::write_whole(&path, &bytes).map_err(Error::file("write", &path))
+        files::write_atomic(&path, &bytes).map_err(Error::file("write", &path))
     }
 }
 
@@ -94,16 +96,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_layout_on_disks_stands_still() {
+    fn disk_format_is_stable() {
         let position = Position { epoch: 7, round: 300 };
         for (mark, last, golden) in [
             (Mark::Copy(position), Some(1), &[b'v', 1, 0, 7, 251, 44, 1, 1, 1][..]),
             (Mark::Filling, None, &[b'v', 1, 1, 0]),
             (Mark::Written { epoch: 9 }, None, &[b'v', 1, 2, 9, 0]),
         ] {
-            let stored = Stored { mark, last };
+            let stored = StoredMark { mark, last };
             assert_eq!(wire::encode(&stored).unwrap(), golden);
-            assert_eq!(wire::decode::<Stored>(golden).unwrap(), stored);
+            assert_eq!(wire::decode::<StoredMark>(golden).unwrap(), stored);
         }
     }
 }

@@ -1,11 +1,11 @@
-//! What somebody writes to, and what the other side has of it.
+//! The writer's side of a volume: tracks the standby's contents and detects local changes.
 //!
-//! Time stamps say what has to be read again, and they lie in two ways. A write by `mmap` moves the time only when it is the
-//! first one to a page since that was written to the disk; and the clock of files stands still for some milliseconds, in which
-//! a second write leaves no trace. So a stamp is believed only if it is **settled**: the clock had moved on from it, then all
-//! pages were written to the disk ([`Original::stir`] does it while everybody goes on), and when the file was read after that
-//! the stamp was still the same. Whatever is written later changes it. Stamps are compared for equality only, never for
-//! order, so a clock that is set back does no harm.
+//! Timestamps determine which files must be reread, but they are unreliable in two ways. A write through `mmap` updates
+//! the time only if it is the first write to a page since that page's writeback. And the file system's clock has a
+//! granularity of several milliseconds, within which a second write leaves no trace. A stamp is therefore trusted only
+//! if it is **settled**: the clock had advanced past it, then all pages were written back ([`Original::stir`] does this
+//! without a freeze), and the stamp was still the same when the file was read afterwards. Any later write changes it.
+//! Stamps are compared only for equality, never for order, so setting the clock back does no harm.
 //!
 //! Linux also sets the time when a write begins, not when it ends. Blocking writes are waited for before a file is read, but no
 //! system call waits for asynchronous direct I/O without changing the file. So a settled stamp is **confirmed** only by a read
@@ -27,157 +27,159 @@ use rustix::fs::OFlags;
 use crate::Error;
 use crate::freezer::Frozen;
 use crate::inventory;
-use crate::known::{Known, Stirred, Thing};
-use crate::packing::{self, Content};
+use crate::known::{Prescanned, RemoteEntry, RemoteState};
+use crate::packing::{self, StreamKind};
 use crate::reading;
-use crate::scan::{Changes, Done, Scan};
+use crate::rescan::Listing;
+use crate::scan::{Changes, Scan, ScanResult};
 use crate::sources::Sources;
-use crate::steps::Name;
-use crate::tree::{Found, Kind, Tree, is_gone};
-use crate::walked::Walked;
+use crate::steps::RelPath;
+use crate::tree::{FileKind, Tree, TreeEntry, is_gone};
 
 /// A write is assumed to have reached its file this long after it began.
 const LONGEST_WRITE: Duration = Duration::from_secs(60);
 /// Files are read by several threads if each thread gets at least this many.
 const FILES_PER_THREAD: usize = 16;
 
-/// What somebody writes to, and what the other side is known to have of it.
+/// A directory that containers write to, and the known contents of its copy on one standby.
 #[derive(Debug)]
 pub struct Original {
     root: PathBuf,
-    known: HashMap<Name, Known>,
-    /// The stream after which the other side has that.
+    known: HashMap<RelPath, RemoteEntry>,
+    /// The checksum of the stream after which the standby has the `known` entries.
     after: Option<u64>,
-    /// By inode.
-    stirred: HashMap<u64, Stirred>,
-    /// What was there when it was stirred, for the next time that the writers stand still.
-    walked: RefCell<Option<Walked>>,
-    calm: Calm,
+    /// Pre-scan results, by inode.
+    prescanned: HashMap<u64, Prescanned>,
+    /// The directory listing from the last pre-scan, reused during the next freeze.
+    listing: RefCell<Option<Listing>>,
+    throttle: Throttle,
     /// [`LONGEST_WRITE`], except in tests.
     longest_write: Duration,
 }
 
-/// Whether there is no hurry.
+/// A callback that returns whether compression may be throttled.
 #[derive(Clone)]
-struct Calm(Arc<dyn Fn() -> bool + Send + Sync>);
+struct Throttle(Arc<dyn Fn() -> bool + Send + Sync>);
 
-impl std::fmt::Debug for Calm {
+impl std::fmt::Debug for Throttle {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("Calm").field(&(self.0)()).finish()
+        f.debug_tuple("Throttle").field(&(self.0)()).finish()
     }
 }
 
-/// What a difference came to, and what the other side has once it has arrived.
+/// Statistics of a difference, and the standby's new state once it has been applied.
 #[derive(Debug)]
 pub struct Difference {
-    /// Files that were read because they may have changed.
+    /// Number of files read because they may have changed.
     pub files: u64,
-    /// Bytes that were read of them.
+    /// Bytes read from those files.
     pub read: u64,
-    /// Bytes of pages that differ, before they were compressed.
-    pub differ: u64,
-    /// Sockets, devices and mounts, which no copy has.
-    pub left_out: u64,
-    /// How long the writers stood still for it.
-    pub stood: Duration,
+    /// Bytes of changed pages, before compression.
+    pub changed_bytes: u64,
+    /// Number of sockets, devices and mounts, which are not replicated.
+    pub skipped: u64,
+    /// How long the writers were frozen.
+    pub frozen_for: Duration,
     steps: u64,
     changes: Changes,
     checksum: u64,
 }
 
 impl Difference {
-    /// Whether the other side has everything already. The stream need not be sent then, and may be.
+    /// Whether the standby is already up to date. Sending the stream is then optional.
     pub fn is_empty(&self) -> bool {
         self.steps == 0
     }
 }
 
 impl Original {
-    /// The other side has nothing; what it has is removed by the first difference.
+    /// Starts without knowledge of the standby: the first difference removes its contents and sends everything.
     pub fn new(root: &Path) -> Self {
         Self {
             root: root.into(),
             known: HashMap::new(),
             after: None,
-            stirred: HashMap::new(),
-            walked: RefCell::default(),
-            calm: Calm(Arc::new(|| false)),
+            prescanned: HashMap::new(),
+            listing: RefCell::default(),
+            throttle: Throttle(Arc::new(|| false)),
             longest_write: LONGEST_WRITE,
         }
     }
 
-    /// What is read while writers stand still is packed slowly afterwards, for as long as this says that there is no hurry: so they have
-    /// the processors.
+    /// Throttles the compression of data read during a freeze while `throttle` returns true, which leaves the CPUs to
+    /// the thawed writers.
     #[must_use]
-    pub fn calm_while(self, calm: impl Fn() -> bool + Send + Sync + 'static) -> Self {
-        Self { calm: Calm(Arc::new(calm)), ..self }
+    pub fn throttle_while(self, throttle: impl Fn() -> bool + Send + Sync + 'static) -> Self {
+        Self { throttle: Throttle(Arc::new(throttle)), ..self }
     }
 
-    /// The other side has what its inventory says ([`crate::Copy::inventory`]).
+    /// Starts from the standby's inventory ([`crate::Copy::inventory`]).
     ///
     /// # Errors
     /// When the inventory cannot be read to its end.
-    pub fn against(root: &Path, inventory: &mut dyn Read) -> Result<Self, Error> {
+    pub fn from_inventory(root: &Path, inventory: &mut dyn Read) -> Result<Self, Error> {
         let (known, checksum) = inventory::read(inventory)?;
         Ok(Self { known, after: Some(checksum), ..Self::new(root) })
     }
 
-    /// Nobody needs to be frozen: writes pages of changed files to the disk, so that later writes by `mmap` show, and says
-    /// whether anything may differ. An idle volume costs one walk over metadata and says no. Files that nobody writes to just
-    /// now are read here already, so that nobody has to stand still for it.
+    /// Pre-scans the volume without a freeze, and returns whether anything may have changed. Dirty pages of changed
+    /// files are written back, so that later `mmap` writes update timestamps. An idle volume costs one metadata walk
+    /// and returns false. Files that are not currently being written are hashed now, which shortens the freeze.
     ///
-    /// On a file system in memory, which has no disk to write to, writes by `mmap` stay unseen.
+    /// On an in-memory file system, which has no writeback, `mmap` writes are not detected.
     ///
     /// # Errors
-    /// When the folder cannot be read.
+    /// When the directory cannot be read.
     pub fn stir(&mut self) -> Result<bool, Error> {
         let tree = Tree::open(&self.root)?;
         let mut known = 0;
-        let began = SystemTime::now();
+        let started = SystemTime::now();
         let all = tree.walk(None)?;
-        self.confirm(&tree, &all, began)?;
+        self.confirm(&tree, &all, started)?;
         let changed = all.iter().filter(|found| {
             let before = self.known.get(&found.name);
             known += usize::from(before.is_some());
-            !before.is_some_and(|before| before.is_still(found))
+            !before.is_some_and(|before| before.is_unchanged(found))
         });
-        let changed: Vec<&Found> = changed.collect();
+        let changed: Vec<&TreeEntry> = changed.collect();
         if changed.len() > 1 {
-            // All are on their way before the first one is waited for, so that the disk takes them together.
-            for found in changed.iter().filter(|found| found.kind == Kind::File) {
+            // Start writeback for all files before waiting for any, so that the disk can batch them.
+            for found in changed.iter().filter(|found| found.kind == FileKind::File) {
                 if let Ok(file) = tree.file(&found.name, OFlags::RDONLY) {
                     write_back(&file, nix::libc::SYNC_FILE_RANGE_WRITE);
                 }
             }
         }
-        self.stirred.clear();
-        // Where the other side has nothing yet all of it will be read anyway.
+        self.prescanned.clear();
+        // Before the first transfer, everything will be read anyway.
         let (reads, longest_write) = (self.after.is_some(), self.longest_write);
-        let stirred = in_parallel(&tree, &changed, |tree, found| {
-            stir_one(tree, found, reads, longest_write)
+        let prescanned = in_parallel(&tree, &changed, |tree, found| {
+            prescan_entry(tree, found, reads, longest_write)
         })?;
-        self.stirred.extend(stirred.into_iter().map(|stirred| (stirred.stamp.inode, stirred)));
+        self.prescanned
+            .extend(prescanned.into_iter().map(|prescanned| (prescanned.stamp.inode, prescanned)));
         let differs = !changed.is_empty() || known < self.known.len();
-        let is_settled = |found: &Found| is_over(found.stamp.changed, began);
-        self.walked.replace(Walked::of(all, is_settled).filter(|_| differs));
+        let is_settled = |found: &TreeEntry| has_clock_advanced(found.stamp.changed, started);
+        self.listing.replace(Listing::of(all, is_settled).filter(|_| differs));
         Ok(differs)
     }
 
     /// Reads files again whose stamps have become old enough to be confirmed. Those that differ count as changed.
-    fn confirm(&mut self, tree: &Tree, all: &[Found], now: SystemTime) -> Result<(), Error> {
+    fn confirm(&mut self, tree: &Tree, all: &[TreeEntry], now: SystemTime) -> Result<(), Error> {
         let Self { known, longest_write, .. } = self;
-        let is_due = |found: &&Found| {
-            found.kind == Kind::File
+        let is_due = |found: &&TreeEntry| {
+            found.kind == FileKind::File
                 && age(found.stamp.changed, now) > *longest_write
-                && known.get(&found.name).is_some_and(|it| it.is_recent() && it.is_still(found))
+                && known.get(&found.name).is_some_and(|it| it.is_recent() && it.is_unchanged(found))
         };
-        let due: Vec<&Found> = all.iter().filter(is_due).collect();
+        let due: Vec<&TreeEntry> = all.iter().filter(is_due).collect();
         let read = in_parallel(tree, &due, |tree, found| {
-            Ok(stir_one(tree, found, true, *longest_write)?.map(|read| (&found.name, read)))
+            Ok(prescan_entry(tree, found, true, *longest_write)?.map(|read| (&found.name, read)))
         })?;
         for (name, read) in read {
-            if let Some(Known { thing: Thing::File(body), settled, confirmed, .. }) =
-                known.get_mut(name)
+            if let Some(RemoteEntry {
+                state: RemoteState::File(body), settled, confirmed, ..
+            }) = known.get_mut(name)
             {
                 *settled = read.pages.as_ref() == Some(&body.pages);
                 *confirmed = *settled;
@@ -189,20 +191,20 @@ impl Original {
     /// Makes the next [`Original::stir`] or [`Original::difference`] read every file again that was last read within a minute of
     /// its change. Call it when the writers have stopped, before the final round: a write may have been in flight at that read.
     pub fn distrust_recent(&mut self) {
-        self.stirred.retain(|_, stirred| stirred.confirmed);
+        self.prescanned.retain(|_, prescanned| prescanned.confirmed);
         for known in self.known.values_mut().filter(|known| known.is_recent()) {
             known.settled = false;
         }
     }
 
-    /// Writes what differs to `out`. If nobody writes meanwhile it is the state of one moment.
+    /// Writes the difference to `out`. It is consistent if nothing writes to the directory meanwhile.
     ///
-    /// What the other side is known to have changes only with [`Original::accept`]: a difference that did not arrive is
-    /// dropped and made again.
+    /// The standby's known state changes only with [`Original::accept`], so a difference that was not delivered can be
+    /// dropped and recomputed.
     ///
     /// # Errors
-    /// [`Error::TooSlow`] when not everything was read by `until`; [`Error::Stream`] when `out` fails. Nobody takes a stream
-    /// that was begun and failed.
+    /// [`Error::Timeout`] when reading does not finish by `until`; [`Error::Stream`] when `out` fails. A receiver
+    /// rejects the incomplete stream.
     pub fn difference(
         &self,
         out: &mut dyn Write,
@@ -211,11 +213,11 @@ impl Original {
         self.write(out, until, None)
     }
 
-    /// The same of the moment at which `frozen` stands still. It goes on as soon as everything is read, and does not wait for
-    /// `out` unless more than 256 MiB differ.
+    /// Writes a consistent difference while `frozen` holds the writers. They are thawed as soon as all changes are
+    /// read, without waiting for `out` unless more than 256 MiB have changed.
     ///
     /// # Errors
-    /// As [`Original::difference`], and [`Error::Thawed`] when somebody went on before everything was read.
+    /// As [`Original::difference`], and [`Error::Thawed`] when a writer was thawed before all changes were read.
     pub fn moment(
         &self,
         frozen: Frozen<'_>,
@@ -234,7 +236,7 @@ impl Original {
         Ok(write(std::slice::from_ref(self), out, until, frozen)?.remove(0))
     }
 
-    /// The difference has arrived: the other side has it now.
+    /// Records that the standby has applied the difference.
     pub fn accept(&mut self, difference: Difference) {
         if !difference.is_empty() {
             self.after = Some(difference.checksum);
@@ -246,39 +248,39 @@ impl Original {
     }
 }
 
-/// Writes a file's dirty pages back and, if it `reads`, hashes it. None if it is still being changed, or gone.
-fn stir_one(
+/// Writes a file's dirty pages back and, if `reads` is set, hashes it. Returns `None` if it is still changing, or gone.
+fn prescan_entry(
     tree: &Tree,
-    found: &Found,
+    found: &TreeEntry,
     reads: bool,
     longest_write: Duration,
-) -> Result<Option<Stirred>, Error> {
+) -> Result<Option<Prescanned>, Error> {
     let now = SystemTime::now();
-    let is_over = is_over(found.stamp.changed, now);
+    let clock_advanced = has_clock_advanced(found.stamp.changed, now);
     let mut pages = None;
-    if found.kind == Kind::File {
+    if found.kind == FileKind::File {
         let file = match tree.file(&found.name, OFlags::RDONLY) {
             Err(error) if is_gone(&error) => return Ok(None),
-            file => file.map_err(Error::file("open", &tree.full(&found.name)))?,
+            file => file.map_err(Error::file("open", &tree.full_path(&found.name)))?,
         };
-        if is_over {
+        if clock_advanced {
             wait_for_blocking_writes(&file);
         }
-        // Only with all three is a page written that was changed again while it was being written.
+        // All three flags are needed to write a page that was dirtied again during its writeback.
         let all = nix::libc::SYNC_FILE_RANGE_WAIT_BEFORE
             | nix::libc::SYNC_FILE_RANGE_WRITE
             | nix::libc::SYNC_FILE_RANGE_WAIT_AFTER;
         if !write_back(&file, all) {
             return Ok(None);
         }
-        if is_over && reads {
+        if clock_advanced && reads {
             let read = reading::pages(&file, found.stamp.len);
-            let read = read.map_err(Error::file("read", &tree.full(&found.name)))?;
+            let read = read.map_err(Error::file("read", &tree.full_path(&found.name)))?;
             pages = Some(Arc::new(read));
         }
     }
     let confirmed = age(found.stamp.changed, now) > longest_write;
-    Ok(is_over.then_some(Stirred { stamp: found.stamp, pages, confirmed }))
+    Ok(clock_advanced.then_some(Prescanned { stamp: found.stamp, pages, confirmed }))
 }
 
 /// A blocking write, direct or buffered, holds the inode's lock until it ends. Removing an attribute takes that lock exclusively,
@@ -290,10 +292,10 @@ fn wait_for_blocking_writes(file: &File) {
 /// Collects the results of `work` for all entries, in any order.
 fn in_parallel<'a, T: Send>(
     tree: &Tree,
-    entries: &[&'a Found],
-    work: impl Fn(&Tree, &'a Found) -> Result<Option<T>, Error> + Sync,
+    entries: &[&'a TreeEntry],
+    work: impl Fn(&Tree, &'a TreeEntry) -> Result<Option<T>, Error> + Sync,
 ) -> Result<Vec<T>, Error> {
-    let (root, next) = (tree.opened(), AtomicUsize::new(0));
+    let (root, next) = (tree.handle(), AtomicUsize::new(0));
     let share = || {
         let tree = root.tree()?;
         let mut results = Vec::new();
@@ -320,25 +322,25 @@ pub(crate) fn write(
     until: Option<Instant>,
     frozen: Option<Frozen<'_>>,
 ) -> Result<Vec<Difference>, Error> {
-    let waits = frozen.is_some();
+    let is_frozen = frozen.is_some();
     let volumes: Vec<_> = (originals.iter())
-        .map(|Original { root, known, after, stirred, walked, .. }| {
-            (root, known, *after, stirred, walked.take().filter(|_| waits))
+        .map(|Original { root, known, after, prescanned, listing, .. }| {
+            (root, known, *after, prescanned, listing.take().filter(|_| is_frozen))
         })
         .collect();
-    let calm = || waits && originals.first().is_some_and(|first| (first.calm.0)());
-    let ((scans, stood), checksums) =
-        packing::write_all(Content::Difference, out, waits, &calm, |gathering| {
+    let throttle = || is_frozen && originals.first().is_some_and(|first| (first.throttle.0)());
+    let ((scans, frozen_for), checksums) =
+        packing::write_all(StreamKind::Difference, out, is_frozen, &throttle, |writer| {
             let mut scans = Vec::new();
-            for (root, known, after, stirred, walked) in volumes {
+            for (root, known, after, prescanned, listing) in volumes {
                 let tree = Tree::open(root)?;
-                let found = match walked {
-                    Some(walked) => walked.again(&tree, until)?,
+                let found = match listing {
+                    Some(listing) => listing.rescan(&tree, until)?,
                     None => tree.walk(until)?,
                 };
                 let sources = Sources::new(known, &found);
-                scans.push(gathering.stream(|gathering| {
-                    Scan::new(&sources, stirred, &tree, until, gathering).run(after)
+                scans.push(writer.stream(|writer| {
+                    Scan::new(&sources, prescanned, &tree, until, writer).run(after)
                 })?);
             }
             let Some(frozen) = frozen else { return Ok((scans, Duration::ZERO)) };
@@ -349,22 +351,34 @@ pub(crate) fn write(
             Ok((scans, since.elapsed()))
         })?;
     let differences = scans.into_iter().zip(checksums);
-    Ok(differences.map(|(scan, checksum)| Difference { stood, checksum, ..scan.into() }).collect())
+    Ok(differences
+        .map(|(scan, checksum)| Difference { frozen_for, checksum, ..scan.into() })
+        .collect())
 }
 
-impl From<Done> for Difference {
-    fn from(done: Done) -> Self {
-        let Done { files, read, differ, left_out, steps, changes } = done;
-        Self { files, read, differ, left_out, stood: Duration::ZERO, steps, changes, checksum: 0 }
+impl From<ScanResult> for Difference {
+    fn from(result: ScanResult) -> Self {
+        let ScanResult { files, read, changed_bytes, skipped, steps, changes } = result;
+        Self {
+            files,
+            read,
+            changed_bytes,
+            skipped,
+            frozen_for: Duration::ZERO,
+            steps,
+            changes,
+            checksum: 0,
+        }
     }
 }
 
-/// Whether the clock of files had moved on from this time by then, so that what was changed later got another one.
-pub(crate) fn is_over(changed: (i64, u32), by: SystemTime) -> bool {
+/// Whether the file system's clock had advanced past `changed` at time `by`, so that any later change gets a different
+/// timestamp.
+pub(crate) fn has_clock_advanced(changed: (i64, u32), by: SystemTime) -> bool {
     age(changed, by) > clock_step(changed)
 }
 
-/// The distance in either direction, since the clock may have been set back.
+/// Returns the absolute distance between a timestamp and `now`, since the clock may have been set back.
 pub(crate) fn age(changed: (i64, u32), now: SystemTime) -> Duration {
     let time = Duration::new(changed.0.max(0).cast_unsigned(), changed.1);
     now.duration_since(UNIX_EPOCH).unwrap_or_default().abs_diff(time)
@@ -376,12 +390,12 @@ pub(crate) fn clock_step(changed: (i64, u32)) -> Duration {
     Duration::from_millis(if changed.1 == 0 { 2_000 } else { 20 })
 }
 
-/// Writes the file's pages to the disk, so that the kernel notices the next write to each. No sync: that would also wait for the
-/// journal of the file system, and whoever writes would wait with it.
+/// Writes the file's dirty pages back, so that the kernel notices the next write to each. This avoids fsync, which
+/// would also wait for the file system's journal and stall the writers.
 #[allow(unsafe_code, reason = "neither nix nor rustix has this call")]
-fn write_back(file: &File, how: nix::libc::c_uint) -> bool {
-    // SAFETY: it takes numbers only, and the descriptor is open.
-    unsafe { nix::libc::sync_file_range(file.as_raw_fd(), 0, 0, how) == 0 }
+fn write_back(file: &File, flags: nix::libc::c_uint) -> bool {
+    // SAFETY: the call takes only integers, and the descriptor is open.
+    unsafe { nix::libc::sync_file_range(file.as_raw_fd(), 0, 0, flags) == 0 }
 }
 
 #[cfg(test)]

@@ -1,13 +1,13 @@
-//! The stream that differences and inventories travel in: compressed blocks, with a checksum of the whole at the end.
+//! The stream format of differences and inventories: compressed blocks, followed by a checksum of the whole stream.
 //!
 //! ```text
-//! "shoal"  what it is (1 byte)  version (1)
-//! each block: its packed length (4, little endian), then at most 1 MiB packed by zstd
-//! a length of 0, then the XXH3 of all lengths and packed blocks (8)
+//! "shoal"  content type (1 byte)  version (1)
+//! each block: its compressed length (4, little endian), then at most 1 MiB compressed with zstd
+//! a length of 0, then the XXH3 of all lengths and compressed blocks (8)
 //! ```
 //!
-//! Unpacked it is a row of values (length in 4 bytes, then as [`membership::wire`] writes them) with plain bytes between
-//! them. What is packed is read by a thread of its own, so that those who stand still while it is read wait for nothing else.
+//! Decompressed, it is a sequence of values (a 4-byte length, then the [`membership::wire`] encoding) with raw bytes
+//! between them. The input is read on a separate thread, so that frozen writers wait only for the reading.
 
 use std::hash::Hasher;
 use std::io::{self, Read, Write};
@@ -24,24 +24,25 @@ use crate::Error;
 
 const MAGIC: &[u8; 5] = b"shoal";
 const VERSION: u8 = 1;
-/// Bytes of a block, unpacked.
+/// Uncompressed size of a block.
 const BLOCK: usize = 1024 * 1024;
-/// The largest packed block: what cannot be packed grows a little.
-const MOST_PACKED: usize = BLOCK + BLOCK / 64;
-/// Blocks that may wait for the packing thread.
-const WAITING: usize = 8;
-/// Blocks that are kept until everything is read. Packing them earlier would take the processor from those who read, and from
-/// the writers that stand still for it.
-const KEPT: usize = 256;
+/// Maximum compressed size of a block. Incompressible data grows slightly.
+const MAX_COMPRESSED: usize = BLOCK + BLOCK / 64;
+/// Number of blocks that may be queued for the compression thread.
+const QUEUE_LEN: usize = 8;
+/// Number of blocks buffered until reading is complete. Compressing them earlier would take CPU time from the readers,
+/// and so prolong the freeze.
+const MAX_BUFFERED: usize = 256;
 
-/// So many times as long as it works the packing thread rests where it may: a burst of work would take the processors from the writers.
-const RESTS: u32 = 3;
-/// In all it rests no longer than this: what it packs grows older meanwhile.
-const RESTS_AT_MOST: Duration = Duration::from_secs(1);
+/// When throttled, the compression thread sleeps this many times as long as it works, so that a burst does not starve
+/// the writers of CPU.
+const SLEEP_FACTOR: u32 = 3;
+/// Limit on the total sleep time, because the data grows stale meanwhile.
+const MAX_SLEEP: Duration = Duration::from_secs(1);
 
-/// What a stream is.
+/// The content type of a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Content {
+pub(crate) enum StreamKind {
     Difference = b'D' as isize,
     Inventory = b'I' as isize,
 }
@@ -54,15 +55,15 @@ enum Message {
     Done,
 }
 
-/// Where the reading thread puts what it finds.
-pub(crate) struct Gathering {
+/// Collects the reading thread's output into blocks for the compression thread.
+pub(crate) struct BlockWriter {
     block: Vec<u8>,
-    /// Not more than `KEPT`. None once there were too many, or where nobody waits.
-    kept: Option<Vec<Message>>,
+    /// Up to `MAX_BUFFERED` messages. `None` after an overflow, or if no writers are frozen.
+    buffered: Option<Vec<Message>>,
     to: SyncSender<Message>,
 }
 
-impl Gathering {
+impl BlockWriter {
     pub(crate) fn put<T: Versioned>(&mut self, value: &T) -> Result<(), Error> {
         let bytes = wire::encode(value).map_err(|error| Error::Damaged(error.to_string()))?;
         self.bytes(&(bytes.len() as u32).to_le_bytes())?;
@@ -82,7 +83,7 @@ impl Gathering {
         Ok(())
     }
 
-    /// Makes one complete stream of the data that `read` puts.
+    /// Wraps the data that `read` produces in one complete stream.
     pub(crate) fn stream<T>(
         &mut self,
         read: impl FnOnce(&mut Self) -> Result<T, Error>,
@@ -98,63 +99,66 @@ impl Gathering {
     }
 
     fn queue(&mut self, message: Message) -> Result<(), Error> {
-        match &mut self.kept {
-            Some(kept) if kept.len() < KEPT => kept.push(message),
+        match &mut self.buffered {
+            Some(buffered) if buffered.len() < MAX_BUFFERED => buffered.push(message),
             _ => {
-                self.let_go()?;
+                self.flush_buffered()?;
                 self.send(message)?;
             }
         }
         Ok(())
     }
 
-    fn let_go(&mut self) -> Result<(), Error> {
-        let kept = self.kept.take().unwrap_or_default();
-        kept.into_iter().try_for_each(|message| self.send(message))
+    fn flush_buffered(&mut self) -> Result<(), Error> {
+        let buffered = self.buffered.take().unwrap_or_default();
+        buffered.into_iter().try_for_each(|message| self.send(message))
     }
 
     fn send(&self, message: Message) -> Result<(), Error> {
-        // Nobody takes it when the stream could not be written. That error is the one that is told.
+        // The receiver is gone if writing the stream failed. That error is reported instead of this one.
         self.to.send(message).map_err(|_| Error::Stream(io::ErrorKind::BrokenPipe.into()))
     }
 }
 
-/// Writes to `out` what `read` gathers; if somebody `waits` for that, not before it is done. Rests in between for as long as it `may_rest`
-/// and nobody waits. Also returns the checksum, by which the stream is known later.
+/// Writes the data that `read` produces to `out`. If `is_frozen`, compression is deferred until reading is done.
+/// Afterwards it is throttled while `may_throttle` returns true. Also returns the checksum, which identifies the
+/// stream.
 pub(crate) fn write<T: Send>(
-    content: Content,
+    content: StreamKind,
     out: &mut dyn Write,
-    waits: bool,
-    may_rest: &dyn Fn() -> bool,
-    read: impl FnOnce(&mut Gathering) -> Result<T, Error> + Send,
+    is_frozen: bool,
+    may_throttle: &dyn Fn() -> bool,
+    read: impl FnOnce(&mut BlockWriter) -> Result<T, Error> + Send,
 ) -> Result<(T, u64), Error> {
-    let (read, checksums) = write_all(content, out, waits, may_rest, |all| all.stream(read))?;
+    let (read, checksums) =
+        write_all(content, out, is_frozen, may_throttle, |all| all.stream(read))?;
     Ok((read, checksums[0]))
 }
 
-/// As [`write`], for any number of [`Gathering::stream`]s. The last stream ends only if `read` succeeds, so a receiver never
+/// Like [`write`], for any number of [`BlockWriter::stream`]s. The last stream ends only if `read` succeeds, so a
+/// receiver never
 /// gets a complete group from a failed read.
 pub(crate) fn write_all<T: Send>(
-    content: Content,
+    content: StreamKind,
     out: &mut dyn Write,
-    waits: bool,
-    may_rest: &dyn Fn() -> bool,
-    read: impl FnOnce(&mut Gathering) -> Result<T, Error> + Send,
+    is_frozen: bool,
+    may_throttle: &dyn Fn() -> bool,
+    read: impl FnOnce(&mut BlockWriter) -> Result<T, Error> + Send,
 ) -> Result<(T, Vec<u64>), Error> {
-    let (to, blocks) = sync_channel(WAITING);
-    let kept = waits.then(Vec::new);
-    let waits = &AtomicBool::new(waits);
+    let (to, blocks) = sync_channel(QUEUE_LEN);
+    let buffered = is_frozen.then(Vec::new);
+    let is_frozen = &AtomicBool::new(is_frozen);
     thread::scope(|scope| {
         let reading = scope.spawn(move || {
-            let mut gathering = Gathering { block: Vec::new(), kept, to };
-            let read = read(&mut gathering)?;
-            waits.store(false, Ordering::Relaxed);
-            gathering.let_go()?;
-            gathering.send(Message::Done)?;
+            let mut writer = BlockWriter { block: Vec::new(), buffered, to };
+            let read = read(&mut writer)?;
+            is_frozen.store(false, Ordering::Relaxed);
+            writer.flush_buffered()?;
+            writer.send(Message::Done)?;
             Ok(read)
         });
-        let may_rest = || !waits.load(Ordering::Relaxed) && may_rest();
-        let packed = pack(content, blocks, out, &may_rest);
+        let may_throttle = || !is_frozen.load(Ordering::Relaxed) && may_throttle();
+        let packed = pack(content, blocks, out, &may_throttle);
         let read = reading.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
         match packed.map_err(Error::Stream)? {
             Some(checksums) => Ok((read?, checksums)),
@@ -163,25 +167,27 @@ pub(crate) fn write_all<T: Send>(
     })
 }
 
-/// After so much work, where it has rested for so long already. A host that stood still in the middle seems to have worked all the while.
-fn rest_after(work: Duration, rested: Duration) -> Duration {
-    (work * RESTS).min(RESTS_AT_MOST.saturating_sub(rested))
+/// Returns how long to sleep after `work`, given the time already slept. The cap matters because a suspended host
+/// appears to have worked the whole time.
+fn throttle_delay(work: Duration, slept: Duration) -> Duration {
+    (work * SLEEP_FACTOR).min(MAX_SLEEP.saturating_sub(slept))
 }
 
-/// None if the reader gave up. The stream has no end then, and nobody takes it.
+/// Compresses and writes the blocks. Returns `None` if the reader failed: the stream then has no end, and receivers
+/// reject it.
 fn pack(
-    content: Content,
+    content: StreamKind,
     blocks: Receiver<Message>,
     out: &mut dyn Write,
-    may_rest: &dyn Fn() -> bool,
+    may_throttle: &dyn Fn() -> bool,
 ) -> io::Result<Option<Vec<u64>>> {
-    // Without the checksums of its own: there is one of the whole.
+    // zstd's own checksums are unnecessary, because the stream has one.
     let mut compressor = Compressor::new(1)?;
     let mut checksum = XxHash3_64::new();
-    let mut rested = Duration::ZERO;
+    let mut slept = Duration::ZERO;
     let mut checksums: Vec<u64> = Vec::new();
     for message in blocks {
-        // The end of a stream is written only when reading is known to have gone on.
+        // The end of a stream is written only once reading is known to have continued successfully.
         if let (Message::Begin | Message::Done, Some(last)) = (&message, checksums.last()) {
             out.write_all(&[0; 4])?;
             out.write_all(&last.to_le_bytes())?;
@@ -192,17 +198,17 @@ fn pack(
                 out.write_all(&[content as u8, VERSION])?;
             }
             Message::Block(block) => {
-                let begun = Instant::now();
+                let started = Instant::now();
                 let packed = compressor.compress(&block)?;
                 let len = (packed.len() as u32).to_le_bytes();
                 for bytes in [&len, packed.as_slice()] {
                     checksum.write(bytes);
                     out.write_all(bytes)?;
                 }
-                if may_rest() {
-                    let rest = rest_after(begun.elapsed(), rested);
+                if may_throttle() {
+                    let rest = throttle_delay(started.elapsed(), slept);
                     thread::sleep(rest);
-                    rested += rest;
+                    slept += rest;
                 }
             }
             Message::End => checksums.push(std::mem::take(&mut checksum).finish()),
@@ -215,26 +221,26 @@ fn pack(
     Ok(None)
 }
 
-/// Reads a stream. Believes no length, and takes no more memory than two blocks.
-pub(crate) struct Unpacking<'a> {
+/// Reads a stream. Validates every length, and buffers at most two blocks.
+pub(crate) struct BlockReader<'a> {
     from: &'a mut dyn Read,
     decompressor: Decompressor<'static>,
     packed: Vec<u8>,
     block: Vec<u8>,
     at: usize,
     checksum: XxHash3_64,
-    /// Bytes of the stream so far.
-    taken: u64,
+    /// Number of stream bytes read so far.
+    bytes_read: u64,
     ended: bool,
 }
 
-impl<'a> Unpacking<'a> {
-    pub(crate) fn new(content: Content, from: &'a mut dyn Read) -> Result<Self, Error> {
+impl<'a> BlockReader<'a> {
+    pub(crate) fn new(content: StreamKind, from: &'a mut dyn Read) -> Result<Self, Error> {
         let mut head = [0; 7];
         from.read_exact(&mut head).map_err(Error::Stream)?;
-        let [magic @ .., what, version] = head;
-        if magic != *MAGIC || what != content as u8 {
-            return Err(Error::Damaged(format!("it does not begin as {content:?} does")));
+        let [magic @ .., kind, version] = head;
+        if magic != *MAGIC || kind != content as u8 {
+            return Err(Error::Damaged(format!("invalid header for a stream of type {content:?}")));
         }
         if version != VERSION {
             return Err(Error::Version { found: version, known: VERSION });
@@ -246,21 +252,21 @@ impl<'a> Unpacking<'a> {
             block: Vec::with_capacity(BLOCK),
             at: 0,
             checksum: XxHash3_64::new(),
-            taken: head.len() as u64,
+            bytes_read: head.len() as u64,
             ended: false,
         })
     }
 
-    pub(crate) fn taken(&self) -> u64 {
-        self.taken
+    pub(crate) fn bytes_read(&self) -> u64 {
+        self.bytes_read
     }
 
-    /// By which the stream is known later. Right when all was read.
+    /// Returns the checksum that identifies the stream. Valid once the whole stream has been read.
     pub(crate) fn checksum(&self) -> u64 {
         self.checksum.finish()
     }
 
-    /// The next value, or None at the end, when the whole has proved right.
+    /// Returns the next value, or `None` at the end of the stream after verifying its checksum.
     pub(crate) fn next<T: Versioned>(&mut self) -> Result<Option<T>, Error> {
         if !self.has_more()? {
             return Ok(None);
@@ -269,18 +275,18 @@ impl<'a> Unpacking<'a> {
         self.fill(&mut len)?;
         let len = u32::from_le_bytes(len) as usize;
         if len > T::LIMIT {
-            return Err(Error::Damaged(format!("a value of {len} bytes")));
+            return Err(Error::Damaged(format!("a value of {len} bytes exceeds the limit")));
         }
         let mut bytes = vec![0; len];
         self.fill(&mut bytes)?;
         wire::decode(&bytes).map(Some).map_err(|error| Error::Damaged(error.to_string()))
     }
 
-    /// The next bytes, as many as `into` has room for.
+    /// Fills `into` with the next raw bytes.
     pub(crate) fn fill(&mut self, mut into: &mut [u8]) -> Result<(), Error> {
         while !into.is_empty() {
             if !self.has_more()? {
-                return Err(Error::Damaged("it ends in the middle of something".into()));
+                return Err(Error::Damaged("it ends in the middle of a value".into()));
             }
             let rest = &self.block[self.at..];
             let (now, later) = into.split_at_mut(rest.len().min(into.len()));
@@ -304,8 +310,10 @@ impl<'a> Unpacking<'a> {
                     }
                     self.ended = true;
                 }
-                len if len > MOST_PACKED => {
-                    return Err(Error::Damaged(format!("a block of {len} bytes")));
+                len if len > MAX_COMPRESSED => {
+                    return Err(Error::Damaged(format!(
+                        "a block of {len} bytes exceeds the limit"
+                    )));
                 }
                 len => self.unpack(len)?,
             }
@@ -319,10 +327,10 @@ impl<'a> Unpacking<'a> {
         self.take(&mut packed)?;
         self.block.clear();
         self.at = 0;
-        // Writes no more than there is room for.
+        // The output is limited to the buffer's capacity.
         self.decompressor
             .decompress_to_buffer(&packed, &mut self.block)
-            .map_err(|error| Error::Damaged(format!("a block cannot be unpacked: {error}")))?;
+            .map_err(|error| Error::Damaged(format!("a block cannot be decompressed: {error}")))?;
         self.checksum.write(&(len as u32).to_le_bytes());
         self.checksum.write(&packed);
         self.packed = packed;
@@ -331,7 +339,7 @@ impl<'a> Unpacking<'a> {
 
     fn take(&mut self, into: &mut [u8]) -> Result<(), Error> {
         self.from.read_exact(into).map_err(Error::Stream)?;
-        self.taken += into.len() as u64;
+        self.bytes_read += into.len() as u64;
         Ok(())
     }
 }
@@ -341,22 +349,24 @@ mod tests {
     use super::*;
     use crate::steps::Step;
 
-    /// What other versions of shoal have sent must stay readable. What is written may be packed otherwise.
+    /// Streams from other versions of shoal must stay readable. The compressed bytes that this version writes may
+    /// differ.
     #[test]
-    fn a_stream_of_the_first_version_is_read() {
+    fn version_1_stream_is_readable() {
         let step = Step::Data { at: 1, len: 2 };
         let mut written = Vec::new();
-        let put = |gathering: &mut Gathering| gathering.put(&step);
-        let ((), checksum) = write(Content::Difference, &mut written, true, &|| true, put).unwrap();
+        let put = |writer: &mut BlockWriter| writer.put(&step);
+        let ((), checksum) =
+            write(StreamKind::Difference, &mut written, true, &|| true, put).unwrap();
         for stream in [&written[..], GOLDEN] {
             let mut from = stream;
-            let mut read = Unpacking::new(Content::Difference, &mut from).unwrap();
+            let mut read = BlockReader::new(StreamKind::Difference, &mut from).unwrap();
             assert_eq!(read.next().unwrap(), Some(step.clone()), "{written:?}");
             assert_eq!(read.next::<Step>().unwrap(), None);
             assert!(stream == GOLDEN || read.checksum() == checksum);
         }
         let mut other = GOLDEN;
-        assert!(Unpacking::new(Content::Inventory, &mut other).is_err());
+        assert!(BlockReader::new(StreamKind::Inventory, &mut other).is_err());
     }
 
     const GOLDEN: &[u8] = &[
@@ -365,26 +375,26 @@ mod tests {
     ];
 
     #[test]
-    fn a_host_that_stood_still_does_not_rest_for_long() {
+    fn throttle_delay_is_capped_after_a_suspend() {
         let (second, hour) = (Duration::from_secs(1), Duration::from_secs(3_600));
-        assert_eq!(rest_after(second / 100, Duration::ZERO), second / 100 * RESTS);
-        assert_eq!(rest_after(hour, second / 4), RESTS_AT_MOST - second / 4);
-        assert_eq!(rest_after(hour, RESTS_AT_MOST), Duration::ZERO);
+        assert_eq!(throttle_delay(second / 100, Duration::ZERO), second / 100 * SLEEP_FACTOR);
+        assert_eq!(throttle_delay(hour, second / 4), MAX_SLEEP - second / 4);
+        assert_eq!(throttle_delay(hour, MAX_SLEEP), Duration::ZERO);
     }
 
     #[test]
-    fn no_length_is_believed() {
+    fn invalid_lengths_are_rejected() {
         let begin = |rest: &[u8]| [&b"shoalD\x01"[..], rest].concat();
-        for (stream, says) in [
+        for (stream, expected) in [
             (begin(&[255; 40]), "a block of"),
-            (begin(&[4, 0, 0, 0, 1, 2, 3, 4]), "cannot be unpacked"),
+            (begin(&[4, 0, 0, 0, 1, 2, 3, 4]), "cannot be decompressed"),
             (begin(&[0; 12]), "checksum"),
-            (begin(&[9, 0, 0, 0]), "broke off"),
+            (begin(&[9, 0, 0, 0]), "was interrupted"),
         ] {
             let mut from = stream.as_slice();
-            let mut read = Unpacking::new(Content::Difference, &mut from).unwrap();
+            let mut read = BlockReader::new(StreamKind::Difference, &mut from).unwrap();
             let error = read.next::<Step>().unwrap_err().to_string();
-            assert!(error.contains(says), "{error}");
+            assert!(error.contains(expected), "{error}");
         }
     }
 }

@@ -1,7 +1,7 @@
-//! Reads the parts of a file that hold data, or held some before, in their order.
+//! Reads, in order, the parts of a file that contain data or previously did.
 //!
-//! Writers stand still meanwhile as a rule, so a large file is read and hashed by several threads: each takes every second,
-//! third or fourth part, and what they find is put in order again here.
+//! The writers are usually frozen meanwhile, so a large file is read and hashed by several threads. They take parts
+//! round-robin, and the results are merged back into order.
 
 use std::fs::File;
 use std::io;
@@ -17,68 +17,68 @@ use rustix::io::Errno;
 
 use crate::Error;
 use crate::original::age;
-use crate::pages::{self, PART, Pages, Run};
+use crate::pages::{self, PART, PageHashes, Run};
 use crate::tree::BLOCK;
 
-/// Files from this length on are read by several threads: to start one takes as long as to read 200 KiB.
+/// Minimum file size for reading with several threads. Starting a thread takes as long as reading 200 KiB.
 const LARGE: u64 = 4 * 1024 * 1024;
-/// More would only wait for the memory.
-const MOST_THREADS: usize = 4;
-/// Asked once: the answer is read from files of control groups.
+/// More threads would be limited by memory bandwidth.
+const MAX_THREADS: usize = 4;
+/// Cached, because determining it reads cgroup files.
 pub(crate) static THREADS: LazyLock<usize> =
-    LazyLock::new(|| thread::available_parallelism().map_or(1, NonZero::get).min(MOST_THREADS));
-/// Parts that a thread hands over together: each time it wakes another one, which takes a processor from those that read.
-const TOGETHER: usize = 16;
-/// How often each thread may have done so ahead.
-const AHEAD: usize = 2;
+    LazyLock::new(|| thread::available_parallelism().map_or(1, NonZero::get).min(MAX_THREADS));
+/// Number of parts per batch. Each send wakes another thread, which takes a CPU from the readers.
+const BATCH_PARTS: usize = 16;
+/// Number of batches that each thread may queue.
+const QUEUED_BATCHES: usize = 2;
 
 const ZFS_MAGIC: FsWord = 0x2fc1_2fc1;
-/// How long a changed file is taken for dirty on ZFS, which syncs every 5 s unless the pool is overloaded.
+/// How long a changed file is assumed to be dirty on ZFS, which syncs every 5 s unless the pool is overloaded.
 const ZFS_DIRTY: Duration = Duration::from_secs(30);
 
-/// What was read at once.
+/// The result of reading one part of a file.
 #[derive(Debug)]
 pub(crate) struct Part {
-    /// Counted from the beginning of the file.
+    /// The index of the part within the file.
     pub(crate) number: u64,
-    /// How many bytes it has.
+    /// Length in bytes.
     pub(crate) len: usize,
     pub(crate) hashes: Vec<u64>,
-    /// What of it differs from what was there.
+    /// The runs of pages that differ from the previous content.
     pub(crate) runs: Vec<Run>,
-    /// The data of these, one run after the other.
+    /// The concatenated data of those runs.
     pub(crate) bytes: Vec<u8>,
 }
 
-/// Which side failed.
+/// An error from reading the file, or from the callback that consumes its parts.
 #[derive(Debug)]
-pub(crate) enum Failed {
+pub(crate) enum ReadError {
     Read(io::Error),
-    Taken(Error),
+    Consumer(Error),
 }
 
-impl Failed {
-    pub(crate) fn or(self, read: impl FnOnce(io::Error) -> Error) -> Error {
+impl ReadError {
+    pub(crate) fn into_error(self, read: impl FnOnce(io::Error) -> Error) -> Error {
         match self {
             Self::Read(error) => read(error),
-            Self::Taken(error) => error,
+            Self::Consumer(error) => error,
         }
     }
 }
 
-/// Which parts have to be read.
+/// Selects the parts to read.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Wanted<'a> {
-    /// Those in which there are data now, or were by these hashes. All others are zeros.
-    Data(&'a Pages),
-    /// Those in which these two differ: the file was read since it changed.
-    Differing(&'a Pages, &'a Pages),
-    /// Those in which there are data now, and of them the hashes alone.
+pub(crate) enum PartSelection<'a> {
+    /// Parts that contain data now, or did according to these hashes. All others are zeros.
+    Data(&'a PageHashes),
+    /// Parts in which the old and new hashes differ. Used if the file was already hashed after its last change.
+    Differing(&'a PageHashes, &'a PageHashes),
+    /// Parts that contain data now, returning only their hashes.
     Hashes,
 }
 
-impl Wanted<'_> {
-    /// What differs in a part with these hashes.
+impl PartSelection<'_> {
+    /// Returns the changed runs of a part with these hashes.
     fn runs(self, number: u64, hashes: &[u64], len: usize) -> Vec<Run> {
         match self {
             Self::Data(old) | Self::Differing(old, _) => pages::runs(old.part(number), hashes, len),
@@ -109,20 +109,21 @@ fn seeks_holes_on_zfs(age: Duration, len: u64, allocated: u64) -> bool {
     age > ZFS_DIRTY || len > allocated.saturating_mul(16).saturating_add(4 << 30)
 }
 
-/// Gives `take` each wanted part.
+/// Calls `take` for each selected part, in order.
 pub(crate) fn parts(
     file: &File,
     len: u64,
-    wanted: Wanted<'_>,
+    selection: PartSelection<'_>,
     take: &mut dyn FnMut(&Part) -> Result<(), Error>,
-) -> Result<(), Failed> {
+) -> Result<(), ReadError> {
     let threads = *THREADS;
-    let file = Input { file, seeks_holes: seeks_holes(file).map_err(Failed::Read)? };
+    let file = Input { file, seeks_holes: seeks_holes(file).map_err(ReadError::Read)? };
     if len < LARGE || threads == 1 {
         let (mut buffer, mut next) = (Vec::new(), 0);
-        while let Some(number) = next_part(file, len, wanted, next).map_err(Failed::Read)? {
-            let part = read(file.file, number, len, wanted, &mut buffer).map_err(Failed::Read)?;
-            take(&part).map_err(Failed::Taken)?;
+        while let Some(number) = next_part(file, len, selection, next).map_err(ReadError::Read)? {
+            let part =
+                read(file.file, number, len, selection, &mut buffer).map_err(ReadError::Read)?;
+            take(&part).map_err(ReadError::Consumer)?;
             next = number + 1;
         }
         return Ok(());
@@ -131,78 +132,83 @@ pub(crate) fn parts(
         let threads = threads as u64;
         let mut readers = Vec::new();
         for turn in 0..threads {
-            let (to, parts) = sync_channel(AHEAD);
+            let (to, parts) = sync_channel(QUEUED_BATCHES);
             scope.spawn(move || {
-                let read = every(file, len, wanted, (turn, threads), &to);
-                // Nobody listens when the other side has failed.
+                let read = read_stride(file, len, selection, (turn, threads), &to);
+                // The receiver is gone if the consumer has failed.
                 let _ = read.map_err(|error| to.send(vec![Err(error)]));
             });
             readers.push(parts);
         }
-        in_order(&readers, take)
+        merge_in_order(&readers, take)
     })
 }
 
 type Read = io::Result<Part>;
 
-/// Reads each part whose turn it is: those that leave `turn` when divided by `threads`.
-fn every(
+/// Reads the selected parts whose index is `turn` modulo `threads`.
+fn read_stride(
     file: Input<'_>,
     len: u64,
-    wanted: Wanted<'_>,
+    selection: PartSelection<'_>,
     (turn, threads): (u64, u64),
     to: &SyncSender<Vec<Read>>,
 ) -> io::Result<()> {
-    // Always the same memory, which the processor has at hand: what differs is copied out of it.
+    // Reuse one buffer so that it stays in the CPU cache. Changed pages are copied out of it.
     let mut buffer = Vec::new();
     let (mut next, mut parts) = (turn, Vec::new());
-    while let Some(number) = next_part(file, len, wanted, next)? {
-        // The first of ours from there on.
+    while let Some(number) = next_part(file, len, selection, next)? {
+        // Round up to this thread's next part.
         next = number + (turn + threads - number % threads) % threads;
         if next == number {
-            parts.push(Ok(read(file.file, number, len, wanted, &mut buffer)?));
-            if parts.len() == TOGETHER && to.send(std::mem::take(&mut parts)).is_err() {
+            parts.push(Ok(read(file.file, number, len, selection, &mut buffer)?));
+            if parts.len() == BATCH_PARTS && to.send(std::mem::take(&mut parts)).is_err() {
                 return Ok(());
             }
             next += threads;
         }
     }
-    // Nobody listens when the other side has failed.
+    // The receiver is gone if the consumer has failed.
     let _ = to.send(parts);
     Ok(())
 }
 
-fn in_order(
+fn merge_in_order(
     readers: &[Receiver<Vec<Read>>],
     take: &mut dyn FnMut(&Part) -> Result<(), Error>,
-) -> Result<(), Failed> {
+) -> Result<(), ReadError> {
     let mut parts: Vec<_> = readers.iter().map(|reader| reader.iter().flatten()).collect();
-    let mut receive = |at: usize| parts[at].next().transpose().map_err(Failed::Read);
+    let mut receive = |at: usize| parts[at].next().transpose().map_err(ReadError::Read);
     let mut firsts = (0..readers.len()).map(&mut receive).collect::<Result<Vec<_>, _>>()?;
     loop {
         let waiting = firsts.iter().enumerate().filter_map(|(at, part)| Some((part.as_ref()?, at)));
         let Some((_, at)) = waiting.min_by_key(|(part, _)| part.number) else { return Ok(()) };
         if let Some(part) = firsts[at].take() {
-            take(&part).map_err(Failed::Taken)?;
+            take(&part).map_err(ReadError::Consumer)?;
         }
         firsts[at] = receive(at)?;
     }
 }
 
-/// The first part from `from` on that has to be read.
-fn next_part(file: Input<'_>, len: u64, wanted: Wanted<'_>, from: u64) -> io::Result<Option<u64>> {
+/// Returns the first part at or after `from` that must be read.
+fn next_part(
+    file: Input<'_>,
+    len: u64,
+    selection: PartSelection<'_>,
+    from: u64,
+) -> io::Result<Option<u64>> {
     let end = len.div_ceil(PART as u64);
     if from >= end {
         return Ok(None);
     }
-    let next = match wanted {
-        Wanted::Data(old) => next_data(file, from)?.into_iter().chain(old.next(from)).min(),
-        Wanted::Differing(old, new) => {
+    let next = match selection {
+        PartSelection::Data(old) => next_data(file, from)?.into_iter().chain(old.next(from)).min(),
+        PartSelection::Differing(old, new) => {
             let next = |from| old.next(from).into_iter().chain(new.next(from)).min();
             std::iter::successors(next(from), |part| next(part + 1))
                 .find(|part| old.part(*part) != new.part(*part))
         }
-        Wanted::Hashes => next_data(file, from)?,
+        PartSelection::Hashes => next_data(file, from)?,
     };
     Ok(next.filter(|next| *next < end))
 }
@@ -214,32 +220,33 @@ fn next_data(input: Input<'_>, from: u64) -> io::Result<Option<u64>> {
     match seek(input.file, SeekFrom::Data(from * PART as u64)) {
         Ok(at) => Ok(Some(at / PART as u64)),
         Err(Errno::NXIO) => Ok(None),
-        // Not every file system can tell.
+        // Not every file system supports `SEEK_DATA`.
         Err(Errno::INVAL | Errno::OPNOTSUPP) => Ok(Some(from)),
         Err(error) => Err(error.into()),
     }
 }
 
-/// The hashes of a whole file.
-pub(crate) fn pages(file: &File, len: u64) -> io::Result<Pages> {
-    let mut pages = Pages::default();
-    let read = parts(file, len, Wanted::Hashes, &mut |part| {
+/// Hashes a whole file.
+pub(crate) fn pages(file: &File, len: u64) -> io::Result<PageHashes> {
+    let mut pages = PageHashes::default();
+    let read = parts(file, len, PartSelection::Hashes, &mut |part| {
         pages.push(part.number, &part.hashes);
         Ok(())
     });
     match read {
-        Err(Failed::Read(error)) => Err(error),
-        // Nothing fails above.
-        Err(Failed::Taken(_)) | Ok(()) => Ok(pages),
+        Err(ReadError::Read(error)) => Err(error),
+        // The callback above never fails.
+        Err(ReadError::Consumer(_)) | Ok(()) => Ok(pages),
     }
 }
 
-/// Reads a part of a file of `len` bytes. Who cuts the file off meanwhile leaves zeros, and a new time stamp.
+/// Reads one part of a file of `len` bytes. If the file is truncated meanwhile, the rest reads as zeros, and the new
+/// timestamp reveals the change.
 fn read(
     file: &File,
     number: u64,
     len: u64,
-    wanted: Wanted<'_>,
+    selection: PartSelection<'_>,
     buffer: &mut Vec<u8>,
 ) -> io::Result<Part> {
     let from = number * PART as u64;
@@ -258,7 +265,7 @@ fn read(
         }
     }
     let hashes = pages::hashes(buffer);
-    let runs = wanted.runs(number, &hashes, size);
+    let runs = selection.runs(number, &hashes, size);
     let data = runs.iter().filter_map(|run| match *run {
         Run::Data(from, to) => Some(&buffer[from..to]),
         Run::Zeros(..) => None,
@@ -285,13 +292,13 @@ mod tests {
         let len = 9 * PART as u64;
         file.write_all_at(b"end", len - 3).unwrap();
         let input = Input { file: &file, seeks_holes: false };
-        assert_eq!(next_part(input, len, Wanted::Hashes, 2).unwrap(), Some(2));
-        assert_eq!(next_part(input, len, Wanted::Hashes, 9).unwrap(), None);
+        assert_eq!(next_part(input, len, PartSelection::Hashes, 2).unwrap(), Some(2));
+        assert_eq!(next_part(input, len, PartSelection::Hashes, 9).unwrap(), None);
     }
 
     /// Long enough for several threads.
     #[test]
-    fn what_differs_comes_with_its_bytes() {
+    fn changed_runs_include_their_bytes() {
         let mut file = tempfile::tempfile().unwrap();
         let mut bytes: Vec<u8> = (0..LARGE + 10).map(|at| (at / 7) as u8).collect();
         file.write_all(&bytes).unwrap();
@@ -304,7 +311,7 @@ mod tests {
         bytes[9 * PART + 6 * PAGE..9 * PART + 7 * PAGE].fill(0);
         file.write_all_at(&bytes, 0).unwrap();
         let (mut differs, mut read) = (Vec::new(), 0);
-        let ended = parts(&file, len, Wanted::Data(&old), &mut |part| {
+        let ended = parts(&file, len, PartSelection::Data(&old), &mut |part| {
             read += part.len;
             if !part.runs.is_empty() {
                 differs.push((part.number, part.runs.clone(), part.bytes.clone()));

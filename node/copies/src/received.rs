@@ -1,52 +1,53 @@
-//! A difference as it comes from the other side: every step is checked before anybody acts on it.
+//! Reads a difference from a peer, validating every step before it is used.
 
 use std::io::Read;
 
 use crate::Error;
-use crate::packing::{Content, Unpacking};
+use crate::packing::{BlockReader, StreamKind};
 use crate::pages::PART;
-use crate::steps::{Source, Step};
+use crate::steps::{FileSource, Step};
 
-/// The steps of a difference, one after the other. Data are in `bytes` after their step.
-pub(crate) struct Received<'a> {
-    from: Unpacking<'a>,
+/// A reader of the steps of a difference. After a `Data` step, its payload is in `bytes`.
+pub(crate) struct StepReader<'a> {
+    from: BlockReader<'a>,
     pub(crate) bytes: Vec<u8>,
     after: Option<u64>,
-    asides: u32,
-    /// The length of the last file, and whether steps other than `Aside` have come.
+    stashed: u32,
+    /// The length of the current file. The next field records whether any step other than `Stash` has been read.
     file: Option<u64>,
     has_begun: bool,
 }
 
-impl<'a> Received<'a> {
+impl<'a> StepReader<'a> {
     pub(crate) fn new(from: &'a mut dyn Read) -> Result<Self, Error> {
-        let mut from = Unpacking::new(Content::Difference, from)?;
+        let mut from = BlockReader::new(StreamKind::Difference, from)?;
         let Some(Step::Begin { after }) = from.next()? else {
-            return Err(Error::Damaged("a difference without a beginning".into()));
+            return Err(Error::Damaged("the difference does not start with a Begin step".into()));
         };
-        Ok(Self { from, bytes: Vec::new(), after, asides: 0, file: None, has_begun: false })
+        Ok(Self { from, bytes: Vec::new(), after, stashed: 0, file: None, has_begun: false })
     }
 
-    /// The stream that this one follows. None: the folder is emptied first.
+    /// Returns the stream that this one follows. `None` means that the directory is emptied first.
     pub(crate) fn after(&self) -> Option<u64> {
         self.after
     }
 
-    /// The stream that the next one has to follow, once all was read: this one, unless it changes nothing.
+    /// Returns the stream that the next one must follow: this one, unless it changes nothing. Valid once all steps are
+    /// read.
     pub(crate) fn last(&self) -> Option<u64> {
-        if self.has_begun || self.asides > 0 { Some(self.from.checksum()) } else { self.after }
+        if self.has_begun || self.stashed > 0 { Some(self.from.checksum()) } else { self.after }
     }
 
-    /// Bytes of the stream so far.
-    pub(crate) fn taken(&self) -> u64 {
-        self.from.taken()
+    /// Returns the number of stream bytes read so far.
+    pub(crate) fn bytes_read(&self) -> u64 {
+        self.from.bytes_read()
     }
 
-    /// None at the end, when the whole has proved right.
+    /// Returns the next step, or `None` at the end of the stream after verifying its checksum.
     pub(crate) fn next(&mut self) -> Result<Option<Step>, Error> {
         let Some(step) = self.from.next()? else { return Ok(None) };
-        if !self.is_proper(&step) {
-            return Err(Error::Damaged(format!("a step that makes no sense: {step:?}")));
+        if !self.validate(&step) {
+            return Err(Error::Damaged(format!("invalid step: {step:?}")));
         }
         if let Step::Data { len, .. } = step {
             self.bytes.resize(len as usize, 0);
@@ -55,7 +56,7 @@ impl<'a> Received<'a> {
         Ok(Some(step))
     }
 
-    fn is_proper(&mut self, step: &Step) -> bool {
+    fn validate(&mut self, step: &Step) -> bool {
         let within = |file: Option<u64>, at: u64, len: u64| {
             file.is_some_and(|file| at.checked_add(len).is_some_and(|end| end <= file))
         };
@@ -66,28 +67,28 @@ impl<'a> Received<'a> {
             Step::Hole { at, len } => return within(self.file, *at, *len),
             _ => self.file = None,
         }
-        if let Step::Aside { number, name } = step {
-            let is_next = *number == self.asides && !self.has_begun;
-            self.asides += 1;
-            return is_next && !name.is_root() && name.is_proper();
+        if let Step::Stash { number, name } = step {
+            let is_next = *number == self.stashed && !self.has_begun;
+            self.stashed += 1;
+            return is_next && !name.is_root() && name.is_valid();
         }
         self.has_begun = true;
         match step {
             Step::File { name, source, len, .. } => {
                 self.file = Some(*len);
-                let is_aside_there =
-                    !matches!(source, Source::Aside(number) if *number >= self.asides);
+                let is_source_valid =
+                    !matches!(source, FileSource::Stash(number) if *number >= self.stashed);
                 // Offsets are signed in the kernel.
-                is_aside_there && i64::try_from(*len).is_ok() && !name.is_root() && name.is_proper()
+                is_source_valid && i64::try_from(*len).is_ok() && !name.is_root() && name.is_valid()
             }
             Step::Remove { name } | Step::Symlink { name, .. } | Step::Pipe { name, .. } => {
-                !name.is_root() && name.is_proper()
+                !name.is_root() && name.is_valid()
             }
             Step::Link { name, to } => {
-                !name.is_root() && name.is_proper() && !to.is_root() && to.is_proper()
+                !name.is_root() && name.is_valid() && !to.is_root() && to.is_valid()
             }
-            Step::Folder { name } | Step::Finish { name, .. } => name.is_proper(),
-            Step::Begin { .. } | Step::Aside { .. } | Step::Data { .. } | Step::Hole { .. } => {
+            Step::Directory { name } | Step::Finish { name, .. } => name.is_valid(),
+            Step::Begin { .. } | Step::Stash { .. } | Step::Data { .. } | Step::Hole { .. } => {
                 false
             }
         }

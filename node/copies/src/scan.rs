@@ -1,7 +1,8 @@
-//! Finds what differs from what the other side has, and writes the steps that bring it there.
+//! Compares a directory with the standby's known contents, and writes the steps that update the standby.
 //!
-//! Names are compared first, without opening anything: what has moved is set aside there and what is gone is removed. Then the
-//! files whose stamps have changed are read and compared page by page. Nothing is kept but hashes, however much differs.
+//! Names are compared first, without opening any file: moved files are stashed on the standby, and deleted entries are
+//! removed. Then the files whose stamps have changed are read and compared page by page. Only hashes are retained,
+//! regardless of how much has changed.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fs::File;
@@ -12,326 +13,335 @@ use std::time::Instant;
 use rustix::fs::{OFlags, readlinkat};
 
 use crate::Error;
-use crate::known::{Body, Known, Stirred, Thing};
-use crate::looks::Looks;
-use crate::packing::Gathering;
-use crate::pages::{PART, Pages, Run};
-use crate::reading::{self, Part, Wanted};
-use crate::sources::{Begin, Sources};
-use crate::steps::{Name, Source, Step};
-use crate::tree::{Found, Kind, Tree, is_gone};
+use crate::known::{Prescanned, RemoteEntry, RemoteFile, RemoteState};
+use crate::metadata::FileMeta;
+use crate::packing::BlockWriter;
+use crate::pages::{PART, PageHashes, Run};
+use crate::reading::{self, Part, PartSelection};
+use crate::sources::{Basis, Sources};
+use crate::steps::{FileSource, RelPath, Step};
+use crate::tree::{FileKind, Tree, TreeEntry, is_gone};
 
-/// What the other side has once it has taken the steps.
+/// The changes to the standby's known contents once it has applied the steps.
 #[derive(Debug, Default)]
 pub(crate) struct Changes {
-    pub(crate) removed: Vec<Name>,
-    pub(crate) found: Vec<(Name, Known)>,
+    pub(crate) removed: Vec<RelPath>,
+    pub(crate) found: Vec<(RelPath, RemoteEntry)>,
 }
 
-/// What a scan came to; see [`crate::Difference`].
+/// The result of a scan; see [`crate::Difference`].
 #[derive(Debug, Default)]
-pub(crate) struct Done {
+pub(crate) struct ScanResult {
     pub(crate) files: u64,
     pub(crate) read: u64,
-    pub(crate) differ: u64,
-    pub(crate) left_out: u64,
+    pub(crate) changed_bytes: u64,
+    pub(crate) skipped: u64,
     pub(crate) steps: u64,
     pub(crate) changes: Changes,
 }
 
 pub(crate) struct Scan<'a, 'g> {
     sources: &'a Sources<'a>,
-    stirred: &'a HashMap<u64, Stirred>,
+    prescanned: &'a HashMap<u64, Prescanned>,
     tree: &'a Tree,
     until: Option<Instant>,
-    gathering: &'g mut Gathering,
-    /// Files that are another one there than before under their first name, so that other names have to be linked anew.
+    writer: &'g mut BlockWriter,
+    /// Inodes whose first name gets a new file on the standby, so that their other names must be relinked.
     replaced: HashSet<u64>,
-    /// What was listed and is gone since. Only where nobody is frozen.
-    missing: HashSet<&'a Name>,
-    /// Folders to look at, and whether something was made or removed there: their time has to be set again.
-    folders: BTreeMap<Name, bool>,
-    done: Done,
+    /// Entries that disappeared after they were listed. This happens only without a freeze.
+    missing: HashSet<&'a RelPath>,
+    /// Directories to check, and whether an entry was created or removed in each, which requires resetting its time.
+    dirs: BTreeMap<RelPath, bool>,
+    result: ScanResult,
 }
 
 impl<'a, 'g> Scan<'a, 'g> {
     pub(crate) fn new(
         sources: &'a Sources<'a>,
-        stirred: &'a HashMap<u64, Stirred>,
+        prescanned: &'a HashMap<u64, Prescanned>,
         tree: &'a Tree,
         until: Option<Instant>,
-        gathering: &'g mut Gathering,
+        writer: &'g mut BlockWriter,
     ) -> Self {
         Self {
             sources,
-            stirred,
+            prescanned,
             tree,
             until,
-            gathering,
+            writer,
             replaced: HashSet::new(),
             missing: HashSet::new(),
-            folders: BTreeMap::new(),
-            done: Done::default(),
+            dirs: BTreeMap::new(),
+            result: ScanResult::default(),
         }
     }
 
-    pub(crate) fn run(mut self, after: Option<u64>) -> Result<Done, Error> {
-        self.gathering.put(&Step::Begin { after })?;
+    pub(crate) fn run(mut self, after: Option<u64>) -> Result<ScanResult, Error> {
+        self.writer.put(&Step::Begin { after })?;
         let (mut known, mut changed) = (0, Vec::new());
         for found in self.sources.found {
             let before = self.sources.known.get(&found.name);
             known += usize::from(before.is_some());
-            self.done.left_out += u64::from(found.kind == Kind::Other);
-            if !before.is_some_and(|before| before.is_still(found)) {
+            self.result.skipped += u64::from(found.kind == FileKind::Other);
+            if !before.is_some_and(|before| before.is_unchanged(found)) {
                 changed.push(found);
             }
         }
-        let begins = self.set_aside(&changed)?;
+        let bases = self.choose_bases(&changed)?;
         if known < self.sources.known.len() {
-            self.remove_the_vanished()?;
+            self.remove_deleted()?;
         }
         for found in changed {
-            self.in_time()?;
+            self.check_deadline()?;
             let parent = found.name.parent();
             if parent.is_some_and(|parent| self.missing.contains(&parent)) {
                 self.missing.insert(&found.name);
                 continue;
             }
-            let begin = begins.get(&found.name).copied();
-            match self.one(found, begin) {
-                Ok(Some(thing)) => self.know(found, thing),
+            let begin = bases.get(&found.name).copied();
+            match self.scan_entry(found, begin) {
+                Ok(Some(state)) => self.record(found, state),
                 Ok(None) => {}
-                // It will be missed by the next difference.
+                // The next difference will detect the removal.
                 Err(Error::File { cause, .. }) if is_gone(&cause) => {
                     self.missing.insert(&found.name);
                 }
                 Err(error) => return Err(error),
             }
         }
-        self.finish_folders()?;
-        self.in_time()?;
-        Ok(self.done)
+        self.finish_dirs()?;
+        self.check_deadline()?;
+        Ok(self.result)
     }
 
-    fn in_time(&self) -> Result<(), Error> {
+    fn check_deadline(&self) -> Result<(), Error> {
         match self.until {
-            Some(until) if Instant::now() > until => Err(Error::TooSlow),
+            Some(until) if Instant::now() > until => Err(Error::Timeout),
             _ => Ok(()),
         }
     }
 
     fn put(&mut self, step: &Step) -> Result<(), Error> {
-        self.done.steps += 1;
-        self.gathering.put(step)
+        self.result.steps += 1;
+        self.writer.put(step)
     }
 
-    /// Something was made or removed under this name.
-    fn touch(&mut self, name: &Name) {
+    /// Records that this name was created or removed, which changes its parent's time.
+    fn touch(&mut self, name: &RelPath) {
         if let Some(parent) = name.parent() {
-            self.folders.insert(parent, true);
+            self.dirs.insert(parent, true);
         }
     }
 
-    /// What is known of it from when everybody went on, if it did not change since.
-    fn stirred(&self, found: &Found) -> Option<&'a Stirred> {
-        self.stirred.get(&found.stamp.inode).filter(|stirred| stirred.stamp == found.stamp)
+    /// Returns an entry's pre-scan result, if the entry has not changed since.
+    fn prescanned(&self, found: &TreeEntry) -> Option<&'a Prescanned> {
+        self.prescanned.get(&found.stamp.inode).filter(|prescanned| prescanned.stamp == found.stamp)
     }
 
-    fn know(&mut self, found: &Found, thing: Thing) {
+    fn record(&mut self, found: &TreeEntry, state: RemoteState) {
         let before = self.sources.known.get(&found.name);
-        let settled =
-            before.is_some_and(|before| before.is_still(found)) || self.stirred(found).is_some();
-        let confirmed = self.stirred(found).is_some_and(|stirred| stirred.confirmed);
-        let known = Known { stamp: Some(found.stamp), settled, confirmed, thing };
-        self.done.changes.found.push((found.name.clone(), known));
+        let settled = before.is_some_and(|before| before.is_unchanged(found))
+            || self.prescanned(found).is_some();
+        let confirmed = self.prescanned(found).is_some_and(|prescanned| prescanned.confirmed);
+        let known = RemoteEntry { stamp: Some(found.stamp), settled, confirmed, state };
+        self.result.changes.found.push((found.name.clone(), known));
     }
 
-    /// What each changed file begins with, by its first name. Before anything is removed or written over.
-    fn set_aside(
+    /// Chooses the basis of each changed file, by its first name, and stashes moved files. Must precede any removal or
+    /// overwrite.
+    fn choose_bases(
         &mut self,
-        changed: &[&'a Found],
-    ) -> Result<HashMap<&'a Name, (Source, Option<&'a Body>)>, Error> {
-        let mut begins = HashMap::new();
+        changed: &[&'a TreeEntry],
+    ) -> Result<HashMap<&'a RelPath, (FileSource, Option<&'a RemoteFile>)>, Error> {
+        let mut bases = HashMap::new();
         let mut number = 0;
-        for found in changed.iter().copied().filter(|found| found.kind == Kind::File) {
+        for found in changed.iter().copied().filter(|found| found.kind == FileKind::File) {
             if self.sources.names(found).first().is_some_and(|first| **first != found.name) {
                 continue;
             }
             let begin = match self.sources.choose(found) {
-                Begin::Nothing => (Source::New, None),
-                Begin::Same(body) => (Source::Same, Some(body)),
-                Begin::Moved(name, body) => {
-                    self.put(&Step::Aside { number, name: name.clone() })?;
+                Basis::Nothing => (FileSource::New, None),
+                Basis::Same(body) => (FileSource::Same, Some(body)),
+                Basis::Moved(name, body) => {
+                    self.put(&Step::Stash { number, name: name.clone() })?;
                     number += 1;
-                    (Source::Aside(number - 1), Some(body))
+                    (FileSource::Stash(number - 1), Some(body))
                 }
             };
-            if begin.0 != Source::Same {
+            if begin.0 != FileSource::Same {
                 self.replaced.insert(found.stamp.inode);
             }
-            begins.insert(&found.name, begin);
+            bases.insert(&found.name, begin);
         }
-        Ok(begins)
+        Ok(bases)
     }
 
-    fn remove_the_vanished(&mut self) -> Result<(), Error> {
+    fn remove_deleted(&mut self) -> Result<(), Error> {
         let known = self.sources.known;
-        let found: HashSet<&Name> = self.sources.found.iter().map(|found| &found.name).collect();
-        let vanished: BTreeSet<&Name> = known.keys().filter(|name| !found.contains(name)).collect();
+        let found: HashSet<&RelPath> = self.sources.found.iter().map(|found| &found.name).collect();
+        let vanished: BTreeSet<&RelPath> =
+            known.keys().filter(|name| !found.contains(name)).collect();
         for name in &vanished {
             let parent = name.parent();
-            // What is in a folder goes with it.
+            // Removing a directory also removes its contents.
             if !parent.as_ref().is_some_and(|parent| vanished.contains(parent)) {
                 self.put(&Step::Remove { name: (*name).clone() })?;
                 self.touch(name);
             }
         }
-        self.done.changes.removed = vanished.into_iter().cloned().collect();
+        self.result.changes.removed = vanished.into_iter().cloned().collect();
         Ok(())
     }
 
-    /// Writes the steps for one name. None: it is a folder, which is finished later.
-    fn one(
+    /// Writes the steps for one entry. Returns `None` for a directory, which is finished later.
+    fn scan_entry(
         &mut self,
-        found: &'a Found,
-        begin: Option<(Source, Option<&'a Body>)>,
-    ) -> Result<Option<Thing>, Error> {
+        found: &'a TreeEntry,
+        begin: Option<(FileSource, Option<&'a RemoteFile>)>,
+    ) -> Result<Option<RemoteState>, Error> {
         let name = &found.name;
-        let before = self.sources.known.get(name).map(|known| &known.thing);
-        let (thing, step) = match found.kind {
-            Kind::File => match begin {
+        let before = self.sources.known.get(name).map(|known| &known.state);
+        let (state, step) = match found.kind {
+            FileKind::File => match begin {
                 Some((source, body)) => return self.file(found, source, body).map(Some),
                 None => return self.link(found, before),
             },
-            Kind::Folder => {
-                if !matches!(before, Some(Thing::Folder(_))) {
-                    self.put(&Step::Folder { name: name.clone() })?;
+            FileKind::Directory => {
+                if !matches!(before, Some(RemoteState::Directory(_))) {
+                    self.put(&Step::Directory { name: name.clone() })?;
                     self.touch(name);
                 }
-                self.folders.entry(name.clone()).or_insert(false);
+                self.dirs.entry(name.clone()).or_insert(false);
                 return Ok(None);
             }
-            Kind::Symlink => {
-                let target = self.tree.place(name).and_then(|(folder, last)| {
-                    Ok(readlinkat(&folder, last, Vec::new())?.into_bytes())
-                });
-                let target = target.map_err(Error::file("read", &self.tree.full(name)))?;
-                let looks = Looks::plain(found);
-                if matches!(before, Some(Thing::Symlink(old, l)) if *old == target && *l == looks) {
+            FileKind::Symlink => {
+                let target = self
+                    .tree
+                    .locate(name)
+                    .and_then(|(dir, last)| Ok(readlinkat(&dir, last, Vec::new())?.into_bytes()));
+                let target = target.map_err(Error::file("read", &self.tree.full_path(name)))?;
+                let meta = FileMeta::without_xattrs(found);
+                if matches!(before, Some(RemoteState::Symlink(old, l)) if *old == target && *l == meta)
+                {
                     return Ok(before.cloned());
                 }
                 let step = Step::Symlink {
                     name: name.clone(),
                     target: target.clone(),
-                    looks: looks.clone(),
+                    meta: meta.clone(),
                 };
-                (Thing::Symlink(target, looks), step)
+                (RemoteState::Symlink(target, meta), step)
             }
-            Kind::Pipe => {
-                let looks = Looks::plain(found);
-                if matches!(before, Some(Thing::Pipe(old)) if *old == looks) {
+            FileKind::Pipe => {
+                let meta = FileMeta::without_xattrs(found);
+                if matches!(before, Some(RemoteState::Pipe(old)) if *old == meta) {
                     return Ok(before.cloned());
                 }
-                (Thing::Pipe(looks.clone()), Step::Pipe { name: name.clone(), looks })
+                (RemoteState::Pipe(meta.clone()), Step::Pipe { name: name.clone(), meta })
             }
-            Kind::Other => {
-                if matches!(before, None | Some(Thing::Nothing)) {
-                    return Ok(Some(Thing::Nothing));
+            FileKind::Other => {
+                if matches!(before, None | Some(RemoteState::Absent)) {
+                    return Ok(Some(RemoteState::Absent));
                 }
-                (Thing::Nothing, Step::Remove { name: name.clone() })
+                (RemoteState::Absent, Step::Remove { name: name.clone() })
             }
         };
         self.put(&step)?;
         self.touch(name);
-        Ok(Some(thing))
+        Ok(Some(state))
     }
 
-    /// A name that is not the first one of its file.
-    fn link(&mut self, found: &'a Found, before: Option<&Thing>) -> Result<Option<Thing>, Error> {
+    /// Writes the step for an additional hard link to a file.
+    fn link(
+        &mut self,
+        found: &'a TreeEntry,
+        before: Option<&RemoteState>,
+    ) -> Result<Option<RemoteState>, Error> {
         let name = &found.name;
         let Some(to) = self.sources.names(found).first().copied() else { return Ok(None) };
         if self.missing.contains(to) {
             self.missing.insert(name);
             return Ok(None);
         }
-        let is_there = matches!(before, Some(Thing::Link(old)) if old == to)
+        let is_linked = matches!(before, Some(RemoteState::Link(old)) if old == to)
             && !self.replaced.contains(&found.stamp.inode);
-        if !is_there {
+        if !is_linked {
             self.put(&Step::Link { name: name.clone(), to: to.clone() })?;
             self.touch(name);
         }
-        Ok(Some(Thing::Link(to.clone())))
+        Ok(Some(RemoteState::Link(to.clone())))
     }
 
     fn file(
         &mut self,
-        found: &'a Found,
-        source: Source,
-        before: Option<&Body>,
-    ) -> Result<Thing, Error> {
+        found: &'a TreeEntry,
+        source: FileSource,
+        before: Option<&RemoteFile>,
+    ) -> Result<RemoteState, Error> {
         let name = &found.name;
-        let failed = |error: io::Error| Error::file("read", &self.tree.full(name))(error);
+        let failed = |error: io::Error| Error::file("read", &self.tree.full_path(name))(error);
         let file = self.tree.file(name, OFlags::RDONLY).map_err(failed)?;
-        let looks = Looks::of(found, &file).map_err(failed)?;
+        let meta = FileMeta::of(found, &file).map_err(failed)?;
         let len = found.stamp.len;
-        let mut first = Some(Step::File { name: name.clone(), source, len, looks: looks.clone() });
-        if source != Source::Same || before.is_none_or(|old| old.len != len || old.looks != looks) {
-            self.first(&mut first)?;
+        let mut first = Some(Step::File { name: name.clone(), source, len, meta: meta.clone() });
+        if source != FileSource::Same || before.is_none_or(|old| old.len != len || old.meta != meta)
+        {
+            self.put_file_step(&mut first)?;
         }
-        if source != Source::Same {
+        if source != FileSource::Same {
             self.touch(name);
         }
-        self.done.files += 1;
+        self.result.files += 1;
         let old = before.map(|before| before.pages.clone()).unwrap_or_default();
-        let fresh = self.stirred(found).and_then(|stirred| stirred.pages.clone());
+        let fresh = self.prescanned(found).and_then(|prescanned| prescanned.pages.clone());
         let pages = self.pages(name, (&file, len), &old, fresh, &mut first)?;
         let names = self.sources.names(found).len().max(1);
-        Ok(Thing::File(Body { looks, len, pages, names }))
+        Ok(RemoteState::File(RemoteFile { meta, len, pages, names }))
     }
 
-    /// Says which file the next data belong to, unless that was said.
-    fn first(&mut self, step: &mut Option<Step>) -> Result<(), Error> {
+    /// Writes the `File` step that precedes a file's data, unless it has been written already.
+    fn put_file_step(&mut self, step: &mut Option<Step>) -> Result<(), Error> {
         step.take().map_or(Ok(()), |step| self.put(&step))
     }
 
     fn pages(
         &mut self,
-        name: &Name,
+        name: &RelPath,
         (file, len): (&File, u64),
-        old: &Pages,
-        fresh: Option<Arc<Pages>>,
+        old: &PageHashes,
+        fresh: Option<Arc<PageHashes>>,
         first: &mut Option<Step>,
-    ) -> Result<Arc<Pages>, Error> {
-        let failed = Error::file("read", &self.tree.full(name));
-        let mut pages = Pages::default();
-        let wanted = match &fresh {
-            Some(fresh) => Wanted::Differing(old, fresh),
-            None => Wanted::Data(old),
+    ) -> Result<Arc<PageHashes>, Error> {
+        let failed = Error::file("read", &self.tree.full_path(name));
+        let mut pages = PageHashes::default();
+        let selection = match &fresh {
+            Some(fresh) => PartSelection::Differing(old, fresh),
+            None => PartSelection::Data(old),
         };
-        let read = reading::parts(file, len, wanted, &mut |part| {
-            self.in_time()?;
+        let read = reading::parts(file, len, selection, &mut |part| {
+            self.check_deadline()?;
             self.part(part, first)?;
             pages.push(part.number, &part.hashes);
             Ok(())
         });
-        read.map_err(|error| error.or(failed))?;
+        read.map_err(|error| error.into_error(failed))?;
         Ok(fresh.unwrap_or_else(|| Arc::new(pages)))
     }
 
     fn part(&mut self, part: &Part, first: &mut Option<Step>) -> Result<(), Error> {
-        self.done.read += part.len as u64;
+        self.result.read += part.len as u64;
         let mut bytes = part.bytes.as_slice();
         for run in &part.runs {
-            self.first(first)?;
+            self.put_file_step(first)?;
             let begin = part.number * PART as u64;
             match *run {
                 Run::Data(from, to) => {
                     let len = (to - from) as u32;
                     self.put(&Step::Data { at: begin + from as u64, len })?;
                     let (data, rest) = bytes.split_at(to - from);
-                    self.gathering.bytes(data)?;
+                    self.writer.bytes(data)?;
                     bytes = rest;
-                    self.done.differ += u64::from(len);
+                    self.result.changed_bytes += u64::from(len);
                 }
                 Run::Zeros(from, to) => {
                     let len = (to - from) as u64;
@@ -342,27 +352,27 @@ impl<'a, 'g> Scan<'a, 'g> {
         Ok(())
     }
 
-    /// Owner, permissions and time of folders, from the innermost on: whatever is done in a folder changes its time.
-    fn finish_folders(&mut self) -> Result<(), Error> {
-        let folders = std::mem::take(&mut self.folders);
+    /// Writes the metadata of directories, innermost first, because any change inside a directory updates its time.
+    fn finish_dirs(&mut self) -> Result<(), Error> {
+        let dirs = std::mem::take(&mut self.dirs);
         let sources = self.sources;
-        for (name, touched) in folders.iter().rev() {
+        for (name, touched) in dirs.iter().rev() {
             let Ok(at) = sources.found.binary_search_by(|found| found.name.cmp(name)) else {
                 continue;
             };
             let found = &sources.found[at];
-            if found.kind != Kind::Folder {
+            if found.kind != FileKind::Directory {
                 continue;
             }
-            let looks = match self.tree.folder(&name.0).and_then(|fd| Looks::of(found, fd)) {
+            let meta = match self.tree.dir(&name.0).and_then(|fd| FileMeta::of(found, fd)) {
                 Err(error) if is_gone(&error) => continue,
-                looks => looks.map_err(Error::file("read", &self.tree.full(name)))?,
+                meta => meta.map_err(Error::file("read", &self.tree.full_path(name)))?,
             };
-            let before = sources.known.get(name).map(|known| &known.thing);
-            if *touched || !matches!(before, Some(Thing::Folder(old)) if *old == looks) {
-                self.put(&Step::Finish { name: name.clone(), looks: looks.clone() })?;
+            let before = sources.known.get(name).map(|known| &known.state);
+            if *touched || !matches!(before, Some(RemoteState::Directory(old)) if *old == meta) {
+                self.put(&Step::Finish { name: name.clone(), meta: meta.clone() })?;
             }
-            self.know(found, Thing::Folder(looks));
+            self.record(found, RemoteState::Directory(meta));
         }
         Ok(())
     }

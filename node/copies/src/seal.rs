@@ -1,8 +1,9 @@
 //! Seals detect changes to a copy that shoal did not make.
 //!
-//! A fingerprint is the sum of one hash for each directory entry, so the share of the entries that a round leaves alone can be
-//! checked separately (see [`crate::footprint`]). A seal is the fingerprint at the time the directory became a copy. It is stored
-//! with the mark that it belongs to, and counts only beside that mark: an older release changes marks without knowing of seals.
+//! A fingerprint is the sum of one hash per directory entry, so the entries that a round does not touch can be checked
+//! separately (see [`crate::footprint`]). A seal is the fingerprint at the time the directory became a copy. It is
+//! stored with the mark that it belongs to, and is valid only with that mark, because older releases change marks
+//! without updating seals.
 
 use std::hash::Hasher;
 use std::io;
@@ -14,21 +15,21 @@ use serde::{Deserialize, Serialize};
 use twox_hash::XxHash3_64;
 
 use crate::journal::remove_if_present;
-use crate::mark::Stored;
-use crate::original::{clock_step, is_over};
-use crate::tree::{Found, Kind, Tree};
+use crate::mark::StoredMark;
+use crate::original::{clock_step, has_clock_advanced};
+use crate::tree::{FileKind, Tree, TreeEntry};
 use crate::{Error, Mark, Position};
 
 const NAME: &str = "seal";
 
 /// Stored seals depend on this: any change to it makes every copy look modified.
-pub(crate) fn entry_hash(found: &Found) -> u64 {
+pub(crate) fn entry_hash(found: &TreeEntry) -> u64 {
     let kind: u8 = match found.kind {
-        Kind::Folder => 0,
-        Kind::File => 1,
-        Kind::Symlink => 2,
-        Kind::Pipe => 3,
-        Kind::Other => 4,
+        FileKind::Directory => 0,
+        FileKind::File => 1,
+        FileKind::Symlink => 2,
+        FileKind::Pipe => 3,
+        FileKind::Other => 4,
     };
     let mut hash = XxHash3_64::new();
     hash.write(&found.name.0);
@@ -36,11 +37,11 @@ pub(crate) fn entry_hash(found: &Found) -> u64 {
     let mut add = |numbers: &[u64]| numbers.iter().for_each(|n| hash.write(&n.to_le_bytes()));
     let stamp = found.stamp;
     // The stamps of a mount point belong to another file system.
-    if found.kind != Kind::Other {
+    if found.kind != FileKind::Other {
         add(&[stamp.inode, found.mode.into(), found.owner.into(), found.group.into()]);
         // Docker sets the times of an empty volume's root whenever it mounts it.
         if !found.name.is_root() {
-            add(&[if found.kind == Kind::Folder { 0 } else { stamp.len }]);
+            add(&[if found.kind == FileKind::Directory { 0 } else { stamp.len }]);
             for (seconds, nanoseconds) in [stamp.modified, stamp.changed] {
                 add(&[seconds.cast_unsigned(), nanoseconds.into()]);
             }
@@ -49,16 +50,17 @@ pub(crate) fn entry_hash(found: &Found) -> u64 {
     hash.finish()
 }
 
-pub(crate) fn fingerprint<'a>(entries: impl IntoIterator<Item = &'a Found>) -> u64 {
+pub(crate) fn fingerprint<'a>(entries: impl IntoIterator<Item = &'a TreeEntry>) -> u64 {
     entries.into_iter().map(entry_hash).fold(0, u64::wrapping_add)
 }
 
 /// Lists a directory, and returns only when the file system's clock has passed every time stamp in the list. Any later change
 /// therefore gets a different stamp.
-pub(crate) fn settled_walk(data: &Path) -> Result<Vec<Found>, Error> {
+pub(crate) fn settled_walk(data: &Path) -> Result<Vec<TreeEntry>, Error> {
     let entries = Tree::open(data)?.walk(None)?;
     let now = SystemTime::now();
-    let recent = entries.iter().map(|found| found.stamp.changed).filter(|at| !is_over(*at, now));
+    let recent =
+        entries.iter().map(|found| found.stamp.changed).filter(|at| !has_clock_advanced(*at, now));
     if let Some(step) = recent.map(clock_step).max() {
         std::thread::sleep(step);
     }
@@ -67,7 +69,7 @@ pub(crate) fn settled_walk(data: &Path) -> Result<Vec<Found>, Error> {
 
 /// Newest first. The seal is written before its mark, so the previous seal stays in force until the mark follows.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Seals(Vec<(Stored, u64)>);
+struct Seals(Vec<(StoredMark, u64)>);
 
 impl Versioned for Seals {
     const TAG: u8 = b's';
@@ -76,22 +78,22 @@ impl Versioned for Seals {
 }
 
 /// The seal that belongs to this mark, if any.
-pub(crate) fn read(beside: &Path, stored: Option<Stored>) -> Result<Option<u64>, Error> {
-    let Some(stored @ Stored { mark: Mark::Copy(_), .. }) = stored else { return Ok(None) };
-    Ok(read_all(beside)?.into_iter().find(|(of, _)| *of == stored).map(|(_, seal)| seal))
+pub(crate) fn read(meta_dir: &Path, stored: Option<StoredMark>) -> Result<Option<u64>, Error> {
+    let Some(stored @ StoredMark { mark: Mark::Copy(_), .. }) = stored else { return Ok(None) };
+    Ok(read_all(meta_dir)?.into_iter().find(|(of, _)| *of == stored).map(|(_, seal)| seal))
 }
 
 /// The position of the copy that had this fingerprint, whatever the directory is marked as now.
-pub(crate) fn position_of(beside: &Path, fingerprint: u64) -> Option<Position> {
+pub(crate) fn position_of(meta_dir: &Path, fingerprint: u64) -> Option<Position> {
     // An unreadable seal is no evidence.
-    read_all(beside).ok()?.into_iter().find_map(|(stored, seal)| match stored.mark {
+    read_all(meta_dir).ok()?.into_iter().find_map(|(stored, seal)| match stored.mark {
         Mark::Copy(position) if seal == fingerprint => Some(position),
         _ => None,
     })
 }
 
-fn read_all(beside: &Path) -> Result<Vec<(Stored, u64)>, Error> {
-    let path = beside.join(NAME);
+fn read_all(meta_dir: &Path) -> Result<Vec<(StoredMark, u64)>, Error> {
+    let path = meta_dir.join(NAME);
     let bytes = match std::fs::read(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         read => read.map_err(Error::file("read", &path))?,
@@ -103,33 +105,33 @@ fn read_all(beside: &Path) -> Result<Vec<(Stored, u64)>, Error> {
 
 /// Records a seal for the mark `next`, and keeps the seal of the mark `current`.
 pub(crate) fn write(
-    beside: &Path,
-    current: Option<Stored>,
-    next: Stored,
+    meta_dir: &Path,
+    current: Option<StoredMark>,
+    next: StoredMark,
     fingerprint: u64,
 ) -> Result<(), Error> {
     // An unreadable seal is replaced.
-    let previous = current.zip(read(beside, current).unwrap_or(None));
+    let previous = current.zip(read(meta_dir, current).unwrap_or(None));
     let seals = Seals([(next, fingerprint)].into_iter().chain(previous).collect());
     let bytes = wire::encode(&seals).map_err(|error| Error::Damaged(error.to_string()))?;
-    let path = beside.join(NAME);
-    files::write_whole(&path, &bytes).map_err(Error::file("write", &path))
+    let path = meta_dir.join(NAME);
+    files::write_atomic(&path, &bytes).map_err(Error::file("write", &path))
 }
 
-pub(crate) fn remove(beside: &Path) -> Result<(), Error> {
-    remove_if_present(&beside.join(NAME))
+pub(crate) fn remove(meta_dir: &Path) -> Result<(), Error> {
+    remove_if_present(&meta_dir.join(NAME))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::steps::Name;
-    use crate::tree::Stamp;
+    use crate::steps::RelPath;
+    use crate::tree::FileStamp;
 
     #[test]
     fn the_layout_of_a_seal_is_stable() {
         let mark = Mark::Copy(Position { epoch: 7, round: 3 });
-        let seals = Seals(vec![(Stored { mark, last: None }, 300)]);
+        let seals = Seals(vec![(StoredMark { mark, last: None }, 300)]);
         let golden = [b's', 1, 1, 0, 7, 3, 0, 251, 44, 1];
         assert_eq!(wire::encode(&seals).unwrap(), golden);
         assert_eq!(wire::decode::<Seals>(&golden).unwrap(), seals);
@@ -137,10 +139,17 @@ mod tests {
 
     #[test]
     fn the_fingerprint_is_stable() {
-        let stamp = Stamp { inode: 1, len: 2, links: 1, changed: (3, 4), modified: (5, 6) };
-        let name = Name(b"a/b"[..].into());
-        let found =
-            Found { name, kind: Kind::File, mode: 0o640, owner: 7, group: 8, blocks: 8, stamp };
+        let stamp = FileStamp { inode: 1, len: 2, links: 1, changed: (3, 4), modified: (5, 6) };
+        let name = RelPath(b"a/b"[..].into());
+        let found = TreeEntry {
+            name,
+            kind: FileKind::File,
+            mode: 0o640,
+            owner: 7,
+            group: 8,
+            blocks: 8,
+            stamp,
+        };
         let numbers = [1u64, 0o640, 7, 8, 2, 5, 6, 3, 4].map(u64::to_le_bytes);
         let hashed = [b"a/b\0\x01", numbers.as_flattened()].concat();
         assert_eq!(fingerprint([&found]), XxHash3_64::oneshot(&hashed));

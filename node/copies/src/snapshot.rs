@@ -19,15 +19,15 @@ pub trait Writers {
     ///
     /// # Errors
     /// When they cannot be frozen; `read` is not called then.
-    fn frozen(
+    fn with_frozen(
         &mut self,
         at_most: Duration,
         read: &mut dyn FnMut(Option<Frozen<'_>>),
     ) -> Result<(), FreezeError>;
 }
 
-/// Makes `into.data` equal to `data` at one moment. Both directories of `into` are created, and the caller removes them.
-/// `progress` gets the number of bytes copied so far, after compression.
+/// Makes `into.data` a point-in-time copy of `data`. Both directories of `into` are created, and the caller removes
+/// them. `progress` receives the number of bytes copied so far, after compression.
 ///
 /// # Errors
 /// [`Error::TooBusy`] if the changes could never be read within a freeze; otherwise when a disk fails or is full.
@@ -37,7 +37,7 @@ pub fn snapshot(
     writers: &mut dyn Writers,
     progress: &mut dyn FnMut(u64),
 ) -> Result<(), Error> {
-    let mut copy = Copy::open(&into.data, &into.beside)?;
+    let mut copy = Copy::open(&into.data, &into.meta_dir)?;
     let mut original = Original::new(data);
     let (mut copied, mut last_failure) = (0, String::new());
     for at_most in FREEZES.map(Duration::from_millis) {
@@ -56,15 +56,15 @@ pub fn snapshot(
         original.accept(filled);
         original.stir()?;
         let mut result = Err(Error::Thawed);
-        let frozen = writers.frozen(at_most, &mut |frozen| {
+        let frozen = writers.with_frozen(at_most, &mut |frozen| {
             let until = frozen.as_ref().map(|frozen| frozen.since() + at_most);
             result = last_round(&mut original, &mut copy, frozen, until);
         });
         last_failure = match (frozen, result) {
             (Ok(()), Ok(())) => return Ok(()),
-            (Ok(()), Err(error @ (Error::TooSlow | Error::Thawed))) => error.to_string(),
+            (Ok(()), Err(error @ (Error::Timeout | Error::Thawed))) => error.to_string(),
             (Ok(()), Err(error)) => return Err(error),
-            (Err(error @ (FreezeError::TooSlow(_) | FreezeError::Gone(_))), _) => error.to_string(),
+            (Err(error @ (FreezeError::Timeout(_) | FreezeError::Gone(_))), _) => error.to_string(),
             (Err(error), _) => return Err(Error::Freeze(error)),
         };
     }

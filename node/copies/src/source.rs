@@ -1,4 +1,5 @@
-//! The writing side of a group of volumes. All of them are read under one freeze, so a round is one moment of the whole group.
+//! The writer's side of a group of volumes. All of them are read under one freeze, so a round is consistent across the
+//! group.
 
 use std::io::{Read, Write};
 use std::time::{Duration, Instant};
@@ -6,7 +7,7 @@ use std::time::{Duration, Instant};
 use crate::original::{self, Difference};
 use crate::{Dirs, Error, Frozen, Original};
 
-/// A group of volumes that tasks write to, and what one standby is known to have of them.
+/// A group of volumes that tasks write to, and their known contents on one standby.
 #[derive(Debug)]
 pub struct Source {
     originals: Vec<Original>,
@@ -18,41 +19,41 @@ pub struct GroupDifference {
     /// Bytes that were read.
     pub read: u64,
     /// Bytes of pages that differ, before compression.
-    pub differ: u64,
+    pub changed_bytes: u64,
     /// Sockets, devices and mounts, which are not replicated.
-    pub left_out: u64,
+    pub skipped: u64,
     /// How long the writers were frozen.
-    pub stood: Duration,
+    pub frozen_for: Duration,
     parts: Vec<Difference>,
 }
 
 impl GroupDifference {
-    /// Whether the standby has everything already. Sending the stream is optional then.
+    /// Whether the standby is already up to date. Sending the stream is then optional.
     pub fn is_empty(&self) -> bool {
         self.parts.iter().all(Difference::is_empty)
     }
 }
 
 impl Source {
-    /// The standby has what its inventory says ([`crate::Target::inventory`]).
+    /// Starts from the standby's inventory ([`crate::Target::inventory`]).
     ///
     /// # Errors
     /// When the inventory is damaged or has fewer volumes than the group.
-    pub fn against(group: &[Dirs], inventory: &mut dyn Read) -> Result<Self, Error> {
-        let originals = group.iter().map(|dirs| Original::against(&dirs.data, inventory));
+    pub fn from_inventory(group: &[Dirs], inventory: &mut dyn Read) -> Result<Self, Error> {
+        let originals = group.iter().map(|dirs| Original::from_inventory(&dirs.data, inventory));
         Ok(Self { originals: originals.collect::<Result<_, _>>()? })
     }
 
-    /// See [`Original::calm_while`].
+    /// See [`Original::throttle_while`].
     #[must_use]
-    pub fn calm_while(self, calm: impl Fn() -> bool + Send + Sync + 'static) -> Self {
+    pub fn throttle_while(self, throttle: impl Fn() -> bool + Send + Sync + 'static) -> Self {
         let mut originals = self.originals.into_iter();
-        // The first volume sets the pace of the whole stream.
-        let first = originals.next().map(|first| first.calm_while(calm));
+        // The first volume's setting applies to the whole stream.
+        let first = originals.next().map(|first| first.throttle_while(throttle));
         Self { originals: first.into_iter().chain(originals).collect() }
     }
 
-    /// As [`Original::stir`] for each volume; says whether any may differ.
+    /// Runs [`Original::stir`] for each volume, and returns whether any may have changed.
     ///
     /// # Errors
     /// When a directory cannot be read.
@@ -69,7 +70,7 @@ impl Source {
         self.originals.iter_mut().for_each(Original::distrust_recent);
     }
 
-    /// Writes what differs to `out`, without freezing.
+    /// Writes the difference to `out`, without freezing.
     ///
     /// # Errors
     /// See [`Original::difference`].
@@ -81,7 +82,7 @@ impl Source {
         self.write(out, until, None)
     }
 
-    /// Writes what differs to `out`, and thaws the writers as soon as the last volume is read.
+    /// Writes the difference to `out`, and thaws the writers as soon as the last volume is read.
     ///
     /// # Errors
     /// See [`Original::moment`].
@@ -103,14 +104,14 @@ impl Source {
         let parts = original::write(&self.originals, out, until, frozen)?;
         Ok(GroupDifference {
             read: parts.iter().map(|part| part.read).sum(),
-            differ: parts.iter().map(|part| part.differ).sum(),
-            left_out: parts.iter().map(|part| part.left_out).sum(),
-            stood: parts.first().map_or(Duration::ZERO, |part| part.stood),
+            changed_bytes: parts.iter().map(|part| part.changed_bytes).sum(),
+            skipped: parts.iter().map(|part| part.skipped).sum(),
+            frozen_for: parts.first().map_or(Duration::ZERO, |part| part.frozen_for),
             parts,
         })
     }
 
-    /// The difference has arrived: the standby has it now.
+    /// Records that the standby has applied the difference.
     pub fn accept(&mut self, difference: GroupDifference) {
         for (original, part) in self.originals.iter_mut().zip(difference.parts) {
             original.accept(part);

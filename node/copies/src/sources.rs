@@ -1,72 +1,73 @@
-//! Which bytes on the other side each file here begins with, so that only the rest is sent.
+//! Chooses the basis for each local file: an existing file on the standby, so that only the differences are sent.
 //!
-//! A file that has another name now is found by its inode: moving it costs no bytes (PostgreSQL renames a log of 16 MiB for
-//! each that it has filled). A file that took the name of another one is compared with that: programs save by writing a new file
-//! and renaming it.
+//! A renamed file is found by its inode, so a move transfers no data (PostgreSQL renames a 16 MiB log segment for each
+//! one that it fills). A file that replaced another is compared with the file it replaced, because applications often
+//! save by writing a new file and renaming it.
 //!
-//! Two files here must never be written into one file there: nothing is written over what somebody else has a claim on.
+//! Two local files must never be written into the same file on the standby, so a basis that another file may use is
+//! never overwritten.
 
 use std::cell::OnceCell;
 use std::collections::HashMap;
 
-use crate::known::{Body, Known, Thing};
-use crate::steps::Name;
-use crate::tree::{Found, Kind};
+use crate::known::{RemoteEntry, RemoteFile, RemoteState};
+use crate::steps::RelPath;
+use crate::tree::{FileKind, TreeEntry};
 
-/// Smaller files are sent anew when they have another name: to set one aside costs as much.
-const WORTH_MOVING: u64 = 64 * 1024;
+/// Smaller files are resent when they are renamed, because stashing them costs as much.
+const MIN_MOVE_BYTES: u64 = 64 * 1024;
 
-/// What a file begins with.
+/// The standby's file that a local file is diffed against.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Begin<'a> {
+pub(crate) enum Basis<'a> {
     Nothing,
-    /// What its name stands for there.
-    Same(&'a Body),
-    /// What another name stands for there.
-    Moved(&'a Name, &'a Body),
+    /// The standby's file with the same name.
+    Same(&'a RemoteFile),
+    /// The standby's file with another name.
+    Moved(&'a RelPath, &'a RemoteFile),
 }
 
 #[derive(Debug)]
 pub(crate) struct Sources<'a> {
-    pub(crate) known: &'a HashMap<Name, Known>,
-    pub(crate) found: &'a [Found],
-    /// The names of each file that has several.
-    names: HashMap<u64, Vec<&'a Name>>,
+    pub(crate) known: &'a HashMap<RelPath, RemoteEntry>,
+    pub(crate) found: &'a [TreeEntry],
+    /// The names of each inode that has several hard links.
+    names: HashMap<u64, Vec<&'a RelPath>>,
     inodes: OnceCell<Inodes<'a>>,
 }
 
-/// Made only when some file is not where it was.
+/// Inode indexes, built lazily when a file has moved or been replaced.
 #[derive(Debug)]
 struct Inodes<'a> {
-    /// What the other side has of each inode, by its first name there.
-    before: HashMap<u64, (&'a Name, &'a Body)>,
+    /// The standby's file for each local inode, with its first name on the standby.
+    before: HashMap<u64, (&'a RelPath, &'a RemoteFile)>,
     now: std::collections::HashSet<u64>,
 }
 
 impl<'a> Sources<'a> {
-    pub(crate) fn new(known: &'a HashMap<Name, Known>, found: &'a [Found]) -> Self {
-        let mut names: HashMap<u64, Vec<&Name>> = HashMap::new();
+    pub(crate) fn new(known: &'a HashMap<RelPath, RemoteEntry>, found: &'a [TreeEntry]) -> Self {
+        let mut names: HashMap<u64, Vec<&RelPath>> = HashMap::new();
         for found in found {
-            if found.kind == Kind::File && found.stamp.links > 1 {
+            if found.kind == FileKind::File && found.stamp.links > 1 {
                 names.entry(found.stamp.inode).or_default().push(&found.name);
             }
         }
         Self { known, found, names, inodes: OnceCell::new() }
     }
 
-    /// The names of a file here. The first one stands for it, the others are links to that.
-    pub(crate) fn names(&self, found: &'a Found) -> &[&'a Name] {
+    /// Returns a hard-linked file's local names. The first represents the file, and the others are links to it.
+    pub(crate) fn names(&self, found: &'a TreeEntry) -> &[&'a RelPath] {
         self.names.get(&found.stamp.inode).map_or(&[], |names| names)
     }
 
-    /// The file that this name stands for there, by the first of its names.
-    fn there(&self, name: &Name) -> Option<(&'a Name, &'a Known, &'a Body)> {
+    /// Returns the standby's file with this name, resolved to the first of its hard links.
+    fn remote(&self, name: &RelPath) -> Option<(&'a RelPath, &'a RemoteEntry, &'a RemoteFile)> {
         let (mut name, mut known) = self.known.get_key_value(name)?;
-        if let Thing::Link(to) = &known.thing {
+        if let RemoteState::Link(to) = &known.state {
             (name, known) = self.known.get_key_value(to)?;
         }
-        match &known.thing {
-            Thing::File(body) => Some((name, known, body)),
+        match &known.state {
+            RemoteState::File(body) => Some((name, known, body)),
             _ => None,
         }
     }
@@ -74,8 +75,8 @@ impl<'a> Sources<'a> {
     fn inodes(&self) -> &Inodes<'a> {
         self.inodes.get_or_init(|| Inodes {
             before: (self.known.iter())
-                .filter_map(|(name, known)| match (&known.thing, known.stamp) {
-                    (Thing::File(body), Some(stamp)) => Some((stamp.inode, (name, body))),
+                .filter_map(|(name, known)| match (&known.state, known.stamp) {
+                    (RemoteState::File(body), Some(stamp)) => Some((stamp.inode, (name, body))),
                     _ => None,
                 })
                 .collect(),
@@ -83,41 +84,47 @@ impl<'a> Sources<'a> {
         })
     }
 
-    /// For a file by its first name.
-    pub(crate) fn choose(&self, found: &'a Found) -> Begin<'a> {
+    /// Chooses the basis for a file, given the entry of its first name.
+    pub(crate) fn choose(&self, found: &'a TreeEntry) -> Basis<'a> {
         let inode = found.stamp.inode;
-        let there = self.there(&found.name);
-        if let Some((_, Known { stamp: Some(stamp), .. }, body)) = there
+        let remote = self.remote(&found.name);
+        if let Some((_, RemoteEntry { stamp: Some(stamp), .. }, body)) = remote
             && stamp.inode == inode
         {
-            return Begin::Same(body);
+            return Basis::Same(body);
         }
         if let Some((name, body)) = self.inodes().before.get(&inode)
-            && body.len >= WORTH_MOVING
+            && body.len >= MIN_MOVE_BYTES
         {
-            return Begin::Moved(name, body);
+            return Basis::Moved(name, body);
         }
-        match there {
+        match remote {
             Some((first, known, body)) if self.is_free(found, first, known, body) => {
-                Begin::Same(body)
+                Basis::Same(body)
             }
-            _ => Begin::Nothing,
+            _ => Basis::Nothing,
         }
     }
 
-    /// Whether nobody else begins with what stands there under the name of this file.
-    fn is_free(&self, found: &'a Found, first: &Name, known: &Known, body: &Body) -> bool {
+    /// Whether no other file uses the standby's file of this name as its basis.
+    fn is_free(
+        &self,
+        found: &'a TreeEntry,
+        first: &RelPath,
+        known: &RemoteEntry,
+        body: &RemoteFile,
+    ) -> bool {
         match known.stamp {
             Some(stamp) if self.inodes().now.contains(&stamp.inode) => false,
             _ if body.names == 1 => true,
             Some(_) => false,
-            // Known from an inventory: the same names stand for one file on both sides.
+            // Known only from an inventory: the file must have the same set of names on both sides.
             None => {
                 let names = self.names(found);
                 names.len() == body.names
                     && *first == found.name
                     && names.iter().skip(1).all(|name| {
-                        matches!(self.known.get(*name), Some(Known { thing: Thing::Link(to), .. }) if to == first)
+                        matches!(self.known.get(*name), Some(RemoteEntry { state: RemoteState::Link(to), .. }) if to == first)
                     })
             }
         }

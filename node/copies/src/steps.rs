@@ -1,5 +1,5 @@
-//! What a difference and an inventory consist of. They travel between hosts of different versions: variants are only ever
-//! appended, and what `Data` and `Hashes` announce follows them in the stream as it is.
+//! The elements of differences and inventories. Hosts of different versions exchange them, so variants may only be
+//! appended. The payloads of `Data` and `Hashes` follow them in the stream as raw bytes.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -8,16 +8,16 @@ use std::path::Path;
 use membership::wire::Versioned;
 use serde::{Deserialize, Serialize};
 
-use crate::looks::Looks;
+use crate::metadata::FileMeta;
 
-/// The longest path that is taken, in bytes. Linux takes 4096 at a time.
-pub(crate) const LONGEST_PATH: usize = 4096;
+/// Maximum accepted path length in bytes, matching Linux's limit.
+pub(crate) const MAX_PATH_BYTES: usize = 4096;
 
-/// A name within the folder: not empty except for the folder itself, no slash at either end.
+/// A path relative to the volume's root, without a leading or trailing slash. Empty for the root itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub(crate) struct Name(pub(crate) Box<[u8]>);
+pub(crate) struct RelPath(pub(crate) Box<[u8]>);
 
-impl Name {
+impl RelPath {
     pub(crate) fn path(&self) -> &Path {
         Path::new(OsStr::from_bytes(&self.0))
     }
@@ -26,7 +26,7 @@ impl Name {
         self.0.is_empty()
     }
 
-    /// The folder that holds it, and its last part.
+    /// Splits the path into its parent and its last component.
     pub(crate) fn split(&self) -> (&[u8], &[u8]) {
         match self.0.iter().rposition(|byte| *byte == b'/') {
             Some(at) => (&self.0[..at], &self.0[at + 1..]),
@@ -45,128 +45,129 @@ impl Name {
         Self([&self.0, &b"/"[..], name].concat().into())
     }
 
-    /// Whether it stays within the folder, whoever made it up.
-    pub(crate) fn is_proper(&self) -> bool {
+    /// Whether the path, which may be untrusted, stays within the volume.
+    pub(crate) fn is_valid(&self) -> bool {
         self.is_root()
-            || self.0.len() <= LONGEST_PATH
+            || self.0.len() <= MAX_PATH_BYTES
                 && self.0.split(|byte| *byte == b'/').all(|part| {
                     !part.is_empty() && part != b"." && part != b".." && !part.contains(&0)
                 })
     }
 }
 
-/// What a file's bytes begin as, before the pages that differ are written.
+/// A file's initial content, before the changed pages are written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Source {
-    /// What stands at its name.
+pub(crate) enum FileSource {
+    /// The existing file with the same name.
     Same,
-    /// Nothing: a new file.
+    /// A new, empty file.
     New,
-    /// The file that was set aside as this number.
-    Aside(u32),
+    /// The stashed file with this number.
+    Stash(u32),
 }
 
-/// One step of a difference. Each may be repeated, and so may all of them in their order, which a crash makes necessary.
+/// One step of a difference. Each step, and the whole sequence, is idempotent, so that it can be replayed after a
+/// crash.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Step {
-    /// The first: which stream this one follows. None: the folder is emptied.
+    /// The first step, which identifies the stream that this one follows. `None` empties the directory.
     Begin {
         after: Option<u64>,
     },
-    /// A file that has another name now, or will not be overwritten. These come before all that change anything.
-    Aside {
+    /// Stashes a file that was renamed or must not be overwritten. These steps precede all steps that change anything.
+    Stash {
         number: u32,
-        name: Name,
+        name: RelPath,
     },
-    /// With everything in it.
+    /// Removes an entry recursively.
     Remove {
-        name: Name,
+        name: RelPath,
     },
-    /// A folder that is there from now on.
-    Folder {
-        name: Name,
+    /// Creates a directory.
+    Directory {
+        name: RelPath,
     },
     File {
-        name: Name,
-        source: Source,
+        name: RelPath,
+        source: FileSource,
         len: u64,
-        looks: Looks,
+        meta: FileMeta,
     },
-    /// Bytes for the last `File`, which follow.
+    /// Data for the preceding `File`. The bytes follow the step.
     Data {
         at: u64,
         len: u32,
     },
-    /// Zeros that need no room.
+    /// A range of zeros that needs no disk space.
     Hole {
         at: u64,
         len: u64,
     },
-    /// Another name of a file.
+    /// Creates a hard link.
     Link {
-        name: Name,
-        to: Name,
+        name: RelPath,
+        to: RelPath,
     },
     Symlink {
-        name: Name,
+        name: RelPath,
         target: Vec<u8>,
-        looks: Looks,
+        meta: FileMeta,
     },
     Pipe {
-        name: Name,
-        looks: Looks,
+        name: RelPath,
+        meta: FileMeta,
     },
-    /// After all that is in the folder.
+    /// Sets a directory's metadata, after all steps for its contents.
     Finish {
-        name: Name,
-        looks: Looks,
+        name: RelPath,
+        meta: FileMeta,
     },
 }
 
 impl Versioned for Step {
     const TAG: u8 = b'd';
     const VERSION: u8 = 1;
-    /// Attributes have the most, at most 64 KiB each.
+    /// Extended attributes dominate the size, at up to 64 KiB each.
     const LIMIT: usize = 1024 * 1024;
 }
 
-/// One thing that a copy has.
+/// One element of an inventory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Piece {
-    Folder {
-        name: Name,
-        looks: Looks,
+pub(crate) enum InventoryItem {
+    Directory {
+        name: RelPath,
+        meta: FileMeta,
     },
     File {
-        name: Name,
+        name: RelPath,
         len: u64,
-        looks: Looks,
+        meta: FileMeta,
     },
-    /// Hashes of pages of the last `File`, 8 bytes each, which follow.
+    /// Page hashes of the preceding `File`. They follow the element, 8 bytes each.
     Hashes {
         part: u64,
         count: u32,
     },
     Link {
-        name: Name,
-        to: Name,
+        name: RelPath,
+        to: RelPath,
     },
     Symlink {
-        name: Name,
+        name: RelPath,
         target: Vec<u8>,
-        looks: Looks,
+        meta: FileMeta,
     },
     Pipe {
-        name: Name,
-        looks: Looks,
+        name: RelPath,
+        meta: FileMeta,
     },
-    /// What a difference cannot make, and will remove.
+    /// An entry that a difference cannot create, and will remove.
     Other {
-        name: Name,
+        name: RelPath,
     },
 }
 
-impl Versioned for Piece {
+impl Versioned for InventoryItem {
     const TAG: u8 = b'p';
     const VERSION: u8 = 1;
     const LIMIT: usize = 1024 * 1024;
@@ -178,11 +179,11 @@ mod tests {
 
     use super::*;
 
-    /// Fails when the layout of anything that travels changes: append variants, or raise the version.
+    /// Fails when the wire format changes: append variants, or raise the version.
     #[test]
-    fn the_layout_between_hosts_stands_still() {
-        let name = || Name(b"a/b"[..].into());
-        let looks = || Looks {
+    fn wire_format_is_stable() {
+        let name = || RelPath(b"a/b"[..].into());
+        let meta = || FileMeta {
             mode: 0o4751,
             owner: 1000,
             group: 7,
@@ -192,27 +193,36 @@ mod tests {
         let steps = [
             Step::Begin { after: None },
             Step::Begin { after: Some(300) },
-            Step::Aside { number: 1, name: name() },
+            Step::Stash { number: 1, name: name() },
             Step::Remove { name: name() },
-            Step::Folder { name: Name::default() },
-            Step::File { name: name(), source: Source::Same, len: 5000, looks: looks() },
-            Step::File { name: name(), source: Source::New, len: 0, looks: Looks::default() },
-            Step::File { name: name(), source: Source::Aside(1), len: 1, looks: Looks::default() },
+            Step::Directory { name: RelPath::default() },
+            Step::File { name: name(), source: FileSource::Same, len: 5000, meta: meta() },
+            Step::File { name: name(), source: FileSource::New, len: 0, meta: FileMeta::default() },
+            Step::File {
+                name: name(),
+                source: FileSource::Stash(1),
+                len: 1,
+                meta: FileMeta::default(),
+            },
             Step::Data { at: 4096, len: 904 },
             Step::Hole { at: 0, len: 4096 },
             Step::Link { name: name(), to: name() },
-            Step::Symlink { name: name(), target: b"/x".to_vec(), looks: Looks::default() },
-            Step::Pipe { name: name(), looks: Looks::default() },
-            Step::Finish { name: name(), looks: Looks::default() },
+            Step::Symlink { name: name(), target: b"/x".to_vec(), meta: FileMeta::default() },
+            Step::Pipe { name: name(), meta: FileMeta::default() },
+            Step::Finish { name: name(), meta: FileMeta::default() },
         ];
         let pieces = [
-            Piece::Folder { name: name(), looks: Looks::default() },
-            Piece::File { name: name(), len: 5000, looks: Looks::default() },
-            Piece::Hashes { part: 300, count: 64 },
-            Piece::Link { name: name(), to: name() },
-            Piece::Symlink { name: name(), target: b"/x".to_vec(), looks: Looks::default() },
-            Piece::Pipe { name: name(), looks: Looks::default() },
-            Piece::Other { name: name() },
+            InventoryItem::Directory { name: name(), meta: FileMeta::default() },
+            InventoryItem::File { name: name(), len: 5000, meta: FileMeta::default() },
+            InventoryItem::Hashes { part: 300, count: 64 },
+            InventoryItem::Link { name: name(), to: name() },
+            InventoryItem::Symlink {
+                name: name(),
+                target: b"/x".to_vec(),
+                meta: FileMeta::default(),
+            },
+            InventoryItem::Pipe { name: name(), meta: FileMeta::default() },
+            InventoryItem::Other { name: name() },
         ];
         let hex = |bytes: Vec<u8>| -> String { bytes.iter().map(|b| format!("{b:02x}")).collect() };
         let mut all: Vec<String> = Vec::new();
@@ -223,7 +233,7 @@ mod tests {
         }
         for piece in pieces {
             let bytes = encode(&piece).unwrap();
-            assert_eq!(decode::<Piece>(&bytes).unwrap(), piece);
+            assert_eq!(decode::<InventoryItem>(&bytes).unwrap(), piece);
             all.push(hex(bytes));
         }
         assert_eq!(all, GOLDEN);
@@ -254,13 +264,13 @@ mod tests {
     ];
 
     #[test]
-    fn no_name_leads_out() {
-        for proper in ["", "a", "a/b", "..a/.b", "a b"] {
-            assert!(Name(proper.as_bytes().into()).is_proper(), "{proper:?}");
+    fn paths_cannot_escape_the_volume() {
+        for valid in ["", "a", "a/b", "..a/.b", "a b"] {
+            assert!(RelPath(valid.as_bytes().into()).is_valid(), "{valid:?}");
         }
         for bad in ["/", "/a", "a/", "a//b", ".", "..", "a/..", "../a", "a/./b", "a\0b"] {
-            assert!(!Name(bad.as_bytes().into()).is_proper(), "{bad:?}");
+            assert!(!RelPath(bad.as_bytes().into()).is_valid(), "{bad:?}");
         }
-        assert!(!Name(vec![b'a'; LONGEST_PATH + 1].into()).is_proper());
+        assert!(!RelPath(vec![b'a'; MAX_PATH_BYTES + 1].into()).is_valid());
     }
 }

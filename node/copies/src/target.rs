@@ -1,15 +1,15 @@
 //! The standby side of a group of volumes, and the state of volumes on disk.
 //!
 //! A group's stream is the streams of its volumes, one after the other. Each volume has its own mark and seal. Only rounds are
-//! atomic across the group: a crash during another operation can leave different marks, each true of its volume.
+//! atomic across the group: a crash during another operation can leave different marks, each correct for its volume.
 
 use std::collections::HashSet;
 use std::io::{self, Read, Write};
 use std::path::PathBuf;
 
 use crate::journal::{Stage, sync_directory};
-use crate::mark::Stored;
-use crate::tree::{BLOCK, Kind};
+use crate::mark::StoredMark;
+use crate::tree::{BLOCK, FileKind};
 use crate::{Copy, Error, Mark, Position, copy, seal};
 
 /// The directories of one volume.
@@ -18,7 +18,7 @@ pub struct Dirs {
     /// The directory that containers mount.
     pub data: PathBuf,
     /// For the mark, seal and journal: on the same file system as `data`, and not inside it.
-    pub beside: PathBuf,
+    pub meta_dir: PathBuf,
 }
 
 /// The state of one volume on disk.
@@ -32,7 +32,7 @@ pub struct Inspection {
     pub fingerprint: u64,
     /// The fingerprint when the directory last became a copy. None for other marks, and for copies made by protocol 8.
     pub seal: Option<u64>,
-    /// It is marked as written, but still has the files of the copy at this position.
+    /// Set if the directory is marked as written but still has the files of the copy at this position.
     pub former: Option<Position>,
     /// Allocated size.
     pub bytes: u64,
@@ -52,31 +52,31 @@ pub fn inspect(group: &[Dirs]) -> Result<Vec<Inspection>, Error> {
 /// # Errors
 /// When the data directory is missing or unreadable.
 pub fn peek(dirs: &Dirs) -> Result<Inspection, Error> {
-    let stored = Stored::read(&dirs.beside)?;
+    let stored = StoredMark::read(&dirs.meta_dir)?;
     let entries = seal::settled_walk(&dirs.data)?;
     let mut linked = HashSet::new();
     let counted = entries.iter().filter(|found| match found.kind {
-        Kind::Other => false,
-        Kind::File if found.stamp.links > 1 => linked.insert(found.stamp.inode),
+        FileKind::Other => false,
+        FileKind::File if found.stamp.links > 1 => linked.insert(found.stamp.inode),
         _ => true,
     });
     let fingerprint = seal::fingerprint(&entries);
-    let is_written = matches!(stored, Some(Stored { mark: Mark::Written { .. }, .. }));
+    let is_written = matches!(stored, Some(StoredMark { mark: Mark::Written { .. }, .. }));
     Ok(Inspection {
         mark: stored.map(|stored| stored.mark),
-        own: stored.is_some_and(Stored::is_own),
+        own: stored.is_some_and(StoredMark::is_own),
         empty: entries.len() == 1,
         fingerprint,
-        former: is_written.then(|| seal::position_of(&dirs.beside, fingerprint)).flatten(),
-        seal: seal::read(&dirs.beside, stored)?,
+        former: is_written.then(|| seal::position_of(&dirs.meta_dir, fingerprint)).flatten(),
+        seal: seal::read(&dirs.meta_dir, stored)?,
         bytes: counted.map(|found| found.blocks * BLOCK).sum(),
     })
 }
 
 /// Creates no directory: a missing volume must not turn into an empty one.
 fn finish_round(dirs: &Dirs) -> Result<(), Error> {
-    if dirs.data.exists() && Stage::ALL.iter().any(|stage| stage.path(&dirs.beside).exists()) {
-        Copy::open(&dirs.data, &dirs.beside)?;
+    if dirs.data.exists() && Stage::ALL.iter().any(|stage| stage.path(&dirs.meta_dir).exists()) {
+        Copy::open(&dirs.data, &dirs.meta_dir)?;
     }
     Ok(())
 }
@@ -86,18 +86,19 @@ fn finish_round(dirs: &Dirs) -> Result<(), Error> {
 /// # Errors
 /// When the disk fails, or a committed round cannot be applied.
 pub fn unmark(group: &[Dirs]) -> Result<(), Error> {
-    for dirs in group.iter().filter(|dirs| dirs.beside.exists()) {
+    for dirs in group.iter().filter(|dirs| dirs.meta_dir.exists()) {
         finish_round(dirs)?;
-        Stage::ALL.into_iter().try_for_each(|stage| stage.remove(&dirs.beside))?;
+        Stage::ALL.into_iter().try_for_each(|stage| stage.remove(&dirs.meta_dir))?;
         // In this order: a modified copy must never be left marked but unsealed.
-        Stored::remove(&dirs.beside)?;
-        sync_directory(&dirs.beside)?;
-        seal::remove(&dirs.beside)?;
+        StoredMark::remove(&dirs.meta_dir)?;
+        sync_directory(&dirs.meta_dir)?;
+        seal::remove(&dirs.meta_dir)?;
     }
     Ok(())
 }
 
-/// The standby copies of a group of volumes. Every operation reads the marks anew, so [`inspect`] and [`unmark`] may be called
+/// The standby copies of a group of volumes. Every operation reloads the marks, so [`inspect`] and [`unmark`] may be
+/// called
 /// between operations.
 #[derive(Debug)]
 pub struct Target {
@@ -110,7 +111,7 @@ impl Target {
     /// # Errors
     /// When a disk fails or is full.
     pub fn open(group: &[Dirs]) -> Result<Self, Error> {
-        let copies = group.iter().map(|dirs| Copy::open(&dirs.data, &dirs.beside));
+        let copies = group.iter().map(|dirs| Copy::open(&dirs.data, &dirs.meta_dir));
         Ok(Self { copies: copies.collect::<Result<_, _>>()? })
     }
 
@@ -120,7 +121,7 @@ impl Target {
         first.filter(|_| self.copies.iter().all(|copy| copy.position() == first))
     }
 
-    /// Reads every file and writes its hashes, for [`crate::Source::against`].
+    /// Reads every file and writes its hashes, for [`crate::Source::from_inventory`].
     ///
     /// # Errors
     /// See [`Copy::inventory`].
@@ -128,7 +129,7 @@ impl Target {
         self.copies.iter().try_for_each(|copy| copy.inventory(out))
     }
 
-    /// As [`Copy::fill`] for each volume in turn. `progress` gets the total number of stream bytes received.
+    /// As [`Copy::fill`] for each volume in turn. `progress` receives the total number of stream bytes received.
     ///
     /// # Errors
     /// See [`Copy::fill`]. All seals are checked before the first volume is changed.
@@ -137,7 +138,7 @@ impl Target {
         from: &mut dyn Read,
         progress: &mut dyn FnMut(u64),
     ) -> Result<(), Error> {
-        self.settle()?;
+        self.recover()?;
         for copy in self.copies.iter().skip(1) {
             copy.check_seal()?;
         }
@@ -152,25 +153,26 @@ impl Target {
         Ok(())
     }
 
-    /// As [`Copy::round_within`], for all volumes or none, also across a crash. `room` is for the whole group.
+    /// As [`Copy::round_within`], for all volumes or none, also across a crash. `max_growth` applies to the whole
+    /// group.
     ///
     /// # Errors
     /// See [`Copy::round`].
     pub fn round_within(
         &mut self,
-        room: u64,
+        max_growth: u64,
         from: &mut dyn Read,
         position: Position,
     ) -> Result<(), Error> {
-        copy::round(&mut self.copies, room, from, position)
+        copy::round(&mut self.copies, max_growth, from, position)
     }
 
-    /// A task is about to write here: the volumes are not copies until they are sealed again.
+    /// Marks the volumes as written by a task: they are not copies until they are sealed again.
     ///
     /// # Errors
     /// When the disk fails, or a committed round cannot be applied.
     pub fn begin_writing(&mut self, epoch: u64) -> Result<(), Error> {
-        self.settle()?;
+        self.recover()?;
         self.copies.iter_mut().try_for_each(|copy| copy.begin_writing(epoch))
     }
 
@@ -187,7 +189,7 @@ impl Target {
             let cause = io::Error::new(io::ErrorKind::InvalidInput, cause);
             return Err(Error::File { action: "seal", path: "a group".into(), cause });
         }
-        self.settle()?;
+        self.recover()?;
         if self.copies.iter().any(Copy::is_filling) {
             return Err(Error::Unfilled);
         }
@@ -195,16 +197,16 @@ impl Target {
         pairs.try_for_each(|(copy, fingerprint)| copy.seal(position, *fingerprint))
     }
 
-    /// Seals every copy that has no seal as it is now. Marks and existing seals stay as they are.
+    /// Seals the current state of every copy that has no seal. Marks and existing seals are unchanged.
     ///
     /// # Errors
     /// When the disk fails.
     pub fn adopt_seal(&mut self) -> Result<(), Error> {
-        self.settle()?;
+        self.recover()?;
         self.copies.iter_mut().try_for_each(Copy::adopt_seal)
     }
 
-    fn settle(&mut self) -> Result<(), Error> {
-        self.copies.iter_mut().try_for_each(Copy::settle)
+    fn recover(&mut self) -> Result<(), Error> {
+        self.copies.iter_mut().try_for_each(Copy::recover)
     }
 }

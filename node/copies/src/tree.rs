@@ -1,5 +1,5 @@
-//! A folder whose content somebody else may change at any time, or made up. Every name is opened part by part without
-//! following a link, so that no name leads out of it.
+//! Safe access to a directory tree whose contents are untrusted and may change at any time. Every path is opened one
+//! component at a time without following symbolic links, so no path can escape the tree.
 
 use std::cell::RefCell;
 use std::ffi::OsStr;
@@ -15,21 +15,21 @@ use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, Statx, StatxFlags, openat
 use rustix::io::Errno;
 
 use crate::Error;
-use crate::steps::Name;
+use crate::steps::RelPath;
 
-/// What kind of thing a name stands for. Sockets and devices are `Other`, and so is where another file system begins.
+/// The type of a directory entry. Sockets, devices and mount points are `Other`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
-    Folder,
+pub(crate) enum FileKind {
+    Directory,
     File,
     Symlink,
     Pipe,
     Other,
 }
 
-/// What changes when something is changed, as far as time stamps can be believed; see [`crate::original`].
+/// The metadata used to detect changes. See [`crate::original`] for when it can be trusted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Stamp {
+pub(crate) struct FileStamp {
     pub(crate) inode: u64,
     pub(crate) len: u64,
     pub(crate) links: u32,
@@ -38,76 +38,81 @@ pub(crate) struct Stamp {
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct Found {
-    pub(crate) name: Name,
-    pub(crate) kind: Kind,
+pub(crate) struct TreeEntry {
+    pub(crate) name: RelPath,
+    pub(crate) kind: FileKind,
     pub(crate) mode: u16,
     pub(crate) owner: u32,
     pub(crate) group: u32,
     /// Allocated size, in units of [`BLOCK`].
     pub(crate) blocks: u64,
-    pub(crate) stamp: Stamp,
+    pub(crate) stamp: FileStamp,
 }
 
-/// Bytes of the unit in which `stat` reports allocated size.
+/// The unit, in bytes, in which `stat` reports allocated size.
 pub(crate) const BLOCK: u64 = 512;
 
-/// The folder, opened once: it stays the same one whatever happens to its name.
+/// A directory tree, held by descriptor so that renaming its root has no effect.
 #[derive(Debug)]
 pub(crate) struct Tree {
     path: PathBuf,
     root: Rc<OwnedFd>,
     device: (u32, u32),
-    /// The folder that was opened last. Files of one folder come one after the other.
-    near: RefCell<Option<Near>>,
+    /// The most recently opened directory, cached because its files are usually accessed consecutively.
+    last_dir: RefCell<Option<CachedDir>>,
 }
 
-/// What another thread needs to look at the same folder.
+/// A handle from which another thread can open the same tree.
 #[derive(Debug)]
-pub(crate) struct Root<'a> {
+pub(crate) struct TreeHandle<'a> {
     path: &'a Path,
     root: BorrowedFd<'a>,
     device: (u32, u32),
 }
 
-impl Root<'_> {
+impl TreeHandle<'_> {
     pub(crate) fn tree(&self) -> Result<Tree, Error> {
         let root = self.root.try_clone_to_owned().map_err(Error::file("open", self.path))?;
         let (path, device) = (self.path.to_owned(), self.device);
-        Ok(Tree { path, root: Rc::new(root), device, near: RefCell::default() })
+        Ok(Tree { path, root: Rc::new(root), device, last_dir: RefCell::default() })
     }
 }
 
-/// A folder, by its name.
-type Near = (Box<[u8]>, Rc<OwnedFd>);
+/// An open directory and its relative path.
+type CachedDir = (Box<[u8]>, Rc<OwnedFd>);
 
-/// Whether the error says that there is nothing of that name (any more).
+/// Whether the error means that the entry does not exist, or no longer does.
 pub(crate) fn is_gone(error: &io::Error) -> bool {
     [Errno::NOENT, Errno::NOTDIR, Errno::LOOP]
         .iter()
         .any(|gone| error.raw_os_error() == Some(gone.raw_os_error()))
 }
 
-const FOLDER: OFlags =
+const DIR_FLAGS: OFlags =
     OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
 impl Tree {
     pub(crate) fn open(path: &Path) -> Result<Self, Error> {
         let open = || {
-            let root = rustix::fs::open(path, FOLDER, Mode::empty())?;
+            let root = rustix::fs::open(path, DIR_FLAGS, Mode::empty())?;
             let stat = statx(&root, "", AtFlags::EMPTY_PATH, StatxFlags::BASIC_STATS)?;
             Ok::<_, io::Error>((root, (stat.stx_dev_major, stat.stx_dev_minor)))
         };
         let (root, device) = open().map_err(Error::file("open", path))?;
-        Ok(Self { path: path.to_owned(), root: Rc::new(root), device, near: RefCell::default() })
+        Ok(Self {
+            path: path.to_owned(),
+            root: Rc::new(root),
+            device,
+            last_dir: RefCell::default(),
+        })
     }
 
-    pub(crate) fn opened(&self) -> Root<'_> {
-        Root { path: &self.path, root: self.root.as_fd(), device: self.device }
+    pub(crate) fn handle(&self) -> TreeHandle<'_> {
+        TreeHandle { path: &self.path, root: self.root.as_fd(), device: self.device }
     }
 
-    /// For messages.
-    pub(crate) fn full(&self, name: &Name) -> PathBuf {
+    /// Returns the full path, for messages.
+    pub(crate) fn full_path(&self, name: &RelPath) -> PathBuf {
         if name.is_root() { self.path.clone() } else { self.path.join(name.path()) }
     }
 
@@ -115,43 +120,43 @@ impl Tree {
         &self.root
     }
 
-    /// The folder of this name, which is empty for the whole.
-    pub(crate) fn folder(&self, name: &[u8]) -> io::Result<Rc<OwnedFd>> {
+    /// Opens the directory with this relative path. The empty path is the root.
+    pub(crate) fn dir(&self, name: &[u8]) -> io::Result<Rc<OwnedFd>> {
         if name.is_empty() {
             return Ok(self.root.clone());
         }
-        if let Some((near, folder)) = &*self.near.borrow()
-            && **near == *name
+        if let Some((cached_name, dir)) = &*self.last_dir.borrow()
+            && **cached_name == *name
         {
-            return Ok(folder.clone());
+            return Ok(dir.clone());
         }
-        let mut folder = self.root.clone();
+        let mut dir = self.root.clone();
         for part in name.split(|byte| *byte == b'/') {
-            folder = Rc::new(openat(&folder, OsStr::from_bytes(part), FOLDER, Mode::empty())?);
+            dir = Rc::new(openat(&dir, OsStr::from_bytes(part), DIR_FLAGS, Mode::empty())?);
         }
-        *self.near.borrow_mut() = Some((name.into(), folder.clone()));
-        Ok(folder)
+        *self.last_dir.borrow_mut() = Some((name.into(), dir.clone()));
+        Ok(dir)
     }
 
-    /// Has to be called when a folder was removed: another one may get its name.
-    pub(crate) fn forget_folders(&self) {
-        *self.near.borrow_mut() = None;
+    /// Must be called after a directory is removed, because its name may be reused.
+    pub(crate) fn clear_dir_cache(&self) {
+        *self.last_dir.borrow_mut() = None;
     }
 
-    /// The folder that holds it, and its name there.
-    pub(crate) fn place<'a>(&self, name: &'a Name) -> io::Result<(Rc<OwnedFd>, &'a OsStr)> {
+    /// Returns an entry's open parent directory and its file name.
+    pub(crate) fn locate<'a>(&self, name: &'a RelPath) -> io::Result<(Rc<OwnedFd>, &'a OsStr)> {
         let (parent, last) = name.split();
-        Ok((self.folder(parent)?, OsStr::from_bytes(last)))
+        Ok((self.dir(parent)?, OsStr::from_bytes(last)))
     }
 
-    /// A regular file; anything else is as good as gone.
-    pub(crate) fn file(&self, name: &Name, how: OFlags) -> io::Result<File> {
-        let (folder, last) = self.place(name)?;
-        // A pipe of that name must not make this wait.
-        let how = how | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
-        // Reading is no use of the file. Only its owner and root may say so.
-        let file = match openat(&folder, last, how | OFlags::NOATIME, Mode::empty()) {
-            Err(Errno::PERM) => openat(&folder, last, how, Mode::empty())?,
+    /// Opens a regular file. Any other kind of entry is reported as not found.
+    pub(crate) fn file(&self, name: &RelPath, flags: OFlags) -> io::Result<File> {
+        let (dir, last) = self.locate(name)?;
+        // Opening a FIFO with this name must not block.
+        let flags = flags | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        // Avoid updating the access time. Only the file's owner and root may use `O_NOATIME`.
+        let file = match openat(&dir, last, flags | OFlags::NOATIME, Mode::empty()) {
+            Err(Errno::PERM) => openat(&dir, last, flags, Mode::empty())?,
             opened => opened?,
         };
         let file = File::from(file);
@@ -161,99 +166,98 @@ impl Tree {
         Ok(file)
     }
 
-    /// What stands there now.
-    pub(crate) fn look(&self, name: &Name) -> io::Result<Found> {
-        let (folder, last) = self.place(name)?;
-        Ok(Found { name: name.clone(), ..self.stat(&folder, last)? })
+    /// Returns the current metadata of an entry.
+    pub(crate) fn lookup(&self, name: &RelPath) -> io::Result<TreeEntry> {
+        let (dir, last) = self.locate(name)?;
+        Ok(TreeEntry { name: name.clone(), ..self.stat(&dir, last)? })
     }
 
-    /// What stands there now, without its name. Of the folder itself where `last` is empty.
-    pub(crate) fn stat(&self, folder: &OwnedFd, last: &OsStr) -> io::Result<Found> {
+    /// Returns an entry's current metadata with an empty name. An empty `last` means the directory itself.
+    pub(crate) fn stat(&self, dir: &OwnedFd, last: &OsStr) -> io::Result<TreeEntry> {
         let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::EMPTY_PATH;
-        let stat = statx(folder, last, flags, StatxFlags::BASIC_STATS)?;
-        Ok(self.found(Name::default(), &stat))
+        let stat = statx(dir, last, flags, StatxFlags::BASIC_STATS)?;
+        Ok(self.entry_from_stat(RelPath::default(), &stat))
     }
 
-    /// Everything in it, itself included, ordered by name: what holds something comes before it.
-    pub(crate) fn walk(&self, until: Option<Instant>) -> Result<Vec<Found>, Error> {
-        let root = Name::default();
-        let mut all = vec![self.look(&root).map_err(Error::file("read", &self.path))?];
-        self.below(vec![root], &mut all, until)?;
+    /// Lists the whole tree including its root, sorted by path, so that a directory precedes its contents.
+    pub(crate) fn walk(&self, until: Option<Instant>) -> Result<Vec<TreeEntry>, Error> {
+        let root = RelPath::default();
+        let mut all = vec![self.lookup(&root).map_err(Error::file("read", &self.path))?];
+        self.walk_below(vec![root], &mut all, until)?;
         all.sort_unstable_by(|a, b| a.name.cmp(&b.name));
         Ok(all)
     }
 
-    /// Everything in these folders.
-    pub(crate) fn below(
+    /// Lists these directories recursively into `all`.
+    pub(crate) fn walk_below(
         &self,
-        mut folders: Vec<Name>,
-        all: &mut Vec<Found>,
+        mut dirs: Vec<RelPath>,
+        all: &mut Vec<TreeEntry>,
         until: Option<Instant>,
     ) -> Result<(), Error> {
-        while let Some(folder) = folders.pop() {
-            match self.list(&folder, all, &mut folders, until) {
-                // Somebody removed it meanwhile.
-                Err(Error::File { cause, .. }) if is_gone(&cause) && !folder.is_root() => {}
+        while let Some(dir) = dirs.pop() {
+            match self.list(&dir, all, &mut dirs, until) {
+                // The directory was removed concurrently.
+                Err(Error::File { cause, .. }) if is_gone(&cause) && !dir.is_root() => {}
                 listed => listed?,
             }
         }
         Ok(())
     }
 
-    /// What is in a folder, and which folders are among it.
+    /// Appends a directory's entries to `all`, and its subdirectories to `dirs`.
     pub(crate) fn list(
         &self,
-        name: &Name,
-        all: &mut Vec<Found>,
-        folders: &mut Vec<Name>,
+        name: &RelPath,
+        all: &mut Vec<TreeEntry>,
+        dirs: &mut Vec<RelPath>,
         until: Option<Instant>,
     ) -> Result<(), Error> {
-        let failed = |cause: io::Error| Error::file("list", &self.full(name))(cause);
-        let folder = self.folder(&name.0).map_err(failed)?;
-        for (count, entry) in Dir::read_from(&folder).map_err(|e| failed(e.into()))?.enumerate() {
+        let failed = |cause: io::Error| Error::file("list", &self.full_path(name))(cause);
+        let dir = self.dir(&name.0).map_err(failed)?;
+        for (count, entry) in Dir::read_from(&dir).map_err(|e| failed(e.into()))?.enumerate() {
             if count % 256 == 0 && until.is_some_and(|until| Instant::now() > until) {
-                return Err(Error::TooSlow);
+                return Err(Error::Timeout);
             }
             let entry = entry.map_err(|e| failed(e.into()))?;
             let last = entry.file_name();
             if [&b"."[..], b".."].contains(&last.to_bytes()) {
                 continue;
             }
-            let stat =
-                match statx(&folder, last, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::BASIC_STATS) {
-                    Err(Errno::NOENT) => continue,
-                    stat => stat.map_err(|e| failed(e.into()))?,
-                };
-            let mut found = self.found(name.child(last.to_bytes()), &stat);
-            if !found.name.is_proper() {
-                // Nobody can open it by its whole name either.
-                found.kind = Kind::Other;
+            let stat = match statx(&dir, last, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::BASIC_STATS) {
+                Err(Errno::NOENT) => continue,
+                stat => stat.map_err(|e| failed(e.into()))?,
+            };
+            let mut found = self.entry_from_stat(name.child(last.to_bytes()), &stat);
+            if !found.name.is_valid() {
+                // The entry cannot be opened by its full path either.
+                found.kind = FileKind::Other;
             }
-            if found.kind == Kind::Folder {
-                folders.push(found.name.clone());
+            if found.kind == FileKind::Directory {
+                dirs.push(found.name.clone());
             }
             all.push(found);
         }
         Ok(())
     }
 
-    fn found(&self, name: Name, stat: &Statx) -> Found {
+    fn entry_from_stat(&self, name: RelPath, stat: &Statx) -> TreeEntry {
         let kind = match FileType::from_raw_mode(stat.stx_mode.into()) {
-            _ if (stat.stx_dev_major, stat.stx_dev_minor) != self.device => Kind::Other,
-            FileType::Directory => Kind::Folder,
-            FileType::RegularFile => Kind::File,
-            FileType::Symlink => Kind::Symlink,
-            FileType::Fifo => Kind::Pipe,
-            _ => Kind::Other,
+            _ if (stat.stx_dev_major, stat.stx_dev_minor) != self.device => FileKind::Other,
+            FileType::Directory => FileKind::Directory,
+            FileType::RegularFile => FileKind::File,
+            FileType::Symlink => FileKind::Symlink,
+            FileType::Fifo => FileKind::Pipe,
+            _ => FileKind::Other,
         };
-        Found {
+        TreeEntry {
             name,
             kind,
             mode: stat.stx_mode & 0o7777,
             owner: stat.stx_uid,
             group: stat.stx_gid,
             blocks: stat.stx_blocks,
-            stamp: Stamp {
+            stamp: FileStamp {
                 inode: stat.stx_ino,
                 len: stat.stx_size,
                 links: stat.stx_nlink,

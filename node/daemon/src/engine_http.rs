@@ -1,4 +1,4 @@
-//! One request to the local engine over a connection of its own, as the docker command line makes it.
+//! A minimal HTTP client for the local engine. Like the docker CLI, it uses one connection per request.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -15,36 +15,36 @@ use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixStream;
 
-/// The newest minor version of the engine's API 1 that is known here. A newer engine is asked in this one's way.
+/// The newest minor version of engine API 1.x that shoal knows. Newer engines are addressed with this version.
 pub(crate) const NEWEST_KNOWN: u32 = bollard::API_DEFAULT_VERSION.minor_version as u32;
 
-/// The version to speak with an engine that has those from `oldest` to `newest`.
+/// The version to use with an engine that supports `oldest` to `newest`.
 pub(crate) fn common_version(oldest: u32, newest: u32) -> u32 {
     newest.min(NEWEST_KNOWN).max(oldest)
 }
 
-/// The minor version that was agreed on with each engine, by its socket.
-static AGREED: Mutex<BTreeMap<PathBuf, u32>> = Mutex::new(BTreeMap::new());
+/// The negotiated minor version of each engine, by socket.
+static NEGOTIATED: Mutex<BTreeMap<PathBuf, u32>> = Mutex::new(BTreeMap::new());
 
-fn all_agreed() -> MutexGuard<'static, BTreeMap<PathBuf, u32>> {
-    // Nothing panics while it is held.
-    AGREED.lock().unwrap_or_else(PoisonError::into_inner)
+fn negotiated() -> MutexGuard<'static, BTreeMap<PathBuf, u32>> {
+    // No code panics while holding the lock.
+    NEGOTIATED.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// From now on requests to this engine name this minor version.
-pub(crate) fn agree(socket: &Path, minor: u32) {
-    all_agreed().insert(socket.to_owned(), minor);
+/// Sets the minor version for all later requests to this engine.
+pub(crate) fn set_negotiated_version(socket: &Path, minor: u32) {
+    negotiated().insert(socket.to_owned(), minor);
 }
 
-/// 0 before the engine was asked.
-pub(crate) fn agreed_version(socket: &Path) -> u32 {
-    all_agreed().get(socket).copied().unwrap_or(0)
+/// The negotiated minor version; 0 before negotiation.
+pub(crate) fn negotiated_version(socket: &Path) -> u32 {
+    negotiated().get(socket).copied().unwrap_or(0)
 }
 
-/// The request with the API's version in its path.
-pub(crate) fn named<B>(mut request: Request<B>, minor: u32) -> Request<B> {
+/// Prefixes the request's path with the API version.
+pub(crate) fn with_version<B>(mut request: Request<B>, minor: u32) -> Request<B> {
     let uri = request.uri();
-    // By these two an engine is asked what it speaks, also after another one has taken its place.
+    // These two are used for negotiation, which must also work after the engine is replaced.
     if minor == 0 || matches!(uri.path(), "/_ping" | "/version") {
         return request;
     }
@@ -57,23 +57,23 @@ pub(crate) fn named<B>(mut request: Request<B>, minor: u32) -> Request<B> {
     request
 }
 
-/// A request of the node's own, in the version that was agreed on. As [`send`].
-pub(crate) async fn ask(
+/// Like [`send`], but with the negotiated API version. For the node's own requests.
+pub(crate) async fn send_versioned(
     socket: &Path,
     request: Request<Body>,
 ) -> Result<Response<Incoming>, String> {
-    send(socket, named(request, agreed_version(socket))).await
+    send(socket, with_version(request, negotiated_version(socket))).await
 }
 
-/// How long an engine may take for what it knows by heart.
-const ANSWER_TIME: Duration = Duration::from_secs(15);
-const MAX_ANSWER_BYTES: usize = 4 * 1024 * 1024;
+/// Timeout for simple queries.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(15);
+const MAX_RESPONSE_BYTES: usize = 4 * 1024 * 1024;
 
-/// A short question with a short answer. What is no JSON is null.
+/// Sends a small request and parses the response as JSON. A body that is not JSON becomes null.
 ///
 /// # Errors
-/// Why there is no answer, in words.
-pub(crate) async fn ask_json(
+/// A description of the failure.
+pub(crate) async fn request_json(
     socket: &Path,
     method: Method,
     path: &str,
@@ -89,31 +89,31 @@ pub(crate) async fn ask_json(
             .header(CONTENT_LENGTH, body.len())
             .body(Body::from(body))
             .map_err(|error| error.to_string())?;
-        let answer = ask(socket, request).await?;
-        let status = answer.status();
-        let body = Limited::new(answer.into_body(), MAX_ANSWER_BYTES).collect().await;
+        let response = send_versioned(socket, request).await?;
+        let status = response.status();
+        let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await;
         let body = body.map_err(|error| error.to_string())?.to_bytes();
         Ok((status, serde_json::from_slice(&body).unwrap_or_default()))
     };
-    let answer = tokio::time::timeout(ANSWER_TIME, exchange).await;
-    answer.map_err(|_| "the engine does not answer".to_owned())?
+    let response = tokio::time::timeout(QUERY_TIMEOUT, exchange).await;
+    response.map_err(|_| "the engine does not respond".to_owned())?
 }
 
-/// How long an engine may take to accept a connection.
-const CONNECT_TIME: Duration = Duration::from_secs(5);
+/// Timeout for connecting to the engine.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Only connecting has a deadline here: `docker wait` may take days. Dropping the future or the body ends
-/// the call.
+/// Sends one request. Only connecting has a timeout, because `docker wait` may take days. Dropping the future or the
+/// body cancels the call.
 ///
 /// # Errors
-/// Why there is no answer, in words.
+/// A description of the failure.
 pub(crate) async fn send(
     socket: &Path,
     request: Request<Body>,
 ) -> Result<Response<Incoming>, String> {
-    let stream = tokio::time::timeout(CONNECT_TIME, UnixStream::connect(socket))
+    let stream = tokio::time::timeout(CONNECT_TIMEOUT, UnixStream::connect(socket))
         .await
-        .map_err(|_| format!("no connection within {CONNECT_TIME:?}"))?
+        .map_err(|_| format!("no connection within {CONNECT_TIMEOUT:?}"))?
         .map_err(|error| error.to_string())?;
     send_over(stream, request).await
 }
@@ -121,7 +121,7 @@ pub(crate) async fn send(
 /// Sends one request over a connection that is used for nothing else.
 ///
 /// # Errors
-/// Why there is no response.
+/// A description of the failure.
 pub(crate) async fn send_over(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     request: Request<Body>,
@@ -130,9 +130,9 @@ pub(crate) async fn send_over(
         .await
         .map_err(|error| error.to_string())?;
     tokio::spawn(async move {
-        // An error here also ends the response's body, where whoever reads it sees it.
+        // An error here also ends the response body, so its reader sees it.
         if let Err(error) = connection.with_upgrades().await {
-            tracing::debug!(%error, "a connection to the engine broke");
+            tracing::debug!(%error, "engine connection failed");
         }
     });
     sender.send_request(request).await.map_err(|error| error.to_string())
@@ -143,20 +143,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_name_the_newest_version_that_both_know() {
+    fn requests_use_the_newest_common_version() {
         assert_eq!(common_version(12, 41), 41);
         assert_eq!(common_version(44, NEWEST_KNOWN + 9), NEWEST_KNOWN);
         assert_eq!(common_version(NEWEST_KNOWN + 2, NEWEST_KNOWN + 9), NEWEST_KNOWN + 2);
-        let asked = |path: &str, minor| {
+        let versioned_uri = |path: &str, minor| {
             let request = Request::get(format!("unix://2f61:0{path}"));
             let request = request.body(bollard::body_full("".into())).unwrap();
-            named(request, minor).uri().to_string()
+            with_version(request, minor).uri().to_string()
         };
         assert_eq!(
-            asked("/containers/a/json?size=1", 41),
+            versioned_uri("/containers/a/json?size=1", 41),
             "unix://2f61:0/v1.41/containers/a/json?size=1"
         );
-        assert_eq!(asked("/containers/json", 0), "unix://2f61:0/containers/json");
-        assert_eq!(asked("/version", 41), "unix://2f61:0/version");
+        assert_eq!(versioned_uri("/containers/json", 0), "unix://2f61:0/containers/json");
+        assert_eq!(versioned_uri("/version", 41), "unix://2f61:0/version");
     }
 }

@@ -1,4 +1,4 @@
-//! Generic resources between Docker's words and the label in which a node tells the others of them.
+//! Converts generic resources between Docker's format and the label that advertises them to peers.
 
 use std::collections::BTreeSet;
 
@@ -8,37 +8,40 @@ use serde_json::{Value, json};
 
 pub(crate) use placement::generic::RESOURCES as LABEL;
 
-/// The most that is told, in bytes: all that a host says of itself has to fit one message. Some eighty GPUs with whole ids.
+/// Maximum size of the label, in bytes, because a host's profile must fit in one message. Enough for about 80 GPUs with
+/// full ids.
 const MAX_BYTES: usize = 4096;
 
-/// The label's value for an engine's `node-generic-resources`.
-pub(crate) fn told(resources: Vec<GenericResourcesInner>) -> String {
-    let word =
-        |one: GenericResourcesInner| match (one.named_resource_spec, one.discrete_resource_spec) {
-            (Some(named), _) => Some(format!("{}={}", named.kind?, named.value?)),
-            (_, Some(counted)) => Some(format!("{}={}", counted.kind?, counted.value?)),
-            _ => None,
-        };
-    let mut told = String::new();
+/// Builds the label's value from an engine's `node-generic-resources`.
+pub(crate) fn to_label(resources: Vec<GenericResourcesInner>) -> String {
+    let word = |resource: GenericResourcesInner| match (
+        resource.named_resource_spec,
+        resource.discrete_resource_spec,
+    ) {
+        (Some(named), _) => Some(format!("{}={}", named.kind?, named.value?)),
+        (_, Some(counted)) => Some(format!("{}={}", counted.kind?, counted.value?)),
+        _ => None,
+    };
+    let mut label = String::new();
     for word in resources.into_iter().filter_map(word).collect::<BTreeSet<_>>() {
-        if word.contains(char::is_whitespace) || told.len() + word.len() > MAX_BYTES {
+        if word.contains(char::is_whitespace) || label.len() + word.len() > MAX_BYTES {
             tracing::warn!(
-                "no task gets the generic resource '{word}': names have no blanks, and {MAX_BYTES} bytes in all"
+                "ignoring the generic resource '{word}': names must not contain whitespace or exceed {MAX_BYTES} bytes in total"
             );
         } else {
-            told.extend([&word, " "]);
+            label.extend([&word, " "]);
         }
     }
-    told.trim_end().to_owned()
+    label.trim_end().to_owned()
 }
 
 /// `Description.Resources.GenericResources` of a node.
-pub(crate) fn shown(label: &str) -> Vec<Value> {
-    let one = |(kind, value)| match Stock::of(label, kind) {
+pub(crate) fn to_json(label: &str) -> Vec<Value> {
+    let render = |(kind, value)| match Stock::of(label, kind) {
         Stock::Counted(count) => {
             json!({ "DiscreteResourceSpec": { "Kind": kind, "Value": count } })
         }
         Stock::Named(_) => json!({ "NamedResourceSpec": { "Kind": kind, "Value": value } }),
     };
-    pairs(label).map(one).collect()
+    pairs(label).map(render).collect()
 }

@@ -1,10 +1,10 @@
-//! The loop around the node core, and everything of a node that touches the world.
+//! The shoal daemon: the loop that drives the node core, and all of a node's IO.
 
 pub mod acme;
 pub mod api;
-mod causes;
 pub mod daemon;
 mod engine_http;
+mod error_chain;
 mod generic;
 pub mod hosts;
 pub mod images;

@@ -1,27 +1,27 @@
-//! The networks that every engine has and that therefore need nothing of the cluster: `host`, `bridge`, `none`.
+//! The networks that every engine has, which need no cluster support: `host`, `bridge` and `none`.
 //!
-//! Docker's clients turn a network's name into an id before they put it into a service's spec, so two of them have ids
-//! here, the same on every node: those that Swarm shows, too.
+//! Docker's clients resolve a network's name to an id before they put it in a service spec. The two networks that Swarm
+//! lists therefore have fixed ids, identical on every node.
 
-/// Names that a spec may attach a service to on every node, as an engine calls them.
+/// The engine's names of the networks that a service can attach to on every node.
 const NAMES: [&str; 3] = ["host", "bridge", "none"];
 
-/// Those that are shown as networks of the whole cluster; Swarm does not show `none`.
-pub(crate) const SHOWN: [&str; 2] = ["host", "bridge"];
+/// The networks that are listed as swarm-scoped. Swarm does not list `none`.
+pub(crate) const LISTED: [&str; 2] = ["host", "bridge"];
 
-/// The id of one that is shown: its name, filled up to the 25 letters of Swarm's ids.
+/// The id of a listed network: its name, padded to the 25 characters of a Swarm id.
 pub(crate) fn id(name: &str) -> String {
     format!("{name:0<25}")
 }
 
-/// The engine's name of the network that a spec means, by name or id.
-pub(crate) fn named(target: &str) -> Option<&'static str> {
-    NAMES.into_iter().find(|name| *name == target).or_else(|| shown(target))
+/// Resolves a name or id to the engine's name of a predefined network.
+pub(crate) fn resolve(target: &str) -> Option<&'static str> {
+    NAMES.into_iter().find(|name| *name == target).or_else(|| resolve_listed(target))
 }
 
-/// The one that is shown under this name or id.
-pub(crate) fn shown(target: &str) -> Option<&'static str> {
-    SHOWN.into_iter().find(|name| *name == target || id(name) == target)
+/// Resolves a name or id to a listed network.
+pub(crate) fn resolve_listed(target: &str) -> Option<&'static str> {
+    LISTED.into_iter().find(|name| *name == target || id(name) == target)
 }
 
 #[cfg(test)]
@@ -29,17 +29,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_and_ids_mean_the_same() {
+    fn names_and_ids_resolve_to_the_same_network() {
         assert_eq!(id("host").len(), 25);
-        for name in SHOWN {
-            assert_eq!(named(name), Some(name));
-            assert_eq!(named(&id(name)), Some(name));
-            assert_eq!(shown(&id(name)), Some(name));
+        for name in LISTED {
+            assert_eq!(resolve(name), Some(name));
+            assert_eq!(resolve(&id(name)), Some(name));
+            assert_eq!(resolve_listed(&id(name)), Some(name));
         }
-        assert_eq!(named("none"), Some("none"));
+        assert_eq!(resolve("none"), Some("none"));
         for other in ["", "hos", "web", "host0"] {
-            assert_eq!(named(other), None, "{other}");
+            assert_eq!(resolve(other), None, "{other}");
         }
-        assert_eq!(shown("none"), None);
+        assert_eq!(resolve_listed("none"), None);
     }
 }

@@ -1,4 +1,4 @@
-//! How fast this host gives images, or copies of volumes, to others, where an operator has set a bound.
+//! Optional bandwidth limit for sending images or volume copies to other hosts.
 
 use std::time::Duration;
 
@@ -6,19 +6,19 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep_until};
 
 #[derive(Debug)]
-pub(crate) struct Rate {
+pub(crate) struct BandwidthLimiter {
     bytes_per_second: Option<u64>,
-    /// When what was let through so far will have gone out.
+    /// The time at which all bytes admitted so far will have been sent.
     free_at: Mutex<Instant>,
 }
 
-impl Rate {
+impl BandwidthLimiter {
     pub(crate) fn new(bytes_per_second: Option<u64>) -> Self {
         Self { bytes_per_second, free_at: Mutex::new(Instant::now()) }
     }
 
-    /// Returns when so many bytes more may go out.
-    pub(crate) async fn pass(&self, bytes: usize) {
+    /// Waits until `bytes` more may be sent.
+    pub(crate) async fn acquire(&self, bytes: usize) {
         let Some(rate) = self.bytes_per_second else { return };
         let turn = {
             let mut free_at = self.free_at.lock().await;
@@ -35,19 +35,19 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn as_much_goes_out_as_is_allowed_however_many_ask() {
-        let rate = Rate::new(Some(1_000_000));
+    async fn limit_is_shared_by_concurrent_senders() {
+        let rate = BandwidthLimiter::new(Some(1_000_000));
         let start = Instant::now();
-        let give = || async {
+        let send = || async {
             for _ in 0..50 {
-                rate.pass(100_000).await;
+                rate.acquire(100_000).await;
             }
         };
-        tokio::join!(give(), give());
-        // All but the last frame have gone out.
+        tokio::join!(send(), send());
+        // The last frame is admitted before its own transfer time has passed.
         assert_eq!(start.elapsed().as_millis(), 9_900);
         let start = Instant::now();
-        Rate::new(None).pass(usize::MAX).await;
+        BandwidthLimiter::new(None).acquire(usize::MAX).await;
         assert_eq!(start.elapsed(), Duration::ZERO);
     }
 }

@@ -1,10 +1,9 @@
-//! What an operator can set, from where, and the one check at the start.
+//! The daemon's settings: their sources, and their validation at start-up.
 //!
-//! Four layers, the first that names a setting wins: flags, `SHOAL_*` environment variables, the TOML
-//! file (`--config`, else `/etc/shoal/shoal.toml` where it exists), the default. All problems are
-//! reported at once, each with the setting, its value, where the value came from and what is valid,
-//! so that nobody fixes a file one error per start. After [`Settings::layered`] nothing is looked up
-//! or checked again.
+//! There are four layers, in order of precedence: flags, `SHOAL_*` environment variables, the TOML file (`--config`, or
+//! `/etc/shoal/shoal.toml` if it exists), and defaults. All errors are reported at once, each with the setting, its
+//! value, its source and the valid values, so that a file can be fixed in one pass. Nothing is looked up or validated
+//! after [`Settings::layered`].
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,8 +13,8 @@ use std::path::PathBuf;
 use membership::member::Resources;
 use membership::time::Millis;
 
+mod acme;
 pub(crate) mod advertise;
-mod authority;
 mod exposure;
 mod hosts;
 mod layers;
@@ -24,19 +23,20 @@ mod parse;
 use layers::Layers;
 pub use layers::{PartialSettings, SettingsFile, Source};
 
-/// Where shoal listens for its peers when nothing is said.
+/// The default address for peer connections.
 pub const DEFAULT_LISTEN: &str = "0.0.0.0:7946";
 pub const DEFAULT_DATA_DIR: &str = "/var/lib/shoal";
 pub const DEFAULT_API: &str = "unix:///run/shoal/docker.sock";
 pub const DEFAULT_DOCKER: &str = "unix:///var/run/docker.sock";
-/// Read when `--config` names no other; it need not exist.
+/// The configuration file used without `--config`. It need not exist.
 pub const DEFAULT_CONFIG: &str = "/etc/shoal/shoal.toml";
-/// The longest name, zone, or label that a node may carry: they travel in every member's profile.
+/// Maximum length of a node's name, zone or label, in bytes. They are part of the member profile that every node
+/// receives.
 pub const MAX_LABEL_BYTES: usize = 256;
-/// The most labels that a node may carry.
+/// Maximum number of labels on a node.
 pub const MAX_LABELS: usize = 64;
 
-/// Which runtime starts the containers.
+/// The runtime that starts tasks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum RuntimeKind {
     #[default]
@@ -44,7 +44,7 @@ pub enum RuntimeKind {
     Process,
 }
 
-/// Which set of intervals the failure detector and gossip use.
+/// The timing profile of the failure detector and gossip.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Profile {
     /// All nodes on one machine: demos and tests.
@@ -52,7 +52,7 @@ pub enum Profile {
     /// One data centre, round trips of a few milliseconds.
     #[default]
     Lan,
-    /// Nodes in different places, round trips of up to some hundred milliseconds.
+    /// Nodes at different sites, round trips of up to a few hundred milliseconds.
     Wan,
 }
 
@@ -82,28 +82,28 @@ impl fmt::Debug for Token {
     }
 }
 
-/// All settings, valid.
+/// The validated settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
-    /// `--name`: what people call this node. Default: the host's name. 1 to 256 bytes.
+    /// `--name`: the node's name, 1 to 256 bytes. Default: the hostname.
     pub name: String,
-    /// `--listen`: where the QUIC endpoint binds. Default [`DEFAULT_LISTEN`].
+    /// `--listen`: the bind address of the QUIC endpoint. Default [`DEFAULT_LISTEN`].
     pub listen: SocketAddr,
-    /// `--advertise`: where the other nodes reach this one. Default: the address of `listen` if it is
-    /// a concrete one, else the address that the default route uses, else the only address of this
-    /// host that is neither loopback nor a container bridge. The port is `listen`'s unless given.
+    /// `--advertise`: the address at which peers reach this node. Default: the `listen` address unless it is a
+    /// wildcard, else the source address of the default route, else this host's only address that is neither loopback
+    /// nor on a container bridge. The port defaults to that of `listen`.
     pub advertise: SocketAddr,
-    /// That address was found on this host, not said, and is followed when the host gets another one.
-    pub follows: bool,
-    /// `--join`: `host:port` of any members, tried in turn and for ever. Default: none.
+    /// The advertised address was auto-detected, and is updated when the host's address changes.
+    pub advertise_is_auto: bool,
+    /// `--join`: `host:port` of any members, tried in turn and retried indefinitely. Default: none.
     pub join: Vec<String>,
-    /// `--token` or `--token-file`: the secret of the cluster. Default: none.
+    /// `--token` or `--token-file`: the cluster's join token. Default: none.
     pub token: Option<Token>,
     /// A warning for each place where other users of this host can read the token.
     pub token_warnings: Vec<String>,
-    /// `--data-dir`: what must survive a restart. Default [`DEFAULT_DATA_DIR`].
+    /// `--data-dir`: the directory for persistent state. Default [`DEFAULT_DATA_DIR`].
     pub data_dir: PathBuf,
-    /// `--api`: the Unix socket of the Docker-shaped API. Default [`DEFAULT_API`].
+    /// `--api`: the Unix socket of the Docker-compatible API. Default [`DEFAULT_API`].
     pub api: PathBuf,
     /// `--runtime`: `docker` or `process`. Default `docker`.
     pub runtime: RuntimeKind,
@@ -115,46 +115,46 @@ pub struct Settings {
     pub labels: BTreeMap<String, String>,
     /// `--profile`: `local`, `lan` or `wan`. Default `lan`.
     pub profile: Profile,
-    /// `--reserve-cpu` (cores, decimal) and `--reserve-memory` (bytes, or with k, M, G, KiB, MiB,
-    /// GiB): kept for the host itself; declared capacity is what the host has minus this. Default 0.
+    /// `--reserve-cpu` (cores, decimal) and `--reserve-memory` (bytes, or with k, M, G, KiB, MiB, GiB): resources
+    /// reserved for the host itself and subtracted from the declared capacity. Default 0.
     pub reserve: Resources,
-    /// `--rebalance`: whether a node that returns pulls replicas back from fuller ones, a few at a
-    /// time and never stopping one before its replacement is ready. Default true.
+    /// `--rebalance`: whether a returning node takes replicas from busier nodes, a few at a time and start-first.
+    /// Default true.
     pub rebalance: bool,
-    /// `--allow-privileged`: whether services may be privileged or use devices of this host (labels
-    /// `shoal.privileged` and `shoal.devices` of their containers). Whoever may create services is then
-    /// root here. Default false.
+    /// `--allow-privileged`: whether services may be privileged or use this host's devices (container labels
+    /// `shoal.privileged` and `shoal.devices`). Anyone who can create services then has root on this host. Default
+    /// false.
     pub allow_privileged: bool,
-    /// `--offer-api`: services that mount the engine's socket get this node's API in its place. Panels and proxies that
-    /// were made for Swarm look there. Default false.
+    /// `--offer-api`: services that mount the engine's socket get this node's API socket instead, as management UIs and
+    /// proxies written for Swarm expect. Default false.
     pub offer_api: bool,
-    /// `--image-rate`: bytes a second that this host sends of images to other hosts, at most. Default: no bound.
+    /// `--image-rate`: bandwidth limit for sending images to other hosts, in bytes per second. Default: unlimited.
     pub image_rate: Option<u64>,
-    /// `--volume-rate`: the same of volumes whose data follows a replica.
+    /// `--volume-rate`: bandwidth limit for outgoing volume replication, in bytes per second. Default: unlimited.
     pub volume_rate: Option<u64>,
     /// `--backup-images`: whether this host keeps backups of images that no registry has.
     pub backup_images: bool,
     /// `--protect-volumes`: whether an anchor container protects volumes from `docker system prune`.
     pub protect_volumes: bool,
-    /// `--conflict-expiry`: how long this host retains a conflict copy. `None` is for ever.
+    /// `--conflict-expiry`: how long this host retains a conflict copy. `None` means indefinitely.
     pub conflict_expiry: Option<Millis>,
-    /// `--metrics`: where Prometheus reads this node, besides the API's socket. Default: nowhere.
+    /// `--metrics`: an address that serves Prometheus metrics, in addition to the API socket. Default: none.
     pub metrics: Option<SocketAddr>,
-    /// `--http`, `--https`, `--http-idle` and `--certificates`: where this node takes HTTP requests for services that have
-    /// routes, for how many seconds it keeps connections that nobody uses, and the folder of certificates. Default: nowhere.
+    /// `--http`, `--https`, `--http-idle` and `--certificates`: the listen addresses for services with HTTP routes, the
+    /// idle connection timeout, and the certificate directory. Default: disabled.
     pub http: crate::network::http::Settings,
-    /// `--acme`, `--acme-agree`, `--acme-mail` and `--acme-ca`: the authority that certificates are ordered from, for routes
-    /// that ask for them. Default: none.
-    pub acme: Option<crate::acme::Settings>,
-    /// `--hosts-hook`, `--hosts`, `--hosts-like`, `--hosts-calm` and `--hosts-dry-run`: the program that orders hosts, and
-    /// between which numbers. Default: none.
-    pub hosts: Option<crate::hosts::Settings>,
+    /// `--acme`, `--acme-agree`, `--acme-mail` and `--acme-ca`: the ACME CA for routes that request certificates.
+    /// Default: none.
+    pub acme: Option<crate::acme::AcmeSettings>,
+    /// `--hosts-hook`, `--hosts`, `--hosts-like`, `--hosts-calm` and `--hosts-dry-run`: the provisioning hook and the
+    /// bounds on the number of hosts. Default: none.
+    pub hosts: Option<crate::hosts::ProvisioningSettings>,
     /// `--log`: `error`, `warn`, `info`, `debug`, `trace`, or directives such as `info,gossip=debug`.
     /// Default `info`.
     pub log: String,
 }
 
-/// One setting that cannot be used.
+/// An invalid or missing setting.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SettingsError {
     #[error("{setting} = '{value}' (from {from}): {why}. Valid: {valid}")]
@@ -163,7 +163,7 @@ pub enum SettingsError {
         "{setting} has no value: {why}. Set it with {flag}, {env} or in the configuration file"
     )]
     Missing { setting: &'static str, why: String, flag: &'static str, env: &'static str },
-    #[error("both token and token_file are set (from {0}): give one of them")]
+    #[error("both token and token_file are set (from {0}): set only one of them")]
     TwoTokens(Source),
     #[error("cannot read the configuration file {}: {reason}", path.display())]
     FileUnreadable { path: PathBuf, reason: String },
@@ -171,7 +171,7 @@ pub enum SettingsError {
     FileInvalid { path: PathBuf, reason: String },
 }
 
-/// Everything that is wrong with the settings. shoal has not started and has touched nothing.
+/// All errors in the settings. shoal has not started and has changed nothing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SettingsErrors(pub Vec<SettingsError>);
 
@@ -181,7 +181,7 @@ impl fmt::Display for SettingsErrors {
         match self.0.as_slice() {
             [only] => write!(f, "{only}"),
             all => {
-                write!(f, "{} settings cannot be used:", all.len())?;
+                write!(f, "{} settings are invalid:", all.len())?;
                 all.iter().try_for_each(|error| write!(f, "\n  {error}"))
             }
         }
@@ -191,11 +191,11 @@ impl fmt::Display for SettingsErrors {
 impl std::error::Error for SettingsErrors {}
 
 impl Settings {
-    /// Merges the layers and checks the result. Reads the token file, the host's name and, when
-    /// nothing says where this node is reached, its interface addresses; uses no network.
+    /// Merges the layers and validates the result. Reads the token file, the hostname and, if no advertise address is
+    /// set, the interface addresses. Sends no network traffic.
     ///
     /// # Errors
-    /// [`SettingsErrors`] with every problem there is.
+    /// [`SettingsErrors`] lists every problem found.
     pub fn layered(
         flags: PartialSettings,
         env: impl Fn(&str) -> Option<String>,
@@ -209,58 +209,63 @@ impl Settings {
         }
     }
 
-    // Every setting is looked at before the first `?`, so that all problems are found.
+    // Every setting is parsed before the first `?`, so that all problems are found.
     fn check(layers: &Layers, problems: &mut Problems) -> Option<Self> {
-        let name = problems.keep(parse::name(layers.scalar("name")));
-        let listen = problems.keep(parse::listen(layers.scalar("listen")));
-        let found = layers.scalar("advertise").is_none();
-        let advertise =
-            listen.and_then(|l| problems.keep(advertise::advertise(layers.scalar("advertise"), l)));
-        let join = problems.keep(parse::join(layers.join()));
+        let name = problems.collect(parse::name(layers.scalar("name")));
+        let listen = problems.collect(parse::listen(layers.scalar("listen")));
+        let auto_detected = layers.scalar("advertise").is_none();
+        let advertise = listen
+            .and_then(|l| problems.collect(advertise::advertise(layers.scalar("advertise"), l)));
+        let join = problems.collect(parse::join(layers.join()));
         let token =
-            problems.keep(parse::token(layers.scalar("token"), layers.scalar("token_file")));
-        let data_dir = problems.keep(parse::dir("data_dir", layers.scalar("data_dir")));
-        let api = problems.keep(parse::unix_socket("api", layers.scalar("api"), DEFAULT_API));
-        let runtime = problems.keep(parse::runtime(layers.scalar("runtime")));
+            problems.collect(parse::token(layers.scalar("token"), layers.scalar("token_file")));
+        let data_dir = problems.collect(parse::dir("data_dir", layers.scalar("data_dir")));
+        let api = problems.collect(parse::unix_socket("api", layers.scalar("api"), DEFAULT_API));
+        let runtime = problems.collect(parse::runtime(layers.scalar("runtime")));
         let docker =
-            problems.keep(parse::unix_socket("docker", layers.scalar("docker"), DEFAULT_DOCKER));
-        let zone = problems.keep(parse::zone(layers.scalar("zone")));
-        let labels = problems.keep(parse::labels(layers.labels()));
-        let profile = problems.keep(parse::profile(layers.scalar("profile")));
-        let cpu_milli = problems.keep(parse::cores(layers.scalar("reserve_cpu")));
-        let memory_bytes = problems.keep(parse::bytes(layers.scalar("reserve_memory")));
-        let rebalance = problems.keep(parse::switch("rebalance", layers.scalar("rebalance"), true));
-        let allow_privileged = problems.keep(parse::switch(
+            problems.collect(parse::unix_socket("docker", layers.scalar("docker"), DEFAULT_DOCKER));
+        let zone = problems.collect(parse::zone(layers.scalar("zone")));
+        let labels = problems.collect(parse::labels(layers.labels()));
+        let profile = problems.collect(parse::profile(layers.scalar("profile")));
+        let cpu_milli = problems.collect(parse::cores(layers.scalar("reserve_cpu")));
+        let memory_bytes = problems.collect(parse::bytes(layers.scalar("reserve_memory")));
+        let rebalance =
+            problems.collect(parse::boolean("rebalance", layers.scalar("rebalance"), true));
+        let allow_privileged = problems.collect(parse::boolean(
             "allow_privileged",
             layers.scalar("allow_privileged"),
             false,
         ));
         let offer_api =
-            problems.keep(parse::switch("offer_api", layers.scalar("offer_api"), false));
-        let image_rate = problems.keep(parse::rate("image_rate", layers.scalar("image_rate")));
-        let volume_rate = problems.keep(parse::rate("volume_rate", layers.scalar("volume_rate")));
+            problems.collect(parse::boolean("offer_api", layers.scalar("offer_api"), false));
+        let image_rate = problems.collect(parse::rate("image_rate", layers.scalar("image_rate")));
+        let volume_rate =
+            problems.collect(parse::rate("volume_rate", layers.scalar("volume_rate")));
         let backup_images =
-            problems.keep(parse::switch("backup_images", layers.scalar("backup_images"), true));
-        let protect_volumes =
-            problems.keep(parse::switch("protect_volumes", layers.scalar("protect_volumes"), true));
+            problems.collect(parse::boolean("backup_images", layers.scalar("backup_images"), true));
+        let protect_volumes = problems.collect(parse::boolean(
+            "protect_volumes",
+            layers.scalar("protect_volumes"),
+            true,
+        ));
         let conflict_expiry =
-            problems.keep(parse::conflict_expiry(layers.scalar("conflict_expiry")));
-        let metrics = problems.keep(parse::entrance("metrics", layers.scalar("metrics")));
-        let plain = problems.keep(parse::entrance("http", layers.scalar("http")));
-        let secure = problems.keep(parse::entrance("https", layers.scalar("https")));
-        let idle = problems.keep(parse::http_idle(layers.scalar("http_idle")));
-        let authority = problems.keep(authority::authority(layers, plain.flatten()));
-        let ordered = layers.scalar("acme").is_some();
-        let without = secure.flatten().filter(|_| !ordered);
-        let certificates =
-            problems.keep(parse::certificates(layers.scalar("certificates"), without));
-        let hosts = problems.keep(hosts::hosts(layers));
-        let log = problems.keep(parse::log(layers.scalar("log")));
+            problems.collect(parse::conflict_expiry(layers.scalar("conflict_expiry")));
+        let metrics = problems.collect(parse::optional_listen("metrics", layers.scalar("metrics")));
+        let plain = problems.collect(parse::optional_listen("http", layers.scalar("http")));
+        let secure = problems.collect(parse::optional_listen("https", layers.scalar("https")));
+        let idle = problems.collect(parse::http_idle(layers.scalar("http_idle")));
+        let acme = problems.collect(acme::parse_acme(layers, plain.flatten()));
+        let has_acme = layers.scalar("acme").is_some();
+        let https_without_acme = secure.flatten().filter(|_| !has_acme);
+        let certificates = problems
+            .collect(parse::certificates(layers.scalar("certificates"), https_without_acme));
+        let hosts = problems.collect(hosts::hosts(layers));
+        let log = problems.collect(parse::log(layers.scalar("log")));
         Some(Self {
             name: name?,
             listen: listen?,
             advertise: advertise?,
-            follows: found && listen?.ip().is_unspecified(),
+            advertise_is_auto: auto_detected && listen?.ip().is_unspecified(),
             join: join?,
             token: token?,
             token_warnings: exposure::warnings(layers),
@@ -285,10 +290,10 @@ impl Settings {
                 plain: plain?,
                 secure: secure?,
                 certificates: certificates?,
-                acme: ordered,
+                acme: has_acme,
                 idle: idle?,
             },
-            acme: authority?,
+            acme: acme?,
             hosts: hosts?,
             log: log?,
         })
@@ -298,7 +303,7 @@ impl Settings {
 struct Problems(Vec<SettingsError>);
 
 impl Problems {
-    fn keep<T>(&mut self, result: Result<T, SettingsError>) -> Option<T> {
+    fn collect<T>(&mut self, result: Result<T, SettingsError>) -> Option<T> {
         result.map_err(|problem| self.0.push(problem)).ok()
     }
 }

@@ -1,20 +1,18 @@
-//! Certificates that an authority issues by ACME (RFC 8555) for the host names of HTTP routes.
+//! ACME (RFC 8555) certificates for the host names of HTTP routes.
 //!
-//! Everything about them is records: the account with the authority, one order for each name that is on its way, one
-//! certificate for each name. So every node serves with them and answers the authority's questions, whoever ordered,
-//! and whoever comes next goes on with an order where the last one left it. Keys are sealed before they come in here.
+//! All state is stored in records: the CA account, one open order per name and one certificate per name. Every node can
+//! therefore serve any certificate and answer any challenge, and can resume an order that another node opened. Private
+//! keys are encrypted before they reach this module.
 //!
-//! ```text
-//! routes (labels) ──> asked for ─┐
-//! records ──> stored.rs: Kept ───┼─> due.rs: what is to be done for whom, and when ──> Errand ──> the driver
-//!      ^                         │                                                                  │
-//!      └── order.rs: one node of those that can order, by hash; everybody has the answer first <── News
-//! ```
+//! - `stored` decodes the records.
+//! - `due` selects the next action from the records and the names that route labels request.
+//! - `order` assigns each name to one node by hash, replicates challenge responses, and stores results as records.
 //!
-//! The driver (`daemon::acme`) runs one errand at a time and comes back with [`News`] as a command.
+//! The driver (`daemon::acme`) runs one action at a time and reports the result in a command, as an
+//! [`AcmeEvent`](crate::io::certificates::AcmeEvent).
 
 mod due;
 mod order;
 mod stored;
 
-pub(crate) use order::Issuing;
+pub(crate) use order::CertificateState;

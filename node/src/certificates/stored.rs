@@ -1,4 +1,4 @@
-//! What stands in the records about certificates, and how it is read from them.
+//! The stored format of certificate records, and its decoding.
 
 use std::collections::BTreeMap;
 
@@ -8,19 +8,19 @@ use membership::time::Wall;
 use membership::wire::{self, Versioned};
 use serde::{Deserialize, Serialize};
 
-use crate::io::certificates::{Issued, Order};
-use crate::spec::files::Content;
+use crate::io::certificates::{AcmeOrder, IssuedCertificate};
+use crate::spec::files::RedactedBytes;
 
-/// The largest body of a record about certificates, in bytes. Chains have 2 to 10 KB.
+/// Maximum size of a certificate record's body, in bytes. Chains are 2 to 10 KB.
 const MAX_BYTES: usize = 128 * 1024;
 
 /// The body of a `Kind::Certificate` record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Body {
-    /// The account with one authority, or what prevents it.
-    Account { directory: String, credentials: Option<Vec<u8>>, trouble: Option<Trouble> },
-    /// What is under way for one name.
-    Order { name: String, order: Option<StoredOrder>, trouble: Option<Trouble> },
+pub(super) enum CertificateBody {
+    /// The account with one CA, or the failure to create it.
+    Account { directory: String, credentials: Option<Vec<u8>>, failure: Option<AcmeFailure> },
+    /// The open order for one name, or its last failure.
+    Order { name: String, order: Option<StoredOrder>, failure: Option<AcmeFailure> },
     /// The certificate of one name.
     Certificate {
         name: String,
@@ -40,23 +40,23 @@ pub(super) struct StoredOrder {
     answer: String,
 }
 
-/// What went wrong, and when it is tried again.
+/// The last failure and the time of the next retry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Trouble {
-    /// Times in a row.
+pub(super) struct AcmeFailure {
+    /// Number of consecutive failures.
     pub tries: u32,
-    pub why: String,
-    pub again: Wall,
+    pub error: String,
+    pub retry_at: Wall,
 }
 
-impl Versioned for Body {
+impl Versioned for CertificateBody {
     const TAG: u8 = b'k';
     const VERSION: u8 = 1;
     const LIMIT: usize = MAX_BYTES;
 }
 
-impl From<&Order> for StoredOrder {
-    fn from(order: &Order) -> Self {
+impl From<&AcmeOrder> for StoredOrder {
+    fn from(order: &AcmeOrder) -> Self {
         Self {
             url: order.url.clone(),
             key: order.key.bytes().to_vec(),
@@ -66,15 +66,15 @@ impl From<&Order> for StoredOrder {
     }
 }
 
-impl From<StoredOrder> for Order {
+impl From<StoredOrder> for AcmeOrder {
     fn from(order: StoredOrder) -> Self {
         let StoredOrder { url, key, token, answer } = order;
-        Self { url, key: Content::new(key), token, answer }
+        Self { url, key: RedactedBytes::new(key), token, answer }
     }
 }
 
-impl Body {
-    /// The register that it stands in.
+impl CertificateBody {
+    /// Returns the key of the register that stores this body.
     pub(super) fn key(&self) -> Key {
         match self {
             Self::Account { directory, .. } => account_key(directory),
@@ -84,8 +84,8 @@ impl Body {
     }
 }
 
-fn key(what: &str, of: &str) -> Key {
-    let id = Digest::of_bytes(format!("acme {what} {of}").as_bytes()).0;
+fn key(kind: &str, name: &str) -> Key {
+    let id = Digest::of_bytes(format!("acme {kind} {name}").as_bytes()).0;
     Key { kind: Kind::Certificate, id }
 }
 
@@ -101,60 +101,69 @@ pub(super) fn certificate_key(name: &str) -> Key {
     key("certificate", name)
 }
 
-/// One thing that is being got from the authority.
+/// The state of an account or order: its value once obtained, and the last failure.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Progress<T> {
-    pub got: Option<T>,
-    pub trouble: Option<Trouble>,
+pub(super) struct AcmeProgress<T> {
+    pub value: Option<T>,
+    pub failure: Option<AcmeFailure>,
 }
 
-impl<T> Default for Progress<T> {
+impl<T> Default for AcmeProgress<T> {
     fn default() -> Self {
-        Self { got: None, trouble: None }
+        Self { value: None, failure: None }
     }
 }
 
-impl<T> Progress<T> {
+impl<T> AcmeProgress<T> {
     pub(super) fn tries(&self) -> u32 {
-        self.trouble.as_ref().map_or(0, |trouble| trouble.tries)
+        self.failure.as_ref().map_or(0, |failure| failure.tries)
     }
 }
 
-/// All of it, read.
+/// All certificate records, decoded.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct CertificateRecords {
     /// By directory.
-    pub accounts: BTreeMap<String, Progress<Content>>,
+    pub accounts: BTreeMap<String, AcmeProgress<RedactedBytes>>,
     /// By name.
-    pub orders: BTreeMap<String, Progress<Order>>,
-    pub issued: BTreeMap<String, Issued>,
-    /// When each certificate came.
-    pub came: BTreeMap<String, Wall>,
+    pub orders: BTreeMap<String, AcmeProgress<AcmeOrder>>,
+    pub issued: BTreeMap<String, IssuedCertificate>,
+    /// When each certificate was stored.
+    pub received: BTreeMap<String, Wall>,
 }
 
 impl CertificateRecords {
     pub(super) fn read(registers: &Registers) -> Self {
-        let mut kept = Self::default();
+        let mut stored = Self::default();
         for (_, record) in registers.live(Kind::Certificate) {
-            // One of a later version is of no use here and stays as it is.
-            let body = record.body.as_deref().and_then(|body| wire::decode::<Body>(body).ok());
+            // A record in a newer format is ignored and left unchanged.
+            let body =
+                record.body.as_deref().and_then(|body| wire::decode::<CertificateBody>(body).ok());
             match body {
                 None => {}
-                Some(Body::Account { directory, credentials, trouble }) => {
-                    let got = credentials.map(Content::new);
-                    kept.accounts.insert(directory, Progress { got, trouble });
+                Some(CertificateBody::Account { directory, credentials, failure }) => {
+                    let value = credentials.map(RedactedBytes::new);
+                    stored.accounts.insert(directory, AcmeProgress { value, failure });
                 }
-                Some(Body::Order { name, order, trouble }) => {
-                    kept.orders.insert(name, Progress { got: order.map(Order::from), trouble });
+                Some(CertificateBody::Order { name, order, failure }) => {
+                    stored
+                        .orders
+                        .insert(name, AcmeProgress { value: order.map(AcmeOrder::from), failure });
                 }
-                Some(Body::Certificate { name, directory, chain, key, from, until }) => {
-                    let issued = Issued { directory, chain, key: Content::new(key), from, until };
-                    kept.came.insert(name.clone(), Wall(record.stamp.ms));
-                    kept.issued.insert(name, issued);
+                Some(CertificateBody::Certificate { name, directory, chain, key, from, until }) => {
+                    let issued = IssuedCertificate {
+                        directory,
+                        chain,
+                        key: RedactedBytes::new(key),
+                        from,
+                        until,
+                    };
+                    stored.received.insert(name.clone(), Wall(record.stamp.ms));
+                    stored.issued.insert(name, issued);
                 }
             }
         }
-        kept
+        stored
     }
 }
 
@@ -163,23 +172,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_layout_stands_still() {
-        let trouble = Trouble { tries: 2, why: "no".to_owned(), again: Wall(7) };
-        let account = Body::Account {
+    fn encoding_is_stable() {
+        let failure = AcmeFailure { tries: 2, error: "no".to_owned(), retry_at: Wall(7) };
+        let account = CertificateBody::Account {
             directory: "d".to_owned(),
             credentials: Some(vec![9]),
-            trouble: Some(trouble),
+            failure: Some(failure),
         };
         let golden = [b'k', 1, 0, 1, b'd', 1, 1, 9, 1, 2, 2, b'n', b'o', 7];
         assert_eq!(wire::encode(&account).unwrap(), golden);
-        assert_eq!(wire::decode::<Body>(&golden), Ok(account));
+        assert_eq!(wire::decode::<CertificateBody>(&golden), Ok(account));
         let text = str::to_owned;
         let order =
             StoredOrder { url: text("u"), key: vec![1], token: text("t"), answer: text("a") };
-        let order = Body::Order { name: text("n"), order: Some(order), trouble: None };
+        let order = CertificateBody::Order { name: text("n"), order: Some(order), failure: None };
         let golden = [b'k', 1, 1, 1, b'n', 1, 1, b'u', 1, 1, 1, b't', 1, b'a', 0];
         assert_eq!(wire::encode(&order).unwrap(), golden);
-        let certificate = Body::Certificate {
+        let certificate = CertificateBody::Certificate {
             name: text("n"),
             directory: text("d"),
             chain: text("c"),
@@ -191,9 +200,9 @@ mod tests {
         assert_eq!(wire::encode(&certificate).unwrap(), golden);
     }
 
-    /// Another name for the register would be another certificate.
+    /// Changing a register key would orphan the stored certificates.
     #[test]
-    fn registers_stay_where_they_are() {
+    fn register_keys_are_stable() {
         let id = |key: Key| format!("{:032x}", key.id);
         assert_eq!(id(order_key("a.example")), "f80817c7f41426e82fa06697c92c50e7");
         assert_eq!(id(certificate_key("a.example")), "ae6773ca182c66b67d8b6f5c6bd7ed6e");

@@ -1,4 +1,4 @@
-//! Commands about secrets and configs: created, labelled, replaced in place, removed.
+//! Commands that create, relabel, replace and remove secrets and configs.
 
 use std::collections::BTreeSet;
 
@@ -10,16 +10,18 @@ use rand::RngExt;
 use serde_json::Value;
 
 use crate::desired::assets;
-use crate::desired::assets::{Asset, AssetBody, MAX_SPEC_BYTES, SEAL_BYTES, changed_fields, users};
+use crate::desired::assets::{
+    Asset, AssetBody, ENCRYPTION_OVERHEAD, MAX_SPEC_BYTES, changed_fields, users,
+};
 use crate::io::answers::AssetInfo;
-use crate::io::command::{CommandError, Refused, Reply};
+use crate::io::command::{CommandError, CommandErrorKind, Reply};
 use crate::io::command::{Outcome, done, refused};
 use crate::node::Node;
-use crate::spec::files::{AssetKind, Content, SecretDriver};
+use crate::spec::files::{AssetKind, RedactedBytes, SecretDriver};
 
-/// The longest name of a signal.
+/// Maximum length of a signal name.
 const MAX_SIGNAL_BYTES: usize = 16;
-/// Older members ask no plugin for a secret.
+/// Older members cannot fetch a secret from a plugin.
 const DRIVERS_SINCE_PROTOCOL: u16 = 8;
 
 impl Node {
@@ -27,18 +29,18 @@ impl Node {
         &mut self,
         kind: AssetKind,
         spec: &Value,
-        content: &Content,
+        content: &RedactedBytes,
         now: Now,
     ) -> Outcome {
         let name = spec.get("Name").and_then(Value::as_str).unwrap_or_default();
-        assets::check_name(name).map_err(|why| refused(Refused::Invalid, why))?;
+        assets::check_name(name).map_err(|why| refused(CommandErrorKind::Invalid, why))?;
         match SecretDriver::of(kind, spec) {
-            Some(_) => self.check_all_know(DRIVERS_SINCE_PROTOCOL, "a secret of a driver")?,
+            Some(_) => self.require_protocol(DRIVERS_SINCE_PROTOCOL, "a secret with a driver")?,
             None => check_size(kind, content)?,
         }
         if self.view.assets().named(kind, name).is_some() {
             let text = format!("{} {name} already exists", kind.name());
-            return Err(refused(Refused::Conflict, text));
+            return Err(refused(CommandErrorKind::Conflict, text));
         }
         let id = AssetId(self.rng.random());
         let body = AssetBody {
@@ -48,11 +50,11 @@ impl Node {
             signal: None,
             data: content.bytes().to_vec(),
         };
-        let record = self.draft(kind.record(), id.0, encoded(&body)?, now)?;
+        let record = self.draft(kind.record(), id.0, encode_body(&body)?, now)?;
         Ok((record.into_iter().collect(), Reply::AssetCreated { id }))
     }
 
-    /// Only its labels may change.
+    /// Updates a secret or config. Only its labels may change.
     pub(crate) fn update_asset(
         &mut self,
         kind: AssetKind,
@@ -63,19 +65,19 @@ impl Node {
     ) -> Outcome {
         let asset = self.asset_at(kind, id, version)?;
         if !changed_fields(&asset.spec, spec).is_empty() {
-            return Err(refused(Refused::Invalid, "only updates to Labels are allowed"));
+            return Err(refused(CommandErrorKind::Invalid, "only updates to Labels are allowed"));
         }
         let body = AssetBody { spec: spec_text(spec)?, ..asset.body() };
-        let record = self.draft(kind.record(), id.0, encoded(&body)?, now)?;
+        let record = self.draft(kind.record(), id.0, encode_body(&body)?, now)?;
         Ok((record.into_iter().collect(), done()))
     }
 
-    /// Puts another content in a config's place; those who have it as a file get the new one.
+    /// Replaces a config's content in place. Tasks that mount it receive the new content.
     pub(crate) fn replace_config(
         &mut self,
         id: AssetId,
         version: u64,
-        content: &Content,
+        content: &RedactedBytes,
         signal: Option<String>,
         now: Now,
     ) -> Outcome {
@@ -84,8 +86,9 @@ impl Node {
         if let Some(signal) = &signal {
             let plain = signal.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '+' | '-'));
             if signal.is_empty() || signal.len() > MAX_SIGNAL_BYTES || !plain {
-                let text = format!("'{}' is not a signal: HUP, for example", signal.escape_debug());
-                return Err(refused(Refused::Invalid, text));
+                let text =
+                    format!("'{}' is not a signal: use a name such as HUP", signal.escape_debug());
+                return Err(refused(CommandErrorKind::Invalid, text));
             }
         }
         if asset.content == *content {
@@ -97,13 +100,16 @@ impl Node {
             data: content.bytes().to_vec(),
             ..asset.body()
         };
-        let record = self.draft(Kind::Config, id.0, encoded(&body)?, now)?;
+        let record = self.draft(Kind::Config, id.0, encode_body(&body)?, now)?;
         Ok((record.into_iter().collect(), done()))
     }
 
     pub(crate) fn remove_asset(&mut self, kind: AssetKind, id: AssetId, now: Now) -> Outcome {
         let Some(asset) = self.view.assets().get(kind, id) else {
-            return Err(refused(Refused::NotFound, format!("{} {id} not found", kind.name())));
+            return Err(refused(
+                CommandErrorKind::NotFound,
+                format!("{} {id} not found", kind.name()),
+            ));
         };
         let names: BTreeSet<&str> =
             users(self.view.services(), kind, id).map(|(_, name)| name).collect();
@@ -115,44 +121,43 @@ impl Node {
                 asset.name(),
                 names.into_iter().collect::<Vec<_>>().join(", ")
             );
-            return Err(refused(Refused::Invalid, text));
+            return Err(refused(CommandErrorKind::Invalid, text));
         }
         let record = self.draft(kind.record(), id.0, None, now)?;
         Ok((record.into_iter().collect(), done()))
     }
 
     fn asset_at(&self, kind: AssetKind, id: AssetId, version: u64) -> Result<Asset, CommandError> {
-        let asset =
-            self.view.assets().get(kind, id).ok_or_else(|| {
-                refused(Refused::NotFound, format!("{} {id} not found", kind.name()))
-            })?;
+        let asset = self.view.assets().get(kind, id).ok_or_else(|| {
+            refused(CommandErrorKind::NotFound, format!("{} {id} not found", kind.name()))
+        })?;
         if asset.version() != version {
-            return Err(refused(Refused::OutOfSequence, "update out of sequence"));
+            return Err(refused(CommandErrorKind::OutOfSequence, "update out of sequence"));
         }
         Ok(asset.clone())
     }
 
-    /// All secrets, or all configs.
+    /// Lists all secrets or all configs.
     pub fn assets(&self, kind: AssetKind) -> Vec<AssetInfo> {
         self.view.assets().of_kind(kind).map(Asset::view).collect()
     }
 }
 
-fn check_size(kind: AssetKind, content: &Content) -> Result<(), CommandError> {
-    let sealed = if kind == AssetKind::Secret { SEAL_BYTES } else { 0 };
+fn check_size(kind: AssetKind, content: &RedactedBytes) -> Result<(), CommandError> {
+    let overhead = if kind == AssetKind::Secret { ENCRYPTION_OVERHEAD } else { 0 };
     let bytes = content.bytes().len();
-    if bytes == 0 || bytes >= kind.limit() + sealed {
+    if bytes == 0 || bytes >= kind.limit() + overhead {
         let text = format!(
             "{} data must be larger than 0 and less than {} bytes",
             kind.name(),
             kind.limit()
         );
-        return Err(refused(Refused::Invalid, text));
+        return Err(refused(CommandErrorKind::Invalid, text));
     }
     Ok(())
 }
 
-/// What is stored of a spec: all of it but the data, which has its own place.
+/// Serializes a spec without its data, which is stored separately.
 fn spec_text(spec: &Value) -> Result<String, CommandError> {
     let mut spec = spec.clone();
     if let Some(map) = spec.as_object_mut() {
@@ -161,15 +166,15 @@ fn spec_text(spec: &Value) -> Result<String, CommandError> {
     let text = spec.to_string();
     if text.len() > MAX_SPEC_BYTES {
         let text = format!(
-            "its name, labels and options have {} bytes together and {MAX_SPEC_BYTES} are allowed",
+            "the name, labels and options total {} bytes; the limit is {MAX_SPEC_BYTES}",
             text.len()
         );
-        return Err(refused(Refused::Invalid, text));
+        return Err(refused(CommandErrorKind::Invalid, text));
     }
     Ok(text)
 }
 
-fn encoded(body: &AssetBody) -> Result<Option<Vec<u8>>, CommandError> {
+fn encode_body(body: &AssetBody) -> Result<Option<Vec<u8>>, CommandError> {
     debug_assert!(AssetKind::Config.limit() + MAX_SPEC_BYTES < MAX_BODY_BYTES);
-    wire::encode(body).map(Some).map_err(|e| refused(Refused::Invalid, e.to_string()))
+    wire::encode(body).map(Some).map_err(|e| refused(CommandErrorKind::Invalid, e.to_string()))
 }

@@ -3,8 +3,10 @@
 use membership::record::Key;
 use membership::time::Now;
 
-use crate::desired::conflict_copies::{self, Aside, Discard, Measurements};
-use crate::io::command::{CommandError, ConflictCopyChange, Outcome, Refused, done, refused};
+use crate::desired::conflict_copies::{self, ConflictCopyRecord, Discard, Measurements};
+use crate::io::command::{
+    CommandError, CommandErrorKind, ConflictCopyChange, Outcome, done, refused,
+};
 use crate::node::Node;
 
 /// Hosts with an older protocol do not act on a [`Discard`] record.
@@ -18,14 +20,17 @@ impl Node {
         let writes = match change {
             ConflictCopyChange::Imported { volume, name } => {
                 let copy =
-                    Aside { v: 1, of: volume, kept: name, host: self.me, since_ms: now.wall.0 };
-                let key = Aside::key(self.me, &copy.kept);
+                    ConflictCopyRecord { v: 1, volume, name, host: self.me, since_ms: now.wall.0 };
+                let key = ConflictCopyRecord::key(self.me, &copy.name);
                 vec![(key, Some(copy.stored_with(Measurements::default())))]
             }
             ConflictCopyChange::Measured { id, bytes, expires } => {
                 let (copy, _) = self.conflict_copy(id)?;
                 let measured = Measurements { bytes, expires_ms: expires.map(|wall| wall.0) };
-                vec![(Aside::key(copy.host, &copy.kept), Some(copy.stored_with(measured)))]
+                vec![(
+                    ConflictCopyRecord::key(copy.host, &copy.name),
+                    Some(copy.stored_with(measured)),
+                )]
             }
             ConflictCopyChange::Discard { id } => self.discard_conflict_copy(id)?,
             ConflictCopyChange::Deleted { id } => self.forget_conflict_copy(id)?,
@@ -38,15 +43,15 @@ impl Node {
     }
 
     /// Returns the record, and whether the copy has been discarded.
-    fn conflict_copy(&self, id: u128) -> Result<(Aside, bool), CommandError> {
+    fn conflict_copy(&self, id: u128) -> Result<(ConflictCopyRecord, bool), CommandError> {
         let found = conflict_copies::with_discarded(self.view.registers()).find(|it| it.0 == id);
         let text = "no such conflict copy: `shoal volume ls --conflicts` lists them";
-        found.map(|it| (it.1, it.2)).ok_or_else(|| refused(Refused::NotFound, text))
+        found.map(|it| (it.1, it.2)).ok_or_else(|| refused(CommandErrorKind::NotFound, text))
     }
 
     fn discard_conflict_copy(&self, id: u128) -> Result<Writes, CommandError> {
         let (copy, _) = self.conflict_copy(id)?;
-        let Some(host) = self.view.members().get(copy.host).filter(|host| host.belongs()) else {
+        let Some(host) = self.view.members().get(copy.host).filter(|host| host.is_member()) else {
             // A host that is no longer a member will never report the deletion.
             return self.forget_conflict_copy(id);
         };
@@ -55,9 +60,9 @@ impl Node {
             let text = format!(
                 "{} runs an older shoal: upgrade it, or run `docker volume rm {}` there and dismiss the conflict",
                 host.name(),
-                copy.kept
+                copy.name
             );
-            return Err(refused(Refused::Conflict, text));
+            return Err(refused(CommandErrorKind::Conflict, text));
         }
         Ok(vec![(Discard::key(&copy), Some(Discard { v: 1, discarded: copy }.stored()))])
     }
@@ -65,7 +70,7 @@ impl Node {
     fn forget_conflict_copy(&self, id: u128) -> Result<Writes, CommandError> {
         let (copy, discarded) = self.conflict_copy(id)?;
         let discard = discarded.then(|| Discard::key(&copy));
-        let keys = std::iter::once(Aside::key(copy.host, &copy.kept)).chain(discard);
+        let keys = std::iter::once(ConflictCopyRecord::key(copy.host, &copy.name)).chain(discard);
         Ok(keys.map(|key| (key, None)).collect())
     }
 }

@@ -7,9 +7,9 @@ use membership::id::ServiceId;
 use serde_json::Value;
 
 use crate::desired::services::{BODY_VERSION, Service, ServiceBody, Services};
-use crate::io::command::{CommandError, Refused, refused};
+use crate::io::command::{CommandError, CommandErrorKind, refused};
 use crate::node::Node;
-use crate::spec::networks::Chosen;
+use crate::spec::networks::EndpointAllocation;
 use crate::spec::{PARTITION_LABEL, Partition, ServiceSpec};
 use crate::volumes::SINCE_PROTOCOL;
 
@@ -26,7 +26,7 @@ pub(super) struct Accepted {
 
 impl Node {
     /// # Errors
-    /// The volumes cannot be replicated as the spec asks, or a member is too old for them.
+    /// Fails if the volumes cannot be replicated as specified, or if a member is too old to replicate them.
     pub(super) fn accept_volumes(
         &self,
         id: ServiceId,
@@ -36,12 +36,13 @@ impl Node {
         let old = self.view.services().get(id);
         let stored = old.and_then(|old| old.body.partition.clone());
         let mut accepted = Accepted { partition: stored, warnings: Vec::new() };
-        if parsed.left_behind.is_empty() {
+        if parsed.local_volumes.is_empty() {
             return Ok(accepted);
         }
         if let Err(error) = parsed.check_mount_options(&spec["TaskTemplate"]) {
             // A service that an older release accepted can still be scaled.
-            let same = |old: &ServiceSpec| old.template == parsed.template && old.follows.is_some();
+            let same =
+                |old: &ServiceSpec| old.template == parsed.template && old.replication.is_some();
             if !old.and_then(|old| old.declared.as_deref()).is_some_and(same) {
                 return Err(error.into());
             }
@@ -53,16 +54,16 @@ impl Node {
         if old.is_none() {
             accepted.warnings.extend(new.active().and_then(ServiceSpec::volume_warning));
         }
-        let Some(follows) = new.active().and_then(|spec| spec.follows.as_ref()) else {
+        let Some(follows) = new.active().and_then(|spec| spec.replication.as_ref()) else {
             return Ok(accepted);
         };
         let volumes = follows.names.join(", ");
-        if parsed.follows.is_some() {
-            self.check_all_know(SINCE_PROTOCOL, &format!("replication of volume {volumes}"))?;
+        if parsed.replication.is_some() {
+            self.require_protocol(SINCE_PROTOCOL, &format!("replication of volume {volumes}"))?;
         }
         if let Some(feature) = group_feature(new).filter(|_| old.and_then(group_feature).is_none())
         {
-            self.check_all_know(GROUPS_SINCE_PROTOCOL, &format!("{feature} ({volumes})"))?;
+            self.require_protocol(GROUPS_SINCE_PROTOCOL, &format!("{feature} ({volumes})"))?;
         }
         if parsed.update.start_first || parsed.rollback.start_first {
             accepted.warnings.push(format!(
@@ -101,7 +102,7 @@ impl Node {
             previous: None,
             registry_auth: None,
             previous_registry_auth: None,
-            chosen: Chosen::default(),
+            chosen: EndpointAllocation::default(),
             job: None,
             partition,
         };
@@ -116,7 +117,7 @@ impl Node {
         let mut others = others.filter_map(|id| self.view.services().get(*id));
         let policy = if others.any(|other| other.groups.values().any(|group| group.copies > 0)) {
             spec.partition
-        } else if spec.follows.as_ref().is_none_or(|follows| follows.copies == 0) {
+        } else if spec.replication.as_ref().is_none_or(|follows| follows.copies == 0) {
             return;
         } else if self.view.members().count() >= 3 {
             Partition::Fenced
@@ -166,5 +167,5 @@ fn check_global_mounts(before: &Services, after: &Services) -> Result<(), Comman
     let text = format!(
         "global service {service} cannot mount replicated volume {volume}: on all hosts but the writer's it would find an empty directory or a standby copy. Use mode replicated or replicated-job, which runs on the writer's host. Nothing was changed"
     );
-    Err(refused(Refused::Invalid, text))
+    Err(refused(CommandErrorKind::Invalid, text))
 }

@@ -1,8 +1,8 @@
-//! Leaving on purpose: hand over first, then say goodbye.
+//! Graceful leave: the node hands over its replicas, then announces its departure.
 //!
-//! A leaving node publishes that it is leaving; the others see it as draining and relieve it slot by
-//! slot, each new replica ready before the old one stops. When nothing is left it writes down that it
-//! has left and ends. If nobody can take what it runs, it says so and stays.
+//! A leaving node publishes its state. The other nodes treat it as draining and replace its replicas start-first, slot
+//! by slot. Once it has no tasks, it records that it has left and exits. If no other node can take its replicas, the
+//! command fails and the node stays.
 
 use membership::message::Message;
 use membership::record::{Key, Kind};
@@ -10,84 +10,88 @@ use membership::time::{Instant, Millis, Now};
 
 use crate::commands::{Outcome, done, refused};
 use crate::desired::networks::INGRESS;
-use crate::io::command::{CommandError, Refused, Reply};
+use crate::io::command::{CommandError, CommandErrorKind, Reply};
 use crate::io::{CommandId, Effect};
 use crate::node::Node;
 use crate::records::queue::{Batch, Origin};
 use crate::view::members::Admission;
 
-/// How often a leaving node looks whether it is empty.
-const LOOK_EVERY: Millis = Millis(200);
+/// How often a leaving node checks whether it is drained.
+const POLL_INTERVAL: Millis = Millis(200);
 
-fn last_one(runs: usize) -> String {
+fn last_node_error(replicas: usize) -> String {
     format!(
-        "this is the last live node and it runs {runs} replicas: nobody can take them, so nothing was changed; remove the services first, or simply stop shoal"
+        "this is the last live node and it runs {replicas} replicas: no other node can take them over, so nothing was changed; remove the services first, or stop shoal instead"
     )
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct Leave {
+pub(crate) struct PendingLeave {
     command: CommandId,
-    until: Instant,
-    pub(crate) look_at: Instant,
-    /// The goodbye is written; the process ends at this time at the latest.
-    goodbye: Option<Instant>,
+    deadline: Instant,
+    pub(crate) poll_at: Instant,
+    /// Deadline for exiting. Set once the departure record has been queued.
+    exit_by: Option<Instant>,
 }
 
 impl Node {
     pub(crate) fn begin_leave(&mut self, id: CommandId, now: Now) {
         if self.peers.is_leaving() {
-            let error = CommandError::new(Refused::Conflict, "this node is leaving already");
+            let error =
+                CommandError::new(CommandErrorKind::Conflict, "this node is already leaving");
             self.out.push(Effect::Reply { id, result: Err(error) });
             return;
         }
-        let runs = self.occupied().count();
-        if runs > 0 && self.view.members().other_live(self.me).next().is_none() {
-            let error = CommandError::new(Refused::Invalid, last_one(runs));
+        let replicas = self.occupied().count();
+        if replicas > 0 && self.view.members().other_live(self.me).next().is_none() {
+            let error = CommandError::new(CommandErrorKind::Invalid, last_node_error(replicas));
             self.out.push(Effect::Reply { id, result: Err(error) });
             return;
         }
         self.peers.set_leaving(true);
-        self.commands.leave = Some(Leave {
+        self.commands.leave = Some(PendingLeave {
             command: id,
-            until: now.at + self.settings.leave_timeout,
-            look_at: now.at,
-            goodbye: None,
+            deadline: now.at + self.settings.leave_timeout,
+            poll_at: now.at,
+            exit_by: None,
         });
         self.publish_health(now);
-        self.look_at_all();
+        self.mark_all_dirty();
     }
 
-    /// Whether this node may give its cluster up and join another one: nobody and nothing else is in it, so that
-    /// nothing is lost.
+    /// Checks that this node can abandon its cluster and join another without losing anything: the cluster must have no
+    /// other members and no user-created objects.
     ///
     /// # Errors
-    /// What is there.
-    pub fn may_move(&self) -> Result<(), CommandError> {
+    /// Fails if there are other members, objects or tasks, or if a write or leave is in progress.
+    pub fn check_can_switch_cluster(&self) -> Result<(), CommandError> {
         let refuse = |kind, text: &str| Err(CommandError::new(kind, text));
-        if self.view.members().iter().any(|(id, known)| id != self.me && known.belongs()) {
-            let text = "this node is in a cluster with others: leave it first, with docker swarm leave --force";
-            return refuse(Refused::Conflict, text);
+        if self.view.members().iter().any(|(id, known)| id != self.me && known.is_member()) {
+            let text = "this node is in a cluster with other nodes: leave it first, with docker swarm leave --force";
+            return refuse(CommandErrorKind::Conflict, text);
         }
-        let mut made = self.made().filter(|key| key.kind != Kind::Cluster);
-        if made.next().is_some() {
+        let mut user_keys = self.user_record_keys().filter(|key| key.kind != Kind::Cluster);
+        if user_keys.next().is_some() {
             let text = "this node has services, networks, secrets or configs, which would be lost: remove them first";
-            return refuse(Refused::Conflict, text);
+            return refuse(CommandErrorKind::Conflict, text);
         }
         if self.peers.is_leaving() || self.records.busy() {
-            return refuse(Refused::Busy, "this node is writing a change or leaving: try again");
+            return refuse(
+                CommandErrorKind::Busy,
+                "this node is writing a change or leaving: try again",
+            );
         }
         if !self.tasks.slots().is_empty() || !self.tasks.stopping().is_empty() {
             return refuse(
-                Refused::Busy,
-                "tasks are still being stopped here: try again in a moment",
+                CommandErrorKind::Busy,
+                "tasks on this node are still stopping: try again in a moment",
             );
         }
         Ok(())
     }
 
-    /// What somebody has made or set here, as opposed to what a node writes by itself.
-    fn made(&self) -> impl Iterator<Item = Key> {
+    /// Returns the keys of user-created records, excluding those that nodes write themselves.
+    fn user_record_keys(&self) -> impl Iterator<Item = Key> {
         let live = self.view.registers().iter().filter(|record| !record.is_tombstone());
         live.map(|record| record.key).filter(|key| match key.kind {
             Kind::Admission
@@ -97,31 +101,37 @@ impl Node {
             | Kind::Certificate
             | Kind::Hosts
             | Kind::Entry => false,
-            // Written down with the first service that publishes a port.
+            // The built-in ingress network is stored with the first service that publishes a port.
             Kind::Network => key.id != INGRESS.0,
             _ => true,
         })
     }
 
-    /// Whether nobody has used this node yet: it is alone, always was, and nothing was made or set on it. Docker's clients
-    /// take such a one for a host that is in no swarm.
+    /// Whether this node is unused: it has always been the only member and has no user-created records. Docker clients
+    /// see such a node as not being part of a swarm.
     pub fn is_untouched(&self) -> bool {
-        self.view.members().iter().all(|(id, _)| id == self.me) && self.made().next().is_none()
+        self.view.members().iter().all(|(id, _)| id == self.me)
+            && self.user_record_keys().next().is_none()
     }
 
-    /// Docker's way for a host to leave the swarm whose only member it always was: everything that was made is dropped, what runs
-    /// of it stops, and the node is as if nobody had used it.
+    /// Implements `docker swarm leave` for a node that has always been the only member. Deletes all user-created
+    /// objects, which stops their tasks and returns the node to its unused state.
     ///
     /// # Errors
-    /// There are others.
-    pub(crate) fn start_over(&mut self, now: Now) -> Outcome {
+    /// Fails if the cluster has other members.
+    pub(crate) fn reset_cluster(&mut self, now: Now) -> Outcome {
         if self.view.members().iter().any(|(id, _)| id != self.me) {
-            return Err(refused(Refused::Conflict, "this node is not alone: nothing was changed"));
+            return Err(refused(
+                CommandErrorKind::Conflict,
+                "this node is not the only member: nothing was changed",
+            ));
         }
         let mut records = Vec::new();
         let settings = Key { kind: Kind::NodeSettings, id: self.me.0 };
-        let of_the_node = self.view.registers().get(&settings).filter(|one| !one.is_tombstone());
-        for key in self.made().chain(of_the_node.map(|_| settings)).collect::<Vec<_>>() {
+        let node_settings = self.view.registers().get(&settings).filter(|one| !one.is_tombstone());
+        for key in
+            self.user_record_keys().chain(node_settings.map(|_| settings)).collect::<Vec<_>>()
+        {
             records.extend(self.draft(key.kind, key.id, None, now)?);
         }
         Ok((records, done()))
@@ -129,32 +139,32 @@ impl Node {
 
     pub(crate) fn advance_leave(&mut self, now: Now) {
         let Some(leave) = &mut self.commands.leave else { return };
-        if now.at < leave.look_at {
+        if now.at < leave.poll_at {
             return;
         }
-        leave.look_at = now.at + LOOK_EVERY;
-        let (command, until, goodbye) = (leave.command, leave.until, leave.goodbye);
-        match goodbye {
-            Some(at) if now.at >= at || !self.records.busy() => self.go(command),
+        leave.poll_at = now.at + POLL_INTERVAL;
+        let (command, deadline, exit_by) = (leave.command, leave.deadline, leave.exit_by);
+        match exit_by {
+            Some(at) if now.at >= at || !self.records.busy() => self.finish_leave(command),
             Some(_) => {}
             None if self.tasks.slots().is_empty() && self.tasks.stopping().is_empty() => {
-                self.say_goodbye(now);
+                self.record_departure(now);
             }
-            None if now.at >= until => self.stay(command, now),
+            None if now.at >= deadline => self.abort_leave(command, now),
             None => {}
         }
     }
 
-    fn say_goodbye(&mut self, now: Now) {
+    fn record_departure(&mut self, now: Now) {
         if let Some(record) = self.write_admission(self.me, Admission::Left, now) {
             self.records.push(Batch { records: vec![record], origin: Origin::Own });
         }
         if let Some(leave) = &mut self.commands.leave {
-            leave.goodbye = Some(now.at + LOOK_EVERY * 10);
+            leave.exit_by = Some(now.at + POLL_INTERVAL * 10);
         }
     }
 
-    fn go(&mut self, command: CommandId) {
+    fn finish_leave(&mut self, command: CommandId) {
         for peer in self.peers.connected().clone() {
             self.send(peer, Message::Leaving);
         }
@@ -163,17 +173,17 @@ impl Node {
         self.out.push(Effect::Exit);
     }
 
-    fn stay(&mut self, command: CommandId, now: Now) {
+    fn abort_leave(&mut self, command: CommandId, now: Now) {
         self.peers.set_leaving(self.commands.shutdown.is_some());
         self.commands.leave = None;
-        let left = self.tasks.slots().len();
+        let remaining = self.tasks.slots().len();
         let text = format!(
-            "{left} replicas could not be handed over within {}: this node stays and goes on running them; `shoal service ps` says why no other node takes them",
+            "{remaining} replicas could not be handed over within {}: this node remains a member and keeps running them; `shoal service ps` shows why no other node takes them",
             self.settings.leave_timeout
         );
-        let error = CommandError::new(Refused::NotStored, text);
+        let error = CommandError::new(CommandErrorKind::NotStored, text);
         self.out.push(Effect::Reply { id: command, result: Err(error) });
         self.publish_health(now);
-        self.look_at_all();
+        self.mark_all_dirty();
     }
 }

@@ -1,16 +1,17 @@
-//! Commands: checked against this node's own view, drafted as records, answered when safe.
+//! Operator commands. Each is validated against this node's view, turned into records, and acknowledged once they are
+//! durable.
 
-pub(crate) mod anew;
 pub(crate) mod assets;
 mod autoscaled;
 mod conflict_copies;
-pub(crate) mod entry;
 mod groups;
+pub(crate) mod join_policy;
 pub(crate) mod leave;
 mod maintenance;
 pub(crate) mod networks;
 mod ranges;
 mod reinstalled;
+pub(crate) mod rerun;
 mod shutdown;
 pub(crate) mod volumes;
 
@@ -24,54 +25,54 @@ use membership::time::{Instant, Now};
 use rand::RngExt;
 use serde_json::Value;
 
-use crate::desired::conflict_copies::Aside;
-use crate::desired::rollout::{Rollout, Taken};
+use crate::desired::conflict_copies::ConflictCopyRecord;
+use crate::desired::rollout::{NoopUpdate, Rollout};
 use crate::desired::services::{BODY_VERSION, JobBody, ScaleBody, Service, ServiceBody};
-use crate::desired::tenures::Tenure;
-use crate::io::command::{Command, CommandError, Outcome, Refused, Reply, done, refused};
-use crate::io::{CommandId, Effect, Entry, Notice};
+use crate::desired::writer_terms::WriterTerm;
+use crate::io::command::{Command, CommandError, CommandErrorKind, Outcome, Reply, done, refused};
+use crate::io::{CommandId, Effect, JoinPolicy, Notice};
 use crate::node::Node;
 use crate::records::queue::{Batch, Origin};
 use crate::spec::files::AssetKind;
-use crate::spec::networks::Chosen;
+use crate::spec::networks::EndpointAllocation;
 use crate::spec::registry_auth::{AuthChange, RegistryAuth};
 use crate::spec::{Mode, ServiceSpec, labels, scale, with_replicas};
 use crate::tasks::placeholders::check_templates;
 use crate::view::members::{Admission, NodeSettings};
 
-/// Commands that may wait for their turn. When full, further ones are refused as busy.
+/// Capacity of the command queue. When it is full, further commands are rejected as busy.
 const MAX_WAITING_COMMANDS: usize = 1024;
 
 #[derive(Debug, Default)]
-pub(crate) struct Commands {
+pub(crate) struct CommandState {
     waiting: VecDeque<(CommandId, Command)>,
-    leave: Option<leave::Leave>,
+    leave: Option<leave::PendingLeave>,
     shutdown: Option<shutdown::Shutdown>,
-    /// Whom the driver was told to let in.
-    entry: Option<Entry>,
+    /// The join policy last sent to the driver.
+    join_policy: Option<JoinPolicy>,
 }
 
-impl Commands {
+impl CommandState {
     pub(crate) fn next_wake(&self) -> Option<Instant> {
-        let leave = self.leave.as_ref().map(|leave| leave.look_at);
-        leave.into_iter().chain(self.shutdown.as_ref().map(|it| it.tell_at)).min()
+        let leave = self.leave.as_ref().map(|leave| leave.poll_at);
+        leave.into_iter().chain(self.shutdown.as_ref().map(|it| it.notify_at)).min()
     }
 }
 
 impl Node {
-    /// Commands wait for their turn: each is checked against the outcome of the one before.
+    /// Queues a command. Commands run one at a time, so that each is validated against the result of the previous one.
     pub(crate) fn on_command(&mut self, id: CommandId, command: Command) {
         if self.commands.waiting.len() >= MAX_WAITING_COMMANDS {
             let text = format!(
-                "{MAX_WAITING_COMMANDS} commands are waiting already: nothing was changed; try again in a moment"
+                "{MAX_WAITING_COMMANDS} commands are already queued: nothing was changed; try again in a moment"
             );
-            self.out.push(Effect::Reply { id, result: Err(refused(Refused::Busy, text)) });
+            self.out.push(Effect::Reply { id, result: Err(refused(CommandErrorKind::Busy, text)) });
             return;
         }
         self.commands.waiting.push_back((id, command));
     }
 
-    /// False if no command waits.
+    /// Executes the next queued command. Returns `false` if the queue is empty.
     pub(crate) fn execute_next(&mut self, now: Now) -> bool {
         let Some((id, command)) = self.commands.waiting.pop_front() else { return false };
         self.execute(id, command, now);
@@ -83,14 +84,16 @@ impl Node {
             self.begin_leave(id, now);
             return;
         }
-        let subject = subject_of(&command);
-        match self.drafts(command, now) {
+        let affected = affected_keys(&command);
+        match self.draft_command(command, now) {
             Err(error) => self.out.push(Effect::Reply { id, result: Err(error) }),
             Ok((mut records, reply)) => {
-                // What it leaves as it is may not be on a second disk yet: that is confirmed with the rest before it is acknowledged.
+                // Records that the command leaves unchanged may not be on a second disk yet. Replicate them too before
+                // acknowledging.
                 let changed: BTreeSet<Key> = records.iter().map(|record| record.key).collect();
-                let standing = subject.into_iter().filter(|key| !changed.contains(key));
-                records.extend(standing.filter_map(|key| self.view.registers().get(&key)).cloned());
+                let unchanged = affected.into_iter().filter(|key| !changed.contains(key));
+                records
+                    .extend(unchanged.filter_map(|key| self.view.registers().get(&key)).cloned());
                 if records.is_empty() {
                     self.out.push(Effect::Reply { id, result: Ok(reply) });
                     return;
@@ -100,7 +103,7 @@ impl Node {
         }
     }
 
-    fn drafts(&mut self, command: Command, now: Now) -> Outcome {
+    fn draft_command(&mut self, command: Command, now: Now) -> Outcome {
         match command {
             Command::CreateService { spec, auth } => self.create_service(spec, auth, now),
             Command::UpdateService { id, version, spec, auth } => {
@@ -130,17 +133,17 @@ impl Node {
             }
             Command::CreateNetwork { spec } => self.create_network(spec, now),
             Command::RemoveNetwork { id } => self.remove_network(id, now),
-            Command::AttachHere { id } => self.attach_here(id, now),
-            Command::Certificate(news) => self.certificate_news(news, now),
+            Command::AttachStandalone { id } => self.attach_here(id, now),
+            Command::Certificate(event) => self.on_acme_event(event, now),
             Command::CreateVolume { spec } => self.create_volume(spec, now),
             Command::RemoveVolume { name } => self.remove_volume(&name, now),
-            Command::Volume(news) => self.volume_news(news, now),
+            Command::Volume(event) => self.on_volume_report(event, now),
             Command::TakeVolume { name } => self.take_volume(&name, None, now),
             Command::PromoteVolume { name, from } => self.take_volume(&name, Some(from), now),
             Command::ConflictCopy(change) => self.change_conflict_copy(change, now),
             Command::ChangeToken { secret } => self.change_token(&secret, now),
-            Command::HostsCalled(called) => self.hosts_called(called, now),
-            Command::StartOver => self.start_over(now),
+            Command::ProvisionerResult(called) => self.on_hook_result(called, now),
+            Command::ResetCluster => self.reset_cluster(now),
             Command::PrepareShutdown => {
                 self.begin_shutdown(now);
                 Ok((Vec::new(), done()))
@@ -149,26 +152,27 @@ impl Node {
                 self.prepare_restart(now.at);
                 Ok((Vec::new(), done()))
             }
-            Command::Leave => Err(refused(Refused::Invalid, "leave is not a change of records")),
+            Command::Leave => Err(refused(
+                CommandErrorKind::Invalid,
+                "leave cannot be executed as a record change",
+            )),
         }
     }
 
     fn service_at(&self, id: ServiceId, version: u64) -> Result<Service, CommandError> {
-        let service = self
-            .view
-            .services()
-            .get(id)
-            .ok_or_else(|| refused(Refused::NotFound, format!("service {id} not found")))?;
+        let service = self.view.services().get(id).ok_or_else(|| {
+            refused(CommandErrorKind::NotFound, format!("service {id} not found"))
+        })?;
         if service.version() != version {
-            return Err(refused(Refused::OutOfSequence, "update out of sequence"));
+            return Err(refused(CommandErrorKind::OutOfSequence, "update out of sequence"));
         }
         Ok(service.clone())
     }
 
     fn parse(spec: &Value) -> Result<ServiceSpec, CommandError> {
-        check_templates(spec).map_err(|e| refused(Refused::Invalid, e.to_string()))?;
+        check_templates(spec).map_err(|e| refused(CommandErrorKind::Invalid, e.to_string()))?;
         let parsed = ServiceSpec::parse(spec)?;
-        parsed.check_following(&spec["TaskTemplate"])?;
+        parsed.check_single_writer(&spec["TaskTemplate"])?;
         Ok(parsed)
     }
 
@@ -180,10 +184,10 @@ impl Node {
                 "name conflicts with an existing object: service {} already exists ({})",
                 parsed.name, other.id
             );
-            return Err(refused(Refused::Conflict, text));
+            return Err(refused(CommandErrorKind::Conflict, text));
         }
         let id = ServiceId(self.rng.random());
-        let chosen = self.choose_for(id, &mut parsed, &Chosen::default())?;
+        let chosen = self.allocate_endpoint(id, &mut parsed, &EndpointAllocation::default())?;
         let mut warnings = self.route_warnings(id, &spec, &parsed);
         let volumes = self.accept_volumes(id, &parsed, &spec)?;
         warnings.extend(volumes.warnings);
@@ -206,14 +210,14 @@ impl Node {
         records.extend(self.decide_ingress(&parsed, now)?);
         records.extend(self.draft(Kind::Service, id.0, Self::body(&body)?, now)?);
         if parsed.mode == Mode::Replicated {
-            let scale = ScaleBody::asked(parsed.replicas);
+            let scale = ScaleBody::manual(parsed.replicas);
             records.extend(self.draft(Kind::Scale, id.0, Self::body(&scale)?, now)?);
         }
         Ok((records, Reply::Created { id, warnings }))
     }
 
-    /// A new spec, a new replica count, or both: two registers, so that a deploy and an autoscaler
-    /// never conflict.
+    /// Updates the spec, the replica count, or both. They are separate registers, so that a deploy never conflicts with
+    /// the autoscaler.
     fn update_service(
         &mut self,
         service: &Service,
@@ -224,37 +228,40 @@ impl Node {
         let mut parsed = Self::parse(&spec)?;
         self.view.assets().check(&spec)?;
         if parsed.name != service.name() {
-            return Err(refused(Refused::NotSupported, "renaming services is not supported"));
+            return Err(refused(
+                CommandErrorKind::NotSupported,
+                "renaming services is not supported",
+            ));
         }
         let old = service.spec.as_ref().ok();
         if old.is_some_and(|old| old.mode != parsed.mode) {
-            return Err(refused(Refused::Invalid, "service mode change is not allowed"));
+            return Err(refused(CommandErrorKind::Invalid, "service mode change is not allowed"));
         }
-        let chosen = self.choose_for(service.id, &mut parsed, &service.body.chosen)?;
+        let chosen = self.allocate_endpoint(service.id, &mut parsed, &service.body.chosen)?;
         let mut warnings = self.route_warnings(service.id, &spec, &parsed);
         warnings.extend(labels::warnings(&spec).into_iter().chain(scale::warning(&spec)));
         warnings.extend(self.accept_count(&mut parsed, old, &spec)?);
-        warnings.extend(self.nowhere(service.id, old, &parsed));
+        warnings.extend(self.unsatisfiable_constraints_warning(service.id, old, &parsed));
         let volumes = self.accept_volumes(service.id, &parsed, &spec)?;
         warnings.extend(volumes.warnings);
         let mut records = Vec::new();
         records.extend(self.decide_ingress(&parsed, now)?);
-        records.extend(self.forget_ends(service, &parsed, now)?);
+        records.extend(self.clear_completions(service, &parsed, now)?);
         let count = old.map_or(0, |old| old.replicas);
-        // The count lives in its own register: with it set aside, is anything else different?
-        let changed = with_replicas(&spec, count) != *service.shown;
-        let present = &*service.body;
+        // The replica count has its own register, so compare the specs without it.
+        let changed = with_replicas(&spec, count) != *service.api_spec;
+        let current = &*service.body;
         let auth = match auth {
-            AuthChange::Keep => present.registry_auth.clone(),
-            AuthChange::FromPrevious => present.previous_registry_auth.clone(),
+            AuthChange::Keep => current.registry_auth.clone(),
+            AuthChange::FromPrevious => current.previous_registry_auth.clone(),
             AuthChange::Set(auth) => auth,
         };
-        if changed || auth != present.registry_auth {
-            // New credentials alone make no other spec: there is nothing to go back to.
+        if changed || auth != current.registry_auth {
+            // New credentials alone are not a spec change, so the rollback target stays the same.
             let (previous, previous_auth) = if changed {
-                (Some((*service.shown).clone()), present.registry_auth.clone())
+                (Some((*service.api_spec).clone()), current.registry_auth.clone())
             } else {
-                (present.previous.clone(), present.previous_registry_auth.clone())
+                (current.previous.clone(), current.previous_registry_auth.clone())
             };
             let body = ServiceBody {
                 v: BODY_VERSION,
@@ -265,14 +272,14 @@ impl Node {
                 registry_auth: auth,
                 previous_registry_auth: previous_auth,
                 chosen,
-                job: if changed { next_execution(service, &parsed, now) } else { present.job },
+                job: if changed { next_execution(service, &parsed, now) } else { current.job },
                 partition: volumes.partition,
             };
             records.extend(self.draft(Kind::Service, service.id.0, Self::body(&body)?, now)?);
         }
         let scaled = parsed.mode == Mode::Replicated && parsed.replicas != count;
         if scaled {
-            let scale = ScaleBody::asked(parsed.replicas);
+            let scale = ScaleBody::manual(parsed.replicas);
             records.extend(self.draft(Kind::Scale, service.id.0, Self::body(&scale)?, now)?);
         }
         if changed && !parsed.mode.is_job() {
@@ -282,25 +289,26 @@ impl Node {
             records.extend(self.draft_rollout(service, rollout.as_ref(), now)?);
         }
         if !changed && !scaled {
-            records.extend(self.draft_taken(service, now)?);
+            records.extend(self.draft_noop_update(service, now)?);
         }
         Ok((records, Reply::Done { warnings }))
     }
 
-    /// Refuses what members with an older protocol would store and could not act on.
-    fn check_all_know(&self, protocol: u16, what: &str) -> Result<(), CommandError> {
+    /// Rejects a feature that members with an older protocol version would store but could not act on.
+    fn require_protocol(&self, protocol: u16, feature: &str) -> Result<(), CommandError> {
         let old = self.view.members().older_than(protocol);
         if old.is_empty() {
             return Ok(());
         }
         let text = format!(
-            "{what} is unknown to members that run an older shoal: upgrade {}. Nothing was changed",
+            "{feature} is not supported by members that run an older shoal: upgrade {}. Nothing was changed",
             old.join(", ")
         );
-        Err(refused(Refused::Conflict, text))
+        Err(refused(CommandErrorKind::Conflict, text))
     }
 
-    /// A new rollout, or none: what the last one ended with no longer speaks of this spec.
+    /// Drafts a new rollout. Without one, deletes the last finished rollout, whose status does not apply to the new
+    /// spec.
     fn draft_rollout(
         &mut self,
         service: &Service,
@@ -315,15 +323,19 @@ impl Node {
         self.draft(Kind::Rollout, service.id.0, body, now)
     }
 
-    /// An update that changes nothing is taken all the same: clients look at the version to see that it was. As in Swarm
-    /// it ends what was said of the last rollout, and one that had paused begins anew.
-    fn draft_taken(&mut self, service: &Service, now: Now) -> Result<Option<Record>, CommandError> {
+    /// Records an update that changes nothing. The version must still advance, because clients check it to see that the
+    /// update was accepted. As in Swarm, this clears the last rollout's status and restarts a paused rollout.
+    fn draft_noop_update(
+        &mut self,
+        service: &Service,
+        now: Now,
+    ) -> Result<Option<Record>, CommandError> {
         let taken = Some(self.stamp_after(service.stamp, now));
         let body = match &service.rollout {
             Some(running) if running.is_running() => {
-                Self::body(&Rollout { taken, ..running.clone() })?
+                Self::body(&Rollout { noop_update: taken, ..running.clone() })?
             }
-            _ => Self::body(&Taken { v: 1, taken })?,
+            _ => Self::body(&NoopUpdate { v: 1, noop_update: taken })?,
         };
         self.draft(Kind::Rollout, service.id.0, body, now)
     }
@@ -336,18 +348,18 @@ impl Node {
     ) -> Result<Vec<Record>, CommandError> {
         let Some(previous) = service.body.previous.clone() else {
             let text = format!("service {} does not have a previous spec", service.name());
-            return Err(refused(Refused::Invalid, text));
+            return Err(refused(CommandErrorKind::Invalid, text));
         };
         let mut parsed = Self::parse(&previous)?;
         self.view.assets().check(&previous)?;
-        let chosen = self.choose_for(service.id, &mut parsed, &service.body.chosen)?;
+        let chosen = self.allocate_endpoint(service.id, &mut parsed, &service.body.chosen)?;
         autoscaled::keep_count(&mut parsed, service.spec.as_ref().ok());
         let body = ServiceBody {
             v: BODY_VERSION,
             created_ms: service.created.ms,
             created_counter: service.created.counter,
             spec: previous,
-            previous: Some((*service.shown).clone()),
+            previous: Some((*service.api_spec).clone()),
             registry_auth: service.body.previous_registry_auth.clone(),
             previous_registry_auth: service.body.registry_auth.clone(),
             chosen,
@@ -356,10 +368,10 @@ impl Node {
         };
         let mut records = Vec::new();
         records.extend(self.decide_ingress(&parsed, now)?);
-        records.extend(self.forget_ends(service, &parsed, now)?);
+        records.extend(self.clear_completions(service, &parsed, now)?);
         records.extend(self.draft(Kind::Service, service.id.0, Self::body(&body)?, now)?);
         if parsed.mode == Mode::Replicated {
-            let scale = ScaleBody::asked(parsed.replicas);
+            let scale = ScaleBody::manual(parsed.replicas);
             records.extend(self.draft(Kind::Scale, service.id.0, Self::body(&scale)?, now)?);
         }
         if parsed.mode.is_job() {
@@ -372,7 +384,7 @@ impl Node {
 
     fn remove_service(&mut self, id: ServiceId, now: Now) -> Outcome {
         if self.view.services().get(id).is_none() {
-            return Err(refused(Refused::NotFound, format!("service {id} not found")));
+            return Err(refused(CommandErrorKind::NotFound, format!("service {id} not found")));
         }
         let mut records = Vec::new();
         for kind in [Kind::Service, Kind::Scale, Kind::Rollout] {
@@ -384,16 +396,16 @@ impl Node {
         Ok((records, done()))
     }
 
-    /// Drops a conflict from the list, and those about edits that its loser was built upon.
+    /// Dismisses a conflict, along with the conflicts about ancestors of its losing edit.
     fn dismiss_conflict(&mut self, id: u128, now: Now) -> Outcome {
-        if Aside::all(self.view.registers()).any(|(aside, _)| aside == id) {
+        if ConflictCopyRecord::all(self.view.registers()).any(|(copy_id, _)| copy_id == id) {
             let record = self.draft(Kind::Volume, id, None, now)?;
             return Ok((record.into_iter().collect(), done()));
         }
         let open = self.view.open_conflicts();
         let Some(conflict) = open.into_iter().find(|c| c.id.id == id) else {
-            let text = "there is no such conflict (any more): `shoal conflicts ls` lists them";
-            return Err(refused(Refused::NotFound, text));
+            let text = "no such conflict: `shoal conflicts ls` lists them";
+            return Err(refused(CommandErrorKind::NotFound, text));
         };
         let mut records = Vec::new();
         for key in std::iter::once(conflict.id).chain(conflict.covers) {
@@ -403,14 +415,14 @@ impl Node {
     }
 
     fn update_node(&mut self, id: NodeId, version: u64, spec: &Value, now: Now) -> Outcome {
-        let Some(known) = self.view.members().get(id).filter(|k| k.belongs()) else {
-            return Err(refused(Refused::NotFound, format!("node {id} not found")));
+        let Some(known) = self.view.members().get(id).filter(|k| k.is_member()) else {
+            return Err(refused(CommandErrorKind::NotFound, format!("node {id} not found")));
         };
         if version != crate::view::members::node_version(known) {
-            return Err(refused(Refused::OutOfSequence, "update out of sequence"));
+            return Err(refused(CommandErrorKind::OutOfSequence, "update out of sequence"));
         }
         NodeSettings::parse(spec, known.settings.stamp)
-            .map_err(|text| refused(Refused::Invalid, text))?;
+            .map_err(|text| refused(CommandErrorKind::Invalid, text))?;
         let body = Self::body(spec)?;
         let record = self.draft(Kind::NodeSettings, id.0, body, now)?;
         Ok((record.into_iter().collect(), done()))
@@ -418,21 +430,21 @@ impl Node {
 
     fn remove_node(&mut self, id: NodeId, force: bool, now: Now) -> Outcome {
         let Some(known) = self.view.members().get(id) else {
-            return Err(refused(Refused::NotFound, format!("node {id} not found")));
+            return Err(refused(CommandErrorKind::NotFound, format!("node {id} not found")));
         };
         if id == self.me {
             let text = format!("node {id} is this node: use `shoal leave` on it");
-            return Err(refused(Refused::Invalid, text));
+            return Err(refused(CommandErrorKind::Invalid, text));
         }
         let is_running = !matches!(known.state, MemberState::Down | MemberState::Left);
         if is_running && !force {
             let text = format!(
                 "node {id} is not down and can't be removed: run `shoal leave` on it, or use --force"
             );
-            return Err(refused(Refused::Invalid, text));
+            return Err(refused(CommandErrorKind::Invalid, text));
         }
         let (alive, all) = self.view.members().quorum();
-        let remaining = all.saturating_sub(usize::from(known.belongs()));
+        let remaining = all.saturating_sub(usize::from(known.is_member()));
         let alive = alive.saturating_sub(usize::from(is_running && known.profile.is_some()));
         let warnings = Vec::from_iter(self.view.quorum_warning((alive, remaining)));
         let record = self.write_admission(id, Admission::Removed, now);
@@ -441,15 +453,15 @@ impl Node {
 
     fn update_cluster(&mut self, version: u64, spec: &Value, now: Now) -> Outcome {
         let key = Key { kind: Kind::Cluster, id: 0 };
-        let present = self.view.registers().get(&key).map_or(0, |r| r.stamp.index());
-        if version != present {
-            return Err(refused(Refused::OutOfSequence, "update out of sequence"));
+        let current = self.view.registers().get(&key).map_or(0, |r| r.stamp.index());
+        if version != current {
+            return Err(refused(CommandErrorKind::OutOfSequence, "update out of sequence"));
         }
         let record = self.draft(Kind::Cluster, 0, Self::body(spec)?, now)?;
         Ok((record.into_iter().collect(), done()))
     }
 
-    /// The cluster's settings as stored, with their version.
+    /// Returns the version and content of the stored cluster spec.
     pub fn cluster_spec(&self) -> (u64, Option<Arc<Value>>) {
         let key = Key { kind: Kind::Cluster, id: 0 };
         let record = self.view.registers().get(&key);
@@ -458,7 +470,7 @@ impl Node {
         (record.map_or(0, |r| r.stamp.index()), spec.map(Arc::new))
     }
 
-    /// The steward's own rollback after too many failures.
+    /// Rolls a service back automatically. The coordinator calls this after too many task failures.
     pub(crate) fn roll_back(&mut self, id: ServiceId, reason: &str, now: Now) {
         let Some(service) = self.view.services().get(id).cloned() else { return };
         match self.rollback_records(&service, reason, now) {
@@ -472,15 +484,15 @@ impl Node {
     }
 }
 
-/// As in Swarm each change of a job's spec executes it anew.
+/// Returns a job's next iteration. As in Swarm, every spec change reruns the job.
 fn next_execution(service: &Service, parsed: &ServiceSpec, now: Now) -> Option<JobBody> {
     let before = service.body.job.unwrap_or_default();
     let next = JobBody { iteration: before.iteration + 1, executed_ms: now.wall.0 };
     parsed.mode.is_job().then_some(next)
 }
 
-/// The registers that a command may write, as far as they can be told before it is carried out.
-fn subject_of(command: &Command) -> Vec<Key> {
+/// Returns the registers that a command may write, as far as they are known before it runs.
+fn affected_keys(command: &Command) -> Vec<Key> {
     let (id, kinds): (u128, &[Kind]) = match command {
         Command::UpdateService { id, .. }
         | Command::RollbackService { id, .. }
@@ -498,25 +510,25 @@ fn subject_of(command: &Command) -> Vec<Key> {
             return vec![crate::desired::volumes::key(spec["Name"].as_str().unwrap_or_default())];
         }
         Command::RemoveVolume { name } => {
-            return vec![crate::desired::volumes::key(name), Tenure::key(name)];
+            return vec![crate::desired::volumes::key(name), WriterTerm::key(name)];
         }
         Command::TakeVolume { name } | Command::PromoteVolume { name, .. } => {
-            return vec![Tenure::key(name)];
+            return vec![WriterTerm::key(name)];
         }
         Command::UpdateCluster { .. } => (0, &[Kind::Cluster]),
-        Command::Volume(news) => return crate::volumes::subject_of(news),
+        Command::Volume(event) => return crate::volumes::report_keys(event),
         Command::CreateService { .. }
         | Command::CreateNetwork { .. }
-        | Command::AttachHere { .. }
+        | Command::AttachStandalone { .. }
         | Command::Certificate(_)
-        | Command::HostsCalled(_)
+        | Command::ProvisionerResult(_)
         | Command::ConflictCopy(_)
         | Command::ChangeToken { .. }
         | Command::CreateAsset { .. }
         | Command::Leave
         | Command::PrepareShutdown
         | Command::PrepareRestart
-        | Command::StartOver => (0, &[]),
+        | Command::ResetCluster => (0, &[]),
     };
     kinds.iter().map(|kind| Key { kind: *kind, id }).collect()
 }

@@ -1,4 +1,4 @@
-//! Commands about networks, and what services ask of them when they are created or changed.
+//! Network commands, and validation of the networks and ports of a new or updated service.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -9,39 +9,39 @@ use membership::time::Now;
 use rand::RngExt;
 use serde_json::Value;
 
-use crate::desired::apart::is_apart;
 use crate::desired::encryption;
+use crate::desired::local_networks::is_engine_local;
 use crate::desired::networks::{INGRESS, NetworkBody};
-use crate::desired::subnet::Cut;
-use crate::io::command::{CommandError, Refused, Reply};
+use crate::desired::subnet::BlockLayout;
+use crate::io::command::{CommandError, CommandErrorKind, Reply};
 use crate::io::command::{Outcome, done, refused};
 use crate::node::Node;
 use crate::slot::Protocol;
 use crate::spec::ServiceSpec;
-use crate::spec::networks::Chosen;
+use crate::spec::networks::EndpointAllocation;
 
-/// The largest spec of a network as JSON, in bytes.
+/// Maximum size of a network spec as JSON, in bytes.
 const MAX_SPEC_BYTES: usize = 64 * 1024;
-/// The longest name, in bytes.
+/// Maximum length of a network name, in bytes.
 const MAX_NAME_BYTES: usize = 63;
-/// Older members cannot read a network with blocks of four addresses, or a service with an SCTP port on every node.
+/// Older members cannot read a network with four-address blocks, or a service with an SCTP ingress port.
 const TINY_SINCE_PROTOCOL: u16 = 8;
 const SCTP_SINCE_PROTOCOL: u16 = 8;
-/// Nor a service on more than so many networks.
-const FEW_NETWORKS: usize = 12;
-const MANY_SINCE_PROTOCOL: u16 = 8;
+/// Older members cannot read a service that is attached to more networks than this.
+const LEGACY_MAX_NETWORKS: usize = 12;
+const MANY_NETWORKS_SINCE_PROTOCOL: u16 = 8;
 
 impl Node {
     pub(crate) fn create_network(&mut self, spec: Value, now: Now) -> Outcome {
-        let invalid = |text: String| refused(Refused::Invalid, text);
+        let invalid = |text: String| refused(CommandErrorKind::Invalid, text);
         let name = spec.get("Name").and_then(Value::as_str).unwrap_or_default();
         check_name(name).map_err(invalid)?;
         let ingress = spec.get("Ingress").and_then(Value::as_bool).unwrap_or(false);
         let named = self.view.networks().named(name);
         let named = named.is_some_and(|known| !(ingress && known.id == INGRESS));
-        if named || self.view.networks().apart().values().any(|apart| apart.name == name) {
+        if named || self.view.networks().engine_local().values().any(|local| local.name == name) {
             return Err(refused(
-                Refused::Conflict,
+                CommandErrorKind::Conflict,
                 format!("network with name {name} already exists"),
             ));
         }
@@ -49,70 +49,71 @@ impl Node {
             self.check_ingress_is_free()?;
         }
         if spec.to_string().len() > MAX_SPEC_BYTES {
-            return Err(invalid(format!("its spec has more than {MAX_SPEC_BYTES} bytes")));
+            return Err(invalid(format!("the network spec exceeds {MAX_SPEC_BYTES} bytes")));
         }
         let id = NetworkId(self.rng.random());
-        if is_apart(&spec) {
-            let body = NetworkBody::apart(self.stamp(now), spec);
+        if is_engine_local(&spec) {
+            let body = NetworkBody::engine_local(self.stamp(now), spec);
             let bytes = serde_json::to_vec(&body).map_err(|e| invalid(e.to_string()))?;
             let record = self.draft(Kind::Network, id.0, Some(bytes), now)?;
             let warnings = Vec::new();
             return Ok((record.into_iter().collect(), Reply::NetworkCreated { id, warnings }));
         }
         self.view.refresh_attached();
-        let (subnet, mut warnings) = self.range_for(id, &spec)?;
+        let (subnet, mut warnings) = self.choose_subnet(id, &spec)?;
         if let Some(driver) = spec["Driver"].as_str().filter(|it| !matches!(*it, "" | "overlay")) {
             warnings
                 .push(format!("it is an overlay network (the plugin '{driver}' needs a manager)"));
         }
-        if Cut::of(subnet).is_some_and(Cut::is_tiny) {
-            self.check_all_know(TINY_SINCE_PROTOCOL, "a subnet that is smaller than a /26")?;
+        if BlockLayout::of(subnet).is_some_and(BlockLayout::is_tiny) {
+            self.require_protocol(TINY_SINCE_PROTOCOL, "a subnet that is smaller than a /26")?;
         }
         let created = self.stamp(now);
-        let encrypted = encryption::decided(encryption::asked(&spec), self.reached_at());
-        let body = NetworkBody::new(created, spec, subnet, encrypted).remarked(warnings.clone());
+        let encrypted = encryption::auto_enable(encryption::requested(&spec), self.member_ips());
+        let body =
+            NetworkBody::new(created, spec, subnet, encrypted).with_remarks(warnings.clone());
         let bytes = serde_json::to_vec(&body).map_err(|e| invalid(e.to_string()))?;
         let mut records = Vec::new();
         if !ingress {
-            records.extend(self.make_way_for(subnet, now)?);
+            records.extend(self.move_ingress_out_of(subnet, now)?);
         }
         records.extend(self.draft(Kind::Network, id.0, Some(bytes), now)?);
         Ok((records, Reply::NetworkCreated { id, warnings }))
     }
 
-    /// The addresses of the members that are known.
-    pub(super) fn reached_at(&self) -> impl Iterator<Item = IpAddr> {
-        let members = self.view.members().iter().filter(|(_, known)| known.belongs());
+    /// Returns the known IP addresses of the members.
+    pub(super) fn member_ips(&self) -> impl Iterator<Item = IpAddr> {
+        let members = self.view.members().iter().filter(|(_, known)| known.is_member());
         members.filter_map(|(_, known)| Some(known.addr()?.ip()))
     }
 
-    /// The ingress network is there without being created: what it is to be is decided when the first service is
-    /// reached over it, and written down with that service.
+    /// Fixes the subnet and encryption of the built-in ingress network when the first service uses it. The network
+    /// exists implicitly, and its record is written together with that service.
     pub(crate) fn decide_ingress(
         &mut self,
         spec: &ServiceSpec,
         now: Now,
     ) -> Result<Option<Record>, CommandError> {
-        let (subnet, encrypted) = self.view.networks().own_ingress();
-        let is_first = spec.is_reached_by_all() && !self.view.attached().is_reached_by_all();
+        let (subnet, encrypted) = self.view.networks().builtin_ingress();
+        let is_first = spec.uses_routing_mesh() && !self.view.attached().uses_routing_mesh();
         let own = self.view.networks().ingress().is_some_and(|one| one.id == INGRESS);
         if !is_first || !own {
             return Ok(None);
         }
         let range = self.range_for_ingress(subnet);
-        let encrypts = encrypted || encryption::decided(None, self.reached_at());
+        let encrypts = encrypted || encryption::auto_enable(None, self.member_ips());
         if (range, encrypts) == (subnet, encrypted) {
             return Ok(None);
         }
-        let bytes = serde_json::to_vec(&NetworkBody::own_ingress(range, encrypts))
-            .map_err(|e| refused(Refused::Invalid, e.to_string()))?;
+        let bytes = serde_json::to_vec(&NetworkBody::builtin_ingress(range, encrypts))
+            .map_err(|e| refused(CommandErrorKind::Invalid, e.to_string()))?;
         self.draft(Kind::Network, INGRESS.0, Some(bytes), now)
     }
 
     fn check_ingress_is_free(&self) -> Result<(), CommandError> {
         if self.view.networks().ingress().is_some_and(|network| network.id != INGRESS) {
             let text = "ingress network is already present: remove it first";
-            return Err(refused(Refused::Conflict, text));
+            return Err(refused(CommandErrorKind::Conflict, text));
         }
         match self.view.attached().published.values().next() {
             Some(service) => {
@@ -121,7 +122,7 @@ impl Node {
                     "the ingress network is in use by service {}, which publishes a port: remove its ports first",
                     name.unwrap_or_default()
                 );
-                Err(refused(Refused::Invalid, text))
+                Err(refused(CommandErrorKind::Invalid, text))
             }
             None => Ok(()),
         }
@@ -130,15 +131,16 @@ impl Node {
     pub(crate) fn remove_network(&mut self, id: NetworkId, now: Now) -> Outcome {
         self.view.refresh_attached();
         let Some(name) = self.view.networks().name_of(id).map(str::to_owned) else {
-            return Err(refused(Refused::NotFound, format!("network {id} not found")));
+            return Err(refused(CommandErrorKind::NotFound, format!("network {id} not found")));
         };
-        let on = self.view.attached().on.get(&id).into_iter().flatten().next();
+        let on = self.view.attached().by_network.get(&id).into_iter().flatten().next();
         if let Some(service) = on {
             let text = format!("network {name} is in use by service {service}");
-            return Err(refused(Refused::Invalid, text));
+            return Err(refused(CommandErrorKind::Invalid, text));
         }
         if id == INGRESS {
-            // It is always there. Who wants another one removes it first, as a Swarm asks for.
+            // The built-in network cannot be deleted. Report success, because Swarm users remove it before creating
+            // their own.
             self.check_ingress_is_free()?;
             return Ok((Vec::new(), done()));
         }
@@ -146,72 +148,76 @@ impl Node {
         Ok((record.into_iter().collect(), done()))
     }
 
-    /// A plain container is about to be attached on this node.
+    /// Prepares a network for attaching a standalone container on this node.
     pub(crate) fn attach_here(&mut self, id: NetworkId, now: Now) -> Outcome {
-        let (network, apart) =
-            (self.view.networks().get(id), self.view.networks().apart().get(&id));
-        let spec = network.map(|network| &network.spec).or(apart.map(|apart| &apart.spec));
+        let (network, local) =
+            (self.view.networks().get(id), self.view.networks().engine_local().get(&id));
+        let spec = network.map(|network| &network.spec).or(local.map(|local| &local.spec));
         let (Some(spec), Some(name)) = (spec, self.view.networks().name_of(id)) else {
-            return Err(refused(Refused::NotFound, format!("network {id} not found")));
+            return Err(refused(CommandErrorKind::NotFound, format!("network {id} not found")));
         };
         if let Some(why) = network.and_then(|network| network.unusable.as_ref()) {
-            return Err(refused(Refused::Invalid, why.clone()));
+            return Err(refused(CommandErrorKind::Invalid, why.clone()));
         }
         if spec.get("Attachable") != Some(&Value::Bool(true)) {
             let text = format!(
                 "Could not attach to network {name}: network {name} not manually attachable"
             );
-            return Err(refused(Refused::Forbidden, text));
+            return Err(refused(CommandErrorKind::Forbidden, text));
         }
-        if apart.is_none() {
+        if local.is_none() {
             self.announce_network(id, now.at);
         }
         Ok((Vec::new(), done()))
     }
 
-    /// Whether the networks and ports that a spec asks for can be had; chooses what it leaves open.
-    pub(crate) fn choose_for(
+    /// Checks that a spec's networks and ports are available, and allocates the addresses and ports that it leaves
+    /// unspecified.
+    pub(crate) fn allocate_endpoint(
         &mut self,
         id: ServiceId,
         spec: &mut ServiceSpec,
-        before: &Chosen,
-    ) -> Result<Chosen, CommandError> {
+        before: &EndpointAllocation,
+    ) -> Result<EndpointAllocation, CommandError> {
         if spec.ingress_ports.iter().any(|port| port.protocol == Protocol::Sctp) {
-            self.check_all_know(SCTP_SINCE_PROTOCOL, "an SCTP port on every node")?;
+            self.require_protocol(SCTP_SINCE_PROTOCOL, "an SCTP ingress port")?;
         }
-        if spec.networks.len() > FEW_NETWORKS {
-            let what = format!("a service on more than {FEW_NETWORKS} networks");
-            self.check_all_know(MANY_SINCE_PROTOCOL, &what)?;
+        if spec.networks.len() > LEGACY_MAX_NETWORKS {
+            let what = format!("a service on more than {LEGACY_MAX_NETWORKS} networks");
+            self.require_protocol(MANY_NETWORKS_SINCE_PROTOCOL, &what)?;
         }
         self.view.refresh_attached();
         let mut addresses = BTreeMap::new();
-        let apart = self.view.networks().apart();
-        for attachment in spec.networks.iter().filter(|one| !apart.contains_key(&one.network)) {
+        let local = self.view.networks().engine_local();
+        for attachment in spec.networks.iter().filter(|one| !local.contains_key(&one.network)) {
             let network = self.view.networks().get(attachment.network).ok_or_else(|| {
-                refused(Refused::NotFound, format!("network {} not found", attachment.network))
+                refused(
+                    CommandErrorKind::NotFound,
+                    format!("network {} not found", attachment.network),
+                )
             })?;
             if let Some(why) = &network.unusable {
-                return Err(refused(Refused::Invalid, why.clone()));
+                return Err(refused(CommandErrorKind::Invalid, why.clone()));
             }
-            let held = self.view.attached().address(network.id, id);
-            let chosen = before.address(network.id).or(held);
+            let current = self.view.attached().address(network.id, id);
+            let chosen = before.address(network.id).or(current);
             let chosen = chosen.or_else(|| self.view.attached().free_address(network, id));
             if let Some(address) = chosen.filter(|_| !spec.dnsrr) {
                 addresses.insert(network.id.to_string(), address);
             }
         }
-        let mut chosen = Chosen { addresses, ports: before.ports.clone() };
+        let mut chosen = EndpointAllocation { addresses, ports: before.ports.clone() };
         chosen.fill(&mut spec.ingress_ports);
         self.check_ports(id, spec)?;
         let others = self.view.attached().published.iter().filter(|(_, service)| **service != id);
         let taken: BTreeSet<(Protocol, u16)> = others.map(|(port, _)| *port).collect();
         chosen
-            .choose(&mut spec.ingress_ports, taken)
-            .map_err(|text| refused(Refused::Invalid, text))?;
+            .allocate(&mut spec.ingress_ports, taken)
+            .map_err(|text| refused(CommandErrorKind::Invalid, text))?;
         Ok(chosen)
     }
 
-    /// Ports in Swarm's words.
+    /// Checks for port conflicts. The error uses Swarm's wording.
     fn check_ports(&self, id: ServiceId, spec: &ServiceSpec) -> Result<(), CommandError> {
         let others = || self.view.services().iter().filter(|other| other.id != id);
         for other in others() {
@@ -234,7 +240,7 @@ impl Node {
                     other.name(),
                     other.id
                 );
-                return Err(refused(Refused::Invalid, text));
+                return Err(refused(CommandErrorKind::Invalid, text));
             }
         }
         Ok(())
@@ -247,7 +253,7 @@ fn check_name(name: &str) -> Result<(), String> {
         return Err("network name cannot be empty".to_owned());
     }
     if name.len() > MAX_NAME_BYTES {
-        return Err(format!("a network's name may have {MAX_NAME_BYTES} characters"));
+        return Err(format!("a network name may have at most {MAX_NAME_BYTES} characters"));
     }
     if matches!(name, "host" | "bridge" | "none" | "default" | "container") {
         return Err(format!("operation is not permitted on predefined {name} network"));

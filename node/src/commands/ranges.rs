@@ -1,7 +1,8 @@
-//! Which range of addresses a new network gets.
+//! Subnet selection for new networks.
 //!
-//! It gets the one that it asks for. The ingress network makes way for it while no service uses that, for a Swarm has its own
-//! elsewhere. What cannot be had is refused, unless the network is [of a stack](is_of_stack): that one gets a free range.
+//! A network gets the subnet that it requests. An unused built-in ingress network is moved out of the way, because
+//! Swarm's ingress network has a different subnet and would not have conflicted. An unavailable subnet is rejected,
+//! unless the network [belongs to a stack](is_from_stack), in which case it gets a free one.
 
 use std::net::IpAddr;
 
@@ -12,92 +13,104 @@ use serde_json::Value;
 
 use crate::desired::encryption;
 use crate::desired::networks::{INGRESS, NetworkBody};
-use crate::desired::pools::Pools;
-use crate::desired::subnet::{Cut, LARGEST_PREFIX, SMALLEST_PREFIX};
-use crate::io::command::{CommandError, Refused, refused};
-use crate::io::network::picture::Subnet;
+use crate::desired::pools::SubnetPools;
+use crate::desired::subnet::{BlockLayout, LARGEST_PREFIX, SMALLEST_PREFIX};
+use crate::io::command::{CommandError, CommandErrorKind, refused};
+use crate::io::network::config::Subnet;
 use crate::node::Node;
-use crate::spec::is_of_stack;
+use crate::spec::is_from_stack;
 
-const MOVE_INGRESS: &str = "; to move that one while no port is published: docker network create -d overlay --ingress --subnet RANGE ingress";
+const MOVE_INGRESS: &str = "; to move the ingress network while no port is published: docker network create -d overlay --ingress --subnet RANGE ingress";
 
 impl Node {
-    /// The range of a new network, and what is other than its spec asks for.
-    pub(super) fn range_for(
+    /// Returns the subnet of a new network, and a warning for each deviation from its spec.
+    pub(super) fn choose_subnet(
         &self,
         id: NetworkId,
         spec: &Value,
     ) -> Result<(Subnet, Vec<String>), CommandError> {
-        let mut remarks = Vec::new();
-        let mut cannot = |what: String, way_out: &str, instead: String| {
-            if !is_of_stack(spec) {
-                return Err(refused(Refused::Invalid, format!("{what}{way_out}")));
+        let mut warnings = Vec::new();
+        let mut reject_or_warn = |problem: String, remedy: &str, fallback: String| {
+            if !is_from_stack(spec) {
+                return Err(refused(CommandErrorKind::Invalid, format!("{problem}{remedy}")));
             }
-            remarks.push(format!("{instead} ({what})"));
+            warnings.push(format!("{fallback} ({problem})"));
             Ok(())
         };
         let driver = spec["IPAM"]["Driver"].as_str().unwrap_or_default();
         if !driver.is_empty() && !driver.eq_ignore_ascii_case("default") {
-            let what = format!("the address driver '{driver}' is not supported");
-            cannot(what, ": leave it out", "the hosts give its addresses away".to_owned())?;
+            let problem = format!("the IPAM driver '{driver}' is not supported");
+            reject_or_warn(
+                problem,
+                ": leave it out",
+                "the hosts allocate its addresses".to_owned(),
+            )?;
         }
-        let asked = asked_subnet(spec).map_err(|text| refused(Refused::Invalid, text))?;
-        let subnet = match asked.map(|asked| (asked, self.obstacle(asked, spec["Ingress"] == true)))
+        let requested =
+            requested_subnet(spec).map_err(|text| refused(CommandErrorKind::Invalid, text))?;
+        let subnet = match requested
+            .map(|requested| (requested, self.subnet_conflict(requested, spec["Ingress"] == true)))
         {
             None => self.free_range(id)?,
-            Some((asked, None)) => asked,
-            Some((asked, Some((what, way_out)))) => {
+            Some((requested, None)) => requested,
+            Some((requested, Some((problem, remedy)))) => {
                 let free = self.free_range(id);
                 let shown = free.as_ref().map(ToString::to_string).unwrap_or_default();
-                cannot(what, way_out, format!("it has the range {shown} in place of {asked}"))?;
+                reject_or_warn(
+                    problem,
+                    remedy,
+                    format!("it uses the subnet {shown} instead of {requested}"),
+                )?;
                 free?
             }
         };
-        Ok((subnet, remarks))
+        Ok((subnet, warnings))
     }
 
-    /// Moves the ingress network that is always there out of a range that a new network gets. Also while one of the operator's
-    /// stands in its place, which may be removed.
-    pub(super) fn make_way_for(
+    /// Moves the built-in ingress network out of a new network's subnet. This also applies while a user-defined ingress
+    /// network replaces it, since that network may be removed later.
+    pub(super) fn move_ingress_out_of(
         &mut self,
         subnet: Subnet,
         now: Now,
     ) -> Result<Option<Record>, CommandError> {
-        let (present, encrypted) = self.view.networks().own_ingress();
-        if !present.overlaps(subnet) {
+        let (current, encrypted) = self.view.networks().builtin_ingress();
+        if !current.overlaps(subnet) {
             return Ok(None);
         }
-        // It is no obstacle then: one of the operator's stands in its place.
-        let Some(moved) = self.range_beside(subnet) else { return Ok(None) };
-        // Older members decide nothing about one that has a record.
-        let encrypted = encrypted || encryption::decided(None, self.reached_at());
-        let body = Self::body(&NetworkBody::own_ingress(moved, encrypted))?;
+        // The overlap is harmless here: a user-defined ingress network replaces the built-in one.
+        let Some(moved) = self.ingress_subnet_avoiding(subnet) else { return Ok(None) };
+        // Decide on encryption now: older members do not do so for a network that has a record.
+        let encrypted = encrypted || encryption::auto_enable(None, self.member_ips());
+        let body = Self::body(&NetworkBody::builtin_ingress(moved, encrypted))?;
         self.draft(Kind::Network, INGRESS.0, body, now)
     }
 
-    /// Where the ingress network can go when another one gets this range. Nowhere if the operator has named pools: the rest of
-    /// 10.0.0.0/8 may be somebody's own then.
-    fn range_beside(&self, subnet: Subnet) -> Option<Subnet> {
+    /// Returns a subnet for the ingress network that avoids `subnet`. Returns `None` if the operator has configured
+    /// address pools, because the rest of 10.0.0.0/8 may then be in use elsewhere.
+    fn ingress_subnet_avoiding(&self, subnet: Subnet) -> Option<Subnet> {
         let free =
             self.view.networks().free_range(INGRESS, self.needed_addresses(), None, Some(subnet));
         free.filter(|_| self.pools().is_none())
     }
 
-    fn pools(&self) -> Option<Pools> {
-        self.cluster_spec().1.and_then(|spec| Pools::of_cluster(&spec))
+    fn pools(&self) -> Option<SubnetPools> {
+        self.cluster_spec().1.and_then(|spec| SubnetPools::of_cluster(&spec))
     }
 
-    /// The addresses that hosts must go on reaching. A network's route would hide any that are in its range.
+    /// Returns the addresses that must stay reachable from the hosts. A network's route would shadow any inside its
+    /// subnet.
     fn needed_addresses(&self) -> impl Iterator<Item = IpAddr> {
         let hosts = self.view.members().iter().filter_map(|(_, known)| Some(known.addr()?.ip()));
         hosts.chain(self.settings.name_servers.iter().copied().map(IpAddr::V4))
     }
 
-    /// The range for the built-in ingress network at its first use: `present`, unless that would hide a member or a name server.
-    pub(super) fn range_for_ingress(&self, present: Subnet) -> Subnet {
+    /// Returns the subnet of the built-in ingress network on first use: `current`, unless that would shadow a member or
+    /// a name server.
+    pub(super) fn range_for_ingress(&self, current: Subnet) -> Subnet {
         let mut needed = self.needed_addresses();
-        let hides = needed.any(|address| matches!(address, IpAddr::V4(ip) if present.contains(ip)));
-        if hides { self.free_range(INGRESS).unwrap_or(present) } else { present }
+        let hides = needed.any(|address| matches!(address, IpAddr::V4(ip) if current.contains(ip)));
+        if hides { self.free_range(INGRESS).unwrap_or(current) } else { current }
     }
 
     fn free_range(&self, id: NetworkId) -> Result<Subnet, CommandError> {
@@ -105,23 +118,23 @@ impl Node {
         let pools = self.pools();
         self.view.networks().free_range(id, hosts, pools.as_ref(), None).ok_or_else(|| {
             let ranges = pools.map_or("all ranges from 10.1.0.0/16 to 10.254.0.0/16", |_| {
-                "all ranges of the pools that docker swarm init was given"
+                "all ranges of the address pools given to docker swarm init"
             });
-            let text = format!("{ranges} are taken by networks and hosts: remove networks, or name a range with --subnet");
-            refused(Refused::Invalid, text)
+            let text = format!("{ranges} are taken by networks and hosts: remove networks, or specify a range with --subnet");
+            refused(CommandErrorKind::Invalid, text)
         })
     }
 
-    /// Why a network cannot have this range, and what to do about it.
-    fn obstacle(&self, subnet: Subnet, ingress: bool) -> Option<(String, &'static str)> {
-        if Cut::of(subnet).is_none() {
+    /// Returns the reason why a network cannot use this subnet, and a suggested remedy.
+    fn subnet_conflict(&self, subnet: Subnet, ingress: bool) -> Option<(String, &'static str)> {
+        if BlockLayout::of(subnet).is_none() {
             let text = format!(
-                "the subnet {subnet} cannot be shared among hosts: it has to be a /{LARGEST_PREFIX} to a /{SMALLEST_PREFIX}, for each host takes a block of at least 4 of its addresses"
+                "the subnet {subnet} cannot be shared among hosts: it must be between /{LARGEST_PREFIX} and /{SMALLEST_PREFIX}, because each host needs a block of at least 4 addresses"
             );
             return Some((text, ""));
         }
-        let is_unused = !self.view.attached().is_reached_by_all();
-        let yields = ingress || is_unused && self.range_beside(subnet).is_some();
+        let is_unused = !self.view.attached().uses_routing_mesh();
+        let yields = ingress || is_unused && self.ingress_subnet_avoiding(subnet).is_some();
         let mut others = self.view.networks().overlapping(subnet);
         if let Some(other) = others.find(|other| !(yields && other.id == INGRESS)) {
             let text = format!(
@@ -132,26 +145,26 @@ impl Node {
         }
         self.view.members().iter().find_map(|(_, known)| match known.addr()?.ip() {
             IpAddr::V4(ip) if subnet.contains(ip) => Some((
-                format!("the subnet {subnet} holds the address {ip} of node {}", known.name()),
-                ": its containers would not reach that host; name another one",
+                format!("the subnet {subnet} contains the address {ip} of node {}", known.name()),
+                ": its containers would not reach that host; choose another subnet",
             )),
             _ => None,
         })
     }
 }
 
-/// The subnet that a spec asks for: the first one of IPv4. Hosts choose gateways and ranges within it by themselves, and
-/// the API tells whoever names some.
+/// Returns the first IPv4 subnet in a spec. Hosts choose gateways and IP ranges within it themselves, and the API warns
+/// if the spec sets any.
 ///
 /// # Errors
-/// It is no range of addresses.
-fn asked_subnet(spec: &Value) -> Result<Option<Subnet>, String> {
+/// Fails if the subnet is not valid CIDR notation.
+fn requested_subnet(spec: &Value) -> Result<Option<Subnet>, String> {
     let configs = spec["IPAM"]["Config"].as_array();
     let subnets = configs.into_iter().flatten().filter_map(|one| one.get("Subnet")?.as_str());
-    let mut named = subnets.filter(|text| !text.is_empty() && !is_of_ipv6(text));
+    let mut named = subnets.filter(|text| !text.is_empty() && !is_ipv6(text));
     named.next().map(|text| text.parse().map_err(|error| format!("{error}"))).transpose()
 }
 
-fn is_of_ipv6(subnet: &str) -> bool {
+fn is_ipv6(subnet: &str) -> bool {
     subnet.split('/').next().is_some_and(|first| first.parse::<std::net::Ipv6Addr>().is_ok())
 }

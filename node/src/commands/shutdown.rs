@@ -11,33 +11,33 @@ use membership::member::MemberState;
 use membership::message::Message;
 use membership::time::{Instant, Millis, Now};
 
-use crate::desired::tenures::Tenure;
+use crate::desired::writer_terms::WriterTerm;
 use crate::node::Node;
-use crate::slot::{Place, Slot};
+use crate::slot::{Slot, SlotId};
 use crate::spec::Partition;
 use crate::tasks::containers::grace_of;
-use crate::view::standing::is_wanted;
+use crate::view::occupancy::is_desired;
 
 const REASON: &str = "its host is shutting down";
-/// How often peers are told that this node needs them no more.
-const TELL_EVERY: Millis = Millis(250);
+/// How often peers are notified that this node no longer depends on them.
+const NOTIFY_INTERVAL: Millis = Millis(250);
 /// How long another host may take to start a replica. No data depends on it.
-const TAKEOVER: Millis = Millis(30_000);
+const TAKEOVER_TIMEOUT: Millis = Millis(30_000);
 
 #[derive(Debug)]
 pub(crate) struct Shutdown {
     since: Instant,
     /// When a container with a replicated volume was last seen here.
     last_writer: Instant,
-    pub(super) tell_at: Instant,
+    pub(super) notify_at: Instant,
     /// The slots whose tasks were stopped for the shutdown.
-    stopped: BTreeSet<Place>,
+    stopped: BTreeSet<SlotId>,
     /// Members that are shutting down too, and have finished with their volumes.
     finished: BTreeSet<NodeId>,
 }
 
 impl Node {
-    /// May be called repeatedly.
+    /// Starts the shutdown handover. Idempotent.
     pub(super) fn begin_shutdown(&mut self, now: Now) {
         if self.commands.shutdown.is_some() {
             return;
@@ -45,16 +45,16 @@ impl Node {
         self.commands.shutdown = Some(Shutdown {
             since: now.at,
             last_writer: now.at,
-            tell_at: now.at + TELL_EVERY,
+            notify_at: now.at + NOTIFY_INTERVAL,
             stopped: BTreeSet::new(),
             finished: BTreeSet::new(),
         });
         self.peers.set_leaving(true);
         self.publish_health(now);
-        self.look_at_all();
+        self.mark_all_dirty();
     }
 
-    /// A member has handed over all that it ran.
+    /// Notes that a member has finished its own handover.
     pub(crate) fn member_finished(&mut self, member: NodeId) {
         if let Some(shutdown) = &mut self.commands.shutdown {
             shutdown.finished.insert(member);
@@ -63,23 +63,23 @@ impl Node {
 
     pub(crate) fn advance_shutdown(&mut self, now: Now) {
         let Some(mut shutdown) = self.commands.shutdown.take() else { return };
-        for place in self.places_with_volumes() {
+        for slot_id in self.slots_with_volumes() {
             // The claim is kept until the container is gone, so that the next host starts from its last write.
-            let grace = grace_of(self.view.services(), place);
-            self.tasks.stop_next(place, now, REASON, grace);
-            if self.tasks.run(place).is_some() {
-                self.tasks.stop(place, now, REASON, grace);
+            let grace = grace_of(self.view.services(), slot_id);
+            self.tasks.stop_next(slot_id, now, REASON, grace);
+            if self.tasks.run(slot_id).is_some() {
+                self.tasks.stop(slot_id, now, REASON, grace);
             }
-            if !self.tasks.is_going(place) {
-                self.tasks.release(place, now, REASON, grace);
+            if !self.tasks.is_stopping(slot_id) {
+                self.tasks.release(slot_id, now, REASON, grace);
             }
-            shutdown.stopped.insert(place);
+            shutdown.stopped.insert(slot_id);
         }
         if self.stopping_writers().next().is_some() {
             shutdown.last_writer = now.at;
         }
-        if now.at >= shutdown.tell_at {
-            shutdown.tell_at = now.at + TELL_EVERY;
+        if now.at >= shutdown.notify_at {
+            shutdown.notify_at = now.at + NOTIFY_INTERVAL;
             if self.unsafe_volumes().is_empty() {
                 for peer in self.peers.connected().clone() {
                     self.send(peer, Message::Leaving);
@@ -90,18 +90,21 @@ impl Node {
     }
 
     /// The unfinished slots of this node that have replicated volumes.
-    fn places_with_volumes(&self) -> Vec<Place> {
+    fn slots_with_volumes(&self) -> Vec<SlotId> {
         let unfinished = self.tasks.slots().iter().filter(|(_, own)| own.outcome.is_none());
-        unfinished.map(|(place, _)| *place).filter(|it| !self.volumes_at(*it).is_empty()).collect()
+        unfinished
+            .map(|(slot_id, _)| *slot_id)
+            .filter(|it| !self.volumes_at(*it).is_empty())
+            .collect()
     }
 
-    fn stopping_writers(&self) -> impl Iterator<Item = Place> {
-        // Without an engine nothing can be stopped, and waiting is of no use.
+    fn stopping_writers(&self) -> impl Iterator<Item = SlotId> {
+        // Without an engine nothing can be stopped, so there is nothing to wait for.
         let stopping = self.tasks.stopping().iter().filter(|_| self.tasks.engine_ok());
-        stopping.filter(|(task, _)| self.has_replicated_volume(**task)).map(|(_, it)| it.place)
+        stopping.filter(|(task, _)| self.has_replicated_volume(**task)).map(|(_, it)| it.slot_id)
     }
 
-    /// What should still happen before the host goes down.
+    /// Returns the steps still pending before the host may go down.
     pub(super) fn pending_for_shutdown(&self) -> Vec<String> {
         let Some(shutdown) = &self.commands.shutdown else {
             return vec!["the handover has not begun".to_owned()];
@@ -112,7 +115,7 @@ impl Node {
         pending
     }
 
-    /// Writes that would be on this host alone if it went down now, though a standby host could have them.
+    /// Describes writes that a standby has yet to receive, and that would exist only here if the host went down now.
     fn unsafe_volumes(&self) -> Vec<String> {
         let stopping =
             self.stopping_writers().map(|it| format!("{} is stopping", self.task_name(it)));
@@ -120,63 +123,63 @@ impl Node {
         if !pending.is_empty() || !self.tasks.engine_ok() {
             return pending;
         }
-        let tenures = Tenure::all(self.view.registers());
-        for tenure in tenures.filter(|tenure| tenure.writer == self.me && !tenure.removed) {
+        let terms = WriterTerm::all(self.view.registers());
+        for term in terms.filter(|term| term.writer == self.me && !term.removed) {
             let reachable = |hosts: &BTreeSet<NodeId>| -> BTreeSet<NodeId> {
                 hosts.iter().copied().filter(|id| self.view.members().holds_claims(*id)).collect()
             };
-            // A first copy is waited for only if there is no other.
-            let standbys = Some(reachable(&tenure.whole)).filter(|whole| !whole.is_empty());
-            let standbys = standbys.unwrap_or_else(|| reachable(&tenure.copies));
-            let synced = self.standbys_with_final_changes(&tenure.volume);
+            // Wait for an initial copy only if no standby is in sync.
+            let standbys = Some(reachable(&term.in_sync)).filter(|in_sync| !in_sync.is_empty());
+            let standbys = standbys.unwrap_or_else(|| reachable(&term.copies));
+            let synced = self.standbys_with_final_changes(&term.volume);
             for standby in standbys.difference(&synced) {
-                let (volume, host) = (&tenure.volume, self.node_name(*standby));
+                let (volume, host) = (&term.volume, self.node_name(*standby));
                 pending.push(format!("the last changes of volume {volume} are not on {host} yet"));
             }
         }
         pending
     }
 
-    /// Replicas that another host is expected to take within moments.
+    /// Describes replicas that another host is expected to take over shortly.
     fn takeovers_under_way(&self, shutdown: &Shutdown) -> Vec<String> {
-        if self.handled >= shutdown.last_writer + TAKEOVER {
+        if self.handled >= shutdown.last_writer + TAKEOVER_TIMEOUT {
             return Vec::new();
         }
-        let is_written_here = |place: &Place| {
-            let mut tenures = self
-                .volumes_at(*place)
+        let is_written_here = |slot_id: &SlotId| {
+            let mut terms = self
+                .volumes_at(*slot_id)
                 .into_iter()
-                .filter_map(|volume| Tenure::read(self.view.registers(), &volume));
-            tenures.any(|tenure| tenure.writer == self.me)
+                .filter_map(|volume| WriterTerm::read(self.view.registers(), &volume));
+            terms.any(|term| term.writer == self.me)
         };
         let serving = self.tasks.slots().iter().filter(|(_, own)| own.is_ready());
-        let places = shutdown.stopped.iter().copied().filter(is_written_here);
-        let places = places.chain(serving.map(|(place, _)| *place));
-        let moving = places.filter(|place| self.can_move(*place));
+        let slot_ids = shutdown.stopped.iter().copied().filter(is_written_here);
+        let slot_ids = slot_ids.chain(serving.map(|(slot_id, _)| *slot_id));
+        let moving = slot_ids.filter(|slot_id| self.can_move(*slot_id));
         moving
             .map(|it| format!("{} has not started on another host yet", self.task_name(it)))
             .collect()
     }
 
-    fn can_move(&self, place: Place) -> bool {
-        let service = self.view.services().get(place.service);
+    fn can_move(&self, slot_id: SlotId) -> bool {
+        let service = self.view.services().get(slot_id.service);
         let Some(spec) = service.and_then(|service| service.active()) else { return false };
         let members = self.view.members();
-        let mut claims = self.view.claims().on(place).iter();
+        let mut claims = self.view.claims().on(slot_id).iter();
         let is_claimed =
             claims.any(|(id, _)| *id != self.me && members.state(*id) == Some(MemberState::Alive));
-        matches!(place.slot, Slot::Index(_))
-            && is_wanted(spec, place.slot)
+        matches!(slot_id.slot, Slot::Index(_))
+            && is_desired(spec, slot_id.slot)
             && (spec.partition == Partition::Available || members.has_majority())
-            && (is_claimed || self.others_could_run(place, spec))
+            && (is_claimed || self.others_could_run(slot_id, spec))
     }
 
     /// Members that shut down at the same time need this one: for their leases while their databases stop, and as a standby.
     fn dependent_members(&self, shutdown: &Shutdown) -> Vec<String> {
-        let tenures = Tenure::all(self.view.registers()).filter(|tenure| !tenure.removed);
-        let writers: BTreeSet<NodeId> = tenures.map(|tenure| tenure.writer).collect();
+        let terms = WriterTerm::all(self.view.registers()).filter(|term| !term.removed);
+        let writers: BTreeSet<NodeId> = terms.map(|term| term.writer).collect();
         // The same signal may reach them a moment later.
-        let is_early = self.handled < shutdown.since + self.settings.stagger * 2;
+        let is_early = self.handled < shutdown.since + self.settings.takeover_delay * 2;
         let others =
             writers.into_iter().filter(|id| *id != self.me && !shutdown.finished.contains(id));
         let describe = |id: NodeId| {

@@ -1,10 +1,9 @@
-//! Secrets and configs: named bytes that tasks get as files. "Asset" is the word for either.
+//! Secrets and configs, collectively called assets: named byte strings that tasks receive as files.
 //!
-//! Each is one record. The body is binary, not JSON: a config of the largest size would not fit a
-//! record in base64. The bytes of a secret are sealed by the daemon before they come in here, and
-//! opened by the runtime where a task starts; the core carries what it cannot read. Names are looked
-//! up as those of services are: of two that both sides of a partition created, the older bears the
-//! name, and both keep working by id.
+//! Each asset is one record. The body is binary rather than JSON, because the largest config would not fit into a
+//! record in base64. The daemon encrypts a secret before it reaches this module and the runtime decrypts it when a task
+//! starts, so the core only sees ciphertext. Names resolve as for services: if both sides of a partition create an
+//! asset with the same name, the older one gets the name and both remain usable by id.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,12 +18,12 @@ use serde_json::Value;
 
 use crate::desired::services::Services;
 use crate::io::answers::AssetInfo;
-use crate::spec::files::{AssetKind, Content, Reference};
-use crate::spec::{SpecError, wrong};
+use crate::spec::files::{AssetKind, FileReference, RedactedBytes};
+use crate::spec::{SpecError, invalid};
 
-/// How much longer a sealed secret may be than what it holds.
-pub const SEAL_BYTES: usize = 64;
-/// The largest spec of an asset (name, labels, templating) as JSON, in bytes.
+/// Maximum number of bytes that encryption adds to a secret.
+pub const ENCRYPTION_OVERHEAD: usize = 64;
+/// Maximum size of an asset's spec (name, labels, templating) as JSON, in bytes.
 pub const MAX_SPEC_BYTES: usize = 64 * 1024;
 
 pub(crate) fn asset_of(key: &Key) -> Option<(AssetKind, AssetId)> {
@@ -39,15 +38,15 @@ pub(crate) fn asset_of(key: &Key) -> Option<(AssetKind, AssetId)> {
 /// The body of a `Kind::Secret` or `Kind::Config` record.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct AssetBody {
-    /// Decides who bears a name. Kept through all edits.
+    /// Creation stamp, which decides name conflicts. Preserved across edits.
     pub created: Stamp,
-    /// Docker's spec as JSON, without `Data`: fields that this version does not know survive.
+    /// Docker's spec as JSON, without `Data`. Fields unknown to this version are preserved.
     pub spec: String,
-    /// How often the content was replaced in place.
+    /// How many times the content has been replaced in place.
     pub edition: u64,
-    /// What the tasks are sent when this edition has replaced the one before.
+    /// The signal to send to tasks when this edition replaces the previous one.
     pub signal: Option<String>,
-    /// Of a secret: sealed.
+    /// The content. Encrypted for a secret.
     pub data: Vec<u8>,
 }
 
@@ -67,8 +66,8 @@ pub(crate) struct Asset {
     pub spec: Arc<Value>,
     pub edition: u64,
     pub signal: Option<String>,
-    pub content: Content,
-    /// Tells contents apart.
+    pub content: RedactedBytes,
+    /// Hash of the content.
     pub digest: u64,
     pub shadowed_by: Option<AssetId>,
 }
@@ -76,7 +75,7 @@ pub(crate) struct Asset {
 impl Asset {
     fn read(kind: AssetKind, record: &Record) -> Option<Self> {
         let body: AssetBody = wire::decode(record.body.as_deref()?).ok()?;
-        // The first half of the digest is as good as all of it for telling editions apart.
+        // Half of the digest is enough to distinguish editions.
         let digest = (Digest::of_bytes(&body.data).0 >> 64) as u64;
         Some(Self {
             kind,
@@ -86,7 +85,7 @@ impl Asset {
             spec: Arc::new(serde_json::from_str(&body.spec).unwrap_or_default()),
             edition: body.edition,
             signal: body.signal,
-            content: Content::new(body.data),
+            content: RedactedBytes::new(body.data),
             digest,
             shadowed_by: None,
         })
@@ -106,7 +105,7 @@ impl Asset {
         driver.and_then(Value::as_str).is_some_and(|name| !name.is_empty())
     }
 
-    /// As its record's body, with another spec or content.
+    /// Returns the record body, as a basis for updating the spec or content.
     pub(crate) fn body(&self) -> AssetBody {
         AssetBody {
             created: self.created,
@@ -132,7 +131,7 @@ impl Asset {
     }
 }
 
-/// All secrets and configs, kept in step with the registers.
+/// All secrets and configs, kept in sync with the registers.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Assets {
     all: BTreeMap<(AssetKind, AssetId), Asset>,
@@ -152,7 +151,7 @@ impl Assets {
         assets
     }
 
-    /// Reads one again after its register changed; gives what it was before.
+    /// Reloads an asset after its register changed, and returns the previous value.
     pub(crate) fn refresh(
         &mut self,
         kind: AssetKind,
@@ -169,14 +168,14 @@ impl Assets {
     }
 
     fn resolve_names(&mut self) {
-        let mut bearer: BTreeMap<(AssetKind, String), (Stamp, AssetId)> = BTreeMap::new();
+        let mut owners: BTreeMap<(AssetKind, String), (Stamp, AssetId)> = BTreeMap::new();
         for asset in self.all.values() {
-            let mine = (asset.created, asset.id);
-            let best = bearer.entry((asset.kind, asset.name().to_owned())).or_insert(mine);
-            *best = (*best).min(mine);
+            let candidate = (asset.created, asset.id);
+            let best = owners.entry((asset.kind, asset.name().to_owned())).or_insert(candidate);
+            *best = (*best).min(candidate);
         }
         for asset in self.all.values_mut() {
-            let best = bearer.get(&(asset.kind, asset.name().to_owned())).map(|(_, id)| *id);
+            let best = owners.get(&(asset.kind, asset.name().to_owned())).map(|(_, id)| *id);
             asset.shadowed_by = best.filter(|id| *id != asset.id);
         }
     }
@@ -193,21 +192,21 @@ impl Assets {
         self.of_kind(kind).find(|asset| asset.shadowed_by.is_none() && asset.name() == name)
     }
 
-    /// Whether every asset that a service's spec asks for is there.
+    /// Checks that every asset referenced by a service spec exists.
     ///
     /// # Errors
-    /// In Swarm's words: which are not, or what is wrong with the reference.
+    /// Names the missing assets or the invalid reference, in Swarm's wording.
     pub(crate) fn check(&self, spec: &Value) -> Result<(), SpecError> {
-        let wanted = Reference::all(spec.get("TaskTemplate").unwrap_or(&Value::Null))?;
+        let references = FileReference::all(spec.get("TaskTemplate").unwrap_or(&Value::Null))?;
         for kind in [AssetKind::Secret, AssetKind::Config] {
-            let missing: Vec<&str> = wanted
+            let missing: Vec<&str> = references
                 .iter()
                 .filter(|r| r.kind == kind && self.get(kind, r.id).is_none())
                 .map(|r| r.name.as_str())
                 .collect();
             if !missing.is_empty() {
                 let plural = if missing.len() == 1 { "" } else { "s" };
-                return Err(wrong(format!(
+                return Err(invalid(format!(
                     "{}{plural} not found: {}",
                     kind.name(),
                     missing.join(", ")
@@ -218,7 +217,7 @@ impl Assets {
     }
 }
 
-/// The services that ask for an asset, by what their specs say now.
+/// Returns the services whose current spec references an asset.
 pub(crate) fn users(
     services: &Services,
     kind: AssetKind,
@@ -227,9 +226,9 @@ pub(crate) fn users(
     services
         .iter()
         .filter(move |service| {
-            // A spec that another version wrote and this one cannot read keeps what it names.
+            // A spec from another version that cannot be parsed still counts as using every id that it contains.
             let template = &service.task_template;
-            match Reference::all(template) {
+            match FileReference::all(template) {
                 Ok(all) => all.iter().any(|r| r.kind == kind && r.id == id),
                 Err(_) => template.to_string().contains(&id.to_string()),
             }
@@ -237,10 +236,10 @@ pub(crate) fn users(
         .map(|service| (service.id, service.name()))
 }
 
-/// Swarm's rule for the name of a secret or config.
+/// Validates the name of a secret or config by Swarm's rules.
 ///
 /// # Errors
-/// In Swarm's words.
+/// Returns Swarm's error message.
 pub(crate) fn check_name(name: &str) -> Result<(), String> {
     let inner = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
     let edge = |c: Option<char>| c.is_some_and(|c| c.is_ascii_alphanumeric());
@@ -257,12 +256,12 @@ pub(crate) fn check_name(name: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// The fields of a spec that an update has changed although only labels may change.
+/// Returns the immutable fields that an update changes. Only labels are mutable.
 pub(crate) fn changed_fields(old: &Value, new: &Value) -> BTreeSet<String> {
     let names = |spec: &Value| -> BTreeSet<String> {
         spec.as_object().into_iter().flat_map(|map| map.keys().cloned()).collect()
     };
-    let means_nothing = |value: &Value| {
+    let is_unset = |value: &Value| {
         value.is_null()
             || value.as_str() == Some("")
             || value.as_object().is_some_and(|m| m.is_empty())
@@ -272,7 +271,7 @@ pub(crate) fn changed_fields(old: &Value, new: &Value) -> BTreeSet<String> {
         .filter(|name| !matches!(name.as_str(), "Labels" | "Data"))
         .filter(|name| {
             let (a, b) = (&old[name.as_str()], &new[name.as_str()]);
-            a != b && !(means_nothing(a) && means_nothing(b))
+            a != b && !(is_unset(a) && is_unset(b))
         })
         .cloned()
         .collect()
@@ -304,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn the_layout_stands_still() {
+    fn encoding_is_stable() {
         let body = AssetBody {
             created: Stamp { ms: 300, counter: 2 },
             spec: "{}".to_owned(),
@@ -318,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn the_largest_fits_a_record_a_message_and_a_conflict() {
+    fn largest_asset_fits_in_a_record_message_and_conflict() {
         let body = AssetBody {
             created: Stamp { ms: u64::MAX, counter: u16::MAX },
             spec: "x".repeat(MAX_SPEC_BYTES),
@@ -347,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn the_older_bears_the_name() {
+    fn older_asset_wins_a_name_conflict() {
         let mut registers = Registers::new(CellId(0));
         for one in [
             record(Kind::Secret, 5, 20, "key", b"b"),
@@ -367,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_swarms() {
+    fn names_follow_swarm_rules() {
         for good in ["a", "A-1_b.c", &"x".repeat(64)] {
             assert_eq!(check_name(good), Ok(()), "{good}");
         }

@@ -1,9 +1,9 @@
-//! Which services are on which networks, under which virtual addresses, and who has which published port: what follows
-//! from the records alone, and is therefore the same on every node that has heard of them.
+//! Network attachments, virtual IPs and published ports of services. They are derived from the records alone, so all
+//! nodes with the same records agree on them.
 //!
-//! A virtual address is chosen when a service is created and written down with it, so that it stays whatever else
-//! comes and goes. Of two services that chose the same one on both sides of a partition the earlier keeps it; the other
-//! gets the next one that is free, in an order that its id gives. Of two that publish one port the earlier has it.
+//! A virtual IP is chosen when a service is created and stored with it, so it is unaffected by other services. If two
+//! services chose the same address on different sides of a partition, the older one keeps it and the other gets the
+//! next free address, probing from a hash of its id. If two services publish the same port, the older one gets it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -16,23 +16,23 @@ use crate::desired::services::{Service, Services};
 use crate::slot::Protocol;
 use crate::spec::networks::Attachment;
 
-/// What services and networks have to do with each other.
+/// An index of the relations between services and networks.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Attached {
-    /// Services by the network that they are on.
-    pub on: BTreeMap<NetworkId, BTreeSet<ServiceId>>,
-    pub virtuals: BTreeMap<NetworkId, BTreeMap<ServiceId, Ipv4Addr>>,
-    /// What services that publish a port show as theirs on the ingress network, for clients expect one there. Nothing
-    /// answers at it: a published port leads straight to the replicas.
-    pub shown_on_ingress: BTreeMap<ServiceId, Ipv4Addr>,
+pub(crate) struct AttachmentIndex {
+    /// The services attached to each network.
+    pub by_network: BTreeMap<NetworkId, BTreeSet<ServiceId>>,
+    pub virtual_ips: BTreeMap<NetworkId, BTreeMap<ServiceId, Ipv4Addr>>,
+    /// The virtual IP reported on the ingress network for each service that publishes a port, because clients expect
+    /// one. Nothing listens on it: published ports forward directly to the replicas.
+    pub ingress_vips: BTreeMap<ServiceId, Ipv4Addr>,
     pub published: BTreeMap<(Protocol, u16), ServiceId>,
     /// Services that HTTP requests are routed to.
     pub routed: BTreeSet<ServiceId>,
     /// Services that define middlewares for such requests.
-    pub defining: BTreeSet<ServiceId>,
+    pub with_middlewares: BTreeSet<ServiceId>,
 }
 
-impl Attached {
+impl AttachmentIndex {
     pub(crate) fn of(services: &Services, networks: &Networks) -> Self {
         let mut services: Vec<&Service> =
             services.iter().filter(|s| s.active().is_some()).collect();
@@ -41,7 +41,7 @@ impl Attached {
         for service in &services {
             let Some(spec) = service.active() else { continue };
             for Attachment { network, .. } in &spec.networks {
-                attached.on.entry(*network).or_default().insert(service.id);
+                attached.by_network.entry(*network).or_default().insert(service.id);
             }
             for port in spec.ingress_ports.iter().filter(|port| port.published != 0) {
                 let key = (port.protocol, port.published);
@@ -51,85 +51,85 @@ impl Attached {
                 attached.routed.insert(service.id);
             }
             if !spec.middlewares.is_empty() {
-                attached.defining.insert(service.id);
+                attached.with_middlewares.insert(service.id);
             }
-            if let (true, Some(ingress)) = (spec.is_reached_by_all(), networks.ingress()) {
-                attached.on.entry(ingress.id).or_default().insert(service.id);
+            if let (true, Some(ingress)) = (spec.uses_routing_mesh(), networks.ingress()) {
+                attached.by_network.entry(ingress.id).or_default().insert(service.id);
             }
         }
-        for (id, on) in &attached.on {
+        for (id, on) in &attached.by_network {
             let Some(network) = networks.get(*id).filter(|n| !n.flag("Ingress")) else { continue };
-            let wanting = services.iter().filter(|s| on.contains(&s.id));
-            let wanting = wanting.filter(|s| s.active().is_some_and(|spec| !spec.dnsrr));
-            let wanting = wanting.map(|s| (s.id, s.body.chosen.address(*id)));
-            attached.virtuals.insert(*id, settle(network, wanting.collect()));
+            let requests = services.iter().filter(|s| on.contains(&s.id));
+            let requests = requests.filter(|s| s.active().is_some_and(|spec| !spec.dnsrr));
+            let requests = requests.map(|s| (s.id, s.body.chosen.address(*id)));
+            attached.virtual_ips.insert(*id, assign_virtual_ips(network, requests.collect()));
         }
         if let Some(ingress) = networks.ingress() {
             let publishes = |service: &&&Service| {
                 service.active().is_some_and(|spec| !spec.ingress_ports.is_empty())
             };
             let publishing = services.iter().filter(publishes).map(|service| (service.id, None));
-            attached.shown_on_ingress = settle(ingress, publishing.collect());
+            attached.ingress_vips = assign_virtual_ips(ingress, publishing.collect());
         }
         attached
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.on.is_empty()
+        self.by_network.is_empty()
     }
 
-    /// Every node passes something on to replicas anywhere.
-    pub(crate) fn is_reached_by_all(&self) -> bool {
+    /// Whether any service uses the routing mesh, through a published port or an HTTP route.
+    pub(crate) fn uses_routing_mesh(&self) -> bool {
         !self.published.is_empty() || !self.routed.is_empty()
     }
 
     pub(crate) fn address(&self, network: NetworkId, service: ServiceId) -> Option<Ipv4Addr> {
-        self.virtuals.get(&network)?.get(&service).copied()
+        self.virtual_ips.get(&network)?.get(&service).copied()
     }
 
-    /// An address for a service that is about to be created.
+    /// Returns a free virtual IP for a new service.
     pub(crate) fn free_address(&self, network: &Network, service: ServiceId) -> Option<Ipv4Addr> {
-        let taken = self.virtuals.get(&network.id);
+        let taken = self.virtual_ips.get(&network.id);
         let taken = taken.into_iter().flatten().map(|(_, address)| *address).collect();
         probe(network, service, &taken)
     }
 }
 
-/// Services in the order of their creation, with what each chose.
-fn settle(
+/// Assigns virtual IPs. `requests` lists the services in creation order, each with its stored address.
+fn assign_virtual_ips(
     network: &Network,
-    wanting: Vec<(ServiceId, Option<Ipv4Addr>)>,
+    requests: Vec<(ServiceId, Option<Ipv4Addr>)>,
 ) -> BTreeMap<ServiceId, Ipv4Addr> {
     let usable = |address: &Ipv4Addr| is_usable(network, *address);
     let mut taken = BTreeSet::new();
-    let mut settled = BTreeMap::new();
-    for (service, chosen) in &wanting {
+    let mut assigned = BTreeMap::new();
+    for (service, chosen) in &requests {
         if let Some(address) = chosen.filter(usable).filter(|address| taken.insert(*address)) {
-            settled.insert(*service, address);
+            assigned.insert(*service, address);
         }
     }
-    for (service, _) in wanting {
-        if !settled.contains_key(&service)
+    for (service, _) in requests {
+        if !assigned.contains_key(&service)
             && let Some(address) = probe(network, service, &taken)
         {
             taken.insert(address);
-            settled.insert(service, address);
+            assigned.insert(service, address);
         }
     }
-    settled
+    assigned
 }
 
 fn is_usable(network: &Network, address: Ipv4Addr) -> bool {
-    // The first address of a subnet is its own.
-    network.cut.virtual_range().contains(address) && address != network.subnet.first
+    // The first address of a subnet is the network address.
+    network.layout.virtual_range().contains(address) && address != network.subnet.first
 }
 
-/// The first address that nobody has, in an order that is the service's own. None when the range is full.
+/// Returns the first free address, probing from a hash of the network and service ids. `None` if the range is full.
 fn probe(network: &Network, service: ServiceId, taken: &BTreeSet<Ipv4Addr>) -> Option<Ipv4Addr> {
-    let range = network.cut.virtual_range();
+    let range = network.layout.virtual_range();
     let size = range.size();
     let hash = Digest::of_bytes(format!("address {} {service}", network.id).as_bytes()).0;
-    // Remainders are below the size of the range, which is a part of a subnet's.
+    // The remainder is less than the size of the range, so the casts cannot truncate.
     let first = (hash % u128::from(size)) as u64;
     let mut all = (0..size).filter_map(|n| range.nth(((first + n) % size) as u32));
     all.find(|address| is_usable(network, *address) && !taken.contains(address))

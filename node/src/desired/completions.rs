@@ -1,15 +1,16 @@
-//! What has ended for good: records for each execution of a job, written by the nodes on which it did.
+//! Completion records: the slots of a job iteration that have finished, written by the nodes that ran them.
 //!
-//! A slot of a job runs to its end once. That it has is therefore no fact of the node that ran it, which
-//! would go with the node, but a record: on that node's disk, pushed and repaired like every other. No two
-//! processes write the same register, be it that one has the other's key, or an old copy of its own disk: so nothing is
-//! ever written over, and what all records hold together is what has ended.
-//! A record speaks of one execution of a job, by the template's id, which has the execution's number in it.
-//! The next execution's stands beside it: which of two edits counts may turn out later (one was made where
-//! the other had not been heard of, or by a clock that was ahead), and what has ended of that one must be known still.
+//! A job slot runs to completion once. Completion is therefore stored as a replicated record, not as a fact, which
+//! would disappear with its node. No two processes write the same register, even if they share a node key or start from
+//! an old copy of the same disk. Nothing is ever overwritten, and the union of all records is the set of finished
+//! slots.
 //!
-//! Of other services the same is written where the restart policy says that a task is not begun again (`slots::once`). They
-//! have no executions: each process has one record for a service, about the template that ran last.
+//! A record covers one iteration, identified by the template id, which includes the iteration number. The next
+//! iteration gets a separate record. The winner of two edits may only become known later (after concurrent edits, or
+//! with a clock that ran ahead), and its completions must still be available then.
+//!
+//! Other services use the same records if their restart policy does not restart a finished task (`slots::once`). They
+//! have no iterations: each process keeps one record per service, for the template that ran last.
 
 use std::collections::BTreeSet;
 
@@ -19,41 +20,42 @@ use membership::registers::Registers;
 use membership::wire::{self, Versioned};
 use serde::{Deserialize, Serialize};
 
-use crate::slot::{Place, Slot, TaskState, TaskStatus, TemplateId};
+use crate::slot::{Slot, SlotId, TaskState, TaskStatus, TemplateId};
 use crate::spec::MAX_JOB_SLOTS;
 
-/// Of so many ended tasks a record has more than the slot, the newest first.
-const TASKS_TOLD: usize = 100;
+/// A record keeps the full status of this many most recent tasks. For older ones it keeps only the slot.
+const MAX_TASK_STATUSES: usize = 100;
 
-/// A set of slots. Travels as ranges: most jobs end slot by slot.
+/// A set of slots. Encoded as ranges, because most jobs finish their slots in order.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "Ranges", into = "Ranges")]
+#[serde(try_from = "SlotRanges", into = "SlotRanges")]
 pub(crate) struct SlotSet {
     numbers: BTreeSet<u32>,
     nodes: BTreeSet<NodeId>,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
-struct Ranges {
-    /// First and last, both in it.
+struct SlotRanges {
+    /// Inclusive ranges.
     numbers: Vec<(u32, u32)>,
     nodes: Vec<NodeId>,
 }
 
-impl TryFrom<Ranges> for SlotSet {
+impl TryFrom<SlotRanges> for SlotSet {
     type Error = &'static str;
 
-    fn try_from(ranges: Ranges) -> Result<Self, Self::Error> {
-        let beyond = |(first, last): &(u32, u32)| first > last || u64::from(*last) >= MAX_JOB_SLOTS;
-        if ranges.numbers.iter().any(beyond) {
-            return Err("a range of slots that no job has");
+    fn try_from(ranges: SlotRanges) -> Result<Self, Self::Error> {
+        let is_invalid =
+            |(first, last): &(u32, u32)| first > last || u64::from(*last) >= MAX_JOB_SLOTS;
+        if ranges.numbers.iter().any(is_invalid) {
+            return Err("invalid range of job slots");
         }
         let numbers = ranges.numbers.into_iter().flat_map(|(first, last)| first..=last).collect();
         Ok(Self { numbers, nodes: ranges.nodes.into_iter().collect() })
     }
 }
 
-impl From<SlotSet> for Ranges {
+impl From<SlotSet> for SlotRanges {
     fn from(set: SlotSet) -> Self {
         let mut numbers: Vec<(u32, u32)> = Vec::new();
         for number in set.numbers {
@@ -101,31 +103,31 @@ impl SlotSet {
     }
 }
 
-/// A task that ended for good, and where.
+/// A task that finished permanently, and the node that ran it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct EndedTask {
     pub node: NodeId,
     pub status: TaskStatus,
 }
 
-/// The slots of one execution of a job, or of a service's template, that have ended for good.
+/// The permanently finished slots of one job iteration, or of one service template.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Ended {
-    /// Ran to their end with exit code 0.
+pub(crate) struct FinishedSlots {
+    /// Slots that completed with exit code 0.
     pub done: SlotSet,
-    /// Failed, and are not tried again.
+    /// Slots that failed and will not be retried.
     pub failed: SlotSet,
-    /// The tasks that ended them, as far as they are still told of.
+    /// The final tasks of these slots, as far as the records still hold their status.
     pub tasks: Vec<EndedTask>,
 }
 
-impl Ended {
-    /// The slot is not to be run (again).
+impl FinishedSlots {
+    /// Whether the slot has finished and must not run again.
     pub(crate) fn contains(&self, slot: Slot) -> bool {
         self.done.contains(slot) || self.failed.contains(slot)
     }
 
-    /// All that the records of a service say about one execution, or one template.
+    /// Merges all of a service's completion records for one iteration or template.
     pub(crate) fn of(registers: &Registers, service: ServiceId, template: TemplateId) -> Self {
         let mut ended = Self::default();
         for record in registers.live_within(Kind::Completions, ids(service)) {
@@ -144,7 +146,7 @@ impl Ended {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Completions {
     pub service: ServiceId,
-    /// Who writes it.
+    /// The node that writes this record.
     pub node: NodeId,
     pub template: TemplateId,
     pub done: SlotSet,
@@ -164,12 +166,12 @@ impl Completions {
         wire::decode(record.body.as_deref()?).ok()
     }
 
-    /// What `writer` has written under a key of an execution, or of a template; empty where that is nothing.
-    pub(crate) fn under(
+    /// Returns the body stored under `key` if it is for `template`, or else an empty body for `writer`.
+    pub(crate) fn read_or_empty(
         key: &Key,
         registers: &Registers,
         service: ServiceId,
-        writer: Writer,
+        writer: CompletionWriter,
         template: TemplateId,
     ) -> Self {
         let written = registers.get(key).and_then(Self::read);
@@ -183,24 +185,24 @@ impl Completions {
         })
     }
 
-    /// Whether this is about an execution that the one of `present` has left behind by more than one: no edit that
-    /// is still on its way, or waits for its time to come, brings it back.
-    pub(crate) fn is_long_over(&self, present: TemplateId) -> bool {
-        present.executions_after(self.template) > 1
+    /// Whether this record is more than one iteration behind `current`. No edit that is still in flight or has a future
+    /// stamp can make such an iteration current again.
+    pub(crate) fn is_obsolete(&self, current: TemplateId) -> bool {
+        current.executions_after(self.template) > 1
     }
 
-    /// Where `node` has written of executions of a service that are long over.
-    pub(crate) fn long_over(
+    /// Returns the keys of the obsolete records that `node` wrote for a service.
+    pub(crate) fn obsolete_keys(
         registers: &Registers,
         service: ServiceId,
         node: NodeId,
-        present: TemplateId,
+        current: TemplateId,
     ) -> Vec<Key> {
         let written = registers.live_within(Kind::Completions, ids(service));
         written
             .filter_map(|record| Some((record.key, Self::read(record)?)))
             .filter(|(_, body)| body.service == service && body.node == node)
-            .filter(|(_, body)| body.is_long_over(present))
+            .filter(|(_, body)| body.is_obsolete(current))
             .map(|(key, _)| key)
             .collect()
     }
@@ -210,11 +212,11 @@ impl Completions {
         let set = if complete { &mut self.done } else { &mut self.failed };
         if set.insert(task.status.slot) {
             self.tasks.insert(0, task);
-            self.tasks.truncate(TASKS_TOLD);
+            self.tasks.truncate(MAX_TASK_STATUSES);
         }
     }
 
-    /// Keeps what it says of these slots, and nothing else.
+    /// Retains only the slots for which `keep` returns `true`.
     pub(crate) fn retain(&mut self, keep: impl Fn(Slot) -> bool) {
         self.done.retain(&keep);
         self.failed.retain(&keep);
@@ -226,34 +228,34 @@ impl Completions {
     }
 }
 
-/// For checks from outside: the slots that a record says have ended, and of what execution.
-pub fn recorded_ends(record: &Record) -> Vec<(Place, TemplateId)> {
+/// Returns the finished slots in a record, with their template ids. Used by external invariant checks.
+pub fn recorded_completions(record: &Record) -> Vec<(SlotId, TemplateId)> {
     if record.key.kind != Kind::Completions {
         return Vec::new();
     }
     let Some(body) = Completions::read(record) else { return Vec::new() };
     let slots = body.done.slots().chain(body.failed.slots());
-    slots.map(|slot| (Place { service: body.service, slot }, body.template)).collect()
+    slots.map(|slot| (SlotId { service: body.service, slot }, body.template)).collect()
 }
 
-/// A process of a node.
+/// Identifies one process of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Writer {
+pub(crate) struct CompletionWriter {
     pub node: NodeId,
-    /// Drawn by each process: a cloned host has the node's key as well.
-    pub life: u64,
+    /// Random per process, because a cloned host shares the node key.
+    pub run_id: u64,
 }
 
-/// Where a process writes what has ended there of one execution of a service.
-pub(crate) fn key(service: ServiceId, writer: Writer, template: TemplateId) -> Key {
-    let mut of = writer.node.0.to_be_bytes().to_vec();
-    of.extend(template.0.to_be_bytes());
-    of.extend(writer.life.to_be_bytes());
-    let part = (Digest::of_bytes(&of).0 >> 64) as u64;
+/// Returns the register in which a process records its completions for one iteration of a service.
+pub(crate) fn key(service: ServiceId, writer: CompletionWriter, template: TemplateId) -> Key {
+    let mut seed = writer.node.0.to_be_bytes().to_vec();
+    seed.extend(template.0.to_be_bytes());
+    seed.extend(writer.run_id.to_be_bytes());
+    let part = (Digest::of_bytes(&seed).0 >> 64) as u64;
     Key { kind: Kind::Completions, id: *ids(service).start() | u128::from(part) }
 }
 
-/// The ids of all records of a service, and, should ever two ids of services begin alike, those of another.
+/// Returns the id range of a service's completion records. After a hash collision it also contains another service's.
 pub(crate) fn ids(service: ServiceId) -> std::ops::RangeInclusive<u128> {
     let first = Digest::of_bytes(&service.0.to_be_bytes()).0 >> 64 << 64;
     first..=first | u128::from(u64::MAX)
@@ -286,13 +288,13 @@ mod tests {
         EndedTask { node: NodeId(9), status }
     }
 
-    fn writer(node: u128) -> Writer {
-        Writer { node: NodeId(node), life: 5 }
+    fn writer(node: u128) -> CompletionWriter {
+        CompletionWriter { node: NodeId(node), run_id: 5 }
     }
 
     fn written(on: &Registers, service: u128, node: u128, template: TemplateId) -> Completions {
         let (service, writer) = (ServiceId(service), writer(node));
-        Completions::under(&key(service, writer, template), on, service, writer, template)
+        Completions::read_or_empty(&key(service, writer, template), on, service, writer, template)
     }
 
     fn body(service: u128, node: u128) -> Completions {
@@ -312,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn the_layout_stands_still() {
+    fn encoding_is_stable() {
         let mut body = body(1, 2);
         for slot in [0, 1, 2, 7] {
             body.add(task(Slot::Index(slot), TaskState::Complete));
@@ -325,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn the_union_over_the_nodes_is_what_has_ended() {
+    fn finished_slots_are_the_union_over_all_nodes() {
         let mut registers = Registers::new(CellId(0));
         for (service, node, slot, state) in [
             (1, 1, 0, TaskState::Complete),
@@ -336,12 +338,15 @@ mod tests {
             body.add(task(Slot::Index(slot), state));
             registers.merge(record(&body));
         }
-        let ended = Ended::of(&registers, ServiceId(1), TemplateId(3));
+        let ended = FinishedSlots::of(&registers, ServiceId(1), TemplateId(3));
         assert_eq!(ended.done.slots().collect::<Vec<_>>(), [Slot::Index(0)]);
         assert_eq!(ended.failed.slots().collect::<Vec<_>>(), [Slot::Index(1)]);
         assert_eq!(ended.tasks.len(), 2);
-        assert_eq!(Ended::of(&registers, ServiceId(1), TemplateId(4)), Ended::default());
-        // What a node adds, it adds to what it wrote before.
+        assert_eq!(
+            FinishedSlots::of(&registers, ServiceId(1), TemplateId(4)),
+            FinishedSlots::default()
+        );
+        // A node appends to its own previous record.
         let own = |template| written(&registers, 1, 1, template);
         assert!(own(TemplateId(3)).done.contains(Slot::Index(0)));
         assert!(own(TemplateId(4)).tasks.is_empty());
@@ -356,19 +361,22 @@ mod tests {
         }
         let bytes = wire::encode(&largest).unwrap();
         assert!(wire::decode::<Completions>(&bytes).unwrap() == largest);
-        for lie in [(1, 0), (0, u32::MAX)] {
-            assert!(SlotSet::try_from(Ranges { numbers: vec![lie], nodes: Vec::new() }).is_err());
+        for invalid in [(1, 0), (0, u32::MAX)] {
+            assert!(
+                SlotSet::try_from(SlotRanges { numbers: vec![invalid], nodes: Vec::new() })
+                    .is_err()
+            );
         }
     }
 
     proptest! {
         #[test]
-        fn sets_come_back(numbers: BTreeSet<u16>, nodes: BTreeSet<u8>) {
+        fn slot_set_round_trips(numbers: BTreeSet<u16>, nodes: BTreeSet<u8>) {
             let set = SlotSet {
                 numbers: numbers.into_iter().map(u32::from).collect(),
                 nodes: nodes.into_iter().map(|node| NodeId(node.into())).collect(),
             };
-            prop_assert_eq!(SlotSet::try_from(Ranges::from(set.clone())).unwrap(), set);
+            prop_assert_eq!(SlotSet::try_from(SlotRanges::from(set.clone())).unwrap(), set);
         }
     }
 }

@@ -1,7 +1,8 @@
 //! Records of conflict copies: data that exists on one host only and is not part of the volume's current history.
 //!
-//! The host that has the data writes the [`Aside`] record and keeps its [`Measurements`] current. An operator's removal is a
-//! separate [`Discard`] record, so that it cannot lose against a measurement, and waits for a host that is down.
+//! The host that has the data writes the [`ConflictCopyRecord`] and keeps its [`Measurements`] current. An operator's
+//! removal is a separate [`Discard`] record, so that it cannot lose against a measurement, and waits for a host that is
+//! down.
 
 use std::collections::BTreeMap;
 
@@ -17,28 +18,30 @@ const EXPIRY_TOLERANCE: Millis = Millis(3_600_000);
 
 /// A conflict copy: an engine volume on one host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Aside {
+pub struct ConflictCopyRecord {
     pub v: u16,
     /// The volume from which it was split off.
-    pub of: String,
-    /// Its own name.
-    pub kept: String,
+    #[serde(rename = "of")]
+    pub volume: String,
+    /// The name of the conflict copy's own volume.
+    #[serde(rename = "kept")]
+    pub name: String,
     pub host: NodeId,
     pub since_ms: u64,
 }
 
-impl Aside {
+impl ConflictCopyRecord {
     pub(crate) fn key(host: NodeId, kept: &str) -> Key {
         let name = format!("aside {host} {kept}");
         Key { kind: Kind::Volume, id: Digest::of_bytes(name.as_bytes()).0 }
     }
 
-    /// The stored form. Protocol 8 reads it as an [`Aside`] and ignores the other keys.
+    /// Returns the stored form. Protocol 8 reads it as a [`ConflictCopyRecord`] and ignores the other keys.
     pub(crate) fn stored_with(&self, measurements: Measurements) -> Vec<u8> {
         #[derive(Serialize)]
         struct Body<'a> {
             #[serde(flatten)]
-            copy: &'a Aside,
+            copy: &'a ConflictCopyRecord,
             #[serde(flatten)]
             measurements: Measurements,
         }
@@ -50,7 +53,7 @@ impl Aside {
     }
 }
 
-/// Further keys of an [`Aside`] record.
+/// Additional keys of a [`ConflictCopyRecord`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Measurements {
     pub(crate) bytes: Option<u64>,
@@ -64,16 +67,16 @@ impl Measurements {
     }
 }
 
-/// An operator's order to delete a conflict copy. Its host deletes the data, then this record.
+/// An operator's request to delete a conflict copy. Its host deletes the data, then this record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Discard {
     pub(crate) v: u16,
-    pub(crate) discarded: Aside,
+    pub(crate) discarded: ConflictCopyRecord,
 }
 
 impl Discard {
-    pub(crate) fn key(copy: &Aside) -> Key {
-        let name = format!("discard {} {}", copy.host, copy.kept);
+    pub(crate) fn key(copy: &ConflictCopyRecord) -> Key {
+        let name = format!("discard {} {}", copy.host, copy.name);
         Key { kind: Kind::Volume, id: Digest::of_bytes(name.as_bytes()).0 }
     }
 
@@ -96,11 +99,13 @@ fn bodies<T: DeserializeOwned>(registers: &Registers) -> impl Iterator<Item = (u
 }
 
 /// Every conflict copy with its id and whether it has been discarded.
-pub(crate) fn with_discarded(registers: &Registers) -> impl Iterator<Item = (u128, Aside, bool)> {
-    let mut all: BTreeMap<u128, (Aside, bool)> =
-        Aside::all(registers).map(|(id, copy)| (id, (copy, false))).collect();
+pub(crate) fn with_discarded(
+    registers: &Registers,
+) -> impl Iterator<Item = (u128, ConflictCopyRecord, bool)> {
+    let mut all: BTreeMap<u128, (ConflictCopyRecord, bool)> =
+        ConflictCopyRecord::all(registers).map(|(id, copy)| (id, (copy, false))).collect();
     for (_, Discard { discarded: copy, .. }) in bodies(registers) {
-        all.insert(Aside::key(copy.host, &copy.kept).id, (copy, true));
+        all.insert(ConflictCopyRecord::key(copy.host, &copy.name).id, (copy, true));
     }
     all.into_iter().map(|(id, (copy, discarded))| (id, copy, discarded))
 }
@@ -149,25 +154,33 @@ pub fn parse_age(text: &str) -> Result<Millis, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::desired::tenures::Tenure;
+    use crate::desired::writer_terms::WriterTerm;
 
     #[test]
     fn the_stored_forms_never_change_and_are_not_mistaken_for_each_other() {
         let host = NodeId(u128::MAX);
-        let copy = Aside { v: 1, of: "db".into(), kept: "db.kept-1".into(), host, since_ms: 9 };
+        let copy = ConflictCopyRecord {
+            v: 1,
+            volume: "db".into(),
+            name: "db.kept-1".into(),
+            host,
+            since_ms: 9,
+        };
         let host = serde_json::to_string(&host).unwrap();
         let keys = format!(r#""v":1,"of":"db","kept":"db.kept-1","host":{host},"since_ms":9"#);
         let measured = copy.stored_with(Measurements { bytes: Some(5), expires_ms: None });
         assert_eq!(measured, format!(r#"{{{keys},"bytes":5,"expires_ms":null}} "#).as_bytes());
-        assert_eq!(serde_json::from_slice::<Aside>(&measured).unwrap(), copy);
+        assert_eq!(serde_json::from_slice::<ConflictCopyRecord>(&measured).unwrap(), copy);
         let released = serde_json::from_str::<Measurements>(&format!("{{{keys}}}"));
         assert_eq!(released.unwrap(), Measurements::default());
 
         let discard = Discard { v: 1, discarded: copy }.stored();
         assert_eq!(discard, format!(r#"{{"v":1,"discarded":{{{keys}}}}} "#).as_bytes());
-        assert!(serde_json::from_slice::<Aside>(&discard).is_err());
-        assert!(serde_json::from_slice::<Tenure>(&discard).is_err());
-        assert!(serde_json::from_slice::<crate::desired::volumes::Body>(&discard).is_err());
+        assert!(serde_json::from_slice::<ConflictCopyRecord>(&discard).is_err());
+        assert!(serde_json::from_slice::<WriterTerm>(&discard).is_err());
+        assert!(
+            serde_json::from_slice::<crate::desired::volumes::SharedVolumeBody>(&discard).is_err()
+        );
     }
 
     #[test]

@@ -13,40 +13,40 @@ use membership::id::{NodeId, ServiceId};
 use membership::registers::Registers;
 
 use crate::desired::services::Service;
-use crate::desired::tenures::Tenure;
-use crate::slot::{Place, Slot};
-use crate::spec::volumes::{Following, is_writable};
+use crate::desired::writer_terms::WriterTerm;
+use crate::slot::{Slot, SlotId};
+use crate::spec::volumes::{VolumeReplication, is_writable};
 use crate::spec::{Mode, Partition, ServiceSpec};
 
 /// Volumes that are replicated and moved as one unit.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Group {
+pub(crate) struct ReplicationGroup {
     /// Sorted, never empty.
     pub volumes: Vec<String>,
     /// `None` while only jobs, finished slots and services without replicas mount the volumes.
-    pub owner: Option<Place>,
+    pub owner: Option<SlotId>,
     /// Every service that mounts one of the volumes.
     pub services: BTreeSet<ServiceId>,
     /// More than one slot mounts the volumes.
     pub is_shared: bool,
     /// The writer records of those volumes that have one. They differ after volumes with different histories were joined.
-    pub tenures: Vec<Tenure>,
+    pub terms: Vec<WriterTerm>,
     /// The largest number of standby copies that a service asks for.
     pub copies: u32,
     /// The strictest partition policy of the services.
     pub partition: Partition,
 }
 
-impl Group {
+impl ReplicationGroup {
     /// The record of the latest writer term.
-    pub(crate) fn tenure(&self) -> Option<&Tenure> {
-        self.tenures.iter().max_by_key(|tenure| tenure.epoch)
+    pub(crate) fn term(&self) -> Option<&WriterTerm> {
+        self.terms.iter().max_by_key(|term| term.epoch)
     }
 
     /// The recorded writer, if all volumes that have a record name the same one.
     pub(crate) fn writer(&self) -> Option<NodeId> {
-        let writer = self.tenures.first()?.writer;
-        self.tenures.iter().all(|tenure| tenure.writer == writer).then_some(writer)
+        let writer = self.terms.first()?.writer;
+        self.terms.iter().all(|term| term.writer == writer).then_some(writer)
     }
 
     pub(crate) fn is_written_by(&self, node: NodeId) -> bool {
@@ -61,23 +61,23 @@ impl Group {
 
 /// The result of [`resolve`] for one service.
 #[derive(Debug)]
-pub(super) struct Membership {
+pub(super) struct GroupMembership {
     /// The spec with the settings of its groups applied.
     pub spec: ServiceSpec,
     /// The group of each replicated volume that the service mounts.
-    pub groups: BTreeMap<String, Arc<Group>>,
+    pub groups: BTreeMap<String, Arc<ReplicationGroup>>,
 }
 
 /// A service with named local volumes.
-struct User<'a> {
+struct VolumeUser<'a> {
     service: &'a Service,
     spec: &'a ServiceSpec,
     /// The mount sources of its replicated volumes, and the slots that use them.
-    follows: Following,
+    follows: VolumeReplication,
     slots: Vec<u32>,
 }
 
-impl<'a> User<'a> {
+impl<'a> VolumeUser<'a> {
     /// At first `follows` lists all named local volumes.
     fn of(service: &'a Service) -> Option<Self> {
         let spec = service.declared.as_deref().filter(|_| service.shadowed_by.is_none())?;
@@ -87,19 +87,19 @@ impl<'a> User<'a> {
             Mode::ReplicatedJob => (0..spec.replicas.max(1)).collect(),
             Mode::Global | Mode::GlobalJob => return None,
         };
-        let copies = spec.follows.as_ref().map_or(0, |follows| follows.copies);
-        let follows = Following::new(&service.shown, spec.left_behind.clone(), copies);
+        let copies = spec.replication.as_ref().map_or(0, |follows| follows.copies);
+        let follows = VolumeReplication::new(&service.api_spec, spec.local_volumes.clone(), copies);
         Some(Self { service, spec, follows, slots })
     }
 
-    /// The volumes that a mount source stands for, over all slots.
+    /// The volume names that a mount source expands to, over all slots.
     fn expansions<'s>(&'s self, source: &'s str) -> impl Iterator<Item = String> + 's {
         let slots = if source.contains("{{") { self.slots.len() } else { 1 };
         self.slots.iter().take(slots).map_while(|slot| self.follows.expand(source, *slot).ok())
     }
 
     fn labelled(&self) -> impl Iterator<Item = String> + '_ {
-        let sources = self.spec.follows.iter().flat_map(|follows| &follows.names);
+        let sources = self.spec.replication.iter().flat_map(|follows| &follows.names);
         sources.flat_map(|source| self.expansions(source))
     }
 
@@ -118,9 +118,9 @@ impl<'a> User<'a> {
 
 /// Disjoint sets of volume names (union-find). The smallest name is the root of its set.
 #[derive(Default)]
-struct Sets(BTreeMap<String, String>);
+struct DisjointSets(BTreeMap<String, String>);
 
-impl Sets {
+impl DisjointSets {
     fn root<'s>(&'s self, mut name: &'s String) -> &'s String {
         while let Some(parent) = self.0.get(name) {
             name = parent;
@@ -140,35 +140,38 @@ impl Sets {
 pub(super) fn resolve<'a>(
     services: impl Iterator<Item = &'a Service>,
     registers: &Registers,
-) -> BTreeMap<ServiceId, Membership> {
-    let mut users: Vec<User> = services.filter_map(User::of).collect();
+) -> BTreeMap<ServiceId, GroupMembership> {
+    let mut users: Vec<VolumeUser> = services.filter_map(VolumeUser::of).collect();
     if users.is_empty() {
         return BTreeMap::new();
     }
-    let tenures = Tenure::all(registers).filter(|tenure| !tenure.removed);
-    let tenures: BTreeMap<String, Tenure> =
-        tenures.map(|tenure| (tenure.volume.clone(), tenure)).collect();
-    let labelled: BTreeSet<String> = users.iter().flat_map(User::labelled).collect();
-    if tenures.is_empty() && labelled.is_empty() {
+    let terms = WriterTerm::all(registers).filter(|term| !term.removed);
+    let terms: BTreeMap<String, WriterTerm> =
+        terms.map(|term| (term.volume.clone(), term)).collect();
+    let labelled: BTreeSet<String> = users.iter().flat_map(VolumeUser::labelled).collect();
+    if terms.is_empty() && labelled.is_empty() {
         return BTreeMap::new();
     }
-    let is_replicated = |name: String| labelled.contains(&name) || tenures.contains_key(&name);
+    let is_replicated = |name: String| labelled.contains(&name) || terms.contains_key(&name);
     for user in &mut users {
         let sources = user.follows.names.iter();
         let replicated = sources.filter(|source| user.expansions(source).any(is_replicated));
         user.follows.names = replicated.cloned().collect();
     }
     users.retain(|user| !user.follows.names.is_empty());
-    let by_volume = form_groups(&users, &tenures);
+    let by_volume = form_groups(&users, &terms);
     users.iter().map(|user| (user.service.id, membership(user, &by_volume))).collect()
 }
 
 /// A slot of a service, with the replicated volumes that it mounts.
-type Mounts<'u> = (&'u User<'u>, u32, Vec<String>);
+type Mounts<'u> = (&'u VolumeUser<'u>, u32, Vec<String>);
 
 /// The group of each replicated volume.
-fn form_groups(users: &[User], tenures: &BTreeMap<String, Tenure>) -> BTreeMap<String, Arc<Group>> {
-    let mut sets = Sets::default();
+fn form_groups(
+    users: &[VolumeUser],
+    terms: &BTreeMap<String, WriterTerm>,
+) -> BTreeMap<String, Arc<ReplicationGroup>> {
+    let mut sets = DisjointSets::default();
     let mut mounts: Vec<Mounts> = Vec::new();
     for user in users {
         for slot in &user.slots {
@@ -188,14 +191,14 @@ fn form_groups(users: &[User], tenures: &BTreeMap<String, Tenure>) -> BTreeMap<S
         let volumes: BTreeSet<&String> = mounts.iter().flat_map(|(_, _, names)| names).collect();
         let users = || mounts.iter().map(|(user, ..)| *user);
         let candidates = mounts.iter().filter_map(|(user, index, _)| {
-            let place = Place { service: user.service.id, slot: Slot::Index(*index) };
-            Some((user.rank(*index)?, place))
+            let slot_id = SlotId { service: user.service.id, slot: Slot::Index(*index) };
+            Some((user.rank(*index)?, slot_id))
         });
-        let group = Arc::new(Group {
-            owner: candidates.min().map(|(_, place)| place),
+        let group = Arc::new(ReplicationGroup {
+            owner: candidates.min().map(|(_, slot_id)| slot_id),
             services: users().map(|user| user.service.id).collect(),
             is_shared: mounts.len() > 1,
-            tenures: volumes.iter().filter_map(|name| tenures.get(*name)).cloned().collect(),
+            terms: volumes.iter().filter_map(|name| terms.get(*name)).cloned().collect(),
             copies: users().map(|user| user.follows.copies).max().unwrap_or_default(),
             partition: strictest(users().map(|user| user.spec.partition)),
             volumes: volumes.into_iter().cloned().collect(),
@@ -214,18 +217,21 @@ fn strictest(policies: impl Iterator<Item = Partition>) -> Partition {
     policies.max_by_key(strictness).unwrap_or_default()
 }
 
-fn membership(user: &User, by_volume: &BTreeMap<String, Arc<Group>>) -> Membership {
+fn membership(
+    user: &VolumeUser,
+    by_volume: &BTreeMap<String, Arc<ReplicationGroup>>,
+) -> GroupMembership {
     let volumes = user.follows.names.iter().flat_map(|source| user.expansions(source));
-    let groups: BTreeMap<String, Arc<Group>> = volumes
+    let groups: BTreeMap<String, Arc<ReplicationGroup>> = volumes
         .filter_map(|name| by_volume.get(&name).cloned().map(|group| (name, group)))
         .collect();
     let mut follows = user.follows.clone();
     follows.copies = groups.values().map(|group| group.copies).fold(follows.copies, u32::max);
     let mut spec = user.spec.clone();
-    spec.follows = Some(follows);
+    spec.replication = Some(follows);
     spec.partition =
         strictest(groups.values().map(|group| group.partition).chain([spec.partition]));
     // With start-first the old and the new task of a slot would both have the volume open.
     (spec.update.start_first, spec.rollback.start_first) = (false, false);
-    Membership { spec, groups }
+    GroupMembership { spec, groups }
 }

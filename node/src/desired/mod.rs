@@ -1,6 +1,5 @@
-//! What do the records say? Typed reading of the registers: nothing here changes anything.
+//! The desired state: read-only, typed views of the registers.
 
-pub mod apart;
 pub mod assets;
 pub(crate) mod attached;
 pub(crate) mod completions;
@@ -8,10 +7,11 @@ pub mod conflict_copies;
 pub mod encryption;
 pub(crate) mod groups;
 pub(crate) mod job;
+pub mod local_networks;
 pub mod networks;
 pub mod pools;
 pub(crate) mod rollout;
 pub(crate) mod services;
 pub mod subnet;
-pub mod tenures;
 pub mod volumes;
+pub mod writer_terms;

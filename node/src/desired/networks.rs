@@ -1,10 +1,8 @@
-//! Networks as the records say: one register for each, with names, ranges and numbers settled the same way on every
-//! node.
+//! Networks decoded from their records, one register each. Every node resolves names, subnets and VNIs in the same way.
 //!
-//! Two sides of a partition may each create a network, and name it alike or give it a range that overlaps. As with
-//! services the one created earlier (by stamp, then id) has the right; what the other one may not have keeps it from
-//! being used, with the reason in words, and it has to be removed. The number that names a network in packets is
-//! derived from its id; of two that would have the same the later moves on to the next one that is free.
+//! Both sides of a partition may create networks with the same name or overlapping subnets. As with services, the older
+//! one (by stamp, then id) wins. The other is marked unusable, with a reason, and must be removed. A network's VXLAN
+//! network identifier (VNI) is derived from its id; on a collision the newer network takes the next free one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -17,28 +15,29 @@ use membership::registers::Registers;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::desired::apart::{Apart, is_apart};
 use crate::desired::encryption;
-use crate::desired::pools::Pools;
-use crate::desired::subnet::Cut;
-use crate::io::network::picture::Subnet;
+use crate::desired::local_networks::{LocalNetwork, is_engine_local};
+use crate::desired::pools::SubnetPools;
+use crate::desired::subnet::BlockLayout;
+use crate::io::network::config::Subnet;
 
-/// The network that services with ports published on every node are on. It is there without being created; one that
-/// is created as the ingress network takes its place.
+/// The built-in ingress network, to which services with ingress ports are attached. It exists implicitly, until a
+/// user-defined ingress network replaces it.
 pub const INGRESS: NetworkId = NetworkId(0x0a0c_55d1_96b4_4b0e_9f31_6e67_7265_7373);
 const INGRESS_SUBNET: Subnet = Subnet { first: Ipv4Addr::new(10, 255, 0, 0), prefix: 16 };
-/// When it counts as created where it has a record: before all that operators create, as without one.
+/// Creation stamp in the built-in ingress network's record. It precedes all user-defined networks, as it does without a
+/// record.
 const INGRESS_RECORDED: Stamp = Stamp { ms: 0, counter: 1 };
 
-/// The version of bodies that this node writes.
+/// The body version that this node writes.
 const BODY_VERSION: u16 = 1;
-/// Docker's option for the size of packets.
+/// Docker's MTU option.
 const MTU_OPTION: &str = "com.docker.network.driver.mtu";
-/// Numbers of networks in packets have 24 bits; the first ones are left to people.
+/// VNIs have 24 bits. Those below this value are left for manual use.
 const VNI_FIRST: u32 = 4_096;
-const VNIS: u32 = (1 << 24) - VNI_FIRST;
+const VNI_COUNT: u32 = (1 << 24) - VNI_FIRST;
 
-/// The body of a `Kind::Network` record. JSON, so that an older node carries what it does not know.
+/// The body of a `Kind::Network` record. JSON, so that older nodes preserve unknown fields.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct NetworkBody {
     v: u16,
@@ -46,12 +45,12 @@ pub(crate) struct NetworkBody {
     created_counter: u16,
     /// As the client sent it.
     spec: Value,
-    /// What it asked for, or what was chosen when it was created.
+    /// The requested subnet, or the one chosen at creation.
     subnet: String,
-    /// It was decided when it was created, for its spec does not say.
+    /// Whether encryption was enabled automatically at creation because the spec makes no choice.
     #[serde(default, skip_serializing_if = "is_false")]
     encrypted: bool,
-    /// What it has in place of what it asked for, in words.
+    /// Messages that describe deviations from the spec.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     remarks: Vec<String>,
 }
@@ -75,25 +74,25 @@ impl NetworkBody {
         }
     }
 
-    pub(crate) fn remarked(self, remarks: Vec<String>) -> Self {
+    pub(crate) fn with_remarks(self, remarks: Vec<String>) -> Self {
         Self { remarks, ..self }
     }
 
-    /// Of a network that every engine makes for itself: without a range, so that a node which knows no such networks does
-    /// not take it for one of the others.
-    pub(crate) fn apart(created: Stamp, spec: Value) -> Self {
+    /// Returns the body of an engine-local network. Its subnet is empty, so that older nodes do not mistake it for an
+    /// overlay network.
+    pub(crate) fn engine_local(created: Stamp, spec: Value) -> Self {
         Self { subnet: String::new(), ..Self::new(created, spec, INGRESS_SUBNET, false) }
     }
 
-    /// What it says, if it is one of those.
-    pub(crate) fn of_hosts(self) -> Option<(Stamp, Value)> {
+    /// Returns the creation stamp and spec if this is an engine-local network.
+    pub(crate) fn into_engine_local(self) -> Option<(Stamp, Value)> {
         let created = Stamp { ms: self.created_ms, counter: self.created_counter };
-        (self.subnet.is_empty() && is_apart(&self.spec)).then_some((created, self.spec))
+        (self.subnet.is_empty() && is_engine_local(&self.spec)).then_some((created, self.spec))
     }
 
-    /// Of the ingress network that nobody created, when it is encrypted or moved. The same whoever writes it, so that both
-    /// sides of a partition may.
-    pub(crate) fn own_ingress(subnet: Subnet, encrypted: bool) -> Self {
+    /// Returns the body of the built-in ingress network once it is encrypted or moved. The body does not depend on the
+    /// writer, so both sides of a partition may write it.
+    pub(crate) fn builtin_ingress(subnet: Subnet, encrypted: bool) -> Self {
         Self::new(INGRESS_RECORDED, ingress_spec(), subnet, encrypted)
     }
 }
@@ -107,17 +106,18 @@ pub(crate) struct Network {
     pub spec: Arc<Value>,
     pub name: String,
     pub subnet: Subnet,
-    pub cut: Cut,
+    pub layout: BlockLayout,
     pub vni: u32,
     pub mtu: Option<u32>,
-    /// What leaves the host is encrypted.
+    /// Whether traffic between hosts is encrypted.
     pub encrypted: bool,
-    /// The operator said that it need not be.
-    pub open: bool,
-    /// Another network bears its name, or has its range: nothing new is attached to it.
+    /// Whether the operator explicitly disabled encryption.
+    pub encryption_disabled: bool,
+    /// Set to the reason if an older network has the same name or an overlapping subnet. New attachments are then
+    /// rejected.
     pub unusable: Option<String>,
     pub shadowed_by: Option<NetworkId>,
-    /// What it has in place of what it asked for.
+    /// Messages that describe deviations from the spec.
     pub remarks: Vec<String>,
 }
 
@@ -126,9 +126,15 @@ impl Network {
         let body: NetworkBody = serde_json::from_slice(record.body.as_deref()?).ok()?;
         let created = Stamp { ms: body.created_ms, counter: body.created_counter };
         let subnet: Subnet = body.subnet.parse().ok()?;
-        let decided = body.encrypted;
-        let network =
-            Self::of(NetworkId(record.key.id), created, record.stamp, body.spec, subnet, decided)?;
+        let auto_encrypted = body.encrypted;
+        let network = Self::of(
+            NetworkId(record.key.id),
+            created,
+            record.stamp,
+            body.spec,
+            subnet,
+            auto_encrypted,
+        )?;
         Some(Self { remarks: body.remarks, ..network })
     }
 
@@ -138,9 +144,9 @@ impl Network {
         stamp: Stamp,
         spec: Value,
         subnet: Subnet,
-        decided: bool,
+        auto_encrypted: bool,
     ) -> Option<Self> {
-        let asked = encryption::asked(&spec);
+        let requested = encryption::requested(&spec);
         let mtu = spec.get("Options").and_then(|options| options.get(MTU_OPTION));
         Some(Self {
             id,
@@ -148,11 +154,11 @@ impl Network {
             stamp,
             name: spec.get("Name").and_then(Value::as_str).unwrap_or_default().to_owned(),
             subnet,
-            cut: Cut::of(subnet)?.attachable(spec["Attachable"] == true),
+            layout: BlockLayout::of(subnet)?.attachable(spec["Attachable"] == true),
             vni: 0,
             mtu: mtu.and_then(Value::as_str).and_then(|text| text.parse().ok()),
-            encrypted: asked.unwrap_or(decided),
-            open: asked == Some(false),
+            encrypted: requested.unwrap_or(auto_encrypted),
+            encryption_disabled: requested == Some(false),
             spec: Arc::new(spec),
             unusable: None,
             shadowed_by: None,
@@ -178,81 +184,84 @@ fn ingress_spec() -> Value {
     json!({ "Name": "ingress", "Driver": "overlay", "Ingress": true })
 }
 
-/// All networks of the cluster, kept in step with the registers.
+/// All networks of the cluster, kept in sync with the registers.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Networks {
     all: BTreeMap<NetworkId, Network>,
-    /// What was decided of the ingress network that nobody created.
-    recorded: Option<Network>,
-    /// Those that every engine makes for itself.
-    apart: BTreeMap<NetworkId, Apart>,
+    /// The built-in ingress network, if it has a record.
+    stored_ingress: Option<Network>,
+    /// The engine-local networks.
+    engine_local: BTreeMap<NetworkId, LocalNetwork>,
 }
 
 impl Networks {
     pub(crate) fn read(registers: &Registers) -> Self {
         let records = || registers.live(Kind::Network).map(|(_, record)| record);
-        let apart = records().filter_map(Apart::read).map(|apart| (apart.id, apart)).collect();
+        let engine_local = records()
+            .filter_map(LocalNetwork::read)
+            .map(|engine_local| (engine_local.id, engine_local))
+            .collect();
         let all = records().filter_map(Network::read);
         let all: BTreeMap<NetworkId, Network> = all.map(|network| (network.id, network)).collect();
-        let recorded = all.get(&INGRESS).cloned();
-        let mut networks = Self { all, recorded, apart };
-        networks.settle();
+        let stored_ingress = all.get(&INGRESS).cloned();
+        let mut networks = Self { all, stored_ingress, engine_local };
+        networks.resolve_conflicts();
         networks
     }
 
-    /// Reads one again after its register changed.
+    /// Reloads a network after its register changed.
     pub(crate) fn refresh(&mut self, id: NetworkId, registers: &Registers) {
         self.all.remove(&id);
         let record = registers.get(&Key { kind: Kind::Network, id: id.0 });
-        match record.and_then(Apart::read) {
-            Some(apart) => drop(self.apart.insert(id, apart)),
-            None => drop(self.apart.remove(&id)),
+        match record.and_then(LocalNetwork::read) {
+            Some(local) => drop(self.engine_local.insert(id, local)),
+            None => drop(self.engine_local.remove(&id)),
         }
         let network = record.and_then(Network::read);
         if id == INGRESS {
-            self.recorded.clone_from(&network);
+            self.stored_ingress.clone_from(&network);
         }
         if let Some(network) = network {
             self.all.insert(id, network);
         }
-        self.settle();
+        self.resolve_conflicts();
     }
 
-    /// Those that every engine makes for itself; they have neither addresses nor packets that concern this cluster.
-    pub(crate) fn apart(&self) -> &BTreeMap<NetworkId, Apart> {
-        &self.apart
+    /// Returns the engine-local networks. The cluster neither allocates their addresses nor carries their traffic.
+    pub(crate) fn engine_local(&self) -> &BTreeMap<NetworkId, LocalNetwork> {
+        &self.engine_local
     }
 
-    /// What one is called, of whichever kind it is.
+    /// Returns the name of an overlay or engine-local network.
     pub(crate) fn name_of(&self, id: NetworkId) -> Option<&str> {
-        let apart = self.apart.get(&id).map(|apart| apart.name.as_str());
-        self.all.get(&id).map(|network| network.name.as_str()).or(apart)
+        let local = self.engine_local.get(&id).map(|local| local.name.as_str());
+        self.all.get(&id).map(|network| network.name.as_str()).or(local)
     }
 
-    /// Who has which name, range and number.
-    fn settle(&mut self) {
+    /// Resolves name and subnet conflicts, and assigns VNIs.
+    fn resolve_conflicts(&mut self) {
         self.all.remove(&INGRESS);
         if !self.all.values().any(|network| network.flag("Ingress")) {
-            let network = self.recorded.clone().or_else(Network::ingress);
+            let network = self.stored_ingress.clone().or_else(Network::ingress);
             self.all.extend(network.map(|network| (INGRESS, network)));
         }
         let mut order: Vec<NetworkId> = self.all.keys().copied().collect();
         order.sort_by_key(|id| self.all.get(id).map(Network::order));
         let mut names: BTreeMap<String, NetworkId> = BTreeMap::new();
         let mut ranges: Vec<(Subnet, String)> = Vec::new();
-        let mut numbers = BTreeSet::new();
+        let mut vnis = BTreeSet::new();
         for id in order {
             let Some(network) = self.all.get_mut(&id) else { continue };
-            let bearer = *names.entry(network.name.clone()).or_insert(id);
-            network.shadowed_by = Some(bearer).filter(|bearer| *bearer != id);
+            let owner = *names.entry(network.name.clone()).or_insert(id);
+            network.shadowed_by = Some(owner).filter(|owner| *owner != id);
             let taken = ranges.iter().find(|(range, _)| range.overlaps(network.subnet));
             network.unusable = match (network.shadowed_by, taken) {
                 (Some(other), _) => Some(format!(
-                    "network {} ({id}) cannot be used: {other}, created earlier, has its name; remove one of them",
+                    "network {} ({id}) cannot be used: {other}, created earlier, has the same name; remove one of them",
                     network.name
                 )),
                 (None, Some((range, other))) => Some(format!(
-                    "network {} cannot be used: its range {} overlaps with {range} of network {other}, created earlier; remove it and create it anew",
+                    "network {} cannot be used: its range {} overlaps with {range} of network {other}, created earlier; remove it and create it again",
                     network.name, network.subnet
                 )),
                 (None, None) => None,
@@ -261,11 +270,11 @@ impl Networks {
                 ranges.push((network.subnet, network.name.clone()));
             }
             let hash = Digest::of_bytes(format!("vni {id}").as_bytes()).0;
-            // The remainder is below the number of numbers.
-            let first = (hash % u128::from(VNIS)) as u32;
-            let free = (0..VNIS).map(|n| VNI_FIRST + (first + n) % VNIS);
-            network.vni = free.into_iter().find(|n| !numbers.contains(n)).unwrap_or(VNI_FIRST);
-            numbers.insert(network.vni);
+            // The remainder is less than `VNI_COUNT`, so it fits in a u32.
+            let first = (hash % u128::from(VNI_COUNT)) as u32;
+            let free = (0..VNI_COUNT).map(|n| VNI_FIRST + (first + n) % VNI_COUNT);
+            network.vni = free.into_iter().find(|n| !vnis.contains(n)).unwrap_or(VNI_FIRST);
+            vnis.insert(network.vni);
         }
     }
 
@@ -277,42 +286,42 @@ impl Networks {
         self.all.values()
     }
 
-    /// Who bears this name.
+    /// Returns the network that owns this name.
     pub(crate) fn named(&self, name: &str) -> Option<&Network> {
         self.all.values().find(|n| n.shadowed_by.is_none() && n.name == name)
     }
 
-    /// The network that published ports are reached over.
+    /// Returns the ingress network, which carries traffic to published ports.
     pub(crate) fn ingress(&self) -> Option<&Network> {
         self.all.values().filter(|n| n.flag("Ingress")).min_by_key(|n| n.order())
     }
 
-    /// The range of the ingress network that nobody created, and whether it is encrypted.
-    pub(crate) fn own_ingress(&self) -> (Subnet, bool) {
-        self.recorded.as_ref().map_or((INGRESS_SUBNET, false), |it| (it.subnet, it.encrypted))
+    /// Returns the subnet of the built-in ingress network, and whether it is encrypted.
+    pub(crate) fn builtin_ingress(&self) -> (Subnet, bool) {
+        self.stored_ingress.as_ref().map_or((INGRESS_SUBNET, false), |it| (it.subnet, it.encrypted))
     }
 
-    /// Which networks a range is in the way of.
+    /// Returns the networks that overlap a subnet.
     pub(crate) fn overlapping(&self, subnet: Subnet) -> impl Iterator<Item = &Network> {
         self.all.values().filter(move |network| network.subnet.overlaps(subnet))
     }
 
-    /// A range for a network that asked for none: not one that another network has or that a host's own address is
-    /// in. By its id, so that two that are created at the same time are likely to get different ones.
+    /// Picks a subnet that overlaps no other network and contains no host address. The search starts at a hash of `id`,
+    /// so that concurrently created networks probably get different subnets.
     pub(crate) fn free_range(
         &self,
         id: NetworkId,
         hosts: impl Iterator<Item = IpAddr>,
-        pools: Option<&Pools>,
-        beside: Option<Subnet>,
+        pools: Option<&SubnetPools>,
+        avoid: Option<Subnet>,
     ) -> Option<Subnet> {
         let hosts: BTreeSet<IpAddr> = hosts.collect();
         let hash = Digest::of_bytes(format!("range {id}").as_bytes()).0;
         let inside =
             |range: Subnet, ip: &IpAddr| matches!(ip, IpAddr::V4(ip) if range.contains(*ip));
-        let apart = Pools::subnets(pools, hash)
-            .filter(|range| !beside.is_some_and(|it| it.overlaps(*range)));
-        let mut free = apart.filter(|range| self.overlapping(*range).next().is_none());
+        let candidates = SubnetPools::subnets(pools, hash)
+            .filter(|range| !avoid.is_some_and(|it| it.overlaps(*range)));
+        let mut free = candidates.filter(|range| self.overlapping(*range).next().is_none());
         free.find(|range| !hosts.iter().any(|ip| inside(*range, ip)))
     }
 }
@@ -341,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn the_body_is_stored_as_it_always_was() {
+    fn stored_body_is_stable() {
         let body = record(1, 5, json!({"Name": "back", "X": 1}), "10.9.0.0/16").body.unwrap();
         assert_eq!(
             String::from_utf8(body).unwrap(),
@@ -350,9 +359,10 @@ mod tests {
     }
 
     #[test]
-    fn what_engines_make_themselves_has_no_range() {
+    fn engine_local_network_has_no_subnet() {
         let spec = json!({"Name": "lan", "Driver": "macvlan", "ConfigFrom": {"Network": "part"}});
-        let body = serde_json::to_vec(&NetworkBody::apart(Stamp { ms: 5, counter: 0 }, spec));
+        let body =
+            serde_json::to_vec(&NetworkBody::engine_local(Stamp { ms: 5, counter: 0 }, spec));
         let record = Record { body: body.ok(), ..record(7, 5, json!({}), "10.9.0.0/16") };
         let mut all = networks(vec![record.clone()]);
         assert!(all.get(NetworkId(7)).is_none() && all.iter().count() == 1);
@@ -365,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn the_earlier_one_has_the_name_and_the_range() {
+    fn older_network_wins_name_and_subnet_conflicts() {
         let named = |name: &str| json!({ "Name": name });
         let all = networks(vec![
             record(1, 30, named("a"), "10.1.0.0/16"),
@@ -380,12 +390,12 @@ mod tests {
         assert_eq!(unusable, [1, 4]);
         let why = all.get(NetworkId(4)).unwrap().unusable.clone().unwrap();
         assert!(why.contains("10.3.7.0/24") && why.contains("network b"), "{why}");
-        let numbers: BTreeSet<u32> = all.iter().map(|n| n.vni).collect();
-        assert_eq!(numbers.len(), 5, "with the ingress network's");
+        let vnis: BTreeSet<u32> = all.iter().map(|n| n.vni).collect();
+        assert_eq!(vnis.len(), 5, "including the ingress network");
     }
 
     #[test]
-    fn ranges_of_hosts_and_of_other_networks_are_left_alone() {
+    fn free_range_avoids_hosts_and_other_networks() {
         let all = networks(Vec::new());
         let none = std::iter::empty();
         let first = all.free_range(NetworkId(7), none.clone(), None, None).unwrap();
@@ -398,23 +408,23 @@ mod tests {
     }
 
     #[test]
-    fn what_was_decided_of_encryption_is_written_down_and_what_was_asked_for_counts_first() {
-        let decided = |options: Value| {
+    fn explicit_encryption_option_overrides_the_stored_default() {
+        let auto_encrypted = |options: Value| {
             let spec = json!({"Name": "back", "Options": options});
             let created = Stamp { ms: 5, counter: 0 };
             let body = NetworkBody::new(created, spec, "10.9.0.0/16".parse().unwrap(), true);
             let body = Some(serde_json::to_vec(&body).unwrap());
             let record = Record { body, ..record(1, 5, json!({}), "10.9.0.0/16") };
             let network = networks(vec![record]).get(NetworkId(1)).unwrap().clone();
-            (network.encrypted, network.open)
+            (network.encrypted, network.encryption_disabled)
         };
-        assert_eq!(decided(json!({})), (true, false));
-        assert_eq!(decided(json!({"encrypted": "false"})), (false, true));
+        assert_eq!(auto_encrypted(json!({})), (true, false));
+        assert_eq!(auto_encrypted(json!({"encrypted": "false"})), (false, true));
     }
 
     #[test]
-    fn the_ingress_network_that_is_always_there_may_have_been_decided_to_be_encrypted() {
-        let body = serde_json::to_vec(&NetworkBody::own_ingress(INGRESS_SUBNET, true)).unwrap();
+    fn builtin_ingress_network_can_be_stored_as_encrypted() {
+        let body = serde_json::to_vec(&NetworkBody::builtin_ingress(INGRESS_SUBNET, true)).unwrap();
         assert_eq!(
             String::from_utf8(body.clone()).unwrap(),
             r#"{"v":1,"created_ms":0,"created_counter":1,"spec":{"Name":"ingress","Driver":"overlay","Ingress":true},"subnet":"10.255.0.0/16","encrypted":true}"#
@@ -424,7 +434,7 @@ mod tests {
         let all = networks(vec![recorded.clone()]);
         assert!(all.ingress().unwrap().encrypted && all.iter().count() == 1);
         assert!(!networks(Vec::new()).ingress().unwrap().encrypted);
-        // An operators' own comes in its place, and when that goes what was decided holds again.
+        // A user-defined ingress network replaces the built-in one. After its removal the stored choice applies again.
         let own = record(5, 1, json!({"Name": "in", "Ingress": true}), "10.77.0.0/16");
         let mut registers = Registers::load(CellId(0), vec![recorded, own.clone()]);
         let mut all = Networks::read(&registers);
@@ -436,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn an_ingress_network_of_the_operators_takes_the_place_of_the_one_that_is_always_there() {
+    fn user_defined_ingress_network_replaces_the_builtin() {
         assert_eq!(networks(Vec::new()).ingress().unwrap().id, INGRESS);
         let own = json!({"Name": "in", "Ingress": true});
         let all = networks(vec![record(5, 1, own, "10.77.0.0/16")]);

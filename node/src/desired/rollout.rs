@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::io::answers::UpdateStatus;
 use crate::slot::{Slot, TaskStatus, TemplateId};
 
-/// How far a rollout has come.
+/// The state of a rollout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum RolloutState {
@@ -20,7 +20,7 @@ pub(crate) enum RolloutState {
 }
 
 impl RolloutState {
-    /// As Docker's API spells it.
+    /// Returns the state's name in Docker's API.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Updating => "updating",
@@ -32,11 +32,11 @@ impl RolloutState {
         }
     }
 
-    pub(crate) fn is_back(self) -> bool {
+    pub(crate) fn is_rollback(self) -> bool {
         matches!(self, Self::RollbackStarted | Self::RollbackPaused | Self::RollbackCompleted)
     }
 
-    pub(crate) fn is_over(self) -> bool {
+    pub(crate) fn is_completed(self) -> bool {
         matches!(self, Self::Completed | Self::RollbackCompleted)
     }
 
@@ -49,7 +49,7 @@ impl RolloutState {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Rollout {
     pub v: u16,
-    /// The template that is being rolled out; a record about another one says nothing.
+    /// The template being rolled out. The record is ignored if the service has a different template.
     pub template: u64,
     pub state: RolloutState,
     pub started_ms: u64,
@@ -57,41 +57,49 @@ pub(crate) struct Rollout {
     pub message: String,
     /// Slots that may be replaced, in the order in which they were permitted.
     pub permitted: Vec<Slot>,
-    /// As in [`Taken`].
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub taken: Option<Stamp>,
+    /// See [`NoopUpdate`].
+    #[serde(rename = "taken", default, skip_serializing_if = "Option::is_none")]
+    pub noop_update: Option<Stamp>,
 }
 
-/// The body of a `Kind::Rollout` record while nothing is rolled out: when an update was last taken that changed nothing.
-/// Clients see by a service's version that it was. It stands here and not with the spec or the count, for it must never
-/// win over a change of these that was made elsewhere at the same time. Earlier releases read no rollout in it.
+/// The body of a `Kind::Rollout` record while there is no rollout: the stamp of the last update that changed nothing.
+///
+/// The stamp advances the service's version, which tells clients that the update was accepted. It is not stored with
+/// the spec or the replica count, because it must never win against a concurrent change to those. Earlier releases
+/// treat this body as no rollout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Taken {
+pub(crate) struct NoopUpdate {
     pub v: u16,
-    pub taken: Option<Stamp>,
+    #[serde(rename = "taken")]
+    pub noop_update: Option<Stamp>,
 }
 
 impl Rollout {
-    pub(crate) fn begin(template: TemplateId, back: bool, message: &str, wall: Wall) -> Self {
+    pub(crate) fn begin(
+        template: TemplateId,
+        is_rollback: bool,
+        message: &str,
+        wall: Wall,
+    ) -> Self {
         Self {
             v: 1,
             template: template.0,
-            state: if back { RolloutState::RollbackStarted } else { RolloutState::Updating },
+            state: if is_rollback { RolloutState::RollbackStarted } else { RolloutState::Updating },
             started_ms: wall.0,
             completed_ms: None,
             message: message.to_owned(),
             permitted: Vec::new(),
-            taken: None,
+            noop_update: None,
         }
     }
 
-    /// Whether the holder of `slot` may replace its task by one of `template`.
+    /// Whether the owner of `slot` may replace its task with one from `template`.
     pub(crate) fn permits(&self, template: TemplateId, slot: Slot) -> bool {
-        self.template == template.0 && (self.state.is_over() || self.permitted.contains(&slot))
+        self.template == template.0 && (self.state.is_completed() || self.permitted.contains(&slot))
     }
 
-    /// Whether a task is one that this rollout brought about, not one from before.
-    pub(crate) fn made(&self, task: &TaskStatus) -> bool {
+    /// Whether a task was created by this rollout.
+    pub(crate) fn has_created(&self, task: &TaskStatus) -> bool {
         task.template.0 == self.template && task.created.0 >= self.started_ms
     }
 
@@ -114,12 +122,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rollout_is_stored_as_by_earlier_releases_and_none_is_read_where_there_is_none() {
+    fn rollout_format_is_stable_and_distinct_from_a_noop_update() {
         let rollout = Rollout::begin(TemplateId(7), false, "update in progress", Wall(9));
         let stored = r#"{"v":1,"template":7,"state":"updating","started_ms":9,"completed_ms":null,"message":"update in progress","permitted":[]}"#;
         assert_eq!(serde_json::to_string(&rollout).unwrap(), stored);
-        assert_eq!(serde_json::from_str::<Taken>(stored).unwrap().taken, None);
-        let taken = Taken { v: 1, taken: Some(Stamp { ms: 5, counter: 6 }) };
+        assert_eq!(serde_json::from_str::<NoopUpdate>(stored).unwrap().noop_update, None);
+        let taken = NoopUpdate { v: 1, noop_update: Some(Stamp { ms: 5, counter: 6 }) };
         let stored = serde_json::to_string(&taken).unwrap();
         assert_eq!(stored, r#"{"v":1,"taken":{"ms":5,"counter":6}}"#);
         assert!(serde_json::from_str::<Rollout>(&stored).is_err());

@@ -1,9 +1,9 @@
-//! Services as the records say: the registers of a service (spec, scale, rollout) read and parsed
-//! once for each change, with the names resolved the same way on every node.
+//! Services decoded from their registers (spec, scale, rollout). They are parsed once per change, and every node
+//! resolves names in the same way.
 //!
-//! Two sides of a partition may each create a service of one name. Both are kept; the one created
-//! earlier (by stamp, then id) bears the name and runs, the other is shown as shadowed, with what to
-//! do about it, and runs nothing. That rule needs nobody's opinion: every node computes it alike.
+//! Both sides of a partition may create a service with the same name. Both services are kept. The older one (by stamp,
+//! then id) owns the name and runs. The other is shown as shadowed, with advice on resolving the conflict, and runs no
+//! tasks. The rule is deterministic and needs no coordination.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,54 +16,54 @@ use membership::time::Wall;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::desired::completions::Ended;
-use crate::desired::groups::{self, Group, Membership};
+use crate::desired::completions::FinishedSlots;
+use crate::desired::groups::{self, GroupMembership, ReplicationGroup};
 use crate::desired::job::Job;
-use crate::desired::rollout::{Rollout, Taken};
-use crate::desired::tenures::Tenure;
+use crate::desired::rollout::{NoopUpdate, Rollout};
 use crate::desired::volumes;
-use crate::slot::{Place, Slot};
-use crate::spec::networks::Chosen;
+use crate::desired::writer_terms::WriterTerm;
+use crate::slot::{Slot, SlotId};
+use crate::spec::networks::EndpointAllocation;
 use crate::spec::registry_auth::RegistryAuth;
 use crate::spec::{PARTITION_LABEL, Partition, ServiceSpec, with_replicas};
 
-/// The body of a `Kind::Service` record. JSON, so that an older node carries what it does not know.
+/// The body of a `Kind::Service` record. JSON, so that older nodes preserve unknown fields.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct ServiceBody {
     pub v: u16,
-    /// When the service was created: decides who bears a name. Kept through all edits.
+    /// Creation time, which decides name conflicts. Preserved across edits.
     pub created_ms: u64,
     pub created_counter: u16,
     pub spec: Value,
     #[serde(default)]
     pub previous: Option<Value>,
-    /// Never shown: neither to clients nor in a conflict.
+    /// Never shown to clients, not even in a conflict.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub registry_auth: Option<RegistryAuth>,
-    /// What belonged to `previous`.
+    /// The credentials that belong to `previous`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub previous_registry_auth: Option<RegistryAuth>,
-    /// Virtual addresses and ports that were chosen for it.
-    #[serde(default, skip_serializing_if = "Chosen::is_empty")]
-    pub chosen: Chosen,
-    /// Of a job: which execution this spec is for.
+    /// The virtual IPs and ports allocated to the service.
+    #[serde(default, skip_serializing_if = "EndpointAllocation::is_empty")]
+    pub chosen: EndpointAllocation,
+    /// For a job: the iteration that this spec belongs to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub job: Option<JobBody>,
-    /// What a partition may do to it, where that was decided and not asked for.
+    /// The partition policy, if it was chosen automatically rather than by a label.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub partition: Option<String>,
 }
 
-/// Which execution of a job.
+/// Identifies an iteration of a job.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct JobBody {
-    /// Docker's `JobIteration`: 0, and one more with each change of the spec.
+    /// Docker's `JobIteration`: starts at 0 and increases with every spec change.
     pub iteration: u64,
-    /// When it was asked for, by the clock of the node that was asked.
+    /// When the iteration was requested, by the clock of the node that received the command.
     pub executed_ms: u64,
 }
 
-/// A stored body as it may be shown.
+/// Removes the registry credentials from a stored body, so that it can be shown.
 pub(crate) fn without_secrets(mut body: Value) -> Value {
     if let Some(fields) = body.as_object_mut() {
         fields.remove("registry_auth");
@@ -72,8 +72,8 @@ pub(crate) fn without_secrets(mut body: Value) -> Value {
     body
 }
 
-/// The version of bodies that this node writes. It reads every version up to this one, and carries
-/// newer ones without acting on what it does not know.
+/// The body version that this node writes. It reads all versions up to this one, and preserves newer bodies while
+/// ignoring their unknown fields.
 pub(crate) const BODY_VERSION: u16 = 1;
 
 /// The body of a `Kind::Scale` record.
@@ -81,18 +81,18 @@ pub(crate) const BODY_VERSION: u16 = 1;
 pub(crate) struct ScaleBody {
     pub v: u16,
     pub replicas: u32,
-    /// Why the service's steward chose it; `None` where an operator did.
+    /// The autoscaler's reason for this count. `None` if an operator set it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub why: Option<String>,
 }
 
 impl ScaleBody {
-    /// As an operator asks.
-    pub(crate) fn asked(replicas: u32) -> Self {
+    /// Returns the body for a count set by an operator.
+    pub(crate) fn manual(replicas: u32) -> Self {
         Self { v: BODY_VERSION, replicas, why: None }
     }
 
-    /// The stored form of one that a steward chose: no conflict is made of it when it loses.
+    /// Encodes a count chosen by the autoscaler. If it loses against a concurrent write, no conflict is recorded.
     pub(crate) fn automatic(replicas: u32, why: String) -> Vec<u8> {
         let body = Self { v: BODY_VERSION, replicas, why: Some(why) };
         let mut bytes = serde_json::to_vec(&body).unwrap_or_default();
@@ -106,45 +106,45 @@ impl ScaleBody {
 pub(crate) struct Service {
     pub id: ServiceId,
     pub created: Stamp,
-    /// When an update was last taken: the greatest stamp of its spec and scale registers, and [`Service::taken`].
+    /// Stamp of the last accepted update: the greatest of the spec register, the scale register and `noop_update`.
     pub stamp: Stamp,
-    /// When an update was last taken that changed nothing.
-    pub taken: Option<Stamp>,
+    /// Stamp of the last update that changed nothing.
+    pub noop_update: Option<Stamp>,
     pub body: Arc<ServiceBody>,
-    /// As echoed: the stored spec with the replica count of the scale register.
-    pub shown: Arc<Value>,
+    /// The spec as returned to clients: the stored spec with the replica count from the scale register.
+    pub api_spec: Arc<Value>,
     pub task_template: Arc<Value>,
     /// With the settings of its replication groups applied.
     pub spec: Result<ServiceSpec, String>,
     /// The spec without those settings; only for a service with named local volumes.
     pub declared: Option<Arc<ServiceSpec>>,
     /// The replication group of each replicated volume that it mounts.
-    pub groups: Arc<BTreeMap<String, Arc<Group>>>,
+    pub groups: Arc<BTreeMap<String, Arc<ReplicationGroup>>>,
     pub rollout: Option<Rollout>,
-    /// Why it has so many replicas, where its load decided it, and since when.
+    /// The reason for the replica count and the time of the decision, if the autoscaler chose it.
     pub scaled: Option<(String, Wall)>,
-    /// Of a job: how far it has come.
+    /// For a job: the progress of its current iteration.
     pub job: Option<Arc<Job>>,
-    /// Of a service that is no job: the slots whose work is done for good, by its restart policy.
-    pub finished: Arc<Ended>,
-    /// The latest writer record in the group of each wanted slot that has one.
-    pub tenures: Arc<BTreeMap<u32, Tenure>>,
+    /// For other services: the slots that have finished permanently under the restart policy.
+    pub finished: Arc<FinishedSlots>,
+    /// The latest writer record in the group of each desired slot that has one.
+    pub writer_terms: Arc<BTreeMap<u32, WriterTerm>>,
     pub shadowed_by: Option<ServiceId>,
 }
 
 impl Service {
     /// Parses a body. `replicas` is the count in the scale register, if there is one.
     fn of(id: ServiceId, body: ServiceBody, replicas: Option<u32>) -> Self {
-        let shown = match replicas {
+        let api_spec = match replicas {
             Some(replicas) => with_replicas(&body.spec, replicas),
             None => body.spec.clone(),
         };
         let mut spec = ServiceSpec::parse(&body.spec).map_err(|e| e.to_string());
         if let Ok(spec) = &mut spec {
             body.chosen.fill(&mut spec.ingress_ports);
-            let asked = body.spec["Labels"].get(PARTITION_LABEL).is_some();
-            let decided = body.partition.as_deref().filter(|_| !asked);
-            spec.partition = decided.and_then(Partition::named).unwrap_or(spec.partition);
+            let is_explicit = body.spec["Labels"].get(PARTITION_LABEL).is_some();
+            let decided = body.partition.as_deref().filter(|_| !is_explicit);
+            spec.partition = decided.and_then(Partition::from_name).unwrap_or(spec.partition);
             spec.replicas = replicas.unwrap_or(spec.replicas);
         }
         let created = Stamp { ms: body.created_ms, counter: body.created_counter };
@@ -152,9 +152,9 @@ impl Service {
             id,
             created,
             stamp: created,
-            taken: None,
-            task_template: Arc::new(shown.get("TaskTemplate").cloned().unwrap_or_default()),
-            shown: Arc::new(shown),
+            noop_update: None,
+            task_template: Arc::new(api_spec.get("TaskTemplate").cloned().unwrap_or_default()),
+            api_spec: Arc::new(api_spec),
             spec,
             declared: None,
             groups: Arc::default(),
@@ -162,7 +162,7 @@ impl Service {
             scaled: None,
             job: None,
             finished: Arc::default(),
-            tenures: Arc::default(),
+            writer_terms: Arc::default(),
             shadowed_by: None,
             body: Arc::new(body),
         }
@@ -173,42 +173,42 @@ impl Service {
     }
 
     pub(crate) fn name(&self) -> &str {
-        self.shown.get("Name").and_then(Value::as_str).unwrap_or_default()
+        self.api_spec.get("Name").and_then(Value::as_str).unwrap_or_default()
     }
 
-    /// The spec before the last update. After one that changed nothing that is the present one, as in Swarm.
+    /// Returns the spec before the last update. As in Swarm, this is the current spec if that update changed nothing.
     pub(crate) fn previous(&self) -> Option<Arc<Value>> {
-        if self.taken == Some(self.stamp) {
-            return Some(Arc::clone(&self.shown));
+        if self.noop_update == Some(self.stamp) {
+            return Some(Arc::clone(&self.api_spec));
         }
         self.body.previous.clone().map(Arc::new)
     }
 
-    /// The spec, if this service is to run at all on this node's reading.
+    /// Returns the spec, unless the service is shadowed or this node cannot parse it.
     pub(crate) fn active(&self) -> Option<&ServiceSpec> {
         if self.shadowed_by.is_some() { None } else { self.spec.as_ref().ok() }
     }
 
-    /// What the records say has ended for good.
-    pub(crate) fn ended(&self) -> &Ended {
+    /// Returns the slots recorded as permanently finished.
+    pub(crate) fn ended(&self) -> &FinishedSlots {
         self.job.as_ref().map_or(&self.finished, |job| &job.ended)
     }
 
-    /// Of some of its tasks it matters that they have ended.
-    pub(crate) fn has_ends(&self) -> bool {
-        let ends = |spec: &ServiceSpec| spec.mode.is_job() || spec.restart.ends_for_good();
+    /// Whether the service's tasks can finish permanently, so that their completion must be recorded.
+    pub(crate) fn records_completions(&self) -> bool {
+        let ends = |spec: &ServiceSpec| spec.mode.is_job() || spec.restart.can_finish();
         self.spec.as_ref().is_ok_and(ends)
     }
 
-    /// With what shared volumes are made from. What makes the template another one is what operators wrote alone.
+    /// Adds the definitions of shared volumes to the mounts. The template id still depends only on the operator's spec.
     fn with_volumes(mut self, registers: &Registers) -> Self {
         let mounts = volumes::mounted(&self.task_template);
         if !mounts.into_iter().any(|name| volumes::read(registers, name).is_some()) {
             return self;
         }
-        let shared = volumes::define(Arc::make_mut(&mut self.task_template), registers);
+        let shared = volumes::apply_definitions(Arc::make_mut(&mut self.task_template), registers);
         if let Ok(spec) = &mut self.spec {
-            spec.left_behind.retain(|name| !shared.contains(name));
+            spec.local_volumes.retain(|name| !shared.contains(name));
             spec.plugins = crate::spec::volumes::plugins(&self.task_template);
         }
         self
@@ -216,29 +216,31 @@ impl Service {
 
     /// Keeps the spec as declared, if replication groups may change it.
     fn with_declared(mut self) -> Self {
-        let mounts = |spec: &&ServiceSpec| !spec.left_behind.is_empty() || spec.follows.is_some();
+        let mounts =
+            |spec: &&ServiceSpec| !spec.local_volumes.is_empty() || spec.replication.is_some();
         self.declared = self.spec.as_ref().ok().filter(mounts).cloned().map(Arc::new);
         self
     }
 
     /// Applies the settings of its replication groups. Returns whether anything changed.
-    fn join(&mut self, membership: Option<Membership>) -> bool {
+    fn join(&mut self, membership: Option<GroupMembership>) -> bool {
         let Some(declared) = &self.declared else { return false };
-        let Membership { spec, groups } = membership.unwrap_or_else(|| Membership {
-            spec: ServiceSpec { follows: None, ..(**declared).clone() },
+        let GroupMembership { spec, groups } = membership.unwrap_or_else(|| GroupMembership {
+            spec: ServiceSpec { replication: None, ..(**declared).clone() },
             groups: BTreeMap::new(),
         });
         if self.spec.as_ref() == Ok(&spec) && *self.groups == groups {
             return false;
         }
         (self.spec, self.groups) = (Ok(spec), Arc::new(groups));
-        let tenure = |(index, group): (u32, &Arc<Group>)| Some((index, group.tenure()?.clone()));
-        self.tenures = Arc::new(self.grouped_slots().filter_map(tenure).collect());
+        let term =
+            |(index, group): (u32, &Arc<ReplicationGroup>)| Some((index, group.term()?.clone()));
+        self.writer_terms = Arc::new(self.grouped_slots().filter_map(term).collect());
         true
     }
 
-    /// The wanted slots that mount a replicated volume, with their groups.
-    pub(crate) fn grouped_slots(&self) -> impl Iterator<Item = (u32, &Arc<Group>)> {
+    /// The desired slots that mount a replicated volume, with their groups.
+    pub(crate) fn grouped_slots(&self) -> impl Iterator<Item = (u32, &Arc<ReplicationGroup>)> {
         let replicas = self.active().filter(|_| !self.groups.is_empty()).map_or(0, |s| s.replicas);
         let slots: Vec<u32> = match &self.job {
             Some(job) if replicas > 0 => job.due.iter().copied().collect(),
@@ -250,12 +252,12 @@ impl Service {
     /// The replicated volumes that a slot mounts itself.
     fn mounted_by(&self, slot: Slot) -> Vec<String> {
         let Slot::Index(index) = slot else { return Vec::new() };
-        let follows = self.active().and_then(|spec| spec.follows.as_ref());
+        let follows = self.active().and_then(|spec| spec.replication.as_ref());
         follows.and_then(|follows| follows.volumes(index).ok()).unwrap_or_default()
     }
 
     /// The replication group of a slot.
-    pub(crate) fn group_of(&self, slot: Slot) -> Option<&Arc<Group>> {
+    pub(crate) fn group_of(&self, slot: Slot) -> Option<&Arc<ReplicationGroup>> {
         self.mounted_by(slot).iter().find_map(|volume| self.groups.get(volume))
     }
 
@@ -271,28 +273,31 @@ impl Service {
 
     /// Whether a slot mounts a replicated volume and is not the owner of its group.
     pub(crate) fn is_companion_slot(&self, slot: Slot) -> bool {
-        let place = Place { service: self.id, slot };
-        self.group_of(slot).is_some_and(|group| group.is_shared && group.owner != Some(place))
+        let slot_id = SlotId { service: self.id, slot };
+        self.group_of(slot).is_some_and(|group| group.is_shared && group.owner != Some(slot_id))
             || self.job.is_some() && !self.groups.is_empty()
     }
 
     /// Whether the service mounts replicated volumes and none of its slots owns them.
     pub(crate) fn is_companion(&self) -> bool {
-        let owns = |group: &Arc<Group>| group.owner.is_some_and(|place| place.service == self.id);
-        let is_guest = |group: &Arc<Group>| !owns(group) && (group.is_shared || self.job.is_some());
+        let owns = |group: &Arc<ReplicationGroup>| {
+            group.owner.is_some_and(|slot_id| slot_id.service == self.id)
+        };
+        let is_guest =
+            |group: &Arc<ReplicationGroup>| !owns(group) && (group.is_shared || self.job.is_some());
         !self.groups.is_empty() && self.groups.values().all(is_guest)
     }
 
-    /// With what the records say has ended: of a job's present execution, or of the present template.
-    fn with_ends(mut self, registers: &Registers) -> Self {
+    /// Loads the completions of a job's current iteration, or of the current template.
+    fn with_completions(mut self, registers: &Registers) -> Self {
         let Ok(spec) = &mut self.spec else { return self };
         if spec.mode.is_job() {
             let body = self.body.job.unwrap_or_default();
             spec.template = spec.template.of_iteration(body.iteration);
-            let ended = Ended::of(registers, self.id, spec.template);
+            let ended = FinishedSlots::of(registers, self.id, spec.template);
             self.job = Some(Arc::new(Job::new(spec, body, ended)));
-        } else if spec.restart.ends_for_good() {
-            self.finished = Arc::new(Ended::of(registers, self.id, spec.template));
+        } else if spec.restart.can_finish() {
+            self.finished = Arc::new(FinishedSlots::of(registers, self.id, spec.template));
         }
         self
     }
@@ -302,7 +307,7 @@ impl Service {
     }
 }
 
-/// All services, kept in step with the registers.
+/// All services, kept in sync with the registers.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Services {
     all: BTreeMap<ServiceId, Service>,
@@ -357,7 +362,7 @@ impl Services {
         let scale = registers.get(&scale_key);
         let rollout = registers.get(&Key { kind: Kind::Rollout, id: id.0 });
         if let Some(service) = read_service(id, record, body, scale, rollout) {
-            let service = service.with_volumes(registers).with_ends(registers);
+            let service = service.with_volumes(registers).with_completions(registers);
             self.all.insert(id, service.with_declared());
         }
     }
@@ -379,20 +384,20 @@ impl Services {
     ) -> Self {
         let mut services = self.clone();
         let service = Service::of(id, body, Some(replicas)).with_volumes(registers);
-        services.all.insert(id, service.with_ends(registers).with_declared());
+        services.all.insert(id, service.with_completions(registers).with_declared());
         services.resolve_groups(registers);
         services
     }
 
     fn resolve_names(&mut self) {
-        let mut bearer: BTreeMap<String, (Stamp, ServiceId)> = BTreeMap::new();
+        let mut owners: BTreeMap<String, (Stamp, ServiceId)> = BTreeMap::new();
         for service in self.all.values() {
-            let mine = (service.created, service.id);
-            let best = bearer.entry(service.name().to_owned()).or_insert(mine);
-            *best = (*best).min(mine);
+            let candidate = (service.created, service.id);
+            let best = owners.entry(service.name().to_owned()).or_insert(candidate);
+            *best = (*best).min(candidate);
         }
         for service in self.all.values_mut() {
-            let best = bearer.get(service.name()).map(|(_, id)| *id);
+            let best = owners.get(service.name()).map(|(_, id)| *id);
             service.shadowed_by = best.filter(|id| *id != service.id);
         }
     }
@@ -418,13 +423,13 @@ impl Services {
         let specs = self.all.values().filter_map(Service::active);
         let global = specs.filter(|spec| spec.mode.is_global());
         let mounts = global.flat_map(|spec| {
-            let volumes = spec.left_behind.iter().filter(is_replicated);
+            let volumes = spec.local_volumes.iter().filter(is_replicated);
             volumes.map(|volume| (spec.name.as_str(), volume.as_str()))
         });
         mounts.collect()
     }
 
-    /// Who bears this name.
+    /// Returns the service that owns this name.
     pub(crate) fn named(&self, name: &str) -> Option<&Service> {
         self.all.values().find(|s| s.shadowed_by.is_none() && s.name() == name)
     }
@@ -446,16 +451,19 @@ fn read_service(
     let scaled = chosen.and_then(|(scale, when)| Some((scale.why?, when)));
     let service = Service::of(id, body, replicas);
     let rollout = rollout.and_then(|r| r.body.as_deref());
-    let taken = rollout.and_then(|bytes| serde_json::from_slice::<Taken>(bytes).ok()?.taken);
+    let noop_update =
+        rollout.and_then(|bytes| serde_json::from_slice::<NoopUpdate>(bytes).ok()?.noop_update);
     let template = service.spec.as_ref().ok().map(|spec| spec.template.0);
     let rollout = rollout
         .and_then(|bytes| serde_json::from_slice::<Rollout>(bytes).ok())
-        // A steward that had not heard of this spec yet may have written about the one before: that
-        // would be shown, and waited for, for ever.
+        // A coordinator that had not seen this spec yet may have written a rollout for the previous one. Clients would
+        // display it and wait for it forever.
         .filter(|rollout| template == Some(rollout.template));
-    let stamp =
-        record.stamp.max(scale.map(|r| r.stamp).unwrap_or_default()).max(taken.unwrap_or_default());
-    Some(Service { stamp, taken, rollout, scaled, ..service })
+    let stamp = record
+        .stamp
+        .max(scale.map(|r| r.stamp).unwrap_or_default())
+        .max(noop_update.unwrap_or_default());
+    Some(Service { stamp, noop_update, rollout, scaled, ..service })
 }
 
 #[cfg(test)]
@@ -473,7 +481,7 @@ mod tests {
             previous: None,
             registry_auth: auth.and_then(|json| RegistryAuth::new(json.to_owned())),
             previous_registry_auth: None,
-            chosen: Chosen::default(),
+            chosen: EndpointAllocation::default(),
             job: None,
             partition: None,
         }
@@ -494,7 +502,7 @@ mod tests {
     }
 
     #[test]
-    fn credentials_have_a_size() {
+    fn credentials_have_a_size_limit() {
         assert!(
             RegistryAuth::new("x".repeat(crate::spec::registry_auth::MAX_REGISTRY_AUTH_BYTES))
                 .is_some()

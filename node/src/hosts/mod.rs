@@ -1,15 +1,14 @@
-//! Which further hosts shall exist? Only where members have a program that orders hosts.
+//! Host provisioning. Active only if some members are configured with a provisioning hook.
 //!
-//! The hash chooses one of these members, the keeper. It asks [foresight](crate::foresight) what further hosts would help and
-//! which one could go, and goes by a [`law`]. What it decides is a record first, so whoever keeps next goes on with it, and
-//! never orders a host twice. The [driver](crate::io::hosts::Lists) then calls the program with the whole list, as often as it likes.
+//! One of those members is chosen by hash as the provisioner. It uses [what-if plans](crate::what_if) to find out
+//! whether additional hosts would help and which host could be removed, and applies the [`policy`]. Each decision is
+//! stored in a record first, so the next provisioner resumes from it and never requests a host twice. The driver then
+//! calls the hook with the complete [lists](crate::io::hosts::HostLists), and may repeat the call at any time.
 //!
-//! ```text
-//! law ──> wanted ──> joins by itself ──> (one host less is enough) ──> leaving: drained ──> gone: the program deletes it
-//!             └── has not joined, or has been down, for a quarter of an hour ──────────────────────^
-//! ```
+//! A requested host joins by itself. Once it is surplus it is drained (leaving), and the hook then deletes it (gone). A
+//! host that has not joined, or has been down, for 15 minutes is deleted as well.
 
-mod law;
+mod policy;
 mod stored;
 
 use std::collections::BTreeMap;
@@ -24,138 +23,148 @@ use rand::RngExt;
 
 use crate::io::answers::Availability;
 use crate::io::command::{Outcome, done};
-use crate::io::hosts::{Called, HostsInfo, LABEL, Lists, OrderedInfo, Question, Room};
-use crate::io::{Effect, HostChange, Measured, Notice, ToMeasure};
+use crate::io::hosts::{
+    CapacityQuery, CapacityReport, HostLists, HostsInfo, LABEL, ProvisionResult,
+    ProvisionedHostInfo,
+};
+use crate::io::{Effect, HostChange, MeasureRequest, Measured, Notice};
 use crate::node::Node;
 use crate::records::queue::{Batch, Origin};
-use crate::settings::Pool;
+use crate::settings::HostPool;
 use crate::slot::Phase;
-use crate::view::members::{Admission, Known};
-use law::{Law, Seen, Want};
-use stored::{Body, KEY, Stage};
+use crate::view::members::{Admission, MemberEntry};
+use policy::{PoolStatus, ProvisionDecision, ProvisionPolicy};
+use stored::{HostStage, HostsRecord, KEY};
 
-/// Members of an older version cannot read the record.
+/// Older members cannot read the record.
 const SINCE_PROTOCOL: u16 = 7;
-/// The hash of this chooses the keeper.
-const KEEPING: ServiceId = ServiceId(0x686f_7374_7320_6b65_6570_6572);
-/// How often the keeper looks, and how often every host says what it uses.
-const EVERY: Millis = Millis(2_000);
-const TELL_EVERY: Millis = Millis(10_000);
-/// What a member said of its use counts for so long.
-const FRESH: Millis = Millis(35_000);
-/// A host that has not joined, or has been down, for so long is given up.
-const GIVEN_UP: Millis = Millis(900_000);
-/// How long no member may have changed before it is thought of giving a host back.
-const QUIET: Millis = Millis(60_000);
-/// Ordered hosts are told by this and eight letters: a name that every cloud takes.
+/// The id that is hashed to choose the provisioner.
+const PROVISIONER_SEED: ServiceId = ServiceId(0x686f_7374_7320_6b65_6570_6572);
+/// How often the provisioner evaluates the policy. Hosts report their CPU usage every `REPORT_INTERVAL`.
+const EVALUATE_INTERVAL: Millis = Millis(2_000);
+const REPORT_INTERVAL: Millis = Millis(10_000);
+/// How long a usage report stays valid.
+const REPORT_TTL: Millis = Millis(35_000);
+/// A host that has not joined, or has been down, for this long is abandoned.
+const ABANDON_AFTER: Millis = Millis(900_000);
+/// How long membership must be stable before deprovisioning is considered.
+const STABLE_FOR: Millis = Millis(60_000);
+/// Provisioned hosts are named with this prefix and eight random characters, which is valid in every cloud.
 const PREFIX: &str = "shoal-";
 
-/// What a node remembers of this. Losing it costs the time for which things must have been so.
+/// In-memory provisioning state. Losing it only restarts the policy's timers.
 #[derive(Debug, Default)]
-pub(crate) struct Keeping {
-    /// When to look again; never where no member can order hosts.
+pub(crate) struct ProvisionerState {
+    /// The time of the next evaluation. `None` if no member can provision hosts.
     wake: Option<Instant>,
-    /// When members had changed last, when it was found out who keeps.
-    seen: Option<Instant>,
-    law: Law,
-    asked: u64,
-    room: Room,
-    /// What the processor time of each task here was, and when.
+    /// The time of the last membership change, as of the last choice of provisioner.
+    members_changed_at: Option<Instant>,
+    policy: ProvisionPolicy,
+    query_number: u64,
+    capacity_report: CapacityReport,
+    /// The last CPU time sample of each local task, with its time.
     used: BTreeMap<TaskId, (Instant, u64)>,
-    tell_at: Instant,
-    /// What members said that they use.
-    heard: BTreeMap<NodeId, (Instant, u64)>,
-    handed: Option<Arc<Lists>>,
-    /// The lists that the program was last called with, and took.
-    called: Lists,
-    /// The record, as it was last told of.
-    told: Body,
-    /// What a keeper that only says what it would do has said last.
-    said: Option<String>,
+    report_at: Instant,
+    /// The CPU usage reported by each member.
+    reported_usage: BTreeMap<NodeId, (Instant, u64)>,
+    last_emitted: Option<Arc<HostLists>>,
+    /// The lists of the last successful hook call.
+    last_call: HostLists,
+    /// The record as of the last emitted notices.
+    last_notified: HostsRecord,
+    /// The last message logged in dry-run mode.
+    last_dry_run: Option<String>,
 }
 
-impl Keeping {
+impl ProvisionerState {
     pub(crate) fn next_wake(&self) -> Option<Instant> {
         self.wake
     }
 }
 
 impl Node {
-    /// The member that orders hosts.
-    fn keeper(&self) -> Option<NodeId> {
-        let able = self.view.members().iter().filter(|(_, known)| {
+    /// Returns the member that provisions hosts.
+    fn provisioner(&self) -> Option<NodeId> {
+        let capable = self.view.members().iter().filter(|(_, known)| {
             let profile = known.profile.as_ref();
-            known.belongs()
+            known.is_member()
                 && known.state == MemberState::Alive
-                && !known.is_settling()
+                && !known.in_initial_sync()
                 && profile.is_some_and(|profile| profile.labels.contains_key(LABEL))
         });
-        placement::steward(KEEPING, able.map(|(id, _)| id))
+        placement::coordinator_for(PROVISIONER_SEED, capable.map(|(id, _)| id))
     }
 
     pub(crate) fn advance_hosts(&mut self, now: Now) {
-        let changed = self.keeping.seen != Some(self.view.members_turned());
-        if self.view.is_shared() || !(changed || self.keeping.wake.is_some_and(|at| now.at >= at)) {
+        let changed =
+            self.provisioning.members_changed_at != Some(self.view.member_state_changed_at());
+        if self.view.is_shared()
+            || !(changed || self.provisioning.wake.is_some_and(|at| now.at >= at))
+        {
             return;
         }
-        self.keeping.seen = Some(self.view.members_turned());
-        let all_know = self.view.members().older_than(SINCE_PROTOCOL).is_empty();
-        let keeper = self.keeper().filter(|_| all_know);
-        let Some(keeper) = keeper else {
-            self.hand_hosts(None);
-            // One that can order them may still ask its peers, or others may have to be upgraded.
-            let able = |known: &Known| {
+        self.provisioning.members_changed_at = Some(self.view.member_state_changed_at());
+        let all_support = self.view.members().older_than(SINCE_PROTOCOL).is_empty();
+        let provisioner = self.provisioner().filter(|_| all_support);
+        let Some(provisioner) = provisioner else {
+            self.emit_host_lists(None);
+            // Keep polling: a capable member may still be in its initial sync, or others may need an upgrade.
+            let capable = |known: &MemberEntry| {
                 let profile = known.profile.as_ref();
-                known.belongs() && profile.is_some_and(|p| p.labels.contains_key(LABEL))
+                known.is_member() && profile.is_some_and(|p| p.labels.contains_key(LABEL))
             };
-            let any = self.view.members().iter().any(|(_, known)| able(known));
-            self.keeping.wake = any.then(|| now.at + EVERY);
+            let any = self.view.members().iter().any(|(_, known)| capable(known));
+            self.provisioning.wake = any.then(|| now.at + EVALUATE_INTERVAL);
             return;
         };
-        let every = if keeper == self.me { EVERY } else { TELL_EVERY };
-        self.keeping.wake = Some(now.at + every);
-        if now.at >= self.keeping.tell_at {
-            self.keeping.tell_at = now.at + TELL_EVERY;
+        let every = if provisioner == self.me { EVALUATE_INTERVAL } else { REPORT_INTERVAL };
+        self.provisioning.wake = Some(now.at + every);
+        if now.at >= self.provisioning.report_at {
+            self.provisioning.report_at = now.at + REPORT_INTERVAL;
             self.measure_host();
         }
-        match self.settings.pool.clone().filter(|_| keeper == self.me && !self.peers.is_settling())
+        match self
+            .settings
+            .pool
+            .clone()
+            .filter(|_| provisioner == self.me && !self.peers.in_initial_sync())
         {
-            Some(pool) => self.keep_hosts(&pool, now),
+            Some(pool) => self.reconcile_hosts(&pool, now),
             None => {
-                (self.keeping.law, self.keeping.room) = Default::default();
-                self.hand_hosts(None);
+                (self.provisioning.policy, self.provisioning.capacity_report) = Default::default();
+                self.emit_host_lists(None);
             }
         }
     }
 
-    fn hand_hosts(&mut self, lists: Option<Lists>) {
-        if lists.as_ref() != self.keeping.handed.as_deref() {
-            self.keeping.handed = lists.map(Arc::new);
-            self.out.push(Effect::Hosts(self.keeping.handed.clone()));
+    fn emit_host_lists(&mut self, lists: Option<HostLists>) {
+        if lists.as_ref() != self.provisioning.last_emitted.as_deref() {
+            self.provisioning.last_emitted = lists.map(Arc::new);
+            self.out.push(Effect::Hosts(self.provisioning.last_emitted.clone()));
         }
     }
 
-    fn keep_hosts(&mut self, pool: &Pool, now: Now) {
-        let mut body = Body::read(self.view.registers());
-        // The program is told of what is on the disks already, whatever comes next.
-        self.hand_hosts(Some(body.lists()).filter(|_| !pool.only_says));
+    fn reconcile_hosts(&mut self, pool: &HostPool, now: Now) {
+        let mut body = HostsRecord::read(self.view.registers());
+        // Pass the hook only state that is already stored, not the decisions made below.
+        self.emit_host_lists(Some(body.lists()).filter(|_| !pool.dry_run));
         if !self.view.members().has_majority() || self.records.busy() || self.peers.is_leaving() {
             return;
         }
         let before = body.clone();
-        let mut records = self.follow_up(&mut body, now);
-        let seen = self.look_at_hosts(&body, now);
-        if let Some(want) = self.keeping.law.look(pool, &seen, now.at) {
-            // An answer that is on its way does not know of this.
-            self.keeping.asked += 1;
-            self.keeping.room = Room::default();
-            if pool.only_says {
-                self.only_say(&want);
+        let mut records = self.advance_host_stages(&mut body, now);
+        let status = self.pool_status(&body, now);
+        if let Some(decision) = self.provisioning.policy.evaluate(pool, &status, now.at) {
+            // Invalidate any query in flight, since it predates this decision.
+            self.provisioning.query_number += 1;
+            self.provisioning.capacity_report = CapacityReport::default();
+            if pool.dry_run {
+                self.log_dry_run(&decision);
             } else {
-                records.extend(self.carry_out(want, &mut body, now));
+                records.extend(self.apply_provision_decision(decision, &mut body, now));
             }
         } else {
-            self.ask_for_room(pool, &body, &seen, now);
+            self.query_capacity(pool, &body, &status, now);
         }
         if body != before {
             records.extend(self.hosts_record(&body, now));
@@ -165,59 +174,70 @@ impl Node {
         }
     }
 
-    fn hosts_record(&mut self, body: &Body, now: Now) -> Option<Record> {
-        let bytes = serde_json::to_vec(&Body { v: 1, ..body.clone() }).ok()?;
+    fn hosts_record(&mut self, body: &HostsRecord, now: Now) -> Option<Record> {
+        let bytes = serde_json::to_vec(&HostsRecord { v: 1, ..body.clone() }).ok()?;
         self.draft(KEY.kind, KEY.id, Some(bytes), now).ok().flatten()
     }
 
-    /// The member with such a name; one that belongs before one that has left.
-    fn member_named(&self, name: &str) -> Option<(NodeId, &Known)> {
+    /// Returns the member with this name, preferring a current member to one that has left.
+    fn member_named(&self, name: &str) -> Option<(NodeId, &MemberEntry)> {
         let named = self.view.members().iter().filter(|(_, known)| known.name() == name);
-        named.max_by_key(|(id, known)| (known.belongs(), known.state == MemberState::Alive, *id))
+        named.max_by_key(|(id, known)| (known.is_member(), known.state == MemberState::Alive, *id))
     }
 
-    /// Nothing runs there, or only what has done its work.
-    fn is_empty(&self, id: NodeId) -> bool {
-        let mut places = self.view.claims().places_of(id);
-        !places.any(|place| {
-            let mut holders = self.view.claims().on(place).iter();
+    /// Whether the host has no tasks other than completed ones.
+    fn is_host_drained(&self, id: NodeId) -> bool {
+        let mut slot_ids = self.view.claims().slots_of(id);
+        !slot_ids.any(|slot_id| {
+            let mut holders = self.view.claims().on(slot_id).iter();
             holders.any(|(node, claim)| *node == id && claim.phase != Phase::Complete)
         })
     }
 
-    /// Moves each host that was ordered on to where it is.
-    fn follow_up(&mut self, body: &mut Body, now: Now) -> Vec<Record> {
+    /// Advances each provisioned host to the stage that matches its membership state.
+    fn advance_host_stages(&mut self, body: &mut HostsRecord, now: Now) -> Vec<Record> {
         let mut records = Vec::new();
         for (name, entry) in body.hosts.clone() {
             let found = self.member_named(&name);
-            let lasts = now.wall.since(Wall(entry.since_ms));
+            let age = now.wall.since(Wall(entry.since_ms));
             let state = found.map(|(id, known)| {
                 let down = known.state == MemberState::Down;
-                let long = down && now.at.since(known.since) >= GIVEN_UP;
-                (id, known.belongs(), down, long, known.settings.availability)
+                let long = down && now.at.since(known.since) >= ABANDON_AFTER;
+                (id, known.is_member(), down, long, known.settings.availability)
             });
             let gone = match (entry.stage, state) {
-                (Stage::Wanted, None) if lasts >= GIVEN_UP => "it has not joined for 15 minutes",
-                (Stage::Wanted, Some((_, _, _, true, _))) => "it has been down for 15 minutes",
-                (Stage::Wanted | Stage::Leaving, Some((_, false, ..))) => "it has left the cluster",
-                (Stage::Leaving, None | Some((_, _, true, ..))) => "it went down while it left",
-                (Stage::Leaving, Some((.., availability)))
+                (HostStage::Desired, None) if age >= ABANDON_AFTER => {
+                    "it has not joined for 15 minutes"
+                }
+                (HostStage::Desired, Some((_, _, _, true, _))) => "it has been down for 15 minutes",
+                (HostStage::Desired | HostStage::Leaving, Some((_, false, ..))) => {
+                    "it has left the cluster"
+                }
+                (HostStage::Leaving, None | Some((_, _, true, ..))) => "it went down while leaving",
+                (HostStage::Leaving, Some((.., availability)))
                     if availability != Availability::Drain =>
                 {
-                    body.set(&name, Stage::Wanted, "an operator keeps it", now.wall);
+                    body.set(
+                        &name,
+                        HostStage::Desired,
+                        "an operator cancelled its drain",
+                        now.wall,
+                    );
                     continue;
                 }
-                (Stage::Leaving, Some((id, ..))) if self.is_empty(id) => "it has nothing to do",
-                (Stage::Wanted | Stage::Leaving, _) => continue,
-                (Stage::Gone, state) => {
-                    let deleted = self.keeping.called.gone.contains(&name);
+                (HostStage::Leaving, Some((id, ..))) if self.is_host_drained(id) => {
+                    "it runs no tasks"
+                }
+                (HostStage::Desired | HostStage::Leaving, _) => continue,
+                (HostStage::Gone, state) => {
+                    let deleted = self.provisioning.last_call.gone.contains(&name);
                     match state {
-                        // It would count for the majority for ever.
+                        // Remove the deleted host, or it would count towards the quorum size forever.
                         Some((id, true, true, ..)) if deleted => {
                             records.extend(self.write_admission(id, Admission::Removed, now));
                         }
                         None | Some((_, false, ..)) if deleted => drop(body.hosts.remove(&name)),
-                        // It came after all, and nothing may depend on it.
+                        // The host joined after it was abandoned. Drain it so that nothing depends on it.
                         Some((id, true, false, _, Availability::Active)) => {
                             records.extend(self.set_availability(id, "drain", now));
                         }
@@ -226,12 +246,12 @@ impl Node {
                     continue;
                 }
             };
-            body.set(&name, Stage::Gone, gone, now.wall);
+            body.set(&name, HostStage::Gone, gone, now.wall);
         }
         records
     }
 
-    /// As `docker node update --availability` does.
+    /// Drafts the equivalent of `docker node update --availability`.
     fn set_availability(&mut self, id: NodeId, to: &str, now: Now) -> Option<Record> {
         let key = Key { kind: Kind::NodeSettings, id: id.0 };
         let body = self.view.registers().get(&key).and_then(|record| record.body.as_deref());
@@ -243,206 +263,229 @@ impl Node {
         self.draft(key.kind, key.id, serde_json::to_vec(&spec).ok(), now).ok().flatten()
     }
 
-    fn look_at_hosts(&mut self, body: &Body, now: Now) -> Seen {
-        let leaves = |known: &Known| {
+    fn pool_status(&mut self, body: &HostsRecord, now: Now) -> PoolStatus {
+        let leaves = |known: &MemberEntry| {
             let entry = body.hosts.get(&known.name());
-            entry.is_some_and(|entry| entry.stage != Stage::Wanted)
+            entry.is_some_and(|entry| entry.stage != HostStage::Desired)
         };
-        let long_down = |known: &Known| {
-            known.state == MemberState::Down && now.at.since(known.since) >= GIVEN_UP
+        let long_down = |known: &MemberEntry| {
+            known.state == MemberState::Down && now.at.since(known.since) >= ABANDON_AFTER
         };
-        let belong = self.view.members().iter().filter(|(_, known)| known.belongs());
-        let here: Vec<(NodeId, &Known)> =
+        let belong = self.view.members().iter().filter(|(_, known)| known.is_member());
+        let existing: Vec<(NodeId, &MemberEntry)> =
             belong.filter(|(_, known)| !leaves(known) && !long_down(known)).collect();
-        let wanted = body.hosts.iter().filter(|(_, entry)| entry.stage == Stage::Wanted);
-        let coming = wanted.filter(|(name, _)| self.member_named(name).is_none()).count();
-        let all_well = here.iter().all(|(_, known)| known.state == MemberState::Alive);
-        let heard = &self.keeping.heard;
+        let desired = body.hosts.iter().filter(|(_, entry)| entry.stage == HostStage::Desired);
+        let incoming = desired.filter(|(name, _)| self.member_named(name).is_none()).count();
+        let all_alive = existing.iter().all(|(_, known)| known.state == MemberState::Alive);
+        let reported_usage = &self.provisioning.reported_usage;
         let fresh = |id: &NodeId| {
-            let (at, used) = heard.get(id)?;
-            (now.at.since(*at) <= FRESH).then_some(*used)
+            let (at, used) = reported_usage.get(id)?;
+            (now.at.since(*at) <= REPORT_TTL).then_some(*used)
         };
-        let said: Vec<u64> = here.iter().filter_map(|(id, _)| fresh(id)).collect();
-        let capacity = |known: &Known| known.profile.as_ref().map_or(0, |p| p.capacity.cpu_milli);
-        let whole = here.iter().map(|(_, known)| capacity(known)).sum();
-        // Those that say nothing use what the others do.
-        let used = said.iter().sum::<u64>() * here.len() as u64 / said.len().max(1) as u64;
-        Seen {
-            here: here.len(),
-            coming,
-            room: self.keeping.room,
-            used: (said.len() * 2 > here.len()).then_some((used, whole)),
-            calm: all_well
-                && body.hosts.values().all(|entry| entry.stage == Stage::Wanted)
-                && now.at.since(self.view.members_turned()) >= QUIET,
+        let reports: Vec<u64> = existing.iter().filter_map(|(id, _)| fresh(id)).collect();
+        let capacity =
+            |known: &MemberEntry| known.profile.as_ref().map_or(0, |p| p.capacity.cpu_milli);
+        let total_cpu = existing.iter().map(|(_, known)| capacity(known)).sum();
+        // Assume that hosts without a report have the average usage.
+        let used =
+            reports.iter().sum::<u64>() * existing.len() as u64 / reports.len().max(1) as u64;
+        PoolStatus {
+            existing: existing.len(),
+            incoming,
+            capacity: self.provisioning.capacity_report,
+            used: (reports.len() * 2 > existing.len()).then_some((used, total_cpu)),
+            stable: all_alive
+                && body.hosts.values().all(|entry| entry.stage == HostStage::Desired)
+                && now.at.since(self.view.member_state_changed_at()) >= STABLE_FOR,
         }
     }
 
-    fn ask_for_room(&mut self, pool: &Pool, body: &Body, seen: &Seen, now: Now) {
-        self.keeping.asked += 1;
+    fn query_capacity(
+        &mut self,
+        pool: &HostPool,
+        body: &HostsRecord,
+        status: &PoolStatus,
+        now: Now,
+    ) {
+        self.provisioning.query_number += 1;
         let like = pool.like.as_ref().and_then(|name| self.member_named(name));
-        // The youngest first. Whoever keeps does not send itself away.
+        // Newest hosts first. The provisioner never removes itself.
         let mut joined: Vec<(u64, NodeId)> = Vec::new();
-        if seen.calm && seen.here > pool.least {
-            let wanted = body.hosts.iter().filter(|(_, entry)| entry.stage == Stage::Wanted);
-            joined.extend(wanted.filter_map(|(name, entry)| {
+        if status.stable && status.existing > pool.min {
+            let desired = body.hosts.iter().filter(|(_, entry)| entry.stage == HostStage::Desired);
+            joined.extend(desired.filter_map(|(name, entry)| {
                 let (id, known) = self.member_named(name)?;
                 let goes = known.settings.availability == Availability::Active && id != self.me;
                 goes.then_some((now.wall.0.saturating_sub(entry.since_ms), id))
             }));
             joined.sort_unstable();
         }
-        self.out.push(Effect::LookForRoom(Question {
-            number: self.keeping.asked,
-            coming: seen.coming,
-            most: pool.most.saturating_sub(seen.here + seen.coming),
+        self.out.push(Effect::AssessCapacity(CapacityQuery {
+            number: self.provisioning.query_number,
+            incoming: status.incoming,
+            max_hosts: pool.max.saturating_sub(status.existing + status.incoming),
             like: like.map(|(id, _)| id),
-            may_go: joined.into_iter().map(|(_, id)| id).collect(),
+            removable: joined.into_iter().map(|(_, id)| id).collect(),
         }));
     }
 
-    /// What foresight says to the latest question.
-    pub(crate) fn room_found(&mut self, room: Room) {
-        if room.number == self.keeping.asked {
-            self.keeping.room = room;
+    /// Accepts a capacity report if it answers the latest query.
+    pub(crate) fn on_capacity_report(&mut self, capacity_report: CapacityReport) {
+        if capacity_report.number == self.provisioning.query_number {
+            self.provisioning.capacity_report = capacity_report;
         }
     }
 
-    fn carry_out(&mut self, want: Want, body: &mut Body, now: Now) -> Vec<Record> {
-        match want {
-            Want::More { mut hosts, why } => {
+    fn apply_provision_decision(
+        &mut self,
+        decision: ProvisionDecision,
+        body: &mut HostsRecord,
+        now: Now,
+    ) -> Vec<Record> {
+        match decision {
+            ProvisionDecision::Provision { mut hosts, why } => {
                 let mut records = Vec::new();
-                // One that is about to leave is here already.
-                let leaving = body.hosts.iter().filter(|(_, entry)| entry.stage == Stage::Leaving);
+                // Reactivate leaving hosts before provisioning new ones.
+                let leaving =
+                    body.hosts.iter().filter(|(_, entry)| entry.stage == HostStage::Leaving);
                 let leaving: Vec<String> = leaving.map(|(name, _)| name.clone()).collect();
                 for name in leaving.into_iter().take(hosts) {
                     let Some((id, _)) = self.member_named(&name) else { continue };
                     records.extend(self.set_availability(id, "active", now));
-                    body.set(&name, Stage::Wanted, why.clone(), now.wall);
+                    body.set(&name, HostStage::Desired, why.clone(), now.wall);
                     hosts -= 1;
                 }
                 for _ in 0..hosts {
-                    body.set(&self.new_name(), Stage::Wanted, why.clone(), now.wall);
+                    body.set(&self.new_host_name(), HostStage::Desired, why.clone(), now.wall);
                 }
                 records
             }
-            Want::Fewer { host, why } => {
+            ProvisionDecision::Deprovision { host, why } => {
                 let Some(known) = self.view.members().get(host) else { return Vec::new() };
-                body.set(&known.name(), Stage::Leaving, why, now.wall);
+                body.set(&known.name(), HostStage::Leaving, why, now.wall);
                 self.set_availability(host, "drain", now).into_iter().collect()
             }
         }
     }
 
-    fn new_name(&mut self) -> String {
+    fn new_host_name(&mut self) -> String {
         const LETTERS: &[u8] = b"abcdefghijkmnpqrstuvwxyz23456789";
         let letters = (0..8).map(|_| char::from(LETTERS[self.rng.random_range(0..LETTERS.len())]));
         PREFIX.chars().chain(letters).collect()
     }
 
-    fn only_say(&mut self, want: &Want) {
-        let text = match want {
-            Want::More { hosts: 1, why } => format!("one more host would be ordered: {why}"),
-            Want::More { hosts, why } => format!("{hosts} more hosts would be ordered: {why}"),
-            Want::Fewer { host, why } => {
-                format!("{} would be given back: {why}", self.node_name(*host))
+    fn log_dry_run(&mut self, decision: &ProvisionDecision) {
+        let text = match decision {
+            ProvisionDecision::Provision { hosts: 1, why } => {
+                format!("one more host would be provisioned: {why}")
+            }
+            ProvisionDecision::Provision { hosts, why } => {
+                format!("{hosts} more hosts would be provisioned: {why}")
+            }
+            ProvisionDecision::Deprovision { host, why } => {
+                format!("{} would be deprovisioned: {why}", self.node_name(*host))
             }
         };
-        if self.keeping.said.as_ref() != Some(&text) {
-            self.keeping.said = Some(text.clone());
+        if self.provisioning.last_dry_run.as_ref() != Some(&text) {
+            self.provisioning.last_dry_run = Some(text.clone());
             self.out.push(Effect::Notice(Notice::Warning { text }));
         }
     }
 
-    /// Asks what the replicas here use.
+    /// Requests a CPU measurement of the local replicas.
     fn measure_host(&mut self) {
         let runs = self.tasks.slots().values().filter_map(|held| held.run.as_ref());
         let ready = runs.filter(|run| run.is_ready());
-        let task = |run: &crate::tasks::own_slot::Run| {
+        let task = |run: &crate::tasks::own_slot::TaskRun| {
             (run.id(), run.status.container.clone(), run.status.pid)
         };
         let tasks = ready.map(task).collect();
-        self.out.push(Effect::Measure(ToMeasure { host: true, tasks, ..ToMeasure::default() }));
+        self.out.push(Effect::Measure(MeasureRequest {
+            host: true,
+            tasks,
+            ..MeasureRequest::default()
+        }));
     }
 
     pub(crate) fn host_measured(&mut self, measured: &Measured, now: Now) {
-        let before = std::mem::take(&mut self.keeping.used);
+        let before = std::mem::take(&mut self.provisioning.used);
         let mut sum = 0;
         for (task, total) in &measured.used {
             let grown = before
                 .get(task)
                 .and_then(|(at, before)| crate::scale::rate(*before, *total, now.at.since(*at)));
-            // Microseconds in a second are thousandths of a thousandth.
+            // Convert microseconds per second to millicores.
             sum += grown.unwrap_or(0) / 1_000;
-            self.keeping.used.insert(*task, (now.at, *total));
+            self.provisioning.used.insert(*task, (now.at, *total));
         }
-        match self.keeper() {
-            Some(keeper) if keeper == self.me => self.host_uses(self.me, sum, now),
-            Some(keeper) => self.send(keeper, Message::HostLoad(sum)),
+        match self.provisioner() {
+            Some(provisioner) if provisioner == self.me => self.on_host_load(self.me, sum, now),
+            Some(provisioner) => self.send(provisioner, Message::HostLoad(sum)),
             None => {}
         }
     }
 
-    pub(crate) fn host_uses(&mut self, host: NodeId, milli: u64, now: Now) {
-        self.keeping.heard.retain(|_, (at, _)| now.at.since(*at) <= FRESH);
-        self.keeping.heard.insert(host, (now.at, milli));
+    pub(crate) fn on_host_load(&mut self, host: NodeId, milli: u64, now: Now) {
+        self.provisioning.reported_usage.retain(|_, (at, _)| now.at.since(*at) <= REPORT_TTL);
+        self.provisioning.reported_usage.insert(host, (now.at, milli));
     }
 
-    /// What came of a call of the operator's program.
-    pub(crate) fn hosts_called(&mut self, called: Called, now: Now) -> Outcome {
-        let mut body = Body::read(self.view.registers());
-        if called.trouble.is_none() {
-            self.keeping.called = called.lists;
+    /// Handles the result of a call to the provisioning hook.
+    pub(crate) fn on_hook_result(&mut self, result: ProvisionResult, now: Now) -> Outcome {
+        let mut body = HostsRecord::read(self.view.registers());
+        if result.error.is_none() {
+            self.provisioning.last_call = result.lists;
         }
-        if body.trouble == called.trouble {
+        if body.error == result.error {
             return Ok((Vec::new(), done()));
         }
-        body.trouble = called.trouble;
+        body.error = result.error;
         Ok((self.hosts_record(&body, now).into_iter().collect(), done()))
     }
 
-    /// Every node tells of what has changed, for its own readers.
+    /// Emits notices for changes to the record. Every node does this for its own clients.
     pub(crate) fn hosts_changed(&mut self) {
-        let (before, after) = (&self.keeping.told, Body::read(self.view.registers()));
+        let (before, after) =
+            (&self.provisioning.last_notified, HostsRecord::read(self.view.registers()));
         let mut notices = Vec::new();
         for (name, entry) in &after.hosts {
             let old = before.hosts.get(name).map(|entry| entry.stage);
             let what = match (old, entry.stage) {
                 (old, new) if old == Some(new) => continue,
-                (None | Some(Stage::Gone), Stage::Wanted) => HostChange::Ordered,
-                (_, Stage::Wanted) => HostChange::Stays,
-                (_, Stage::Leaving) => HostChange::Leaves,
-                (_, Stage::Gone) => HostChange::Gone,
+                (None | Some(HostStage::Gone), HostStage::Desired) => HostChange::Provisioned,
+                (_, HostStage::Desired) => HostChange::Retained,
+                (_, HostStage::Leaving) => HostChange::Draining,
+                (_, HostStage::Gone) => HostChange::Gone,
             };
-            notices.push(Notice::Host { name: name.clone(), what, why: entry.why.clone() });
+            notices.push(Notice::Host { name: name.clone(), change: what, why: entry.why.clone() });
         }
-        if before.trouble != after.trouble {
-            let say = |why: &String| format!("hosts cannot be ordered: {why}. It is tried again");
-            let texts = after.trouble.iter().map(say).collect();
-            notices.push(Notice::Trouble { about: "the program that orders hosts".into(), texts });
+        if before.error != after.error {
+            let describe = |why: &String| format!("cannot provision hosts: {why}. Retrying");
+            let texts = after.error.iter().map(describe).collect();
+            notices.push(Notice::Problems { about: "the host provisioning hook".into(), texts });
         }
-        self.keeping.told = after;
+        self.provisioning.last_notified = after;
         self.out.extend(notices.into_iter().map(Effect::Notice));
     }
 
-    /// How it stands with ordering hosts, for operators.
-    pub fn ordered_hosts(&self) -> HostsInfo {
-        let body = Body::read(self.view.registers());
-        let keeper = self.keeper();
-        let known = keeper.and_then(|id| self.view.members().get(id));
+    /// Returns the provisioning status, for operators.
+    pub fn provisioned_hosts(&self) -> HostsInfo {
+        let body = HostsRecord::read(self.view.registers());
+        let provisioner = self.provisioner();
+        let known = provisioner.and_then(|id| self.view.members().get(id));
         let label = known.and_then(|known| known.profile.as_ref()?.labels.get(LABEL).cloned());
-        let view = |(name, entry): (&String, &stored::Entry)| OrderedInfo {
+        let view = |(name, entry): (&String, &stored::HostEntry)| ProvisionedHostInfo {
             name: name.clone(),
             state: match entry.stage {
-                Stage::Wanted if self.member_named(name).is_some() => "here",
-                Stage::Wanted => "ordered",
-                Stage::Leaving => "leaving",
-                Stage::Gone => "gone",
+                HostStage::Desired if self.member_named(name).is_some() => "here",
+                HostStage::Desired => "ordered",
+                HostStage::Leaving => "leaving",
+                HostStage::Gone => "gone",
             },
             since: Wall(entry.since_ms),
             why: entry.why.clone(),
         };
         let hosts = body.hosts.iter().map(view).collect();
-        HostsInfo { keeper, range: label, hosts, trouble: body.trouble }
+        HostsInfo { provisioner, range: label, hosts, error: body.error }
     }
 }

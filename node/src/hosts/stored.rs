@@ -1,4 +1,4 @@
-//! What the record says about hosts that were ordered.
+//! The stored record of provisioned hosts.
 
 use std::collections::BTreeMap;
 
@@ -7,59 +7,61 @@ use membership::registers::Registers;
 use membership::time::Wall;
 use serde::{Deserialize, Serialize};
 
-use crate::io::hosts::Lists;
+use crate::io::hosts::HostLists;
 
-/// There is one record: the operator's program is always told the whole list.
+/// There is a single record, because the hook always receives the complete list.
 pub(super) const KEY: Key = Key { kind: Kind::Hosts, id: 0 };
 
-/// The body of a `Kind::Hosts` record. JSON, as of all records that may get further fields.
+/// The body of a `Kind::Hosts` record. JSON, like all records that may gain fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Body {
+pub(super) struct HostsRecord {
     pub v: u16,
     /// By name.
-    pub hosts: BTreeMap<String, Entry>,
-    /// What the program failed with last.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub trouble: Option<String>,
+    pub hosts: BTreeMap<String, HostEntry>,
+    /// The hook's last error.
+    #[serde(rename = "trouble", default, skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Entry {
-    pub stage: Stage,
-    /// Since when it is at that stage, and why.
+pub(super) struct HostEntry {
+    pub stage: HostStage,
+    /// When the host entered this stage.
     pub since_ms: u64,
     pub why: String,
 }
 
-/// How far it has come with a host.
+/// The lifecycle stage of a provisioned host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum Stage {
-    /// It shall exist.
-    Wanted,
-    /// It shall still exist, and hands over what it runs.
+pub(super) enum HostStage {
+    /// The host should exist.
+    #[serde(rename = "wanted")]
+    Desired,
+    /// The host should still exist, and is being drained.
     Leaving,
-    /// It may be deleted.
+    /// The host may be deleted.
     Gone,
 }
 
-impl Body {
+impl HostsRecord {
     pub(super) fn read(registers: &Registers) -> Self {
         let body = registers.get(&KEY).and_then(|record| record.body.as_deref());
         body.and_then(|body| serde_json::from_slice(body).ok()).unwrap_or_default()
     }
 
-    pub(super) fn set(&mut self, name: &str, stage: Stage, why: impl Into<String>, wall: Wall) {
-        let entry = Entry { stage, since_ms: wall.0, why: why.into() };
+    pub(super) fn set(&mut self, name: &str, stage: HostStage, why: impl Into<String>, wall: Wall) {
+        let entry = HostEntry { stage, since_ms: wall.0, why: why.into() };
         self.hosts.insert(name.to_owned(), entry);
     }
 
-    pub(super) fn lists(&self) -> Lists {
+    pub(super) fn lists(&self) -> HostLists {
         let names = |gone: bool| {
-            let some = self.hosts.iter().filter(|(_, entry)| (entry.stage == Stage::Gone) == gone);
+            let some =
+                self.hosts.iter().filter(|(_, entry)| (entry.stage == HostStage::Gone) == gone);
             some.map(|(name, _)| name.clone()).collect()
         };
-        Lists { exist: names(false), gone: names(true) }
+        HostLists { exist: names(false), gone: names(true) }
     }
 }
 
@@ -68,13 +70,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_layout_stands_still() {
-        let mut body = Body { v: 1, trouble: Some("no".to_owned()), ..Body::default() };
-        body.set("a", Stage::Wanted, "x", Wall(7));
-        body.set("b", Stage::Gone, "y", Wall(8));
+    fn encoding_is_stable() {
+        let mut body = HostsRecord { v: 1, error: Some("no".to_owned()), ..HostsRecord::default() };
+        body.set("a", HostStage::Desired, "x", Wall(7));
+        body.set("b", HostStage::Gone, "y", Wall(8));
         let text = r#"{"v":1,"hosts":{"a":{"stage":"wanted","since_ms":7,"why":"x"},"b":{"stage":"gone","since_ms":8,"why":"y"}},"trouble":"no"}"#;
         assert_eq!(serde_json::to_string(&body).unwrap(), text);
-        assert_eq!(serde_json::from_str::<Body>(text).unwrap(), body);
+        assert_eq!(serde_json::from_str::<HostsRecord>(text).unwrap(), body);
         let lists = body.lists();
         assert_eq!((lists.exist, lists.gone), (["a".into()].into(), ["b".into()].into()));
     }

@@ -7,16 +7,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use membership::id::NodeId;
 
-use super::Content;
-use super::search::place;
+use super::ImageDigest;
+use super::search::rendezvous_hash;
 
-/// The least number of backups of an image, if the cluster has that many hosts.
+/// The minimum number of backups of an image, if the cluster has that many hosts.
 const BACKUPS: usize = 2;
 
 /// The images that services name, and the hosts that could keep them.
 #[derive(Clone, Debug, Default)]
 pub struct ImageCatalog {
-    pub images: BTreeMap<Content, NeededImage>,
+    pub images: BTreeMap<ImageDigest, NeededImage>,
     /// Reachable members with a Docker engine, and whether each is draining.
     pub hosts: BTreeMap<NodeId, bool>,
 }
@@ -24,7 +24,7 @@ pub struct ImageCatalog {
 /// An image in a current or previous spec.
 #[derive(Clone, Debug, Default)]
 pub struct NeededImage {
-    /// As a spec has it, with the digest.
+    /// The image reference from the spec, including the digest.
     pub name: String,
     /// Hosts with a standby copy of a volume of a service that runs this image.
     pub standbys: BTreeSet<NodeId>,
@@ -32,11 +32,11 @@ pub struct NeededImage {
 
 impl ImageCatalog {
     /// The hosts that should have a backup of `image`. Empty if no service names it.
-    pub fn backup_hosts(&self, image: Content) -> Vec<NodeId> {
+    pub fn backup_hosts(&self, image: ImageDigest) -> Vec<NodeId> {
         let Some(NeededImage { standbys, .. }) = self.images.get(&image) else { return Vec::new() };
         let mut hosts: Vec<NodeId> = self.hosts.keys().copied().collect();
         hosts.sort_by_cached_key(|id| {
-            (!standbys.contains(id), self.hosts[id], place(image, &[*id]))
+            (!standbys.contains(id), self.hosts[id], rendezvous_hash(image, &[*id]))
         });
         hosts.truncate(BACKUPS.max(hosts.iter().filter(|id| standbys.contains(id)).count()));
         hosts
@@ -49,12 +49,12 @@ mod tests {
 
     #[test]
     fn standby_hosts_come_first_and_a_lost_host_moves_only_its_own_backup() {
-        let image = Content([7; 32]);
+        let image = ImageDigest([7; 32]);
         let mut catalog = ImageCatalog {
             images: [(image, NeededImage::default())].into(),
             hosts: (1..=9).map(|id| (NodeId(id), false)).collect(),
         };
-        assert_eq!(catalog.backup_hosts(Content([8; 32])), []);
+        assert_eq!(catalog.backup_hosts(ImageDigest([8; 32])), []);
         let [first, second] = catalog.backup_hosts(image)[..] else { panic!("not two hosts") };
         catalog.hosts.remove(&first);
         let [kept, third] = catalog.backup_hosts(image)[..] else { panic!("not two hosts") };

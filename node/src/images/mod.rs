@@ -1,13 +1,13 @@
-//! Images that were built on a host of the cluster: which content a name stands for, and which members are asked for it.
+//! Distribution of images built on a cluster host: resolving names to digests, and choosing the members to fetch from.
 //!
-//! A service's image is fixed by its content ([`Content`]) when the service is created or its image is changed, so that a
-//! name which means one thing here and another there never decides what runs. A host that lacks the content asks the
-//! members ([`search`]); the driver carries it over.
+//! A service's image is pinned to an [`ImageDigest`] when the service is created or its image changes, so a name that
+//! differs between hosts never decides what runs. A host that lacks the image queries the members ([`search`]), and the
+//! driver transfers it.
 
 pub mod backup;
-pub mod meaning;
+pub mod fanout;
+pub mod resolve;
 pub mod search;
-pub mod turns;
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -20,52 +20,52 @@ use crate::node::Node;
 
 const ALGORITHM: &str = "sha256:";
 
-/// The SHA-256 by which engines and registries know an image, a manifest or a layer.
+/// The SHA-256 digest that identifies an image, manifest or layer.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Content(pub [u8; 32]);
+pub struct ImageDigest(pub [u8; 32]);
 
-impl Content {
-    /// The 64 digits alone.
+impl ImageDigest {
+    /// Returns the 64 hex digits, without the algorithm prefix.
     pub fn hex(&self) -> String {
         self.0.iter().map(|byte| format!("{byte:02x}")).collect()
     }
 
-    /// The content that a name of an image is fixed to: `app:dev@sha256:...`.
+    /// Returns the digest of a pinned image reference such as `app:dev@sha256:...`.
     pub fn pinned(image: &str) -> Option<Self> {
         image.split_once('@')?.1.parse().ok()
     }
 }
 
-impl fmt::Display for Content {
+impl fmt::Display for ImageDigest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{ALGORITHM}{}", self.hex())
     }
 }
 
-impl fmt::Debug for Content {
+impl fmt::Debug for ImageDigest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)
     }
 }
 
-/// A text that is no `sha256:` with 64 lower-case digits.
+/// The error for a string that is not `sha256:` followed by 64 lowercase hex digits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("not a digest as sha256:... with 64 digits")]
-pub struct NoContent;
+#[error("invalid digest: expected sha256: followed by 64 hex digits")]
+pub struct ParseDigestError;
 
-impl FromStr for Content {
-    type Err = NoContent;
+impl FromStr for ImageDigest {
+    type Err = ParseDigestError;
 
-    fn from_str(text: &str) -> Result<Self, NoContent> {
+    fn from_str(text: &str) -> Result<Self, ParseDigestError> {
         let digits = text.strip_prefix(ALGORITHM).unwrap_or(text).as_bytes();
         let digit = |digit: u8| match digit {
             b'0'..=b'9' => Ok(digit - b'0'),
             b'a'..=b'f' => Ok(digit - b'a' + 10),
-            _ => Err(NoContent),
+            _ => Err(ParseDigestError),
         };
         let mut content = [0; 32];
         if digits.len() != 2 * content.len() {
-            return Err(NoContent);
+            return Err(ParseDigestError);
         }
         for (byte, pair) in content.iter_mut().zip(digits.chunks_exact(2)) {
             *byte = digit(pair[0])? << 4 | digit(pair[1])?;
@@ -74,34 +74,36 @@ impl FromStr for Content {
     }
 }
 
-/// A member that may have images to give.
+/// A member that may be able to serve images.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Giver {
+pub struct ImagePeer {
     pub id: NodeId,
     pub name: String,
 }
 
 impl Node {
-    /// The members that can be asked for images now.
-    pub fn givers(&self) -> Vec<Giver> {
+    /// Returns the members that can currently be asked for images.
+    pub fn image_peers(&self) -> Vec<ImagePeer> {
         let members = self.view.members().iter();
         members
             .filter(|(id, known)| {
                 let engine = known.profile.as_ref().is_some_and(|p| p.runtime == "docker");
-                *id != self.me && engine && known.belongs() && known.state.holds_claims()
+                *id != self.me && engine && known.is_member() && known.state.holds_claims()
             })
-            .map(|(id, known)| Giver { id, name: known.name() })
+            .map(|(id, known)| ImagePeer { id, name: known.name() })
             .collect()
     }
 
-    /// What services run, and what they would run if they were rolled back.
-    pub fn needed_images(&self) -> BTreeSet<Content> {
+    /// Returns the images of all services' current and previous specs.
+    pub fn needed_images(&self) -> BTreeSet<ImageDigest> {
         let services = self.view.services().iter();
         let specs = services.flat_map(|service| {
-            std::iter::once(&*service.shown).chain(service.body.previous.as_ref())
+            std::iter::once(&*service.api_spec).chain(service.body.previous.as_ref())
         });
         let images = specs.filter_map(|spec| {
-            spec.pointer("/TaskTemplate/ContainerSpec/Image")?.as_str().and_then(Content::pinned)
+            spec.pointer("/TaskTemplate/ContainerSpec/Image")?
+                .as_str()
+                .and_then(ImageDigest::pinned)
         });
         images.collect()
     }
@@ -112,15 +114,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_content_is_read_as_it_is_written_and_nothing_else_is_one() {
+    fn digest_round_trips_and_rejects_invalid_input() {
         let text = format!("sha256:{}", "0123456789abcdef".repeat(4));
-        let content: Content = text.parse().unwrap();
+        let content: ImageDigest = text.parse().unwrap();
         assert_eq!(content.to_string(), text);
-        assert_eq!(Content::pinned(&format!("r:5000/app:dev@{text}")), Some(content));
+        assert_eq!(ImageDigest::pinned(&format!("r:5000/app:dev@{text}")), Some(content));
         assert_eq!(content.hex().parse(), Ok(content));
         for bad in ["", "sha256:", "sha512:00", &text[..70], &text.to_uppercase(), "é"] {
-            assert_eq!(bad.parse::<Content>(), Err(NoContent), "{bad}");
+            assert_eq!(bad.parse::<ImageDigest>(), Err(ParseDigestError), "{bad}");
         }
-        assert_eq!(Content::pinned("app:dev"), None);
+        assert_eq!(ImageDigest::pinned("app:dev"), None);
     }
 }

@@ -1,119 +1,121 @@
-//! Whom to ask for an image, in which order, and when there is no use in asking on.
+//! The search for an image among the members: query order, retries and termination.
 //!
-//! Members are asked a few at a time, each asker in an order of its own, so that a crowd which needs one image spreads
-//! over all that have it. One that has it and gives to as many as it may at once is asked again; so are the others then,
-//! for whoever has received it gives it on. One that is silent may only be slow: it is asked again until the cluster takes
-//! it for gone, or for as long as is bounded here. Nobody is left when all have said that they lack it.
+//! Members are queried a few at a time, in an order that differs per requester, so that many requesters spread over all
+//! sources. If a source is at its upload limit, all members are queried again after a delay, since hosts that have
+//! received the image serve it too. An unresponsive member may only be slow, so it is retried until the cluster
+//! declares it down or the retry limit is reached. The search fails once no member is left to query.
 
 use std::collections::BTreeMap;
 
 use membership::id::NodeId;
 use membership::time::Millis;
 
-use super::Content;
+use super::ImageDigest;
 
-/// Members that are asked at the same time.
-pub const AT_ONCE: usize = 8;
-/// How long a search waits where those that have the image are busy, for each [`CROWD`] members: in a crowd all ask all. And
-/// which part of the time it has waited already: that makes a long wait hardly longer, and a short one stays short.
-const WHILE_BUSY: Millis = Millis(200);
-const CROWD: u64 = 16;
-const OF_WAITED: u64 = 8;
-/// Between two hosts that would pull the same image from its registry: the second finds that the first is at it.
-const STAGGER: Millis = Millis(50);
-const LONGEST_STAGGER: Millis = Millis(2_000);
-/// How long it waits for members that do not answer, and how often.
-const WHILE_SILENT: Millis = Millis(1_000);
-const SILENT_ROUNDS: u32 = 3;
+/// Number of members queried concurrently.
+pub const BATCH_SIZE: usize = 8;
+/// Base delay while sources are busy. It is added once more per [`MEMBERS_PER_STEP`] members, because every host
+/// queries every other. The delay is also at least the time waited so far divided by `BACKOFF_DIVISOR`, which adds
+/// little to a long wait and keeps a short one short.
+const BUSY_DELAY: Millis = Millis(200);
+const MEMBERS_PER_STEP: u64 = 16;
+const BACKOFF_DIVISOR: u64 = 8;
+/// Delay between two hosts that would pull the same image from its registry, so that the second sees the first's pull.
+const PULL_DELAY: Millis = Millis(50);
+const MAX_PULL_DELAY: Millis = Millis(2_000);
+/// Delay before retrying unresponsive members, and the number of retries.
+const RETRY_DELAY: Millis = Millis(1_000);
+const MAX_RETRIES: u32 = 3;
 
-/// What came of asking a member, where it does not give the image now.
+/// The reason why a member did not serve the image.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Said {
-    Lacks,
-    /// It has the image and gives to as many as it may.
+pub enum FetchFailure {
+    Missing,
+    /// It has the image but is at its upload limit.
     Busy,
-    /// It cannot be reached, or broke off.
-    Silent,
-    /// What it gave was something else. It is not asked again.
-    Wrong,
+    /// It is unreachable, or aborted the transfer.
+    Unresponsive,
+    /// It sent the wrong content, and is not queried again.
+    WrongContent,
 }
 
-/// What to do next.
+/// The next step of a search.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Next {
-    /// Ask these, and take it from the first of them that has it.
-    Ask(Vec<NodeId>),
-    /// Ask for the next step after so long.
+pub enum SearchStep {
+    /// Query these members, and fetch from the first that has the image.
+    Query(Vec<NodeId>),
+    /// Call `next` again after this delay.
     Wait(Millis),
-    /// No member that can be reached has it.
-    Nobody,
+    /// No reachable member has the image.
+    NotFound,
 }
 
-/// One search for one thing: an image, or a layer of it.
+/// The state of a search for one image or layer.
 #[derive(Clone, Debug)]
-pub struct Search {
+pub struct ImageSearch {
     me: NodeId,
-    wanted: Content,
-    said: BTreeMap<NodeId, Said>,
-    silent_rounds: u32,
-    /// For those that are busy.
+    digest: ImageDigest,
+    failures: BTreeMap<NodeId, FetchFailure>,
+    retries: u32,
+    /// Total time spent waiting for busy members.
     waited: Millis,
 }
 
-impl Search {
-    pub fn new(me: NodeId, wanted: Content) -> Self {
-        Self { me, wanted, said: BTreeMap::new(), silent_rounds: 0, waited: Millis::ZERO }
+impl ImageSearch {
+    pub fn new(me: NodeId, digest: ImageDigest) -> Self {
+        Self { me, digest, failures: BTreeMap::new(), retries: 0, waited: Millis::ZERO }
     }
 
-    pub fn on_answer(&mut self, member: NodeId, said: Said) {
-        self.said.insert(member, said);
+    pub fn on_answer(&mut self, member: NodeId, failure: FetchFailure) {
+        self.failures.insert(member, failure);
     }
 
-    /// `members`: those that can be asked now.
-    pub fn next(&mut self, members: &[NodeId]) -> Next {
+    /// Returns the next step, given the members that can currently be queried.
+    pub fn next(&mut self, members: &[NodeId]) -> SearchStep {
         let mut open: Vec<NodeId> =
-            members.iter().copied().filter(|member| !self.said.contains_key(member)).collect();
+            members.iter().copied().filter(|member| !self.failures.contains_key(member)).collect();
         if !open.is_empty() {
             open.sort_by_key(|member| (self.rank(*member), *member));
-            open.truncate(AT_ONCE);
-            return Next::Ask(open);
+            open.truncate(BATCH_SIZE);
+            return SearchStep::Query(open);
         }
-        let said = |what| members.iter().any(|member| self.said.get(member) == Some(&what));
-        if said(Said::Busy) {
-            self.said.retain(|_, said| *said == Said::Wrong);
-            let least = WHILE_BUSY * (1 + members.len() as u64 / CROWD);
-            let span = least.max(Millis(self.waited.0 / OF_WAITED));
+        let any_failed_with =
+            |kind| members.iter().any(|member| self.failures.get(member) == Some(&kind));
+        if any_failed_with(FetchFailure::Busy) {
+            self.failures.retain(|_, failure| *failure == FetchFailure::WrongContent);
+            let least = BUSY_DELAY * (1 + members.len() as u64 / MEMBERS_PER_STEP);
+            let span = least.max(Millis(self.waited.0 / BACKOFF_DIVISOR));
             self.waited = self.waited + span;
-            return Next::Wait(span);
+            return SearchStep::Wait(span);
         }
-        if said(Said::Silent) && self.silent_rounds < SILENT_ROUNDS {
-            self.silent_rounds += 1;
-            self.said.retain(|_, said| *said != Said::Silent);
-            return Next::Wait(WHILE_SILENT);
+        if any_failed_with(FetchFailure::Unresponsive) && self.retries < MAX_RETRIES {
+            self.retries += 1;
+            self.failures.retain(|_, failure| *failure != FetchFailure::Unresponsive);
+            return SearchStep::Wait(RETRY_DELAY);
         }
-        Next::Nobody
+        SearchStep::NotFound
     }
 
-    /// A place in this asker's own order.
+    /// Returns a member's sort key in this requester's query order.
     fn rank(&self, member: NodeId) -> u64 {
-        place(self.wanted, &[self.me, member])
+        rendezvous_hash(self.digest, &[self.me, member])
     }
 }
 
-/// Who goes before this host when an image is pulled that no member has: there is one order for each image, the same
-/// everywhere, so that one host pulls it for all.
-pub fn before_in_turn(me: NodeId, wanted: Content, members: &[NodeId]) -> Vec<NodeId> {
-    let turn = |member: NodeId| (place(wanted, &[member]), member);
+/// Returns the members that precede this host in the order for pulling an image that no member has. Each image has one
+/// order on all hosts, so that a single host pulls it for the cluster.
+pub fn preceding_pullers(me: NodeId, digest: ImageDigest, members: &[NodeId]) -> Vec<NodeId> {
+    let turn = |member: NodeId| (rendezvous_hash(digest, &[member]), member);
     members.iter().copied().filter(|member| turn(*member) < turn(me)).collect()
 }
 
-/// How long a host gives those who go before it to begin.
-pub fn patience(before: usize) -> Millis {
-    Millis((before as u64 * STAGGER.0).min(LONGEST_STAGGER.0))
+/// Returns how long to wait for the `before` preceding hosts to start their pull.
+pub fn pull_delay(before: usize) -> Millis {
+    Millis((before as u64 * PULL_DELAY.0).min(MAX_PULL_DELAY.0))
 }
 
-pub(super) fn place(wanted: Content, members: &[NodeId]) -> u64 {
-    let [a, b, c, d, e, f, g, h, ..] = wanted.0;
+pub(super) fn rendezvous_hash(digest: ImageDigest, members: &[NodeId]) -> u64 {
+    let [a, b, c, d, e, f, g, h, ..] = digest.0;
     let parts = members.iter().flat_map(|member| [member.0 as u64, (member.0 >> 64) as u64]);
     parts.fold(u64::from_be_bytes([a, b, c, d, e, f, g, h]), |hash, part| mix(hash ^ part))
 }
@@ -134,97 +136,102 @@ mod tests {
         (1..=count).map(|n| NodeId(n << 64 | n)).collect()
     }
 
-    fn search() -> Search {
-        Search::new(NodeId(99), Content([7; 32]))
+    fn search() -> ImageSearch {
+        ImageSearch::new(NodeId(99), ImageDigest([7; 32]))
     }
 
-    /// Plays a search in which every member says what `answer` gives, until it ends; gives the waits.
-    fn play(members: &[NodeId], mut answer: impl FnMut(NodeId, usize) -> Said) -> Vec<Millis> {
+    /// Runs a search to its end with responses from `answer`, and returns the delays.
+    fn run(
+        members: &[NodeId],
+        mut answer: impl FnMut(NodeId, usize) -> FetchFailure,
+    ) -> Vec<Millis> {
         let (mut search, mut waits) = (search(), Vec::new());
         loop {
             match search.next(members) {
-                Next::Ask(some) => {
-                    assert!(!some.is_empty() && some.len() <= AT_ONCE);
+                SearchStep::Query(some) => {
+                    assert!(!some.is_empty() && some.len() <= BATCH_SIZE);
                     for member in some {
                         search.on_answer(member, answer(member, waits.len()));
                     }
                 }
-                Next::Wait(span) => waits.push(span),
-                Next::Nobody => return waits,
+                SearchStep::Wait(span) => waits.push(span),
+                SearchStep::NotFound => return waits,
             }
         }
     }
 
     #[test]
-    fn every_member_is_asked_before_nobody_has_it() {
+    fn queries_every_member_before_giving_up() {
         let (all, mut asked) = (members(20), Vec::new());
-        let waits = play(&all, |member, _| {
+        let waits = run(&all, |member, _| {
             asked.push(member);
-            Said::Lacks
+            FetchFailure::Missing
         });
         asked.sort();
         assert_eq!((asked, waits), (all, vec![]));
-        assert_eq!(search().next(&[]), Next::Nobody);
+        assert_eq!(search().next(&[]), SearchStep::NotFound);
     }
 
     #[test]
-    fn while_somebody_who_has_it_is_busy_all_are_asked_again() {
+    fn retries_all_members_while_a_source_is_busy() {
         let all = members(3);
         let mut asked = 0;
-        let waits = play(&all, |member, round| {
+        let waits = run(&all, |member, round| {
             asked += 1;
-            if member == all[1] && round < 4 { Said::Busy } else { Said::Lacks }
+            if member == all[1] && round < 4 { FetchFailure::Busy } else { FetchFailure::Missing }
         });
-        assert_eq!((asked, waits), (15, vec![WHILE_BUSY; 4]));
+        assert_eq!((asked, waits), (15, vec![BUSY_DELAY; 4]));
     }
 
     #[test]
-    fn the_silent_are_waited_for_until_they_are_taken_for_gone_or_the_bound_is_reached() {
+    fn retries_unresponsive_members_until_down_or_limit() {
         let all = members(3);
-        let silent = |member, _| if member == all[0] { Said::Silent } else { Said::Lacks };
-        assert_eq!(play(&all, silent).len(), SILENT_ROUNDS as usize);
+        let silent = |member, _| {
+            if member == all[0] { FetchFailure::Unresponsive } else { FetchFailure::Missing }
+        };
+        assert_eq!(run(&all, silent).len(), MAX_RETRIES as usize);
         let mut search = search();
-        search.on_answer(all[0], Said::Silent);
-        search.on_answer(all[1], Said::Lacks);
-        assert_eq!(search.next(&all[1..2]), Next::Nobody);
+        search.on_answer(all[0], FetchFailure::Unresponsive);
+        search.on_answer(all[1], FetchFailure::Missing);
+        assert_eq!(search.next(&all[1..2]), SearchStep::NotFound);
     }
 
     #[test]
-    fn who_gave_something_else_is_not_asked_again() {
+    fn member_that_sent_wrong_content_is_not_retried() {
         let all = members(2);
         let mut search = search();
-        search.on_answer(all[0], Said::Wrong);
-        search.on_answer(all[1], Said::Busy);
-        assert_eq!(search.next(&all), Next::Wait(WHILE_BUSY));
-        assert_eq!(search.next(&all), Next::Ask(vec![all[1]]));
+        search.on_answer(all[0], FetchFailure::WrongContent);
+        search.on_answer(all[1], FetchFailure::Busy);
+        assert_eq!(search.next(&all), SearchStep::Wait(BUSY_DELAY));
+        assert_eq!(search.next(&all), SearchStep::Query(vec![all[1]]));
     }
 
     #[test]
-    fn one_host_after_the_other_may_pull_and_each_image_begins_with_another() {
+    fn pull_order_is_total_and_differs_per_image() {
         let all = members(10);
-        let turns = |wanted| {
+        let turns = |digest| {
             let others =
                 |me: &NodeId| all.iter().copied().filter(|one| one != me).collect::<Vec<_>>();
-            let before = |me: &NodeId| before_in_turn(*me, wanted, &others(me)).len();
+            let before = |me: &NodeId| preceding_pullers(*me, digest, &others(me)).len();
             let mut turns: Vec<_> = all.iter().map(|me| (before(me), *me)).collect();
             turns.sort();
             turns
         };
-        let one = turns(Content([7; 32]));
+        let one = turns(ImageDigest([7; 32]));
         let waits: Vec<usize> = one.iter().map(|(before, _)| *before).collect();
         assert_eq!(waits, (0..10).collect::<Vec<_>>());
-        let first = |byte| turns(Content([byte; 32]))[0].1;
+        let first = |byte| turns(ImageDigest([byte; 32]))[0].1;
         let firsts: std::collections::BTreeSet<NodeId> = (0..40).map(first).collect();
         assert!(firsts.len() > 6, "{firsts:?}");
-        assert_eq!((patience(0), patience(2)), (Millis(0), Millis(2 * STAGGER.0)));
-        assert_eq!(patience(1_000), LONGEST_STAGGER);
+        assert_eq!((pull_delay(0), pull_delay(2)), (Millis(0), Millis(2 * PULL_DELAY.0)));
+        assert_eq!(pull_delay(1_000), MAX_PULL_DELAY);
     }
 
     #[test]
-    fn askers_begin_at_different_members() {
+    fn requesters_start_at_different_members() {
         let all = members(40);
-        let first = |me| match Search::new(NodeId(me), Content([7; 32])).next(&all) {
-            Next::Ask(some) => some[0],
+        let first = |me| match ImageSearch::new(NodeId(me), ImageDigest([7; 32])).next(&all) {
+            SearchStep::Query(some) => some[0],
             other => panic!("{other:?}"),
         };
         let firsts: std::collections::BTreeSet<NodeId> = (100..140).map(first).collect();

@@ -1,5 +1,4 @@
-//! What the core shows to its readers (the API, the command line, the simulator's checks): plain
-//! copies, made on demand, from which nothing can be changed.
+//! Query results for the API, the CLI and the simulator's checks: read-only copies of the core's state, made on demand.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,41 +11,41 @@ use serde_json::Value;
 
 use crate::slot::{PortStatus, Slot, TaskState, TaskStatus};
 use crate::spec::files::AssetKind;
-use crate::spec::files::Content;
+use crate::spec::files::RedactedBytes;
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct ServiceInfo {
     pub id: ServiceId,
-    /// Docker's `Version.Index`: rises with every accepted write, as any node sees it.
+    /// Docker's `Version.Index`. Increases with every accepted write, on every node.
     pub version: u64,
     pub created: Wall,
     pub updated: Wall,
     pub name: String,
-    /// As stored and echoed, with the replica count of the scale register in it.
+    /// The stored spec, with the replica count from the scale register.
     pub spec: Arc<Value>,
     pub previous_spec: Option<Arc<Value>>,
     pub update_status: Option<UpdateStatus>,
     pub running: u64,
     pub desired: u64,
-    /// Of a job: slots of its present execution that ran to their end. Else: slots whose work is done.
+    /// Number of completed slots. For a job, those of its current iteration.
     pub completed: u64,
     pub job: Option<JobInfo>,
-    /// Set when another service of this name, created earlier, keeps this one from running.
+    /// Set if an older service with the same name prevents this one from running.
     pub shadowed_by: Option<ServiceId>,
-    /// Ports that are open on every node, with what was chosen where the spec leaves it open.
+    /// The ingress ports, including automatically allocated port numbers.
     pub published: Vec<PortStatus>,
 }
 
-/// Which execution of a job a service is at.
+/// The current iteration of a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct JobInfo {
-    /// 0, and one more with each execution.
+    /// Starts at 0 and increases with each run.
     pub iteration: u64,
-    /// When this one was asked for.
+    /// When this iteration was requested.
     pub executed: Wall,
 }
 
-/// How far a rolling update has come, in Docker's words.
+/// The status of a rolling update, in Docker's terms.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UpdateStatus {
     /// updating, paused, completed, rollback_started, rollback_paused, rollback_completed
@@ -56,7 +55,7 @@ pub struct UpdateStatus {
     pub message: String,
 }
 
-/// What Swarm calls the desired state of a task.
+/// The desired state of a task, as in Swarm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DesiredState {
     Ready,
@@ -86,11 +85,11 @@ pub struct TaskInfo {
     pub node: Option<NodeId>,
     pub status: TaskStatus,
     pub desired: DesiredState,
-    /// Made from the service's present template (or one that differs in nothing that matters).
+    /// Whether the task was created from the service's current template or an equivalent one.
     pub up_to_date: bool,
-    /// Of a job: the execution that it belongs to.
+    /// For a job: the iteration that the task belongs to.
     pub iteration: Option<u64>,
-    /// The TaskTemplate it was made from where that is still known, else the present one.
+    /// The task's `TaskTemplate` if it is still known, or else the current one.
     pub template: Arc<Value>,
     pub version: u64,
 }
@@ -126,11 +125,11 @@ pub struct MemberInfo {
     pub state: MemberState,
     pub reason: String,
     pub since: Wall,
-    /// `None` for a member that is known from disk only and has not been heard of since.
+    /// `None` for a member that is only known from disk and has not published a profile since.
     pub profile: Option<Profile>,
     pub health: Option<Health>,
     pub name: String,
-    /// The name that an operator gave it (`Spec.Name`), where one did.
+    /// The name assigned by an operator (`Spec.Name`), if any.
     pub given_name: Option<String>,
     pub addr: String,
     pub role: String,
@@ -139,7 +138,7 @@ pub struct MemberInfo {
     pub version: u64,
     pub created: Wall,
     pub updated: Wall,
-    /// Replicas it says it runs.
+    /// Number of replicas that the member claims.
     pub replicas: u32,
 }
 
@@ -152,15 +151,15 @@ pub struct AssetInfo {
     pub created: Wall,
     pub updated: Wall,
     pub name: String,
-    /// As stored and echoed: without `Data`.
+    /// The stored spec, without `Data`.
     pub spec: Arc<Value>,
-    /// Of a secret: sealed.
-    pub content: Content,
-    /// Another one of this name was created earlier and is found by it.
+    /// Encrypted for a secret.
+    pub content: RedactedBytes,
+    /// Set if an older asset owns the same name.
     pub shadowed_by: Option<AssetId>,
 }
 
-/// A losing concurrent edit that waits to be looked at.
+/// A losing concurrent edit that awaits an operator's review.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ConflictInfo {
     pub id: u128,
@@ -169,29 +168,29 @@ pub struct ConflictInfo {
     pub service: Option<ServiceId>,
     pub writer: NodeId,
     pub when: Wall,
-    /// What was lost, as JSON where it is JSON.
+    /// The losing body, if it is JSON.
     pub body: Option<Value>,
 }
 
-/// A volume whose data follows its replica.
+/// The status of a replicated volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct TenureInfo {
+pub struct WriterTermInfo {
     pub volume: String,
-    /// Who writes it, or wrote it last.
+    /// The current or most recent writer.
     pub writer: String,
     pub since: Wall,
-    /// Who keeps copies, with their names.
+    /// The hosts that keep standby copies, with their names.
     pub copies: BTreeMap<NodeId, String>,
-    /// Those of them that may go on with it: it is written down that their copies are whole.
-    pub whole: BTreeSet<NodeId>,
+    /// The standbys that are recorded as in sync, and can therefore become the writer.
+    pub in_sync: BTreeSet<NodeId>,
     /// A `volume take` or a promotion is pending on the node that answers.
     pub restoring: bool,
 }
 
-/// A volume that is the same on every host.
+/// A shared volume, which is the same on every host.
 #[derive(Clone, Debug, PartialEq)]
 pub struct VolumeInfo {
     pub name: String,
-    /// As it was created.
+    /// The spec that it was created with.
     pub spec: Value,
 }

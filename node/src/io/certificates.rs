@@ -1,105 +1,111 @@
-//! What the driver of certificates is told, and what it comes back with.
+//! The interface between the core and the ACME driver.
 
 use std::collections::BTreeMap;
 
 use membership::time::{Millis, Wall};
 
-use crate::spec::files::Content;
+use crate::spec::files::RedactedBytes;
 
-/// The label in which a member says at which authority it orders; its value is the directory's address.
+/// The label by which a member advertises its CA. The value is the ACME directory URL.
 pub const LABEL: &str = "shoal.acme";
 
-/// What a node has to know of certificates. Whole, never a change of an earlier one.
+/// The complete certificate state for the driver. Each value replaces the previous one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Certificates {
-    /// To serve with, by host name in lower case.
-    pub issued: BTreeMap<String, Issued>,
-    /// What the authority is answered when it asks whether a name leads here, by the token that it asks with.
+    /// The certificates to serve, by lowercase host name.
+    pub issued: BTreeMap<String, IssuedCertificate>,
+    /// HTTP-01 challenge responses, by token.
     pub answers: BTreeMap<String, String>,
-    /// What this node is to do about them now.
-    pub errand: Option<Errand>,
+    /// The action that this node should run now.
+    pub action: Option<AcmeAction>,
 }
 
 /// A certificate and its key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Issued {
-    /// The directory of the authority that it is from.
+pub struct IssuedCertificate {
+    /// The directory URL of the issuing CA.
     pub directory: String,
-    /// The certificate and those that it was signed with, as PEM.
+    /// The certificate chain, as PEM.
     pub chain: String,
-    /// Its key (PKCS #8), sealed.
-    pub key: Content,
+    /// The encrypted private key (PKCS #8).
+    pub key: RedactedBytes,
     pub from: Wall,
     pub until: Wall,
 }
 
-/// An order that the authority has taken.
+/// An order that the CA has accepted.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Order {
-    /// Where it is asked about.
+pub struct AcmeOrder {
+    /// The order's URL at the CA.
     pub url: String,
-    /// The key that the certificate will be for (PKCS #8), sealed: whoever goes on needs it.
-    pub key: Content,
-    /// The authority asks with this token, and is to be given this answer.
+    /// The encrypted private key (PKCS #8) of the future certificate. Any node that resumes the order needs it.
+    pub key: RedactedBytes,
+    /// The HTTP-01 challenge token. `answer` is the response to serve for it.
     pub token: String,
     pub answer: String,
 }
 
-/// What one node is to do with the authority. Two that are to be done one after the other are never equal.
+/// A request that one node makes to the CA. Two consecutive actions are never equal.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Errand {
-    /// Make an account.
+pub enum AcmeAction {
+    /// Create an account.
     Register { directory: String, tries: u32 },
-    /// Order a certificate for a name. `renews`: until when the present one lasts.
-    Open { directory: String, account: Content, name: String, renews: Option<Wall>, tries: u32 },
-    /// All nodes know the answer: have it checked, and fetch the certificate.
-    Finish { directory: String, account: Content, name: String, order: Order },
-    /// Ask when the authority wants the certificate renewed that lasts until then (RFC 9773).
-    Ask { directory: String, name: String, until: Wall },
+    /// Order a certificate for a name. `renews` is the expiry of the current certificate.
+    Open {
+        directory: String,
+        account: RedactedBytes,
+        name: String,
+        renews: Option<Wall>,
+        tries: u32,
+    },
+    /// Request validation and download the certificate. All nodes have the challenge response by now.
+    Finish { directory: String, account: RedactedBytes, name: String, order: AcmeOrder },
+    /// Fetch the renewal window (RFC 9773) of the certificate that expires at `until`.
+    FetchRenewalInfo { directory: String, name: String, until: Wall },
 }
 
-impl Errand {
-    /// The host name that it is for; none for an account.
+impl AcmeAction {
+    /// Returns the host name that the action is for, or `None` for a registration.
     pub fn name(&self) -> Option<&str> {
         match self {
             Self::Register { .. } => None,
-            Self::Open { name, .. } | Self::Finish { name, .. } | Self::Ask { name, .. } => {
-                Some(name)
-            }
+            Self::Open { name, .. }
+            | Self::Finish { name, .. }
+            | Self::FetchRenewalInfo { name, .. } => Some(name),
         }
     }
 }
 
-/// What came of an errand.
+/// The result of an [`AcmeAction`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum News {
+pub enum AcmeEvent {
     Registered {
         directory: String,
-        account: Content,
+        account: RedactedBytes,
     },
     Opened {
         name: String,
-        order: Order,
+        order: AcmeOrder,
     },
     Issued {
         name: String,
-        issued: Issued,
+        issued: IssuedCertificate,
     },
-    /// The authority has not finished with the order: it is to be looked at again after `wait`.
-    Unfinished {
+    /// The CA is still processing the order. Poll it again after `wait`.
+    Processing {
         name: String,
-        order: Order,
+        order: AcmeOrder,
         wait: Millis,
     },
-    /// When the certificate that lasts until `until` is to be renewed: at some time between these two, or as this node
-    /// thinks best where the authority does not say. It is to be asked again after `wait`.
+    /// The renewal window of the certificate that expires at `until`. Without a window the node uses its default. Fetch
+    /// it again after `wait`.
     Renewal {
         name: String,
         until: Wall,
-        between: Option<(Wall, Wall)>,
+        window: Option<(Wall, Wall)>,
         wait: Millis,
     },
-    /// `name`: none where there is no account yet. `wait`: what the authority asks for.
+    /// The action failed. `name` is `None` for a registration, and `wait` is the retry delay requested by the CA.
     Failed {
         directory: String,
         name: Option<String>,
@@ -108,16 +114,16 @@ pub enum News {
     },
 }
 
-/// How it stands with the certificate for one name, for operators.
+/// The certificate status of one name, for operators.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CertificateInfo {
     pub name: String,
-    /// Until when the present one lasts.
+    /// Expiry of the current certificate.
     pub until: Option<Wall>,
-    /// Who orders the next one.
-    pub orders: Option<membership::id::NodeId>,
-    /// An order is on its way.
-    pub under_way: bool,
-    /// Why there is none, or no new one, and what happens next.
-    pub trouble: Option<String>,
+    /// The node responsible for ordering the next certificate.
+    pub orderer: Option<membership::id::NodeId>,
+    /// Whether an order is open.
+    pub in_progress: bool,
+    /// The last failure, and when it will be retried.
+    pub error: Option<String>,
 }

@@ -1,18 +1,18 @@
-//! What operators (through the API) ask of a node, and the answers.
+//! Commands that operators send to a node through the API, and their replies.
 //!
-//! Any node takes any command. A command that changes something is acknowledged when the change is on
-//! the disks of two nodes (of one, where only one is alive).
+//! Any node accepts any command. A change is acknowledged once it is on the disks of two nodes, or of one if only one
+//! is alive.
 
 use membership::id::{AssetId, NetworkId, NodeId, ServiceId};
 use membership::time::Wall;
 use serde_json::Value;
 
-use crate::io::certificates::News;
-use crate::io::hosts::Called;
-use crate::io::volumes::News as VolumeNews;
+use crate::io::certificates::AcmeEvent;
+use crate::io::hosts::ProvisionResult;
+use crate::io::volumes::VolumeReport as VolumeEvent;
 use crate::spec::SpecError;
 use crate::spec::files::AssetKind;
-use crate::spec::files::Content;
+use crate::spec::files::RedactedBytes;
 use crate::spec::registry_auth::{AuthChange, RegistryAuth};
 
 #[derive(Clone, Debug, PartialEq)]
@@ -22,14 +22,14 @@ pub enum Command {
         spec: Value,
         auth: Option<RegistryAuth>,
     },
-    /// `version` is what the client read; another value means somebody was quicker.
+    /// `version` is the version that the client read. The update is rejected if the service has changed since.
     UpdateService {
         id: ServiceId,
         version: u64,
         spec: Value,
         auth: AuthChange,
     },
-    /// Back to the previous spec.
+    /// Restore the previous spec.
     RollbackService {
         id: ServiceId,
         version: u64,
@@ -43,30 +43,30 @@ pub enum Command {
         version: u64,
         spec: Value,
     },
-    /// Remove a member for good. Without `force` it must be down or have left.
+    /// Remove a member permanently. Without `force` it must be down or have left.
     RemoveNode {
         id: NodeId,
         force: bool,
     },
-    /// Hand over everything and go.
+    /// Hand over all replicas and leave the cluster.
     Leave,
     /// This host is about to go down: hand its replicated volumes over, and take no tasks until the next start.
     PrepareShutdown,
-    /// This process is about to be replaced: see that fenced containers keep their leases meanwhile.
+    /// This process is about to be replaced: extend the leases of fenced containers to cover the restart.
     PrepareRestart,
-    /// Of a node that always was alone: forget all that was made on it.
-    StartOver,
+    /// Delete all user-created objects on a node that has always been the only member.
+    ResetCluster,
     /// Drop a conflict from the list.
     DismissConflict {
         id: u128,
     },
-    /// `spec` is Docker's SecretSpec or ConfigSpec without `Data`; the content of a secret is sealed.
+    /// `spec` is Docker's SecretSpec or ConfigSpec without `Data`. A secret's content is encrypted.
     CreateAsset {
         kind: AssetKind,
         spec: Value,
-        content: Content,
+        content: RedactedBytes,
     },
-    /// Labels only.
+    /// Only labels may change.
     UpdateAsset {
         kind: AssetKind,
         id: AssetId,
@@ -77,11 +77,11 @@ pub enum Command {
         kind: AssetKind,
         id: AssetId,
     },
-    /// Another content for a config, in place: running tasks get the file replaced and the signal.
+    /// Replace a config's content in place. Running tasks get the new file and then the signal.
     ReplaceConfig {
         id: AssetId,
         version: u64,
-        content: Content,
+        content: RedactedBytes,
         signal: Option<String>,
     },
     /// `spec` is the body of Docker's network create.
@@ -91,24 +91,24 @@ pub enum Command {
     RemoveNetwork {
         id: NetworkId,
     },
-    /// A plain container of this node's engine is about to be attached: see that the network is there.
-    AttachHere {
+    /// Ensure that a network exists on this node, because a standalone container is about to be attached to it.
+    AttachStandalone {
         id: NetworkId,
     },
-    /// This node's own: what came of an errand to a certificate authority.
-    Certificate(News),
-    /// This node's own: what came of a call of the program that orders hosts.
-    HostsCalled(Called),
-    /// A volume that is to be the same on every host; `spec` is the body of Docker's volume create.
+    /// From the driver: the result of an ACME action.
+    Certificate(AcmeEvent),
+    /// From the driver: the result of a call to the provisioning hook.
+    ProvisionerResult(ProvisionResult),
+    /// Define a shared volume. `spec` is the body of Docker's volume create.
     CreateVolume {
         spec: Value,
     },
     RemoveVolume {
         name: String,
     },
-    /// This node's own: how it stands with a volume whose data follows its replica.
-    Volume(VolumeNews),
-    /// Go on from the copy of a volume on this node, though there may be a newer one elsewhere.
+    /// From the driver: a report about a replicated volume.
+    Volume(VolumeEvent),
+    /// Promote this node's copy of a volume, although a newer one may exist elsewhere.
     TakeVolume {
         name: String,
     },
@@ -118,11 +118,11 @@ pub enum Command {
         from: String,
     },
     ConflictCopy(ConflictCopyChange),
-    /// Another token for those who join from now on, sealed.
+    /// Rotate the join token. `secret` is the new token, encrypted.
     ChangeToken {
-        secret: Content,
+        secret: RedactedBytes,
     },
-    /// Docker's cluster Spec (only what has a meaning here acts; the rest is echoed).
+    /// `spec` is Docker's cluster Spec. Fields that shoal does not use are only stored and echoed.
     UpdateCluster {
         version: u64,
         spec: Value,
@@ -142,7 +142,7 @@ pub enum ConflictCopyChange {
         bytes: Option<u64>,
         expires: Option<Wall>,
     },
-    /// The host is to delete the data, now or when it returns.
+    /// The host should delete the data, now or when it returns.
     Discard {
         id: u128,
     },
@@ -152,14 +152,14 @@ pub enum ConflictCopyChange {
     },
 }
 
-/// What a caller of [`crate::Node::pending`] waits for.
+/// The operation that a caller of [`crate::Node::pending`] waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Maintenance {
     /// A drained member is safe to reboot.
     Drain(NodeId),
-    /// [`Command::PrepareShutdown`] has done its work.
+    /// [`Command::PrepareShutdown`] has completed.
     Shutdown,
-    /// [`Command::PrepareRestart`] has.
+    /// [`Command::PrepareRestart`] has completed.
     Restart,
 }
 
@@ -179,8 +179,8 @@ pub enum Reply {
     Done {
         warnings: Vec<String>,
     },
-    /// It is on two disks that this node writes a volume.
-    Tenure {
+    /// The record that makes this node the writer of these volumes is on two disks.
+    WriterTerm {
         volumes: Vec<String>,
         epoch: u64,
         task: Option<membership::id::TaskId>,
@@ -189,9 +189,9 @@ pub enum Reply {
     Dismissed,
 }
 
-/// What kind of refusal, so that the API can choose Docker's status code.
+/// The category of a rejected command, from which the API chooses Docker's status code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Refused {
+pub enum CommandErrorKind {
     /// 400
     Invalid,
     /// 403
@@ -202,9 +202,9 @@ pub enum Refused {
     Conflict,
     /// Docker answers 500; the text ends with "update out of sequence".
     OutOfSequence,
-    /// 501: has no meaning here; the text says what to do instead.
+    /// 501: not applicable to shoal. The message names an alternative.
     NotSupported,
-    /// 503: could not be made safe; the text says what is true now.
+    /// 503: the change could not be made durable. The message describes the resulting state.
     NotStored,
     /// 503: too many commands are waiting.
     Busy,
@@ -213,19 +213,19 @@ pub enum Refused {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct CommandError {
-    pub kind: Refused,
+    pub kind: CommandErrorKind,
     pub message: String,
 }
 
 impl CommandError {
-    pub fn new(kind: Refused, message: impl Into<String>) -> Self {
+    pub fn new(kind: CommandErrorKind, message: impl Into<String>) -> Self {
         Self { kind, message: message.into() }
     }
 }
 
 pub(crate) type Outcome = Result<(Vec<membership::record::Record>, Reply), CommandError>;
 
-pub(crate) fn refused(kind: Refused, message: impl Into<String>) -> CommandError {
+pub(crate) fn refused(kind: CommandErrorKind, message: impl Into<String>) -> CommandError {
     CommandError::new(kind, message)
 }
 
@@ -236,8 +236,8 @@ pub(crate) fn done() -> Reply {
 impl From<SpecError> for CommandError {
     fn from(error: SpecError) -> Self {
         match error {
-            SpecError::Invalid(text) => Self::new(Refused::Invalid, text),
-            SpecError::Unsupported(text) => Self::new(Refused::NotSupported, text),
+            SpecError::Invalid(text) => Self::new(CommandErrorKind::Invalid, text),
+            SpecError::Unsupported(text) => Self::new(CommandErrorKind::NotSupported, text),
         }
     }
 }

@@ -1,59 +1,59 @@
-//! What is asked and told about hosts that the cluster orders by itself.
+//! The interface between the core and the host provisioning driver.
 
 use std::collections::BTreeSet;
 
 use membership::id::NodeId;
 use membership::time::Wall;
 
-/// The label in which a member says that it can order hosts; its value is between which numbers.
+/// The label by which a member advertises that it can provision hosts. The value is the allowed range of host counts.
 pub const LABEL: &str = "shoal.hosts";
 
-/// What the operator's program for hosts is called with. Whole, never a change of an earlier call.
+/// The input of the provisioning hook. Always the complete state, never a delta.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Lists {
-    /// Names of hosts that shall exist.
+pub struct HostLists {
+    /// Names of hosts that should exist.
     pub exist: BTreeSet<String>,
     /// Names of hosts that may be deleted.
     pub gone: BTreeSet<String>,
 }
 
-/// What came of a call.
+/// The result of a call to the provisioning hook.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Called {
-    pub lists: Lists,
-    /// Why it failed.
-    pub trouble: Option<String>,
+pub struct ProvisionResult {
+    pub lists: HostLists,
+    /// The error, if the call failed.
+    pub error: Option<String>,
 }
 
-/// What a node wants to know of further and of fewer hosts. It is worked out beside its loop.
+/// A query about adding or removing hosts. It is computed outside the core loop.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Question {
-    /// The answer has the same number.
+pub struct CapacityQuery {
+    /// Correlates the query with its report.
     pub number: u64,
-    /// Hosts that are on their way.
-    pub coming: usize,
-    /// The most further ones that may be ordered.
-    pub most: usize,
-    /// The member that they are like.
+    /// Number of hosts that are requested but have not joined yet.
+    pub incoming: usize,
+    /// Maximum number of additional hosts that may be provisioned.
+    pub max_hosts: usize,
+    /// The member to use as a template for new hosts.
     pub like: Option<NodeId>,
-    /// Members that may be given back, in the order in which they are preferred.
-    pub may_go: Vec<NodeId>,
+    /// Members that may be deprovisioned, in order of preference.
+    pub removable: Vec<NodeId>,
 }
 
-/// The answer to a [`Question`].
+/// The answer to a [`CapacityQuery`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Room {
+pub struct CapacityReport {
     pub number: u64,
-    /// So many further hosts are needed, and so many more replicas would then run.
+    /// Number of additional hosts needed. `helped` is the number of additional replicas that would then run.
     pub needed: usize,
     pub helped: usize,
-    /// The host whose leaving moves least, and leaves nothing waiting.
-    pub spare: Option<NodeId>,
+    /// The host whose removal moves the fewest replicas and leaves none pending.
+    pub surplus: Option<NodeId>,
 }
 
-/// A host that was ordered, for operators.
+/// The status of a provisioned host, for operators.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct OrderedInfo {
+pub struct ProvisionedHostInfo {
     pub name: String,
     /// `ordered`, `here`, `leaving` or `gone`.
     pub state: &'static str,
@@ -61,14 +61,14 @@ pub struct OrderedInfo {
     pub why: String,
 }
 
-/// How it stands with ordering hosts.
+/// The status of host provisioning.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HostsInfo {
-    /// The member that sees to it; none where no member has a program for hosts.
-    pub keeper: Option<NodeId>,
-    /// Between which numbers, in that member's words.
+    /// The member that provisions hosts. `None` if no member has a provisioning hook.
+    pub provisioner: Option<NodeId>,
+    /// The allowed range of host counts, from that member's label.
     pub range: Option<String>,
-    pub hosts: Vec<OrderedInfo>,
-    /// What the program failed with last.
-    pub trouble: Option<String>,
+    pub hosts: Vec<ProvisionedHostInfo>,
+    /// The hook's last error.
+    pub error: Option<String>,
 }

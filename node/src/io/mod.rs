@@ -1,7 +1,7 @@
-//! Everything that goes into the core and everything that comes out of it: two closed enums.
+//! The core's inputs and outputs: two closed enums, [`Input`] and [`Effect`].
 //!
-//! The daemon's loop and the simulator are two short `match`es over [`Effect`]. Effects are carried
-//! out in order; one that takes time comes back as an [`Input`]. Nothing is awaited inside the core.
+//! The daemon's loop and the simulator are each a short `match` over [`Effect`]. Effects are executed in order, and an
+//! asynchronous effect reports its result as an [`Input`]. The core never awaits anything.
 
 pub mod answers;
 pub mod certificates;
@@ -25,33 +25,33 @@ use membership::time::Millis;
 use crate::io::answers::Availability;
 use crate::io::certificates::Certificates;
 use crate::io::command::{Command, CommandError, Reply};
-use crate::io::hosts::{Lists, Question, Room};
-use crate::io::network::picture::Picture;
+use crate::io::hosts::{CapacityQuery, CapacityReport, HostLists};
+use crate::io::network::config::DesiredNetworkConfig;
 use crate::io::runtime::{ActionId, ActionResult, RuntimeAction, RuntimeEvent};
-use crate::io::volumes::{Duties, Leases};
+use crate::io::volumes::{Leases, VolumeAssignments};
 use crate::slot::{Slot, TaskState};
-use crate::spec::files::{AssetKind, Content};
+use crate::spec::files::{AssetKind, RedactedBytes};
 
-/// Ties a reply to the command it answers.
+/// Correlates a reply with its command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CommandId(pub u64);
 
-/// Ties the end of a write to the effect that asked for it.
+/// Correlates the completion of a write with the effect that requested it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PersistId(pub u64);
 
 #[derive(Clone, Debug)]
 pub enum Input {
-    /// The time asked for by [`crate::Node::next_wake`] has come, or simply time has passed.
+    /// Time has advanced, possibly to the deadline from [`crate::Node::next_wake`].
     Tick,
-    /// From an admitted peer, over its own authenticated connection. Facts inside were verified.
+    /// A message from an admitted peer, over its authenticated connection. The facts in it have been verified.
     Message {
         from: NodeId,
         message: Message,
     },
-    /// A verified fact that chitchat brought.
+    /// A verified fact received through chitchat.
     Fact(SignedFact),
-    /// A connection to the peer came up: `addr` is where it says it is reached.
+    /// A connection to the peer was established. `addr` is its advertised address.
     Connected {
         peer: NodeId,
         addr: SocketAddr,
@@ -63,73 +63,71 @@ pub enum Input {
     Removed {
         by: NodeId,
     },
-    /// Answer to [`Effect::AskHost`].
-    HostAnswer {
+    /// The result of [`Effect::ProbeHost`].
+    HostProbed {
         target: NodeId,
         refused: bool,
     },
     Runtime(RuntimeEvent),
-    /// A [`Effect::Runtime`] action ended.
+    /// An [`Effect::Runtime`] action finished.
     Done {
         id: ActionId,
         result: ActionResult,
     },
-    /// A [`Effect::Persist`] or [`Effect::Rewrite`] ended. On `Err` it must be taken as not done, and the text says why.
+    /// An [`Effect::Persist`] or [`Effect::Rewrite`] finished. On `Err` the write must be treated as not done.
     Persisted {
         id: PersistId,
         result: Result<(), String>,
     },
-    /// The store failed at something that the core had not asked for with [`Effect::Persist`].
+    /// The store failed during an operation other than an [`Effect::Persist`].
     StoreFailed,
     Command {
         id: CommandId,
         command: Command,
     },
-    /// The driver drew and persisted a new incarnation, as [`Effect::RaiseIncarnation`] asked.
+    /// The driver generated and persisted a new incarnation in response to [`Effect::RaiseIncarnation`].
     Incarnation(Incarnation),
-    /// Answer to [`Effect::Measure`].
+    /// The result of [`Effect::Measure`].
     Measured(Measured),
-    /// Answer to [`Effect::LookForRoom`].
-    Room(Room),
-    /// chitchat's state of a node was lost or restarted: publish everything again.
+    /// The result of [`Effect::AssessCapacity`].
+    Capacity(CapacityReport),
+    /// chitchat's node state was lost or restarted, so all facts must be published again.
     Republish,
 }
 
 #[derive(Clone, Debug)]
 pub enum Effect {
-    /// Small messages may be lost, larger ones arrive or the connection is broken.
+    /// Send a message. Small messages may be lost; larger ones either arrive or break the connection.
     Send {
         to: NodeId,
         message: Message,
     },
-    /// Into this node's chitchat key space.
+    /// Publish a fact in this node's chitchat key space.
     Publish(SignedFact),
-    /// Put these on disk, all or nothing, replacing what is there under the same keys. It is a barrier for
-    /// these records and for nothing else: the driver goes on with the effects behind it at once. It is the
-    /// core that merges them, tells peers of them and answers commands about them only when
-    /// [`Input::Persisted`] says that they are there; the simulator checks that it does. One is under way
-    /// at a time.
+    /// Write these records atomically, replacing any with the same keys.
+    ///
+    /// This is a barrier for these records only: the driver continues with later effects immediately. The core must not
+    /// merge the records, send them to peers or acknowledge commands about them until [`Input::Persisted`] confirms the
+    /// write; the simulator checks this. At most one write is in flight.
     Persist {
         id: PersistId,
         records: Vec<Record>,
     },
-    /// These are all records that there are: put them on disk in a new store, and that in the place of the old one.
-    /// Asked for after a write has failed. What the old store shows then need not be on the disk, so nothing is
-    /// written to it any more. Answered by [`Input::Persisted`].
+    /// Write the complete record set to a new store that replaces the old one. Requested after a failed write: data
+    /// read from the old store may not be on disk, so it is never written again. Answered by [`Input::Persisted`].
     Rewrite {
         id: PersistId,
         records: Vec<Record>,
     },
-    /// Delete these from the disk, each only if it is this very record that is there: something new may
-    /// have been written under its key since. Nobody waits for it; what a crash leaves is loaded and
-    /// forgotten again.
+    /// Delete these records from disk, unless a newer record has been written under the same key. There is no
+    /// confirmation: records left by a crash are loaded and deleted again.
     Forget(Vec<Record>),
-    /// Stay connected to these; forget others.
+    /// Stay connected to these peers, and forget all others.
     Peers(BTreeMap<NodeId, SocketAddr>),
-    /// Refuse connections from these: they were removed from the cluster.
+    /// Reject connections from these nodes, which were removed from the cluster.
     Refuse(Vec<NodeId>),
-    /// The cluster's token has been changed: only members are connected to, and who knows the new one.
-    Entry(Option<Entry>),
+    /// The join token was rotated: accept only members and nodes that have the new token.
+    JoinPolicy(Option<JoinPolicy>),
     Runtime {
         id: ActionId,
         action: RuntimeAction,
@@ -138,68 +136,67 @@ pub enum Effect {
         id: CommandId,
         result: Result<Reply, CommandError>,
     },
-    /// Ask the host itself, outside QUIC, whether it answers though its shoal does not.
-    AskHost {
+    /// Probe the host outside QUIC, to find out whether it is up although its daemon does not respond.
+    ProbeHost {
         target: NodeId,
     },
-    /// Draw a new incarnation above this one, persist it, and come back with [`Input::Incarnation`].
+    /// Generate an incarnation above this one, persist it, and report it with [`Input::Incarnation`].
     RaiseIncarnation {
         above: Incarnation,
     },
-    /// What this host's links, rules and names are to be made from; whole, in place of the one before.
-    Network(Arc<Picture>),
-    /// What to serve HTTPS with, what to answer a certificate authority, and what to ask of it; whole, in place of the one
-    /// before. What comes of an errand comes back as a command.
+    /// The desired config of this host's links, firewall rules and DNS names. Replaces the previous one.
+    Network(Arc<DesiredNetworkConfig>),
+    /// The certificates, challenge responses and next ACME action. Replaces the previous state. The action's result
+    /// comes back as a command.
     Certificates(Arc<Certificates>),
-    /// Read what these use. Answered by [`Input::Measured`], in a moment or not at all.
-    Measure(ToMeasure),
-    /// With what the operator's program for hosts is to be called, again and again; `None`: it is not this node's to call.
-    Hosts(Option<Arc<Lists>>),
-    /// What is to be done about volumes whose data follows their replicas; whole, in place of the one before. What comes of it
-    /// comes back as commands.
-    Volumes(Arc<Duties>),
-    /// Until when such volumes may be written here; whole, in place of the one before.
+    /// Measure resource usage. Answered by [`Input::Measured`], either promptly or not at all.
+    Measure(MeasureRequest),
+    /// The lists with which to call the provisioning hook repeatedly. `None` if this node is not the provisioner.
+    Hosts(Option<Arc<HostLists>>),
+    /// This host's assignments for replicated volumes. Replaces the previous ones. Results come back as commands.
+    Volumes(Arc<VolumeAssignments>),
+    /// The write leases for replicated volumes on this host. Replaces the previous ones.
     Leases(Arc<Leases>),
-    /// Work out what further hosts would do ([`crate::foresight::Snapshot::room`]), beside the loop. Answered by [`Input::Room`].
-    LookForRoom(Question),
-    /// Something that operators and API clients want to hear of.
+    /// Run [`crate::what_if::Snapshot::assess_capacity`] outside the core loop. Answered by [`Input::Capacity`].
+    AssessCapacity(CapacityQuery),
+    /// An event for operators and API clients.
     Notice(Notice),
-    /// This node has left: end the process.
+    /// This node has left the cluster: exit the process.
     Exit,
 }
 
-/// Who may be connected to, since the cluster's token has been changed.
+/// The nodes that may connect after the join token was rotated.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Entry {
-    /// The new token, sealed.
-    pub secret: Content,
+pub struct JoinPolicy {
+    /// The new token, encrypted.
+    pub secret: RedactedBytes,
     pub members: BTreeSet<NodeId>,
 }
 
-/// What is to be measured of this host.
+/// A request to measure resource usage on this host.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ToMeasure {
-    /// It is about all that runs here, for who orders hosts, and not about services that follow their load.
+pub struct MeasureRequest {
+    /// Whether this measures the whole host for provisioning, rather than services for autoscaling.
     pub host: bool,
-    /// With their containers and first processes, as far as these are known.
+    /// The tasks to measure, with their container ids and main pids where known.
     pub tasks: Vec<(TaskId, Option<String>, Option<u32>)>,
-    /// The tasks among them of which a metric other than processor time is needed too.
+    /// The tasks that also need a metric other than CPU time.
     pub gauges: BTreeMap<TaskId, crate::spec::scale::Metric>,
     /// Services whose requests are counted, with their names.
     pub services: Vec<(ServiceId, String)>,
 }
 
-/// Counters, which only grow as long as what they are about lives.
+/// Measurement results. Counters are monotonic for the lifetime of their task or service.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Measured {
-    /// As it was asked.
+    /// Copied from the request.
     pub host: bool,
-    /// Processor time in microseconds.
+    /// CPU time in microseconds.
     pub used: BTreeMap<TaskId, u64>,
-    /// The current values of [`ToMeasure::gauges`], in their metrics' units. These can fall.
+    /// The current values of [`MeasureRequest::gauges`], in their metrics' units. These can fall.
     pub gauges: BTreeMap<TaskId, u64>,
-    /// Requests that have come in.
-    pub taken: BTreeMap<ServiceId, u64>,
+    /// Number of requests received.
+    pub requests: BTreeMap<ServiceId, u64>,
 }
 
 /// One line of the log, and one Docker event where Docker has one.
@@ -212,27 +209,27 @@ pub enum Notice {
         to: MemberState,
         reason: String,
     },
-    /// An operator set something on a node, or removed it.
+    /// An operator updated or removed a node.
     Node {
         id: NodeId,
         name: String,
-        what: NodeChange,
+        change: NodeChange,
     },
     Service {
         id: ServiceId,
         name: String,
-        what: ServiceChange,
+        change: ServiceChange,
     },
     Asset {
         kind: AssetKind,
         id: AssetId,
         name: String,
-        what: AssetChange,
+        change: AssetChange,
     },
     Network {
         id: NetworkId,
         name: String,
-        what: NetworkChange,
+        change: NetworkChange,
     },
     Task {
         service: ServiceId,
@@ -242,26 +239,26 @@ pub enum Notice {
         state: TaskState,
         text: String,
     },
-    /// A host was ordered, or is given back.
+    /// A host is being provisioned or deprovisioned.
     Host {
         name: String,
-        what: HostChange,
+        change: HostChange,
         why: String,
     },
     Conflict {
         text: String,
     },
-    /// Something happened that an operator should look at.
+    /// A one-time event that needs an operator's attention.
     Warning {
         text: String,
     },
-    /// Something is wrong, for as long as it is: all that is wrong now with what it is about; nothing when that is over.
-    Trouble {
+    /// The complete list of ongoing problems with the subject `about`. Empty once they are resolved.
+    Problems {
         about: String,
         texts: Vec<String>,
     },
-    /// This node holds takeovers back, or resumes them.
-    HoldingBack {
+    /// This node suspends or resumes failover.
+    FailoverSuspended {
         on: bool,
         reason: String,
         at_most: Millis,
@@ -270,7 +267,7 @@ pub enum Notice {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NodeChange {
-    /// Labels, and from what to what where these are others now.
+    /// The node's settings changed. The fields hold the old and new values, where they differ.
     Updated {
         availability: Option<(Availability, Availability)>,
         role: Option<(String, String)>,
@@ -280,12 +277,12 @@ pub enum NodeChange {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HostChange {
-    Ordered,
-    /// It hands over what it runs.
-    Leaves,
-    /// It was to leave, and is needed.
-    Stays,
-    /// It may be deleted.
+    Provisioned,
+    /// The host is being drained.
+    Draining,
+    /// The host was being drained, but is needed again.
+    Retained,
+    /// The host may be deleted.
     Gone,
 }
 

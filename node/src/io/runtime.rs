@@ -1,8 +1,8 @@
-//! What the core asks of a container runtime, and what a runtime tells the core.
+//! The interface between the core and a container runtime.
 //!
-//! Three implementers exist: `docker` and `process` in the daemon, and the simulated one. A runtime
-//! decides nothing: it starts what it is told to start, reports what it sees of the containers that
-//! carry this node's id, and never touches any other.
+//! There are three implementations: `docker` and `process` in the daemon, and the simulated one. A runtime makes no
+//! decisions. It starts the requested containers, reports the state of those that carry this node's id, and never
+//! touches any others.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -12,33 +12,33 @@ use membership::id::{NetworkId, ServiceId, TaskId};
 use membership::time::{Millis, Wall};
 use serde_json::Value;
 
-use crate::io::network::engine::{ApartNetwork, EngineNetwork, FoundNetwork, TaskNetwork};
+use crate::io::network::engine::{EngineLocalNetwork, EngineNetwork, ObservedNetwork, TaskNetwork};
 use crate::slot::{Epoch, PortStatus, Slot, TemplateId};
 use crate::spec::files::TaskFiles;
 use crate::spec::registry_auth::RegistryAuth;
 
-/// Ties a result to the action it answers. Never reused within one process.
+/// Correlates a result with its action. Never reused within one process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ActionId(pub u64);
 
-/// Labels that every container of ours carries, beside Swarm's own.
+/// Labels on every container that shoal manages, including Swarm's own.
 pub mod label {
     use std::net::Ipv4Addr;
 
     use membership::id::NetworkId;
 
-    /// Which node started it: several nodes may share one engine (the demo does).
+    /// The node that started the container. Several nodes may share one engine, as in the demo.
     pub const NODE: &str = "shoal.node.id";
     pub const CLUSTER: &str = "shoal.cluster.id";
     pub const SLOT: &str = "shoal.slot";
     pub const EPOCH: &str = "shoal.epoch";
     pub const TEMPLATE: &str = "shoal.template";
     pub const CREATED: &str = "shoal.created";
-    /// Its addresses on networks of the cluster.
+    /// The container's addresses on overlay networks.
     pub const ADDRESSES: &str = "shoal.addresses";
-    /// Its pieces of the host's generic resources.
+    /// The generic resources assigned to the container.
     pub const RESOURCES: &str = placement::generic::RESOURCES;
-    /// On an engine's network: which network of the cluster it stands for.
+    /// On an engine network: the id of the cluster network that it represents.
     pub const NETWORK: &str = "shoal.network.id";
     pub const SWARM_NODE_ID: &str = "com.docker.swarm.node.id";
     pub const SWARM_SERVICE_ID: &str = "com.docker.swarm.service.id";
@@ -47,18 +47,18 @@ pub mod label {
     pub const SWARM_TASK_ID: &str = "com.docker.swarm.task.id";
     pub const SWARM_TASK_NAME: &str = "com.docker.swarm.task.name";
 
-    /// The value of [`ADDRESSES`]: `<network>=<address>`, with commas between.
-    pub fn of_addresses(addresses: impl Iterator<Item = (NetworkId, Ipv4Addr)>) -> String {
+    /// Formats the value of [`ADDRESSES`]: comma-separated `<network>=<address>` pairs.
+    pub fn format_addresses(addresses: impl Iterator<Item = (NetworkId, Ipv4Addr)>) -> String {
         addresses.map(|(id, address)| format!("{id}={address}")).collect::<Vec<_>>().join(",")
     }
 
-    /// Reads what [`of_addresses`] wrote; `None` for anything else.
-    pub fn addresses(text: &str) -> Option<Vec<(NetworkId, Ipv4Addr)>> {
-        let one = |part: &str| {
+    /// Parses the output of [`format_addresses`]. Returns `None` if it is malformed.
+    pub fn parse_addresses(text: &str) -> Option<Vec<(NetworkId, Ipv4Addr)>> {
+        let parse_pair = |part: &str| {
             let (id, address) = part.split_once('=')?;
             Some((id.parse().ok()?, address.parse().ok()?))
         };
-        text.split(',').map(one).collect()
+        text.split(',').map(parse_pair).collect()
     }
 }
 
@@ -72,55 +72,55 @@ pub struct StartTask {
     pub epoch: Epoch,
     pub template: TemplateId,
     pub created: Wall,
-    /// Container name, unique on the host: `<service>.<slot>.<task>`. A second start under one name
-    /// is refused by the engine, which makes the name a lock against starting twice.
+    /// Container name, unique on the host: `<service>.<slot>.<task>`. The engine rejects a duplicate name, which
+    /// prevents starting a task twice.
     pub name: String,
-    /// All labels that the container gets: ours, Swarm's and those of the container spec.
+    /// All container labels: shoal's, Swarm's and those from the container spec.
     pub labels: BTreeMap<String, String>,
     /// The service's `TaskTemplate` as the client sent it, with Go templates in hostname, env and
     /// mounts already expanded.
     pub template_json: Arc<Value>,
-    /// What the image's registry wants to see, if it has to be asked.
+    /// Registry credentials, in case the image must be pulled.
     pub registry_auth: Option<RegistryAuth>,
     /// `--publish mode=host`: ports to open on this host. `published` 0 lets the engine choose.
     pub ports: Vec<PortStatus>,
     /// Secrets and configs that the task gets as files.
     pub files: Arc<TaskFiles>,
-    /// Networks of the cluster, each with the task's address on it.
+    /// Overlay networks, each with the task's address.
     pub networks: Vec<TaskNetwork>,
-    /// Networks of the cluster on which the engine gives it an address.
-    pub apart: Vec<ApartNetwork>,
-    /// Whom it asks for names, in this order, before those that the spec names; empty: as the engine has it.
+    /// Engine-local networks, on which the engine assigns the address.
+    pub local_networks: Vec<EngineLocalNetwork>,
+    /// DNS servers to query, in order, before those in the spec. If empty, the engine's default applies.
     pub name_servers: Vec<Ipv4Addr>,
 }
 
 #[derive(Clone, Debug, PartialEq)]
 pub enum RuntimeAction {
-    /// See that what a start of this task would have to fetch first, its image, is on this host. Answered by
-    /// [`ActionResult::Prepared`], or by [`ActionResult::StartFailed`] as its start would be.
+    /// Fetch the task's image ahead of its start. Answered by [`ActionResult::Prepared`], or by the
+    /// [`ActionResult::StartFailed`] that a start would return.
     Prepare { task: TaskId, template_json: Arc<Value>, registry_auth: Option<RegistryAuth> },
     /// Create and start. Answered by [`ActionResult::Started`] as soon as the container runs; its
     /// health comes later, as [`RuntimeEvent::Container`].
     Start(Box<StartTask>),
-    /// Ask to stop, kill after `grace`, and remove. Answered by [`ActionResult::Stopped`], also when
-    /// there was nothing left to stop.
+    /// Send the stop signal, kill after `grace`, and remove. Answered by [`ActionResult::Stopped`], even if the
+    /// container was already gone.
     Stop { task: TaskId, container: String, grace: Millis },
-    /// Remove what a task that ended left behind, keeping nothing. Answered by `Stopped`.
+    /// Remove the container of a finished task completely. Answered by `Stopped`.
     Remove { task: TaskId, container: String },
-    /// See that a running task has these files, and send it the signals of those that differed. What
-    /// it does not have as a file is not given to it. Answered by [`ActionResult::Refreshed`].
+    /// Update the files of a running task, and send the signals of those that changed. Files that the task does not
+    /// already have are not added. Answered by [`ActionResult::Refreshed`].
     Refresh { task: TaskId, container: String, files: Arc<TaskFiles> },
-    /// Everything that carries this node's id, in whatever state.
+    /// List all containers that carry this node's id, in any state.
     List,
-    /// See that the engine has these networks and none of the cluster's others, but those that containers are
-    /// attached to; `None`: only look. Answered by [`ActionResult::Networks`].
-    Networks { wanted: Option<Vec<EngineNetwork>> },
+    /// Create these networks in the engine, and remove other cluster networks that have no containers. With `None`,
+    /// only list them. Answered by [`ActionResult::Networks`].
+    Networks { desired: Option<Vec<EngineNetwork>> },
 }
 
-/// What a container is doing.
+/// The state of a container.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ContainerState {
-    /// Created and not started (a crash between the two calls leaves this).
+    /// Created but not started, as left by a crash between the two calls.
     Created,
     Running {
         health: ContainerHealth,
@@ -134,16 +134,16 @@ pub enum ContainerState {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ContainerHealth {
-    /// It has no health check: running is healthy.
+    /// The container has no health check, and counts as healthy while it runs.
     None,
     Starting,
     Healthy,
     Unhealthy,
 }
 
-/// A container of ours, as the runtime sees it now.
+/// A managed container, as currently observed by the runtime.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Found {
+pub struct ObservedContainer {
     pub container: String,
     pub task: TaskId,
     pub service: ServiceId,
@@ -153,10 +153,10 @@ pub struct Found {
     pub template: TemplateId,
     pub created: Wall,
     pub state: ContainerState,
-    /// When its process began to run, by the engine's word; `None` before, and where nobody knows.
+    /// The start time reported by the engine. `None` if the container has not started or the time is unknown.
     pub started: Option<Wall>,
-    /// Its stop has been begun, by this process of shoal or by an earlier one: it is not to be counted
-    /// on, though it may run for as long as its grace time.
+    /// Whether this or an earlier shoal process has begun stopping it. It must not be relied on, although it may run
+    /// until its grace period ends.
     pub stopping: bool,
     /// It did not exit by itself: its engine or host went down, or it was sent its stop signal.
     pub interrupted: bool,
@@ -166,29 +166,29 @@ pub struct Found {
     pub volumes: Vec<String>,
     pub pid: Option<u32>,
     pub ports: Vec<PortStatus>,
-    /// What it has on networks of the cluster.
+    /// Its addresses on overlay networks.
     pub addresses: Vec<(NetworkId, Ipv4Addr)>,
-    /// As in [`label::RESOURCES`]; empty without.
-    pub pieces: String,
+    /// The value of [`label::RESOURCES`], or empty if the label is absent.
+    pub generic_resources: String,
 }
 
-/// Why a start failed, as far as it changes what is done next.
+/// The cause of a failed start, in the categories that affect the core's response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StartFailure {
     /// The image is not here and could not be fetched. The task is `rejected`.
     NoSuchImage,
-    /// The spec asks for something the engine refuses (a bad mount, an unknown option): `rejected`.
+    /// The engine rejects the spec (a bad mount, an unknown option). The task is `rejected`.
     BadSpec,
-    /// The container was created and could not be started (no such program, port taken): `failed`.
+    /// The container was created but could not start (executable not found, port in use). The task is `failed`.
     DidNotStart,
-    /// The engine did not answer in time or is not there: says nothing about the task.
+    /// The engine timed out or is unavailable. This is not a failure of the task.
     EngineUnavailable,
 }
 
 #[derive(Clone, Debug, PartialEq)]
 pub enum ActionResult {
     Prepared,
-    Started(Box<Found>),
+    Started(Box<ObservedContainer>),
     StartFailed {
         why: StartFailure,
         message: String,
@@ -202,14 +202,14 @@ pub enum ActionResult {
     RefreshFailed {
         message: String,
     },
-    Listed(Vec<Found>),
+    Listed(Vec<ObservedContainer>),
     ListFailed {
         message: String,
     },
-    /// The networks of the cluster that the engine has now, and which could not be made or taken down, with the
-    /// reason.
+    /// The cluster networks that the engine now has, and an error message for each that could not be created or
+    /// removed.
     Networks {
-        found: Vec<FoundNetwork>,
+        found: Vec<ObservedNetwork>,
         failed: Vec<String>,
     },
     NetworksFailed {
@@ -217,43 +217,44 @@ pub enum ActionResult {
     },
 }
 
-/// A container that no service started and that joined networks of the cluster.
+/// A standalone container that is attached to overlay networks.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PlainContainer {
-    /// What it is called wherever it is.
+pub struct StandaloneContainer {
+    /// Its DNS names on all networks.
     pub names: Vec<String>,
-    /// Its networks of the cluster, with its address and its further names on each.
-    pub on: Vec<(NetworkId, Ipv4Addr, Vec<String>)>,
-    /// All its addresses on this host, whatever the network.
+    /// Its overlay networks, with its address and aliases on each.
+    pub networks: Vec<(NetworkId, Ipv4Addr, Vec<String>)>,
+    /// Its addresses on all networks of this host.
     pub addresses: Vec<Ipv4Addr>,
-    /// Whom it asks for names that its engine does not know; empty, where that was set by hand.
-    pub asks: Vec<Ipv4Addr>,
+    /// The upstream DNS servers that it queries. Empty if they were configured manually.
+    pub dns_servers: Vec<Ipv4Addr>,
 }
 
-/// What a runtime reports unasked. A lost event costs time only: the slow resync (`List`) mends it.
+/// An unsolicited report from a runtime. A lost event only causes a delay: the periodic resync (`List`) repairs the
+/// state.
 #[derive(Clone, Debug, PartialEq)]
 pub enum RuntimeEvent {
-    /// A container of ours changed; this is all of its present state.
-    Container(Box<Found>),
-    /// A container of ours was removed.
+    /// A managed container changed. Carries its complete current state.
+    Container(Box<ObservedContainer>),
+    /// A managed container was removed.
     Removed { task: TaskId, container: String },
-    /// All containers that no service started on those networks of the cluster that take them.
-    Plain(Vec<PlainContainer>),
-    /// The engine stopped answering, with the reason in words.
+    /// All standalone containers on attachable overlay networks.
+    Standalone(Vec<StandaloneContainer>),
+    /// The engine stopped responding.
     EngineLost { reason: String },
-    /// The engine answers (again); everything may have changed meanwhile, so the core lists.
+    /// The engine is responding, possibly after an outage. Anything may have changed, so the core lists the containers.
     EngineBack { version: String },
-    /// Its plugins are others now, as [`placement::host::PLUGINS`] has them.
+    /// The engine's plugins changed. The value has the format of [`placement::host::PLUGINS`].
     Plugins(String),
-    /// Its generic resources are others now, as [`placement::generic`] has them.
+    /// The engine's generic resources changed. The value has the format of [`placement::generic`].
     Resources(String),
-    /// More has come of what a task waits for, its image: from where and how much, in words.
+    /// Progress of a task's image download, as a message with the source and amount.
     Fetching { task: TaskId, text: String },
 }
 
 impl StartTask {
-    /// As [`Found::pieces`].
-    pub fn pieces(&self) -> String {
+    /// Returns the assigned generic resources, as in [`ObservedContainer::generic_resources`].
+    pub fn generic_resources(&self) -> String {
         self.labels.get(label::RESOURCES).cloned().unwrap_or_default()
     }
 }

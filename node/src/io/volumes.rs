@@ -17,9 +17,9 @@ pub struct Position {
     pub round: u64,
 }
 
-/// The state that is stored next to a volume's data.
+/// The state marker that is stored next to a volume's data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mark {
+pub enum VolumeMark {
     /// A consistent copy at this position.
     Copy(Position),
     /// An incomplete copy.
@@ -28,7 +28,7 @@ pub enum Mark {
     Written { epoch: u64 },
 }
 
-impl Mark {
+impl VolumeMark {
     /// The term that the data is from; `None` if it is incomplete.
     pub fn epoch(self) -> Option<u64> {
         match self {
@@ -39,18 +39,18 @@ impl Mark {
 }
 
 /// This host's role for each replication group, by the name of the group's first volume.
-pub type Duties = BTreeMap<String, Duty>;
+pub type VolumeAssignments = BTreeMap<String, VolumeAssignment>;
 
 /// Engine labels by volume name.
 pub type Labels = BTreeMap<String, BTreeMap<String, String>>;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Duty {
+pub struct VolumeAssignment {
     /// The volumes that are replicated as one unit, sorted by name.
-    pub volumes: Vec<Member>,
+    pub volumes: Vec<GroupVolume>,
     /// The recorded term; 0 if there is none.
     pub epoch: u64,
-    pub part: Part,
+    pub role: VolumeRole,
     /// Some standby copy is recorded as in sync.
     pub copied: bool,
     /// An operator removed the volume during the term with this epoch.
@@ -59,7 +59,7 @@ pub struct Duty {
 
 /// One volume of a replication group.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Member {
+pub struct GroupVolume {
     pub name: String,
     pub history: History,
 }
@@ -93,16 +93,16 @@ impl History {
     }
 }
 
-impl Duty {
+impl VolumeAssignment {
     pub fn names(&self) -> Vec<String> {
         self.volumes.iter().map(|member| member.name.clone()).collect()
     }
 
     /// The recorded writer, if it is another host that this one gets data from.
     pub fn writer(&self) -> Option<NodeId> {
-        match &self.part {
-            Part::Keeps { writer } => Some(*writer),
-            Part::Begins(begins) => begins.last,
+        match &self.role {
+            VolumeRole::Secondary { writer } => Some(*writer),
+            VolumeRole::Promoting(promotion) => promotion.last,
             _ => None,
         }
     }
@@ -112,58 +112,58 @@ impl Duty {
     }
 
     pub fn is_writer(&self, me: NodeId) -> bool {
-        matches!(self.part, Part::Writes { .. }) || self.writer() == Some(me)
+        matches!(self.role, VolumeRole::Primary { .. }) || self.writer() == Some(me)
     }
 
     /// Whether unmarked local data is the volume's data: this is its first term, and it has no standby copy yet.
-    pub fn adopts(&self, member: &Member) -> bool {
+    pub fn adopts(&self, member: &GroupVolume) -> bool {
         !self.copied && member.history.epochs.iter().all(|epoch| [0, self.epoch].contains(epoch))
     }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Part {
+pub enum VolumeRole {
     /// This host is the recorded writer.
-    Writes {
-        /// The hosts that are to keep standby copies, and those of them that are recorded as in sync.
+    Primary {
+        /// The hosts assigned to keep standby copies, and the subset that is recorded as in sync.
         copies: BTreeSet<NodeId>,
         in_sync: BTreeSet<NodeId>,
         /// A task may be writing.
         running: bool,
-        /// The task is about to be moved: verify the standby copies and report [`News::Verified`].
+        /// The task is about to be moved: verify the standby copies and report [`VolumeReport::Verified`].
         moving: bool,
     },
     /// This host keeps a standby copy.
-    Keeps { writer: NodeId },
-    /// This host is to become the writer: get the newest data and report [`News::Ready`].
-    Begins(Begins),
+    Secondary { writer: NodeId },
+    /// This host is becoming the writer: get the newest data and report [`VolumeReport::Ready`].
+    Promoting(PromotionRequest),
     /// Another host is the writer, but a task on this one may still have the volume.
     InUse,
-    /// Other hosts write it and keep its copies. `redundant`: they have as many copies as are wanted.
-    Rests { redundant: bool },
+    /// Other hosts write the volume and keep its copies. `redundant` is set if they have the desired number of copies.
+    Idle { redundant: bool },
     /// The volume was removed.
     Removed,
 }
 
-impl Part {
-    /// The part without the details that change while the role stays the same.
-    pub(crate) fn role(&self) -> (std::mem::Discriminant<Self>, bool) {
-        (std::mem::discriminant(self), matches!(self, Self::Writes { running: true, .. }))
+impl VolumeRole {
+    /// Identifies the role, without the details that change while the role stays the same.
+    pub(crate) fn role_key(&self) -> (std::mem::Discriminant<Self>, bool) {
+        (std::mem::discriminant(self), matches!(self, Self::Primary { running: true, .. }))
     }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Begins {
+pub struct PromotionRequest {
     /// The new term.
     pub epoch: u64,
-    /// The task that waits; `None` for an operator's takeover.
+    /// The waiting task; `None` for an operator's takeover.
     pub task: Option<TaskId>,
     /// The recorded writer.
     pub last: Option<NodeId>,
     /// The recorded writer is another host, and is alive.
-    pub reached: bool,
+    pub writer_alive: bool,
     /// Other live members that may have data of the volume.
-    pub ask: BTreeSet<NodeId>,
+    pub peers: BTreeSet<NodeId>,
     /// The writer and standbys that this node believes to be down. An overloaded node is wrong about that, so they are asked too.
     pub suspects: BTreeSet<NodeId>,
     pub takeover: Option<Takeover>,
@@ -171,7 +171,7 @@ pub struct Begins {
     pub labels: Labels,
 }
 
-/// An operator's order to make this host the writer without waiting for the recorded one.
+/// An operator's request to make this host the writer without waiting for the recorded one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Takeover {
     /// Use the data that was written or changed on this host, or else the newest reachable copy.
@@ -187,43 +187,43 @@ pub struct Origin {
     pub base: Option<Position>,
     /// A failover: the previous writer may have continued for this long after `base`.
     pub lost: Option<Millis>,
-    /// The host that handed the data over, and has the same.
-    pub giver: Option<NodeId>,
-    /// The data is the operator's, so no standby copy has it.
+    /// The host that handed the data over and still has an identical copy.
+    pub source: Option<NodeId>,
+    /// The operator supplied the data, so no standby copy has it.
     pub replaced: bool,
 }
 
-/// Until when containers here may write each volume. A volume without a lease may be written.
+/// The write leases of this host, by volume. A volume without an entry needs no lease.
 pub type Leases = BTreeMap<String, Lease>;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Lease {
-    /// Its containers are frozen from then on.
+    /// The expiry, at which the volume's containers are frozen.
     pub until: Instant,
     /// The ids of its containers.
     pub containers: BTreeSet<String>,
     /// They are being stopped: if they are frozen, they are killed instead of thawed.
-    pub ends: bool,
+    pub stopping: bool,
 }
 
 /// A report of the state machine. `volume` is the group's first volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum News {
+pub enum VolumeReport {
     /// The data for the term `epoch` is here. `after` is the recorded term that it was chosen for.
     Ready { volumes: Vec<String>, epoch: u64, task: Option<TaskId>, after: u64, origin: Origin },
     /// Why the data for a term is not here yet.
-    Waits { volume: String, epoch: u64, why: String },
+    Waiting { volume: String, epoch: u64, why: String },
     /// These standby copies are in sync.
     Copied { volume: String, epoch: u64, to: BTreeSet<NodeId> },
     /// No task is writing, and these standby copies have the final round.
     Flushed { volume: String, epoch: u64, to: BTreeSet<NodeId> },
     /// The content of the standby copies was compared for a planned move.
     Verified { volume: String, epoch: u64 },
-    /// This member's disk has no room for a copy.
+    /// This member's disk has no space for a copy.
     Full { volume: String, member: NodeId },
     /// This host has the conflict copy `kept` of `volume`. May be repeated.
-    Aside { volume: String, kept: String },
-    /// A [`Takeover::Restore`] is given up.
+    ConflictCopy { volume: String, kept: String },
+    /// A [`Takeover::Restore`] was abandoned.
     RestoreFailed { volume: String, why: String },
 }
 
@@ -239,7 +239,7 @@ mod tests {
     fn a_copy_from_outside_the_history_is_excluded() {
         let history = History { epochs: [10, 20].into(), ..History::default() };
         assert_eq!(excluded(&history, true), [true, false, true, false, true]);
-        assert_eq!(excluded(&history, false), [false; 5], "their writers keep those");
+        assert_eq!(excluded(&history, false), [false; 5], "those terms are kept by their writers");
         assert_eq!(excluded(&History::default(), true), [false; 5]);
         let complete = History { epochs: [0, 10, 20].into(), ..History::default() };
         assert_eq!(excluded(&complete, false), [true, false, false, false, false]);

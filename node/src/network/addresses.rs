@@ -1,4 +1,4 @@
-//! Addresses for tasks that are about to start: one on each network, from this node's blocks.
+//! Address pools for tasks that are about to start. A task gets one address per network from this node's blocks.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -6,107 +6,116 @@ use std::sync::Arc;
 
 use membership::id::NetworkId;
 
-use crate::desired::apart::Apart;
-use crate::io::network::engine::ApartNetwork;
+use crate::desired::local_networks::LocalNetwork;
+use crate::io::network::engine::EngineLocalNetwork;
 use crate::node::Node;
-use crate::tasks::addresses::{Handout, Pool};
-use crate::tasks::start::Recipe;
+use crate::tasks::addresses::{AddressAllocator, AddressPool};
+use crate::tasks::start::TaskSpec;
 
 /// Why a task cannot keep its address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Trouble {
-    /// Its block is another node's: it is replaced by one with another address, which starts beside it.
-    Lost,
-    /// The engine's network has to be made anew: it has to go first.
-    Remade,
+pub(crate) enum AddressConflict {
+    /// Another node now owns the block. The task is replaced start-first by a task with a new address.
+    BlockLost,
+    /// The engine's network must be recreated, so the task has to stop first.
+    NetworkRecreated,
 }
 
 impl Node {
-    pub(crate) fn handout(&self) -> Handout {
+    pub(crate) fn address_allocator(&self) -> AddressAllocator {
         if !self.peers.profile().has_networks() {
-            let why = "this node runs plain processes (the process runtime), which cannot be on networks of the cluster or publish ports on every node: run the service on nodes with Docker, or leave networks and ports out";
-            return Handout { none: Some(why.to_owned()), ..Handout::default() };
+            let reason = "this node uses the process runtime, which does not support cluster networks or ports published on every node: run the service on nodes with Docker, or remove its networks and ports";
+            return AddressAllocator {
+                unsupported: Some(reason.to_owned()),
+                ..AddressAllocator::default()
+            };
         }
-        // Tasks keep their addresses when their service has left its last network, until they are replaced: what is ordered
-        // again may have been made with them at the first order.
+        // After a service leaves its last network, its tasks keep their addresses until they are replaced: a retried
+        // start may find a container that the first request created with those addresses.
         if self.view.attached().is_empty() && self.networking.taken.is_empty() {
-            return Handout::default();
+            return AddressAllocator::default();
         }
         let ids = self.view.networks().iter().map(|network| network.id);
-        Handout {
+        AddressAllocator {
             pools: ids.map(|id| (id, self.pool(id))).collect(),
             ingress: self.view.networks().ingress().map(|network| network.id),
             apart: self.apart_networks(),
-            none: None,
+            unsupported: None,
         }
     }
 
-    fn apart_networks(&self) -> BTreeMap<NetworkId, ApartNetwork> {
-        let all = self.view.networks().apart().values();
-        let ordered = |apart: &Apart| ApartNetwork {
+    fn apart_networks(&self) -> BTreeMap<NetworkId, EngineLocalNetwork> {
+        let all = self.view.networks().engine_local().values();
+        let to_engine_network = |apart: &LocalNetwork| EngineLocalNetwork {
             id: apart.id,
             name: apart.name.clone(),
             spec: Arc::clone(&apart.spec),
         };
-        all.map(|apart| (apart.id, ordered(apart))).collect()
+        all.map(|apart| (apart.id, to_engine_network(apart))).collect()
     }
 
-    fn pool(&self, id: NetworkId) -> Result<Pool, String> {
+    fn pool(&self, id: NetworkId) -> Result<AddressPool, String> {
         let network =
             self.view.networks().get(id).ok_or_else(|| format!("network {id} not found"))?;
-        if let Some(why) = &network.unusable {
-            return Err(why.clone());
+        if let Some(reason) = &network.unusable {
+            return Err(reason.clone());
         }
-        if self.networking.remade.contains(&id) {
-            return Err(format!("network {} is being made anew on this node", network.name));
+        if self.networking.recreating.contains(&id) {
+            return Err(format!("network {} is being recreated on this node", network.name));
         }
         let engine = self.engine_network(id).ok_or_else(|| {
-            let none = self.networking.without.get(&id).cloned();
+            let none = self.networking.exhausted.get(&id).cloned();
             none.unwrap_or_else(|| format!("network {} is being set up on this node", network.name))
         })?;
-        let blocks = self.networking.here.get(&id).into_iter().flatten().enumerate();
-        let settled = blocks.filter(|(_, block)| block.is_settled());
-        let all = settled.flat_map(|(n, block)| network.cut.for_tasks(block.index, n == 0));
+        let blocks = self.networking.own_blocks.get(&id).into_iter().flatten().enumerate();
+        let settled = blocks.filter(|(_, block)| block.is_confirmed());
+        let all = settled.flat_map(|(n, block)| network.layout.task_addresses(block.index, n == 0));
         let free = all.filter(|address| self.is_free(id, *address)).collect();
-        let all = self.networking.without.get(&id).cloned();
-        Ok(Pool { engine, free, all, other: self.other_gateway(id) })
+        let all = self.networking.exhausted.get(&id).cloned();
+        Ok(AddressPool { engine, free, exhausted: all, fallback_dns: self.other_gateway(id) })
     }
 
-    /// Whether a network that a task is to be on has no address left for this node, and no block that it could take.
-    pub(crate) fn has_no_address_for(&self, recipe: &Recipe) -> bool {
-        let ingress = self.view.networks().ingress().filter(|_| recipe.published);
-        let wanted = recipe.networks.iter().copied().chain(ingress.map(|network| network.id));
-        let mut full = wanted.filter(|id| self.networking.without.contains_key(id));
+    /// Whether one of the task's networks has neither a free address on this node nor a block left to allocate.
+    pub(crate) fn has_no_address_for(&self, task_spec: &TaskSpec) -> bool {
+        let ingress = self.view.networks().ingress().filter(|_| task_spec.published);
+        let required = task_spec.networks.iter().copied().chain(ingress.map(|network| network.id));
+        let mut full = required.filter(|id| self.networking.exhausted.contains_key(id));
         full.any(|id| self.pool(id).map_or(true, |pool| pool.free.is_empty()))
     }
 
-    /// The address of another live node on the network: the next one in the order of ids, so that not all ask one.
+    /// The gateway of another live node on the network. Picks the next node in id order to spread the load.
     fn other_gateway(&self, id: NetworkId) -> Option<Ipv4Addr> {
-        let cut = self.view.networks().get(id)?.cut;
-        let said = self.view.blocks().get(&id)?;
+        let layout = self.view.networks().get(id)?.layout;
+        let blocks_by_node = self.view.blocks().get(&id)?;
         let live = |node: &membership::id::NodeId| {
             *node != self.me && self.view.members().holds_claims(*node)
         };
-        let after = said.range((std::ops::Bound::Excluded(self.me), std::ops::Bound::Unbounded));
-        let next = after.chain(said.range(..self.me)).find(|(node, _)| live(node));
+        let after =
+            blocks_by_node.range((std::ops::Bound::Excluded(self.me), std::ops::Bound::Unbounded));
+        let next = after.chain(blocks_by_node.range(..self.me)).find(|(node, _)| live(node));
         let first = next.and_then(|(_, blocks)| blocks.first().filter(|b| b.since.is_some()))?;
-        cut.gateway(first.index)
+        layout.gateway(first.index)
     }
 
-    /// Whether a task may keep the addresses that it has.
-    pub(crate) fn trouble(&self, addresses: &[(NetworkId, Ipv4Addr)]) -> Option<Trouble> {
-        let one = |(id, address): &(NetworkId, Ipv4Addr)| {
+    /// Returns the reason, if any, why a task cannot keep its addresses.
+    pub(crate) fn address_conflict(
+        &self,
+        addresses: &[(NetworkId, Ipv4Addr)],
+    ) -> Option<AddressConflict> {
+        let conflict_of = |(id, address): &(NetworkId, Ipv4Addr)| {
             let network = self.view.networks().get(*id)?;
-            if self.networking.remade.contains(id) {
-                return Some(Trouble::Remade);
+            if self.networking.recreating.contains(id) {
+                return Some(AddressConflict::NetworkRecreated);
             }
-            let mine = self.networking.here.get(id)?;
-            let index = network.cut.block_of(*address);
-            let kept = mine.iter().any(|block| Some(block.index) == index);
-            (!kept).then_some(Trouble::Lost)
+            let own_blocks = self.networking.own_blocks.get(id)?;
+            let index = network.layout.block_of(*address);
+            let kept = own_blocks.iter().any(|block| Some(block.index) == index);
+            (!kept).then_some(AddressConflict::BlockLost)
         };
-        let all: Vec<Trouble> = addresses.iter().filter_map(one).collect();
-        let remade = all.contains(&Trouble::Remade).then_some(Trouble::Remade);
-        remade.or(all.first().copied())
+        let all: Vec<AddressConflict> = addresses.iter().filter_map(conflict_of).collect();
+        let recreated = all
+            .contains(&AddressConflict::NetworkRecreated)
+            .then_some(AddressConflict::NetworkRecreated);
+        recreated.or(all.first().copied())
     }
 }

@@ -1,21 +1,22 @@
-//! Which replicas new connections are given to.
+//! Selects the replicas that receive new connections.
 //!
-//! The ready ones; those that are about to stop only where there is no other. A service may ask for those on the
-//! client's own host first, by the label [`PREFER_LABEL`](crate::spec::networks::PREFER_LABEL): that saves the way between the hosts, at the price that load
-//! is as uneven as clients and replicas are spread. Which host is the client's follows from where the connection
-//! comes into shoal's rules: the host of the container that asks, or the host whose published port is asked.
+//! Ready replicas are eligible; draining replicas are used only if there are no others. With the label
+//! [`PREFER_LABEL`](crate::spec::networks::PREFER_LABEL), a service prefers replicas on the client's host. That saves a
+//! network hop, but the load is then only as even as the distribution of clients and replicas. The client's host is the
+//! host where the connection enters shoal's rules: the host of the client container, or the host whose published port
+//! was contacted.
 
-use crate::io::network::picture::Backend;
+use crate::io::network::config::Backend;
 
-/// The replicas that share new connections evenly, in the order of the picture.
+/// Returns the replicas that share new connections evenly, in their original order.
 pub fn eligible(backends: &[Backend], prefer_local: bool) -> Vec<&Backend> {
-    let of = |draining: bool, local: bool| -> Vec<&Backend> {
+    let select = |draining: bool, local: bool| -> Vec<&Backend> {
         let ready = backends.iter().filter(|b| b.ready && b.draining == draining);
         ready.filter(|b| b.local || !local).collect()
     };
-    let mut choices = vec![of(false, false), of(true, false)];
+    let mut choices = vec![select(false, false), select(true, false)];
     if prefer_local {
-        choices.insert(0, of(false, true));
+        choices.insert(0, select(false, true));
     }
     choices.into_iter().find(|choice| !choice.is_empty()).unwrap_or_default()
 }
@@ -42,11 +43,11 @@ mod tests {
     }
 
     fn chosen(backends: &[Backend], prefer_local: bool) -> Vec<u8> {
-        eligible(backends, prefer_local).iter().map(|one| one.address.octets()[3]).collect()
+        eligible(backends, prefer_local).iter().map(|backend| backend.address.octets()[3]).collect()
     }
 
     #[test]
-    fn those_of_the_same_host_are_preferred_only_where_asked_for_and_ready() {
+    fn local_replicas_are_preferred_only_if_requested_and_ready() {
         let mut all = vec![
             backend(1, true, true, false),
             backend(2, false, true, false),
@@ -55,7 +56,7 @@ mod tests {
         ];
         assert_eq!(chosen(&all, false), [1, 2]);
         assert_eq!(chosen(&all, true), [1]);
-        // One that is about to stop is no reason to stay on this host.
+        // A draining local replica is not preferred over a ready remote one.
         all[0].ready = false;
         assert_eq!(chosen(&all, true), [2]);
         all[1].ready = false;

@@ -1,25 +1,25 @@
-//! Which networks does this host need, and what does it do about them?
+//! Determines which networks this host needs and manages their addresses and configuration.
 //!
-//! What operators want is a record for each network; which block of addresses a node has, and which addresses its
-//! containers, are facts of that node. From both every node works out its own [`picture`](crate::io::network::picture),
-//! which is all that the driver of links and rules and the name server are told.
+//! The desired state of each network is a record. A node's address blocks and its containers' addresses are facts of
+//! that node. From both, each node derives its own [desired network config](crate::io::network::config), which is the
+//! only input of the network driver and the name server.
 //!
-//! | what | where it is |
+//! | data | stored in |
 //! | --- | --- |
-//! | a network's name, range, options, whether it is encrypted | its record |
-//! | a service's virtual addresses and chosen ports | the service's own record, so that they stay |
-//! | a node's blocks; its tasks' addresses, and whether these start, serve or are about to stop | facts of the node |
-//! | after a restart: which address belongs to which container | a label of the container |
+//! | a network's name, range, options and encryption | its record |
+//! | a service's virtual addresses and assigned ports | the service's record, so that they are stable |
+//! | a node's blocks; its tasks' addresses and phases (starting, ready, draining) | facts of the node |
+//! | after a restart: the address of each container | a container label |
 //! | after a restart: the node's own address | the engine's network of the same name |
 //!
-//! Where to look: `networking` for what this node does about the networks of its tasks, `blocks` for who takes which part
-//! of a range, `addresses` for what tasks get, `draw` for the picture, `routed` for its routes of HTTP requests, `plain` for
-//! containers that no service started, [`names`] for what the name server answers, [`kernel`] for links and rules. What the
-//! records say of networks is in [`desired`](crate::desired).
+//! Modules: `networking` reconciles the networks of this node's tasks, `blocks` allocates parts of a range to nodes,
+//! `addresses` provides addresses to tasks, `build` builds the config, `routed` adds its HTTP routes, `plain` covers
+//! standalone containers, [`names`] resolves DNS names, and [`kernel`] plans links and rules. The network records are
+//! interpreted in [`desired`](crate::desired).
 
 pub(crate) mod addresses;
 mod blocks;
-mod draw;
+mod build;
 pub mod eligible;
 pub mod kernel;
 pub mod names;

@@ -1,44 +1,43 @@
-//! What a name means to a container: which addresses stand behind `web`, `tasks.web` or `web.1` on its networks.
+//! DNS resolution for containers: maps names such as `web`, `tasks.web` or `web.1` to addresses on their networks.
 //!
-//! As in Swarm a service's name is its virtual address, `tasks.NAME` all of its replicas, and a service that asked for
-//! no virtual address has its replicas under its own name. Only replicas on nodes that are alive are in the picture,
-//! and only those that are ready and stay are given out. A name that no network here knows is somebody else's: the
-//! server asks the host's own resolvers. A name that is known and has nothing behind it is answered as empty, so that
-//! nobody goes looking for it on the internet.
+//! As in Swarm, a service's name resolves to its virtual address and `tasks.NAME` to all of its replicas. The name of a
+//! service without a virtual address resolves to its replicas. The network config contains only replicas on live nodes,
+//! and only those that are ready and not draining are returned. Names unknown to all networks are forwarded to the
+//! host's resolvers. A known name without addresses gets an empty answer, so that it is not looked up on the internet.
 //!
-//! Only containers of the cluster's networks are answered, each with the names of its own networks. Queries of a container
+//! Only containers on cluster networks are answered, each with the names of its own networks. Queries of a container
 //! that has only internal networks are not forwarded: they would be a channel to the outside.
 
 use std::net::{IpAddr, Ipv4Addr};
 
 use membership::id::{NetworkId, TaskId};
 
-use crate::io::network::picture::{Attached, Backend, Network, Picture};
+use crate::io::network::config::{AttachedService, Backend, DesiredNetworkConfig, Network};
 
-/// Asks for all replicas of the service named after it.
+/// Prefix of a query for all replicas of a service.
 const TASKS: &str = "tasks.";
 
-/// The addresses behind a name, for the container at `from` that asked on `network`; in the order to try them.
+/// Resolves `name` for the container at `from` that sent its query on `network`. Addresses are in the order to try.
 ///
-/// A container on several networks asks on one of them, and knows the names of all. A name may be followed by the name
-/// of its network (`web.backend`). `turn` says with which address the list begins, so that clients that take the
-/// first spread over all; any number will do. None: no network of this container knows the name.
+/// A container on several networks can resolve the names of all of them. A name may be qualified with its network
+/// (`web.backend`). `rotation` is an arbitrary number that selects the first address, so that clients that use only the
+/// first are spread over all. Returns `None` if none of the container's networks has the name.
 #[must_use]
 pub fn addresses(
-    picture: &Picture,
+    config: &DesiredNetworkConfig,
     network: NetworkId,
     from: Ipv4Addr,
     name: &str,
-    turn: u64,
+    rotation: u64,
 ) -> Option<Vec<Ipv4Addr>> {
     let name = name.strip_suffix('.').unwrap_or(name).to_ascii_lowercase();
     let mut known = false;
     let mut found = Vec::new();
-    for (id, one) in networks_of(picture, network, from) {
-        let here = one.name.to_ascii_lowercase();
-        let short = name.strip_suffix(&here).and_then(|rest| rest.strip_suffix('.'));
+    for (id, net) in networks_of(config, network, from) {
+        let network_name = net.name.to_ascii_lowercase();
+        let short = name.strip_suffix(&network_name).and_then(|rest| rest.strip_suffix('.'));
         for name in [Some(name.as_str()), short].into_iter().flatten() {
-            let found_here = on_network(one, name).or_else(|| container(picture, id, name));
+            let found_here = on_network(net, name).or_else(|| container(config, id, name));
             if let Some(addresses) = found_here {
                 known = true;
                 found.extend(addresses);
@@ -46,109 +45,117 @@ pub fn addresses(
         }
     }
     if !found.is_empty() {
-        let first = usize::try_from(turn % found.len() as u64).unwrap_or_default();
+        let first = usize::try_from(rotation % found.len() as u64).unwrap_or_default();
         found.rotate_left(first);
     }
     known.then_some(found)
 }
 
-/// The name of what has an address on one of the asking container's networks, as `web.1.<task>.<network>` or, of a
-/// virtual address, `web.<network>`.
+/// Reverse lookup on the querying container's networks. Returns `web.1.<task>.<network>` for a task and `web.<network>`
+/// for a virtual address.
 #[must_use]
 pub fn name_of(
-    picture: &Picture,
+    config: &DesiredNetworkConfig,
     network: NetworkId,
     from: Ipv4Addr,
     address: Ipv4Addr,
 ) -> Option<String> {
-    for (id, one) in networks_of(picture, network, from) {
-        for service in one.services.values() {
+    for (id, net) in networks_of(config, network, from) {
+        for service in net.services.values() {
             if service.address == Some(address) {
-                return Some(format!("{}.{}", service.name, one.name));
+                return Some(format!("{}.{}", service.name, net.name));
             }
             if let Some(backend) = service.backends.iter().find(|one| one.address == address) {
-                return Some(format!("{}.{}", container_name(backend), one.name));
+                return Some(format!("{}.{}", container_name(backend), net.name));
             }
         }
         let plain =
-            picture.plain.iter().find(|plain| (plain.network, plain.address) == (id, address));
+            config.standalone.iter().find(|plain| (plain.network, plain.address) == (id, address));
         if let Some(name) = plain.and_then(|plain| plain.names.first()) {
-            return Some(format!("{name}.{}", one.name));
+            return Some(format!("{name}.{}", net.name));
         }
     }
     None
 }
 
-/// Whom to ask, for the container at `from` on `network`, about a name that no network here knows; empty: whom the host
-/// asks.
+/// The upstream resolvers for the container at `from` on `network`. Empty means the host's resolvers.
 #[must_use]
-pub fn resolvers(picture: &Picture, network: NetworkId, from: Ipv4Addr) -> &[IpAddr] {
-    let services = picture.networks.get(&network).into_iter().flat_map(|one| one.services.values());
-    let mut asking =
+pub fn resolvers(config: &DesiredNetworkConfig, network: NetworkId, from: Ipv4Addr) -> &[IpAddr] {
+    let services = config.networks.get(&network).into_iter().flat_map(|one| one.services.values());
+    let mut clients =
         services.filter(|service| service.backends.iter().any(|backend| backend.address == from));
-    asking.next().map(|service| service.resolvers.as_slice()).unwrap_or_default()
+    clients.next().map(|service| service.resolvers.as_slice()).unwrap_or_default()
 }
 
 /// Whether the name server of `network` answers `from` at all.
 #[must_use]
-pub fn is_client(picture: &Picture, network: NetworkId, from: Ipv4Addr) -> bool {
-    networks_of(picture, network, from).next().is_some()
+pub fn is_client(config: &DesiredNetworkConfig, network: NetworkId, from: Ipv4Addr) -> bool {
+    networks_of(config, network, from).next().is_some()
 }
 
 /// Whether queries of the container at `from` may be forwarded to upstream resolvers: it has a network that is not internal.
 #[must_use]
-pub fn may_forward(picture: &Picture, network: NetworkId, from: Ipv4Addr) -> bool {
+pub fn may_forward(config: &DesiredNetworkConfig, network: NetworkId, from: Ipv4Addr) -> bool {
     let is_internal = |address: &Ipv4Addr| {
-        picture.networks.values().any(|it| it.internal && it.subnet.contains(*address))
+        config.networks.values().any(|it| it.internal && it.subnet.contains(*address))
     };
-    let has_egress = |service: &Attached| {
+    let has_egress = |service: &AttachedService| {
         service.has_egress && service.backends.iter().any(|backend| backend.address == from)
     };
-    let mut plain = picture.plain.iter().filter(|plain| plain.here.contains(&from));
-    networks_of(picture, network, from)
+    let mut plain = config.standalone.iter().filter(|plain| plain.local_addresses.contains(&from));
+    networks_of(config, network, from)
         .any(|(_, it)| !it.internal || it.services.values().any(has_egress))
-        || plain.any(|plain| !plain.here.iter().all(is_internal))
+        || plain.any(|plain| !plain.local_addresses.iter().all(is_internal))
 }
 
 /// The networks of the container at `from`, beginning with the one that it sent its query to.
 fn networks_of(
-    picture: &Picture,
+    config: &DesiredNetworkConfig,
     network: NetworkId,
     from: Ipv4Addr,
 ) -> impl Iterator<Item = (NetworkId, &Network)> {
-    let has_plain =
-        move |id| picture.plain.iter().any(|one| one.network == id && one.here.contains(&from));
-    let asked = picture.networks.get(&network);
-    let asked = asked.filter(|asked| asked.subnet.contains(from) || has_plain(network));
-    let task = asked.and_then(|asked| local_task(asked, |one| one.address == from));
-    let others = picture.networks.iter().filter(move |(id, other)| {
+    let has_plain = move |id| {
+        config.standalone.iter().any(|one| one.network == id && one.local_addresses.contains(&from))
+    };
+    let queried = config.networks.get(&network);
+    let queried = queried.filter(|queried| queried.subnet.contains(from) || has_plain(network));
+    let task = queried.and_then(|queried| local_task(queried, |one| one.address == from));
+    let others = config.networks.iter().filter(move |(id, other)| {
         **id != network
             && (task.is_some_and(|task| local_task(other, |one| one.task == task).is_some())
                 || has_plain(**id))
     });
-    asked.map(|asked| (network, asked)).into_iter().chain(others.map(|(id, other)| (*id, other)))
+    queried
+        .map(|queried| (network, queried))
+        .into_iter()
+        .chain(others.map(|(id, other)| (*id, other)))
 }
 
-/// Containers without a service; none: no such name.
-fn container(picture: &Picture, network: NetworkId, name: &str) -> Option<Vec<Ipv4Addr>> {
-    let on_it = picture.plain.iter().filter(|plain| plain.network == network);
-    let called = on_it.filter(|plain| plain.names.iter().any(|own| own.eq_ignore_ascii_case(name)));
-    Some(called.map(|plain| plain.address).collect()).filter(|found: &Vec<_>| !found.is_empty())
+/// Resolves the name of a standalone container. Returns `None` if the name is unknown.
+fn container(
+    config: &DesiredNetworkConfig,
+    network: NetworkId,
+    name: &str,
+) -> Option<Vec<Ipv4Addr>> {
+    let attached = config.standalone.iter().filter(|plain| plain.network == network);
+    let matching =
+        attached.filter(|plain| plain.names.iter().any(|own| own.eq_ignore_ascii_case(name)));
+    Some(matching.map(|plain| plain.address).collect()).filter(|found: &Vec<_>| !found.is_empty())
 }
 
-fn local_task(network: &Network, wanted: impl Fn(&Backend) -> bool) -> Option<TaskId> {
+fn local_task(network: &Network, predicate: impl Fn(&Backend) -> bool) -> Option<TaskId> {
     let mut backends = network.services.values().flat_map(|service| &service.backends);
-    backends.find(|one| one.local && wanted(one)).map(|one| one.task)
+    backends.find(|one| one.local && predicate(one)).map(|one| one.task)
 }
 
-/// None: the network does not know the name.
+/// Resolves a service or task name. Returns `None` if the name is unknown on this network.
 fn on_network(network: &Network, name: &str) -> Option<Vec<Ipv4Addr>> {
     let all = name.strip_prefix(TASKS);
     let mut known = None;
     for service in network.services.values() {
-        if all.is_some_and(|name| is_called(service, name)) {
+        if all.is_some_and(|name| has_name(service, name)) {
             known.get_or_insert_with(Vec::new).extend(serving(service));
-        } else if is_called(service, name) {
+        } else if has_name(service, name) {
             let found = known.get_or_insert_with(Vec::new);
             match service.address {
                 Some(address) => found.push(address),
@@ -159,8 +166,8 @@ fn on_network(network: &Network, name: &str) -> Option<Vec<Ipv4Addr>> {
     if known.is_some() {
         return known;
     }
-    // One replica, by the name of its slot, of its container or of its own choosing. Who asks for just this one gets
-    // it as long as it runs: there is no other to take its place.
+    // A single replica, by slot name, container name or hostname. It is returned even if it is not ready, because no
+    // other replica can take its place.
     for backend in network.services.values().flat_map(|service| &service.backends) {
         let own = backend.hostname.as_deref().is_some_and(|host| host.eq_ignore_ascii_case(name));
         if own
@@ -173,12 +180,12 @@ fn on_network(network: &Network, name: &str) -> Option<Vec<Ipv4Addr>> {
     known
 }
 
-fn is_called(service: &Attached, name: &str) -> bool {
+fn has_name(service: &AttachedService, name: &str) -> bool {
     service.name.eq_ignore_ascii_case(name)
         || service.aliases.iter().any(|alias| alias.eq_ignore_ascii_case(name))
 }
 
-fn serving(service: &Attached) -> impl Iterator<Item = Ipv4Addr> {
+fn serving(service: &AttachedService) -> impl Iterator<Item = Ipv4Addr> {
     service.backends.iter().filter(|one| one.ready && !one.draining).map(|one| one.address)
 }
 
@@ -193,7 +200,7 @@ mod tests {
     use membership::id::{NodeId, ServiceId};
 
     use super::*;
-    use crate::io::network::picture::{Plain, Subnet};
+    use crate::io::network::config::{StandaloneEndpoint, Subnet};
 
     fn at(text: &str) -> Ipv4Addr {
         text.parse().unwrap()
@@ -212,28 +219,28 @@ mod tests {
         }
     }
 
-    fn service(name: &str, address: Option<&str>, backends: Vec<Backend>) -> Attached {
-        Attached {
+    fn service(name: &str, address: Option<&str>, backends: Vec<Backend>) -> AttachedService {
+        AttachedService {
             name: name.to_owned(),
             aliases: vec![format!("{name}-alias")],
             address: address.map(at),
             backends,
-            ..Attached::default()
+            ..AttachedService::default()
         }
     }
 
-    fn network(name: &str, services: Vec<Attached>) -> Network {
+    fn network(name: &str, services: Vec<AttachedService>) -> Network {
         Network {
             name: name.to_owned(),
             subnet: Subnet { first: at("10.1.0.0"), prefix: 16 },
             vni: 1,
             internal: false,
             encrypted: false,
-            open: false,
+            encryption_disabled: false,
             mtu: None,
             virtual_range: Subnet { first: at("10.1.0.0"), prefix: 22 },
             gateway: at("10.1.4.1"),
-            plain: Subnet { first: at("10.1.4.0"), prefix: 24 },
+            standalone_range: Subnet { first: at("10.1.4.0"), prefix: 24 },
             peers: BTreeMap::new(),
             services: (1..).map(ServiceId).zip(services).collect(),
         }
@@ -243,7 +250,7 @@ mod tests {
     const BACK: NetworkId = NetworkId(2);
 
     /// A service with a virtual address on the front network, one without on the back, and a task that is on both.
-    fn picture() -> Picture {
+    fn config() -> DesiredNetworkConfig {
         let web = vec![backend("10.1.5.1", 1, 11, true), backend("10.1.6.1", 2, 12, false)];
         let both = vec![backend("10.2.5.1", 1, 11, true)];
         let mut rows = vec![backend("10.2.5.2", 3, 21, true), backend("10.2.6.2", 4, 22, false)];
@@ -252,96 +259,108 @@ mod tests {
         let front = network("front", vec![service("web", Some("10.1.0.9"), web)]);
         let back = network("back", vec![service("web", None, both), service("rows", None, rows)]);
         let back = Network { subnet: Subnet { first: at("10.2.0.0"), prefix: 16 }, ..back };
-        Picture { networks: BTreeMap::from([(FRONT, front), (BACK, back)]), ..Picture::default() }
+        DesiredNetworkConfig {
+            networks: BTreeMap::from([(FRONT, front), (BACK, back)]),
+            ..DesiredNetworkConfig::default()
+        }
     }
 
-    fn ask(from: &str, on: NetworkId, name: &str) -> Option<Vec<String>> {
-        let found = addresses(&picture(), on, at(from), name, 0)?;
+    fn resolve(from: &str, on: NetworkId, name: &str) -> Option<Vec<String>> {
+        let found = addresses(&config(), on, at(from), name, 0)?;
         Some(found.iter().map(Ipv4Addr::to_string).collect())
     }
 
     #[test]
-    fn a_service_is_its_virtual_address_or_what_serves() {
-        let stranger = "10.1.4.9";
+    fn service_name_resolves_to_virtual_address_or_ready_replicas() {
+        let client = "10.1.4.9";
         for name in ["web", "WEB", "web.", "web-alias", "web.front", "Web.Front."] {
-            assert_eq!(ask(stranger, FRONT, name).unwrap(), ["10.1.0.9"], "{name}");
+            assert_eq!(resolve(client, FRONT, name).unwrap(), ["10.1.0.9"], "{name}");
         }
-        assert_eq!(ask(stranger, FRONT, "tasks.web").unwrap(), ["10.1.5.1", "10.1.6.1"]);
-        assert_eq!(ask(stranger, FRONT, "tasks.web.front").unwrap(), ["10.1.5.1", "10.1.6.1"]);
-        // Not the one that is not ready, nor the one that is about to stop.
+        assert_eq!(resolve(client, FRONT, "tasks.web").unwrap(), ["10.1.5.1", "10.1.6.1"]);
+        assert_eq!(resolve(client, FRONT, "tasks.web.front").unwrap(), ["10.1.5.1", "10.1.6.1"]);
+        // Replicas that are not ready or are draining are omitted.
         for name in ["rows", "tasks.rows", "rows.back"] {
-            assert_eq!(ask("10.2.4.9", BACK, name).unwrap(), ["10.2.5.2", "10.2.6.2"], "{name}");
+            assert_eq!(
+                resolve("10.2.4.9", BACK, name).unwrap(),
+                ["10.2.5.2", "10.2.6.2"],
+                "{name}"
+            );
         }
     }
 
     #[test]
-    fn one_replica_has_names_of_its_own() {
+    fn single_replica_resolves_by_slot_container_or_hostname() {
         let from = "10.1.4.9";
         let container = format!("web.2.{}", TaskId(12));
         for name in ["web.2", "second", container.as_str(), "web.2.front"] {
-            assert_eq!(ask(from, FRONT, name).unwrap(), ["10.1.6.1"], "{name}");
+            assert_eq!(resolve(from, FRONT, name).unwrap(), ["10.1.6.1"], "{name}");
         }
-        // Also one that is not ready: it is the only one that can be meant.
-        assert_eq!(ask("10.2.4.9", BACK, "web.5").unwrap(), ["10.2.6.3"]);
+        // A replica that is not ready resolves too, because the name is unambiguous.
+        assert_eq!(resolve("10.2.4.9", BACK, "web.5").unwrap(), ["10.2.6.3"]);
     }
 
     #[test]
-    fn names_of_other_networks_are_unknown_but_to_who_is_on_both() {
-        assert_eq!(ask("10.1.4.9", FRONT, "rows"), None);
-        assert_eq!(ask("10.1.6.1", FRONT, "rows"), None);
-        assert_eq!(ask("10.1.5.1", FRONT, "rows").unwrap().len(), 2);
-        assert_eq!(ask("10.1.5.1", FRONT, "rows.front"), None);
+    fn names_resolve_only_on_the_networks_of_the_client() {
+        assert_eq!(resolve("10.1.4.9", FRONT, "rows"), None);
+        assert_eq!(resolve("10.1.6.1", FRONT, "rows"), None);
+        assert_eq!(resolve("10.1.5.1", FRONT, "rows").unwrap().len(), 2);
+        assert_eq!(resolve("10.1.5.1", FRONT, "rows.front"), None);
         for name in ["example.org", "tasks.", "", ".", "front", "web.front.front"] {
-            assert_eq!(ask("10.1.4.9", FRONT, name), None, "{name}");
+            assert_eq!(resolve("10.1.4.9", FRONT, name), None, "{name}");
         }
-        assert_eq!(ask("10.1.4.9", NetworkId(9), "web"), None);
+        assert_eq!(resolve("10.1.4.9", NetworkId(9), "web"), None);
     }
 
     #[test]
-    fn containers_without_a_service_have_names_and_know_those_of_their_networks() {
-        let mut picture = picture();
-        let plain = |network, address: &str, here: &[&str]| Plain {
+    fn standalone_containers_have_names_and_resolve_those_of_their_networks() {
+        let mut config = config();
+        let plain = |network, address: &str, here: &[&str]| StandaloneEndpoint {
             network,
             address: at(address),
             names: vec!["old-db".to_owned(), "Legacy".to_owned()],
-            here: here.iter().map(|text| at(text)).collect(),
-            asks: Vec::new(),
+            local_addresses: here.iter().map(|text| at(text)).collect(),
+            dns_servers: Vec::new(),
         };
-        // One elsewhere, and one here that is on a network of its engine's own besides.
+        // One remote container, and a local one that is also on one of the engine's own networks.
         let addresses = ["10.1.4.20", "10.2.4.20", "172.17.0.2"];
-        picture.plain = vec![
+        config.standalone = vec![
             plain(FRONT, "10.1.7.3", &[]),
             plain(FRONT, addresses[0], &addresses),
             plain(BACK, addresses[1], &addresses),
         ];
-        let ask = |from: &str, name: &str| super::addresses(&picture, FRONT, at(from), name, 0);
-        let stranger = "10.1.4.9";
+        let resolve = |from: &str, name: &str| super::addresses(&config, FRONT, at(from), name, 0);
+        let client = "10.1.4.9";
         for name in ["old-db", "legacy", "old-db.front."] {
-            assert_eq!(ask(stranger, name), Some(vec![at("10.1.7.3"), at(addresses[0])]), "{name}");
+            assert_eq!(
+                resolve(client, name),
+                Some(vec![at("10.1.7.3"), at(addresses[0])]),
+                "{name}"
+            );
         }
-        assert_eq!(ask(stranger, "old-db.back"), None);
-        assert_eq!(ask(stranger, "rows"), None);
+        assert_eq!(resolve(client, "old-db.back"), None);
+        assert_eq!(resolve(client, "rows"), None);
         for from in addresses {
-            assert_eq!(ask(from, "rows").unwrap().len(), 2, "{from} is on both networks");
+            assert_eq!(resolve(from, "rows").unwrap().len(), 2, "{from} is on both networks");
         }
-        let name = name_of(&picture, FRONT, at(stranger), at("10.1.7.3"));
+        let name = name_of(&config, FRONT, at(client), at("10.1.7.3"));
         assert_eq!(name.unwrap(), "old-db.front");
     }
 
     #[test]
-    fn a_known_name_with_nothing_behind_it_is_empty() {
-        let mut picture = picture();
-        let back = picture.networks.get_mut(&BACK).unwrap();
+    fn known_name_without_addresses_gets_an_empty_answer() {
+        let mut config = config();
+        let back = config.networks.get_mut(&BACK).unwrap();
         for service in back.services.values_mut() {
             service.backends.clear();
         }
-        assert_eq!(addresses(&picture, BACK, at("10.2.4.9"), "rows", 7), Some(Vec::new()));
+        assert_eq!(addresses(&config, BACK, at("10.2.4.9"), "rows", 7), Some(Vec::new()));
     }
 
     #[test]
-    fn lists_begin_elsewhere_each_time() {
-        let first =
-            |turn| addresses(&picture(), FRONT, at("10.1.4.9"), "tasks.web", turn).unwrap()[0];
+    fn answers_are_rotated() {
+        let first = |rotation| {
+            addresses(&config(), FRONT, at("10.1.4.9"), "tasks.web", rotation).unwrap()[0]
+        };
         assert_eq!(
             [first(0), first(1), first(2)],
             [at("10.1.5.1"), at("10.1.6.1"), at("10.1.5.1")]
@@ -350,59 +369,65 @@ mod tests {
     }
 
     #[test]
-    fn who_asks_has_the_resolvers_of_its_own_service() {
-        let mut picture = picture();
+    fn client_uses_the_resolvers_of_its_service() {
+        let mut config = config();
         let own: IpAddr = "9.9.9.9".parse().unwrap();
-        for service in picture.networks.get_mut(&BACK).unwrap().services.values_mut() {
+        for service in config.networks.get_mut(&BACK).unwrap().services.values_mut() {
             service.resolvers = vec![own];
         }
-        assert_eq!(resolvers(&picture, BACK, at("10.2.5.2")), [own]);
-        assert!(resolvers(&picture, FRONT, at("10.1.6.1")).is_empty());
-        // Nobody that is known.
-        assert!(resolvers(&picture, BACK, at("10.2.4.9")).is_empty());
+        assert_eq!(resolvers(&config, BACK, at("10.2.5.2")), [own]);
+        assert!(resolvers(&config, FRONT, at("10.1.6.1")).is_empty());
+        // An unknown client.
+        assert!(resolvers(&config, BACK, at("10.2.4.9")).is_empty());
     }
 
-    fn plain_on_back(here: &[&str]) -> Plain {
+    fn plain_on_back(here: &[&str]) -> StandaloneEndpoint {
         let here: Vec<Ipv4Addr> = here.iter().map(|text| at(text)).collect();
-        Plain { network: BACK, address: here[0], names: Vec::new(), here, asks: Vec::new() }
+        StandaloneEndpoint {
+            network: BACK,
+            address: here[0],
+            names: Vec::new(),
+            local_addresses: here,
+            dns_servers: Vec::new(),
+        }
     }
 
     #[test]
     fn only_containers_of_the_network_are_answered() {
-        let mut picture = picture();
-        picture.plain = vec![plain_on_back(&["10.2.4.20", "172.17.0.2"])];
+        let mut config = config();
+        config.standalone = vec![plain_on_back(&["10.2.4.20", "172.17.0.2"])];
         for from in ["10.2.5.2", "10.2.6.2", "10.2.4.20", "172.17.0.2"] {
-            assert!(is_client(&picture, BACK, at(from)), "{from}");
+            assert!(is_client(&config, BACK, at(from)), "{from}");
         }
         for from in ["10.1.6.1", "172.17.0.3", "192.168.1.9"] {
-            assert!(!is_client(&picture, BACK, at(from)), "{from}");
+            assert!(!is_client(&config, BACK, at(from)), "{from}");
         }
-        // A plain container keeps its name server when it is disconnected from that server's network.
-        assert!(addresses(&picture, FRONT, at("10.2.4.20"), "rows", 0).is_some());
-        assert_eq!(addresses(&picture, FRONT, at("10.2.4.20"), "web.front", 0), None);
+        // A standalone container keeps its name server when it is disconnected from that server's network.
+        assert!(addresses(&config, FRONT, at("10.2.4.20"), "rows", 0).is_some());
+        assert_eq!(addresses(&config, FRONT, at("10.2.4.20"), "web.front", 0), None);
     }
 
     #[test]
     fn queries_are_forwarded_unless_all_networks_of_the_container_are_internal() {
-        let mut picture = picture();
-        picture.plain =
+        let mut config = config();
+        config.standalone =
             vec![plain_on_back(&["10.2.4.20", "172.17.0.2"]), plain_on_back(&["10.2.4.21"])];
-        picture.networks.get_mut(&BACK).unwrap().internal = true;
-        let forwards = |picture: &Picture, from| may_forward(picture, BACK, at(from));
+        config.networks.get_mut(&BACK).unwrap().internal = true;
+        let forwards = |config: &DesiredNetworkConfig, from| may_forward(config, BACK, at(from));
         for from in ["10.2.5.2", "10.2.6.2", "10.2.4.21", "10.2.4.9"] {
-            assert!(!forwards(&picture, from), "{from}");
+            assert!(!forwards(&config, from), "{from}");
         }
-        // A task that is on the front network too, and a plain container that is on the engine's bridge too.
-        assert!(forwards(&picture, "10.2.5.1") && forwards(&picture, "10.2.4.20"));
+        // A task that is also on the front network, and a standalone container that is also on the engine's bridge.
+        assert!(forwards(&config, "10.2.5.1") && forwards(&config, "10.2.4.20"));
         // A task on another host that uses this one as its second name server.
-        let back = picture.networks.get_mut(&BACK).unwrap();
+        let back = config.networks.get_mut(&BACK).unwrap();
         back.services.values_mut().for_each(|service| service.has_egress = true);
-        assert!(forwards(&picture, "10.2.6.2"));
+        assert!(forwards(&config, "10.2.6.2"));
     }
 
     #[test]
-    fn addresses_have_names() {
-        let name = |address| name_of(&picture(), FRONT, at("10.1.4.9"), at(address));
+    fn reverse_lookup_returns_names() {
+        let name = |address| name_of(&config(), FRONT, at("10.1.4.9"), at(address));
         assert_eq!(name("10.1.0.9").unwrap(), "web.front");
         assert_eq!(name("10.1.6.1").unwrap(), format!("web.2.{}.front", TaskId(12)));
         assert_eq!(name("10.2.5.2"), None);

@@ -1,7 +1,7 @@
-//! Containers that people start themselves on networks of the cluster: their names are known on every host.
+//! Standalone containers (not started by a service) on cluster networks. Their names resolve on every host.
 //!
-//! The engine of a host says which there are; the node tells the others by one fact for each network, and draws what it
-//! hears of them into its own picture.
+//! Each host's engine reports its standalone containers. The node publishes them as one fact per network, and adds the
+//! containers of all nodes to its own network config.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,22 +10,27 @@ use membership::id::{NetworkId, NodeId};
 use membership::time::Now;
 use membership::wire;
 
-use crate::io::network::picture::{Network, Plain};
-use crate::io::runtime::PlainContainer;
+use crate::io::network::config::{Network, StandaloneEndpoint};
+use crate::io::runtime::StandaloneContainer;
 use crate::io::{Effect, Notice};
 use crate::node::Node;
-use crate::view::networks::{Containers, Named};
+use crate::view::networks::{Containers, NamedContainer};
 
 impl Node {
-    /// The engine said who is there: all of them.
-    pub(crate) fn plain_found(&mut self, containers: Vec<PlainContainer>, now: Now) {
+    /// Handles the engine's complete list of standalone containers.
+    pub(crate) fn on_standalone_containers(
+        &mut self,
+        containers: Vec<StandaloneContainer>,
+        now: Now,
+    ) {
         if containers == self.networking.plain {
             return;
         }
         let before = std::mem::replace(&mut self.networking.plain, containers);
         let all = before.iter().chain(&self.networking.plain);
-        let networks: BTreeSet<NetworkId> =
-            all.flat_map(|one| one.on.iter().map(|(network, ..)| *network)).collect();
+        let networks: BTreeSet<NetworkId> = all
+            .flat_map(|container| container.networks.iter().map(|(network, ..)| *network))
+            .collect();
         for network in networks {
             self.publish_containers(network);
         }
@@ -34,9 +39,9 @@ impl Node {
     }
 
     fn publish_containers(&mut self, network: NetworkId) {
-        let mut containers: Vec<Named> = self
-            .plain_here(network)
-            .map(|one| Named { address: one.address, names: one.names })
+        let mut containers: Vec<NamedContainer> = self
+            .local_standalone_containers(network)
+            .map(|container| NamedContainer { address: container.address, names: container.names })
             .collect();
         let all = containers.len();
         let value = loop {
@@ -50,7 +55,7 @@ impl Node {
         };
         if containers.len() < all {
             let text = format!(
-                "there are {all} containers without a service on one network here, and a node can tell the others of {} of them: the names of the rest are known on this host only",
+                "this host has {all} standalone containers on one network, but a node can publish only {} of them: the names of the rest resolve on this host only",
                 containers.len()
             );
             self.out.push(Effect::Notice(Notice::Warning { text }));
@@ -58,36 +63,42 @@ impl Node {
         self.publish_bytes(FactKey::Containers { network }, value);
     }
 
-    /// This host's own on a network.
-    fn plain_here(&self, network: NetworkId) -> impl Iterator<Item = Plain> {
-        self.networking.plain.iter().flat_map(move |one| {
-            let on = one.on.iter().filter(move |(on, ..)| *on == network);
-            on.map(|(network, address, further)| Plain {
+    /// This host's standalone containers on a network.
+    fn local_standalone_containers(
+        &self,
+        network: NetworkId,
+    ) -> impl Iterator<Item = StandaloneEndpoint> {
+        self.networking.plain.iter().flat_map(move |container| {
+            let on = container.networks.iter().filter(move |(on, ..)| *on == network);
+            on.map(|(network, address, aliases)| StandaloneEndpoint {
                 network: *network,
                 address: *address,
-                names: one.names.iter().chain(further).cloned().collect(),
-                here: one.addresses.clone(),
-                asks: one.asks.clone(),
+                names: container.names.iter().chain(aliases).cloned().collect(),
+                local_addresses: container.addresses.clone(),
+                dns_servers: container.dns_servers.clone(),
             })
         })
     }
 
-    pub(crate) fn pictured_containers(
+    pub(crate) fn config_for_containers(
         &self,
         networks: &BTreeMap<NetworkId, Network>,
-    ) -> Vec<Plain> {
+    ) -> Vec<StandaloneEndpoint> {
         let mut all = Vec::new();
         for network in networks.keys().copied() {
-            all.extend(self.plain_here(network));
-            let said =
+            all.extend(self.local_standalone_containers(network));
+            let published =
                 self.view.containers().range((network, NodeId(0))..=(network, NodeId(u128::MAX)));
-            let others = said.filter(|((_, node), _)| *node != self.me && self.may_serve(*node));
-            all.extend(others.flat_map(|(_, containers)| containers).map(|one| Plain {
-                network,
-                address: one.address,
-                names: one.names.clone(),
-                here: Vec::new(),
-                asks: Vec::new(),
+            let others =
+                published.filter(|((_, node), _)| *node != self.me && self.may_serve(*node));
+            all.extend(others.flat_map(|(_, containers)| containers).map(|container| {
+                StandaloneEndpoint {
+                    network,
+                    address: container.address,
+                    names: container.names.clone(),
+                    local_addresses: Vec::new(),
+                    dns_servers: Vec::new(),
+                }
             }));
         }
         all

@@ -1,32 +1,32 @@
-//! Routes of HTTP requests as nodes go by them: with the replicas, and with what requests have to go through.
+//! Resolves HTTP routes to their backends and middlewares.
 //!
-//! A middleware may be defined in the labels of another service, as in Traefik. So whether a route can be served changes
-//! with services that have nothing else to do with it, and is worked out with each picture.
+//! As in Traefik, a middleware may be defined in the labels of another service. Whether a route can be served therefore
+//! depends on otherwise unrelated services, and is recomputed with each network config.
 
 use membership::id::{NetworkId, ServiceId};
 use serde_json::Value;
 
 use crate::desired::services::Service;
-use crate::io::network::picture::Routed;
+use crate::io::network::config::ServiceRoute;
 use crate::node::Node;
-use crate::spec::routes::middleware::{Defined, Middleware};
-use crate::spec::routes::{self, Route, TAKES};
+use crate::spec::routes::middleware::{Middleware, MiddlewareMap};
+use crate::spec::routes::{self, PORTS_LABEL, Route};
 use crate::spec::{ServiceSpec, first_port};
 
-/// The most middlewares that a request goes through, and how deeply chains may lie in chains.
-const MAX_THROUGH: usize = 64;
+/// Limits on the number of middlewares per route and on the nesting depth of chains.
+const MAX_MIDDLEWARES: usize = 64;
 const MAX_DEPTH: usize = 8;
 
 impl Node {
-    pub(super) fn pictured_routes(&self, ingress: NetworkId) -> Vec<Routed> {
+    pub(super) fn config_for_routes(&self, ingress: NetworkId) -> Vec<ServiceRoute> {
         self.routed_services()
             .flat_map(|(service, spec)| {
                 let backends = self.backends(ingress, service);
-                spec.routes.iter().map(move |route| Routed {
+                spec.routes.iter().map(move |route| ServiceRoute {
                     service: service.id,
                     name: service.name().to_owned(),
                     route: route.clone(),
-                    through: self.through(service.id, &spec.middlewares, route),
+                    middlewares: self.route_middlewares(service.id, &spec.middlewares, route),
                     backends: backends.clone(),
                 })
             })
@@ -39,52 +39,52 @@ impl Node {
         services.filter_map(|service| Some((service, service.active()?)))
     }
 
-    /// What requests of a route go through, chains taken apart.
-    fn through(
+    /// Returns the middlewares of a route, with chains flattened.
+    fn route_middlewares(
         &self,
         service: ServiceId,
-        own: &Defined,
+        own: &MiddlewareMap,
         route: &Route,
     ) -> Result<Vec<Middleware>, String> {
         let mut found = Vec::new();
-        self.follow(service, own, &route.through, 0, &mut found)?;
+        self.expand_middlewares(service, own, &route.middlewares, 0, &mut found)?;
         Ok(found)
     }
 
-    fn follow(
+    fn expand_middlewares(
         &self,
         service: ServiceId,
-        own: &Defined,
+        own: &MiddlewareMap,
         names: &[String],
         depth: usize,
         found: &mut Vec<Middleware>,
     ) -> Result<(), String> {
         for name in names {
-            if depth > MAX_DEPTH || found.len() >= MAX_THROUGH {
+            if depth > MAX_DEPTH || found.len() >= MAX_MIDDLEWARES {
                 return Err(format!(
-                    "the middleware '{name}' is one of too many, or leads to itself"
+                    "the middleware '{name}' exceeds the limit on middlewares or is part of a cycle"
                 ));
             }
             match self.middleware(service, own, name)? {
                 Middleware::Chain(names) => {
-                    self.follow(service, own, &names, depth + 1, found)?;
+                    self.expand_middlewares(service, own, &names, depth + 1, found)?;
                 }
-                Middleware::Nothing => {}
+                Middleware::Ignored => {}
                 other => found.push(other),
             }
         }
         Ok(())
     }
 
-    /// As the service's own labels define it, or else all others that do.
+    /// Looks up a middleware in the service's own labels, or else in other services, whose definitions must agree.
     fn middleware(
         &self,
         service: ServiceId,
-        own: &Defined,
+        own: &MiddlewareMap,
         named: &str,
     ) -> Result<Middleware, String> {
-        let name = routes::of_labels(named);
-        let defining = self.view.attached().defining.iter().filter(|id| **id != service);
+        let name = routes::strip_provider(named);
+        let defining = self.view.attached().with_middlewares.iter().filter(|id| **id != service);
         let defining = defining.filter_map(|id| self.view.services().get(*id)?.active());
         let mut others = defining.filter_map(|spec| spec.middlewares.get(name));
         let defined = match (own.get(name), others.next()) {
@@ -92,12 +92,12 @@ impl Node {
             (None, Some(other)) if others.all(|one| one == other) => other,
             (None, Some(_)) => {
                 return Err(format!(
-                    "several services define the middleware '{name}', and not in the same way"
+                    "several services have conflicting definitions of the middleware '{name}'"
                 ));
             }
             (None, None) if name.contains('@') => {
                 return Err(format!(
-                    "the middleware '{name}' is defined outside of labels, where shoal does not look"
+                    "the middleware '{name}' is defined outside of labels, which shoal does not support"
                 ));
             }
             (None, None) => {
@@ -107,46 +107,54 @@ impl Node {
         defined.clone().map_err(|error| format!("the middleware '{name}' cannot be used: {error}"))
     }
 
-    /// Why a route lets no request get to a replica.
-    fn closed(&self, service: ServiceId, spec: &ServiceSpec, route: &Route) -> Option<String> {
-        let through = self.through(service, &spec.middlewares, route);
-        // Clients are sent elsewhere by it, and that is all that it is for.
-        let leads = through.as_ref().is_ok_and(|through| through.iter().any(sends_elsewhere));
-        let why = through.err().or_else(|| route.withheld.clone().filter(|_| !leads))?;
+    /// Returns the reason, if any, why a route forwards no requests to replicas.
+    fn route_closed_reason(
+        &self,
+        service: ServiceId,
+        spec: &ServiceSpec,
+        route: &Route,
+    ) -> Option<String> {
+        let middlewares = self.route_middlewares(service, &spec.middlewares, route);
+        // A redirecting route does not need to forward requests.
+        let redirects = middlewares.as_ref().is_ok_and(|through| through.iter().any(is_redirect));
+        let reason = middlewares.err().or_else(|| route.blocked.clone().filter(|_| !redirects))?;
         Some(format!(
-            "route '{}' of service '{}' answers requests with 503 and passes none on: {why}",
+            "route '{}' of service '{}' responds with 503 and forwards no requests: {reason}",
             route.name, spec.name
         ))
     }
 
-    fn requests_are_taken(&self) -> bool {
-        self.view.members().iter().any(|(_, known)| {
-            let profile = known.profile.as_ref();
-            known.belongs() && profile.is_some_and(|one| one.labels.contains_key(TAKES))
+    fn has_http_ingress(&self) -> bool {
+        self.view.members().iter().any(|(_, member)| {
+            let profile = member.profile.as_ref();
+            member.is_member() && profile.is_some_and(|one| one.labels.contains_key(PORTS_LABEL))
         })
     }
 
-    /// What whoever writes a spec has to know of its routes. Nothing where no node takes requests: the labels may be for a
-    /// Traefik then.
+    /// Warnings about the routes of a spec. Empty if no node accepts HTTP requests, because the labels may then be
+    /// meant for Traefik.
     pub(crate) fn route_warnings(
         &self,
         service: ServiceId,
         spec: &Value,
         parsed: &ServiceSpec,
     ) -> Vec<String> {
-        if !self.requests_are_taken() {
+        if !self.has_http_ingress() {
             return Vec::new();
         }
-        let closed = parsed.routes.iter().filter_map(|route| self.closed(service, parsed, route));
+        let closed = parsed
+            .routes
+            .iter()
+            .filter_map(|route| self.route_closed_reason(service, parsed, route));
         let before = self.view.services().get(service).and_then(Service::active);
         let unreached = before.is_some_and(|before| {
             parsed.template == before.template
-                && parsed.is_reached_by_all()
-                && !before.is_reached_by_all()
+                && parsed.uses_routing_mesh()
+                && !before.uses_routing_mesh()
         });
         let unreached = unreached.then(|| {
             format!(
-                "the present replicas of service '{0}' have no address that requests reach: docker service update --force \
+                "the current replicas of service '{0}' have no address on the ingress network: docker service update --force \
                  {0} gives them one",
                 parsed.name
             )
@@ -154,7 +162,7 @@ impl Node {
         self.route_errors(spec).into_iter().chain(closed).chain(unreached).collect()
     }
 
-    /// The labels of a spec that should define routes and do not. As above, only where a node takes requests.
+    /// Errors in the route labels of a spec. Empty if no node accepts HTTP requests.
     pub(crate) fn route_errors(&self, spec: &Value) -> Vec<String> {
         let has_routers = |labels: &Value| {
             let mut names = labels.as_object().into_iter().flat_map(|labels| labels.keys());
@@ -167,22 +175,22 @@ impl Node {
         {
             errors.push("the container's traefik.* labels define no route: they belong on the service (deploy.labels, or --label)".to_owned());
         }
-        if errors.is_empty() || self.requests_are_taken() { errors } else { Vec::new() }
+        if errors.is_empty() || self.has_http_ingress() { errors } else { Vec::new() }
     }
 
-    /// Routes that let nobody in, for operators.
+    /// Messages for operators about routes that reject all requests.
     pub fn closed_routes(&self) -> Vec<String> {
-        if !self.requests_are_taken() {
+        if !self.has_http_ingress() {
             return Vec::new();
         }
         let all = self.routed_services();
         all.flat_map(|(service, spec)| {
-            spec.routes.iter().filter_map(|route| self.closed(service.id, spec, route))
+            spec.routes.iter().filter_map(|route| self.route_closed_reason(service.id, spec, route))
         })
         .collect()
     }
 }
 
-fn sends_elsewhere(middleware: &Middleware) -> bool {
-    matches!(middleware, Middleware::ToScheme { .. } | Middleware::ToAddress { .. })
+fn is_redirect(middleware: &Middleware) -> bool {
+    matches!(middleware, Middleware::RedirectScheme { .. } | Middleware::RedirectRegex { .. })
 }

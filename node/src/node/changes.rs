@@ -1,4 +1,4 @@
-//! What follows in all rooms when records have reached the disk.
+//! Drives record writes and, once records are on disk, propagates the changes to all modules.
 
 use std::collections::BTreeMap;
 
@@ -19,22 +19,22 @@ use crate::view::removals;
 
 impl Node {
     pub(super) fn advance_writes(&mut self, now: Now) {
-        self.offer_again(now);
+        self.resend_unconfirmed(now);
         self.write_next(now);
-        self.settle_unconfirmed(now);
+        self.expire_unconfirmed(now);
     }
 
-    /// Gives the disk its next write. While it has none, the commands that wait take their turns.
+    /// Issues the next disk write. If there is nothing to write, executes the queued commands.
     fn write_next(&mut self, now: Now) {
         loop {
             match self.records.next_write(self.view.registers(), now.at) {
-                Some((id, Write::These(records))) if records.is_empty() => {
+                Some((id, Write::Upsert(records))) if records.is_empty() => {
                     self.on_persisted(id, Ok(()), now)
                 }
-                Some((id, Write::These(records))) => {
+                Some((id, Write::Upsert(records))) => {
                     return self.out.push(Effect::Persist { id, records });
                 }
-                Some((id, Write::All(records))) => {
+                Some((id, Write::Rewrite(records))) => {
                     return self.out.push(Effect::Rewrite { id, records });
                 }
                 None => {
@@ -47,14 +47,14 @@ impl Node {
     }
 
     pub(super) fn on_persisted(&mut self, id: PersistId, result: Result<(), String>, now: Now) {
-        for batch in self.written(id, result, now) {
+        for batch in self.on_write_finished(id, result, now) {
             self.merge_batch(batch, now);
         }
     }
 
-    pub(super) fn settle_unconfirmed(&mut self, now: Now) {
-        let safe = self.end_waiting(now);
-        self.acknowledge(safe);
+    pub(super) fn expire_unconfirmed(&mut self, now: Now) {
+        let durable = self.resolve_unconfirmed(now);
+        self.acknowledge(durable);
     }
 
     fn merge_batch(&mut self, batch: Batch, now: Now) {
@@ -63,9 +63,9 @@ impl Node {
         let revives = batch.records.iter().any(|record| self.revives(record));
         for record in &batch.records {
             let merge = self.view.merge(record.clone());
-            // On the disk already: it was written with what made it.
+            // The conflict record is already on disk: it was written together with the record that caused it.
             if let Some(conflict) = merge.conflict {
-                self.conflict_found(&conflict);
+                self.report_conflict(&conflict);
                 changed.push(conflict.key);
                 conflicts.push(conflict);
             }
@@ -75,25 +75,25 @@ impl Node {
         }
         self.records_changed(&changed, now);
         if revives {
-            // What the others run of it was forgotten here.
-            self.settle_again(now);
+            // This node has dropped the other nodes' claims for the service.
+            self.restart_initial_sync(now);
         }
         if !conflicts.is_empty() {
-            self.spread_records(&conflicts, false, None);
+            self.push_records(&conflicts, false, None);
         }
-        self.pass_on(batch, !changed.is_empty(), now);
+        self.forward_batch(batch, !changed.is_empty(), now);
     }
 
-    pub(super) fn acknowledge(&mut self, safe: Vec<Unconfirmed>) {
-        for waiting in safe {
-            if let Reply::Tenure { volumes, epoch, task } = &waiting.reply {
-                self.tenure_begun(volumes, *epoch, *task);
+    pub(super) fn acknowledge(&mut self, durable: Vec<Unconfirmed>) {
+        for waiting in durable {
+            if let Reply::WriterTerm { volumes, epoch, task } = &waiting.reply {
+                self.on_term_confirmed(volumes, *epoch, *task);
             }
             self.out.push(Effect::Reply { id: waiting.id, result: Ok(waiting.reply) });
         }
     }
 
-    /// A service comes back: its removal has lost against an edit that was made at the same time.
+    /// Whether the record revives a service whose removal lost against a concurrent edit.
     fn revives(&self, record: &Record) -> bool {
         let gone = |old: &Record| old.is_tombstone() && old.order() < record.order();
         record.key.kind == Kind::Service
@@ -101,20 +101,20 @@ impl Node {
             && self.view.registers().get(&record.key).is_some_and(gone)
     }
 
-    fn conflict_found(&mut self, conflict: &Record) {
+    fn report_conflict(&mut self, conflict: &Record) {
         let shown = self.conflicts().into_iter().find(|c| c.id == conflict.key.id);
         if let Some(shown) = shown {
             self.out.push(Effect::Notice(Notice::Conflict { text: shown.text }));
         }
     }
 
-    /// Brings everything that is derived from records in step with those that changed.
+    /// Updates all state derived from the changed records.
     fn records_changed(&mut self, keys: &[Key], now: Now) {
         let (mut members, mut has_conflicts) = (false, false);
         let mut services: BTreeMap<ServiceId, Kind> = BTreeMap::new();
-        // Routes ask for certificates.
-        let about = |key: &Key| matches!(key.kind, Kind::Certificate | Kind::Service);
-        if keys.iter().any(about) {
+        // A service's routes may need certificates.
+        let is_relevant = |key: &Key| matches!(key.kind, Kind::Certificate | Kind::Service);
+        if keys.iter().any(is_relevant) {
             self.issuing.note_change();
         }
         if keys.iter().any(|key| key.kind == Kind::Service) {
@@ -128,12 +128,12 @@ impl Node {
                 }
                 Kind::Admission | Kind::NodeSettings => members = true,
                 Kind::Conflict => has_conflicts = true,
-                // Below: with these a service may have changed, too, and what of it is told by its own records.
+                // Handled below, after the services, which may have changed in the same batch.
                 Kind::Completions => {}
                 Kind::Network => self.network_changed(key),
                 Kind::Cluster => self.retention_changed(),
                 Kind::Hosts => self.hosts_changed(),
-                Kind::Entry => self.tell_entry(),
+                Kind::Entry => self.emit_join_policy(),
                 Kind::Volume => self.volumes_changed(),
                 _ => {
                     if let Some((kind, id)) = asset_of(key) {
@@ -151,30 +151,30 @@ impl Node {
             }
         }
         if members || has_conflicts && !removals::overwritten(self.view.registers()).is_empty() {
-            let before = self.set_on(keys);
+            let before = self.node_settings_for(keys);
             self.view.read_members(now);
-            self.tell_of_nodes(before);
+            self.report_node_changes(before);
             self.members_changed(now);
-            self.look_at_all();
+            self.mark_all_dirty();
             self.publish_health(now);
         }
     }
 
-    /// What operators have said of the nodes that these records are about.
-    fn set_on(&self, keys: &[Key]) -> Vec<(NodeId, NodeSettings, bool)> {
-        let about = |key: &&Key| matches!(key.kind, Kind::NodeSettings | Kind::Admission);
-        let known = |key: &Key| {
-            let known = self.view.members().get(NodeId(key.id))?;
-            Some((NodeId(key.id), known.settings.clone(), known.is_removed()))
+    /// The current settings and removal state of the nodes that these keys refer to.
+    fn node_settings_for(&self, keys: &[Key]) -> Vec<(NodeId, NodeSettings, bool)> {
+        let is_relevant = |key: &&Key| matches!(key.kind, Kind::NodeSettings | Kind::Admission);
+        let settings_of = |key: &Key| {
+            let member = self.view.members().get(NodeId(key.id))?;
+            Some((NodeId(key.id), member.settings.clone(), member.is_removed()))
         };
-        keys.iter().filter(about).filter_map(known).collect()
+        keys.iter().filter(is_relevant).filter_map(settings_of).collect()
     }
 
-    fn tell_of_nodes(&mut self, before: Vec<(NodeId, NodeSettings, bool)>) {
+    fn report_node_changes(&mut self, before: Vec<(NodeId, NodeSettings, bool)>) {
         for (id, old, was_removed) in before {
-            let Some(known) = self.view.members().get(id) else { continue };
-            let new = &known.settings;
-            let what = if known.is_removed() && !was_removed {
+            let Some(member) = self.view.members().get(id) else { continue };
+            let new = &member.settings;
+            let change = if member.is_removed() && !was_removed {
                 NodeChange::Removed
             } else if *new != old {
                 NodeChange::Updated {
@@ -186,7 +186,7 @@ impl Node {
                 continue;
             };
             let name = self.node_name(id);
-            self.out.push(Effect::Notice(Notice::Node { id, name, what }));
+            self.out.push(Effect::Notice(Notice::Node { id, name, change }));
         }
     }
 
@@ -194,7 +194,7 @@ impl Node {
         let before = self.view.services().get(id).cloned();
         self.view.services_changed(&[id]);
         let after = self.view.services().get(id);
-        let what = match (&before, after) {
+        let change = match (&before, after) {
             (None, Some(_)) => ServiceChange::Created,
             (Some(_), None) => ServiceChange::Removed,
             (None, None) => return,
@@ -203,7 +203,7 @@ impl Node {
                 let state = |s: &Service| {
                     s.rollout.as_ref().map(|r| r.state.name().to_owned()).unwrap_or_default()
                 };
-                if kind == Kind::Rollout && new.taken == old.taken {
+                if kind == Kind::Rollout && new.noop_update == old.noop_update {
                     if state(old) == state(new) {
                         return;
                     }
@@ -216,49 +216,50 @@ impl Node {
             }
         };
         let name = after.or(before.as_ref()).map(|s| s.name().to_owned()).unwrap_or_default();
-        self.out.push(Effect::Notice(Notice::Service { id, name, what }));
+        self.out.push(Effect::Notice(Notice::Service { id, name, change }));
     }
 
-    /// A register of a secret or config changed: says so, and has those planned anew who use it.
+    /// Handles a changed secret or config: emits a notice and marks the services that use it as dirty.
     fn asset_changed(&mut self, kind: AssetKind, id: AssetId) {
         let before = self.view.read_asset(kind, id);
         let after = self.view.assets().get(kind, id);
-        let what = match (&before, after) {
+        let change = match (&before, after) {
             (None, Some(_)) => AssetChange::Created,
             (Some(_), Some(_)) => AssetChange::Updated,
             (Some(_), None) => AssetChange::Removed,
             (None, None) => return,
         };
         let name = after.or(before.as_ref()).map(|a| a.name().to_owned()).unwrap_or_default();
-        self.out.push(Effect::Notice(Notice::Asset { kind, id, name, what }));
+        self.out.push(Effect::Notice(Notice::Asset { kind, id, name, change }));
         let ids: Vec<ServiceId> = users(self.view.services(), kind, id).map(|(id, _)| id).collect();
-        self.agenda.now(ids);
+        self.agenda.mark_dirty(ids);
         self.slots.note_change();
     }
 
-    /// A network's register changed: says so, and has those planned anew who are on it.
+    /// Handles a changed network: emits a notice and marks the attached services as dirty.
     fn network_changed(&mut self, key: &Key) {
         let id = NetworkId(key.id);
         let before = self.view.networks().name_of(id).map(str::to_owned);
         self.view.read_network(key);
         let after = self.view.networks().name_of(id).map(str::to_owned);
-        let what = match (&before, &after) {
+        let change = match (&before, &after) {
             (None, Some(_)) => NetworkChange::Created,
             (Some(_), None) => NetworkChange::Removed,
             _ => return,
         };
         let name = after.or(before).unwrap_or_default();
-        self.out.push(Effect::Notice(Notice::Network { id, name, what }));
-        let on = self.view.attached().on.get(&id).into_iter().flatten().copied();
-        self.agenda.now(on);
+        self.out.push(Effect::Notice(Notice::Network { id, name, change }));
+        let on = self.view.attached().by_network.get(&id).into_iter().flatten().copied();
+        self.agenda.mark_dirty(on);
         self.slots.note_change();
     }
 
-    /// Every service that mounts a volume is read anew: what it mounts may be another one now.
+    /// Reloads every service that mounts a volume, because the mount may now refer to a different volume.
     fn volumes_changed(&mut self) {
         self.volumes.note_change();
-        let mounts =
-            |service: &&Service| volumes::mounted(&service.shown["TaskTemplate"]).next().is_some();
+        let mounts = |service: &&Service| {
+            volumes::mounted(&service.api_spec["TaskTemplate"]).next().is_some()
+        };
         let users: Vec<_> =
             self.view.services().iter().filter(mounts).map(|service| service.id).collect();
         self.view.services_changed(&users);

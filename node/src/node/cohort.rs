@@ -1,13 +1,14 @@
-//! Nodes that have heard the same believe the same: one view for all of them.
+//! A view shared by nodes that have received the same records and facts.
 //!
-//! A [`Cohort`] keeps what its nodes have heard, and what follows from it, once. Each node takes its turns
-//! with that view in place of one of its own ([`Node::handle_in`]): the code that decides is the same. What a
-//! node does itself stays on its own side until the cohort hears of it as a fact, like everybody's.
+//! A [`Cohort`] stores the received and the derived state once. Each node handles its inputs with that view in place of
+//! its own ([`Node::handle_in`]), so the decision code is the same. A node's own changes stay local until the cohort
+//! receives them as facts, like those of any other node.
 //!
-//! The plan of a service is a function of the view, so it is made once for all. The cohort says which nodes
-//! have to look at which service: those whose turn comes, and those that dispute a slot.
+//! The plan of a service is a function of the view, so it is computed once for all nodes. The cohort determines which
+//! nodes must reconcile which service: the candidates whose takeover is due, and nodes with conflicting claims on a
+//! slot.
 //!
-//! This is how ten thousand nodes fit one machine in the simulator; the daemon's node keeps its view alone.
+//! This lets the simulator run ten thousand nodes on one machine. The daemon's node has its own view.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,145 +19,153 @@ use membership::record::Record;
 use membership::time::{Instant, Millis, Now};
 use membership::wire::WireError;
 
-use crate::agenda::Times;
+use crate::agenda::ServiceDeadlines;
 use crate::io::{Effect, Input};
-use crate::node::{Node, Start};
+use crate::node::{Node, NodeInit};
 use crate::settings::Settings;
-use crate::slot::{Place, Slot};
+use crate::slot::{Slot, SlotId};
 use crate::spec::ServiceSpec;
 use crate::view::View;
 use crate::view::facts::Sign;
-use crate::view::standing::Open;
+use crate::view::occupancy::OpenSlot;
 
-/// Slots whose turn comes within this time are called together.
-const AHEAD: Millis = Millis(500);
+/// Candidates of slots that open within this time are woken together.
+const LOOKAHEAD: Millis = Millis(500);
 
-/// What several nodes believe.
+/// The view shared by several nodes.
 #[derive(Debug)]
 pub struct Cohort {
     view: Box<View>,
     settings: Settings,
-    /// When candidates of a service are to be called next.
-    agenda: Times,
+    /// When to next wake the candidates of each service.
+    agenda: ServiceDeadlines,
 }
 
-/// Who has to look at what.
-pub type Calls = BTreeMap<NodeId, BTreeSet<ServiceId>>;
+/// The services that each node must reconcile.
+pub type Wakeups = BTreeMap<NodeId, BTreeSet<ServiceId>>;
 
 impl Cohort {
-    /// Nodes that have these records on their disks and have heard nothing yet.
+    /// Creates a cohort of nodes that have these records on disk and have received no facts yet.
     pub fn new(cell: CellId, records: Vec<Record>, settings: Settings, now: Now) -> Self {
         let view = View::new(None, cell, records, &settings, now);
-        Self { view: Box::new(view), settings, agenda: Times::default() }
+        Self { view: Box::new(view), settings, agenda: ServiceDeadlines::default() }
     }
 
-    /// All nodes of the cohort hear a verified fact.
+    /// Delivers a verified fact to all nodes of the cohort.
     ///
     /// # Errors
-    /// When its value cannot be read; what its owner said before stands.
+    /// Fails if the value cannot be decoded. The owner's previous value then stays in effect.
     pub fn on_fact(&mut self, fact: &SignedFact, now: Now) -> Result<(), WireError> {
         if self.view.keep_if_newer(fact) {
-            self.view.take_fact(fact, now)?;
+            self.view.apply_fact(fact, now)?;
         }
         Ok(())
     }
 
-    /// Brings what follows from the news up to date; says who has to look at what.
-    pub fn update(&mut self, now: Now) -> Calls {
-        if self.view.members_moved() {
-            self.view.seat_jury();
+    /// Updates the derived state and returns the services that each node must reconcile.
+    pub fn update(&mut self, now: Now) -> Wakeups {
+        if self.view.has_member_list_changed() {
+            self.view.update_aggregator_members();
         }
-        self.view.forget_earlier(now.at);
-        self.view.judge(now);
-        self.view.take_look_everywhere();
+        self.view.expire_earlier_facts(now.at);
+        self.view.update_member_states(now);
+        self.view.take_all_dirty();
         self.view.refresh(now.at);
-        let mut calls = Calls::new();
-        for place in self.view.take_disputes() {
-            for (node, _) in self.view.claims().on(place) {
-                calls.entry(*node).or_default().insert(place.service);
+        let mut wakeups = Wakeups::new();
+        for slot_id in self.view.take_contested_slots() {
+            for (node, _) in self.view.claims().on(slot_id) {
+                wakeups.entry(*node).or_default().insert(slot_id.service);
             }
         }
-        for id in self.view.take_news() {
+        for id in self.view.take_updated_services() {
             self.view.review_plan(id);
-            self.plan_calls(id, now.at);
+            self.schedule_wakeups(id, now.at);
         }
         for id in self.agenda.take_due(now.at) {
-            self.call(id, now.at, &mut calls);
+            self.wake_candidates(id, now.at, &mut wakeups);
         }
-        calls
+        wakeups
     }
 
-    /// When [`Self::update`] wants to be called again even without news.
-    pub fn next_call(&self) -> Option<Instant> {
-        let grace = self.view.jury().next_wake();
+    /// When [`Self::update`] must be called again even if nothing changes.
+    pub fn next_wake(&self) -> Option<Instant> {
+        let grace = self.view.aggregator().next_wake();
         self.agenda.next().into_iter().chain(grace).min()
     }
 
-    /// How many members are held for being in this state.
-    pub fn members_that_are(&self, state: MemberState) -> impl Iterator<Item = NodeId> {
-        self.view.members().iter().filter(move |(_, known)| known.state == state).map(|(id, _)| id)
+    /// The members that are considered to be in this state.
+    pub fn members_in_state(&self, state: MemberState) -> impl Iterator<Item = NodeId> {
+        self.view
+            .members()
+            .iter()
+            .filter(move |(_, member)| member.state == state)
+            .map(|(id, _)| id)
     }
 
-    /// Slots that nobody is known to hold, over all services.
+    /// The number of slots without a known owner, over all services.
     pub fn open_slots(&self) -> usize {
-        let standings = self.view.restless().filter_map(|id| self.view.standing(id));
-        standings.map(|standing| standing.open().count()).sum()
+        let occupancies = self.view.unconverged().filter_map(|id| self.view.occupancy(id));
+        occupancies.map(|occupancy| occupancy.open().count()).sum()
     }
 
-    fn plan_calls(&mut self, id: ServiceId, at: Instant) {
-        match self.turns(id, at).map(|(_, due)| due).min() {
+    fn schedule_wakeups(&mut self, id: ServiceId, at: Instant) {
+        match self.takeover_times(id, at).map(|(_, due)| due).min() {
             None => self.agenda.forget(id),
-            // Not before now, and not more often than slots are looked ahead for.
+            // Wake up one lookahead early, but not in the past.
             Some(due) => {
-                let next = Instant(due.0.saturating_sub(AHEAD.0)).max(at);
-                self.agenda.no_later_than(id, next);
+                let next = Instant(due.0.saturating_sub(LOOKAHEAD.0)).max(at);
+                self.agenda.schedule(id, next);
             }
         }
     }
 
     /// The open slots of a service with the time at which the first candidate may take each.
-    fn turns(&self, id: ServiceId, at: Instant) -> impl Iterator<Item = (Open, Instant)> + '_ {
+    fn takeover_times(
+        &self,
+        id: ServiceId,
+        at: Instant,
+    ) -> impl Iterator<Item = (OpenSlot, Instant)> + '_ {
         let spec = self.view.services().get(id).and_then(crate::desired::services::Service::active);
-        let standing = self.view.standing(id);
+        let occupancy = self.view.occupancy(id);
         let open = spec
-            .zip(standing)
+            .zip(occupancy)
             .into_iter()
-            .flat_map(move |(spec, standing)| standing.open().map(move |open| (open, spec)));
+            .flat_map(move |(spec, occupancy)| occupancy.open().map(move |open| (open, spec)));
         open.map(move |(open, spec)| (open, self.opens_at(id, spec, open, at)))
     }
 
-    fn opens_at(&self, id: ServiceId, spec: &ServiceSpec, open: Open, at: Instant) -> Instant {
-        let place = Place { service: id, slot: Slot::Index(open.index) };
-        self.view.opens_at(place, spec, open, self.settings.fence_wait, at)
+    fn opens_at(&self, id: ServiceId, spec: &ServiceSpec, open: OpenSlot, at: Instant) -> Instant {
+        let slot_id = SlotId { service: id, slot: Slot::Index(open.index) };
+        self.view.opens_at(slot_id, spec, open, self.settings.fence_wait, at)
     }
 
-    /// Calls the candidates of the slots whose turn has come, and looks again while nobody takes them.
-    fn call(&mut self, id: ServiceId, at: Instant, calls: &mut Calls) {
-        let turns: Vec<(Open, Instant)> = self.turns(id, at).collect();
-        let soon: Vec<u32> = turns
+    /// Wakes the candidates of the slots that are due, and schedules a recheck in case the slots stay unclaimed.
+    fn wake_candidates(&mut self, id: ServiceId, at: Instant, wakeups: &mut Wakeups) {
+        let times: Vec<(OpenSlot, Instant)> = self.takeover_times(id, at).collect();
+        let soon: Vec<u32> = times
             .iter()
-            .filter(|(_, due)| *due <= at + AHEAD)
+            .filter(|(_, due)| *due <= at + LOOKAHEAD)
             .map(|(open, _)| open.index)
             .collect();
         if !soon.is_empty() {
             for node in self.view.candidates(id, &soon, at) {
-                calls.entry(node).or_default().insert(id);
+                wakeups.entry(node).or_default().insert(id);
             }
         }
-        let later = turns.iter().map(|(_, due)| *due).filter(|due| *due > at + AHEAD).min();
-        let later = later.map(|due| Instant(due.0 - AHEAD.0));
-        let again = (!soon.is_empty()).then_some(at + self.settings.stagger);
+        let later = times.iter().map(|(_, due)| *due).filter(|due| *due > at + LOOKAHEAD).min();
+        let later = later.map(|due| Instant(due.0 - LOOKAHEAD.0));
+        let again = (!soon.is_empty()).then_some(at + self.settings.takeover_delay);
         if let Some(next) = later.into_iter().chain(again).min() {
-            self.agenda.no_later_than(id, next);
+            self.agenda.schedule(id, next);
         }
     }
 }
 
 impl Node {
-    /// A node that shares the view of a cohort. Otherwise as [`Node::new`]; `start.records` are the cohort's
-    /// and stay empty.
+    /// Like [`Node::new`], for a node that shares the view of a cohort. The records belong to the cohort, so
+    /// `start.records` stays empty.
     pub fn joining(
-        start: Start,
+        start: NodeInit,
         signer: Box<dyn Sign>,
         cohort: &mut Cohort,
     ) -> (Self, Vec<Effect>) {
@@ -166,7 +175,7 @@ impl Node {
         (node, effects)
     }
 
-    /// [`Node::handle_all`] for a node that shares the view of a cohort, always of the same one.
+    /// [`Node::handle_all`] for a node that shares the view of a cohort. It must always be the same cohort.
     pub fn handle_in(
         &mut self,
         cohort: &mut Cohort,
@@ -176,13 +185,13 @@ impl Node {
         self.in_cohort(cohort, |node| node.handle_all(now, inputs))
     }
 
-    /// These services concern this node: it looks at them when it handles its next input.
-    pub fn call(&mut self, services: impl IntoIterator<Item = ServiceId>) {
-        self.agenda.now(services);
+    /// Marks services as dirty, so that the node reconciles them when it handles its next input.
+    pub fn mark_services_dirty(&mut self, services: impl IntoIterator<Item = ServiceId>) {
+        self.agenda.mark_dirty(services);
     }
 
-    /// How many slots it holds.
-    pub fn holds(&self) -> usize {
+    /// The number of slots that this node owns.
+    pub fn owned_slot_count(&self) -> usize {
         self.tasks.slots().len()
     }
 

@@ -1,4 +1,4 @@
-//! Which room hears of what the container engine says by itself.
+//! Dispatches container engine events to the modules.
 
 use membership::time::Now;
 use placement::generic::RESOURCES;
@@ -8,56 +8,56 @@ use crate::io::runtime::RuntimeEvent;
 use crate::io::{Effect, Notice};
 use crate::node::Node;
 
-/// What trouble with it is told about.
+/// The subject of notices about engine problems.
 const ENGINE: &str = "the container engine";
 
 impl Node {
     pub(super) fn on_runtime(&mut self, event: RuntimeEvent, now: Now) {
         match event {
             RuntimeEvent::Container(found) => {
-                self.tasks.container(&found, self.view.services(), now)
+                self.tasks.on_container(&found, self.view.services(), now)
             }
             RuntimeEvent::Removed { task, .. } => {
-                self.tasks.removed(task, self.view.services(), now)
+                self.tasks.on_container_removed(task, self.view.services(), now)
             }
-            RuntimeEvent::Plain(containers) => self.plain_found(containers, now),
+            RuntimeEvent::Standalone(containers) => self.on_standalone_containers(containers, now),
             RuntimeEvent::EngineLost { reason } => {
                 if self.tasks.engine_lost(&reason, now) {
                     let text = format!(
-                        "the container engine does not answer: {reason}; nothing new is started here, and after {} its replicas are started elsewhere",
+                        "the container engine is not responding: {reason}; no new tasks start on this node, and after {} its replicas are started elsewhere",
                         self.settings.engine_grace
                     );
                     let about = ENGINE.to_owned();
-                    self.out.push(Effect::Notice(Notice::Trouble { about, texts: vec![text] }));
+                    self.out.push(Effect::Notice(Notice::Problems { about, texts: vec![text] }));
                 }
                 self.publish_health(now);
             }
             RuntimeEvent::EngineBack { version } => {
                 let about = ENGINE.to_owned();
-                self.out.push(Effect::Notice(Notice::Trouble { about, texts: Vec::new() }));
-                self.ask_networks_again(now.at);
-                self.tasks.engine_back(now.at);
+                self.out.push(Effect::Notice(Notice::Problems { about, texts: Vec::new() }));
+                self.schedule_networks_request(now.at);
+                self.tasks.on_engine_available(now.at);
                 self.peers.set_engine_version(version);
                 self.publish_profile(now);
                 self.members_changed(now);
                 self.publish_health(now);
-                self.look_at_all();
+                self.mark_all_dirty();
             }
-            RuntimeEvent::Plugins(told) => self.offer(PLUGINS, &told, now),
-            RuntimeEvent::Resources(told) => {
-                self.tasks.declare(&told);
-                self.offer(RESOURCES, &told, now);
+            RuntimeEvent::Plugins(value) => self.publish_engine_label(PLUGINS, &value, now),
+            RuntimeEvent::Resources(value) => {
+                self.tasks.declare(&value);
+                self.publish_engine_label(RESOURCES, &value, now);
             }
-            RuntimeEvent::Fetching { task, text } => self.tasks.fetching(task, &text, now),
+            RuntimeEvent::Fetching { task, text } => self.tasks.on_pull_progress(task, &text, now),
         }
     }
 
-    /// Tells the others what the engine has now.
-    fn offer(&mut self, label: &str, told: &str, now: Now) {
-        if self.peers.set_label(label, told) {
+    /// Publishes the engine's current plugins or resources as a profile label.
+    fn publish_engine_label(&mut self, label: &str, value: &str, now: Now) {
+        if self.peers.set_label(label, value) {
             self.publish_profile(now);
             self.members_changed(now);
-            self.look_at_all();
+            self.mark_all_dirty();
         }
     }
 }

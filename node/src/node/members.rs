@@ -1,4 +1,4 @@
-//! What follows in all rooms when members come and go, and when this node itself was away.
+//! Propagates membership changes, and stalls of this node, to all modules.
 
 use std::net::SocketAddr;
 
@@ -9,40 +9,40 @@ use membership::time::Now;
 use crate::io::{Effect, Notice};
 use crate::node::Node;
 use crate::records::queue::{Batch, Origin};
-use crate::view::members::{Admission, Known};
+use crate::view::members::{Admission, MemberEntry};
 
 impl Node {
-    /// A handler that comes late means that this process was frozen or starved: what it believes of
-    /// the others is old, and so is what they believe of it.
-    pub(super) fn notice_lateness(&mut self, now: Now) {
-        // Measured from the tick that was asked for: a node that has nobody to probe sleeps long.
+    /// Detects that this process was frozen or starved of CPU. Its view of the other nodes is then stale, and so is
+    /// their view of it.
+    pub(super) fn detect_stall(&mut self, now: Now) {
+        // Measure from the requested tick, because a node with no members to probe sleeps for a long time.
         let gap = now.at.since(self.handled);
-        let late = now.at.since(self.timers.tick_wanted.max(self.handled));
+        let late = now.at.since(self.timers.next_tick.max(self.handled));
         self.handled = now.at;
         if late < self.settings.timing.loop_late {
             return;
         }
-        self.peers.was_late(late, now.at);
+        self.peers.on_stall(late, now.at);
         if late >= self.settings.timing.freeze {
             let text = format!(
-                "this node stood still for {gap}; it asks its peers before it takes anything over"
+                "this node was frozen for {gap}; it syncs with its peers before taking over any replicas"
             );
             self.out.push(Effect::Notice(Notice::Warning { text }));
-            self.settle_again(now);
+            self.restart_initial_sync(now);
         }
     }
 
-    /// Turns member states that changed into work.
-    pub(super) fn judge(&mut self, now: Now) {
-        let Some(changes) = self.view.judge(now) else { return };
+    /// Applies changes of member states.
+    pub(super) fn apply_member_verdicts(&mut self, now: Now) {
+        let Some(changes) = self.view.update_member_states(now) else { return };
         if !changes.is_empty() {
             self.issuing.note_change();
-            self.doubt_records(now);
+            self.start_catch_up(now);
         }
         for change in changes {
             if change.from == MemberState::Down && change.to.holds_claims() && change.id != self.me
             {
-                self.welcome_back(change.id, now);
+                self.on_member_returned(change.id, now);
             }
             self.out.push(Effect::Notice(Notice::Member {
                 id: change.id,
@@ -52,48 +52,48 @@ impl Node {
                 reason: change.reason,
             }));
         }
-        // Room that opened or closed concerns what is pending, and global services everywhere.
-        self.look_at_all();
-        self.settle_unconfirmed(now);
+        // A change in capacity affects pending slots and all global services.
+        self.mark_all_dirty();
+        self.expire_unconfirmed(now);
     }
 
-    /// Members, addresses or settings changed: everything that is derived from them is made anew.
+    /// Updates all state derived from members, their addresses and their settings.
     pub(super) fn members_changed(&mut self, now: Now) {
         if self.view.is_shared() {
             return;
         }
         self.issuing.note_change();
-        self.follow_members();
-        self.tell_entry();
-        self.judge(now);
-        if self.view.members().get(self.me).is_some_and(Known::is_learner) {
+        self.update_peer_lists();
+        self.emit_join_policy();
+        self.apply_member_verdicts(now);
+        if self.view.members().get(self.me).is_some_and(MemberEntry::is_learner) {
             self.ensure_admitted(now);
         }
     }
 
-    /// The asking is over: say so, and take up what is this node's.
-    pub(super) fn on_settled(&mut self, now: Now) {
-        self.doubt_records(now);
+    /// Completes the initial sync: publishes the new state and reconciles all services.
+    pub(super) fn on_initial_sync_done(&mut self, now: Now) {
+        self.start_catch_up(now);
         self.publish_profile(now);
         self.members_changed(now);
         self.publish_health(now);
         self.ensure_admitted(now);
-        self.look_at_all();
+        self.mark_all_dirty();
     }
 
     pub(super) fn on_connected(&mut self, peer: NodeId, addr: SocketAddr, now: Now) {
         self.peers.set_connected(peer, true);
-        if self.view.seen_at(peer, addr, now) {
+        if self.view.set_peer_addr(peer, addr, now) {
             self.members_changed(now);
         }
-        self.greet(peer);
+        self.start_peer_sync(peer);
     }
 
-    /// Records this node's own removal. It would otherwise take the silence of the others for their failure, and start all
-    /// their replicas.
+    /// Records this node's own removal. It would otherwise mistake the silence of the other nodes for their failure,
+    /// and start all their replicas.
     pub(super) fn on_removed(&mut self, by: NodeId, now: Now) {
         self.peers.set_connected(by, false);
-        // A host that was split off may have removed all the others. Its verdict must not stop the rest of the cluster.
+        // A partitioned host may have removed all the others. Its verdict must not stop the rest of the cluster.
         if !matches!(
             self.view.members().state(by),
             Some(MemberState::Alive | MemberState::Draining)
@@ -105,12 +105,12 @@ impl Node {
         }
     }
 
-    /// What this node believes may be old: it asks its peers and its engine before it acts.
-    pub(super) fn settle_again(&mut self, now: Now) {
-        self.ask_peers_again(now);
-        self.doubt_records(now);
-        self.look_for_missed_executions(now);
-        self.tasks.look_anew(now.at);
+    /// Repeats the initial sync with the peers and the engine, because this node's view may be stale.
+    pub(super) fn restart_initial_sync(&mut self, now: Now) {
+        self.resync_with_peers(now);
+        self.start_catch_up(now);
+        self.check_for_missed_executions(now);
+        self.tasks.relist(now.at);
         self.publish_health(now);
     }
 }

@@ -1,4 +1,4 @@
-//! What this node tells of its tasks' addresses: beside its claims, and in the same parts.
+//! Publishes the addresses of this node's tasks, split into the same parts as its claims.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,13 +12,12 @@ use crate::peers::publish::part_of;
 use crate::view::networks::{Endpoint, EndpointPhase, Endpoints};
 
 impl Node {
-    /// The tasks of a service that have addresses here, those on their way out included.
-    fn endpoints_here(&self, service: ServiceId) -> Vec<Endpoint> {
-        let own = self
-            .tasks
-            .places(service)
-            .into_iter()
-            .filter_map(|place| self.tasks.slots().get(&place).map(|own| (place.slot, own)));
+    /// The endpoints of a service's local tasks, including tasks that are stopping.
+    fn local_endpoints(&self, service: ServiceId) -> Vec<Endpoint> {
+        let own =
+            self.tasks.slot_ids(service).into_iter().filter_map(|slot_id| {
+                self.tasks.slots().get(&slot_id).map(|own| (slot_id.slot, own))
+            });
         let own = own.flat_map(|(slot, own)| own.runs().map(move |run| (slot, run)));
         let runs = own.filter(|(_, run)| !run.addresses.is_empty()).map(|(slot, run)| Endpoint {
             task: run.id(),
@@ -26,10 +25,10 @@ impl Node {
             phase: if run.is_ready() { EndpointPhase::Ready } else { EndpointPhase::Starting },
             addresses: run.addresses.clone(),
         });
-        let stopping = self.tasks.stopping().values().filter(|l| l.place.service == service);
+        let stopping = self.tasks.stopping().values().filter(|l| l.slot_id.service == service);
         let stopping = stopping.filter(|l| !l.addresses.is_empty()).map(|stopping| Endpoint {
             task: stopping.status.id,
-            slot: stopping.place.slot,
+            slot: stopping.slot_id.slot,
             phase: EndpointPhase::Draining,
             addresses: stopping.addresses.clone(),
         });
@@ -38,7 +37,7 @@ impl Node {
 
     pub(crate) fn publish_endpoints(&mut self, service: ServiceId, facts: &mut Vec<SignedFact>) {
         let mut parts: BTreeMap<u16, Vec<Endpoint>> = BTreeMap::new();
-        for endpoint in self.endpoints_here(service) {
+        for endpoint in self.local_endpoints(service) {
             parts.entry(part_of(endpoint.slot)).or_default().push(endpoint);
         }
         spill(&mut parts);
@@ -50,7 +49,7 @@ impl Node {
             .collect();
         for part in before.into_iter().filter(|part| !parts.contains_key(part)) {
             self.peers.endpoint_parts.remove(&(service, part));
-            self.take_own_endpoints(service, part, Vec::new());
+            self.apply_own_endpoints(service, part, Vec::new());
             facts.extend(self.peers.facts.publish(FactKey::Endpoints { service, part }, None));
         }
         for (part, endpoints) in parts {
@@ -59,7 +58,7 @@ impl Node {
             };
             if self.peers.endpoint_parts.get(&(service, part)) != Some(&bytes) {
                 self.peers.endpoint_parts.insert((service, part), bytes.clone());
-                self.take_own_endpoints(service, part, endpoints);
+                self.apply_own_endpoints(service, part, endpoints);
                 facts.extend(
                     self.peers.facts.publish(FactKey::Endpoints { service, part }, Some(bytes)),
                 );
@@ -67,24 +66,25 @@ impl Node {
         }
     }
 
-    fn take_own_endpoints(&mut self, service: ServiceId, part: u16, endpoints: Vec<Endpoint>) {
+    fn apply_own_endpoints(&mut self, service: ServiceId, part: u16, endpoints: Vec<Endpoint>) {
         if !self.view.is_shared() {
             self.view.set_endpoints(self.me, service, part, endpoints);
         }
     }
 }
 
-/// Tasks on many networks do not fit the fact of their slots. The rest goes into parts that no slot here has: who reads them
-/// puts all parts together.
+/// Moves endpoints that do not fit their part, because the tasks are on many networks, into unused part numbers.
+/// Readers merge all parts.
 fn spill(parts: &mut BTreeMap<u16, Vec<Endpoint>>) {
-    // On the wire, at most: the fact's own head, a task without its addresses, an address with its network.
+    // Upper bounds on the encoded size of the fact header, a task without addresses, and an address with its network.
     const HEAD_BYTES: usize = 8;
     const TASK_BYTES: usize = 40;
     const ADDRESS_BYTES: usize = 21;
     let mut rest = Vec::new();
     for endpoints in parts.values_mut() {
-        let most = endpoints.iter().map(|one| one.addresses.len()).max().unwrap_or(0);
-        let fit = ((MAX_FACT_BYTES - HEAD_BYTES) / (TASK_BYTES + most * ADDRESS_BYTES)).max(1);
+        let max_addresses = endpoints.iter().map(|one| one.addresses.len()).max().unwrap_or(0);
+        let fit =
+            ((MAX_FACT_BYTES - HEAD_BYTES) / (TASK_BYTES + max_addresses * ADDRESS_BYTES)).max(1);
         rest.extend(endpoints.chunks(fit).skip(1).map(<[Endpoint]>::to_vec));
         endpoints.truncate(fit);
     }

@@ -1,40 +1,40 @@
-//! Another process that bears this node's key: a copied disk, or a life of this node that it has forgotten.
+//! Handles another process that uses this node's key: a cloned disk, or an earlier run that this node has no record of.
 //!
-//! What the other one said under a higher incarnation stands, so this node draws one above it and says everything
-//! anew. Where the other one lives it does the same, and the two would take turns as fast as news travels, each turn
-//! told to everybody. So the first draw comes at once, for mostly nobody answers it, and each further one only after
-//! a pause that doubles up to a minute, with a part of it left to chance so that the two do not draw together.
+//! Facts with a higher incarnation win, so this node raises its incarnation above the other's and republishes
+//! everything. If the other process is alive it does the same, and the two would alternate as fast as gossip travels,
+//! broadcasting each round. The first raise is therefore immediate, since it is usually uncontested. Further raises use
+//! exponential backoff up to one minute, with jitter so that the two processes do not raise simultaneously.
 
 use membership::id::Incarnation;
 use membership::time::{Instant, Millis};
 
-/// The pause after the second draw.
-const FIRST_PAUSE: Millis = Millis(1_000);
-const LONGEST_PAUSE: Millis = Millis(60_000);
-/// When none was needed for this long, the next one is drawn at once again.
-const QUIET: Millis = Millis(180_000);
+/// The initial backoff.
+const INITIAL_BACKOFF: Millis = Millis(1_000);
+const MAX_BACKOFF: Millis = Millis(60_000);
+/// The backoff is reset after this long without a raise.
+const BACKOFF_RESET: Millis = Millis(180_000);
 
-/// What is heard of another process with this node's key.
+/// Tracks facts from another process with this node's key.
 #[derive(Debug, Default)]
 pub(crate) struct Impostor {
-    /// The highest incarnation that it spoke under and that is not outdone yet, and when it is to be.
+    /// The other process's highest incarnation that is not superseded yet, and when to supersede it.
     due: Option<(Incarnation, Instant)>,
-    /// When this node last outdid it, and the pause after that.
+    /// The time of the last raise, and the current backoff.
     last: Option<(Instant, Millis)>,
 }
 
 impl Impostor {
-    /// It spoke under this incarnation. `chance` is any number, drawn for this.
-    pub(crate) fn spoke(&mut self, incarnation: Incarnation, chance: u64, at: Instant) {
+    /// Records a fact with this incarnation. `jitter` is a random number.
+    pub(crate) fn observe(&mut self, incarnation: Incarnation, jitter: u64, at: Instant) {
         if let Some((highest, _)) = &mut self.due {
             *highest = (*highest).max(incarnation);
             return;
         }
         let after = match &mut self.last {
-            Some((last, pause)) if at.since(*last) < QUIET => {
-                *pause = Millis((pause.0 * 2).clamp(FIRST_PAUSE.0, LONGEST_PAUSE.0));
+            Some((last, pause)) if at.since(*last) < BACKOFF_RESET => {
+                *pause = Millis((pause.0 * 2).clamp(INITIAL_BACKOFF.0, MAX_BACKOFF.0));
                 let half = pause.0 / 2;
-                at.max(*last + Millis(half + chance % (half + 1)))
+                at.max(*last + Millis(half + jitter % (half + 1)))
             }
             _ => {
                 self.last = None;
@@ -44,7 +44,7 @@ impl Impostor {
         self.due = Some((incarnation, after));
     }
 
-    /// The incarnation to outdo, once it is time.
+    /// Returns the incarnation to supersede, if the raise is due.
     pub(crate) fn take_due(&mut self, at: Instant) -> Option<Incarnation> {
         let (incarnation, _) = self.due.take_if(|(_, due)| *due <= at)?;
         let pause = self.last.map_or(Millis::ZERO, |(_, pause)| pause);
@@ -64,12 +64,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_word_from_an_earlier_life_is_outdone_at_once_and_by_the_highest() {
+    fn highest_incarnation_of_an_earlier_run_is_superseded_immediately() {
         let mut impostor = Impostor::default();
         assert_eq!(impostor.take_due(Instant(5)), None);
-        impostor.spoke(Incarnation(7), 3, Instant(10));
-        impostor.spoke(Incarnation(9), 3, Instant(10));
-        impostor.spoke(Incarnation(8), 3, Instant(10));
+        impostor.observe(Incarnation(7), 3, Instant(10));
+        impostor.observe(Incarnation(9), 3, Instant(10));
+        impostor.observe(Incarnation(8), 3, Instant(10));
         assert_eq!(impostor.next_wake(), Some(Instant(10)));
         assert_eq!(impostor.take_due(Instant(10)), Some(Incarnation(9)));
         assert_eq!((impostor.take_due(Instant(99)), impostor.next_wake()), (None, None));
@@ -77,23 +77,23 @@ mod tests {
 
     proptest! {
         #[test]
-        fn one_that_answers_every_time_costs_a_draw_in_half_a_minute(chances: [u64; 60]) {
+        fn live_clone_causes_at_most_one_raise_per_half_minute(jitters: [u64; 60]) {
             let mut impostor = Impostor::default();
-            let mut draws = Vec::new();
+            let mut raises = Vec::new();
             let mut at = Instant(1_000);
-            for (n, chance) in (1u64..).zip(chances) {
-                impostor.spoke(Incarnation(n), chance, at);
+            for (n, jitter) in (1u64..).zip(jitters) {
+                impostor.observe(Incarnation(n), jitter, at);
                 at = at.max(impostor.next_wake().unwrap());
                 assert_eq!(impostor.take_due(at), Some(Incarnation(n)));
-                draws.push(at.0);
+                raises.push(at.0);
                 at += Millis(5);
             }
-            let pauses: Vec<u64> = draws.windows(2).map(|pair| pair[1] - pair[0]).collect();
+            let pauses: Vec<u64> = raises.windows(2).map(|pair| pair[1] - pair[0]).collect();
             prop_assert!(pauses[..3].iter().all(|pause| *pause <= 4_000), "{pauses:?}");
             prop_assert!(pauses[7..].iter().all(|p| (30_000..=60_000).contains(p)), "{pauses:?}");
-            // After minutes without one the next is drawn at once.
-            let later = at + QUIET;
-            impostor.spoke(Incarnation(99), 1, later);
+            // After minutes without a raise, the next one is immediate.
+            let later = at + BACKOFF_RESET;
+            impostor.observe(Incarnation(99), 1, later);
             prop_assert_eq!(impostor.next_wake(), Some(later));
         }
     }

@@ -1,15 +1,15 @@
-//! What peers say, and what is said to them: probes, facts, records, questions after a silence.
+//! Communication with peers: probes, facts, records and the initial sync.
 //!
-//! News is pushed at once. In a small cluster to everybody; in a larger one to a few, who pass on what
-//! is new to them (an epidemic with blind stop on the second hearing). What a push misses, chitchat
-//! (facts) and the comparison of roots (records) bring later.
+//! Updates are pushed immediately. In a small cluster they go to every member. In a larger one they go to a few
+//! members, which forward only updates that are new to them (an epidemic broadcast that stops on the second receipt).
+//! Anti-entropy repairs missed pushes later: chitchat for facts, and a comparison of root digests for records.
 
 mod clocks;
 mod endpoints;
 mod impostor;
+mod initial_sync;
 mod probing;
 mod publish;
-mod settling;
 pub(crate) mod state;
 
 use std::collections::BTreeSet;
@@ -26,16 +26,16 @@ use rand::seq::{IteratorRandom, SliceRandom};
 use crate::io::{Effect, Notice};
 use crate::node::Node;
 
-/// Up to this many members news goes to everybody directly, and nobody passes it on.
-const DIRECT: usize = 16;
-/// To how many members news goes first in larger clusters, and to how many each passes it on.
+/// With up to this many peers, updates are sent directly to all of them and are not forwarded.
+const MAX_DIRECT_PEERS: usize = 16;
+/// In larger clusters, the number of members that each update is sent or forwarded to.
 const FANOUT: usize = 4;
-/// How far above another process with this node's key a new incarnation lies at most.
-const RAISE_STEPS: u64 = 1_000;
-/// How many peers a node of a larger cluster asks for all that they know, when it starts or stood still. One answer is enough; were
-/// all asked, many that start together would have nothing else to do.
-const ASKED: usize = 5;
-/// How many facts go into one message.
+/// Upper bound on the random step by which a new incarnation exceeds that of another process with this node's key.
+const MAX_RAISE_STEP: u64 = 1_000;
+/// In larger clusters, the number of peers asked for all their facts during the initial sync. One response is enough,
+/// and asking all peers would overload the cluster when many nodes start together.
+const INITIAL_SYNC_PEERS: usize = 5;
+/// Maximum number of facts per message.
 const FACTS_PER_MESSAGE: usize = 64;
 
 impl Node {
@@ -43,10 +43,10 @@ impl Node {
         self.out.push(Effect::Send { to, message });
     }
 
-    /// Asks a peer for all that it knows. In a larger cluster only whoever has to hear it before it acts does: the others learn by
-    /// gossip what they miss, which begins with each connection.
-    pub(crate) fn ask_for_facts(&mut self, peer: NodeId) {
-        if !self.passes_on() || self.peers.settling.asks(ASKED) {
+    /// Requests all facts from a peer. In a larger cluster only a node in its initial sync does so. Other nodes catch
+    /// up by gossip, which starts with each connection.
+    pub(crate) fn request_facts(&mut self, peer: NodeId) {
+        if !self.forwards_updates() || self.peers.initial_sync.try_request(INITIAL_SYNC_PEERS) {
             self.send(peer, Message::Hello { want_facts: true });
         }
     }
@@ -55,10 +55,10 @@ impl Node {
         if !want_facts {
             return;
         }
-        // What it said itself among them: with an old copy of its disk it may not know that it has.
+        // Include the peer's own facts: if it was restored from an old disk, it may not know that it published them.
         let facts = self.peers.facts.all().chain(self.view.facts().all());
         let facts: Vec<SignedFact> =
-            facts.filter(|fact| self.understands(from, fact)).cloned().collect();
+            facts.filter(|fact| self.peer_supports(from, fact)).cloned().collect();
         let count = u32::try_from(facts.len()).unwrap_or(u32::MAX);
         for part in facts.chunks(FACTS_PER_MESSAGE) {
             self.send(from, Message::Facts(part.to_vec()));
@@ -66,15 +66,15 @@ impl Node {
         self.send(from, Message::Welcome { facts: count });
     }
 
-    /// A node that stood still asks those it is connected to once more.
-    pub(crate) fn ask_peers_again(&mut self, now: Now) {
-        self.peers.settling.again(now.at, self.settings.settle);
+    /// Restarts the initial sync with the connected peers, for example after a freeze.
+    pub(crate) fn resync_with_peers(&mut self, now: Now) {
+        self.peers.initial_sync.restart(now.at, self.settings.initial_sync_timeout);
         let mut peers: Vec<NodeId> = self.peers.connected.iter().copied().collect();
-        if self.passes_on() {
+        if self.forwards_updates() {
             peers.shuffle(&mut self.rng);
         }
         for peer in peers {
-            self.greet(peer);
+            self.start_peer_sync(peer);
         }
     }
 
@@ -83,33 +83,33 @@ impl Node {
         if let Some(peer) = peer {
             let root = sync::start(self.view.registers());
             self.send(peer, Message::Sync(root));
-            self.tell_time(peer, true, now);
-            self.tell_later_lives(peer);
+            self.send_time(peer, true, now);
+            self.send_newer_incarnations(peer);
         }
     }
 
-    /// The members that news goes to.
-    pub(crate) fn audience(&mut self, except: Option<NodeId>) -> Vec<NodeId> {
+    /// Selects the members to push an update to.
+    pub(crate) fn push_targets(&mut self, except: Option<NodeId>) -> Vec<NodeId> {
         let live: BTreeSet<NodeId> = self
             .view
             .members()
             .iter()
-            .filter(|(id, k)| *id != self.me && Some(*id) != except && k.belongs())
+            .filter(|(id, k)| *id != self.me && Some(*id) != except && k.is_member())
             .filter(|(id, k)| k.state.holds_claims() || self.peers.connected.contains(id))
             .map(|(id, _)| id)
             .collect();
-        if live.len() <= DIRECT {
+        if live.len() <= MAX_DIRECT_PEERS {
             return live.into_iter().collect();
         }
         live.into_iter().sample(&mut self.rng, FANOUT)
     }
 
-    pub(crate) fn passes_on(&self) -> bool {
-        self.view.members().count() > DIRECT + 1
+    pub(crate) fn forwards_updates(&self) -> bool {
+        self.view.members().count() > MAX_DIRECT_PEERS + 1
     }
 
-    /// This node's own news: into chitchat, and to peers at once.
-    pub(crate) fn spread_facts(&mut self, facts: Vec<SignedFact>) {
+    /// Publishes this node's facts to chitchat and pushes them to peers immediately.
+    pub(crate) fn push_facts(&mut self, facts: Vec<SignedFact>) {
         if facts.is_empty() {
             return;
         }
@@ -117,79 +117,79 @@ impl Node {
             self.out.push(Effect::Publish(fact.clone()));
         }
         if self.view.is_shared() {
-            // Whoever keeps it hands the news on.
+            // The owner of a shared view distributes the facts.
             return;
         }
-        let audience = self.audience(None);
+        let push_targets = self.push_targets(None);
         for part in facts.chunks(FACTS_PER_MESSAGE) {
-            for peer in &audience {
-                let known = part.iter().filter(|fact| self.understands(*peer, fact));
-                let known: Vec<SignedFact> = known.cloned().collect();
-                if !known.is_empty() {
-                    self.send(*peer, Message::Facts(known));
+            for peer in &push_targets {
+                let supported = part.iter().filter(|fact| self.peer_supports(*peer, fact));
+                let supported: Vec<SignedFact> = supported.cloned().collect();
+                if !supported.is_empty() {
+                    self.send(*peer, Message::Facts(supported));
                 }
             }
         }
     }
 
-    /// Whether a peer can read a fact: one of an older version could not read the message that holds it. What it
-    /// misses comes by gossip, when it has become newer.
-    fn understands(&self, peer: NodeId, fact: &SignedFact) -> bool {
+    /// Whether a peer's protocol version supports a fact. An older peer could not decode the message that contains it.
+    /// The peer receives skipped facts by gossip after it is upgraded.
+    fn peer_supports(&self, peer: NodeId, fact: &SignedFact) -> bool {
         let needed = fact.key.since_protocol();
-        let profile = self.view.members().get(peer).and_then(|known| known.profile.as_ref());
+        let profile = self.view.members().get(peer).and_then(|member| member.profile.as_ref());
         needed == 1 || profile.is_some_and(|profile| profile.protocol_version >= needed)
     }
 
-    pub(crate) fn spread_records(
+    pub(crate) fn push_records(
         &mut self,
         records: &[Record],
         confirm: bool,
         except: Option<NodeId>,
     ) {
-        for peer in self.audience(except) {
+        for peer in self.push_targets(except) {
             self.send(peer, Message::Records { records: records.to_vec(), confirm });
         }
     }
 
-    /// A verified fact, from chitchat (`from` is `None`) or pushed by a peer. Whether it is news.
+    /// Handles a verified fact from chitchat (`from` is `None`) or pushed by a peer. Returns whether the fact is new.
     pub(crate) fn on_fact(&mut self, fact: SignedFact, from: Option<NodeId>, now: Now) -> bool {
         if self.view.is_forgotten(&fact.key) {
             return false;
         }
         if fact.owner == self.me {
-            // Not from this process: an older life of it, or a clone.
+            // Not from this process, so it comes from an earlier run or a clone.
             self.on_own_fact(&fact, now);
             return true;
         }
         if !self.view.keep_if_newer(&fact) {
             return false;
         }
-        if from.is_some() && self.passes_on() {
-            for peer in self.audience(from) {
-                if self.understands(peer, &fact) {
+        if from.is_some() && self.forwards_updates() {
+            for peer in self.push_targets(from) {
+                if self.peer_supports(peer, &fact) {
                     self.send(peer, Message::Facts(vec![fact.clone()]));
                 }
             }
         }
-        if let Err(error) = self.view.take_fact(&fact, now) {
+        if let Err(error) = self.view.apply_fact(&fact, now) {
             let text = format!(
-                "a fact of node {} under {:?} cannot be read: {error}; what it said before stands",
+                "a fact of node {} under {:?} cannot be decoded: {error}; its previous value stays in effect",
                 fact.owner, fact.key
             );
             self.out.push(Effect::Notice(Notice::Warning { text }));
         }
-        if fact.key == FactKey::Edges && !self.passes_on() {
-            self.tell_later_lives(fact.owner);
+        if fact.key == FactKey::Edges && !self.forwards_updates() {
+            self.send_newer_incarnations(fact.owner);
         }
         true
     }
 
-    /// A member that died soon after it had begun a new life was heard by some only, and nobody who says it again
-    /// is left. Its observers would accuse different lives of it for ever, and never agree: who has heard of the later
-    /// one hands on what it said. To everybody who misses it in small clusters; in larger ones whoever compares
-    /// records with that observer next does.
-    fn tell_later_lives(&mut self, accuser: NodeId) {
-        let accused = self.view.jury().accused_in_an_earlier_life(accuser);
+    /// Sends an observer the latest fact of each member that it reports down under an old incarnation. If a member dies
+    /// soon after raising its incarnation, only some nodes learn of the raise, and the member cannot repeat it. Its
+    /// observers would then accuse different incarnations forever and never agree. In small clusters every node that
+    /// knows the newer incarnation sends it; in larger ones, the next node that syncs records with the observer does.
+    fn send_newer_incarnations(&mut self, accuser: NodeId) {
+        let accused = self.view.aggregator().stale_accusations(accuser);
         let facts: Vec<SignedFact> =
             accused.filter_map(|id| self.view.facts().latest(id).cloned()).collect();
         for part in facts.chunks(FACTS_PER_MESSAGE) {
@@ -198,36 +198,37 @@ impl Node {
     }
 
     fn on_own_fact(&mut self, fact: &SignedFact, now: Now) {
-        // The slots that it held in an earlier life it may have forgotten, and their epochs.
+        // This node may have no record of the slots and epochs that it claimed in an earlier run.
         self.view.remember_epochs(fact);
-        if !self.peers.facts.said(fact) {
-            self.peers.impostor.spoke(fact.incarnation, self.rng.random(), now.at);
+        if !self.peers.facts.may_have_published(fact) {
+            self.peers.impostor.observe(fact.incarnation, self.rng.random(), now.at);
         }
     }
 
-    /// Draws a new incarnation where another process speaks with this node's key, unless one is on its way.
-    pub(crate) fn outdo_impostor(&mut self, now: Now) {
+    /// Raises the incarnation if another process uses this node's key, unless a raise is already in progress.
+    pub(crate) fn supersede_impostor(&mut self, now: Now) {
         if self.peers.raising {
             return;
         }
-        let Some(heard) = self.peers.impostor.take_due(now.at) else { return };
+        let Some(observed) = self.peers.impostor.take_due(now.at) else { return };
         let own = self.peers.facts.incarnation();
-        if heard < own {
-            // Outdone meanwhile for another reason.
+        if observed < own {
+            // The incarnation has since been raised for another reason.
             return;
         }
         let text = format!(
             "another host uses this node's identity (incarnation {} there, {} here): was this machine cloned? Stop shoal on the copy, delete its data directory and start it again",
-            heard.0, own.0,
+            observed.0, own.0,
         );
         self.out.push(Effect::Notice(Notice::Warning { text }));
-        // Both hear of each other and may draw at the same moment: by chance one is well above the other.
-        let step = self.rng.random_range(0..RAISE_STEPS);
-        self.raise_incarnation(Incarnation(heard.0.saturating_add(step)));
+        // Both processes may raise at the same moment. A random step makes a tie unlikely.
+        let step = self.rng.random_range(0..MAX_RAISE_STEP);
+        self.raise_incarnation(Incarnation(observed.0.saturating_add(step)));
     }
 
-    /// Takes what peers say of who is there, and compares records. Whether anything may follow from it but what is answered here.
-    pub(crate) fn answer(&mut self, from: NodeId, message: Message, now: Now) -> bool {
+    /// Handles probe, fact, clock and sync messages. Returns whether the message may need work beyond the reply sent
+    /// here.
+    pub(crate) fn on_peer_message(&mut self, from: NodeId, message: Message, now: Now) -> bool {
         match message {
             Message::Ping { seq } => {
                 self.send(from, Message::Ack { seq });
@@ -235,23 +236,32 @@ impl Node {
             }
             Message::Ack { seq } => {
                 if let Some(action) =
-                    self.peers.detector.on_ack(self.view.jury_mut(), from, seq, now.at)
+                    self.peers.detector.on_ack(self.view.aggregator_mut(), from, seq, now.at)
                 {
                     self.probe_action(action);
                 }
-                return self.peers.detector.is_stirred();
+                return self.peers.detector.needs_tick();
             }
             Message::PingFor { seq, target } => {
-                if let Some(action) =
-                    self.peers.detector.on_ping_for(self.view.jury(), from, seq, target, now.at)
-                {
+                if let Some(action) = self.peers.detector.on_ping_for(
+                    self.view.aggregator(),
+                    from,
+                    seq,
+                    target,
+                    now.at,
+                ) {
                     self.probe_action(action);
                 }
-                return self.peers.detector.is_stirred();
+                return self.peers.detector.needs_tick();
             }
             Message::IndirectAck { seq, target } => {
-                self.peers.detector.on_indirect_ack(self.view.jury_mut(), target, seq, now.at);
-                return self.peers.detector.is_stirred();
+                self.peers.detector.on_indirect_ack(
+                    self.view.aggregator_mut(),
+                    target,
+                    seq,
+                    now.at,
+                );
+                return self.peers.detector.needs_tick();
             }
             Message::Sync(step) => {
                 for message in sync::answer(self.view.registers(), &step) {
@@ -261,21 +271,21 @@ impl Node {
             }
             Message::Facts(facts) => {
                 let count = u32::try_from(facts.len()).unwrap_or(u32::MAX);
-                let mut news = self.peers.is_settling();
+                let mut changed = self.peers.in_initial_sync();
                 for fact in facts {
-                    news |= self.on_fact(fact, Some(from), now);
+                    changed |= self.on_fact(fact, Some(from), now);
                 }
-                self.peers.settling.on_facts(from, count);
-                return news;
+                self.peers.initial_sync.on_facts(from, count);
+                return changed;
             }
             Message::Hello { want_facts } => self.on_hello(from, want_facts),
             Message::Welcome { facts } => {
-                self.peers.settling.announced(from, facts);
-                // Its profile is among them: from now on it is known whether it understands.
-                self.tell_time(from, true, now);
+                self.peers.initial_sync.on_announced(from, facts);
+                // The peer's profile was among the facts, so its protocol version is now known.
+                self.send_time(from, true, now);
             }
             Message::Time { wall, asks } => self.on_time(from, wall, asks, now),
-            // For the rooms above.
+            // Handled by higher-level modules.
             Message::Records { .. }
             | Message::Stored(_)
             | Message::Load(_)
@@ -290,16 +300,20 @@ impl Node {
         true
     }
 
-    /// Asks a peer for its facts, and compares records with it.
-    pub(crate) fn greet(&mut self, peer: NodeId) {
-        self.ask_for_facts(peer);
+    /// Requests a peer's facts and starts a record sync with it.
+    pub(crate) fn start_peer_sync(&mut self, peer: NodeId) {
+        self.request_facts(peer);
         let root = sync::start(self.view.registers());
         self.send(peer, Message::Sync(root));
     }
 
     pub(crate) fn node_name(&self, id: NodeId) -> String {
-        let name =
-            self.view.members().get(id).map(crate::view::members::Known::name).unwrap_or_default();
+        let name = self
+            .view
+            .members()
+            .get(id)
+            .map(crate::view::members::MemberEntry::name)
+            .unwrap_or_default();
         if name.is_empty() { id.to_string() } else { name }
     }
 }

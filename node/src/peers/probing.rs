@@ -1,5 +1,5 @@
-//! What a node makes of its probes: it asks the others, doubts itself when it was late or few answer, tells what it found,
-//! and turns the verdicts that follow from everybody's reports into work.
+//! Drives the failure detector: sends probes, publishes their results, and reports when failover is suspended because
+//! this node stalled or reaches few peers.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -11,38 +11,38 @@ use membership::time::{Millis, Now};
 
 use crate::io::{Effect, Notice};
 use crate::node::Node;
-use crate::view::losses::{BRAKE_WINDOW, braked};
+use crate::view::losses::{THROTTLE_WINDOW, throttle_reason};
 
 impl Node {
-    /// Tells when takeovers are held back, and why, and when they are not any more.
-    pub(crate) fn notice_holding_back(&mut self, now: Now) {
-        let held_back = if self.peers.holds_back(now.at) {
+    /// Emits a notice, with the reason, when failover is suspended or resumes.
+    pub(crate) fn report_failover_suspension(&mut self, now: Now) {
+        let suspension = if self.peers.is_failover_suspended(now.at) {
             let at_most = self.settings.timing.self_suspect_hold;
-            Some(("it cannot reach most of the others and doubts itself".to_owned(), at_most))
-        } else if self.peers.is_settling() {
-            let reason = "it asks its peers what they run before it takes anything over";
-            Some((reason.to_owned(), self.settings.settle))
+            Some(("most peers are unreachable, so this node may be isolated".to_owned(), at_most))
+        } else if self.peers.in_initial_sync() {
+            let reason = "it is syncing with its peers before taking over any replicas";
+            Some((reason.to_owned(), self.settings.initial_sync_timeout))
         } else if self.view.losses().any(now.at) {
             let members = self.view.members().count();
-            let spread = self.view.losses().brake(members, now.at);
-            spread.map(|spread| (braked(members, spread), BRAKE_WINDOW))
+            let spread = self.view.losses().throttle(members, now.at);
+            spread.map(|spread| (throttle_reason(members, spread), THROTTLE_WINDOW))
         } else {
             None
         };
-        let reason = held_back.as_ref().map(|(reason, _)| reason);
-        if reason == self.peers.held_back.as_ref() {
+        let reason = suspension.as_ref().map(|(reason, _)| reason);
+        if reason == self.peers.suspension_reason.as_ref() {
             return;
         }
-        let before = std::mem::replace(&mut self.peers.held_back, reason.cloned());
-        let on = held_back.is_some();
+        let before = std::mem::replace(&mut self.peers.suspension_reason, reason.cloned());
+        let on = suspension.is_some();
         let (reason, at_most) =
-            held_back.unwrap_or_else(|| (before.unwrap_or_default(), Millis::ZERO));
-        self.out.push(Effect::Notice(Notice::HoldingBack { on, reason, at_most }));
-        self.look_at_all();
+            suspension.unwrap_or_else(|| (before.unwrap_or_default(), Millis::ZERO));
+        self.out.push(Effect::Notice(Notice::FailoverSuspended { on, reason, at_most }));
+        self.mark_all_dirty();
     }
 
     pub(crate) fn probe(&mut self, now: Now) {
-        let actions = self.peers.detector.tick(self.view.jury_mut(), now.at, &mut self.rng);
+        let actions = self.peers.detector.tick(self.view.aggregator_mut(), now.at, &mut self.rng);
         for action in actions {
             self.probe_action(action);
         }
@@ -54,7 +54,8 @@ impl Node {
         }
     }
 
-    /// Asks for a new incarnation above this one, once until it has come: each costs a write.
+    /// Requests an incarnation higher than `above`. Only one request is in flight at a time, because each costs a disk
+    /// write.
     pub(crate) fn raise_incarnation(&mut self, above: Incarnation) {
         if !std::mem::replace(&mut self.peers.raising, true) {
             self.out.push(Effect::RaiseIncarnation { above });
@@ -71,23 +72,23 @@ impl Node {
                 (to, Message::IndirectAck { seq, target })
             }
             ProbeAction::AskHost { target } => {
-                self.out.push(Effect::AskHost { target });
+                self.out.push(Effect::ProbeHost { target });
                 return;
             }
         };
         self.out.push(Effect::Send { to, message });
     }
 
-    /// Whom to probe, whom to stay connected to and whom to refuse.
-    pub(crate) fn follow_members(&mut self) {
-        self.view.seat_jury();
-        self.peers.detector.follow(self.view.jury_mut());
+    /// Updates the sets of members to probe, to stay connected to and to refuse.
+    pub(crate) fn update_peer_lists(&mut self) {
+        self.view.update_aggregator_members();
+        self.peers.detector.follow(self.view.aggregator_mut());
         self.forget_clocks();
         let peers: BTreeMap<NodeId, SocketAddr> = self
             .view
             .members()
             .iter()
-            .filter(|(id, k)| *id != self.me && k.belongs())
+            .filter(|(id, k)| *id != self.me && k.is_member())
             .filter_map(|(id, k)| Some((id, k.addr()?)))
             .collect();
         self.out.push(Effect::Peers(peers));
@@ -105,14 +106,15 @@ impl Node {
         self.out.push(Effect::Refuse(refused));
     }
 
-    /// A member that was down is back: what it said before is old news until it has been asked.
-    pub(crate) fn welcome_back(&mut self, id: NodeId, now: Now) {
-        self.peers.returned.insert(id, now.at + self.settings.settle);
-        self.ask_for_facts(id);
+    /// Handles a member that is back from down. Its earlier facts are treated as stale until it has had time to resend
+    /// them.
+    pub(crate) fn on_member_returned(&mut self, id: NodeId, now: Now) {
+        self.peers.returned.insert(id, now.at + self.settings.initial_sync_timeout);
+        self.request_facts(id);
     }
 
-    /// The host of a member that is silent was asked.
+    /// Handles the result of probing the host of an unresponsive member.
     pub(crate) fn on_host_answer(&mut self, target: NodeId, refused: bool, now: Now) {
-        self.peers.detector.on_host_answer(self.view.jury_mut(), target, refused, now.at);
+        self.peers.detector.on_host_answer(self.view.aggregator_mut(), target, refused, now.at);
     }
 }

@@ -1,4 +1,4 @@
-//! What this node says about itself: profile, health, edges, claims and history as signed facts.
+//! Publishes this node's profile, health, edges, claims and task history as signed facts.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,10 +13,10 @@ use crate::io::{Effect, Notice};
 use crate::node::Node;
 use crate::slot::{Claim, ClaimPart, History, Slot};
 
-/// Slots of one service that share a part: few enough that a part fits a fact, many enough that a
-/// service of a hundred replicas is a handful of facts.
+/// The number of a service's slots per part: small enough for a part to fit in a fact, and large enough that a hundred
+/// replicas need only a few facts.
 const SLOTS_PER_PART: u32 = 24;
-/// What is left of texts when a part would be too large.
+/// The length in bytes that messages are truncated to if a part is too large.
 const TRIMMED_TEXT: usize = 40;
 
 impl Node {
@@ -25,7 +25,7 @@ impl Node {
             Ok(bytes) => self.peers.facts.publish(key, Some(bytes)),
             Err(error) => {
                 let text = format!(
-                    "this node's fact {key:?} could not be published: {error}; peers keep what it said before"
+                    "this node's fact {key:?} could not be published: {error}; peers keep its previous value"
                 );
                 self.out.push(Effect::Notice(Notice::Warning { text }));
                 None
@@ -35,28 +35,28 @@ impl Node {
 
     pub(crate) fn publish_profile(&mut self, now: Now) {
         let profile = self.peers.profile.clone();
-        self.view.take_own_profile(&profile, self.peers.facts.incarnation(), now);
+        self.view.apply_own_profile(&profile, self.peers.facts.incarnation(), now);
         let wireguard = self.peers.wireguard;
         let facts = [
             self.publish(FactKey::Profile, &profile),
             wireguard.and_then(|wireguard| self.publish(FactKey::Wireguard, &wireguard)),
         ];
-        self.spread_facts(facts.into_iter().flatten().collect());
+        self.push_facts(facts.into_iter().flatten().collect());
     }
 
     pub(crate) fn publish_health(&mut self, now: Now) {
         let health = self.health();
-        self.view.take_own_health(&health, now);
+        self.view.apply_own_health(&health, now);
         let fact = self.publish(FactKey::Health, &health);
-        self.spread_facts(fact.into_iter().collect());
+        self.push_facts(fact.into_iter().collect());
     }
 
     pub(crate) fn publish_report(&mut self, report: &EdgeReport) {
         let fact = self.publish(FactKey::Edges, report);
-        self.spread_facts(fact.into_iter().collect());
+        self.push_facts(fact.into_iter().collect());
     }
 
-    /// Tells the others which of this node's claims and ended tasks changed.
+    /// Publishes the changes to this node's claims, endpoints and task history.
     pub(crate) fn publish_changes(&mut self) {
         let changed = self.tasks.take_changed();
         let mut facts = Vec::new();
@@ -72,7 +72,7 @@ impl Node {
                 facts.push(fact);
             }
         }
-        self.spread_facts(facts);
+        self.push_facts(facts);
     }
 
     fn publish_claims(
@@ -116,7 +116,7 @@ impl Node {
             if ended.is_empty() {
                 return self.peers.facts.publish(key, None);
             }
-            // Oldest first to go when it does not fit.
+            // Drop the oldest entries until the history fits.
             match wire::encode(&History { ended: ended.clone() }) {
                 Ok(bytes) if bytes.len() <= MAX_FACT_BYTES => {
                     return self.peers.facts.publish(key, Some(bytes));
@@ -137,14 +137,14 @@ impl Node {
         Health {
             engine: self.tasks.engine().clone(),
             leaving: self.peers.is_leaving(),
-            settling: self.peers.is_settling(),
+            settling: self.peers.in_initial_sync(),
             reserved: self.reserved_by(self.occupied()),
             root: self.view.registers().root(),
         }
     }
 
     pub(crate) fn forget_removed(&mut self) {
-        // Whoever keeps a view for several has them all forget at one time.
+        // The owner of a shared view does this once for all nodes.
         if !self.view.is_shared() {
             for removed in self.view.forget_removed() {
                 self.peers.facts.forget(removed);
@@ -152,20 +152,20 @@ impl Node {
         }
     }
 
-    /// Says everything once more.
+    /// Republishes all of this node's facts.
     pub(crate) fn republish(&mut self) {
         let facts = self.peers.facts.republish();
-        self.spread_facts(facts);
+        self.push_facts(facts);
     }
 
-    /// Says something that another room has put into bytes, or takes it back.
+    /// Publishes a fact that another module has encoded, or retracts it if `value` is `None`.
     pub(crate) fn publish_bytes(&mut self, key: FactKey, value: Option<Vec<u8>>) {
         let fact = self.peers.facts.publish(key, value);
-        self.spread_facts(fact.into_iter().collect());
+        self.push_facts(fact.into_iter().collect());
     }
 }
 
-/// In which part of a service's facts a slot is told of.
+/// The part of a service's facts that a slot is published in.
 pub(crate) fn part_of(slot: Slot) -> u16 {
     let part = match slot {
         Slot::Index(index) => index / SLOTS_PER_PART,

@@ -1,4 +1,4 @@
-//! What a node keeps about its peers and about what it has told them, and what other rooms may ask of that.
+//! State about peers and about the facts published to them, with accessors for other modules.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,50 +7,50 @@ use membership::id::{NodeId, ServiceId};
 use membership::member::Profile;
 use membership::time::{Instant, Millis};
 
-use crate::io::network::picture::Wireguard;
-use crate::node::Start;
+use crate::io::network::config::Wireguard;
+use crate::node::NodeInit;
 use crate::peers::clocks::Clocks;
 use crate::peers::impostor::Impostor;
-use crate::peers::settling::Settling;
-use crate::view::facts::{Published, Sign};
+use crate::peers::initial_sync::InitialSync;
+use crate::view::facts::{PublishedFacts, Sign};
 use crate::view::members::Members;
 
 #[derive(Debug)]
 pub(crate) struct Peers {
     pub(super) detector: Detector,
-    /// What it says about itself.
-    pub(super) facts: Published,
-    pub(super) settling: Settling,
-    /// Members that came back from down, and until when what they said before that is only old news.
+    /// This node's published facts.
+    pub(super) facts: PublishedFacts,
+    pub(super) initial_sync: InitialSync,
+    /// Members that came back from down, each with the time until which its earlier facts are treated as stale.
     pub(super) returned: BTreeMap<NodeId, Instant>,
-    /// A new incarnation was asked for and has not come yet.
+    /// Whether a new incarnation was requested and is still pending.
     pub(super) raising: bool,
     pub(super) impostor: Impostor,
-    /// Why takeovers are held back, as operators were told.
-    pub(super) held_back: Option<String>,
+    /// The reason for suspending failover that was last reported to operators.
+    pub(super) suspension_reason: Option<String>,
     pub(super) connected: BTreeSet<NodeId>,
     pub(super) profile: Profile,
     pub(super) wireguard: Option<Wireguard>,
-    /// What the members' wall clocks show.
+    /// The members' wall clocks.
     pub(super) clocks: Clocks,
     pub(super) parts: BTreeMap<(ServiceId, u16), Vec<u8>>,
-    /// As `parts`, of what it says of its tasks' addresses.
+    /// Like `parts`, for the endpoints of this node's tasks.
     pub(super) endpoint_parts: BTreeMap<(ServiceId, u16), Vec<u8>>,
-    /// An operator has told this node to leave.
+    /// Whether an operator has told this node to leave the cluster.
     leaving: bool,
 }
 
 impl Peers {
-    pub(crate) fn new(start: &Start, signer: Box<dyn Sign>) -> Self {
+    pub(crate) fn new(start: &NodeInit, signer: Box<dyn Sign>) -> Self {
         let now = start.now;
         Self {
             detector: Detector::new(start.me, start.settings.timing),
-            facts: Published::new(start.me, start.cell, start.incarnation, signer),
-            settling: Settling::at_start(now.at, start.settings.settle),
+            facts: PublishedFacts::new(start.me, start.cell, start.incarnation, signer),
+            initial_sync: InitialSync::at_start(now.at, start.settings.initial_sync_timeout),
             returned: BTreeMap::new(),
             raising: false,
             impostor: Impostor::default(),
-            held_back: None,
+            suspension_reason: None,
             connected: BTreeSet::new(),
             profile: start.profile.clone(),
             wireguard: start.wireguard,
@@ -61,19 +61,24 @@ impl Peers {
         }
     }
 
-    /// This node asks its peers before it takes anything over.
-    pub(crate) fn is_settling(&self) -> bool {
-        self.settling.on()
+    /// Whether the initial sync is in progress. The node takes nothing over until it completes.
+    pub(crate) fn in_initial_sync(&self) -> bool {
+        self.initial_sync.is_active()
     }
 
-    /// The runtime has said what it runs.
+    /// Records that the runtime has listed its containers.
     pub(crate) fn engine_listed(&mut self) {
-        self.settling.listed = true;
+        self.initial_sync.listed = true;
     }
 
-    /// True once, when the asking is over.
-    pub(crate) fn settle(&mut self, me: NodeId, members: &Members, at: Instant) -> bool {
-        self.settling.advance(me, members, at)
+    /// Returns `true` once, when the initial sync completes.
+    pub(crate) fn advance_initial_sync(
+        &mut self,
+        me: NodeId,
+        members: &Members,
+        at: Instant,
+    ) -> bool {
+        self.initial_sync.advance(me, members, at)
     }
 
     pub(crate) fn is_leaving(&self) -> bool {
@@ -84,17 +89,17 @@ impl Peers {
         self.leaving = leaving;
     }
 
-    /// This node may be the one that is cut off.
-    pub(crate) fn holds_back(&self, at: Instant) -> bool {
-        self.detector.holds_back(at)
+    /// Whether failover is suspended because this node may be isolated.
+    pub(crate) fn is_failover_suspended(&self, at: Instant) -> bool {
+        self.detector.is_failover_suspended(at)
     }
 
     pub(crate) fn is_probing(&self) -> bool {
         self.detector.is_probing()
     }
 
-    /// Who has not answered meanwhile is not to blame.
-    pub(crate) fn was_late(&mut self, by: Millis, at: Instant) {
+    /// Reports a stall of this node, so that probes that timed out during it do not count against peers.
+    pub(crate) fn on_stall(&mut self, by: Millis, at: Instant) {
         self.detector.on_late(by, at);
     }
 
@@ -110,8 +115,8 @@ impl Peers {
         }
     }
 
-    /// Until when that is old news which a member said before it was down.
-    pub(crate) fn doubted_until(&self, member: NodeId, at: Instant) -> Option<Instant> {
+    /// The time until which the facts that a member published before it was down are treated as stale.
+    pub(crate) fn stale_until(&self, member: NodeId, at: Instant) -> Option<Instant> {
         self.returned.get(&member).copied().filter(|until| at < *until)
     }
 
@@ -119,7 +124,7 @@ impl Peers {
         self.returned.retain(|_, until| at < *until);
     }
 
-    /// What this node says that it is.
+    /// This node's profile.
     pub(crate) fn profile(&self) -> &Profile {
         &self.profile
     }
@@ -133,14 +138,14 @@ impl Peers {
     }
 
     pub(crate) fn next_wake(&self) -> Instant {
-        let outdo = self.impostor.next_wake().filter(|_| !self.raising);
-        outdo
+        let raise_at = self.impostor.next_wake().filter(|_| !self.raising);
+        raise_at
             .into_iter()
-            .chain(self.settling.next_wake())
+            .chain(self.initial_sync.next_wake())
             .fold(self.detector.next_wake(), Instant::min)
     }
 
-    /// Whether it had another value.
+    /// Sets a profile label, or removes it if `value` is empty. Returns whether the label changed.
     pub(crate) fn set_label(&mut self, key: &str, value: &str) -> bool {
         let old = if value.is_empty() {
             self.profile.labels.remove(key)

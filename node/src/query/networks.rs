@@ -1,4 +1,4 @@
-//! Networks as readers see them.
+//! Read-only queries about networks.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -8,13 +8,13 @@ use membership::id::{NetworkId, NodeId, ServiceId, TaskId};
 use membership::time::Wall;
 use serde_json::Value;
 
-use crate::desired::apart::{Apart, is_apart};
+use crate::desired::local_networks::{LocalNetwork, is_engine_local};
 use crate::desired::networks::Network;
-use crate::io::network::picture::Subnet;
-use crate::network::kernel::wireguard::Way;
+use crate::io::network::config::Subnet;
+use crate::network::kernel::wireguard::OverlayTransport;
 use crate::node::Node;
 
-/// A network of the whole cluster.
+/// A cluster network.
 #[derive(Clone, Debug, PartialEq)]
 pub struct NetworkInfo {
     pub id: NetworkId,
@@ -22,39 +22,39 @@ pub struct NetworkInfo {
     pub created: Wall,
     pub updated: Wall,
     pub name: String,
-    /// As the client sent it when it was created.
+    /// The spec that the client sent at creation.
     pub spec: Arc<Value>,
     pub subnet: Subnet,
-    /// Names it in packets between hosts.
+    /// The VXLAN network identifier.
     pub vni: u32,
-    /// What leaves a host is encrypted, whether it was asked for or decided.
+    /// Whether traffic between hosts is encrypted, by request or automatically.
     pub encrypted: bool,
-    /// How packets travel from this node to the others; where it has no packets to send, how they would.
-    pub way: Way,
-    /// The node's own address on it, where the node is on it.
+    /// The transport that this node uses, or would use, to reach other nodes.
+    pub transport: OverlayTransport,
+    /// This node's address on the network, if it has one.
     pub gateway: Option<Ipv4Addr>,
-    /// Why nothing can be attached to it.
+    /// The reason why nothing can be attached to the network.
     pub unusable: Option<String>,
     pub shadowed_by: Option<NetworkId>,
-    /// The virtual addresses of services.
+    /// The virtual IP of each service.
     pub services: BTreeMap<ServiceId, Ipv4Addr>,
-    /// The addresses of tasks, with where they run.
+    /// The node and address of each task.
     pub tasks: BTreeMap<TaskId, (NodeId, Ipv4Addr)>,
 }
 
-/// One that engines make for themselves: of addresses and packets there is nothing to say.
-fn apart_view(apart: &Apart) -> NetworkInfo {
+/// Describes an engine-local network. The address and transport fields are placeholders.
+fn engine_local_view(local: &LocalNetwork) -> NetworkInfo {
     NetworkInfo {
-        id: apart.id,
-        version: apart.stamp.index().max(1),
-        created: Wall(apart.created.ms),
-        updated: Wall(apart.stamp.ms),
-        name: apart.name.clone(),
-        spec: Arc::clone(&apart.spec),
+        id: local.id,
+        version: local.stamp.index().max(1),
+        created: Wall(local.created.ms),
+        updated: Wall(local.stamp.ms),
+        name: local.name.clone(),
+        spec: Arc::clone(&local.spec),
         subnet: Subnet { first: Ipv4Addr::UNSPECIFIED, prefix: 0 },
         vni: 0,
         encrypted: false,
-        way: Way::Plain,
+        transport: OverlayTransport::Plain,
         gateway: None,
         unusable: None,
         shadowed_by: None,
@@ -64,9 +64,9 @@ fn apart_view(apart: &Apart) -> NetworkInfo {
 }
 
 impl NetworkInfo {
-    /// Every engine makes it for itself: it has no range of the cluster's.
-    pub fn is_apart(&self) -> bool {
-        is_apart(&self.spec)
+    /// Whether each engine creates the network itself, in which case it has no cluster subnet.
+    pub fn is_engine_local(&self) -> bool {
+        is_engine_local(&self.spec)
     }
 }
 
@@ -74,26 +74,27 @@ impl Node {
     /// All networks of the cluster.
     pub fn networks(&self) -> Vec<NetworkInfo> {
         let ours = self.view.networks().iter().map(|network| self.network_view(network));
-        ours.chain(self.view.networks().apart().values().map(apart_view)).collect()
+        ours.chain(self.view.networks().engine_local().values().map(engine_local_view)).collect()
     }
 
-    /// What networks of stacks have in place of what they asked for. `docker stack deploy` prints no warning of a network.
+    /// Describes how stack networks deviate from their specs. `docker stack deploy` does not print network warnings.
     pub fn network_remarks(&self) -> Vec<String> {
         let of = |network: &Network| {
-            let said = |remark| format!("network {}: {remark}", network.name);
-            network.remarks.iter().map(said).collect::<Vec<_>>()
+            let describe = |remark| format!("network {}: {remark}", network.name);
+            network.remarks.iter().map(describe).collect::<Vec<_>>()
         };
         self.view.networks().iter().flat_map(of).collect()
     }
 
     fn network_view(&self, network: &Network) -> NetworkInfo {
-        // Replicas that HTTP requests are routed to are on the ingress network too, which is shoal's own business: whoever
-        // looks for their addresses (a Traefik, mostly) would take any one of them.
+        // Replicas with HTTP routes are on the ingress network too, but that is an implementation detail. Hide these
+        // addresses, because clients such as Traefik would pick an arbitrary one of a task's addresses.
         let is_shown = |service: &&ServiceId| {
             let spec = self.view.services().get(**service).and_then(|service| service.active());
             !network.flag("Ingress") || spec.is_some_and(|spec| !spec.ingress_ports.is_empty())
         };
-        let on = self.view.attached().on.get(&network.id).into_iter().flatten().filter(is_shown);
+        let on =
+            self.view.attached().by_network.get(&network.id).into_iter().flatten().filter(is_shown);
         let endpoints = on.flat_map(|service| self.endpoints_of(*service));
         let tasks = endpoints.filter_map(|(node, endpoint)| {
             let on = endpoint.addresses.iter().find(|(id, _)| *id == network.id)?;
@@ -109,14 +110,17 @@ impl Node {
             subnet: network.subnet,
             vni: network.vni,
             encrypted: network.encrypted,
-            way: Way::expected(network.encrypted, self.peers.wireguard().is_some()),
+            transport: OverlayTransport::expected(
+                network.encrypted,
+                self.peers.wireguard().is_some(),
+            ),
             gateway: self.engine_network(network.id).map(|network| network.gateway),
             unusable: network.unusable.clone(),
             shadowed_by: network.shadowed_by,
             services: if network.flag("Ingress") {
-                self.view.attached().shown_on_ingress.clone()
+                self.view.attached().ingress_vips.clone()
             } else {
-                self.view.attached().virtuals.get(&network.id).cloned().unwrap_or_default()
+                self.view.attached().virtual_ips.get(&network.id).cloned().unwrap_or_default()
             },
             tasks: tasks.collect(),
         }

@@ -1,4 +1,4 @@
-//! Outages: hosts that are down, and services that do not run as their specs ask.
+//! Outages: hosts that are down, and services that are not running as specified.
 
 use membership::member::{EngineState, MemberState};
 use membership::time::{Millis, Wall};
@@ -6,25 +6,25 @@ use membership::time::{Millis, Wall};
 use crate::desired::services::Service;
 use crate::io::answers::{DesiredState, TaskInfo};
 use crate::node::Node;
-use crate::slot::{Phase, Place, Slot, TaskState};
+use crate::slot::{Phase, Slot, SlotId, TaskState};
 use crate::spec::ServiceSpec;
-use crate::view::standing::is_wanted;
+use crate::view::occupancy::is_desired;
 
-/// Replicas that start without an error, beside others that run, are not reported for this long.
-const STARTING: Millis = Millis::from_secs(60);
+/// Grace period before reporting replicas that are starting without an error while others run.
+const STARTUP_GRACE: Millis = Millis::from_secs(60);
 
-/// In the order of their urgency.
+/// The kind of an outage, most urgent first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum OutageKind {
     /// No replica of a service runs.
     ServiceDown,
-    /// A container exists and does nothing. Only its own host knows that.
+    /// A container is frozen. Only its own host detects this.
     Frozen,
     Host,
     /// A service lacks replicas, or its tasks keep failing.
     ServiceDegraded,
     UpdatePaused,
-    /// Only the disk's own host knows that.
+    /// A disk problem. Only the affected host detects this.
     Disk,
 }
 
@@ -113,7 +113,7 @@ impl Node {
         let failed = failed.max_by_key(|task| task.status.since);
         let failed = failed.filter(|_| failures.is_some() || abandoned > 0);
         let slowest = waiting().min_by_key(|task| task.status.since);
-        let is_slow = slowest.is_some_and(|task| now.since(task.status.since) > STARTING);
+        let is_slow = slowest.is_some_and(|task| now.since(task.status.since) > STARTUP_GRACE);
         if running > 0 && blocked.is_none() && failed.is_none() && !is_slow {
             return None;
         }
@@ -131,13 +131,13 @@ impl Node {
     /// Counts the slots whose last task failed and whose restart policy allows no other.
     fn abandoned_slots(&self, service: &Service, spec: &ServiceSpec) -> u64 {
         let is_abandoned = |slot: &Slot| {
-            let claims = self.view.claims().on(Place { service: service.id, slot: *slot });
+            let claims = self.view.claims().on(SlotId { service: service.id, slot: *slot });
             let mut live =
                 claims.iter().filter(|(node, _)| self.view.members().holds_claims(*node));
             live.any(|(_, claim)| claim.phase == Phase::Complete && has_failed(claim.task.state))
         };
         let claimed = self.view.claims().slots(service.id).map(|(slot, _)| slot);
-        claimed.filter(|slot| is_wanted(spec, *slot)).filter(is_abandoned).count() as u64
+        claimed.filter(|slot| is_desired(spec, *slot)).filter(is_abandoned).count() as u64
     }
 
     fn job_outage(&self, service: &Service) -> Option<(OutageKind, String)> {

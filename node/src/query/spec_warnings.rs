@@ -15,7 +15,7 @@ impl Node {
         services.sort_by_key(|service| service.name());
         let mut warnings = Vec::new();
         for service in &services {
-            let spec = &service.shown;
+            let spec = &service.api_spec;
             let found = labels::warnings(spec).into_iter().chain(scale::warning(spec));
             let found = found.chain(self.route_errors(spec));
             warnings.extend(found.map(|text| format!("service {}: {text}", service.name())));
@@ -33,9 +33,9 @@ impl Node {
     /// The service's name, with the volumes that it writes and would leave behind.
     fn local_data(&self, service: &Service) -> Option<String> {
         // Plain volumes beside replicated ones have a warning of their own.
-        let spec = service.active().filter(|spec| spec.follows.is_none())?;
+        let spec = service.active().filter(|spec| spec.replication.is_none())?;
         spec.volume_warning()?;
-        let task = &service.shown["TaskTemplate"];
+        let task = &service.api_spec["TaskTemplate"];
         let labelled =
             volume_mounts(task).filter(|it| it["VolumeOptions"]["Labels"][COPIES].is_string());
         let labelled: BTreeSet<&str> = labelled.filter_map(|it| it["Source"].as_str()).collect();
@@ -43,7 +43,7 @@ impl Node {
         names.retain(|name| {
             is_writable(task, name)
                 && !labelled.contains(name)
-                && service.shown["Labels"].get(format!("{COPIES}.{name}")).is_none()
+                && service.api_spec["Labels"].get(format!("{COPIES}.{name}")).is_none()
                 && volumes::read(self.view.registers(), name).is_none()
         });
         (!names.is_empty()).then(|| format!("{} ({})", service.name(), names.join(", ")))

@@ -7,9 +7,9 @@ use membership::record::Record;
 use membership::time::Wall;
 use serde_json::{Value, json};
 
-use crate::desired::conflict_copies::{self, Aside, Measurements};
-use crate::desired::tenures::Tenure;
+use crate::desired::conflict_copies::{self, ConflictCopyRecord, Measurements};
 use crate::desired::volumes;
+use crate::desired::writer_terms::WriterTerm;
 use crate::io::answers::VolumeInfo;
 use crate::node::Node;
 use crate::spec::template;
@@ -109,14 +109,14 @@ impl VolumeCatalog {
 impl Node {
     pub fn volume_catalog(&self) -> VolumeCatalog {
         let registers = self.view.registers();
-        let tenures = Tenure::all(registers).filter(|tenure| !tenure.removed);
-        let copy = |(id, copy, discarded): (u128, Aside, bool)| {
+        let terms = WriterTerm::all(registers).filter(|term| !term.removed);
+        let copy = |(id, copy, discarded): (u128, ConflictCopyRecord, bool)| {
             let measured = Measurements::read(registers, id);
             ConflictCopyInfo {
                 id,
                 host: self.volume_host(copy.host),
-                name: copy.kept,
-                volume: copy.of,
+                name: copy.name,
+                volume: copy.volume,
                 created: Wall(copy.since_ms),
                 bytes: measured.bytes,
                 expires: measured.expires_ms.map(Wall),
@@ -126,7 +126,7 @@ impl Node {
         let mut copies: Vec<_> = conflict_copies::with_discarded(registers).map(copy).collect();
         copies.sort_by(|a, b| (&a.volume, a.created, a.id).cmp(&(&b.volume, b.created, b.id)));
         VolumeCatalog {
-            writers: tenures.map(|it| (it.volume, self.volume_host(it.writer))).collect(),
+            writers: terms.map(|it| (it.volume, self.volume_host(it.writer))).collect(),
             mounts: self.service_mounts(),
             shared: volumes::all(registers),
             conflict_copies: copies,
@@ -151,7 +151,7 @@ impl Node {
             for source in volumes::mounted(&service.task_template) {
                 let context = source.contains("{{").then(|| {
                     json!({
-                        "Service": { "ID": service.id.to_string(), "Name": service.name(), "Labels": service.shown["Labels"] },
+                        "Service": { "ID": service.id.to_string(), "Name": service.name(), "Labels": service.api_spec["Labels"] },
                         "Node": { "ID": self.me.to_string(), "Hostname": self.node_name(self.me) },
                     })
                 });

@@ -1,4 +1,4 @@
-//! Records that a wrong clock has stamped far into the future.
+//! Handles records that a wrong clock has stamped far in the future.
 //!
 //! Such a record is refused the first time, with a warning: the stamp may be damaged. If it is offered again, a member really
 //! holds it, and refusing it would split the cluster's state until that time. So it is accepted then. It can win against a
@@ -10,12 +10,12 @@ use membership::clock::{MAX_AHEAD, Stamp};
 use membership::record::{Digest, Record};
 use membership::time::{Instant, Wall};
 
-use super::doubt::OFFERED;
+use super::catch_up::REOFFER_WINDOW;
 
 /// 2090-01-01. The index of a later stamp would soon exceed the integers of JSON, so it is always refused.
 const LATEST_MS: u64 = 3_786_912_000_000;
-/// The most refusals that are remembered. Further records are accepted in later rounds of anti-entropy.
-const REMEMBERED: usize = 1_024;
+/// Maximum number of refusals to remember. Further records are accepted in later rounds of anti-entropy.
+const MAX_REMEMBERED: usize = 1_024;
 
 /// The stamp's time, if that is far in the future and still valid.
 pub(super) fn future_time(stamp: Stamp, wall: Wall) -> Option<Wall> {
@@ -27,8 +27,9 @@ pub(super) fn future_time(stamp: Stamp, wall: Wall) -> Option<Wall> {
 pub(super) struct FutureRecords(BTreeMap<Digest, Instant>);
 
 impl FutureRecords {
-    /// The time against which a record from the future is checked, if it is to be accepted. `present` is in its register.
-    pub(super) fn judge(
+    /// Returns the time to validate a future record against, if it should be accepted. `present` is the current record
+    /// in its register.
+    pub(super) fn validation_time(
         &mut self,
         record: &Record,
         present: Option<&Record>,
@@ -42,10 +43,10 @@ impl FutureRecords {
         if is_inherited || self.0.remove(&digest).is_some() {
             return Some(time);
         }
-        if self.0.len() >= REMEMBERED {
-            self.0.retain(|_, refused| at.since(*refused) < OFFERED);
+        if self.0.len() >= MAX_REMEMBERED {
+            self.0.retain(|_, refused| at.since(*refused) < REOFFER_WINDOW);
         }
-        if self.0.len() < REMEMBERED {
+        if self.0.len() < MAX_REMEMBERED {
             self.0.insert(digest, at);
         }
         None

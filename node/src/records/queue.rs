@@ -1,11 +1,11 @@
-//! The way of a change to the disks: one batch at a time, and an answer only when it is safe.
+//! The write queue: stores changes one write at a time, and acknowledges a command only when it is durable.
 //!
-//! A change is first put on this node's disk, then merged, then pushed; the command that made it is
-//! answered when a second node says that it has it on its disk too (or when there is no other live
-//! node). Batches go one after the other, so what stands on disk is always a state that memory had.
+//! A change is first written to this node's disk, then merged, then pushed. Its command is acknowledged when a second
+//! node confirms that it has stored the change too, or when no other node is alive. Writes are sequential, so the disk
+//! always holds a state that existed in memory.
 //!
-//! A write that fails says something about the whole store: a system tells of such a failure once, and then shows
-//! what never reached the disk. So everything is written anew before anything else is.
+//! A failed write makes the entire store suspect: the OS reports the failure once, and later reads may return data that
+//! never reached the disk. The store is therefore rewritten completely before any further write.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
@@ -19,24 +19,24 @@ use membership::time::{Instant, Millis};
 use crate::io::command::Reply;
 use crate::io::{CommandId, PersistId};
 
-/// Batches from peers that may wait for the disk. When full, further ones are dropped: anti-entropy
-/// brings them again.
+/// Maximum queue length for batches from peers. Further batches are dropped, and anti-entropy delivers them again.
 pub(crate) const MAX_QUEUED_BATCHES: usize = 1024;
-/// How often an unconfirmed change is offered to the live members again.
-pub(crate) const OFFER_AGAIN: Millis = Millis(500);
+/// Interval at which an unconfirmed change is resent to the live members.
+pub(crate) const RESEND_INTERVAL: Millis = Millis(500);
 
-/// How soon a failed store is written anew while changes wait for it, and while none does.
-const REWRITE_AGAIN: Millis = Millis(2_000);
+/// Retry delay for rewriting a failed store while changes are queued.
+const REWRITE_RETRY: Millis = Millis(2_000);
+/// Retry delay for rewriting a failed store while the queue is empty.
 const REWRITE_IDLE: Millis = Millis(30_000);
 
-/// Names one record exactly.
+/// Uniquely identifies a record.
 pub(crate) type RecordName = (Key, Stamp, NodeId);
 
 pub(crate) fn name_of(record: &Record) -> RecordName {
     (record.key, record.stamp, record.writer)
 }
 
-/// Where a batch came from, and so who wants to hear of its end.
+/// The source of a batch, which is notified of the result.
 #[derive(Clone, Debug)]
 pub(crate) enum Origin {
     Command {
@@ -47,7 +47,7 @@ pub(crate) enum Origin {
         from: NodeId,
         confirm: bool,
     },
-    /// This node's own: a steward's step, its admission.
+    /// Originated by this node, such as a rollout step or its admission.
     Own,
 }
 
@@ -65,50 +65,49 @@ pub(crate) struct Unconfirmed {
     pub records: Vec<Record>,
     pub missing: BTreeSet<RecordName>,
     pub deadline: Instant,
-    pub offer_at: Instant,
+    pub resend_at: Instant,
 }
 
-/// What the disk is to do next.
+/// A disk operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Write {
-    /// Put these over what is there.
-    These(Vec<Record>),
-    /// Put these in the place of everything.
-    All(Vec<Record>),
+    /// Inserts or overwrites these records.
+    Upsert(Vec<Record>),
+    /// Replaces the entire store with these records.
+    Rewrite(Vec<Record>),
 }
 
 #[derive(Debug)]
 struct InFlight {
     id: PersistId,
     batches: Vec<Batch>,
-    all: bool,
+    is_rewrite: bool,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Writes {
+pub(crate) struct WriteQueue {
     next: u64,
     in_flight: Option<InFlight>,
     queue: VecDeque<Batch>,
-    /// A write has failed: when everything is written anew if changes wait, and when if none does.
+    /// Set after a failed write: when to rewrite the store if changes are queued, and when if none are.
     failed: Option<(Instant, Instant)>,
     pub unconfirmed: Vec<Unconfirmed>,
 }
 
-impl Writes {
-    /// True while a batch of this node's own making is not merged yet: another draft now could be
-    /// made over a register that is about to change.
+impl WriteQueue {
+    /// Whether a batch is not merged yet. A record drafted now could be based on a register that is about to change.
     pub(crate) fn busy(&self) -> bool {
         self.in_flight.is_some() || !self.queue.is_empty()
     }
 
-    /// Records with such ids are on their way to the disk, and nothing goes by them yet.
-    pub(crate) fn hold(&self, kind: Kind, ids: &RangeInclusive<u128>) -> bool {
+    /// Whether records with these ids are queued or being written, and so are not in effect yet.
+    pub(crate) fn has_pending(&self, kind: Kind, ids: &RangeInclusive<u128>) -> bool {
         let in_flight = self.in_flight.iter().flat_map(|write| &write.batches);
         let mut records = in_flight.chain(&self.queue).flat_map(|batch| &batch.records);
         records.any(|record| record.key.kind == kind && ids.contains(&record.key.id))
     }
 
-    /// Queues a batch; false if there is no room for it.
+    /// Queues a batch. Returns `false` if it comes from a peer and the queue is full.
     pub(crate) fn push(&mut self, batch: Batch) -> bool {
         let from_peer = matches!(batch.origin, Origin::Peer { .. });
         if from_peer && self.queue.len() >= MAX_QUEUED_BATCHES {
@@ -118,13 +117,13 @@ impl Writes {
         true
     }
 
-    /// What is on the disk is worth nothing more than it was when it was last written without a failure.
-    pub(crate) fn distrust(&mut self, now: Instant) {
+    /// Marks the store as failed: nothing written since the last successful write can be trusted.
+    pub(crate) fn mark_failed(&mut self, now: Instant) {
         self.failed.get_or_insert((now, now));
     }
 
-    /// True from a write that failed until everything has been written anew.
-    pub(crate) fn distrusted(&self) -> bool {
+    /// Whether a write has failed and the store has not been rewritten yet.
+    pub(crate) fn is_failed(&self) -> bool {
         self.failed.is_some()
     }
 
@@ -133,42 +132,45 @@ impl Writes {
         Some(if self.queue.is_empty() { idle } else { soon })
     }
 
-    /// The next write, if the disk is free: what merging everything that waits will change. A record that
-    /// lost already must not replace the winner on the disk; and an edit that loses now is kept as a conflict
-    /// by the very write that puts the winner in its place, for a host may lose power between two. Empty when
-    /// there is nothing to put on the disk for these batches. After a failure they wait until all that stands has
-    /// been written anew, without them: whoever is refused must not find the change there later.
+    /// Returns the next write, unless one is in flight. It contains the result of merging all queued batches, and is
+    /// empty if they change nothing. A record that has already lost must not replace the winner on disk. An edit that
+    /// loses now is stored as a conflict in the same write as the winner, because the host may lose power between two
+    /// writes.
+    ///
+    /// After a failure, the batches wait until the current registers have been rewritten without them, so that a
+    /// rejected change cannot reappear later.
     pub(crate) fn take(
         &mut self,
         registers: &Registers,
         now: Instant,
     ) -> Option<(PersistId, Write)> {
-        let all = self.failed.is_some();
-        let idle = if all { self.rewrite_at()? > now } else { self.queue.is_empty() };
+        let is_rewrite = self.failed.is_some();
+        let idle = if is_rewrite { self.rewrite_at()? > now } else { self.queue.is_empty() };
         if self.in_flight.is_some() || idle {
             return None;
         }
         self.next += 1;
         let id = PersistId(self.next);
-        let batches: Vec<Batch> = if all { Vec::new() } else { self.queue.drain(..).collect() };
-        let write = if all {
-            Write::All(registers.iter().cloned().collect())
+        let batches: Vec<Batch> =
+            if is_rewrite { Vec::new() } else { self.queue.drain(..).collect() };
+        let write = if is_rewrite {
+            Write::Rewrite(registers.iter().cloned().collect())
         } else {
-            Write::These(registers.outcome(batches.iter().flat_map(|b| &b.records)))
+            Write::Upsert(registers.outcome(batches.iter().flat_map(|b| &b.records)))
         };
-        self.in_flight = Some(InFlight { id, batches, all });
+        self.in_flight = Some(InFlight { id, batches, is_rewrite });
         Some((id, write))
     }
 
-    /// The write ended, well or not: the batches that are stored, or refused, by that.
+    /// Completes a write and returns the batches that it stored or, on failure, rejected.
     pub(crate) fn finished(&mut self, id: PersistId, stored: bool, now: Instant) -> Vec<Batch> {
         let Some(write) = self.in_flight.take_if(|write| write.id == id) else {
             return Vec::new();
         };
-        match (write.all, stored) {
+        match (write.is_rewrite, stored) {
             (false, true) => write.batches,
             (false, false) => {
-                self.distrust(now);
+                self.mark_failed(now);
                 write.batches
             }
             (true, true) => {
@@ -176,13 +178,13 @@ impl Writes {
                 Vec::new()
             }
             (true, false) => {
-                self.failed = Some((now + REWRITE_AGAIN, now + REWRITE_IDLE));
+                self.failed = Some((now + REWRITE_RETRY, now + REWRITE_IDLE));
                 self.queue.drain(..).collect()
             }
         }
     }
 
-    /// A peer has these on its disk. Answers the commands that are safe with it.
+    /// Records that a peer has stored these records. Returns the commands that are now durable.
     pub(crate) fn confirmed(&mut self, names: &[RecordName]) -> Vec<Unconfirmed> {
         for waiting in &mut self.unconfirmed {
             for name in names {
@@ -199,7 +201,7 @@ impl Writes {
     }
 
     pub(crate) fn next_wake(&self) -> Option<Instant> {
-        let unconfirmed = self.unconfirmed.iter().map(|u| u.deadline.min(u.offer_at)).min();
+        let unconfirmed = self.unconfirmed.iter().map(|u| u.deadline.min(u.resend_at)).min();
         unconfirmed.into_iter().chain(self.rewrite_at()).min()
     }
 }
@@ -221,75 +223,75 @@ mod tests {
         }
     }
 
-    fn some(writes: &mut Writes, registers: &Registers) -> (PersistId, Vec<Record>) {
+    fn take_upsert(writes: &mut WriteQueue, registers: &Registers) -> (PersistId, Vec<Record>) {
         match writes.take(registers, Instant(0)) {
-            Some((id, Write::These(records))) => (id, records),
+            Some((id, Write::Upsert(records))) => (id, records),
             other => panic!("{other:?}"),
         }
     }
 
     #[test]
-    fn after_a_failed_write_everything_is_written_anew_without_what_was_refused() {
+    fn failed_write_triggers_a_rewrite_without_the_rejected_batches() {
         let mut registers = Registers::new(CellId(0));
         registers.merge(record(1, 1));
         let batch = |ms| Batch { records: vec![record(ms, 2)], origin: Origin::Own };
-        let mut writes = Writes::default();
+        let mut writes = WriteQueue::default();
         writes.push(batch(2));
-        let (id, _) = some(&mut writes, &registers);
+        let (id, _) = take_upsert(&mut writes, &registers);
         writes.push(batch(3));
-        assert_eq!(writes.finished(id, false, Instant(5)).len(), 1, "it is refused");
-        let all = Write::All(vec![record(1, 1)]);
+        assert_eq!(writes.finished(id, false, Instant(5)).len(), 1, "the batch is rejected");
+        let all = Write::Rewrite(vec![record(1, 1)]);
         let (id, write) = writes.take(&registers, Instant(5)).unwrap();
         assert_eq!(write, all);
-        // That fails as well: what has waited meanwhile is refused, and it is tried again after a pause, which
-        // is longer while nobody waits.
+        // The rewrite fails too: the queued batch is rejected, and the rewrite is retried after a delay, which is
+        // longer while the queue is empty.
         assert_eq!(writes.finished(id, false, Instant(5)).len(), 1);
         assert_eq!(writes.next_wake(), Some(Instant(5) + REWRITE_IDLE));
         writes.push(batch(4));
-        assert_eq!(writes.next_wake(), Some(Instant(5) + REWRITE_AGAIN));
+        assert_eq!(writes.next_wake(), Some(Instant(5) + REWRITE_RETRY));
         assert_eq!(writes.take(&registers, Instant(6)), None);
-        let (id, write) = writes.take(&registers, Instant(5) + REWRITE_AGAIN).unwrap();
+        let (id, write) = writes.take(&registers, Instant(5) + REWRITE_RETRY).unwrap();
         assert_eq!((write, writes.busy()), (all, true));
-        assert!(writes.finished(id, true, Instant(9_000)).is_empty() && !writes.distrusted());
-        assert_eq!(some(&mut writes, &registers).1, [record(4, 2)]);
+        assert!(writes.finished(id, true, Instant(9_000)).is_empty() && !writes.is_failed());
+        assert_eq!(take_upsert(&mut writes, &registers).1, [record(4, 2)]);
     }
 
-    /// Found by the simulator, seed 1: what stood already came once more behind what beats it, and took
-    /// its place in the write.
+    /// Regression test (simulator, seed 1): the current record arrived again after a newer one and replaced it in the
+    /// write.
     #[test]
-    fn a_repeated_record_does_not_displace_a_newer_one_on_its_way_to_the_disk() {
+    fn repeated_record_does_not_displace_a_newer_queued_record() {
         let mut registers = Registers::new(CellId(0));
         registers.merge(record(1, 1));
-        let mut writes = Writes::default();
+        let mut writes = WriteQueue::default();
         let origin = || Origin::Peer { from: NodeId(2), confirm: false };
         writes.push(Batch { records: vec![record(2, 2)], origin: origin() });
         writes.push(Batch { records: vec![record(1, 1)], origin: origin() });
-        let (_, written) = some(&mut writes, &registers);
+        let (_, written) = take_upsert(&mut writes, &registers);
         assert_eq!(written, [record(2, 2)]);
     }
 
-    /// Found by reading: the edit that lost was replaced on the disk by one write and kept as a conflict by
-    /// the next, which a loss of power or a full disk could prevent.
+    /// If one write replaced the losing edit and the next stored the conflict, a power loss or a full disk could lose
+    /// the edit.
     #[test]
-    fn an_edit_that_loses_is_kept_by_the_write_that_replaces_it() {
+    fn losing_edit_is_stored_as_a_conflict_in_the_same_write() {
         let edit = |ms, body| Record { key: Key { kind: Kind::Scale, id: 1 }, ..record(ms, body) };
         let mut registers = Registers::new(CellId(0));
         registers.merge(edit(1, 1));
-        let mut writes = Writes::default();
+        let mut writes = WriteQueue::default();
         writes.push(Batch { records: vec![edit(2, 2)], origin: Origin::Own });
-        let (id, written) = some(&mut writes, &registers);
+        let (id, written) = take_upsert(&mut writes, &registers);
         let kinds: Vec<Kind> = written.iter().map(|record| record.key.kind).collect();
         assert_eq!(kinds, [Kind::Scale, Kind::Conflict]);
-        // As it is on the disk, so it is in memory after the merge.
+        // After the merge, memory matches the disk.
         writes
             .finished(id, true, Instant(0))
             .into_iter()
             .flat_map(|b| b.records)
             .for_each(|r| _ = registers.merge(r));
         assert!(written.iter().all(|record| registers.get(&record.key) == Some(record)));
-        // One that comes late and lost already is kept as well, and what stands is not touched.
+        // A late record that has already lost is also kept as a conflict, and the winner is unchanged.
         writes.push(Batch { records: vec![edit(1, 3)], origin: Origin::Own });
-        let (_, written) = some(&mut writes, &registers);
+        let (_, written) = take_upsert(&mut writes, &registers);
         let kinds: Vec<Kind> = written.iter().map(|record| record.key.kind).collect();
         assert_eq!(kinds, [Kind::Conflict]);
     }

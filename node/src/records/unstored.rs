@@ -1,8 +1,8 @@
-//! Records that peers sent and that this node's disk did not take.
+//! Records from peers that this node failed to write to disk.
 //!
-//! A node goes by no record that is not on its disk. But the others do, and let go of slots for it: this node would see orphans and
-//! start them. So it remembers which slots such records say that nobody is to run. It still takes over all others, for a host with a
-//! full disk may be the last one.
+//! A node acts only on records that are on its disk. Its peers do act on these records and release slots, which this
+//! node would then see as orphans and start. It therefore remembers which slots the unstored records remove. It still
+//! takes over all other slots, because a host with a full disk may be the last one left.
 
 use std::collections::BTreeMap;
 
@@ -11,16 +11,16 @@ use membership::registers::Registers;
 use membership::time::Instant;
 
 use crate::desired::services::ScaleBody;
-use crate::records::doubt::OFFERED;
-use crate::slot::{Place, Slot};
+use crate::records::catch_up::REOFFER_WINDOW;
+use crate::slot::{Slot, SlotId};
 
-/// Removals and counts, each with when it was offered last.
+/// Service removals and replica counts, each with the time it was last received.
 #[derive(Debug, Default)]
-pub(super) struct Unstored(BTreeMap<Key, (Record, Instant)>);
+pub(super) struct UnstoredRecords(BTreeMap<Key, (Record, Instant)>);
 
-impl Unstored {
+impl UnstoredRecords {
     pub(super) fn note(&mut self, records: Vec<Record>, at: Instant) {
-        self.0.retain(|_, (_, offered)| at.since(*offered) < OFFERED);
+        self.0.retain(|_, (_, offered)| at.since(*offered) < REOFFER_WINDOW);
         for record in records {
             if self.0.get(&record.key).is_some_and(|(known, _)| known.order() > record.order()) {
                 continue;
@@ -35,17 +35,17 @@ impl Unstored {
         }
     }
 
-    /// The slot's service was removed, or wants fewer replicas.
-    pub(super) fn dismiss(&self, place: Place, registers: &Registers, at: Instant) -> bool {
-        let news = |kind| {
-            let (record, offered) = self.0.get(&Key { kind, id: place.service.0 })?;
+    /// Whether an unstored record removes the slot's service or scales it below the slot's index.
+    pub(super) fn removes_slot(&self, slot_id: SlotId, registers: &Registers, at: Instant) -> bool {
+        let newer = |kind| {
+            let (record, offered) = self.0.get(&Key { kind, id: slot_id.service.0 })?;
             let later =
                 registers.get(&record.key).is_none_or(|stored| stored.order() < record.order());
-            (later && at.since(*offered) < OFFERED).then_some(record)
+            (later && at.since(*offered) < REOFFER_WINDOW).then_some(record)
         };
-        let scale = news(Kind::Scale)
+        let scale = newer(Kind::Scale)
             .and_then(|record| serde_json::from_slice::<ScaleBody>(record.body.as_ref()?).ok());
-        news(Kind::Service).is_some()
-            || matches!((place.slot, scale), (Slot::Index(index), Some(scale)) if index > scale.replicas)
+        newer(Kind::Service).is_some()
+            || matches!((slot_id.slot, scale), (Slot::Index(index), Some(scale)) if index > scale.replicas)
     }
 }

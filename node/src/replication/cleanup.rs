@@ -1,4 +1,5 @@
-//! Data that is not part of a volume's history becomes a conflict copy, and copies that are no longer needed are removed.
+//! Turns data that is not part of a volume's history into conflict copies, and removes copies that are no longer
+//! needed.
 
 use membership::time::{Instant, Millis};
 
@@ -6,16 +7,16 @@ use super::disk::{Inspection, Ticket, VolumeState};
 use super::group::Group;
 use super::job::{Job, JobResult, Outcome};
 use super::{Context, Owner, RETRY};
-use crate::io::volumes::{Mark, News, Part};
+use crate::io::volumes::{VolumeMark, VolumeReport, VolumeRole};
 
 /// A host that is no longer a standby keeps its copy this long.
 const RETENTION: Millis = Millis(60_000);
 /// Interval at which conflict copies are reported again, so that a dismissal is noticed long before its tombstone expires.
-const RELISTING: Millis = Millis(3_600_000);
+const RELIST_INTERVAL: Millis = Millis(3_600_000);
 
 #[derive(Debug, Default)]
 pub(super) struct Cleanup {
-    /// When this host got its present role.
+    /// When this host got its current role.
     since: Instant,
     /// The inspection that a removal waits for.
     removing: Option<Ticket>,
@@ -29,15 +30,16 @@ impl Cleanup {
 
 impl Group {
     /// The next job that has to run before the local volumes may be overwritten or removed.
-    pub(super) fn next_conflict(&self, found: &Inspection) -> Option<Job> {
-        let duty = self.duty.as_ref()?;
-        found.volumes.iter().zip(&duty.volumes).find_map(|(state, member)| {
+    pub(super) fn next_conflict(&self, inspection: &Inspection) -> Option<Job> {
+        let assignment = self.assignment.as_ref()?;
+        inspection.volumes.iter().zip(&assignment.volumes).find_map(|(state, member)| {
             let unique = match state.mark {
-                Some(Mark::Copy(position)) => {
-                    state.is_modified() || member.history.excludes(position, state.own, duty.epoch)
+                Some(VolumeMark::Copy(position)) => {
+                    state.is_modified()
+                        || member.history.excludes(position, state.own, assignment.epoch)
                 }
-                Some(Mark::Filling) => false,
-                Some(Mark::Written { .. }) => true,
+                Some(VolumeMark::Filling) => false,
+                Some(VolumeMark::Written { .. }) => true,
                 None => state.has_files,
             };
             let volume = (unique && !state.external).then(|| member.name.clone())?;
@@ -49,45 +51,46 @@ impl Group {
         })
     }
 
-    /// Whether the data belongs to a volume that an operator has removed. Data that came later under the same name does not.
+    /// Whether the data belongs to a volume that an operator has removed, as opposed to later data under the same name.
     pub(super) fn is_removed(&self, volume: &VolumeState) -> bool {
-        let removed = self.duty.as_ref().and_then(|duty| duty.removed);
+        let removed = self.assignment.as_ref().and_then(|assignment| assignment.removed);
         let marked = |epoch| match volume.mark {
-            Some(Mark::Filling) => true,
-            mark => mark.and_then(Mark::epoch).is_some_and(|it| (1..=epoch).contains(&it)),
+            Some(VolumeMark::Filling) => true,
+            mark => mark.and_then(VolumeMark::epoch).is_some_and(|it| (1..=epoch).contains(&it)),
         };
         removed.is_some_and(marked) && !volume.is_modified()
     }
 
     pub(super) fn advance_cleanup(&mut self, context: &mut Context) {
-        let rests = match self.part() {
-            Some(Part::Rests { redundant, .. }) => Some(*redundant),
-            Some(Part::Removed) => None,
+        let idle = match self.role() {
+            Some(VolumeRole::Idle { redundant, .. }) => Some(*redundant),
+            Some(VolumeRole::Removed) => None,
             _ => return,
         };
-        let Some(found) = self.disk.inspection(self.cleanup.removing.unwrap_or_default()) else {
+        let Some(inspection) = self.disk.inspection(self.cleanup.removing.unwrap_or_default())
+        else {
             return;
         };
-        if found.any(|volume| volume.in_use) {
+        if inspection.any(|volume| volume.in_use) {
             self.cleanup.removing = None;
-            if rests.is_none() && context.is_due(self.cleanup.since + RETRY) {
+            if idle.is_none() && context.is_due(self.cleanup.since + RETRY) {
                 self.cleanup =
                     Cleanup { since: context.now.at, removing: Some(self.disk.ticket()) };
             }
             return;
         }
-        if let Some(job) = rests.and_then(|_| self.next_conflict(&found)) {
+        if let Some(job) = idle.and_then(|_| self.next_conflict(&inspection)) {
             self.start_on_disk(job, context);
             return;
         }
-        let unneeded = match rests {
+        let unneeded = match idle {
             Some(redundant) => {
-                found.any(|volume| volume.mark.is_some())
-                    && !found.any(|volume| volume.external)
+                inspection.any(|volume| volume.mark.is_some())
+                    && !inspection.any(|volume| volume.external)
                     && context.is_due(self.cleanup.since + RETENTION)
                     && redundant
             }
-            None => found.any(|volume| self.is_removed(volume)),
+            None => inspection.any(|volume| self.is_removed(volume)),
         };
         self.cleanup.removing = match self.cleanup.removing {
             _ if !unneeded => None,
@@ -98,13 +101,13 @@ impl Group {
     }
 }
 
-/// Keeps every conflict copy on the disk listed until an operator dismisses it. Each process reports all of them, because the
-/// records may have been lost or restored from a backup; the disk notes which ones were dismissed.
+/// Keeps every conflict copy on the disk listed until an operator dismisses it. Each process reports all of them,
+/// because the records may have been lost or restored from a backup. Dismissals are recorded on disk.
 #[derive(Debug)]
 pub(super) struct ConflictListing {
     /// When to search the disk.
     search_at: Option<Instant>,
-    /// Volumes with their conflict copies that are still to be reported. The last one is in progress.
+    /// Pairs of a volume and a conflict copy that remain to be reported. The last one is in progress.
     queue: Vec<(String, String)>,
     step: Option<ListingStep>,
 }
@@ -134,8 +137,11 @@ impl ConflictListing {
         if self.step.is_some() {
             return;
         }
-        let (step, job) = if let Some((volume, kept)) = self.queue.last().cloned() {
-            (ListingStep::Reporting, Job::Report(News::Aside { volume, kept }))
+        let (step, job) = if let Some((volume, conflict)) = self.queue.last().cloned() {
+            (
+                ListingStep::Reporting,
+                Job::Report(VolumeReport::ConflictCopy { volume, kept: conflict }),
+            )
         } else if self.search_at.take_if(|at| *at <= context.now.at).is_some() {
             (ListingStep::Searching, Job::FindConflicts)
         } else {
@@ -148,7 +154,7 @@ impl ConflictListing {
     pub(super) fn finish(&mut self, result: JobResult, context: &mut Context) {
         match (self.step.take(), result) {
             (Some(ListingStep::Searching), Ok(Outcome::Conflicts(found))) => {
-                let again = (!found.is_empty()).then(|| context.now.at + RELISTING);
+                let again = (!found.is_empty()).then(|| context.now.at + RELIST_INTERVAL);
                 (self.search_at, self.queue) = (self.search_at.or(again), found);
             }
             (Some(ListingStep::Reporting), Ok(Outcome::Dismissed)) => {
@@ -158,7 +164,7 @@ impl ConflictListing {
                 }
             }
             (Some(ListingStep::Reporting), Ok(_)) => _ = self.queue.pop(),
-            // The next search repeats a failed one.
+            // If marking failed, the next search retries it.
             (Some(ListingStep::Marking), _) => {}
             _ => {
                 self.queue.clear();

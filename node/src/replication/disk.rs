@@ -1,12 +1,12 @@
-//! The state of a group's volumes on this host's disk, and the queue of one that serialises all jobs on them.
+//! The on-disk state of a group's volumes. Runs at most one disk job on them at a time.
 
 use membership::time::{Instant, Millis};
 
 use super::job::{Job, JobResult, Outcome};
 use super::{Context, Owner, QUICK_RETRY, RETRY};
-use crate::io::volumes::{Mark, Position};
+use crate::io::volumes::{Position, VolumeMark};
 
-/// Periodic inspections take at most one part in this many of the time.
+/// Periodic inspections take at most 1/`INSPECTION_SHARE` of the time.
 const INSPECTION_SHARE: u64 = 20;
 
 /// One volume, as found on the disk. The default is a volume that does not exist.
@@ -16,14 +16,14 @@ pub struct VolumeState {
     /// The engine mounts it from elsewhere, by driver options or a plugin, so its directory is not its data.
     pub external: bool,
     pub has_files: bool,
-    pub mark: Option<Mark>,
-    /// It became a copy by being sealed on this host, not by a round from another one.
+    pub mark: Option<VolumeMark>,
+    /// The copy was sealed on this host rather than received from another one.
     pub own: bool,
     /// Changes whenever a file changes.
     pub fingerprint: u64,
     /// The fingerprint when it became a copy. Copies made by protocol 8 have none.
     pub seal: Option<u64>,
-    /// It was marked as written once, and still has the files of the copy at this position.
+    /// The volume is marked as written, but still has the files of the copy at this position.
     pub former: Option<Position>,
     /// A running container mounts it read-write.
     pub in_use: bool,
@@ -39,14 +39,14 @@ impl VolumeState {
     /// The position at which it is a valid copy.
     pub(super) fn position(&self) -> Option<Position> {
         match self.mark {
-            Some(Mark::Copy(position)) if !self.is_modified() => Some(position),
+            Some(VolumeMark::Copy(position)) if !self.is_modified() => Some(position),
             _ => None,
         }
     }
 
     /// Whether it has files that did not come by replication.
     pub(super) fn has_local_data(&self) -> bool {
-        self.has_files && self.position().is_none() && self.mark != Some(Mark::Filling)
+        self.has_files && self.position().is_none() && self.mark != Some(VolumeMark::Filling)
     }
 }
 
@@ -74,7 +74,7 @@ impl Inspection {
     }
 }
 
-/// Stands for an inspection that starts after the ticket was drawn.
+/// Identifies an inspection that starts after the ticket was issued.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Ticket(u64);
 
@@ -104,7 +104,7 @@ impl Disk {
         self.requested
     }
 
-    /// Discards what is known, including an inspection in flight.
+    /// Discards the latest inspection, and any inspection in flight.
     pub(super) fn invalidate(&mut self) {
         self.latest = None;
         self.valid_from = Ticket(self.started.0 + 1);
@@ -165,14 +165,14 @@ impl Disk {
         interval: Option<Millis>,
         context: &mut Context,
     ) {
-        let interval = interval.map(|least| least.max(self.inspection_time * INSPECTION_SHARE));
+        let interval = interval.map(|min| min.max(self.inspection_time * INSPECTION_SHARE));
         let periodic = interval.is_some_and(|pause| context.is_due(self.inspected_at + pause));
         if periodic || self.requested > self.started {
             self.start(volumes, Job::Inspect, context);
         }
     }
 
-    /// Returns the job that has ended.
+    /// Completes the job in flight and returns it.
     pub(super) fn finish(&mut self, result: &JobResult, at: Instant) -> Option<Job> {
         let (job, started) = self.job.take()?;
         // A stream handles its own failures, which are mostly those of the connection.

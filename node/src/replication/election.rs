@@ -1,4 +1,5 @@
-//! Which data a task starts from: a pure choice among the local data and the descriptions that other hosts gave of theirs.
+//! Chooses the data that a task starts from. A pure function of the local data and the other hosts' descriptions of
+//! theirs.
 
 use std::collections::BTreeMap;
 
@@ -8,11 +9,11 @@ use membership::time::Millis;
 use super::disk::Inspection;
 use super::message::Response;
 use super::primary::EXTERNAL;
-use crate::io::volumes::{Begins, Mark, Origin, Position};
+use crate::io::volumes::{Origin, Position, PromotionRequest, VolumeMark};
 
-/// After an outage of all hosts, the one with the newest data may come up last. It is waited for this long.
+/// How long to wait for the last writer. After an outage of all hosts, the host with the newest data may come up last.
 const WRITER_TIMEOUT: Millis = Millis(300_000);
-/// A live member that does not describe its data is waited for this long.
+/// How long to wait for a live member to describe its data.
 const MEMBER_TIMEOUT: Millis = Millis(8_000);
 
 /// `None`: the member did not respond.
@@ -20,27 +21,27 @@ pub(super) type Responses = BTreeMap<NodeId, Option<Response>>;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Choice {
-    /// Start from the local data. `create`: that may be nothing.
+    /// Start from the local data. With `create`, missing volumes are created.
     Start {
         origin: Origin,
         create: bool,
     },
     /// Ask the other hosts first.
     Poll,
-    /// Get this host's data, then choose again.
+    /// Fetch the data from the given host, then choose again.
     Fetch(NodeId),
     Wait(String),
 }
 
-/// Everything that the choice depends on.
+/// The inputs of the choice.
 #[derive(Debug)]
 pub(super) struct Election<'a> {
     pub(super) me: NodeId,
     pub(super) volume: &'a str,
     /// The epoch of the recorded term.
     pub(super) epoch: u64,
-    pub(super) begins: &'a Begins,
-    pub(super) found: &'a Inspection,
+    pub(super) promotion: &'a PromotionRequest,
+    pub(super) inspection: &'a Inspection,
     /// This host is the recorded writer and has that term's data.
     pub(super) is_current: bool,
     /// The local files can be adopted.
@@ -69,9 +70,9 @@ fn start(origin: Origin) -> Choice {
 impl Election<'_> {
     pub(super) fn choose(&self) -> Choice {
         let own = Position { epoch: self.epoch, round: u64::MAX };
-        let first_or_own = self.begins.last.is_none_or(|last| last == self.me);
-        let forced = self.begins.takeover.is_some();
-        if self.found.any(|volume| volume.external) {
+        let first_or_own = self.promotion.last.is_none_or(|last| last == self.me);
+        let forced = self.promotion.takeover.is_some();
+        if self.inspection.any(|volume| volume.external) {
             // It has no copies, so it can only be used where it is.
             return match first_or_own {
                 true => start(Origin { base: Some(own), ..Origin::default() }),
@@ -81,16 +82,16 @@ impl Election<'_> {
         if self.is_current {
             return start(Origin { base: Some(own), ..Origin::default() });
         }
-        if forced && self.found.any(|volume| volume.has_local_data()) {
+        if forced && self.inspection.any(|volume| volume.has_local_data()) {
             let origin = Origin { base: self.written_here(), replaced: true, ..Origin::default() };
             return Choice::Start { origin, create: true };
         }
         let Some(responses) = self.responses else { return Choice::Poll };
-        let Some(last) = self.begins.last else { return self.adopt(responses) };
+        let Some(last) = self.promotion.last else { return self.adopt(responses) };
         let response = responses.get(&last).and_then(Option::as_ref);
         let writer_has_nothing =
             last == self.me || matches!(response, Some(Response::Missing { .. }));
-        let reached = self.begins.reached || response.is_some();
+        let reached = self.promotion.writer_alive || response.is_some();
         // A takeover that finds no copy anywhere would wait forever, although the writer offers its data.
         let asks_writer = if forced {
             response.is_some() && self.candidates(responses).is_empty()
@@ -105,21 +106,26 @@ impl Election<'_> {
 
     /// The position of data that a task on this host wrote in an earlier term, and that nothing else has changed since.
     fn written_here(&self) -> Option<Position> {
-        let first = self.found.volumes.first()?.mark;
-        let Some(Mark::Written { epoch }) = first else { return None };
-        let alike = !self.found.any(|volume| volume.mark != first);
-        alike.then_some(Position { epoch, round: u64::MAX })
+        let first = self.inspection.volumes.first()?.mark;
+        let Some(VolumeMark::Written { epoch }) = first else { return None };
+        let uniform = !self.inspection.any(|volume| volume.mark != first);
+        uniform.then_some(Position { epoch, round: u64::MAX })
     }
 
     /// A planned move: the previous writer's final round is here, and its volumes have not changed since.
     fn hand_over(&self, last: NodeId, response: Option<&Response>) -> Choice {
-        let here = self.received.filter(|_| self.found.position() == self.received);
-        match (here, response) {
+        let received_position =
+            self.received.filter(|_| self.inspection.position() == self.received);
+        match (received_position, response) {
             // Protocol 8 numbers each standby's final round separately, and keeps the lowest number.
-            (Some(here), Some(Response::Copy { position, .. }))
-                if position.epoch == here.epoch && *position <= here =>
+            (Some(received_position), Some(Response::Copy { position, .. }))
+                if position.epoch == received_position.epoch && *position <= received_position =>
             {
-                start(Origin { base: Some(here), giver: Some(last), ..Origin::default() })
+                start(Origin {
+                    base: Some(received_position),
+                    source: Some(last),
+                    ..Origin::default()
+                })
             }
             _ => Choice::Fetch(last),
         }
@@ -135,8 +141,8 @@ impl Election<'_> {
             };
             Some(Candidate { host: *host, position, lost })
         });
-        let wrote_last = self.begins.last == Some(self.me);
-        let local = self.found.position().or(self.written_here().filter(|_| wrote_last));
+        let wrote_last = self.promotion.last == Some(self.me);
+        let local = self.inspection.position().or(self.written_here().filter(|_| wrote_last));
         // The local copy comes last, so that it wins a tie.
         remote
             .chain(local.map(|position| Candidate { host: self.me, position, lost: self.lost }))
@@ -145,12 +151,12 @@ impl Election<'_> {
 
     fn waits_for_members(&self, responses: &Responses) -> Option<Choice> {
         let silent =
-            self.begins.ask.iter().any(|host| !matches!(responses.get(host), Some(Some(_))));
-        let reason = format!("asking the other hosts for their data of volume {}", self.volume);
+            self.promotion.peers.iter().any(|host| !matches!(responses.get(host), Some(Some(_))));
+        let reason = format!("asking the other hosts about their copies of volume {}", self.volume);
         (silent && self.waited < MEMBER_TIMEOUT).then_some(Choice::Wait(reason))
     }
 
-    /// The writer's data is not available: the newest valid copy is used.
+    /// Chooses the newest valid copy, because the writer's data is unavailable.
     fn fail_over(&self, responses: &Responses, writer_has_nothing: bool) -> Choice {
         let candidates = self.candidates(responses);
         let best = candidates.iter().max_by_key(|candidate| candidate.position);
@@ -160,7 +166,7 @@ impl Election<'_> {
         if let Some(wait) = self.waits_for_members(responses) {
             return wait;
         }
-        let (volume, forced) = (self.volume, self.begins.takeover.is_some());
+        let (volume, forced) = (self.volume, self.promotion.takeover.is_some());
         let Some(best) = best else {
             return if forced && writer_has_nothing {
                 let origin = Origin { replaced: true, ..Origin::default() };
@@ -169,7 +175,7 @@ impl Election<'_> {
                 Choice::Wait(format!(
                     "volume {volume} is missing on the host that wrote it, and no reachable host has a copy. Restore it with shoal volume import {volume}, or start empty with shoal volume take {volume}"
                 ))
-            } else if self.found.any(|volume| volume.has_local_data()) {
+            } else if self.inspection.any(|volume| volume.has_local_data()) {
                 Choice::Wait(format!(
                     "the copy of volume {volume} was changed on this host, and its writer is unreachable. To use it anyway, run shoal volume take {volume} on this host"
                 ))
@@ -179,7 +185,7 @@ impl Election<'_> {
                 ))
             };
         };
-        // The newest copy lacks no more than any older one.
+        // The newest copy is missing no more writes than any older one.
         let known = candidates.iter().filter_map(|candidate| candidate.lost).min();
         let stops_waiting = forced || writer_has_nothing || self.uptime >= WRITER_TIMEOUT;
         match known.or(stops_waiting.then_some(self.uptime)) {
@@ -192,7 +198,7 @@ impl Election<'_> {
         }
     }
 
-    /// The volume has no writer yet: existing data is used if exactly one host has some.
+    /// Chooses the data for a volume that has no writer yet. Existing data is used if exactly one host has some.
     fn adopt(&self, responses: &Responses) -> Choice {
         let candidates = self.candidates(responses);
         let candidates = candidates.iter().filter(|it| it.host != self.me || self.has_data);
@@ -200,19 +206,19 @@ impl Election<'_> {
         let (partial, old): (Vec<&Candidate>, Vec<_>) =
             candidates.partition(|it| it.position.epoch == 0);
         let others = responses.iter().filter(|(_, response)| **response == Some(Response::Data));
-        let local = (self.has_data && self.found.position().is_none()).then_some(self.me);
+        let local = (self.has_data && self.inspection.position().is_none()).then_some(self.me);
         let sources: Vec<NodeId> = others.map(|(host, _)| *host).chain(local).collect();
         let versions: BTreeMap<Position, NodeId> =
             old.iter().map(|it| (it.position, it.host)).collect();
-        if sources.len() + versions.len() > 1 && self.begins.takeover.is_none() {
+        if sources.len() + versions.len() > 1 && self.promotion.takeover.is_none() {
             return Choice::Wait(format!(
-                "{} hosts have different data in a volume {1}. Run shoal volume take {1} on the host with the right data; the others become conflict copies",
+                "{} hosts have different data in volume {1}. Run shoal volume take {1} on the host with the right data; the others become conflict copies",
                 sources.len() + versions.len(),
                 self.volume
             ));
         }
         let newest = partial.iter().max_by_key(|it| it.position).map(|it| it.host);
-        let chosen = self.begins.takeover.as_ref().filter(|_| self.has_data).map(|_| self.me);
+        let chosen = self.promotion.takeover.as_ref().filter(|_| self.has_data).map(|_| self.me);
         let host = chosen.or(sources.first().copied()).or(versions.into_values().next()).or(newest);
         if let Some(host) = host.filter(|host| *host != self.me) {
             return Choice::Fetch(host);
@@ -220,9 +226,9 @@ impl Election<'_> {
         if let Some(wait) = self.waits_for_members(responses) {
             return wait;
         }
-        let base = self.found.position();
-        let giver = partial.iter().find(|it| it.host != self.me && Some(it.position) == base);
-        let origin = Origin { base, giver: giver.map(|it| it.host), ..Origin::default() };
+        let base = self.inspection.position();
+        let source = partial.iter().find(|it| it.host != self.me && Some(it.position) == base);
+        let origin = Origin { base, source: source.map(|it| it.host), ..Origin::default() };
         Choice::Start { origin, create: true }
     }
 }

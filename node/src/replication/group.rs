@@ -14,14 +14,14 @@ use super::promotion::Promotion;
 use super::sender::Sender;
 use super::standby::Standby;
 use super::{Context, Owner};
-use crate::io::volumes::{Duty, News, Part};
+use crate::io::volumes::{VolumeAssignment, VolumeReport, VolumeRole};
 
-/// Interval of inspections where a change by others has to be noticed: on a standby, and on the host of an idle writer.
-const WATCH: Millis = Millis(5_000);
+/// Inspection interval where external changes must be detected: on a standby, and on the host of an idle writer.
+const WATCH_INTERVAL: Millis = Millis(5_000);
 /// Interval of inspections while a task writes. They only update the size.
-const MEASURE: Millis = Millis(30_000);
-/// Interval of inspections on a host that has nothing of the volume.
-const GLANCE: Millis = Millis(300_000);
+const MEASURE_INTERVAL: Millis = Millis(30_000);
+/// Inspection interval on a host where the volume does not exist.
+const ABSENT_INTERVAL: Millis = Millis(300_000);
 
 /// The state of one volume on this host, for operators.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -31,7 +31,7 @@ pub struct Status {
     /// How long ago its content was last compared with the writer's.
     pub verified: Option<Millis>,
     pub bytes: Option<u64>,
-    /// What is wrong or being waited for.
+    /// The current error or reason for waiting.
     pub problem: Option<String>,
 }
 
@@ -39,7 +39,7 @@ pub struct Status {
 pub(super) struct Group {
     pub(super) volumes: Vec<String>,
     /// `None` for a volume that is not replicated.
-    pub(super) duty: Option<Duty>,
+    pub(super) assignment: Option<VolumeAssignment>,
     pub(super) disk: Disk,
     pub(super) primary: Primary,
     pub(super) senders: BTreeMap<StreamId, Sender>,
@@ -47,7 +47,7 @@ pub(super) struct Group {
     pub(super) promotion: Option<Promotion>,
     pub(super) cleanup: Cleanup,
     /// `Describe` requests that wait for an inspection.
-    questions: Vec<(StreamId, NodeId, Ticket)>,
+    describe_requests: Vec<(StreamId, NodeId, Ticket)>,
     /// A conflict copy may have been made, and has to be reported.
     pub(super) made_conflict: bool,
     pub(super) wake: Option<Instant>,
@@ -62,12 +62,12 @@ impl Group {
         self.volumes.first().cloned().unwrap_or_default()
     }
 
-    pub(super) fn part(&self) -> Option<&Part> {
-        self.duty.as_ref().map(|duty| &duty.part)
+    pub(super) fn role(&self) -> Option<&VolumeRole> {
+        self.assignment.as_ref().map(|assignment| &assignment.role)
     }
 
     pub(super) fn epoch(&self) -> u64 {
-        self.duty.as_ref().map_or(0, |duty| duty.epoch)
+        self.assignment.as_ref().map_or(0, |assignment| assignment.epoch)
     }
 
     pub(super) fn start_on_disk(&mut self, job: Job, context: &mut Context) -> bool {
@@ -75,12 +75,20 @@ impl Group {
     }
 
     pub(super) fn is_unused(&self) -> bool {
-        let idle = self.senders.is_empty() && self.questions.is_empty();
-        self.duty.is_none() && idle && self.disk.job().is_none() && !self.primary.has_final_state()
+        let idle = self.senders.is_empty() && self.describe_requests.is_empty();
+        self.assignment.is_none()
+            && idle
+            && self.disk.job().is_none()
+            && !self.primary.has_final_state()
     }
 
-    pub(super) fn set_duty(&mut self, duty: Option<Duty>, context: &mut Context) {
-        let volumes = duty.as_ref().map_or_else(|| vec![self.name()], Duty::names);
+    pub(super) fn set_assignment(
+        &mut self,
+        assignment: Option<VolumeAssignment>,
+        context: &mut Context,
+    ) {
+        let volumes =
+            assignment.as_ref().map_or_else(|| vec![self.name()], VolumeAssignment::names);
         if volumes != self.volumes {
             self.close_senders(context);
             self.standby.disconnect(context);
@@ -88,9 +96,11 @@ impl Group {
             (self.promotion, self.volumes) = (None, volumes);
             self.disk.invalidate();
         }
-        let role = |duty: &Option<Duty>| duty.as_ref().map(|duty| (duty.epoch, duty.part.role()));
-        let before = std::mem::replace(&mut self.duty, duty);
-        if role(&before) != role(&self.duty) {
+        let role_key = |assignment: &Option<VolumeAssignment>| {
+            assignment.as_ref().map(|assignment| (assignment.epoch, assignment.role.role_key()))
+        };
+        let before = std::mem::replace(&mut self.assignment, assignment);
+        if role_key(&before) != role_key(&self.assignment) {
             self.disk.invalidate();
             self.cleanup = Cleanup::new(context.now.at);
         }
@@ -116,14 +126,16 @@ impl Group {
                 self.accept_follower(stream, from, &[volume], (whole, true), context);
             }
             Request::Inventory { .. } => self.accept_inventory(stream, from, context),
-            Request::Describe { .. } => self.questions.push((stream, from, self.disk.ticket())),
+            Request::Describe { .. } => {
+                self.describe_requests.push((stream, from, self.disk.ticket()))
+            }
             Request::Confirm { position, last, .. } => {
                 self.confirm(from, position, last, context);
                 context.close(stream);
             }
             Request::NoSpace { volume } => {
-                let report = Job::Report(News::Full { volume, member: from });
-                context.start(&self.volumes, Owner::Nobody, report);
+                let report = Job::Report(VolumeReport::Full { volume, member: from });
+                context.start(&self.volumes, Owner::Detached, report);
                 context.close(stream);
             }
         }
@@ -134,10 +146,10 @@ impl Group {
             Owner::Disk => self.finish_disk_job(result, context),
             Owner::Standby(stream) => self.finish_receiving(stream, result, context),
             Owner::Sender(stream) => self.finish_sending(stream, result, context),
-            Owner::Poll(poll, member) => self.finish_question(poll, member, result),
+            Owner::Poll(poll, member) => self.finish_poll_request(poll, member, result),
             Owner::Promotion(number) => self.finish_ready_report(number, result.is_ok(), context),
             Owner::Primary => self.primary.finish_report(result.is_ok(), context.now.at),
-            Owner::Conflicts | Owner::Nobody => {}
+            Owner::Conflicts | Owner::Detached => {}
         }
     }
 
@@ -169,41 +181,47 @@ impl Group {
         self.advance_promotion(context);
         self.advance_standby(context);
         self.advance_senders(context);
-        self.answer_questions(context);
+        self.respond_to_describe_requests(context);
         self.advance_cleanup(context);
-        let absent = self.disk.peek().is_some_and(|found| !found.any(|volume| volume.exists));
-        let interval = match self.part() {
-            Some(Part::Writes { running: true, .. }) => Some(MEASURE),
-            Some(Part::Writes { .. } | Part::Keeps { .. }) => Some(WATCH),
-            Some(Part::Rests { .. }) => Some(if absent { GLANCE } else { MEASURE }),
-            _ => (!self.senders.is_empty()).then_some(WATCH),
+        let absent =
+            self.disk.peek().is_some_and(|inspection| !inspection.any(|volume| volume.exists));
+        let interval = match self.role() {
+            Some(VolumeRole::Primary { running: true, .. }) => Some(MEASURE_INTERVAL),
+            Some(VolumeRole::Primary { .. } | VolumeRole::Secondary { .. }) => Some(WATCH_INTERVAL),
+            Some(VolumeRole::Idle { .. }) => {
+                Some(if absent { ABSENT_INTERVAL } else { MEASURE_INTERVAL })
+            }
+            _ => (!self.senders.is_empty()).then_some(WATCH_INTERVAL),
         };
         self.disk.advance(&self.volumes, interval, context);
     }
 
-    fn answer_questions(&mut self, context: &mut Context) {
-        for (stream, from, ticket) in std::mem::take(&mut self.questions) {
-            if matches!(self.part(), Some(Part::Writes { running: true, .. } | Part::InUse)) {
+    fn respond_to_describe_requests(&mut self, context: &mut Context) {
+        for (stream, from, ticket) in std::mem::take(&mut self.describe_requests) {
+            if matches!(
+                self.role(),
+                Some(VolumeRole::Primary { running: true, .. } | VolumeRole::InUse)
+            ) {
                 context.respond(stream, Response::Data);
             } else if matches!(self.disk.job(), Some(Job::Apply { position: None, .. })) {
                 context.refuse(stream, "its copy is incomplete");
-            } else if let Some(found) = self.disk.inspection(ticket) {
-                let response = self.describe(from, &found, context);
+            } else if let Some(inspection) = self.disk.inspection(ticket) {
+                let response = self.describe(from, &inspection, context);
                 context.respond(stream, response);
             } else if self.disk.error.is_some() {
                 // Any response would be taken as a statement about the data.
                 context.close(stream);
             } else {
-                self.questions.push((stream, from, ticket));
+                self.describe_requests.push((stream, from, ticket));
             }
         }
     }
 
     pub(super) fn status(&self, at: Instant) -> Vec<(String, Status)> {
-        let problem = match self.part() {
-            Some(Part::Writes { .. }) => self.primary.problem.clone(),
-            Some(Part::Keeps { .. }) => self.standby.problem.clone(),
-            Some(Part::Begins(_)) => self.promotion.as_ref().and_then(Promotion::reason),
+        let problem = match self.role() {
+            Some(VolumeRole::Primary { .. }) => self.primary.problem.clone(),
+            Some(VolumeRole::Secondary { .. }) => self.standby.problem.clone(),
+            Some(VolumeRole::Promoting(_)) => self.promotion.as_ref().and_then(Promotion::reason),
             _ => return Vec::new(),
         };
         let (behind, verified) = self.standby.ages(at);

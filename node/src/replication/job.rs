@@ -6,7 +6,7 @@ use membership::time::Millis;
 use super::disk::Inspection;
 use super::message::{Request, Response};
 use crate::io::command::Reply;
-use crate::io::volumes::{Labels, News, Position};
+use crate::io::volumes::{Labels, Position, VolumeReport};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct JobId(pub u64);
@@ -25,11 +25,11 @@ pub enum Action {
     Close { stream: StreamId },
 }
 
-/// A stream has at most one job at a time, and a volume at most one of the jobs that [`Job::is_disk_job`] names. A job ends with
-/// [`Outcome::Done`] unless it names another outcome.
+/// An IO operation for the driver. A stream has at most one job at a time, and a volume at most one disk job (see
+/// [`Job::is_disk_job`]). A job succeeds with [`Outcome::Done`] unless another outcome is documented.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Job {
-    /// Look at the volumes and their users: [`Outcome::Inspected`].
+    /// Inspect the volumes and the containers that use them: [`Outcome::Inspected`].
     Inspect,
     /// Mark the volumes as written in this term. Missing volumes are an error, unless `create` has labels to create them with.
     MarkWritten { epoch: u64, create: Option<Labels> },
@@ -62,25 +62,25 @@ pub enum Job {
     FetchInventory { stream: StreamId, from: NodeId },
     /// Send the difference without freezing anything, as [`Response::Fill`]: [`Outcome::Filled`].
     Fill { stream: StreamId },
-    /// Compute the difference at one moment and keep it for [`Job::SendRound`]: [`Outcome::Snapshot`]. With `fingerprints`, no
-    /// container may be writing and the volumes must have them. Without, writing containers are frozen for `max_freeze` at most.
-    /// `force` keeps an empty difference too.
+    /// Compute a point-in-time difference and keep it for [`Job::SendRound`]: [`Outcome::Snapshot`]. With
+    /// `fingerprints`, no container may be writing and the volumes must match them. Otherwise writing containers are
+    /// frozen for at most `max_freeze`. `force` keeps an empty difference too.
     Snapshot { stream: StreamId, force: bool, fingerprints: Option<Vec<u64>>, max_freeze: Millis },
     /// Send the kept difference as [`Response::Round`].
     SendRound { stream: StreamId, position: Position, last: bool },
     /// Send a response and keep the stream open.
     Send { stream: StreamId, response: Response },
 
-    /// Give a report to the core and wait for its reply.
-    Report(News),
+    /// Send a report to the core and wait for its reply.
+    Report(VolumeReport),
     /// Find the conflict copies that were not dismissed: [`Outcome::Conflicts`].
     FindConflicts,
-    /// Note on the disk that a conflict copy was dismissed.
+    /// Record on disk that a conflict copy was dismissed.
     MarkDismissed { conflict: String },
 }
 
 impl Job {
-    /// Whether the job needs the volumes' directories for itself.
+    /// Whether the job needs exclusive access to the volumes' directories.
     pub fn is_disk_job(&self) -> bool {
         matches!(
             self,
@@ -120,14 +120,14 @@ pub enum Outcome {
     Done,
     Inspected(Inspection),
     Response(Response),
-    /// `bytes` differed.
+    /// `bytes` is the size of the difference.
     Filled {
         bytes: u64,
     },
     Snapshot(Snapshot),
     /// Pairs of a volume and its conflict copy.
     Conflicts(Vec<(String, String)>),
-    /// An operator has taken the reported conflict copy off the list.
+    /// An operator has dismissed the reported conflict copy.
     Dismissed,
 }
 
@@ -154,7 +154,7 @@ pub enum Snapshot {
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Failure {
-    #[error("this host's disk has no room for a copy")]
+    #[error("this host's disk has no space for a copy")]
     NoSpace,
     #[error("{0}")]
     Other(String),

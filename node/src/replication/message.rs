@@ -11,7 +11,8 @@ pub const TAG: u8 = b'f';
 /// `volume` is the name of a replication group's first volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Request {
-    /// Stream the volume's data and then its changes, until either side closes the stream. `whole`: the sender has a valid copy.
+    /// Stream the volume's data and then its changes, until either side closes the stream. The flag is set if the
+    /// sender has a valid copy.
     Follow { volume: String, whole: bool },
     /// Send the hashes of the local content, in frames.
     Inventory { volume: String },
@@ -19,7 +20,7 @@ pub enum Request {
     Confirm { volume: String, position: Position, last: bool },
     /// Describe the local data: [`Response::Copy`], `UndatedCopy`, `Data`, `Missing`, or `Refused` if there is none.
     Describe { volume: String },
-    /// The sender's disk has no room for a copy. No response.
+    /// The sender's disk has no space for a copy. No response.
     NoSpace { volume: String },
     /// `Follow` for a group of several volumes. Since protocol 9.
     FollowGroup { volumes: Vec<String>, whole: bool },

@@ -1,18 +1,19 @@
 //! The volume replication protocol, as a sans-IO state machine that the daemon and the simulator both drive.
 //!
-//! The core says which role this host has for each replication group ([`Duties`]). The [`Replicator`] decides everything else: when
-//! a round is sent, which copy is the newest, how long to wait for a missing host, and when data becomes a conflict copy or is
-//! removed. A driver runs the [`Job`]s and reports their results; it decides nothing.
+//! The core assigns this host a role for each replication group ([`VolumeAssignments`]). The [`Replicator`] decides everything
+//! else: when a round is sent, which copy is the newest, how long to wait for a missing host, and when data becomes a
+//! conflict copy or is removed. A driver runs the [`Job`]s and reports their results; it makes no decisions.
 //!
 //! Two rules keep data safe:
 //!
-//! - **The disk is the truth.** Every decision starts from an inspection of the volume. A copy counts only while its files match
-//!   the seal that was recorded with it, and every stream starts by comparing the content of both sides.
+//! - **The disk is the source of truth.** Every decision starts from an inspection of the volume. A copy is valid only
+//!   while its files match the seal that was recorded with it, and every stream starts by comparing the content of both
+//!   sides.
 //! - **Data is overwritten only if the volume's history contains it.** Anything else becomes a conflict copy first.
 //!
 //! | module | role |
 //! | --- | --- |
-//! | `primary` | the writer's host: marks the volume, tracks which standbys are in sync, answers questions about its data |
+//! | `primary` | the writer's host: marks the volume, tracks which standbys are in sync, describes its data to other hosts |
 //! | `sender` | one outgoing stream: verification, initial fill, rounds |
 //! | `standby` | one incoming stream |
 //! | `promotion`, `election` | before a task starts: finds the newest data, fetches it, reports it |
@@ -36,7 +37,7 @@ use membership::time::{Instant, Millis, Now};
 
 use self::cleanup::ConflictListing;
 use self::group::Group;
-use crate::io::volumes::Duties;
+use crate::io::volumes::VolumeAssignments;
 
 pub use self::disk::{Inspection, VolumeState};
 pub use self::group::Status;
@@ -65,14 +66,14 @@ enum Owner {
     Disk,
     Standby(StreamId),
     Sender(StreamId),
-    /// A question of the numbered poll.
+    /// A `Describe` request of the numbered poll.
     Poll(u64, NodeId),
     /// The readiness report of the numbered promotion.
     Promotion(u64),
     Primary,
     Conflicts,
-    /// The result does not matter.
-    Nobody,
+    /// The result is ignored.
+    Detached,
 }
 
 /// State shared by all groups: the time, and the jobs in flight.
@@ -86,7 +87,7 @@ struct Context {
     jobs: BTreeMap<JobId, (Vec<String>, Owner)>,
     /// Volumes with a disk job in flight. Kept here because a volume can change its group meanwhile.
     locked: BTreeSet<String>,
-    /// The earliest time asked for by the group that is being advanced.
+    /// The earliest wakeup requested by the group that is being advanced.
     wake: Option<Instant>,
 }
 
@@ -115,7 +116,7 @@ impl Context {
         self.respond(stream, Response::Refused(reason.chars().take(300).collect()));
     }
 
-    /// Whether `at` has come. If not, the caller is advanced again then.
+    /// Whether `at` has passed. If not, schedules a wakeup for that time.
     fn is_due(&mut self, at: Instant) -> bool {
         if at > self.now.at {
             self.wake = Some(self.wake.map_or(at, |wake| wake.min(at)));
@@ -129,7 +130,8 @@ impl Context {
 }
 
 impl Replicator {
-    /// [`Replicator::next_wake`] is due at once: an earlier process may have left conflict copies unreported.
+    /// Creates a replicator. [`Replicator::next_wake`] is due immediately, because an earlier process may have left
+    /// conflict copies unreported.
     pub fn new(me: NodeId, now: Now) -> Self {
         let context = Context {
             me,
@@ -144,7 +146,7 @@ impl Replicator {
         Self { groups: BTreeMap::new(), conflicts: ConflictListing::new(now.at), context }
     }
 
-    /// The actions that the calls so far have produced, in the order in which the driver has to take them.
+    /// Returns the pending actions, in the order in which the driver must run them.
     pub fn take_actions(&mut self) -> Vec<Action> {
         std::mem::take(&mut self.context.actions)
     }
@@ -163,37 +165,40 @@ impl Replicator {
         }
     }
 
-    /// Takes the core's latest assignment.
-    pub fn set_duties(&mut self, now: Now, duties: &Duties) {
+    /// Applies the core's latest assignments.
+    pub fn set_assignments(&mut self, now: Now, assignments: &VolumeAssignments) {
         self.context.now = now;
-        let names: BTreeSet<String> = self.groups.keys().chain(duties.keys()).cloned().collect();
+        let names: BTreeSet<String> =
+            self.groups.keys().chain(assignments.keys()).cloned().collect();
         for name in names {
             let group = self.groups.entry(name.clone()).or_insert_with(|| Group::new(&name));
-            if group.duty.as_ref() != duties.get(&name) {
-                group.set_duty(duties.get(&name).cloned(), &mut self.context);
+            if group.assignment.as_ref() != assignments.get(&name) {
+                group.set_assignment(assignments.get(&name).cloned(), &mut self.context);
                 self.advance(&name);
             }
         }
     }
 
-    /// Takes a member's request. The driver keeps the answering side under the returned id until an action closes it.
+    /// Accepts a member's request. The driver keeps the responding side under the returned id until an action closes
+    /// it.
     pub fn accept(&mut self, now: Now, from: NodeId, request: Request) -> StreamId {
         self.context.now = now;
         let stream = StreamId(self.context.next_id());
         let name = request.volume().to_owned();
         let is_member = |group: &Group| group.volumes.iter().skip(1).any(|volume| *volume == name);
         if self.groups.values().any(is_member) {
-            self.context.refuse(stream, "the volume belongs to another replication group there");
+            self.context
+                .refuse(stream, "the volume belongs to another replication group on that host");
             return stream;
         }
-        // A volume without a duty can still hold data that a new service adopts.
+        // A volume without an assignment can still hold data that a new service adopts.
         let group = self.groups.entry(name.clone()).or_insert_with(|| Group::new(&name));
         group.accept(stream, from, request, &mut self.context);
         self.advance(&name);
         stream
     }
 
-    /// Takes the result of a job. The driver reports every job exactly once, also one whose stream was closed.
+    /// Handles the result of a job. The driver reports every job exactly once, even if its stream was closed.
     pub fn finish(&mut self, now: Now, id: JobId, result: JobResult) {
         self.context.now = now;
         let Some((volumes, owner)) = self.context.jobs.remove(&id) else { return };

@@ -14,7 +14,9 @@ use super::group::Group;
 use super::job::Job;
 use super::message::Response;
 use super::{Context, Owner};
-use crate::io::volumes::{Duty, Mark, Member, News, Part, Position};
+use crate::io::volumes::{
+    GroupVolume, Position, VolumeAssignment, VolumeMark, VolumeReport, VolumeRole,
+};
 
 /// A standby that has confirmed nothing for this long is out of sync.
 const OUT_OF_SYNC: Millis = Millis(30_000);
@@ -45,7 +47,7 @@ struct FinalState {
     fingerprints: Vec<u64>,
     /// Another host has it.
     confirmed: bool,
-    /// Sealing was tried. A disk that cannot be written must not prevent a move away from it.
+    /// Sealing was attempted. An unwritable disk must not prevent a move away from it.
     sealed: bool,
 }
 
@@ -59,20 +61,20 @@ struct Verification {
 
 #[derive(Debug, Default)]
 pub(super) struct Primary {
-    /// The last round number that was given out.
+    /// The last round number that was assigned.
     round: u64,
     /// A task has run in this term and the volumes are not marked yet.
     unmarked: Option<u64>,
     final_state: Option<FinalState>,
     /// When this host became the writer.
     since: Instant,
-    /// When each standby last confirmed a round; `None` if it has said that its copy is invalid.
+    /// When each standby last confirmed a round; `None` if it reported that its copy is invalid.
     confirmations: BTreeMap<NodeId, Option<Instant>>,
-    /// The members that have the final round since a task last ran, and whether the core knows.
+    /// The members that have received the final round since a task last ran, and whether the core has been told.
     flushed: (BTreeSet<NodeId>, bool),
     verification: Option<Verification>,
     /// The report in flight.
-    reporting: Option<News>,
+    reporting: Option<VolumeReport>,
     report_at: Instant,
     pub(super) problem: Option<String>,
 }
@@ -82,7 +84,7 @@ impl Primary {
         self.final_state.as_ref().is_some_and(|state| state.confirmed && !state.sealed)
     }
 
-    /// Rounds follow the wall clock so that they keep rising across restarts.
+    /// Round numbers follow the wall clock so that they keep increasing across restarts.
     pub(super) fn next_position(&mut self, epoch: u64, context: &Context) -> Position {
         self.round = context.now.wall.0.max(self.round + 1);
         Position { epoch, round: self.round }
@@ -109,54 +111,63 @@ impl Primary {
 
     pub(super) fn finish_report(&mut self, accepted: bool, at: Instant) {
         match self.reporting.take().filter(|_| accepted) {
-            Some(News::Verified { .. }) => {
+            Some(VolumeReport::Verified { .. }) => {
                 self.verification.iter_mut().for_each(|it| it.reported = true)
             }
-            Some(News::Flushed { to, .. }) => self.flushed.1 = to == self.flushed.0,
+            Some(VolumeReport::Flushed { to, .. }) => self.flushed.1 = to == self.flushed.0,
             _ => self.report_at = at + REPORT_INTERVAL,
         }
     }
 }
 
 /// Whether the volume holds the data of the term in which this host is the recorded writer.
-fn is_current(volume: &VolumeState, member: &Member, duty: &Duty) -> bool {
+fn is_current(volume: &VolumeState, member: &GroupVolume, assignment: &VolumeAssignment) -> bool {
     match volume.mark {
         // A directory that was emptied is treated like one that was removed.
         Some(mark) => {
-            mark.epoch() >= Some(duty.epoch) && (volume.has_files || !volume.is_modified())
+            mark.epoch() >= Some(assignment.epoch) && (volume.has_files || !volume.is_modified())
         }
-        None => volume.has_files && duty.adopts(member),
+        None => volume.has_files && assignment.adopts(member),
     }
 }
 
 impl Group {
     /// Whether the volumes hold the latest data, given that this host is the recorded writer.
-    pub(super) fn is_current(&self, found: &Inspection) -> bool {
-        let Some(duty) = &self.duty else { return false };
-        let mut volumes = found.volumes.iter().zip(&duty.volumes);
-        volumes.all(|(volume, member)| is_current(volume, member, duty))
+    pub(super) fn is_current(&self, inspection: &Inspection) -> bool {
+        let Some(assignment) = &self.assignment else { return false };
+        let mut volumes = inspection.volumes.iter().zip(&assignment.volumes);
+        volumes.all(|(volume, member)| is_current(volume, member, assignment))
     }
 
-    pub(super) fn update_primary(&mut self, before: Option<&Duty>, context: &mut Context) {
-        let term = |duty: Option<&Duty>| Some(duty.filter(|it| it.is_writer(context.me))?.epoch);
-        let (old_term, new_term) = (term(before), term(self.duty.as_ref()));
+    pub(super) fn update_primary(
+        &mut self,
+        before: Option<&VolumeAssignment>,
+        context: &mut Context,
+    ) {
+        let term = |assignment: Option<&VolumeAssignment>| {
+            Some(assignment.filter(|it| it.is_writer(context.me))?.epoch)
+        };
+        let (old_term, new_term) = (term(before), term(self.assignment.as_ref()));
         let primary = &mut self.primary;
         if old_term != new_term {
             (primary.since, primary.unmarked, primary.final_state) = (context.now.at, None, None);
             primary.confirmations.clear();
         }
-        let running = |duty: Option<&Duty>| {
-            duty.is_some_and(|duty| matches!(duty.part, Part::Writes { running: true, .. }))
+        let running = |assignment: Option<&VolumeAssignment>| {
+            assignment.is_some_and(|assignment| {
+                matches!(assignment.role, VolumeRole::Primary { running: true, .. })
+            })
         };
-        if running(self.duty.as_ref()) && (!running(before) || old_term != new_term) {
+        if running(self.assignment.as_ref()) && (!running(before) || old_term != new_term) {
             (primary.unmarked, primary.final_state) = (new_term, None);
         }
-        let part = self.duty.as_ref().map(|duty| &duty.part);
-        if old_term != new_term || !matches!(part, Some(Part::Writes { running: false, .. })) {
+        let role = self.assignment.as_ref().map(|assignment| &assignment.role);
+        if old_term != new_term || !matches!(role, Some(VolumeRole::Primary { running: false, .. }))
+        {
             primary.flushed = Default::default();
         }
-        match part {
-            Some(Part::Writes { moving: true, in_sync, .. }) => {
+        match role {
+            Some(VolumeRole::Primary { moving: true, in_sync, .. }) => {
                 if primary.verification.is_none() {
                     let (since, pending) = (context.now.at, in_sync.clone());
                     primary.verification = Some(Verification { since, pending, reported: false });
@@ -176,9 +187,12 @@ impl Group {
             let FinalState { position, fingerprints, .. } = state;
             self.start_on_disk(Job::Seal { position, fingerprints }, context);
         }
-        let Some(Part::Writes { copies, in_sync, .. }) = self.part().cloned() else { return };
+        let Some(VolumeRole::Primary { copies, in_sync, .. }) = self.role().cloned() else {
+            return;
+        };
         let offer = self.offer(false, context);
-        let in_use = self.disk.peek().is_some_and(|found| found.any(|volume| volume.in_use));
+        let in_use =
+            self.disk.peek().is_some_and(|inspection| inspection.any(|volume| volume.in_use));
         self.primary.problem = match &offer {
             Offer::Refused(reason) => Some(reason.clone()),
             Offer::Later if in_use && self.primary.unmarked.is_none() => Some(IN_USE.to_owned()),
@@ -188,41 +202,48 @@ impl Group {
             return;
         }
         let (volume, epoch) = (self.name(), self.epoch());
-        let external = self.disk.peek().is_some_and(|found| found.any(|volume| volume.external));
-        // While this host's own data is in doubt, the standbys that it refuses still have the best data there is.
+        let external =
+            self.disk.peek().is_some_and(|inspection| inspection.any(|volume| volume.external));
+        // While this host's own data is unusable, the standbys that it refuses still have the best available data.
         let to = match offer {
             Offer::Live | Offer::Final(..) => self.standbys_in_sync(&copies, &in_sync, context),
             _ if external => BTreeSet::new(),
             _ => in_sync.clone(),
         };
-        let news = if to != in_sync {
-            News::Copied { volume, epoch, to }
+        let report = if to != in_sync {
+            VolumeReport::Copied { volume, epoch, to }
         } else if self.is_verified(context) {
-            News::Verified { volume, epoch }
+            VolumeReport::Verified { volume, epoch }
         } else if let (to, false) = &self.primary.flushed
             && !to.is_empty()
         {
-            News::Flushed { volume, epoch, to: to.clone() }
+            VolumeReport::Flushed { volume, epoch, to: to.clone() }
         } else {
             return;
         };
-        self.primary.reporting = Some(news.clone());
-        context.start(&self.volumes, Owner::Primary, Job::Report(news));
+        self.primary.reporting = Some(report.clone());
+        context.start(&self.volumes, Owner::Primary, Job::Report(report));
     }
 
     /// Marks the volumes that a task has started on. Unmarked volumes are accepted only if the term adopts them: otherwise the engine
     /// has created them in place of missing ones, and they must not replace the standby copies.
     fn mark_written(&mut self, context: &mut Context) {
         let Some(epoch) = self.primary.unmarked else { return };
-        let Some((found, duty)) = self.disk.current().zip(self.duty.as_ref()) else { return };
-        if !found.any(|it| it.mark != Some(Mark::Written { epoch }) || it.former.is_some()) {
+        let Some((inspection, assignment)) = self.disk.current().zip(self.assignment.as_ref())
+        else {
+            return;
+        };
+        if !inspection
+            .any(|it| it.mark != Some(VolumeMark::Written { epoch }) || it.former.is_some())
+        {
             self.primary.unmarked = None;
-        } else if found.volumes.iter().zip(&duty.volumes).all(|(volume, member)| {
-            let known = volume.mark.map_or(duty.adopts(member), |mark| mark != Mark::Filling);
+        } else if inspection.volumes.iter().zip(&assignment.volumes).all(|(volume, member)| {
+            let known =
+                volume.mark.map_or(assignment.adopts(member), |mark| mark != VolumeMark::Filling);
             volume.exists && !volume.external && known
         }) {
             self.start_on_disk(Job::MarkWritten { epoch, create: None }, context);
-        } else if !matches!(duty.part, Part::Writes { running: true, .. }) {
+        } else if !matches!(assignment.role, VolumeRole::Primary { running: true, .. }) {
             self.primary.unmarked = None;
         }
     }
@@ -233,11 +254,11 @@ impl Group {
         recorded: &BTreeSet<NodeId>,
         context: &mut Context,
     ) -> BTreeSet<NodeId> {
-        let idle = matches!(self.part(), Some(Part::Writes { running: false, .. }));
+        let idle = matches!(self.role(), Some(VolumeRole::Primary { running: false, .. }));
         let in_sync = |member: &NodeId| {
-            // A standby on record gets time to reconnect to a new writer or process.
-            let unheard = recorded.contains(member).then_some(self.primary.since);
-            let confirmed = self.primary.confirmations.get(member).copied().unwrap_or(unheard);
+            // A standby that is recorded as in sync gets time to reconnect to a new writer or process.
+            let grace_start = recorded.contains(member).then_some(self.primary.since);
+            let confirmed = self.primary.confirmations.get(member).copied().unwrap_or(grace_start);
             // Without a task, a silent standby misses nothing. The silence may also be a network partition in which another host has
             // taken over, and a report from this side would overwrite that host's record.
             let stays = idle && recorded.contains(member);
@@ -256,7 +277,7 @@ impl Group {
         !verification.pending.iter().any(|member| waits || connected(*member))
     }
 
-    /// A member has everything up to `position`.
+    /// Records that a member has received everything up to `position`.
     pub(super) fn confirm(
         &mut self,
         from: NodeId,
@@ -269,7 +290,7 @@ impl Group {
         }
         if self.senders.values().any(|sender| sender.has_sent(from, position)) {
             self.primary.note_verified(from);
-            let idle = matches!(self.part(), Some(Part::Writes { running: false, .. }));
+            let idle = matches!(self.role(), Some(VolumeRole::Primary { running: false, .. }));
             let current =
                 matches!(self.offer(false, context), Offer::Final(it, _) if it == position);
             if last && idle && current && self.primary.flushed.0.insert(from) {
@@ -285,58 +306,71 @@ impl Group {
         }
     }
 
-    /// `adopting`: the other host asks for data that is not replicated yet.
+    /// Determines the data that this host can send. `adopting` means that the other host requests data that is not
+    /// replicated yet.
     pub(super) fn offer(&mut self, adopting: bool, context: &Context) -> Offer {
         let refuse = |reason: &str| Offer::Refused(reason.to_owned());
-        let replicated = self.duty.as_ref().is_some_and(Duty::has_writer);
+        let replicated = self.assignment.as_ref().is_some_and(VolumeAssignment::has_writer);
         if adopting == replicated {
             return refuse("that host has a different record of the volume");
         }
-        let running = matches!(self.part(), Some(Part::Writes { running: true, .. }));
-        match self.part() {
+        let running = matches!(self.role(), Some(VolumeRole::Primary { running: true, .. }));
+        match self.role() {
             _ if running && self.primary.unmarked.is_none() => return Offer::Live,
-            Some(Part::InUse) => return refuse("a task on that host is still stopping"),
-            Some(Part::Begins(begins)) if begins.last == Some(context.me) => return Offer::Later,
+            Some(VolumeRole::InUse) => return refuse("a task on that host is still stopping"),
+            Some(VolumeRole::Promoting(promotion)) if promotion.last == Some(context.me) => {
+                return Offer::Later;
+            }
             _ => {}
         }
-        let Some(found) = self.disk.current() else {
+        let Some(inspection) = self.disk.current() else {
             return self.disk.error.clone().map_or(Offer::Later, Offer::Refused);
         };
-        if found.any(|volume| volume.external) {
+        if inspection.any(|volume| volume.external) {
             return refuse(EXTERNAL);
         }
-        let in_use = found.any(|volume| volume.in_use);
-        match self.part() {
+        let in_use = inspection.any(|volume| volume.in_use);
+        match self.role() {
             _ if running && in_use => refuse(
                 "the task runs on a volume that the engine created in place of the missing one; the standby copies are kept unchanged, and the next task starts from them",
             ),
             _ if running => Offer::Later,
-            Some(Part::Writes { .. }) if !self.is_current(&found) => refuse(
+            Some(VolumeRole::Primary { .. }) if !self.is_current(&inspection) => refuse(
                 "the volume is missing or outdated on the host that wrote it; the next task starts from a standby copy",
             ),
-            Some(Part::Writes { .. }) if in_use || self.primary.unmarked.is_some() => Offer::Later,
-            Some(Part::Writes { .. }) => self.offer_final_state(self.epoch(), &found, context),
+            Some(VolumeRole::Primary { .. }) if in_use || self.primary.unmarked.is_some() => {
+                Offer::Later
+            }
+            Some(VolumeRole::Primary { .. }) => {
+                self.offer_final_state(self.epoch(), &inspection, context)
+            }
             _ if in_use => refuse("a container on that host is writing the volume"),
-            _ => match found.position() {
-                Some(position) => Offer::Final(position, found.fingerprints()),
-                None if adopting && self.has_adoptable_data(&found) => {
-                    self.offer_final_state(0, &found, context)
+            _ => match inspection.position() {
+                Some(position) => Offer::Final(position, inspection.fingerprints()),
+                None if adopting && self.has_adoptable_data(&inspection) => {
+                    self.offer_final_state(0, &inspection, context)
                 }
                 None => refuse("that host has no valid copy"),
             },
         }
     }
 
-    fn offer_final_state(&mut self, epoch: u64, found: &Inspection, context: &Context) -> Offer {
-        let fingerprints = found.fingerprints();
-        let sealed = found.position().filter(|_| !found.any(|volume| volume.seal.is_none()));
+    fn offer_final_state(
+        &mut self,
+        epoch: u64,
+        inspection: &Inspection,
+        context: &Context,
+    ) -> Offer {
+        let fingerprints = inspection.fingerprints();
+        let sealed =
+            inspection.position().filter(|_| !inspection.any(|volume| volume.seal.is_none()));
         if let Some(position) = sealed.filter(|position| position.epoch == epoch) {
             return Offer::Final(position, fingerprints);
         }
         let known = self.primary.final_state.take().filter(|it| it.fingerprints == fingerprints);
         let state = known.unwrap_or_else(|| {
-            for volume in &found.volumes {
-                if let Some(Mark::Copy(position)) = volume.mark {
+            for volume in &inspection.volumes {
+                if let Some(VolumeMark::Copy(position)) = volume.mark {
                     self.primary.round = self.primary.round.max(position.round);
                 }
             }
@@ -347,10 +381,10 @@ impl Group {
         Offer::Final(state.position, state.fingerprints.clone())
     }
 
-    /// Whether the volume has files that a new service can start from. The rest of a removed volume does not count.
-    pub(super) fn has_adoptable_data(&self, found: &Inspection) -> bool {
-        found.any(|volume| {
-            volume.has_files && volume.mark != Some(Mark::Filling) && !self.is_removed(volume)
+    /// Whether the volume has files that a new service can start from. Leftovers of a removed volume do not count.
+    pub(super) fn has_adoptable_data(&self, inspection: &Inspection) -> bool {
+        inspection.any(|volume| {
+            volume.has_files && volume.mark != Some(VolumeMark::Filling) && !self.is_removed(volume)
         })
     }
 
@@ -358,31 +392,34 @@ impl Group {
     pub(super) fn describe(
         &mut self,
         to: NodeId,
-        found: &Inspection,
+        inspection: &Inspection,
         context: &Context,
     ) -> Response {
-        let writer = self.duty.as_ref().is_some_and(|duty| duty.is_writer(context.me));
-        if writer && !self.is_current(found) {
-            return Response::Missing { position: found.position() };
+        let writer =
+            self.assignment.as_ref().is_some_and(|assignment| assignment.is_writer(context.me));
+        if writer && !self.is_current(inspection) {
+            return Response::Missing { position: inspection.position() };
         }
         if writer {
             let offer = self.offer(false, context);
             return match offer {
-                Offer::Final(position, _) if self.is_sealed(position, found) => {
+                Offer::Final(position, _) if self.is_sealed(position, inspection) => {
                     Response::Copy { position, lost_ms: 0 }
                 }
                 _ => Response::Data,
             };
         }
-        let valid = found.position().filter(|_| !found.any(|it| it.in_use || self.is_removed(it)));
+        let valid = inspection
+            .position()
+            .filter(|_| !inspection.any(|it| it.in_use || self.is_removed(it)));
         let Some(position) = valid else {
-            return match self.has_adoptable_data(found) {
+            return match self.has_adoptable_data(inspection) {
                 true => Response::Data,
                 false => Response::Refused("that host has no copy".to_owned()),
             };
         };
         // The writer itself has no other host to wait for, however old the copy is.
-        let asked_by_writer = self.part() == Some(&Part::Keeps { writer: to });
+        let asked_by_writer = self.role() == Some(&VolumeRole::Secondary { writer: to });
         match self.standby.lost(None, context.now.at).or(asked_by_writer.then(|| context.uptime()))
         {
             Some(lost) => Response::Copy { position, lost_ms: lost.0 },
@@ -390,8 +427,9 @@ impl Group {
         }
     }
 
-    fn is_sealed(&self, position: Position, found: &Inspection) -> bool {
+    fn is_sealed(&self, position: Position, inspection: &Inspection) -> bool {
         let tried = |state: &FinalState| state.position == position && state.sealed;
-        found.position() == Some(position) || self.primary.final_state.as_ref().is_some_and(tried)
+        inspection.position() == Some(position)
+            || self.primary.final_state.as_ref().is_some_and(tried)
     }
 }

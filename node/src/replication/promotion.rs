@@ -12,10 +12,12 @@ use super::group::Group;
 use super::job::{Job, JobResult, Outcome};
 use super::message::Request;
 use super::{Context, Owner, QUICK_RETRY, RETRY};
-use crate::io::volumes::{Begins, Mark, Member, News, Origin, Part, Takeover};
+use crate::io::volumes::{
+    GroupVolume, Origin, PromotionRequest, Takeover, VolumeMark, VolumeReport, VolumeRole,
+};
 
 const POLL_TIMEOUT: Millis = Millis(5_000);
-/// For a host that is believed to be down. Every failover waits this long.
+/// Poll timeout for a host that is believed to be down. Every failover waits this long.
 const SUSPECT_TIMEOUT: Millis = Millis(400);
 /// Interval between elections while data is being fetched.
 const FETCH_INTERVAL: Millis = Millis(1_000);
@@ -53,7 +55,7 @@ struct Poll {
 pub(super) struct Promotion {
     number: u64,
     /// The assignment and the recorded epoch that this promotion is for.
-    key: (Begins, u64),
+    key: (PromotionRequest, u64),
     since: Instant,
     step: Step,
     /// The host that data is fetched from.
@@ -83,20 +85,24 @@ impl Promotion {
 
 impl Group {
     pub(super) fn update_promotion(&mut self, context: &mut Context) {
-        let Some(Part::Begins(begins)) = self.part() else {
+        let Some(VolumeRole::Promoting(params)) = self.role() else {
             self.promotion = None;
             return;
         };
         // The hosts to ask change whenever a member comes or goes, which is no reason to start again.
         let key = (
-            Begins { ask: BTreeSet::new(), suspects: BTreeSet::new(), ..begins.clone() },
+            PromotionRequest {
+                peers: BTreeSet::new(),
+                suspects: BTreeSet::new(),
+                ..params.clone()
+            },
             self.epoch(),
         );
         if self.promotion.as_ref().is_some_and(|promotion| promotion.key == key) {
             return;
         }
-        let source = begins.last.filter(|_| begins.reached && begins.takeover.is_none());
-        let same_takeover = |old: &Promotion| old.key.0.epoch == begins.epoch;
+        let source = params.last.filter(|_| params.writer_alive && params.takeover.is_none());
+        let same_takeover = |old: &Promotion| old.key.0.epoch == params.epoch;
         let restored =
             self.promotion.as_ref().filter(|old| same_takeover(old)).and_then(|old| old.restored);
         let at = context.now.at;
@@ -107,7 +113,7 @@ impl Group {
     }
 
     pub(super) fn advance_promotion(&mut self, context: &mut Context) {
-        let Some(Part::Begins(begins)) = self.part().cloned() else { return };
+        let Some(VolumeRole::Promoting(params)) = self.role().cloned() else { return };
         let Some(mut promotion) = self.promotion.take() else { return };
         if matches!(promotion.step, Step::Waiting { until } if context.is_due(until)) {
             if promotion.source.is_some()
@@ -122,7 +128,7 @@ impl Group {
         }
         if let Step::Electing { ticket, .. } = promotion.step {
             match self.disk.inspection(ticket) {
-                Some(found) => self.elect(&mut promotion, &begins, &found, context),
+                Some(inspection) => self.elect(&mut promotion, &params, &inspection, context),
                 None if self.disk.error.is_some() => {
                     self.wait(&mut promotion, self.disk.error.clone(), RETRY, context);
                 }
@@ -130,9 +136,9 @@ impl Group {
             }
         }
         if let Step::Marking { create, started: started @ false, .. } = &mut promotion.step {
-            let create = create.then(|| begins.labels.clone());
+            let create = create.then(|| params.labels.clone());
             *started =
-                self.start_on_disk(Job::MarkWritten { epoch: begins.epoch, create }, context);
+                self.start_on_disk(Job::MarkWritten { epoch: params.epoch, create }, context);
         }
         self.promotion = Some(promotion);
     }
@@ -140,8 +146,8 @@ impl Group {
     fn elect(
         &mut self,
         promotion: &mut Promotion,
-        begins: &Begins,
-        found: &Inspection,
+        params: &PromotionRequest,
+        inspection: &Inspection,
         context: &mut Context,
     ) {
         let Step::Electing { poll, .. } = &mut promotion.step else { return };
@@ -149,22 +155,22 @@ impl Group {
             return;
         }
         let (volume, at) = (self.name(), context.now.at);
-        let wrote_last = begins.last == Some(context.me);
+        let wrote_last = params.last == Some(context.me);
         let election = Election {
             me: context.me,
             volume: &volume,
             epoch: self.epoch(),
-            begins,
-            found,
-            is_current: wrote_last && self.is_current(found),
-            has_data: self.has_adoptable_data(found),
-            lost: begins.last.and_then(|last| self.standby.lost(Some(last), at)),
+            promotion: params,
+            inspection,
+            is_current: wrote_last && self.is_current(inspection),
+            has_data: self.has_adoptable_data(inspection),
+            lost: params.last.and_then(|last| self.standby.lost(Some(last), at)),
             received: self.standby.final_position(),
             responses: poll.as_ref().map(|poll| &poll.responses),
             waited: at.since(promotion.since),
             uptime: context.uptime(),
         };
-        let restore = match &begins.takeover {
+        let restore = match &params.takeover {
             Some(Takeover::Restore { volume, from }) if promotion.restored.is_none() => {
                 Some(Job::Restore { volume: volume.clone(), from: from.clone() })
             }
@@ -175,7 +181,7 @@ impl Group {
             // A single volume is replaced as a whole, so its previous data need not be here.
             None if restore.is_some() && self.volumes.len() == 1 && !election.is_current => {
                 Choice::Start {
-                    origin: Origin { base: found.position(), ..Origin::default() },
+                    origin: Origin { base: inspection.position(), ..Origin::default() },
                     create: true,
                 }
             }
@@ -183,17 +189,17 @@ impl Group {
         };
         match choice {
             Choice::Poll => {
-                let started = self.poll(begins, context);
+                let started = self.poll(params, context);
                 let finished = started.pending.is_empty();
                 *poll = Some(started);
                 if finished {
-                    self.elect(promotion, begins, found, context);
+                    self.elect(promotion, params, inspection, context);
                 }
             }
             Choice::Fetch(source) => {
                 promotion.source = Some(source);
                 let fetched = self.standby.final_position().is_some();
-                // The source needs a moment to seal its side. One that takes long is asked less often.
+                // The source needs a moment to seal its side. Poll less often the longer it takes.
                 let pause = if fetched {
                     Millis(at.since(promotion.since).0 / 10).clamp(Millis(20), FETCH_INTERVAL)
                 } else {
@@ -206,9 +212,9 @@ impl Group {
                 self.wait(promotion, Some(reason), FETCH_INTERVAL, context);
             }
             Choice::Start { .. }
-                if begins.last != Some(context.me)
-                    && found.any(|it| it.in_use)
-                    && begins.last.is_some() =>
+                if params.last != Some(context.me)
+                    && inspection.any(|it| it.in_use)
+                    && params.last.is_some() =>
             {
                 let reason = format!("a container on this host is writing volume {volume}");
                 self.wait(promotion, Some(reason), FETCH_INTERVAL, context);
@@ -229,27 +235,28 @@ impl Group {
         }
     }
 
-    fn poll(&self, begins: &Begins, context: &mut Context) -> Poll {
-        let writer = begins.last.filter(|_| begins.reached);
+    fn poll(&self, params: &PromotionRequest, context: &mut Context) -> Poll {
+        let writer = params.last.filter(|_| params.writer_alive);
         // With the writer's final round here, only the writer's confirmation is missing.
         let handover = writer.is_some()
-            && begins.takeover.is_none()
+            && params.takeover.is_none()
             && self.standby.final_position().is_some()
             && self.standby.is_from(writer);
-        let others = begins.ask.iter().chain(&begins.suspects).copied().filter(|_| !handover);
+        let others = params.peers.iter().chain(&params.suspects).copied().filter(|_| !handover);
         let pending: BTreeSet<NodeId> = others.chain(writer).collect();
         let number = context.next_id();
         for &to in &pending {
             let request = Request::Describe { volume: self.name() };
             let timeout =
-                if begins.suspects.contains(&to) { SUSPECT_TIMEOUT } else { POLL_TIMEOUT };
+                if params.suspects.contains(&to) { SUSPECT_TIMEOUT } else { POLL_TIMEOUT };
             let ask = Job::Ask { to, request, timeout };
             context.start(&self.volumes, Owner::Poll(number, to), ask);
         }
         Poll { number, pending, responses: Responses::new() }
     }
 
-    /// Without a reason, the task waits for data that is being fetched.
+    /// Delays the promotion and reports the reason. Without a reason, the task is waiting for data that is being
+    /// fetched.
     fn wait(
         &self,
         promotion: &mut Promotion,
@@ -268,12 +275,12 @@ impl Group {
         context.is_due(context.now.at + pause);
         if promotion.reason.as_ref() != Some(&reason) {
             promotion.reason = Some(reason.clone());
-            let report = Job::Report(News::Waits { volume, epoch, why: reason });
-            context.start(&self.volumes, Owner::Nobody, report);
+            let report = Job::Report(VolumeReport::Waiting { volume, epoch, why: reason });
+            context.start(&self.volumes, Owner::Detached, report);
         }
     }
 
-    pub(super) fn finish_question(&mut self, number: u64, member: NodeId, result: JobResult) {
+    pub(super) fn finish_poll_request(&mut self, number: u64, member: NodeId, result: JobResult) {
         let step = self.promotion.as_mut().map(|promotion| &mut promotion.step);
         let Some(Step::Electing { poll: Some(poll), .. }) = step else { return };
         if poll.number == number && poll.pending.remove(&member) {
@@ -293,8 +300,12 @@ impl Group {
             }
             Err(failure) => {
                 promotion.step = Step::Done;
-                let news = News::RestoreFailed { volume, why: failure.to_string() };
-                context.start(&self.volumes, Owner::Promotion(promotion.number), Job::Report(news));
+                let report = VolumeReport::RestoreFailed { volume, why: failure.to_string() };
+                context.start(
+                    &self.volumes,
+                    Owner::Promotion(promotion.number),
+                    Job::Report(report),
+                );
             }
         }
     }
@@ -310,8 +321,9 @@ impl Group {
             return;
         }
         (promotion.step, promotion.reason) = (Step::Reporting, None);
-        let news = News::Ready { volumes, epoch, task: promotion.key.0.task, after, origin };
-        context.start(&self.volumes, Owner::Promotion(promotion.number), Job::Report(news));
+        let report =
+            VolumeReport::Ready { volumes, epoch, task: promotion.key.0.task, after, origin };
+        context.start(&self.volumes, Owner::Promotion(promotion.number), Job::Report(report));
     }
 
     pub(super) fn finish_ready_report(&mut self, number: u64, accepted: bool, context: &Context) {
@@ -323,23 +335,31 @@ impl Group {
         }
     }
 
-    /// Seals a copy again that was marked for a term which was never recorded, so that it counts in a failover. The promotion may
-    /// have been called off, or the host may have crashed.
+    /// Reseals a copy that was marked for a term that was never recorded, so that it counts in a failover. The
+    /// promotion may have been cancelled, or the host may have crashed.
     pub(super) fn undo_marking(&mut self, context: &mut Context) {
-        let (Some(found), Some(duty)) = (self.disk.peek(), &self.duty) else { return };
-        let Some(position) = found.volumes.iter().find_map(|volume| volume.former) else { return };
-        let is_intact = |(volume, member): (&VolumeState, &Member)| match volume.mark {
-            Some(Mark::Written { epoch }) => {
-                let is_recorded = epoch == duty.epoch || member.history.epochs.contains(&epoch);
+        let (Some(inspection), Some(assignment)) = (self.disk.peek(), &self.assignment) else {
+            return;
+        };
+        let Some(position) = inspection.volumes.iter().find_map(|volume| volume.former) else {
+            return;
+        };
+        let is_intact = |(volume, member): (&VolumeState, &GroupVolume)| match volume.mark {
+            Some(VolumeMark::Written { epoch }) => {
+                let is_recorded =
+                    epoch == assignment.epoch || member.history.epochs.contains(&epoch);
                 volume.former == Some(position) && !is_recorded
             }
             _ => volume.position() == Some(position),
         };
-        let is_busy = found.any(|volume| volume.in_use)
-            || matches!(duty.part, Part::InUse | Part::Writes { running: true, .. })
+        let is_busy = inspection.any(|volume| volume.in_use)
+            || matches!(
+                assignment.role,
+                VolumeRole::InUse | VolumeRole::Primary { running: true, .. }
+            )
             || self.promotion.as_ref().is_some_and(Promotion::is_committing);
-        if !is_busy && found.volumes.iter().zip(&duty.volumes).all(is_intact) {
-            let fingerprints = found.fingerprints();
+        if !is_busy && inspection.volumes.iter().zip(&assignment.volumes).all(is_intact) {
+            let fingerprints = inspection.fingerprints();
             self.start_on_disk(Job::Seal { position, fingerprints }, context);
         }
     }

@@ -1,7 +1,7 @@
 //! One outgoing stream: compares the content of both sides, fills the other side's copy, then sends a round every few seconds.
 //!
-//! A round is read while the writing containers are frozen, so it is the state of one moment. They are frozen only if something was
-//! written. When nothing writes any more, a final round says so.
+//! A round is read while the writing containers are frozen, so it is a point-in-time state. They are frozen only if
+//! something was written. When all writers have stopped, a round marked as final is sent.
 
 use membership::id::NodeId;
 use membership::time::{Instant, Millis};
@@ -17,12 +17,12 @@ use crate::io::volumes::Position;
 /// Minimum interval between rounds.
 const ROUND_INTERVAL: Millis = Millis(5_000);
 const MAX_FREEZE: Millis = Millis(450);
-/// Containers are frozen for at most one part in this many of the time.
+/// Containers are frozen for at most 1/`FREEZE_SHARE` of the time.
 const FREEZE_SHARE: u64 = 20;
-/// A fill is repeated until less than this differs, or [`MAX_FILLS`] times.
+/// A fill is repeated until fewer than this many bytes differ, at most [`MAX_FILLS`] times.
 const SMALL_DIFFERENCE: u64 = 32 * 1024 * 1024;
 const MAX_FILLS: u32 = 6;
-/// The cgroup of a container that has just exited is not found either, so that is retried this often.
+/// Maximum retries when a cgroup is not found, which also happens if the container has just exited.
 const MAX_CGROUP_MISSES: u32 = 20;
 const NO_CGROUP: &str = "the containers that write the volume cannot be frozen because their cgroups are not visible. If shoal runs in a container, start it with -v /sys/fs/cgroup:/sys/fs/cgroup";
 
@@ -48,7 +48,7 @@ pub(super) struct Sender {
     pub(super) member: NodeId,
     adopting: bool,
     /// The member's copy is valid, so it needs no fill.
-    whole: bool,
+    has_valid_copy: bool,
     step: Step,
     /// The latest round that was sent, and whether it was final.
     sent: Option<(Position, bool)>,
@@ -104,27 +104,27 @@ impl Group {
         stream: StreamId,
         member: NodeId,
         volumes: &[String],
-        (whole, adopting): (bool, bool),
+        (has_valid_copy, adopting): (bool, bool),
         context: &mut Context,
     ) {
         if volumes != self.volumes {
             return context.refuse(stream, "that host replicates another set of volumes together");
         }
-        // A member has one stream. The old one may not have noticed yet that it is broken.
+        // Each member has one stream. The old stream may be broken without having failed yet.
         self.senders.retain(|old, sender| {
             if sender.member == member {
                 context.close(*old);
             }
             sender.member != member
         });
-        if !whole {
+        if !has_valid_copy {
             self.primary.note_invalid_copy(member);
         }
         let at = context.now.at;
         let sender = Sender {
             member,
             adopting,
-            whole,
+            has_valid_copy,
             step: Step::Accepted(self.disk.ticket()),
             sent: None,
             compared_at: at,
@@ -182,7 +182,7 @@ impl Group {
         let fill = |fills| (Step::Filling { fills }, Some(Job::Fill { stream }));
         let (step, job) = match (sender.step.clone(), result) {
             (_, Err(failure)) => return context.refuse(stream, &failure.to_string()),
-            (Step::Comparing, _) if !sender.whole => fill(1),
+            (Step::Comparing, _) if !sender.has_valid_copy => fill(1),
             (Step::Filling { fills }, Ok(Outcome::Filled { bytes }))
                 if bytes >= SMALL_DIFFERENCE && fills < MAX_FILLS =>
             {
@@ -193,8 +193,10 @@ impl Group {
                 match snapshot {
                     Snapshot::Taken { frozen } => {
                         // The role may have changed during the snapshot.
-                        let live =
-                            self.duty.as_ref().is_some_and(|duty| duty.is_writer(context.me));
+                        let live = self
+                            .assignment
+                            .as_ref()
+                            .is_some_and(|assignment| assignment.is_writer(context.me));
                         if position.is_none() && !live {
                             return context.refuse(stream, "that host is no longer the writer");
                         }

@@ -12,11 +12,12 @@ use super::job::{Failure, Job, JobResult, Outcome, StreamId};
 use super::message::{Request, Response};
 use super::primary::EXTERNAL;
 use super::{Context, HEARTBEAT, Owner, QUICK_RETRY, RETRY};
-use crate::io::volumes::{Duty, Mark, Part, Position};
+use crate::io::volumes::{Position, VolumeAssignment, VolumeMark, VolumeRole};
 
-/// A stream that is silent for this long is broken.
-const SILENCE: Millis = Millis(20_000);
-/// A copy that had no room is retried after this time, even if no space was freed: the volume may have shrunk.
+/// A stream that is idle for this long is considered broken.
+const IDLE_TIMEOUT: Millis = Millis(20_000);
+/// A copy that ran out of space is retried after this time even if no space was freed, because the volume may have
+/// shrunk.
 const NO_SPACE_RETRY: Millis = Millis(3_600_000);
 /// A writer that took over this recently and was lost before it sent a round had little time to write.
 const RECENT: Millis = Millis(60_000);
@@ -73,7 +74,7 @@ pub(super) struct Standby {
     /// The inspection that the next connection waits for.
     connecting: Option<Ticket>,
     retry_at: Instant,
-    /// Since when the disk has had no room, and how much was free after the partial copy was removed.
+    /// When the disk ran out of space, and how much was free after the partial copy was removed.
     no_space: Option<(Instant, Option<u64>)>,
     freshness: Option<Freshness>,
     pub(super) problem: Option<String>,
@@ -123,16 +124,18 @@ impl Standby {
             Some(Freshness { writer: None, heard_at: at, equal_at: at, abandoned: false });
     }
 
-    /// How long a lost writer may have continued after the local copy; `None` if that is unknown or long. Without `writer`, the
-    /// host that the copy came from is meant.
+    /// How long a lost writer may have continued writing after the local copy; `None` if that is unknown or long.
+    /// `writer` defaults to the host that the copy came from.
     pub(super) fn lost(&self, writer: Option<NodeId>, at: Instant) -> Option<Millis> {
-        let known = self.freshness?;
-        if known.writer.is_some() && writer.is_none_or(|writer| known.writer == Some(writer)) {
-            let heard_at = if known.abandoned { at } else { known.heard_at };
+        let freshness = self.freshness?;
+        if freshness.writer.is_some()
+            && writer.is_none_or(|writer| freshness.writer == Some(writer))
+        {
+            let heard_at = if freshness.abandoned { at } else { freshness.heard_at };
             // The writer was lost before its next heartbeat.
-            return Some(heard_at.since(known.equal_at) + HEARTBEAT);
+            return Some(heard_at.since(freshness.equal_at) + HEARTBEAT);
         }
-        Some(at.since(known.equal_at)).filter(|age| *age < RECENT)
+        Some(at.since(freshness.equal_at)).filter(|age| *age < RECENT)
     }
 
     /// How far a copy that is in sync is behind, and how long ago its content was verified.
@@ -143,27 +146,27 @@ impl Standby {
     }
 }
 
-/// Why a copy that was valid no longer is.
-fn find_damage(found: &Inspection) -> Option<&'static str> {
-    if found.any(|volume| volume.in_use) {
+/// Returns the reason why a previously valid copy is no longer valid.
+fn find_damage(inspection: &Inspection) -> Option<&'static str> {
+    if inspection.any(|volume| volume.in_use) {
         Some(IN_USE)
-    } else if found.any(|volume| volume.is_modified() && volume.has_files) {
+    } else if inspection.any(|volume| volume.is_modified() && volume.has_files) {
         Some(MODIFIED)
     } else {
-        found.position().is_none().then_some(MISSING)
+        inspection.position().is_none().then_some(MISSING)
     }
 }
 
 impl Group {
     pub(super) fn advance_standby(&mut self, context: &mut Context) {
-        let source = match self.part() {
-            Some(Part::Keeps { writer }) => Some(*writer),
-            Some(Part::Begins(_)) => self.promotion.as_ref().and_then(|it| it.source),
+        let source = match self.role() {
+            Some(VolumeRole::Secondary { writer }) => Some(*writer),
+            Some(VolumeRole::Promoting(_)) => self.promotion.as_ref().and_then(|it| it.source),
             _ => None,
         };
-        let rests = matches!(self.part(), Some(Part::Rests { .. }));
+        let is_idle = matches!(self.role(), Some(VolumeRole::Idle { .. }));
         let standby = &mut self.standby;
-        standby.freshness.iter_mut().for_each(|known| known.abandoned |= rests);
+        standby.freshness.iter_mut().for_each(|freshness| freshness.abandoned |= is_idle);
         if standby.source != source {
             standby.disconnect(context);
             (standby.source, standby.connecting, standby.problem) = (source, None, None);
@@ -186,22 +189,23 @@ impl Group {
             return;
         }
         let ticket = *self.standby.connecting.get_or_insert_with(|| self.disk.ticket());
-        let Some(found) = self.disk.inspection(ticket) else { return };
+        let Some(inspection) = self.disk.inspection(ticket) else { return };
         self.standby.connecting = None;
-        let obstacle = found.any(|volume| volume.external).then_some(EXTERNAL);
-        if let Some(reason) = obstacle.or(found.any(|volume| volume.in_use).then_some(IN_USE)) {
+        let obstacle = inspection.any(|volume| volume.external).then_some(EXTERNAL);
+        if let Some(reason) = obstacle.or(inspection.any(|volume| volume.in_use).then_some(IN_USE))
+        {
             self.standby.fail(reason.to_owned(), context);
             context.is_due(self.standby.retry_at);
             return;
         }
-        let position = found.position().filter(|_| self.next_conflict(&found).is_none());
-        let (volume, whole) = (self.name(), position.is_some());
-        let request = if !self.duty.as_ref().is_some_and(Duty::has_writer) {
-            Request::Adopt { volume, whole }
+        let position = inspection.position().filter(|_| self.next_conflict(&inspection).is_none());
+        let (volume, has_valid_copy) = (self.name(), position.is_some());
+        let request = if !self.assignment.as_ref().is_some_and(VolumeAssignment::has_writer) {
+            Request::Adopt { volume, whole: has_valid_copy }
         } else if self.volumes.len() > 1 {
-            Request::FollowGroup { volumes: self.volumes.clone(), whole }
+            Request::FollowGroup { volumes: self.volumes.clone(), whole: has_valid_copy }
         } else {
-            Request::Follow { volume, whole }
+            Request::Follow { volume, whole: has_valid_copy }
         };
         let stream = StreamId(context.next_id());
         self.standby.link = Some(Link {
@@ -219,25 +223,25 @@ impl Group {
         );
     }
 
-    /// After a copy found no room: removes the useless partial copy, and waits until a tenth more space is free.
+    /// After a copy ran out of space, removes the useless partial copy and waits until 10% more space is free.
     fn waits_for_space(&mut self, context: &mut Context) -> bool {
         let Some((since, free)) = self.standby.no_space else { return false };
-        let Some(found) = self.disk.current() else { return true };
-        if !found.any(|volume| volume.mark != Some(Mark::Filling)) {
+        let Some(inspection) = self.disk.current() else { return true };
+        if !inspection.any(|volume| volume.mark != Some(VolumeMark::Filling)) {
             self.start_on_disk(Job::Remove, context);
             return true;
         }
-        let free = free.unwrap_or(found.free);
+        let free = free.unwrap_or(inspection.free);
         self.standby.problem = Some(format!(
-            "{}: {} MB are free, and a copy does not use it up",
+            "{}: {} MB are free, and a standby copy must not fill the disk",
             Failure::NoSpace,
-            found.free / 1_000_000
+            inspection.free / 1_000_000
         ));
-        // A valid copy needs little room to catch up.
-        let patience = if found.position().is_some() { RETRY * 10 } else { NO_SPACE_RETRY };
-        let over = found.free > free + free / 10 || context.is_due(since + patience);
-        self.standby.no_space = (!over).then_some((since, Some(free)));
-        !over
+        // A valid copy needs little space to catch up.
+        let retry_delay = if inspection.position().is_some() { RETRY * 10 } else { NO_SPACE_RETRY };
+        let may_retry = inspection.free > free + free / 10 || context.is_due(since + retry_delay);
+        self.standby.no_space = (!may_retry).then_some((since, Some(free)));
+        !may_retry
     }
 
     pub(super) fn accept_inventory(
@@ -260,11 +264,11 @@ impl Group {
     fn send_inventory(&mut self, context: &mut Context) {
         let Some(link) = &self.standby.link else { return };
         let Some((stream, ticket)) = link.inventory else { return };
-        let Some(found) = self.disk.inspection(ticket) else { return };
-        if found.any(|volume| volume.in_use) {
+        let Some(inspection) = self.disk.inspection(ticket) else { return };
+        if inspection.any(|volume| volume.in_use) {
             self.standby.fail(IN_USE.to_owned(), context);
             context.is_due(self.standby.retry_at);
-        } else if let Some(job) = self.next_conflict(&found) {
+        } else if let Some(job) = self.next_conflict(&inspection) {
             self.start_on_disk(job, context);
         } else if self.start_on_disk(Job::SendInventory { stream }, context) {
             self.standby.link.iter_mut().for_each(|link| link.inventory = None);
@@ -284,7 +288,7 @@ impl Group {
     }
 
     fn apply(&mut self, context: &mut Context) {
-        // A host that is about to write the volume may use all the space there is.
+        // A host that is about to write the volume may use all available space.
         let reserve = self.promotion.is_none();
         let Some(link) = &mut self.standby.link else { return };
         let Step::Announced { round, at } = link.step else { return };
@@ -309,7 +313,7 @@ impl Group {
                 if failure == Failure::NoSpace {
                     standby.no_space = Some((at, None));
                     let notify = Job::Notify { to: source, request: Request::NoSpace { volume } };
-                    context.start(&self.volumes, Owner::Nobody, notify);
+                    context.start(&self.volumes, Owner::Detached, notify);
                 }
                 return standby.fail(failure.to_string(), context);
             }
@@ -324,7 +328,7 @@ impl Group {
                 link.step = Step::Announced { round: None, at };
                 return;
             }
-            // Only the current term may take a copy back in history, after a takeover from older data.
+            // Only the current term may roll a copy back, which happens after a takeover from older data.
             (_, Ok(Outcome::Response(Response::Round { position, last })))
                 if position.epoch == epoch || Some(position) >= link.position =>
             {
@@ -353,18 +357,22 @@ impl Group {
         if let Some((position, last, equal_at)) = confirmed {
             (link.position, link.complete, standby.problem) = (Some(position), last, None);
             // A copy fetched from another standby is as old as that one, whenever it arrives.
-            if self.duty.as_ref().is_some_and(|duty| duty.writer() == Some(source)) {
+            if self
+                .assignment
+                .as_ref()
+                .is_some_and(|assignment| assignment.writer() == Some(source))
+            {
                 let writer = Some(source);
                 standby.freshness =
                     Some(Freshness { writer, heard_at: at, equal_at, abandoned: false });
             }
             let request = Request::Confirm { volume, position, last };
-            context.start(&self.volumes, Owner::Nobody, Job::Notify { to: source, request });
+            context.start(&self.volumes, Owner::Detached, Job::Notify { to: source, request });
         }
         context.start(
             &self.volumes,
             Owner::Standby(stream),
-            Job::Receive { stream, timeout: SILENCE },
+            Job::Receive { stream, timeout: IDLE_TIMEOUT },
         );
         if let Some(promotion) = self.promotion.as_mut().filter(|_| completed) {
             promotion.retry_now(at);

@@ -1,11 +1,12 @@
-//! Which replicas a scale-down must spare. Slots are numbered without gaps, so the highest ones are always removed first. The
-//! count is therefore only lowered as far as the highest slot that is busy while a lower one is idle.
+//! Determines which replicas a scale-down must spare. Slots are numbered without gaps, so the highest are always
+//! removed first. The count is therefore lowered only as far as the highest slot that is busy while a lower one is
+//! idle.
 
 use std::collections::BTreeMap;
 
-/// Less activity than this is never busy: 5% of a core, or a reported load of 0.05.
+/// Activity below this never counts as busy: 5% of a core, or a reported load of 0.05.
 const NEGLIGIBLE: u64 = 50;
-/// A replica is idle beside another one that has more than this many times its activity.
+/// A replica is idle relative to another that has more than this many times its activity.
 const CONTRAST: u64 = 4;
 
 /// The highest slot that is busy while a lower one is idle, or 0. Evenly loaded replicas have none.

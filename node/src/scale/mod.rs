@@ -1,12 +1,13 @@
-//! How many replicas does the load ask for? Only of services whose labels say that they follow it.
+//! Autoscaling, for services whose labels enable it.
 //!
-//! Every node reads what its own replicas use and which requests it takes, and tells the service's steward: one reader, so
-//! the cost for a node does not depend on the cluster. The steward writes the replica count when the [`law`] wants another
-//! one; placement does the rest. Nothing of this is kept: a steward that takes over raises at once, and lowers nothing before
-//! it has watched for as long as less must have been enough.
+//! Every node measures the load of its own replicas and the requests it receives, and reports them to the service's
+//! coordinator. With a single recipient, the cost per node is independent of the cluster size. The coordinator writes a
+//! new replica count when the [`policy`] decides on one, and placement does the rest. None of this state is persisted:
+//! a new coordinator scales up immediately, but does not scale down until it has observed the load for the scale-down
+//! delay.
 
 mod busy;
-mod law;
+mod policy;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,54 +18,55 @@ use membership::time::{Instant, Millis, Now, Wall};
 
 use crate::desired::rollout::Rollout;
 use crate::desired::services::{ScaleBody, Service};
-use crate::io::{Effect, Measured, ToMeasure};
+use crate::io::{Effect, MeasureRequest, Measured};
 use crate::node::Node;
-use crate::slot::{Phase, Place, Slot};
+use crate::slot::{Phase, Slot, SlotId};
 use crate::spec::ServiceSpec;
-use crate::spec::scale::{Metric, SINCE_METRICS, Scale};
-pub use law::{EVERY, Law, Load, Want};
+use crate::spec::scale::{AutoscaleSpec, Metric, SINCE_METRICS};
+pub use policy::{LoadSample, SAMPLE_INTERVAL, ScalingDecision, ScalingPolicy};
 
-/// The first version of what nodes say to each other that has readings.
+/// The first protocol version with load readings.
 const SINCE_PROTOCOL: u16 = 6;
 /// The default warm-up time: the load of a replica that became ready more recently is ignored.
-const WARM: Millis = Millis(30_000);
+const DEFAULT_WARMUP: Millis = Millis(30_000);
 /// Without a health check, a replica that stays above its CPU target counts as still starting, for this long at most.
-const LONGEST_START: Millis = Millis(120_000);
-/// What a node said counts for so long.
-const FRESH: Millis = Millis(5_000);
-/// How long after a member was lost, or came back, nothing is lowered.
-const TROUBLE: Millis = Millis(300_000);
-/// How many readings go into one message.
+const MAX_STARTUP: Millis = Millis(120_000);
+/// How long a node's reading stays valid.
+const READING_TTL: Millis = Millis(5_000);
+/// How long scale-down is suspended after a member was lost or came back.
+const MEMBER_CHANGE_DELAY: Millis = Millis(300_000);
+/// Maximum number of readings per message.
 const PER_MESSAGE: usize = 32;
 
-/// What a node remembers to know how services are doing.
+/// A node's autoscaling state.
 #[derive(Debug, Default)]
 pub(crate) struct Scaling {
-    /// Services that follow their load, worked out when a service changes.
+    /// The autoscaled services, recomputed when a service changes.
     services: BTreeSet<ServiceId>,
     stale: bool,
-    /// When to look again; never without such services.
+    /// When to take the next sample. `None` if there are no autoscaled services.
     wake: Option<Instant>,
-    /// Since when each task here has been ready, and what it had used when it was last measured.
+    /// When each local task became ready.
     ready: BTreeMap<TaskId, Instant>,
+    /// The time and CPU counter of each local task's last measurement.
     used: BTreeMap<TaskId, (Instant, u64)>,
     /// The local tasks whose warm-up is over.
     warm: BTreeSet<TaskId>,
-    /// The latest activity of each slot, of services that this node is the steward of.
+    /// The latest activity of each slot, for the services that this node coordinates.
     activity: BTreeMap<ServiceId, BTreeMap<u32, (Instant, u64)>>,
-    taken: BTreeMap<ServiceId, (Instant, u64)>,
-    /// What each node said last, of services that this one is the steward of.
-    heard: BTreeMap<ServiceId, BTreeMap<NodeId, (Instant, Reading)>>,
-    laws: BTreeMap<ServiceId, Law>,
+    request_totals: BTreeMap<ServiceId, (Instant, u64)>,
+    /// The latest reading from each node, for the services that this node coordinates.
+    node_readings: BTreeMap<ServiceId, BTreeMap<NodeId, (Instant, Reading)>>,
+    policies: BTreeMap<ServiceId, ScalingPolicy>,
 }
 
 impl Scaling {
-    /// The records are there and have not been looked at.
+    /// The initial state, in which the stored services have not been scanned yet.
     pub(crate) fn at_start() -> Self {
         Self { stale: true, ..Self::default() }
     }
 
-    /// Something that this room goes by may have changed.
+    /// Notes that the set of autoscaled services may have changed.
     pub(crate) fn note_change(&mut self) {
         self.stale = true;
     }
@@ -80,8 +82,8 @@ impl Node {
             return;
         }
         if std::mem::take(&mut self.scaling.stale) {
-            let follows = |s: &&Service| s.active().is_some_and(|spec| spec.scale.is_some());
-            let all = self.view.services().iter().filter(follows).map(|service| service.id);
+            let is_autoscaled = |s: &&Service| s.active().is_some_and(|spec| spec.scale.is_some());
+            let all = self.view.services().iter().filter(is_autoscaled).map(|service| service.id);
             self.scaling.services = all.collect();
             if self.scaling.services.is_empty() {
                 self.scaling = Scaling::default();
@@ -92,29 +94,29 @@ impl Node {
         if self.scaling.wake.is_none_or(|wake| now.at < wake) {
             return;
         }
-        self.scaling.wake = Some(now.at + EVERY);
+        self.scaling.wake = Some(now.at + SAMPLE_INTERVAL);
         self.measure(now);
         for id in self.scaling.services.clone() {
-            self.follow_load(id, now);
+            self.autoscale(id, now);
         }
     }
 
-    /// Asks what the replicas here use, and how many requests have come in here.
+    /// Requests a measurement of the local replicas' load and of the requests received by this node.
     fn measure(&mut self, now: Now) {
-        let mut asked = ToMeasure::default();
+        let mut request = MeasureRequest::default();
         let mut ready = BTreeMap::new();
-        for (place, held) in self.tasks.slots().iter() {
-            if !self.scaling.services.contains(&place.service) {
+        for (slot_id, own_slot) in self.tasks.slots().iter() {
+            if !self.scaling.services.contains(&slot_id.service) {
                 continue;
             }
-            let Some(run) = held.run.as_ref().filter(|run| run.is_ready()) else { continue };
+            let Some(run) = own_slot.run.as_ref().filter(|run| run.is_ready()) else { continue };
             let since = self.scaling.ready.get(&run.id()).copied().unwrap_or(now.at);
             ready.insert(run.id(), since);
             let (container, pid) = (run.status.container.clone(), run.status.pid);
-            asked.tasks.push((run.id(), container, pid));
-            let scale = self.view.services().get(place.service).and_then(|it| it.active()?.scale);
+            request.tasks.push((run.id(), container, pid));
+            let scale = self.view.services().get(slot_id.service).and_then(|it| it.active()?.scale);
             let metric = scale.map(|scale| scale.metric).filter(|metric| *metric != Metric::Cpu);
-            asked.gauges.extend(metric.map(|metric| (run.id(), metric)));
+            request.gauges.extend(metric.map(|metric| (run.id(), metric)));
         }
         self.scaling.ready = ready;
         for id in &self.scaling.services {
@@ -123,38 +125,40 @@ impl Node {
                 !spec.routes.is_empty() && spec.scale.is_some_and(|it| it.metric == Metric::Cpu)
             };
             let routed = service.filter(|service| service.active().is_some_and(by_requests));
-            asked.services.extend(routed.map(|service| (*id, service.name().to_owned())));
+            request.services.extend(routed.map(|service| (*id, service.name().to_owned())));
         }
-        if !asked.tasks.is_empty() || !asked.services.is_empty() {
-            self.out.push(Effect::Measure(asked));
+        if !request.tasks.is_empty() || !request.services.is_empty() {
+            self.out.push(Effect::Measure(request));
         }
     }
 
-    /// What was measured here becomes readings for the stewards.
+    /// Converts local measurements to readings and sends them to the coordinators.
     pub(crate) fn measured(&mut self, measured: &Measured, now: Now) {
         let (mut readings, activity) = self.read_replicas(measured, now);
         self.send_activity(activity, now);
-        let known = &mut self.scaling;
-        for (id, total) in &measured.taken {
-            let before = known.taken.insert(*id, (now.at, *total));
+        let scaling = &mut self.scaling;
+        for (id, total) in &measured.requests {
+            let before = scaling.request_totals.insert(*id, (now.at, *total));
             let rate = before.and_then(|(at, before)| rate(before, *total, now.at.since(at)));
-            let reading = readings.entry(*id).or_insert_with(|| none(*id));
+            let reading = readings.entry(*id).or_insert_with(|| empty_reading(*id));
             reading.requests = Some(rate.unwrap_or(0).saturating_mul(1_000));
         }
-        known.taken.retain(|id, _| known.services.contains(id));
-        let mut told: BTreeMap<NodeId, Vec<Reading>> = BTreeMap::new();
+        scaling.request_totals.retain(|id, _| scaling.services.contains(id));
+        let mut by_coordinator: BTreeMap<NodeId, Vec<Reading>> = BTreeMap::new();
         for reading in readings.into_values() {
-            if let Some(steward) = self.view.members().steward(reading.service, SINCE_PROTOCOL) {
-                told.entry(steward).or_default().push(reading);
+            if let Some(coordinator) =
+                self.view.members().coordinator(reading.service, SINCE_PROTOCOL)
+            {
+                by_coordinator.entry(coordinator).or_default().push(reading);
             }
         }
-        for (steward, readings) in told {
-            if steward == self.me {
+        for (coordinator, readings) in by_coordinator {
+            if coordinator == self.me {
                 self.on_readings(self.me, readings, now);
                 continue;
             }
             for part in readings.chunks(PER_MESSAGE) {
-                self.send(steward, Message::Load(part.to_vec()));
+                self.send(coordinator, Message::Load(part.to_vec()));
             }
         }
     }
@@ -165,39 +169,40 @@ impl Node {
         now: Now,
     ) -> (BTreeMap<ServiceId, Reading>, Vec<Activity>) {
         let (mut readings, mut activity) = (BTreeMap::new(), Vec::new());
-        let known = &mut self.scaling;
-        for (place, held) in self.tasks.slots().iter() {
-            let Some(run) = held.run.as_ref().filter(|run| run.is_ready()) else { continue };
-            let Some(since) = known.ready.get(&run.id()) else { continue };
-            let Some(service) = self.view.services().get(place.service) else { continue };
+        let scaling = &mut self.scaling;
+        for (slot_id, own_slot) in self.tasks.slots().iter() {
+            let Some(run) = own_slot.run.as_ref().filter(|run| run.is_ready()) else { continue };
+            let Some(since) = scaling.ready.get(&run.id()) else { continue };
+            let Some(service) = self.view.services().get(slot_id.service) else { continue };
             let Some(scale) = service.active().and_then(|spec| spec.scale) else { continue };
-            let reading = readings.entry(place.service).or_insert_with(|| none(place.service));
+            let reading =
+                readings.entry(slot_id.service).or_insert_with(|| empty_reading(slot_id.service));
             reading.ready += 1;
             let cpu = measured.used.get(&run.id()).and_then(|total| {
-                let (at, before) = known.used.insert(run.id(), (now.at, *total))?;
-                // Microseconds in a second are thousandths of a thousandth.
+                let (at, before) = scaling.used.insert(run.id(), (now.at, *total))?;
+                // Convert CPU microseconds per second to millicores.
                 Some(rate(before, *total, now.at.since(at))? / 1_000)
             });
             let gauge = measured.gauges.get(&run.id()).copied();
             let level = if scale.metric == Metric::Reported { gauge } else { cpu };
-            if let (Slot::Index(slot), Some(level)) = (place.slot, level) {
-                activity.push(Activity { service: place.service, slot, level });
+            if let (Slot::Index(slot), Some(level)) = (slot_id.slot, level) {
+                activity.push(Activity { service: slot_id.service, slot, level });
             }
             let Some(load) = (if scale.metric == Metric::Cpu { cpu } else { gauge }) else {
                 continue;
             };
             let is_starting =
                 is_still_starting(service, &scale, load, now.wall.since(run.status.since));
-            if now.at.since(*since) >= scale.warmup.unwrap_or(WARM) && !is_starting {
-                known.warm.insert(run.id());
+            if now.at.since(*since) >= scale.warmup.unwrap_or(DEFAULT_WARMUP) && !is_starting {
+                scaling.warm.insert(run.id());
             }
-            if known.warm.contains(&run.id()) {
+            if scaling.warm.contains(&run.id()) {
                 reading.warm += 1;
                 reading.used += load;
             }
         }
-        known.used.retain(|task, _| known.ready.contains_key(task));
-        known.warm.retain(|task| known.ready.contains_key(task));
+        scaling.used.retain(|task, _| scaling.ready.contains_key(task));
+        scaling.warm.retain(|task| scaling.ready.contains_key(task));
         (readings, activity)
     }
 
@@ -205,15 +210,15 @@ impl Node {
         // The tasks are ordered by service.
         for replicas in activity.chunk_by(|one, next| one.service == next.service) {
             let members = self.view.members();
-            let Some(steward) = members.steward(replicas[0].service, SINCE_PROTOCOL) else {
+            let Some(coordinator) = members.coordinator(replicas[0].service, SINCE_PROTOCOL) else {
                 continue;
             };
-            let profile = members.get(steward).and_then(|known| known.profile.as_ref());
-            if steward == self.me {
+            let profile = members.get(coordinator).and_then(|member| member.profile.as_ref());
+            if coordinator == self.me {
                 self.on_activity(replicas, now);
             } else if profile.is_some_and(|profile| profile.protocol_version >= SINCE_METRICS) {
                 for part in replicas.chunks(PER_MESSAGE) {
-                    self.send(steward, Message::Activity(part.to_vec()));
+                    self.send(coordinator, Message::Activity(part.to_vec()));
                 }
             }
         }
@@ -228,21 +233,21 @@ impl Node {
 
     pub(crate) fn on_readings(&mut self, from: NodeId, readings: Vec<Reading>, now: Now) {
         for reading in readings {
-            // Of a service that this node has not heard of yet there is nothing to decide.
+            // Ignore services that this node does not know yet.
             if self.scaling.services.contains(&reading.service) {
-                let heard = self.scaling.heard.entry(reading.service).or_default();
-                heard.insert(from, (now.at, reading));
+                let node_readings = self.scaling.node_readings.entry(reading.service).or_default();
+                node_readings.insert(from, (now.at, reading));
             }
         }
     }
 
-    /// If this node is the service's steward: another count, if the load asks for one.
-    fn follow_load(&mut self, id: ServiceId, now: Now) {
-        if self.peers.is_settling()
-            || self.view.members().steward(id, SINCE_PROTOCOL) != Some(self.me)
+    /// Writes a new replica count if this node is the service's coordinator and the load requires it.
+    fn autoscale(&mut self, id: ServiceId, now: Now) {
+        if self.peers.in_initial_sync()
+            || self.view.members().coordinator(id, SINCE_PROTOCOL) != Some(self.me)
         {
-            self.scaling.heard.remove(&id);
-            self.scaling.laws.remove(&id);
+            self.scaling.node_readings.remove(&id);
+            self.scaling.policies.remove(&id);
             self.scaling.activity.remove(&id);
             return;
         }
@@ -252,44 +257,50 @@ impl Node {
         let ready = self.ready_replicas(id);
         let failing = self.repeated_failures(id, spec, now.wall).is_some();
         let activity = self.scaling.activity.entry(id).or_default();
-        activity.retain(|slot, (at, _)| *slot <= spec.replicas && now.at.since(*at) <= FRESH);
+        activity.retain(|slot, (at, _)| *slot <= spec.replicas && now.at.since(*at) <= READING_TTL);
         let levels = activity.iter().map(|(slot, (_, level))| (*slot, *level)).collect();
-        let heard = self.scaling.heard.entry(id).or_default();
-        heard.retain(|_, (at, _)| now.at.since(*at) <= FRESH);
-        let readings = || heard.values().map(|(_, reading)| reading);
-        let told: u32 = readings().map(|reading| reading.ready).sum();
-        // Where most of them say nothing, nothing is known.
-        let known = told.saturating_mul(2) >= ready;
+        let node_readings = self.scaling.node_readings.entry(id).or_default();
+        node_readings.retain(|_, (at, _)| now.at.since(*at) <= READING_TTL);
+        let readings = || node_readings.values().map(|(_, reading)| reading);
+        let reported: u32 = readings().map(|reading| reading.ready).sum();
+        // Ignore the load unless at least half of the ready replicas have reported.
+        let has_enough_readings = reported.saturating_mul(2) >= ready;
         let requests = readings().filter_map(|reading| reading.requests);
         let used = readings().map(|reading| reading.used).fold(0, u64::saturating_add);
         // Every replica reports the whole queue, and so has an equal share of it.
         let sharers = if scale.metric == Metric::Queue { ready.max(1) } else { 1 };
-        let load = Load {
+        let load = LoadSample {
             count: spec.replicas,
             ready,
-            warm: if known { readings().map(|reading| reading.warm).sum() } else { 0 },
+            warm: if has_enough_readings {
+                readings().map(|reading| reading.warm).sum()
+            } else {
+                0
+            },
             used: used / u64::from(sharers),
             failing,
             busy_slot: busy::highest_busy_slot(&levels),
             requests: requests.reduce(u64::saturating_add),
-            calm: self.view.members().has_majority()
-                && now.at.since(self.view.members_turned()) >= TROUBLE.min(scale.calm)
+            stable: self.view.members().has_majority()
+                && now.at.since(self.view.member_state_changed_at())
+                    >= MEMBER_CHANGE_DELAY.min(scale.scale_down_delay)
                 && !service.rollout.as_ref().is_some_and(Rollout::is_running),
         };
-        let law = self.scaling.laws.entry(id).or_default();
-        let before = law.clone();
-        let Some(want) = law.look(&scale, load, now.at) else { return };
+        let policy = self.scaling.policies.entry(id).or_default();
+        let before = policy.clone();
+        let Some(decision) = policy.evaluate(&scale, load, now.at) else { return };
         if self.records.busy() {
-            // It is looked at again with what is written now.
-            self.scaling.laws.insert(id, before);
+            // Roll the policy back, and decide again once the pending writes are applied.
+            self.scaling.policies.insert(id, before);
             return;
         }
-        let body = ScaleBody::automatic(want.count, want.why);
+        let body = ScaleBody::automatic(decision.count, decision.reason);
         self.write_own_bytes(Key { kind: Kind::Scale, id: id.0 }, body, now);
     }
 
-    /// Why a service has the replicas that it has, for operators, and since when; `None` where they do not follow its load.
-    pub(crate) fn why_so_many(
+    /// Explains a service's replica count to operators, with the time it was set. `None` if the service is not
+    /// autoscaled.
+    pub(crate) fn explain_replica_count(
         &self,
         service: &Service,
         spec: &ServiceSpec,
@@ -302,48 +313,53 @@ impl Node {
             ));
         }
         let (chosen, since) = match &service.scaled {
-            Some((why, since)) => (format!("because {why}"), Some(*since)),
-            None => ("as the last command left it".to_owned(), None),
+            Some((reason, since)) => (format!("because {reason}"), Some(*since)),
+            None => ("as set by the last command".to_owned(), None),
         };
         let text = format!(
-            "its replicas follow the load, from {} to {}: {} now, {chosen}; it scales down after {} of lower load",
-            range.least,
-            range.most,
+            "it autoscales between {} and {} replicas: {} now, {chosen}; it scales down after {} of lower load",
+            range.min,
+            range.max,
             spec.replicas,
-            law::minutes(range.calm)
+            policy::minutes(range.scale_down_delay)
         );
         Some((text, since))
     }
 
-    /// Replicas that serve, by what their nodes say.
+    /// The number of replicas that their nodes report as ready.
     fn ready_replicas(&self, id: ServiceId) -> u32 {
-        let Some(standing) = self.view.standing(id) else { return 0 };
+        let Some(occupancy) = self.view.occupancy(id) else { return 0 };
         let serves = |(slot, node): &(Slot, NodeId)| {
-            let holders = self.view.claims().on(Place { service: id, slot: *slot });
+            let holders = self.view.claims().on(SlotId { service: id, slot: *slot });
             holders.iter().any(|(holder, claim)| holder == node && claim.phase == Phase::Ready)
         };
-        u32::try_from(standing.best_holders().filter(serves).count()).unwrap_or(u32::MAX)
+        u32::try_from(occupancy.best_holders().filter(serves).count()).unwrap_or(u32::MAX)
     }
 }
 
-/// Whether the load of a replica may still be that of its start. A health check or a warm-up label settles the question.
-fn is_still_starting(service: &Service, scale: &Scale, load: u64, ready_for: Millis) -> bool {
+/// Whether a replica's load may still be startup work. Always `false` if it has a health check or a warm-up label.
+fn is_still_starting(
+    service: &Service,
+    scale: &AutoscaleSpec,
+    load: u64,
+    ready_for: Millis,
+) -> bool {
     let test = service.task_template["ContainerSpec"]["Healthcheck"]["Test"][0].as_str();
     let has_health_check = test.is_some_and(|test| test != "NONE");
-    let is_above_target = scale.metric == Metric::Cpu && load * 10 > scale.each * 11;
-    is_above_target && ready_for < LONGEST_START && scale.warmup.is_none() && !has_health_check
+    let is_above_target = scale.metric == Metric::Cpu && load * 10 > scale.target_load * 11;
+    is_above_target && ready_for < MAX_STARTUP && scale.warmup.is_none() && !has_health_check
 }
 
-fn none(service: ServiceId) -> Reading {
+fn empty_reading(service: ServiceId) -> Reading {
     Reading { service, ready: 0, warm: 0, used: 0, requests: None }
 }
 
-/// How much a counter grew in a second. Counters begin anew with a process: then nothing is known.
+/// The increase of a counter per second. `None` if the counter was reset by a process restart or no time has passed.
 pub(crate) fn rate(before: u64, now: u64, within: Millis) -> Option<u64> {
     (within > Millis::ZERO)
         .then(|| now.checked_sub(before))?
-        .map(|more| more.saturating_mul(1_000) / within.0)
+        .map(|delta| delta.saturating_mul(1_000) / within.0)
 }
 
 #[cfg(test)]
-mod law_tests;
+mod policy_tests;

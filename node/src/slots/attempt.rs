@@ -1,78 +1,88 @@
-//! A slot that this node claims has no task: whether it gets one now, later, or goes back to the others.
+//! Decides whether an owned slot without a task starts one now, waits, or is released to other nodes.
 
-use crate::slots::case::Condition::{
-    DoubtsWhatEnded, Draining, EndUnread, Forbidden, InMinority, MayRunElsewhere, NoRoomLater,
-    OthersCouldRun, Permitted, Settling,
+use crate::slots::context::Condition::{
+    Draining, Forbidden, InInitialSync, InMinority, MayMissCompletions, MayRunElsewhere,
+    NoCapacityAfterStops, OthersCouldRun, Permitted, RejectedCompletion,
 };
-use crate::slots::case::{Case, LOOK_AGAIN};
+use crate::slots::context::{RECHECK_DELAY, SlotContext};
 use crate::slots::step::Step;
-use crate::tasks::edit::Edit;
+use crate::tasks::edit::SlotEdit;
 use crate::tasks::own_slot::OwnSlot;
 
-/// Work that has ended is done anew for another template, and under a restart policy by which that end is not for good.
-pub(super) fn reopen(case: &Case, own: &OwnSlot) -> Vec<Step> {
+/// Reopens a completed slot if the template has changed, or if the restart policy no longer treats its outcome as
+/// final.
+pub(super) fn reopen(cx: &SlotContext, own: &OwnSlot) -> Vec<Step> {
     let Some(outcome) = &own.outcome else { return Vec::new() };
-    let (spec, restart) = (case.spec, case.spec.restart);
-    let stands = spec.mode.is_job() || restart.max_attempts > 0 || restart.is_final(outcome.state);
-    let anew = if outcome.template == spec.template { !stands } else { case.is(Permitted) };
-    Vec::from_iter(anew.then_some(Step::Edit(Edit::Reopen)))
+    let (spec, restart) = (cx.spec, cx.spec.restart);
+    let is_final =
+        spec.mode.is_job() || restart.max_attempts > 0 || restart.is_final(outcome.state);
+    let should_reopen =
+        if outcome.template == spec.template { !is_final } else { cx.is(Permitted) };
+    Vec::from_iter(should_reopen.then_some(Step::Edit(SlotEdit::Reopen)))
 }
 
-pub(super) fn attempt(case: &Case, own: &OwnSlot) -> Vec<Step> {
-    let spec = case.spec;
-    if own.hands_over {
+pub(super) fn attempt(cx: &SlotContext, own: &OwnSlot) -> Vec<Step> {
+    let spec = cx.spec;
+    if own.handing_over {
         // An owner keeps its claim until its companions have stopped.
-        return vec![Step::Edit(Edit::WaitUntil(case.at + LOOK_AGAIN))];
+        return vec![Step::Edit(SlotEdit::WaitUntil(cx.at + RECHECK_DELAY))];
     }
-    if own.next.as_ref().is_some_and(|next| next.recipe.template == spec.template) {
-        // The old task ended by itself while its successor was being made.
-        return vec![Step::Edit(Edit::PromoteNext)];
+    if own.next.as_ref().is_some_and(|next| next.task_spec.template == spec.template) {
+        // The old task exited by itself while its successor was being prepared.
+        return vec![Step::Edit(SlotEdit::PromoteNext)];
     }
-    // `last` stays until there is a new attempt: without either the slot would have no claim, its
-    // steward would count it as done, and somebody else would take it.
+    // Keep `last` until there is a new attempt. Without either, the slot would have no claim: the coordinator would
+    // count it as done, and another node would take it.
     let updated = own.last.as_ref().is_some_and(|last| last.template != spec.template);
-    let mut steps = Vec::from_iter(updated.then_some(Step::Edit(Edit::ForgetFailures(case.at))));
-    if own.waits_for.is_some() || !updated && case.at < own.not_before {
+    let mut steps = Vec::from_iter(updated.then_some(Step::Edit(SlotEdit::ForgetFailures(cx.at))));
+    if own.waits_for.is_some() || !updated && cx.at < own.not_before {
         return steps;
     }
-    steps.extend(spec.runs_once().then_some(Step::AskWhatEnded));
-    let wait = Step::Edit(Edit::WaitUntil(case.at + LOOK_AGAIN));
+    steps.extend(spec.runs_once().then_some(Step::SyncCompletions));
+    let wait = Step::Edit(SlotEdit::WaitUntil(cx.at + RECHECK_DELAY));
     let failures = if updated { 0 } else { own.failures };
-    // Where it is forbidden somebody takes the slot, or this node lets go of it.
-    if spec.runs_once() && case.is(DoubtsWhatEnded)
-        || case.any(&[Settling, InMinority, EndUnread, Forbidden, MayRunElsewhere])
+    // If this node is forbidden, either another node takes the slot or this node releases it.
+    if spec.runs_once() && cx.is(MayMissCompletions)
+        || cx.any(&[InInitialSync, InMinority, RejectedCompletion, Forbidden, MayRunElsewhere])
     {
         steps.push(wait);
-    } else if let Some(why) = why_give_up(case, failures) {
+    } else if let Some(reason) = give_up_reason(cx, failures) {
         steps.extend([
             Step::GiveUp { failures: failures + 1 },
-            Step::Release(why.into()),
-            Step::LookNext,
+            Step::Release(reason.into()),
+            Step::Requeue,
         ]);
-    } else if !case.has_no_room() {
-        if own.restated {
-            steps.extend([Step::Edit(Edit::ClaimedAnew), Step::Claim { relieves: None }]);
+    } else if !cx.lacks_capacity() {
+        if own.recovered {
+            steps.extend([Step::Edit(SlotEdit::Reclaimed), Step::Claim { replaces: None }]);
         }
         steps.push(Step::Attempt);
-    } else if case.is(NoRoomLater(spec.reservation)) {
-        // What was found after a restart, or is claimed since the spec asked for less, may be more than this node can run.
-        steps.extend([Step::Release("this node has no room for it".into()), Step::LookNext]);
+    } else if cx.is(NoCapacityAfterStops(spec.reservation)) {
+        // Slots adopted after a restart, or claimed when the spec reserved less, may exceed this node's capacity.
+        steps.extend([
+            Step::Release("this node has insufficient capacity for it".into()),
+            Step::Requeue,
+        ]);
     } else {
         steps.push(wait);
     }
     steps
 }
 
-/// A slot that fails here again and again, or whose node is draining, goes back to the others if one of them could run it.
-fn why_give_up(case: &Case, failures: u32) -> Option<&'static str> {
-    let spec = case.spec;
-    // Where the attempts of a job are counted, they are counted in one place. What writes data stays with it.
-    let stays = spec.mode.is_job() && spec.restart.max_attempts > 0 || spec.follows.is_some();
-    // Every `give_up_after` failures, so that a crash loop goes round rather than back and forth.
-    let failing = failures > 0 && failures.is_multiple_of(case.settings.give_up_after) && !stays;
-    let why = match case.is(Draining) {
+/// Returns the reason, if any, to release a slot that keeps failing here or whose node is draining. Another node must
+/// be able to run it.
+fn give_up_reason(cx: &SlotContext, failures: u32) -> Option<&'static str> {
+    let spec = cx.spec;
+    // A job with `max_attempts` stays so that one node counts all attempts. A slot with replicated volumes stays with
+    // its data.
+    let is_pinned =
+        spec.mode.is_job() && spec.restart.max_attempts > 0 || spec.replication.is_some();
+    // Only every `give_up_after` failures, so that a crash loop rotates through all nodes instead of alternating
+    // between two.
+    let failing = failures > 0 && failures.is_multiple_of(cx.settings.give_up_after) && !is_pinned;
+    let reason = match cx.is(Draining) {
         true => Some("this node is draining"),
-        false => failing.then_some("it failed here too often in a row"),
+        false => failing.then_some("too many consecutive failures on this node"),
     };
-    why.filter(|_| case.is(OthersCouldRun))
+    reason.filter(|_| cx.is(OthersCouldRun))
 }

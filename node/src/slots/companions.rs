@@ -7,25 +7,25 @@
 use membership::time::Millis;
 use placement::admits;
 
-use crate::desired::groups::Group;
+use crate::desired::groups::ReplicationGroup;
 use crate::desired::services::Service;
 use crate::desired::volumes::mounted;
 use crate::node::Node;
-use crate::slot::{Place, Slot};
-use crate::slots::case::{LOOK_AGAIN, Look};
+use crate::slot::{Slot, SlotId};
+use crate::slots::context::{RECHECK_DELAY, ServicePass};
 use crate::slots::step::Step;
-use crate::tasks::edit::Edit;
-use crate::tasks::own_slot::{OwnSlot, Run};
-use crate::view::affinity::{companion_waits, suits};
+use crate::tasks::edit::SlotEdit;
+use crate::tasks::own_slot::{OwnSlot, TaskRun};
+use crate::view::affinity::{companion_wait_reason, suits};
 
 /// A companion's first task waits this long. A renamed service can reach this host before the removal of its predecessor does, and
 /// must not be taken for a companion of it.
 const RENAME_WINDOW: Millis = Millis(2_000);
 
-/// Where the owner's slot is, seen from a host on which a companion holds a slot.
+/// The location of the owner's slot, seen from a host on which a companion has a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Owner {
-    /// This host holds the slot. `has_container` is false between attempts and while the data is being fetched.
+    /// This host claims the slot. `has_container` is false between attempts and while the data is being fetched.
     Here {
         has_container: bool,
     },
@@ -45,205 +45,223 @@ pub(super) fn must_stop(owner: Owner, is_superseded: bool) -> bool {
     }
 }
 
-/// Stops the slot's tasks for good on this host. The claim is released once they are gone.
-pub(super) fn depart(own: &OwnSlot, why: &str) -> Vec<Step> {
-    if own.hands_over {
+/// Permanently stops the slot's tasks on this host. The claim is released once they are gone.
+pub(super) fn depart(own: &OwnSlot, reason: &str) -> Vec<Step> {
+    if own.handing_over {
         return Vec::new();
     }
-    let stop = [Step::StopNext(why.into()), Step::Stop(why.into())];
-    stop.into_iter().chain([Step::Edit(Edit::HandOver), Step::LookNext]).collect()
+    let stop = [Step::StopNext(reason.into()), Step::Stop(reason.into())];
+    stop.into_iter().chain([Step::Edit(SlotEdit::HandOver), Step::Requeue]).collect()
 }
 
 impl Node {
     /// Stops the slots of a service that may no longer use their replicated volumes on this host.
-    pub(super) fn review_groups(&mut self, look: Look) {
-        if look.service.groups.is_empty() {
+    pub(super) fn review_groups(&mut self, pass: ServicePass) {
+        if pass.service.groups.is_empty() {
             return;
         }
-        for place in self.tasks.places(look.service.id) {
-            let Some(group) = look.service.group_of(place.slot) else { continue };
-            if look.service.is_companion_slot(place.slot) {
-                self.review_companion(look, place, group);
-            } else if group.owner == Some(place) {
-                self.review_owner(look, place, group);
+        for slot_id in self.tasks.slot_ids(pass.service.id) {
+            let Some(group) = pass.service.group_of(slot_id.slot) else { continue };
+            if pass.service.is_companion_slot(slot_id.slot) {
+                self.review_companion(pass, slot_id, group);
+            } else if group.owner == Some(slot_id) {
+                self.review_owner(pass, slot_id, group);
             }
         }
     }
 
-    fn owner_of(&self, group: &Group) -> Owner {
-        let Some(place) = group.owner else { return Owner::Nowhere };
-        if let Some(own) = self.tasks.slots().get(&place) {
+    fn owner_of(&self, group: &ReplicationGroup) -> Owner {
+        let Some(slot_id) = group.owner else { return Owner::Nowhere };
+        if let Some(own) = self.tasks.slots().get(&slot_id) {
             let has_container = own.is_taken();
-            return if own.hands_over { Owner::Leaving } else { Owner::Here { has_container } };
+            return if own.handing_over { Owner::Leaving } else { Owner::Here { has_container } };
         }
-        let holder = self.view.standing(place.service).and_then(|it| it.best(place.slot));
+        let holder = self.view.occupancy(slot_id.service).and_then(|it| it.best(slot_id.slot));
         if holder.is_some_and(|node| node != self.me) { Owner::Elsewhere } else { Owner::Nowhere }
     }
 
-    fn review_companion(&mut self, look: Look, place: Place, group: &Group) {
-        let Look { service, spec, now } = look;
+    fn review_companion(&mut self, pass: ServicePass, slot_id: SlotId, group: &ReplicationGroup) {
+        let ServicePass { service, spec, now } = pass;
         let owner = self.owner_of(group);
-        let is_superseded = group.tenures.iter().any(|tenure| tenure.writer != self.me);
+        let is_superseded = group.terms.iter().any(|term| term.writer != self.me);
         if !must_stop(owner, is_superseded) {
-            // This node is not woken for claims on a service of which it holds nothing.
+            // This node is not woken by claims on a service in which it owns no slot.
             if owner == Owner::Nowhere && group.owner.is_some() {
-                self.agenda.at(service.id, now.at + LOOK_AGAIN);
+                self.agenda.at(service.id, now.at + RECHECK_DELAY);
             }
             return;
         }
-        let why = format!("volume {} moves to another host", group.name());
-        self.decide_own(look, place, |case, own| match &own.outcome {
-            None => depart(own, &why),
+        let reason = format!("volume {} moves to another host", group.name());
+        self.decide_own(pass, slot_id, |cx, own| match &own.outcome {
+            None => depart(own, &reason),
             // The claim is the only evidence of finished work until the record exists.
-            Some(_) if service.ended().contains(place.slot) => vec![Step::Retire],
+            Some(_) if service.ended().contains(slot_id.slot) => vec![Step::Retire],
             Some(end) if spec.mode.is_job() || spec.restart.is_final(end.state) => {
-                vec![case.look_soon()]
+                vec![cx.recheck_soon()]
             }
-            Some(_) => vec![Step::Release(why.clone())],
+            Some(_) => vec![Step::Release(reason.clone())],
         });
     }
 
-    fn review_owner(&mut self, look: Look, place: Place, group: &Group) {
-        let Some(own) = self.tasks.slots().get(&place).filter(|own| !own.hands_over) else {
+    fn review_owner(&mut self, pass: ServicePass, slot_id: SlotId, group: &ReplicationGroup) {
+        let Some(own) = self.tasks.slots().get(&slot_id).filter(|own| !own.handing_over) else {
             return;
         };
-        if self.peers.is_settling() {
+        if self.peers.in_initial_sync() {
             return;
         }
-        let container = own.run.as_ref().filter(|run| !run.is_ahead());
-        if let Some(volume) = container.and_then(|run| self.unfetched(look, place, run, group)) {
-            let why = format!("volume {volume} must be fetched from another host first");
-            return self.decide_own(look, place, |_, own| depart(own, &why));
+        let container = own.run.as_ref().filter(|run| !run.is_unstarted());
+        if let Some(volume) =
+            container.and_then(|run| self.unfetched_volume(pass, slot_id, run, group))
+        {
+            let reason = format!("volume {volume} must be fetched from another host first");
+            return self.decide_own(pass, slot_id, |_, own| depart(own, &reason));
         }
         // A former companion may have an older claim than the last owner had, and writer terms must have rising epochs.
-        let Some(latest) = group.tenure() else { return };
+        let Some(latest) = group.term() else { return };
         let is_joined = group.writer().is_none();
         if own.epoch.0 < latest.epoch && (latest.writer == self.me || is_joined) {
-            self.take_step(Step::Claim { relieves: None }, look, place);
+            self.apply_step(Step::Claim { replaces: None }, pass, slot_id);
         }
-        if self.should_join_companions(look, place, group) {
-            if self.prepare_move(place, look.now) {
-                let why = "this node does not satisfy the constraints of a service that shares its volume";
-                self.decide_own(look, place, |_, own| depart(own, why));
+        if self.should_join_companions(pass, slot_id, group) {
+            if self.prepare_move(slot_id, pass.now) {
+                let reason = "this node does not satisfy the constraints of a service that shares its volume";
+                self.decide_own(pass, slot_id, |_, own| depart(own, reason));
             }
-            self.agenda.at(place.service, look.now.at + LOOK_AGAIN * 5);
+            self.agenda.at(slot_id.service, pass.now.at + RECHECK_DELAY * 5);
         }
     }
 
     /// A volume that joined the group while the owner's container was running, and whose data is on another host.
-    fn unfetched(&self, look: Look, place: Place, run: &Run, group: &Group) -> Option<String> {
-        let (Some(follows), Slot::Index(index)) = (&look.spec.follows, place.slot) else {
+    fn unfetched_volume(
+        &self,
+        pass: ServicePass,
+        slot_id: SlotId,
+        run: &TaskRun,
+        group: &ReplicationGroup,
+    ) -> Option<String> {
+        let (Some(replication), Slot::Index(index)) = (&pass.spec.replication, slot_id.slot) else {
             return None;
         };
-        let sources = mounted(&run.recipe.template_json);
+        let sources = mounted(&run.task_spec.template_json);
         let names: Vec<String> =
-            sources.filter_map(|source| follows.expand(source, index).ok()).collect();
+            sources.filter_map(|source| replication.expand(source, index).ok()).collect();
         let (own, others): (Vec<_>, Vec<_>) =
-            group.tenures.iter().partition(|tenure| names.contains(&tenure.volume));
+            group.terms.iter().partition(|term| names.contains(&term.volume));
         let foreign = others.into_iter().find(|other| {
-            other.writer != self.me && own.iter().all(|tenure| tenure.epoch != other.epoch)
+            other.writer != self.me && own.iter().all(|term| term.epoch != other.epoch)
         });
-        foreign.map(|tenure| tenure.volume.clone())
+        foreign.map(|term| term.volume.clone())
     }
 
-    /// Whether a companion cannot run here, and another host that has the data could run the whole group.
-    fn should_join_companions(&self, look: Look, place: Place, group: &Group) -> bool {
-        let (Some(standing), Slot::Index(index)) = (self.view.standing(place.service), place.slot)
+    /// Whether a companion cannot run here, and another host that has the data could run the entire group.
+    fn should_join_companions(
+        &self,
+        pass: ServicePass,
+        slot_id: SlotId,
+        group: &ReplicationGroup,
+    ) -> bool {
+        let (Some(occupancy), Slot::Index(index)) =
+            (self.view.occupancy(slot_id.service), slot_id.slot)
         else {
             return false;
         };
         let unsuited = |companion| !suits(self.view.cluster(), companion, self.me);
-        standing.wanted.request.passed_over.contains(&(index, self.me))
+        occupancy.desired.request.passed_over.contains(&(index, self.me))
             && group.is_written_by(self.me)
             && self.view.companion_requests(group).iter().any(unsuited)
-            && self.others_could_run(place, look.spec)
+            && self.others_could_run(slot_id, pass.spec)
     }
 
-    /// Whether `place` is an owner whose companions still hold slots on this host. It keeps its claim until they are gone.
-    pub(super) fn has_companions_here(&self, service: &Service, place: Place) -> bool {
-        let group = service.group_of(place.slot);
-        let Some(group) = group.filter(|it| it.is_shared && it.owner == Some(place)) else {
+    /// Whether `slot_id` is an owner whose companions still have slots on this host. It keeps its claim until they are
+    /// gone.
+    pub(super) fn has_companions_here(&self, service: &Service, slot_id: SlotId) -> bool {
+        let group = service.group_of(slot_id.slot);
+        let Some(group) = group.filter(|it| it.is_shared && it.owner == Some(slot_id)) else {
             return false;
         };
-        let places = group.services.iter().flat_map(|id| self.tasks.places(*id));
-        places.filter(|other| *other != place).any(|other| self.is_in(group, other))
+        let slot_ids = group.services.iter().flat_map(|id| self.tasks.slot_ids(*id));
+        slot_ids.filter(|other| *other != slot_id).any(|other| self.is_in(group, other))
     }
 
-    fn is_in(&self, group: &Group, place: Place) -> bool {
-        let service = self.view.services().get(place.service);
-        let its = service.and_then(|service| service.group_of(place.slot));
-        its.is_some_and(|its| its.volumes == group.volumes)
+    fn is_in(&self, group: &ReplicationGroup, slot_id: SlotId) -> bool {
+        let service = self.view.services().get(slot_id.service);
+        let other_group = service.and_then(|service| service.group_of(slot_id.slot));
+        other_group.is_some_and(|other_group| other_group.volumes == group.volumes)
     }
 
     /// Whether this node may claim the open slot of a companion.
     pub(super) fn may_claim_companion(&self, service: &Service, index: u32) -> bool {
-        let (Some(group), Some(standing)) =
-            (service.group_of(Slot::Index(index)), self.view.standing(service.id))
+        let (Some(group), Some(occupancy)) =
+            (service.group_of(Slot::Index(index)), self.view.occupancy(service.id))
         else {
             return false;
         };
         let has_owner = group.owner.is_none() || matches!(self.owner_of(group), Owner::Here { .. });
-        let holds = u32::try_from(self.tasks.places(service.id).len()).unwrap_or(u32::MAX);
+        let owned_count = u32::try_from(self.tasks.slot_ids(service.id).len()).unwrap_or(u32::MAX);
         has_owner
-            && admits(self.view.cluster(), &standing.wanted.request, self.me, index, holds).is_ok()
+            && admits(self.view.cluster(), &occupancy.desired.request, self.me, index, owned_count)
+                .is_ok()
     }
 
-    /// Holds back the companions of a service until their volumes are open, and wakes the companions of its owners.
-    pub(super) fn gate_companions(&mut self, look: Look) {
-        let Look { service, now, .. } = look;
+    /// Blocks the companions of a service until their volumes are open, and wakes the companions of its owners.
+    pub(super) fn gate_companions(&mut self, pass: ServicePass) {
+        let ServicePass { service, now, .. } = pass;
         if service.groups.is_empty() {
             return;
         }
-        for place in self.tasks.places(service.id) {
-            let Some(group) = service.group_of(place.slot) else { continue };
-            if !service.is_companion_slot(place.slot) {
+        for slot_id in self.tasks.slot_ids(service.id) {
+            let Some(group) = service.group_of(slot_id.slot) else { continue };
+            if !service.is_companion_slot(slot_id.slot) {
                 let others = group.services.iter().copied().filter(|id| *id != service.id);
-                self.agenda.now(others);
+                self.agenda.mark_dirty(others);
                 continue;
             }
-            let Some(own) = self.tasks.slots().get(&place) else { continue };
-            let queued = own.run.as_ref().filter(|run| run.is_ahead()).map(Run::id);
-            let is_new = |run: &Run| run.is_ahead() && now.at < run.since + RENAME_WINDOW;
+            let Some(own) = self.tasks.slots().get(&slot_id) else { continue };
+            let queued = own.run.as_ref().filter(|run| run.is_unstarted()).map(TaskRun::id);
+            let is_new = |run: &TaskRun| run.is_unstarted() && now.at < run.since + RENAME_WINDOW;
             let may_be_renamed = own.last.is_none() && own.run.as_ref().is_some_and(is_new);
-            let lacks = own.outcome.is_some()
+            let blocked = own.outcome.is_some()
                 || may_be_renamed
-                || self.tasks.is_going(place)
-                || !self.is_open(look, group);
-            self.tasks.edit(place, Edit::Volume { lacks, remark: None });
+                || self.tasks.is_stopping(slot_id)
+                || !self.is_open(pass, group);
+            self.tasks.edit(slot_id, SlotEdit::Volume { pending: blocked, remark: None });
             let Some(task) = queued else { continue };
-            if lacks {
-                let why = format!("until volume {} is ready on this host", group.name());
-                self.tasks.wait_for(place, task, "waiting for its data", &why, now);
+            if blocked {
+                let reason = format!("until volume {} is ready on this host", group.name());
+                self.tasks.wait_for(slot_id, task, "waiting for its data", &reason, now);
             }
-            self.agenda.at(service.id, now.at + LOOK_AGAIN);
+            self.agenda.at(service.id, now.at + RECHECK_DELAY);
         }
     }
 
-    fn is_open(&self, look: Look, group: &Group) -> bool {
+    fn is_open(&self, pass: ServicePass, group: &ReplicationGroup) -> bool {
         // The volumes of a removed service are no longer known, so any of its tasks may have this group's open.
-        let is_predecessor = |place: Place| match self.view.services().get(place.service) {
+        let is_predecessor = |slot_id: SlotId| match self.view.services().get(slot_id.service) {
             None => true,
-            Some(_) => group.owner.is_none() && self.is_in(group, place),
+            Some(_) => group.owner.is_none() && self.is_in(group, slot_id),
         };
-        if self.tasks.stopping().values().any(|task| is_predecessor(task.place)) {
+        if self.tasks.stopping().values().any(|task| is_predecessor(task.slot_id)) {
             return false;
         }
         match group.owner {
             Some(_) => group.volumes.iter().all(|volume| self.is_volume_open(volume)),
-            None => group.is_written_by(self.me) && self.is_leased(group, look.spec, look.now),
+            None => group.is_written_by(self.me) && self.is_leased(group, pass.spec, pass.now),
         }
     }
 
-    /// Why the open slot of a companion is not claimed.
-    pub(super) fn why_companion_waits(&self, service: &Service, index: u32) -> Option<String> {
+    /// Explains why the open slot of a companion is not claimed.
+    pub(super) fn companion_pending_reason(&self, service: &Service, index: u32) -> Option<String> {
         let group = service.group_of(Slot::Index(index))?;
-        let request = &self.view.standing(service.id)?.wanted.request;
-        let owner = group.owner.and_then(|place| self.view.services().get(place.service));
+        let request = &self.view.occupancy(service.id)?.desired.request;
+        let owner = group.owner.and_then(|slot_id| self.view.services().get(slot_id.service));
         let host = match group.owner {
-            Some(place) => self.view.standing(place.service).and_then(|it| it.best(place.slot)),
+            Some(slot_id) => {
+                self.view.occupancy(slot_id.service).and_then(|it| it.best(slot_id.slot))
+            }
             None => group.writer(),
         };
         let owner = owner.map(Service::name);
-        Some(companion_waits(self.view.cluster(), request, &group.name(), owner, host))
+        Some(companion_wait_reason(self.view.cluster(), request, &group.name(), owner, host))
     }
 }

@@ -1,45 +1,45 @@
-//! `fenced`: the smaller part of a cut cluster stops its own replicas after a fixed time.
+//! The `fenced` policy: the minority side of a network partition stops its replicas after a timeout.
 
 use membership::time::{Instant, Millis};
 
 use crate::node::Node;
-use crate::slots::case::{Case, Look};
+use crate::slots::context::{ServicePass, SlotContext};
 use crate::slots::step::Step;
 use crate::spec::Partition;
 
-/// This node reaches no more than half of the members.
+/// The state of a node that reaches at most half of the members.
 #[derive(Clone, Copy)]
 pub(super) struct Minority {
     pub since: Instant,
-    /// This process has once reached more.
+    /// Whether this process has ever reached a majority.
     pub had_majority: bool,
     pub alive: usize,
     pub all: usize,
 }
 
-pub(super) fn fence(case: &Case, minority: Minority) -> Vec<Step> {
-    if case.spec.partition != Partition::Fenced {
+pub(super) fn fence(cx: &SlotContext, minority: Minority) -> Vec<Step> {
+    if cx.spec.partition != Partition::Fenced {
         return Vec::new();
     }
     let Minority { since, had_majority, alive, all } = minority;
-    // A process that starts in the smaller part cannot know since when it has been one, and the larger part
-    // may be about to take over: it is given little more time than it takes to find the others.
-    let patience = case.settings.fence_after;
-    let due = since + if had_majority { patience } else { Millis(patience.0 / 2) };
-    if case.at < due {
-        return vec![Step::LookAgain(due)];
+    // A process that starts in a minority cannot know when the partition began, and the majority may be about to take
+    // over. It gets little more time than it needs to discover the other members.
+    let timeout = cx.settings.fence_after;
+    let due = since + if had_majority { timeout } else { Millis(timeout.0 / 2) };
+    if cx.at < due {
+        return vec![Step::RecheckAt(due)];
     }
     vec![Step::ReleaseAll(format!(
-        "fenced: only {alive} of {all} members can be reached from here"
+        "fenced: only {alive} of {all} members are reachable from this node"
     ))]
 }
 
 impl Node {
-    pub(super) fn fence(&mut self, look: Look) {
+    pub(super) fn fence(&mut self, pass: ServicePass) {
         let Some(since) = self.view.minority_since() else { return };
-        let Some(place) = self.tasks.places(look.service.id).first().copied() else { return };
+        let Some(slot_id) = self.tasks.slot_ids(pass.service.id).first().copied() else { return };
         let (alive, all) = self.view.members().quorum();
         let minority = Minority { since, had_majority: self.view.had_majority(), alive, all };
-        self.decide(look, place, |_, case| fence(case, minority));
+        self.decide(pass, slot_id, |_, cx| fence(cx, minority));
     }
 }

@@ -1,15 +1,14 @@
-//! Jobs: services whose slots each run to their end once, instead of for ever.
+//! Jobs: services whose slots each run once to completion.
 //!
-//! There is nobody who counts. The slots that are wanted follow from the records of what has ended
-//! (`completions`): of those that have not, the lowest `MaxConcurrent` are due, and who takes them is
-//! decided as for every other slot. A node that has heard of fewer ends than another wants lower slots,
-//! never other ones, so that at most `MaxConcurrent` slots run however much the views differ.
+//! There is no central counter. The desired slots follow from the completion records (`completions`): the lowest
+//! `MaxConcurrent` incomplete slots are due, and they are assigned like any other slot. A node that knows of fewer
+//! completions considers lower slots due, never different ones, so at most `MaxConcurrent` slots run however much the
+//! views differ.
 //!
-//! What must not happen is that a slot which has ended is run again by somebody who has not heard of it.
-//! So the claim on it stands until the record is everywhere ([`SHIELD`]); a claim that tells of an end
-//! counts even when its node has died; and after members came, went or were cut off, nothing of a job is
-//! taken over before the others were asked for their records. Nor may two begin a slot at the same time:
-//! a claim is told a moment before anything is started for it.
+//! A completed slot must not be rerun by a node that has missed the completion. So its claim is kept until the record
+//! has spread ([`COMPLETED_CLAIM_TTL`]), a completed claim counts even if its node has died, and after a membership
+//! change or partition no job slot is taken over until records were requested from the peers. Two nodes must not start
+//! a slot at the same time either, so a claim is published shortly before its task starts.
 
 use std::collections::BTreeSet;
 
@@ -21,130 +20,144 @@ use membership::wire;
 use placement::{Refusal, misplaced};
 
 use crate::desired::completions;
-use crate::desired::completions::{Completions, EndedTask, Writer, key};
+use crate::desired::completions::{CompletionWriter, Completions, EndedTask, key};
 use crate::desired::job::Job;
 use crate::desired::services::Service;
 use crate::io::{Effect, Notice};
 use crate::node::Node;
 use crate::records::queue::{Batch, Origin};
-use crate::slot::{Phase, Place, Slot, TaskState, TemplateId};
-use crate::slots::case::{Case, Condition, LOOK_AGAIN, Look};
+use crate::slot::{Phase, Slot, SlotId, TaskState, TemplateId};
+use crate::slots::context::{Condition, RECHECK_DELAY, ServicePass, SlotContext};
 use crate::slots::misplaced::stop_then_release;
 use crate::slots::step::Step;
-use crate::slots::take::take_global;
+use crate::slots::takeover::take_global;
 use crate::spec::{Mode, ServiceSpec};
-use crate::tasks::edit::Edit;
+use crate::tasks::edit::SlotEdit;
 use crate::tasks::own_slot::OwnSlot;
 use crate::view::to_placement::request;
 
-/// How long the claim on a slot that has ended is kept beside the record of it: until the record has
-/// come to everybody who could take the slot for an open one.
-const SHIELD: Millis = Millis(30_000);
+/// How long the claim on a completed slot is kept after the completion is recorded, so that the record reaches every
+/// node that could consider the slot open.
+const COMPLETED_CLAIM_TTL: Millis = Millis(30_000);
 
-/// So many records are removed at a time, which is far from the most that a message holds.
-const DROPPED_AT_ONCE: usize = 256;
+/// Maximum number of records removed at once, well below the capacity of a message.
+const MAX_DROP_BATCH: usize = 256;
 
-/// What is claimed of a job and should not be any more is let go of. `refusal`: why this node may not run it.
+/// Releases or retires a job slot that should no longer be claimed. `refusal` is the reason why this node may not run
+/// it.
 pub(super) fn review(
-    case: &Case,
+    cx: &SlotContext,
     own: &OwnSlot,
     slot: Slot,
     job: &Job,
     refusal: Option<Refusal>,
 ) -> Vec<Step> {
-    let (wanted, ended) = (case.spec.template, job.ended.contains(slot));
+    let (desired, ended) = (cx.spec.template, job.ended.contains(slot));
     if let Some(outcome) = &own.outcome {
-        let recorded = own.recorded.unwrap_or(case.at);
-        let known = ended && (case.at >= recorded + SHIELD || case.is(Condition::Leaving));
-        return if known || outcome.template != wanted {
+        let recorded = own.recorded.unwrap_or(cx.at);
+        let is_replicated =
+            ended && (cx.at >= recorded + COMPLETED_CLAIM_TTL || cx.is(Condition::Leaving));
+        return if is_replicated || outcome.template != desired {
             vec![Step::Retire]
         } else if ended {
-            vec![Step::Edit(Edit::Recorded(recorded)), Step::LookAgain(recorded + SHIELD)]
+            vec![
+                Step::Edit(SlotEdit::Recorded(recorded)),
+                Step::RecheckAt(recorded + COMPLETED_CLAIM_TTL),
+            ]
         } else {
             Vec::new()
         };
     }
-    if !job.wants(slot) {
-        let why = if ended { "its work is done" } else { "not wanted any more: scaled down" };
-        return vec![Step::Release(why.into())];
+    if !job.is_due(slot) {
+        let reason = if ended { "its slot has completed" } else { "no longer needed: scaled down" };
+        return vec![Step::Release(reason.into())];
     }
-    let present = own.run.as_ref().map(|run| run.recipe.template);
-    let present = present.or(own.last.as_ref().map(|last| last.template));
-    if present.is_some_and(|template| template != wanted) {
-        return vec![Step::Release("the job is executed anew".into())];
+    let current = own.run.as_ref().map(|run| run.task_spec.template);
+    let current = current.or(own.last.as_ref().map(|last| last.template));
+    if current.is_some_and(|template| template != desired) {
+        return vec![Step::Release("the job is being executed again".into())];
     }
-    refusal.map(|why| stop_then_release(own, &why.to_string())).unwrap_or_default()
+    refusal.map(|reason| stop_then_release(own, &reason.to_string())).unwrap_or_default()
 }
 
 impl Node {
-    /// Jobs, and services whose work ends, that this node holds slots of and of which word that something ended is on its way to the disk: nothing of
-    /// them is started before it has been read.
-    pub(crate) fn jobs_with_news(&mut self, now: Now) -> BTreeSet<ServiceId> {
+    /// The jobs and one-shot services with slots on this node for which a completion record is waiting for the disk.
+    /// Their tasks must not start until the record is applied.
+    pub(crate) fn jobs_with_pending_completions(&mut self, now: Now) -> BTreeSet<ServiceId> {
         if !self.records.busy() {
             return BTreeSet::new();
         }
-        let held: BTreeSet<ServiceId> =
-            self.tasks.slots().keys().map(|place| place.service).collect();
-        let ends = |id: &ServiceId| self.view.services().get(*id).is_some_and(Service::has_ends);
-        let jobs = held.into_iter().filter(ends);
-        let with_news: BTreeSet<ServiceId> = jobs
-            .filter(|id| self.records.are_on_their_way(Kind::Completions, &completions::ids(*id)))
+        let owned: BTreeSet<ServiceId> =
+            self.tasks.slots().keys().map(|slot_id| slot_id.service).collect();
+        let ends = |id: &ServiceId| {
+            self.view.services().get(*id).is_some_and(Service::records_completions)
+        };
+        let jobs = owned.into_iter().filter(ends);
+        let pending: BTreeSet<ServiceId> = jobs
+            .filter(|id| self.records.has_pending(Kind::Completions, &completions::ids(*id)))
             .collect();
-        for id in &with_news {
-            self.agenda.at(*id, now.at + LOOK_AGAIN);
+        for id in &pending {
+            self.agenda.at(*id, now.at + RECHECK_DELAY);
         }
-        with_news
+        pending
     }
 
-    pub(super) fn reconcile_job(&mut self, look: Look) {
-        let Look { service, spec, now } = look;
+    pub(super) fn reconcile_job(&mut self, pass: ServicePass) {
+        let ServicePass { service, spec, now } = pass;
         let Some(job) = service.job.clone() else { return };
-        self.record_ends(service, spec, Vec::new(), now);
-        for place in self.tasks.places(service.id) {
+        self.record_completions(service, spec, Vec::new(), now);
+        for slot_id in self.tasks.slot_ids(service.id) {
             let refusal = misplaced(self.view.cluster(), &request(service.id, spec), self.me);
-            self.decide_own(look, place, |case, own| review(case, own, place.slot, &job, refusal));
+            self.decide_own(pass, slot_id, |cx, own| review(cx, own, slot_id.slot, &job, refusal));
         }
-        self.tidy_earlier(service.id, spec.template);
+        self.remove_earlier_containers(service.id, spec.template);
         match spec.mode {
             Mode::ReplicatedJob => {
-                self.give_way(look);
-                self.review_groups(look);
-                self.release_handed_over(look);
-                self.take_open(look);
+                self.resolve_claim_conflicts(pass);
+                self.review_groups(pass);
+                self.release_handed_over(pass);
+                self.take_open_slots(pass);
             }
-            _ => self.take_own(look, &job),
+            _ => self.claim_global_job_slot(pass, &job),
         }
     }
 
-    /// A global job runs on every node that was there when it was executed and that fits.
-    fn take_own(&mut self, look: Look, job: &Job) {
-        let place = Place { service: look.service.id, slot: Slot::Node(self.me) };
-        if self.tasks.slots().contains_key(&place) || !job.wants(place.slot) {
+    /// Claims this node's slot of a global job, which runs on every eligible node that was a member when the job was
+    /// executed.
+    fn claim_global_job_slot(&mut self, pass: ServicePass, job: &Job) {
+        let slot_id = SlotId { service: pass.service.id, slot: Slot::Node(self.me) };
+        if self.tasks.slots().contains_key(&slot_id) || !job.is_due(slot_id.slot) {
             return;
         }
-        let admitted = self.view.members().get(self.me).and_then(|known| known.admission.as_ref());
+        let admitted =
+            self.view.members().get(self.me).and_then(|member| member.admission.as_ref());
         if admitted.is_none_or(|admission| admission.since_ms > job.executed.0) {
             return;
         }
-        self.decide(look, place, |_, case| take_global(case));
+        self.decide(pass, slot_id, |_, cx| take_global(cx));
     }
 
-    /// Somebody's word that the slot has ended, be it that of a node that is gone by now.
-    pub(crate) fn witnessed_end(&self, place: Place, spec: &ServiceSpec) -> Option<EndedTask> {
+    /// Returns the completion of a slot according to another node's claim, even if that node is gone.
+    pub(crate) fn claimed_completion(
+        &self,
+        slot_id: SlotId,
+        spec: &ServiceSpec,
+    ) -> Option<EndedTask> {
         let ended = |task: &crate::slot::TaskStatus| {
             let done = task.state == TaskState::Complete;
-            let over = if spec.mode.is_job() { done } else { spec.restart.is_final(task.state) };
-            task.template == spec.template && over
+            let is_final =
+                if spec.mode.is_job() { done } else { spec.restart.is_final(task.state) };
+            task.template == spec.template && is_final
         };
-        let claims = self.view.claims().on(place).iter();
+        let claims = self.view.claims().on(slot_id).iter();
         claims
             .filter(|(node, _)| *node != self.me)
             .find(|(_, claim)| claim.phase == Phase::Complete && ended(&claim.task))
             .map(|(node, claim)| EndedTask { node: *node, status: claim.task.clone() })
     }
 
-    /// Writes down what has ended here and what others were heard to have ended.
-    pub(crate) fn record_ends(
+    /// Records the completions on this node and those seen in other nodes' claims.
+    pub(crate) fn record_completions(
         &mut self,
         service: &Service,
         spec: &ServiceSpec,
@@ -152,13 +165,13 @@ impl Node {
         now: Now,
     ) {
         let is_job = service.job.is_some();
-        let here = self.tasks.places(service.id).into_iter().filter_map(|place| {
-            let outcome = self.tasks.slots().get(&place)?.outcome.as_ref()?;
-            let counts = is_job || self.ends_service_slot(place, outcome, spec, now);
+        let local = self.tasks.slot_ids(service.id).into_iter().filter_map(|slot_id| {
+            let outcome = self.tasks.slots().get(&slot_id)?.outcome.as_ref()?;
+            let counts = is_job || self.completes_service_slot(slot_id, outcome, spec, now);
             (outcome.template == spec.template && counts)
                 .then(|| EndedTask { node: self.me, status: outcome.clone() })
         });
-        ended.extend(here);
+        ended.extend(local);
         ended.retain(|task| !service.ended().contains(task.status.slot));
         if ended.is_empty() {
             return;
@@ -168,60 +181,61 @@ impl Node {
             return;
         }
         let registers = self.view.registers();
-        let writer = Writer { node: self.me, life: self.life };
-        // Without executions there is one record, about the template that ran last.
-        let under = if is_job { spec.template } else { TemplateId::default() };
-        let key = key(service.id, writer, under);
-        let mut body = Completions::under(&key, registers, service.id, writer, spec.template);
+        let writer = CompletionWriter { node: self.me, run_id: self.run_id };
+        // A one-shot service has no executions, so it uses a single record for the template that ran last.
+        let key_template = if is_job { spec.template } else { TemplateId::default() };
+        let key = key(service.id, writer, key_template);
+        let mut body =
+            Completions::read_or_empty(&key, registers, service.id, writer, spec.template);
         ended.into_iter().for_each(|task| body.add(task));
         match wire::encode(&body) {
             Ok(bytes) => {
                 self.write_own_bytes(key, bytes, now);
                 if is_job {
-                    let over = Completions::long_over(
+                    let expired = Completions::obsolete_keys(
                         self.view.registers(),
                         service.id,
                         self.me,
                         spec.template,
                     );
-                    self.remove_own(over, now);
+                    self.delete_records(expired, now);
                 }
             }
             Err(error) => {
                 let text = format!(
-                    "what has ended of service {} here cannot be written down: {error}; it may be run again when this node is lost",
+                    "the completed tasks of service {} on this node cannot be recorded: {error}; they may run again if this node is lost",
                     service.name()
                 );
                 self.out.push(Effect::Notice(Notice::Warning { text }));
             }
         }
-        // A disk that refuses is asked again.
-        self.agenda.at(service.id, now.at + LOOK_AGAIN * 5);
+        // Retry in case the disk write fails.
+        self.agenda.at(service.id, now.at + RECHECK_DELAY * 5);
     }
 
-    /// Containers that are kept of earlier executions, in slots that this node does not hold now.
-    fn tidy_earlier(&mut self, service: ServiceId, template: TemplateId) {
-        for place in self.tasks.kept_places(service) {
+    /// Removes the retained containers of earlier executions in slots that this node no longer owns.
+    fn remove_earlier_containers(&mut self, service: ServiceId, template: TemplateId) {
+        for slot_id in self.tasks.retained_slot_ids(service) {
             let earlier =
-                self.tasks.kept().get(&place).is_some_and(|kept| kept.template != template);
-            if earlier && !self.tasks.slots().contains_key(&place) {
-                self.tasks.tidy_kept(place);
+                self.tasks.retained().get(&slot_id).is_some_and(|kept| kept.template != template);
+            if earlier && !self.tasks.slots().contains_key(&slot_id) {
+                self.tasks.remove_retained(slot_id);
             }
         }
     }
 
-    /// Drops records of executions that are long over and of services that are gone. Only while all members are here
-    /// and hold the same, so that no edit that would bring the service back is still on its way. One member does it for
-    /// all: each would have to wait until the others hold the same again after the one before.
+    /// Deletes the completion records of old executions and removed services. Runs only while all members are alive and
+    /// have the same records, so that no edit that revives the service is still in transit. Only the member with the
+    /// lowest id does this, because each deletion makes the records differ again.
     pub(crate) fn drop_old_completions(&mut self, now: Now) {
         let busy = self.records.busy() || self.is_behind(now.at);
-        if self.view.is_shared() || self.peers.is_settling() || busy {
+        if self.view.is_shared() || self.peers.in_initial_sync() || busy {
             return;
         }
-        let mine = self.view.registers().root();
-        for (id, known) in self.view.members().iter().filter(|(_, k)| k.belongs()) {
-            let reached = matches!(known.state, MemberState::Alive | MemberState::Draining);
-            let agrees = reached && known.health.as_ref().is_some_and(|h| h.root == mine);
+        let own_root = self.view.registers().root();
+        for (id, member) in self.view.members().iter().filter(|(_, k)| k.is_member()) {
+            let reached = matches!(member.state, MemberState::Alive | MemberState::Draining);
+            let agrees = reached && member.health.as_ref().is_some_and(|h| h.root == own_root);
             if id != self.me && (id < self.me || !agrees) {
                 return;
             }
@@ -229,14 +243,14 @@ impl Node {
         let written = self.view.registers().live(Kind::Completions);
         let old: Vec<Key> = written
             .filter_map(|(_, record)| Some((record.key, Completions::read(record)?)))
-            .filter(|(_, body)| self.is_over(body))
+            .filter(|(_, body)| self.is_completion_obsolete(body))
             .map(|(key, _)| key)
-            .take(DROPPED_AT_ONCE)
+            .take(MAX_DROP_BATCH)
             .collect();
-        self.remove_own(old, now);
+        self.delete_records(old, now);
     }
 
-    fn remove_own(&mut self, keys: Vec<Key>, now: Now) {
+    fn delete_records(&mut self, keys: Vec<Key>, now: Now) {
         let drafts =
             keys.into_iter().filter_map(|key| self.draft(key.kind, key.id, None, now).ok()?);
         let records: Vec<_> = drafts.collect();
@@ -245,14 +259,14 @@ impl Node {
         }
     }
 
-    fn is_over(&self, body: &Completions) -> bool {
+    fn is_completion_obsolete(&self, body: &Completions) -> bool {
         if let Some(service) = self.view.services().get(body.service) {
             return service.spec.as_ref().is_ok_and(|spec| match spec.mode.is_job() {
-                true => body.is_long_over(spec.template),
+                true => body.is_obsolete(spec.template),
                 false => body.template != spec.template,
             });
         }
-        // Where nothing stands, the service's own record may be yet to come.
+        // If the register is empty, the service record may not have arrived yet.
         let key = Key { kind: Kind::Service, id: body.service.0 };
         self.view.registers().get(&key).is_some_and(membership::record::Record::is_tombstone)
     }

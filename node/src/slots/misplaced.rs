@@ -1,9 +1,11 @@
-//! Replicas on a host that may not run them any more: a label of the node went, or the service got another constraint.
+//! Replicas on a host that may no longer run them, because a node label was removed or the service's constraints
+//! changed.
 //!
-//! Where another host can take such a slot it does, and the old replica stops when the new one is ready. Where none can, and the
-//! node's labels are the reason, the replica is stopped all the same, as in Swarm: a constraint says where something must not be.
-//! The slot then waits, with the reason. Where only the service's last update is, the replica goes on and says so: a label with a
-//! typing error would else stop the whole service. On a host that is only being drained it goes on until somebody can take it.
+//! If another host can take such a slot, it does, and the old replica stops when the new one is ready. If none can and
+//! the node's labels are the cause, the replica is stopped anyway, as in Swarm, because a constraint defines where a
+//! task must not run. The slot then stays pending, with the reason. If the only cause is the service's last update, the
+//! replica keeps running and reports that; otherwise a typo in a label would stop the entire service. On a host that is
+//! merely draining, the replica runs until another host can take it.
 
 use membership::id::{NodeId, ServiceId};
 use membership::time::Instant;
@@ -11,128 +13,146 @@ use placement::{Refusal, misplaced, plan_orphans};
 
 use crate::desired::services::Service;
 use crate::node::Node;
-use crate::slot::{Place, Slot};
-use crate::slots::case::{Case, LOOK_AGAIN, Look};
+use crate::slot::{Slot, SlotId};
 use crate::slots::companions::depart;
+use crate::slots::context::{RECHECK_DELAY, ServicePass, SlotContext};
 use crate::slots::step::Step;
 use crate::spec::{Mode, ServiceSpec};
 use crate::tasks::own_slot::{NO_HOST, OwnSlot};
 use crate::view::View;
-use crate::view::standing::Open;
+use crate::view::occupancy::OpenSlot;
 use crate::view::to_placement::request;
 
-/// So many staggers an operator has to give the label to another host, before what runs is stopped.
-const PATIENCE: u64 = 2;
+/// The time, in takeover delays, that an operator has to put the label on another host before the replica is stopped.
+const LABEL_GRACE_DELAYS: u64 = 2;
 
-/// A constraint keeps the service from this node: nothing of it is begun here.
+/// Whether a constraint excludes this node, so that no task of the service may start here.
 pub(crate) fn is_forbidden(view: &View, service: &Service, me: NodeId) -> bool {
     let spec = service.active();
     let refusal = spec.and_then(|spec| misplaced(view.cluster(), &request(service.id, spec), me));
     refusal.is_some_and(|refusal| !matches!(refusal, Refusal::Closed(_)))
 }
 
-/// Stops first and lets go then: two tasks of the slot at a time would do its work twice, or write the same data.
+/// Stops the task before releasing the slot, because two concurrent tasks would duplicate its work or write the same
+/// data.
 pub(super) fn stop_then_release(own: &OwnSlot, reason: &str) -> Vec<Step> {
-    let why = format!("this node {reason}");
-    if own.run.as_ref().is_some_and(|run| !run.is_ahead()) {
-        return vec![Step::Stop(why)];
+    let message = format!("this node {reason}");
+    if own.run.as_ref().is_some_and(|run| !run.is_unstarted()) {
+        return vec![Step::Stop(message)];
     }
-    Vec::from_iter(own.waits_for.is_none().then_some(Step::Release(why)))
+    Vec::from_iter(own.waits_for.is_none().then_some(Step::Release(message)))
 }
 
-/// Nobody takes a global service's slot over. What has ended for good is still told of.
-pub(super) fn leave_global(case: &Case, own: &OwnSlot, refusal: Option<Refusal>) -> Vec<Step> {
-    let over = own.outcome.as_ref().is_some_and(|end| case.spec.restart.is_final(end.state));
-    Vec::from_iter(refusal.filter(|_| !over).map(|why| Step::Release(format!("this node {why}"))))
+/// Releases a misplaced slot of a global service, which no other node takes over. A permanently completed slot stays
+/// claimed.
+pub(super) fn release_misplaced_global(
+    cx: &SlotContext,
+    own: &OwnSlot,
+    refusal: Option<Refusal>,
+) -> Vec<Step> {
+    let is_final = own.outcome.as_ref().is_some_and(|end| cx.spec.restart.is_final(end.state));
+    Vec::from_iter(
+        refusal.filter(|_| !is_final).map(|refusal| Step::Release(format!("this node {refusal}"))),
+    )
 }
 
-/// A replica that no other host can take, from `due` on.
-pub(super) fn leave_stuck(case: &Case, refusal: &Refusal, due: Instant, excused: bool) -> Step {
-    if case.at < due {
-        Step::LookAgain(due)
-    } else if excused {
+/// Handles a replica that no other host can take, starting at `due`.
+pub(super) fn release_unplaceable(
+    cx: &SlotContext,
+    refusal: &Refusal,
+    due: Instant,
+    exempt: bool,
+) -> Step {
+    if cx.at < due {
+        Step::RecheckAt(due)
+    } else if exempt {
         Step::Remark(NO_HOST, true)
     } else {
-        Step::Release(format!("this node {refusal}, and no other can take it"))
+        Step::Release(format!("this node {refusal}, and no other node can take it"))
     }
 }
 
 impl Node {
-    pub(super) fn leave_forbidden(&mut self, look: Look) {
-        let Look { service, spec, now } = look;
-        let Some(standing) = self.view.standing(service.id) else { return };
-        let request = standing.wanted.request.clone();
+    pub(super) fn release_misplaced(&mut self, pass: ServicePass) {
+        let ServicePass { service, spec, now } = pass;
+        let Some(occupancy) = self.view.occupancy(service.id) else { return };
+        let request = occupancy.desired.request.clone();
         let Some(refusal) = misplaced(self.view.cluster(), &request, self.me) else {
-            if self.slots.excused.remove(&service.id).is_some() {
-                for place in self.tasks.places(service.id) {
-                    self.take_step(Step::Remark(NO_HOST, false), look, place);
+            if self.slots.exempt.remove(&service.id).is_some() {
+                for slot_id in self.tasks.slot_ids(service.id) {
+                    self.apply_step(Step::Remark(NO_HOST, false), pass, slot_id);
                 }
             }
             return;
         };
         if spec.runs_once() {
-            for place in self.tasks.places(service.id) {
-                self.decide_own(look, place, |_, own| match own.outcome {
+            for slot_id in self.tasks.slot_ids(service.id) {
+                self.decide_own(pass, slot_id, |_, own| match own.outcome {
                     None => stop_then_release(own, &refusal.to_string()),
                     Some(_) => Vec::new(),
                 });
             }
             return;
         }
-        if spec.follows.is_some() {
-            self.leave_with_volume(look, &refusal);
+        if spec.replication.is_some() {
+            self.release_misplaced_stateful(pass, &refusal);
             return;
         }
-        // What others could take is known when they have been heard.
+        // Wait for all members' claims before concluding that none can take the slots.
         let unheard = self.view.members().unheard(self.me, now.at).next().is_some();
-        if matches!(refusal, Refusal::Closed(_)) || self.peers.is_settling() || unheard {
+        if matches!(refusal, Refusal::Closed(_)) || self.peers.in_initial_sync() || unheard {
             return;
         }
-        let open: Vec<Open> = standing.open().collect();
-        let mine = |open: &&Open| open.relieves == Some(self.me);
-        if !open.iter().any(|open| mine(&open)) {
+        let open: Vec<OpenSlot> = occupancy.open().collect();
+        let is_own = |open: &&OpenSlot| open.replaces == Some(self.me);
+        if !open.iter().any(|open| is_own(&open)) {
             return;
         }
         let slots: Vec<u32> = open.iter().map(|open| open.index).collect();
-        let plan = plan_orphans(self.view.cluster(), &request, standing.roster(), &slots);
-        let stuck = open.iter().filter(mine).filter(|open| plan.pending.contains_key(&open.index));
-        let stuck: Vec<Open> = stuck.copied().collect();
+        let plan = plan_orphans(self.view.cluster(), &request, occupancy.roster(), &slots);
+        let stuck =
+            open.iter().filter(is_own).filter(|open| plan.pending.contains_key(&open.index));
+        let stuck: Vec<OpenSlot> = stuck.copied().collect();
         for open in stuck {
-            let due = open.since + self.settings.stagger * PATIENCE;
-            let place = Place { service: service.id, slot: Slot::Index(open.index) };
-            let excused = now.at >= due && self.is_excused(service);
-            self.decide(look, place, |_, case| vec![leave_stuck(case, &refusal, due, excused)]);
+            let due = open.since + self.settings.takeover_delay * LABEL_GRACE_DELAYS;
+            let slot_id = SlotId { service: service.id, slot: Slot::Index(open.index) };
+            let exempt = now.at >= due && self.is_exempt_from_constraints(service);
+            self.decide(pass, slot_id, |_, cx| {
+                vec![release_unplaceable(cx, &refusal, due, exempt)]
+            });
         }
     }
 
-    /// Whether nothing but updates of the service keeps it from this node, since this node's labels were set.
-    fn is_excused(&mut self, service: &Service) -> bool {
-        let Some(known) = self.view.members().get(self.me) else { return false };
-        let labelled = known.settings.stamp;
-        if self.slots.excused.get(&service.id) == Some(&labelled) {
+    /// Whether this node is excluded only by service updates made after its labels were set.
+    fn is_exempt_from_constraints(&mut self, service: &Service) -> bool {
+        let Some(member) = self.view.members().get(self.me) else { return false };
+        let labelled = member.settings.stamp;
+        if self.slots.exempt.get(&service.id) == Some(&labelled) {
             return true;
         }
         let allowed = |spec: &ServiceSpec| {
             misplaced(self.view.cluster(), &request(service.id, spec), self.me).is_none()
         };
         let before = service.previous().and_then(|spec| ServiceSpec::parse(&spec).ok());
-        let excused = labelled < service.stamp && before.as_ref().is_some_and(allowed);
-        if excused {
-            self.slots.excused.insert(service.id, labelled);
+        let exempt = labelled < service.stamp && before.as_ref().is_some_and(allowed);
+        if exempt {
+            self.slots.exempt.insert(service.id, labelled);
         }
-        excused
+        exempt
     }
 
-    /// What is to be said of an update whose constraints no node satisfies.
-    pub(crate) fn nowhere(
+    /// Returns a warning for an update whose constraints no node satisfies.
+    pub(crate) fn unsatisfiable_constraints_warning(
         &self,
         id: ServiceId,
         old: Option<&ServiceSpec>,
         new: &ServiceSpec,
     ) -> Option<String> {
-        let other = old.is_some_and(|old| old.constraints != new.constraints);
-        let is_replicated = new.follows.is_some() || old.is_some_and(|old| old.follows.is_some());
-        if !other || new.mode != Mode::Replicated || new.runs_once() || is_replicated {
+        let constraints_changed = old.is_some_and(|old| old.constraints != new.constraints);
+        let is_replicated =
+            new.replication.is_some() || old.is_some_and(|old| old.replication.is_some());
+        if !constraints_changed || new.mode != Mode::Replicated || new.runs_once() || is_replicated
+        {
             return None;
         }
         let (cluster, request) = (self.view.cluster(), request(id, new));
@@ -141,36 +161,37 @@ impl Node {
             refusal.is_none_or(|refusal| matches!(refusal, Refusal::Closed(_)))
         };
         (!cluster.hosts().any(|host| fits(host.id)))
-            .then(|| "no node satisfies the constraints: what runs goes on where it is, and nothing new is started".to_owned())
+            .then(|| "no node satisfies the constraints: running tasks stay where they are, and no new tasks are started".to_owned())
     }
 
-    /// The task stops before the next one begins, for both write the same data. So it goes on until a host can take it that has
-    /// the data, or until it is certain that there will be none.
-    fn leave_with_volume(&mut self, look: Look, refusal: &Refusal) {
-        let Look { service, spec, now } = look;
-        let Some(standing) = self.view.standing(service.id) else { return };
-        let wanted = standing.wanted.request.clone();
+    /// Moves misplaced slots with replicated volumes. The task must stop before its successor starts, since both write
+    /// the same data. It therefore keeps running until a host with the data can take it, or until it is certain that
+    /// none can.
+    fn release_misplaced_stateful(&mut self, pass: ServicePass, refusal: &Refusal) {
+        let ServicePass { service, spec, now } = pass;
+        let Some(occupancy) = self.view.occupancy(service.id) else { return };
+        let request = occupancy.desired.request.clone();
         let cluster = self.view.cluster();
-        let fits = |id| id != self.me && misplaced(cluster, &wanted, id).is_none();
-        // One that is down may come back; one that has left will not.
-        let belongs = |id| self.view.members().get(id).is_some_and(|known| known.belongs());
+        let fits = |id| id != self.me && misplaced(cluster, &request, id).is_none();
+        // A host that is down may come back; a host that has left will not.
+        let belongs = |id| self.view.members().get(id).is_some_and(|member| member.is_member());
         let some_fit = cluster.hosts().any(|host| fits(host.id) && belongs(host.id));
-        let copies = spec.follows.as_ref().is_some_and(|follows| follows.copies > 0);
+        let copies = spec.replication.as_ref().is_some_and(|replication| replication.copies > 0);
         let waits = matches!(refusal, Refusal::Closed(_)) || copies && some_fit;
-        for place in self.tasks.places(service.id) {
-            if service.is_companion_slot(place.slot) {
+        for slot_id in self.tasks.slot_ids(service.id) {
+            if service.is_companion_slot(slot_id.slot) {
                 // On a drained host it leaves with its owner.
                 if !matches!(refusal, Refusal::Closed(_)) {
-                    let why = format!("this node {refusal}");
-                    self.decide_own(look, place, |_, own| depart(own, &why));
+                    let reason = format!("this node {refusal}");
+                    self.decide_own(pass, slot_id, |_, own| depart(own, &reason));
                 }
                 continue;
             }
-            let stays = waits && !self.others_could_run(place, spec);
-            let stays = stays || !self.prepare_move(place, now);
-            let is_shared = service.group_of(place.slot).is_some_and(|group| group.is_shared);
-            self.decide_own(look, place, |_, own| match stays {
-                true => vec![Step::LookAgain(now.at + LOOK_AGAIN * 5)],
+            let stays = waits && !self.others_could_run(slot_id, spec);
+            let stays = stays || !self.prepare_move(slot_id, now);
+            let is_shared = service.group_of(slot_id.slot).is_some_and(|group| group.is_shared);
+            self.decide_own(pass, slot_id, |_, own| match stays {
+                true => vec![Step::RecheckAt(now.at + RECHECK_DELAY * 5)],
                 false if is_shared => depart(own, &format!("this node {refusal}")),
                 false => stop_then_release(own, &refusal.to_string()),
             });

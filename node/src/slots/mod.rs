@@ -1,25 +1,25 @@
-//! Which slots does this node take, replace or give up?
+//! Decides which slots this node takes, replaces or releases.
 //!
-//! [`reconcile`] looks at one dirty service after the other; what it finds to do is in the other files, one reason each.
-//! Each has functions from a [`case`] to [`step`]s, which are tested without a node, and gathers what those need to know.
+//! [`reconcile`] processes one dirty service at a time. Each of the other files handles one reason to act. It defines
+//! functions from a [`context`] to [`step`]s, which are tested without a node, and gathers their inputs.
 
 mod attempt;
-mod case;
+mod backoff;
+mod capacity;
 mod companions;
-mod even_out;
-mod farewell;
+mod conflicts;
+mod context;
 mod fence;
-mod give_way;
 mod jobs;
+mod lingering;
 pub(crate) mod misplaced;
 mod once;
+mod rebalance;
 mod reconcile;
 mod replace;
 mod rollout;
-mod room;
-mod setbacks;
 mod step;
-mod take;
+mod takeover;
 #[cfg(test)]
 mod tests;
 
@@ -29,30 +29,30 @@ use membership::clock::Stamp;
 use membership::id::ServiceId;
 use membership::time::Instant;
 
-use crate::slot::Place;
-use crate::slots::setbacks::Takeovers;
+use crate::slot::SlotId;
+use crate::slots::backoff::TakeoverBackoff;
 
-/// What is remembered between two looks. Losing it costs time only.
+/// State kept between passes. Losing it only costs time.
 #[derive(Debug, Default)]
 pub(crate) struct Slots {
-    takeovers: Takeovers,
-    stewarding: BTreeMap<ServiceId, rollout::Memory>,
-    /// Services that run on here although an update keeps them from this node, and since when its labels are as they are.
-    excused: BTreeMap<ServiceId, Stamp>,
-    /// The view in which this node last found nothing to even out.
-    even_at: Option<u64>,
-    /// The replica that this node is to hand over next to even out load, and since when.
-    hands_over: Option<(Place, Instant)>,
+    takeovers: TakeoverBackoff,
+    rollouts: BTreeMap<ServiceId, rollout::RolloutTimer>,
+    /// Services that keep running here although an update excludes this node, with the stamp of the node's labels.
+    exempt: BTreeMap<ServiceId, Stamp>,
+    /// The view version in which this node last found nothing to rebalance.
+    balanced_at: Option<u64>,
+    /// The replica that this node hands over next for rebalancing, and when it was selected.
+    next_handover: Option<(SlotId, Instant)>,
 }
 
 impl Slots {
-    /// Something that services need has come or gone, which placement does not know of.
+    /// Notes that a dependency of services that placement does not track was added or removed.
     pub(crate) fn note_change(&mut self) {
-        self.even_at = None;
+        self.balanced_at = None;
     }
 
-    /// Slots that failed here and are left to others for a while.
-    pub(crate) fn kept_away(&self, at: Instant) -> BTreeSet<Place> {
-        self.takeovers.kept_away(at)
+    /// The slots that failed here and are left to other nodes for a while.
+    pub(crate) fn backed_off(&self, at: Instant) -> BTreeSet<SlotId> {
+        self.takeovers.backed_off(at)
     }
 }

@@ -1,61 +1,63 @@
-//! One-shot tasks: services whose restart policy says that what has ended is not begun again (`none`, and `on-failure` after
-//! exit 0). People run migrations, mails and cron jobs this way.
+//! One-shot tasks: services whose restart policy does not restart an exited task (`none`, or `on-failure` after exit
+//! 0). They are typically used for migrations, mailings and cron jobs.
 //!
-//! That a slot's work is done must outlive the node that did it, and so it is written down as for jobs (`completions`). The
-//! node goes on claiming the slot as complete while it is there; where nobody does, the record counts, and the slot is nobody's
-//! to take. As in Swarm it is done anew for another template (`--force` makes one), and when it is wanted again after the
-//! service was scaled down.
+//! A completion must outlive the node that ran the task, so it is recorded as for jobs (`completions`). The node keeps
+//! claiming the slot as complete while it is alive. Without such a claim the record applies, and no node takes the
+//! slot. As in Swarm, the slot runs again when the template changes (`--force` does that), or when it is added back
+//! after a scale-down.
 
 use membership::time::Now;
 
 use crate::node::Node;
-use crate::slot::{Place, Slot, TaskStatus};
-use crate::slots::case::{Case, Condition, Look};
+use crate::slot::{Slot, SlotId, TaskStatus};
+use crate::slots::context::{Condition, ServicePass, SlotContext};
 use crate::slots::step::Step;
 use crate::spec::{MAX_JOB_SLOTS, ServiceSpec};
 use crate::tasks::own_slot::OwnSlot;
 
-/// A record says that the work which is wanted now is done. What is here of the work before is not to be followed by it.
-pub(super) fn finished(case: &Case, own: &OwnSlot) -> Vec<Step> {
-    let is_past = |task: &TaskStatus| task.template != case.spec.template;
-    if own.outcome.as_ref().is_some_and(|outcome| case.is(Condition::Leaving) || is_past(outcome)) {
+/// Handles a slot whose current template is recorded as completed. A local task of an earlier template must not be
+/// replaced by a new one.
+pub(super) fn release_completed(cx: &SlotContext, own: &OwnSlot) -> Vec<Step> {
+    let is_outdated = |task: &TaskStatus| task.template != cx.spec.template;
+    if own.outcome.as_ref().is_some_and(|outcome| cx.is(Condition::Leaving) || is_outdated(outcome))
+    {
         vec![Step::Retire]
-    } else if !own.is_taken() || own.run.as_ref().is_some_and(|run| is_past(&run.status)) {
-        vec![Step::Release("its work is done".into())]
+    } else if !own.is_taken() || own.run.as_ref().is_some_and(|run| is_outdated(&run.status)) {
+        vec![Step::Release("its slot has completed".into())]
     } else {
         Vec::new()
     }
 }
 
 impl Node {
-    /// Writes down what has ended for good here, and lets go of what has elsewhere.
-    pub(super) fn review_ends(&mut self, look: Look) {
-        let Look { service, spec, now } = look;
-        if !spec.restart.ends_for_good() {
+    /// Records local completions and releases slots that have completed elsewhere.
+    pub(super) fn review_completions(&mut self, pass: ServicePass) {
+        let ServicePass { service, spec, now } = pass;
+        if !spec.restart.can_finish() {
             return;
         }
-        self.record_ends(service, spec, Vec::new(), now);
-        for place in self.tasks.places(service.id) {
-            if service.finished.contains(place.slot) {
-                self.decide_own(look, place, finished);
+        self.record_completions(service, spec, Vec::new(), now);
+        for slot_id in self.tasks.slot_ids(service.id) {
+            if service.finished.contains(slot_id.slot) {
+                self.decide_own(pass, slot_id, release_completed);
             }
         }
     }
 
-    /// Whether the end of a task here is the end of its slot. Not where another node has the slot by a better right: what is
-    /// found ended after a loss of power may have been taken over since.
-    pub(crate) fn ends_service_slot(
+    /// Whether the exit of a local task completes its slot. It does not if another node has a better claim: a task
+    /// found exited after a power loss may have been taken over since.
+    pub(crate) fn completes_service_slot(
         &self,
-        place: Place,
+        slot_id: SlotId,
         outcome: &TaskStatus,
         spec: &ServiceSpec,
         now: Now,
     ) -> bool {
-        let fits = !matches!(place.slot, Slot::Index(index) if u64::from(index) >= MAX_JOB_SLOTS);
+        let fits = !matches!(slot_id.slot, Slot::Index(index) if u64::from(index) >= MAX_JOB_SLOTS);
         spec.restart.is_final(outcome.state)
             && fits
-            && !self.peers.is_settling()
-            && !self.may_run_elsewhere(place, now)
-            && self.better_claim(place).is_none()
+            && !self.peers.in_initial_sync()
+            && !self.may_run_elsewhere(slot_id, now)
+            && self.better_claim(slot_id).is_none()
     }
 }

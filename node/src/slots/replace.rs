@@ -1,122 +1,133 @@
-//! Replacing one task of this node that is out of date, once its rollout permits: start-first beside the old
-//! one, or stop-first as soon as what the new one needs is on this host.
+//! Replaces an outdated local task once the rollout permits it: start-first next to the old task, or stop-first as soon
+//! as the new task's image is on this host.
 
 use membership::member::Resources;
 use membership::time::Millis;
 
-use crate::network::addresses::Trouble;
-use crate::slots::case::Case;
-use crate::slots::case::Condition::{
-    EngineAway, InMinority, NoRoom, NoRoomLater, OthersCouldRun, Permitted, RollingBack,
+use crate::network::addresses::AddressConflict;
+use crate::slots::context::Condition::{
+    EngineUnavailable, InMinority, NoCapacity, NoCapacityAfterStops, OthersCouldRun, Permitted,
+    RollingBack,
 };
+use crate::slots::context::SlotContext;
 use crate::slots::misplaced::stop_then_release;
 use crate::slots::step::Step;
 use crate::spec::{ServiceSpec, reservation_of};
-use crate::tasks::edit::Edit;
-use crate::tasks::own_slot::{NO_ROOM, OwnSlot, Run, Stage};
+use crate::tasks::edit::SlotEdit;
+use crate::tasks::own_slot::{NO_CAPACITY, OwnSlot, Stage, TaskRun};
 
-/// How soon it is looked again whether some host has room for an update.
-const ROOM_AGAIN: Millis = Millis(5_000);
+/// Interval for rechecking whether any host has capacity for an update.
+const CAPACITY_RECHECK: Millis = Millis(5_000);
 
-/// What becomes of `run`, the present task of a slot. `trouble` is that of its addresses.
+/// Decides what happens to `run`, the current task of a slot. `conflict` is a conflict of its addresses, if any.
 pub(super) fn replace(
-    case: &Case,
+    cx: &SlotContext,
     own: &OwnSlot,
-    run: &Run,
-    trouble: Option<Trouble>,
+    run: &TaskRun,
+    conflict: Option<AddressConflict>,
 ) -> Vec<Step> {
-    let delayed = run.stage == Stage::Queued && case.at < own.not_before;
-    let mut steps = Vec::from_iter(delayed.then_some(Step::LookAgain(own.not_before)));
-    // The work of a job is not begun anew for an address.
-    if let Some(trouble) = trouble.filter(|_| own.next.is_none() && !case.spec.mode.is_job()) {
-        steps.extend(readdress(case, own, run, trouble));
+    let delayed = run.stage == Stage::Queued && cx.at < own.not_before;
+    let mut steps = Vec::from_iter(delayed.then_some(Step::RecheckAt(own.not_before)));
+    // A job's task is not restarted because of an address conflict.
+    if let Some(conflict) = conflict.filter(|_| own.next.is_none() && !cx.spec.mode.is_job()) {
+        steps.extend(readdress(cx, own, run, conflict));
         return steps;
     }
-    let outdated = |run: &Run| run.recipe.template != case.spec.template;
+    let outdated = |run: &TaskRun| run.task_spec.template != cx.spec.template;
     if own.next.as_ref().is_some_and(outdated) {
-        steps.push(Step::StopNext("overtaken by a newer update".into()));
+        steps.push(Step::StopNext("superseded by a newer update".into()));
     }
     let next = own.next.as_ref().filter(|next| !outdated(next));
-    // What waits for something that only its old template needs may wait for ever: a network that was removed, say. It serves
-    // nobody, so a rollout that has paused protects nothing by keeping it.
+    // A queued task may wait forever for something that only its old template needs, such as a removed network. It
+    // serves no traffic, so a paused rollout gains nothing by keeping it.
     let stuck = run.stage == Stage::Queued && run.status.error.is_some();
-    if !outdated(run) || !stuck && !case.is(Permitted) {
-        steps.push(Step::Remark(NO_ROOM, false));
-    } else if !case.is(InMinority) {
-        // Where it may not be started anew it is not stopped for something new either.
-        let cramped = next.is_none().then(|| without_room(case, own, run)).flatten();
-        steps.extend(cramped.unwrap_or_else(|| update(case, own, run, next)));
+    if !outdated(run) || !stuck && !cx.is(Permitted) {
+        steps.push(Step::Remark(NO_CAPACITY, false));
+    } else if !cx.is(InMinority) {
+        // If no new task may start, the old task is not stopped either.
+        let capacity_steps = next.is_none().then(|| check_capacity(cx, own, run)).flatten();
+        steps.extend(capacity_steps.unwrap_or_else(|| update(cx, own, run, next)));
     }
     steps
 }
 
-/// No port of the host and no generic resource keeps two tasks from running side by side.
-fn two_fit(spec: &ServiceSpec) -> bool {
+/// Whether two tasks can run side by side, that is, the spec has no fixed host ports or generic resources.
+fn can_overlap(spec: &ServiceSpec) -> bool {
     spec.host_ports.iter().all(|port| port.published == 0) && spec.generic.is_empty()
 }
 
-/// A task whose address turned out to be another node's too is replaced: by one beside it, where its engine's
-/// network stays and no port is in the way.
-fn readdress(case: &Case, own: &OwnSlot, run: &Run, trouble: Trouble) -> Vec<Step> {
-    if case.at < own.not_before {
+/// Replaces a task whose address another node also uses. The replacement is start-first if the engine's network stays
+/// and no host port conflicts.
+fn readdress(
+    cx: &SlotContext,
+    own: &OwnSlot,
+    run: &TaskRun,
+    conflict: AddressConflict,
+) -> Vec<Step> {
+    if cx.at < own.not_before {
         Vec::new()
-    } else if trouble == Trouble::Lost && two_fit(case.spec) && !run.is_ahead() {
+    } else if conflict == AddressConflict::BlockLost && can_overlap(cx.spec) && !run.is_unstarted()
+    {
         vec![Step::AttemptNext]
     } else {
-        vec![Step::Stop("its address is used by another node too".into()), Step::LookNext]
+        vec![Step::Stop("its address is also used by another node".into()), Step::Requeue]
     }
 }
 
-/// What the service asks for since its update may be more than is left here beside all else: another node takes the slot
-/// then. Where none can, the old task runs on, and says why. `None`: there is room.
-fn without_room(case: &Case, own: &OwnSlot, run: &Run) -> Option<Vec<Step>> {
-    // Where more runs already than the node says that it holds, what asks for no more than before is not to blame.
-    let (before, now) = (reservation_of(&run.recipe.template_json), case.spec.reservation);
-    let more = now.cpu_milli > before.cpu_milli || now.memory_bytes > before.memory_bytes;
-    let asks = if more { now } else { Resources::default() };
-    if !case.is(NoRoom(asks)) {
+/// Handles an update whose reservations exceed the remaining capacity. Another node then takes the slot; if none can,
+/// the old task keeps running and reports why. Returns `None` if there is enough capacity.
+fn check_capacity(cx: &SlotContext, own: &OwnSlot, run: &TaskRun) -> Option<Vec<Step>> {
+    // If the node is already overcommitted, an update that reserves no more than before is not blocked.
+    let (before, now) = (reservation_of(&run.task_spec.template_json), cx.spec.reservation);
+    let grows = now.cpu_milli > before.cpu_milli || now.memory_bytes > before.memory_bytes;
+    let reservation = if grows { now } else { Resources::default() };
+    if !cx.is(NoCapacity(reservation)) {
         return None;
     }
-    let begun = !run.is_ahead();
-    if begun && !case.is(NoRoomLater(asks)) {
-        return Some(vec![case.look_soon()]);
+    let started = !run.is_unstarted();
+    if started && !cx.is(NoCapacityAfterStops(reservation)) {
+        return Some(vec![cx.recheck_soon()]);
     }
-    if begun && !case.is(OthersCouldRun) {
-        return Some(vec![Step::Remark(NO_ROOM, true), Step::LookAgain(case.at + ROOM_AGAIN)]);
+    if started && !cx.is(OthersCouldRun) {
+        return Some(vec![
+            Step::Remark(NO_CAPACITY, true),
+            Step::RecheckAt(cx.at + CAPACITY_RECHECK),
+        ]);
     }
-    let reason = "has no room for what it asks for now";
-    let mut steps = match case.spec.follows {
+    let reason = "has insufficient capacity for the updated reservations";
+    let mut steps = match cx.spec.replication {
         Some(_) => stop_then_release(own, reason),
         None => vec![Step::Release(format!("this node {reason}"))],
     };
-    steps.push(Step::LookNext);
+    steps.push(Step::Requeue);
     Some(steps)
 }
 
 /// Rolling update of one slot.
-fn update(case: &Case, own: &OwnSlot, run: &Run, next: Option<&Run>) -> Vec<Step> {
-    let spec = case.spec;
-    let config = if case.is(RollingBack) { spec.rollback } else { spec.update };
-    let beside = config.start_first && two_fit(spec);
-    // Stop-first: not before what the new one needs is here. What was never started is replaced at once.
-    if run.is_ahead() || !beside && next.is_some_and(|next| next.stage == Stage::Prepared) {
+fn update(cx: &SlotContext, own: &OwnSlot, run: &TaskRun, next: Option<&TaskRun>) -> Vec<Step> {
+    let spec = cx.spec;
+    let config = if cx.is(RollingBack) { spec.rollback } else { spec.update };
+    let start_first = config.start_first && can_overlap(spec);
+    // Stop-first waits until the new task is prepared. A task that never started is replaced immediately.
+    if run.is_unstarted() || !start_first && next.is_some_and(|next| next.stage == Stage::Prepared)
+    {
         return vec![
             Step::Stop("replaced by a newer task".into()),
-            Step::Edit(Edit::Failures(0)),
-            Step::Edit(Edit::PromoteNext),
-            Step::LookNext,
+            Step::Edit(SlotEdit::Failures(0)),
+            Step::Edit(SlotEdit::PromoteNext),
+            Step::Requeue,
         ];
     }
     if next.is_some() {
-        // The spec may have turned from stop-first meanwhile.
-        return Vec::from_iter(beside.then_some(Step::Edit(Edit::QueueNext)));
+        // The spec may have changed from stop-first in the meantime.
+        return Vec::from_iter(start_first.then_some(Step::Edit(SlotEdit::QueueNext)));
     }
-    // Failures of the old template neither delay the first attempt of the new nor count against it.
+    // Failures of the old template neither delay the first attempt of the new one nor count against it.
     let first = own.last.as_ref().is_none_or(|last| last.template != spec.template);
-    let mut steps = Vec::from_iter(first.then_some(Step::Edit(Edit::ForgetFailures(case.at))));
-    if (first || case.at >= own.not_before) && (beside || !case.is(EngineAway)) {
+    let mut steps = Vec::from_iter(first.then_some(Step::Edit(SlotEdit::ForgetFailures(cx.at))));
+    if (first || cx.at >= own.not_before) && (start_first || !cx.is(EngineUnavailable)) {
         steps.push(Step::AttemptNext);
-        steps.extend((!beside).then_some(Step::Prepare));
+        steps.extend((!start_first).then_some(Step::Prepare));
     }
     steps
 }

@@ -1,12 +1,11 @@
 //! Rolling updates without a master.
 //!
-//! Which slots may be replaced by the new template is itself a record: the service's steward (the
-//! node that the hash makes responsible) writes it, every node reads it, and each holder replaces its
-//! own slots once they are permitted. When the steward dies half way, the next one reads the record
-//! and the claims and goes on at that place. Nothing about a rollout lives only in a process, but for
-//! the clock of a delay, which then starts again.
+//! A record lists the slots that may be replaced with the new template. The service's coordinator (chosen by hash)
+//! writes it, every node reads it, and each owner replaces its own slots once they are permitted. If the coordinator
+//! dies midway, the next one resumes from the record and the claims. The only in-memory state is the timer of a delay,
+//! which then restarts.
 //!
-//! Swarm's meaning throughout: parallelism, delay, order, monitor, failure action, failure ratio.
+//! Parallelism, delay, order, monitor, failure action and failure ratio have the same meaning as in Swarm.
 
 use std::collections::BTreeMap;
 
@@ -17,36 +16,36 @@ use membership::time::{Instant, Millis, Now};
 use crate::desired::rollout::{Rollout, RolloutState};
 use crate::desired::services::Service;
 use crate::node::Node;
-use crate::slot::{Claim, Phase, Place, Slot, TaskState, TaskStatus};
+use crate::slot::{Claim, Phase, Slot, SlotId, TaskState, TaskStatus};
 use crate::spec::{FailureAction, ServiceSpec, UpdateConfig};
 
-/// What a steward remembers between two looks; losing it costs time only.
+/// The coordinator's in-memory state for a rollout. Losing it only costs time.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Memory {
-    /// Since when no permitted slot has been on its way.
+pub(crate) struct RolloutTimer {
+    /// Since when no permitted slot has been updating.
     idle_since: Option<Instant>,
 }
 
-/// What the steward wants written.
+/// The coordinator's next action.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Steering {
-    /// Nothing before this time, if any.
+pub(crate) enum RolloutAction {
+    /// Do nothing until the given time, if any.
     Wait(Option<Instant>),
     Write(Rollout),
-    /// Go back to the previous spec, for this reason.
+    /// Roll back to the previous spec, for this reason.
     RollBack(String),
 }
 
-/// One look of the steward. `best` has the best claim of each wanted slot that anybody holds; `ended` the
-/// latest task of this rollout that failed in a slot, as its holder tells it.
-pub(crate) fn steer(
+/// Decides the next step of a rollout. `best` has the best claim on each desired slot that is claimed. `ended` returns
+/// the latest failed task of this rollout in a slot, as reported by the slot's owner.
+pub(crate) fn next_action(
     spec: &ServiceSpec,
     rollout: Option<&Rollout>,
     best: &BTreeMap<Slot, (NodeId, &Claim)>,
     ended: impl Fn(Slot, NodeId) -> Option<TaskStatus>,
-    memory: &mut Memory,
+    timer: &mut RolloutTimer,
     now: Now,
-) -> Steering {
+) -> RolloutAction {
     let outdated: Vec<Slot> = best
         .iter()
         .filter(|(_, (_, claim))| claim.task.template != spec.template)
@@ -54,11 +53,11 @@ pub(crate) fn steer(
         .collect();
     let Some(rollout) = rollout.filter(|r| r.template == spec.template.0) else {
         if outdated.is_empty() {
-            return Steering::Wait(None);
+            return RolloutAction::Wait(None);
         }
-        // A spec won that was written without a rollout of its own (a concurrent edit, most likely).
-        memory.idle_since = None;
-        return Steering::Write(Rollout::begin(
+        // The winning spec was written without its own rollout, most likely by a concurrent edit.
+        timer.idle_since = None;
+        return RolloutAction::Write(Rollout::begin(
             spec.template,
             false,
             "update in progress",
@@ -66,60 +65,61 @@ pub(crate) fn steer(
         ));
     };
     if !rollout.state.is_running() {
-        return Steering::Wait(None);
+        return RolloutAction::Wait(None);
     }
-    let config = if rollout.state.is_back() { spec.rollback } else { spec.update };
+    let config = if rollout.state.is_rollback() { spec.rollback } else { spec.update };
     let is_new = |claim: &Claim| claim.task.template == spec.template;
     let failed = failed_slots(rollout, best, ended);
     if let Some(step) = on_failures(rollout, config, best.len(), &failed) {
         return step;
     }
-    // A slot whose new task failed, where that is put up with, is not waited for: it may never serve.
-    let working: Vec<Slot> = rollout
+    // Do not wait for a slot whose failure is tolerated: it may never become ready.
+    let updating: Vec<Slot> = rollout
         .permitted
         .iter()
         .filter(|slot| best.get(slot).is_some_and(|(_, claim)| !(is_new(claim) && serves(claim))))
         .filter(|slot| !failed.contains_key(slot))
         .copied()
         .collect();
-    if working.is_empty() {
-        memory.idle_since.get_or_insert(now.at);
+    if updating.is_empty() {
+        timer.idle_since.get_or_insert(now.at);
     } else {
-        memory.idle_since = None;
+        timer.idle_since = None;
     }
-    let idle_since = memory.idle_since;
+    let idle_since = timer.idle_since;
     let waiting: Vec<Slot> =
         outdated.into_iter().filter(|slot| !rollout.permitted.contains(slot)).collect();
     if waiting.is_empty() {
-        return finish(rollout, config, working.is_empty().then_some(idle_since).flatten(), now);
+        return finish(rollout, config, updating.is_empty().then_some(idle_since).flatten(), now);
     }
     let started = !rollout.permitted.is_empty();
     if started && config.delay > Millis::ZERO {
         match idle_since {
-            None => return Steering::Wait(None),
+            None => return RolloutAction::Wait(None),
             Some(since) if now.at < since + config.delay => {
-                return Steering::Wait(Some(since + config.delay));
+                return RolloutAction::Wait(Some(since + config.delay));
             }
             Some(_) => {}
         }
     }
-    let at_once = usize::try_from(config.parallelism).unwrap_or(usize::MAX);
-    let room = if at_once == 0 { usize::MAX } else { at_once.saturating_sub(working.len()) };
-    if room == 0 {
-        return Steering::Wait(None);
+    let parallelism = usize::try_from(config.parallelism).unwrap_or(usize::MAX);
+    let available =
+        if parallelism == 0 { usize::MAX } else { parallelism.saturating_sub(updating.len()) };
+    if available == 0 {
+        return RolloutAction::Wait(None);
     }
     let mut next = rollout.clone();
-    next.permitted.extend(waiting.into_iter().take(room));
-    memory.idle_since = None;
-    Steering::Write(next)
+    next.permitted.extend(waiting.into_iter().take(available));
+    timer.idle_since = None;
+    RolloutAction::Write(next)
 }
 
 fn serves(claim: &Claim) -> bool {
     matches!(claim.phase, Phase::Ready | Phase::Complete)
 }
 
-/// The slots whose new task failed, each with its latest such task. A claim that tells of failures is not
-/// enough: they may be the old template's, and while an old task serves it is the one that is claimed.
+/// The slots whose new task failed, each with its latest failed task. A claim's failure count is not enough: it may
+/// refer to the old template, and while an old task is ready the claim describes that task.
 fn failed_slots(
     rollout: &Rollout,
     best: &BTreeMap<Slot, (NodeId, &Claim)>,
@@ -131,123 +131,132 @@ fn failed_slots(
         .filter_map(|slot| best.get(slot).map(|(node, claim)| (slot, node, claim)))
         .filter(|(_, _, claim)| claim.failures > 0)
         .filter_map(|(slot, node, claim)| {
-            let told = (rollout.made(&claim.task) && claim.task.error.is_some())
+            let reported = (rollout.has_created(&claim.task) && claim.task.error.is_some())
                 .then(|| claim.task.clone());
-            told.or_else(|| ended(*slot, *node)).map(|task| (*slot, task))
+            reported.or_else(|| ended(*slot, *node)).map(|task| (*slot, task))
         })
         .collect()
 }
 
-/// Whether too many new tasks failed, and what the spec says to do then.
+/// Returns the spec's failure action if too many new tasks have failed.
 fn on_failures(
     rollout: &Rollout,
     config: UpdateConfig,
     slots: usize,
     failed: &BTreeMap<Slot, TaskStatus>,
-) -> Option<Steering> {
+) -> Option<RolloutAction> {
     let first = rollout.permitted.iter().find_map(|slot| failed.get(slot))?;
     let total = slots.max(1) as u64;
     if failed.len() as u64 * 1000 <= config.max_failures_per_mille * total {
         return None;
     }
-    let back = rollout.state.is_back();
+    let is_rollback = rollout.state.is_rollback();
     let reason = first.error.clone().unwrap_or_else(|| "it did not become ready".to_owned());
     let text = format!(
         "{} paused due to failure or early termination of task {}: {reason}",
-        if back { "rollback" } else { "update" },
+        if is_rollback { "rollback" } else { "update" },
         first.id,
     );
     match config.action {
         FailureAction::Continue => None,
-        FailureAction::Rollback if !back => Some(Steering::RollBack(format!(
+        FailureAction::Rollback if !is_rollback => Some(RolloutAction::RollBack(format!(
             "update rolled back due to failure or early termination of task {}: {reason}",
             first.id
         ))),
         FailureAction::Pause | FailureAction::Rollback => {
             let mut paused = rollout.clone();
-            paused.state = if back { RolloutState::RollbackPaused } else { RolloutState::Paused };
+            paused.state =
+                if is_rollback { RolloutState::RollbackPaused } else { RolloutState::Paused };
             paused.message = text;
             paused.completed_ms = None;
-            Some(Steering::Write(paused))
+            Some(RolloutAction::Write(paused))
         }
     }
 }
 
-/// All slots are new: done once they have stayed so for the monitoring time.
-fn finish(rollout: &Rollout, config: UpdateConfig, idle: Option<Instant>, now: Now) -> Steering {
-    let Some(since) = idle else { return Steering::Wait(None) };
+/// Completes the rollout once all slots have been up to date for the monitoring period.
+fn finish(
+    rollout: &Rollout,
+    config: UpdateConfig,
+    idle: Option<Instant>,
+    now: Now,
+) -> RolloutAction {
+    let Some(since) = idle else { return RolloutAction::Wait(None) };
     let done_at = since + if rollout.permitted.is_empty() { Millis::ZERO } else { config.monitor };
     if now.at < done_at {
-        return Steering::Wait(Some(done_at));
+        return RolloutAction::Wait(Some(done_at));
     }
     let mut done = rollout.clone();
-    let back = rollout.state.is_back();
-    done.state = if back { RolloutState::RollbackCompleted } else { RolloutState::Completed };
-    done.message = if back { "rollback completed" } else { "update completed" }.to_owned();
+    let is_rollback = rollout.state.is_rollback();
+    done.state =
+        if is_rollback { RolloutState::RollbackCompleted } else { RolloutState::Completed };
+    done.message = if is_rollback { "rollback completed" } else { "update completed" }.to_owned();
     done.completed_ms = Some(now.wall.0);
-    Steering::Write(done)
+    RolloutAction::Write(done)
 }
 
 impl Node {
-    /// If this node is the service's steward: the next step of its rollout. Returns why it is to be rolled back, if it is.
-    pub(crate) fn steward(
+    /// Advances the service's rollout if this node is its coordinator. Returns the reason if it must be rolled back.
+    pub(crate) fn coordinate_rollout(
         &mut self,
         service: &Service,
         spec: &ServiceSpec,
         now: Now,
     ) -> Option<String> {
-        // Choosing the steward asks every member: only where there is something to decide.
-        let standing = self.view.standing(service.id)?;
-        let ours = service.rollout.as_ref().filter(|r| r.template == spec.template.0);
-        if !ours.map_or(standing.has_outdated(), Rollout::is_running) {
+        // Choosing the coordinator iterates over all members, so first check that there is something to decide.
+        let occupancy = self.view.occupancy(service.id)?;
+        let current = service.rollout.as_ref().filter(|r| r.template == spec.template.0);
+        if !current.map_or(occupancy.has_outdated(), Rollout::is_running) {
             return None;
         }
-        if self.view.members().steward(service.id, 1) != Some(self.me) || self.peers.is_settling() {
+        if self.view.members().coordinator(service.id, 1) != Some(self.me)
+            || self.peers.in_initial_sync()
+        {
             return None;
         }
-        let best: BTreeMap<Slot, (NodeId, &Claim)> = standing
+        let best: BTreeMap<Slot, (NodeId, &Claim)> = occupancy
             .best_holders()
             .filter_map(|(slot, node)| {
-                let holders = self.view.claims().on(Place { service: service.id, slot });
+                let holders = self.view.claims().on(SlotId { service: service.id, slot });
                 let (_, claim) = holders.iter().find(|(holder, _)| *holder == node)?;
                 Some((slot, (node, claim.as_ref())))
             })
             .collect();
-        let mut memory = self.slots.stewarding.remove(&service.id).unwrap_or_default();
+        let mut timer = self.slots.rollouts.remove(&service.id).unwrap_or_default();
         let rollout = service.rollout.as_ref();
-        let ended = |slot, node| self.failed_in(rollout?, service.id, slot, node).cloned();
-        let step = steer(spec, rollout, &best, ended, &mut memory, now);
-        self.slots.stewarding.insert(service.id, memory);
+        let ended = |slot, node| self.latest_failed_task(rollout?, service.id, slot, node).cloned();
+        let step = next_action(spec, rollout, &best, ended, &mut timer, now);
+        self.slots.rollouts.insert(service.id, timer);
         match step {
-            Steering::Wait(None) => {}
-            Steering::Wait(Some(at)) => self.agenda.at(service.id, at),
+            RolloutAction::Wait(None) => {}
+            RolloutAction::Wait(Some(at)) => self.agenda.at(service.id, at),
             _ if self.records.busy() => {
                 self.agenda.at(service.id, now.at + self.settings.pass_interval)
             }
-            Steering::Write(rollout) => {
-                let rollout = Rollout { taken: service.taken, ..rollout };
+            RolloutAction::Write(rollout) => {
+                let rollout = Rollout { noop_update: service.noop_update, ..rollout };
                 self.write_own(Kind::Rollout, service.id.0, &rollout, now);
             }
-            Steering::RollBack(reason) => return Some(reason),
+            RolloutAction::RollBack(reason) => return Some(reason),
         }
         None
     }
 
-    /// The latest task of a rollout that failed in a slot on a node, by what that node tells of ended tasks.
-    fn failed_in(
+    /// The latest task of a rollout that failed in a slot on a node, according to that node's task history.
+    fn latest_failed_task(
         &self,
         rollout: &Rollout,
         service: ServiceId,
         slot: Slot,
         node: NodeId,
     ) -> Option<&TaskStatus> {
-        let told = if node == self.me {
+        let reported = if node == self.me {
             self.tasks.history().get(&service)
         } else {
             self.view.histories().get(&(service, node))
         };
         let failed = |t: &TaskStatus| matches!(t.state, TaskState::Failed | TaskState::Rejected);
-        told?.iter().find(|t| t.slot == slot && failed(t) && rollout.made(t))
+        reported?.iter().find(|t| t.slot == slot && failed(t) && rollout.has_created(t))
     }
 }
 
@@ -278,8 +287,8 @@ mod tests {
         }
     }
 
-    /// Two slots, the first already permitted and failing; what the steward does next.
-    fn after_a_failure(update: serde_json::Value) -> Steering {
+    /// Returns the coordinator's next action for two slots, the first of which is permitted and failing.
+    fn after_a_failure(update: serde_json::Value) -> RolloutAction {
         let spec = ServiceSpec::parse(&json!({
             "Name": "w", "TaskTemplate": {"ContainerSpec": {"Image": "new"}}, "UpdateConfig": update,
         }))
@@ -300,14 +309,14 @@ mod tests {
         let mut rollout = Rollout::begin(spec.template, false, "update in progress", Wall(10));
         rollout.permitted = vec![Slot::Index(1)];
         let now = Now { at: Instant(1000), wall: Wall(1000) };
-        steer(&spec, Some(&rollout), &best, |_, _| None, &mut Memory::default(), now)
+        next_action(&spec, Some(&rollout), &best, |_, _| None, &mut RolloutTimer::default(), now)
     }
 
     #[test]
-    fn a_failure_that_is_put_up_with_holds_nothing_up() {
+    fn tolerated_failure_does_not_block_the_rollout() {
         for update in [json!({"FailureAction": "continue"}), json!({"MaxFailureRatio": 0.5})] {
-            let Steering::Write(next) = after_a_failure(update) else {
-                panic!("it waits for ever")
+            let RolloutAction::Write(next) = after_a_failure(update) else {
+                panic!("the rollout is stuck")
             };
             assert_eq!(next.permitted, [Slot::Index(1), Slot::Index(2)]);
             assert_eq!(next.state, RolloutState::Updating);
@@ -315,11 +324,13 @@ mod tests {
     }
 
     #[test]
-    fn any_other_failure_pauses_or_goes_back() {
-        let Steering::Write(next) = after_a_failure(json!({})) else { panic!("it goes on") };
+    fn other_failures_pause_or_roll_back() {
+        let RolloutAction::Write(next) = after_a_failure(json!({})) else {
+            panic!("the rollout was not paused")
+        };
         assert_eq!(next.state, RolloutState::Paused);
         assert!(next.message.contains("no such image"), "{}", next.message);
         let back = after_a_failure(json!({"FailureAction": "rollback"}));
-        assert!(matches!(back, Steering::RollBack(_)), "{back:?}");
+        assert!(matches!(back, RolloutAction::RollBack(_)), "{back:?}");
     }
 }

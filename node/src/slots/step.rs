@@ -1,103 +1,104 @@
-//! All that can be done about one slot, and doing it.
+//! The actions that a decision can take on a slot, and their execution.
 
 use membership::id::NodeId;
 use membership::time::{Instant, Millis, Now};
 
 use crate::node::Node;
-use crate::slot::{Epoch, Place};
-use crate::slots::case::Look;
-use crate::tasks::edit::Edit;
+use crate::slot::{Epoch, SlotId};
+use crate::slots::context::ServicePass;
+use crate::tasks::edit::SlotEdit;
 
-/// What a decision wants done. Texts say why, to whoever looks at the task.
+/// An action on a slot. Strings are reasons that are shown in the task's status.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Step {
-    /// Say "I run this slot", in place of a node that still does, if there is one.
+    /// Claim the slot. `replaces` is the node that still runs it, if any.
     Claim {
-        relieves: Option<NodeId>,
+        replaces: Option<NodeId>,
     },
-    /// Start nothing until the claims of others have had the time to come. Two nodes may each find that a slot is its own turn: of
-    /// a service two would serve for a moment, but work that is to be done once would be begun twice.
-    LetClaimSettle,
-    /// Make a task for the slot.
+    /// Delay the start until competing claims have had time to arrive. Two nodes may both consider a slot theirs. For a
+    /// service that means a brief duplicate, but run-once work would start twice.
+    AwaitCompetingClaims,
+    /// Create a task for the slot.
     Attempt,
-    /// Make one that is to follow the task that runs.
+    /// Create a task that will replace the running one.
     AttemptNext,
-    /// Fetch what that one needs.
+    /// Pull the image of the replacement task.
     Prepare,
-    Edit(Edit),
-    /// Whether this is said of the task that runs.
+    Edit(SlotEdit),
+    /// Set (`true`) or clear (`false`) a remark on the running task.
     Remark(&'static str, bool),
-    /// Stop the present task. No other starts before it is gone.
+    /// Stop the current task. No other task starts until it is gone.
     Stop(String),
-    /// Stop the task that was to follow it.
+    /// Stop the replacement task.
     StopNext(String),
-    /// Stop all of it, and forget the claim.
+    /// Stop all tasks of the slot and drop the claim.
     Release(String),
-    /// The same for every slot of the service.
+    /// Release every slot of the service.
     ReleaseAll(String),
-    /// Forget the claim of work that is done.
+    /// Drop the claim on a completed slot.
     Retire,
     /// Leave the slot to other nodes for a while.
     GiveUp {
         failures: u32,
     },
-    /// Another node has taken it: do not take it back at once.
+    /// Note that another node took the slot, and back off before retaking it.
     Yield,
-    /// Ask the others for their records, while it is not known what has ended.
-    AskWhatEnded,
-    /// Look at the service in the next pass.
-    LookNext,
-    LookAgain(Instant),
+    /// Request records from the peers while completions may be missing.
+    SyncCompletions,
+    /// Reconcile the service in the next pass.
+    Requeue,
+    RecheckAt(Instant),
 }
 
 impl Node {
-    pub(super) fn take_step(&mut self, step: Step, look: Look, place: Place) {
-        let (service, grace, now) = (look.service, look.spec.stop_grace, look.now);
+    pub(super) fn apply_step(&mut self, step: Step, pass: ServicePass, slot_id: SlotId) {
+        let (service, grace, now) = (pass.service, pass.spec.stop_grace, pass.now);
         match step {
-            Step::Claim { relieves } => self.claim(place, relieves, now),
-            Step::LetClaimSettle => {
+            Step::Claim { replaces } => self.claim(slot_id, replaces, now),
+            Step::AwaitCompetingClaims => {
                 if self.view.members().other_live(self.me).next().is_some() {
-                    let at = now.at + Millis(self.settings.stagger.0 / 2);
-                    self.tasks.edit(place, Edit::SettleUntil(at));
+                    let at = now.at + Millis(self.settings.takeover_delay.0 / 2);
+                    self.tasks.edit(slot_id, SlotEdit::AwaitClaimsUntil(at));
                     self.agenda.at(service.id, at);
                 }
             }
-            Step::Attempt => self.tasks.attempt(place, service, now, &mut self.rng, false),
-            Step::AttemptNext => self.tasks.attempt(place, service, now, &mut self.rng, true),
-            Step::Prepare => self.tasks.prepare(place, service, now),
-            Step::Edit(edit) => self.tasks.edit(place, edit),
-            Step::Remark(text, said) => self.tasks.remark(place, text, said),
-            Step::Stop(why) => self.tasks.stop(place, now, &why, grace),
-            Step::StopNext(why) => self.tasks.stop_next(place, now, &why, grace),
-            Step::Release(why) => self.tasks.release(place, now, &why, grace),
-            Step::ReleaseAll(why) => self.release_all(service.id, now, &why),
-            Step::Retire => self.tasks.retire(place),
+            Step::Attempt => self.tasks.attempt(slot_id, service, now, &mut self.rng, false),
+            Step::AttemptNext => self.tasks.attempt(slot_id, service, now, &mut self.rng, true),
+            Step::Prepare => self.tasks.prepare(slot_id, service, now),
+            Step::Edit(edit) => self.tasks.edit(slot_id, edit),
+            Step::Remark(text, enabled) => self.tasks.remark(slot_id, text, enabled),
+            Step::Stop(reason) => self.tasks.stop(slot_id, now, &reason, grace),
+            Step::StopNext(reason) => self.tasks.stop_next(slot_id, now, &reason, grace),
+            Step::Release(reason) => self.tasks.release(slot_id, now, &reason, grace),
+            Step::ReleaseAll(reason) => self.release_all(service.id, now, &reason),
+            Step::Retire => self.tasks.retire(slot_id),
             Step::GiveUp { failures } => {
-                self.slots.takeovers.give_up(place, failures, &self.settings, now.at)
+                self.slots.takeovers.give_up(slot_id, failures, &self.settings, now.at)
             }
-            Step::Yield => self.slots.takeovers.taken(place, now.at),
-            Step::AskWhatEnded => {
-                self.knows_what_ended(now);
+            Step::Yield => self.slots.takeovers.record_yield(slot_id, now.at),
+            Step::SyncCompletions => {
+                self.ensure_completions_current(now);
             }
-            Step::LookNext => self.agenda.now([service.id]),
-            Step::LookAgain(at) => self.agenda.at(service.id, at),
+            Step::Requeue => self.agenda.mark_dirty([service.id]),
+            Step::RecheckAt(at) => self.agenda.at(service.id, at),
         }
     }
 
-    fn claim(&mut self, place: Place, relieves: Option<NodeId>, now: Now) {
-        let drawn = self.rising_number(now);
+    fn claim(&mut self, slot_id: SlotId, replaces: Option<NodeId>, now: Now) {
+        let number = self.next_monotonic_number(now);
         // The last writer term of a replication group may have been another slot's.
-        let group = self.view.services().get(place.service).and_then(|it| it.group_of(place.slot));
-        let term = group.and_then(|group| group.tenure()).map_or(0, |tenure| tenure.epoch);
-        let epoch = Epoch(drawn.max(self.view.claims().highest(place).0.max(term) + 1));
-        let rescues = relieves.is_some_and(|node| self.must_let_go(place.service, node));
-        self.tasks.hold(place, epoch, now.at, relieves);
-        self.tasks.edit(place, Edit::Rescues(rescues));
-        // Beside one that serves it is tried in earnest: what failed before must not end it before it begins.
-        if relieves.is_none()
-            && let Some(failures) = self.slots.takeovers.failures_before(place, now.at)
+        let group =
+            self.view.services().get(slot_id.service).and_then(|it| it.group_of(slot_id.slot));
+        let term = group.and_then(|group| group.term()).map_or(0, |term| term.epoch);
+        let epoch = Epoch(number.max(self.view.claims().highest(slot_id).0.max(term) + 1));
+        let evacuates = replaces.is_some_and(|node| self.must_release(slot_id.service, node));
+        self.tasks.claim(slot_id, epoch, now.at, replaces);
+        self.tasks.edit(slot_id, SlotEdit::Evacuates(evacuates));
+        // Ignore earlier failures when replacing a live replica, or we would give up before the first attempt.
+        if replaces.is_none()
+            && let Some(failures) = self.slots.takeovers.failures_before(slot_id, now.at)
         {
-            self.tasks.edit(place, Edit::Failures(failures));
+            self.tasks.edit(slot_id, SlotEdit::Failures(failures));
         }
     }
 }

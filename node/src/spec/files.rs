@@ -1,9 +1,8 @@
-//! The files that a task gets from secrets and configs: what its spec asks for, and what the runtime
-//! is told.
+//! The files that a task gets from secrets and configs: the references in its spec, and the files passed to the
+//! runtime.
 //!
-//! A relative target lies in `/run/secrets` for a secret and in `/` for a config, as in Swarm. The
-//! content of a secret is sealed all the way; only the runtime of the node that starts the task
-//! opens it.
+//! As in Swarm, a relative target is resolved against `/run/secrets` for a secret and against `/` for a config. A
+//! secret's content stays encrypted until the runtime of the node that starts the task decrypts it.
 
 use membership::record::Kind;
 use serde::{Deserialize, Serialize};
@@ -14,11 +13,11 @@ use std::sync::Arc;
 use membership::id::AssetId;
 use serde_json::Value;
 
-use crate::spec::{SpecError, wrong};
+use crate::spec::{SpecError, invalid};
 
-/// The largest secret that is taken, in bytes, and one more: Swarm's limit.
+/// Exclusive upper bound on the size of a secret, in bytes. The same as Swarm's.
 pub const SECRET_LIMIT: usize = 500 * 1024;
-/// The largest config that is taken, in bytes, and one more: Swarm's limit.
+/// Exclusive upper bound on the size of a config, in bytes. The same as Swarm's.
 pub const CONFIG_LIMIT: usize = 1000 * 1024;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -28,7 +27,7 @@ pub enum AssetKind {
 }
 
 impl AssetKind {
-    /// As Docker's API spells it.
+    /// Returns the kind's name in Docker's API.
     pub fn name(self) -> &'static str {
         match self {
             Self::Secret => "secret",
@@ -43,7 +42,7 @@ impl AssetKind {
         }
     }
 
-    /// Contents have to be smaller than this, in bytes.
+    /// Returns the exclusive upper bound on the content size, in bytes.
     pub fn limit(self) -> usize {
         match self {
             Self::Secret => SECRET_LIMIT,
@@ -52,11 +51,11 @@ impl AssetKind {
     }
 }
 
-/// Bytes that no log shows.
+/// Bytes that are redacted in `Debug` output.
 #[derive(Clone, PartialEq, Eq, Default)]
-pub struct Content(Arc<[u8]>);
+pub struct RedactedBytes(Arc<[u8]>);
 
-impl Content {
+impl RedactedBytes {
     pub fn new(bytes: impl Into<Arc<[u8]>>) -> Self {
         Self(bytes.into())
     }
@@ -66,34 +65,34 @@ impl Content {
     }
 }
 
-impl fmt::Debug for Content {
+impl fmt::Debug for RedactedBytes {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} bytes", self.0.len())
     }
 }
 
-/// One file that a container spec asks for.
+/// A container spec's reference to a secret or config file.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Reference {
+pub(crate) struct FileReference {
     pub kind: AssetKind,
     pub id: AssetId,
     /// The name of the secret or config, for messages.
     pub name: String,
-    /// `File.Name` as it stands in the spec: what templated contents look it up by.
+    /// `File.Name` from the spec. Templated contents look the file up by this name.
     pub target: String,
     pub uid: u32,
     pub gid: u32,
     pub mode: u32,
 }
 
-/// Readable by everybody in the container, as Docker's clients send it.
+/// World-readable, the default of Docker's clients.
 const DEFAULT_MODE: u32 = 0o444;
 
-impl Reference {
-    /// All that a `TaskTemplate` asks for.
+impl FileReference {
+    /// Parses all references in a `TaskTemplate`.
     ///
     /// # Errors
-    /// What is wrong with one of them, in Swarm's words where it has them.
+    /// Describes the first invalid reference, in Swarm's wording where possible.
     pub(crate) fn all(template: &Value) -> Result<Vec<Self>, SpecError> {
         let container = template.get("ContainerSpec").unwrap_or(&Value::Null);
         let mut all = Vec::new();
@@ -104,7 +103,7 @@ impl Reference {
         ] {
             for item in container.get(list).and_then(Value::as_array).into_iter().flatten() {
                 if !item["Runtime"].is_null() {
-                    // It is no file, and no task starts with a credential spec.
+                    // The config of a credential spec is not a file, and shoal starts no task with one.
                     if container["Privileges"]["CredentialSpec"]["Config"] == item[id] {
                         continue;
                     }
@@ -114,10 +113,10 @@ impl Reference {
                         item[name].as_str().unwrap_or_default()
                     )));
                 }
-                let reference = Self::read(kind, item, id, name).map_err(wrong)?;
+                let reference = Self::read(kind, item, id, name).map_err(invalid)?;
                 let path = reference.path();
                 if let Some(other) = paths.insert(path, reference.name.clone()) {
-                    return Err(wrong(format!(
+                    return Err(invalid(format!(
                         "{} references '{other}' and '{}' have a conflicting target: '{}'",
                         kind.name(),
                         reference.name,
@@ -131,24 +130,27 @@ impl Reference {
     }
 
     fn read(kind: AssetKind, item: &Value, id: &str, name: &str) -> Result<Self, String> {
-        let word = kind.name();
+        let kind_name = kind.name();
         let text = |field: &str| item.get(field).and_then(Value::as_str).unwrap_or_default();
         let name = text(name).to_owned();
-        let id = text(id)
-            .parse()
-            .map_err(|_| format!("malformed {word} reference: {word} '{name}' has no id"))?;
+        let id = text(id).parse().map_err(|_| {
+            format!("malformed {kind_name} reference: {kind_name} '{name}' has no id")
+        })?;
         let file = item.get("File").filter(|file| file.is_object());
         let file =
-            file.ok_or_else(|| format!("malformed {word} reference: '{name}' has no File"))?;
+            file.ok_or_else(|| format!("malformed {kind_name} reference: '{name}' has no File"))?;
         let target = file.get("Name").and_then(Value::as_str).unwrap_or_default().to_owned();
-        check_target(&target).map_err(|why| format!("malformed file {word} reference: {why}"))?;
+        check_target(&target)
+            .map_err(|why| format!("malformed file {kind_name} reference: {why}"))?;
         let owner = |field: &str| match file.get(field) {
             None | Some(Value::Null) => Ok(0),
             Some(Value::String(text)) if text.is_empty() => Ok(0),
-            Some(Value::String(text)) => {
-                text.parse().map_err(|_| format!("{word} {name}: {field} '{text}' is not a number"))
+            Some(Value::String(text)) => text
+                .parse()
+                .map_err(|_| format!("{kind_name} {name}: {field} '{text}' is not a number")),
+            Some(other) => {
+                Err(format!("{kind_name} {name}: {field} {other} is not a numeric string"))
             }
-            Some(other) => Err(format!("{word} {name}: {field} {other} is not a number in text")),
         };
         let mode = match file.get("Mode") {
             None | Some(Value::Null) => DEFAULT_MODE,
@@ -156,13 +158,13 @@ impl Reference {
                 .as_u64()
                 .and_then(|mode| u32::try_from(mode).ok())
                 .filter(|mode| *mode <= 0o7777)
-                .ok_or_else(|| format!("{word} {name}: Mode {mode} is not a file mode"))?,
+                .ok_or_else(|| format!("{kind_name} {name}: Mode {mode} is not a file mode"))?,
         };
         let (uid, gid) = (owner("UID")?, owner("GID")?);
         Ok(Self { kind, id, name, target, uid, gid, mode })
     }
 
-    /// Where in the container it is.
+    /// Returns the absolute path in the container.
     pub(crate) fn path(&self) -> String {
         let base = match self.kind {
             AssetKind::Secret => "/run/secrets/",
@@ -190,24 +192,24 @@ fn check_target(target: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// A plugin of the engine that has the bytes of a secret. The cluster has none of them.
+/// An engine plugin that provides a secret's content. The cluster does not store that content.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SecretDriver {
     pub plugin: String,
-    /// The secret's own: they tell the plugin where to look.
+    /// The secret's labels, which tell the plugin where to find it.
     pub labels: Value,
 }
 
 impl SecretDriver {
-    /// The one that the spec of a secret names. Configs have none, whatever their spec says.
+    /// Returns the driver named in a secret's spec. Configs never have one.
     pub fn of(kind: AssetKind, spec: &Value) -> Option<Self> {
         let plugin = spec["Driver"]["Name"].as_str().filter(|name| !name.is_empty())?;
         (kind == AssetKind::Secret)
             .then(|| Self { plugin: plugin.to_owned(), labels: spec["Labels"].clone() })
     }
 
-    /// Whether a plugin can be called so. The name becomes a part of paths.
-    pub fn is_well_named(&self) -> bool {
+    /// Whether the plugin name is valid. It is used in file paths.
+    pub fn has_valid_name(&self) -> bool {
         let inside = |c: char| c.is_ascii_alphanumeric() || "-_.:@".contains(c);
         let fine = |part: &str| {
             part.starts_with(|c: char| c.is_ascii_alphanumeric()) && part.chars().all(inside)
@@ -222,31 +224,31 @@ pub struct TaskFile {
     pub kind: AssetKind,
     pub id: AssetId,
     pub name: String,
-    /// What templated contents look it up by.
+    /// The name by which templated contents look the file up.
     pub target: String,
-    /// Absolute, in the container.
+    /// The absolute path in the container.
     pub path: String,
     pub uid: u32,
     pub gid: u32,
     pub mode: u32,
-    /// Of a secret: sealed.
-    pub content: Content,
-    /// Has the content, in place of the cluster.
+    /// Encrypted for a secret.
+    pub content: RedactedBytes,
+    /// The plugin that provides the content, if the cluster does not store it.
     pub driver: Option<SecretDriver>,
-    /// The content is a template, to be expanded with [`TaskFiles::words`] and [`TaskFiles::env`].
+    /// Whether the content is a template, to be expanded with [`TaskFiles::context`] and [`TaskFiles::env`].
     pub templated: bool,
-    /// What the task is sent when this content has replaced another one.
+    /// The signal to send to the task when this content replaces an earlier one.
     pub signal: Option<String>,
 }
 
-/// All files of one task, and what their templates are filled in with.
+/// All files of one task, and the values for expanding their templates.
 #[derive(Clone, Debug, PartialEq, Default)]
 pub struct TaskFiles {
     pub files: Vec<TaskFile>,
-    pub words: Value,
+    pub context: Value,
     /// The task's own environment, `NAME=VALUE`, with its templates expanded.
     pub env: Vec<String>,
-    /// The service's `EndpointSpec`, which drivers of secrets are told.
+    /// The service's `EndpointSpec`, which is passed to secret drivers.
     pub endpoint: Value,
 }
 
@@ -262,7 +264,7 @@ mod tests {
     #[test]
     fn references_are_read_with_swarms_defaults() {
         let id = AssetId(7).to_string();
-        let all = Reference::all(&template(json!({
+        let all = FileReference::all(&template(json!({
             "Secrets": [{"SecretID": id, "SecretName": "key", "File": {"Name": "key", "UID": "5", "GID": "", "Mode": 0o400}}],
             "Configs": [
                 {"ConfigID": id, "ConfigName": "site", "File": {"Name": "etc//./site.conf"}},
@@ -270,18 +272,18 @@ mod tests {
             ],
         })))
         .unwrap();
-        let paths: Vec<String> = all.iter().map(Reference::path).collect();
+        let paths: Vec<String> = all.iter().map(FileReference::path).collect();
         assert_eq!(paths, ["/run/secrets/key", "/etc/site.conf", "/etc/other"]);
         assert_eq!((all[0].uid, all[0].gid, all[0].mode), (5, 0, 0o400));
         assert_eq!((all[1].uid, all[1].mode), (0, 0o444));
-        assert_eq!(Reference::all(&json!(null)), Ok(Vec::new()));
+        assert_eq!(FileReference::all(&json!(null)), Ok(Vec::new()));
     }
 
     #[test]
-    fn each_wrong_reference_is_said() {
+    fn invalid_references_are_reported() {
         let id = AssetId(7).to_string();
         let file = json!({"Name": "x"});
-        for (container, says) in [
+        for (container, expected) in [
             (json!({"Secrets": [{"SecretName": "a", "File": file}]}), "malformed secret reference"),
             (json!({"Secrets": [{"SecretID": id}]}), "has no File"),
             (json!({"Secrets": [{"SecretID": id, "File": {"Name": ""}}]}), "no target"),
@@ -302,17 +304,17 @@ mod tests {
                 "config references 'a' and 'b' have a conflicting target: 'x'",
             ),
         ] {
-            let error = Reference::all(&template(container)).unwrap_err().to_string();
-            assert!(error.contains(says), "{error}");
+            let error = FileReference::all(&template(container)).unwrap_err().to_string();
+            assert!(error.contains(expected), "{error}");
         }
     }
 
     #[test]
-    fn the_config_of_a_credential_spec_is_no_file() {
+    fn credential_spec_config_is_not_a_file() {
         let container = json!({
             "Privileges": {"CredentialSpec": {"Config": "a"}},
             "Configs": [{"ConfigID": "a", "Runtime": {}}],
         });
-        assert!(Reference::all(&json!({ "ContainerSpec": container })).unwrap().is_empty());
+        assert!(FileReference::all(&json!({ "ContainerSpec": container })).unwrap().is_empty());
     }
 }

@@ -3,28 +3,28 @@
 use placement::generic::Amounts;
 use serde_json::Value;
 
-use super::{SpecError, wrong};
+use super::{SpecError, invalid};
 
-/// Of a task's template.
+/// Parses the generic resource reservations of a task template.
 pub(crate) fn reserved(task: &Value) -> Result<Amounts, SpecError> {
     let mut amounts = Amounts::new();
-    for one in
+    for resource in
         task["Resources"]["Reservations"]["GenericResources"].as_array().into_iter().flatten()
     {
-        let (counted, named) = (&one["DiscreteResourceSpec"], &one["NamedResourceSpec"]);
+        let (counted, named) = (&resource["DiscreteResourceSpec"], &resource["NamedResourceSpec"]);
         let (kind, count) = match (counted["Kind"].as_str(), named["Kind"].as_str()) {
-            // Go's clients leave a zero out.
+            // Go clients omit a zero value.
             (Some(kind), _) if counted["Value"].is_null() => (kind.to_owned(), Some(0)),
             (Some(kind), _) => (kind.to_owned(), counted["Value"].as_u64()),
-            // As in Swarm a piece cannot be asked for by its name: this is a kind that no host has.
+            // As in Swarm, a named resource cannot be requested. Map it to a kind that no host has.
             (None, Some(kind)) => {
                 (format!("{kind}={}", named["Value"].as_str().unwrap_or_default()), Some(1))
             }
             (None, None) => (String::new(), None),
         };
         let Some(count) = count.filter(|_| !kind.is_empty()) else {
-            return Err(wrong(format!(
-                "invalid generic resource {one}: expected a kind and how many of it, as in gpu=1"
+            return Err(invalid(format!(
+                "invalid generic resource {resource}: expected a kind and a count, as in gpu=1"
             )));
         };
         let sum = amounts.entry(kind).or_default();
@@ -40,7 +40,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn amounts_add_up_and_none_is_below_zero() {
+    fn amounts_are_summed_and_must_not_be_negative() {
         let read = |values: &[Value]| {
             let all: Vec<Value> = values
                 .iter()

@@ -12,7 +12,7 @@ const PREFIX: &str = "shoal.";
 /// The largest edit distance at which a known label is suggested.
 const SIMILAR: usize = 3;
 
-/// What a label is attached to.
+/// The object that a label is attached to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Owner {
     Service,
@@ -38,7 +38,7 @@ fn known() -> impl Iterator<Item = (&'static str, Owner)> {
     service.chain(container).chain([COPIES, "shoal.shared"].map(|name| (name, Owner::Volume)))
 }
 
-/// One warning for each such label.
+/// Returns one warning for each `shoal.*` label that has no effect.
 pub fn warnings(spec: &Value) -> Vec<String> {
     let task = &spec["TaskTemplate"];
     let volumes: Vec<&str> = volume_mounts(task).filter_map(|it| it["Source"].as_str()).collect();
@@ -77,14 +77,15 @@ fn problem(name: &str, owner: Owner, volumes: &[&str]) -> Option<String> {
     })
 }
 
-/// Checks the name in `shoal.copies.NAME`. A stack's volumes have the stack's name in front, which is easily forgotten.
-fn unmounted(wanted: &str, volumes: &[&str]) -> Option<String> {
-    if volumes.contains(&wanted) {
+/// Checks the name in `shoal.copies.NAME`. A stack's volumes are prefixed with the stack name, which is easily
+/// forgotten.
+fn unmounted(requested: &str, volumes: &[&str]) -> Option<String> {
+    if volumes.contains(&requested) {
         return None;
     }
     let distance_to = |volume: &str| {
         let in_stack = volume.match_indices('_').map(|(at, _)| &volume[at + 1..]);
-        in_stack.chain([volume]).map(|name| distance(wanted, name)).min()
+        in_stack.chain([volume]).map(|name| distance(requested, name)).min()
     };
     let similar = volumes.iter().filter(|volume| !volume.is_empty());
     let similar = similar.filter_map(|volume| Some((distance_to(volume)?, volume))).min();
@@ -97,7 +98,7 @@ fn unmounted(wanted: &str, volumes: &[&str]) -> Option<String> {
     })
 }
 
-/// The Levenshtein distance. Texts that are very long or differ much in length just get a large one.
+/// Returns the Levenshtein distance, or `usize::MAX` for strings that are very long or differ much in length.
 fn distance(one: &str, other: &str) -> usize {
     if one.len().abs_diff(other.len()) > SIMILAR || one.len() > 255 {
         return usize::MAX;

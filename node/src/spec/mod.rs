@@ -1,8 +1,7 @@
-//! The part of a service's spec that decides something, read from the JSON that the client sent.
+//! Parses the fields of a service spec that affect orchestration.
 //!
-//! The JSON itself is stored and echoed as it came: fields that this version does not know survive.
-//! This module reads the fields that placement, restarts and rollouts need, and refuses a spec that
-//! it cannot honour, naming the field.
+//! The client's JSON is stored and echoed unchanged, so fields unknown to this version are preserved. This module reads
+//! the fields needed for placement, restarts and rollouts. It rejects a spec that it cannot honour, naming the field.
 
 pub mod files;
 mod generic;
@@ -31,26 +30,26 @@ use crate::spec::networks::Attachment;
 pub use crate::spec::partition::{PARTITION_LABEL, Partition};
 use crate::spec::proxy_protocol::ProxyProtocol;
 use crate::spec::routes::Route;
-use crate::spec::routes::middleware::Defined;
-use crate::spec::scale::Scale;
+use crate::spec::routes::middleware::MiddlewareMap;
+use crate::spec::scale::AutoscaleSpec;
 
-/// The most replicas that one service may ask for.
+/// Maximum number of replicas of one service.
 pub const MAX_REPLICAS: u64 = 1_000_000;
 
-/// The most slots that a job may have: what has ended of them has to fit one record of each node.
+/// Maximum number of slots of a job. A node's completions must fit into one record.
 pub const MAX_JOB_SLOTS: u64 = 100_000;
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SpecError {
-    /// No orchestrator could run it.
+    /// The spec is invalid.
     #[error("{0}")]
     Invalid(String),
-    /// Swarm has it, and shoal does not.
+    /// The spec uses a Swarm feature that shoal does not support.
     #[error("{0}")]
     Unsupported(String),
 }
 
-pub(crate) fn wrong(text: impl Into<String>) -> SpecError {
+pub(crate) fn invalid(text: impl Into<String>) -> SpecError {
     SpecError::Invalid(text.into())
 }
 
@@ -58,19 +57,19 @@ pub(crate) fn wrong(text: impl Into<String>) -> SpecError {
 pub enum Mode {
     Replicated,
     Global,
-    /// So many numbered slots, from 0, run to their end once.
+    /// A fixed number of slots, numbered from 0, each run to completion once.
     ReplicatedJob,
-    /// Runs to its end once on every node.
+    /// Runs to completion once on every node.
     GlobalJob,
 }
 
 impl Mode {
-    /// Its tasks end, and are then done.
+    /// Whether tasks run to completion.
     pub fn is_job(self) -> bool {
         matches!(self, Self::ReplicatedJob | Self::GlobalJob)
     }
 
-    /// Its slots are the nodes.
+    /// Whether there is one slot per node.
     pub fn is_global(self) -> bool {
         matches!(self, Self::Global | Self::GlobalJob)
     }
@@ -83,26 +82,26 @@ pub enum RestartCondition {
     Never,
 }
 
-/// When and how often an ended task is replaced.
+/// The restart policy: when and how often an exited task is replaced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Restart {
+pub struct RestartPolicy {
     pub condition: RestartCondition,
-    /// `None`: the node's own setting, with back-off.
+    /// If `None`, the node's default applies, with backoff.
     pub delay: Option<Millis>,
-    /// 0: without limit.
+    /// 0 means unlimited.
     pub max_attempts: u64,
-    /// The time over which attempts are counted; `None`: for ever.
+    /// The window in which attempts are counted. `None` means unbounded.
     pub window: Option<Millis>,
 }
 
-impl Restart {
-    /// Some ends are for good by this policy: the work is not begun again, here or anywhere.
-    pub fn ends_for_good(&self) -> bool {
+impl RestartPolicy {
+    /// Whether a task can finish permanently under this policy, without being restarted on any host.
+    pub fn can_finish(&self) -> bool {
         self.condition != RestartCondition::Any
     }
 
-    /// A task that ended in this state is not followed by another one, whatever becomes of its host. (That attempts are used
-    /// up is no such end: they were one host's.)
+    /// Whether a task that exited in this state is never replaced, even if its host fails. Exhausting `max_attempts` is
+    /// not final, because attempts are counted per host.
     pub fn is_final(&self, end: TaskState) -> bool {
         match self.condition {
             RestartCondition::Any => false,
@@ -122,7 +121,7 @@ pub enum FailureAction {
 /// How tasks are replaced in an update or a rollback.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct UpdateConfig {
-    /// Slots replaced at once; 0 is all.
+    /// Number of slots replaced at once. 0 means all.
     pub parallelism: u64,
     pub delay: Millis,
     pub action: FailureAction,
@@ -132,53 +131,53 @@ pub struct UpdateConfig {
     pub start_first: bool,
 }
 
-/// Everything of a spec that decides.
+/// The parsed fields of a service spec that affect orchestration.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ServiceSpec {
     pub name: String,
     pub mode: Mode,
-    /// Of a replicated job: how many slots are to be run to their end.
+    /// The replica count. For a replicated job, the total number of completions.
     pub replicas: u32,
-    /// Of a replicated job: how many slots may run at once.
+    /// For a replicated job: the number of slots that may run concurrently.
     pub max_concurrent: u32,
-    /// The number of replicas follows the load.
-    pub scale: Option<Scale>,
+    /// The autoscaling settings, if autoscaling is enabled.
+    pub scale: Option<AutoscaleSpec>,
     pub partition: Partition,
     pub reservation: Resources,
     pub generic: Amounts,
     pub constraints: Vec<Constraint>,
     /// Node or engine labels to spread over, most important first (`node.labels.rack`).
     pub spread: Vec<String>,
-    /// 0: without limit.
+    /// 0 means unlimited.
     pub max_per_node: u64,
     /// (os, architecture), empty fields match everything.
     pub platforms: Vec<(String, String)>,
     pub host_ports: Vec<PortStatus>,
-    /// Open on every node; `published` is 0 in a spec that leaves it open and has not been created.
+    /// Ports published on every node. `published` is 0 until an unspecified port has been allocated.
     pub ingress_ports: Vec<PortStatus>,
-    /// HTTP requests that any node takes for it.
+    /// HTTP routes, which every node serves.
     pub routes: Vec<Route>,
-    /// What requests may have to go through, on these routes and on those of others.
-    pub middlewares: Defined,
-    /// Networks of the whole cluster.
+    /// The middlewares that the service defines, for its own routes and those of other services.
+    pub middlewares: MiddlewareMap,
+    /// The cluster networks that the service is attached to.
     pub networks: Vec<Attachment>,
-    /// Its name stands for the addresses of its replicas instead of a virtual one.
+    /// Whether the service name resolves to the replicas' addresses instead of a virtual IP.
     pub dnsrr: bool,
     /// New connections go to replicas on the client's host, as long as one is ready.
     pub prefer_local: bool,
-    /// Connections to its published TCP ports begin with a header that says who asked.
+    /// If set, connections to published TCP ports start with a PROXY protocol header.
     pub proxy: Option<ProxyProtocol>,
-    /// Whom its containers ask for names of others.
+    /// Upstream DNS servers for its containers.
     pub resolvers: Vec<IpAddr>,
-    pub restart: Restart,
+    pub restart: RestartPolicy,
     pub update: UpdateConfig,
     pub rollback: UpdateConfig,
     pub stop_grace: Millis,
-    /// Named volumes whose data does not follow a replica to another host.
-    pub left_behind: Vec<String>,
-    /// The one of these whose data follows it all the same.
-    pub follows: Option<volumes::Following>,
-    /// Plugins that the engine needs for it, as `Volume/NAME`.
+    /// Named volumes that are local to a host.
+    pub local_volumes: Vec<String>,
+    /// The replication settings, if any of those volumes is replicated.
+    pub replication: Option<volumes::VolumeReplication>,
+    /// The engine plugins that the service needs, as `Volume/NAME`.
     pub plugins: BTreeSet<String>,
     pub template: TemplateId,
 }
@@ -203,42 +202,42 @@ struct RawUpdate {
     order: Option<String>,
 }
 
-/// Reads one part of a spec; `null` and absence give the default.
-pub(crate) fn part<T: for<'a> Deserialize<'a> + Default>(
+/// Deserializes one field of a spec. A missing or `null` field yields the default.
+pub(crate) fn parse_field<T: for<'a> Deserialize<'a> + Default>(
     value: Option<&Value>,
     field: &str,
 ) -> Result<T, SpecError> {
     match value {
         None | Some(Value::Null) => Ok(T::default()),
-        Some(value) => T::deserialize(value).map_err(|e| wrong(format!("{field}: {e}"))),
+        Some(value) => T::deserialize(value).map_err(|e| invalid(format!("{field}: {e}"))),
     }
 }
 
-pub(crate) fn at<'a>(value: &'a Value, path: &[&str]) -> Option<&'a Value> {
+pub(crate) fn get_path<'a>(value: &'a Value, path: &[&str]) -> Option<&'a Value> {
     path.iter().try_fold(value, |value, key| value.get(key)).filter(|value| !value.is_null())
 }
 
 impl ServiceSpec {
-    /// Its tasks are not to be begun a second time: two of one slot would do the work twice, so what has to leave its host
-    /// stops there first, and nothing is moved for evenness alone.
+    /// Whether a slot must never have two tasks at once, because they would duplicate the work. Such a task stops
+    /// before it moves, and is not moved for rebalancing.
     pub fn runs_once(&self) -> bool {
         self.mode.is_job() || self.restart.condition == RestartCondition::Never
     }
 
-    /// Reads what decides from Docker's `ServiceSpec` JSON.
+    /// Parses Docker's `ServiceSpec` JSON.
     ///
     /// # Errors
-    /// A sentence that names the field which is missing, malformed or cannot be honoured.
+    /// Names the field that is missing, malformed or unsupported.
     pub fn parse(spec: &Value) -> Result<Self, SpecError> {
         let name = spec.get("Name").and_then(Value::as_str).unwrap_or_default().to_owned();
         check_name(&name)?;
         let task = spec.get("TaskTemplate").cloned().unwrap_or_default();
-        if at(&task, &["ContainerSpec"]).is_none() {
-            return Err(wrong("TaskTemplate: missing container spec"));
+        if get_path(&task, &["ContainerSpec"]).is_none() {
+            return Err(invalid("TaskTemplate: missing container spec"));
         }
         let (mode, replicas, max_concurrent) = parse_mode(spec.get("Mode"))?;
-        if mode.is_job() && at(spec, &["UpdateConfig"]).is_some() {
-            return Err(wrong("Jobs may not have an update config"));
+        if mode.is_job() && get_path(spec, &["UpdateConfig"]).is_some() {
+            return Err(invalid("Jobs may not have an update config"));
         }
         let (constraints, spread, max_per_node, platforms) = parse_placement(&task)?;
         let ports = networks::ports(spec)?;
@@ -247,8 +246,8 @@ impl ServiceSpec {
             mode,
             replicas,
             max_concurrent,
-            scale: scale::asked(spec, &task, mode)?,
-            partition: partition::asked(spec)?,
+            scale: scale::parse(spec, &task, mode)?,
+            partition: partition::parse(spec)?,
             reservation: parse_reservation(&task)?,
             generic: generic::reserved(&task)?,
             constraints,
@@ -262,36 +261,36 @@ impl ServiceSpec {
             networks: networks::attachments(spec)?,
             dnsrr: networks::is_dnsrr(spec),
             prefer_local: networks::prefers_local(spec)?,
-            proxy: proxy_protocol::asked(spec)?,
+            proxy: proxy_protocol::parse(spec)?,
             resolvers: networks::resolvers(&task)?,
             restart: parse_restart(&task, mode)?,
             update: parse_update(spec.get("UpdateConfig"), "UpdateConfig")?,
             rollback: parse_update(spec.get("RollbackConfig"), "RollbackConfig")?,
-            stop_grace: at(&task, &["ContainerSpec", "StopGracePeriod"])
+            stop_grace: get_path(&task, &["ContainerSpec", "StopGracePeriod"])
                 .and_then(Value::as_i64)
                 .map_or(Millis(10_000), Millis::from_nanos),
-            left_behind: volumes::left_behind(&task),
-            follows: volumes::following(spec, &task, mode)?,
+            local_volumes: volumes::local_volumes(&task),
+            replication: volumes::parse_replication(spec, &task, mode)?,
             plugins: volumes::plugins(&task),
             template: template_id(spec),
         })
     }
 
-    /// Every node passes something on to its replicas: they need an address that all can reach.
-    pub(crate) fn is_reached_by_all(&self) -> bool {
+    /// Whether the service uses the routing mesh, so that its replicas need an address that all nodes can reach.
+    pub(crate) fn uses_routing_mesh(&self) -> bool {
         !self.ingress_ports.is_empty() || !self.routes.is_empty()
     }
 }
 
-/// Whether `docker stack deploy` sends this spec. A refusal leaves half a stack, so what Swarm would take of one is taken, also where
-/// a refusal is the clearer answer to a single command.
-pub fn is_of_stack(spec: &Value) -> bool {
+/// Whether the spec comes from `docker stack deploy`. A rejection would leave the stack half deployed, so such specs
+/// are accepted wherever Swarm accepts them, even if a single command would be rejected.
+pub fn is_from_stack(spec: &Value) -> bool {
     spec["Labels"]["com.docker.stack.namespace"].is_string()
 }
 
-/// The first port in the containers that the spec publishes.
+/// Returns the target port of the first published port.
 pub(crate) fn first_port(spec: &Value) -> Option<u16> {
-    let port = at(spec, &["EndpointSpec", "Ports"])?.get(0)?.get("TargetPort")?.as_u64()?;
+    let port = get_path(spec, &["EndpointSpec", "Ports"])?.get(0)?.get("TargetPort")?.as_u64()?;
     u16::try_from(port).ok()
 }
 
@@ -301,20 +300,20 @@ fn check_name(name: &str) -> Result<(), SpecError> {
     let inner = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
     let edge = |c: Option<char>| c.is_some_and(|c| c.is_ascii_alphanumeric());
     if name.is_empty() {
-        return Err(wrong("name must be provided"));
+        return Err(invalid("name must be provided"));
     }
     if name.len() > 63 {
-        return Err(wrong("name must be 63 characters or fewer"));
+        return Err(invalid("name must be 63 characters or fewer"));
     }
     if !name.chars().all(inner) || !edge(name.chars().next()) || !edge(name.chars().last()) {
-        return Err(wrong(format!(
-            "name must be valid as a DNS name component: '{name}' may hold letters, digits, '-', '_' and '.', and must start and end with a letter or a digit"
+        return Err(invalid(format!(
+            "name must be valid as a DNS name component: '{name}' may contain letters, digits, '-', '_' and '.', and must start and end with a letter or a digit"
         )));
     }
     Ok(())
 }
 
-/// The mode, how many slots it has, and how many of those may run at once.
+/// Returns the mode, the number of slots, and how many of them may run concurrently.
 fn parse_mode(mode: Option<&Value>) -> Result<(Mode, u32, u32), SpecError> {
     let Some(mode) = mode.filter(|m| !m.is_null()) else { return Ok((Mode::Replicated, 1, 1)) };
     let present = |key| mode.get(key).filter(|v: &&Value| !v.is_null());
@@ -326,38 +325,32 @@ fn parse_mode(mode: Option<&Value>) -> Result<(Mode, u32, u32), SpecError> {
     }
     if let Some(job) = present("ReplicatedJob") {
         let count = |name, default| amount(job, "ReplicatedJob", name, default, MAX_JOB_SLOTS);
-        let most = count("MaxConcurrent", 1)?;
-        return Ok((Mode::ReplicatedJob, count("TotalCompletions", most)?, most));
+        let max = count("MaxConcurrent", 1)?;
+        return Ok((Mode::ReplicatedJob, count("TotalCompletions", max)?, max));
     }
     let replicated = present("Replicated").unwrap_or(&Value::Null);
     let replicas = amount(replicated, "Replicated", "Replicas", 1, MAX_REPLICAS)?;
     Ok((Mode::Replicated, replicas, replicas))
 }
 
-fn amount(
-    mode: &Value,
-    name: &str,
-    field: &str,
-    default: u32,
-    most: u64,
-) -> Result<u32, SpecError> {
+fn amount(mode: &Value, name: &str, field: &str, default: u32, max: u64) -> Result<u32, SpecError> {
     let Some(value) = mode.get(field).filter(|value| !value.is_null()) else { return Ok(default) };
-    let amount = value.as_u64().filter(|n| *n <= most).and_then(|n| u32::try_from(n).ok());
+    let amount = value.as_u64().filter(|n| *n <= max).and_then(|n| u32::try_from(n).ok());
     amount.ok_or_else(|| {
-        wrong(format!("Mode.{name}.{field}: expected a number from 0 to {most}, got {value}"))
+        invalid(format!("Mode.{name}.{field}: expected a number from 0 to {max}, got {value}"))
     })
 }
 
-/// What a task template reserves; nothing where it cannot be read.
+/// Returns the reservations of a task template, or zero if they are invalid.
 pub(crate) fn reservation_of(task: &Value) -> Resources {
     parse_reservation(task).unwrap_or_default()
 }
 
 fn parse_reservation(task: &Value) -> Result<Resources, SpecError> {
-    let field = |name| match at(task, &["Resources", "Reservations", name]) {
+    let field = |name| match get_path(task, &["Resources", "Reservations", name]) {
         None => Ok(0),
         Some(value) => value.as_i64().and_then(|n| u64::try_from(n).ok()).ok_or_else(|| {
-            wrong(format!("Resources.Reservations.{name}: expected a number of 0 or more"))
+            invalid(format!("Resources.Reservations.{name}: expected a number of 0 or more"))
         }),
     };
     Ok(Resources {
@@ -369,16 +362,17 @@ fn parse_reservation(task: &Value) -> Result<Resources, SpecError> {
 type Placement = (Vec<Constraint>, Vec<String>, u64, Vec<(String, String)>);
 
 fn parse_placement(task: &Value) -> Result<Placement, SpecError> {
-    let list = |name| at(task, &["Placement", name]).and_then(Value::as_array);
+    let list = |name| get_path(task, &["Placement", name]).and_then(Value::as_array);
     let mut constraints = Vec::new();
     for text in list("Constraints").into_iter().flatten() {
-        let text = text.as_str().ok_or_else(|| wrong("Placement.Constraints: expected strings"))?;
-        constraints.push(Constraint::parse(text).map_err(|e| wrong(e.to_string()))?);
+        let text =
+            text.as_str().ok_or_else(|| invalid("Placement.Constraints: expected strings"))?;
+        constraints.push(Constraint::parse(text).map_err(|e| invalid(e.to_string()))?);
     }
     let spread = list("Preferences")
         .into_iter()
         .flatten()
-        .filter_map(|p| at(p, &["Spread", "SpreadDescriptor"]).and_then(Value::as_str))
+        .filter_map(|p| get_path(p, &["Spread", "SpreadDescriptor"]).and_then(Value::as_str))
         .map(str::to_owned)
         .collect();
     let platforms = list("Platforms")
@@ -389,25 +383,26 @@ fn parse_placement(task: &Value) -> Result<Placement, SpecError> {
             (text("OS"), text("Architecture"))
         })
         .collect();
-    let max = at(task, &["Placement", "MaxReplicas"]).and_then(Value::as_u64).unwrap_or(0);
-    Ok((constraints, spread, max, platforms))
+    let max_per_node =
+        get_path(task, &["Placement", "MaxReplicas"]).and_then(Value::as_u64).unwrap_or(0);
+    Ok((constraints, spread, max_per_node, platforms))
 }
 
-fn parse_restart(task: &Value, mode: Mode) -> Result<Restart, SpecError> {
-    let raw: RawRestart = part(at(task, &["RestartPolicy"]), "RestartPolicy")?;
+fn parse_restart(task: &Value, mode: Mode) -> Result<RestartPolicy, SpecError> {
+    let raw: RawRestart = parse_field(get_path(task, &["RestartPolicy"]), "RestartPolicy")?;
     let condition = match raw.condition.as_deref() {
-        // What has done its work is not started again.
+        // A job's task is not restarted after it completes.
         None | Some("" | "any") if mode.is_job() => RestartCondition::OnFailure,
         None | Some("" | "any") => RestartCondition::Any,
         Some("on-failure") => RestartCondition::OnFailure,
         Some("none") => RestartCondition::Never,
         Some(other) => {
-            return Err(wrong(format!(
+            return Err(invalid(format!(
                 "RestartPolicy.Condition: '{other}' is not one of none, on-failure, any"
             )));
         }
     };
-    Ok(Restart {
+    Ok(RestartPolicy {
         condition,
         delay: raw.delay.map(Millis::from_nanos),
         max_attempts: raw.max_attempts.unwrap_or(0),
@@ -416,27 +411,27 @@ fn parse_restart(task: &Value, mode: Mode) -> Result<Restart, SpecError> {
 }
 
 fn parse_update(value: Option<&Value>, field: &str) -> Result<UpdateConfig, SpecError> {
-    let raw: RawUpdate = part(value, field)?;
+    let raw: RawUpdate = parse_field(value, field)?;
     let action = match raw.failure_action.as_deref() {
         None | Some("" | "pause") => FailureAction::Pause,
         Some("continue") => FailureAction::Continue,
         Some("rollback") if field == "UpdateConfig" => FailureAction::Rollback,
         Some(other) => {
-            return Err(wrong(format!("{field}.FailureAction: '{other}' cannot be used here")));
+            return Err(invalid(format!("{field}.FailureAction: '{other}' cannot be used here")));
         }
     };
     let start_first = match raw.order.as_deref() {
         None | Some("" | "stop-first") => false,
         Some("start-first") => true,
         Some(other) => {
-            return Err(wrong(format!(
+            return Err(invalid(format!(
                 "{field}.Order: '{other}' is not one of stop-first, start-first"
             )));
         }
     };
     let ratio = raw.max_failure_ratio.unwrap_or(0.0);
     if !(0.0..=1.0).contains(&ratio) {
-        return Err(wrong(format!("{field}.MaxFailureRatio: expected 0 to 1, got {ratio}")));
+        return Err(invalid(format!("{field}.MaxFailureRatio: expected 0 to 1, got {ratio}")));
     }
     Ok(UpdateConfig {
         parallelism: raw.parallelism.unwrap_or(1),
@@ -449,33 +444,33 @@ fn parse_update(value: Option<&Value>, field: &str) -> Result<UpdateConfig, Spec
     })
 }
 
-/// A digest of what makes a task: the task template without its placement (a replica that still
-/// fits need not be restarted) and the ports that are opened on hosts. Empty and absent are equal and
-/// the order of keys is not part of it, so that a redeploy which changes nothing restarts nothing.
+/// Hashes the fields that define a task: the task template and the published ports. Placement and restart policy are
+/// excluded, since a replica that still fits need not be restarted. Empty and absent values are equal and key order is
+/// ignored, so an unchanged redeploy restarts nothing.
 pub fn template_id(spec: &Value) -> TemplateId {
     let mut template = spec.get("TaskTemplate").cloned().unwrap_or_default();
     if let Some(map) = template.as_object_mut() {
         map.remove("Placement");
         map.remove("RestartPolicy");
     }
-    let ports = at(spec, &["EndpointSpec", "Ports"]).cloned().unwrap_or_default();
+    let ports = get_path(spec, &["EndpointSpec", "Ports"]).cloned().unwrap_or_default();
     let mut text = String::new();
     canonical(&template, &mut text);
     canonical(&ports, &mut text);
-    if routes::are_wanted(spec) {
-        // Its tasks get an address that they have not had without.
+    if routes::has_baseline_routes(spec) {
+        // Routes give the tasks an additional address, so they must be replaced.
         text.push_str("routes");
     }
     TemplateId(membership::record::Digest::of_bytes(text.as_bytes()).0 as u64)
 }
 
-/// JSON with sorted keys and without what means nothing: nulls, empty lists, empty objects, empty
-/// strings, zeros and `false`, which Docker's clients send or leave out as they please.
+/// Writes canonical JSON: keys are sorted, and values that Docker's clients may send or omit are dropped (nulls, empty
+/// lists, objects and strings, zeros and `false`).
 fn canonical(value: &Value, out: &mut String) {
     match value {
         Value::Object(map) => {
             let sorted: std::collections::BTreeMap<&String, &Value> =
-                map.iter().filter(|(_, v)| !means_nothing(v)).collect();
+                map.iter().filter(|(_, v)| !is_unset(v)).collect();
             out.push('{');
             for (key, value) in sorted {
                 out.push_str(key);
@@ -497,18 +492,18 @@ fn canonical(value: &Value, out: &mut String) {
     }
 }
 
-fn means_nothing(value: &Value) -> bool {
+fn is_unset(value: &Value) -> bool {
     match value {
         Value::Null | Value::Bool(false) => true,
         Value::Number(n) => n.as_i64() == Some(0),
         Value::String(s) => s.is_empty(),
         Value::Array(list) => list.is_empty(),
-        Value::Object(map) => map.values().all(means_nothing),
+        Value::Object(map) => map.values().all(is_unset),
         Value::Bool(true) => false,
     }
 }
 
-/// The spec with another replica count in it, for what clients read.
+/// Returns the spec with the given replica count, for display to clients.
 pub fn with_replicas(spec: &Value, replicas: u32) -> Value {
     let mut spec = spec.clone();
     let Some(map) = spec.as_object_mut() else { return spec };
@@ -539,7 +534,7 @@ mod tests {
     }
 
     #[test]
-    fn defaults_are_swarms() {
+    fn defaults_match_swarm() {
         let spec = ServiceSpec::parse(&base()).unwrap();
         assert_eq!(spec.replicas, 3);
         assert_eq!(spec.update.parallelism, 1);
@@ -549,7 +544,7 @@ mod tests {
     }
 
     #[test]
-    fn what_means_nothing_does_not_change_the_template() {
+    fn unset_values_do_not_change_the_template_id() {
         let mut other = base();
         other["TaskTemplate"]["ContainerSpec"]["Privileges"] = json!({"CredentialSpec": null});
         other["TaskTemplate"]["ForceUpdate"] = json!(0);
@@ -561,7 +556,7 @@ mod tests {
     }
 
     #[test]
-    fn each_refusal_names_its_field() {
+    fn each_error_names_its_field() {
         let cases = [
             (json!({"Name":"-x"}), "DNS name"),
             (json!({"Name":"x"}), "container spec"),
@@ -589,7 +584,7 @@ mod tests {
     }
 
     #[test]
-    fn replicas_are_written_into_what_clients_read() {
+    fn with_replicas_sets_the_count_of_replicated_services() {
         assert_eq!(with_replicas(&base(), 7)["Mode"]["Replicated"]["Replicas"], 7);
         let global = json!({"Mode":{"Global":{}}});
         assert_eq!(with_replicas(&global, 7), global);

@@ -1,27 +1,27 @@
-//! What a service may do in each part of a cluster that is cut.
+//! The partition policy: how a service behaves during a network partition.
 
 use serde_json::Value;
 
-use super::{SpecError, at, wrong};
+use super::{SpecError, get_path, invalid};
 
-/// The label that chooses what a partition may do to a service.
+/// The label that selects a service's partition policy.
 pub const PARTITION_LABEL: &str = "shoal.partition";
 
-/// What may happen to a service while the cluster is cut in parts.
+/// A service's behaviour during a network partition.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Partition {
-    /// Every part serves it whole.
+    /// Every side runs all replicas.
     #[default]
     Available,
-    /// Only a part with more than half of the members starts anything anew.
+    /// Only a side with more than half of the members starts new replicas.
     Majority,
-    /// As `Majority`, and the smaller part stops its own after a fixed time.
+    /// Like `Majority`, and the minority side stops its replicas after a timeout.
     Fenced,
 }
 
 impl Partition {
-    /// As the label says it.
-    pub(crate) fn named(name: &str) -> Option<Self> {
+    /// Parses a value of the label.
+    pub(crate) fn from_name(name: &str) -> Option<Self> {
         match name {
             "" | "available" => Some(Self::Available),
             "majority" => Some(Self::Majority),
@@ -31,10 +31,11 @@ impl Partition {
     }
 }
 
-pub(super) fn asked(spec: &Value) -> Result<Partition, SpecError> {
-    let name = at(spec, &["Labels", PARTITION_LABEL]).and_then(Value::as_str).unwrap_or_default();
-    Partition::named(name).ok_or_else(|| {
-        wrong(format!(
+pub(super) fn parse(spec: &Value) -> Result<Partition, SpecError> {
+    let name =
+        get_path(spec, &["Labels", PARTITION_LABEL]).and_then(Value::as_str).unwrap_or_default();
+    Partition::from_name(name).ok_or_else(|| {
+        invalid(format!(
             "label {PARTITION_LABEL}: '{name}' is not one of available, majority, fenced"
         ))
     })

@@ -1,20 +1,20 @@
-//! The header that tells a replica who asked, where its address cannot be kept: HAProxy's PROXY protocol.
+//! HAProxy's PROXY protocol, which passes the client's address to a replica.
 //!
-//! A published port leads to replicas on any host, and an answer has to come back through the host that was asked, so a
-//! replica on another one sees that host instead of the client. A service that understands the PROXY protocol can ask
-//! for it by the label [`LABEL`]: each connection to its published TCP ports then begins with a header, whichever replica
-//! gets it, written by the node that was asked.
+//! A published port forwards to replicas on any host. Responses must return through the host that accepted the
+//! connection, so a replica on another host sees that host's address instead of the client's. A service can opt in to
+//! the PROXY protocol with [`LABEL`]. The accepting node then prefixes every connection to the service's published TCP
+//! ports with a header, whichever replica receives it.
 
 use std::net::{IpAddr, SocketAddr};
 
 use serde_json::Value;
 
-use crate::spec::{SpecError, at, wrong};
+use crate::spec::{SpecError, get_path, invalid};
 
-/// The label of a service that asks for the header.
+/// The service label that enables the PROXY protocol.
 pub const LABEL: &str = "shoal.ingress.proxy-protocol";
 
-/// Which form the header has.
+/// The version of the PROXY protocol header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProxyProtocol {
     /// A line of text.
@@ -23,9 +23,9 @@ pub enum ProxyProtocol {
     V2,
 }
 
-/// What version 2 begins with, so that nothing else is taken for it.
+/// The signature that starts a version 2 header.
 const SIGNATURE: [u8; 12] = *b"\r\n\r\n\0\r\nQUIT\n";
-/// Version 2, and "somebody is spoken for" (and not the proxy itself).
+/// Version 2 with the PROXY command, as opposed to LOCAL.
 const VERSION_AND_COMMAND: u8 = 0x21;
 /// A stream over IPv4 or IPv6.
 const TCP_V4: u8 = 0x11;
@@ -34,22 +34,22 @@ const TCP_V6: u8 = 0x21;
 /// Reads [`LABEL`].
 ///
 /// # Errors
-/// The label's value is none of its values.
-pub(crate) fn asked(spec: &Value) -> Result<Option<ProxyProtocol>, SpecError> {
-    match at(spec, &["Labels", LABEL]).and_then(Value::as_str) {
+/// Fails if the label has an unknown value.
+pub(crate) fn parse(spec: &Value) -> Result<Option<ProxyProtocol>, SpecError> {
+    match get_path(spec, &["Labels", LABEL]).and_then(Value::as_str) {
         None | Some("") => Ok(None),
         Some("v1") => Ok(Some(ProxyProtocol::V1)),
         Some("v2") => Ok(Some(ProxyProtocol::V2)),
-        Some(other) => Err(wrong(format!("label {LABEL}: '{other}' is not one of v1, v2"))),
+        Some(other) => Err(invalid(format!("label {LABEL}: '{other}' is not one of v1, v2"))),
     }
 }
 
 impl ProxyProtocol {
-    /// The header of a connection that `client` made to `asked`.
+    /// Returns the header for a connection from `client` to `server`.
     #[must_use]
-    pub fn header(self, client: SocketAddr, asked: SocketAddr) -> Vec<u8> {
-        // Both of one version: a socket for both may call an IPv4 address an IPv6 one.
-        let (from, to) = match (client.ip().to_canonical(), asked.ip().to_canonical()) {
+    pub fn header(self, client: SocketAddr, server: SocketAddr) -> Vec<u8> {
+        // Both addresses must be of one family. A dual-stack socket may report IPv4 addresses as IPv4-mapped IPv6.
+        let (from, to) = match (client.ip().to_canonical(), server.ip().to_canonical()) {
             (IpAddr::V4(from), IpAddr::V6(to)) => (IpAddr::V6(from.to_ipv6_mapped()), to.into()),
             (IpAddr::V6(from), IpAddr::V4(to)) => (from.into(), IpAddr::V6(to.to_ipv6_mapped())),
             same => same,
@@ -57,25 +57,25 @@ impl ProxyProtocol {
         match self {
             Self::V1 => {
                 let family = if from.is_ipv4() { "TCP4" } else { "TCP6" };
-                let (source, destination) = (client.port(), asked.port());
+                let (source, destination) = (client.port(), server.port());
                 format!("PROXY {family} {from} {to} {source} {destination}\r\n").into_bytes()
             }
             Self::V2 => {
-                let mut about = Vec::new();
+                let mut addresses = Vec::new();
                 for address in [from, to] {
                     match address {
-                        IpAddr::V4(v4) => about.extend(v4.octets()),
-                        IpAddr::V6(v6) => about.extend(v6.octets()),
+                        IpAddr::V4(v4) => addresses.extend(v4.octets()),
+                        IpAddr::V6(v6) => addresses.extend(v6.octets()),
                     }
                 }
-                about.extend(client.port().to_be_bytes());
-                about.extend(asked.port().to_be_bytes());
+                addresses.extend(client.port().to_be_bytes());
+                addresses.extend(server.port().to_be_bytes());
                 let family = if from.is_ipv4() { TCP_V4 } else { TCP_V6 };
                 let mut header = SIGNATURE.to_vec();
                 header.extend([VERSION_AND_COMMAND, family]);
                 // 12 or 36 bytes.
-                header.extend((about.len() as u16).to_be_bytes());
-                header.extend(about);
+                header.extend((addresses.len() as u16).to_be_bytes());
+                header.extend(addresses);
                 header
             }
         }
@@ -88,14 +88,14 @@ mod tests {
 
     use super::*;
 
-    fn header(version: ProxyProtocol, client: &str, asked: &str) -> Vec<u8> {
-        version.header(client.parse().unwrap(), asked.parse().unwrap())
+    fn header(version: ProxyProtocol, client: &str, server: &str) -> Vec<u8> {
+        version.header(client.parse().unwrap(), server.parse().unwrap())
     }
 
     #[test]
-    fn the_first_version_is_a_line() {
-        let line = |client: &str, asked: &str| {
-            String::from_utf8(header(ProxyProtocol::V1, client, asked)).unwrap()
+    fn v1_header_is_a_text_line() {
+        let line = |client: &str, server: &str| {
+            String::from_utf8(header(ProxyProtocol::V1, client, server)).unwrap()
         };
         assert_eq!(
             line("203.0.113.7:5000", "10.0.0.5:8080"),
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn the_second_version_is_laid_out_as_its_specification_says() {
+    fn v2_header_matches_the_specification() {
         let v4 = header(ProxyProtocol::V2, "1.2.3.4:258", "5.6.7.8:772");
         assert_eq!(v4[..12], *b"\x0D\x0A\x0D\x0A\x00\x0D\x0A\x51\x55\x49\x54\x0A");
         assert_eq!(v4[12..], [0x21, 0x11, 0, 12, 1, 2, 3, 4, 5, 6, 7, 8, 1, 2, 3, 4]);
@@ -123,10 +123,10 @@ mod tests {
 
     #[test]
     fn the_label_has_two_values() {
-        let of = |value: &str| asked(&json!({ "Labels": { LABEL: value } }));
+        let of = |value: &str| parse(&json!({ "Labels": { LABEL: value } }));
         assert_eq!(of("v1"), Ok(Some(ProxyProtocol::V1)));
         assert_eq!(of("v2"), Ok(Some(ProxyProtocol::V2)));
-        assert_eq!((of(""), asked(&json!({}))), (Ok(None), Ok(None)));
+        assert_eq!((of(""), parse(&json!({}))), (Ok(None), Ok(None)));
         assert!(of("v3").unwrap_err().to_string().contains("'v3' is not one of v1, v2"));
     }
 }

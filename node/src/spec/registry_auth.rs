@@ -1,28 +1,28 @@
-//! Credentials for a registry, as a client sent them with a service.
+//! The registry credentials that a client sent with a service.
 //!
-//! They are part of the service's record, beside the spec and not inside it: every node must be able to pull
-//! with them, and nobody is shown them. They are not part of the template either, so that new ones replace no
-//! task; what is started next uses them.
+//! They are stored in the service's record, so that every node can pull with them, but outside the spec, so that they
+//! are never shown. They are not part of the template either: new credentials replace no task, and apply to later
+//! starts.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// The largest credentials that are taken, in bytes. A token of an identity provider has a few thousand.
+/// Maximum size of the credentials, in bytes. An identity provider's token has a few thousand.
 pub const MAX_REGISTRY_AUTH_BYTES: usize = 64 * 1024;
 
-/// Docker's AuthConfig as JSON text. Says nothing of itself when it is formatted.
+/// Docker's AuthConfig as JSON text. Redacted in `Debug` output.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct RegistryAuth(String);
 
 impl RegistryAuth {
-    /// `None` for more than [`MAX_REGISTRY_AUTH_BYTES`].
+    /// Returns `None` if `json` exceeds [`MAX_REGISTRY_AUTH_BYTES`].
     pub fn new(json: String) -> Option<Self> {
         (json.len() <= MAX_REGISTRY_AUTH_BYTES).then_some(Self(json))
     }
 
-    /// The JSON itself: for the engine only.
+    /// Returns the raw JSON. Pass it only to the engine.
     pub fn reveal(&self) -> &str {
         &self.0
     }
@@ -34,14 +34,14 @@ impl fmt::Debug for RegistryAuth {
     }
 }
 
-/// What an update does about the credentials, as Docker's `registryAuthFrom` and the header say.
+/// How an update changes the credentials, according to Docker's `registryAuthFrom` and the auth header.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum AuthChange {
-    /// Those that there are.
+    /// Keep the current credentials.
     #[default]
     Keep,
-    /// Those that belong to the spec before this one.
+    /// Use the credentials of the previous spec.
     FromPrevious,
-    /// These, or none.
+    /// Replace or clear the credentials.
     Set(Option<RegistryAuth>),
 }

@@ -1,20 +1,20 @@
-//! Between which numbers a service's replicas follow its load: labels of the service.
+//! Parses a service's autoscaling labels.
 //!
-//! `shoal.scale` is enough. The labels of the autoscalers that people run beside Swarm mean the same here.
+//! Only `shoal.scale` is required. The labels of common third-party Swarm autoscalers are accepted too.
 
 use membership::time::Millis;
 use serde_json::Value;
 
-use super::{MAX_REPLICAS, Mode, SpecError, at, wrong};
+use super::{MAX_REPLICAS, Mode, SpecError, get_path, invalid};
 
 pub const SCALE_LABEL: &str = "shoal.scale";
 const TARGET_LABEL: &str = "shoal.scale.target";
-const CALM_LABEL: &str = "shoal.scale.calm";
+const DELAY_LABEL: &str = "shoal.scale.calm";
 const WARMUP_LABEL: &str = "shoal.scale.warmup";
 const METRIC_LABEL: &str = "shoal.scale.metric";
 const PER_REPLICA_LABEL: &str = "shoal.scale.per-replica";
 pub(super) const LABELS: [&str; 6] =
-    [SCALE_LABEL, TARGET_LABEL, CALM_LABEL, WARMUP_LABEL, METRIC_LABEL, PER_REPLICA_LABEL];
+    [SCALE_LABEL, TARGET_LABEL, DELAY_LABEL, WARMUP_LABEL, METRIC_LABEL, PER_REPLICA_LABEL];
 
 /// The first protocol with the activity of replicas, with metrics other than CPU, and in which a count of 0 suspends scaling.
 pub(crate) const SINCE_METRICS: u16 = 10;
@@ -23,9 +23,9 @@ const MAX_WARMUP: Millis = Millis::from_secs(3_600);
 const MAX_PER_REPLICA: u64 = 1_000_000;
 
 const TARGET_PERCENT: u64 = 60;
-const CALM: Millis = Millis::from_secs(300);
-/// The shortest and the longest time for which less must have been enough.
-const CALM_BOUNDS: (Millis, Millis) = (Millis::from_secs(60), Millis::from_secs(86_400));
+const DEFAULT_SCALE_DOWN_DELAY: Millis = Millis::from_secs(300);
+/// Bounds on the scale-down delay.
+const DELAY_BOUNDS: (Millis, Millis) = (Millis::from_secs(60), Millis::from_secs(86_400));
 
 /// The quantity that decides the replica count.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,48 +40,53 @@ pub enum Metric {
     Queue,
 }
 
-/// What a service's labels say.
+/// A service's autoscaling settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Scale {
-    pub least: u32,
-    pub most: u32,
+pub struct AutoscaleSpec {
+    pub min: u32,
+    pub max: u32,
     pub metric: Metric,
     /// The target load of one replica, in the metric's unit.
-    pub each: u64,
+    pub target_load: u64,
     /// Its CPU limit, if it has one and the metric is CPU.
     pub limit: Option<u64>,
-    /// For so long fewer replicas must have been enough before there are fewer.
-    pub calm: Millis,
+    /// How long fewer replicas must have been sufficient before scaling down.
+    pub scale_down_delay: Millis,
     /// How long after becoming ready a replica's load is ignored, if the label sets it.
     pub warmup: Option<Millis>,
 }
 
-impl Scale {
-    pub fn within(&self, replicas: u32) -> u32 {
-        replicas.clamp(self.least, self.most)
+impl AutoscaleSpec {
+    pub fn clamp_replicas(&self, replicas: u32) -> u32 {
+        replicas.clamp(self.min, self.max)
     }
 
-    /// How many replicas a load is for, in the metric's unit.
+    /// Returns the replica count needed for `load`, which is in the metric's unit.
     pub fn needed(&self, load: u64) -> u32 {
-        self.within(u32::try_from(load.div_ceil(self.each)).unwrap_or(u32::MAX))
+        self.clamp_replicas(u32::try_from(load.div_ceil(self.target_load)).unwrap_or(u32::MAX))
     }
 }
 
 fn label<'s>(spec: &'s Value, name: &str) -> Option<&'s str> {
-    at(spec, &["Labels", name]).and_then(Value::as_str).map(str::trim)
+    get_path(spec, &["Labels", name]).and_then(Value::as_str).map(str::trim)
 }
 
-/// What the labels ask for; nothing where they do not, or ask for what only their own program could do.
-pub(super) fn asked(spec: &Value, task: &Value, mode: Mode) -> Result<Option<Scale>, SpecError> {
+/// Parses the autoscaling labels. Returns `None` if there are none, or if third-party labels request something
+/// unsupported.
+pub(super) fn parse(
+    spec: &Value,
+    task: &Value,
+    mode: Mode,
+) -> Result<Option<AutoscaleSpec>, SpecError> {
     let (range, target) = match label(spec, SCALE_LABEL).filter(|text| !text.is_empty()) {
         Some(_) if mode != Mode::Replicated => {
-            return Err(wrong(format!(
-                "label {SCALE_LABEL}: only replicated services have a number of replicas that can follow the load"
+            return Err(invalid(format!(
+                "label {SCALE_LABEL}: only replicated services can be autoscaled"
             )));
         }
         Some(text) => (range(text)?, label(spec, TARGET_LABEL)),
         None if mode != Mode::Replicated => return Ok(None),
-        None => match foreign(spec) {
+        None => match parse_third_party(spec) {
             Some(Ok((range, target))) => (range, target),
             _ => return Ok(None),
         },
@@ -91,40 +96,40 @@ pub(super) fn asked(spec: &Value, task: &Value, mode: Mode) -> Result<Option<Sca
         Some(text) => {
             let number = text.trim_end_matches('%').trim().parse().ok();
             number.filter(|n| (10..=95).contains(n)).ok_or_else(|| {
-                wrong(format!("label {TARGET_LABEL}: expected 10 to 95 percent, got '{text}'"))
+                invalid(format!("label {TARGET_LABEL}: expected 10 to 95 percent, got '{text}'"))
             })?
         }
     };
-    let calm = match label(spec, CALM_LABEL).filter(|text| !text.is_empty()) {
-        None => CALM,
-        Some(text) => span(text)
-            .filter(|span| (CALM_BOUNDS.0..=CALM_BOUNDS.1).contains(span))
+    let scale_down_delay = match label(spec, DELAY_LABEL).filter(|text| !text.is_empty()) {
+        None => DEFAULT_SCALE_DOWN_DELAY,
+        Some(text) => parse_duration(text)
+            .filter(|span| (DELAY_BOUNDS.0..=DELAY_BOUNDS.1).contains(span))
             .ok_or_else(|| {
-                wrong(format!(
-                    "label {CALM_LABEL}: expected a time from 1m to 24h, such as 5m, got '{text}'"
+                invalid(format!(
+                    "label {DELAY_LABEL}: expected a duration from 1m to 24h, such as 5m, got '{text}'"
                 ))
             })?,
     };
     let warmup = label(spec, WARMUP_LABEL).filter(|text| !text.is_empty()).map(|text| {
-        span(text).filter(|span| *span <= MAX_WARMUP).ok_or_else(|| {
-            wrong(format!(
-                "label {WARMUP_LABEL}: expected a time from 0s to 1h, such as 90s, got '{text}'"
+        parse_duration(text).filter(|span| *span <= MAX_WARMUP).ok_or_else(|| {
+            invalid(format!(
+                "label {WARMUP_LABEL}: expected a duration from 0s to 1h, such as 90s, got '{text}'"
             ))
         })
     });
     let metric = metric(spec)?;
     let resource = |of: &str, name: &str, unit: u64| {
-        let amount = at(task, &["Resources", of, name]).and_then(Value::as_u64);
+        let amount = get_path(task, &["Resources", of, name]).and_then(Value::as_u64);
         amount.map(|amount| amount / unit).filter(|amount| *amount > 0)
     };
     let allowed = |name, unit| {
         resource("Limits", name, unit).or_else(|| resource("Reservations", name, unit))
     };
-    let each = match metric {
+    let target_load = match metric {
         Metric::Cpu => allowed("NanoCPUs", 1_000_000).unwrap_or(1_000) * percent / 100,
         Metric::Memory => {
             let kib = allowed("MemoryBytes", 1_024).ok_or_else(|| {
-                wrong(format!(
+                invalid(format!(
                     "label {METRIC_LABEL}: scaling by memory needs a memory limit or reservation"
                 ))
             })?;
@@ -132,13 +137,13 @@ pub(super) fn asked(spec: &Value, task: &Value, mode: Mode) -> Result<Option<Sca
         }
         Metric::Reported | Metric::Queue => per_replica(spec)? * 1_000,
     };
-    Ok(Some(Scale {
-        least: range.0,
-        most: range.1,
+    Ok(Some(AutoscaleSpec {
+        min: range.0,
+        max: range.1,
         metric,
-        each: each.max(1),
+        target_load: target_load.max(1),
         limit: resource("Limits", "NanoCPUs", 1_000_000).filter(|_| metric == Metric::Cpu),
-        calm,
+        scale_down_delay,
         warmup: warmup.transpose()?,
     }))
 }
@@ -149,7 +154,7 @@ fn metric(spec: &Value) -> Result<Metric, SpecError> {
         "memory" => Ok(Metric::Memory),
         "reported" => Ok(Metric::Reported),
         "queue" => Ok(Metric::Queue),
-        other => Err(wrong(format!(
+        other => Err(invalid(format!(
             "label {METRIC_LABEL}: expected cpu, memory, reported or queue, got '{other}'"
         ))),
     }
@@ -158,7 +163,7 @@ fn metric(spec: &Value) -> Result<Metric, SpecError> {
 fn per_replica(spec: &Value) -> Result<u64, SpecError> {
     let text = label(spec, PER_REPLICA_LABEL).unwrap_or_default();
     text.parse().ok().filter(|load| (1..=MAX_PER_REPLICA).contains(load)).ok_or_else(|| {
-        wrong(format!(
+        invalid(format!(
             "label {PER_REPLICA_LABEL}: expected the reported load that one replica should handle, from 1 to {MAX_PER_REPLICA}, got '{text}'"
         ))
     })
@@ -166,24 +171,24 @@ fn per_replica(spec: &Value) -> Result<u64, SpecError> {
 
 fn range(text: &str) -> Result<(u32, u32), SpecError> {
     let number = |text: &str| text.trim().parse::<u32>().ok();
-    let found = text.split_once("..").and_then(|(least, most)| {
-        let most = most.strip_prefix('=').unwrap_or(most);
-        Some((number(least)?, number(most)?))
+    let found = text.split_once("..").and_then(|(min, max)| {
+        let max = max.strip_prefix('=').unwrap_or(max);
+        Some((number(min)?, number(max)?))
     });
     let why = match found {
-        None => "expected the least and the most replicas, such as 2..40".to_owned(),
+        None => "expected the minimum and maximum number of replicas, such as 2..40".to_owned(),
         Some((0, _)) => "the minimum is at least 1; to stop the service, scale it to 0".to_owned(),
-        Some((least, most)) if least > most => format!("{least} is more than {most}"),
-        Some((_, most)) if u64::from(most) > MAX_REPLICAS => {
-            format!("a service has {MAX_REPLICAS} replicas at most")
+        Some((min, max)) if min > max => format!("{min} is more than {max}"),
+        Some((_, max)) if u64::from(max) > MAX_REPLICAS => {
+            format!("a service can have at most {MAX_REPLICAS} replicas")
         }
         Some(range) => return Ok(range),
     };
-    Err(wrong(format!("label {SCALE_LABEL}: {why}, got '{text}'")))
+    Err(invalid(format!("label {SCALE_LABEL}: {why}, got '{text}'")))
 }
 
-/// `90s`, `5m`, `1h`.
-pub fn span(text: &str) -> Option<Millis> {
+/// Parses a duration such as `90s`, `5m` or `1h`.
+pub fn parse_duration(text: &str) -> Option<Millis> {
     let unit = text.chars().last()?;
     let number: u64 = text.strip_suffix(unit)?.trim().parse().ok()?;
     let secs = match unit {
@@ -195,10 +200,10 @@ pub fn span(text: &str) -> Option<Millis> {
     secs.checked_mul(1_000).map(Millis)
 }
 
-type Asked<'s> = ((u32, u32), Option<&'s str>);
+type ThirdPartySettings<'s> = ((u32, u32), Option<&'s str>);
 
-/// What the labels of another autoscaler ask for, or why it cannot be had here. `None`: there are none.
-fn foreign(spec: &Value) -> Option<Result<Asked<'_>, String>> {
+/// Parses a third-party autoscaler's labels. Returns `None` if there are none, and an error if they are unsupported.
+fn parse_third_party(spec: &Value) -> Option<Result<ThirdPartySettings<'_>, String>> {
     let on = |name| label(spec, name).is_some_and(|text| text.eq_ignore_ascii_case("true"));
     let prefix = if on("swarm.autoscaler") || on("swarm.autoscaler.enabled") {
         "swarm.autoscaler"
@@ -212,28 +217,28 @@ fn foreign(spec: &Value) -> Option<Result<Asked<'_>, String>> {
     let metric = of(["metric", "metric"]).filter(|metric| !metric.eq_ignore_ascii_case("cpu"));
     if let Some(metric) = metric {
         return Some(Err(format!(
-            "the labels {prefix} ask for replicas by '{metric}', which shoal does not read from them: their number stays as it is. Use {SCALE_LABEL}=2..40 and {METRIC_LABEL}"
+            "the {prefix} labels scale by '{metric}', which shoal does not support in these labels: the service is not autoscaled. Use {SCALE_LABEL}=2..40 and {METRIC_LABEL}"
         )));
     }
     let number = |text: &str| text.parse::<u32>().ok().filter(|n| *n > 0);
-    let least = of(["min", "minimum"]).and_then(number).unwrap_or(1);
-    let Some(most) = of(["max", "maximum"]).and_then(number) else {
+    let min = of(["min", "minimum"]).and_then(number).unwrap_or(1);
+    let Some(max) = of(["max", "maximum"]).and_then(number) else {
         return Some(Err(format!(
-            "the labels {prefix} name no greatest number of replicas, so it stays as it is: add {prefix}.max"
+            "the {prefix} labels set no maximum number of replicas, so the service is not autoscaled: add {prefix}.max"
         )));
     };
-    if least > most {
+    if min > max {
         return Some(Err(format!(
-            "the labels {prefix} ask for {least} replicas at least and {most} at most: their number stays as it is"
+            "the {prefix} labels set a minimum of {min} replicas and a maximum of {max}: the service is not autoscaled"
         )));
     }
     let target = of(["target", "target"]).filter(|text| {
         text.trim_end_matches('%').parse().is_ok_and(|n: u64| (10..=95).contains(&n))
     });
-    Some(Ok(((least, most), target)))
+    Some(Ok(((min, max), target)))
 }
 
-/// What somebody should know who expects labels to work that do nothing.
+/// Returns a warning if the spec has autoscaling labels that have no effect.
 pub fn warning(spec: &Value) -> Option<String> {
     if label(spec, SCALE_LABEL).is_some_and(|text| !text.is_empty()) {
         let is_reported = matches!(metric(spec), Ok(Metric::Reported | Metric::Queue));
@@ -241,7 +246,7 @@ pub fn warning(spec: &Value) -> Option<String> {
         return label(spec, unused)
             .map(|_| format!("label {unused} has no effect with this {METRIC_LABEL}"));
     }
-    match foreign(spec) {
+    match parse_third_party(spec) {
         Some(Ok(_)) => None,
         Some(Err(text)) => Some(text),
         None => {
@@ -264,9 +269,9 @@ mod tests {
 
     use super::*;
 
-    fn read(labels: Value, resources: Value) -> Result<Option<Scale>, SpecError> {
+    fn read(labels: Value, resources: Value) -> Result<Option<AutoscaleSpec>, SpecError> {
         let task = json!({ "Resources": resources });
-        asked(&json!({ "Labels": labels }), &task, Mode::Replicated)
+        parse(&json!({ "Labels": labels }), &task, Mode::Replicated)
     }
 
     #[test]
@@ -274,23 +279,29 @@ mod tests {
         let found = read(json!({ "shoal.scale": "2..40" }), Value::Null).unwrap().unwrap();
         assert_eq!(
             found,
-            Scale {
-                least: 2,
-                most: 40,
+            AutoscaleSpec {
+                min: 2,
+                max: 40,
                 metric: Metric::Cpu,
-                each: 600,
+                target_load: 600,
                 limit: None,
-                calm: CALM,
+                scale_down_delay: DEFAULT_SCALE_DOWN_DELAY,
                 warmup: None
             }
         );
-        assert_eq!((found.within(1), found.within(7), found.within(99)), (2, 7, 40));
+        assert_eq!(
+            (found.clamp_replicas(1), found.clamp_replicas(7), found.clamp_replicas(99)),
+            (2, 7, 40)
+        );
         assert_eq!(read(json!({}), Value::Null), Ok(None));
         let limits =
             json!({ "Limits": { "NanoCPUs": 500_000_000 }, "Reservations": { "NanoCPUs": 1 } });
         let labels = json!({ "shoal.scale": " 1 ..= 3 ", "shoal.scale.target": "80%", "shoal.scale.calm": "90s" });
         let found = read(labels, limits).unwrap().unwrap();
-        assert_eq!((found.each, found.limit, found.calm), (400, Some(500), Millis(90_000)));
+        assert_eq!(
+            (found.target_load, found.limit, found.scale_down_delay),
+            (400, Some(500), Millis(90_000))
+        );
     }
 
     #[test]
@@ -310,13 +321,13 @@ mod tests {
             ),
         ] {
             let found = read(labels, Value::Null).unwrap().unwrap();
-            assert_eq!((found.least, found.most), range);
+            assert_eq!((found.min, found.max), range);
         }
-        for (labels, says) in [
+        for (labels, expected) in [
             (json!({ "swarm.autoscaler": "true" }), "swarm.autoscaler.max"),
             (
                 json!({ "swarm.autoscaler": "true", "swarm.autoscaler.min": "5", "swarm.autoscaler.max": "3" }),
-                "5 replicas at least and 3 at most",
+                "a minimum of 5 replicas and a maximum of 3",
             ),
             (
                 json!({ "swarm.autoscaler": "true", "swarm.autoscaler.max": "5", "swarm.autoscaler.metric": "memory" }),
@@ -324,7 +335,7 @@ mod tests {
             ),
         ] {
             assert_eq!(read(labels.clone(), Value::Null), Ok(None));
-            assert!(warning(&json!({ "Labels": labels })).unwrap().contains(says));
+            assert!(warning(&json!({ "Labels": labels })).unwrap().contains(expected));
         }
         assert_eq!(warning(&json!({ "Labels": { "swarm.autoscaler": "false" } })), None);
         let alone = json!({ "Labels": { "shoal.scale.target": "70" } });
@@ -332,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_meant_is_refused_by_name() {
+    fn invalid_values_are_rejected_with_the_label_name() {
         for (label, text) in [
             ("shoal.scale", "many"),
             ("shoal.scale", "0..3"),
@@ -355,7 +366,7 @@ mod tests {
             );
         }
         let global =
-            asked(&json!({ "Labels": { "shoal.scale": "1..2" } }), &Value::Null, Mode::Global);
+            parse(&json!({ "Labels": { "shoal.scale": "1..2" } }), &Value::Null, Mode::Global);
         assert!(global.unwrap_err().to_string().contains("replicated"));
     }
 }

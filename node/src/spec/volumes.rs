@@ -6,19 +6,20 @@ use serde_json::{Value, json};
 
 use placement::Constraint;
 
-use super::{Mode, ServiceSpec, SpecError, at, template, wrong};
+use super::{Mode, ServiceSpec, SpecError, get_path, invalid, template};
 
-/// File systems that another machine serves: the local driver mounts them, and each host finds the same data.
+/// Network file systems. The local driver mounts them, so every host sees the same data.
 const SHARED: [&str; 7] = ["nfs", "nfs4", "cifs", "smb3", "ceph", "glusterfs", "9p"];
 
-/// On how many further hosts a volume's data is kept: a label of the volume, or of the service with the volume's name behind it.
+/// The label for a volume's number of standby copies. Set it on the volume, or on the service with the volume's name as
+/// a suffix.
 pub const COPIES: &str = "shoal.copies";
-/// More copies than this cost more than they save.
-const MOST_COPIES: u32 = 8;
+/// Maximum number of standby copies. More would cost more than they protect.
+const MAX_COPIES: u32 = 8;
 
 /// The replicated volumes of a service. They are replicated and moved as one group.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Following {
+pub struct VolumeReplication {
     /// The sources of the mounts, sorted and never empty. Each may be a template over the service and the slot.
     pub names: Vec<String>,
     /// The number of standby copies: the largest that any of the volumes asks for.
@@ -27,7 +28,7 @@ pub struct Following {
     service: Value,
 }
 
-impl Following {
+impl VolumeReplication {
     pub(crate) fn new(spec: &Value, names: Vec<String>, copies: u32) -> Self {
         Self { names, copies, service: json!({ "Name": spec["Name"], "Labels": spec["Labels"] }) }
     }
@@ -49,24 +50,24 @@ impl Following {
         Ok(self.volumes(slot)?.into_iter().next().unwrap_or_default())
     }
 
-    /// The volume that the mount source `name` stands for in a slot.
+    /// Expands the mount source `name` into the volume name for a slot.
     pub(crate) fn expand(&self, name: &str, slot: u32) -> Result<String, SpecError> {
         // Names are expanded at every lease renewal, and most need no template engine.
         let simple = name.replace("{{.Task.Slot}}", &slot.to_string());
         if !simple.contains("{{") {
             return Ok(simple);
         }
-        let words = json!({ "Service": self.service, "Task": { "Slot": slot.to_string() } });
-        template::expand(name, &words).map_err(|error| {
-            wrong(format!(
-                "volume '{name}': the name of a replicated volume can be made of .Service.Name, .Service.Labels and .Task.Slot alone: {error}"
+        let context = json!({ "Service": self.service, "Task": { "Slot": slot.to_string() } });
+        template::expand(name, &context).map_err(|error| {
+            invalid(format!(
+                "volume '{name}': the name of a replicated volume can use only .Service.Name, .Service.Labels and .Task.Slot: {error}"
             ))
         })
     }
 }
 
 pub(crate) fn volume_mounts(task: &Value) -> impl Iterator<Item = &Value> {
-    let mounts = at(task, &["ContainerSpec", "Mounts"]).and_then(Value::as_array);
+    let mounts = get_path(task, &["ContainerSpec", "Mounts"]).and_then(Value::as_array);
     mounts.into_iter().flatten().filter(|mount| mount["Type"] == "volume")
 }
 
@@ -76,47 +77,49 @@ pub(crate) fn is_writable(task: &Value, source: &str) -> bool {
 }
 
 /// The volumes that the spec labels as replicated, if any.
-pub(crate) fn following(
+pub(crate) fn parse_replication(
     spec: &Value,
     task: &Value,
     mode: Mode,
-) -> Result<Option<Following>, SpecError> {
-    let (mut names, mut most) = (BTreeSet::new(), 0);
+) -> Result<Option<VolumeReplication>, SpecError> {
+    let (mut names, mut max) = (BTreeSet::new(), 0);
     for mount in volume_mounts(task) {
         let name = mount["Source"].as_str().unwrap_or_default();
         let of_service = spec["Labels"].get(format!("{COPIES}.{name}"));
         let labels = [mount["VolumeOptions"]["Labels"].get(COPIES), of_service];
-        let Some(asked) = labels.into_iter().flatten().find(|it| !it.is_null()) else { continue };
-        let copies = asked.as_str().and_then(|text| text.trim().parse::<u32>().ok());
-        let Some(copies) = copies.filter(|copies| *copies <= MOST_COPIES) else {
-            return Err(wrong(format!(
-                "label {COPIES} of volume '{name}': expected a number from 0 to {MOST_COPIES}, got {asked}"
+        let Some(value) = labels.into_iter().flatten().find(|it| !it.is_null()) else { continue };
+        let copies = value.as_str().and_then(|text| text.trim().parse::<u32>().ok());
+        let Some(copies) = copies.filter(|copies| *copies <= MAX_COPIES) else {
+            return Err(invalid(format!(
+                "label {COPIES} of volume '{name}': expected a number from 0 to {MAX_COPIES}, got {value}"
             )));
         };
         if name.is_empty() {
-            return Err(wrong(format!("label {COPIES}: an anonymous volume cannot be replicated")));
+            return Err(invalid(format!(
+                "label {COPIES}: an anonymous volume cannot be replicated"
+            )));
         }
         if copies == 0 {
             continue;
         }
         if mode.is_global() {
-            return Err(wrong(format!(
+            return Err(invalid(format!(
                 "label {COPIES} of volume '{name}': a global service runs on every host, and a replicated volume is on one host at a time. Use mode replicated or replicated-job"
             )));
         }
-        if !left_behind(task).iter().any(|local| local == name) {
-            return Err(wrong(format!(
+        if !local_volumes(task).iter().any(|local| local == name) {
+            return Err(invalid(format!(
                 "label {COPIES} of volume '{name}': only plain volumes of the local driver can be replicated, and this volume uses another driver, a network file system or tmpfs. Remove the label"
             )));
         }
         names.insert(name.to_owned());
-        most = most.max(copies);
+        max = max.max(copies);
     }
-    Ok((!names.is_empty()).then(|| Following::new(spec, names.into_iter().collect(), most)))
+    Ok((!names.is_empty()).then(|| VolumeReplication::new(spec, names.into_iter().collect(), max)))
 }
 
-/// The named volumes of a task's template that exist on each host anew.
-pub(crate) fn left_behind(task: &Value) -> Vec<String> {
+/// Returns the named volumes of a task template whose data is local to each host.
+pub(crate) fn local_volumes(task: &Value) -> Vec<String> {
     let mounts = volume_mounts(task);
     let stays = |mount: &&Value| {
         let driver = &mount["VolumeOptions"]["DriverConfig"];
@@ -133,7 +136,7 @@ pub(crate) fn left_behind(task: &Value) -> Vec<String> {
     names
 }
 
-/// The engine's plugins that a task needs, as placement names them. What every engine has is none.
+/// Returns the engine plugins that a task needs, in placement's format. The built-in driver is omitted.
 pub(crate) fn plugins(task: &Value) -> BTreeSet<String> {
     let mounts = volume_mounts(task);
     let drivers =
@@ -144,19 +147,20 @@ pub(crate) fn plugins(task: &Value) -> BTreeSet<String> {
 
 impl ServiceSpec {
     fn is_replicated(&self, name: &String) -> bool {
-        self.follows.as_ref().is_some_and(|follows| follows.names.contains(name))
+        self.replication.as_ref().is_some_and(|replication| replication.names.contains(name))
     }
 
     /// Whether rebalancing may move a replica: it must find the data of all its named volumes on the new host.
-    pub fn moves_for_evenness(&self) -> bool {
-        let has_copies = self.follows.as_ref().is_some_and(|follows| follows.copies > 0);
-        let goes_along = |name: &String| has_copies && self.is_replicated(name);
-        !self.runs_once() && self.left_behind.iter().all(goes_along)
+    pub fn may_rebalance(&self) -> bool {
+        let has_copies =
+            self.replication.as_ref().is_some_and(|replication| replication.copies > 0);
+        let is_movable = |name: &String| has_copies && self.is_replicated(name);
+        !self.runs_once() && self.local_volumes.iter().all(is_movable)
     }
 
     /// The named volumes that stay on their host when a replica moves.
     pub(crate) fn plain_volumes(&self) -> Vec<&str> {
-        let plain = self.left_behind.iter().filter(|name| !self.is_replicated(name));
+        let plain = self.local_volumes.iter().filter(|name| !self.is_replicated(name));
         plain.map(String::as_str).collect()
     }
 
@@ -164,14 +168,14 @@ impl ServiceSpec {
     ///
     /// # Errors
     /// Names the volume and the remedy.
-    pub(crate) fn check_following(&self, task: &Value) -> Result<(), SpecError> {
-        let Some(follows) = &self.follows else { return Ok(()) };
-        let most = self.scale.map_or(self.replicas, |range| range.most.max(self.replicas));
-        for name in &follows.names {
-            let is_common = follows.expand(name, 1)? == follows.expand(name, 2)?;
-            if most > 1 && is_common && self.mode == Mode::Replicated && is_writable(task, name) {
-                return Err(wrong(format!(
-                    "{most} replicas cannot write one replicated volume '{name}': give each its own with source={name}-{{{{.Task.Slot}}}}"
+    pub(crate) fn check_single_writer(&self, task: &Value) -> Result<(), SpecError> {
+        let Some(replication) = &self.replication else { return Ok(()) };
+        let max = self.scale.map_or(self.replicas, |range| range.max.max(self.replicas));
+        for name in &replication.names {
+            let is_common = replication.expand(name, 1)? == replication.expand(name, 2)?;
+            if max > 1 && is_common && self.mode == Mode::Replicated && is_writable(task, name) {
+                return Err(invalid(format!(
+                    "{max} replicas cannot write one replicated volume '{name}': give each its own with source={name}-{{{{.Task.Slot}}}}"
                 )));
             }
         }
@@ -193,7 +197,7 @@ impl ServiceSpec {
             source.as_str().map(str::to_owned).filter(|name| self.is_replicated(name))
         };
         sources.find_map(replicated).map_or(Ok(()), |name| {
-            Err(wrong(format!(
+            Err(invalid(format!(
                 "label {COPIES} of volume '{name}': a volume with mount options cannot be replicated, because the engine mounts it only while a container uses it. Remove the options (driver_opts) or the label"
             )))
         })
@@ -206,7 +210,7 @@ impl ServiceSpec {
         let names = self.plain_volumes().join(", ");
         (!stays && !names.is_empty()).then(|| {
             format!(
-                "the data of volume {names} stays on the host where it is written: a replica that starts on another host finds an empty volume. volume-label={COPIES}=1 makes it follow, --constraint node.hostname==NAME keeps the replica there"
+                "the data of volume {names} stays on the host where it is written: a replica that starts on another host finds an empty volume. volume-label={COPIES}=1 replicates it, --constraint node.hostname==NAME keeps the replica there"
             )
         })
     }
@@ -217,7 +221,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_lies_on_one_host_alone_is_left_behind() {
+    fn only_host_local_volumes_are_listed() {
         let mount = |source: &str, driver: Value| json!({ "Type": "volume", "Source": source, "VolumeOptions": { "DriverConfig": driver } });
         let task = json!({ "ContainerSpec": { "Mounts": [
             mount("db", Value::Null),
@@ -229,13 +233,13 @@ mod tests {
             mount("memory", json!({ "Options": { "type": "tmpfs" } })),
             { "Type": "bind", "Source": "/etc" },
         ] } });
-        assert_eq!(left_behind(&task), ["app", "db"]);
-        assert!(left_behind(&json!({})).is_empty());
+        assert_eq!(local_volumes(&task), ["app", "db"]);
+        assert!(local_volumes(&json!({})).is_empty());
         assert_eq!(plugins(&task), ["Volume/rexray/ebs".to_owned()].into());
     }
 
     #[test]
-    fn one_volume_of_each_replica_can_follow() {
+    fn each_replica_needs_its_own_replicated_volume() {
         let parsed = |replicas: u32, source: &str, more: Value| {
             let mount = json!({ "Type": "volume", "Source": source, "Target": "/d", "VolumeOptions": { "Labels": { COPIES: "2" } } });
             let spec = json!({
@@ -243,17 +247,20 @@ mod tests {
                 "TaskTemplate": { "ContainerSpec": { "Mounts": [mount] } },
             });
             let parsed = ServiceSpec::parse(&spec)?;
-            parsed.check_following(&spec["TaskTemplate"]).map(|()| parsed)
+            parsed.check_single_writer(&spec["TaskTemplate"]).map(|()| parsed)
         };
         let spec = parsed(1, "data", Value::Null).unwrap();
         assert_eq!(spec.volume_warning(), None);
-        assert!(spec.moves_for_evenness());
-        let own = parsed(3, "{{.Service.Name}}-{{.Task.Slot}}", Value::Null).unwrap().follows;
+        assert!(spec.may_rebalance());
+        let own = parsed(3, "{{.Service.Name}}-{{.Task.Slot}}", Value::Null).unwrap().replication;
         assert_eq!(own.unwrap().of_slot(3), Ok("db-3".to_owned()));
         let why = |result: Result<ServiceSpec, SpecError>| result.unwrap_err().to_string();
         let shared = why(parsed(2, "data", Value::Null));
         assert!(shared.ends_with("with source=data-{{.Task.Slot}}"), "{shared}");
-        assert!(why(parsed(1, "{{.Node.Hostname}}", Value::Null)).contains(".Task.Slot alone"));
+        assert!(
+            why(parsed(1, "{{.Node.Hostname}}", Value::Null))
+                .contains("can use only .Service.Name")
+        );
         assert!(parsed(1, "data", json!({ "Order": "start-first" })).is_ok());
     }
 
@@ -271,9 +278,9 @@ mod tests {
         let mounts = [("wal", "1"), ("data-{{.Task.Slot}}", "2"), ("cache", "0")];
         let (spec, _) = with_mounts(mounts.map(|(name, copies)| labelled(name, copies)).into());
         assert_eq!(spec.plain_volumes(), ["cache"]);
-        let follows = spec.follows.unwrap();
-        assert_eq!(follows.volumes(1).unwrap(), ["data-1", "wal"]);
-        assert_eq!(follows.copies, 2);
+        let replication = spec.replication.unwrap();
+        assert_eq!(replication.volumes(1).unwrap(), ["data-1", "wal"]);
+        assert_eq!(replication.copies, 2);
     }
 
     #[test]
@@ -289,16 +296,16 @@ mod tests {
     }
 
     #[test]
-    fn who_may_lose_sight_of_data_is_told_when_the_service_is_made() {
+    fn unpinned_service_with_a_local_volume_gets_a_warning() {
         let spec = |mode: Value, constraints: Value| {
             let mount = json!({ "Type": "volume", "Source": "db", "Target": "/d" });
             let task = json!({ "ContainerSpec": { "Mounts": [mount] }, "Placement": { "Constraints": constraints } });
             ServiceSpec::parse(&json!({ "Name": "a", "Mode": mode, "TaskTemplate": task })).unwrap()
         };
         let free = spec(Value::Null, json!(["node.labels.disk==ssd", "node.hostname!=h1"]));
-        let said = free.volume_warning().unwrap();
-        assert!(said.starts_with("the data of volume db stays on the host"), "{said}");
-        assert!(!free.moves_for_evenness());
+        let warning = free.volume_warning().unwrap();
+        assert!(warning.starts_with("the data of volume db stays on the host"), "{warning}");
+        assert!(!free.may_rebalance());
         assert_eq!(spec(Value::Null, json!(["node.hostname == h1"])).volume_warning(), None);
         assert_eq!(spec(json!({ "Global": {} }), json!([])).volume_warning(), None);
     }

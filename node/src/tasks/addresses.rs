@@ -1,90 +1,93 @@
-//! What a task is given when it starts: an address on each of its networks, and whom it asks for names.
+//! Assigns a starting task an address on each of its networks, and its name servers.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::Ipv4Addr;
 
 use membership::id::NetworkId;
 
-use crate::io::network::engine::{ApartNetwork, EngineNetwork, TaskNetwork};
-use crate::tasks::start::Recipe;
+use crate::io::network::engine::{EngineLocalNetwork, EngineNetwork, TaskNetwork};
+use crate::tasks::start::TaskSpec;
 
-/// What a task gets.
+/// The network settings of a task.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Given {
+pub(crate) struct TaskNetworking {
     pub networks: Vec<TaskNetwork>,
-    /// Networks on which its engine gives it an address.
-    pub apart: Vec<ApartNetwork>,
-    /// Whom its containers ask for names, in this order; empty: as the engine has it.
+    /// Networks on which the engine assigns the address.
+    pub apart: Vec<EngineLocalNetwork>,
+    /// The task's name servers, in order. Empty means the engine's default.
     pub name_servers: Vec<Ipv4Addr>,
 }
 
-/// What one pass may give away.
+/// The addresses available to one pass.
 #[derive(Debug, Default)]
-pub(crate) struct Handout {
-    pub(crate) pools: BTreeMap<NetworkId, Result<Pool, String>>,
+pub(crate) struct AddressAllocator {
+    pub(crate) pools: BTreeMap<NetworkId, Result<AddressPool, String>>,
     pub(crate) ingress: Option<NetworkId>,
-    pub(crate) apart: BTreeMap<NetworkId, ApartNetwork>,
-    /// Why this node has no networks at all.
-    pub(crate) none: Option<String>,
+    pub(crate) apart: BTreeMap<NetworkId, EngineLocalNetwork>,
+    /// Set, with the reason, if this node does not support networks.
+    pub(crate) unsupported: Option<String>,
 }
 
 #[derive(Debug)]
-pub(crate) struct Pool {
+pub(crate) struct AddressPool {
     pub(crate) engine: EngineNetwork,
     pub(crate) free: VecDeque<Ipv4Addr>,
-    /// Why there will be no more than these.
-    pub(crate) all: Option<String>,
-    /// Another host's name server, for when this one's does not answer.
-    pub(crate) other: Option<Ipv4Addr>,
+    /// Set, with the reason, if no further addresses can be allocated.
+    pub(crate) exhausted: Option<String>,
+    /// Another host's name server, as a fallback for this host's.
+    pub(crate) fallback_dns: Option<Ipv4Addr>,
 }
 
-impl Handout {
-    /// Takes an address on each network that a task is on. `had`: what an earlier order for it said.
+impl AddressAllocator {
+    /// Allocates an address on each of a task's networks. `previous` holds the addresses of an earlier start request,
+    /// which are reused.
     ///
     /// # Errors
-    /// Why there is none, in words; nothing was taken then.
-    pub(crate) fn give(
+    /// Returns the reason if an address is unavailable. Nothing is allocated in that case.
+    pub(crate) fn allocate(
         &mut self,
-        recipe: &Recipe,
-        had: &[(NetworkId, Ipv4Addr)],
-    ) -> Result<Given, String> {
-        if recipe.networks.is_empty() && !recipe.published {
-            return Ok(Given::default());
+        task_spec: &TaskSpec,
+        previous: &[(NetworkId, Ipv4Addr)],
+    ) -> Result<TaskNetworking, String> {
+        if task_spec.networks.is_empty() && !task_spec.published {
+            return Ok(TaskNetworking::default());
         }
-        if let Some(why) = &self.none {
-            return Err(why.clone());
+        if let Some(reason) = &self.unsupported {
+            return Err(reason.clone());
         }
-        let ingress = self.ingress.filter(|_| recipe.published);
-        let apart = recipe.networks.iter().filter_map(|id| self.apart.get(id).cloned()).collect();
-        let ours = recipe.networks.iter().filter(|id| !self.apart.contains_key(id)).copied();
-        let wanted: Vec<NetworkId> = ours.chain(ingress).collect();
-        let before = |id: NetworkId| had.iter().find(|(had, _)| *had == id).map(|(_, a)| *a);
-        for id in &wanted {
+        let ingress = self.ingress.filter(|_| task_spec.published);
+        let apart =
+            task_spec.networks.iter().filter_map(|id| self.apart.get(id).cloned()).collect();
+        let managed = task_spec.networks.iter().filter(|id| !self.apart.contains_key(id)).copied();
+        let required: Vec<NetworkId> = managed.chain(ingress).collect();
+        let previous_on =
+            |id: NetworkId| previous.iter().find(|(had, _)| *had == id).map(|(_, a)| *a);
+        for id in &required {
             match self.pools.get(id) {
-                Some(Ok(pool)) if before(*id).is_none() && pool.free.is_empty() => {
-                    return Err(pool.all.clone().unwrap_or_else(|| {
+                Some(Ok(pool)) if previous_on(*id).is_none() && pool.free.is_empty() => {
+                    return Err(pool.exhausted.clone().unwrap_or_else(|| {
                         let name = &pool.engine.name;
                         format!(
-                            "network {name} has no free address on this node yet: it takes more"
+                            "network {name} has no free address on this node yet: more are being allocated"
                         )
                     }));
                 }
                 Some(Ok(_)) => {}
-                Some(Err(why)) => return Err(why.clone()),
+                Some(Err(reason)) => return Err(reason.clone()),
                 None => return Err(format!("network {id} not found")),
             }
         }
-        let mut given = Given { apart, ..Given::default() };
-        for id in wanted {
+        let mut networking = TaskNetworking { apart, ..TaskNetworking::default() };
+        for id in required {
             let Some(Ok(pool)) = self.pools.get_mut(&id) else { continue };
-            let Some(address) = before(id).or_else(|| pool.free.pop_front()) else { continue };
-            // Names are those of the first network; the one for published ports has none.
-            if given.name_servers.is_empty() && Some(id) != self.ingress {
-                given.name_servers =
-                    std::iter::once(pool.engine.gateway).chain(pool.other).collect();
+            let Some(address) = previous_on(id).or_else(|| pool.free.pop_front()) else { continue };
+            // Use the name servers of the first network. The ingress network has none.
+            if networking.name_servers.is_empty() && Some(id) != self.ingress {
+                networking.name_servers =
+                    std::iter::once(pool.engine.gateway).chain(pool.fallback_dns).collect();
             }
-            given.networks.push(TaskNetwork { network: pool.engine.clone(), address });
+            networking.networks.push(TaskNetwork { network: pool.engine.clone(), address });
         }
-        Ok(given)
+        Ok(networking)
     }
 }

@@ -1,11 +1,10 @@
-//! Containers that are found and that no present attempt stands for: after a restart of shoal, when an
-//! engine answers again, by the slow resync. What is wanted is adopted, the rest is sent off.
+//! Handles containers that belong to no current attempt. They are found after a restart of shoal, when the engine comes
+//! back, or by the periodic resync. Desired containers are adopted, and the rest are stopped.
 //!
-//! A list is also what doubts are settled by. A stop that was decided while the engine was away is
-//! decided again from what the list shows, for what it was decided for may have passed: a better twin
-//! that was ready then may be gone. (In foca each delayed event carries the evidence that it is still
-//! valid, runtime.rs; here the evidence is looked at anew.) What the engine has begun to stop is marked
-//! as such on the container itself and is never taken back.
+//! A listing also resolves uncertainty. A stop that was decided while the engine was unavailable is re-evaluated
+//! against the listing, because its reason may no longer hold: the better replica that was ready then may be gone. (In
+//! foca each delayed event carries the evidence that it is still valid, see its runtime.rs; here the evidence is
+//! re-examined.) A container that the engine has begun to stop is marked as such and is never re-adopted.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -15,35 +14,35 @@ use membership::member::EngineState;
 use membership::time::{Instant, Now};
 
 use crate::desired::services::{Service, Services};
-use crate::io::runtime::{ContainerHealth, ContainerState, Found};
-use crate::slot::{Place, TaskState, TaskStatus};
+use crate::io::runtime::{ContainerHealth, ContainerState, ObservedContainer};
+use crate::slot::{SlotId, TaskState, TaskStatus};
 use crate::tasks::Tasks;
 use crate::tasks::containers::grace_of;
-use crate::tasks::own_slot::{KeptContainer, OwnSlot, Run, Stage, Stopping};
-use crate::tasks::start::Recipe;
+use crate::tasks::own_slot::{OwnSlot, RetainedContainer, Stage, StoppingTask, TaskRun};
+use crate::tasks::start::TaskSpec;
 
 impl Tasks {
-    /// The engine answers (again): everything may have changed meanwhile.
-    pub(crate) fn engine_back(&mut self, at: Instant) {
+    /// Handles the engine becoming available. Any container may have changed in the meantime.
+    pub(crate) fn on_engine_available(&mut self, at: Instant) {
         self.engine = EngineState::Ok;
         for stopping in self.stopping.values_mut().filter(|l| l.is_waiting()) {
-            stopping.decide_again = true;
+            stopping.reevaluate = true;
         }
-        self.look_anew(at);
+        self.relist(at);
     }
 
-    /// Asks for everything there is, for what was heard so far may be old.
-    pub(crate) fn look_anew(&mut self, at: Instant) {
-        self.look_since = Some(at);
+    /// Requests a full listing, because the known state may be stale.
+    pub(crate) fn relist(&mut self, at: Instant) {
+        self.stale_since = Some(at);
         self.list(at);
     }
 
-    /// Everything of ours in the engine. `asked` is when the question was put: what began later may
-    /// be missing from the answer.
-    pub(crate) fn listed(
+    /// Handles a listing of all of this node's containers. `requested_at` is when it was requested; containers started
+    /// later may be missing.
+    pub(crate) fn on_listed(
         &mut self,
-        asked: Instant,
-        mut found: Vec<Found>,
+        requested_at: Instant,
+        mut found: Vec<ObservedContainer>,
         services: &Services,
         now: Now,
     ) {
@@ -53,26 +52,29 @@ impl Tasks {
             .slots
             .values()
             .flat_map(OwnSlot::runs)
-            .filter(|run| matches!(run.stage, Stage::Warming | Stage::Ready) && run.since < asked)
-            .map(Run::id)
+            .filter(|run| {
+                matches!(run.stage, Stage::AwaitingHealth | Stage::Ready)
+                    && run.since < requested_at
+            })
+            .map(TaskRun::id)
             .filter(|task| !present.contains(task))
             .collect();
         for task in lost {
-            self.removed(task, services, now);
+            self.on_container_removed(task, services, now);
         }
         let vanished: Vec<TaskId> = self
             .stopping
             .iter()
-            .filter(|(task, stopping)| stopping.decide_again && !present.contains(task))
+            .filter(|(task, stopping)| stopping.reevaluate && !present.contains(task))
             .map(|(task, _)| *task)
             .collect();
         for task in vanished {
-            self.stopped(task, now.at);
+            self.on_stopped(task, now.at);
         }
-        // First what is known, so that a slot whose attempt has ended is seen to be empty. Of two running
-        // containers of one slot the one that serves is adopted, and of two that do the one that is wanted
-        // now: the other is most likely being stopped by an order of the process before this one. What is
-        // not healthy yet replaces nothing that is. Of those that ended the newest counts.
+        // Process known containers first, so that a slot whose attempt has ended is seen as empty. Of two running
+        // containers of one slot, adopt the healthy one, and of two healthy ones the one with the current template: the
+        // other is most likely being stopped on behalf of the previous process. A container that is not healthy yet
+        // never replaces a healthy one. Of exited containers, the newest counts.
         found.sort_by_key(|f| {
             let spec = services.get(f.service).and_then(Service::active);
             let current = spec.is_some_and(|spec| spec.template == f.template);
@@ -83,204 +85,225 @@ impl Tasks {
                     health: ContainerHealth::None | ContainerHealth::Healthy
                 }
             );
-            let known = self.place_of(f.task).is_some();
+            let known = self.slot_of(f.task).is_some();
             let serves = healthy && !f.stopping;
             Reverse((known, runs, serves, runs && current, f.epoch, f.created, f.task))
         });
         for found in &found {
-            let stopped_since = self.gone.get(&found.task).is_some_and(|gone| *gone >= asked);
+            let stopped_since =
+                self.gone.get(&found.task).is_some_and(|gone| *gone >= requested_at);
             if !stopped_since {
-                self.container(found, services, now);
+                self.on_container(found, services, now);
             }
         }
-        match self.look_since {
-            Some(since) if asked < since => self.list(now.at),
+        match self.stale_since {
+            Some(since) if requested_at < since => self.list(now.at),
             Some(_) => {
-                self.look_since = None;
-                let waiting = |own: &OwnSlot| own.next.as_ref().is_some_and(Run::is_ready);
-                let places: Vec<Place> = self
+                self.stale_since = None;
+                let waiting = |own: &OwnSlot| own.next.as_ref().is_some_and(TaskRun::is_ready);
+                let slot_ids: Vec<SlotId> = self
                     .slots
                     .iter()
                     .filter(|(_, h)| waiting(h))
-                    .map(|(place, _)| *place)
+                    .map(|(slot_id, _)| *slot_id)
                     .collect();
-                for place in places {
-                    self.settle_start_first(place, services, now);
+                for slot_id in slot_ids {
+                    self.complete_start_first(slot_id, services, now);
                 }
             }
             None => {}
         }
     }
 
-    /// A container with our labels that no present attempt stands for: left by an earlier process of
-    /// this node, or an ended one kept for its logs.
-    pub(crate) fn unknown(&mut self, found: &Found, services: &Services, now: Now) {
-        let place = Place { service: found.service, slot: found.slot };
-        if self.kept.get(&place).is_some_and(|kept| kept.task == found.task) {
+    /// Handles a container with this node's labels that belongs to no current attempt. It was left by an earlier
+    /// process, or has exited and is retained for its logs.
+    pub(crate) fn on_unknown_container(
+        &mut self,
+        found: &ObservedContainer,
+        services: &Services,
+        now: Now,
+    ) {
+        let slot_id = SlotId { service: found.service, slot: found.slot };
+        if self.retained.get(&slot_id).is_some_and(|kept| kept.task == found.task) {
             return;
         }
-        let wanted = services.get(found.service).filter(|s| s.active().is_some());
-        let taken = self.slots.get(&place).is_some_and(OwnSlot::is_taken);
-        // The work that is wanted now is done, and this is of the work before: no reason to begin either again.
-        let is_past = wanted.is_some_and(|service| {
+        let desired = services.get(found.service).filter(|s| s.active().is_some());
+        let taken = self.slots.get(&slot_id).is_some_and(OwnSlot::is_taken);
+        // The current template has completed and this container has an earlier one, so neither must run again.
+        let is_obsolete = desired.is_some_and(|service| {
             let outdated = service.active().is_some_and(|spec| spec.template != found.template);
-            outdated && service.finished.contains(place.slot)
+            outdated && service.finished.contains(slot_id.slot)
         });
-        match (wanted, found.state) {
+        match (desired, found.state) {
             (Some(service), ContainerState::Running { health })
                 if !taken
-                    && !is_past
+                    && !is_obsolete
                     && !found.stopping
                     && health != ContainerHealth::Unhealthy =>
             {
-                self.adopt(place, found, service, now);
-                self.runs(place, found, health, services, now);
-                // It has run for longer than this process has known it.
-                if let (Some(started), Some(run)) = (found.started, self.run_mut(place, found.task))
+                self.adopt(slot_id, found, service, now);
+                self.on_running(slot_id, found, health, services, now);
+                // The container started before this process found it.
+                if let (Some(started), Some(run)) =
+                    (found.started, self.run_mut(slot_id, found.task))
                 {
                     run.status.since = started;
                 }
             }
-            (Some(_), ContainerState::Running { .. }) if !taken && !is_past && found.stopping => {
-                self.restate(place, found, now);
-                self.send_off(place, found, services, now);
+            (Some(_), ContainerState::Running { .. })
+                if !taken && !is_obsolete && found.stopping =>
+            {
+                self.recover_claim(slot_id, found, now);
+                self.stop_leftover(slot_id, found, services, now);
             }
             (Some(service), ContainerState::Exited { code, out_of_memory })
-                if self.is_newest(place, found) =>
+                if self.is_newest(slot_id, found) =>
             {
                 if taken {
-                    self.raise_epoch(place, found);
-                    self.keep(place, kept_of(found));
+                    self.raise_epoch(slot_id, found);
+                    self.retain_container(slot_id, to_retained(found));
                     return;
                 }
-                if is_past {
-                    self.keep(place, kept_of(found));
+                if is_obsolete {
+                    self.retain_container(slot_id, to_retained(found));
                     return;
                 }
                 if let (Some(job), Ok(spec)) = (&service.job, &service.spec) {
                     if spec.template != found.template {
-                        self.tidy(found.task, found.container.clone());
+                        self.remove_container(found.task, found.container.clone());
                         return;
                     }
-                    if job.ended.contains(place.slot) {
-                        self.keep(place, kept_of(found));
+                    if job.ended.contains(slot_id.slot) {
+                        self.retain_container(slot_id, to_retained(found));
                         return;
                     }
                 }
-                self.adopt(place, found, service, now);
-                self.exited(place, found, code, out_of_memory, services, now);
-                // It ended while nobody looked (most likely with its host): that is no crash loop.
-                if let Some(own) = self.slots.get_mut(&place) {
+                self.adopt(slot_id, found, service, now);
+                self.on_exited(slot_id, found, code, out_of_memory, services, now);
+                // It exited unobserved, most likely with its host, so this is not a crash loop.
+                if let Some(own) = self.slots.get_mut(&slot_id) {
                     own.failures = 0;
                     own.not_before = now.at;
-                    own.restated = true;
+                    own.recovered = true;
                 }
             }
             (_, ContainerState::Exited { .. }) => {
-                self.raise_epoch(place, found);
-                self.tidy(found.task, found.container.clone());
+                self.raise_epoch(slot_id, found);
+                self.remove_container(found.task, found.container.clone());
             }
-            _ => self.send_off(place, found, services, now),
+            _ => self.stop_leftover(slot_id, found, services, now),
         }
     }
 
-    fn is_newest(&self, place: Place, found: &Found) -> bool {
+    fn is_newest(&self, slot_id: SlotId, found: &ObservedContainer) -> bool {
         let order = (found.epoch, found.created);
-        self.kept.get(&place).is_none_or(|kept| (kept.epoch, kept.created) < order)
+        self.retained.get(&slot_id).is_none_or(|kept| (kept.epoch, kept.created) < order)
     }
 
-    /// The slot was held under this epoch once: what is claimed now must not be older.
-    fn raise_epoch(&mut self, place: Place, found: &Found) {
-        if let Some(own) = self.slots.get_mut(&place).filter(|own| own.epoch < found.epoch) {
+    /// Raises the slot's epoch to the container's, because the current claim must not be older than an earlier one.
+    fn raise_epoch(&mut self, slot_id: SlotId, found: &ObservedContainer) {
+        if let Some(own) = self.slots.get_mut(&slot_id).filter(|own| own.epoch < found.epoch) {
             own.epoch = found.epoch;
-            self.changed.insert(place.service);
+            self.changed.insert(slot_id.service);
         }
     }
 
-    /// Takes a container over that an earlier process of this node started.
-    fn adopt(&mut self, place: Place, found: &Found, service: &Service, now: Now) {
-        let Some(mut recipe) = Recipe::of(service) else { return };
+    /// Adopts a container that an earlier process of this node started.
+    fn adopt(&mut self, slot_id: SlotId, found: &ObservedContainer, service: &Service, now: Now) {
+        let Some(mut task_spec) = TaskSpec::of(service) else { return };
         let current = service.active().filter(|spec| spec.template == found.template);
-        recipe.template = found.template;
+        task_spec.template = found.template;
         self.names.insert(service.id, service.name().to_owned());
-        self.hold(place, found.epoch, now.at, None);
-        let run = Run {
+        self.claim(slot_id, found.epoch, now.at, None);
+        let run = TaskRun {
             status: status_of(found, TaskState::Starting, "adopted", now),
-            recipe,
-            stage: Stage::Warming,
+            task_spec,
+            stage: Stage::AwaitingHealth,
             since: now.at,
             running_since: Some(now.at),
-            editions: None,
+            config_digests: None,
             refresh_at: now.at,
             addresses: found.addresses.clone(),
             remark: None,
             stop_grace: found.stop_grace.or(current.map(|spec| spec.stop_grace)),
         };
-        if let Some(own) = self.slots.get_mut(&place) {
+        if let Some(own) = self.slots.get_mut(&slot_id) {
             own.run = Some(run);
             own.waits_for.take_if(|task| *task == found.task);
         }
     }
 
-    /// An earlier process of this node was about to stop this, and may have been about to replace it: the
-    /// slot stays claimed, as not ready, and whoever has a better claim takes it.
-    fn restate(&mut self, place: Place, found: &Found, now: Now) {
-        self.hold(place, found.epoch, now.at, None);
-        if let Some(own) = self.slots.get_mut(&place) {
+    /// Recovers the claim for a container that an earlier process was stopping and may have been about to replace. The
+    /// slot stays claimed as not ready, so any better claim wins.
+    fn recover_claim(&mut self, slot_id: SlotId, found: &ObservedContainer, now: Now) {
+        self.claim(slot_id, found.epoch, now.at, None);
+        if let Some(own) = self.slots.get_mut(&slot_id) {
             own.last = Some(status_of(found, TaskState::Shutdown, "being stopped", now));
             own.waits_for = Some(found.task);
-            own.restated = true;
+            own.recovered = true;
         }
     }
 
-    /// A container that should not be there any more is stopped and removed.
-    pub(crate) fn send_off(&mut self, place: Place, found: &Found, services: &Services, now: Now) {
+    /// Stops and removes a container that should no longer exist.
+    pub(crate) fn stop_leftover(
+        &mut self,
+        slot_id: SlotId,
+        found: &ObservedContainer,
+        services: &Services,
+        now: Now,
+    ) {
         let status = status_of(found, TaskState::Shutdown, "left over", now);
-        let grace = found.stop_grace.unwrap_or_else(|| grace_of(services, place));
-        let stopping = Stopping::new(place, status, grace, now.at);
+        let grace = found.stop_grace.unwrap_or_else(|| grace_of(services, slot_id));
+        let stopping = StoppingTask::new(slot_id, status, grace, now.at);
         let (addresses, volumes) = (found.addresses.clone(), found.volumes.clone());
-        self.send_out(Stopping { addresses, volumes, ..stopping }, now.at);
-        self.changed.insert(place.service);
+        self.enqueue_stop(StoppingTask { addresses, volumes, ..stopping }, now.at);
+        self.changed.insert(slot_id.service);
     }
 
-    /// Whether a container of the slot may yet be taken back. It would come with the epoch on its label, which must not be
-    /// below that of the claim: a restart finds nothing but the label. So the slot is not claimed anew before.
-    pub(crate) fn is_undecided(&self, place: Place) -> bool {
-        self.stopping.values().any(|stopping| stopping.decide_again && stopping.place == place)
+    /// Whether a container of the slot may still be re-adopted. It would come with the epoch on its label, which must
+    /// not be lower than the claim's, because only the label survives a restart. The slot is therefore not claimed
+    /// again until this is decided.
+    pub(crate) fn has_undecided_stop(&self, slot_id: SlotId) -> bool {
+        self.stopping.values().any(|stopping| stopping.reevaluate && stopping.slot_id == slot_id)
     }
 
-    /// A stop that could not be carried out when it was decided. What still runs, was not begun to be
-    /// stopped, and fills a slot that has nothing else here, is taken back; the next pass decides about
-    /// it as about everything that is held. The rest is stopped now.
-    pub(crate) fn decide_again(&mut self, found: &Found, services: &Services, now: Now) {
+    /// Re-evaluates a stop that could not be executed when it was decided. The container is re-adopted if it is still
+    /// running, is not marked as stopping, and its slot has no other task here. The next pass then treats it like any
+    /// owned slot. Otherwise it is stopped now.
+    pub(crate) fn reevaluate_stop(
+        &mut self,
+        found: &ObservedContainer,
+        services: &Services,
+        now: Now,
+    ) {
         let Some(stopping) = self.stopping.get_mut(&found.task) else { return };
-        stopping.decide_again = false;
+        stopping.reevaluate = false;
         stopping.status.container.get_or_insert_with(|| found.container.clone());
-        let place = stopping.place;
-        let wanted = services.get(place.service).is_some_and(|s| s.active().is_some());
-        let taken = self.slots.get(&place).is_some_and(OwnSlot::is_taken);
+        let slot_id = stopping.slot_id;
+        let desired = services.get(slot_id.service).is_some_and(|s| s.active().is_some());
+        let taken = self.slots.get(&slot_id).is_some_and(OwnSlot::is_taken);
         let healthy = matches!(found.state, ContainerState::Running { health } if health != ContainerHealth::Unhealthy);
         let failed = self.gone.contains_key(&found.task);
-        if wanted && !taken && healthy && !failed && !found.stopping {
+        if desired && !taken && healthy && !failed && !found.stopping {
             self.stopping.remove(&found.task);
-            self.unknown(found, services, now);
+            self.on_unknown_container(found, services, now);
         } else {
-            self.push_stops(now.at);
+            self.issue_stops(now.at);
         }
     }
 
-    /// The engine does not answer. Whether that is news.
+    /// Marks the engine as unavailable. Returns whether it was available before.
     pub(crate) fn engine_lost(&mut self, reason: &str, now: Now) -> bool {
-        let news = self.engine_ok();
-        if news {
+        let changed = self.engine_ok();
+        if changed {
             self.engine = EngineState::Unavailable { since: now.wall, reason: reason.to_owned() };
         }
-        news
+        changed
     }
 }
 
-fn kept_of(found: &Found) -> KeptContainer {
-    KeptContainer {
+fn to_retained(found: &ObservedContainer) -> RetainedContainer {
+    RetainedContainer {
         task: found.task,
         template: found.template,
         container: found.container.clone(),
@@ -289,7 +312,7 @@ fn kept_of(found: &Found) -> KeptContainer {
     }
 }
 
-fn status_of(found: &Found, state: TaskState, message: &str, now: Now) -> TaskStatus {
+fn status_of(found: &ObservedContainer, state: TaskState, message: &str, now: Now) -> TaskStatus {
     TaskStatus {
         id: found.task,
         slot: found.slot,

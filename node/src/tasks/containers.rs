@@ -1,8 +1,8 @@
-//! What the runtime reports, brought to the slots this node holds: containers that started, turned
-//! healthy or unhealthy, died or vanished. (`adopt`: those that are found and that nobody here stands for.)
+//! Applies runtime reports to this node's slots: containers that started, became healthy or unhealthy, exited or
+//! disappeared. Containers that belong to no current attempt are handled in `adopt`.
 //!
-//! Everything here is level-triggered: a [`Found`] is the whole present state of one container, and
-//! hearing it twice changes nothing. The slow resync (`List`) passes through the same code as events.
+//! Everything here is level-triggered: a [`ObservedContainer`] is the complete current state of one container, and applying it
+//! twice changes nothing. The periodic resync (`List`) uses the same code as events.
 
 use std::collections::BTreeSet;
 
@@ -11,97 +11,115 @@ use membership::time::{Instant, Millis, Now};
 
 use crate::desired::services::{Service, Services};
 use crate::io::runtime::{
-    ActionId, ActionResult, ContainerHealth, ContainerState, Found, StartFailure,
+    ActionId, ActionResult, ContainerHealth, ContainerState, ObservedContainer, StartFailure,
 };
-use crate::slot::{Place, TaskState, short_text};
-use crate::spec::{Restart, RestartCondition};
-use crate::tasks::own_slot::{Run, Stage, Stopping};
-use crate::tasks::{Cause, Doing, End, Tasks};
+use crate::slot::{SlotId, TaskState, short_text};
+use crate::spec::{RestartCondition, RestartPolicy};
+use crate::tasks::own_slot::{Stage, StoppingTask, TaskRun};
+use crate::tasks::{ExitCause, PendingAction, TaskExit, Tasks};
 
-/// How long a stop that failed waits before it is tried again.
+/// Delay before a failed stop is retried.
 const STOP_RETRY: Millis = Millis(3_000);
 
-/// How long a task that ended is remembered, so that a list made before its end does not bring it back.
-const GONE_MEMORY: Millis = Millis(120_000);
+/// How long an ended task is remembered, so that a listing taken before it ended does not bring it back.
+const ENDED_TASK_TTL: Millis = Millis(120_000);
 
-/// The restart policy of a service that this node does not know (any more): nothing is restarted.
-pub(crate) const NO_RESTART: Restart =
-    Restart { condition: RestartCondition::Never, delay: None, max_attempts: 0, window: None };
+/// The restart policy for an unknown or removed service: never restart.
+pub(crate) const NO_RESTART: RestartPolicy = RestartPolicy {
+    condition: RestartCondition::Never,
+    delay: None,
+    max_attempts: 0,
+    window: None,
+};
 
-pub(crate) fn restart_of(services: &Services, place: Place) -> Restart {
-    services.get(place.service).and_then(Service::active).map_or(NO_RESTART, |spec| spec.restart)
+pub(crate) fn restart_of(services: &Services, slot_id: SlotId) -> RestartPolicy {
+    services.get(slot_id.service).and_then(Service::active).map_or(NO_RESTART, |spec| spec.restart)
 }
 
 impl Tasks {
-    /// An action came back.
-    pub(crate) fn done(
+    /// Handles the result of a runtime action.
+    pub(crate) fn on_action_result(
         &mut self,
         id: ActionId,
         result: ActionResult,
         services: &Services,
         now: Now,
     ) {
-        let Some(doing) = self.doing.remove(&id) else { return };
-        match (doing, result) {
-            (Doing::Start(_, task), ActionResult::Started(found)) => {
-                self.started(task, &found, services, now);
+        let Some(action) = self.in_flight.remove(&id) else { return };
+        match (action, result) {
+            (PendingAction::Start(_, task), ActionResult::Started(found)) => {
+                self.on_started(task, &found, services, now);
             }
-            (Doing::Start(place, task), ActionResult::StartFailed { why, message }) => {
-                self.start_failed(place, task, why, &message, services, now);
+            (
+                PendingAction::Start(slot_id, task),
+                ActionResult::StartFailed { why: failure, message },
+            ) => {
+                self.start_failed(slot_id, task, failure, &message, services, now);
             }
-            (Doing::Prepare(place, task), ActionResult::Prepared) => {
-                self.prepared(place, task, id);
+            (PendingAction::Prepare(slot_id, task), ActionResult::Prepared) => {
+                self.on_prepared(slot_id, task, id);
             }
-            (Doing::Prepare(place, task), ActionResult::StartFailed { why, message }) => {
-                self.prepare_failed(place, task, why, message, services, now);
+            (
+                PendingAction::Prepare(slot_id, task),
+                ActionResult::StartFailed { why: failure, message },
+            ) => {
+                self.prepare_failed(slot_id, task, failure, message, services, now);
             }
-            (Doing::Prepare(place, task), other) => {
-                let text = format!("the runtime answered a fetch with {other:?}");
-                let why = StartFailure::EngineUnavailable;
-                self.prepare_failed(place, task, why, text, services, now);
+            (PendingAction::Prepare(slot_id, task), other) => {
+                let text = format!("unexpected runtime response to an image pull: {other:?}");
+                let failure = StartFailure::EngineUnavailable;
+                self.prepare_failed(slot_id, task, failure, text, services, now);
             }
-            (Doing::Stop(task), ActionResult::Stopped) => self.stopped(task, now.at),
-            (Doing::Stop(task), ActionResult::StopFailed { .. }) => self.stop_failed(task, now.at),
-            (Doing::List { asked }, ActionResult::Listed(found)) => {
-                self.listed(asked, found, services, now);
+            (PendingAction::Stop(task), ActionResult::Stopped) => self.on_stopped(task, now.at),
+            (PendingAction::Stop(task), ActionResult::StopFailed { .. }) => {
+                self.stop_failed(task, now.at)
             }
-            // Answered where the rest is known of networks.
-            (Doing::Networks, _) => {}
-            (Doing::Refresh { place, task, editions }, result) => {
+            (PendingAction::List { requested_at: asked }, ActionResult::Listed(found)) => {
+                self.on_listed(asked, found, services, now);
+            }
+            // Handled by the network module.
+            (PendingAction::Networks, _) => {}
+            (PendingAction::Refresh { slot_id, task, digests: editions }, result) => {
                 let failed = match &result {
                     ActionResult::Refreshed => None,
                     ActionResult::RefreshFailed { message } => Some(message.as_str()),
-                    _ => Some("the runtime answered something else"),
+                    _ => Some("unexpected runtime response"),
                 };
-                self.refreshed(place, task, editions, failed, now);
+                self.on_refreshed(slot_id, task, editions, failed, now);
             }
-            // What was tidied is gone or will be found again by the next resync.
-            (Doing::Tidy | Doing::List { .. }, _) => {}
-            (Doing::Start(place, task), other) => {
-                let text = format!("the runtime answered a start with {other:?}");
-                self.start_failed(place, task, StartFailure::DidNotStart, &text, services, now);
+            // A container that could not be removed is found again by the next resync.
+            (PendingAction::Remove | PendingAction::List { .. }, _) => {}
+            (PendingAction::Start(slot_id, task), other) => {
+                let text = format!("unexpected runtime response to a start: {other:?}");
+                self.start_failed(slot_id, task, StartFailure::DidNotStart, &text, services, now);
             }
-            (Doing::Stop(task), _) => self.stop_failed(task, now.at),
+            (PendingAction::Stop(task), _) => self.stop_failed(task, now.at),
         }
     }
 
-    fn started(&mut self, task: TaskId, found: &Found, services: &Services, now: Now) {
+    fn on_started(
+        &mut self,
+        task: TaskId,
+        found: &ObservedContainer,
+        services: &Services,
+        now: Now,
+    ) {
         if let Some(stopping) = self.stopping.get_mut(&task) {
-            // It was given up while it was being started.
+            // The task was cancelled while it was starting.
             stopping.starting = false;
             stopping.status.container = Some(found.container.clone());
             stopping.retry_at = now.at;
-            self.push_stops(now.at);
+            self.issue_stops(now.at);
             return;
         }
-        self.container(found, services, now);
+        self.on_container(found, services, now);
     }
 
     fn start_failed(
         &mut self,
-        place: Place,
+        slot_id: SlotId,
         task: TaskId,
-        why: StartFailure,
+        failure: StartFailure,
         message: &str,
         services: &Services,
         now: Now,
@@ -110,47 +128,49 @@ impl Tasks {
             // Nothing runs, but a container may have been created: the stop finds it by name.
             stopping.starting = false;
             stopping.retry_at = now.at;
-            self.push_stops(now.at);
+            self.issue_stops(now.at);
             return;
         }
-        // An engine that had been given up carried the first order out after all: the task runs, and
-        // only the repeated order failed (its name is taken, by itself).
-        let runs = |run: &mut Run| matches!(run.stage, Stage::Warming | Stage::Ready);
-        if self.run_mut(place, task).is_some_and(runs) {
+        // An engine that had timed out executed the first request after all. The task is running, and only the retry
+        // failed, because the task itself has the name.
+        let is_running =
+            |run: &mut TaskRun| matches!(run.stage, Stage::AwaitingHealth | Stage::Ready);
+        if self.run_mut(slot_id, task).is_some_and(is_running) {
             return;
         }
-        if why == StartFailure::EngineUnavailable {
-            // That says nothing about the task. Once more in a while: an engine may go on answering other questions.
-            if let Some(own) = self.slots.get_mut(&place) {
+        if failure == StartFailure::EngineUnavailable {
+            // This is not the task's fault. Retry after a delay, since the engine may still respond to other requests.
+            if let Some(own) = self.slots.get_mut(&slot_id) {
                 own.not_before = now.at + self.settings.restart_delay;
             }
-            if let Some(run) = self.run_mut(place, task) {
+            if let Some(run) = self.run_mut(slot_id, task) {
                 run.stage = Stage::Queued;
                 run.since = now.at;
-                run.set(TaskState::Assigned, "waiting for the container engine", now.wall);
+                run.set_state(TaskState::Assigned, "waiting for the container engine", now.wall);
                 run.status.error = Some(short_text(message));
             }
-            self.changed.insert(place.service);
+            self.changed.insert(slot_id.service);
             return;
         }
-        let state = match why {
+        let state = match failure {
             StartFailure::NoSuchImage | StartFailure::BadSpec => TaskState::Rejected,
             StartFailure::DidNotStart | StartFailure::EngineUnavailable => TaskState::Failed,
         };
-        let end = End { state, exit_code: None, text: message.to_owned(), cause: Cause::Failed };
-        self.ended(place, task, &end, restart_of(services, place), now);
+        let end =
+            TaskExit { state, exit_code: None, text: message.to_owned(), cause: ExitCause::Failed };
+        self.on_ended(slot_id, task, &end, restart_of(services, slot_id), now);
     }
 
-    pub(crate) fn stopped(&mut self, task: TaskId, at: Instant) {
+    pub(crate) fn on_stopped(&mut self, task: TaskId, at: Instant) {
         let Some(stopping) = self.stopping.remove(&task) else { return };
         self.gone.insert(task, at);
-        for (place, own) in self.slots.iter_mut() {
+        for (slot_id, own) in self.slots.iter_mut() {
             if own.waits_for == Some(task) {
                 own.waits_for = None;
-                self.changed.insert(place.service);
+                self.changed.insert(slot_id.service);
             }
         }
-        self.remember(stopping.place.service, stopping.status);
+        self.add_to_history(stopping.slot_id.service, stopping.status);
     }
 
     fn stop_failed(&mut self, task: TaskId, at: Instant) {
@@ -160,227 +180,244 @@ impl Tasks {
         }
     }
 
-    /// The present state of one container of ours.
-    pub(crate) fn container(&mut self, found: &Found, services: &Services, now: Now) {
-        self.pieces.note(found.task, &found.pieces);
+    /// Applies the current state of one of this node's containers.
+    pub(crate) fn on_container(
+        &mut self,
+        found: &ObservedContainer,
+        services: &Services,
+        now: Now,
+    ) {
+        self.resources.note(found.task, &found.generic_resources);
         if let Some(stopping) = self.stopping.get(&found.task) {
-            if stopping.decide_again {
-                self.decide_again(found, services, now);
+            if stopping.reevaluate {
+                self.reevaluate_stop(found, services, now);
             }
             return;
         }
         if self.gone.contains_key(&found.task) {
-            // An engine that was given up may carry a start out after the stop found nothing.
+            // An engine that had timed out may execute a start after the stop found nothing.
             if matches!(found.state, ContainerState::Running { .. }) {
-                let place = Place { service: found.service, slot: found.slot };
-                self.send_off(place, found, services, now);
+                let slot_id = SlotId { service: found.service, slot: found.slot };
+                self.stop_leftover(slot_id, found, services, now);
             }
             return;
         }
-        let Some(place) = self.place_of(found.task) else {
-            self.unknown(found, services, now);
+        let Some(slot_id) = self.slot_of(found.task) else {
+            self.on_unknown_container(found, services, now);
             return;
         };
         match found.state {
-            // A crash between create and start leaves this; while a start is under way it is normal.
+            // Normal during a start. Also left by a crash between create and start.
             ContainerState::Created => {}
-            ContainerState::Running { health } => self.runs(place, found, health, services, now),
+            ContainerState::Running { health } => {
+                self.on_running(slot_id, found, health, services, now)
+            }
             ContainerState::Paused => {}
             ContainerState::Exited { code, out_of_memory } => {
-                self.exited(place, found, code, out_of_memory, services, now);
+                self.on_exited(slot_id, found, code, out_of_memory, services, now);
             }
         }
     }
 
-    pub(crate) fn runs(
+    pub(crate) fn on_running(
         &mut self,
-        place: Place,
-        found: &Found,
+        slot_id: SlotId,
+        found: &ObservedContainer,
         health: ContainerHealth,
         services: &Services,
         now: Now,
     ) {
         if health == ContainerHealth::Unhealthy {
-            self.unhealthy(place, found, services, now);
+            self.on_unhealthy(slot_id, found, services, now);
             return;
         }
         let ready = health != ContainerHealth::Starting;
-        let Some(run) = self.run_mut(place, found.task) else { return };
-        if run.is_ahead() || matches!(run.stage, Stage::Starting(_)) {
+        let Some(run) = self.run_mut(slot_id, found.task) else { return };
+        if run.is_unstarted() || matches!(run.stage, Stage::Starting(_)) {
             run.since = now.at;
             run.running_since = Some(now.at);
         }
-        let stage = if ready || run.is_ready() { Stage::Ready } else { Stage::Warming };
-        let news = run.stage != stage || run.status.container.as_ref() != Some(&found.container);
+        let stage = if ready || run.is_ready() { Stage::Ready } else { Stage::AwaitingHealth };
+        let changed = run.stage != stage || run.status.container.as_ref() != Some(&found.container);
         run.stage = stage;
         run.status.container = Some(found.container.clone());
         run.status.pid = found.pid.or(run.status.pid);
         run.status.ports.clone_from(&found.ports);
         run.status.error.clone_from(&run.remark);
         if stage == Stage::Ready {
-            run.set(TaskState::Running, "started", now.wall);
+            run.set_state(TaskState::Running, "started", now.wall);
         } else {
-            run.set(TaskState::Starting, "waiting for its first healthy report", now.wall);
+            run.set_state(
+                TaskState::Starting,
+                "waiting for its first successful health check",
+                now.wall,
+            );
         }
-        if news {
+        if changed {
             let status = run.status.clone();
-            self.log(place, &status);
-            self.settle_start_first(place, services, now);
+            self.log(slot_id, &status);
+            self.complete_start_first(slot_id, services, now);
         }
     }
 
-    /// The new attempt of a start-first update is ready: it takes the old one's place.
-    pub(crate) fn settle_start_first(&mut self, place: Place, services: &Services, now: Now) {
-        // A node that stood still hears of what was ready then, and may not be any more.
-        if self.look_since.is_some() {
+    /// Replaces the old task once the new attempt of a start-first update is ready.
+    pub(crate) fn complete_start_first(&mut self, slot_id: SlotId, services: &Services, now: Now) {
+        // After a freeze, a report that the task is ready may be stale.
+        if self.stale_since.is_some() {
             return;
         }
-        let Some(own) = self.slots.get_mut(&place) else { return };
-        if !own.next.as_ref().is_some_and(Run::is_ready) {
+        let Some(own) = self.slots.get_mut(&slot_id) else { return };
+        if !own.next.as_ref().is_some_and(TaskRun::is_ready) {
             return;
         }
         own.failures = 0;
         let old = own.run.take();
         own.run = own.next.take();
         if let Some(old) = old {
-            let grace = grace_of(services, place);
-            self.stop_run(place, old, now, "replaced by a newer task", grace);
+            let grace = grace_of(services, slot_id);
+            self.stop_run(slot_id, old, now, "replaced by a newer task", grace);
         }
     }
 
-    fn unhealthy(&mut self, place: Place, found: &Found, services: &Services, now: Now) {
-        let Some(run) = self.run_mut(place, found.task) else { return };
+    fn on_unhealthy(
+        &mut self,
+        slot_id: SlotId,
+        found: &ObservedContainer,
+        services: &Services,
+        now: Now,
+    ) {
+        let Some(run) = self.run_mut(slot_id, found.task) else { return };
         run.status.container = None;
         let code = run.status.exit_code;
         let mut status = run.status.clone();
         let addresses = run.addresses.clone();
-        let end = End {
+        let end = TaskExit {
             state: TaskState::Failed,
             exit_code: code,
-            text: "task: unhealthy container: its health check failed as often in a row as the spec allows".to_owned(),
-            cause: Cause::Failed,
+            text: "task: unhealthy container: its health check reached the limit of consecutive failures".to_owned(),
+            cause: ExitCause::Failed,
         };
-        self.ended(place, found.task, &end, restart_of(services, place), now);
+        self.on_ended(slot_id, found.task, &end, restart_of(services, slot_id), now);
         status.container = Some(found.container.clone());
         status.state = TaskState::Failed;
         status.error = Some(end.text);
-        // Its port or volume may be what the next attempt needs.
-        if let Some(own) = self.slots.get_mut(&place)
+        // The next attempt may need its port or volume.
+        if let Some(own) = self.slots.get_mut(&slot_id)
             && own.run.is_none()
         {
             own.waits_for = Some(found.task);
         }
-        let stopping = Stopping::new(place, status, grace_of(services, place), now.at);
-        self.send_out(Stopping { addresses, ..stopping }, now.at);
+        let stopping = StoppingTask::new(slot_id, status, grace_of(services, slot_id), now.at);
+        self.enqueue_stop(StoppingTask { addresses, ..stopping }, now.at);
     }
 
-    pub(crate) fn exited(
+    pub(crate) fn on_exited(
         &mut self,
-        place: Place,
-        found: &Found,
+        slot_id: SlotId,
+        found: &ObservedContainer,
         code: i32,
         out_of_memory: bool,
         services: &Services,
         now: Now,
     ) {
-        if let Some(run) = self.run_mut(place, found.task) {
+        if let Some(run) = self.run_mut(slot_id, found.task) {
             run.status.container = Some(found.container.clone());
             run.running_since.get_or_insert(now.at);
         }
-        // A completion that was recorded before the engine went down stands.
+        // A completion that was recorded before the engine went down stays valid.
         let finished =
-            services.get(place.service).is_some_and(|it| it.finished.contains(place.slot));
+            services.get(slot_id.service).is_some_and(|it| it.finished.contains(slot_id.slot));
         let end = if (found.interrupted || found.stopping) && !finished {
-            let text = "stopped from outside, or by its engine or host going down".to_owned();
-            let (state, cause) = (TaskState::Shutdown, Cause::Interrupted);
-            End { state, exit_code: Some(code), text, cause }
+            let text = "stopped externally, or by a shutdown of its engine or host".to_owned();
+            let (state, cause) = (TaskState::Shutdown, ExitCause::Interrupted);
+            TaskExit { state, exit_code: Some(code), text, cause }
         } else {
             exit_end(code, out_of_memory)
         };
-        self.ended(place, found.task, &end, restart_of(services, place), now);
+        self.on_ended(slot_id, found.task, &end, restart_of(services, slot_id), now);
     }
 
-    /// A container of ours vanished: somebody removed it behind our back.
-    pub(crate) fn removed(&mut self, task: TaskId, services: &Services, now: Now) {
+    /// Handles a container that was removed externally.
+    pub(crate) fn on_container_removed(&mut self, task: TaskId, services: &Services, now: Now) {
         if self.stopping.contains_key(&task) {
             return;
         }
-        let Some(place) = self.place_of(task) else { return };
-        if let Some(run) = self.run_mut(place, task) {
-            if run.is_ahead() || matches!(run.stage, Stage::Starting(_)) {
+        let Some(slot_id) = self.slot_of(task) else { return };
+        if let Some(run) = self.run_mut(slot_id, task) {
+            if run.is_unstarted() || matches!(run.stage, Stage::Starting(_)) {
                 return;
             }
             run.status.container = None;
         }
-        let end = End {
+        let end = TaskExit {
             state: TaskState::Failed,
             exit_code: None,
-            text: "its container was removed from outside".to_owned(),
-            cause: Cause::Failed,
+            text: "its container was removed externally".to_owned(),
+            cause: ExitCause::Failed,
         };
-        self.ended(place, task, &end, restart_of(services, place), now);
+        self.on_ended(slot_id, task, &end, restart_of(services, slot_id), now);
     }
 
-    /// Forgets tasks that have been gone for so long that no late answer can speak of them.
+    /// Forgets tasks that ended so long ago that no late response can mention them.
     pub(crate) fn forget_gone(&mut self, at: Instant) {
-        self.take_pieces_back();
-        self.gone.retain(|_, since| at.since(*since) < GONE_MEMORY);
-        let own = self.slots.keys().map(|place| place.service);
-        let stopping = self.stopping.values().map(|stopping| stopping.place.service);
-        let spoken_of: BTreeSet<ServiceId> = own.chain(stopping).collect();
-        self.names.retain(|service, _| spoken_of.contains(service));
+        self.reclaim_generic();
+        self.gone.retain(|_, since| at.since(*since) < ENDED_TASK_TTL);
+        let own = self.slots.keys().map(|slot_id| slot_id.service);
+        let stopping = self.stopping.values().map(|stopping| stopping.slot_id.service);
+        let referenced: BTreeSet<ServiceId> = own.chain(stopping).collect();
+        self.names.retain(|service, _| referenced.contains(service));
     }
 
-    /// Attempts that neither start nor turn healthy in time count as failed.
+    /// Fails attempts that do not start or become healthy in time.
     pub(crate) fn expire_starts(&mut self, services: &Services, now: Now) {
-        if self.rests(now.at) {
+        if self.is_idle(now.at) {
             return;
         }
         let limit = self.settings.start_timeout;
-        let late: Vec<(Place, TaskId, bool)> = self
+        let late: Vec<(SlotId, TaskId, bool)> = self
             .slots
             .iter()
-            .flat_map(|(place, own)| own.runs().map(|run| (*place, run)))
-            .filter(|(_, r)| matches!(r.stage, Stage::Warming | Stage::Starting(_)))
+            .flat_map(|(slot_id, own)| own.runs().map(|run| (*slot_id, run)))
+            .filter(|(_, r)| matches!(r.stage, Stage::AwaitingHealth | Stage::Starting(_)))
             .filter(|(_, r)| now.at.since(r.since) >= limit)
-            .map(|(place, r)| (place, r.id(), matches!(r.stage, Stage::Starting(_))))
+            .map(|(slot_id, r)| (slot_id, r.id(), matches!(r.stage, Stage::Starting(_))))
             .collect();
-        for (place, task, starting) in late {
-            let Some(run) = self.run_mut(place, task) else { continue };
+        for (slot_id, task, starting) in late {
+            let Some(run) = self.run_mut(slot_id, task) else { continue };
             let (status, addresses) = (run.status.clone(), run.addresses.clone());
-            let what = if starting { "did not start" } else { "did not report healthy" };
-            let end = End {
+            let failure = if starting { "did not start" } else { "did not report healthy" };
+            let end = TaskExit {
                 state: TaskState::Failed,
                 exit_code: None,
-                text: format!("{what} within {limit}"),
-                cause: Cause::Failed,
+                text: format!("{failure} within {limit}"),
+                cause: ExitCause::Failed,
             };
             run.status.container = None;
-            self.ended(place, task, &end, restart_of(services, place), now);
-            let grace = grace_of(services, place);
-            let stopping = Stopping::new(place, status, grace, now.at);
-            let stopping = Stopping { starting, addresses, ..stopping };
-            self.send_out(stopping, now.at);
+            self.on_ended(slot_id, task, &end, restart_of(services, slot_id), now);
+            let grace = grace_of(services, slot_id);
+            let stopping = StoppingTask::new(slot_id, status, grace, now.at);
+            let stopping = StoppingTask { starting, addresses, ..stopping };
+            self.enqueue_stop(stopping, now.at);
         }
     }
 }
 
-pub(crate) fn grace_of(services: &Services, place: Place) -> Millis {
+pub(crate) fn grace_of(services: &Services, slot_id: SlotId) -> Millis {
     services
-        .get(place.service)
+        .get(slot_id.service)
         .and_then(|s| s.spec.as_ref().ok())
         .map_or(Millis(10_000), |spec| spec.stop_grace)
 }
 
-fn exit_end(code: i32, out_of_memory: bool) -> End {
+fn exit_end(code: i32, out_of_memory: bool) -> TaskExit {
     let text = match (code, out_of_memory) {
         (0, _) => String::new(),
         (code, false) => format!("task: non-zero exit ({code})"),
         (code, true) => format!("task: non-zero exit ({code}): out of memory"),
     };
     let (state, cause) = match code {
-        0 => (TaskState::Complete, Cause::Completed),
-        _ => (TaskState::Failed, Cause::Failed),
+        0 => (TaskState::Complete, ExitCause::Completed),
+        _ => (TaskState::Failed, ExitCause::Failed),
     };
-    End { state, exit_code: Some(code), text, cause }
+    TaskExit { state, exit_code: Some(code), text, cause }
 }

@@ -7,30 +7,30 @@ use membership::time::{Instant, Millis};
 
 use crate::desired::services::Service;
 use crate::node::Node;
-use crate::slot::{Phase, Place, Slot};
+use crate::slot::{Phase, Slot, SlotId};
 use crate::spec::RestartCondition;
-use crate::view::standing::is_wanted;
+use crate::view::occupancy::is_desired;
 
 const STACK_LABEL: &str = "com.docker.stack.namespace";
-/// The shortest pause between attempts that are not counted.
+/// Minimum delay between attempts that are not counted.
 const RETRY: Millis = Millis(5_000);
 
 fn stack_of(service: &Service) -> Option<&str> {
-    service.shown["Labels"][STACK_LABEL].as_str()
+    service.api_spec["Labels"][STACK_LABEL].as_str()
 }
 
 impl Node {
-    /// Gives back the restart attempts that were just spent while a database was waiting.
+    /// Refunds the restart attempts that were just spent while a database was waiting.
     pub(crate) fn refund_attempts(&mut self, at: Instant) {
-        for place in std::mem::take(&mut self.tasks.charged) {
-            let Some(service) = self.view.services().get(place.service) else { continue };
+        for slot_id in std::mem::take(&mut self.tasks.charged) {
+            let Some(service) = self.view.services().get(slot_id.service) else { continue };
             let condition = service.active().map(|spec| spec.restart.condition);
             if condition.is_none_or(|it| it == RestartCondition::Never)
                 || !self.has_waiting_database(service)
             {
                 continue;
             }
-            if let Some(own) = self.tasks.slots.get_mut(&place) {
+            if let Some(own) = self.tasks.slots.get_mut(&slot_id) {
                 own.failed_at.pop();
                 own.failures = own.failures.saturating_sub(1);
                 own.outcome = None;
@@ -44,16 +44,16 @@ impl Node {
         let others = self.view.services().iter().filter(|other| other.id != service.id);
         others.filter(|other| stack_of(other) == Some(stack)).any(|other| {
             let Some(spec) = other.active() else { return false };
-            let slots = other.tenures.keys().map(|index| Slot::Index(*index));
-            let mut wanted =
-                slots.filter(|slot| is_wanted(spec, *slot) && !other.finished.contains(*slot));
-            wanted.any(|slot| self.is_waiting(Place { service: other.id, slot }))
+            let slots = other.writer_terms.keys().map(|index| Slot::Index(*index));
+            let mut desired =
+                slots.filter(|slot| is_desired(spec, *slot) && !other.finished.contains(*slot));
+            desired.any(|slot| self.is_waiting(SlotId { service: other.id, slot }))
         })
     }
 
-    /// No live member runs the slot, and none has seen it fail.
-    fn is_waiting(&self, place: Place) -> bool {
-        let claims = self.view.claims().on(place).iter();
+    /// Whether no live member runs the slot and none has seen it fail.
+    fn is_waiting(&self, slot_id: SlotId) -> bool {
+        let claims = self.view.claims().on(slot_id).iter();
         let mut live = claims.filter(|(node, _)| self.view.members().holds_claims(*node));
         live.all(|(_, claim)| claim.phase == Phase::Starting && claim.failures == 0)
     }

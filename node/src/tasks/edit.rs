@@ -1,131 +1,139 @@
-//! What other rooms may change of a slot that this node claims. They read its fields, and write them only through this.
+//! The changes that other modules may make to an owned slot. They can read its fields, but write them only through this
+//! API.
 
 use membership::id::{ServiceId, TaskId};
 use membership::time::{Instant, Millis, Now};
 
-use crate::slot::{Place, TaskState, short_text};
+use crate::slot::{SlotId, TaskState, short_text};
 use crate::tasks::Tasks;
-use crate::tasks::own_slot::{Farewell, Run, Stage};
+use crate::tasks::own_slot::{LingeringClaim, Stage, TaskRun};
 
-/// A change that starts and stops nothing by itself.
+/// A change to an owned slot that does not itself start or stop anything.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Edit {
-    /// Its work is to be done anew.
+pub(crate) enum SlotEdit {
+    /// Clears the outcome so that the slot runs again.
     Reopen,
-    /// The attempt that was to follow is the present one.
+    /// Makes the replacement attempt the current one.
     PromoteNext,
-    /// The attempt that was to follow starts beside the present one.
+    /// Queues the replacement attempt to start next to the current one.
     QueueNext,
-    /// What failed was of another template: the next attempt may start from this time on.
+    /// Clears the failures of an earlier template. The next attempt may start at this time.
     ForgetFailures(Instant),
     Failures(u32),
     WaitUntil(Instant),
-    SettleUntil(Instant),
-    RelievesNobody,
-    Rescues(bool),
+    AwaitClaimsUntil(Instant),
+    ClearReplaces,
+    Evacuates(bool),
     HandOver,
-    /// The claim is this process's own, and not only read from a container.
-    ClaimedAnew,
-    /// A record says since then that the slot has ended.
+    /// Marks the claim as made by this process rather than recovered from a container.
+    Reclaimed,
+    /// Sets the time since which a record marks the slot as completed.
     Recorded(Instant),
-    /// Whether its volume is still to come, and what is to be said of the data in it.
+    /// Sets whether the slot is waiting for its volume, and a remark about the volume's data.
     Volume {
-        lacks: bool,
+        pending: bool,
         remark: Option<String>,
     },
 }
 
 impl Tasks {
-    pub(crate) fn edit(&mut self, place: Place, edit: Edit) {
-        let Some(own) = self.slots.get_mut(&place) else { return };
+    pub(crate) fn edit(&mut self, slot_id: SlotId, edit: SlotEdit) {
+        let Some(own) = self.slots.get_mut(&slot_id) else { return };
         match edit {
-            Edit::Reopen => (own.outcome, own.failures) = (None, 0),
-            Edit::PromoteNext => {
+            SlotEdit::Reopen => (own.outcome, own.failures) = (None, 0),
+            SlotEdit::PromoteNext => {
                 own.run = own.next.take().map(queued);
-                self.changed.insert(place.service);
+                self.changed.insert(slot_id.service);
             }
-            Edit::QueueNext => own.next = own.next.take().map(queued),
-            Edit::ForgetFailures(at) => {
+            SlotEdit::QueueNext => own.next = own.next.take().map(queued),
+            SlotEdit::ForgetFailures(at) => {
                 own.failures = 0;
                 own.failed_at.clear();
                 own.not_before = at;
             }
-            Edit::Failures(failures) => own.failures = failures,
-            Edit::WaitUntil(at) => own.not_before = at,
-            Edit::SettleUntil(at) => own.settles_at = Some(at),
-            Edit::RelievesNobody => own.relieves = None,
-            Edit::Rescues(rescues) => own.rescues = rescues,
-            Edit::HandOver => own.hands_over = true,
-            Edit::ClaimedAnew => own.restated = false,
-            Edit::Recorded(at) => own.recorded = Some(at),
-            Edit::Volume { lacks, remark } => {
-                own.lacks_volume = lacks;
-                for run in own.runs_mut().filter(|run| !run.waits_for_room()) {
+            SlotEdit::Failures(failures) => own.failures = failures,
+            SlotEdit::WaitUntil(at) => own.not_before = at,
+            SlotEdit::AwaitClaimsUntil(at) => own.await_claims_until = Some(at),
+            SlotEdit::ClearReplaces => own.replaces = None,
+            SlotEdit::Evacuates(evacuates) => own.evacuates = evacuates,
+            SlotEdit::HandOver => own.handing_over = true,
+            SlotEdit::Reclaimed => own.recovered = false,
+            SlotEdit::Recorded(at) => own.recorded = Some(at),
+            SlotEdit::Volume { pending, remark } => {
+                own.awaits_volume = pending;
+                for run in own.runs_mut().filter(|run| !run.waits_for_capacity()) {
                     run.remark.clone_from(&remark);
                 }
             }
         }
     }
 
-    /// Stops the present attempt and keeps the claim. No other starts before it is gone.
-    pub(crate) fn stop(&mut self, place: Place, now: Now, why: &str, grace: Millis) {
-        let Some(own) = self.slots.get_mut(&place) else { return };
+    /// Stops the current attempt and keeps the claim. No other attempt starts until it is gone.
+    pub(crate) fn stop(&mut self, slot_id: SlotId, now: Now, reason: &str, grace: Millis) {
+        let Some(own) = self.slots.get_mut(&slot_id) else { return };
         let Some(run) = own.run.take() else { return };
-        if !run.is_ahead() {
+        if !run.is_unstarted() {
             own.waits_for = Some(run.id());
             own.last = Some(run.status.clone());
         }
-        self.stop_run(place, run, now, why, grace);
+        self.stop_run(slot_id, run, now, reason, grace);
     }
 
-    pub(crate) fn stop_next(&mut self, place: Place, now: Now, why: &str, grace: Millis) {
-        if let Some(next) = self.slots.get_mut(&place).and_then(|own| own.next.take()) {
-            self.stop_run(place, next, now, why, grace);
+    pub(crate) fn stop_next(&mut self, slot_id: SlotId, now: Now, reason: &str, grace: Millis) {
+        if let Some(next) = self.slots.get_mut(&slot_id).and_then(|own| own.next.take()) {
+            self.stop_run(slot_id, next, now, reason, grace);
         }
     }
 
-    /// Says what an attempt waits for that has not been started.
-    pub(crate) fn wait_for(&mut self, place: Place, task: TaskId, what: &str, why: &str, now: Now) {
-        let Some(run) = self.run_mut(place, task) else { return };
-        if run.status.error.as_deref() != Some(why) {
-            run.set(TaskState::Assigned, what, now.wall);
-            run.status.error = Some(short_text(why));
-            self.changed.insert(place.service);
+    /// Sets the status of an attempt that has not started to say what it is waiting for.
+    pub(crate) fn wait_for(
+        &mut self,
+        slot_id: SlotId,
+        task: TaskId,
+        message: &str,
+        reason: &str,
+        now: Now,
+    ) {
+        let Some(run) = self.run_mut(slot_id, task) else { return };
+        if run.status.error.as_deref() != Some(reason) {
+            run.set_state(TaskState::Assigned, message, now.wall);
+            run.status.error = Some(short_text(reason));
+            self.changed.insert(slot_id.service);
         }
     }
 
-    /// Whether the update of what runs waits for this, which is said of it.
-    pub(crate) fn remark(&mut self, place: Place, text: &str, waits: bool) {
-        let Some(run) = self.slots.get_mut(&place).and_then(|own| own.run.as_mut()) else {
+    /// Sets or clears a remark on the running task that explains why its update is waiting.
+    pub(crate) fn remark(&mut self, slot_id: SlotId, text: &str, waits: bool) {
+        let Some(run) = self.slots.get_mut(&slot_id).and_then(|own| own.run.as_mut()) else {
             return;
         };
         if (run.remark.as_deref() == Some(text)) != waits {
             run.remark = waits.then(|| text.to_owned());
             run.status.error.clone_from(&run.remark);
-            self.changed.insert(place.service);
+            self.changed.insert(slot_id.service);
         }
     }
 
-    /// The present attempt of a slot.
-    pub(crate) fn run(&self, place: Place) -> Option<&Run> {
-        self.slots.get(&place)?.run.as_ref()
+    /// The current attempt of a slot.
+    pub(crate) fn run(&self, slot_id: SlotId) -> Option<&TaskRun> {
+        self.slots.get(&slot_id)?.run.as_ref()
     }
 
-    /// What follows from the slots is to be worked out again, for their service has changed.
-    pub(crate) fn touch(&mut self) {
-        self.slots.touch();
+    /// Invalidates the state derived from the slots, because their service has changed.
+    pub(crate) fn mark_dirty(&mut self) {
+        self.slots.mark_dirty();
     }
 
-    /// Goes on to speak of a slot that was let go of, or ceases to.
-    pub(crate) fn set_farewell(&mut self, place: Place, farewell: Option<Farewell>) {
-        match farewell {
-            Some(farewell) => self.farewells.insert(place, farewell),
-            None => self.farewells.remove(&place),
+    /// Sets or clears the lingering claim on a released slot.
+    pub(crate) fn set_lingering(&mut self, slot_id: SlotId, lingering: Option<LingeringClaim>) {
+        match lingering {
+            Some(lingering) => self.lingering.insert(slot_id, lingering),
+            None => self.lingering.remove(&slot_id),
         };
-        self.changed.insert(place.service);
+        self.changed.insert(slot_id.service);
     }
 
-    /// The others keep what this node tells of a removed service no longer than it does.
+    /// Drops the task history of a removed service, so that other nodes drop it too.
     pub(crate) fn forget_history(&mut self, service: ServiceId) {
         if self.history.remove(&service).is_some() {
             self.changed.insert(service);
@@ -133,7 +141,7 @@ impl Tasks {
     }
 }
 
-/// It waits for its turn, unless it has had it.
-fn queued(run: Run) -> Run {
-    Run { stage: if run.is_ahead() { Stage::Queued } else { run.stage }, ..run }
+/// Queues the attempt, unless it has already been started.
+fn queued(run: TaskRun) -> TaskRun {
+    TaskRun { stage: if run.is_unstarted() { Stage::Queued } else { run.stage }, ..run }
 }

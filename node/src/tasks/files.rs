@@ -1,18 +1,18 @@
-//! The files of a task, with the contents that the records have now.
+//! Collects a task's secret and config files with their current contents.
 
 use membership::id::AssetId;
 use serde_json::Value;
 
 use crate::desired::assets::Assets;
-use crate::spec::files::{AssetKind, Reference, SecretDriver, TaskFile, TaskFiles};
+use crate::spec::files::{AssetKind, FileReference, SecretDriver, TaskFile, TaskFiles};
 
 impl TaskFiles {
-    /// What the template asks for, with the contents as they are now.
+    /// Returns the files that the template references, with their current contents.
     ///
     /// # Errors
-    /// Which of it is not here (yet).
+    /// Names the secret or config that is not available on this node (yet).
     pub(crate) fn gather(template: &Value, assets: &Assets) -> Result<Vec<TaskFile>, String> {
-        let gather = |reference: Reference| {
+        let gather = |reference: FileReference| {
             let found = assets.get(reference.kind, reference.id);
             let asset = found.ok_or_else(|| {
                 format!("waiting for the {} {}", reference.kind.name(), reference.name)
@@ -32,17 +32,17 @@ impl TaskFiles {
                 signal: asset.signal.clone(),
             })
         };
-        Reference::all(template).map_err(|e| e.to_string())?.into_iter().map(gather).collect()
+        FileReference::all(template).map_err(|e| e.to_string())?.into_iter().map(gather).collect()
     }
 }
 
-/// Which contents of configs a task has: what is compared to see whether they have to be replaced.
-pub(crate) type Editions = Vec<(AssetId, u64)>;
+/// The content digests of a task's configs, compared to detect when the files must be replaced.
+pub(crate) type ConfigDigests = Vec<(AssetId, u64)>;
 
-/// The editions of those configs that have been replaced since they were created. A task without
-/// such a config has nothing to keep up with.
-pub(crate) fn editions(template: &Value, assets: &Assets) -> Editions {
-    let references = Reference::all(template).unwrap_or_default();
+/// The digests of the referenced configs that have been replaced since their creation. A task without such configs
+/// needs no refresh.
+pub(crate) fn config_digests(template: &Value, assets: &Assets) -> ConfigDigests {
+    let references = FileReference::all(template).unwrap_or_default();
     references
         .iter()
         .filter(|r| r.kind == AssetKind::Config)

@@ -1,5 +1,6 @@
-//! Which pieces of this host's generic resources each task gets. No two tasks have one piece at a time, also while one of them is
-//! being stopped. What a task has stands on its container, where the next process of this node finds it.
+//! Allocates this host's generic resources, such as GPUs, to tasks. Two tasks never share a unit, even while one of
+//! them is stopping. A task's allocation is stored in a container label, from which the next process of this node
+//! recovers it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,35 +9,36 @@ use placement::generic::{Amounts, Stock, pairs};
 use serde_json::Value;
 
 use crate::tasks::Tasks;
-use crate::tasks::own_slot::{OwnSlot, Run};
+use crate::tasks::own_slot::{OwnSlot, TaskRun};
 
-/// All texts are in the words of the host's label: `gpu=GPU-a licence=2`.
+/// Declared and allocated resources. All strings use the format of the host's label: `gpu=GPU-a licence=2`.
 #[derive(Debug, Default)]
-pub(super) struct Pieces {
+pub(super) struct GenericAllocator {
     declared: String,
-    given: BTreeMap<TaskId, String>,
+    allocated: BTreeMap<TaskId, String>,
 }
 
-impl Pieces {
-    pub(super) fn note(&mut self, task: TaskId, pieces: &str) {
-        if !pieces.is_empty() {
-            self.given.insert(task, pieces.to_owned());
+impl GenericAllocator {
+    pub(super) fn note(&mut self, task: TaskId, resources: &str) {
+        if !resources.is_empty() {
+            self.allocated.insert(task, resources.to_owned());
         }
     }
 
-    /// A start that is ordered again gets the same: the engine may have made its container at the first order.
-    fn give(&mut self, task: TaskId, wanted: &Amounts) -> Result<String, String> {
-        if let Some(pieces) = self.given.get(&task) {
-            return Ok(pieces.clone());
+    /// Allocates resources. A retried start gets the same ones, because the first request may have created the
+    /// container.
+    fn allocate(&mut self, task: TaskId, requested: &Amounts) -> Result<String, String> {
+        if let Some(resources) = self.allocated.get(&task) {
+            return Ok(resources.clone());
         }
-        let mut words = Vec::new();
-        for (kind, wanted) in wanted {
-            let given = self.given.values().flat_map(|pieces| pairs(pieces));
+        let mut entries = Vec::new();
+        for (kind, requested) in requested {
+            let allocated = self.allocated.values().flat_map(|resources| pairs(resources));
             let taken: Vec<&str> =
-                given.filter(|(of, _)| of == kind).map(|(_, value)| value).collect();
+                allocated.filter(|(of, _)| of == kind).map(|(_, value)| value).collect();
             let free = match Stock::of(&self.declared, kind) {
                 Stock::Counted(all) => {
-                    words.push(format!("{kind}={wanted}"));
+                    entries.push(format!("{kind}={requested}"));
                     taken
                         .iter()
                         .map(|count| count.parse().unwrap_or(1))
@@ -44,48 +46,55 @@ impl Pieces {
                 }
                 Stock::Named(mut names) => {
                     names.retain(|name| !taken.contains(name));
-                    words.extend(
-                        names.iter().zip(0..*wanted).map(|(name, _)| format!("{kind}={name}")),
+                    entries.extend(
+                        names.iter().zip(0..*requested).map(|(name, _)| format!("{kind}={name}")),
                     );
                     names.len() as u64
                 }
             };
-            if free < *wanted {
-                return Err(format!("{free} of {wanted} {kind} are free on this node"));
+            if free < *requested {
+                return Err(format!("{free} of {requested} {kind} are free on this node"));
             }
         }
-        let pieces = words.join(" ");
-        self.note(task, &pieces);
-        Ok(pieces)
+        let resources = entries.join(" ");
+        self.note(task, &resources);
+        Ok(resources)
     }
 }
 
 impl Tasks {
-    /// What this host has.
+    /// Sets the generic resources of this host.
     pub(crate) fn declare(&mut self, declared: &str) {
-        declared.clone_into(&mut self.pieces.declared);
+        declared.clone_into(&mut self.resources.declared);
     }
 
     /// # Errors
-    /// Other tasks still have what this one needs, in words.
-    pub(super) fn give_pieces(&mut self, task: TaskId, wanted: &Amounts) -> Result<String, String> {
-        if !wanted.is_empty() {
-            self.take_pieces_back();
+    /// Returns a message if other tasks still use the required resources.
+    pub(super) fn allocate_generic(
+        &mut self,
+        task: TaskId,
+        requested: &Amounts,
+    ) -> Result<String, String> {
+        if !requested.is_empty() {
+            self.reclaim_generic();
         }
-        self.pieces.give(task, wanted)
+        self.resources.allocate(task, requested)
     }
 
-    pub(super) fn take_pieces_back(&mut self) {
+    pub(super) fn reclaim_generic(&mut self) {
         let runs: BTreeSet<TaskId> =
-            self.slots.values().flat_map(OwnSlot::runs).map(Run::id).collect();
-        self.pieces.given.retain(|task, _| runs.contains(task) || self.stopping.contains_key(task));
+            self.slots.values().flat_map(OwnSlot::runs).map(TaskRun::id).collect();
+        self.resources
+            .allocated
+            .retain(|task, _| runs.contains(task) || self.stopping.contains_key(task));
     }
 }
 
-/// Tells a task what it has as Swarm does, which is where NVIDIA's runtime looks: `DOCKER_RESOURCE_GPU=GPU-a,GPU-b`.
-pub(super) fn tell(template: &mut Value, pieces: &str) {
+/// Passes the allocation to the task in the environment, as Swarm does and NVIDIA's runtime expects:
+/// `DOCKER_RESOURCE_GPU=GPU-a,GPU-b`.
+pub(super) fn add_to_env(template: &mut Value, resources: &str) {
     let mut kinds: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    for (kind, value) in pairs(pieces) {
+    for (kind, value) in pairs(resources) {
         kinds.entry(kind).or_default().push(value);
     }
     let Some(container) = template.get_mut("ContainerSpec").and_then(Value::as_object_mut) else {
@@ -103,16 +112,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_piece_is_given_twice_and_a_task_keeps_its_own() {
-        let mut pieces =
-            Pieces { declared: "gpu=a gpu=b gpu=c seat=3".to_owned(), ..Pieces::default() };
-        pieces.note(TaskId(9), "gpu=a");
-        let mut give =
-            |task, kind: &str, count| pieces.give(TaskId(task), &[(kind.to_owned(), count)].into());
-        assert_eq!(give(1, "gpu", 2).unwrap(), "gpu=b gpu=c");
-        assert_eq!(give(2, "gpu", 1).unwrap_err(), "0 of 1 gpu are free on this node");
-        assert_eq!(give(1, "gpu", 2).unwrap(), "gpu=b gpu=c");
-        assert_eq!(give(3, "seat", 2).unwrap(), "seat=2");
-        assert_eq!(give(4, "seat", 2).unwrap_err(), "1 of 2 seat are free on this node");
+    fn resources_are_never_shared_and_retries_get_the_same_ones() {
+        let mut resources = GenericAllocator {
+            declared: "gpu=a gpu=b gpu=c seat=3".to_owned(),
+            ..GenericAllocator::default()
+        };
+        resources.note(TaskId(9), "gpu=a");
+        let mut allocate = |task, kind: &str, count| {
+            resources.allocate(TaskId(task), &[(kind.to_owned(), count)].into())
+        };
+        assert_eq!(allocate(1, "gpu", 2).unwrap(), "gpu=b gpu=c");
+        assert_eq!(allocate(2, "gpu", 1).unwrap_err(), "0 of 1 gpu are free on this node");
+        assert_eq!(allocate(1, "gpu", 2).unwrap(), "gpu=b gpu=c");
+        assert_eq!(allocate(3, "seat", 2).unwrap(), "seat=2");
+        assert_eq!(allocate(4, "seat", 2).unwrap_err(), "1 of 2 seat are free on this node");
     }
 }

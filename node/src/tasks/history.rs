@@ -1,8 +1,8 @@
-//! How many tasks of a slot are told of: what `docker swarm update --task-history-limit` sets for the cluster.
+//! The task history per slot, limited cluster-wide by `docker swarm update --task-history-limit`.
 //!
-//! As in Swarm the task that a slot has now is one of them, and a negative limit means all: here all that fit
-//! the fact in which a node tells what ended. Each node keeps one ended task of a slot whatever the limit
-//! is, because a steward sees by it that an update fails.
+//! As in Swarm, the limit includes the slot's current task, and a negative limit means unlimited (here: as many as fit
+//! in the node's history fact). Each node keeps at least one ended task per slot regardless of the limit, because the
+//! coordinator uses it to detect a failing update.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,22 +17,22 @@ use crate::slot::{Slot, TaskState, TaskStatus};
 use crate::spec::ServiceSpec;
 use crate::tasks::Tasks;
 
-/// The most ended tasks of one service that one node tells of: its history has to fit one fact.
+/// Maximum number of ended tasks per service and node, so that the history fits in one fact.
 const HISTORY_PER_SERVICE: usize = 40;
 
 const CRASH_LOOP_WINDOW: Millis = Millis::from_secs(600);
 
-/// The cluster's limit; `None` where nobody has set one.
+/// The cluster's limit, or `None` if it is not set.
 fn limit(registers: &Registers) -> Option<usize> {
     let body = registers.get(&Key { kind: Kind::Cluster, id: 0 })?.body.as_deref()?;
     let spec: Value = serde_json::from_slice(body).ok()?;
-    let wanted = spec["Orchestration"]["TaskHistoryRetentionLimit"].as_i64()?;
-    Some(usize::try_from(wanted).unwrap_or(usize::MAX))
+    let configured = spec["Orchestration"]["TaskHistoryRetentionLimit"].as_i64()?;
+    Some(usize::try_from(configured).unwrap_or(usize::MAX))
 }
 
 impl Node {
-    /// How many of a service's tasks failed lately, if that amounts to a crash loop: at least two, and half as many as it has
-    /// replicas. Tasks of earlier specs do not count.
+    /// The number of a service's tasks that failed recently, if that amounts to a crash loop: at least two, and at
+    /// least half the number of replicas. Tasks of earlier specs do not count.
     pub(crate) fn repeated_failures(
         &self,
         id: ServiceId,
@@ -52,18 +52,18 @@ impl Node {
         (count >= 2 && count * 2 >= slots()).then_some(count)
     }
 
-    /// The cluster's settings were read, or changed.
+    /// Applies the history limit from the cluster settings.
     pub(crate) fn retention_changed(&mut self) {
         let limit = limit(self.view.registers()).unwrap_or(self.settings.history);
         if limit != self.tasks.retention {
-            self.tasks.retain(limit);
+            self.tasks.set_retention(limit);
         }
     }
 }
 
 impl Tasks {
-    /// Adds an ended task to the history, newest first, and drops what exceeds the limit of its slot.
-    pub(super) fn remember(&mut self, service: ServiceId, status: TaskStatus) {
+    /// Adds an ended task to the history, newest first, and drops the tasks that exceed the limit of their slot.
+    pub(super) fn add_to_history(&mut self, service: ServiceId, status: TaskStatus) {
         let limit = self.retention;
         let list = self.history.entry(service).or_default();
         list.retain(|old| old.id != status.id);
@@ -73,8 +73,8 @@ impl Tasks {
         self.changed.insert(service);
     }
 
-    /// From now on so many tasks of a slot are told of.
-    pub(crate) fn retain(&mut self, limit: usize) {
+    /// Sets the number of tasks kept per slot.
+    pub(crate) fn set_retention(&mut self, limit: usize) {
         self.retention = limit;
         for (service, list) in &mut self.history {
             let before = list.len();
@@ -86,7 +86,7 @@ impl Tasks {
     }
 }
 
-/// Drops what exceeds the limit of its slot, but for the newest.
+/// Drops the tasks that exceed the limit of their slot, but always keeps the newest.
 fn keep_newest(list: &mut Vec<TaskStatus>, limit: usize) {
     let mut seen: BTreeMap<Slot, usize> = BTreeMap::new();
     list.retain(|task| {
@@ -104,7 +104,7 @@ mod tests {
     use membership::record::Record;
     use serde_json::json;
 
-    fn with(spec: &Value) -> Option<usize> {
+    fn limit_of(spec: &Value) -> Option<usize> {
         let record = Record {
             cell: CellId(0),
             key: Key { kind: Kind::Cluster, id: 0 },
@@ -117,12 +117,12 @@ mod tests {
     }
 
     #[test]
-    fn the_limit_is_what_the_cluster_says_and_negative_means_all() {
+    fn limit_comes_from_the_cluster_spec_and_negative_is_unlimited() {
         let of = |limit: i64| json!({"Orchestration": {"TaskHistoryRetentionLimit": limit}});
-        assert_eq!(with(&of(2)), Some(2));
-        assert_eq!(with(&of(0)), Some(0));
-        assert_eq!(with(&of(-1)), Some(usize::MAX));
-        assert_eq!(with(&json!({"Name": "default"})), None);
+        assert_eq!(limit_of(&of(2)), Some(2));
+        assert_eq!(limit_of(&of(0)), Some(0));
+        assert_eq!(limit_of(&of(-1)), Some(usize::MAX));
+        assert_eq!(limit_of(&json!({"Name": "default"})), None);
         assert_eq!(limit(&Registers::load(CellId(0), Vec::new())), None);
     }
 }

@@ -1,15 +1,16 @@
-//! The slots this node holds and the containers it runs for them: the transitions.
+//! State transitions of the slots that this node owns and of their containers.
 //!
-//! `Tasks` knows nothing of other nodes. The reconciler tells it which slots to hold, refresh and
-//! release; the runtime tells it what became of containers; it answers with runtime actions and with
-//! the claims and history that the others shall know. A task is one attempt and is never restarted:
-//! when it ends, a new one fills the slot after a delay that grows with each failure in a row.
+//! `Tasks` knows nothing about other nodes. The reconciler tells it which slots to claim, refresh and release, and the
+//! runtime reports container states. It produces runtime actions, and the claims and history to publish. A task is one
+//! attempt and is never restarted: when it ends, a new task fills the slot after a delay that grows with each
+//! consecutive failure.
 
+mod accessors;
 pub(crate) mod addresses;
 pub(crate) mod adopt;
-mod asked;
 pub(crate) mod containers;
 mod dependencies;
+pub(crate) mod dirty;
 pub(crate) mod edit;
 pub(crate) mod files;
 mod generic;
@@ -20,7 +21,6 @@ pub(crate) mod prepare;
 pub(crate) mod refresh;
 pub(crate) mod restart;
 pub(crate) mod start;
-pub(crate) mod touched;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -34,42 +34,44 @@ use crate::desired::assets::Assets;
 use crate::desired::services::Service;
 use crate::io::runtime::{ActionId, RuntimeAction};
 use crate::settings::Settings;
-use crate::slot::{Epoch, Place, TaskState, TaskStatus, short_text};
-use crate::spec::Restart;
+use crate::slot::{Epoch, SlotId, TaskState, TaskStatus, short_text};
+use crate::spec::RestartPolicy;
 use crate::spec::files::TaskFiles;
-use crate::tasks::addresses::Handout;
+use crate::tasks::addresses::AddressAllocator;
 use crate::tasks::containers::NO_RESTART;
-use crate::tasks::files::{Editions, editions};
-use crate::tasks::own_slot::{Farewell, KeptContainer, OwnSlot, Run, Stage, Stopping};
+use crate::tasks::dirty::DirtyTracked;
+use crate::tasks::files::{ConfigDigests, config_digests};
+use crate::tasks::own_slot::{
+    LingeringClaim, OwnSlot, RetainedContainer, Stage, StoppingTask, TaskRun,
+};
 use crate::tasks::restart::decide_restart;
-use crate::tasks::start::{Recipe, Starter, start_task};
-use crate::tasks::touched::Touched;
+use crate::tasks::start::{NodeContext, TaskSpec, start_task};
 
-/// What an action in flight is about.
+/// The purpose of a runtime action in flight.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Doing {
-    Prepare(Place, TaskId),
-    Start(Place, TaskId),
+pub(crate) enum PendingAction {
+    Prepare(SlotId, TaskId),
+    Start(SlotId, TaskId),
     Stop(TaskId),
-    /// The engine's networks are looked at, and brought in step with what is wanted.
+    /// Lists the engine's networks and reconciles them with the desired ones.
     Networks,
-    /// The files of a running task are brought to these editions of its configs.
+    /// Updates the files of a running task to these config contents.
     Refresh {
-        place: Place,
+        slot_id: SlotId,
         task: TaskId,
-        editions: Editions,
+        digests: ConfigDigests,
     },
-    /// What an ended task left behind is removed; nobody waits for it.
-    Tidy,
+    /// Removes the container of an ended task. Nothing waits for the result.
+    Remove,
     List {
-        asked: Instant,
+        requested_at: Instant,
     },
 }
 
-/// A task that entered a new state, for the log.
+/// A task state change, for the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Change {
-    pub(crate) place: Place,
+pub(crate) struct TaskChange {
+    pub(crate) slot_id: SlotId,
     pub(crate) task: TaskId,
     pub(crate) state: TaskState,
     pub(crate) text: String,
@@ -77,181 +79,192 @@ pub(crate) struct Change {
 
 /// How an attempt ended.
 #[derive(Clone, Debug)]
-pub(crate) struct End {
+pub(crate) struct TaskExit {
     pub(crate) state: TaskState,
     pub(crate) exit_code: Option<i32>,
     pub(crate) text: String,
-    pub(crate) cause: Cause,
+    pub(crate) cause: ExitCause,
 }
 
-/// What an end means for the restart policy.
+/// How the restart policy treats an ended attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Cause {
+pub(crate) enum ExitCause {
     Completed,
-    /// A bad exit, a failed start, a failed health check or a removed container.
+    /// A non-zero exit, a failed start, a failed health check or a removed container.
     Failed,
-    /// Its engine or host went down, or it was stopped from outside. The policy does not apply.
+    /// The engine or host went down, or the task was stopped externally. The policy does not apply.
     Interrupted,
 }
 
 #[derive(Debug)]
 pub(crate) struct Tasks {
-    slots: Touched<BTreeMap<Place, OwnSlot>>,
-    stopping: Touched<BTreeMap<TaskId, Stopping>>,
-    /// When something of these two is due next, for as long as nobody touches them.
+    slots: DirtyTracked<BTreeMap<SlotId, OwnSlot>>,
+    stopping: DirtyTracked<BTreeMap<TaskId, StoppingTask>>,
+    /// The cached next deadline of `slots` and `stopping`, valid while neither is dirty.
     due: Option<Instant>,
-    /// Whether any attempt waits for its turn, for as long.
+    /// Whether any attempt is queued. Cached like `due`.
     queued: bool,
     history: BTreeMap<ServiceId, Vec<TaskStatus>>,
-    /// How many tasks of a slot are told of, with the one that it has now.
+    /// The number of tasks reported per slot, including the current one.
     retention: usize,
-    kept: BTreeMap<Place, KeptContainer>,
-    /// Slots that nobody is to run, of which the others may not have read that yet.
-    farewells: BTreeMap<Place, Farewell>,
-    /// Tasks that ended a short while ago, and when.
+    retained: BTreeMap<SlotId, RetainedContainer>,
+    /// Claims on removed slots, kept until the other nodes have the removal.
+    lingering: BTreeMap<SlotId, LingeringClaim>,
+    /// Recently ended tasks, with the time they ended.
     gone: BTreeMap<TaskId, Instant>,
-    doing: BTreeMap<ActionId, Doing>,
+    in_flight: BTreeMap<ActionId, PendingAction>,
     engine: EngineState,
-    /// What the services of the tasks here are called: a removed one is still spoken of for a while.
+    /// The names of the local tasks' services, kept for log messages after a service is removed.
     names: BTreeMap<ServiceId, String>,
-    /// What the engine was heard to say may be older than this: until it has listed everything anew,
-    /// nothing that serves is stopped for it.
-    look_since: Option<Instant>,
+    /// Engine reports may be stale until a listing requested after this time arrives. No ready task is stopped based on
+    /// them.
+    stale_since: Option<Instant>,
     /// The engine has listed its containers to this process at least once.
     has_listed: bool,
     /// Slots whose task failed since the last pass, in services with `max_attempts`.
-    charged: Vec<Place>,
+    charged: Vec<SlotId>,
     /// Services whose claims or history changed since the last publication.
     changed: BTreeSet<ServiceId>,
-    changes: Vec<Change>,
+    changes: Vec<TaskChange>,
     out: Vec<(ActionId, RuntimeAction)>,
     next_action: u64,
-    pieces: generic::Pieces,
+    resources: generic::GenericAllocator,
     settings: Settings,
-    starter: Starter,
+    local_node: NodeContext,
 }
 
 impl Tasks {
-    pub(crate) fn new(settings: Settings, starter: Starter) -> Self {
+    pub(crate) fn new(settings: Settings, local_node: NodeContext) -> Self {
         Self {
-            slots: Touched::default(),
-            stopping: Touched::default(),
+            slots: DirtyTracked::default(),
+            stopping: DirtyTracked::default(),
             due: None,
             queued: false,
             history: BTreeMap::new(),
             retention: settings.history,
-            kept: BTreeMap::new(),
-            farewells: BTreeMap::new(),
+            retained: BTreeMap::new(),
+            lingering: BTreeMap::new(),
             gone: BTreeMap::new(),
-            doing: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
             engine: EngineState::Ok,
             names: BTreeMap::new(),
-            look_since: None,
+            stale_since: None,
             has_listed: false,
             charged: Vec::new(),
             changed: BTreeSet::new(),
             changes: Vec::new(),
             out: Vec::new(),
             next_action: 0,
-            pieces: generic::Pieces::default(),
+            resources: generic::GenericAllocator::default(),
             settings,
-            starter,
+            local_node,
         }
     }
 
-    pub(crate) fn act(&mut self, doing: Doing, action: RuntimeAction) -> ActionId {
+    pub(crate) fn send_action(
+        &mut self,
+        pending: PendingAction,
+        action: RuntimeAction,
+    ) -> ActionId {
         self.next_action += 1;
         let id = ActionId(self.next_action);
-        self.doing.insert(id, doing);
+        self.in_flight.insert(id, pending);
         self.out.push((id, action));
         id
     }
 
     pub(crate) fn list(&mut self, at: Instant) {
-        if !self.doing.values().any(|d| matches!(d, Doing::List { .. })) {
-            self.act(Doing::List { asked: at }, RuntimeAction::List);
+        if !self.in_flight.values().any(|d| matches!(d, PendingAction::List { .. })) {
+            self.send_action(PendingAction::List { requested_at: at }, RuntimeAction::List);
         }
     }
 
-    pub(super) fn log(&mut self, place: Place, status: &TaskStatus) {
+    pub(super) fn log(&mut self, slot_id: SlotId, status: &TaskStatus) {
         let text = status.error.clone().unwrap_or_else(|| status.message.clone());
-        self.changes.push(Change { place, task: status.id, state: status.state, text });
-        self.changed.insert(place.service);
+        self.changes.push(TaskChange { slot_id, task: status.id, state: status.state, text });
+        self.changed.insert(slot_id.service);
     }
 
-    /// Claims a slot. The caller has made sure that nobody better does.
-    pub(crate) fn hold(
+    /// Claims a slot. The caller has checked that there is no better claim.
+    pub(crate) fn claim(
         &mut self,
-        place: Place,
+        slot_id: SlotId,
         epoch: Epoch,
         at: Instant,
-        relieves: Option<NodeId>,
+        replaces: Option<NodeId>,
     ) {
-        let own = self.slots.entry(place).or_insert_with(|| OwnSlot::new(epoch, at));
+        let own = self.slots.entry(slot_id).or_insert_with(|| OwnSlot::new(epoch, at));
         own.epoch = own.epoch.max(epoch);
-        own.relieves = relieves;
-        self.changed.insert(place.service);
+        own.replaces = replaces;
+        self.changed.insert(slot_id.service);
     }
 
-    /// Gives a slot up: stops what runs for it and forgets the claim.
-    pub(crate) fn release(&mut self, place: Place, now: Now, why: &str, grace: Millis) {
-        let Some(own) = self.slots.remove(&place) else { return };
+    /// Releases a slot: stops its tasks and drops the claim.
+    pub(crate) fn release(&mut self, slot_id: SlotId, now: Now, reason: &str, grace: Millis) {
+        let Some(own) = self.slots.remove(&slot_id) else { return };
         for run in own.run.into_iter().chain(own.next) {
-            self.stop_run(place, run, now, why, grace);
+            self.stop_run(slot_id, run, now, reason, grace);
         }
-        self.tidy_kept(place);
-        self.changed.insert(place.service);
+        self.remove_retained(slot_id);
+        self.changed.insert(slot_id.service);
     }
 
-    /// Forgets the claim on a slot whose work is done. Its container is kept for its logs.
-    pub(crate) fn retire(&mut self, place: Place) {
-        self.slots.remove(&place);
-        self.changed.insert(place.service);
+    /// Drops the claim on a completed slot. Its container is retained for its logs.
+    pub(crate) fn retire(&mut self, slot_id: SlotId) {
+        self.slots.remove(&slot_id);
+        self.changed.insert(slot_id.service);
     }
 
-    /// Removes the container that was kept of a slot.
-    pub(crate) fn tidy_kept(&mut self, place: Place) {
-        if let Some(KeptContainer { task, container, .. }) = self.kept.remove(&place) {
-            self.tidy(task, container);
+    /// Removes the retained container of a slot.
+    pub(crate) fn remove_retained(&mut self, slot_id: SlotId) {
+        if let Some(RetainedContainer { task, container, .. }) = self.retained.remove(&slot_id) {
+            self.remove_container(task, container);
         }
     }
 
-    /// Sends a run on its way out, whatever stage it is in. `grace` applies if the task has no grace period of its own.
-    pub(super) fn stop_run(&mut self, place: Place, run: Run, now: Now, why: &str, grace: Millis) {
+    /// Stops an attempt in any stage. `grace` applies if the task has no grace period of its own.
+    pub(super) fn stop_run(
+        &mut self,
+        slot_id: SlotId,
+        run: TaskRun,
+        now: Now,
+        reason: &str,
+        grace: Millis,
+    ) {
         let grace = run.stop_grace.unwrap_or(grace);
-        let (ahead, starting) = (run.is_ahead(), matches!(run.stage, Stage::Starting(_)));
-        // Whoever sends it work hears that it goes before it goes.
-        let drains = run.recipe.drains && run.is_ready() && !run.addresses.is_empty();
-        let at = if drains { now.at + self.settings.drain() } else { now.at };
+        let (not_started, starting) = (run.is_unstarted(), matches!(run.stage, Stage::Starting(_)));
+        // Give load balancers time to learn that the task is draining before it stops.
+        let drains = run.task_spec.drains && run.is_ready() && !run.addresses.is_empty();
+        let at = if drains { now.at + self.settings.drain_period() } else { now.at };
         let addresses = run.addresses;
         let mut status = run.status;
         status.state = TaskState::Shutdown;
         status.since = now.wall;
-        status.message = short_text(why);
-        self.log(place, &status);
-        if ahead {
+        status.message = short_text(reason);
+        self.log(slot_id, &status);
+        if not_started {
             return;
         }
-        self.send_out(
-            Stopping { starting, addresses, ..Stopping::new(place, status, grace, at) },
+        self.enqueue_stop(
+            StoppingTask { starting, addresses, ..StoppingTask::new(slot_id, status, grace, at) },
             now.at,
         );
     }
 
-    /// Stops a container, now or as soon as the engine can be asked to.
-    pub(super) fn send_out(&mut self, stopping: Stopping, at: Instant) {
+    /// Stops a container, now or as soon as the engine is available.
+    pub(super) fn enqueue_stop(&mut self, stopping: StoppingTask, at: Instant) {
         self.stopping.insert(stopping.status.id, stopping);
-        self.push_stops(at);
+        self.issue_stops(at);
     }
 
-    /// Removes what an ended task left behind.
-    pub(super) fn tidy(&mut self, task: TaskId, container: String) {
-        self.act(Doing::Tidy, RuntimeAction::Remove { task, container });
+    /// Removes the container of an ended task.
+    pub(super) fn remove_container(&mut self, task: TaskId, container: String) {
+        self.send_action(PendingAction::Remove, RuntimeAction::Remove { task, container });
     }
 
     /// Issues the stops that are due.
-    pub(crate) fn push_stops(&mut self, at: Instant) {
-        if !self.engine_ok() || self.rests(at) {
+    pub(crate) fn issue_stops(&mut self, at: Instant) {
+        if !self.engine_ok() || self.is_idle(at) {
             return;
         }
         let due: Vec<TaskId> = self
@@ -263,9 +276,13 @@ impl Tasks {
         for task in due {
             let Some(stopping) = self.stopping.get(&task) else { continue };
             let grace = stopping.grace;
-            // A start whose answer was lost has no container id; its name and labels find it.
+            // If the response to a start was lost, there is no container id. The runtime finds the container by name
+            // and labels.
             let container = stopping.status.container.clone().unwrap_or_default();
-            let id = self.act(Doing::Stop(task), RuntimeAction::Stop { task, container, grace });
+            let id = self.send_action(
+                PendingAction::Stop(task),
+                RuntimeAction::Stop { task, container, grace },
+            );
             if let Some(stopping) = self.stopping.get_mut(&task) {
                 stopping.action = Some(id);
                 stopping.tries += 1;
@@ -273,258 +290,272 @@ impl Tasks {
         }
     }
 
-    /// A new attempt for a slot that has none and may have one. `next`: beside the one that runs.
+    /// Creates a new attempt for a slot. With `next`, it is the replacement for the running attempt.
     pub(crate) fn attempt(
         &mut self,
-        place: Place,
+        slot_id: SlotId,
         service: &Service,
         now: Now,
         rng: &mut impl Rng,
         next: bool,
     ) {
-        let Some(recipe) = Recipe::of(service) else { return };
+        let Some(task_spec) = TaskSpec::of(service) else { return };
         self.names.insert(service.id, service.name().to_owned());
-        let Some(own) = self.slots.get_mut(&place) else { return };
-        let mut run = Run::new(TaskId(rng.random()), place.slot, recipe, now);
+        let Some(own) = self.slots.get_mut(&slot_id) else { return };
+        let mut run = TaskRun::new(TaskId(rng.random()), slot_id.slot, task_spec, now);
         run.stop_grace = service.active().map(|spec| spec.stop_grace);
         if next {
             own.next = Some(run);
         } else {
             own.run = Some(run);
         }
-        self.changed.insert(place.service);
+        self.changed.insert(slot_id.service);
     }
 
-    /// Starts queued attempts while there is room for more at once.
+    /// Starts queued attempts, up to the limit of concurrent starts.
     pub(crate) fn start_queued(
         &mut self,
         now: Now,
         assets: &Assets,
-        handout: &mut Handout,
+        allocator: &mut AddressAllocator,
         service: impl Fn(ServiceId) -> Option<Service>,
     ) {
-        if self.is_known() && !self.queued {
+        if self.is_cache_valid() && !self.queued {
             return;
         }
-        let busy = self.doing.values().filter(|d| matches!(d, Doing::Start(..))).count();
-        let room = self.settings.max_starting.saturating_sub(busy);
-        if room == 0 || !self.engine_ok() {
+        let busy =
+            self.in_flight.values().filter(|d| matches!(d, PendingAction::Start(..))).count();
+        let budget = self.settings.max_starting.saturating_sub(busy);
+        if budget == 0 || !self.engine_ok() {
             return;
         }
-        // What runs in a slot and was to be stopped may yet be what fills it.
-        let undecided: BTreeSet<Place> =
-            self.stopping.values().filter(|l| l.decide_again).map(|l| l.place).collect();
-        let queued: Vec<(Place, TaskId)> = self
+        // A container whose stop is being re-evaluated may still fill its slot.
+        let undecided: BTreeSet<SlotId> =
+            self.stopping.values().filter(|l| l.reevaluate).map(|l| l.slot_id).collect();
+        let queued: Vec<(SlotId, TaskId)> = self
             .slots
             .iter()
-            .filter(|(place, _)| !undecided.contains(place))
-            .filter(|(_, own)| own.waits_for.is_none() && !own.lacks_volume)
-            .filter(|(_, own)| own.settles_at.unwrap_or(now.at).max(own.not_before) <= now.at)
-            .flat_map(|(place, own)| own.runs().map(|run| (*place, run)))
+            .filter(|(slot_id, _)| !undecided.contains(slot_id))
+            .filter(|(_, own)| own.waits_for.is_none() && !own.awaits_volume)
+            .filter(|(_, own)| {
+                own.await_claims_until.unwrap_or(now.at).max(own.not_before) <= now.at
+            })
+            .flat_map(|(slot_id, own)| own.runs().map(|run| (*slot_id, run)))
             .filter(|(_, run)| run.stage == Stage::Queued)
-            .map(|(place, run)| (place, run.id()))
+            .map(|(slot_id, run)| (slot_id, run.id()))
             .collect();
         let mut known: BTreeMap<ServiceId, Option<Service>> = BTreeMap::new();
-        let mut room = room;
-        for (place, task) in queued {
-            if room == 0 {
+        let mut budget = budget;
+        for (slot_id, task) in queued {
+            if budget == 0 {
                 return;
             }
             let service =
-                known.entry(place.service).or_insert_with(|| service(place.service)).clone();
+                known.entry(slot_id.service).or_insert_with(|| service(slot_id.service)).clone();
             if let Some(service) = service {
-                // What waits for a file takes no room from what can start.
-                let before = self.doing.len();
-                self.start(place, task, &service, assets, handout, now);
-                room -= self.doing.len().saturating_sub(before).min(room);
+                // An attempt that waits for a file does not count against the limit.
+                let before = self.in_flight.len();
+                self.start(slot_id, task, &service, assets, allocator, now);
+                budget -= self.in_flight.len().saturating_sub(before).min(budget);
             }
         }
     }
 
     fn start(
         &mut self,
-        place: Place,
+        slot_id: SlotId,
         task: TaskId,
         service: &Service,
         assets: &Assets,
-        handout: &mut Handout,
+        allocator: &mut AddressAllocator,
         now: Now,
     ) {
-        let Some(own) = self.slots.get(&place) else { return };
+        let Some(own) = self.slots.get(&slot_id) else { return };
         let epoch = own.epoch;
         let Some(run) = own.runs().find(|r| r.id() == task).cloned() else { return };
         let created = run.status.created;
-        let template = Arc::clone(&run.recipe.template_json);
+        let template = Arc::clone(&run.task_spec.template_json);
         let files = match TaskFiles::gather(&template, assets) {
             Ok(files) => files,
-            // The record of the service may come before those of its secrets and configs.
-            Err(why) => {
-                let what = "waiting for what it is to get as files";
-                return self.wait_for(place, task, what, &why, now);
+            // The service record may arrive before those of its secrets and configs.
+            Err(reason) => {
+                let message = "waiting for its secrets and configs";
+                return self.wait_for(slot_id, task, message, &reason, now);
             }
         };
-        let pieces = match self.give_pieces(task, &run.recipe.generic) {
-            Ok(pieces) => pieces,
-            Err(why) => return self.wait_for(place, task, "waiting for its resources", &why, now),
-        };
-        let given = match handout.give(&run.recipe, &run.addresses) {
-            Ok(given) => given,
-            Err(why) => {
-                let what = "waiting for an address";
-                return self.wait_for(place, task, what, &why, now);
+        let resources = match self.allocate_generic(task, &run.task_spec.generic) {
+            Ok(resources) => resources,
+            Err(reason) => {
+                return self.wait_for(slot_id, task, "waiting for its resources", &reason, now);
             }
         };
-        let addresses = given.networks.iter().map(|n| (n.network.id, n.address)).collect();
-        let order = start_task(
-            &self.starter,
+        let networking = match allocator.allocate(&run.task_spec, &run.addresses) {
+            Ok(networking) => networking,
+            Err(reason) => {
+                let message = "waiting for an address";
+                return self.wait_for(slot_id, task, message, &reason, now);
+            }
+        };
+        let addresses = networking.networks.iter().map(|n| (n.network.id, n.address)).collect();
+        let request = start_task(
+            &self.local_node,
             service,
-            place,
+            slot_id,
             epoch,
             task,
             created,
-            &run.recipe,
+            &run.task_spec,
             files,
-            given,
-            pieces,
+            networking,
+            resources,
         );
-        let order = match order {
-            Ok(order) => order,
-            Err(why) => {
-                let end = End {
+        let request = match request {
+            Ok(request) => request,
+            Err(reason) => {
+                let end = TaskExit {
                     state: TaskState::Rejected,
                     exit_code: None,
-                    text: why.to_string(),
-                    cause: Cause::Failed,
+                    text: reason.to_string(),
+                    cause: ExitCause::Failed,
                 };
                 let restart = service.active().map_or(NO_RESTART, |spec| spec.restart);
-                self.ended(place, task, &end, restart, now);
+                self.on_ended(slot_id, task, &end, restart, now);
                 return;
             }
         };
-        let id = self.act(Doing::Start(place, task), RuntimeAction::Start(Box::new(order)));
-        let found = self.slots.get_mut(&place).and_then(|h| h.runs_mut().find(|r| r.id() == task));
+        let id = self.send_action(
+            PendingAction::Start(slot_id, task),
+            RuntimeAction::Start(Box::new(request)),
+        );
+        let found =
+            self.slots.get_mut(&slot_id).and_then(|h| h.runs_mut().find(|r| r.id() == task));
         if let Some(run) = found {
             run.stage = Stage::Starting(id);
             run.since = now.at;
-            // Ordered again, an engine may find what it made at the first order: with the files of then.
-            run.editions.get_or_insert_with(|| editions(&template, assets));
+            // On a retry, the engine may find the container from the first request, which has the files of that time.
+            run.config_digests.get_or_insert_with(|| config_digests(&template, assets));
             run.addresses = addresses;
             run.status.error = None;
-            run.set(TaskState::Preparing, "preparing", now.wall);
+            run.set_state(TaskState::Preparing, "preparing", now.wall);
         }
-        self.changed.insert(place.service);
+        self.changed.insert(slot_id.service);
     }
 
-    /// Which slot a present attempt belongs to.
-    pub(crate) fn place_of(&self, task: TaskId) -> Option<Place> {
+    /// The slot that a current attempt belongs to.
+    pub(crate) fn slot_of(&self, task: TaskId) -> Option<SlotId> {
         self.slots
             .iter()
             .find(|(_, own)| own.runs().any(|run| run.id() == task))
-            .map(|(place, _)| *place)
+            .map(|(slot_id, _)| *slot_id)
     }
 
-    pub(super) fn run_mut(&mut self, place: Place, task: TaskId) -> Option<&mut Run> {
-        self.slots.get_mut(&place)?.runs_mut().find(|run| run.id() == task)
+    pub(super) fn run_mut(&mut self, slot_id: SlotId, task: TaskId) -> Option<&mut TaskRun> {
+        self.slots.get_mut(&slot_id)?.runs_mut().find(|run| run.id() == task)
     }
 
-    /// An attempt is over. Decides what follows from the restart policy.
-    pub(super) fn ended(
+    /// Handles an ended attempt and applies the restart policy.
+    pub(super) fn on_ended(
         &mut self,
-        place: Place,
+        slot_id: SlotId,
         task: TaskId,
-        end: &End,
-        restart: Restart,
+        end: &TaskExit,
+        restart: RestartPolicy,
         now: Now,
     ) {
         let settings = self.settings.clone();
-        let Some(own) = self.slots.get_mut(&place) else { return };
+        let Some(own) = self.slots.get_mut(&slot_id) else { return };
         let was_next = own.next.as_ref().is_some_and(|r| r.id() == task);
         let run = if was_next { own.next.take() } else { own.run.take_if(|r| r.id() == task) };
         let Some(mut run) = run else { return };
         run.status.exit_code = end.exit_code.or(run.status.exit_code);
-        run.set(end.state, "ended", now.wall);
+        run.set_state(end.state, "ended", now.wall);
         run.status.error = Some(short_text(&end.text)).filter(|t| !t.is_empty());
-        let lived = run.running_since.map_or(Millis::ZERO, |since| now.at.since(since));
-        if lived >= settings.stable_after {
+        let uptime = run.running_since.map_or(Millis::ZERO, |since| now.at.since(since));
+        if uptime >= settings.stable_after {
             own.failures = 0;
         }
-        let again = decide_restart(own, end, restart, &settings, now);
+        let restarts = decide_restart(own, end, restart, &settings, now);
         self.gone.insert(task, now.at);
         own.last = Some(run.status.clone());
-        if !again && !was_next {
+        if !restarts && !was_next {
             own.outcome = Some(run.status.clone());
         }
         let epoch = own.epoch;
-        if end.cause == Cause::Failed && restart.max_attempts > 0 && !was_next {
-            self.charged.push(place);
+        if end.cause == ExitCause::Failed && restart.max_attempts > 0 && !was_next {
+            self.charged.push(slot_id);
         }
-        self.keep_container(place, &run.status, epoch);
-        self.remember(place.service, run.status.clone());
-        self.log(place, &run.status);
+        self.retain_exited(slot_id, &run.status, epoch);
+        self.add_to_history(slot_id.service, run.status.clone());
+        self.log(slot_id, &run.status);
     }
 
-    /// Keeps the last ended container of a slot for its logs and removes the one before.
-    fn keep_container(&mut self, place: Place, status: &TaskStatus, epoch: Epoch) {
+    /// Retains the last exited container of a slot for its logs, and removes the previous one.
+    fn retain_exited(&mut self, slot_id: SlotId, status: &TaskStatus, epoch: Epoch) {
         let Some(container) = status.container.clone() else { return };
         let (task, template, created) = (status.id, status.template, status.created);
-        self.keep(place, KeptContainer { task, template, container, epoch, created });
+        self.retain_container(
+            slot_id,
+            RetainedContainer { task, template, container, epoch, created },
+        );
     }
 
-    pub(super) fn keep(&mut self, place: Place, kept: KeptContainer) {
-        if let Some(KeptContainer { task, container, .. }) = self.kept.insert(place, kept) {
-            self.tidy(task, container);
+    pub(super) fn retain_container(&mut self, slot_id: SlotId, retained: RetainedContainer) {
+        if let Some(RetainedContainer { task, container, .. }) =
+            self.retained.insert(slot_id, retained)
+        {
+            self.remove_container(task, container);
         }
     }
 
-    /// Services with a slot whose restart delay is over.
+    /// The services with a slot whose restart delay has elapsed.
     pub(crate) fn due_services(&self, at: Instant) -> Vec<ServiceId> {
-        if self.rests(at) {
+        if self.is_idle(at) {
             return Vec::new();
         }
         let due = |h: &OwnSlot| {
             h.run.is_none() && h.outcome.is_none() && h.waits_for.is_none() && h.not_before <= at
         };
         let mut services: Vec<ServiceId> =
-            self.slots.iter().filter(|(_, h)| due(h)).map(|(place, _)| place.service).collect();
+            self.slots.iter().filter(|(_, h)| due(h)).map(|(slot_id, _)| slot_id.service).collect();
         services.dedup();
         services
     }
 
-    /// Nothing here has been touched since it was worked out what is due next, and that is yet to come.
-    pub(crate) fn rests(&self, at: Instant) -> bool {
-        self.is_known() && self.due.is_none_or(|due| due > at)
+    /// Whether the cached deadline is valid and has not been reached.
+    pub(crate) fn is_idle(&self, at: Instant) -> bool {
+        self.is_cache_valid() && self.due.is_none_or(|due| due > at)
     }
 
-    fn is_known(&self) -> bool {
-        !self.is_touched()
+    fn is_cache_valid(&self) -> bool {
+        !self.is_dirty()
     }
 
-    /// What is held or on its way out may have changed.
-    pub(crate) fn is_touched(&self) -> bool {
-        self.slots.is_touched() || self.stopping.is_touched()
+    /// Whether the owned slots or the stopping tasks may have changed.
+    pub(crate) fn is_dirty(&self) -> bool {
+        self.slots.is_dirty() || self.stopping.is_dirty()
     }
 
-    /// Works out what is due next and keeps it, where something was touched.
-    pub(crate) fn note_due(&mut self) {
-        if !self.is_known() {
-            self.due = self.work_out_due();
+    /// Recomputes the cached deadline if the state is dirty.
+    pub(crate) fn update_deadline_cache(&mut self) {
+        if !self.is_cache_valid() {
+            self.due = self.compute_deadline();
             self.queued =
                 self.slots.values().flat_map(OwnSlot::runs).any(|run| run.stage == Stage::Queued);
-            self.slots.note();
-            self.stopping.note();
+            self.slots.mark_clean();
+            self.stopping.mark_clean();
         }
     }
 
-    /// The next time at which something here is due.
+    /// The next deadline.
     pub(crate) fn next_wake(&self) -> Option<Instant> {
-        if !self.is_known() {
-            return self.work_out_due();
+        if !self.is_cache_valid() {
+            return self.compute_deadline();
         }
-        debug_assert_eq!(self.due, self.work_out_due(), "kept, and not what it would be now");
+        debug_assert_eq!(self.due, self.compute_deadline(), "the cached deadline is stale");
         self.due
     }
 
-    fn work_out_due(&self) -> Option<Instant> {
+    fn compute_deadline(&self) -> Option<Instant> {
         let stops = self.stopping.values().filter(|l| l.is_waiting()).map(|l| l.retry_at);
         let delays = self
             .slots
@@ -535,7 +566,7 @@ impl Tasks {
             .slots
             .values()
             .flat_map(OwnSlot::runs)
-            .filter(|r| matches!(r.stage, Stage::Warming | Stage::Starting(_)))
+            .filter(|r| matches!(r.stage, Stage::AwaitingHealth | Stage::Starting(_)))
             .map(|r| r.since + self.settings.start_timeout);
         stops.chain(delays).chain(late).min()
     }

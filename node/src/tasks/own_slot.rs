@@ -1,5 +1,5 @@
-//! What this node holds: for each slot it claims, the present attempt to run it, the one that is to
-//! replace it, and how the attempts before went. Data and small questions; `Tasks` has the transitions.
+//! The state of each slot that this node claims: the current attempt, its replacement, and the results of earlier
+//! attempts. This file has the data and simple queries; the transitions are in `Tasks`.
 
 use std::net::Ipv4Addr;
 
@@ -8,67 +8,67 @@ use membership::time::{Instant, Millis, Now, Wall};
 
 use crate::io::runtime::ActionId;
 use crate::slot::{
-    Claim, Epoch, Phase, Place, Slot, TaskState, TaskStatus, TemplateId, short_text,
+    Claim, Epoch, Phase, Slot, SlotId, TaskState, TaskStatus, TemplateId, short_text,
 };
-use crate::tasks::files::Editions;
-use crate::tasks::start::Recipe;
+use crate::tasks::files::ConfigDigests;
+use crate::tasks::start::TaskSpec;
 
-/// What is said of a task whose update waits.
-pub(crate) const NO_ROOM: &str = "its update waits: no host has room for what it asks for now";
-/// As [`NO_ROOM`], of its constraints.
-pub(crate) const NO_HOST: &str =
-    "no node satisfies the constraints of its update and has room: it goes on where it is";
+/// The remark on a task whose update is blocked by capacity.
+pub(crate) const NO_CAPACITY: &str =
+    "its update is pending: no host has capacity for the updated reservations";
+/// The remark on a task whose update is blocked by constraints.
+pub(crate) const NO_HOST: &str = "no node satisfies the constraints of its update and has capacity: it keeps running on its current node";
 
-/// How far one attempt has come.
+/// The progress of an attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Stage {
-    /// The runtime was told to fetch what it needs. Its predecessor runs on meanwhile.
+    /// The runtime is pulling its image. Its predecessor keeps running.
     Preparing(ActionId),
-    /// What it needs is here: its predecessor may be stopped.
+    /// Its image is present, so its predecessor may be stopped.
     Prepared,
-    /// Waits for its turn: only so many containers are started at once.
+    /// Waiting to start, because concurrent starts are limited.
     Queued,
-    /// The runtime was told to start it.
+    /// The runtime is starting it.
     Starting(ActionId),
-    /// Its container runs and has yet to report healthy.
-    Warming,
-    /// It serves.
+    /// Its container is running but not healthy yet.
+    AwaitingHealth,
+    /// It is ready to serve.
     Ready,
 }
 
 /// One attempt to fill a slot.
 #[derive(Clone, Debug)]
-pub(crate) struct Run {
+pub(crate) struct TaskRun {
     pub status: TaskStatus,
-    pub recipe: Recipe,
+    pub task_spec: TaskSpec,
     pub stage: Stage,
-    /// When it entered its stage.
+    /// When it entered its current stage.
     pub since: Instant,
     /// When its container was first seen running.
     pub running_since: Option<Instant>,
-    /// Which replaced configs it has; `None` when an earlier process of this node started it.
-    pub editions: Option<Editions>,
-    /// No replacement of its files is tried before this.
+    /// The contents of its replaced configs; `None` if an earlier process of this node started it.
+    pub config_digests: Option<ConfigDigests>,
+    /// Earliest time to retry replacing its files.
     pub refresh_at: Instant,
-    /// What it has on the networks of the cluster; empty until it is started.
+    /// Its addresses on cluster networks; empty until it is started.
     pub addresses: Vec<(NetworkId, Ipv4Addr)>,
-    /// What is to be known of it while it runs.
+    /// A note shown in its status while it runs.
     pub remark: Option<String>,
     /// Its `stop_grace_period`, which outlives its service. Unknown for some adopted tasks of an older template.
     pub stop_grace: Option<Millis>,
 }
 
-impl Run {
-    /// One that waits for its turn.
-    pub(crate) fn new(id: TaskId, slot: Slot, recipe: Recipe, now: Now) -> Self {
+impl TaskRun {
+    /// Creates a queued attempt.
+    pub(crate) fn new(id: TaskId, slot: Slot, task_spec: TaskSpec, now: Now) -> Self {
         let status = TaskStatus {
             id,
             slot,
-            template: recipe.template,
+            template: task_spec.template,
             created: now.wall,
             state: TaskState::Assigned,
             since: now.wall,
-            message: "waiting for its turn to start".to_owned(),
+            message: "queued to start".to_owned(),
             error: None,
             container: None,
             pid: None,
@@ -77,11 +77,11 @@ impl Run {
         };
         Self {
             status,
-            recipe,
+            task_spec,
             stage: Stage::Queued,
             since: now.at,
             running_since: None,
-            editions: None,
+            config_digests: None,
             refresh_at: now.at,
             addresses: Vec::new(),
             remark: None,
@@ -97,16 +97,16 @@ impl Run {
         self.stage == Stage::Ready
     }
 
-    pub(crate) fn waits_for_room(&self) -> bool {
-        self.remark.as_deref() == Some(NO_ROOM)
+    pub(crate) fn waits_for_capacity(&self) -> bool {
+        self.remark.as_deref() == Some(NO_CAPACITY)
     }
 
-    /// No container was ordered for it yet.
-    pub(crate) fn is_ahead(&self) -> bool {
+    /// Whether no container has been requested for it yet.
+    pub(crate) fn is_unstarted(&self) -> bool {
         matches!(self.stage, Stage::Preparing(_) | Stage::Prepared | Stage::Queued)
     }
 
-    pub(crate) fn set(&mut self, state: TaskState, message: &str, wall: Wall) {
+    pub(crate) fn set_state(&mut self, state: TaskState, message: &str, wall: Wall) {
         if self.status.state != state {
             self.status.since = wall;
         }
@@ -119,37 +119,37 @@ impl Run {
 #[derive(Clone, Debug)]
 pub(crate) struct OwnSlot {
     pub epoch: Epoch,
-    /// The present attempt; `None` while a restart delay runs or its predecessor is being stopped.
-    pub run: Option<Run>,
-    /// The attempt that replaces `run`: once it is ready (start-first updates), or once what it needs is
-    /// on this host (stop-first).
-    pub next: Option<Run>,
+    /// The current attempt; `None` during a restart delay or while its predecessor is stopping.
+    pub run: Option<TaskRun>,
+    /// The attempt that replaces `run` once it is ready (start-first) or once its image is on this host (stop-first).
+    pub next: Option<TaskRun>,
     /// The attempt that must be gone before another may start (stop-first updates, host ports).
     pub waits_for: Option<TaskId>,
-    /// Failed attempts in a row.
+    /// Consecutive failed attempts.
     pub failures: u32,
-    /// When each attempt that failed did, for the spec's limit over a window.
+    /// The times of failed attempts, for the spec's limit within a window.
     pub failed_at: Vec<Instant>,
     /// No attempt starts before this.
     pub not_before: Instant,
-    /// This claim was made to take the slot off another node that still serves it.
-    pub relieves: Option<NodeId>,
-    /// That node had to let go of it when the claim was made: it was drained, or a constraint kept the service from it.
-    pub rescues: bool,
-    /// It is let go of once its task has stopped: an emptier host has its data and goes on with it.
-    pub hands_over: bool,
-    /// The slot's work is done and the outcome stands.
+    /// The node that still serves the slot and that this claim replaces start-first.
+    pub replaces: Option<NodeId>,
+    /// Whether that node had to release the slot when the claim was made, because it was drained or excluded by a
+    /// constraint.
+    pub evacuates: bool,
+    /// Whether the slot is released once its task has stopped, so that another host with its data can take it.
+    pub handing_over: bool,
+    /// The final status, once the slot has completed.
     pub outcome: Option<TaskStatus>,
-    /// The last attempt that ended, shown while there is no present one.
+    /// The last ended attempt, reported while there is no current one.
     pub last: Option<TaskStatus>,
-    /// The claim was restated from a container that had ended when it was found: this node may have
-    /// claimed again since and forgotten it with its memory, so the next attempt draws a new epoch.
-    pub restated: bool,
-    /// Its volume follows it, and is not ready to be written here: nothing is started before.
-    pub lacks_volume: bool,
-    /// Of a job: nothing is started before this, so that a better claim made at the same time is heard of.
-    pub settles_at: Option<Instant>,
-    /// Of a job: when it was first seen to be recorded that the slot has ended.
+    /// Whether the claim was recovered from a container that had already ended. An earlier process may have claimed the
+    /// slot again since, so the next attempt uses a new epoch.
+    pub recovered: bool,
+    /// Whether its replicated volume is not writable here yet, which blocks the start.
+    pub awaits_volume: bool,
+    /// For jobs: no task starts before this time, so that a better concurrent claim can arrive.
+    pub await_claims_until: Option<Instant>,
+    /// For jobs: when the slot's completion was first seen in the records.
     pub recorded: Option<Instant>,
 }
 
@@ -163,14 +163,14 @@ impl OwnSlot {
             failures: 0,
             failed_at: Vec::new(),
             not_before: at,
-            relieves: None,
-            rescues: false,
-            hands_over: false,
+            replaces: None,
+            evacuates: false,
+            handing_over: false,
             outcome: None,
             last: None,
-            restated: false,
-            lacks_volume: false,
-            settles_at: None,
+            recovered: false,
+            awaits_volume: false,
+            await_claims_until: None,
             recorded: None,
         }
     }
@@ -185,24 +185,25 @@ impl OwnSlot {
         }
     }
 
-    /// Something was started for it, or its work is done: what is found beside that is one too many.
+    /// Whether a task was started or the slot has completed. Any other container found for the slot is then a
+    /// duplicate.
     pub(crate) fn is_taken(&self) -> bool {
-        self.outcome.is_some() || self.run.as_ref().is_some_and(|run| !run.is_ahead())
+        self.outcome.is_some() || self.run.as_ref().is_some_and(|run| !run.is_unstarted())
     }
 
     pub(crate) fn is_ready(&self) -> bool {
-        self.run.as_ref().is_some_and(Run::is_ready)
+        self.run.as_ref().is_some_and(TaskRun::is_ready)
     }
 
-    pub(crate) fn runs(&self) -> impl Iterator<Item = &Run> {
+    pub(crate) fn runs(&self) -> impl Iterator<Item = &TaskRun> {
         self.run.iter().chain(self.next.iter())
     }
 
-    pub(crate) fn runs_mut(&mut self) -> impl Iterator<Item = &mut Run> {
+    pub(crate) fn runs_mut(&mut self) -> impl Iterator<Item = &mut TaskRun> {
         self.run.iter_mut().chain(self.next.iter_mut())
     }
 
-    /// What the others are told.
+    /// The claim to publish.
     pub(crate) fn claim(&self, slot: Slot) -> Option<Claim> {
         let task = self
             .outcome
@@ -211,71 +212,71 @@ impl OwnSlot {
             .or(self.next.as_ref().map(|r| &r.status))
             .or(self.last.as_ref())?;
         let mut task = task.clone();
-        // Nobody is told of the attempt that is to follow, but why it does not yet.
-        let follows = self.next.as_ref().and_then(|next| next.status.on_its_way());
-        if let Some(text) = follows.filter(|_| self.run.is_some() && task.error.is_none()) {
-            task.error = Some(short_text(&format!("its update waits for {text}")));
+        // The replacement attempt is not published, but its pull progress explains why the update is waiting.
+        let progress = self.next.as_ref().and_then(|next| next.status.pull_progress());
+        if let Some(text) = progress.filter(|_| self.run.is_some() && task.error.is_none()) {
+            task.error = Some(short_text(&format!("its update is waiting for {text}")));
         }
         Some(Claim { slot, epoch: self.epoch, phase: self.phase(), failures: self.failures, task })
     }
 }
 
-/// A container on its way out.
+/// A container that is being stopped.
 #[derive(Clone, Debug)]
-pub(crate) struct Stopping {
-    pub place: Place,
+pub(crate) struct StoppingTask {
+    pub slot_id: SlotId,
     pub status: TaskStatus,
     pub grace: Millis,
-    /// The action under way; `None` while waiting for `retry_at`.
+    /// The stop action in flight; `None` while waiting for `retry_at`.
     pub action: Option<ActionId>,
     pub retry_at: Instant,
     pub tries: u32,
-    /// It was being started when it was given up: stop it as soon as the start is answered.
+    /// Whether it was cancelled while starting. It is stopped as soon as the start returns.
     pub starting: bool,
-    /// The engine was away when it was decided. What it was decided for may have passed: the container
-    /// is looked at and the decision made again before it is carried out.
-    pub decide_again: bool,
-    /// Nobody else gets these until it is gone.
+    /// Whether the stop was decided while the engine was unavailable. Its reason may no longer hold, so the container
+    /// is inspected and the decision re-evaluated first.
+    pub reevaluate: bool,
+    /// These addresses are not reused until the container is gone.
     pub addresses: Vec<(NetworkId, Ipv4Addr)>,
-    /// The named volumes of a container that was found left over. Its service may be gone, and cannot say.
+    /// The named volumes of a leftover container, whose service may no longer exist.
     pub volumes: Vec<String>,
 }
 
-impl Stopping {
-    /// To be stopped now.
-    pub(crate) fn new(place: Place, status: TaskStatus, grace: Millis, at: Instant) -> Self {
+impl StoppingTask {
+    /// Creates an entry that is due to be stopped at `at`.
+    pub(crate) fn new(slot_id: SlotId, status: TaskStatus, grace: Millis, at: Instant) -> Self {
         Self {
-            place,
+            slot_id,
             status,
             grace,
             action: None,
             retry_at: at,
             tries: 0,
             starting: false,
-            decide_again: false,
+            reevaluate: false,
             addresses: Vec::new(),
             volumes: Vec::new(),
         }
     }
 
-    /// Its stop may be ordered, once `retry_at` has come.
+    /// Whether the stop may be issued once `retry_at` is reached.
     pub(crate) fn is_waiting(&self) -> bool {
-        self.action.is_none() && !self.starting && !self.decide_again
+        self.action.is_none() && !self.starting && !self.reevaluate
     }
 }
 
-/// What is still said of a slot that this node has let go of, because nobody is to run it.
+/// A claim that is still published for a slot that was released because no node should run it.
 #[derive(Clone, Debug)]
-pub(crate) struct Farewell {
+pub(crate) struct LingeringClaim {
     pub claim: Claim,
-    /// It is said no longer than this.
+    /// When the claim expires.
     pub until: Instant,
 }
 
-/// The newest container of a slot that has ended: kept for its logs, and because its label is the only
-/// durable word about the epoch under which this node held the slot last.
+/// The newest exited container of a slot. It is retained for its logs, and because its label is the only durable record
+/// of the epoch under which this node last owned the slot.
 #[derive(Clone, Debug)]
-pub(crate) struct KeptContainer {
+pub(crate) struct RetainedContainer {
     pub task: TaskId,
     pub template: TemplateId,
     pub container: String,

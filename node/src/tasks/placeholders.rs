@@ -1,36 +1,36 @@
-//! Which parts of a task template may hold templates, and with what they are filled in.
+//! Expands Go template placeholders in a task template.
 //!
-//! As in Swarm: hostname, environment, and of mounts the source, the target and what a volume is
-//! created with. Checked when a service is created or updated, with made-up ids; filled in where the
-//! task starts. What cannot be filled in then rejects the task with the reason.
+//! As in Swarm, placeholders are allowed in the hostname, the environment, and a mount's source, target and volume
+//! options. They are validated with dummy ids when a service is created or updated, and expanded on the node that
+//! starts the task. If expansion fails there, the task is rejected with the reason.
 
 use serde_json::{Map, Value, json};
 
 use crate::desired::services::Service;
-use crate::slot::Place;
+use crate::slot::SlotId;
 use crate::spec::template::{TemplateError, expand};
-use crate::tasks::start::Starter;
+use crate::tasks::start::NodeContext;
 
-/// The words of one task: what `{{.Service.Name}}` and its kin stand for.
-pub(crate) fn words(
-    starter: &Starter,
+/// The template context of a task: the values of `{{.Service.Name}}` and the other placeholders.
+pub(crate) fn template_context(
+    local_node: &NodeContext,
     service: &Service,
-    place: Place,
+    slot_id: SlotId,
     task: &str,
     name: &str,
 ) -> Value {
     json!({
         "Service": {
-            "ID": place.service.to_string(),
+            "ID": slot_id.service.to_string(),
             "Name": service.name(),
-            "Labels": labels(&service.shown),
+            "Labels": labels(&service.api_spec),
         },
         "Node": {
-            "ID": starter.node.to_string(),
-            "Hostname": starter.hostname,
-            "Platform": { "OS": starter.os, "Architecture": starter.arch },
+            "ID": local_node.node.to_string(),
+            "Hostname": local_node.hostname,
+            "Platform": { "OS": local_node.os, "Architecture": local_node.arch },
         },
-        "Task": { "ID": task, "Name": name, "Slot": place.slot.to_string() },
+        "Task": { "ID": task, "Name": name, "Slot": slot_id.slot.to_string() },
     })
 }
 
@@ -39,12 +39,12 @@ fn labels(spec: &Value) -> Value {
     given.cloned().unwrap_or_else(|| Value::Object(Map::new()))
 }
 
-/// Checks the templates of a service's spec, as Docker's API takes it.
+/// Validates the templates in a service spec in Docker's API format.
 ///
 /// # Errors
-/// The field, and what is wrong in it.
+/// Names the invalid field and the problem.
 pub fn check_templates(spec: &Value) -> Result<(), TemplateError> {
-    let words = json!({
+    let context = json!({
         "Service": {
             "ID": "service", "Name": spec.get("Name").and_then(Value::as_str).unwrap_or_default(),
             "Labels": labels(spec),
@@ -56,25 +56,25 @@ pub fn check_templates(spec: &Value) -> Result<(), TemplateError> {
         "Task": { "ID": "task", "Name": "task", "Slot": "1" },
     });
     let mut template = spec.get("TaskTemplate").cloned().unwrap_or_default();
-    expand_template(&mut template, &words)
+    expand_template(&mut template, &context)
 }
 
-/// Fills in the templates of a `TaskTemplate`.
+/// Expands the templates in a `TaskTemplate`.
 ///
 /// # Errors
-/// The field, and what is wrong in it.
-pub(crate) fn expand_template(template: &mut Value, words: &Value) -> Result<(), TemplateError> {
+/// Names the invalid field and the problem.
+pub(crate) fn expand_template(template: &mut Value, context: &Value) -> Result<(), TemplateError> {
     let Some(container) = template.get_mut("ContainerSpec").and_then(Value::as_object_mut) else {
         return Ok(());
     };
     if let Some(hostname) = container.get_mut("Hostname") {
-        fill("ContainerSpec.Hostname", hostname, words)?;
+        expand_field("ContainerSpec.Hostname", hostname, context)?;
     }
     for (n, env) in list(container.get_mut("Env")).enumerate() {
-        fill_variable(&format!("ContainerSpec.Env[{n}]"), env, words)?;
+        expand_env_entry(&format!("ContainerSpec.Env[{n}]"), env, context)?;
     }
     for (n, mount) in list(container.get_mut("Mounts")).enumerate() {
-        expand_mount(&format!("ContainerSpec.Mounts[{n}]"), mount, words)?;
+        expand_mount(&format!("ContainerSpec.Mounts[{n}]"), mount, context)?;
     }
     Ok(())
 }
@@ -83,34 +83,34 @@ fn list(value: Option<&mut Value>) -> impl Iterator<Item = &mut Value> {
     value.and_then(Value::as_array_mut).into_iter().flatten()
 }
 
-fn expand_mount(field: &str, mount: &mut Value, words: &Value) -> Result<(), TemplateError> {
+fn expand_mount(field: &str, mount: &mut Value, context: &Value) -> Result<(), TemplateError> {
     for name in ["Source", "Target"] {
         if let Some(text) = mount.get_mut(name) {
-            fill(&format!("{field}.{name}"), text, words)?;
+            expand_field(&format!("{field}.{name}"), text, context)?;
         }
     }
     for path in ["/VolumeOptions/Labels", "/VolumeOptions/DriverConfig/Options"] {
         let values = mount.pointer_mut(path).and_then(Value::as_object_mut);
         for (name, value) in values.into_iter().flatten() {
-            fill(&format!("{field}{}.{name}", path.replace('/', ".")), value, words)?;
+            expand_field(&format!("{field}{}.{name}", path.replace('/', ".")), value, context)?;
         }
     }
     Ok(())
 }
 
-/// Swarm looks for templates in the value alone, so braces in a name need not be one.
-fn fill_variable(field: &str, entry: &mut Value, words: &Value) -> Result<(), TemplateError> {
-    let Err(error) = fill(field, entry, words) else { return Ok(()) };
+/// Expands an environment entry. Swarm expands only the value, so braces in the name need not form a valid template.
+fn expand_env_entry(field: &str, entry: &mut Value, context: &Value) -> Result<(), TemplateError> {
+    let Err(error) = expand_field(field, entry, context) else { return Ok(()) };
     if let Some((name, value)) = entry.as_str().and_then(|text| text.split_once('=')) {
-        let value = expand(value, words).map_err(|_| error)?;
+        let value = expand(value, context).map_err(|_| error)?;
         *entry = json!(format!("{name}={value}"));
     }
     Ok(())
 }
 
-fn fill(field: &str, value: &mut Value, words: &Value) -> Result<(), TemplateError> {
+fn expand_field(field: &str, value: &mut Value, context: &Value) -> Result<(), TemplateError> {
     let Some(text) = value.as_str() else { return Ok(()) };
-    let filled = expand(text, words).map_err(|e| TemplateError(format!("{field}: {e}")))?;
+    let filled = expand(text, context).map_err(|e| TemplateError(format!("{field}: {e}")))?;
     *value = Value::String(filled);
     Ok(())
 }
@@ -144,7 +144,7 @@ mod tests {
         let container = &template["ContainerSpec"];
         assert_eq!(container["Hostname"], "7");
         assert_eq!(container["Env"], json!(["A=7", "B=plain"]));
-        assert_eq!(container["Dir"], "{{.Task.Slot}}", "not one of Swarm's");
+        assert_eq!(container["Dir"], "{{.Task.Slot}}", "Swarm does not expand this field");
         let mount = &container["Mounts"][0];
         assert_eq!((&mount["Source"], &mount["Target"]), (&json!("v7"), &json!("/7")));
         assert_eq!(mount["VolumeOptions"]["Labels"]["l"], "7");
@@ -153,13 +153,13 @@ mod tests {
 
     #[test]
     fn a_bad_template_is_refused_with_its_field() {
-        for (container, says) in [
+        for (container, field) in [
             (json!({"Hostname": "{{.Task.Slto}}"}), "ContainerSpec.Hostname"),
             (json!({"Env": ["A=1", "B={{.Service.Labels.none}}"]}), "ContainerSpec.Env[1]"),
             (json!({"Mounts": [{"Source": "{{x"}]}), "ContainerSpec.Mounts[0].Source"),
         ] {
             let error = check_templates(&spec(container)).unwrap_err().to_string();
-            assert!(error.starts_with(says), "{error}");
+            assert!(error.starts_with(field), "{error}");
         }
         assert_eq!(check_templates(&spec(json!({"Env": ["A={{.Service.Labels.tier}}"]}))), Ok(()));
         for odd in [json!(null), json!([]), json!({"TaskTemplate": 1}), spec(json!({"Env": [1]}))] {

@@ -1,81 +1,83 @@
-//! Before an old task is stopped for a new one, what the new one needs is fetched: an image that is missing,
-//! or takes minutes to come, must not cost a slot its running task (Swarm does alike). An update that
-//! starts the new task first needs none of this, for there the old one waits for the new anyway.
+//! Pulls the image of a new task before the old task is stopped. A missing image, or a pull that takes minutes, must
+//! not cost a slot its running task (Swarm does the same). Start-first updates do not need this, because the old task
+//! waits for the new one anyway.
 
 use membership::id::TaskId;
 use membership::time::Now;
 
 use crate::desired::services::{Service, Services};
 use crate::io::runtime::{ActionId, RuntimeAction, StartFailure};
-use crate::slot::{Place, TaskState, short_text};
+use crate::slot::{SlotId, TaskState, short_text};
 use crate::tasks::containers::restart_of;
-use crate::tasks::own_slot::{Run, Stage};
-use crate::tasks::{Cause, Doing, End, Tasks};
+use crate::tasks::own_slot::{Stage, TaskRun};
+use crate::tasks::{ExitCause, PendingAction, TaskExit, Tasks};
 
 impl Tasks {
-    /// Has what the next attempt of a slot needs fetched.
-    pub(crate) fn prepare(&mut self, place: Place, service: &Service, now: Now) {
-        let Some(next) = self.slots.get(&place).and_then(|own| own.next.as_ref()) else { return };
-        let (task, template_json) = (next.id(), next.recipe.template_json.clone());
+    /// Asks the runtime to pull the image of a slot's replacement attempt.
+    pub(crate) fn prepare(&mut self, slot_id: SlotId, service: &Service, now: Now) {
+        let Some(next) = self.slots.get(&slot_id).and_then(|own| own.next.as_ref()) else { return };
+        let (task, template_json) = (next.id(), next.task_spec.template_json.clone());
         let registry_auth = service.body.registry_auth.clone();
-        let order = RuntimeAction::Prepare { task, template_json, registry_auth };
-        let id = self.act(Doing::Prepare(place, task), order);
-        if let Some(run) = self.run_mut(place, task) {
+        let action = RuntimeAction::Prepare { task, template_json, registry_auth };
+        let id = self.send_action(PendingAction::Prepare(slot_id, task), action);
+        if let Some(run) = self.run_mut(slot_id, task) {
             run.stage = Stage::Preparing(id);
             run.since = now.at;
-            run.set(TaskState::Preparing, "preparing", now.wall);
+            run.set_state(TaskState::Preparing, "preparing", now.wall);
         }
     }
 
-    fn preparing(&mut self, place: Place, task: TaskId) -> Option<&mut Run> {
-        self.run_mut(place, task).filter(|run| matches!(run.stage, Stage::Preparing(_)))
+    fn preparing(&mut self, slot_id: SlotId, task: TaskId) -> Option<&mut TaskRun> {
+        self.run_mut(slot_id, task).filter(|run| matches!(run.stage, Stage::Preparing(_)))
     }
 
-    pub(crate) fn prepared(&mut self, place: Place, task: TaskId, id: ActionId) {
-        if let Some(run) = self.preparing(place, task).filter(|r| r.stage == Stage::Preparing(id)) {
+    pub(crate) fn on_prepared(&mut self, slot_id: SlotId, task: TaskId, id: ActionId) {
+        if let Some(run) = self.preparing(slot_id, task).filter(|r| r.stage == Stage::Preparing(id))
+        {
             run.stage = Stage::Prepared;
-            self.changed.insert(place.service);
+            self.changed.insert(slot_id.service);
         }
     }
 
-    /// More has come of its image.
-    pub(crate) fn fetching(&mut self, task: TaskId, text: &str, now: Now) {
-        let Some(place) = self.place_of(task) else { return };
-        let waits = |run: &&mut Run| matches!(run.stage, Stage::Preparing(_) | Stage::Starting(_));
-        let Some(run) = self.run_mut(place, task).filter(waits) else { return };
-        // What still arrives is not late.
+    /// Records progress of a task's image pull.
+    pub(crate) fn on_pull_progress(&mut self, task: TaskId, text: &str, now: Now) {
+        let Some(slot_id) = self.slot_of(task) else { return };
+        let waits =
+            |run: &&mut TaskRun| matches!(run.stage, Stage::Preparing(_) | Stage::Starting(_));
+        let Some(run) = self.run_mut(slot_id, task).filter(waits) else { return };
+        // Progress resets the start timeout.
         run.since = now.at;
-        run.set(TaskState::Preparing, &short_text(text), now.wall);
-        self.changed.insert(place.service);
+        run.set_state(TaskState::Preparing, &short_text(text), now.wall);
+        self.changed.insert(slot_id.service);
     }
 
     pub(crate) fn prepare_failed(
         &mut self,
-        place: Place,
+        slot_id: SlotId,
         task: TaskId,
-        why: StartFailure,
+        failure: StartFailure,
         message: String,
         services: &Services,
         now: Now,
     ) {
-        if self.preparing(place, task).is_none() {
+        if self.preparing(slot_id, task).is_none() {
             return;
         }
-        if why == StartFailure::EngineUnavailable {
-            // That says nothing about the task. Once more in a while.
+        if failure == StartFailure::EngineUnavailable {
+            // This is not the task's fault. Retry after a delay.
             let pause = self.settings.restart_delay;
-            if let Some(own) = self.slots.get_mut(&place) {
+            if let Some(own) = self.slots.get_mut(&slot_id) {
                 own.next = None;
                 own.not_before = now.at + pause;
             }
             return;
         }
-        let end = End {
+        let end = TaskExit {
             state: TaskState::Rejected,
             exit_code: None,
             text: message,
-            cause: Cause::Failed,
+            cause: ExitCause::Failed,
         };
-        self.ended(place, task, &end, restart_of(services, place), now);
+        self.on_ended(slot_id, task, &end, restart_of(services, slot_id), now);
     }
 }

@@ -1,9 +1,7 @@
-//! Configs that were replaced in place: the tasks that have them as files get the new content, and
-//! the signal that was asked for.
+//! Applies configs that were replaced in place: tasks that mount them get the new content and the configured signal.
 //!
-//! Level-triggered like everything here: each pass compares what a task has with what it should have.
-//! A task that an earlier process started is told once more; the runtime looks at the files and
-//! neither writes nor signals where nothing differs.
+//! This is level-triggered: each pass compares a task's files with the desired ones. A task started by an earlier
+//! process is refreshed once more; the runtime compares the files and neither writes nor signals if they are unchanged.
 
 use std::sync::Arc;
 
@@ -14,70 +12,71 @@ use serde_json::Value;
 use crate::desired::services::Service;
 use crate::io::runtime::RuntimeAction;
 use crate::node::Node;
-use crate::slot::{Place, TemplateId};
+use crate::slot::{SlotId, TemplateId};
 use crate::spec::files::TaskFiles;
 use crate::spec::{ServiceSpec, template_id};
-use crate::tasks::files::{Editions, editions};
-use crate::tasks::own_slot::{Run, Stage};
-use crate::tasks::start::filled_template;
-use crate::tasks::{Doing, Tasks};
+use crate::tasks::files::{ConfigDigests, config_digests};
+use crate::tasks::own_slot::{Stage, TaskRun};
+use crate::tasks::start::expanded_template;
+use crate::tasks::{PendingAction, Tasks};
 
-/// How long a replacement that failed waits before it is tried again.
-const AGAIN: Millis = Millis(5_000);
+/// Delay before a failed refresh is retried.
+const RETRY_DELAY: Millis = Millis(5_000);
 
-/// What a task was started with, as far as the records still say.
-type Started = (TemplateId, Arc<Value>);
+/// The template that a task was started with, as far as the records still have it.
+type StartedTemplate = (TemplateId, Arc<Value>);
 
 impl Node {
     /// Brings the files of this service's running tasks up to date.
     pub(crate) fn refresh_files(&mut self, service: &Service, spec: &ServiceSpec, now: Now) {
-        self.refresh_those_of(service, &(spec.template, service.task_template.clone()), now);
-        // While an update is under way, or paused, what has not been replaced keeps up as well. What is older
-        // than that stays as it is until it is replaced: nobody knows any more what it was started with.
-        let places = self.tasks.places(service.id);
-        let others = places.iter().filter_map(|place| self.tasks.slots.get(place));
+        self.refresh_tasks_of(service, &(spec.template, service.task_template.clone()), now);
+        // During a running or paused update, tasks of the previous template are refreshed too. Older tasks stay
+        // unchanged until they are replaced, because their template is no longer known.
+        let slot_ids = self.tasks.slot_ids(service.id);
+        let others = slot_ids.iter().filter_map(|slot_id| self.tasks.slots.get(slot_id));
         if others.flat_map(|own| own.runs()).any(|run| run.status.template != spec.template)
-            && let Some(previous) = before(service)
+            && let Some(previous) = previous_template(service)
         {
-            self.refresh_those_of(service, &previous, now);
+            self.refresh_tasks_of(service, &previous, now);
         }
     }
 
-    fn refresh_those_of(&mut self, service: &Service, started: &Started, now: Now) {
+    fn refresh_tasks_of(&mut self, service: &Service, started: &StartedTemplate, now: Now) {
         let (id, template) = started;
-        let wanted = editions(template, self.view.assets());
-        if wanted.is_empty() {
+        let desired = config_digests(template, self.view.assets());
+        if desired.is_empty() {
             return;
         }
-        for place in self.tasks.places(service.id) {
-            let Some(own) = self.tasks.slots.get(&place) else { continue };
+        for slot_id in self.tasks.slot_ids(service.id) {
+            let Some(own) = self.tasks.slots.get(&slot_id) else { continue };
             let behind: Vec<TaskId> = own
                 .runs()
-                .filter(|run| matches!(run.stage, Stage::Warming | Stage::Ready))
+                .filter(|run| matches!(run.stage, Stage::AwaitingHealth | Stage::Ready))
                 .filter(|run| run.status.template == *id)
-                .filter(|run| run.editions.as_ref() != Some(&wanted))
-                .map(Run::id)
+                .filter(|run| run.config_digests.as_ref() != Some(&desired))
+                .map(TaskRun::id)
                 .collect();
             for task in behind {
-                self.refresh_task(place, task, service, template, &wanted, now);
+                self.refresh_task(slot_id, task, service, template, &desired, now);
             }
         }
     }
 
     fn refresh_task(
         &mut self,
-        place: Place,
+        slot_id: SlotId,
         task: TaskId,
         service: &Service,
         template: &Value,
-        wanted: &Editions,
+        desired: &ConfigDigests,
         now: Now,
     ) {
-        let busy = |d: &Doing| matches!(d, Doing::Refresh { task: t, .. } if *t == task);
-        if self.tasks.doing.values().any(busy) || !self.tasks.engine_ok() {
+        let busy =
+            |d: &PendingAction| matches!(d, PendingAction::Refresh { task: t, .. } if *t == task);
+        if self.tasks.in_flight.values().any(busy) || !self.tasks.engine_ok() {
             return;
         }
-        let Some(run) = self.tasks.run_mut(place, task) else { return };
+        let Some(run) = self.tasks.run_mut(slot_id, task) else { return };
         if now.at < run.refresh_at {
             let at = run.refresh_at;
             self.agenda.at(service.id, at);
@@ -87,44 +86,45 @@ impl Node {
         let Ok(files) = TaskFiles::gather(template, self.view.assets()) else {
             return;
         };
-        let Ok(filled) = filled_template(&self.tasks.starter, service, place, task, template)
+        let Ok(filled) =
+            expanded_template(&self.tasks.local_node, service, slot_id, task, template)
         else {
             return;
         };
         let files = Arc::new(TaskFiles { files, ..filled.files });
-        let doing = Doing::Refresh { place, task, editions: wanted.clone() };
-        self.tasks.act(doing, RuntimeAction::Refresh { task, container, files });
+        let pending = PendingAction::Refresh { slot_id, task, digests: desired.clone() };
+        self.tasks.send_action(pending, RuntimeAction::Refresh { task, container, files });
     }
 }
 
-/// The template before the present one. What runs of a job is of the present one always.
-fn before(service: &Service) -> Option<Started> {
+/// The previous template. `None` for jobs, whose running tasks always have the current one.
+fn previous_template(service: &Service) -> Option<StartedTemplate> {
     let previous = service.body.previous.as_ref().filter(|_| service.job.is_none())?;
     let template = previous.get("TaskTemplate").cloned().unwrap_or_default();
     Some((template_id(previous), Arc::new(template)))
 }
 
 impl Tasks {
-    pub(crate) fn refreshed(
+    pub(crate) fn on_refreshed(
         &mut self,
-        place: Place,
+        slot_id: SlotId,
         task: TaskId,
-        editions: Editions,
+        digests: ConfigDigests,
         failed: Option<&str>,
         now: Now,
     ) {
-        let Some(run) = self.run_mut(place, task) else { return };
+        let Some(run) = self.run_mut(slot_id, task) else { return };
         match failed {
             None => {
-                run.editions = Some(editions);
+                run.config_digests = Some(digests);
                 run.status.error = None;
             }
-            Some(why) => {
-                run.refresh_at = now.at + AGAIN;
-                run.status.error = Some(crate::slot::short_text(why));
+            Some(reason) => {
+                run.refresh_at = now.at + RETRY_DELAY;
+                run.status.error = Some(crate::slot::short_text(reason));
             }
         }
-        // Another edition may have come meanwhile.
-        self.changed.insert(place.service);
+        // The config may have changed again in the meantime.
+        self.changed.insert(slot_id.service);
     }
 }

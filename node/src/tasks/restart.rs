@@ -1,30 +1,31 @@
-//! Whether an attempt that ended is followed by another, and how long that one waits: the spec's policy, and a delay that
-//! grows with each failure in a row.
+//! Decides whether an ended attempt is restarted, and after which delay: the spec's restart policy with exponential
+//! backoff.
 
 use membership::time::{Millis, Now};
 
 use crate::settings::Settings;
-use crate::spec::{Restart, RestartCondition};
+use crate::spec::{RestartCondition, RestartPolicy};
 use crate::tasks::own_slot::OwnSlot;
-use crate::tasks::{Cause, End};
+use crate::tasks::{ExitCause, TaskExit};
 
-/// Whether another attempt follows, and not before when. Counts the failure. An interruption costs no attempt.
+/// Returns whether another attempt follows, sets its earliest start and counts the failure. An interruption does not
+/// count as an attempt.
 pub(crate) fn decide_restart(
     own: &mut OwnSlot,
-    end: &End,
-    restart: Restart,
+    end: &TaskExit,
+    restart: RestartPolicy,
     settings: &Settings,
     now: Now,
 ) -> bool {
-    if end.cause == Cause::Interrupted {
+    if end.cause == ExitCause::Interrupted {
         own.not_before = now.at + settings.restart_delay;
         return true;
     }
-    let failed = end.cause == Cause::Failed;
+    let failed = end.cause == ExitCause::Failed;
     if failed {
         own.failures = own.failures.saturating_add(1);
     }
-    let again = match restart.condition {
+    let should_restart = match restart.condition {
         RestartCondition::Any => true,
         RestartCondition::OnFailure => failed,
         RestartCondition::Never => false,
@@ -33,26 +34,26 @@ pub(crate) fn decide_restart(
     if let Some(window) = restart.window {
         own.failed_at.retain(|at| now.at.since(*at) <= window);
     }
-    // One attempt is the first start, each further one a restart.
+    // The first attempt is the initial start; each further one is a restart.
     let restarts = u64::try_from(own.failed_at.len()).unwrap_or(u64::MAX);
     if own.failed_at.len() > MAX_COUNTED {
         own.failed_at.remove(0);
     }
     own.not_before = now.at + delay(own.failures, restart.delay, settings);
-    again && (restart.max_attempts == 0 || restarts <= restart.max_attempts)
+    should_restart && (restart.max_attempts == 0 || restarts <= restart.max_attempts)
 }
 
-/// How many ends are remembered for `MaxAttempts`.
+/// Maximum number of exits remembered for `MaxAttempts`.
 const MAX_COUNTED: usize = 1_000;
 
-/// The restart delay: the spec's (or this node's) for the first failure, doubled with each further
-/// one in a row, up to the node's limit or the spec's own delay where that is longer. A clean exit
-/// waits the plain delay.
-fn delay(failures: u32, wanted: Option<Millis>, settings: &Settings) -> Millis {
-    let base = wanted.unwrap_or(settings.restart_delay);
-    let most = base.max(settings.restart_delay_max);
+/// The restart delay: the spec's (or this node's default) for the first failure, doubled for each further consecutive
+/// failure. It is capped at the node's limit, or at the spec's delay if that is longer. A clean exit waits the base
+/// delay.
+fn delay(failures: u32, configured: Option<Millis>, settings: &Settings) -> Millis {
+    let base = configured.unwrap_or(settings.restart_delay);
+    let max = base.max(settings.restart_delay_max);
     let doubled = base * (1u64 << failures.saturating_sub(1).min(16));
-    doubled.min(most)
+    doubled.min(max)
 }
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! From a slot and a template to a container: its name, its labels, and its templates filled in. A
-//! pure mapping; the runtime translates the result for its engine.
+//! Maps a slot and a template to a container: its name, labels and expanded templates. The mapping is pure; the runtime
+//! translates the result for its engine.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,16 +11,16 @@ use serde_json::Value;
 
 use crate::desired::services::Service;
 use crate::io::runtime::{StartTask, label};
-use crate::slot::{Epoch, Place, PortStatus, TemplateId};
+use crate::slot::{Epoch, PortStatus, SlotId, TemplateId};
 use crate::spec::files::{TaskFile, TaskFiles};
 use crate::spec::template::TemplateError;
-use crate::tasks::addresses::Given;
+use crate::tasks::addresses::TaskNetworking;
 use crate::tasks::generic;
 use crate::tasks::placeholders;
 
-/// Who starts it: what the templates and labels need to know of this node.
+/// The properties of this node that templates and labels need.
 #[derive(Clone, Debug)]
-pub(crate) struct Starter {
+pub(crate) struct NodeContext {
     pub cluster: ClusterId,
     pub node: NodeId,
     pub hostname: String,
@@ -28,22 +28,22 @@ pub(crate) struct Starter {
     pub arch: String,
 }
 
-/// What a task is made from, fixed when the task is made.
+/// The spec of a task, fixed when the task is created.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Recipe {
+pub(crate) struct TaskSpec {
     pub template: TemplateId,
     pub template_json: Arc<Value>,
     pub ports: Vec<PortStatus>,
     pub generic: Amounts,
-    /// Networks of the cluster.
+    /// The cluster networks that the task is attached to.
     pub networks: Vec<NetworkId>,
-    /// It has ports that are open on every node.
+    /// Whether it has ports that are published on every node.
     pub published: bool,
-    /// Others may send it work: they are told before it is stopped.
+    /// Whether it may receive traffic, and so is drained before it stops.
     pub drains: bool,
 }
 
-impl Recipe {
+impl TaskSpec {
     pub(crate) fn of(service: &Service) -> Option<Self> {
         let spec = service.active()?;
         Some(Self {
@@ -52,85 +52,100 @@ impl Recipe {
             ports: spec.host_ports.clone(),
             generic: spec.generic.clone(),
             networks: spec.networks.iter().map(|attachment| attachment.network).collect(),
-            published: spec.is_reached_by_all(),
+            published: spec.uses_routing_mesh(),
             drains: !spec.mode.is_job(),
         })
     }
 }
 
-/// A task template with its templates filled in, and what those in the contents of its files see.
-pub(crate) struct Filled {
+/// An expanded task template, with the context for templates in the contents of its files.
+pub(crate) struct ExpandedTemplate {
     pub template: Value,
     pub name: String,
-    /// Without the files themselves.
+    /// The template context only; the file list is empty.
     pub files: TaskFiles,
 }
 
-/// Fills in what depends on the task.
+/// Expands the placeholders that depend on the task.
 ///
 /// # Errors
-/// A template of the spec that cannot be expanded, in words.
-pub(crate) fn filled_template(
-    starter: &Starter,
+/// Fails if a template in the spec cannot be expanded.
+pub(crate) fn expanded_template(
+    local_node: &NodeContext,
     service: &Service,
-    place: Place,
+    slot_id: SlotId,
     task: TaskId,
     template: &Value,
-) -> Result<Filled, TemplateError> {
-    let name = format!("{}.{}.{task}", service.name(), place.slot);
-    let words = placeholders::words(starter, service, place, &task.to_string(), &name);
+) -> Result<ExpandedTemplate, TemplateError> {
+    let name = format!("{}.{}.{task}", service.name(), slot_id.slot);
+    let words =
+        placeholders::template_context(local_node, service, slot_id, &task.to_string(), &name);
     let mut template = template.clone();
     placeholders::expand_template(&mut template, &words)?;
     let env = template.pointer("/ContainerSpec/Env").and_then(Value::as_array);
     let env = env.into_iter().flatten().filter_map(Value::as_str).map(str::to_owned).collect();
-    let endpoint = service.shown["EndpointSpec"].clone();
-    Ok(Filled { template, name, files: TaskFiles { files: Vec::new(), words, env, endpoint } })
+    let endpoint = service.api_spec["EndpointSpec"].clone();
+    Ok(ExpandedTemplate {
+        template,
+        name,
+        files: TaskFiles { files: Vec::new(), context: words, env, endpoint },
+    })
 }
 
-/// The order for the runtime.
+/// Builds the start request for the runtime.
 ///
 /// # Errors
-/// A template of the spec that cannot be expanded, in words.
-#[expect(clippy::too_many_arguments, reason = "all that an order is made of, each once")]
+/// Fails if a template in the spec cannot be expanded.
+#[expect(clippy::too_many_arguments, reason = "each argument is a distinct part of the request")]
 pub(crate) fn start_task(
-    starter: &Starter,
+    local_node: &NodeContext,
     service: &Service,
-    place: Place,
+    slot_id: SlotId,
     epoch: Epoch,
     task: TaskId,
     created: Wall,
-    recipe: &Recipe,
+    task_spec: &TaskSpec,
     files: Vec<TaskFile>,
-    given: Given,
-    pieces: String,
+    networking: TaskNetworking,
+    resources: String,
 ) -> Result<StartTask, TemplateError> {
     let service_name = service.name().to_owned();
-    let filled = filled_template(starter, service, place, task, &recipe.template_json)?;
-    let Filled { mut template, name, files: seen } = filled;
-    generic::tell(&mut template, &pieces);
-    let mut labels =
-        labels(starter, service, place, epoch, task, created, recipe, &template, &name, &given);
+    let expanded = expanded_template(local_node, service, slot_id, task, &task_spec.template_json)?;
+    let ExpandedTemplate { mut template, name, files: file_context } = expanded;
+    generic::add_to_env(&mut template, &resources);
+    let mut labels = labels(
+        local_node,
+        service,
+        slot_id,
+        epoch,
+        task,
+        created,
+        task_spec,
+        &template,
+        &name,
+        &networking,
+    );
     labels.remove(label::RESOURCES);
-    if !pieces.is_empty() {
-        labels.insert(label::RESOURCES.to_owned(), pieces);
+    if !resources.is_empty() {
+        labels.insert(label::RESOURCES.to_owned(), resources);
     }
     Ok(StartTask {
         labels,
         task,
-        service: place.service,
+        service: slot_id.service,
         service_name,
-        slot: place.slot,
+        slot: slot_id.slot,
         epoch,
-        template: recipe.template,
+        template: task_spec.template,
         created,
         name,
         template_json: Arc::new(template),
         registry_auth: service.body.registry_auth.clone(),
-        ports: recipe.ports.clone(),
-        files: Arc::new(TaskFiles { files, ..seen }),
-        networks: given.networks,
-        apart: given.apart,
-        name_servers: given.name_servers,
+        ports: task_spec.ports.clone(),
+        files: Arc::new(TaskFiles { files, ..file_context }),
+        networks: networking.networks,
+        local_networks: networking.apart,
+        name_servers: networking.name_servers,
     })
 }
 
@@ -139,16 +154,16 @@ pub(crate) fn start_task(
     reason = "one label for each; a struct would only rename them"
 )]
 fn labels(
-    starter: &Starter,
+    local_node: &NodeContext,
     service: &Service,
-    place: Place,
+    slot_id: SlotId,
     epoch: Epoch,
     task: TaskId,
     created: Wall,
-    recipe: &Recipe,
+    task_spec: &TaskSpec,
     template: &Value,
     name: &str,
-    given: &Given,
+    networking: &TaskNetworking,
 ) -> BTreeMap<String, String> {
     let own =
         template.get("ContainerSpec").and_then(|c| c.get("Labels")).and_then(Value::as_object);
@@ -157,17 +172,17 @@ fn labels(
         .flatten()
         .filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned())))
         .collect();
-    // Ours last: a container spec cannot pretend to be another task.
+    // Set shoal's labels last, so that a container spec cannot impersonate another task.
     labels.extend(
         [
-            (label::NODE, starter.node.to_string()),
-            (label::CLUSTER, starter.cluster.to_string()),
-            (label::SLOT, place.slot.to_string()),
+            (label::NODE, local_node.node.to_string()),
+            (label::CLUSTER, local_node.cluster.to_string()),
+            (label::SLOT, slot_id.slot.to_string()),
             (label::EPOCH, epoch.0.to_string()),
-            (label::TEMPLATE, recipe.template.to_string()),
+            (label::TEMPLATE, task_spec.template.to_string()),
             (label::CREATED, created.0.to_string()),
-            (label::SWARM_NODE_ID, starter.node.to_string()),
-            (label::SWARM_SERVICE_ID, place.service.to_string()),
+            (label::SWARM_NODE_ID, local_node.node.to_string()),
+            (label::SWARM_SERVICE_ID, slot_id.service.to_string()),
             (label::SWARM_SERVICE_NAME, service.name().to_owned()),
             (label::SWARM_TASK, String::new()),
             (label::SWARM_TASK_ID, task.to_string()),
@@ -176,9 +191,9 @@ fn labels(
         .map(|(key, value)| (key.to_owned(), value)),
     );
     labels.remove(label::ADDRESSES);
-    if !given.networks.is_empty() {
-        let addresses = given.networks.iter().map(|on| (on.network.id, on.address));
-        labels.insert(label::ADDRESSES.to_owned(), label::of_addresses(addresses));
+    if !networking.networks.is_empty() {
+        let addresses = networking.networks.iter().map(|on| (on.network.id, on.address));
+        labels.insert(label::ADDRESSES.to_owned(), label::format_addresses(addresses));
     }
     labels
 }

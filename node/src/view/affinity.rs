@@ -9,12 +9,12 @@ use std::collections::BTreeMap;
 use membership::id::NodeId;
 use placement::{Accepts, Cluster, Holder, Request, eligible, next_stateful_move};
 
-use crate::desired::groups::Group;
+use crate::desired::groups::ReplicationGroup;
 use crate::desired::services::Service;
-use crate::slot::{Phase, Place, Slot};
+use crate::slot::{Phase, Slot, SlotId};
 use crate::spec::ServiceSpec;
 use crate::view::View;
-use crate::view::standing::Wanted;
+use crate::view::occupancy::DesiredSlots;
 use crate::view::to_placement::request;
 
 /// Whether a host satisfies the constraints and platforms of a request, regardless of its availability.
@@ -26,7 +26,7 @@ pub(crate) fn suits(cluster: &Cluster, request: &Request, node: NodeId) -> bool 
     })
 }
 
-/// The hosts that accept new replicas and could be given `slot`, load aside.
+/// The hosts that accept new replicas and could be given `slot`, ignoring load.
 fn usable<'c>(
     cluster: &'c Cluster,
     request: &'c Request,
@@ -38,31 +38,32 @@ fn usable<'c>(
     })
 }
 
-/// Excludes the hosts that are not `wanted` for `slot`, unless no usable host would remain.
+/// Excludes the hosts that `allowed` rejects for `slot`, unless no usable host would remain.
 pub(crate) fn prefer(
     cluster: &Cluster,
     request: &mut Request,
     slot: u32,
-    wanted: impl Fn(NodeId) -> bool,
+    allowed: impl Fn(NodeId) -> bool,
 ) {
-    if usable(cluster, request, slot).any(&wanted) {
-        require(cluster, request, slot, wanted);
+    if usable(cluster, request, slot).any(&allowed) {
+        require(cluster, request, slot, allowed);
     }
 }
 
-/// Excludes the hosts that are not `wanted` for `slot`.
+/// Excludes the hosts that `allowed` rejects for `slot`.
 pub(crate) fn require(
     cluster: &Cluster,
     request: &mut Request,
     slot: u32,
-    wanted: impl Fn(NodeId) -> bool,
+    allowed: impl Fn(NodeId) -> bool,
 ) {
-    let others = cluster.hosts().map(|host| host.id).filter(|id| !wanted(*id));
+    let others = cluster.hosts().map(|host| host.id).filter(|id| !allowed(*id));
     request.passed_over.extend(others.map(|id| (slot, id)));
 }
 
-/// Why a companion does not run. `host` is the only host it may use, and `owner` the name of the owner's service.
-pub(crate) fn companion_waits(
+/// Explains why a companion is not running. `host` is the only host it may use, and `owner` the name of the owner's
+/// service.
+pub(crate) fn companion_wait_reason(
     cluster: &Cluster,
     request: &Request,
     volume: &str,
@@ -71,7 +72,7 @@ pub(crate) fn companion_waits(
 ) -> String {
     let Some(host) = host.and_then(|id| cluster.host(id)) else {
         return match owner {
-            Some(owner) => format!("it shares volume {volume} with {owner}, which does not run"),
+            Some(owner) => format!("it shares volume {volume} with {owner}, which is not running"),
             None => format!(
                 "volume {volume} has no current writer: start a replicated service that mounts it first"
             ),
@@ -87,22 +88,23 @@ pub(crate) fn companion_waits(
 }
 
 impl View {
-    /// What a service wants, with the restrictions of its replication groups.
-    pub(super) fn wanted(&self, service: &Service) -> Option<Wanted> {
-        let mut wanted = Wanted::of(service)?;
-        wanted.request = self.request_near_data(service, service.active()?);
+    /// The desired slots of a service, with the restrictions of its replication groups.
+    pub(super) fn desired_slots(&self, service: &Service) -> Option<DesiredSlots> {
+        let mut desired = DesiredSlots::of(service)?;
+        desired.request = self.request_near_data(service, service.active()?);
         for (slot, group) in service.grouped_slots().filter(|(_, group)| group.is_shared) {
             if service.is_companion_slot(Slot::Index(slot)) {
                 continue;
             }
             for companion in self.companion_requests(group) {
                 let suited = |id| suits(&self.cluster, &companion, id);
-                prefer(&self.cluster, &mut wanted.request, slot, suited);
+                prefer(&self.cluster, &mut desired.request, slot, suited);
             }
-            // Rebalancing weighs one replica. Its companions would come along and make the target the fullest host in turn.
-            wanted.moves &= self.companions_of(group).next().is_none();
+            // Rebalancing counts a single replica. Its companions would move too and make the target the fullest host
+            // in turn.
+            desired.movable &= self.companions_of(group).next().is_none();
         }
-        Some(wanted)
+        Some(desired)
     }
 
     /// The placement request of a service, restricted to the hosts that have the data of each slot.
@@ -114,13 +116,13 @@ impl View {
                 continue;
             }
             request.volume = Some(group.name());
-            if group.tenures.is_empty() {
+            if group.terms.is_empty() {
                 continue;
             }
             // No host may have all volumes after different histories were joined. The driver then fetches the missing ones.
-            let tenures = || group.tenures.iter();
-            require(cluster, &mut request, slot, |id| tenures().any(|it| it.is_at(id)));
-            prefer(cluster, &mut request, slot, |id| tenures().all(|it| it.is_at(id)));
+            let terms = || group.terms.iter();
+            require(cluster, &mut request, slot, |id| terms().any(|it| it.has_data_on(id)));
+            prefer(cluster, &mut request, slot, |id| terms().all(|it| it.has_data_on(id)));
         }
         request
     }
@@ -128,9 +130,9 @@ impl View {
     /// The services in a group, other than the owner's, that have something to run.
     pub(crate) fn companions_of<'v>(
         &'v self,
-        group: &'v Group,
+        group: &'v ReplicationGroup,
     ) -> impl Iterator<Item = (&'v Service, &'v ServiceSpec)> {
-        let owner = group.owner.map(|place| place.service);
+        let owner = group.owner.map(|slot_id| slot_id.service);
         let others = group.services.iter().filter(move |id| Some(**id) != owner);
         let services = others.filter_map(|id| self.services.get(*id));
         let has_work = |service: &&Service| {
@@ -139,17 +141,17 @@ impl View {
         services.filter(has_work).filter_map(|service| Some((service, service.active()?)))
     }
 
-    pub(crate) fn companion_requests(&self, group: &Group) -> Vec<Request> {
+    pub(crate) fn companion_requests(&self, group: &ReplicationGroup) -> Vec<Request> {
         self.companions_of(group).map(|(service, spec)| request(service.id, spec)).collect()
     }
 
-    /// A live host on which companions of the group still hold unfinished slots.
-    pub(crate) fn host_of_companions(&self, group: &Group) -> Option<NodeId> {
+    /// A live host on which companions of the group still claim unfinished slots.
+    pub(crate) fn host_of_companions(&self, group: &ReplicationGroup) -> Option<NodeId> {
         let services = group.services.iter().filter_map(|id| self.services.get(*id));
         let claims = services.flat_map(|service| {
             let is_member = |slot: Slot| {
                 service.is_companion_slot(slot)
-                    && service.group_of(slot).is_some_and(|its| its.volumes == group.volumes)
+                    && service.group_of(slot).is_some_and(|other| other.volumes == group.volumes)
             };
             let slots = self.claims.slots(service.id).filter(move |(slot, _)| is_member(*slot));
             slots.flat_map(|(_, holders)| holders)
@@ -157,22 +159,22 @@ impl View {
         let running = claims.filter(|(node, claim)| {
             self.members.holds_claims(*node)
                 && claim.phase != Phase::Complete
-                && !claim.is_farewell()
+                && !claim.is_lingering()
         });
         running.map(|(node, _)| *node).min_by_key(|node| (!group.is_written_by(*node), *node))
     }
 
     /// The slot that `from` should hand over next to spread the replicated volumes, and its target. The target may have no
     /// standby copy yet: it is then given one. A move whose target has the data comes first.
-    pub(crate) fn next_spreading_move(&self, from: NodeId) -> Option<(Place, NodeId)> {
+    pub(crate) fn next_spreading_move(&self, from: NodeId) -> Option<(SlotId, NodeId)> {
         if self.cluster.stateful(from) < 2 {
             return None;
         }
         let next = |needs_data: bool| {
-            self.standings.iter().find_map(|(id, standing)| {
-                let wanted = &standing.wanted;
-                let moves = wanted.request.volume.is_some() && wanted.moves && !wanted.rolling;
-                if !moves || !standing.is_whole() || standing.roster().on(from) == 0 {
+            self.occupancies.iter().find_map(|(id, occupancy)| {
+                let desired = &occupancy.desired;
+                let moves = desired.request.volume.is_some() && desired.movable && !desired.rolling;
+                if !moves || !occupancy.is_converged() || occupancy.roster().on(from) == 0 {
                     return None;
                 }
                 let service = self.services.get(*id)?;
@@ -180,14 +182,14 @@ impl View {
                     Slot::Index(index) => Some((index, Holder { node, settled: true })),
                     Slot::Node(_) => None,
                 };
-                let held: BTreeMap<u32, Holder> =
-                    standing.best_holders().filter_map(holder).collect();
-                let mut request = wanted.request.clone();
+                let holders: BTreeMap<u32, Holder> =
+                    occupancy.best_holders().filter_map(holder).collect();
+                let mut request = desired.request.clone();
                 if !needs_data {
                     self.ignore_data(service, &mut request);
                 }
-                let (to, pull) = next_stateful_move(&self.cluster, &request, &held, from)?;
-                Some((Place { service: *id, slot: Slot::Index(pull.slot) }, to))
+                let (to, pull) = next_stateful_move(&self.cluster, &request, &holders, from)?;
+                Some((SlotId { service: *id, slot: Slot::Index(pull.slot) }, to))
             })
         };
         next(true).or_else(|| next(false))

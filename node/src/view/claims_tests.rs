@@ -1,5 +1,5 @@
-//! The laws of claims, tried on arbitrary ones: the order is total, and whoever has heard the same facts, in
-//! whatever order and however often, calls the same claim the better one.
+//! Property tests for claims: their order is total, and nodes that receive the same facts, in any order and any number
+//! of times, agree on the best claim.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,18 +10,20 @@ use membership::wire;
 use placement::Cluster;
 use proptest::prelude::*;
 
-use crate::slot::{Claim, ClaimPart, Epoch, Phase, Place, Slot, TaskState, TaskStatus, TemplateId};
+use crate::slot::{
+    Claim, ClaimPart, Epoch, Phase, Slot, SlotId, TaskState, TaskStatus, TemplateId,
+};
 use crate::view::claims::{ClaimTable, strength};
 use crate::view::facts::Facts;
-use crate::view::standing::strongest;
+use crate::view::occupancy::strongest;
 
 const SERVICE: ServiceId = ServiceId(5);
-const PLACE: Place = Place { service: SERVICE, slot: Slot::Index(1) };
+const SLOT_ID: SlotId = SlotId { service: SERVICE, slot: Slot::Index(1) };
 
 pub(super) fn claim(epoch: u64, phase: Phase) -> Claim {
     let task = TaskStatus {
         id: TaskId(1),
-        slot: PLACE.slot,
+        slot: SLOT_ID.slot,
         template: TemplateId(1),
         created: Wall(0),
         state: TaskState::Running,
@@ -33,7 +35,7 @@ pub(super) fn claim(epoch: u64, phase: Phase) -> Claim {
         exit_code: None,
         ports: Vec::new(),
     };
-    Claim { slot: PLACE.slot, epoch: Epoch(epoch), phase, failures: 0, task }
+    Claim { slot: SLOT_ID.slot, epoch: Epoch(epoch), phase, failures: 0, task }
 }
 
 fn claims() -> impl Strategy<Value = Claim> {
@@ -41,29 +43,30 @@ fn claims() -> impl Strategy<Value = Claim> {
     (1u64..4, phases).prop_map(|(epoch, phase)| claim(epoch, phase))
 }
 
-/// The placement's own race between the nodes for this slot.
+/// Placement's hash for this node and slot.
 fn race_of(node: NodeId) -> placement::Race {
     placement::race(SERVICE, 1, node, 1)
 }
 
 fn best(table: &ClaimTable) -> Option<(NodeId, Claim)> {
-    let claims = table.on(PLACE).iter().map(|(node, claim)| (*node, claim.as_ref()));
+    let claims = table.on(SLOT_ID).iter().map(|(node, claim)| (*node, claim.as_ref()));
     let (node, claim) = strongest(SERVICE, 1, claims, &Cluster::default(), None)?;
     Some((node, claim.clone()))
 }
 
-/// What one node said over time: each time a claim, or that it has none.
-fn sayings() -> impl Strategy<Value = Vec<(u64, Option<Claim>)>> {
+/// The successive values that one node publishes: a claim, or `None` for no claim.
+fn claim_histories() -> impl Strategy<Value = Vec<(u64, Option<Claim>)>> {
     let one = (1u64..3, prop::option::weighted(0.8, claims()));
-    prop::collection::vec(one, 0..5).prop_map(|mut said| {
-        // Incarnations rise.
-        said.sort_by_key(|(incarnation, _)| *incarnation);
-        said
+    prop::collection::vec(one, 0..5).prop_map(|mut history| {
+        // Incarnations only increase.
+        history.sort_by_key(|(incarnation, _)| *incarnation);
+        history
     })
 }
 
-fn facts_of(owner: NodeId, said: &[(u64, Option<Claim>)]) -> Vec<SignedFact> {
-    said.iter()
+fn facts_of(owner: NodeId, history: &[(u64, Option<Claim>)]) -> Vec<SignedFact> {
+    history
+        .iter()
         .zip(1..)
         .map(|((incarnation, claim), seq)| SignedFact {
             cell: CellId(0),
@@ -93,46 +96,47 @@ proptest! {
         if a <= b && b <= c {
             prop_assert!(a <= c);
         }
-        // Two nodes never draw.
+        // Claims of two different nodes never tie.
         prop_assert!(claims[0].1 == claims[1].1 || a != b);
         let serves = |at: usize| claims[at].0.phase != Phase::Starting;
         if serves(0) && !serves(1) {
-            prop_assert!(a > b, "what serves is better than what does not");
+            prop_assert!(a > b, "a ready claim beats one that is not ready");
         }
     }
 
     #[test]
-    fn all_who_have_heard_the_same_agree(
-        said in prop::collection::vec(sayings(), 1..5),
+    fn nodes_with_the_same_facts_agree_on_the_best_claim(
+        history in prop::collection::vec(claim_histories(), 1..5),
         orders in prop::collection::vec(prop::collection::vec(any::<prop::sample::Index>(), 40), 2..5),
     ) {
-        let facts: Vec<SignedFact> = said
+        let facts: Vec<SignedFact> = history
             .iter()
             .zip(1u128..)
-            .flat_map(|(said, node)| facts_of(NodeId(node), said))
+            .flat_map(|(history, node)| facts_of(NodeId(node), history))
             .collect();
         prop_assume!(!facts.is_empty());
-        let mut opinions = BTreeMap::new();
+        let mut results = BTreeMap::new();
         for (listener, order) in orders.iter().enumerate() {
-            let mut heard = Facts::new(CellId(0));
+            let mut received = Facts::new(CellId(0));
             let mut table = ClaimTable::default();
-            // Any order, any repetition; then everything once more, for each was heard at least once.
+            // Deliver in any order with any repetition, then deliver everything so that each fact arrives at least
+            // once.
             let any = order.iter().map(|at| at.get(&facts));
             let rest: BTreeSet<usize> = (0..facts.len()).collect();
             for fact in any.chain(rest.iter().rev().map(|at| &facts[*at])) {
-                if heard.keep_if_newer(fact) {
+                if received.keep_if_newer(fact) {
                     table.apply(fact.owner, fact.key, fact.value.as_deref()).unwrap();
                 }
             }
-            opinions.insert(listener, best(&table));
+            results.insert(listener, best(&table));
         }
-        let first = opinions.values().next().cloned();
-        prop_assert!(opinions.values().all(|best| Some(best) == first.as_ref()), "{opinions:?}");
+        let first = results.values().next().cloned();
+        prop_assert!(results.values().all(|best| Some(best) == first.as_ref()), "{results:?}");
     }
 }
 
 #[test]
-fn who_writes_the_data_of_a_slot_stands_before_who_serves() {
+fn volume_writer_beats_a_ready_claim() {
     let (old, new) = (claim(1, Phase::Ready), claim(2, Phase::Starting));
     let best = |writer| {
         let claims = [(NodeId(1), &old), (NodeId(2), &new)].into_iter();
@@ -140,13 +144,13 @@ fn who_writes_the_data_of_a_slot_stands_before_who_serves() {
     };
     assert_eq!(best(None), Some(NodeId(1)));
     assert_eq!(best(Some(NodeId(2))), Some(NodeId(2)));
-    assert_eq!(best(Some(NodeId(3))), Some(NodeId(1)), "who wrote it has let go of it");
+    assert_eq!(best(Some(NodeId(3))), Some(NodeId(1)), "the writer has no claim");
 }
 
 #[test]
 fn replicas_are_counted_as_claims_come_change_and_go() {
     let mut table = ClaimTable::default();
-    let mut say = |node: u128, states: &[TaskState]| {
+    let mut publish = |node: u128, states: &[TaskState]| {
         let claims = (1..).zip(states).map(|(n, state)| {
             let mut one = Claim { slot: Slot::Index(n), ..claim(1, Phase::Ready) };
             one.task.state = *state;
@@ -155,11 +159,11 @@ fn replicas_are_counted_as_claims_come_change_and_go() {
         table.set_own(NodeId(node), SERVICE, &claims.collect());
         [1, 2].map(|node| table.replicas_of(NodeId(node)))
     };
-    let (runs, farewell) = (TaskState::Running, TaskState::Remove);
-    assert_eq!(say(1, &[runs, runs, runs]), [3, 0]);
-    assert_eq!(say(2, &[runs, farewell]), [3, 1]);
-    assert_eq!(say(1, &[runs, farewell]), [1, 1]);
-    assert_eq!(say(2, &[runs]), [1, 1]);
-    assert_eq!(say(1, &[runs, runs]), [2, 1]);
-    assert_eq!(say(1, &[]), [0, 1]);
+    let (runs, lingering) = (TaskState::Running, TaskState::Remove);
+    assert_eq!(publish(1, &[runs, runs, runs]), [3, 0]);
+    assert_eq!(publish(2, &[runs, lingering]), [3, 1]);
+    assert_eq!(publish(1, &[runs, lingering]), [1, 1]);
+    assert_eq!(publish(2, &[runs]), [1, 1]);
+    assert_eq!(publish(1, &[runs, runs]), [2, 1]);
+    assert_eq!(publish(1, &[]), [0, 1]);
 }

@@ -1,9 +1,9 @@
-//! Observed state of everybody: the latest fact under each key of each member, signatures included, so
-//! that it can be passed on; and this node's own facts with their rising sequence number.
+//! The observed state of all members: the latest signed fact under each key, kept so that it can be forwarded, and this
+//! node's own facts with their increasing sequence number.
 //!
-//! A restarted member publishes under a new incarnation. What it said in its former life stays until
-//! it has adopted its containers and says so (`settling` ends): otherwise the pause between the two
-//! would look like the loss of everything it runs.
+//! A restarted member publishes under a new incarnation. The facts of its previous incarnation stay valid until it has
+//! adopted its containers and reports the end of its initial sync. Otherwise the gap would look like the loss of all
+//! its tasks.
 
 use std::collections::BTreeMap;
 
@@ -11,14 +11,14 @@ use membership::fact::{FactKey, SignedFact};
 use membership::id::{CellId, Incarnation, NodeId};
 use membership::record::Key;
 
-/// Signs with the node's key. The daemon's is Ed25519, the simulator's signs nothing.
+/// Signs facts with the node's key. The daemon uses Ed25519, and the simulator does not sign.
 pub trait Sign: Send {
     /// Fills in the signature of one of this node's own facts.
     fn sign(&self, fact: &mut SignedFact);
 }
 
-/// What this node itself says: its own facts with their rising sequence number.
-pub(crate) struct Published {
+/// This node's own facts, with their increasing sequence number.
+pub(crate) struct PublishedFacts {
     me: NodeId,
     cell: CellId,
     incarnation: Incarnation,
@@ -27,13 +27,13 @@ pub(crate) struct Published {
     facts: BTreeMap<FactKey, SignedFact>,
 }
 
-impl std::fmt::Debug for Published {
+impl std::fmt::Debug for PublishedFacts {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Published").field("facts", &self.facts.len()).finish_non_exhaustive()
+        f.debug_struct("PublishedFacts").field("facts", &self.facts.len()).finish_non_exhaustive()
     }
 }
 
-impl Published {
+impl PublishedFacts {
     pub(crate) fn new(
         me: NodeId,
         cell: CellId,
@@ -51,7 +51,7 @@ impl Published {
         self.incarnation = self.incarnation.max(incarnation);
     }
 
-    /// A fact of this node's own, signed; `None` when the same is published already.
+    /// Creates and signs a fact. Returns `None` if the same value is already published.
     pub(crate) fn publish(&mut self, key: FactKey, value: Option<Vec<u8>>) -> Option<SignedFact> {
         let known = self.facts.get(&key);
         if known.map_or(value.is_none(), |k| k.value == value && k.incarnation == self.incarnation)
@@ -73,25 +73,25 @@ impl Published {
         Some(fact)
     }
 
-    /// Whether this process, or one before it, may have said this: another one with this node's key has not
-    /// drawn the same incarnation, and if it has, it is betrayed by a fact that was never made here.
-    pub(crate) fn said(&self, fact: &SignedFact) -> bool {
+    /// Whether this process or an earlier one may have published the fact. Another process with this node's key usually
+    /// has a different incarnation. If it has the same, it is detected by a fact that was never created here.
+    pub(crate) fn may_have_published(&self, fact: &SignedFact) -> bool {
         let last = self.facts.get(&fact.key);
-        let here = fact.seq <= self.seq
-            // What was withdrawn is forgotten when all is published again.
+        let is_own = fact.seq <= self.seq
+            // Retracted facts are dropped by `republish`.
             && last.map_or(fact.value.is_none(), |last| {
                 last.seq > fact.seq || (last.seq == fact.seq && last.value == fact.value)
             });
-        fact.incarnation < self.incarnation || (fact.incarnation == self.incarnation && here)
+        fact.incarnation < self.incarnation || (fact.incarnation == self.incarnation && is_own)
     }
 
-    /// Everything again, under the present incarnation.
+    /// Republishes all facts under the current incarnation.
     pub(crate) fn republish(&mut self) -> Vec<SignedFact> {
         let own = std::mem::take(&mut self.facts);
         own.into_iter().filter_map(|(key, fact)| self.publish(key, fact.value)).collect()
     }
 
-    /// The service or network is gone, and everybody has heard what was withdrawn of it.
+    /// Drops the retractions for a removed service or network, once all members have received them.
     pub(crate) fn forget(&mut self, removed: Key) {
         self.facts.retain(|key, fact| fact.value.is_some() || key.about() != Some(removed));
     }
@@ -106,7 +106,7 @@ impl Published {
 pub(crate) struct Facts {
     cell: CellId,
     by_owner: BTreeMap<NodeId, BTreeMap<FactKey, SignedFact>>,
-    /// Facts of earlier incarnations than this are refused: the member has settled since.
+    /// Facts of earlier incarnations are rejected, because the member has completed its initial sync in this one.
     floor: BTreeMap<NodeId, Incarnation>,
 }
 
@@ -115,7 +115,7 @@ impl Facts {
         Self { cell, by_owner: BTreeMap::new(), floor: BTreeMap::new() }
     }
 
-    /// True if this is later than what was known: act on it, pass it on.
+    /// Stores the fact if it is newer than the known one. Returns `true` if it must be applied and forwarded.
     pub(crate) fn keep_if_newer(&mut self, fact: &SignedFact) -> bool {
         if fact.cell != self.cell
             || self.floor.get(&fact.owner).is_some_and(|floor| fact.incarnation < *floor)
@@ -130,30 +130,34 @@ impl Facts {
         true
     }
 
-    /// Drops everything that members said of a service or network. Answers what that was.
+    /// Drops all facts about a service or network, and returns their owners and keys.
     pub(crate) fn forget(&mut self, removed: Key) -> Vec<(NodeId, FactKey)> {
         let mut dropped = Vec::new();
         for (owner, owned) in &mut self.by_owner {
             owned.retain(|key, _| {
-                let about = key.about() == Some(removed);
-                if about {
+                let matches = key.about() == Some(removed);
+                if matches {
                     dropped.push((*owner, *key));
                 }
-                !about
+                !matches
             });
         }
         dropped
     }
 
-    /// What the member said in earlier incarnations than this is still taken. Also when nothing of it stands
-    /// now: somebody who has not heard better may yet tell it.
-    pub(crate) fn takes_earlier(&self, owner: NodeId, incarnation: Incarnation) -> bool {
+    /// Whether the member's facts from before this incarnation are still accepted. This matters even if none are
+    /// stored, because an outdated peer may still send one.
+    pub(crate) fn accepts_earlier(&self, owner: NodeId, incarnation: Incarnation) -> bool {
         self.floor.get(&owner).is_none_or(|floor| *floor < incarnation)
     }
 
-    /// The member has settled in this incarnation: what it said in earlier ones and has not said again
-    /// is no longer true. Answers the keys that fall away.
-    pub(crate) fn settled(&mut self, owner: NodeId, incarnation: Incarnation) -> Vec<FactKey> {
+    /// Drops and from now on rejects the member's facts from before this incarnation, in which it has completed its
+    /// initial sync. Returns the dropped keys.
+    pub(crate) fn expire_earlier(
+        &mut self,
+        owner: NodeId,
+        incarnation: Incarnation,
+    ) -> Vec<FactKey> {
         let floor = self.floor.entry(owner).or_default();
         if *floor >= incarnation {
             return Vec::new();
@@ -175,7 +179,7 @@ impl Facts {
         self.by_owner.values().flat_map(BTreeMap::values)
     }
 
-    /// Something that the member said in its latest life: proof that there was one.
+    /// A fact from the member's latest incarnation, as proof of that incarnation.
     pub(crate) fn latest(&self, owner: NodeId) -> Option<&SignedFact> {
         self.by_owner.get(&owner)?.values().max_by_key(|fact| fact.incarnation)
     }
@@ -200,16 +204,16 @@ mod tests {
     }
 
     #[test]
-    fn what_a_member_said_in_an_earlier_life_is_refused_even_if_it_comes_after_it_has_settled() {
+    fn late_facts_of_an_expired_incarnation_are_rejected() {
         let claims = FactKey::Claims { service: ServiceId(1), part: 0 };
         let mut facts = Facts::new(CellId(0));
         assert!(facts.keep_if_newer(&fact(2, FactKey::Health)));
-        // Nothing earlier is known here; a peer that has not forgotten it may still tell it.
-        assert!(facts.takes_earlier(NodeId(7), Incarnation(2)));
-        assert!(facts.keep_if_newer(&fact(1, claims)), "it has not settled for long enough yet");
-        assert_eq!(facts.settled(NodeId(7), Incarnation(2)), [claims]);
-        assert!(!facts.keep_if_newer(&fact(1, claims)), "and is not believed again");
-        assert!(!facts.takes_earlier(NodeId(7), Incarnation(2)));
+        // No earlier fact is stored here, but a peer may still send one.
+        assert!(facts.accepts_earlier(NodeId(7), Incarnation(2)));
+        assert!(facts.keep_if_newer(&fact(1, claims)), "earlier incarnations have not expired yet");
+        assert_eq!(facts.expire_earlier(NodeId(7), Incarnation(2)), [claims]);
+        assert!(!facts.keep_if_newer(&fact(1, claims)), "an expired incarnation is rejected");
+        assert!(!facts.accepts_earlier(NodeId(7), Incarnation(2)));
         assert!(facts.keep_if_newer(&fact(2, claims)));
     }
 
@@ -220,25 +224,29 @@ mod tests {
         fn sign(&self, _: &mut SignedFact) {}
     }
 
-    /// Two copies of one disk may draw the same incarnation: what the other one said tells them apart.
+    /// Two clones of one disk may use the same incarnation. Their facts distinguish them.
     #[test]
-    fn what_another_process_says_under_the_same_incarnation_is_told_from_the_own_words() {
-        let process = || Published::new(NodeId(7), CellId(0), Incarnation(3), Box::new(Unsigned));
+    fn facts_of_a_clone_with_the_same_incarnation_are_detected() {
+        let process =
+            || PublishedFacts::new(NodeId(7), CellId(0), Incarnation(3), Box::new(Unsigned));
         let claims = FactKey::Claims { service: ServiceId(1), part: 0 };
         let (mut original, mut copy) = (process(), process());
-        let mine = original.publish(FactKey::Health, Some(vec![1])).unwrap();
+        let first = original.publish(FactKey::Health, Some(vec![1])).unwrap();
         let later = original.publish(FactKey::Health, Some(vec![2])).unwrap();
-        assert!(original.said(&mine) && original.said(&later));
+        assert!(original.may_have_published(&first) && original.may_have_published(&later));
         let others = [
             copy.publish(claims, Some(vec![3])).unwrap(),
             copy.publish(FactKey::Health, Some(vec![1])).unwrap(),
             copy.publish(FactKey::Health, Some(vec![4])).unwrap(),
         ];
-        assert_eq!(others.each_ref().map(|fact| original.said(fact)), [false, false, false]);
+        assert_eq!(
+            others.each_ref().map(|fact| original.may_have_published(fact)),
+            [false, false, false]
+        );
         original.raise(Incarnation(4));
         assert!(
-            original.said(&others[0]),
-            "of an earlier life: nobody takes it for the present one"
+            original.may_have_published(&others[0]),
+            "a fact of an earlier incarnation cannot be mistaken for a current one"
         );
     }
 }

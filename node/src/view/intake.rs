@@ -1,9 +1,9 @@
-//! News into a view: records, facts of members, and the states that follow from them.
+//! Applies records and members' facts to the view, and derives the member states from them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
-use membership::detector::{EdgeReport, Jury};
+use membership::detector::{EdgeReport, ReportAggregator};
 use membership::fact::{FactKey, SignedFact};
 use membership::id::{AssetId, Incarnation, NetworkId, NodeId, ServiceId};
 use membership::member::{Health, MemberState, Profile};
@@ -18,129 +18,133 @@ use crate::spec::files::AssetKind;
 use crate::view::View;
 use crate::view::members::StateChange;
 
-/// How many staggers a member that has settled in a new incarnation gets to say its claims again before
-/// those of its earlier life are forgotten: time for a lost push and for the gossip that repairs it.
-const FORGET_AFTER_STAGGERS: u64 = 4;
+/// The time, in takeover delays, that a member has to republish its claims after its initial sync before those of its
+/// previous incarnation expire. It allows for a lost push and the gossip that repairs it.
+const FACT_EXPIRY_DELAYS: u64 = 4;
 
 impl View {
-    /// Acts on a fact that [`crate::view::facts::Facts::keep_if_newer`] found to be news.
+    /// Applies a fact that [`crate::view::facts::Facts::keep_if_newer`] has accepted.
     ///
     /// # Errors
-    /// When the value cannot be read; what the member said before stands.
-    pub(crate) fn take_fact(&mut self, fact: &SignedFact, now: Now) -> Result<(), WireError> {
+    /// Fails if the value cannot be decoded. The member's previous value then stays in effect.
+    pub(crate) fn apply_fact(&mut self, fact: &SignedFact, now: Now) -> Result<(), WireError> {
         let owner = fact.owner;
-        let known = self.members.entry(owner, now);
-        if fact.incarnation > known.incarnation {
-            known.incarnation = fact.incarnation;
-            self.members_moved = true;
+        let member = self.members.entry(owner, now);
+        if fact.incarnation > member.incarnation {
+            member.incarnation = fact.incarnation;
+            self.member_list_changed = true;
         }
         match (fact.key, fact.value.as_deref()) {
             (FactKey::Profile, Some(bytes)) => {
                 let profile: Profile = wire::decode(bytes)?;
                 self.members.entry(owner, now).profile = Some(profile);
                 self.host_changed(owner);
-                self.members_moved = true;
+                self.member_list_changed = true;
             }
             (FactKey::Health, Some(bytes)) => {
                 let health = wire::decode(bytes)?;
-                self.take_health(owner, fact.incarnation, health, now);
+                self.apply_health(owner, fact.incarnation, health, now);
             }
             (FactKey::Edges, Some(bytes)) => {
                 let report = wire::decode::<EdgeReport>(bytes)?;
-                self.jury.on_report(owner, fact.incarnation, report);
+                self.aggregator.on_report(owner, fact.incarnation, report);
             }
-            (FactKey::Edges, None) => self.jury.forget(owner),
+            (FactKey::Edges, None) => self.aggregator.forget(owner),
             (FactKey::Profile | FactKey::Health, None) => {}
-            (FactKey::Claims { .. }, value) => self.take_claims(owner, fact.key, value)?,
+            (FactKey::Claims { .. }, value) => self.apply_claims(owner, fact.key, value)?,
             (FactKey::History { service }, Some(bytes)) => {
                 let history: History = wire::decode(bytes)?;
                 self.histories.insert((service, owner), history.ended);
-                // The steward of a rollout reads there why a task failed.
-                self.note_news(service);
+                // The rollout coordinator reads the history to learn why a task failed.
+                self.mark_updated(service);
             }
             (FactKey::History { service }, None) => {
                 self.histories.remove(&(service, owner));
             }
-            (FactKey::Blocks { network }, value) => self.take_blocks(owner, network, value)?,
+            (FactKey::Blocks { network }, value) => self.apply_blocks(owner, network, value)?,
             (FactKey::Endpoints { service, part }, value) => {
-                self.take_endpoints(owner, service, part, value)?;
+                self.apply_endpoints(owner, service, part, value)?;
             }
-            (FactKey::Wireguard, value) => self.take_wireguard(owner, value)?,
+            (FactKey::Wireguard, value) => self.apply_wireguard(owner, value)?,
             (FactKey::Containers { network }, value) => {
-                self.take_containers(owner, network, value)?;
+                self.apply_containers(owner, network, value)?;
             }
         }
         Ok(())
     }
 
-    fn take_health(&mut self, owner: NodeId, incarnation: Incarnation, health: Health, now: Now) {
-        let settled = !health.settling;
-        let known = self.members.entry(owner, now);
-        let counts = |h: &Health| (h.engine.clone(), h.leaving, h.settling);
-        let matters = known.health.as_ref().map(counts) != Some(counts(&health));
-        known.health = Some(health);
-        if matters {
+    fn apply_health(&mut self, owner: NodeId, incarnation: Incarnation, health: Health, now: Now) {
+        let synced = !health.settling;
+        let member = self.members.entry(owner, now);
+        let relevant_fields = |h: &Health| (h.engine.clone(), h.leaving, h.settling);
+        let changed = member.health.as_ref().map(relevant_fields) != Some(relevant_fields(&health));
+        member.health = Some(health);
+        if changed {
             self.members_dirty = true;
             self.host_changed(owner);
-            self.look_everywhere = true;
+            self.all_dirty = true;
         }
-        if settled && self.facts.takes_earlier(owner, incarnation) {
-            let at = now.at + self.stagger * FORGET_AFTER_STAGGERS;
-            let due = self.forgetting.entry(owner).or_insert((incarnation, at));
+        if synced && self.facts.accepts_earlier(owner, incarnation) {
+            let at = now.at + self.takeover_delay * FACT_EXPIRY_DELAYS;
+            let due = self.fact_expiries.entry(owner).or_insert((incarnation, at));
             if due.0 < incarnation {
                 *due = (incarnation, at);
             }
         }
     }
 
-    /// A member's claims on some slots of a service, as it told them under `key`.
+    /// Applies the part of a member's claims that it published under `key`.
     ///
     /// # Errors
-    /// When the value cannot be read; what the member said before stands.
-    pub(crate) fn take_claims(
+    /// Fails if the value cannot be decoded. The member's previous value then stays in effect.
+    pub(crate) fn apply_claims(
         &mut self,
         owner: NodeId,
         key: FactKey,
         value: Option<&[u8]>,
     ) -> Result<(), WireError> {
-        let places = self.claims.apply(owner, key, value)?;
+        let slot_ids = self.claims.apply(owner, key, value)?;
         if let FactKey::Claims { service, .. } = key {
-            self.note_news(service);
+            self.mark_updated(service);
         }
-        self.touch(places);
+        self.mark_slots_dirty(slot_ids);
         Ok(())
     }
 
-    /// A member's claims on all slots of a service that it holds.
+    /// Sets all of a member's claims on a service.
     pub(crate) fn set_claims(
         &mut self,
         owner: NodeId,
         service: ServiceId,
         claims: &BTreeMap<Slot, Claim>,
     ) {
-        let places = self.claims.set_own(owner, service, claims);
-        self.note_news(service);
-        self.touch(places);
+        let slot_ids = self.claims.set_own(owner, service, claims);
+        self.mark_updated(service);
+        self.mark_slots_dirty(slot_ids);
     }
 
-    /// Lets go of what members said in earlier incarnations and have not said again. Not at once: the
-    /// fact that it has settled is small and overtakes its claims, which are not, and a member whose
-    /// claims are missing for a moment looks as if it had lost everything it runs.
-    pub(crate) fn forget_earlier(&mut self, at: Instant) {
-        let due: Vec<NodeId> =
-            self.forgetting.iter().filter(|(_, (_, due))| *due <= at).map(|(id, _)| *id).collect();
+    /// Expires facts from members' earlier incarnations that were not republished. This is delayed because the small
+    /// health fact that ends the initial sync overtakes the larger claims, and a member whose claims are briefly
+    /// missing appears to have lost all its tasks.
+    pub(crate) fn expire_earlier_facts(&mut self, at: Instant) {
+        let due: Vec<NodeId> = self
+            .fact_expiries
+            .iter()
+            .filter(|(_, (_, due))| *due <= at)
+            .map(|(id, _)| *id)
+            .collect();
         for owner in due {
-            let Some((incarnation, _)) = self.forgetting.remove(&owner) else { continue };
-            for key in self.facts.settled(owner, incarnation) {
-                // Without a value there is nothing that could not be read.
+            let Some((incarnation, _)) = self.fact_expiries.remove(&owner) else { continue };
+            for key in self.facts.expire_earlier(owner, incarnation) {
+                // Cannot fail, because there is no value to decode.
                 let _ = match key {
-                    FactKey::Blocks { network } => self.take_blocks(owner, network, None),
+                    FactKey::Blocks { network } => self.apply_blocks(owner, network, None),
                     FactKey::Endpoints { service, part } => {
-                        self.take_endpoints(owner, service, part, None)
+                        self.apply_endpoints(owner, service, part, None)
                     }
-                    FactKey::Wireguard => self.take_wireguard(owner, None),
-                    FactKey::Containers { network } => self.take_containers(owner, network, None),
-                    _ => self.take_claims(owner, key, None),
+                    FactKey::Wireguard => self.apply_wireguard(owner, None),
+                    FactKey::Containers { network } => self.apply_containers(owner, network, None),
+                    _ => self.apply_claims(owner, key, None),
                 };
                 if let FactKey::History { service } = key {
                     self.histories.remove(&(service, owner));
@@ -149,53 +153,54 @@ impl View {
         }
     }
 
-    /// Tells the jury who belongs to the cluster now.
-    pub(crate) fn seat_jury(&mut self) {
-        self.members_moved = false;
+    /// Passes the current member list to the report aggregator.
+    pub(crate) fn update_aggregator_members(&mut self) {
+        self.member_list_changed = false;
         self.members_dirty = true;
         let incarnations: BTreeMap<NodeId, Incarnation> = self
             .members
             .iter()
-            .filter(|(_, k)| k.belongs())
+            .filter(|(_, k)| k.is_member())
             .map(|(id, k)| (id, k.incarnation))
             .collect();
-        self.jury.set_members(&incarnations);
+        self.aggregator.set_members(&incarnations);
     }
 
-    /// Turns verdicts, facts and records into member states. `None` when nothing of that is new.
-    pub(crate) fn judge(&mut self, now: Now) -> Option<Vec<StateChange>> {
-        self.jury.judge(now.at);
-        let news = self.jury.version() != self.judged;
-        if !news && !self.members_dirty && !self.members.engine_grace_running() {
+    /// Derives member states from verdicts, facts and records. Returns `None` if there is no new verdict and no state
+    /// changed.
+    pub(crate) fn update_member_states(&mut self, now: Now) -> Option<Vec<StateChange>> {
+        self.aggregator.judge(now.at);
+        let new_verdicts = self.aggregator.version() != self.verdicts_version;
+        if !new_verdicts && !self.members_dirty && !self.members.engine_grace_running() {
             return None;
         }
-        self.judged = self.jury.version();
+        self.verdicts_version = self.aggregator.version();
         self.members_dirty = false;
-        let turns = self.members.judge(self.jury.verdicts(), now);
+        let changes = self.members.update_states(self.aggregator.verdicts(), now);
         let minority = !self.members.has_majority();
         self.had_majority |= !minority;
         self.minority_since = minority.then(|| self.minority_since.unwrap_or(now.at));
-        for turn in &turns {
-            self.members_turned = now.at;
-            if turn.to == MemberState::Down {
+        for change in &changes {
+            self.member_state_changed_at = now.at;
+            if change.to == MemberState::Down {
                 self.losses.note(now.at);
             }
-            self.host_changed(turn.id);
+            self.host_changed(change.id);
         }
-        (news || !turns.is_empty()).then_some(turns)
+        (new_verdicts || !changes.is_empty()).then_some(changes)
     }
 
-    /// Places about which somebody said something.
-    fn touch(&mut self, places: BTreeSet<crate::slot::Place>) {
-        self.touched.extend(places);
+    /// Marks slots whose claims changed as dirty.
+    fn mark_slots_dirty(&mut self, slot_ids: BTreeSet<crate::slot::SlotId>) {
+        self.dirty_slots.extend(slot_ids);
     }
 
-    /// Whether a fact is news.
+    /// Stores the fact if it is newer than the known one, and returns whether it was.
     pub(crate) fn keep_if_newer(&mut self, fact: &SignedFact) -> bool {
         self.facts.keep_if_newer(fact)
     }
 
-    /// What an earlier life of this node claimed.
+    /// Records the epochs that an earlier incarnation of this node claimed.
     pub(crate) fn remember_epochs(&mut self, fact: &SignedFact) {
         self.claims.remember_epochs(fact.key, fact.value.as_deref());
     }
@@ -204,18 +209,18 @@ impl View {
         self.claims.forget_service(service);
     }
 
-    /// For the detector, which puts this node's own report beside the others'.
-    pub(crate) fn jury_mut(&mut self) -> &mut Jury {
-        &mut self.jury
+    /// For the failure detector, which adds this node's own report to those of the others.
+    pub(crate) fn aggregator_mut(&mut self) -> &mut ReportAggregator {
+        &mut self.aggregator
     }
 
-    /// A peer is connected from this address. Whether that is another one than it had.
-    pub(crate) fn seen_at(&mut self, peer: NodeId, addr: SocketAddr, now: Now) -> bool {
-        let known = self.members.entry(peer, now);
-        let moved = known.addr() != Some(addr);
-        known.seen_at = Some(addr);
+    /// Records the address that a peer is connected from. Returns whether the address changed.
+    pub(crate) fn set_peer_addr(&mut self, peer: NodeId, addr: SocketAddr, now: Now) -> bool {
+        let member = self.members.entry(peer, now);
+        let moved = member.addr() != Some(addr);
+        member.seen_at = Some(addr);
         if moved {
-            if let Some(profile) = &mut known.profile {
+            if let Some(profile) = &mut member.profile {
                 profile.addr = addr;
             }
             self.host_changed(peer);
@@ -223,31 +228,31 @@ impl View {
         moved
     }
 
-    /// What its own node says. A view that is shared gets that as a fact.
-    pub(crate) fn take_own_profile(
+    /// Applies this node's own profile. A shared view receives it as a fact instead.
+    pub(crate) fn apply_own_profile(
         &mut self,
         profile: &Profile,
         incarnation: Incarnation,
         now: Now,
     ) {
-        let Some(me) = self.whose else { return };
-        let known = self.members.entry(me, now);
-        known.profile = Some(profile.clone());
-        known.incarnation = incarnation;
+        let Some(me) = self.owner else { return };
+        let member = self.members.entry(me, now);
+        member.profile = Some(profile.clone());
+        member.incarnation = incarnation;
         self.host_changed(me);
     }
 
-    pub(crate) fn take_own_health(&mut self, health: &Health, now: Now) {
-        let Some(me) = self.whose else { return };
-        let known = self.members.entry(me, now);
-        if known.health.as_ref() != Some(health) {
-            known.health = Some(health.clone());
+    pub(crate) fn apply_own_health(&mut self, health: &Health, now: Now) {
+        let Some(me) = self.owner else { return };
+        let member = self.members.entry(me, now);
+        if member.health.as_ref() != Some(health) {
+            member.health = Some(health.clone());
             self.members_dirty = true;
             self.host_changed(me);
         }
     }
 
-    /// A record that is on the disk. What follows from it is read when all of its batch are merged.
+    /// Merges a stored record. Derived state is updated after its entire batch is merged.
     pub(crate) fn merge(&mut self, record: Record) -> Merge {
         self.registers.merge(record)
     }
@@ -258,7 +263,7 @@ impl View {
         }
     }
 
-    /// Returns the asset as it was before.
+    /// Reloads a secret or config and returns its previous value.
     pub(crate) fn read_asset(&mut self, kind: AssetKind, id: AssetId) -> Option<Asset> {
         self.assets.refresh(kind, id, &self.registers)
     }
@@ -269,17 +274,17 @@ impl View {
         self.attached_changed = true;
     }
 
-    /// Old tombstones no longer count when records are compared.
+    /// Excludes old tombstones from record comparisons.
     pub(crate) fn expire(&mut self, wall: Wall) {
         self.registers.expire(wall);
     }
 
-    /// Drops those that all members are known to have.
+    /// Drops the expired tombstones that all members are known to have.
     pub(crate) fn collect_garbage(
         &mut self,
         wall: Wall,
-        heard: Vec<(Digest, Wall)>,
+        roots: Vec<(Digest, Wall)>,
     ) -> Vec<Record> {
-        self.registers.collect_garbage(wall, heard)
+        self.registers.collect_garbage(wall, roots)
     }
 }

@@ -1,57 +1,57 @@
-//! Members that were lost lately, and the brake on takeovers when many were: a partition looks like that, and may heal.
+//! Tracks recently lost members and throttles takeovers after a mass loss, which may be a network partition that heals.
 
 use std::collections::VecDeque;
 
 use membership::time::{Instant, Millis};
 
-/// The brake: in clusters larger than this, ...
-const BRAKE_ABOVE: usize = 20;
-/// ... when more than one in so many members was lost ...
-const BRAKE_SHARE: usize = 5;
-/// ... within this time, takeovers are spread out ...
-pub(crate) const BRAKE_WINDOW: Millis = Millis(60_000);
-/// ... over this time: a partition looks like that, and may heal.
-const BRAKE_SPREAD: Millis = Millis(30_000);
+/// Throttling applies only in clusters with more members than this.
+const THROTTLE_MIN_MEMBERS: usize = 20;
+/// Throttling starts when more than 1/`THROTTLE_SHARE` of the members were lost within the window.
+const THROTTLE_SHARE: usize = 5;
+/// The window in which lost members are counted.
+pub(crate) const THROTTLE_WINDOW: Millis = Millis(60_000);
+/// The period over which throttled takeovers are spread.
+const THROTTLE_SPREAD: Millis = Millis(30_000);
 
-/// Why takeovers are slow just now, for operators.
-pub(crate) fn braked(members: usize, spread: Millis) -> String {
+/// Explains to operators why takeovers are throttled.
+pub(crate) fn throttle_reason(members: usize, spread: Millis) -> String {
     format!(
         "more than a fifth of the {members} members disappeared within a minute. This may be a network failure, so their replicas are started gradually, over {spread}"
     )
 }
 
-/// Members that were lost a short while ago.
+/// The times at which members were recently lost.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Losses {
+pub(crate) struct RecentLosses {
     lost: VecDeque<Instant>,
 }
 
-impl Losses {
+impl RecentLosses {
     pub(crate) fn note(&mut self, at: Instant) {
         self.lost.push_back(at);
-        while self.lost.front().is_some_and(|lost| at.since(*lost) > BRAKE_WINDOW) {
+        while self.lost.front().is_some_and(|lost| at.since(*lost) > THROTTLE_WINDOW) {
             self.lost.pop_front();
         }
     }
 
-    /// Whether a member was lost so lately that it counts.
+    /// Whether a member was lost within the window.
     pub(crate) fn any(&self, at: Instant) -> bool {
-        self.lost.back().is_some_and(|lost| at.since(*lost) <= BRAKE_WINDOW)
+        self.lost.back().is_some_and(|lost| at.since(*lost) <= THROTTLE_WINDOW)
     }
 
-    /// How long takeovers are spread out now, given the number of members.
-    pub(crate) fn brake(&self, members: usize, at: Instant) -> Option<Millis> {
-        brakes(members, self.lately(at))
+    /// The period over which takeovers are currently spread, or `None` if they are not throttled.
+    pub(crate) fn throttle(&self, members: usize, at: Instant) -> Option<Millis> {
+        throttle_spread(members, self.recent_count(at))
     }
 
-    /// How many members were lost within the brake's window.
-    pub(crate) fn lately(&self, at: Instant) -> usize {
-        self.lost.len() - self.lost.partition_point(|lost| at.since(*lost) > BRAKE_WINDOW)
+    /// The number of members lost within the window.
+    pub(crate) fn recent_count(&self, at: Instant) -> usize {
+        self.lost.len() - self.lost.partition_point(|lost| at.since(*lost) > THROTTLE_WINDOW)
     }
 }
 
-/// How long takeovers are spread out when of so many members so many were lost at about one time.
-pub(crate) fn brakes(members: usize, lost: usize) -> Option<Millis> {
-    let braked = members > BRAKE_ABOVE && lost * BRAKE_SHARE > members;
-    braked.then_some(BRAKE_SPREAD)
+/// The period over which takeovers are spread when `lost` of `members` were lost at about the same time.
+pub(crate) fn throttle_spread(members: usize, lost: usize) -> Option<Millis> {
+    let throttled = members > THROTTLE_MIN_MEMBERS && lost * THROTTLE_SHARE > members;
+    throttled.then_some(THROTTLE_SPREAD)
 }

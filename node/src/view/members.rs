@@ -1,9 +1,8 @@
-//! The view: what this node believes about each member, and why.
+//! The state of each member as this node sees it, with the reason.
 //!
-//! Four sources meet here, each with its own author: admissions (records: who belongs to the cluster),
-//! profiles and health (facts: what a member says about itself), verdicts (the detector: what its
-//! observers say) and node settings (records: what operators want of it). The state of a member is a
-//! pure function of the four, with the reason in the operator's words.
+//! The state is a pure function of four sources: admissions (records of cluster membership), profiles and health (facts
+//! that a member publishes about itself), verdicts (the failure detector's result from its observers' reports), and
+//! node settings (records written by operators). The reason is worded for operators.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -21,7 +20,7 @@ use serde_json::{Value, json};
 use crate::io::answers::Availability;
 use crate::view::removals;
 
-/// The body of a `Kind::Admission` record: who belongs to the cluster and where it was last reached.
+/// The body of a `Kind::Admission` record: a node's membership state and last known address.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AdmissionBody {
     pub v: u16,
@@ -38,17 +37,17 @@ pub struct AdmissionBody {
 #[serde(rename_all = "lowercase")]
 pub enum Admission {
     Admitted,
-    /// It said goodbye; it may come back.
+    /// The node left voluntarily and may rejoin.
     Left,
     /// An operator removed it; its connections are refused.
     Removed,
 }
 
-/// How long a member whose claims are unknown keeps others from taking over what looks like an orphan.
-/// Longer than the grace time of a shoal process that is gone, and than settling.
-pub(crate) const UNHEARD_BOUND: Millis = Millis(45_000);
+/// How long a member with unknown claims blocks the takeover of apparent orphans. Longer than both the grace period for
+/// a missing shoal process and the initial sync.
+pub(crate) const UNHEARD_TIMEOUT: Millis = Millis(45_000);
 
-/// What operators set on a node: Docker's NodeSpec.
+/// The settings that operators apply to a node: Docker's NodeSpec.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct NodeSettings {
     pub name: Option<String>,
@@ -59,10 +58,10 @@ pub(crate) struct NodeSettings {
 }
 
 impl NodeSettings {
-    /// Reads the JSON of a NodeSpec.
+    /// Parses the JSON of a NodeSpec.
     ///
     /// # Errors
-    /// A sentence in Docker's words.
+    /// Returns Docker's error message for an invalid field.
     pub(crate) fn parse(spec: &Value, stamp: Stamp) -> Result<Self, String> {
         let text = |key: &str| spec.get(key).and_then(Value::as_str).unwrap_or_default();
         let availability = match text("Availability") {
@@ -95,8 +94,12 @@ impl NodeSettings {
     }
 }
 
-/// The record with which a node starts that joins paused or drained: it takes nothing, not even for a moment.
-pub fn joining_as(me: NodeId, availability: Availability, wall: Wall) -> Option<Record> {
+/// The initial record of a node that joins paused or drained, so that it never takes a slot, even briefly.
+pub fn initial_availability_record(
+    me: NodeId,
+    availability: Availability,
+    wall: Wall,
+) -> Option<Record> {
     (availability != Availability::Active).then(|| Record {
         cell: CellId(0),
         key: Key { kind: Kind::NodeSettings, id: me.0 },
@@ -109,10 +112,10 @@ pub fn joining_as(me: NodeId, availability: Availability, wall: Wall) -> Option<
 
 /// One member, as this node sees it.
 #[derive(Clone, Debug)]
-pub(crate) struct Known {
+pub(crate) struct MemberEntry {
     pub admission: Option<AdmissionBody>,
     pub incarnation: Incarnation,
-    /// `None` until it has been heard of in the life of this process.
+    /// `None` until this process has received it.
     pub profile: Option<Profile>,
     pub health: Option<Health>,
     pub settings: NodeSettings,
@@ -120,17 +123,17 @@ pub(crate) struct Known {
     pub reason: String,
     pub since: Instant,
     pub since_wall: Wall,
-    /// Where it was reached last, by its own word in a handshake.
+    /// The address that the member announced in its latest handshake.
     pub seen_at: Option<SocketAddr>,
-    /// Since when its engine has been silent, by this node's clock.
-    pub engine_silent: Option<Instant>,
-    /// Since when its claims have been unknown, or it has been settling.
-    pub mute_since: Option<Instant>,
-    /// Since when it has been known to have settled, after it was mute.
-    pub settled_since: Option<Instant>,
+    /// Since when its engine has been unavailable, by this node's clock.
+    pub engine_down_since: Option<Instant>,
+    /// Since when its claims have been unknown or it has been in its initial sync.
+    pub unsynced_since: Option<Instant>,
+    /// When this node learned that its initial sync had completed.
+    pub synced_since: Option<Instant>,
 }
 
-impl Known {
+impl MemberEntry {
     fn new(now: Now) -> Self {
         Self {
             admission: None,
@@ -139,13 +142,13 @@ impl Known {
             health: None,
             settings: NodeSettings::unset(),
             state: MemberState::Unstable,
-            reason: "not heard of yet".to_owned(),
+            reason: "no report received yet".to_owned(),
             since: now.at,
             since_wall: now.wall,
             seen_at: None,
-            engine_silent: None,
-            mute_since: Some(now.at),
-            settled_since: None,
+            engine_down_since: None,
+            unsynced_since: Some(now.at),
+            synced_since: None,
         }
     }
 
@@ -159,8 +162,8 @@ impl Known {
         self.profile.as_ref().map(|p| p.addr).or(self.seen_at).or(admitted)
     }
 
-    /// It belongs to the cluster: neither left nor removed.
-    pub(crate) fn belongs(&self) -> bool {
+    /// Whether it belongs to the cluster, that is, has neither left nor been removed.
+    pub(crate) fn is_member(&self) -> bool {
         self.admission.as_ref().is_none_or(|a| a.state == Admission::Admitted)
     }
 
@@ -176,13 +179,13 @@ impl Known {
         self.admission.as_ref().is_some_and(|a| a.state == Admission::Removed)
     }
 
-    /// It says that it has not asked its peers yet.
-    pub(crate) fn is_settling(&self) -> bool {
+    /// Whether it reports being in its initial sync.
+    pub(crate) fn in_initial_sync(&self) -> bool {
         self.health.as_ref().is_some_and(|h| h.settling)
     }
 }
 
-/// A state that changed.
+/// A change of a member's state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct StateChange {
     pub id: NodeId,
@@ -192,58 +195,64 @@ pub(crate) struct StateChange {
     pub reason: String,
 }
 
-/// All members that this node knows of.
+/// All members known to this node.
 #[derive(Clone, Debug)]
 pub(crate) struct Members {
-    /// Whose view this is part of: a node never holds itself for down.
-    whose: Option<NodeId>,
-    all: BTreeMap<NodeId, Known>,
+    /// The node that owns this view. A node never considers itself down.
+    owner: Option<NodeId>,
+    all: BTreeMap<NodeId, MemberEntry>,
     engine_grace: Millis,
-    /// How long the claims of a member may take longer than the news that it has settled.
+    /// How long a member's claims may lag behind the report that its initial sync has completed.
     claims_delay: Millis,
-    /// Counted when the states were computed last.
-    sums: Sums,
+    /// Computed together with the member states.
+    totals: MemberTotals,
 }
 
-/// What is asked of all members together, so often that it is kept.
+/// Cached aggregates over all members.
 #[derive(Clone, Debug, Default)]
-struct Sums {
+struct MemberTotals {
     alive: usize,
     total: usize,
     alive_voters: usize,
     voters: usize,
-    /// Members that belong, are not down, and whose claims were not known for certain.
-    mute: BTreeSet<NodeId>,
+    /// Members that are not down and whose claims are not reliably known.
+    unsynced: BTreeSet<NodeId>,
     engine_grace_runs: bool,
 }
 
 impl Members {
-    pub(crate) fn new(whose: Option<NodeId>, engine_grace: Millis, claims_delay: Millis) -> Self {
-        Self { whose, all: BTreeMap::new(), engine_grace, claims_delay, sums: Sums::default() }
+    pub(crate) fn new(owner: Option<NodeId>, engine_grace: Millis, claims_delay: Millis) -> Self {
+        Self {
+            owner,
+            all: BTreeMap::new(),
+            engine_grace,
+            claims_delay,
+            totals: MemberTotals::default(),
+        }
     }
 
-    pub(crate) fn get(&self, id: NodeId) -> Option<&Known> {
+    pub(crate) fn get(&self, id: NodeId) -> Option<&MemberEntry> {
         self.all.get(&id)
     }
 
-    pub(crate) fn entry(&mut self, id: NodeId, now: Now) -> &mut Known {
-        let sums = &mut self.sums;
+    pub(crate) fn entry(&mut self, id: NodeId, now: Now) -> &mut MemberEntry {
+        let totals = &mut self.totals;
         self.all.entry(id).or_insert_with(|| {
-            sums.total += 1;
-            sums.mute.insert(id);
-            Known::new(now)
+            totals.total += 1;
+            totals.unsynced.insert(id);
+            MemberEntry::new(now)
         })
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (NodeId, &Known)> {
-        self.all.iter().map(|(id, known)| (*id, known))
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (NodeId, &MemberEntry)> {
+        self.all.iter().map(|(id, member)| (*id, member))
     }
 
     pub(crate) fn state(&self, id: NodeId) -> Option<MemberState> {
         self.all.get(&id).map(|k| k.state)
     }
 
-    /// Its claims count.
+    /// Whether the member's claims count.
     pub(crate) fn holds_claims(&self, id: NodeId) -> bool {
         self.state(id).is_some_and(MemberState::holds_claims)
     }
@@ -251,40 +260,40 @@ impl Members {
     /// Members other than `me` that could confirm a write now.
     pub(crate) fn other_live(&self, me: NodeId) -> impl Iterator<Item = NodeId> + '_ {
         self.iter()
-            .filter(move |(id, k)| *id != me && k.belongs() && k.profile.is_some())
+            .filter(move |(id, k)| *id != me && k.is_member() && k.profile.is_some())
             .filter(|(_, k)| k.state.holds_claims())
             .map(|(id, _)| id)
     }
 
-    /// Who is responsible for a service: of those that can be, and understand this version of what nodes say.
-    pub(crate) fn steward(&self, service: ServiceId, protocol: u16) -> Option<NodeId> {
-        let able = self.iter().filter(|(_, k)| {
-            let understands = |p: &Profile| p.protocol_version >= protocol;
-            k.belongs()
-                && k.profile.as_ref().is_some_and(understands)
-                && !k.is_settling()
+    /// The coordinator of a service, chosen from the available members that support this protocol version.
+    pub(crate) fn coordinator(&self, service: ServiceId, protocol: u16) -> Option<NodeId> {
+        let eligible = self.iter().filter(|(_, k)| {
+            let supports = |p: &Profile| p.protocol_version >= protocol;
+            k.is_member()
+                && k.profile.as_ref().is_some_and(supports)
+                && !k.in_initial_sync()
                 && matches!(k.state, MemberState::Alive | MemberState::Draining)
         });
-        placement::steward(service, able.map(|(id, _)| id))
+        placement::coordinator_for(service, eligible.map(|(id, _)| id))
     }
 
-    /// The names of members that do not understand this version of what nodes say.
+    /// The names of the members with an older protocol version.
     pub(crate) fn older_than(&self, protocol: u16) -> Vec<String> {
-        let old = self.all.values().filter(|known| {
-            let profile = known.profile.as_ref();
-            known.belongs() && profile.is_some_and(|p| p.protocol_version < protocol)
+        let old = self.all.values().filter(|member| {
+            let profile = member.profile.as_ref();
+            member.is_member() && profile.is_some_and(|p| p.protocol_version < protocol)
         });
-        old.map(Known::name).collect()
+        old.map(MemberEntry::name).collect()
     }
 
     /// The number of members that have neither left nor been removed.
     pub(crate) fn count(&self) -> usize {
-        self.sums.total
+        self.totals.total
     }
 
-    /// (alive, all). Counts only the voters if the learners alone would make it look like a majority.
+    /// The numbers of live members and of all members. Counts only voters if a majority would depend on learners.
     pub(crate) fn quorum(&self) -> (usize, usize) {
-        let Sums { alive, total, alive_voters, voters, .. } = self.sums;
+        let MemberTotals { alive, total, alive_voters, voters, .. } = self.totals;
         if alive * 2 > total && voters > 0 && alive_voters * 2 <= voters {
             (alive_voters, voters)
         } else {
@@ -299,20 +308,22 @@ impl Members {
     pub(crate) fn is_majority(&self, nodes: impl Iterator<Item = NodeId>) -> bool {
         let (mut members, mut voters) = (0, 0);
         for id in nodes {
-            let known = self.get(id);
-            members += usize::from(Some(id) == self.whose || known.is_some_and(Known::belongs));
-            voters += usize::from(known.is_some_and(Known::is_voter));
+            let member = self.get(id);
+            members +=
+                usize::from(Some(id) == self.owner || member.is_some_and(MemberEntry::is_member));
+            voters += usize::from(member.is_some_and(MemberEntry::is_voter));
         }
-        members * 2 > self.sums.total && (self.sums.voters == 0 || voters * 2 > self.sums.voters)
+        members * 2 > self.totals.total
+            && (self.totals.voters == 0 || voters * 2 > self.totals.voters)
     }
 
     /// Whether the learner `me` has completed a handshake with a majority, and may therefore become a voter.
     pub(crate) fn may_become_voter(&self, me: NodeId) -> bool {
-        let others = || self.iter().filter(|(id, known)| *id != me && known.belongs());
+        let others = || self.iter().filter(|(id, member)| *id != me && member.is_member());
         // A new cluster has no voters. Neither has a cluster whose records have not arrived here yet.
         let is_founding = || self.count() > 1 && others().all(|(_, it)| it.admission.is_some());
-        let met = others().filter(|(_, known)| known.seen_at.is_some()).map(|(id, _)| id);
-        (self.sums.voters > 0 || is_founding()) && self.is_majority(met.chain([me]))
+        let met = others().filter(|(_, member)| member.seen_at.is_some()).map(|(id, _)| id);
+        (self.totals.voters > 0 || is_founding()) && self.is_majority(met.chain([me]))
     }
 
     pub(crate) fn has_majority(&self) -> bool {
@@ -320,54 +331,54 @@ impl Members {
         alive * 2 > total
     }
 
-    /// Members that belong, are not down, and of whose claims nothing is known yet: what looks like an
-    /// orphan may be theirs. Bounded: one that says nothing for [`UNHEARD_BOUND`] is not waited for.
+    /// The members that are not down and whose claims are not member yet, so an apparent orphan may be theirs. A member
+    /// that stays silent for [`UNHEARD_TIMEOUT`] is no longer waited for.
     ///
-    /// That a member has settled is short and soon told, and what it runs may have been told before there was a
-    /// connection: its claims get a moment more.
+    /// The end of a member's initial sync is reported quickly, while its claims may have been pushed before there was a
+    /// connection. The claims therefore get some extra time.
     pub(crate) fn unheard(&self, me: NodeId, at: Instant) -> impl Iterator<Item = NodeId> + '_ {
-        let within = move |since: Option<Instant>, bound: Millis| {
-            since.is_some_and(|since| at.since(since) < bound)
+        let within = move |since: Option<Instant>, timeout: Millis| {
+            since.is_some_and(|since| at.since(since) < timeout)
         };
         let waits = move |id: &NodeId| {
             *id != me
-                && self.all.get(id).is_some_and(|known| {
-                    within(known.mute_since, UNHEARD_BOUND)
-                        || within(known.settled_since, self.claims_delay)
+                && self.all.get(id).is_some_and(|member| {
+                    within(member.unsynced_since, UNHEARD_TIMEOUT)
+                        || within(member.synced_since, self.claims_delay)
                 })
         };
-        self.sums.mute.iter().copied().filter(waits)
+        self.totals.unsynced.iter().copied().filter(waits)
     }
 
-    /// Some member's engine is silent and its grace time runs: states may change by time alone.
+    /// Whether a member's engine is unavailable and within its grace period, so that states may change by time alone.
     pub(crate) fn engine_grace_running(&self) -> bool {
-        self.sums.engine_grace_runs
+        self.totals.engine_grace_runs
     }
 
-    fn sum_up(&mut self) {
-        let mut sums = Sums::default();
-        for (id, known) in &self.all {
-            sums.engine_grace_runs |=
-                known.engine_silent.is_some() && known.state != MemberState::Draining;
-            if !known.belongs() {
+    fn update_totals(&mut self) {
+        let mut totals = MemberTotals::default();
+        for (id, member) in &self.all {
+            totals.engine_grace_runs |=
+                member.engine_down_since.is_some() && member.state != MemberState::Draining;
+            if !member.is_member() {
                 continue;
             }
-            sums.total += 1;
-            let counted = Some(*id) == self.whose || known.profile.is_some();
-            let is_alive = counted && known.state.holds_claims();
-            sums.alive += usize::from(is_alive);
-            sums.voters += usize::from(known.is_voter());
-            sums.alive_voters += usize::from(is_alive && known.is_voter());
-            let uncertain = known.mute_since.is_some() || known.settled_since.is_some();
-            if uncertain && known.state != MemberState::Down {
-                sums.mute.insert(*id);
+            totals.total += 1;
+            let counted = Some(*id) == self.owner || member.profile.is_some();
+            let is_alive = counted && member.state.holds_claims();
+            totals.alive += usize::from(is_alive);
+            totals.voters += usize::from(member.is_voter());
+            totals.alive_voters += usize::from(is_alive && member.is_voter());
+            let uncertain = member.unsynced_since.is_some() || member.synced_since.is_some();
+            if uncertain && member.state != MemberState::Down {
+                totals.unsynced.insert(*id);
             }
         }
-        self.sums = sums;
+        self.totals = totals;
     }
 
-    /// Reads admissions and settings again. Cheap enough to do for every change: one entry a member.
-    /// Answers whose settings changed.
+    /// Reloads admissions and settings, and returns the members whose settings changed. With one entry per member, this
+    /// is cheap enough to do on every change.
     pub(crate) fn read_records(&mut self, registers: &Registers, now: Now) -> Vec<NodeId> {
         let mut changed = Vec::new();
         for (id, record) in registers.live(Kind::Admission) {
@@ -379,7 +390,7 @@ impl Members {
         for (id, removal) in removals::overwritten(registers) {
             self.entry(id, now).admission = Some(removal);
         }
-        for (id, known) in &mut self.all {
+        for (id, member) in &mut self.all {
             let key = Key { kind: Kind::NodeSettings, id: id.0 };
             let record = registers.get(&key);
             let settings = record
@@ -389,113 +400,116 @@ impl Members {
                 })
                 .and_then(|(stamp, spec)| NodeSettings::parse(&spec, stamp).ok())
                 .unwrap_or_else(NodeSettings::unset);
-            if known.settings != settings {
-                known.settings = settings;
+            if member.settings != settings {
+                member.settings = settings;
                 changed.push(*id);
             }
         }
         changed
     }
 
-    /// Computes every state anew. Answers what changed.
-    pub(crate) fn judge(
+    /// Recomputes all member states and returns the changes.
+    pub(crate) fn update_states(
         &mut self,
         verdicts: &BTreeMap<NodeId, Verdict>,
         now: Now,
     ) -> Vec<StateChange> {
-        let mut turns = Vec::new();
-        let (whose, grace) = (self.whose, self.engine_grace);
-        for (id, known) in &mut self.all {
-            let silent = matches!(
-                known.health.as_ref().map(|h| &h.engine),
+        let mut changes = Vec::new();
+        let (owner, grace) = (self.owner, self.engine_grace);
+        for (id, member) in &mut self.all {
+            let engine_down = matches!(
+                member.health.as_ref().map(|h| &h.engine),
                 Some(EngineState::Unavailable { .. })
             );
-            let mute = known.profile.is_none() || known.health.as_ref().is_none_or(|h| h.settling);
-            known.settled_since = match known.settled_since {
-                _ if mute => None,
-                None if known.mute_since.is_some() => Some(now.at),
+            let unsynced =
+                member.profile.is_none() || member.health.as_ref().is_none_or(|h| h.settling);
+            member.synced_since = match member.synced_since {
+                _ if unsynced => None,
+                None if member.unsynced_since.is_some() => Some(now.at),
                 since => since.filter(|since| now.at.since(*since) < self.claims_delay),
             };
-            known.mute_since = mute.then(|| known.mute_since.unwrap_or(now.at));
-            known.engine_silent = silent.then(|| known.engine_silent.unwrap_or(now.at));
-            let is_me = Some(*id) == whose;
+            member.unsynced_since = unsynced.then(|| member.unsynced_since.unwrap_or(now.at));
+            member.engine_down_since =
+                engine_down.then(|| member.engine_down_since.unwrap_or(now.at));
+            let is_me = Some(*id) == owner;
             let verdict = if is_me { Some(&Verdict::Up) } else { verdicts.get(id) };
-            let (state, reason) = judge_one(known, is_me, verdict, grace, now);
-            if state != known.state {
-                turns.push(StateChange {
+            let (state, reason) = member_state(member, is_me, verdict, grace, now);
+            if state != member.state {
+                changes.push(StateChange {
                     id: *id,
-                    name: known.name(),
-                    from: known.state,
+                    name: member.name(),
+                    from: member.state,
                     to: state,
                     reason: reason.clone(),
                 });
-                known.state = state;
-                known.since = now.at;
-                known.since_wall = now.wall;
+                member.state = state;
+                member.since = now.at;
+                member.since_wall = now.wall;
             }
-            known.reason = reason;
+            member.reason = reason;
         }
-        self.sum_up();
-        turns
+        self.update_totals();
+        changes
     }
 }
 
-fn judge_one(
-    known: &Known,
+fn member_state(
+    member: &MemberEntry,
     is_me: bool,
     verdict: Option<&Verdict>,
     engine_grace: Millis,
     now: Now,
 ) -> (MemberState, String) {
     use MemberState::{Alive, Down, Draining, Left, Unstable};
-    match known.admission.as_ref().map(|a| a.state) {
+    match member.admission.as_ref().map(|a| a.state) {
         Some(Admission::Left) if !is_me => return (Left, "it left the cluster".to_owned()),
         Some(Admission::Removed) => return (Left, "an operator removed it".to_owned()),
         _ => {}
     }
     match verdict {
         Some(Verdict::Down) => {
-            return (Down, "the members that watch it agree that it does not answer".to_owned());
+            return (Down, "its observers agree that it is not responding".to_owned());
         }
         Some(Verdict::ProcessGone { .. }) => {
-            let text = "its host answers but its shoal process is gone; its containers are left alone until the grace time is over";
+            let text = "its host responds but its shoal process is gone; its containers are left alone until the grace period ends";
             return (Unstable, text.to_owned());
         }
         Some(Verdict::Unstable { down_edges, of }) => {
-            let text = format!("{down_edges} of the {of} members that watch it cannot reach it");
+            let text = format!("{down_edges} of the {of} members that monitor it cannot reach it");
             return (Unstable, text);
         }
         Some(Verdict::Up) | None => {}
     }
-    let Some(health) = known.health.as_ref().filter(|_| known.profile.is_some()) else {
-        return (Unstable, "not heard of yet".to_owned());
+    let Some(health) = member.health.as_ref().filter(|_| member.profile.is_some()) else {
+        return (Unstable, "no report received yet".to_owned());
     };
     if health.leaving {
         return (
             Draining,
-            "it is leaving or shutting down, and hands its replicas over".to_owned(),
+            "it is leaving or shutting down, and is handing over its replicas".to_owned(),
         );
     }
     if let EngineState::Unavailable { reason, .. } = &health.engine {
-        let silent = known.engine_silent.map_or(Millis::ZERO, |since| now.at.since(since));
-        if silent >= engine_grace {
-            let text = format!("its container engine has not answered for {silent}: {reason}");
+        let downtime = member.engine_down_since.map_or(Millis::ZERO, |since| now.at.since(since));
+        if downtime >= engine_grace {
+            let text = format!("its container engine has not responded for {downtime}: {reason}");
             return (Draining, text);
         }
-        return (Unstable, format!("its container engine does not answer: {reason}"));
+        return (Unstable, format!("its container engine is not responding: {reason}"));
     }
-    match known.settings.availability {
+    match member.settings.availability {
         Availability::Drain => (Draining, "an operator drained it".to_owned()),
-        Availability::Pause => (Alive, "paused by an operator: it takes nothing new".to_owned()),
+        Availability::Pause => (Alive, "paused by an operator: it accepts no new tasks".to_owned()),
         Availability::Active if health.settling => (
             Alive,
-            "it has just started and asks its peers before it takes anything over".to_owned(),
+            "it has just started and is syncing with its peers before taking over any replicas"
+                .to_owned(),
         ),
         Availability::Active => (Alive, String::new()),
     }
 }
 
 /// Docker's `Version.Index` of a node: 1 until an operator sets something.
-pub(crate) fn node_version(known: &Known) -> u64 {
-    known.settings.stamp.index().max(1)
+pub(crate) fn node_version(member: &MemberEntry) -> u64 {
+    member.settings.stamp.index().max(1)
 }

@@ -1,31 +1,31 @@
-//! What a node believes: all that it has read in records and heard in facts, and what follows from it.
+//! A node's view of the cluster: the records and facts it has received, and the state derived from them.
 //!
-//! A view is a function of the news that went into it (`intake`) and of nothing else: not of what its node
-//! runs, wants or is waiting for. Nodes that have heard the same may therefore share one (`cohort`). What follows (which hosts take replicas, who holds which slot, which slots
-//! need somebody) is brought up to date by [`View::refresh`], which costs what has changed: changes are
-//! only noted when they come in, so that a burst of them is looked at once.
+//! A view is a function of its inputs (`intake`) alone. It does not depend on what its node runs or is waiting for, so
+//! nodes that have received the same inputs can share a view (`cohort`). [`View::refresh`] incrementally updates the
+//! derived state: the hosts that accept replicas, the owner of each slot, and the open slots. Inputs only mark state as
+//! dirty, so a burst of changes is processed at once.
 
+mod accessors;
 pub(crate) mod affinity;
-mod asked;
 pub(crate) mod claims;
 #[cfg(test)]
 mod claims_tests;
-pub(crate) mod ends;
+pub(crate) mod completions;
 pub(crate) mod facts;
 pub(crate) mod intake;
 pub(crate) mod losses;
 pub(crate) mod members;
 pub mod networks;
+pub(crate) mod occupancy;
 pub(crate) mod plans;
 pub(crate) mod removals;
 pub(crate) mod removed;
-pub(crate) mod standing;
 pub(crate) mod to_placement;
 mod warnings;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use membership::detector::Jury;
+use membership::detector::ReportAggregator;
 use membership::id::{CellId, Incarnation, NetworkId, NodeId, ServiceId};
 use membership::record::{Key, Kind, Record};
 use membership::registers::Registers;
@@ -33,97 +33,97 @@ use membership::time::{Instant, Millis, Now};
 use placement::{Cluster, Host};
 
 use crate::desired::assets::Assets;
-use crate::desired::attached::Attached;
+use crate::desired::attached::AttachmentIndex;
 use crate::desired::networks::Networks;
 use crate::desired::services::Services;
-use crate::io::network::picture::Wireguard;
+use crate::io::network::config::Wireguard;
 use crate::settings::Settings;
-use crate::slot::{Place, TaskStatus};
+use crate::slot::{SlotId, TaskStatus};
 use crate::view::claims::ClaimTable;
 use crate::view::facts::Facts;
-use crate::view::losses::Losses;
+use crate::view::losses::RecentLosses;
 use crate::view::members::Members;
-use crate::view::networks::{Block, Endpoint, Named};
-use crate::view::plans::KeptPlan;
-use crate::view::standing::Standing;
+use crate::view::networks::{Block, Endpoint, NamedContainer};
+use crate::view::occupancy::Occupancy;
+use crate::view::plans::CachedPlan;
 use crate::view::to_placement::host;
 
-/// What a node believes.
+/// A node's view of the cluster.
 #[derive(Debug)]
 pub(crate) struct View {
-    /// The node that believes this; `None` when several share it.
-    whose: Option<NodeId>,
+    /// The node that owns the view; `None` if several nodes share it.
+    owner: Option<NodeId>,
     registers: Registers,
     services: Services,
     assets: Assets,
     networks: Networks,
-    /// What services and networks have to do with each other; brought up to date when it is asked for.
-    attached: Attached,
+    /// The attachments of services to networks, recomputed on demand.
+    attached: AttachmentIndex,
     attached_changed: bool,
-    /// Which blocks of addresses members have, as they tell.
+    /// The address blocks that members have published.
     blocks: BTreeMap<NetworkId, BTreeMap<NodeId, Vec<Block>>>,
-    /// The members whose kernels have WireGuard, as they tell.
+    /// The WireGuard keys and ports that members have published.
     wireguards: BTreeMap<NodeId, Wireguard>,
-    /// Containers that no service started, as their nodes say; by network and node.
-    containers: BTreeMap<(NetworkId, NodeId), Vec<Named>>,
-    /// The addresses of members' tasks, as they tell.
+    /// The published standalone containers, by network and node.
+    containers: BTreeMap<(NetworkId, NodeId), Vec<NamedContainer>>,
+    /// The task addresses that members have published.
     endpoints: BTreeMap<(ServiceId, NodeId, u16), Vec<Endpoint>>,
-    /// Something about networks changed since somebody looked.
-    network_news: bool,
+    /// Whether any network state has changed since the last check.
+    network_changed: bool,
     members: Members,
-    /// What everybody reports about the others, and the verdicts.
-    jury: Jury,
-    /// The verdicts that member states were made from.
-    judged: u64,
+    /// All members' probe reports, and the verdicts derived from them.
+    aggregator: ReportAggregator,
+    /// The version of the verdicts that the member states were derived from.
+    verdicts_version: u64,
     facts: Facts,
-    /// Members that have settled anew, and when what they said before is forgotten.
-    forgetting: BTreeMap<NodeId, (Incarnation, Instant)>,
+    /// Members that completed an initial sync in a new incarnation, and when their earlier facts expire.
+    fact_expiries: BTreeMap<NodeId, (Incarnation, Instant)>,
     claims: ClaimTable,
-    /// Services and networks that were removed a short while ago, and for how long what is said of them is kept.
+    /// Recently removed services and networks, with the number of housekeeping rounds until their facts are dropped.
     removed: BTreeMap<Key, u32>,
-    /// Ended tasks of other nodes, as they tell.
+    /// The ended tasks that other nodes have published.
     histories: BTreeMap<(ServiceId, NodeId), Vec<TaskStatus>>,
     /// Hosts and loads, as placement sees them.
     cluster: Cluster,
-    /// Members that were lost lately.
-    losses: Losses,
-    standings: BTreeMap<ServiceId, Standing>,
-    /// Services that may concern nodes that hold nothing of them.
-    restless: BTreeSet<ServiceId>,
-    /// Services with slots that are open or about to be served: what is planned together.
+    /// Recently lost members.
+    losses: RecentLosses,
+    occupancies: BTreeMap<ServiceId, Occupancy>,
+    /// Services that may affect nodes that own none of their slots.
+    unconverged: BTreeSet<ServiceId>,
+    /// Services with open or starting slots. They are planned together.
     moving: BTreeSet<ServiceId>,
-    /// Plans that are kept while claims follow them.
-    plans: BTreeMap<ServiceId, KeptPlan>,
-    /// Rises when hosts come, open or close.
+    /// Cached plans, valid while the claims follow them.
+    plans: BTreeMap<ServiceId, CachedPlan>,
+    /// Incremented when hosts are added, or start or stop accepting replicas.
     hosts_version: u64,
-    /// Rises with everything that placement may answer differently after.
+    /// Incremented on every change that may affect placement.
     version: u64,
     /// When a member's state last changed.
-    members_turned: Instant,
-    /// Since when less than a majority of the members could be reached.
+    member_state_changed_at: Instant,
+    /// Since when no majority of the members has been reachable.
     minority_since: Option<Instant>,
-    /// More than half of the members were there at some time in the life of this process.
+    /// Whether this process has ever reached a majority of the members.
     had_majority: bool,
-    /// Delay between two ranks: [`crate::Settings::stagger`].
-    stagger: Millis,
-    /// Members came, went, moved, or raised their incarnation.
-    members_moved: bool,
-    /// Something that member states are made from changed.
+    /// The takeover delay between two ranks: [`crate::Settings::takeover_delay`].
+    takeover_delay: Millis,
+    /// Whether members joined, left, changed address or raised their incarnation.
+    member_list_changed: bool,
+    /// Whether an input of the member states has changed.
     members_dirty: bool,
-    look_everywhere: bool,
-    moved_hosts: BTreeSet<NodeId>,
+    all_dirty: bool,
+    changed_hosts: BTreeSet<NodeId>,
     changed_services: BTreeSet<ServiceId>,
-    touched: BTreeSet<Place>,
-    /// Places that several claim and about which there is news; kept for a view that is shared.
-    disputes: BTreeSet<Place>,
-    /// Services about which something has changed since somebody looked.
-    news: BTreeSet<ServiceId>,
+    dirty_slots: BTreeSet<SlotId>,
+    /// Changed slots that several nodes claim. Tracked only in a shared view.
+    contested_slots: BTreeSet<SlotId>,
+    /// The services that have changed since the last check.
+    updated_services: BTreeSet<ServiceId>,
 }
 
 impl View {
-    /// What is on a node's disk, and nothing heard yet. `whose`: `None` for several nodes.
+    /// Creates a view from the stored records, without any facts. `owner` is `None` for a shared view.
     pub(crate) fn new(
-        whose: Option<NodeId>,
+        owner: Option<NodeId>,
         cell: CellId,
         records: Vec<Record>,
         settings: &Settings,
@@ -131,120 +131,121 @@ impl View {
     ) -> Self {
         let mut registers = Registers::load(cell, records);
         registers.expire(now.wall);
-        let mut members = Members::new(whose, settings.engine_grace, settings.stagger);
-        if let Some(me) = whose {
+        let mut members = Members::new(owner, settings.engine_grace, settings.takeover_delay);
+        if let Some(me) = owner {
             members.entry(me, now);
         }
         members.read_records(&registers, now);
-        let jury = Jury::new(whose, &settings.timing);
-        let mut view = Self::of(whose, cell, registers, members, jury, settings.stagger);
-        view.members_turned = now.at;
-        view.moved_hosts.extend(whose);
+        let aggregator = ReportAggregator::new(owner, &settings.timing);
+        let mut view =
+            Self::from_parts(owner, cell, registers, members, aggregator, settings.takeover_delay);
+        view.member_state_changed_at = now.at;
+        view.changed_hosts.extend(owner);
         view
     }
 
-    fn of(
-        whose: Option<NodeId>,
+    fn from_parts(
+        owner: Option<NodeId>,
         cell: CellId,
         registers: Registers,
         members: Members,
-        jury: Jury,
-        stagger: Millis,
+        aggregator: ReportAggregator,
+        takeover_delay: Millis,
     ) -> Self {
         let services = Services::read(&registers);
         let ids: BTreeSet<ServiceId> = services.ids().collect();
         Self {
-            whose,
+            owner,
             assets: Assets::read(&registers),
             networks: Networks::read(&registers),
-            attached: Attached::default(),
+            attached: AttachmentIndex::default(),
             attached_changed: true,
             blocks: BTreeMap::new(),
             wireguards: BTreeMap::new(),
             containers: BTreeMap::new(),
             endpoints: BTreeMap::new(),
-            network_news: true,
+            network_changed: true,
             registers,
             services,
             members,
-            jury,
-            judged: 0,
+            aggregator,
+            verdicts_version: 0,
             facts: Facts::new(cell),
-            forgetting: BTreeMap::new(),
+            fact_expiries: BTreeMap::new(),
             claims: ClaimTable::default(),
             removed: BTreeMap::new(),
             histories: BTreeMap::new(),
             cluster: Cluster::default(),
-            losses: Losses::default(),
-            standings: BTreeMap::new(),
-            restless: BTreeSet::new(),
+            losses: RecentLosses::default(),
+            occupancies: BTreeMap::new(),
+            unconverged: BTreeSet::new(),
             moving: BTreeSet::new(),
             plans: BTreeMap::new(),
             hosts_version: 0,
             version: 0,
-            members_turned: Instant::default(),
+            member_state_changed_at: Instant::default(),
             minority_since: None,
             had_majority: false,
-            stagger,
-            members_moved: true,
+            takeover_delay,
+            member_list_changed: true,
             members_dirty: true,
-            look_everywhere: false,
-            disputes: BTreeSet::new(),
-            moved_hosts: BTreeSet::new(),
+            all_dirty: false,
+            contested_slots: BTreeSet::new(),
+            changed_hosts: BTreeSet::new(),
             changed_services: ids.clone(),
-            touched: BTreeSet::new(),
-            news: ids,
+            dirty_slots: BTreeSet::new(),
+            updated_services: ids,
         }
     }
 
-    /// Something changed about a member that placement asks: its profile, settings, state or address.
+    /// Notes a change to a member that is relevant to placement: its profile, settings, state or address.
     pub(crate) fn host_changed(&mut self, id: NodeId) {
-        self.network_news = true;
-        self.moved_hosts.insert(id);
+        self.network_changed = true;
+        self.changed_hosts.insert(id);
     }
 
-    /// The registers of these services changed.
+    /// Reloads services whose registers changed.
     pub(crate) fn services_changed(&mut self, ids: &[ServiceId]) {
         let on_networks = |services: &Services| {
             let mut specs = ids.iter().filter_map(|id| services.get(*id)?.spec.as_ref().ok());
-            // What it defines for routes may be what another service's route waits for.
+            // Another service's route may be waiting for a middleware that this service defines.
             specs.any(|spec| {
                 let defines = !spec.middlewares.is_empty();
-                defines || !spec.networks.is_empty() || spec.is_reached_by_all()
+                defines || !spec.networks.is_empty() || spec.uses_routing_mesh()
             })
         };
         let before = on_networks(&self.services);
         ids.iter().for_each(|id| self.note_removal(Key { kind: Kind::Service, id: id.0 }));
         let mut changed = self.services.refresh(ids, &self.registers);
-        // A name that falls to another service changes who runs at all.
+        // A name that passes to another service changes which services are active.
         self.attached_changed |= before || on_networks(&self.services) || changed.len() > ids.len();
         // An owner is placed by the constraints of its companions.
         let groups = ids.iter().filter_map(|id| self.services.get(*id)).map(|it| &it.groups);
         changed.extend(groups.flat_map(|all| all.values()).flat_map(|group| &group.services));
-        self.news.extend(changed.iter().copied());
+        self.updated_services.extend(changed.iter().copied());
         self.changed_services.extend(changed);
     }
 
-    /// Something is to be said about a service.
-    pub(crate) fn note_news(&mut self, id: ServiceId) {
-        self.news.insert(id);
+    /// Marks a service as changed.
+    pub(crate) fn mark_updated(&mut self, id: ServiceId) {
+        self.updated_services.insert(id);
     }
 
-    /// True once after something that any service may depend on has changed.
-    pub(crate) fn take_look_everywhere(&mut self) -> bool {
-        std::mem::take(&mut self.look_everywhere)
+    /// Returns whether something that may affect any service has changed since the last call.
+    pub(crate) fn take_all_dirty(&mut self) -> bool {
+        std::mem::take(&mut self.all_dirty)
     }
 
-    /// Whether several nodes that have heard the same share it. What one of them does, the others have not
-    /// heard of yet: it comes in as a fact, like everybody's.
+    /// Whether several nodes share this view. A node's own changes then reach the view as facts, like those of any
+    /// other node.
     pub(crate) fn is_shared(&self) -> bool {
-        self.whose.is_none()
+        self.owner.is_none()
     }
 
-    /// Brings what follows from the news up to date.
+    /// Updates the derived state.
     pub(crate) fn refresh(&mut self, at: Instant) {
-        let nothing = self.moved_hosts.is_empty() && self.changed_services.is_empty();
-        if nothing && self.touched.is_empty() {
+        let unchanged = self.changed_hosts.is_empty() && self.changed_services.is_empty();
+        if unchanged && self.dirty_slots.is_empty() {
             return;
         }
         self.version += 1;
@@ -252,21 +253,21 @@ impl View {
         for id in std::mem::take(&mut self.changed_services) {
             self.refresh_service(id, at);
         }
-        for place in std::mem::take(&mut self.touched) {
-            let Some(standing) = self.standings.get_mut(&place.service) else { continue };
-            let holders = self.claims.on(place);
-            standing.touch(place, holders, &self.members, &mut self.cluster, at);
-            self.news.insert(place.service);
-            if self.whose.is_none() && standing.is_contested(place.slot) {
-                self.disputes.insert(place);
+        for slot_id in std::mem::take(&mut self.dirty_slots) {
+            let Some(occupancy) = self.occupancies.get_mut(&slot_id.service) else { continue };
+            let holders = self.claims.on(slot_id);
+            occupancy.update_slot(slot_id, holders, &self.members, &mut self.cluster, at);
+            self.updated_services.insert(slot_id.service);
+            if self.owner.is_none() && occupancy.is_contested(slot_id.slot) {
+                self.contested_slots.insert(slot_id);
             }
-            belongs(&mut self.restless, place.service, standing.is_restless());
-            belongs(&mut self.moving, place.service, standing.is_moving());
+            include(&mut self.unconverged, slot_id.service, occupancy.is_unconverged());
+            include(&mut self.moving, slot_id.service, occupancy.is_moving());
         }
     }
 
     fn refresh_hosts(&mut self) {
-        let moved = std::mem::take(&mut self.moved_hosts);
+        let moved = std::mem::take(&mut self.changed_hosts);
         let hosts: Vec<Host> =
             moved.iter().filter_map(|id| host(*id, self.members.get(*id)?)).collect();
         if hosts.iter().any(|host| self.cluster.host(host.id) != Some(host)) {
@@ -282,67 +283,68 @@ impl View {
             if known.is_none_or(|known| known.zone == host.zone) {
                 continue;
             }
-            // Those included that it has given up a moment ago: they are still counted.
-            for place in self.claims.places_of(host.id).chain(self.touched.iter().copied()) {
-                if let Some(standing) = self.standings.get_mut(&place.service) {
-                    standing.uncount(place.slot, host.id);
+            // Include slots that the host has just released, because they are still counted.
+            for slot_id in self.claims.slots_of(host.id).chain(self.dirty_slots.iter().copied()) {
+                if let Some(occupancy) = self.occupancies.get_mut(&slot_id.service) {
+                    occupancy.uncount(slot_id.slot, host.id);
                 }
             }
         }
         self.cluster.put(hosts);
         for node in moved {
-            self.touched.extend(self.claims.places_of(node));
+            self.dirty_slots.extend(self.claims.slots_of(node));
         }
     }
 
     fn refresh_service(&mut self, id: ServiceId, at: Instant) {
-        let wanted = self.services.get(id).and_then(|service| self.wanted(service));
-        let before = self.standings.get(&id);
-        match (before, &wanted) {
+        let desired = self.services.get(id).and_then(|service| self.desired_slots(service));
+        let before = self.occupancies.get(&id);
+        match (before, &desired) {
             (None, None) => return,
-            (Some(before), Some(wanted)) if before.wanted == *wanted => return,
+            (Some(before), Some(desired)) if before.desired == *desired => return,
             _ => {}
         }
-        let before = self.standings.remove(&id);
-        self.restless.remove(&id);
+        let before = self.occupancies.remove(&id);
+        self.unconverged.remove(&id);
         self.moving.remove(&id);
         if let Some(before) = &before {
             before.unload(&mut self.cluster);
         }
-        let Some(wanted) = wanted else { return };
-        let mut standing = Standing::new(wanted, at);
+        let Some(desired) = desired else { return };
+        let mut occupancy = Occupancy::new(desired, at);
         if let Some(before) = &before {
-            standing.remember_needs(before);
+            occupancy.inherit_open_times(before);
         }
-        belongs(&mut self.restless, id, standing.is_restless());
-        belongs(&mut self.moving, id, standing.is_moving());
-        self.standings.insert(id, standing);
-        self.touched.extend(self.claims.slots(id).map(|(slot, _)| Place { service: id, slot }));
+        include(&mut self.unconverged, id, occupancy.is_unconverged());
+        include(&mut self.moving, id, occupancy.is_moving());
+        self.occupancies.insert(id, occupancy);
+        self.dirty_slots
+            .extend(self.claims.slots(id).map(|(slot, _)| SlotId { service: id, slot }));
     }
 
-    /// How a service stands; `None` for one that is not to run.
-    pub(crate) fn standing(&self, id: ServiceId) -> Option<&Standing> {
-        self.standings.get(&id)
+    /// The slot occupancy of a service; `None` if the service is not active.
+    pub(crate) fn occupancy(&self, id: ServiceId) -> Option<&Occupancy> {
+        self.occupancies.get(&id)
     }
 
-    /// Services that may concern nodes that hold nothing of them: slots are open, a rollout is under way,
-    /// or every node runs one.
-    pub(crate) fn restless(&self) -> impl Iterator<Item = ServiceId> + '_ {
-        self.restless.iter().copied()
+    /// The services that may affect nodes that own none of their slots: those with open slots, with a rollout in
+    /// progress, or in global mode.
+    pub(crate) fn unconverged(&self) -> impl Iterator<Item = ServiceId> + '_ {
+        self.unconverged.iter().copied()
     }
 
-    pub(crate) fn is_restless(&self, id: ServiceId) -> bool {
-        self.restless.contains(&id)
+    pub(crate) fn is_unconverged(&self, id: ServiceId) -> bool {
+        self.unconverged.contains(&id)
     }
 
-    /// The services about which something has changed since this was last called.
-    pub(crate) fn take_news(&mut self) -> BTreeSet<ServiceId> {
-        std::mem::take(&mut self.news)
+    /// Returns the services that have changed since the last call.
+    pub(crate) fn take_updated_services(&mut self) -> BTreeSet<ServiceId> {
+        std::mem::take(&mut self.updated_services)
     }
 }
 
-fn belongs(set: &mut BTreeSet<ServiceId>, id: ServiceId, belongs: bool) {
-    if belongs {
+fn include(set: &mut BTreeSet<ServiceId>, id: ServiceId, include: bool) {
+    if include {
         set.insert(id);
     } else {
         set.remove(&id);

@@ -1,4 +1,4 @@
-//! What a node says of itself about networks: which blocks of addresses it has, and which addresses its tasks.
+//! The network facts that a node publishes: its address blocks and the addresses of its tasks.
 
 use std::net::Ipv4Addr;
 
@@ -7,15 +7,15 @@ use membership::time::Wall;
 use membership::wire::{self, Versioned, WireError};
 use serde::{Deserialize, Serialize};
 
-use crate::desired::attached::Attached;
-use crate::io::network::picture::Wireguard;
+use crate::desired::attached::AttachmentIndex;
+use crate::io::network::config::Wireguard;
 use crate::slot::Slot;
 use crate::view::View;
 
-/// The value of a [`membership::fact::FactKey::Blocks`] fact: what the node has of one network.
+/// The value of a [`membership::fact::FactKey::Blocks`] fact: the node's blocks of one network.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Blocks {
-    /// The first one has the node's own address in it.
+    /// The first block contains the node's own address.
     pub blocks: Vec<Block>,
 }
 
@@ -25,12 +25,12 @@ impl Versioned for Blocks {
     const LIMIT: usize = membership::fact::MAX_FACT_BYTES;
 }
 
-/// One block of a network's subnet, as its holder says.
+/// One block of a network's subnet, as published by its owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Block {
-    /// Which one of the subnet's.
+    /// The index of the block within the subnet.
     pub index: u32,
-    /// Since when its addresses are used; `None` while the node still waits for somebody with a better right.
+    /// Since when its addresses are in use; `None` while the node waits for competing claims.
     pub since: Option<Wall>,
 }
 
@@ -46,10 +46,10 @@ impl Versioned for Endpoints {
     const LIMIT: usize = membership::fact::MAX_FACT_BYTES;
 }
 
-/// The value of a [`membership::fact::FactKey::Containers`] fact: who is on a network without a service.
+/// The value of a [`membership::fact::FactKey::Containers`] fact: the node's standalone containers on a network.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Containers {
-    pub containers: Vec<Named>,
+    pub containers: Vec<NamedContainer>,
 }
 
 impl Versioned for Containers {
@@ -58,21 +58,21 @@ impl Versioned for Containers {
     const LIMIT: usize = membership::fact::MAX_FACT_BYTES;
 }
 
-/// A container with what it is called on a network.
+/// A standalone container with its address and names on a network.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Named {
+pub struct NamedContainer {
     pub address: Ipv4Addr,
-    /// Its own name comes first.
+    /// The container's name, followed by its aliases.
     pub names: Vec<String>,
 }
 
-/// How far a task with an address is. Append only.
+/// The lifecycle phase of a task with an address. Append only.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EndpointPhase {
     Starting,
-    /// It serves.
+    /// The task is ready to serve.
     Ready,
-    /// It is about to stop: what is connected goes on, nothing new is sent there.
+    /// The task is about to stop. Existing connections continue, but it gets no new ones.
     Draining,
 }
 
@@ -86,11 +86,11 @@ pub struct Endpoint {
 }
 
 impl View {
-    /// Which blocks a member has of a network, as it says.
+    /// Applies the blocks that a member published for a network.
     ///
     /// # Errors
-    /// When the value cannot be read; what the member said before stands.
-    pub(crate) fn take_blocks(
+    /// Fails if the value cannot be decoded. The member's previous value then stays in effect.
+    pub(crate) fn apply_blocks(
         &mut self,
         owner: NodeId,
         network: NetworkId,
@@ -105,15 +105,15 @@ impl View {
         if all.is_empty() {
             self.blocks.remove(&network);
         }
-        self.network_news = true;
+        self.network_changed = true;
         Ok(())
     }
 
-    /// How a member is reached by WireGuard, as it says.
+    /// Applies a member's published WireGuard key and port.
     ///
     /// # Errors
-    /// As [`Self::take_blocks`].
-    pub(crate) fn take_wireguard(
+    /// As [`Self::apply_blocks`].
+    pub(crate) fn apply_wireguard(
         &mut self,
         owner: NodeId,
         value: Option<&[u8]>,
@@ -122,41 +122,41 @@ impl View {
             Some(wireguard) => drop(self.wireguards.insert(owner, wireguard)),
             None => drop(self.wireguards.remove(&owner)),
         }
-        self.network_news = true;
+        self.network_changed = true;
         Ok(())
     }
 
-    /// Which containers of a network on a member no service started, as it says.
+    /// Applies the standalone containers that a member published for a network.
     ///
     /// # Errors
-    /// As [`Self::take_blocks`].
-    pub(crate) fn take_containers(
+    /// As [`Self::apply_blocks`].
+    pub(crate) fn apply_containers(
         &mut self,
         owner: NodeId,
         network: NetworkId,
         value: Option<&[u8]>,
     ) -> Result<(), WireError> {
         match value.map(wire::decode::<Containers>).transpose()? {
-            Some(said) => drop(self.containers.insert((network, owner), said.containers)),
+            Some(decoded) => drop(self.containers.insert((network, owner), decoded.containers)),
             None => drop(self.containers.remove(&(network, owner))),
         }
-        self.network_news = true;
+        self.network_changed = true;
         Ok(())
     }
 
-    /// Which of a service's tasks with addresses a member runs, as it says.
+    /// Applies one part of the endpoints that a member published for a service.
     ///
     /// # Errors
-    /// As [`Self::take_blocks`].
-    pub(crate) fn take_endpoints(
+    /// As [`Self::apply_blocks`].
+    pub(crate) fn apply_endpoints(
         &mut self,
         owner: NodeId,
         service: ServiceId,
         part: u16,
         value: Option<&[u8]>,
     ) -> Result<(), WireError> {
-        let said = value.map(wire::decode::<Endpoints>).transpose()?;
-        self.set_endpoints(owner, service, part, said.unwrap_or_default().endpoints);
+        let decoded = value.map(wire::decode::<Endpoints>).transpose()?;
+        self.set_endpoints(owner, service, part, decoded.unwrap_or_default().endpoints);
         Ok(())
     }
 
@@ -173,14 +173,14 @@ impl View {
         } else {
             self.endpoints.insert(key, endpoints);
         }
-        self.network_news = true;
+        self.network_changed = true;
     }
 
-    /// Brings what services and networks have to do with each other up to date.
+    /// Recomputes the attachments of services to networks if they are stale.
     pub(crate) fn refresh_attached(&mut self) {
         if std::mem::take(&mut self.attached_changed) {
-            self.attached = Attached::of(&self.services, &self.networks);
-            self.network_news = true;
+            self.attached = AttachmentIndex::of(&self.services, &self.networks);
+            self.network_changed = true;
         }
     }
 }
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn layouts_are_what_they_were() {
+    fn wire_layouts_are_stable() {
         let blocks = Blocks {
             blocks: vec![
                 Block { index: 9, since: Some(Wall(700)) },
@@ -230,7 +230,8 @@ mod tests {
         let bytes = wire::encode(&wireguard).unwrap();
         assert_eq!(hex(&bytes), format!("7701{}fbb812", "07".repeat(32)));
         assert_eq!(wire::decode::<Wireguard>(&bytes).unwrap(), wireguard);
-        let named = Named { address: Ipv4Addr::new(10, 5, 0, 9), names: vec!["db".to_owned()] };
+        let named =
+            NamedContainer { address: Ipv4Addr::new(10, 5, 0, 9), names: vec!["db".to_owned()] };
         let containers = Containers { containers: vec![named] };
         let bytes = wire::encode(&containers).unwrap();
         assert_eq!(hex(&bytes), "6e01010a05000901026462");

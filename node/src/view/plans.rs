@@ -1,15 +1,13 @@
-//! Plans that are kept: made once, and gone by for as long as nothing departs from them.
+//! Cached placement plans, which are reused as long as the claims follow them.
 //!
-//! A plan stays true while claims follow it (see [`placement::plan()`]): a slot that its first candidate has
-//! claimed changes nothing for the others. It is made anew when somebody else took a slot, when a slot
-//! opened that it does not speak of, when hosts opened or closed, and when it has grown old, because loads
-//! have changed since.
+//! A plan stays valid while claims follow it (see [`placement::plan()`]): a claim by a slot's first candidate changes
+//! nothing for the other slots. It is recomputed when another node takes a slot, when a slot opens that it does not
+//! cover, when hosts start or stop accepting replicas, and when it expires, because loads change.
 //!
-//! A node that believes for itself plans all services with open slots together
-//! ([`placement::plan_together`]): what a lost host ran then goes where every other node expects it, and where
-//! [`crate::foresight`] said it would. In a cluster of more than [`TOGETHER`] hosts it works out its own share of
-//! each service alone, which costs what was lost, whatever the size of the cluster. A view that is shared
-//! keeps one plan for all its nodes, service by service.
+//! A node with its own view plans all services with open slots together ([`placement::plan_together`]). The replicas of
+//! a lost host then go where every other node expects them and where [`crate::foresight`] predicted. In a cluster of
+//! more than [`MAX_JOINT_PLAN_HOSTS`] hosts, it computes only its own share of each service, at a cost that depends on
+//! the lost replicas rather than on the cluster size. A shared view keeps one plan per service for all its nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,38 +15,39 @@ use membership::id::{NodeId, ServiceId};
 use membership::time::{Instant, Millis};
 use placement::{Cluster, Part, Plan, plan_my_orphans, plan_orphans, plan_together};
 
-use crate::slot::{Epoch, Place, Slot};
+use crate::slot::{Epoch, Slot, SlotId};
 use crate::spec::{Partition, ServiceSpec};
 use crate::view::View;
-use crate::view::standing::Open;
+use crate::view::occupancy::OpenSlot;
 
-/// How many staggers a plan is kept.
-const KEPT_STAGGERS: u64 = 5;
+/// The lifetime of a plan, in takeover delays.
+const PLAN_LIFETIME_DELAYS: u64 = 5;
 
-/// Up to so many hosts services are planned together. One lost host of so many then costs each survivor a
-/// fraction of a millisecond (`benches/plan.rs` of placement), and a lost third of them some milliseconds for each.
-pub(crate) const TOGETHER: usize = 100;
+/// Services are planned together in clusters of up to this many hosts. At that size, one lost host costs each survivor
+/// a fraction of a millisecond (`benches/plan.rs` in placement), and the loss of a third of the hosts costs some
+/// milliseconds for each.
+pub(crate) const MAX_JOINT_PLAN_HOSTS: usize = 100;
 
 /// Candidates of open slots, in rank order.
-pub(crate) type Choices = BTreeMap<u32, Vec<NodeId>>;
+pub(crate) type SlotCandidates = BTreeMap<u32, Vec<NodeId>>;
 
-/// A plan with what it was made from.
+/// A plan with the versions of its inputs.
 #[derive(Clone, Debug)]
-pub(crate) struct KeptPlan {
-    choices: Choices,
-    /// The slots of which each node is a candidate.
+pub(crate) struct CachedPlan {
+    choices: SlotCandidates,
+    /// The slots for which each node is a candidate.
     by_node: BTreeMap<NodeId, Vec<u32>>,
-    /// Slots that nobody can take.
+    /// Slots that no node can take.
     pending: BTreeSet<u32>,
-    made: Instant,
+    computed_at: Instant,
     hosts: u64,
-    /// [`View::version`] when it was made.
+    /// [`View::version`] when the plan was computed.
     version: u64,
-    departed: bool,
+    deviated: bool,
 }
 
-impl KeptPlan {
-    fn new(plan: Plan, view: &View, made: Instant) -> Self {
+impl CachedPlan {
+    fn new(plan: Plan, view: &View, computed_at: Instant) -> Self {
         let mut by_node: BTreeMap<NodeId, Vec<u32>> = BTreeMap::new();
         for (slot, candidates) in &plan.choices {
             candidates.iter().for_each(|node| by_node.entry(*node).or_default().push(*slot));
@@ -57,79 +56,80 @@ impl KeptPlan {
             choices: plan.choices,
             by_node,
             pending: plan.pending.into_keys().collect(),
-            made,
+            computed_at,
             hosts: view.hosts_version,
             version: view.version,
-            departed: false,
+            deviated: false,
         }
     }
 
-    /// The slots of which a node is a candidate, with all candidates.
-    fn share(&self, me: NodeId) -> Choices {
-        let mine = self.by_node.get(&me).into_iter().flatten();
-        mine.filter_map(|slot| Some((*slot, self.choices.get(slot)?.clone()))).collect()
+    /// The slots for which `me` is a candidate, with all their candidates.
+    fn share(&self, me: NodeId) -> SlotCandidates {
+        let own_slots = self.by_node.get(&me).into_iter().flatten();
+        own_slots.filter_map(|slot| Some((*slot, self.choices.get(slot)?.clone()))).collect()
     }
 }
 
 impl View {
-    /// The open slots of a service of which `me` is a candidate, with all candidates in rank order.
-    pub(crate) fn share(&mut self, id: ServiceId, me: NodeId, at: Instant) -> Choices {
+    /// The open slots of a service for which `me` is a candidate, with all candidates in rank order.
+    pub(crate) fn plan_share(&mut self, id: ServiceId, me: NodeId, at: Instant) -> SlotCandidates {
         if !self.is_shared() {
-            if self.cluster.hosts().len() > TOGETHER {
-                return self.share_alone(id, me);
+            if self.cluster.hosts().len() > MAX_JOINT_PLAN_HOSTS {
+                return self.plan_own_share(id, me);
             }
-            if !self.stands(id, at) || self.may_have_room(id) {
-                self.keep_together(at);
+            if !self.has_valid_plan(id, at) || self.may_place_pending(id) {
+                self.cache_joint_plans(at);
             }
         }
-        self.plans.get(&id).map(|kept| kept.share(me)).unwrap_or_default()
+        self.plans.get(&id).map(|cached| cached.share(me)).unwrap_or_default()
     }
 
-    fn share_alone(&self, id: ServiceId, me: NodeId) -> Choices {
-        let Some(standing) = self.standing(id) else { return Choices::new() };
-        let open: Vec<u32> = standing.open().map(|open| open.index).collect();
-        let request = &standing.wanted.request;
-        plan_my_orphans(&self.cluster, request, standing.roster(), &open, me)
+    fn plan_own_share(&self, id: ServiceId, me: NodeId) -> SlotCandidates {
+        let Some(occupancy) = self.occupancy(id) else { return SlotCandidates::new() };
+        let open: Vec<u32> = occupancy.open().map(|open| open.index).collect();
+        let request = &occupancy.desired.request;
+        plan_my_orphans(&self.cluster, request, occupancy.roster(), &open, me)
     }
 
-    /// There is a plan for a service, and it is as good as new.
-    fn stands(&self, id: ServiceId, at: Instant) -> bool {
-        self.plans.get(&id).is_some_and(|kept| {
-            let old = kept.made + self.stagger * KEPT_STAGGERS;
-            !kept.departed && kept.hosts == self.hosts_version && at < old
+    /// Whether the service has a cached plan that is still valid.
+    fn has_valid_plan(&self, id: ServiceId, at: Instant) -> bool {
+        self.plans.get(&id).is_some_and(|cached| {
+            let expires_at = cached.computed_at + self.takeover_delay * PLAN_LIFETIME_DELAYS;
+            !cached.deviated && cached.hosts == self.hosts_version && at < expires_at
         })
     }
 
-    /// What found no host may find one now. It is not looked for while claims are still due: plans that are
-    /// made among them come out another way.
-    fn may_have_room(&self, id: ServiceId) -> bool {
-        let waits = |kept: &KeptPlan| !kept.pending.is_empty() && kept.version != self.version;
+    /// Whether pending slots may now find a host. This is not checked while planned claims are outstanding, because a
+    /// plan computed in between would differ.
+    fn may_place_pending(&self, id: ServiceId) -> bool {
+        let waits =
+            |cached: &CachedPlan| !cached.pending.is_empty() && cached.version != self.version;
         self.plans.get(&id).is_some_and(waits)
-            && self.plans.values().all(|kept| kept.choices.is_empty())
+            && self.plans.values().all(|cached| cached.choices.is_empty())
     }
 
-    /// Plans all services that have open slots, each beside what is about to be served of the others.
-    fn keep_together(&mut self, at: Instant) {
+    /// Plans all services with open slots, taking the starting replicas of the other services into account.
+    fn cache_joint_plans(&mut self, at: Instant) {
         let majority = self.members.has_majority();
         let (ids, parts): (Vec<ServiceId>, Vec<Part<'_>>) = self
             .moving
             .iter()
             .filter_map(|id| {
-                let standing = self.standings.get(id)?;
+                let occupancy = self.occupancies.get(id)?;
                 let spec = self.services.get(*id)?.active()?;
                 let part = Part {
-                    request: &standing.wanted.request,
-                    roster: standing.roster(),
-                    orphans: standing.open().map(|open| open.index).collect(),
-                    starting: standing.starting().collect(),
+                    request: &occupancy.desired.request,
+                    roster: occupancy.roster(),
+                    orphans: occupancy.open().map(|open| open.index).collect(),
+                    starting: occupancy.starting().collect(),
                     may_start: majority || spec.partition == Partition::Available,
                 };
                 Some((*id, part))
             })
             .unzip();
         let plans = plan_together(&mut self.cluster, &parts);
-        let kept = ids.into_iter().zip(plans);
-        self.plans = kept.map(|(id, plan)| (id, KeptPlan::new(plan, self, at))).collect();
+        let cached = ids.into_iter().zip(plans);
+        self.plans = cached.map(|(id, plan)| (id, CachedPlan::new(plan, self, at))).collect();
     }
 
     /// The loads with which a service's open slots are planned. Services are planned in the order of their ids, so the claims of
@@ -137,69 +137,73 @@ impl View {
     pub(crate) fn cluster_for_planning(&self, id: ServiceId) -> Cluster {
         let mut cluster = self.cluster.clone();
         let later = self.moving.iter().filter(|other| **other > id);
-        let later = later.filter(|_| self.cluster.hosts().len() <= TOGETHER);
-        for standing in later.filter_map(|other| self.standings.get(other)) {
-            standing
+        let later = later.filter(|_| self.cluster.hosts().len() <= MAX_JOINT_PLAN_HOSTS);
+        for occupancy in later.filter_map(|other| self.occupancies.get(other)) {
+            occupancy
                 .starting()
-                .for_each(|node| _ = cluster.remove_load(node, &standing.wanted.request));
+                .for_each(|node| _ = cluster.remove_load(node, &occupancy.desired.request));
         }
         cluster
     }
 
-    /// The service's slots changed: drops from its plan what was carried out, and notes what departed from it.
+    /// Updates a service's plan after its slots changed: drops the slots that were claimed and notes any deviation.
     pub(crate) fn review_plan(&mut self, id: ServiceId) {
-        let Some(mut kept) = self.plans.remove(&id) else { return };
-        let Some(standing) = self.standing(id) else { return };
-        let open: BTreeSet<u32> = standing.open().map(|open| open.index).collect();
+        let Some(mut cached) = self.plans.remove(&id) else { return };
+        let Some(occupancy) = self.occupancy(id) else { return };
+        let open: BTreeSet<u32> = occupancy.open().map(|open| open.index).collect();
         if open.is_empty() {
             return;
         }
         let taken: Vec<u32> =
-            kept.choices.keys().copied().filter(|slot| !open.contains(slot)).collect();
+            cached.choices.keys().copied().filter(|slot| !open.contains(slot)).collect();
         for slot in taken {
-            let first = kept.choices.remove(&slot).and_then(|c| c.first().copied());
-            kept.departed |= standing.taker(slot) != first;
+            let first = cached.choices.remove(&slot).and_then(|c| c.first().copied());
+            cached.deviated |= occupancy.planned_owner(slot) != first;
         }
-        kept.departed |= open
+        cached.deviated |= open
             .iter()
-            .any(|slot| !kept.choices.contains_key(slot) && !kept.pending.contains(slot));
-        self.plans.insert(id, kept);
+            .any(|slot| !cached.choices.contains_key(slot) && !cached.pending.contains(slot));
+        self.plans.insert(id, cached);
     }
 
-    /// All candidates of some open slots, from a plan that is as good as new.
+    /// All candidates of the given open slots, from a valid plan.
     pub(crate) fn candidates(
         &mut self,
         id: ServiceId,
         slots: &[u32],
         at: Instant,
     ) -> BTreeSet<NodeId> {
-        if !self.stands(id, at) {
-            self.keep_plan(id, at);
+        if !self.has_valid_plan(id, at) {
+            self.cache_plan(id, at);
         }
-        let Some(kept) = self.plans.get(&id) else { return BTreeSet::new() };
-        slots.iter().filter_map(|slot| kept.choices.get(slot)).flatten().copied().collect()
+        let Some(cached) = self.plans.get(&id) else { return BTreeSet::new() };
+        slots.iter().filter_map(|slot| cached.choices.get(slot)).flatten().copied().collect()
     }
 
-    fn keep_plan(&mut self, id: ServiceId, at: Instant) {
+    fn cache_plan(&mut self, id: ServiceId, at: Instant) {
         self.plans.remove(&id);
-        let Some(standing) = self.standing(id) else { return };
-        let open: Vec<u32> = standing.open().map(|open| open.index).collect();
-        let request = &standing.wanted.request;
-        let plan = plan_orphans(&self.cluster, request, standing.roster(), &open);
-        let kept = KeptPlan::new(plan, self, at);
-        self.plans.insert(id, kept);
+        let Some(occupancy) = self.occupancy(id) else { return };
+        let open: Vec<u32> = occupancy.open().map(|open| open.index).collect();
+        let request = &occupancy.desired.request;
+        let plan = plan_orphans(&self.cluster, request, occupancy.roster(), &open);
+        let cached = CachedPlan::new(plan, self, at);
+        self.plans.insert(id, cached);
     }
 
-    /// A member that cannot be reached may be running the slot, in another part of a cluster that is cut.
-    fn may_run_apart(&self, place: Place) -> bool {
-        let tenures = self.services.get(place.service).map(|service| &service.tenures);
-        let writer = match place.slot {
-            Slot::Index(index) => tenures.and_then(|all| Some(all.get(&index)?.writer)),
+    /// Whether an unreachable member may be running the slot on the other side of a network partition.
+    fn may_run_partitioned(&self, slot_id: SlotId) -> bool {
+        let terms = self.services.get(slot_id.service).map(|service| &service.writer_terms);
+        let writer = match slot_id.slot {
+            Slot::Index(index) => terms.and_then(|all| Some(all.get(&index)?.writer)),
             Slot::Node(_) => None,
         };
-        // Who writes a volume is known to be the only one.
+        // Only the recorded writer of a volume can be running the slot.
         writer.map_or_else(
-            || self.members.iter().any(|(_, known)| known.belongs() && !known.state.holds_claims()),
+            || {
+                self.members
+                    .iter()
+                    .any(|(_, member)| member.is_member() && !member.state.holds_claims())
+            },
             |writer| !self.members.holds_claims(writer),
         )
     }
@@ -207,25 +211,25 @@ impl View {
     /// When the first candidate of an open slot may take it.
     pub(crate) fn opens_at(
         &self,
-        place: Place,
+        slot_id: SlotId,
         spec: &ServiceSpec,
-        open: Open,
+        open: OpenSlot,
         fence_wait: Millis,
         at: Instant,
     ) -> Instant {
         let mut due = open.since;
-        let was_held = self.claims.highest(place) > Epoch(0);
-        if open.relieves.is_none() && was_held {
-            // What follows with its data is lent by the members, which takes less time.
-            let waits = spec.partition == Partition::Fenced && spec.follows.is_none();
-            if waits && self.may_run_apart(place) {
+        let was_claimed = self.claims.highest(slot_id) > Epoch(0);
+        if open.replaces.is_none() && was_claimed {
+            // A slot with a replicated volume is protected by its lease, which takes less time.
+            let waits = spec.partition == Partition::Fenced && spec.replication.is_none();
+            if waits && self.may_run_partitioned(slot_id) {
                 due += fence_wait;
             }
             if let (Slot::Index(index), Some(spread)) =
-                (place.slot, self.losses.brake(self.members.count(), at))
+                (slot_id.slot, self.losses.throttle(self.members.count(), at))
             {
-                let spot = (place.service.0 as u64) ^ (u64::from(index) * 0x9e37_79b9);
-                due += Millis(spot % spread.0.max(1));
+                let jitter = (slot_id.service.0 as u64) ^ (u64::from(index) * 0x9e37_79b9);
+                due += Millis(jitter % spread.0.max(1));
             }
         }
         due

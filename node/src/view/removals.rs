@@ -9,9 +9,9 @@ use membership::record::{Kind, Record};
 use membership::registers::{Conflict, Registers};
 
 use crate::view::View;
-use crate::view::members::{Admission, AdmissionBody, Known};
+use crate::view::members::{Admission, AdmissionBody, MemberEntry};
 
-/// The body of an admission record that is a removal.
+/// Returns the body of an admission record if it is a removal.
 fn removal(record: &Record) -> Option<AdmissionBody> {
     let body: AdmissionBody = serde_json::from_slice(record.body.as_deref()?).ok()?;
     (body.state == Admission::Removed).then_some(body)
@@ -28,7 +28,7 @@ pub(crate) fn overwritten(registers: &Registers) -> Vec<(NodeId, AdmissionBody)>
 
 impl View {
     pub(crate) fn is_removed_member(&self, id: NodeId) -> bool {
-        self.members().get(id).is_some_and(Known::is_removed)
+        self.members().get(id).is_some_and(MemberEntry::is_removed)
     }
 
     /// The conflicts that operators can see and dismiss. Those about a removed member need no decision.

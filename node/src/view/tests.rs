@@ -1,4 +1,4 @@
-//! What follows from what was heard, in whatever order it came.
+//! Tests that the derived state is independent of the order of the inputs.
 
 use membership::clock::Stamp;
 use membership::detector::Verdict;
@@ -10,7 +10,7 @@ use proptest::prelude::*;
 use serde_json::json;
 
 use super::*;
-use crate::desired::completions::{self, Completions, Writer};
+use crate::desired::completions::{self, CompletionWriter, Completions};
 use crate::slot::{Claim, ClaimPart, Phase, Slot, TaskState, TemplateId};
 
 const NODES: u128 = 5;
@@ -19,40 +19,37 @@ fn now(ms: u64) -> Now {
     Now { at: Instant(ms), wall: Wall(ms) }
 }
 
-/// One piece of news.
+/// One input to the view.
 #[derive(Clone, Debug)]
-enum News {
+enum ViewInput {
     Profile { node: u128, zone: &'static str, cores: u64 },
     Claims { node: u128, service: u128, claims: Vec<(u32, u64, bool, u64)> },
     Verdict { node: u128, down: bool },
-    Settling { node: u128, settling: bool },
+    InitialSync { node: u128, settling: bool },
     Labels { node: u128, drained: bool },
     Service { service: u128, replicas: u32, ssd: bool, cores: u64 },
     Removed { service: u128 },
     Refresh,
 }
 
-fn news() -> impl Strategy<Value = News> {
+fn view_input() -> impl Strategy<Value = ViewInput> {
     let node = 1..=NODES;
     let service = 1..4u128;
     let claims = proptest::collection::vec((1..7u32, 1..4u64, any::<bool>(), 0..2u64), 0..4);
     prop_oneof![
         (node.clone(), prop::sample::select(vec!["a", "b"]), 1..3u64)
-            .prop_map(|(node, zone, cores)| News::Profile { node, zone, cores }),
-        (node.clone(), service.clone(), claims).prop_map(|(node, service, claims)| News::Claims {
-            node,
-            service,
-            claims
-        }),
-        (node.clone(), any::<bool>()).prop_map(|(node, down)| News::Verdict { node, down }),
+            .prop_map(|(node, zone, cores)| ViewInput::Profile { node, zone, cores }),
+        (node.clone(), service.clone(), claims)
+            .prop_map(|(node, service, claims)| ViewInput::Claims { node, service, claims }),
+        (node.clone(), any::<bool>()).prop_map(|(node, down)| ViewInput::Verdict { node, down }),
         (node.clone(), any::<bool>())
-            .prop_map(|(node, settling)| News::Settling { node, settling }),
-        (node, any::<bool>()).prop_map(|(node, drained)| News::Labels { node, drained }),
+            .prop_map(|(node, settling)| ViewInput::InitialSync { node, settling }),
+        (node, any::<bool>()).prop_map(|(node, drained)| ViewInput::Labels { node, drained }),
         (service.clone(), 0..7u32, any::<bool>(), 0..3u64).prop_map(
-            |(service, replicas, ssd, cores)| News::Service { service, replicas, ssd, cores }
+            |(service, replicas, ssd, cores)| ViewInput::Service { service, replicas, ssd, cores }
         ),
-        service.prop_map(|service| News::Removed { service }),
-        Just(News::Refresh),
+        service.prop_map(|service| ViewInput::Removed { service }),
+        Just(ViewInput::Refresh),
     ]
 }
 
@@ -83,48 +80,48 @@ impl World {
         });
     }
 
-    fn judge(&mut self, ms: u64) {
-        for turn in self.view.members.judge(&self.verdicts, now(ms)) {
-            self.view.host_changed(turn.id);
+    fn update_states(&mut self, ms: u64) {
+        for change in self.view.members.update_states(&self.verdicts, now(ms)) {
+            self.view.host_changed(change.id);
         }
     }
 
-    fn apply(&mut self, news: News, ms: u64) {
-        match news {
-            News::Profile { node, zone, cores } => {
-                let known = self.view.members.entry(NodeId(node), now(ms));
-                known.profile = Some(profile(node, zone, cores));
-                known.health.get_or_insert_with(|| health(false));
+    fn apply(&mut self, input: ViewInput, ms: u64) {
+        match input {
+            ViewInput::Profile { node, zone, cores } => {
+                let member = self.view.members.entry(NodeId(node), now(ms));
+                member.profile = Some(profile(node, zone, cores));
+                member.health.get_or_insert_with(|| health(false));
                 self.view.host_changed(NodeId(node));
-                self.judge(ms);
+                self.update_states(ms);
             }
-            News::Claims { node, service, claims } => {
+            ViewInput::Claims { node, service, claims } => {
                 let claims = claims.into_iter().map(claim).collect();
                 let bytes = membership::wire::encode(&ClaimPart { claims }).unwrap();
                 let key = FactKey::Claims { service: ServiceId(service), part: 0 };
-                self.view.take_claims(NodeId(node), key, Some(&bytes)).unwrap();
+                self.view.apply_claims(NodeId(node), key, Some(&bytes)).unwrap();
             }
-            News::Verdict { node, down } => {
+            ViewInput::Verdict { node, down } => {
                 let verdict = if down { Verdict::Down } else { Verdict::Up };
                 self.verdicts.insert(NodeId(node), verdict);
-                self.judge(ms);
+                self.update_states(ms);
             }
-            News::Settling { node, settling } => {
-                let known = self.view.members.entry(NodeId(node), now(ms));
-                known.health = Some(health(settling));
+            ViewInput::InitialSync { node, settling } => {
+                let member = self.view.members.entry(NodeId(node), now(ms));
+                member.health = Some(health(settling));
                 self.view.host_changed(NodeId(node));
-                self.judge(ms);
+                self.update_states(ms);
             }
-            News::Labels { node, drained } => {
+            ViewInput::Labels { node, drained } => {
                 let availability = if drained { "drain" } else { "active" };
                 let disk = if ms.is_multiple_of(2) { "ssd" } else { "disk" };
                 let body = json!({"Availability": availability, "Labels": {"disk": disk}});
                 self.write(Kind::NodeSettings, node, Some(body));
                 let changed = self.view.members.read_records(&self.view.registers, now(ms));
                 changed.into_iter().for_each(|id| self.view.host_changed(id));
-                self.judge(ms);
+                self.update_states(ms);
             }
-            News::Service { service, replicas, ssd, cores } => {
+            ViewInput::Service { service, replicas, ssd, cores } => {
                 let constraints = if ssd { vec!["node.labels.disk==ssd"] } else { vec![] };
                 let body = json!({"v": 1, "created_ms": 1, "created_counter": 0, "spec": {
                     "Name": format!("s{service}"),
@@ -138,29 +135,29 @@ impl World {
                 self.write(Kind::Service, service, Some(body));
                 self.view.services_changed(&[ServiceId(service)]);
             }
-            News::Removed { service } => {
+            ViewInput::Removed { service } => {
                 self.write(Kind::Service, service, None);
                 self.view.services_changed(&[ServiceId(service)]);
             }
-            News::Refresh => self.view.refresh(Instant(ms)),
+            ViewInput::Refresh => self.view.refresh(Instant(ms)),
         }
     }
 
-    /// All that follows, worked out from what is known now and nothing else.
-    fn anew(&self, ms: u64) -> View {
+    /// Recomputes the view from scratch from the current inputs.
+    fn rebuild(&self, ms: u64) -> View {
         let (registers, members) = (self.view.registers.clone(), self.view.members.clone());
-        let mut anew = view_of(registers, members);
-        anew.claims = self.view.claims.clone();
-        (1..=NODES).for_each(|id| anew.host_changed(NodeId(id)));
-        anew.refresh(Instant(ms));
-        anew
+        let mut rebuilt = view_of(registers, members);
+        rebuilt.claims = self.view.claims.clone();
+        (1..=NODES).for_each(|id| rebuilt.host_changed(NodeId(id)));
+        rebuilt.refresh(Instant(ms));
+        rebuilt
     }
 }
 
 fn view_of(registers: Registers, members: Members) -> View {
-    let whose = Some(NodeId(1));
-    let jury = Jury::new(whose, &membership::detector::Timing::lan());
-    View::of(whose, CellId(0), registers, members, jury, Millis(1_000))
+    let owner = Some(NodeId(1));
+    let aggregator = ReportAggregator::new(owner, &membership::detector::Timing::lan());
+    View::from_parts(owner, CellId(0), registers, members, aggregator, Millis(1_000))
 }
 
 fn profile(node: u128, zone: &str, cores: u64) -> Profile {
@@ -195,10 +192,10 @@ fn claim((slot, epoch, ready, template): (u32, u64, bool, u64)) -> Claim {
     claim
 }
 
-/// Seed 4015687486: a drained host that had been cut off ran a changed one-shot service, and who had not heard of the change
-/// relieved it, and did the old work again.
+/// Regression test (seed 4015687486): a drained, previously partitioned host ran a changed one-shot service. A node
+/// that had missed the change replaced that task and reran the old work.
 #[test]
-fn finished_work_is_not_begun_again_to_relieve_a_host_that_has_heard_of_a_change() {
+fn completed_slot_is_not_rerun_to_replace_a_host_with_a_newer_spec() {
     let mut world = World::new();
     let service = ServiceId(1);
     let template = json!({ "ContainerSpec": { "Image": "x" }, "RestartPolicy": { "Condition": "on-failure" } });
@@ -208,21 +205,21 @@ fn finished_work_is_not_begun_again_to_relieve_a_host_that_has_heard_of_a_change
     world.write(Kind::Service, 1, Some(body));
     world.view.services_changed(&[service]);
     for node in 1..=2 {
-        world.apply(News::Profile { node, zone: "a", cores: 2 }, 1);
+        world.apply(ViewInput::Profile { node, zone: "a", cores: 2 }, 1);
     }
-    world.apply(News::Claims { node: 2, service: 1, claims: vec![(1, 3, true, 7)] }, 1);
-    world.apply(News::Labels { node: 2, drained: true }, 1);
-    let relieved = |world: &mut World| {
+    world.apply(ViewInput::Claims { node: 2, service: 1, claims: vec![(1, 3, true, 7)] }, 1);
+    world.apply(ViewInput::Labels { node: 2, drained: true }, 1);
+    let replaced = |world: &mut World| {
         world.view.refresh(Instant(2));
-        let standing = world.view.standing(service).unwrap();
-        standing.open().map(|open| open.relieves).collect::<Vec<_>>()
+        let occupancy = world.view.occupancy(service).unwrap();
+        occupancy.open().map(|open| open.replaces).collect::<Vec<_>>()
     };
-    assert_eq!(relieved(&mut world), [Some(NodeId(2))]);
+    assert_eq!(replaced(&mut world), [Some(NodeId(2))]);
     let template = world.view.services.get(service).unwrap().active().unwrap().template;
-    let writer = Writer { node: NodeId(3), life: 1 };
+    let writer = CompletionWriter { node: NodeId(3), run_id: 1 };
     let key = completions::key(service, writer, template);
     let registers = &world.view.registers;
-    let mut ended = Completions::under(&key, registers, service, writer, template);
+    let mut ended = Completions::read_or_empty(&key, registers, service, writer, template);
     ended.done.insert(Slot::Index(1));
     world.view.registers.merge(Record {
         cell: CellId(0),
@@ -233,64 +230,64 @@ fn finished_work_is_not_begun_again_to_relieve_a_host_that_has_heard_of_a_change
         body: Some(membership::wire::encode(&ended).unwrap()),
     });
     world.view.services_changed(&[service]);
-    assert_eq!(relieved(&mut world), []);
+    assert_eq!(replaced(&mut world), []);
 }
 
-/// Seed 1970260273: hosts that were not to run a service any more let go of its slots when it was removed, and who had not read of
-/// that yet relieved them.
+/// Regression test (seed 1970260273): misplaced hosts released the slots of a removed service, and nodes that had not
+/// read the removal yet took them over.
 #[test]
-fn who_lets_go_for_a_removal_is_relieved_by_nobody() {
+fn lingering_claim_is_not_replaced() {
     let mut world = World::new();
-    world.apply(News::Service { service: 1, replicas: 1, ssd: false, cores: 0 }, 1);
+    world.apply(ViewInput::Service { service: 1, replicas: 1, ssd: false, cores: 0 }, 1);
     for node in 1..=2 {
-        world.apply(News::Profile { node, zone: "a", cores: 2 }, 1);
+        world.apply(ViewInput::Profile { node, zone: "a", cores: 2 }, 1);
     }
-    world.apply(News::Labels { node: 2, drained: true }, 1);
-    let mut relieved = |state| {
-        let mut of_two = claim((1, 3, false, 7));
-        of_two.task.state = state;
-        let bytes = membership::wire::encode(&ClaimPart { claims: vec![of_two] }).unwrap();
+    world.apply(ViewInput::Labels { node: 2, drained: true }, 1);
+    let mut replaced = |state| {
+        let mut second_claim = claim((1, 3, false, 7));
+        second_claim.task.state = state;
+        let bytes = membership::wire::encode(&ClaimPart { claims: vec![second_claim] }).unwrap();
         let key = FactKey::Claims { service: ServiceId(1), part: 0 };
-        world.view.take_claims(NodeId(2), key, Some(&bytes)).unwrap();
+        world.view.apply_claims(NodeId(2), key, Some(&bytes)).unwrap();
         world.view.refresh(Instant(2));
-        let standing = world.view.standing(ServiceId(1)).unwrap();
-        standing.open().map(|open| open.relieves).collect::<Vec<_>>()
+        let occupancy = world.view.occupancy(ServiceId(1)).unwrap();
+        occupancy.open().map(|open| open.replaces).collect::<Vec<_>>()
     };
-    assert_eq!(relieved(TaskState::Starting), [Some(NodeId(2))]);
-    assert_eq!(relieved(TaskState::Remove), []);
+    assert_eq!(replaced(TaskState::Starting), [Some(NodeId(2))]);
+    assert_eq!(replaced(TaskState::Remove), []);
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
-    /// Whatever came in whatever order, what follows is what would follow from scratch.
+    /// For any inputs in any order, the incrementally derived state equals the state computed from scratch.
     #[test]
-    fn what_is_kept_up_to_date_is_what_is_worked_out_anew(
-        all in proptest::collection::vec(news(), 0..60),
+    fn incremental_view_equals_a_view_computed_from_scratch(
+        all in proptest::collection::vec(view_input(), 0..60),
     ) {
         let mut world = World::new();
         let end = all.len() as u64 + 1;
-        for (ms, news) in all.into_iter().enumerate() {
-            world.apply(news, ms as u64);
+        for (ms, input) in all.into_iter().enumerate() {
+            world.apply(input, ms as u64);
         }
         world.view.refresh(Instant(end));
-        let anew = world.anew(end);
+        let rebuilt = world.rebuild(end);
         let view = &world.view;
         prop_assert_eq!(
             view.cluster.hosts().collect::<Vec<_>>(),
-            anew.cluster.hosts().collect::<Vec<_>>()
+            rebuilt.cluster.hosts().collect::<Vec<_>>()
         );
         for host in view.cluster.hosts() {
-            prop_assert_eq!(view.cluster.load(host.id), anew.cluster.load(host.id));
+            prop_assert_eq!(view.cluster.load(host.id), rebuilt.cluster.load(host.id));
         }
-        prop_assert_eq!(&view.restless, &anew.restless);
-        prop_assert_eq!(&view.moving, &anew.moving);
+        prop_assert_eq!(&view.unconverged, &rebuilt.unconverged);
+        prop_assert_eq!(&view.moving, &rebuilt.moving);
         prop_assert_eq!(
-            view.standings.keys().collect::<Vec<_>>(),
-            anew.standings.keys().collect::<Vec<_>>()
+            view.occupancies.keys().collect::<Vec<_>>(),
+            rebuilt.occupancies.keys().collect::<Vec<_>>()
         );
-        for (id, standing) in &view.standings {
-            prop_assert!(standing.stands_like(&anew.standings[id]), "{standing:?}\n{:?}", anew.standings[id]);
+        for (id, occupancy) in &view.occupancies {
+            prop_assert!(occupancy.is_equivalent(&rebuilt.occupancies[id]), "{occupancy:?}\n{:?}", rebuilt.occupancies[id]);
         }
     }
 }

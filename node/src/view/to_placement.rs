@@ -1,4 +1,4 @@
-//! Members and services in placement's words.
+//! Converts members and services to the types of the `placement` crate.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -12,42 +12,42 @@ use placement::{Accepts, Cluster, Host, MaxPerNode, PLACEMENT_VERSION, Preferenc
 use crate::io::answers::Availability;
 use crate::slot::Protocol;
 use crate::spec::ServiceSpec;
-use crate::view::members::Known;
+use crate::view::members::MemberEntry;
 
-/// `None` until its profile has come.
-pub(crate) fn host(id: NodeId, known: &Known) -> Option<Host> {
-    let profile = known.profile.as_ref()?;
+/// Converts a member to a placement host. Returns `None` until its profile has arrived.
+pub(crate) fn host(id: NodeId, member: &MemberEntry) -> Option<Host> {
+    let profile = member.profile.as_ref()?;
     Some(Host {
         id,
         name: profile.name.clone(),
         zone: profile.zone.clone(),
-        node_labels: known.settings.labels.clone(),
+        node_labels: member.settings.labels.clone(),
         engine_labels: profile.labels.clone(),
-        role: known.settings.role.clone(),
+        role: member.settings.role.clone(),
         os: profile.os.clone(),
         arch: profile.arch.clone(),
-        ip: known.addr().map_or(IpAddr::from([0, 0, 0, 0]), |a| a.ip()),
+        ip: member.addr().map_or(IpAddr::from([0, 0, 0, 0]), |a| a.ip()),
         capacity: profile.capacity,
-        accepts: accepts(known),
+        accepts: accepts(member),
     })
 }
 
-fn accepts(known: &Known) -> Accepts {
-    let closed = match known.state {
+fn accepts(member: &MemberEntry) -> Accepts {
+    let closed = match member.state {
         MemberState::Down => Closed::Down,
         MemberState::Left => Closed::Left,
         MemberState::Draining => Closed::Draining,
-        MemberState::Unstable => match known.health.as_ref().map(|h| &h.engine) {
+        MemberState::Unstable => match member.health.as_ref().map(|h| &h.engine) {
             Some(EngineState::Unavailable { reason, .. }) => {
                 Closed::EngineUnavailable { reason: reason.clone() }
             }
             _ => Closed::Unstable,
         },
         MemberState::Alive => {
-            let knows = known.profile.as_ref().map_or(0, |p| p.placement_version);
-            if known.settings.availability == Availability::Pause {
+            let knows = member.profile.as_ref().map_or(0, |p| p.placement_version);
+            if member.settings.availability == Availability::Pause {
                 Closed::Paused
-            } else if known.is_settling() {
+            } else if member.in_initial_sync() {
                 Closed::Settling
             } else if knows < PLACEMENT_VERSION {
                 Closed::PlacementVersion { knows }
@@ -59,7 +59,7 @@ fn accepts(known: &Known) -> Accepts {
     Accepts::No(closed)
 }
 
-/// What placement needs to know of a service.
+/// Builds the placement request for a service.
 pub(crate) fn request(service: membership::id::ServiceId, spec: &ServiceSpec) -> Request {
     let host_ports: BTreeSet<HostPort> = spec
         .host_ports
@@ -97,7 +97,7 @@ fn protocol(protocol: Protocol) -> HostProtocol {
     }
 }
 
-/// The weight that races are run with: of a host that is not known, the least.
+/// The host's weight for rendezvous hashing. An unknown host has the minimum weight.
 pub(crate) fn weight_of(cluster: &Cluster, node: NodeId) -> u32 {
     cluster.host(node).map_or(1, Host::weight)
 }

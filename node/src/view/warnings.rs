@@ -1,4 +1,4 @@
-//! Lasting warnings about volumes and members: states of the cluster that lose data or availability at the next failure.
+//! Persistent warnings about volumes and members: cluster states that lose data or availability at the next failure.
 
 use std::collections::BTreeSet;
 
@@ -9,12 +9,12 @@ use crate::desired::services::Service;
 use crate::spec::volumes::COPIES;
 use crate::spec::{Mode, PARTITION_LABEL, Partition, ServiceSpec};
 use crate::view::View;
-use crate::view::members::Known;
+use crate::view::members::MemberEntry;
 
 impl View {
     /// The warnings that `shoal status` lists for as long as their cause exists. Each says what to do.
-    pub(crate) fn standing_warnings(&self) -> Vec<String> {
-        if self.whose.is_some_and(|me| self.is_removed_member(me)) {
+    pub(crate) fn persistent_warnings(&self) -> Vec<String> {
+        if self.owner.is_some_and(|me| self.is_removed_member(me)) {
             return vec!["this node was removed from the cluster and runs no tasks. To join again as a new node, stop shoal and delete its data directory".to_owned()];
         }
         let mut warnings = self.replaced_members();
@@ -34,12 +34,13 @@ impl View {
     fn replicating(&self) -> impl Iterator<Item = (&Service, &ServiceSpec)> {
         let services = self.services().iter();
         let active = services.filter_map(|service| Some((service, service.active()?)));
-        active.filter(|(_, spec)| spec.follows.as_ref().is_some_and(|it| it.copies > 0))
+        active.filter(|(_, spec)| spec.replication.as_ref().is_some_and(|it| it.copies > 0))
     }
 
-    /// Warns if `fenced` services would stop at the loss of one more member, whichever it is, with `alive` of `all` members up.
+    /// Warns if the loss of any one more member would stop the `fenced` services, with `alive` of `all` members up.
     pub(crate) fn quorum_warning(&self, (alive, all): (usize, usize)) -> Option<String> {
-        // A single host has nothing to fail over to, and without a majority the services already say why they wait.
+        // A single host has nothing to fail over to, and without a majority the services already report why they are
+        // pending.
         if all < 2 || alive * 2 <= all || (alive - 1) * 2 > all {
             return None;
         }
@@ -57,7 +58,8 @@ impl View {
 
     /// Warns of services that became `available` by default in a small cluster, which has grown since.
     fn unfenced_warning(&self) -> Option<String> {
-        let is_chosen = |service: &Service| service.shown["Labels"].get(PARTITION_LABEL).is_some();
+        let is_chosen =
+            |service: &Service| service.api_spec["Labels"].get(PARTITION_LABEL).is_some();
         let by_default = |service: &Service| {
             let members = service.groups.values().flat_map(|group| &group.services);
             !members.filter_map(|id| self.services().get(*id)).any(is_chosen)
@@ -73,15 +75,15 @@ impl View {
 
     /// Members that are down and whose name and address belong to a member that is up: usually a reinstalled host.
     fn replaced_members(&self) -> Vec<String> {
-        let members = || self.members().iter().filter(|(_, known)| known.belongs());
-        let up = members().filter(|(_, known)| known.state.holds_claims());
-        let up: BTreeSet<_> = up.map(|(_, known)| (known.name(), known.addr())).collect();
-        let down = members().filter(|(_, known)| known.state == MemberState::Down);
-        let replaced = down.filter(|(_, known)| up.contains(&(known.name(), known.addr())));
-        let warning = |(id, known): (_, &Known)| {
+        let members = || self.members().iter().filter(|(_, member)| member.is_member());
+        let up = members().filter(|(_, member)| member.state.holds_claims());
+        let up: BTreeSet<_> = up.map(|(_, member)| (member.name(), member.addr())).collect();
+        let down = members().filter(|(_, member)| member.state == MemberState::Down);
+        let replaced = down.filter(|(_, member)| up.contains(&(member.name(), member.addr())));
+        let warning = |(id, member): (_, &MemberEntry)| {
             format!(
                 "member {id} is down, and a new member has its name {} and its address. It still counts for the majority: remove it with `shoal node rm {id}`",
-                known.name()
+                member.name()
             )
         };
         replaced.map(warning).collect()

@@ -10,93 +10,98 @@ use membership::member::MemberState;
 use membership::time::{Millis, Now};
 use placement::{Cluster, misplaced, race};
 
-use crate::desired::groups::Group;
+use crate::desired::groups::ReplicationGroup;
 use crate::desired::services::Service;
-use crate::desired::tenures::Tenure;
+use crate::desired::writer_terms::WriterTerm;
 use crate::node::Node;
-use crate::slot::{Place, Slot};
+use crate::slot::{Slot, SlotId};
 use crate::spec::ServiceSpec;
 use crate::view::affinity::suits;
 use crate::view::to_placement::{request, weight_of};
 
-/// A member with a copy may be away for so long before another one gets a whole new copy.
-const AWAY: Millis = Millis(600_000);
-/// So many members are asked for a newer copy, beside those that keep one now.
-const ASKED: usize = 15;
-/// A member whose disk was full is asked again after this.
-const FULL: Millis = Millis(3_600_000);
+/// How long a standby may be down before another member gets a full new copy.
+const STANDBY_DOWN_GRACE: Millis = Millis(600_000);
+/// Maximum number of members polled for a newer copy, in addition to the current standbys.
+const MAX_POLLED_MEMBERS: usize = 15;
+/// A member whose disk was full is considered again after this long.
+const DISK_FULL_RETRY: Millis = Millis(3_600_000);
 
 impl Node {
     /// Whether this node holds the leases that tasks of `spec` need to write the group.
-    pub(crate) fn is_leased(&self, group: &Group, spec: &ServiceSpec, now: Now) -> bool {
+    pub(crate) fn is_leased(&self, group: &ReplicationGroup, spec: &ServiceSpec, now: Now) -> bool {
         group.volumes.iter().all(|volume| self.may_write(volume, spec, now.at))
     }
 
-    /// Members that can be reached and are not among `known`. Who kept a copy until a moment ago has it still, and may have more than
-    /// those that keep one now: nothing says who that was, and the hash puts the likely ones first.
-    pub(super) fn may_have_kept(&self, place: Place, known: &BTreeSet<NodeId>) -> Vec<NodeId> {
-        let Slot::Index(index) = place.slot else { return Vec::new() };
+    /// Reachable members outside `known` that may have been standbys. A recent standby still has its copy, which may be
+    /// newer than those of the current ones. Former standbys are not recorded, but the hash ranks the likely ones
+    /// first.
+    pub(super) fn likely_former_standbys(
+        &self,
+        slot_id: SlotId,
+        known: &BTreeSet<NodeId>,
+    ) -> Vec<NodeId> {
+        let Slot::Index(index) = slot_id.slot else { return Vec::new() };
         let cluster = self.view.cluster();
         let others = cluster.hosts().map(|host| host.id).filter(|id| {
             *id != self.me && !known.contains(id) && self.view.members().holds_claims(*id)
         });
         let mut others: Vec<NodeId> = others.collect();
-        others.sort_by_key(|id| race(place.service, index, *id, weight_of(cluster, *id)));
-        others.truncate(ASKED);
+        others.sort_by_key(|id| race(slot_id.service, index, *id, weight_of(cluster, *id)));
+        others.truncate(MAX_POLLED_MEMBERS);
         others
     }
 
-    /// Who is to keep copies of what this node writes.
-    pub(super) fn copies_of(
+    /// Chooses the standby hosts for the volumes that this node writes.
+    pub(super) fn choose_standbys(
         &mut self,
-        place: Place,
+        slot_id: SlotId,
         service: &Service,
         spec: &ServiceSpec,
-        tenure: &Tenure,
+        term: &WriterTerm,
         now: Now,
     ) -> BTreeSet<NodeId> {
-        let (Some(follows), Slot::Index(index)) = (&spec.follows, place.slot) else {
+        let (Some(replication), Slot::Index(index)) = (&spec.replication, slot_id.slot) else {
             return BTreeSet::new();
         };
-        self.volumes.full.retain(|_, since| now.at < *since + FULL);
+        self.volumes.full.retain(|_, since| now.at < *since + DISK_FULL_RETRY);
         let request = request(service.id, spec);
         let cluster = self.view.cluster();
         let open: BTreeSet<NodeId> = cluster
             .hosts()
             .map(|host| host.id)
             .filter(|id| *id != self.me && misplaced(cluster, &request, *id).is_none())
-            // Nothing is misplaced on a host that is gone.
+            // `misplaced` does not reject a host that is down.
             .filter(|id| self.view.members().holds_claims(*id))
             .collect();
-        let away: BTreeMap<NodeId, _> = tenure
+        let away: BTreeMap<NodeId, _> = term
             .copies
             .iter()
             .filter_map(|id| Some((*id, self.view.members().get(*id)?)))
-            .filter(|(_, known)| known.belongs() && known.state == MemberState::Down)
-            .map(|(id, known)| (id, known.since + AWAY))
+            .filter(|(_, member)| member.is_member() && member.state == MemberState::Down)
+            .map(|(id, member)| (id, member.since + STANDBY_DOWN_GRACE))
             .filter(|(_, until)| now.at < *until)
             .collect();
-        let full = self.volumes.full.keys().filter(|(volume, _)| *volume == tenure.volume);
+        let full = self.volumes.full.keys().filter(|(volume, _)| *volume == term.volume);
         let full = full.map(|(_, id)| *id).collect();
         let order = |id: NodeId| race(service.id, index, id, weight_of(cluster, id));
-        let group = service.group_of(place.slot);
+        let group = service.group_of(slot_id.slot);
         let companions = group.map(|it| self.view.companion_requests(it)).unwrap_or_default();
         let unsuited = |id: NodeId| companions.iter().filter(|it| !suits(cluster, it, id)).count();
         let is_drained =
             |id: &NodeId| self.view.members().state(*id) == Some(MemberState::Draining);
-        let choice = Choice {
-            drained: tenure.copies.iter().copied().filter(is_drained).collect(),
+        let candidates = StandbyCandidates {
+            drained: term.copies.iter().copied().filter(is_drained).collect(),
             unsuited: cluster.hosts().map(|host| (host.id, unsuited(host.id))).collect(),
-            standbys: self.standbys_beside(place),
-            target: self.rebalancing_target(place, now),
+            standbys: self.standbys_beside(slot_id),
+            target: self.rebalancing_target(slot_id, now),
             open,
             full,
             away: away.keys().copied().collect(),
             writer: self.me,
-            tenure,
+            term,
         };
-        let chosen = choose(follows.copies as usize, &choice, cluster, order);
-        let full = self.volumes.full.values().map(|since| *since + FULL);
+        let chosen = choose(replication.copies as usize, &candidates, cluster, order);
+        let full = self.volumes.full.values().map(|since| *since + DISK_FULL_RETRY);
         if let Some(until) = away.into_values().chain(full).min() {
             self.agenda.at(service.id, until);
         }
@@ -104,17 +109,17 @@ impl Node {
     }
 
     /// For each host, the other groups that have a standby copy there: those written on this host, and all.
-    fn standbys_beside(&self, place: Place) -> BTreeMap<NodeId, (usize, usize)> {
+    fn standbys_beside(&self, slot_id: SlotId) -> BTreeMap<NodeId, (usize, usize)> {
         let mut counts: BTreeMap<NodeId, (usize, usize)> = BTreeMap::new();
         for service in self.view.services().iter() {
-            let owned = service.tenures.iter().filter(|(index, _)| {
+            let owned = service.writer_terms.iter().filter(|(index, _)| {
                 let slot = Slot::Index(**index);
-                !service.is_companion_slot(slot) && place != Place { service: service.id, slot }
+                !service.is_companion_slot(slot) && slot_id != SlotId { service: service.id, slot }
             });
-            for (_, tenure) in owned {
-                for host in &tenure.copies {
+            for (_, term) in owned {
+                for host in &term.copies {
                     let (of_this_host, all) = counts.entry(*host).or_default();
-                    *of_this_host += usize::from(tenure.writer == self.me);
+                    *of_this_host += usize::from(term.writer == self.me);
                     *all += 1;
                 }
             }
@@ -123,22 +128,23 @@ impl Node {
     }
 
     /// The host that rebalancing will move this slot to once it has a standby copy.
-    fn rebalancing_target(&self, place: Place, now: Now) -> Option<NodeId> {
-        let is_quiet = now.at.since(self.view.members_turned()) >= self.settings.rebalance_after;
+    fn rebalancing_target(&self, slot_id: SlotId, now: Now) -> Option<NodeId> {
+        let is_quiet =
+            now.at.since(self.view.member_state_changed_at()) >= self.settings.rebalance_after;
         if !is_quiet || self.settings.rebalance_every == Millis::ZERO {
             return None;
         }
         let next = self.view.next_spreading_move(self.me);
-        next.filter(|(moved, _)| *moved == place).map(|(_, to)| to)
+        next.filter(|(moved, _)| *moved == slot_id).map(|(_, to)| to)
     }
 }
 
-struct Choice<'t> {
-    /// Hosts that can keep one.
+struct StandbyCandidates<'t> {
+    /// Hosts that can keep a copy.
     open: BTreeSet<NodeId>,
-    /// Hosts that had no room for it: they are taken where there is no other, and say so.
+    /// Hosts that had no space for the copy. They are chosen only as a last resort, and then report the problem.
     full: BTreeSet<NodeId>,
-    /// Hosts that keep one and have been away for a short while.
+    /// Current standbys that have been down for only a short time.
     away: BTreeSet<NodeId>,
     /// Drained hosts that have a copy, in sync or not.
     drained: BTreeSet<NodeId>,
@@ -149,31 +155,32 @@ struct Choice<'t> {
     /// See [`Node::rebalancing_target`].
     target: Option<NodeId>,
     writer: NodeId,
-    tenure: &'t Tenure,
+    term: &'t WriterTerm,
 }
 
 fn choose<O: Ord>(
-    wanted: usize,
-    choice: &Choice<'_>,
+    count: usize,
+    candidates: &StandbyCandidates<'_>,
     cluster: &Cluster,
     order: impl Fn(NodeId) -> O,
 ) -> BTreeSet<NodeId> {
-    let Choice { open, full, away, drained, unsuited, standbys, target, writer, tenure } = choice;
+    let StandbyCandidates { open, full, away, drained, unsuited, standbys, target, writer, term } =
+        candidates;
     let zone = |id: NodeId| cluster.host(id).map(|host| host.zone.clone()).unwrap_or_default();
     let mut zones = BTreeSet::from([zone(*writer)]);
     let mut chosen: Vec<NodeId> = Vec::new();
-    while chosen.len() < wanted {
+    while chosen.len() < count {
         let waited_for = away.iter().filter(|id| !full.contains(id));
         let free = open.iter().chain(waited_for).copied().filter(|id| !chosen.contains(id));
         let rank = |id: &NodeId| {
-            let has_copy = tenure.copies.contains(id) && !full.contains(id);
+            let has_copy = term.copies.contains(id) && !full.contains(id);
             let fit = (full.contains(id), *target != Some(*id), unsuited.get(id));
             let spread = (zones.contains(&zone(*id)), standbys.get(id));
-            let is_whole = has_copy && tenure.whole.contains(id);
+            let is_in_sync = has_copy && term.in_sync.contains(id);
             (
                 fit,
                 !has_copy,
-                !is_whole,
+                !is_in_sync,
                 away.contains(id),
                 (!has_copy).then_some(spread),
                 order(*id),
@@ -183,13 +190,13 @@ fn choose<O: Ord>(
         zones.insert(zone(next));
         chosen.push(next);
     }
-    // What a drained host has counts until others have as much.
-    let whole = chosen.iter().filter(|id| tenure.whole.contains(id)).count();
-    let leaving = tenure.whole.iter().copied().filter(|id| !chosen.contains(id) && id != writer);
-    let spare: Vec<NodeId> = leaving.take(wanted - whole.min(wanted)).collect();
+    // Keep the in-sync copy on a drained host until enough other copies are in sync.
+    let in_sync = chosen.iter().filter(|id| term.in_sync.contains(id)).count();
+    let leaving = term.in_sync.iter().copied().filter(|id| !chosen.contains(id) && id != writer);
+    let spare: Vec<NodeId> = leaving.take(count - in_sync.min(count)).collect();
     let mut chosen: BTreeSet<NodeId> = chosen.into_iter().chain(spare).collect();
     // Without another host to take it, a copy on a drained host is rebuilt rather than given up.
-    let missing = wanted.saturating_sub(chosen.len());
+    let missing = count.saturating_sub(chosen.len());
     chosen.extend((drained - &chosen).into_iter().take(missing));
     chosen
 }
@@ -218,59 +225,63 @@ mod tests {
         Cluster::new(zones.iter().enumerate().map(host))
     }
 
-    fn tenure(copies: &[u128], whole: &[u128]) -> Tenure {
+    fn term(copies: &[u128], in_sync: &[u128]) -> WriterTerm {
         let nodes = |ids: &[u128]| ids.iter().map(|id| NodeId(*id)).collect();
-        Tenure {
+        WriterTerm {
             v: 1,
             volume: "db".to_owned(),
             writer: NodeId(0),
             epoch: 1,
             since_ms: 0,
             copies: nodes(copies),
-            whole: nodes(whole),
-            lacks: BTreeMap::new(),
-            knows: BTreeSet::new(),
+            in_sync: nodes(in_sync),
+            gaps: BTreeMap::new(),
+            known_epochs: BTreeSet::new(),
             group: Vec::new(),
             removed: false,
         }
     }
 
     #[test]
-    fn copies_go_to_other_zones_stay_where_they_are_and_are_not_fewer_while_one_moves() {
+    fn copies_prefer_other_zones_stay_put_and_are_retained_during_a_move() {
         let cluster = cluster(&["a", "a", "b", "b", "c"]);
         let pick =
-            |wanted, open: &[u128], full: &[u128], away: &[u128], tenure: &Tenure| -> Vec<u128> {
+            |count, open: &[u128], full: &[u128], away: &[u128], term: &WriterTerm| -> Vec<u128> {
                 let nodes = |ids: &[u128]| ids.iter().map(|id| NodeId(*id)).collect();
-                let choice = Choice {
+                let candidates = StandbyCandidates {
                     open: nodes(open),
                     full: nodes(full),
                     away: nodes(away),
-                    drained: &tenure.copies - &(&nodes(open) | &nodes(away)),
+                    drained: &term.copies - &(&nodes(open) | &nodes(away)),
                     unsuited: BTreeMap::new(),
                     standbys: BTreeMap::new(),
                     target: None,
                     writer: NodeId(0),
-                    tenure,
+                    term,
                 };
-                choose(wanted, &choice, &cluster, |id| id).into_iter().map(|id| id.0).collect()
+                choose(count, &candidates, &cluster, |id| id).into_iter().map(|id| id.0).collect()
             };
-        let none = tenure(&[], &[]);
+        let none = term(&[], &[]);
         assert_eq!(pick(1, &[1, 2, 3, 4], &[], &[], &none), [2]);
         assert_eq!(pick(2, &[1, 2, 3, 4], &[], &[], &none), [2, 4], "one in each zone");
         assert_eq!(pick(3, &[1], &[], &[], &none), [1], "no more than there are hosts");
-        let kept = tenure(&[3], &[3]);
-        assert_eq!(pick(1, &[1, 2, 3, 4], &[], &[], &kept), [3], "who has one keeps it");
+        let kept = term(&[3], &[3]);
+        assert_eq!(pick(1, &[1, 2, 3, 4], &[], &[], &kept), [3], "an existing copy stays");
         assert_eq!(
             pick(1, &[1, 2, 4], &[], &[3], &kept),
             [3],
-            "also while it is away for a moment"
+            "even while its host is briefly down"
         );
-        assert_eq!(pick(1, &[1, 2, 4], &[], &[], &kept), [2, 3], "until the new one is whole");
-        assert_eq!(pick(1, &[1, 2, 4], &[], &[], &tenure(&[2, 3], &[2, 3])), [2]);
-        let damaged = tenure(&[3], &[]);
+        assert_eq!(pick(1, &[1, 2, 4], &[], &[], &kept), [2, 3], "until the new copy is in sync");
+        assert_eq!(pick(1, &[1, 2, 4], &[], &[], &term(&[2, 3], &[2, 3])), [2]);
+        let damaged = term(&[3], &[]);
         assert_eq!(pick(1, &[], &[], &[], &damaged), [3], "a drained host is better than none");
         assert_eq!(pick(1, &[2], &[], &[], &damaged), [2]);
-        assert_eq!(pick(1, &[1, 2, 3], &[2, 3], &[], &tenure(&[2], &[])), [1], "it has room");
-        assert_eq!(pick(1, &[2, 3], &[2, 3], &[], &tenure(&[2], &[])), [2], "none has");
+        assert_eq!(
+            pick(1, &[1, 2, 3], &[2, 3], &[], &term(&[2], &[])),
+            [1],
+            "a host with free space is preferred"
+        );
+        assert_eq!(pick(1, &[2, 3], &[2, 3], &[], &term(&[2], &[])), [2], "no host has free space");
     }
 }

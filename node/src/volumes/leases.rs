@@ -1,9 +1,10 @@
-//! Who may write a volume of a `fenced` service: the node to which more than half of the members have lent it.
+//! Write leases for the volumes of `fenced` services. A node may write a volume while a majority of the members grant
+//! it the lease.
 //!
-//! A member lends a volume to one node at a time, for `lease_term`. The borrower counts from when it asked, and only `lease_hold`.
-//! After that its containers stand still until it is lent the volume again. So two never write at once, whatever is late,
-//! suspended or cut off. Nobody has to be right about who is alive for that, and clocks only have to run about as fast as each
-//! other.
+//! A member grants a volume's lease to one node at a time, for `lease_term`. The holder counts from the time of its
+//! request, and only for `lease_hold`. After that its containers are frozen until the lease is granted again. Two nodes
+//! therefore never write at the same time, regardless of delays, suspensions or partitions. This does not depend on
+//! failure detection, and clocks only have to run at about the same rate.
 //!
 //! Containers keep writing through an orderly restart of shoal, because their leases are [extended](extension) first.
 
@@ -14,249 +15,262 @@ use std::ops::RangeBounds;
 use std::sync::Arc;
 
 use membership::id::{NodeId, TaskId};
-use membership::message::{Message, Wish};
+use membership::message::{Message, VolumeLeaseRequest};
 use membership::time::{Instant, Millis, Now};
 
-use crate::desired::tenures::Tenure;
+use crate::desired::writer_terms::WriterTerm;
 use crate::io::Effect;
 use crate::io::volumes::{Lease, Leases};
 use crate::node::Node;
-use crate::slot::Place;
+use crate::slot::SlotId;
 use crate::spec::{Partition, ServiceSpec};
 use crate::volumes::SINCE_PROTOCOL;
-use crate::volumes::leases::extension::{Extension, SINCE_EXTENSIONS};
+use crate::volumes::leases::extension::{LeaseExtension, SINCE_EXTENSIONS};
 
-/// Who waits for a volume asks so many times as often as who has it.
-const EAGER: u64 = 4;
+/// A node that is waiting for a lease requests it this many times as often as the holder.
+const WAITING_RATE_FACTOR: u64 = 4;
 
 #[derive(Debug, Default)]
-pub(crate) struct Lending {
-    /// To whom this node has lent each volume last, and until when.
-    lent: BTreeMap<u128, (NodeId, Instant)>,
-    /// Until when a grant holds, by the number of the request.
-    asked: BTreeMap<u64, Instant>,
-    last: u64,
-    /// Until when this node may count on each member, by volume.
-    had: BTreeMap<u128, BTreeMap<NodeId, Instant>>,
-    /// When to ask again.
+pub(crate) struct LeaseState {
+    /// The latest grant by this node for each volume: its holder and expiry.
+    granted: BTreeMap<u128, (NodeId, Instant)>,
+    /// The expiry of the grants for each request, by sequence number.
+    requests: BTreeMap<u64, Instant>,
+    last_seq: u64,
+    /// The grants that this node has received: the expiry for each volume and member.
+    received: BTreeMap<u128, BTreeMap<NodeId, Instant>>,
+    /// When to send the next request.
     pub(crate) wake: Option<Instant>,
-    told: Arc<Leases>,
+    last_reported: Arc<Leases>,
     /// The replicated volumes of each local task, and whether they are fenced. A container needs its lease for as long as it
     /// exists, also after its service was removed or changed.
     mounts: BTreeMap<TaskId, BTreeMap<String, bool>>,
-    extension: Extension,
+    extension: LeaseExtension,
 }
 
-/// A volume that tasks here write or are to write.
+/// A volume that local tasks write or are about to write.
 #[derive(Debug, Default)]
-struct Use {
+struct VolumeUse {
     epoch: u64,
     is_fenced: bool,
     containers: BTreeSet<String>,
-    is_held: bool,
+    is_claimed: bool,
 }
 
 impl Node {
-    /// Answers a member that wants to write volumes, or no longer does.
-    pub(crate) fn lend(
+    /// Handles a member's request to acquire or release leases. Returns the volumes granted.
+    pub(crate) fn on_lease_request(
         &mut self,
         to: NodeId,
-        wishes: &[Wish],
-        back: &[u128],
+        requests: &[VolumeLeaseRequest],
+        released: &[u128],
         at: Instant,
     ) -> Vec<u128> {
-        let given_back = |id: &u128, node: &NodeId| *node == to && back.contains(id);
-        self.volumes.lending.lent.retain(|id, (node, _)| !given_back(id, node));
-        self.note_ordinary_request(to, wishes, back, at);
-        self.grant(to, wishes, self.settings.lease_term, at)
+        let is_released = |id: &u128, node: &NodeId| *node == to && released.contains(id);
+        self.volumes.leases.granted.retain(|id, (node, _)| !is_released(id, node));
+        self.note_ordinary_request(to, requests, released, at);
+        self.grant(to, requests, self.settings.lease_term, at)
     }
 
-    /// Lends those volumes that it may. A grant is never shortened.
-    fn grant(&mut self, to: NodeId, wishes: &[Wish], term: Millis, at: Instant) -> Vec<u128> {
-        self.volumes.lending.lent.retain(|_, (_, until)| *until > at);
-        let volumes = wishes.iter().filter(|wish| self.may_lend(to, wish, at));
-        let volumes: Vec<u128> = volumes.map(|wish| wish.volume).collect();
+    /// Grants the requested leases that may be granted. A grant is never shortened.
+    fn grant(
+        &mut self,
+        to: NodeId,
+        requests: &[VolumeLeaseRequest],
+        term: Millis,
+        at: Instant,
+    ) -> Vec<u128> {
+        self.volumes.leases.granted.retain(|_, (_, until)| *until > at);
+        let volumes = requests.iter().filter(|request| self.may_grant(to, request, at));
+        let volumes: Vec<u128> = volumes.map(|request| request.volume).collect();
         for volume in &volumes {
-            let (_, until) = self.volumes.lending.lent.entry(*volume).or_insert((to, at));
+            let (_, until) = self.volumes.leases.granted.entry(*volume).or_insert((to, at));
             *until = (at + term).max(*until);
         }
-        self.announce_unused(to, wishes, &volumes);
+        self.announce_unused(to, requests, &volumes);
         volumes
     }
 
-    fn may_lend(&self, to: NodeId, wish: &Wish, at: Instant) -> bool {
-        if let Some((node, _)) = self.volumes.lending.lent.get(&wish.volume)
+    fn may_grant(&self, to: NodeId, request: &VolumeLeaseRequest, at: Instant) -> bool {
+        if let Some((node, _)) = self.volumes.leases.granted.get(&request.volume)
             && *node != to
         {
             return false;
         }
-        // An earlier process of this node may have lent it to somebody else, but not if this one has it.
+        // An earlier process of this node may have granted the lease to another node, unless the requester holds it.
         let is_new = at < self.started.at + self.settings.lease_term;
-        if is_new && !wish.has_it && self.view.members().count() > 1 {
+        if is_new && !request.has_it && self.view.members().count() > 1 {
             return false;
         }
-        // Who was cut off and has not heard yet that others went on is not to go on for a moment.
-        let tenure = Tenure::by_id(self.view.registers(), wish.volume);
-        tenure.is_none_or(|tenure| {
-            tenure.writer == to
-                || tenure.epoch <= wish.epoch && !self.may_be_extended(wish, tenure.writer, at)
+        // A formerly partitioned node that has missed a later writer term must not get the lease, even briefly.
+        let writer_term = WriterTerm::by_id(self.view.registers(), request.volume);
+        writer_term.is_none_or(|writer_term| {
+            writer_term.writer == to
+                || writer_term.epoch <= request.epoch
+                    && !self.may_be_extended(request, writer_term.writer, at)
         })
     }
 
-    /// A member has lent this node volumes.
-    pub(crate) fn borrowed(&mut self, from: NodeId, seq: u64, volumes: &[u128]) {
-        let Some(until) = self.volumes.lending.asked.get(&seq).copied() else { return };
+    /// Records the leases that a member has granted to this node.
+    pub(crate) fn on_leases_granted(&mut self, from: NodeId, seq: u64, volumes: &[u128]) {
+        let Some(until) = self.volumes.leases.requests.get(&seq).copied() else { return };
         for volume in volumes {
-            let before = self.lent_until(*volume);
-            if let Some(had) = self.volumes.lending.had.get_mut(volume) {
-                let known = had.entry(from).or_default();
-                *known = until.max(*known);
+            let before = self.lease_expiry(*volume);
+            if let Some(received) = self.volumes.leases.received.get_mut(volume) {
+                let expiry = received.entry(from).or_default();
+                *expiry = until.max(*expiry);
                 // Of all grants for one request, only the one that completes the majority changes the lease.
                 let is_expired = from == self.me && before <= self.handled;
-                self.volumes.stale |= is_expired || self.lent_until(*volume) != before;
+                self.volumes.stale |= is_expired || self.lease_expiry(*volume) != before;
             }
         }
     }
 
-    /// Until when nobody but this node writes the volume.
-    fn lent_until(&self, volume: u128) -> Instant {
-        let Some(had) = self.volumes.lending.had.get(&volume) else { return Instant::default() };
-        let mut ends: Vec<Instant> = had.values().copied().collect();
+    /// The expiry of this node's lease. No other node writes the volume until then.
+    fn lease_expiry(&self, volume: u128) -> Instant {
+        let Some(received) = self.volumes.leases.received.get(&volume) else {
+            return Instant::default();
+        };
+        let mut ends: Vec<Instant> = received.values().copied().collect();
         ends.sort_unstable();
         let has_majority = |end: &Instant| {
-            let grants = had.iter().filter(|(_, until)| *until >= end);
+            let grants = received.iter().filter(|(_, until)| *until >= end);
             self.view.members().is_majority(grants.map(|(member, _)| *member))
         };
         ends[..ends.partition_point(has_majority)].last().copied().unwrap_or_default()
     }
 
-    /// Whether a task here may begin to write it.
+    /// Whether a local task may start writing the volume.
     pub(super) fn may_write(&self, volume: &str, spec: &ServiceSpec, at: Instant) -> bool {
-        spec.partition != Partition::Fenced || self.lent_until(Tenure::key(volume).id) > at
+        spec.partition != Partition::Fenced || self.lease_expiry(WriterTerm::key(volume).id) > at
     }
 
-    /// Asks for volumes in time, and tells the driver until when they may be written.
+    /// Requests and renews leases, and sends their expiry times to the driver.
     pub(crate) fn advance_leases(&mut self, now: Now) {
-        let is_due = self.volumes.lending.wake.is_some_and(|wake| wake <= now.at);
+        let is_due = self.volumes.leases.wake.is_some_and(|wake| wake <= now.at);
         if self.view.is_shared() || !self.volumes.stale && !is_due {
             return;
         }
-        // The keeper thaws the containers that it is not told of, so it is told nothing before all are known.
+        // The lease keeper thaws all containers that are not listed, so send nothing until all containers are known.
         if !self.tasks.has_listed() {
-            self.volumes.lending.wake = None;
+            self.volumes.leases.wake = None;
             return;
         }
-        let uses = self.uses();
+        let uses = self.volume_uses();
         let fenced = uses.iter().filter(|(_, used)| used.is_fenced);
-        let wanted: BTreeMap<u128, u64> =
-            fenced.map(|(volume, used)| (Tenure::key(volume).id, used.epoch)).collect();
-        let had = &mut self.volumes.lending.had;
-        let back: Vec<u128> = had.keys().copied().filter(|id| !wanted.contains_key(id)).collect();
-        had.retain(|id, _| wanted.contains_key(id));
-        let is_new = wanted.keys().any(|id| !had.contains_key(id));
-        wanted.keys().for_each(|id| _ = had.entry(*id).or_default());
-        if is_due || is_new || !back.is_empty() {
-            self.borrow_volumes(&wanted, &back, now.at);
+        let desired: BTreeMap<u128, u64> =
+            fenced.map(|(volume, used)| (WriterTerm::key(volume).id, used.epoch)).collect();
+        let received = &mut self.volumes.leases.received;
+        let released: Vec<u128> =
+            received.keys().copied().filter(|id| !desired.contains_key(id)).collect();
+        received.retain(|id, _| desired.contains_key(id));
+        let is_new = desired.keys().any(|id| !received.contains_key(id));
+        desired.keys().for_each(|id| _ = received.entry(*id).or_default());
+        if is_due || is_new || !released.is_empty() {
+            self.request_leases(&desired, &released, now.at);
         }
-        let lease = |(volume, used): (String, Use)| {
+        let lease = |(volume, used): (String, VolumeUse)| {
             let until = if used.is_fenced {
-                self.lent_until(Tenure::key(&volume).id)
+                self.lease_expiry(WriterTerm::key(&volume).id)
             } else {
                 Instant(u64::MAX)
             };
-            (volume, Lease { until, containers: used.containers, ends: !used.is_held })
+            (volume, Lease { until, containers: used.containers, stopping: !used.is_claimed })
         };
         let leases: Leases = uses.into_iter().map(lease).collect();
-        if leases != *self.volumes.lending.told {
-            self.volumes.lending.told = Arc::new(leases);
-            self.out.push(Effect::Leases(Arc::clone(&self.volumes.lending.told)));
+        if leases != *self.volumes.leases.last_reported {
+            self.volumes.leases.last_reported = Arc::new(leases);
+            self.out.push(Effect::Leases(Arc::clone(&self.volumes.leases.last_reported)));
         }
     }
 
-    fn borrow_volumes(&mut self, wanted: &BTreeMap<u128, u64>, back: &[u128], at: Instant) {
-        let wish = |(volume, epoch): (&u128, &u64)| Wish {
+    fn request_leases(&mut self, desired: &BTreeMap<u128, u64>, released: &[u128], at: Instant) {
+        let request = |(volume, epoch): (&u128, &u64)| VolumeLeaseRequest {
             volume: *volume,
             epoch: *epoch,
-            has_it: self.lent_until(*volume) > at,
+            has_it: self.lease_expiry(*volume) > at,
         };
-        let wishes: Vec<Wish> = wanted.iter().map(wish).collect();
-        let every = self.settings.lease_ask;
-        let waits = wishes.iter().any(|wish| !wish.has_it);
+        let requests: Vec<VolumeLeaseRequest> = desired.iter().map(request).collect();
+        let every = self.settings.lease_renew_interval;
+        let waits = requests.iter().any(|request| !request.has_it);
         let is_eager = waits || self.is_preparing_restart(at);
-        let pause = if is_eager { Millis(every.0 / EAGER) } else { every };
-        self.volumes.lending.wake = (!wishes.is_empty()).then(|| at + pause);
-        self.volumes.lending.asked.retain(|_, until| *until > at);
-        let seq = self.number_request(at + self.settings.lease_hold);
+        let pause = if is_eager { Millis(every.0 / WAITING_RATE_FACTOR) } else { every };
+        self.volumes.leases.wake = (!requests.is_empty()).then(|| at + pause);
+        self.volumes.leases.requests.retain(|_, until| *until > at);
+        let seq = self.register_request(at + self.settings.lease_hold);
         for peer in self.peers_with(SINCE_PROTOCOL..SINCE_EXTENSIONS) {
-            let (wishes, back) = (wishes.clone(), back.to_vec());
-            self.send(peer, Message::Borrow { seq, wishes, back });
+            let (requests, released) = (requests.clone(), released.to_vec());
+            self.send(peer, Message::Borrow { seq, wishes: requests, back: released });
         }
-        let wishes = self.request_extensions(wishes, at);
-        let own = self.lend(self.me, &wishes, back, at);
-        self.borrowed(self.me, seq, &own);
-        if wishes.is_empty() && back.is_empty() {
+        let requests = self.request_extensions(requests, at);
+        let own = self.on_lease_request(self.me, &requests, released, at);
+        self.on_leases_granted(self.me, seq, &own);
+        if requests.is_empty() && released.is_empty() {
             return;
         }
         for peer in self.peers_with(SINCE_EXTENSIONS..) {
-            let (wishes, back) = (wishes.clone(), back.to_vec());
-            self.send(peer, Message::Borrow { seq, wishes, back });
+            let (requests, released) = (requests.clone(), released.to_vec());
+            self.send(peer, Message::Borrow { seq, wishes: requests, back: released });
         }
     }
 
-    /// The number of a new request, whose grants hold until `until`.
-    fn number_request(&mut self, until: Instant) -> u64 {
-        let lending = &mut self.volumes.lending;
-        lending.last += 1;
-        lending.asked.insert(lending.last, until);
-        lending.last
+    /// Registers a request whose grants are valid until `until`, and returns its sequence number.
+    fn register_request(&mut self, until: Instant) -> u64 {
+        let leases = &mut self.volumes.leases;
+        leases.last_seq += 1;
+        leases.requests.insert(leases.last_seq, until);
+        leases.last_seq
     }
 
-    /// The connected members that speak one of these protocol versions.
+    /// The connected members whose protocol version is in the range.
     fn peers_with(&self, protocols: impl RangeBounds<u16>) -> Vec<NodeId> {
         let speaks = |peer: &&NodeId| {
-            let profile = self.view.members().get(**peer).and_then(|known| known.profile.as_ref());
+            let profile =
+                self.view.members().get(**peer).and_then(|member| member.profile.as_ref());
             profile.is_some_and(|profile| protocols.contains(&profile.protocol_version))
         };
         self.peers.connected().iter().filter(speaks).copied().collect()
     }
 
-    /// The replicated volumes that the slot's service names now, and whether they are fenced.
-    fn named_volumes(&self, place: Place) -> BTreeMap<String, bool> {
-        let Some(service) = self.view.services().get(place.service) else { return BTreeMap::new() };
+    /// The replicated volumes that the slot's service currently mounts, and whether they are fenced.
+    fn named_volumes(&self, slot_id: SlotId) -> BTreeMap<String, bool> {
+        let Some(service) = self.view.services().get(slot_id.service) else {
+            return BTreeMap::new();
+        };
         let is_fenced = service.active().is_some_and(|spec| spec.partition == Partition::Fenced);
-        service.volumes_of(place.slot).into_iter().map(|volume| (volume, is_fenced)).collect()
+        service.volumes_of(slot_id.slot).into_iter().map(|volume| (volume, is_fenced)).collect()
     }
 
     /// The local tasks that are frozen because a lease has expired, as `SERVICE.SLOT`.
     pub fn tasks_without_lease(&self, at: Instant) -> Vec<String> {
-        let expired = self.volumes.lending.told.values().filter(|lease| lease.until <= at);
+        let expired = self.volumes.leases.last_reported.values().filter(|lease| lease.until <= at);
         let frozen: BTreeSet<&String> = expired.flat_map(|lease| &lease.containers).collect();
-        let slots = self.tasks.slots().iter().filter(|(_, held)| {
-            held.runs()
+        let slots = self.tasks.slots().iter().filter(|(_, own)| {
+            own.runs()
                 .any(|run| run.status.container.as_ref().is_some_and(|it| frozen.contains(it)))
         });
-        let name = |place: &Place| {
-            Some(format!("{}.{}", self.view.services().get(place.service)?.name(), place.slot))
+        let name = |slot_id: &SlotId| {
+            Some(format!("{}.{}", self.view.services().get(slot_id.service)?.name(), slot_id.slot))
         };
-        slots.filter_map(|(place, _)| name(place)).collect()
+        slots.filter_map(|(slot_id, _)| name(slot_id)).collect()
     }
 
     /// Whether a container that is being stopped has a replicated volume.
     pub(crate) fn has_replicated_volume(&self, task: TaskId) -> bool {
-        self.volumes.lending.mounts.contains_key(&task)
+        self.volumes.leases.mounts.contains_key(&task)
     }
 
-    fn uses(&mut self) -> BTreeMap<String, Use> {
-        let mut before = std::mem::take(&mut self.volumes.lending.mounts);
+    fn volume_uses(&mut self) -> BTreeMap<String, VolumeUse> {
+        let mut before = std::mem::take(&mut self.volumes.leases.mounts);
         let mut mounts = BTreeMap::new();
-        let mut uses: BTreeMap<String, Use> = BTreeMap::new();
-        for (place, held) in self.tasks.slots() {
-            let named = self.named_volumes(*place);
-            let service = self.view.services().get(place.service);
+        let mut uses: BTreeMap<String, VolumeUse> = BTreeMap::new();
+        for (slot_id, own) in self.tasks.slots() {
+            let named = self.named_volumes(*slot_id);
+            let service = self.view.services().get(slot_id.service);
             let current = service.and_then(|service| service.active()).map(|spec| spec.template);
             let mut all = named.clone();
-            for run in held.runs() {
-                let is_outdated = Some(run.recipe.template) != current;
+            for run in own.runs() {
+                let is_outdated = Some(run.task_spec.template) != current;
                 let earlier = before.remove(&run.id()).filter(|_| is_outdated);
                 let mut volumes = earlier.unwrap_or_default();
                 volumes.extend(named.clone());
@@ -266,32 +280,33 @@ impl Node {
             for (volume, is_fenced) in all {
                 let entry = uses.entry(volume).or_default();
                 entry.is_fenced |= is_fenced;
-                entry.is_held = true;
-                entry.epoch = entry.epoch.max(held.epoch.0);
-                entry.containers.extend(held.runs().filter_map(|run| run.status.container.clone()));
+                entry.is_claimed = true;
+                entry.epoch = entry.epoch.max(own.epoch.0);
+                entry.containers.extend(own.runs().filter_map(|run| run.status.container.clone()));
             }
         }
         // A container that is being stopped may still write.
-        for (task, leaving) in self.tasks.stopping() {
-            let tenure = |volume: &str| Tenure::read(self.view.registers(), volume);
-            // Nothing says whether a left-over container of a removed service was fenced, so it is taken to be.
-            let found = leaving.volumes.iter().filter(|volume| tenure(volume).is_some());
-            let found = found.filter(|_| self.view.services().get(leaving.place.service).is_none());
+        for (task, stopping) in self.tasks.stopping() {
+            let writer_term = |volume: &str| WriterTerm::read(self.view.registers(), volume);
+            // It is unknown whether a leftover container of a removed service was fenced, so assume that it was.
+            let found = stopping.volumes.iter().filter(|volume| writer_term(volume).is_some());
+            let found =
+                found.filter(|_| self.view.services().get(stopping.slot_id.service).is_none());
             let mut volumes: BTreeMap<String, bool> = found.map(|it| (it.clone(), true)).collect();
             volumes.extend(before.remove(task).unwrap_or_default());
-            volumes.extend(self.named_volumes(leaving.place));
+            volumes.extend(self.named_volumes(stopping.slot_id));
             for (volume, is_fenced) in &volumes {
                 let epoch =
-                    tenure(volume).filter(|it| it.writer == self.me).map_or(0, |it| it.epoch);
+                    writer_term(volume).filter(|it| it.writer == self.me).map_or(0, |it| it.epoch);
                 let entry = uses.entry(volume.clone()).or_default();
                 entry.is_fenced |= is_fenced;
                 entry.epoch = entry.epoch.max(epoch);
-                entry.containers.extend(leaving.status.container.clone());
+                entry.containers.extend(stopping.status.container.clone());
             }
             mounts.insert(*task, volumes);
         }
         mounts.retain(|_, volumes| !volumes.is_empty());
-        self.volumes.lending.mounts = mounts;
+        self.volumes.leases.mounts = mounts;
         uses
     }
 }

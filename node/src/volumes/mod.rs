@@ -1,15 +1,15 @@
-//! Which host writes a replicated volume, and which hosts keep standby copies.
+//! Determines which host writes a replicated volume and which hosts keep standby copies.
 //!
-//! A slot with replicated volumes is taken only by a host that has their data ([`Tenure`]). Before each of its tasks starts, the
+//! A slot with replicated volumes is taken only by a host that has their data ([`WriterTerm`]). Before each of its tasks starts, the
 //! [replication state machine](crate::replication) makes sure that the newest data is on the disk, and this node is recorded as
 //! the writer. A previous writer that is alive has stopped by then and sent its final round, so a planned move loses nothing.
 //!
 //! ```text
-//! claim -> lease -> Begins (fetch and verify) -> Ready -> record on two disks -> task starts -> Writes (send rounds)
+//! claim -> lease -> promotion (fetch and verify) -> ready -> record on two disks -> task starts -> primary (rounds)
 //! ```
 
+mod assignments;
 mod copies;
-mod duties;
 mod leases;
 mod reports;
 mod takeover;
@@ -21,54 +21,55 @@ use membership::id::{NodeId, TaskId};
 use membership::time::{Instant, Millis, Now, Wall};
 
 use crate::desired::services::Service;
-use crate::desired::tenures::{Lack, Tenure};
 use crate::desired::volumes::mounted;
-use crate::io::answers::TenureInfo;
-use crate::io::volumes::Duties;
+use crate::desired::writer_terms::{HistoryGap, WriterTerm};
+use crate::io::answers::WriterTermInfo;
+use crate::io::volumes::VolumeAssignments;
 use crate::node::Node;
 use crate::records::queue::{Batch, Origin};
-use crate::slot::{Epoch, Place};
+use crate::slot::{Epoch, SlotId};
 use crate::spec::{Partition, ServiceSpec};
-use crate::tasks::edit::Edit;
-use crate::tasks::own_slot::Run;
-use crate::volumes::leases::Lending;
+use crate::tasks::edit::SlotEdit;
+use crate::tasks::own_slot::TaskRun;
+use crate::volumes::leases::LeaseState;
 
-pub(crate) use self::reports::subject_of;
+pub(crate) use self::reports::report_keys;
 
-/// Two hosts that both write a volume record that at most this often.
+/// Minimum interval at which each of two concurrent writers overwrites the other's record.
 const ASSERT_INTERVAL: Millis = Millis(2_000);
 /// A planned move waits at most this long for the verification; the rest of it then happens after the stop.
 const VERIFICATION_TIMEOUT: Millis = Millis(3_600_000);
-/// A planned move that is not asked for again within this time was called off.
+/// A planned move that is not requested again within this time counts as cancelled.
 const MOVE_EXPIRY: Millis = Millis(20_000);
-/// Members of an older version would start a task with an empty volume of that name.
+/// The first protocol version with replicated volumes. Older members would start a task with an empty volume of that
+/// name.
 pub(crate) const SINCE_PROTOCOL: u16 = 7;
 
 /// State that is rebuilt after a restart.
 #[derive(Debug, Default)]
 pub(crate) struct Volumes {
-    /// The duties that the state machine got last.
-    handed: Arc<Duties>,
-    /// An input of the duties may have changed.
+    /// The assignments that were last sent to the state machine.
+    assignments: Arc<VolumeAssignments>,
+    /// Whether an input of the assignments may have changed.
     stale: bool,
-    /// The membership change that the duties were last derived for.
-    seen: Option<Instant>,
+    /// The membership change that the assignments were last derived for.
+    derived_for: Option<Instant>,
     /// By volume: the term that is on two disks, and the task that may start in it.
-    begun: BTreeMap<String, (u64, TaskId)>,
-    /// By volume: a term that began with a failover, and what it may lack, in words.
+    confirmed_terms: BTreeMap<String, (u64, TaskId)>,
+    /// By volume: a term that began with a failover, and a message about the data it may have lost.
     lost: BTreeMap<String, (u64, String)>,
     /// When this node last overwrote another writer's record.
     asserted: BTreeMap<String, Instant>,
     /// By the group's first volume.
-    takeovers: BTreeMap<String, takeover::Pending>,
-    moves: BTreeMap<Place, PlannedMove>,
+    takeovers: BTreeMap<String, takeover::PendingTakeover>,
+    moves: BTreeMap<SlotId, PlannedMove>,
     /// The volumes of this node's slots, for the time after their service is removed.
-    mounted: BTreeMap<Place, Vec<String>>,
+    mounted: BTreeMap<SlotId, Vec<String>>,
     /// By the group's first volume: the standbys that have the final round.
     flushed: BTreeMap<String, BTreeSet<NodeId>>,
-    /// Members that had no room for a copy of a volume written here, and when they reported it.
+    /// Members that had no space for a copy of a volume written here, and when they reported it.
     full: BTreeMap<(String, NodeId), Instant>,
-    lending: Lending,
+    leases: LeaseState,
 }
 
 /// A move that waits for the standby copies to be verified.
@@ -77,13 +78,13 @@ struct PlannedMove {
     /// The group's first volume.
     volume: String,
     since: Instant,
-    asked_at: Instant,
+    requested_at: Instant,
     verified: bool,
 }
 
 impl PlannedMove {
-    fn is_wanted(&self, at: Instant) -> bool {
-        at < self.asked_at + MOVE_EXPIRY
+    fn is_active(&self, at: Instant) -> bool {
+        at < self.requested_at + MOVE_EXPIRY
     }
 }
 
@@ -92,21 +93,21 @@ impl Volumes {
         Self { stale: true, ..Self::default() }
     }
 
-    /// An input of the duties or leases may have changed.
+    /// Notes that an input of the assignments or leases may have changed.
     pub(crate) fn note_change(&mut self) {
         self.stale = true;
     }
 
     pub(crate) fn next_wake(&self) -> Option<Instant> {
-        self.lending.wake
+        self.leases.wake
     }
 }
 
-fn names(group: &[Tenure]) -> Vec<String> {
-    group.iter().map(|tenure| tenure.volume.clone()).collect()
+fn names(group: &[WriterTerm]) -> Vec<String> {
+    group.iter().map(|term| term.volume.clone()).collect()
 }
 
-/// Whether a mount's source, which may be a template, can stand for the volume.
+/// Whether a mount's source, which may be a template, can expand to the volume's name.
 fn may_expand_to(source: &str, volume: &str) -> bool {
     match source.split_once("{{").zip(source.rsplit_once("}}")) {
         Some(((prefix, _), (_, suffix))) => volume.starts_with(prefix) && volume.ends_with(suffix),
@@ -114,155 +115,165 @@ fn may_expand_to(source: &str, volume: &str) -> bool {
     }
 }
 
-fn may_mount(run: &Run, volume: &str) -> bool {
-    mounted(&run.recipe.template_json).any(|source| may_expand_to(source, volume))
+fn may_mount(run: &TaskRun, volume: &str) -> bool {
+    mounted(&run.task_spec.template_json).any(|source| may_expand_to(source, volume))
 }
 
 impl Node {
-    /// Holds back tasks whose data is not here yet, and keeps the records of the volumes that running tasks write.
-    pub(crate) fn see_to_volumes(&mut self, service: &Service, spec: &ServiceSpec, now: Now) {
-        if spec.follows.is_none() {
+    /// Blocks tasks whose data is not here yet, and maintains the records of the volumes that running tasks write.
+    pub(crate) fn reconcile_volumes(&mut self, service: &Service, spec: &ServiceSpec, now: Now) {
+        if spec.replication.is_none() {
             return;
         }
         self.volumes.stale = true;
-        for place in self.tasks.places(service.id) {
-            let volumes = service.volumes_of(place.slot);
-            self.volumes.mounted.insert(place, volumes.clone());
-            if volumes.is_empty() || service.is_companion_slot(place.slot) {
+        for slot_id in self.tasks.slot_ids(service.id) {
+            let volumes = service.volumes_of(slot_id.slot);
+            self.volumes.mounted.insert(slot_id, volumes.clone());
+            if volumes.is_empty() || service.is_companion_slot(slot_id.slot) {
                 continue;
             }
-            self.follow_later_term(place, spec, &volumes, now);
-            let unsettled = self.forget_superseded_terms(&volumes);
-            if unsettled {
+            self.follow_later_term(slot_id, spec, &volumes, now);
+            let write_pending = self.forget_superseded_terms(&volumes);
+            if write_pending {
                 self.agenda.at(service.id, now.at + Millis(100));
             }
-            let stopping = self.tasks.is_going(place);
-            let Some(own) = self.tasks.slots().get(&place) else { continue };
+            let stopping = self.tasks.is_stopping(slot_id);
+            let Some(own) = self.tasks.slots().get(&slot_id) else { continue };
             let (epoch, run) = (own.epoch.0, own.run.as_ref());
-            let task = run.map(Run::id);
+            let task = run.map(TaskRun::id);
             let begun = |volume| {
-                task.is_some_and(|task| self.volumes.begun.get(volume) == Some(&(epoch, task)))
+                task.is_some_and(|task| {
+                    self.volumes.confirmed_terms.get(volume) == Some(&(epoch, task))
+                })
             };
             let taken_over =
                 volumes.iter().any(|volume| self.volumes.takeovers.contains_key(volume));
-            let lacks = stopping || unsettled || taken_over || !volumes.iter().all(begun);
-            let waiting = run.filter(|run| lacks && !stopping && run.is_ahead()).map(Run::id);
-            let writes = run.is_some_and(|run| !run.is_ahead());
+            let pending = stopping || write_pending || taken_over || !volumes.iter().all(begun);
+            let waiting =
+                run.filter(|run| pending && !stopping && run.is_unstarted()).map(TaskRun::id);
+            let writes = run.is_some_and(|run| !run.is_unstarted());
             let mut lost = volumes.iter().filter_map(|volume| self.volumes.lost.get(volume));
             let remark = lost.find(|(of, _)| *of == epoch).map(|(_, text)| text.clone());
-            self.tasks.edit(place, Edit::Volume { lacks, remark });
+            self.tasks.edit(slot_id, SlotEdit::Volume { pending, remark });
             let busy = volumes.iter().find(|volume| {
                 !self.may_write(volume, spec, now.at) || self.is_used_by_removed_service(volume)
             });
             if let Some((task, volume)) = waiting.zip(busy) {
-                let why = format!("until it is certain that no other task writes volume {volume}");
-                self.tasks.wait_for(place, task, "waiting for its data", &why, now);
+                let reason =
+                    format!("until it is certain that no other task writes volume {volume}");
+                self.tasks.wait_for(slot_id, task, "waiting for its data", &reason, now);
             }
-            if writes && self.holds_best_claim(place) {
-                self.keep_tenure(place, service, spec, &volumes, now);
+            if writes && self.holds_best_claim(slot_id) {
+                self.maintain_writer_term(slot_id, service, spec, &volumes, now);
             }
         }
     }
 
-    /// A member also confirms a record that has lost against a later one, so a confirmed term may be over already. Returns whether
-    /// a record of one of the volumes is still on its way to the disk.
+    /// Forgets confirmed terms that are already superseded: a member also confirms a record that has lost against a
+    /// later one. Returns whether a record of one of the volumes is still waiting for the disk.
     fn forget_superseded_terms(&mut self, volumes: &[String]) -> bool {
         for volume in volumes {
-            let term = Tenure::read(self.view.registers(), volume).map(|it| (it.writer, it.epoch));
+            let term =
+                WriterTerm::read(self.view.registers(), volume).map(|it| (it.writer, it.epoch));
             if self
                 .volumes
-                .begun
+                .confirmed_terms
                 .get(volume)
                 .is_some_and(|(epoch, _)| term != Some((self.me, *epoch)))
             {
-                self.volumes.begun.remove(volume);
+                self.volumes.confirmed_terms.remove(volume);
             }
         }
-        let mut keys = volumes.iter().map(|volume| Tenure::key(volume));
-        keys.any(|key| self.records.are_on_their_way(key.kind, &(key.id..=key.id)))
+        let mut keys = volumes.iter().map(|volume| WriterTerm::key(volume));
+        keys.any(|key| self.records.has_pending(key.kind, &(key.id..=key.id)))
     }
 
-    fn holds_best_claim(&self, place: Place) -> bool {
-        let standing = self.view.standing(place.service);
-        standing.and_then(|standing| standing.best(place.slot)) == Some(self.me)
+    fn holds_best_claim(&self, slot_id: SlotId) -> bool {
+        let occupancy = self.view.occupancy(slot_id.service);
+        occupancy.and_then(|occupancy| occupancy.best(slot_id.slot)) == Some(self.me)
     }
 
-    /// A term later than this slot's claim is on record, and no other claim goes with it: an operator took the volume over, or the
-    /// other writer's slot is gone. Epochs must not fall, so the claim's is raised.
+    /// Handles a recorded term that is later than this slot's claim and has no matching claim: an operator took the
+    /// volume over, or the other writer's slot is gone. Epochs must not decrease, so the claim's epoch is raised.
     fn follow_later_term(
         &mut self,
-        place: Place,
+        slot_id: SlotId,
         spec: &ServiceSpec,
         volumes: &[String],
         now: Now,
     ) {
         let records =
-            volumes.iter().filter_map(|volume| Tenure::read(self.view.registers(), volume));
-        let Some(latest) = records.max_by_key(|tenure| tenure.epoch) else { return };
-        let Some(own) = self.tasks.slots().get(&place) else { return };
-        if latest.epoch <= own.epoch.0 || !self.holds_best_claim(place) {
+            volumes.iter().filter_map(|volume| WriterTerm::read(self.view.registers(), volume));
+        let Some(latest) = records.max_by_key(|term| term.epoch) else { return };
+        let Some(own) = self.tasks.slots().get(&slot_id) else { return };
+        if latest.epoch <= own.epoch.0 || !self.holds_best_claim(slot_id) {
             return;
         }
         if !own.is_taken() {
-            let epoch = Epoch(self.rising_number(now).max(latest.epoch + 1));
-            self.tasks.hold(place, epoch, now.at, None);
+            let epoch = Epoch(self.next_monotonic_number(now).max(latest.epoch + 1));
+            self.tasks.claim(slot_id, epoch, now.at, None);
         } else if spec.partition == Partition::Fenced && latest.writer != self.me {
-            // No member grants it the lease again, so it would stay frozen.
-            self.tasks.stop(place, now, "another host has taken its volume over", spec.stop_grace);
+            // No member will grant the lease again, so the task would stay frozen.
+            self.tasks.stop(
+                slot_id,
+                now,
+                "another host has taken its volume over",
+                spec.stop_grace,
+            );
         }
     }
 
-    /// A task of this node writes the volumes and has the best claim: that is recorded, whatever another network partition has
-    /// recorded meanwhile, along with the standby hosts.
-    fn keep_tenure(
+    /// Records this node as the writer, along with the standby hosts, while a local task writes the volumes and has the
+    /// best claim. This overwrites any term recorded on the other side of a network partition.
+    fn maintain_writer_term(
         &mut self,
-        place: Place,
+        slot_id: SlotId,
         service: &Service,
         spec: &ServiceSpec,
         volumes: &[String],
         now: Now,
     ) {
-        let Some(own) = self.tasks.slots().get(&place) else { return };
+        let Some(own) = self.tasks.slots().get(&slot_id) else { return };
         let (epoch, Some(run)) = (own.epoch.0, own.run.as_ref()) else { return };
         let (mut before, mut group, mut asserts) = (Vec::new(), Vec::new(), false);
         for volume in volumes {
-            let record = Tenure::read(self.view.registers(), volume);
+            let record = WriterTerm::read(self.view.registers(), volume);
             let is_mine =
                 record.as_ref().is_some_and(|it| (it.writer, it.epoch) == (self.me, epoch));
             // A volume that the task does not mount joins the group by a promotion.
             if !is_mine && !may_mount(run, volume) {
                 continue;
             }
-            let mut tenure = Tenure::begin(record.as_ref(), volume, self.me, epoch, now.wall);
+            let mut term = WriterTerm::begin(record.as_ref(), volume, self.me, epoch, now.wall);
             match record.as_ref().filter(|_| !is_mine) {
                 Some(own) if own.writer == self.me => {
-                    tenure.lacks(own.epoch, Lack { writer: self.me, after: u64::MAX });
+                    term.record_gap(own.epoch, HistoryGap { writer: self.me, after: u64::MAX });
                 }
                 Some(other) => {
-                    tenure.lacks(other.epoch, Lack { writer: other.writer, after: 0 });
-                    tenure.whole.clear();
+                    term.record_gap(other.epoch, HistoryGap { writer: other.writer, after: 0 });
+                    term.in_sync.clear();
                 }
                 None => {}
             }
-            tenure.set_group(volumes);
+            term.set_group(volumes);
             asserts |= !is_mine;
             before.extend(record);
-            group.push(tenure);
+            group.push(term);
         }
         let Some(mut first) = group.first().cloned() else { return };
-        // A host that is cut off does not know who has begun to write meanwhile.
-        let leased = group.iter().all(|tenure| self.may_write(&tenure.volume, spec, now.at));
-        // The other writer asserts its term too, until each has heard of the other's claim.
+        // A partitioned host cannot know whether another host has started writing.
+        let leased = group.iter().all(|term| self.may_write(&term.volume, spec, now.at));
+        // The other writer asserts its term too, until each has received the other's claim.
         let asserted = self.volumes.asserted.get(&first.volume);
         let too_soon = asserts && asserted.is_some_and(|at| now.at < *at + ASSERT_INTERVAL);
-        if self.peers.is_settling() || self.records.busy() || !leased || too_soon {
-            self.agenda.at(place.service, now.at + Millis(1_000));
+        if self.peers.in_initial_sync() || self.records.busy() || !leased || too_soon {
+            self.agenda.at(slot_id.service, now.at + Millis(1_000));
             return;
         }
-        first.whole = Tenure::in_sync(&group);
-        let copies = self.copies_of(place, service, spec, &first, now);
-        for tenure in &mut group {
-            (tenure.whole, tenure.copies) = (&first.whole & &copies, copies.clone());
+        first.in_sync = WriterTerm::in_sync_for_all(&group);
+        let copies = self.choose_standbys(slot_id, service, spec, &first, now);
+        for term in &mut group {
+            (term.in_sync, term.copies) = (&first.in_sync & &copies, copies.clone());
         }
         if group == before {
             return;
@@ -270,7 +281,7 @@ impl Node {
         if asserts {
             self.volumes.asserted.insert(first.volume, now.at);
         }
-        match self.draft_tenures(&group, now) {
+        match self.draft_terms(&group, now) {
             Ok(records) => self.records.push(Batch { records, origin: Origin::Own }),
             Err(error) => {
                 self.warn_of_volume(format!("the writer of a volume was not recorded: {error}"))
@@ -279,57 +290,60 @@ impl Node {
     }
 
     /// The records of the volumes that are replicated together with this one; empty if it has no record.
-    fn recorded_group(&self, volume: &str) -> Vec<Tenure> {
-        let record = Tenure::read(self.view.registers(), volume);
-        record.map(|tenure| tenure.group_records(self.view.registers())).unwrap_or_default()
+    fn recorded_group(&self, volume: &str) -> Vec<WriterTerm> {
+        let record = WriterTerm::read(self.view.registers(), volume);
+        record.map(|term| term.group_records(self.view.registers())).unwrap_or_default()
     }
 
     /// This node's slots whose replication group has the volume.
-    fn places_using<'a>(&'a self, volume: &'a str) -> impl Iterator<Item = Place> + 'a {
-        self.tasks.slots().keys().copied().filter(move |place| {
-            let service = self.view.services().get(place.service);
-            service.is_some_and(|it| it.volumes_of(place.slot).iter().any(|name| name == volume))
+    fn own_slots_using<'a>(&'a self, volume: &'a str) -> impl Iterator<Item = SlotId> + 'a {
+        self.tasks.slots().keys().copied().filter(move |slot_id| {
+            let service = self.view.services().get(slot_id.service);
+            service.is_some_and(|it| it.volumes_of(slot_id.slot).iter().any(|name| name == volume))
         })
     }
 
     /// This node's slot that owns the volume under this epoch.
-    fn slot_of_term(&self, volume: &str, epoch: u64) -> Option<Place> {
-        self.places_using(volume).find(|place| {
-            let service = self.view.services().get(place.service);
-            self.tasks.slots().get(place).is_some_and(|own| own.epoch.0 == epoch)
-                && service.is_some_and(|service| !service.is_companion_slot(place.slot))
+    fn slot_of_term(&self, volume: &str, epoch: u64) -> Option<SlotId> {
+        self.own_slots_using(volume).find(|slot_id| {
+            let service = self.view.services().get(slot_id.service);
+            self.tasks.slots().get(slot_id).is_some_and(|own| own.epoch.0 == epoch)
+                && service.is_some_and(|service| !service.is_companion_slot(slot_id.slot))
         })
     }
 
     /// Whether companions may use the volume on this host: the owner's slot here is the recorded writer, and is not leaving.
     pub(crate) fn is_volume_open(&self, volume: &str) -> bool {
-        let tenure = Tenure::read(self.view.registers(), volume);
-        let Some(tenure) = tenure.filter(|tenure| tenure.writer == self.me) else { return false };
-        let Some(place) = self.slot_of_term(volume, tenure.epoch) else { return false };
-        let Some(own) = self.tasks.slots().get(&place) else { return false };
-        let spec = self.view.services().get(place.service).and_then(Service::active);
+        let term = WriterTerm::read(self.view.registers(), volume);
+        let Some(term) = term.filter(|term| term.writer == self.me) else { return false };
+        let Some(slot_id) = self.slot_of_term(volume, term.epoch) else { return false };
+        let Some(own) = self.tasks.slots().get(&slot_id) else { return false };
+        let spec = self.view.services().get(slot_id.service).and_then(Service::active);
         let leased = spec.is_some_and(|spec| self.may_write(volume, spec, self.handled));
-        let begun = self.volumes.begun.get(volume).is_some_and(|(epoch, _)| *epoch == tenure.epoch);
+        let begun =
+            self.volumes.confirmed_terms.get(volume).is_some_and(|(epoch, _)| *epoch == term.epoch);
         let usable = (begun || own.is_taken()) && !self.is_used_by_removed_service(volume);
-        leased && usable && !own.hands_over
+        leased && usable && !own.handing_over
     }
 
-    /// Whether the slot's task may be stopped for a planned move. The content of the standby copies is verified first, so that this
-    /// does not add to the downtime. The caller asks again at least every few seconds.
-    pub(crate) fn prepare_move(&mut self, place: Place, now: Now) -> bool {
-        let own = self.tasks.slots().get(&place).filter(|own| own.is_taken());
-        let service = self.view.services().get(place.service);
-        let volumes = service.map(|service| service.volumes_of(place.slot)).unwrap_or_default();
+    /// Whether the slot's task may be stopped for a planned move. The content of the standby copies is verified first,
+    /// so that this does not add to the downtime. The caller must repeat the call at least every few seconds.
+    pub(crate) fn prepare_move(&mut self, slot_id: SlotId, now: Now) -> bool {
+        let own = self.tasks.slots().get(&slot_id).filter(|own| own.is_taken());
+        let service = self.view.services().get(slot_id.service);
+        let volumes = service.map(|service| service.volumes_of(slot_id.slot)).unwrap_or_default();
         let group = volumes.first().map(|volume| self.recorded_group(volume)).unwrap_or_default();
-        let writes = |it: &&Tenure| it.writer == self.me && own.is_some() && !it.whole.is_empty();
+        let writes =
+            |it: &&WriterTerm| it.writer == self.me && own.is_some() && !it.in_sync.is_empty();
         let Some(first) = group.first().filter(writes) else { return true };
         let (volume, at) = (first.volume.clone(), now.at);
-        let new = PlannedMove { volume: volume.clone(), since: at, asked_at: at, verified: false };
-        let planned = self.volumes.moves.entry(place).or_insert(new);
-        (planned.volume, planned.asked_at) = (volume, at);
+        let new =
+            PlannedMove { volume: volume.clone(), since: at, requested_at: at, verified: false };
+        let planned = self.volumes.moves.entry(slot_id).or_insert(new);
+        (planned.volume, planned.requested_at) = (volume, at);
         self.volumes.stale = true;
-        // Once more when it expires, so that a move that was called off is forgotten.
-        self.agenda.at(place.service, at + MOVE_EXPIRY);
+        // Recheck at expiry, so that a cancelled move is dropped.
+        self.agenda.at(slot_id.service, at + MOVE_EXPIRY);
         planned.verified || at >= planned.since + VERIFICATION_TIMEOUT
     }
 
@@ -340,22 +354,22 @@ impl Node {
         flushed.filter(|_| !self.written_volumes().contains(volume)).cloned().unwrap_or_default()
     }
 
-    /// The replicated volumes.
-    pub fn following(&self) -> Vec<TenureInfo> {
-        let is_restoring = |tenure: &Tenure| {
-            let mut group = tenure.group.iter().chain([&tenure.volume]);
+    /// Lists the replicated volumes.
+    pub fn replicated_volumes(&self) -> Vec<WriterTermInfo> {
+        let is_restoring = |term: &WriterTerm| {
+            let mut group = term.group.iter().chain([&term.volume]);
             group.any(|volume| self.volumes.takeovers.contains_key(volume))
         };
-        let view = |tenure: Tenure| TenureInfo {
-            writer: self.node_name(tenure.writer),
-            since: Wall(tenure.since_ms),
-            copies: tenure.copies.iter().map(|id| (*id, self.node_name(*id))).collect(),
-            restoring: is_restoring(&tenure),
-            whole: tenure.whole,
-            volume: tenure.volume,
+        let view = |term: WriterTerm| WriterTermInfo {
+            writer: self.node_name(term.writer),
+            since: Wall(term.since_ms),
+            copies: term.copies.iter().map(|id| (*id, self.node_name(*id))).collect(),
+            restoring: is_restoring(&term),
+            in_sync: term.in_sync,
+            volume: term.volume,
         };
-        let there = Tenure::all(self.view.registers()).filter(|tenure| !tenure.removed);
-        let mut all: Vec<TenureInfo> = there.map(view).collect();
+        let existing = WriterTerm::all(self.view.registers()).filter(|term| !term.removed);
+        let mut all: Vec<WriterTermInfo> = existing.map(view).collect();
         all.sort_by(|one, other| one.volume.cmp(&other.volume));
         all
     }

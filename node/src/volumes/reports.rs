@@ -7,63 +7,63 @@ use membership::record::{Key, Record};
 use membership::time::Now;
 
 use super::names;
-use crate::desired::conflict_copies::Aside;
-use crate::desired::tenures::Tenure;
-use crate::io::command::{CommandError, Outcome, Refused, Reply, done, refused};
-use crate::io::volumes::{News, Origin, Takeover};
+use crate::desired::conflict_copies::ConflictCopyRecord;
+use crate::desired::writer_terms::WriterTerm;
+use crate::io::command::{CommandError, CommandErrorKind, Outcome, Reply, done, refused};
+use crate::io::volumes::{Origin, Takeover, VolumeReport};
 use crate::io::{Effect, Notice};
 use crate::node::Node;
 use crate::slot::short_text;
 
 impl Node {
-    pub(crate) fn volume_news(&mut self, news: News, now: Now) -> Outcome {
+    pub(crate) fn on_volume_report(&mut self, report: VolumeReport, now: Now) -> Outcome {
         let mut records = Vec::new();
-        match news {
-            News::Ready { volumes, epoch, task, after, origin } => {
+        match report {
+            VolumeReport::Ready { volumes, epoch, task, after, origin } => {
                 return self.begin_term(&volumes, (epoch, after), task, origin, now);
             }
-            News::Waits { volume, epoch, why } => {
-                if let Some(place) = self.slot_of_term(&volume, epoch)
-                    && let Some(run) = self.tasks.run(place).filter(|run| run.is_ahead())
+            VolumeReport::Waiting { volume, epoch, why: reason } => {
+                if let Some(slot_id) = self.slot_of_term(&volume, epoch)
+                    && let Some(run) = self.tasks.run(slot_id).filter(|run| run.is_unstarted())
                 {
-                    self.tasks.wait_for(place, run.id(), "waiting for its data", &why, now);
+                    self.tasks.wait_for(slot_id, run.id(), "waiting for its data", &reason, now);
                 }
             }
-            News::Copied { volume, epoch, to } => {
-                let place = self.slot_of_term(&volume, epoch);
+            VolumeReport::Copied { volume, epoch, to } => {
+                let slot_id = self.slot_of_term(&volume, epoch);
                 let spec =
-                    place.and_then(|place| self.view.services().get(place.service)?.active());
+                    slot_id.and_then(|slot_id| self.view.services().get(slot_id.service)?.active());
                 // Without a slot there is no lease to show that the term is still current.
-                let doubtful = self.peers.is_settling() || self.lacks_majority_for(&volume);
-                if spec.map_or(doubtful, |spec| !self.may_write(&volume, spec, now.at)) {
+                let may_be_stale = self.peers.in_initial_sync() || self.lacks_majority_for(&volume);
+                if spec.map_or(may_be_stale, |spec| !self.may_write(&volume, spec, now.at)) {
                     let text = format!("this node does not hold the lease of volume {volume}");
-                    return Err(refused(Refused::Conflict, text));
+                    return Err(refused(CommandErrorKind::Conflict, text));
                 }
                 let mut group = self.recorded_group(&volume);
-                group.retain(|tenure| tenure.writer == self.me && tenure.epoch == epoch);
-                group.iter_mut().for_each(|tenure| tenure.whole = &to & &tenure.copies);
-                records = self.draft_tenures(&group, now)?;
+                group.retain(|term| term.writer == self.me && term.epoch == epoch);
+                group.iter_mut().for_each(|term| term.in_sync = &to & &term.copies);
+                records = self.draft_terms(&group, now)?;
             }
-            News::Flushed { volume, to, .. } => {
+            VolumeReport::Flushed { volume, to, .. } => {
                 self.volumes.flushed.insert(volume, to);
                 self.volumes.stale = true;
             }
-            News::Verified { volume, .. } => {
-                for (place, planned) in
+            VolumeReport::Verified { volume, .. } => {
+                for (slot_id, planned) in
                     self.volumes.moves.iter_mut().filter(|it| it.1.volume == volume)
                 {
                     planned.verified = true;
-                    self.agenda.now([place.service]);
+                    self.agenda.mark_dirty([slot_id.service]);
                 }
             }
-            News::Full { volume, member } => {
+            VolumeReport::Full { volume, member } => {
                 self.volumes.full.insert((volume.clone(), member), now.at);
-                let tenure = Tenure::read(self.view.registers(), &volume);
-                let place = tenure.and_then(|it| self.slot_of_term(&volume, it.epoch));
-                self.agenda.now(place.map(|place| place.service));
+                let term = WriterTerm::read(self.view.registers(), &volume);
+                let slot_id = term.and_then(|it| self.slot_of_term(&volume, it.epoch));
+                self.agenda.mark_dirty(slot_id.map(|slot_id| slot_id.service));
             }
-            News::Aside { volume, kept } => {
-                let key = Aside::key(self.me, &kept);
+            VolumeReport::ConflictCopy { volume, kept } => {
+                let key = ConflictCopyRecord::key(self.me, &kept);
                 if let Some(record) = self.view.registers().get(&key) {
                     let reply = if record.is_tombstone() { Reply::Dismissed } else { done() };
                     return Ok((records, reply));
@@ -73,13 +73,19 @@ impl Node {
                     self.node_name(self.me)
                 );
                 self.out.push(Effect::Notice(Notice::Conflict { text }));
-                let aside = Aside { v: 1, of: volume, kept, host: self.me, since_ms: now.wall.0 };
-                records.extend(self.draft(key.kind, key.id, Self::body(&aside)?, now)?);
+                let conflict_copy = ConflictCopyRecord {
+                    v: 1,
+                    volume,
+                    name: kept,
+                    host: self.me,
+                    since_ms: now.wall.0,
+                };
+                records.extend(self.draft(key.kind, key.id, Self::body(&conflict_copy)?, now)?);
             }
-            News::RestoreFailed { volume, why } => {
+            VolumeReport::RestoreFailed { volume, why: reason } => {
                 self.volumes.takeovers.remove(&volume);
                 self.volumes.stale = true;
-                self.warn_of_volume(format!("volume {volume} was not restored: {why}"));
+                self.warn_of_volume(format!("volume {volume} was not restored: {reason}"));
             }
         }
         Ok((records, done()))
@@ -89,15 +95,15 @@ impl Node {
         self.out.push(Effect::Notice(Notice::Warning { text }));
     }
 
-    pub(super) fn draft_tenures(
+    pub(super) fn draft_terms(
         &mut self,
-        tenures: &[Tenure],
+        terms: &[WriterTerm],
         now: Now,
     ) -> Result<Vec<Record>, CommandError> {
         let mut records = Vec::new();
-        for tenure in tenures {
-            let key = Tenure::key(&tenure.volume);
-            records.extend(self.draft(key.kind, key.id, Some(tenure.stored()), now)?);
+        for term in terms {
+            let key = WriterTerm::key(&term.volume);
+            records.extend(self.draft(key.kind, key.id, Some(term.stored()), now)?);
         }
         Ok(records)
     }
@@ -115,31 +121,32 @@ impl Node {
         let recorded = self.recorded_group(&first);
         let takeover = self.volumes.takeovers.get(&first).filter(|it| it.epoch == epoch);
         let takeover = takeover.map(|pending| pending.takeover.clone());
-        let place = volumes.iter().find_map(|volume| self.slot_of_term(volume, epoch));
-        let place = place
-            .filter(|place| task.is_some() && self.tasks.run(*place).map(|run| run.id()) == task);
-        let unchanged = recorded.first().map_or(0, |tenure| tenure.epoch) == after
+        let slot_id = volumes.iter().find_map(|volume| self.slot_of_term(volume, epoch));
+        let slot_id = slot_id.filter(|slot_id| {
+            task.is_some() && self.tasks.run(*slot_id).map(|run| run.id()) == task
+        });
+        let unchanged = recorded.first().map_or(0, |term| term.epoch) == after
             && (recorded.is_empty() || names(&recorded) == volumes);
-        if !unchanged || place.is_none() && takeover.is_none() {
+        if !unchanged || slot_id.is_none() && takeover.is_none() {
             let text = format!("this node is no longer to become the writer of volume {first}");
-            return Err(refused(Refused::Conflict, text));
+            return Err(refused(CommandErrorKind::Conflict, text));
         }
-        let service =
-            place.and_then(|place| Some((self.view.services().get(place.service)?, place.slot)));
+        let service = slot_id
+            .and_then(|slot_id| Some((self.view.services().get(slot_id.service)?, slot_id.slot)));
         let used =
             service.map_or_else(|| volumes.to_vec(), |(service, slot)| service.volumes_of(slot));
         let unused: Vec<String> = volumes.iter().filter(|it| !used.contains(it)).cloned().collect();
-        let tenure = |volume: &String| {
-            let before = recorded.iter().find(|tenure| tenure.volume == *volume);
-            let mut tenure = Tenure::begin(before, volume, self.me, epoch, now.wall);
-            tenure.continue_from(before, origin);
-            tenure.set_group(if used.contains(volume) { &used } else { &unused });
-            tenure
+        let term = |volume: &String| {
+            let before = recorded.iter().find(|term| term.volume == *volume);
+            let mut term = WriterTerm::begin(before, volume, self.me, epoch, now.wall);
+            term.continue_from(before, origin);
+            term.set_group(if used.contains(volume) { &used } else { &unused });
+            term
         };
-        let tenures: Vec<Tenure> = volumes.iter().map(tenure).collect();
-        let mut records = self.draft_tenures(&tenures, now)?;
+        let terms: Vec<WriterTerm> = volumes.iter().map(term).collect();
+        let mut records = self.draft_terms(&terms, now)?;
         if let Some(Takeover::Restore { from, .. }) = takeover {
-            let key = Aside::key(self.me, &from);
+            let key = ConflictCopyRecord::key(self.me, &from);
             if self.view.registers().get(&key).is_some_and(|record| !record.is_tombstone()) {
                 records.extend(self.draft(key.kind, key.id, None, now)?);
             }
@@ -156,23 +163,31 @@ impl Node {
             self.volumes.lost.insert(first, (epoch, short_text(&text)));
             self.warn_of_volume(text);
         }
-        Ok((records, Reply::Tenure { volumes: volumes.to_vec(), epoch, task }))
+        Ok((records, Reply::WriterTerm { volumes: volumes.to_vec(), epoch, task }))
     }
 
-    /// The term is on two disks: the task may start.
-    pub(crate) fn tenure_begun(&mut self, volumes: &[String], epoch: u64, task: Option<TaskId>) {
+    /// Handles a term that is now on two disks, which allows the task to start.
+    pub(crate) fn on_term_confirmed(
+        &mut self,
+        volumes: &[String],
+        epoch: u64,
+        task: Option<TaskId>,
+    ) {
         for volume in volumes {
-            self.volumes.begun.extend(task.map(|task| (volume.clone(), (epoch, task))));
-            let users: BTreeSet<_> = self.places_using(volume).map(|place| place.service).collect();
-            self.agenda.now(users);
+            self.volumes.confirmed_terms.extend(task.map(|task| (volume.clone(), (epoch, task))));
+            let users: BTreeSet<_> =
+                self.own_slots_using(volume).map(|slot_id| slot_id.service).collect();
+            self.agenda.mark_dirty(users);
         }
     }
 }
 
 /// The registers that a report may write.
-pub(crate) fn subject_of(news: &News) -> Vec<Key> {
-    match news {
-        News::Ready { volumes, .. } => volumes.iter().map(|volume| Tenure::key(volume)).collect(),
+pub(crate) fn report_keys(report: &VolumeReport) -> Vec<Key> {
+    match report {
+        VolumeReport::Ready { volumes, .. } => {
+            volumes.iter().map(|volume| WriterTerm::key(volume)).collect()
+        }
         _ => Vec::new(),
     }
 }

@@ -4,44 +4,47 @@ use membership::time::Now;
 
 use super::names;
 use crate::desired::services::Service;
-use crate::desired::tenures::Tenure;
-use crate::io::command::{Outcome, Refused, done, refused};
-use crate::io::volumes::{Begins, Takeover};
+use crate::desired::writer_terms::WriterTerm;
+use crate::io::command::{CommandErrorKind, Outcome, done, refused};
+use crate::io::volumes::{PromotionRequest, Takeover};
 use crate::node::Node;
 use crate::slot::Slot;
 use crate::spec::Partition;
 
 /// A takeover whose data is not in place yet. It is lost with the process, and then has changed nothing in the records.
 #[derive(Debug)]
-pub(super) struct Pending {
+pub(super) struct PendingTakeover {
     pub(super) epoch: u64,
-    /// The recorded term when it was ordered.
+    /// The epoch of the recorded term when the takeover was requested.
     after: u64,
     pub(super) takeover: Takeover,
 }
 
 impl Node {
-    /// `from`: the local volume whose content replaces the volume's.
+    /// Starts a takeover. `from` names a local volume whose content replaces the volume's.
     pub(crate) fn take_volume(&mut self, name: &str, from: Option<String>, now: Now) -> Outcome {
         let group = self.recorded_group(name);
         if group.is_empty() && from.is_none() && self.slots_using(name).next().is_none() {
             let text = format!("get {name}: no such replicated volume");
-            return Err(refused(Refused::NotFound, text));
+            return Err(refused(CommandErrorKind::NotFound, text));
         }
         if let Some(obstacle) = self.takeover_obstacle(name) {
-            return Err(refused(Refused::Conflict, format!("{obstacle}. Nothing was changed")));
+            return Err(refused(
+                CommandErrorKind::Conflict,
+                format!("{obstacle}. Nothing was changed"),
+            ));
         }
         let first = names(&group).into_iter().next().unwrap_or_else(|| name.to_owned());
-        let restoring = |pending: &Pending| pending.takeover != Takeover::Local;
+        let restoring = |pending: &PendingTakeover| pending.takeover != Takeover::Local;
         if self.volumes.takeovers.get(&first).is_some_and(restoring) {
             let text = format!("volume {name} is being restored already. Nothing was changed");
-            return Err(refused(Refused::Conflict, text));
+            return Err(refused(CommandErrorKind::Conflict, text));
         }
-        let after = group.first().map_or(0, |tenure| tenure.epoch);
-        let epoch = self.rising_number(now).max(after + 1);
+        let after = group.first().map_or(0, |term| term.epoch);
+        let epoch = self.next_monotonic_number(now).max(after + 1);
         let takeover = from
             .map_or(Takeover::Local, |from| Takeover::Restore { volume: name.to_owned(), from });
-        self.volumes.takeovers.insert(first, Pending { epoch, after, takeover });
+        self.volumes.takeovers.insert(first, PendingTakeover { epoch, after, takeover });
         self.volumes.stale = true;
         Ok((Vec::new(), done()))
     }
@@ -51,7 +54,7 @@ impl Node {
         self.view.services().iter().flat_map(move |service| {
             let replicas = service
                 .active()
-                .filter(|spec| spec.follows.is_some())
+                .filter(|spec| spec.replication.is_some())
                 .map_or(0, |it| it.replicas.max(1));
             let slots = (1..=replicas).map(Slot::Index);
             let uses = move |slot: &Slot| service.volumes_of(*slot).iter().any(|it| it == volume);
@@ -59,16 +62,16 @@ impl Node {
         })
     }
 
-    /// Why the volume must not be taken over now.
+    /// Returns the reason, if any, why the volume must not be taken over now.
     fn takeover_obstacle(&self, volume: &str) -> Option<String> {
         if self.written_volumes().contains(volume) {
             return Some(format!(
                 "a task on this node is using volume {volume}: scale its service to 0 first"
             ));
         }
-        let writer = Tenure::read(self.view.registers(), volume).map(|tenure| tenure.writer);
+        let writer = WriterTerm::read(self.view.registers(), volume).map(|term| term.writer);
         for (service, slot) in self.slots_using(volume) {
-            let best = self.view.standing(service.id).and_then(|standing| standing.best(slot));
+            let best = self.view.occupancy(service.id).and_then(|occupancy| occupancy.best(slot));
             if let Some(writer) =
                 writer.filter(|writer| best == Some(*writer) && *writer != self.me)
             {
@@ -94,10 +97,10 @@ impl Node {
             && self.slots_using(volume).any(|(service, _)| is_fenced(service))
     }
 
-    /// Drops takeovers that were ordered for a situation that has passed.
+    /// Cancels takeovers whose preconditions no longer hold.
     pub(super) fn cancel_outdated_takeovers(&mut self) {
         for (volume, pending) in std::mem::take(&mut self.volumes.takeovers) {
-            let epoch = Tenure::read(self.view.registers(), &volume).map_or(0, |it| it.epoch);
+            let epoch = WriterTerm::read(self.view.registers(), &volume).map_or(0, |it| it.epoch);
             if epoch == pending.after && self.takeover_obstacle(&volume).is_none() {
                 self.volumes.takeovers.insert(volume, pending);
             } else if epoch != pending.epoch {
@@ -108,10 +111,14 @@ impl Node {
         }
     }
 
-    pub(super) fn takeovers(&self) -> impl Iterator<Item = (String, Begins)> {
+    pub(super) fn takeovers(&self) -> impl Iterator<Item = (String, PromotionRequest)> {
         self.volumes.takeovers.iter().map(|(volume, pending)| {
-            let begins = self.begins(&self.recorded_group(volume), None, pending.epoch);
-            (volume.clone(), Begins { takeover: Some(pending.takeover.clone()), ..begins })
+            let promotion =
+                self.promotion_params(&self.recorded_group(volume), None, pending.epoch);
+            (
+                volume.clone(),
+                PromotionRequest { takeover: Some(pending.takeover.clone()), ..promotion },
+            )
         })
     }
 }

@@ -9,7 +9,7 @@ use node::io::runtime::ContainerState;
 use node::slot::Slot;
 use serde_json::{Value, json};
 
-use crate::bench::now;
+use crate::harness::now;
 use crate::host::Host;
 
 const MIB: u64 = 1_024;
@@ -41,7 +41,7 @@ impl Service {
     fn run(&mut self, seconds: u64, load: impl Fn(u32, u64) -> (u64, u64)) -> u64 {
         let mut highest = 0;
         for _ in 0..seconds / 2 {
-            self.host.pass(2_000);
+            self.host.advance(2_000);
             let mut measured = Measured::default();
             for found in self.host.engine.values() {
                 let (Slot::Index(slot), ContainerState::Running { .. }) =
@@ -56,7 +56,7 @@ impl Service {
                 measured.used.insert(found.task, *total);
                 measured.gauges.insert(found.task, gauge);
             }
-            self.host.put(Input::Measured(measured));
+            self.host.feed(Input::Measured(measured));
             highest = highest.max(self.count());
         }
         highest
@@ -76,9 +76,12 @@ fn busy_for(seconds: u64) -> impl Fn(u32, u64) -> (u64, u64) {
 }
 
 #[test]
-fn the_load_of_a_start_causes_no_further_start() {
+fn startup_load_does_not_trigger_a_scale_up() {
     assert_eq!(Service::new(1, json!({})).run(300, busy_for(90)), 1);
-    assert!(Service::new(1, json!({})).run(300, busy_for(200)) > 1, "lasting load counts");
+    assert!(
+        Service::new(1, json!({})).run(300, busy_for(200)) > 1,
+        "sustained load triggers a scale-up"
+    );
     let patient = json!({ "shoal.scale.warmup": "4m" });
     assert_eq!(Service::new(1, patient).run(300, busy_for(200)), 1);
     let eager = json!({ "shoal.scale.warmup": "10s" });
@@ -86,7 +89,7 @@ fn the_load_of_a_start_causes_no_further_start() {
 }
 
 #[test]
-fn a_replica_that_has_been_quiet_counts_at_once() {
+fn load_counts_immediately_once_a_replica_has_been_idle() {
     let mut web = Service::new(1, json!({}));
     assert_eq!(web.run(40, busy_for(0)), 1);
     assert!(web.run(14, busy_for(u64::MAX)) > 1);
@@ -95,10 +98,10 @@ fn a_replica_that_has_been_quiet_counts_at_once() {
 #[test]
 fn a_crash_loop_is_not_scaled_up_until_it_is_over() {
     let mut web = Service::new(1, json!({ "shoal.scale.warmup": "10s" }));
-    web.host.ends(1, 1);
+    web.host.exit_task(1, 1);
     for _ in 0..4 {
-        web.host.pass(4_000);
-        web.host.ends(1, 1);
+        web.host.advance(4_000);
+        web.host.exit_task(1, 1);
         assert_eq!(web.run(44, busy_for(u64::MAX)), 1);
     }
     assert!(web.run(660, busy_for(u64::MAX)) > 1);
@@ -131,7 +134,7 @@ fn scaling_down_waits_for_a_busy_replica_but_not_for_ever() {
 }
 
 #[test]
-fn other_metrics_decide_instead_of_processor_time() {
+fn other_metrics_replace_cpu() {
     let settles_at = |labels: Value, gauge: &dyn Fn(u64) -> u64| {
         let mut web = Service::new(1, labels);
         for _ in 0..300 {

@@ -1,20 +1,22 @@
-//! Certificates by ACME on a few real cores, with a pretended authority: one order for a name, looked at only when every live
-//! node has the answer, finished by another node when the first is lost, renewed in time, and no hurry after failures.
+//! ACME on a few real cores with a fake CA: one order per name, validation only once every live node has the challenge
+//! response, failover of an open order, timely renewal, and backoff after failures.
 
 use std::collections::BTreeMap;
 
-use crate::bench::{addr, id, now, profile, records};
+use crate::harness::{addr, id, now, profile, records};
 use membership::clock::Stamp;
 use membership::fact::SignedFact;
 use membership::id::{CellId, ClusterId, Incarnation, NodeId};
 use membership::record::{Key, Kind, Record};
 use membership::time::{Millis, Wall};
 use node::io::CommandId;
-use node::io::certificates::{Certificates, Errand, Issued, LABEL, News, Order};
+use node::io::certificates::{
+    AcmeAction, AcmeEvent, AcmeOrder, Certificates, IssuedCertificate, LABEL,
+};
 use node::io::command::Command;
 use node::io::runtime::{ActionResult, RuntimeAction};
-use node::spec::files::Content;
-use node::{Effect, Input, Node, Settings, Start};
+use node::spec::files::RedactedBytes;
+use node::{Effect, Input, Node, NodeInit, Settings};
 use serde_json::json;
 
 const NAME: &str = "shop.example";
@@ -28,33 +30,33 @@ impl node::Sign for Unsigned {
 }
 
 #[derive(Default)]
-struct Seat {
+struct TestHost {
     core: Option<Node>,
     known: Certificates,
-    /// What it was last sent to do, and until when it is away.
-    errand: Option<(Errand, u64)>,
+    /// The last action that the node started, and the time at which it finishes.
+    action: Option<(AcmeAction, u64)>,
 }
 
-/// Nodes, and the authority that their errands go to.
-struct Table {
+/// A few nodes and a fake CA.
+struct AcmeCluster {
     at: u64,
-    seats: Vec<Seat>,
-    later: BTreeMap<(u64, u64), (usize, Input)>,
+    hosts: Vec<TestHost>,
+    queue: BTreeMap<(u64, u64), (usize, Input)>,
     sequence: u64,
     accounts: usize,
-    /// When each order was made, and by whom.
+    /// The time and the node of each order.
     orders: Vec<(u64, usize)>,
     issued: usize,
-    /// How long what it issues holds, in milliseconds.
-    life: u64,
+    /// Lifetime of issued certificates, in milliseconds.
+    lifetime: u64,
     refuses: bool,
-    /// So many times it says that it has not finished.
-    works: usize,
+    /// Number of times that the CA reports an order as still processing.
+    processing_polls: usize,
 }
 
-/// A service that runs nowhere and has a route.
-fn routed(seats: usize) -> Vec<Record> {
-    let mut records = records(seats, 0);
+/// Returns the records for a service with a route and no replicas.
+fn routed(hosts: usize) -> Vec<Record> {
+    let mut records = records(hosts, 0);
     let spec = json!({
         "Name": "shop",
         "Labels": {
@@ -78,229 +80,233 @@ fn routed(seats: usize) -> Vec<Record> {
     records
 }
 
-impl Table {
-    fn new(seats: usize) -> Self {
-        let mut table = Self {
+impl AcmeCluster {
+    fn new(hosts: usize) -> Self {
+        let mut cluster = Self {
             at: 0,
-            seats: (0..seats).map(|_| Seat::default()).collect(),
-            later: BTreeMap::new(),
+            hosts: (0..hosts).map(|_| TestHost::default()).collect(),
+            queue: BTreeMap::new(),
             sequence: 0,
             accounts: 0,
             orders: Vec::new(),
             issued: 0,
-            life: 90 * 86_400_000,
+            lifetime: 90 * 86_400_000,
             refuses: false,
-            works: 0,
+            processing_polls: 0,
         };
-        for seat in 0..seats {
-            let mut profile = profile(seat);
+        for host in 0..hosts {
+            let mut profile = profile(host);
             profile.labels.insert(LABEL.to_owned(), DIRECTORY.to_owned());
-            let start = Start {
+            let start = NodeInit {
                 wireguard: None,
-                me: id(seat),
+                me: id(host),
                 cluster: ClusterId(7),
                 cell: CellId(0),
                 incarnation: Incarnation(1),
                 profile,
                 settings: Settings::lan(),
-                records: routed(seats),
-                seed: seat as u64,
+                records: routed(hosts),
+                seed: host as u64,
                 now: now(0),
             };
             let (core, effects) = Node::new(start, Box::new(Unsigned));
-            table.seats[seat].core = Some(core);
-            table.carry_out(seat, effects);
+            cluster.hosts[host].core = Some(core);
+            cluster.run_effects(host, effects);
         }
-        for one in 0..seats {
-            for other in (0..seats).filter(|other| *other != one) {
-                table.later(1, one, Input::Connected { peer: id(other), addr: addr(other) });
+        for one in 0..hosts {
+            for other in (0..hosts).filter(|other| *other != one) {
+                cluster.schedule(1, one, Input::Connected { peer: id(other), addr: addr(other) });
             }
         }
-        table
+        cluster
     }
 
-    fn later(&mut self, after: u64, seat: usize, input: Input) {
+    fn schedule(&mut self, after: u64, host: usize, input: Input) {
         self.sequence += 1;
-        self.later.insert((self.at + after, self.sequence), (seat, input));
+        self.queue.insert((self.at + after, self.sequence), (host, input));
     }
 
-    fn put(&mut self, seat: usize, input: Input) {
-        let Some(core) = self.seats[seat].core.as_mut() else { return };
+    fn feed(&mut self, host: usize, input: Input) {
+        let Some(core) = self.hosts[host].core.as_mut() else { return };
         let effects = core.handle(now(self.at), input);
-        self.carry_out(seat, effects);
+        self.run_effects(host, effects);
     }
 
-    fn carry_out(&mut self, seat: usize, effects: Vec<Effect>) {
+    fn run_effects(&mut self, host: usize, effects: Vec<Effect>) {
         for effect in effects {
             match effect {
                 Effect::Send { to, message } => {
                     let to = (to.0 - id(0).0) as usize;
-                    self.later(5, to, Input::Message { from: id(seat), message });
+                    self.schedule(5, to, Input::Message { from: id(host), message });
                 }
                 Effect::Persist { id, .. } => {
-                    self.later(5, seat, Input::Persisted { id, result: Ok(()) });
+                    self.schedule(5, host, Input::Persisted { id, result: Ok(()) });
                 }
                 Effect::Runtime { id, action } => {
                     let result = match action {
                         RuntimeAction::List => ActionResult::Listed(Vec::new()),
                         _ => ActionResult::Networks { found: Vec::new(), failed: Vec::new() },
                     };
-                    self.later(5, seat, Input::Done { id, result });
+                    self.schedule(5, host, Input::Done { id, result });
                 }
-                Effect::Certificates(latest) => self.seats[seat].known = (*latest).clone(),
+                Effect::Certificates(latest) => self.hosts[host].known = (*latest).clone(),
                 _ => {}
             }
         }
     }
 
-    /// Sends a node on its errand, as the daemon's driver does.
-    fn run_errands(&mut self, seat: usize) {
-        let Some(errand) = self.seats[seat].known.errand.clone() else {
-            // What comes after nothing is a new errand, also where it is the same.
-            self.seats[seat].errand.take_if(|(_, until)| *until <= self.at);
+    /// Runs a node's ACME action, as the daemon's driver does.
+    fn run_acme_action(&mut self, host: usize) {
+        let Some(action) = self.hosts[host].known.action.clone() else {
+            // After a period without an action, an identical action counts as new.
+            self.hosts[host].action.take_if(|(_, until)| *until <= self.at);
             return;
         };
-        let away = self.seats[seat].errand.as_ref();
-        if away.is_some_and(|(last, until)| *last == errand || *until > self.at) {
+        let in_flight = self.hosts[host].action.as_ref();
+        if in_flight.is_some_and(|(last, until)| *last == action || *until > self.at) {
             return;
         }
-        let key = Content::new([7].as_slice());
-        let (news, takes) = match &errand {
-            Errand::Register { directory, .. } => {
+        let key = RedactedBytes::new([7].as_slice());
+        let (event, duration) = match &action {
+            AcmeAction::Register { directory, .. } => {
                 self.accounts += 1;
-                let (directory, account) = (directory.clone(), Content::new([1].as_slice()));
-                (News::Registered { directory, account }, 100)
+                let (directory, account) = (directory.clone(), RedactedBytes::new([1].as_slice()));
+                (AcmeEvent::Registered { directory, account }, 100)
             }
-            Errand::Open { name, .. } => {
-                self.orders.push((self.at, seat));
+            AcmeAction::Open { name, .. } => {
+                self.orders.push((self.at, host));
                 let number = self.orders.len();
                 let (url, token) = (format!("order/{number}"), format!("token{number}"));
-                let order = Order { url, key, answer: format!("{token}.answer"), token };
-                (News::Opened { name: name.clone(), order }, 100)
+                let order = AcmeOrder { url, key, answer: format!("{token}.answer"), token };
+                (AcmeEvent::Opened { name: name.clone(), order }, 100)
             }
-            Errand::Ask { name, until, .. } => {
+            AcmeAction::FetchRenewalInfo { name, until, .. } => {
                 let (name, wait) = (name.clone(), Millis(21_600_000));
-                (News::Renewal { name, until: *until, between: None, wait }, 100)
+                (AcmeEvent::Renewal { name, until: *until, window: None, wait }, 100)
             }
-            Errand::Finish { name, order, .. } if self.works > 0 => {
-                self.works -= 1;
+            AcmeAction::Finish { name, order, .. } if self.processing_polls > 0 => {
+                self.processing_polls -= 1;
                 let (name, order, wait) = (name.clone(), order.clone(), Millis(5_000));
-                (News::Unfinished { name, order, wait }, 100)
+                (AcmeEvent::Processing { name, order, wait }, 100)
             }
-            Errand::Finish { directory, name, order, .. } => {
-                // It may look anywhere.
-                let mut alive = self.seats.iter().filter(|seat| seat.core.is_some());
+            AcmeAction::Finish { directory, name, order, .. } => {
+                // The CA may contact any node.
+                let mut alive = self.hosts.iter().filter(|host| host.core.is_some());
                 let answered = alive.all(|one| one.known.answers.contains_key(&order.token));
-                assert!(answered, "somebody does not know the answer");
+                assert!(answered, "a node lacks the challenge response");
                 let from = now(self.at).wall;
-                let issued = Issued {
+                let issued = IssuedCertificate {
                     directory: directory.clone(),
                     chain: order.url.clone(),
                     key: order.key.clone(),
                     from,
-                    until: Wall(from.0 + self.life),
+                    until: Wall(from.0 + self.lifetime),
                 };
-                (News::Issued { name: name.clone(), issued }, 2_000)
+                (AcmeEvent::Issued { name: name.clone(), issued }, 2_000)
             }
         };
-        let news = match errand.name() {
-            Some(name) if self.refuses && !matches!(errand, Errand::Ask { .. }) => News::Failed {
-                directory: DIRECTORY.to_owned(),
-                name: Some(name.to_owned()),
-                why: "it leads nowhere".to_owned(),
-                wait: None,
-            },
-            _ => news,
+        let event = match action.name() {
+            Some(name)
+                if self.refuses && !matches!(action, AcmeAction::FetchRenewalInfo { .. }) =>
+            {
+                AcmeEvent::Failed {
+                    directory: DIRECTORY.to_owned(),
+                    name: Some(name.to_owned()),
+                    why: "it leads nowhere".to_owned(),
+                    wait: None,
+                }
+            }
+            _ => event,
         };
-        self.issued += usize::from(matches!(news, News::Issued { .. }));
-        self.seats[seat].errand = Some((errand, self.at + takes));
+        self.issued += usize::from(matches!(event, AcmeEvent::Issued { .. }));
+        self.hosts[host].action = Some((action, self.at + duration));
         self.sequence += 1;
         let input =
-            Input::Command { id: CommandId(self.sequence), command: Command::Certificate(news) };
-        self.later(takes, seat, input);
+            Input::Command { id: CommandId(self.sequence), command: Command::Certificate(event) };
+        self.schedule(duration, host, input);
     }
 
-    fn pass(&mut self, ms: u64) {
+    fn advance(&mut self, ms: u64) {
         let end = self.at + ms;
         while self.at < end {
             self.at += 1;
-            while let Some(entry) = self.later.first_entry().filter(|e| e.key().0 <= self.at) {
-                let (seat, input) = entry.remove();
-                self.put(seat, input);
+            while let Some(entry) = self.queue.first_entry().filter(|e| e.key().0 <= self.at) {
+                let (host, input) = entry.remove();
+                self.feed(host, input);
             }
-            for seat in 0..self.seats.len() {
-                let core = self.seats[seat].core.as_ref();
+            for host in 0..self.hosts.len() {
+                let core = self.hosts[host].core.as_ref();
                 if core.is_some_and(|core| core.next_wake() <= now(self.at).at) {
-                    self.put(seat, Input::Tick);
+                    self.feed(host, Input::Tick);
                 }
-                self.run_errands(seat);
+                self.run_acme_action(host);
             }
         }
     }
 
-    /// The certificate that all live nodes have.
+    /// Returns the certificate if all live nodes have the same one.
     fn served(&self) -> Option<String> {
-        let alive = || self.seats.iter().filter(|seat| seat.core.is_some());
-        let of = |seat: &Seat| seat.known.issued.get(NAME).map(|issued| issued.chain.clone());
+        let alive = || self.hosts.iter().filter(|host| host.core.is_some());
+        let of = |host: &TestHost| host.known.issued.get(NAME).map(|issued| issued.chain.clone());
         let first = alive().next().and_then(of);
-        first.filter(|first| alive().all(|seat| of(seat).as_ref() == Some(first)))
+        first.filter(|first| alive().all(|host| of(host).as_ref() == Some(first)))
     }
 }
 
 #[test]
 fn one_node_orders_and_all_have_the_certificate() {
-    let mut table = Table::new(3);
-    table.pass(30_000);
-    assert_eq!(table.served().as_deref(), Some("order/1"));
-    assert_eq!((table.accounts, table.orders.len(), table.issued), (1, 1, 1));
-    let core = table.seats[0].core.as_ref().unwrap();
-    let view = core.certificates(now(table.at).wall).pop().unwrap();
-    assert_eq!((view.name.as_str(), view.under_way, view.trouble), (NAME, false, None));
-    assert_eq!(view.orders, Some(id(table.orders[0].1)));
-    // Nothing of it lies around.
-    assert!(table.seats.iter().all(|seat| seat.known.answers.is_empty()));
+    let mut cluster = AcmeCluster::new(3);
+    cluster.advance(30_000);
+    assert_eq!(cluster.served().as_deref(), Some("order/1"));
+    assert_eq!((cluster.accounts, cluster.orders.len(), cluster.issued), (1, 1, 1));
+    let core = cluster.hosts[0].core.as_ref().unwrap();
+    let view = core.certificates(now(cluster.at).wall).pop().unwrap();
+    assert_eq!((view.name.as_str(), view.in_progress, view.error), (NAME, false, None));
+    assert_eq!(view.orderer, Some(id(cluster.orders[0].1)));
+    // The challenge responses are cleaned up.
+    assert!(cluster.hosts.iter().all(|host| host.known.answers.is_empty()));
 }
 
 #[test]
-fn an_authority_that_takes_its_time_is_waited_for() {
-    let mut table = Table::new(3);
-    table.works = 3;
-    table.pass(10_000);
-    assert_eq!((table.served(), table.orders.len()), (None, 1));
-    table.pass(30_000);
-    assert_eq!((table.served().as_deref(), table.orders.len()), (Some("order/1"), 1));
+fn slow_ca_is_polled_until_it_issues() {
+    let mut cluster = AcmeCluster::new(3);
+    cluster.processing_polls = 3;
+    cluster.advance(10_000);
+    assert_eq!((cluster.served(), cluster.orders.len()), (None, 1));
+    cluster.advance(30_000);
+    assert_eq!((cluster.served().as_deref(), cluster.orders.len()), (Some("order/1"), 1));
 }
 
 #[test]
-fn another_node_goes_on_with_the_order_of_one_that_is_lost() {
-    let mut table = Table::new(3);
-    let finishes = |seat: &Seat| matches!(&seat.errand, Some((Errand::Finish { .. }, _)));
-    while !table.seats.iter().any(finishes) {
-        table.pass(10);
-        assert!(table.at < 30_000, "nobody got so far");
+fn another_node_resumes_the_order_of_a_lost_node() {
+    let mut cluster = AcmeCluster::new(3);
+    let finishes = |host: &TestHost| matches!(&host.action, Some((AcmeAction::Finish { .. }, _)));
+    while !cluster.hosts.iter().any(finishes) {
+        cluster.advance(10);
+        assert!(cluster.at < 30_000, "no node requested validation");
     }
-    let (_, lost) = table.orders[0];
-    table.seats[lost].core = None;
-    table.pass(60_000);
-    assert_eq!(table.served().as_deref(), Some("order/1"));
-    assert_eq!((table.accounts, table.orders.len()), (1, 1));
+    let (_, lost) = cluster.orders[0];
+    cluster.hosts[lost].core = None;
+    cluster.advance(60_000);
+    assert_eq!(cluster.served().as_deref(), Some("order/1"));
+    assert_eq!((cluster.accounts, cluster.orders.len()), (1, 1));
 }
 
 #[test]
-fn what_grows_old_is_renewed_and_what_fails_is_not_hurried() {
-    let mut table = Table::new(2);
-    table.life = 60_000;
-    table.pass(20_000);
-    assert_eq!(table.served().as_deref(), Some("order/1"));
-    table.pass(40_000);
-    assert_eq!(table.served().as_deref(), Some("order/2"));
-    table.refuses = true;
-    let before = table.orders.len();
-    table.pass(300_000);
-    // At once, after a minute and after five more.
-    assert_eq!(table.orders.len() - before, 2, "{:?}", table.orders);
-    assert_eq!(table.served().as_deref(), Some("order/2"), "the old one is better than none");
-    let core = table.seats[1].core.as_ref().unwrap();
-    let trouble = core.certificates(now(table.at).wall).pop().unwrap().trouble.unwrap();
-    assert!(trouble.contains("it leads nowhere") && trouble.contains("expired"), "{trouble}");
+fn certificates_are_renewed_and_failures_back_off() {
+    let mut cluster = AcmeCluster::new(2);
+    cluster.lifetime = 60_000;
+    cluster.advance(20_000);
+    assert_eq!(cluster.served().as_deref(), Some("order/1"));
+    cluster.advance(40_000);
+    assert_eq!(cluster.served().as_deref(), Some("order/2"));
+    cluster.refuses = true;
+    let before = cluster.orders.len();
+    cluster.advance(300_000);
+    // Attempts are made immediately, after one minute, and after five more.
+    assert_eq!(cluster.orders.len() - before, 2, "{:?}", cluster.orders);
+    assert_eq!(cluster.served().as_deref(), Some("order/2"), "the old certificate is still served");
+    let core = cluster.hosts[1].core.as_ref().unwrap();
+    let error = core.certificates(now(cluster.at).wall).pop().unwrap().error.unwrap();
+    assert!(error.contains("it leads nowhere") && error.contains("expired"), "{error}");
 }

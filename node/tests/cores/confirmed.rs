@@ -1,8 +1,9 @@
-//! What a command is about is on two disks before it is acknowledged, also what it leaves as it is.
+//! All records that a command affects are on two disks before it is acknowledged, including those that it leaves
+//! unchanged.
 
 use std::collections::BTreeSet;
 
-use crate::bench::{SERVICE, addr, core, fact, id, now, profile, records};
+use crate::harness::{SERVICE, addr, core, fact, id, now, profile, records};
 use membership::fact::FactKey;
 use membership::message::Message;
 use membership::record::Kind;
@@ -12,7 +13,7 @@ use node::spec::registry_auth::AuthChange;
 use node::{Effect, Input, Node, Settings};
 use serde_json::json;
 
-/// A core with one peer, which is alive.
+/// Returns a core with one live peer.
 fn with_a_peer() -> Node {
     let (mut node, _) = core(0, 1, records(2, 1), &Settings::lan(), 0);
     let facts = Message::Facts(vec![fact(1, FactKey::Profile, &profile(1))]);
@@ -21,7 +22,7 @@ fn with_a_peer() -> Node {
     node
 }
 
-/// Carries a command out as far as this node's disk, and says of what the peer is asked to confirm it.
+/// Runs a command up to the local write, and returns the record kinds that the peer is asked to confirm.
 fn confirms(node: &mut Node, command: Command) -> BTreeSet<Kind> {
     let mut effects = node.handle(now(3), Input::Command { id: CommandId(1), command });
     let written = effects.iter().find_map(|effect| match effect {
@@ -32,27 +33,27 @@ fn confirms(node: &mut Node, command: Command) -> BTreeSet<Kind> {
         effects.extend(node.handle(now(4), Input::Persisted { id, result: Ok(()) }));
     }
     let replied = |effect: &Effect| matches!(effect, Effect::Reply { .. });
-    assert!(!effects.iter().any(replied), "before anybody has confirmed it: {effects:?}");
-    let asked = effects.into_iter().filter_map(|effect| match effect {
+    assert!(!effects.iter().any(replied), "replied before a peer confirmed: {effects:?}");
+    let sent = effects.into_iter().filter_map(|effect| match effect {
         Effect::Send { message: Message::Records { records, confirm: true }, .. } => Some(records),
         _ => None,
     });
-    asked.flatten().map(|record| record.key.kind).collect()
+    sent.flatten().map(|record| record.key.kind).collect()
 }
 
-/// Seed 3807142444: a service was created while nobody else was alive. An update that changed nothing of it was acknowledged a moment
-/// later, with another member alive and the service on one disk.
+/// Regression test for seed 3807142444: a service was created while no other node was alive. A no-op update was then
+/// acknowledged while another member was alive and the service was on only one disk.
 #[test]
-fn an_update_confirms_what_it_leaves_as_it_is() {
+fn update_replicates_unchanged_records() {
     let mut node = with_a_peer();
-    let view = node.service(SERVICE).expect("it is on the disk");
+    let view = node.service(SERVICE).expect("the service is stored");
     let (spec, version, auth) = ((*view.spec).clone(), view.version, AuthChange::Keep);
     let command = Command::UpdateService { id: SERVICE, version, spec, auth };
     assert_eq!(confirms(&mut node, command), BTreeSet::from([Kind::Service, Kind::Rollout]));
 }
 
 #[test]
-fn what_is_said_of_the_cluster_once_more_is_confirmed_once_more() {
+fn repeated_cluster_update_is_confirmed_again() {
     let mut node = with_a_peer();
     for _ in 0..2 {
         let spec = json!({ "Name": "default" });

@@ -8,21 +8,21 @@ use node::io::CommandId;
 use node::io::command::{Command, ConflictCopyChange as Change};
 use serde_json::json;
 
-use crate::bench::id;
+use crate::harness::id;
 use crate::host::Host;
 
-fn host(seat: usize) -> Host {
+fn host(index: usize) -> Host {
     let template = json!({ "ContainerSpec": { "Image": "db" } });
     let mode = json!({ "Replicated": { "Replicas": 0 } });
     let mut host =
-        Host::on_seat(seat, &json!({ "Name": "db", "TaskTemplate": template, "Mode": mode }));
-    host.pass(10_000);
+        Host::with_index(index, &json!({ "Name": "db", "TaskTemplate": template, "Mode": mode }));
+    host.advance(10_000);
     host
 }
 
 fn run(host: &mut Host, command: Command) {
-    host.put(Input::Command { id: CommandId(1), command });
-    host.pass(10_000);
+    host.feed(Input::Command { id: CommandId(1), command });
+    host.advance(10_000);
     assert_eq!(host.replies.pop().as_deref(), Some("done"));
 }
 
@@ -43,8 +43,8 @@ fn a_discarded_copy_stays_on_record_until_its_host_has_deleted_it() {
     let (mut host, id) = with_copy();
     change(&mut host, Change::Discard { id });
     change(&mut host, Change::Measured { id, bytes: Some(7), expires: Some(Wall(9)) });
-    let mut host = host.again();
-    host.pass(10_000);
+    let mut host = host.restart();
+    host.advance(10_000);
     let copy = host.node.volume_catalog().conflict_copies.remove(0);
     assert_eq!((copy.discarded, copy.bytes, copy.expires), (true, Some(7), Some(Wall(9))));
     assert_eq!(host.node.conflicts(), []);
@@ -53,7 +53,7 @@ fn a_discarded_copy_stays_on_record_until_its_host_has_deleted_it() {
 }
 
 #[test]
-fn dismissing_a_copy_orders_no_deletion_and_ends_its_protection() {
+fn dismissing_a_copy_unprotects_it_without_deleting_it() {
     let (mut host, id) = with_copy();
     assert!(host.node.volume_catalog().protects("data.kept-1"));
     run(&mut host, Command::DismissConflict { id });
@@ -62,13 +62,16 @@ fn dismissing_a_copy_orders_no_deletion_and_ends_its_protection() {
 }
 
 #[test]
-fn a_copy_on_a_host_that_is_no_member_is_forgotten_at_once() {
+fn discarding_a_copy_on_a_non_member_deletes_its_record() {
     let mut stranger = host(5);
     change(&mut stranger, Change::Imported { volume: "data".into(), name: "data.kept-1".into() });
     let records = stranger.disk.into_values().filter(|it| it.key.kind == Kind::Volume).collect();
     let mut host = host(0);
-    host.put(Input::Message { from: id(1), message: Message::Records { records, confirm: false } });
-    host.pass(1_000);
+    host.feed(Input::Message {
+        from: id(1),
+        message: Message::Records { records, confirm: false },
+    });
+    host.advance(1_000);
     let id = host.node.volume_catalog().conflict_copies[0].id;
     change(&mut host, Change::Discard { id });
     assert_eq!(host.node.volume_catalog().conflict_copies, []);

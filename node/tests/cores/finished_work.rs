@@ -1,6 +1,6 @@
-//! Work of services that are no jobs, once it is done for good.
+//! One-shot services whose tasks have finished permanently.
 
-use crate::bench::id;
+use crate::harness::id;
 use crate::host::Host;
 use membership::message::Message;
 use membership::record::{Kind, Record};
@@ -16,53 +16,53 @@ fn once() -> Value {
     })
 }
 
-/// An engine that had been silent came back with a container of the work before, which had ended or still ran.
+/// An unresponsive engine comes back with an exited or running container from the previous template.
 #[test]
-fn finished_work_is_not_begun_again_for_an_older_container() {
+fn older_container_does_not_rerun_a_finished_slot() {
     let ended = ContainerState::Exited { code: 7, out_of_memory: false };
     for state in [ended, ContainerState::Running { health: ContainerHealth::None }] {
         let mut host = Host::new(&once());
         let mut older = host.engine.clone();
         older.values_mut().for_each(|found| found.state = state);
         host.update(|spec| spec["TaskTemplate"]["ForceUpdate"] = json!(1));
-        host.ends(1, 0);
+        host.exit_task(1, 0);
         host.engine = older;
-        let mut host = host.again();
-        host.pass(60_000);
+        let mut host = host.restart();
+        host.advance(60_000);
         assert_eq!((host.starts.len(), host.running().len()), (0, 0), "{state:?}");
     }
 }
 
-/// Seed 3200000041: a node heard of an update together with word that another one had done the new work already, and did it
-/// again where it had done the work before.
+/// Regression test for seed 3200000041: a node received an update together with another node's completion of the new
+/// template, and ran it again in the slot where it had run the previous one.
 #[test]
-fn work_that_another_node_has_finished_does_not_follow_the_work_before() {
-    let mut other = Host::on_seat(1, &once());
+fn update_already_completed_elsewhere_is_not_run_again() {
+    let mut other = Host::with_index(1, &once());
     other.update(|spec| spec["TaskTemplate"]["ForceUpdate"] = json!(1));
-    other.ends(1, 0);
-    let told = |record: &&Record| matches!(record.key.kind, Kind::Service | Kind::Completions);
-    let records: Vec<Record> = other.disk.values().filter(told).cloned().collect();
+    other.exit_task(1, 0);
+    let is_sent = |record: &&Record| matches!(record.key.kind, Kind::Service | Kind::Completions);
+    let records: Vec<Record> = other.disk.values().filter(is_sent).cloned().collect();
     assert_eq!(records.len(), 2);
     for has_ended in [true, false] {
         let mut host = Host::new(&once());
         if has_ended {
-            host.ends(1, 0);
+            host.exit_task(1, 0);
         }
         let message = Message::Records { records: records.clone(), confirm: false };
-        host.put(Input::Message { from: id(1), message });
-        host.pass(60_000);
+        host.feed(Input::Message { from: id(1), message });
+        host.advance(60_000);
         assert_eq!((host.starts.len(), host.running().len()), (1, 0), "has ended: {has_ended}");
     }
 }
 
-/// Somebody updates a service whose work is done, and takes that back while the new work still runs.
+/// A finished service is updated, and the update is reverted while the new task is still running.
 #[test]
-fn work_that_is_wanted_again_is_done_again() {
+fn reverting_to_a_finished_template_runs_it_again() {
     let mut host = Host::new(&once());
-    host.ends(1, 0);
+    host.exit_task(1, 0);
     host.update(|spec| spec["TaskTemplate"]["ForceUpdate"] = json!(1));
     assert_eq!((host.starts.len(), host.running().len()), (2, 1));
     host.update(|spec| drop(spec["TaskTemplate"].as_object_mut().unwrap().remove("ForceUpdate")));
-    host.pass(60_000);
+    host.advance(60_000);
     assert_eq!((host.starts.len(), host.running().len()), (3, 1));
 }

@@ -1,15 +1,15 @@
-//! One core by itself, with a disk and an engine that do what they are told, at once or when a test says so.
+//! A single core with a fake disk and engine, which complete requests immediately or when the test decides.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::bench::{SERVICE, core, found, now, records};
+use crate::harness::{SERVICE, core, now, records, started_container};
 use membership::record::{Key, Kind, Record};
 use node::io::answers::ServiceInfo;
 use node::io::command::{Command, Reply};
 use node::io::runtime::{
-    ActionId, ActionResult, ContainerState, Found, RuntimeAction, RuntimeEvent,
+    ActionId, ActionResult, ContainerState, ObservedContainer, RuntimeAction, RuntimeEvent,
 };
-use node::io::volumes::{News, Part};
+use node::io::volumes::{VolumeReport, VolumeRole};
 use node::io::{CommandId, PersistId};
 use node::slot::Slot;
 use node::spec::registry_auth::AuthChange;
@@ -18,52 +18,53 @@ use serde_json::{Value, json};
 
 pub(crate) struct Host {
     pub(crate) node: Node,
-    pub(crate) life: u64,
+    pub(crate) incarnation: u64,
     pub(crate) at: u64,
     pub(crate) disk: BTreeMap<Key, Record>,
-    /// What runs, and what has ended and lies there.
-    pub(crate) engine: BTreeMap<String, Found>,
+    /// The running and exited containers.
+    pub(crate) engine: BTreeMap<String, ObservedContainer>,
     pub(crate) starts: Vec<Slot>,
     pub(crate) replies: Vec<String>,
-    /// What the disk was told while it is slow; none: it takes everything at once.
+    /// If set, writes are queued here instead of completing immediately.
     pub(crate) slow_disk: Option<Vec<PersistId>>,
-    /// The starts and stops that the engine was told while it is slow; none: it carries out everything at once.
+    /// If set, starts and stops are queued here instead of completing immediately.
     pub(crate) slow_engine: Option<Vec<(ActionId, RuntimeAction)>>,
-    /// Why the data of volumes is not there; none: it is, at once.
+    /// If set, volume data is unavailable for this reason. Otherwise it is ready immediately.
     pub(crate) no_data: Option<String>,
 }
 
 impl Host {
     pub(crate) fn new(spec: &Value) -> Self {
-        Self::on_seat(0, spec)
+        Self::with_index(0, spec)
     }
 
-    pub(crate) fn on_seat(seat: usize, spec: &Value) -> Self {
+    pub(crate) fn with_index(index: usize, spec: &Value) -> Self {
         let mut disk: BTreeMap<Key, Record> =
             records(1, 1).into_iter().map(|record| (record.key, record)).collect();
-        let service =
-            disk.get_mut(&Key { kind: Kind::Service, id: SERVICE.0 }).expect("it is on the disk");
+        let service = disk
+            .get_mut(&Key { kind: Kind::Service, id: SERVICE.0 })
+            .expect("the service is stored");
         let body = json!({
             "v": 1, "created_ms": 1, "created_counter": 0, "spec": spec,
             "job": { "iteration": 0, "executed_ms": 1 },
         });
-        service.body = Some(serde_json::to_vec(&body).expect("it is JSON"));
-        Self::boot(seat, disk, BTreeMap::new(), 0, 1)
+        service.body = Some(serde_json::to_vec(&body).expect("the body is serializable"));
+        Self::boot(index, disk, BTreeMap::new(), 0, 1)
     }
 
     pub(crate) fn boot(
-        seat: usize,
+        index: usize,
         disk: BTreeMap<Key, Record>,
-        engine: BTreeMap<String, Found>,
+        engine: BTreeMap<String, ObservedContainer>,
         at: u64,
-        life: u64,
+        incarnation: u64,
     ) -> Self {
         let (node, effects) =
-            core(seat, life, disk.values().cloned().collect(), &Settings::lan(), at);
+            core(index, incarnation, disk.values().cloned().collect(), &Settings::lan(), at);
         let (starts, replies) = (Vec::new(), Vec::new());
         let mut host = Self {
             node,
-            life,
+            incarnation,
             at,
             disk,
             engine,
@@ -73,70 +74,72 @@ impl Host {
             slow_engine: None,
             no_data: None,
         };
-        host.carry_out(effects);
-        host.pass(30_000);
+        host.run_effects(effects);
+        host.advance(30_000);
         host
     }
 
-    /// Its process ends and another one takes over what lies there.
-    pub(crate) fn again(self) -> Self {
-        Self::boot(0, self.disk, self.engine, self.at + 1_000, self.life + 1)
+    /// Restarts the daemon, keeping the disk and the containers.
+    pub(crate) fn restart(self) -> Self {
+        Self::boot(0, self.disk, self.engine, self.at + 1_000, self.incarnation + 1)
     }
 
-    pub(crate) fn put(&mut self, input: Input) {
+    pub(crate) fn feed(&mut self, input: Input) {
         let effects = self.node.handle(now(self.at), input);
-        self.carry_out(effects);
+        self.run_effects(effects);
     }
 
-    pub(crate) fn pass(&mut self, ms: u64) {
+    pub(crate) fn advance(&mut self, ms: u64) {
         for _ in 0..ms / 50 {
             self.at += 50;
-            self.put(Input::Tick);
+            self.feed(Input::Tick);
         }
     }
 
-    fn carry_out(&mut self, effects: Vec<Effect>) {
+    fn run_effects(&mut self, effects: Vec<Effect>) {
         for effect in effects {
             match effect {
                 Effect::Persist { id, records } => {
                     self.disk.extend(records.into_iter().map(|record| (record.key, record)));
                     match &mut self.slow_disk {
-                        Some(told) => told.push(id),
-                        None => self.put(Input::Persisted { id, result: Ok(()) }),
+                        Some(queued) => queued.push(id),
+                        None => self.feed(Input::Persisted { id, result: Ok(()) }),
                     }
                 }
                 Effect::Reply { result: Err(error), .. } => self.replies.push(error.message),
                 Effect::Reply { result: Ok(Reply::Done { .. }), .. } => {
                     self.replies.push("done".to_owned());
                 }
-                Effect::Volumes(duties) => {
-                    for (volume, duty) in duties.iter() {
-                        let Part::Begins(begins) = &duty.part else { continue };
-                        let (volume, epoch) = (volume.clone(), begins.epoch);
+                Effect::Volumes(assignments) => {
+                    for (volume, assignment) in assignments.iter() {
+                        let VolumeRole::Promoting(promotion) = &assignment.role else { continue };
+                        let (volume, epoch) = (volume.clone(), promotion.epoch);
                         let command = Command::Volume(match self.no_data.clone() {
-                            Some(why) => News::Waits { volume, epoch, why },
-                            None => News::Ready {
-                                volumes: duty.names(),
+                            Some(why) => VolumeReport::Waiting { volume, epoch, why },
+                            None => VolumeReport::Ready {
+                                volumes: assignment.names(),
                                 epoch,
-                                task: begins.task,
-                                after: duty.epoch,
+                                task: promotion.task,
+                                after: assignment.epoch,
                                 origin: node::io::volumes::Origin::default(),
                             },
                         });
-                        self.put(Input::Command { id: CommandId(9), command });
+                        self.feed(Input::Command { id: CommandId(9), command });
                     }
                 }
                 Effect::Runtime {
                     id,
                     action: action @ (RuntimeAction::Start(_) | RuntimeAction::Stop { .. }),
                 } if self.slow_engine.is_some() => {
-                    self.slow_engine.iter_mut().for_each(|told| told.push((id, action.clone())));
+                    self.slow_engine
+                        .iter_mut()
+                        .for_each(|queued| queued.push((id, action.clone())));
                 }
                 Effect::Runtime { id, action } => {
                     let result = match action {
-                        RuntimeAction::Start(order) => {
-                            self.starts.push(order.slot);
-                            let found = found(&order);
+                        RuntimeAction::Start(request) => {
+                            self.starts.push(request.slot);
+                            let found = started_container(&request);
                             self.engine.insert(found.container.clone(), found.clone());
                             ActionResult::Started(Box::new(found))
                         }
@@ -154,7 +157,7 @@ impl Host {
                         RuntimeAction::Prepare { .. } => ActionResult::Prepared,
                         RuntimeAction::Refresh { .. } => ActionResult::Refreshed,
                     };
-                    self.put(Input::Done { id, result });
+                    self.feed(Input::Done { id, result });
                 }
                 _ => {}
             }
@@ -162,24 +165,24 @@ impl Host {
     }
 
     pub(crate) fn running(&self) -> BTreeSet<Slot> {
-        let runs = |f: &&Found| matches!(f.state, ContainerState::Running { .. });
+        let runs = |f: &&ObservedContainer| matches!(f.state, ContainerState::Running { .. });
         self.engine.values().filter(runs).map(|found| found.slot).collect()
     }
 
-    /// The task in a slot ends.
-    pub(crate) fn ends(&mut self, slot: u32, code: i32) {
-        let runs = |f: &&mut Found| {
+    /// Makes the task in a slot exit with `code`.
+    pub(crate) fn exit_task(&mut self, slot: u32, code: i32) {
+        let runs = |f: &&mut ObservedContainer| {
             f.slot == Slot::Index(slot) && matches!(f.state, ContainerState::Running { .. })
         };
-        let found = self.engine.values_mut().find(runs).expect("it runs");
+        let found = self.engine.values_mut().find(runs).expect("the slot has a running task");
         found.state = ContainerState::Exited { code, out_of_memory: false };
         let event = RuntimeEvent::Container(Box::new(found.clone()));
-        self.put(Input::Runtime(event));
-        self.pass(2_000);
+        self.feed(Input::Runtime(event));
+        self.advance(2_000);
     }
 
     pub(crate) fn view(&self) -> ServiceInfo {
-        self.node.service(SERVICE).expect("it is known")
+        self.node.service(SERVICE).expect("the service exists")
     }
 
     pub(crate) fn update(&mut self, change: impl FnOnce(&mut Value)) {
@@ -192,7 +195,7 @@ impl Host {
             spec,
             auth: AuthChange::Keep,
         };
-        self.put(Input::Command { id: CommandId(1), command });
-        self.pass(2_000);
+        self.feed(Input::Command { id: CommandId(1), command });
+        self.advance(2_000);
     }
 }

@@ -1,12 +1,13 @@
-//! Real cores told by hand what happens, one file for each subject; [`bench`] is the table that they lie on.
+//! Tests that feed inputs directly to real cores, one file per subject. [`harness`] provides the shared fixtures.
 
 mod autoscaling;
-mod bench;
+mod capacity;
 mod certificate_core;
-mod claim_settling;
+mod claim_convergence;
 mod confirmed;
 mod conflict_copies;
 mod finished_work;
+mod harness;
 mod host;
 mod job_core;
 mod older_members;
@@ -14,6 +15,5 @@ mod outages;
 mod pauses;
 mod ranges;
 mod removal;
-mod room;
 mod volume_core;
 mod volume_groups;

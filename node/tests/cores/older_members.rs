@@ -1,16 +1,16 @@
-//! What members of an older version would misunderstand is refused while there are any, and they are named.
+//! Features that older members would misinterpret are rejected while such members exist, and the error names them.
 
-use crate::bench::{addr, core, fact, id, now, profile, records};
+use crate::harness::{addr, core, fact, id, now, profile, records};
 use membership::fact::FactKey;
 use membership::member::Profile;
 use membership::message::Message;
 use node::io::CommandId;
 use node::io::command::Command;
-use node::spec::files::{AssetKind, Content};
+use node::spec::files::{AssetKind, RedactedBytes};
 use node::{Effect, Input, Settings};
 use serde_json::json;
 
-/// What a node answers at once whose peer speaks this version of the protocol: nothing if it carries the command out.
+/// Runs a command on a node whose peer has this protocol version. Returns the error, or `None` if it is accepted.
 fn refusal(protocol_version: u16, command: Command) -> Option<String> {
     let (mut node, _) = core(0, 1, records(2, 0), &Settings::lan(), 0);
     let peer = Profile { protocol_version, ..profile(1) };
@@ -27,15 +27,15 @@ fn refusal(protocol_version: u16, command: Command) -> Option<String> {
 #[test]
 fn shared_volumes_and_new_tokens_wait_for_the_last_upgrade() {
     let volume = || Command::CreateVolume { spec: json!({ "Name": "data" }) };
-    let token = || Command::ChangeToken { secret: Content::new(vec![1]) };
-    let follows = || {
+    let token = || Command::ChangeToken { secret: RedactedBytes::new(vec![1]) };
+    let replicated = || {
         let options = json!({ "Labels": { "shoal.copies": "1" } });
         let mount =
             json!({ "Type": "volume", "Source": "a", "Target": "/a", "VolumeOptions": options });
         let task = json!({ "ContainerSpec": { "Image": "x", "Mounts": [mount] } });
         Command::CreateService { spec: json!({ "Name": "db", "TaskTemplate": task }), auth: None }
     };
-    for command in [volume, token, follows] as [fn() -> Command; 3] {
+    for command in [volume, token, replicated] as [fn() -> Command; 3] {
         let why = refusal(6, command()).unwrap_or_default();
         assert!(why.contains("upgrade host-1. Nothing was"), "{why}");
         assert_eq!(refusal(7, command()), None);
@@ -53,12 +53,12 @@ fn sctp_tiny_subnets_and_secret_drivers_wait_for_the_last_upgrade() {
     let tiny = || Command::CreateNetwork {
         spec: json!({ "Name": "few", "IPAM": { "Config": [{ "Subnet": "10.77.0.0/27" }] } }),
     };
-    let driven = || Command::CreateAsset {
+    let with_driver = || Command::CreateAsset {
         kind: AssetKind::Secret,
         spec: json!({ "Name": "key", "Driver": { "Name": "vault" } }),
-        content: Content::default(),
+        content: RedactedBytes::default(),
     };
-    for command in [sctp, tiny, driven] as [fn() -> Command; 3] {
+    for command in [sctp, tiny, with_driver] as [fn() -> Command; 3] {
         let why = refusal(7, command()).unwrap_or_default();
         assert!(why.contains("upgrade host-1. Nothing was"), "{why}");
         assert_eq!(refusal(8, command()), None);

@@ -1,9 +1,9 @@
-//! What one core reports to `shoal status`: outages of services, and warnings that last as long as a spec has their cause.
+//! A core's reports for `shoal status`: service outages, and spec warnings that persist until their cause is fixed.
 
 use node::query::outages::OutageKind;
 use serde_json::{Value, json};
 
-use crate::bench::now;
+use crate::harness::now;
 use crate::host::Host;
 
 fn web(replicas: u32, restart: Value) -> Value {
@@ -22,28 +22,28 @@ fn reports(host: &Host, kind: OutageKind, words: &[&str]) {
 }
 
 #[test]
-fn a_service_that_gave_up_is_an_outage_and_finished_work_is_none() {
+fn exhausted_restarts_are_an_outage_but_completion_is_not() {
     let mut host = Host::new(&web(1, json!({ "Condition": "on-failure", "MaxAttempts": 1 })));
     assert_eq!(outages(&host), []);
-    host.ends(1, 3);
-    host.ends(1, 3);
-    host.pass(900_000);
+    host.exit_task(1, 3);
+    host.exit_task(1, 3);
+    host.advance(900_000);
     reports(&host, OutageKind::ServiceDown, &["0 of 1", "not be restarted", "exit (3)"]);
     let mut host = Host::new(&web(1, json!({ "Condition": "on-failure" })));
-    host.ends(1, 0);
+    host.exit_task(1, 0);
     assert_eq!(outages(&host), []);
 }
 
 #[test]
 fn a_crash_loop_is_reported_between_crashes_and_for_ten_minutes() {
     let mut host = Host::new(&web(1, Value::Null));
-    host.ends(1, 1);
-    host.pass(45_000);
+    host.exit_task(1, 1);
+    host.advance(45_000);
     assert_eq!(outages(&host), []);
-    host.ends(1, 1);
-    host.pass(45_000);
+    host.exit_task(1, 1);
+    host.advance(45_000);
     reports(&host, OutageKind::ServiceDegraded, &["1 of 1", "crash loop", "exit (1)"]);
-    host.pass(600_000);
+    host.advance(600_000);
     assert_eq!(outages(&host), []);
 }
 

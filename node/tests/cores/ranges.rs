@@ -1,17 +1,17 @@
-//! The ranges that shoal chooses for networks hide no name server.
+//! Automatically chosen subnets do not shadow a name server.
 
 use std::net::Ipv4Addr;
 
 use membership::record::Kind;
 use node::io::CommandId;
 use node::io::command::Command;
-use node::io::network::picture::Subnet;
+use node::io::network::config::Subnet;
 use node::{Effect, Input, Settings};
 use serde_json::{Value, json};
 
-use crate::bench::{core, now, records};
+use crate::harness::{core, now, records};
 
-/// The range in the network record that a command writes on a host with these name servers.
+/// Returns the subnet in the network record that a command writes on a host with these name servers.
 fn range_after(command: Command, name_servers: Vec<Ipv4Addr>) -> Option<Subnet> {
     let (mut node, _) = core(0, 1, records(1, 0), &Settings { name_servers, ..Settings::lan() }, 0);
     let effects = node.handle(now(1), Input::Command { id: CommandId(1), command });
@@ -37,14 +37,14 @@ fn the_ingress_network_moves_away_from_a_name_server_at_its_first_use() {
     };
     assert_eq!(range_after(publish(), vec![Ipv4Addr::new(192, 168, 1, 1)]), None);
     let server = Ipv4Addr::new(10, 255, 3, 53);
-    let moved = range_after(publish(), vec![server]).expect("it moves");
+    let moved = range_after(publish(), vec![server]).expect("the ingress network moves");
     assert!(!moved.contains(server), "{moved}");
 }
 
 #[test]
 fn a_new_network_avoids_name_servers() {
     let create = || Command::CreateNetwork { spec: json!({ "Name": "back" }) };
-    let usual = range_after(create(), Vec::new()).expect("it has a range");
-    let other = range_after(create(), vec![usual.first]).expect("it has a range");
+    let usual = range_after(create(), Vec::new()).expect("the network has a subnet");
+    let other = range_after(create(), vec![usual.first]).expect("the network has a subnet");
     assert_ne!(other, usual);
 }

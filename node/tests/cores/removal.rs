@@ -9,7 +9,7 @@ use membership::message::Message;
 use membership::record::{Key, Kind, Record};
 use node::{Admission, AdmissionBody, Input};
 
-use crate::bench::{addr, id, now, records};
+use crate::harness::{addr, id, now, records};
 use crate::host::Host;
 
 const REMOVED: usize = 2;
@@ -18,13 +18,13 @@ fn key() -> Key {
     Key { kind: Kind::Admission, id: id(REMOVED).0 }
 }
 
-/// The first of three members, with a service of so many replicas.
+/// Returns the first of three members, with a service of `replicas` replicas.
 fn first_member(replicas: u32) -> Host {
     let disk = records(3, replicas).into_iter().map(|record| (record.key, record)).collect();
     Host::boot(0, disk, BTreeMap::new(), 0, 1)
 }
 
-/// A record about the removed member, written at `at` over the one that the cluster began with.
+/// Returns an admission record for the removed member, written at `at` over its initial one.
 fn admission(state: Admission, writer: NodeId, at: u64) -> Record {
     let first =
         records(3, 0).into_iter().find(|record| record.key == key()).expect("it is a member");
@@ -47,11 +47,11 @@ fn admission(state: Admission, writer: NodeId, at: u64) -> Record {
 
 fn receive(host: &mut Host, from: usize, record: Record) {
     let message = Message::Records { records: vec![record], confirm: false };
-    host.put(Input::Message { from: id(from), message });
+    host.feed(Input::Message { from: id(from), message });
 }
 
-fn is_listed(host: &Host, seat: usize) -> bool {
-    host.node.members().iter().any(|member| member.id == id(seat))
+fn is_listed(host: &Host, index: usize) -> bool {
+    host.node.members().iter().any(|member| member.id == id(index))
 }
 
 fn stored_state(host: &Host) -> Option<Admission> {
@@ -69,9 +69,9 @@ fn a_removal_wins_over_a_later_admission_in_either_order() {
             order.iter().for_each(|index| receive(&mut host, 1, both[*index].clone()));
             assert!(!is_listed(&host, REMOVED), "{later:?} {order:?}");
             assert_eq!(host.node.conflicts(), []);
-            // The process ends before it has written the removal again.
+            // The process exits before it has rewritten the removal.
             assert_eq!(stored_state(&host), Some(later));
-            let host = host.again();
+            let host = host.restart();
             assert!(!is_listed(&host, REMOVED), "{later:?} {order:?}");
             assert_eq!(
                 stored_state(&host),
@@ -94,11 +94,11 @@ fn records_from_a_removed_member_are_ignored() {
 #[test]
 fn a_member_that_is_not_alive_cannot_declare_this_node_removed() {
     let mut host = first_member(3);
-    host.pass(60_000);
+    host.advance(60_000);
     let running = host.running();
     assert!(!running.is_empty());
-    host.put(Input::Removed { by: id(1) });
-    host.pass(10_000);
+    host.feed(Input::Removed { by: id(1) });
+    host.advance(10_000);
     assert_eq!(host.running(), running);
     assert!(host.node.members().iter().any(|it| it.is_me && it.state == MemberState::Alive));
 }

@@ -1,10 +1,10 @@
-//! Volumes whose data follows its replica, on one core by itself: what it starts and when, and to whom it lends a volume.
+//! Replicated volumes on a single core: when tasks may start, and which member is granted a lease.
 
 use std::collections::BTreeMap;
 
-use crate::bench::{SERVICE, core, found, id, now, records};
+use crate::harness::{SERVICE, core, id, now, records, started_container};
 use crate::host::Host;
-use membership::message::{Message, Wish};
+use membership::message::{Message, VolumeLeaseRequest};
 use membership::record::{Kind, Record};
 use node::io::runtime::{ActionResult, RuntimeAction};
 use node::slot::Slot;
@@ -25,113 +25,123 @@ fn spec(replicas: u32) -> Value {
     })
 }
 
-/// Seed 137618570: a start that was called off was carried out beside the next one, and both wrote the volume.
+/// Regression test for seed 137618570: a cancelled start ran concurrently with the next one, and both tasks wrote the
+/// volume.
 #[test]
-fn no_task_writes_a_volume_until_a_start_that_was_called_off_has_come_to_its_end() {
+fn next_writer_waits_for_a_cancelled_start_to_be_stopped() {
     let mut host = Host::new(&spec(0));
     let scale = |host: &mut Host, replicas: u32| {
         host.update(|spec| spec["Mode"]["Replicated"]["Replicas"] = json!(replicas));
-        host.pass(10_000);
+        host.advance(10_000);
     };
     host.slow_engine = Some(Vec::new());
-    let told = |host: &Host| host.slow_engine.clone().unwrap_or_default();
+    let queued = |host: &Host| host.slow_engine.clone().unwrap_or_default();
     scale(&mut host, 1);
-    let [(id, RuntimeAction::Start(order))] = &told(&host)[..] else { panic!("{:?}", told(&host)) };
+    let [(id, RuntimeAction::Start(request))] = &queued(&host)[..] else {
+        panic!("{:?}", queued(&host))
+    };
     scale(&mut host, 0);
     scale(&mut host, 1);
-    assert_eq!(told(&host).len(), 1, "the engine may carry out the first one still");
-    host.put(Input::Done { id: *id, result: ActionResult::Started(Box::new(found(order))) });
-    host.pass(5_000);
-    let [_, (id, RuntimeAction::Stop { .. })] = &told(&host)[..] else {
-        panic!("it runs, and is stopped first: {:?}", told(&host))
+    assert_eq!(queued(&host).len(), 1, "the engine may still execute the first start");
+    host.feed(Input::Done {
+        id: *id,
+        result: ActionResult::Started(Box::new(started_container(request))),
+    });
+    host.advance(5_000);
+    let [_, (id, RuntimeAction::Stop { .. })] = &queued(&host)[..] else {
+        panic!("the cancelled task must be stopped first: {:?}", queued(&host))
     };
-    host.put(Input::Done { id: *id, result: ActionResult::Stopped });
-    host.pass(5_000);
-    assert!(matches!(&told(&host)[2..], [(_, RuntimeAction::Start(_))]), "{:?}", told(&host));
+    host.feed(Input::Done { id: *id, result: ActionResult::Stopped });
+    host.advance(5_000);
+    assert!(matches!(&queued(&host)[2..], [(_, RuntimeAction::Start(_))]), "{:?}", queued(&host));
 }
 
 #[test]
-fn it_is_explained_what_data_a_replica_waits_for() {
+fn explanation_names_the_data_that_a_replica_waits_for() {
     let mut host = Host::new(&spec(0));
     host.no_data = Some("host-2 has the newest data of volume data".to_owned());
     host.update(|spec| spec["Mode"]["Replicated"]["Replicas"] = json!(1));
-    host.pass(10_000);
+    host.advance(10_000);
     assert!(host.running().is_empty());
-    let picture = host.node.snapshot();
-    let why = picture.explainer().why(SERVICE, Slot::Index(1)).unwrap();
+    let snapshot = host.node.snapshot();
+    let why = snapshot.explainer().explain_slot(SERVICE, Slot::Index(1)).unwrap();
     assert!(
         why.text.ends_with("is starting it: host-2 has the newest data of volume data"),
         "{why:?}"
     );
 }
 
-/// What is written down of who writes the volume.
+/// The relevant fields of a stored writer term.
 #[derive(Debug, Deserialize)]
-struct Written {
+struct StoredTerm {
     epoch: u64,
     #[serde(default)]
     lacks: BTreeMap<u64, IgnoredAny>,
 }
 
-fn written(host: &Host) -> (Record, Written) {
+fn stored_term(host: &Host) -> (Record, StoredTerm) {
     let record = host.disk.values().find(|record| record.key.kind == Kind::Volume);
-    let record = record.expect("it is written down").clone();
-    let body = record.body.as_deref().expect("it is not removed");
-    let body = serde_json::from_slice(body).expect("it is of this form");
+    let record = record.expect("the writer term is stored").clone();
+    let body = record.body.as_deref().expect("the record has a body");
+    let body = serde_json::from_slice(body).expect("the body is a writer term");
     (record, body)
 }
 
-/// Seed 1099511628110: another host had written the volume and stopped, and what it had was taken for a copy.
+/// Regression test for seed 1099511628110: another host had written the volume and stopped, and its data was mistaken
+/// for a standby copy.
 #[test]
-fn what_another_host_wrote_meanwhile_is_written_down_as_lacking() {
+fn concurrent_term_of_another_host_is_recorded_as_a_gap() {
     let mut host = Host::new(&spec(1));
-    let mut other = Host::on_seat(1, &spec(0));
-    other.pass(60_000);
+    let mut other = Host::with_index(1, &spec(0));
+    other.advance(60_000);
     other.update(|spec| spec["Mode"]["Replicated"]["Replicas"] = json!(1));
-    other.pass(10_000);
-    let (record, theirs) = written(&other);
-    host.pass(80_000);
+    other.advance(10_000);
+    let (record, theirs) = stored_term(&other);
+    host.advance(80_000);
     let message = Message::Records { records: vec![record], confirm: false };
-    host.put(Input::Message { from: id(1), message });
-    host.pass(10_000);
-    let (_, ours) = written(&host);
+    host.feed(Input::Message { from: id(1), message });
+    host.advance(10_000);
+    let (_, ours) = stored_term(&host);
     assert_ne!(ours.epoch, theirs.epoch);
     assert_eq!(ours.lacks.into_keys().collect::<Vec<_>>(), [theirs.epoch]);
 }
 
 #[test]
-fn a_volume_is_lent_to_one_member_at_a_time() {
+fn lease_is_granted_to_one_member_at_a_time() {
     let settings = Settings::lan();
     let (mut node, _) = core(0, 1, records(3, 1), &settings, 0);
     let term = settings.lease_term.0;
-    let ask = |node: &mut Node, at: u64, from: usize, has_it: bool| {
-        let wishes = vec![Wish { volume: 5, epoch: 1, has_it }];
+    let request_lease = |node: &mut Node, at: u64, from: usize, has_it: bool| {
+        let wishes = vec![VolumeLeaseRequest { volume: 5, epoch: 1, has_it }];
         let message = Message::Borrow { seq: at, wishes, back: Vec::new() };
         let effects = node.handle(now(at), Input::Message { from: id(from), message });
-        let lent = effects.into_iter().find_map(|effect| match effect {
+        let granted = effects.into_iter().find_map(|effect| match effect {
             Effect::Send { to, message: Message::Lent { seq, volumes } } => {
                 assert_eq!((to, seq), (id(from), at));
                 Some(!volumes.is_empty())
             }
             _ => None,
         });
-        lent.expect("it answers")
+        granted.expect("the node responds")
     };
-    assert!(!ask(&mut node, 100, 1, false), "the process before this one may have lent it");
-    assert!(ask(&mut node, 200, 1, true), "but not to another than who has it");
-    assert!(!ask(&mut node, term + 100, 2, false));
-    assert!(ask(&mut node, term + 200, 2, false), "its time is over");
-    assert!(!ask(&mut node, term + 300, 1, false));
-    assert!(ask(&mut node, term + 400, 2, true), "who has it gets it again");
-    assert!(!ask(&mut node, 2 * term + 300, 1, false), "and from then on for as long");
-    // Given back, it goes to the next at once.
+    assert!(
+        !request_lease(&mut node, 100, 1, false),
+        "the previous process may have granted a lease"
+    );
+    assert!(request_lease(&mut node, 200, 1, true), "the current holder can renew");
+    assert!(!request_lease(&mut node, term + 100, 2, false));
+    assert!(request_lease(&mut node, term + 200, 2, false), "the lease has expired");
+    assert!(!request_lease(&mut node, term + 300, 1, false));
+    assert!(request_lease(&mut node, term + 400, 2, true), "the holder can renew");
+    assert!(!request_lease(&mut node, 2 * term + 300, 1, false), "a renewal lasts a full term");
+    // A released lease can be granted to the next member immediately.
     let message = Message::Borrow { seq: 1, wishes: Vec::new(), back: vec![5] };
     let at = 2 * term + 350;
-    assert!(!ask(&mut node, at, 1, false));
+    assert!(!request_lease(&mut node, at, 1, false));
     node.handle(now(at), Input::Message { from: id(2), message });
-    let wishes = vec![Wish { volume: 5, epoch: 1, has_it: false }];
+    let wishes = vec![VolumeLeaseRequest { volume: 5, epoch: 1, has_it: false }];
     let message = Message::Borrow { seq: 2, wishes, back: Vec::new() };
     let effects = node.handle(now(at), Input::Message { from: id(1), message });
-    let lent = |effect: &Effect| matches!(effect, Effect::Send { message: Message::Lent { volumes, .. }, .. } if volumes == &[5]);
-    assert!(effects.iter().any(lent), "{effects:?}");
+    let granted = |effect: &Effect| matches!(effect, Effect::Send { message: Message::Lent { volumes, .. }, .. } if volumes == &[5]);
+    assert!(effects.iter().any(granted), "{effects:?}");
 }

@@ -8,7 +8,7 @@ use node::io::runtime::ContainerState;
 use node::{Effect, Input, Node, Settings};
 use serde_json::{Value, json};
 
-use crate::bench::{SERVICE, core, fact, now, profile, records};
+use crate::harness::{SERVICE, core, fact, now, profile, records};
 use crate::host::Host;
 
 fn volume(source: &str, copies: Option<&str>) -> Value {
@@ -22,8 +22,8 @@ fn service(name: &str, mounts: &[Value]) -> Value {
 
 /// A node whose disk stores everything at once. Its second member, if any, speaks `protocol`.
 fn node(protocol: Option<u16>) -> Node {
-    let seats = 1 + usize::from(protocol.is_some());
-    let (mut node, _) = core(0, 1, records(seats, 0), &Settings::lan(), 0);
+    let members = 1 + usize::from(protocol.is_some());
+    let (mut node, _) = core(0, 1, records(members, 0), &Settings::lan(), 0);
     if let Some(protocol_version) = protocol {
         let profile = membership::member::Profile { protocol_version, ..profile(1) };
         node.handle(now(1), Input::Fact(fact(1, membership::fact::FactKey::Profile, &profile)));
@@ -47,7 +47,7 @@ fn create(node: &mut Node, spec: Value) -> Result<String, CommandError> {
             }
         }
     }
-    panic!("the command got no answer")
+    panic!("the command got no reply")
 }
 
 #[test]
@@ -78,7 +78,10 @@ fn a_global_service_and_a_replicated_volume_are_refused_in_either_order() {
 fn a_group_is_refused_while_a_member_is_too_old() {
     let app = service("app", &[volume("a", Some("1")), volume("b", Some("1"))]);
     let refusal = create(&mut node(Some(8)), app).unwrap_err().message;
-    assert!(refusal.starts_with("a group of replicated volumes (a, b) is unknown"), "{refusal}");
+    assert!(
+        refusal.starts_with("a group of replicated volumes (a, b) is not supported"),
+        "{refusal}"
+    );
     assert!(refusal.contains("upgrade host-1"), "{refusal}");
 }
 
@@ -100,8 +103,8 @@ fn a_crash_of_the_owner_does_not_restart_its_companion() {
     let mut host = Host::new(&service("db", &[volume("a", Some("1"))]));
     let spec = service("cron", &[volume("a", None)]);
     let command = Command::CreateService { spec, auth: None };
-    host.put(Input::Command { id: CommandId(2), command });
-    host.pass(5_000);
+    host.feed(Input::Command { id: CommandId(2), command });
+    host.advance(5_000);
     let running = |host: &Host| -> Vec<(ServiceId, Wall)> {
         let found = host.engine.values();
         let running = found.filter(|it| matches!(it.state, ContainerState::Running { .. }));
@@ -114,8 +117,8 @@ fn a_crash_of_the_owner_does_not_restart_its_companion() {
     let owner = host.engine.values_mut().find(|it| it.service == SERVICE).unwrap();
     owner.state = ContainerState::Exited { code: 1, out_of_memory: false };
     let event = node::io::runtime::RuntimeEvent::Container(Box::new(owner.clone()));
-    host.put(Input::Runtime(event));
-    host.pass(20_000);
+    host.feed(Input::Runtime(event));
+    host.advance(20_000);
     let after = running(&host);
     assert!(after.len() == 2 && after[0] != before[0] && after[1] == before[1], "{after:?}");
 }
@@ -123,8 +126,8 @@ fn a_crash_of_the_owner_does_not_restart_its_companion() {
 #[test]
 fn a_plain_volume_beside_a_replicated_one_is_a_lasting_warning() {
     let mut host = Host::new(&service("db", &[volume("a", Some("1")), volume("config", None)]));
-    let warnings = host.node.standing_warnings();
+    let warnings = host.node.active_warnings();
     assert!(warnings.len() == 1 && warnings[0].contains("volume config is not"), "{warnings:?}");
     host.update(|spec| spec["Labels"] = json!({ "shoal.copies.config": "1" }));
-    assert_eq!(host.node.standing_warnings(), Vec::<String>::new());
+    assert_eq!(host.node.active_warnings(), Vec::<String>::new());
 }

@@ -1,11 +1,11 @@
-//! Properties of the whole, over generated clusters.
+//! Property tests of the whole crate over generated clusters.
 
 mod explaining;
-mod foreseeing;
 mod oracle;
 mod planning;
 mod rebalancing;
 mod rosters;
 mod sharing;
 mod stateful;
+mod what_if;
 pub(crate) mod worlds;

@@ -1,5 +1,5 @@
-//! What a plan promises: the same for everybody, even, within bounds, undisturbed by the claims that
-//! follow it, and moving nothing but what was lost.
+//! Plans are deterministic, even and within limits, are unaffected by claims that follow them, and move only lost
+//! slots.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +12,7 @@ use super::oracle::naive_plan;
 use super::worlds::{GIB, World, equal_hosts, host, request, worlds};
 use crate::*;
 
-/// Replicas on each host, given who holds what.
+/// Counts the replicas on each host.
 fn counts<'a>(
     hosts: impl IntoIterator<Item = &'a Host>,
     held: &BTreeMap<u32, Holder>,
@@ -28,8 +28,8 @@ fn gap(counts: &BTreeMap<NodeId, u32>) -> u32 {
     counts.values().max().unwrap() - counts.values().min().unwrap()
 }
 
-/// Carries a plan out.
-fn settle(held: &mut BTreeMap<u32, Holder>, plan: &Plan) {
+/// Applies a plan.
+fn apply(held: &mut BTreeMap<u32, Holder>, plan: &Plan) {
     for (slot, candidates) in &plan.choices {
         held.insert(*slot, Holder { node: candidates[0], settled: true });
     }
@@ -40,7 +40,7 @@ fn place_all(hosts: &[Host], request: &Request, replicas: u32) -> BTreeMap<u32, 
     let slots: Vec<u32> = (0..replicas).collect();
     let mut held = BTreeMap::new();
     let plan = plan(&cluster, request, &held, &slots);
-    settle(&mut held, &plan);
+    apply(&mut held, &plan);
     held
 }
 
@@ -48,7 +48,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(600))]
 
     #[test]
-    fn the_plan_is_the_naive_plan(world in worlds()) {
+    fn plan_matches_the_naive_planner(world in worlds()) {
         let cluster = world.cluster();
         let naive = naive_plan(&cluster, &world.request, &world.held, &world.orphans);
         let plan = world.plan();
@@ -61,11 +61,11 @@ proptest! {
     #[test]
     fn every_orphan_gets_candidates_or_a_reason(world in worlds()) {
         let plan = world.plan();
-        let asked: BTreeSet<u32> = world.orphans.iter().copied().collect();
+        let requested: BTreeSet<u32> = world.orphans.iter().copied().collect();
         let placed: BTreeSet<u32> = plan.choices.keys().copied().collect();
         let pending: BTreeSet<u32> = plan.pending.keys().copied().collect();
         prop_assert!(placed.is_disjoint(&pending));
-        prop_assert_eq!(&placed | &pending, asked);
+        prop_assert_eq!(&placed | &pending, requested);
         for candidates in plan.choices.values() {
             prop_assert!(!candidates.is_empty() && candidates.len() < 2 * CHOICES);
             let distinct: BTreeSet<_> = candidates.iter().collect();
@@ -93,7 +93,7 @@ proptest! {
 
     #[test]
     fn hard_bounds_hold(world in worlds()) {
-        // Starting replicas may be anywhere; what the plan adds must fit beside what is settled.
+        // Starting replicas may be placed anywhere, so check the plan against ready replicas only.
         let mut world = world;
         world.held.retain(|_, held| held.settled);
         let plan = world.plan();
@@ -115,7 +115,7 @@ proptest! {
         }
     }
 
-    /// The others' claims trickle in, in any order: nobody else's choice changes.
+    /// Planned claims may arrive in any order without changing the other choices.
     #[test]
     fn claims_that_follow_the_plan_do_not_change_the_rest(
         world in worlds(),
@@ -150,7 +150,7 @@ proptest! {
         prop_assert_eq!(held.len(), replicas as usize);
         prop_assert!(gap(&counts(&hosts, &held)) <= 1);
         for (a, b) in failures {
-            // Up to two at once; the last host stays.
+            // Fail up to two hosts at once, but never the last one.
             for at in [a, b] {
                 if hosts.len() > 1 {
                     hosts.remove(at % hosts.len());
@@ -162,7 +162,7 @@ proptest! {
         }
         let slots: Vec<u32> = (replicas..replicas + more).collect();
         let plan = plan_on(&hosts, &request, &held, &slots);
-        settle(&mut held, &plan);
+        apply(&mut held, &plan);
         prop_assert_eq!(held.len(), (replicas + more) as usize);
         prop_assert!(gap(&counts(&hosts, &held)) <= 1);
     }
@@ -218,7 +218,7 @@ fn plan_on(hosts: &[Host], request: &Request, held: &BTreeMap<u32, Holder>, slot
     plan(&cluster, request, held, slots)
 }
 
-/// After a failure: what was lost is planned and moves; all else stays where it was.
+/// Replans the slots lost in a failure, and asserts that no others move.
 fn recover(
     hosts: &[Host],
     request: &Request,
@@ -229,13 +229,13 @@ fn recover(
         before.into_iter().partition(|(_, held)| alive.contains(&held.node));
     let orphans: Vec<u32> = lost.keys().copied().collect();
     let plan = plan_on(hosts, request, &held, &orphans);
-    prop_assert!(plan.choices.keys().eq(&orphans), "exactly what was lost is planned");
-    settle(&mut held, &plan);
+    prop_assert!(plan.choices.keys().eq(&orphans), "exactly the lost slots are planned");
+    apply(&mut held, &plan);
     Ok(held)
 }
 
 #[test]
-fn a_heavier_host_gets_more_but_not_before_everybody_has_one() {
+fn heavier_host_gets_more_once_every_host_has_one() {
     let hosts = vec![host(0, "", 32, 64), host(1, "", 4, 8), host(2, "", 4, 8)];
     for service in 0..50 {
         let request = request(service);
@@ -259,7 +259,7 @@ fn services_of_one_replica_spread_over_hosts_by_load() {
         cluster.add_load(node, &request);
         *tasks.get_mut(&node).unwrap() += 1;
     }
-    assert!(gap(&tasks) <= 6, "50 each, give or take: {tasks:?}");
+    assert!(gap(&tasks) <= 6, "about 50 each: {tasks:?}");
 }
 
 #[test]
@@ -276,7 +276,7 @@ fn a_preference_gives_each_value_the_same_number() {
 }
 
 #[test]
-fn a_soft_limit_gives_way_and_a_hard_one_does_not() {
+fn soft_limit_can_be_exceeded_but_hard_limit_cannot() {
     let hosts = equal_hosts(3);
     let mut request = request(9);
     request.max_per_node = Some(MaxPerNode::Soft(1));
@@ -287,12 +287,12 @@ fn a_soft_limit_gives_way_and_a_hard_one_does_not() {
     assert_eq!(plan.choices.len(), 3);
     assert_eq!(
         plan.pending[&4].to_string(),
-        "no suitable node (max replicas per node limit exceed): 3 nodes hold 1 already"
+        "no suitable node (max replicas per node limit exceed): 3 nodes already run the maximum of 1"
     );
 }
 
 #[test]
-fn a_service_of_as_many_replicas_as_hosts_stands_on_all_of_them() {
+fn service_with_as_many_replicas_as_hosts_uses_all_hosts() {
     let hosts = equal_hosts(3);
     let mut cluster = Cluster::new(hosts.clone());
     for _ in 0..30 {
@@ -302,12 +302,12 @@ fn a_service_of_as_many_replicas_as_hosts_stands_on_all_of_them() {
     let spread = |replicas: u32| {
         let slots: Vec<u32> = (0..replicas).collect();
         let mut held = BTreeMap::new();
-        settle(&mut held, &plan(&cluster, &service, &BTreeMap::new(), &slots));
+        apply(&mut held, &plan(&cluster, &service, &BTreeMap::new(), &slots));
         counts(&hosts, &held)
     };
-    assert!(spread(3).values().all(|count| *count == 1), "however loaded one of them is");
+    assert!(spread(3).values().all(|count| *count == 1), "one per host, regardless of load");
     let six = spread(6);
-    assert_eq!(six[&hosts[0].id], 1, "beyond the first, load counts: {six:?}");
+    assert_eq!(six[&hosts[0].id], 1, "load matters after the first replica: {six:?}");
 }
 
 #[test]
@@ -325,5 +325,5 @@ fn large_services_do_not_fill_up_the_smallest_hosts() {
         }
     }
     let small = cluster.load(hosts[10].id).unwrap();
-    assert!(small.tasks <= 3, "about one in 640 of 800 tasks is its share: {small:?}");
+    assert!(small.tasks <= 3, "its share is about 1/640 of 800 tasks: {small:?}");
 }

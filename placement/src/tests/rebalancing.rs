@@ -1,4 +1,4 @@
-//! Pulls come to an end, leave the service even, and never go to and fro.
+//! Rebalancing terminates, leaves the service even, and never oscillates.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,12 +10,12 @@ use super::worlds::{GIB, equal_hosts, host, request, worlds};
 use crate::*;
 
 /// Services with their holders, over one set of hosts.
-struct Running {
+struct Deployment {
     hosts: Vec<Host>,
     services: Vec<(Request, BTreeMap<u32, Holder>)>,
 }
 
-impl Running {
+impl Deployment {
     fn cluster(&self) -> Cluster {
         let mut cluster = Cluster::new(self.hosts.clone());
         for (request, held) in &self.services {
@@ -26,9 +26,9 @@ impl Running {
         cluster
     }
 
-    /// Every host pulls what it may, one move at a time, until nobody wants anything. Gives the moves
-    /// as (service, slot, from, to), or `None` if there is no end in sight.
-    fn settle(&mut self, most: usize) -> Option<Vec<(usize, u32, NodeId, NodeId)>> {
+    /// Applies pulls one at a time until none is left. Returns the moves as (service, slot, from, to), or `None` if
+    /// there are more than `max_moves`.
+    fn rebalance(&mut self, max_moves: usize) -> Option<Vec<(usize, u32, NodeId, NodeId)>> {
         let mut moves = Vec::new();
         loop {
             let cluster = self.cluster();
@@ -41,7 +41,7 @@ impl Running {
                         held.insert(pull.slot, Holder { node: host.id, settled: true });
                         moves.push((number, pull.slot, pull.from, host.id));
                         quiet = false;
-                        // Loads have changed: look again.
+                        // Loads have changed, so start over.
                         break 'round;
                     }
                 }
@@ -49,7 +49,7 @@ impl Running {
             if quiet {
                 return Some(moves);
             }
-            if moves.len() > most {
+            if moves.len() > max_moves {
                 return None;
             }
         }
@@ -87,13 +87,13 @@ proptest! {
         let zone = |number: u32| ["a", "b", "c"][(number % zones) as usize];
         let hosts: Vec<Host> = (0..hosts).map(|n| host(n, zone(n), 4, 8)).collect();
         let services = vec![(request(service), held(&hosts, &on))];
-        let mut running = Running { hosts, services };
-        let before = running.counts(0);
+        let mut deployment = Deployment { hosts, services };
+        let before = deployment.counts(0);
         let average = on.len() as u32 / before.len() as u32;
         let surplus: u32 = before.values().map(|count| count.saturating_sub(average)).sum();
-        let moves = running.settle(200);
-        prop_assert!(moves.is_some(), "it does not end");
-        let after = running.counts(0);
+        let moves = deployment.rebalance(200);
+        prop_assert!(moves.is_some(), "rebalancing does not terminate");
+        let after = deployment.counts(0);
         prop_assert!(gap(&after) <= 1, "{:?}", after);
         let moves = moves.unwrap();
         prop_assert!(moves.len() <= surplus as usize + before.len(), "{} moves", moves.len());
@@ -104,7 +104,7 @@ proptest! {
     }
 
     #[test]
-    fn many_services_come_to_rest(
+    fn rebalancing_many_services_terminates(
         hosts in 2..8u32,
         services in proptest::collection::vec(
             (proptest::collection::vec(0..8usize, 0..12), 0..3u64, any::<u64>()), 1..12),
@@ -116,12 +116,12 @@ proptest! {
             request.resources = Resources { cpu_milli: cpu * 250, memory_bytes: 0 };
             (request, held(&hosts, &on))
         });
-        let mut running = Running { services: services.collect(), hosts };
-        prop_assert!(running.settle(2000).is_some(), "it does not end");
+        let mut deployment = Deployment { services: services.collect(), hosts };
+        prop_assert!(deployment.rebalance(2000).is_some(), "rebalancing does not terminate");
     }
 
     #[test]
-    fn whatever_the_world_pulls_respect_it_and_end(world in worlds()) {
+    fn pulls_are_admissible_and_terminate_in_any_cluster(world in worlds()) {
         let mut world = world;
         for held in world.held.values_mut() {
             held.settled = true;
@@ -139,21 +139,21 @@ proptest! {
             prop_assert_eq!(&from.accepts, &Accepts::Yes);
             world.held.insert(pull.slot, Holder { node: me, settled: true });
             moves += 1;
-            prop_assert!(moves < 300, "it does not end");
+            prop_assert!(moves < 300, "rebalancing does not terminate");
         }
     }
 
-    /// A plan on an empty cluster leaves nothing to rebalance for its own service.
+    /// A service planned on an empty cluster needs no rebalancing.
     #[test]
-    fn what_was_just_planned_is_not_pulled(hosts in 1..10u32, replicas in 0..50u32, service: u128) {
+    fn fresh_plan_needs_no_rebalancing(hosts in 1..10u32, replicas in 0..50u32, service: u128) {
         let hosts = equal_hosts(hosts);
         let request = request(service);
         let slots: Vec<u32> = (0..replicas).collect();
         let plan = plan(&Cluster::new(hosts.clone()), &request, &BTreeMap::new(), &slots);
         let holder = |(slot, c): (&u32, &Vec<NodeId>)| (*slot, Holder { node: c[0], settled: true });
         let held = plan.choices.iter().map(holder).collect();
-        let mut running = Running { hosts, services: vec![(request, held)] };
-        prop_assert_eq!(running.settle(100), Some(vec![]));
+        let mut deployment = Deployment { hosts, services: vec![(request, held)] };
+        prop_assert_eq!(deployment.rebalance(100), Some(vec![]));
     }
 }
 
@@ -163,16 +163,16 @@ fn a_host_that_returns_pulls_its_share_of_many_small_services() {
     // 60 services of one replica each, all on the first three hosts.
     let services =
         (0..60).map(|service| (request(service), held(&hosts[..3], &[service as usize])));
-    let mut running = Running { services: services.collect(), hosts };
-    let moves = running.settle(100).unwrap();
-    let empty = running.hosts[3].id;
+    let mut deployment = Deployment { services: services.collect(), hosts };
+    let moves = deployment.rebalance(100).unwrap();
+    let empty = deployment.hosts[3].id;
     assert!(moves.iter().all(|(_, _, _, to)| *to == empty));
-    // The average is 15; it stops where two more would leave it above nine tenths of that.
+    // The average is 15. The host stops pulling when two more would put it above 90% of that.
     assert!((11..=14).contains(&moves.len()), "{} moves", moves.len());
 }
 
 #[test]
-fn moves_under_way_are_counted() {
+fn moves_in_progress_are_counted() {
     let hosts = equal_hosts(2);
     let request = request(3);
     let mut held = held(&hosts, &[0, 0, 0, 0]);
@@ -182,7 +182,7 @@ fn moves_under_way_are_counted() {
     }
     let mut pulled = 0;
     while let Some(pull) = pull(&cluster, &request, &held, hosts[1].id) {
-        // Claimed, not ready: the old holder still runs it.
+        // Claimed but not ready, so the old holder still runs it.
         held.insert(pull.slot, Holder { node: hosts[1].id, settled: false });
         cluster.add_load(hosts[1].id, &request);
         pulled += 1;
@@ -212,16 +212,16 @@ fn a_full_or_closed_host_pulls_nothing() {
     let mut hosts = equal_hosts(2);
     let mut request = request(3);
     request.resources.memory_bytes = 9 * GIB;
-    let crowd = held(&hosts, &[0, 0, 0, 0]);
-    assert_eq!(pull(&Cluster::new(hosts.clone()), &request, &crowd, hosts[1].id), None);
+    let all_on_one = held(&hosts, &[0, 0, 0, 0]);
+    assert_eq!(pull(&Cluster::new(hosts.clone()), &request, &all_on_one, hosts[1].id), None);
     request.resources.memory_bytes = 0;
-    assert!(pull(&Cluster::new(hosts.clone()), &request, &crowd, hosts[1].id).is_some());
+    assert!(pull(&Cluster::new(hosts.clone()), &request, &all_on_one, hosts[1].id).is_some());
     hosts[1].accepts = Accepts::No(Closed::Paused);
-    assert_eq!(pull(&Cluster::new(hosts.clone()), &request, &crowd, hosts[1].id), None);
+    assert_eq!(pull(&Cluster::new(hosts.clone()), &request, &all_on_one, hosts[1].id), None);
 }
 
 #[test]
-fn a_slot_leaves_a_draining_host_and_one_that_no_longer_suits() {
+fn slot_leaves_draining_and_unsuitable_hosts() {
     let mut hosts = equal_hosts(4);
     hosts[0].accepts = Accepts::No(Closed::Draining);
     hosts[1].accepts = Accepts::No(Closed::Paused);
@@ -238,5 +238,9 @@ fn a_slot_leaves_a_draining_host_and_one_that_no_longer_suits() {
     assert_eq!(misplaced(&request, 3), None, "an orphan, not misplaced");
     request.constraints = vec![Constraint::parse("node.labels.disk == ssd").unwrap()];
     let constraint = "node.labels.disk==ssd".to_owned();
-    assert_eq!(misplaced(&request, 0), Some(Refusal::Constraint { constraint }), "drained as well");
+    assert_eq!(
+        misplaced(&request, 0),
+        Some(Refusal::Constraint { constraint }),
+        "the host is also draining"
+    );
 }

@@ -1,4 +1,4 @@
-//! A roster that was kept up to date is the one made from scratch, and plans from it are the plans.
+//! An incrementally maintained roster equals one built from scratch, and gives the same plans.
 
 use std::collections::BTreeMap;
 
@@ -7,8 +7,8 @@ use proptest::prelude::*;
 use super::worlds::{World, worlds};
 use crate::*;
 
-/// Slots change hands, one after the other.
-fn kept(world: &World, changes: &[(u32, usize, bool)]) -> (Roster, BTreeMap<u32, Holder>) {
+/// Applies a sequence of ownership changes to a roster.
+fn apply_changes(world: &World, changes: &[(u32, usize, bool)]) -> (Roster, BTreeMap<u32, Holder>) {
     let cluster = world.cluster();
     let mut held = world.held.clone();
     let mut roster = Roster::of(&cluster, &held);
@@ -26,11 +26,11 @@ fn kept(world: &World, changes: &[(u32, usize, bool)]) -> (Roster, BTreeMap<u32,
 
 proptest! {
     #[test]
-    fn kept_rosters_are_those_made_anew(
+    fn incremental_roster_equals_rebuilt_roster(
         world in worlds(),
         changes in proptest::collection::vec((0..40u32, 0..14usize, any::<bool>()), 0..60),
     ) {
-        let (roster, held) = kept(&world, &changes);
+        let (roster, held) = apply_changes(&world, &changes);
         let world = World { held, ..world };
         let cluster = world.cluster();
         prop_assert_eq!(&roster, &Roster::of(&cluster, &world.held));

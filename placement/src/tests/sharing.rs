@@ -1,4 +1,4 @@
-//! A node's own share is exactly the part of the whole plan that names it.
+//! A node's share is exactly the part of the full plan in which it is a candidate.
 
 use std::collections::BTreeMap;
 
@@ -8,20 +8,20 @@ use proptest::prelude::*;
 use super::worlds::{GIB, World, host, request, worlds};
 use crate::*;
 
-/// Checks every host's share; gives how many choices there were.
+/// Checks every host's share and returns the number of planned slots.
 fn check(world: &World) -> Result<usize, TestCaseError> {
     let cluster = world.cluster();
-    let whole = plan(&cluster, &world.request, &world.held, &world.orphans).choices;
+    let full = plan(&cluster, &world.request, &world.held, &world.orphans).choices;
     for host in &world.hosts {
         let mine = plan_mine(&cluster, &world.request, &world.held, &world.orphans, host.id);
-        let mut expected = whole.clone();
+        let mut expected = full.clone();
         expected.retain(|_, candidates| candidates.contains(&host.id));
         prop_assert_eq!(mine, expected, "share of {}", &host.name);
     }
-    Ok(whole.len())
+    Ok(full.len())
 }
 
-/// Zones of many hosts, where the shortcuts hold.
+/// Builds a cluster with large zones, where the shortcuts apply.
 fn large_world(
     hosts: u32,
     service: u128,
@@ -50,7 +50,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
     #[test]
-    fn in_small_clusters(world in worlds()) {
+    fn share_matches_plan_in_small_clusters(world in worlds()) {
         check(&world)?;
     }
 }
@@ -59,7 +59,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(60))]
 
     #[test]
-    fn in_large_zones(
+    fn share_matches_plan_in_large_zones(
         hosts in 30..160u32, service: u128,
         held in proptest::collection::vec((0..160usize, prop::bool::weighted(0.9)), 0..200),
         orphans in 1..60u32,
@@ -71,7 +71,7 @@ proptest! {
 }
 
 #[test]
-fn more_orphans_than_hosts() {
+fn share_matches_plan_with_more_orphans_than_hosts() {
     let world = large_world(60, 5, &[], 400, 10, &[0, 3, 1]);
     assert_eq!(check(&world).unwrap(), 400);
 }

@@ -40,16 +40,16 @@ proptest! {
         let node = |home: &usize| hosts[home % hosts.len()].id;
         let mut cluster = Cluster::new(hosts.clone());
         others.iter().for_each(|home| _ = cluster.add_load(node(home), &request(99)));
-        let mut works = BTreeMap::new();
+        let mut services = BTreeMap::new();
         for (service, home) in (1..).zip(&homes) {
             let request = database(service);
             cluster.add_load(node(home), &request);
             let held = [(1, vec![Holder { node: node(home), settled: true }])].into();
-            let seats = Seats::Slots { wanted: [1].into(), held };
-            let work = Work { request, seats, may_start: true, may_pull: true, breaks_first: true };
-            works.insert(work.request.service, work);
+            let seats = ReplicaClaims::Slots { wanted: [1].into(), held };
+            let layout = ServiceLayout { request, seats, may_start: true, may_pull: true, breaks_first: true };
+            services.insert(layout.request.service, layout);
         }
-        prop_assert!(even_out(&mut cluster, &mut works, 100).len() < 100);
+        prop_assert!(plan_rebalance(&mut cluster, &mut services, 100).len() < 100);
         let counts = counts(&cluster);
         prop_assert!(counts.iter().max().unwrap() - counts.iter().min().unwrap() <= 1, "{counts:?}");
     }

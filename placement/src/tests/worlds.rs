@@ -15,7 +15,7 @@ pub(crate) const GIB: u64 = 1 << 30;
 
 pub(crate) fn host(number: u32, zone: &str, cores: u64, gib: u64) -> Host {
     Host {
-        // Spread over the whole range, as digests of keys are.
+        // Spread over the whole range, like real ids.
         id: NodeId(
             u128::from(number)
                 .wrapping_add(1)
@@ -42,11 +42,11 @@ pub(crate) fn request(service: u128) -> Request {
     Request { service: ServiceId(service), ..Request::default() }
 }
 
-/// One situation in which a service is planned.
+/// The inputs for planning one service.
 #[derive(Clone, Debug)]
 pub(crate) struct World {
     pub(crate) hosts: Vec<Host>,
-    /// What other services carry, by place in `hosts`.
+    /// The load of other services, indexed like `hosts`.
     pub(crate) others: Vec<(u64, u64, u32)>,
     pub(crate) request: Request,
     pub(crate) held: BTreeMap<u32, Holder>,
@@ -54,7 +54,7 @@ pub(crate) struct World {
 }
 
 impl World {
-    /// With the loads of other services and of all that is held.
+    /// Builds the cluster with the load of other services and of all claims.
     pub(crate) fn cluster(&self) -> Cluster {
         let mut cluster = Cluster::new(self.hosts.clone());
         for (host, (cpu_milli, memory_bytes, tasks)) in self.hosts.iter().zip(&self.others) {
@@ -130,7 +130,7 @@ pub(crate) fn worlds() -> impl Strategy<Value = World> {
         let passed_over = btree_set((0..40u32, 0..count), 0..6);
         let orphans = btree_set(0..40u32, 0..30);
         (others, held, passed_over, orphans).prop_map(move |(others, held, passed, orphans)| {
-            let id = |place: usize| hosts[place].id;
+            let id = |index: usize| hosts[index].id;
             let passed: BTreeSet<_> = passed.into_iter().map(|(s, at)| (s, id(at))).collect();
             let held: BTreeMap<u32, Holder> = held
                 .into_iter()

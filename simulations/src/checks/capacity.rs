@@ -1,50 +1,72 @@
-//! A node never runs more than it declared to hold: it knows its own load exactly, whatever it knows of
-//! the others. Nor do two of its tasks have one GPU.
+//! A node never exceeds its declared capacity, because it knows its own load exactly. No two of its tasks share a GPU.
 
 use std::collections::BTreeMap;
 
 use membership::id::TaskId;
 use membership::member::Resources;
 
-use super::{Check, Found, Truth};
-use crate::engine::Became;
-use crate::seen::Seen;
+use super::{Check, Findings, GroundTruth};
+use crate::engine::Transition;
+use crate::observation::Observation;
 use crate::time::At;
 
 #[derive(Debug, Default)]
 pub(super) struct Capacity {
-    pieces: BTreeMap<TaskId, Vec<String>>,
+    named_resources: BTreeMap<TaskId, Vec<String>>,
 }
 
 impl Check for Capacity {
-    fn see(&mut self, at: At, seen: &Seen, truth: &Truth, found: &mut Found) {
-        if let Seen::Pieces { task, named, .. } = seen {
-            self.pieces.insert(*task, named.clone());
+    fn observe(
+        &mut self,
+        at: At,
+        observation: &Observation,
+        truth: &GroundTruth,
+        findings: &mut Findings,
+    ) {
+        if let Observation::NamedResources { task, named, .. } = observation {
+            self.named_resources.insert(*task, named.clone());
         }
-        let Seen::Container { host, task, what: Became::Started, .. } = seen else { return };
-        for piece in self.pieces.get(task).into_iter().flatten() {
-            let runs =
-                |id| truth.tasks.get(id).is_some_and(|task| task.host == *host && task.counts(at));
-            if self.pieces.iter().filter(|(id, has)| has.contains(piece) && runs(*id)).count() > 1 {
-                found.push(at, "capacity", format!("{host} runs two tasks with {piece}"));
+        let Observation::Container { host, task, what: Transition::Started, .. } = observation
+        else {
+            return;
+        };
+        for resource in self.named_resources.get(task).into_iter().flatten() {
+            let runs = |id| {
+                truth
+                    .tasks
+                    .get(id)
+                    .is_some_and(|task| task.host == *host && task.is_known_running(at))
+            };
+            if self
+                .named_resources
+                .iter()
+                .filter(|(id, has)| has.contains(resource) && runs(*id))
+                .count()
+                > 1
+            {
+                findings.push(at, "capacity", format!("{host} runs two tasks with {resource}"));
             }
         }
         let Some(capacity) = truth.capacity.get(host) else { return };
         let nothing = Resources::default();
-        let asks = truth.tasks.get(task).is_some_and(|t| t.counts(at) && t.reservation != nothing);
-        if !asks {
+        let reserves = truth
+            .tasks
+            .get(task)
+            .is_some_and(|t| t.is_known_running(at) && t.reservation != nothing);
+        if !reserves {
             return;
         }
-        let running = truth.tasks.values().filter(|task| task.host == *host && task.counts(at));
+        let running =
+            truth.tasks.values().filter(|task| task.host == *host && task.is_known_running(at));
         let used = running.fold(Resources::default(), |sum, task| Resources {
             cpu_milli: sum.cpu_milli + task.reservation.cpu_milli,
             memory_bytes: sum.memory_bytes + task.reservation.memory_bytes,
         });
         if used.cpu_milli > capacity.cpu_milli || used.memory_bytes > capacity.memory_bytes {
-            found.push(
+            findings.push(
                 at,
                 "capacity",
-                format!("{host} holds {capacity:?} and runs what reserves {used:?}"),
+                format!("{host} has capacity {capacity:?} but its tasks reserve {used:?}"),
             );
         }
     }

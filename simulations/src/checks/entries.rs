@@ -1,17 +1,17 @@
-//! All that was written into volumes whose data follows their replica, and on which disks it is.
+//! Every write to a replicated volume, and the disks that hold it.
 //!
-//! Every entry of a run is known with the one that it was written after. So the last entry of a disk says all that is on it, and of
-//! two disks whether one has everything of the other.
+//! Each entry records its predecessor. The last entry on a disk therefore determines the disk's whole content, and
+//! whether it contains everything on another disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::links::HostIx;
-use crate::seen::{Data, Seen};
+use crate::observation::{Observation, VolumeChange};
 use crate::time::At;
 use crate::volumes::{Entry, NOTHING};
 
 #[derive(Clone, Debug)]
-pub struct Written {
+pub struct EntryInfo {
     pub at: At,
     pub after: Entry,
     pub volume: String,
@@ -19,46 +19,48 @@ pub struct Written {
 
 #[derive(Debug, Default)]
 pub struct Entries {
-    /// The first is 1.
-    all: Vec<Written>,
-    /// What stands last in each volume of each host.
+    /// Entries are numbered from 1.
+    all: Vec<EntryInfo>,
+    /// The last entry of each volume on each host.
     pub last: BTreeMap<(HostIx, String), Entry>,
-    /// The same of what was set aside, by the names it has now.
-    kept: BTreeMap<(HostIx, String), Entry>,
-    /// What stood last on disks that are gone: nobody can be asked for it.
+    /// The last entry of each conflict copy, by its current name.
+    conflict_copies: BTreeMap<(HostIx, String), Entry>,
+    /// The last entries of lost disks, which are unrecoverable.
     gone: Vec<Entry>,
 }
 
 impl Entries {
-    pub(super) fn see(&mut self, at: At, seen: &Seen) {
-        match seen {
-            Seen::VolumesLost { host } => self.disk_lost(*host),
-            Seen::Volume { host, volume, what } => {
+    pub(super) fn observe(&mut self, at: At, observation: &Observation) {
+        match observation {
+            Observation::VolumesLost { host } => self.disk_lost(*host),
+            Observation::Volume { host, volume, what } => {
                 let key = (*host, volume.clone());
                 match what {
-                    Data::Deleted => self.gone.extend(self.last.remove(&key)),
-                    Data::Unpacked { entry, kept } => {
-                        self.all.push(Written { at, after: NOTHING, volume: volume.clone() });
-                        self.kept.insert((*host, kept.clone()), *entry);
+                    VolumeChange::Deleted => self.gone.extend(self.last.remove(&key)),
+                    VolumeChange::Unpacked { entry, kept } => {
+                        self.all.push(EntryInfo { at, after: NOTHING, volume: volume.clone() });
+                        self.conflict_copies.insert((*host, kept.clone()), *entry);
                     }
-                    Data::Wrote { entry, after, .. } | Data::Edited { entry, after } => {
-                        self.all.push(Written { at, after: *after, volume: volume.clone() });
+                    VolumeChange::Wrote { entry, after, .. }
+                    | VolumeChange::Edited { entry, after } => {
+                        self.all.push(EntryInfo { at, after: *after, volume: volume.clone() });
                         self.last.insert(key, *entry);
                     }
-                    Data::Became { last } => drop(self.last.insert(key, *last)),
-                    Data::Aside { kept } => {
+                    VolumeChange::Replaced { last } => drop(self.last.insert(key, *last)),
+                    VolumeChange::ConflictCopy { kept } => {
                         let last = self.last.insert(key, NOTHING).unwrap_or(NOTHING);
-                        self.kept.insert((*host, kept.clone()), last);
+                        self.conflict_copies.insert((*host, kept.clone()), last);
                     }
-                    Data::Promoted { kept } => {
-                        let last = self.kept.remove(&(*host, kept.clone())).unwrap_or(NOTHING);
+                    VolumeChange::Promoted { kept } => {
+                        let last =
+                            self.conflict_copies.remove(&(*host, kept.clone())).unwrap_or(NOTHING);
                         self.last.insert(key, last);
                     }
-                    Data::Shared
-                    | Data::Starts { .. }
-                    | Data::Begins { .. }
-                    | Data::TakenOver
-                    | Data::StartsCorrupt { .. } => {}
+                    VolumeChange::Shared
+                    | VolumeChange::Starts { .. }
+                    | VolumeChange::TermBegins { .. }
+                    | VolumeChange::TakenOver
+                    | VolumeChange::StartsCorrupt { .. } => {}
                 }
             }
             _ => {}
@@ -66,21 +68,21 @@ impl Entries {
     }
 
     fn disk_lost(&mut self, host: HostIx) {
-        for all in [&mut self.last, &mut self.kept] {
+        for all in [&mut self.last, &mut self.conflict_copies] {
             let gone = all.iter().filter(|((of, _), _)| *of == host).map(|(_, last)| *last);
             self.gone.extend(gone);
             all.retain(|(of, _), _| *of != host);
         }
     }
 
-    pub fn get(&self, entry: Entry) -> Option<&Written> {
+    pub fn get(&self, entry: Entry) -> Option<&EntryInfo> {
         self.all.get(usize::try_from(entry).ok()?.checked_sub(1)?)
     }
 
-    /// Where `end` has all of `start` in it: the entries that it has more, the latest first.
+    /// Returns the entries that `end` adds to `start`, newest first, or `None` if `end` does not descend from `start`.
     pub fn beyond(&self, start: Entry, end: Entry) -> Option<Vec<Entry>> {
         let (mut more, mut at) = (Vec::new(), end);
-        // An entry has a higher number than what it was written after.
+        // An entry's number is higher than its predecessor's.
         while at > start {
             more.push(at);
             at = self.get(at)?.after;
@@ -88,18 +90,18 @@ impl Entries {
         (at == start).then_some(more)
     }
 
-    /// What is on no disk any more, though no disk was lost that had it; by volume.
+    /// Returns, by volume, the entries that are on no disk and were not on a lost disk.
     pub(super) fn missing(&self) -> BTreeMap<&str, Vec<Entry>> {
-        let mut there: BTreeSet<Entry> = BTreeSet::new();
-        for last in self.last.values().chain(self.kept.values()).chain(&self.gone) {
+        let mut present: BTreeSet<Entry> = BTreeSet::new();
+        for last in self.last.values().chain(self.conflict_copies.values()).chain(&self.gone) {
             let mut entry = *last;
-            while entry != NOTHING && there.insert(entry) {
+            while entry != NOTHING && present.insert(entry) {
                 entry = self.get(entry).map_or(NOTHING, |written| written.after);
             }
         }
         let mut missing: BTreeMap<&str, Vec<Entry>> = BTreeMap::new();
         for (entry, written) in (1..).zip(&self.all) {
-            if !there.contains(&entry) {
+            if !present.contains(&entry) {
                 missing.entry(&written.volume).or_default().push(entry);
             }
         }

@@ -1,15 +1,15 @@
-//! Promise 7: who was removed from the cluster is told nothing any more.
+//! Promise 7: nothing is sent to a node that was removed from the cluster.
 
 use std::collections::BTreeMap;
 
 use membership::id::NodeId;
 
-use super::{Check, Found, Truth};
-use crate::seen::Seen;
+use super::{Check, Findings, GroundTruth};
+use crate::observation::Observation;
 use crate::time::{At, Span};
 
-/// How long the news of a removal may take to everybody.
-const NEWS: Span = Span::secs(30);
+/// How long a removal may take to reach every node.
+const PROPAGATION: Span = Span::secs(30);
 
 #[derive(Debug, Default)]
 pub(super) struct Expelled {
@@ -17,15 +17,25 @@ pub(super) struct Expelled {
 }
 
 impl Check for Expelled {
-    fn see(&mut self, at: At, seen: &Seen, truth: &Truth, found: &mut Found) {
-        match seen {
-            Seen::Expelled { id } => {
+    fn observe(
+        &mut self,
+        at: At,
+        observation: &Observation,
+        truth: &GroundTruth,
+        findings: &mut Findings,
+    ) {
+        match observation {
+            Observation::NodeRemoved { id } => {
                 self.since.insert(*id, at);
             }
-            Seen::ToldExpelled { host, id } => {
+            Observation::SentToRemoved { host, id } => {
                 let since = self.since.get(id).copied().unwrap_or(at);
-                if at.since(since.max(truth.disturbed).max(truth.parts_since)) > NEWS {
-                    found.push(at, "expelled", format!("{host} tells {id}, which was removed"));
+                if at.since(since.max(truth.disturbed).max(truth.partitions_since)) > PROPAGATION {
+                    findings.push(
+                        at,
+                        "expelled",
+                        format!("{host} sends data to the removed node {id}"),
+                    );
                 }
             }
             _ => {}

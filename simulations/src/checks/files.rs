@@ -1,15 +1,15 @@
-//! A task never runs without its files: with each start go all secrets and configs that its template names,
-//! each with a content that an operator gave it. And no content is shown to anybody.
+//! A task never runs without its files: each start includes every secret and config that its template names, with
+//! content supplied by an operator. The content never appears in any output.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use membership::id::AssetId;
 use membership::record::Digest;
 
-use super::{Check, Found, Truth};
-use crate::seen::Seen;
+use super::{Check, Findings, GroundTruth};
+use crate::observation::Observation;
 use crate::time::At;
-use crate::world::tell::ShortPlace;
+use crate::world::format::ShortSlot;
 
 #[derive(Debug, Default)]
 pub(super) struct Files {
@@ -17,31 +17,41 @@ pub(super) struct Files {
 }
 
 impl Check for Files {
-    fn see(&mut self, at: At, seen: &Seen, _: &Truth, found: &mut Found) {
-        match seen {
-            Seen::Offered { asset, content } => {
+    fn observe(
+        &mut self,
+        at: At,
+        observation: &Observation,
+        _: &GroundTruth,
+        findings: &mut Findings,
+    ) {
+        match observation {
+            Observation::ContentSupplied { asset, content } => {
                 self.offered.entry(*asset).or_default().insert(*content);
             }
-            Seen::Files { host, place, wants, has, .. } => {
-                let place = ShortPlace(*place);
+            Observation::Files { host, slot_id, required: wants, has, .. } => {
+                let slot_id = ShortSlot(*slot_id);
                 for asset in wants {
                     let content =
                         has.iter().find(|(id, _)| id == asset).map(|(_, content)| content);
                     let Some(content) = content else {
-                        found.push(at, "files", format!("{host} starts {place} without {asset}"));
+                        findings.push(
+                            at,
+                            "files",
+                            format!("{host} starts {slot_id} without {asset}"),
+                        );
                         continue;
                     };
                     if self.offered.get(asset).is_none_or(|offered| !offered.contains(content)) {
                         let text = format!(
-                            "{host} starts {place} with a content of {asset} that nobody gave it"
+                            "{host} starts {slot_id} with content for {asset} that no operator supplied"
                         );
-                        found.push(at, "files", text);
+                        findings.push(at, "files", text);
                     }
                 }
             }
-            Seen::Shown { host, by } => {
-                let text = format!("{host} shows the content of a secret or config in {by}");
-                found.push(at, "files", text);
+            Observation::Leaked { host, by } => {
+                let text = format!("{host} leaks the content of a secret or config in {by}");
+                findings.push(at, "files", text);
             }
             _ => {}
         }

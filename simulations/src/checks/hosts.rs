@@ -1,20 +1,34 @@
-//! Hosts that are ordered are no more than there may be, and one that is given back runs nothing any more.
+//! Provisioning never exceeds the maximum number of hosts, and a deprovisioned host runs no replicas.
 
-use super::{Check, Found, Truth};
-use crate::seen::Seen;
+use super::{Check, Findings, GroundTruth};
+use crate::observation::Observation;
 use crate::time::At;
 
 #[derive(Debug)]
 pub(super) struct Hosts;
 
 impl Check for Hosts {
-    fn see(&mut self, at: At, seen: &Seen, _: &Truth, found: &mut Found) {
-        match seen {
-            Seen::HostOrdered { there, most } if there > most => {
-                found.push(at, "hosts", format!("a host is ordered beyond the {most} that may be"));
+    fn observe(
+        &mut self,
+        at: At,
+        observation: &Observation,
+        _: &GroundTruth,
+        findings: &mut Findings,
+    ) {
+        match observation {
+            Observation::HostProvisioned { total: there, max: most } if there > most => {
+                findings.push(
+                    at,
+                    "hosts",
+                    format!("a host is provisioned beyond the maximum of {most}"),
+                );
             }
-            Seen::HostDeleted { host, runs } if *runs > 0 => {
-                found.push(at, "hosts", format!("{host} is deleted while {runs} replicas serve"));
+            Observation::HostDeleted { host, runs } if *runs > 0 => {
+                findings.push(
+                    at,
+                    "hosts",
+                    format!("{host} is deleted while {runs} replicas are serving"),
+                );
             }
             _ => {}
         }

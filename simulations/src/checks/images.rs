@@ -1,18 +1,28 @@
-//! No task is refused for want of an image that a member has which could be asked for it all the time.
+//! No task fails for lack of an image that a continuously reachable member has.
 
-use super::{Check, Found, Truth};
-use crate::seen::Seen;
+use super::{Check, Findings, GroundTruth};
+use crate::observation::Observation;
 use crate::time::At;
 
 #[derive(Debug)]
 pub(super) struct Images;
 
 impl Check for Images {
-    fn see(&mut self, at: At, seen: &Seen, _: &Truth, found: &mut Found) {
-        if let Seen::NoImage { host, image, could } = seen
+    fn observe(
+        &mut self,
+        at: At,
+        observation: &Observation,
+        _: &GroundTruth,
+        findings: &mut Findings,
+    ) {
+        if let Observation::NoImage { host, image, sources: could } = observation
             && !could.is_empty()
         {
-            found.push(at, "images", format!("{host} does not find {image}, which {could:?} has"));
+            findings.push(
+                at,
+                "images",
+                format!("{host} does not find {image}, which {could:?} has"),
+            );
         }
     }
 }

@@ -1,42 +1,42 @@
-//! A slot of a job or of a one-shot service that has ended is not run again, as long as one node lives that has it on its
-//! disk.
+//! A finished slot of a job or one-shot service is not run again while a live node has its completion on disk.
 //!
-//! Who can talk to such a node is given the time that it takes to ask; who has it on its own disk is not. While a member
-//! has a clone nothing is asked: the copy claims in the member's name what the member knows as ended.
+//! A node connected to such a node is allowed time for propagation; a node with the completion on its own disk is not.
+//! The check is suspended while any member has a clone, because the clone claims, in the member's name, slots that the
+//! member knows are finished.
 
 use std::collections::BTreeMap;
 
 use membership::record::Key;
-use node::slot::{Place, TemplateId};
+use node::slot::{SlotId, TemplateId};
 
-use super::{Check, Found, Truth};
+use super::{Check, Findings, GroundTruth};
 use crate::links::HostIx;
-use crate::seen::{Seen, Stored};
+use crate::observation::{Observation, StoredRecord};
 use crate::time::{At, Span};
-use crate::world::tell::ShortPlace;
+use crate::world::format::ShortSlot;
 
-/// How long records may take to everybody who can be talked to: pushes may be lost, and the comparison
-/// that finds it out goes to one peer at a time.
-const NEWS: Span = Span::secs(15);
-/// After a fault verdicts, moods and clocks need longer to come to rest than records.
-const LONG: Span = Span::secs(90);
-/// From the disk to what the node goes by.
-const OWN_NEWS: Span = Span::secs(1);
+/// How long a record may take to reach all connected nodes: pushes can be lost, and anti-entropy contacts one peer at a
+/// time.
+const PROPAGATION: Span = Span::secs(15);
+/// After a fault, verdicts, engine states and clocks take longer to stabilise than records.
+const STABLE_AFTER: Span = Span::secs(90);
+/// Delay between a disk write and its effect on the node's view.
+const LOCAL_DELAY: Span = Span::secs(1);
 
 #[derive(Debug, Default)]
 pub(super) struct Jobs {
-    /// On which disks it stands that a slot has ended, and since when.
-    recorded: BTreeMap<(Place, TemplateId), BTreeMap<HostIx, At>>,
-    /// What each record says of that: a later one may take it back, when the work is wanted anew.
-    said: BTreeMap<(HostIx, Key), Vec<(Place, TemplateId)>>,
-    /// Hosts whose loop is late with all that it hears: how many reasons there are for it, and since when.
+    /// The disks that record each slot's completion, and since when.
+    recorded: BTreeMap<(SlotId, TemplateId), BTreeMap<HostIx, At>>,
+    /// The completions in each record. A later version may revoke one when the job is rerun.
+    by_record: BTreeMap<(HostIx, Key), Vec<(SlotId, TemplateId)>>,
+    /// Hosts whose loop lags behind its inputs: the number of active causes, and when it last changed.
     late: BTreeMap<HostIx, (u32, At)>,
 }
 
 impl Jobs {
-    fn written(&mut self, at: At, host: HostIx, record: &Stored) {
+    fn written(&mut self, at: At, host: HostIx, record: &StoredRecord) {
         let key = (host, record.name.0);
-        let before = self.said.remove(&key).unwrap_or_default();
+        let before = self.by_record.remove(&key).unwrap_or_default();
         for end in before.iter().filter(|end| !record.ended.contains(end)) {
             if let Some(disks) = self.recorded.get_mut(end) {
                 disks.remove(&host);
@@ -46,76 +46,88 @@ impl Jobs {
             self.recorded.entry(*end).or_default().entry(host).or_insert(at);
         }
         if !record.ended.is_empty() {
-            self.said.insert(key, record.ended.clone());
+            self.by_record.insert(key, record.ended.clone());
         }
     }
 
-    /// In a cluster to which nothing has happened for long, nobody begins what another one is at. (What is only restarted
-    /// on failure may serve for ever: it is moved like all that does, the new task first.)
-    fn beside_another(
+    /// In a cluster without recent faults, no node starts a slot that another node is running. (A task that only
+    /// restarts on failure may run forever, so it is moved start-first like any service.)
+    fn check_not_running_elsewhere(
         &self,
         at: At,
-        (host, place, template): (HostIx, Place, TemplateId),
-        truth: &Truth,
-        found: &mut Found,
+        (host, slot_id, template): (HostIx, SlotId, TemplateId),
+        truth: &GroundTruth,
+        findings: &mut Findings,
     ) {
-        let is_job = self.recorded.keys().any(|(other, _)| other.service == place.service);
-        if !is_job || at.since(truth.disturbed.max(truth.parts_since)) <= LONG {
+        let is_job = self.recorded.keys().any(|(other, _)| other.service == slot_id.service);
+        if !is_job || at.since(truth.disturbed.max(truth.partitions_since)) <= STABLE_AFTER {
             return;
         }
-        let mut others = truth
-            .tasks
-            .values()
-            .filter(|task| task.place == place && task.template == Some(template) && task.running);
+        let mut others = truth.tasks.values().filter(|task| {
+            task.slot_id == slot_id && task.template == Some(template) && task.running
+        });
         if let Some(other) = others.find(|task| task.host != host) {
-            let text = format!("{host} starts {} beside {}", ShortPlace(place), other.host);
-            found.push(at, "jobs", text);
+            let text = format!("{host} starts {} while {} runs it", ShortSlot(slot_id), other.host);
+            findings.push(at, "jobs", text);
         }
     }
 }
 
 impl Check for Jobs {
-    fn see(&mut self, at: At, seen: &Seen, truth: &Truth, found: &mut Found) {
-        match seen {
-            Seen::Written { host, records } => {
+    fn observe(
+        &mut self,
+        at: At,
+        observation: &Observation,
+        truth: &GroundTruth,
+        findings: &mut Findings,
+    ) {
+        match observation {
+            Observation::Written { host, records } => {
                 records.iter().for_each(|record| self.written(at, *host, record));
             }
-            Seen::DiskLost { host } => {
-                self.said.retain(|(of, _), _| of != host);
+            Observation::DiskLost { host } => {
+                self.by_record.retain(|(of, _), _| of != host);
                 self.recorded.values_mut().for_each(|disks| _ = disks.remove(host));
             }
-            Seen::Strained { host, strained } => {
+            Observation::Overloaded { host, overloaded } => {
                 let (reasons, since) = self.late.entry(*host).or_default();
-                *reasons = if *strained { *reasons + 1 } else { reasons.saturating_sub(1) };
+                *reasons = if *overloaded { *reasons + 1 } else { reasons.saturating_sub(1) };
                 *since = at;
             }
-            Seen::Start { host, place, template, view, .. } => {
+            Observation::Start { host, slot_id, template, view, .. } => {
                 let late = self.late.get(host);
-                if late.is_some_and(|(reasons, since)| *reasons > 0 || at.since(*since) <= NEWS)
+                if late
+                    .is_some_and(|(reasons, since)| *reasons > 0 || at.since(*since) <= PROPAGATION)
                     || truth.any_clone(at)
                 {
                     return;
                 }
                 if view.as_ref().is_some_and(|view| view.once) {
-                    self.beside_another(at, (*host, *place, *template), truth, found);
+                    self.check_not_running_elsewhere(
+                        at,
+                        (*host, *slot_id, *template),
+                        truth,
+                        findings,
+                    );
                 }
-                let Some(disks) = self.recorded.get(&(*place, *template)) else { return };
-                let part = truth.part.get(host);
-                let calm = at.since(truth.disturbed.max(truth.parts_since)) > NEWS;
+                let Some(disks) = self.recorded.get(&(*slot_id, *template)) else { return };
+                let part = truth.partition_of.get(host);
+                let stable = at.since(truth.disturbed.max(truth.partitions_since)) > PROPAGATION;
                 let knew = disks.iter().find(|(other, since)| {
-                    let lives = truth.processes.contains_key(other);
-                    let together =
-                        lives && calm && part.is_some_and(|p| truth.part.get(other) == Some(p));
-                    let own = *other == host && at.since(**since) > OWN_NEWS;
-                    own || (together && at.since(**since) > NEWS)
+                    let alive = truth.processes.contains_key(other);
+                    let connected = alive
+                        && stable
+                        && part.is_some_and(|p| truth.partition_of.get(other) == Some(p));
+                    let own = *other == host && at.since(**since) > LOCAL_DELAY;
+                    own || (connected && at.since(**since) > PROPAGATION)
                 });
                 if let Some((other, since)) = knew {
                     let text = format!(
-                        "{host} starts {} again, which {other} has had on its disk as ended for {}",
-                        ShortPlace(*place),
+                        "{host} starts {} again, although {other} has had its completion on disk for {}",
+                        ShortSlot(*slot_id),
                         at.since(*since)
                     );
-                    found.push(at, "jobs", text);
+                    findings.push(at, "jobs", text);
                 }
             }
             _ => {}

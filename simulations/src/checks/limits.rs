@@ -1,38 +1,48 @@
-//! Hard limits: a node starts nothing that a service's constraints keep from it, and no more replicas of one
-//! service than it allows on a node, as far as the node itself can tell.
+//! Hard limits: a node never starts a task that the service's constraints exclude, nor more replicas than the per-node
+//! maximum, as far as the node itself can know.
 
 use std::collections::BTreeSet;
 
-use super::{Check, Found, Truth};
-use crate::engine::Became;
-use crate::seen::Seen;
+use super::{Check, Findings, GroundTruth};
+use crate::engine::Transition;
+use crate::observation::Observation;
 use crate::time::At;
-use crate::world::tell::ShortPlace;
+use crate::world::format::ShortSlot;
 
 #[derive(Debug, Default)]
 pub(super) struct Limits;
 
 impl Check for Limits {
-    fn see(&mut self, at: At, seen: &Seen, truth: &Truth, found: &mut Found) {
-        match seen {
-            Seen::Start { host, place, view: Some(view), .. } => {
+    fn observe(
+        &mut self,
+        at: At,
+        observation: &Observation,
+        truth: &GroundTruth,
+        findings: &mut Findings,
+    ) {
+        match observation {
+            Observation::Start { host, slot_id, view: Some(view), .. } => {
                 if let Some(why) = &view.forbidden {
-                    let text = format!("{host} starts {}, against {why}", ShortPlace(*place));
-                    found.push(at, "limits", text);
+                    let text = format!("{host} starts {}, violating {why}", ShortSlot(*slot_id));
+                    findings.push(at, "limits", text);
                 }
             }
-            Seen::Container { host, place, task, what: Became::Started } => {
-                let started = truth.tasks.get(task).filter(|task| task.counts(at));
-                let Some(most) = started.map(|task| task.per_node) else { return };
+            Observation::Container { host, slot_id, task, what: Transition::Started } => {
+                let started = truth.tasks.get(task).filter(|task| task.is_known_running(at));
+                let Some(max) = started.map(|task| task.per_node) else { return };
                 let slots: BTreeSet<_> = truth
                     .tasks
                     .values()
-                    .filter(|t| t.host == *host && t.counts(at) && t.place.service == place.service)
-                    .map(|task| task.place.slot)
+                    .filter(|t| {
+                        t.host == *host
+                            && t.is_known_running(at)
+                            && t.slot_id.service == slot_id.service
+                    })
+                    .map(|task| task.slot_id.slot)
                     .collect();
-                if most > 0 && slots.len() as u64 > most {
-                    let text = format!("{host} runs {slots:?} of a service that allows {most}");
-                    found.push(at, "limits", text);
+                if max > 0 && slots.len() as u64 > max {
+                    let text = format!("{host} runs {slots:?} of a service that allows {max}");
+                    findings.push(at, "limits", text);
                 }
             }
             _ => {}

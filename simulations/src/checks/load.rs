@@ -1,30 +1,36 @@
-//! Replicas that follow a load are not taken away while it needs them.
+//! An autoscaled service is not scaled below the replica count that its load needs.
 
 use std::collections::BTreeMap;
 
-use super::{Check, Found, Truth};
-use crate::seen::Seen;
+use super::{Check, Findings, GroundTruth};
+use crate::observation::Observation;
 use crate::time::{At, Span};
 
-/// How long a load must have been what it is.
+/// How long the load must have been constant.
 const STEADY: Span = Span::secs(60);
 
 #[derive(Debug, Default)]
 pub(super) struct Load {
-    /// What was wanted of each service a second ago.
-    wanted: BTreeMap<String, u64>,
+    /// The desired replica count of each service one second ago.
+    desired: BTreeMap<String, u64>,
 }
 
 impl Check for Load {
-    fn see(&mut self, at: At, seen: &Seen, _: &Truth, found: &mut Found) {
-        let Seen::Follows(now) = seen else { return };
-        let before = self.wanted.insert(now.service.clone(), now.wanted).unwrap_or(0);
-        if now.wanted < before && now.wanted < now.needed && at.since(now.since) > STEADY {
+    fn observe(
+        &mut self,
+        at: At,
+        observation: &Observation,
+        _: &GroundTruth,
+        findings: &mut Findings,
+    ) {
+        let Observation::Autoscaling(now) = observation else { return };
+        let before = self.desired.insert(now.service.clone(), now.desired).unwrap_or(0);
+        if now.desired < before && now.desired < now.needed && at.since(now.since) > STEADY {
             let text = format!(
-                "{} is lowered from {before} to {}, and its load needs {}",
-                now.service, now.wanted, now.needed
+                "{} is scaled down from {before} to {}, but its load needs {}",
+                now.service, now.desired, now.needed
             );
-            found.push(at, "load", text);
+            findings.push(at, "load", text);
         }
     }
 }

@@ -1,119 +1,132 @@
-//! Promise 3: a replica that is wanted is never stopped before a better one is ready.
+//! Promise 3: a desired replica is never stopped before a better one is ready.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use membership::id::TaskId;
-use node::slot::{Phase, Place, Slot};
+use node::slot::{Phase, Slot, SlotId};
 use node::spec::Partition;
 
-use super::{Check, Found, Truth};
+use super::{Check, Findings, GroundTruth};
 use crate::links::HostIx;
-use crate::seen::{OwnView, Seen};
+use crate::observation::{Observation, OwnView};
 use crate::time::{At, Span};
-use crate::world::tell::{ShortPlace, ShortTask};
+use crate::world::format::{ShortSlot, ShortTask};
 
-/// A twin that was ready this long ago counts: the node that stops its own cannot have heard yet that
-/// the other is gone.
-const NEWS: Span = Span::secs(15);
+/// A duplicate that was ready this recently still counts: the stopping node may not know yet that it is gone.
+const PROPAGATION: Span = Span::secs(15);
 
-const OLD_NEWS: Span = Span::secs(120);
+const PROPAGATION_AFTER_FAULT: Span = Span::secs(120);
 
-/// A node that learns of readiness and of the reason to stop in one breath has not broken anything.
-const NOTICED: Span = Span::ms(100);
+/// A node that learns of readiness and of the reason to stop at the same time commits no violation.
+const READY_GRACE: Span = Span::ms(100);
 
-/// What was decided this long ago may be carried out; after that it has to be right anew.
-const DECIDED: Span = Span::secs(2);
+/// How long a stop decision stays valid. After that the stop must be justified again.
+const DECISION_TTL: Span = Span::secs(2);
 
 #[derive(Debug, Default)]
 pub(super) struct MakeBeforeBreak {
-    /// Given up for a good reason, and when.
-    given_up: BTreeMap<TaskId, At>,
-    /// Stopped for a good reason: what the engine did not finish is ordered again.
-    ordered: BTreeSet<TaskId>,
-    /// Hosts whose loops are too slow: what their own engines say waits there, too.
-    strained: BTreeSet<HostIx>,
+    /// Tasks released for a valid reason, and when.
+    released: BTreeMap<TaskId, At>,
+    /// Tasks stopped for a valid reason. Stops that the engine did not finish are retried.
+    stop_requested: BTreeSet<TaskId>,
+    /// Overloaded hosts, which also see their own engine's events late.
+    overloaded: BTreeSet<HostIx>,
 }
 
-/// The place is ready elsewhere, or was until just now.
-fn has_twin(
+/// Whether the slot has another ready task, or had one until recently.
+fn has_duplicate(
     at: At,
-    truth: &Truth,
-    place: Place,
+    truth: &GroundTruth,
+    slot_id: SlotId,
     task: TaskId,
-    (host, strained): (HostIx, bool),
+    (host, overloaded): (HostIx, bool),
 ) -> bool {
-    // Just out of a cut, what it hears of the others may be as old as the cut.
-    let news =
-        if at.since(truth.disturbed.max(truth.parts_since)) <= NEWS { OLD_NEWS } else { NEWS };
-    let ready = truth.ready.get(&place);
-    let just_gone = truth.last_ready.get(&place);
+    // Right after a partition, a node's information about its peers may be as old as the partition.
+    let window = if at.since(truth.disturbed.max(truth.partitions_since)) <= PROPAGATION {
+        PROPAGATION_AFTER_FAULT
+    } else {
+        PROPAGATION
+    };
+    let ready = truth.ready.get(&slot_id);
+    let just_gone = truth.last_ready.get(&slot_id);
     ready.is_some_and(|ready| ready.iter().any(|other| *other != task))
         || just_gone.is_some_and(|gone| {
-            let hears_late = |other: HostIx| other != host || strained;
-            gone.iter().any(|(other, when)| hears_late(*other) && at.since(*when) <= news)
+            let hears_late = |other: HostIx| other != host || overloaded;
+            gone.iter().any(|(other, when)| hears_late(*other) && at.since(*when) <= window)
         })
 }
 
-/// Whether stopping a task now breaks the promise, by what its own node believes and all that is true.
-fn breaks(
+/// Whether stopping the task now violates the promise, given its node's view and the ground truth.
+fn violates(
     at: At,
-    truth: &Truth,
-    (host, strained): (HostIx, bool),
+    truth: &GroundTruth,
+    (host, overloaded): (HostIx, bool),
     task: TaskId,
     view: &OwnView,
 ) -> bool {
     let Some(own) = truth.tasks.get(&task).filter(|own| own.ready) else { return false };
-    let wanted = match own.place.slot {
+    let desired = match own.slot_id.slot {
         Slot::Index(index) => !view.global && u64::from(index) <= view.desired,
-        // A global service has no other place for this slot.
+        // The slot of a global service cannot run anywhere else.
         Slot::Node(_) => view.global && !view.draining,
     };
-    // What its node has not told of as ready is a start being called off, not a replica.
-    let told = truth.claims.get(&own.place).and_then(|claims| claims.get(&host));
-    let told =
-        told.is_some_and(|(_, phase)| *phase == Phase::Ready) && at.since(own.since) >= NOTICED;
+    // A task that its node has not announced as ready is a cancelled start, not a replica.
+    let announced = truth.claims.get(&own.slot_id).and_then(|claims| claims.get(&host));
+    let announced = announced.is_some_and(|(_, phase)| *phase == Phase::Ready)
+        && at.since(own.since) >= READY_GRACE;
     let out_of_date = own.template.is_some_and(|template| template != view.template);
-    // Its engine's network may have to go before there can be another one: two containers with one address
-    // would be no twins, but in each other's way.
+    // The engine's network may have to be removed before it can be recreated: two containers with the same address
+    // would conflict instead of backing each other up.
     let readdressed = truth.has_lost_its_address(host, task);
-    // Where it must not be it is stopped, whether another host can take it or not.
+    // A task that violates a constraint is stopped even if no other host can take it.
     let forbidden = view.forbidden.is_some();
     let by_design = (out_of_date && view.stop_first)
         || view.once
         || forbidden
         || view.partition == Partition::Fenced
         || readdressed;
-    wanted && told && !by_design && !has_twin(at, truth, own.place, task, (host, strained))
+    desired
+        && announced
+        && !by_design
+        && !has_duplicate(at, truth, own.slot_id, task, (host, overloaded))
 }
 
 impl Check for MakeBeforeBreak {
-    fn see(&mut self, at: At, seen: &Seen, truth: &Truth, found: &mut Found) {
-        let of = |host: &HostIx| (*host, self.strained.contains(host));
-        match seen {
-            Seen::Strained { host, strained: true } => {
-                self.strained.insert(*host);
+    fn observe(
+        &mut self,
+        at: At,
+        observation: &Observation,
+        truth: &GroundTruth,
+        findings: &mut Findings,
+    ) {
+        let of = |host: &HostIx| (*host, self.overloaded.contains(host));
+        match observation {
+            Observation::Overloaded { host, overloaded: true } => {
+                self.overloaded.insert(*host);
             }
-            Seen::Strained { host, strained: false } => {
-                self.strained.remove(host);
+            Observation::Overloaded { host, overloaded: false } => {
+                self.overloaded.remove(host);
             }
-            Seen::GivesUp { host, task, view: Some(view) }
-                if !breaks(at, truth, of(host), *task, view) =>
+            Observation::Released { host, task, view: Some(view) }
+                if !violates(at, truth, of(host), *task, view) =>
             {
-                self.given_up.insert(*task, at);
+                self.released.insert(*task, at);
             }
-            Seen::Stop { host, place, task, view: Some(view) } if !self.ordered.contains(task) => {
+            Observation::Stop { host, slot_id, task, view: Some(view) }
+                if !self.stop_requested.contains(task) =>
+            {
                 let decided =
-                    self.given_up.get(task).is_some_and(|when| at.since(*when) <= DECIDED);
-                if decided || !breaks(at, truth, of(host), *task, view) {
-                    self.ordered.insert(*task);
+                    self.released.get(task).is_some_and(|when| at.since(*when) <= DECISION_TTL);
+                if decided || !violates(at, truth, of(host), *task, view) {
+                    self.stop_requested.insert(*task);
                     return;
                 }
-                let (place, task) = (ShortPlace(*place), ShortTask(*task));
+                let (slot_id, task) = (ShortSlot(*slot_id), ShortTask(*task));
                 let text = format!(
-                    "{host} stops the only ready task {task} of {place}, wanted by its own view ({:?})",
+                    "{host} stops the only ready task {task} of {slot_id}, desired in its own view ({:?})",
                     view.partition
                 );
-                found.push(at, "make before break", text);
+                findings.push(at, "make before break", text);
             }
             _ => {}
         }

@@ -1,5 +1,5 @@
-//! Promise 6: a part without more than half of the members takes nothing over for a service that may
-//! not run twice (`majority`, `fenced`), and stops after a while what it has of a `fenced` one.
+//! Promise 6: a minority partition takes over no slot of a service that must not run twice (`majority`, `fenced`), and
+//! eventually stops its `fenced` replicas.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,28 +7,27 @@ use membership::id::TaskId;
 use membership::record::Kind;
 use node::spec::Partition;
 
-use super::{Check, Found, Truth};
+use super::{Check, Findings, GroundTruth};
 use crate::links::HostIx;
-use crate::seen::Seen;
+use crate::observation::Observation;
 use crate::time::{At, Span};
-use crate::world::tell::ShortPlace;
+use crate::world::format::ShortSlot;
 
-/// How long after a cut a node may not have noticed yet that it is in the smaller part.
+/// How long a node may take to notice that it is in a minority partition.
 const NOTICE: Span = Span::secs(15);
 
-/// How long the smaller part may keep what is fenced: to notice, the fixed time of 20 s, a stop with its
-/// grace, twice.
+/// How long a minority may keep a fenced replica: twice the sum of detection, the fixed 20 s delay and a graceful stop.
 const FENCED: Span = Span::secs(90);
 
 #[derive(Debug, Default)]
 pub(super) struct Minority {
-    /// Since when each host has been in a part that is no majority.
-    small_since: BTreeMap<HostIx, At>,
-    /// Engines that do not answer, and loops that are too slow to stop anything.
-    ill: BTreeMap<HostIx, u32>,
+    /// When each host entered a minority partition.
+    minority_since: BTreeMap<HostIx, At>,
+    /// Per host, the number of active impairments: an unresponsive engine, or a loop too slow to stop anything.
+    impaired: BTreeMap<HostIx, u32>,
     reported: BTreeSet<TaskId>,
-    /// When each host's process started: one that starts in the smaller part counts from there, for it cannot
-    /// know since when it has been one.
+    /// When each host's process started. A process that starts in a minority counts from its start, because it cannot
+    /// know how long the partition has lasted.
     started: BTreeMap<HostIx, At>,
     /// When each host was last in a majority of the members it knows, without knowing all. It cannot count hosts that
     /// joined on the other side of a partition, and a host that was reinstalled while isolated is a whole cluster.
@@ -36,46 +35,55 @@ pub(super) struct Minority {
 }
 
 impl Minority {
-    fn note_health(&mut self, host: HostIx, well: bool) {
-        let ill = self.ill.entry(host).or_default();
-        *ill = if well { ill.saturating_sub(1) } else { *ill + 1 };
+    fn note_health(&mut self, host: HostIx, healthy: bool) {
+        let impaired = self.impaired.entry(host).or_default();
+        *impaired = if healthy { impaired.saturating_sub(1) } else { *impaired + 1 };
     }
 }
 
 impl Check for Minority {
-    fn see(&mut self, at: At, seen: &Seen, truth: &Truth, found: &mut Found) {
-        match seen {
-            Seen::Parts(_) => {
+    fn observe(
+        &mut self,
+        at: At,
+        observation: &Observation,
+        truth: &GroundTruth,
+        findings: &mut Findings,
+    ) {
+        match observation {
+            Observation::Partitions(_) => {
                 let all = truth.capacity.len();
-                let small = |host: &HostIx| {
-                    truth.part.get(host).is_none_or(|part| truth.part_sizes[*part] * 2 <= all)
+                let in_minority = |host: &HostIx| {
+                    truth
+                        .partition_of
+                        .get(host)
+                        .is_none_or(|part| truth.partition_sizes[*part] * 2 <= all)
                 };
-                self.small_since.retain(|host, _| small(host));
-                for host in truth.part.keys().filter(|host| small(host)) {
-                    self.small_since.entry(*host).or_insert(at);
+                self.minority_since.retain(|host, _| in_minority(host));
+                for host in truth.partition_of.keys().filter(|host| in_minority(host)) {
+                    self.minority_since.entry(*host).or_insert(at);
                 }
             }
-            Seen::Process { host, .. } => {
+            Observation::ProcessStarted { host, .. } => {
                 self.started.insert(*host, at);
             }
-            Seen::Engine { host, well } => self.note_health(*host, *well),
-            Seen::Strained { host, strained } => self.note_health(*host, !strained),
-            Seen::Start { host, place, view: Some(view), .. }
+            Observation::Engine { host, healthy } => self.note_health(*host, *healthy),
+            Observation::Overloaded { host, overloaded } => self.note_health(*host, !overloaded),
+            Observation::Start { host, slot_id, view: Some(view), .. }
                 if view.partition != Partition::Available && !view.global =>
             {
                 let alone = self.alone.get(host).copied().unwrap_or_default();
-                let since = self.small_since.get(host).map(|since| alone.max(*since));
+                let since = self.minority_since.get(host).map(|since| alone.max(*since));
                 let noticed = since.is_some_and(|since| at.since(since) > NOTICE);
                 let had_it =
-                    truth.claims.get(place).is_some_and(|claims| claims.contains_key(host));
+                    truth.claims.get(slot_id).is_some_and(|claims| claims.contains_key(host));
                 if noticed && !had_it {
-                    found.push(
+                    findings.push(
                         at,
                         "minority",
                         format!(
-                            "{host} takes {short} over ({:?}) in a part that is no majority",
+                            "{host} takes {short} over ({:?}) in a minority partition",
                             view.partition,
-                            short = ShortPlace(*place)
+                            short = ShortSlot(*slot_id)
                         ),
                     );
                 }
@@ -84,34 +92,36 @@ impl Check for Minority {
         }
     }
 
-    fn second(&mut self, at: At, truth: &Truth, found: &mut Found) {
+    fn tick(&mut self, at: At, truth: &GroundTruth, findings: &mut Findings) {
         for (host, disk) in &truth.disks {
             let known = disk.keys().filter(|key| key.kind == Kind::Admission).count();
-            let reachable = truth.part.get(host).map_or(1, |part| truth.part_sizes[*part]);
+            let reachable =
+                truth.partition_of.get(host).map_or(1, |part| truth.partition_sizes[*part]);
             if known > 0 && known < truth.capacity.len() && reachable * 2 > known {
                 self.alone.insert(*host, at);
             }
         }
-        let small = &self.small_since;
+        let small = &self.minority_since;
         let kept =
             truth.tasks.iter().filter(|(_, task)| task.fenced && task.ready).filter(|(_, task)| {
-                let well = self.ill.get(&task.host).is_none_or(|count| *count == 0);
+                let healthy = self.impaired.get(&task.host).is_none_or(|count| *count == 0);
                 let started = self.started.get(&task.host).copied().unwrap_or_default();
                 let alone = self.alone.get(&task.host).copied().unwrap_or_default();
                 let since = small
                     .get(&task.host)
                     .map(|since| (*since).max(task.since).max(started).max(alone));
-                well && since.is_some_and(|since| at.since(since) > FENCED)
-                    && truth.part.contains_key(&task.host)
+                healthy
+                    && since.is_some_and(|since| at.since(since) > FENCED)
+                    && truth.partition_of.contains_key(&task.host)
             });
         for (id, task) in kept {
             if self.reported.insert(*id) {
                 let text = format!(
-                    "{} still runs {} (fenced) in a part that is no majority",
+                    "{} still runs {} (fenced) in a minority partition",
                     task.host,
-                    ShortPlace(task.place)
+                    ShortSlot(task.slot_id)
                 );
-                found.push(at, "minority", text);
+                findings.push(at, "minority", text);
             }
         }
     }

@@ -1,13 +1,13 @@
-//! What must hold. Safety is checked after every observation, what is bounded in time once a second,
-//! liveness after healing ([`crate::run`]).
+//! Invariant checks. Safety is checked after every observation, time bounds once per second, and liveness after healing
+//! ([`crate::run`]).
 //!
-//! A check is a reader of [`Seen`]: it gets each observation with the [`Truth`] that all observations
-//! so far make, and reports violations. Each file has a test that plants one.
+//! A check receives each [`Observation`] together with the [`GroundTruth`] accumulated so far, and reports violations.
+//! Every check has a test that injects a violation.
 
 mod adopted;
-mod answers;
 mod capacity;
 mod conflicts;
+mod duplicates;
 mod durable;
 mod entries;
 mod expelled;
@@ -19,25 +19,25 @@ mod limits;
 mod load;
 mod make_before_break;
 mod minority;
+mod monotonic;
 mod moves;
 mod networks;
 mod outsiders;
+mod quiescence;
 mod removed;
-mod rising;
+mod responses;
 mod shutdown;
-mod silence;
 mod truth;
-mod twins;
 mod verdicts;
 mod volumes;
 
 pub use entries::Entries;
-pub use truth::Truth;
+pub use truth::GroundTruth;
 
-use crate::seen::Seen;
+use crate::observation::Observation;
 use crate::time::At;
 
-/// Something that must not happen has happened.
+/// A violated invariant.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
     pub at: At,
@@ -51,21 +51,21 @@ impl std::fmt::Display for Violation {
     }
 }
 
-/// Where checks put what they found.
+/// The violations reported by the checks.
 #[derive(Debug, Default)]
-pub struct Found {
+pub struct Findings {
     pub violations: Vec<Violation>,
-    /// Beyond the first few of a run the rest are only counted: they are mostly echoes.
+    /// The number of violations beyond the first few. They are only counted, since most are follow-on errors.
     pub more: u64,
 }
 
-const KEPT: usize = 50;
+const MAX_KEPT: usize = 50;
 
-impl Found {
+impl Findings {
     pub fn push(&mut self, at: At, check: &'static str, text: impl Into<String>) {
-        // But not the first of a check: echoes of one must not hide another.
+        // Always keep a check's first violation, so that repeats from one check cannot hide another.
         let known = self.violations.iter().any(|violation| violation.check == check);
-        if self.violations.len() < KEPT || !known {
+        if self.violations.len() < MAX_KEPT || !known {
             self.violations.push(Violation { at, check, text: text.into() });
         } else {
             self.more += 1;
@@ -78,44 +78,50 @@ impl Found {
 }
 
 pub trait Check: std::fmt::Debug {
-    /// `truth` has the observation in it already.
-    fn see(&mut self, at: At, seen: &Seen, truth: &Truth, found: &mut Found);
+    /// Handles an observation, which `truth` already includes.
+    fn observe(
+        &mut self,
+        at: At,
+        observation: &Observation,
+        truth: &GroundTruth,
+        findings: &mut Findings,
+    );
 
-    /// Called once in a virtual second.
-    fn second(&mut self, at: At, truth: &Truth, found: &mut Found) {
-        let _ = (at, truth, found);
+    /// Called once per virtual second.
+    fn tick(&mut self, at: At, truth: &GroundTruth, findings: &mut Findings) {
+        let _ = (at, truth, findings);
     }
 
     /// Called when the run is over.
-    fn end(&mut self, at: At, truth: &Truth, found: &mut Found) {
-        let _ = (at, truth, found);
+    fn end(&mut self, at: At, truth: &GroundTruth, findings: &mut Findings) {
+        let _ = (at, truth, findings);
     }
 }
 
-/// All checks of a run, with the truth they share.
+/// All checks of a run and their shared ground truth.
 #[derive(Debug)]
 pub struct Checks {
-    pub truth: Truth,
-    pub found: Found,
+    pub truth: GroundTruth,
+    pub findings: Findings,
     checks: Vec<Box<dyn Check>>,
 }
 
 impl Default for Checks {
     fn default() -> Self {
         Self {
-            truth: Truth::default(),
-            found: Found::default(),
+            truth: GroundTruth::default(),
+            findings: Findings::default(),
             checks: vec![
-                Box::new(twins::Twins::default()),
+                Box::new(duplicates::Duplicates::default()),
                 Box::new(make_before_break::MakeBeforeBreak::default()),
                 Box::new(durable::Durable::default()),
-                Box::new(rising::Rising::default()),
+                Box::new(monotonic::Monotonic::default()),
                 Box::<capacity::Capacity>::default(),
                 Box::new(minority::Minority::default()),
                 Box::new(removed::Removed::default()),
-                Box::new(silence::Silence::default()),
+                Box::new(quiescence::Quiescence::default()),
                 Box::new(verdicts::Verdicts::default()),
-                Box::new(answers::Answers::default()),
+                Box::new(responses::Responses::default()),
                 Box::new(adopted::Adopted::default()),
                 Box::new(limits::Limits),
                 Box::new(moves::Moves::default()),
@@ -136,25 +142,25 @@ impl Default for Checks {
 }
 
 impl Checks {
-    pub fn see(&mut self, at: At, seen: &Seen) {
-        self.truth.see(at, seen);
+    pub fn observe(&mut self, at: At, observation: &Observation) {
+        self.truth.observe(at, observation);
         for check in &mut self.checks {
-            check.see(at, seen, &self.truth, &mut self.found);
+            check.observe(at, observation, &self.truth, &mut self.findings);
         }
     }
 
-    pub fn second(&mut self, at: At) {
+    pub fn tick(&mut self, at: At) {
         for check in &mut self.checks {
-            check.second(at, &self.truth, &mut self.found);
+            check.tick(at, &self.truth, &mut self.findings);
         }
     }
 
     pub fn end(&mut self, at: At) {
         for check in &mut self.checks {
-            check.end(at, &self.truth, &mut self.found);
+            check.end(at, &self.truth, &mut self.findings);
         }
     }
 }
 
 #[cfg(test)]
-mod plant;
+mod tests;

@@ -1,102 +1,110 @@
-//! Promise 4: a running replica never moves because something else failed.
+//! Promise 4: a running replica never moves because of an unrelated failure.
 //!
-//! A node that has just changed its mind about some member must not start a slot whose holder, another
-//! one, is well by its own view and by all that is true, may run it, and is the only one of its key: a copy
-//! of it that starts says that it runs nothing. (When a view has been quiet for half a minute a node
-//! may pull, to even load out; that is a move, but not because of a failure.)
+//! A node that has just marked a member down must not start a slot whose owner is another node that is healthy (in this
+//! node's view and in fact), is eligible for the slot, and has no clone (a starting clone announces that it runs
+//! nothing). A node may rebalance once its view has been stable for 30 s; that move is not caused by a failure.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use membership::id::{NodeId, TaskId};
 use membership::member::MemberState;
-use node::slot::{Epoch, Place, Slot};
+use node::slot::{Epoch, Slot, SlotId};
 
-use super::{Check, Found, Truth};
+use super::{Check, Findings, GroundTruth};
 use crate::links::HostIx;
-use crate::seen::Seen;
+use crate::observation::Observation;
 use crate::time::{At, Span};
-use crate::world::tell::ShortPlace;
+use crate::world::format::ShortSlot;
 
-/// Shorter than the quiet after which load is evened out.
+/// Shorter than the quiet period before rebalancing.
 const RECENT: Span = Span::secs(25);
-/// How long a host must have been well for its trouble not to be the reason.
-const WELL: Span = Span::secs(90);
+/// How long a host must have been healthy for its own faults to be ruled out as the cause.
+const HEALTHY_FOR: Span = Span::secs(90);
 
 #[derive(Debug, Default)]
 pub(super) struct Moves {
-    /// Since when each host has been well: its process up, its loop and engine good, in the largest part.
-    well_since: BTreeMap<HostIx, At>,
-    /// Loops and engines that are not.
-    ill: BTreeMap<HostIx, u32>,
+    /// Since when each host has been healthy: process up, loop and engine responsive, and in the largest partition.
+    healthy_since: BTreeMap<HostIx, At>,
+    /// The number of active loop and engine impairments per host.
+    impaired: BTreeMap<HostIx, u32>,
     beliefs: BTreeMap<(HostIx, NodeId), MemberState>,
-    /// When each node last changed its mind about somebody, to the worse.
-    turned: BTreeMap<HostIx, At>,
-    /// When a node decided to run a slot: it may have waited for an image since.
-    decided: BTreeMap<(HostIx, Place), (Epoch, At)>,
-    /// A slot that a node is trying already.
-    tried: BTreeMap<(HostIx, Place), At>,
-    /// What its own node is about to stop: it has told the others, and serves for a moment longer.
-    given_up: BTreeSet<TaskId>,
+    /// When each node last marked a member down.
+    marked_down: BTreeMap<HostIx, At>,
+    /// When a node decided to run a slot. It may have been waiting for an image since.
+    decided: BTreeMap<(HostIx, SlotId), (Epoch, At)>,
+    /// Slots that a node has already tried to start.
+    tried: BTreeMap<(HostIx, SlotId), At>,
+    /// Tasks about to be stopped: their node has announced it, and they serve for a moment longer.
+    released: BTreeSet<TaskId>,
 }
 
 impl Moves {
-    fn is_well(&self, at: At, host: HostIx) -> bool {
-        let ill = self.ill.get(&host).is_some_and(|count| *count > 0);
-        !ill && self.well_since.get(&host).is_some_and(|since| at.since(*since) > WELL)
+    fn is_healthy(&self, at: At, host: HostIx) -> bool {
+        let impaired = self.impaired.get(&host).is_some_and(|count| *count > 0);
+        !impaired
+            && self.healthy_since.get(&host).is_some_and(|since| at.since(*since) > HEALTHY_FOR)
     }
 
-    fn health(&mut self, at: At, host: HostIx, well: bool) {
-        let ill = self.ill.entry(host).or_default();
-        *ill = if well { ill.saturating_sub(1) } else { *ill + 1 };
-        self.well_since.insert(host, at);
+    fn health(&mut self, at: At, host: HostIx, healthy: bool) {
+        let impaired = self.impaired.entry(host).or_default();
+        *impaired = if healthy { impaired.saturating_sub(1) } else { *impaired + 1 };
+        self.healthy_since.insert(host, at);
     }
 }
 
 impl Check for Moves {
-    fn see(&mut self, at: At, seen: &Seen, truth: &Truth, found: &mut Found) {
-        match seen {
-            Seen::Parts(parts) => {
+    fn observe(
+        &mut self,
+        at: At,
+        observation: &Observation,
+        truth: &GroundTruth,
+        findings: &mut Findings,
+    ) {
+        match observation {
+            Observation::Partitions(parts) => {
                 let largest = parts.iter().max_by_key(|part| part.len());
                 let inside: Vec<HostIx> = largest.into_iter().flatten().copied().collect();
-                self.well_since.retain(|host, _| inside.binary_search(host).is_ok());
+                self.healthy_since.retain(|host, _| inside.binary_search(host).is_ok());
                 for host in inside {
-                    self.well_since.entry(host).or_insert(at);
+                    self.healthy_since.entry(host).or_insert(at);
                 }
             }
-            Seen::Process { host, .. } => {
+            Observation::ProcessStarted { host, .. } => {
                 self.decided.retain(|(of, _), _| of != host);
-                self.well_since.insert(*host, at);
+                self.healthy_since.insert(*host, at);
                 self.beliefs.retain(|(of, _), _| of != host);
             }
-            Seen::GivesUp { task, .. } => drop(self.given_up.insert(*task)),
-            Seen::Strained { host, strained } => self.health(at, *host, !strained),
-            Seen::Engine { host, well } => self.health(at, *host, *well),
-            Seen::Verdict { host, about, to } => {
+            Observation::Released { task, .. } => drop(self.released.insert(*task)),
+            Observation::Overloaded { host, overloaded } => self.health(at, *host, !overloaded),
+            Observation::Engine { host, healthy } => self.health(at, *host, *healthy),
+            Observation::Verdict { host, about, to } => {
                 self.beliefs.insert((*host, *about), *to);
                 if *to == MemberState::Down {
-                    self.turned.insert(*host, at);
+                    self.marked_down.insert(*host, at);
                 }
             }
-            Seen::Claim { host, place, epoch, .. } => {
-                let decided = self.decided.entry((*host, *place)).or_insert((*epoch, at));
+            Observation::Claim { host, slot_id, epoch, .. } => {
+                let decided = self.decided.entry((*host, *slot_id)).or_insert((*epoch, at));
                 if decided.0 != *epoch {
                     *decided = (*epoch, at);
                 }
             }
-            Seen::Start { host, place, template, epoch, view: Some(view), .. } => {
-                let again = self.tried.insert((*host, *place), at);
-                let again = again.is_some_and(|before| at.since(before) < WELL + WELL);
-                let decided = self.decided.get(&(*host, *place)).filter(|(of, _)| of == epoch);
-                let turned = self.turned.get(host).copied();
-                // Decided before: for another reason.
-                let before = decided.is_some_and(|(_, when)| turned.is_some_and(|t| *when < t));
-                let turned = turned.is_some_and(|when| at.since(when) <= RECENT);
-                let fixed = matches!(place.slot, Slot::Node(_)) || view.global;
-                if again || fixed || before || !turned || !self.is_well(at, *host) {
+            Observation::Start { host, slot_id, template, epoch, view: Some(view), .. } => {
+                let again = self.tried.insert((*host, *slot_id), at);
+                let again =
+                    again.is_some_and(|before| at.since(before) < HEALTHY_FOR + HEALTHY_FOR);
+                let decided = self.decided.get(&(*host, *slot_id)).filter(|(of, _)| of == epoch);
+                let marked_down = self.marked_down.get(host).copied();
+                // A decision made before the verdict had another cause.
+                let before =
+                    decided.is_some_and(|(_, when)| marked_down.is_some_and(|t| *when < t));
+                let marked_down = marked_down.is_some_and(|when| at.since(when) <= RECENT);
+                let fixed = matches!(slot_id.slot, Slot::Node(_)) || view.global;
+                if again || fixed || before || !marked_down || !self.is_healthy(at, *host) {
                     return;
                 }
-                let ready = truth.ready.get(place).into_iter().flatten();
-                let ready = ready.filter(|task| !self.given_up.contains(task));
+                let ready = truth.ready.get(slot_id).into_iter().flatten();
+                let ready = ready.filter(|task| !self.released.contains(task));
                 let holder = ready.filter_map(|task| truth.tasks.get(task)).find(|task| {
                     let id = truth.processes.get(&task.host);
                     let believed = id.and_then(|id| self.beliefs.get(&(*host, *id)));
@@ -104,17 +112,17 @@ impl Check for Moves {
                         && task.template == Some(*template)
                         && believed.is_none_or(|state| *state == MemberState::Alive)
                         && !id.is_some_and(|id| view.barred.contains(id))
-                        && self.is_well(at, task.host)
+                        && self.is_healthy(at, task.host)
                         && !truth.has_clone(at, task.host)
                         && at.since(task.since) > RECENT
                 });
                 if let Some(holder) = holder {
                     let text = format!(
-                        "{host} starts {}, which {} runs and has no trouble with",
-                        ShortPlace(*place),
+                        "{host} starts {}, which is running on the healthy host {}",
+                        ShortSlot(*slot_id),
                         holder.host
                     );
-                    found.push(at, "moves", text);
+                    findings.push(at, "moves", text);
                 }
             }
             _ => {}

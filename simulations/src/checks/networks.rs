@@ -1,32 +1,41 @@
-//! A task never runs without its addresses: with each start goes one on every network that its template names. They
-//! are of blocks that its node uses, and nothing else that runs there has them.
+//! A task never runs without its addresses: each start includes one for every network that its template names. Each
+//! address is from a block that the node owns, and no other task on the host has it.
 
-use super::{Check, Found, Truth};
-use crate::seen::Seen;
+use super::{Check, Findings, GroundTruth};
+use crate::observation::Observation;
 use crate::time::At;
-use crate::world::tell::{ShortPlace, ShortTask};
+use crate::world::format::{ShortSlot, ShortTask};
 
 #[derive(Debug, Default)]
 pub(super) struct Networks;
 
 impl Check for Networks {
-    fn see(&mut self, at: At, seen: &Seen, truth: &Truth, found: &mut Found) {
-        let Seen::Addressed { host, task, place, wants, has } = seen else { return };
-        let place = ShortPlace(*place);
+    fn observe(
+        &mut self,
+        at: At,
+        observation: &Observation,
+        truth: &GroundTruth,
+        findings: &mut Findings,
+    ) {
+        let Observation::Addressed { host, task, slot_id, required: wants, has } = observation
+        else {
+            return;
+        };
+        let slot_id = ShortSlot(*slot_id);
         for network in wants.iter().filter(|id| !has.iter().any(|(on, ..)| on == *id)) {
-            let text = format!("{host} starts {place} without an address on {network}");
-            found.push(at, "networks", text);
+            let text = format!("{host} starts {slot_id} without an address on {network}");
+            findings.push(at, "networks", text);
         }
         for (network, address, block) in has {
             let blocks = truth.blocks.get(host).and_then(|all| all.get(network));
             if blocks.is_none_or(|blocks| !blocks.contains(block)) {
                 let text = format!(
-                    "{host} starts {place} with {address} on {network}, of a block that it does not use"
+                    "{host} starts {slot_id} with {address} on {network}, from a block that it does not own"
                 );
-                found.push(at, "networks", text);
+                findings.push(at, "networks", text);
             }
             let others = truth.tasks.iter().filter(|(other, _)| *other != task);
-            let mut others = others.filter(|(_, of)| of.host == *host && of.counts(at));
+            let mut others = others.filter(|(_, of)| of.host == *host && of.is_known_running(at));
             let has_it = |(other, _): &(_, _)| {
                 let all = truth.addresses.get(*other).into_iter().flatten();
                 all.into_iter().any(|(on, theirs, _)| (on, theirs) == (network, address))
@@ -34,9 +43,9 @@ impl Check for Networks {
             if let Some((other, _)) = others.find(has_it) {
                 let other = ShortTask(*other);
                 let text = format!(
-                    "{host} starts {place} with {address} on {network}, which {other} has there"
+                    "{host} starts {slot_id} with {address} on {network}, which {other} already uses"
                 );
-                found.push(at, "networks", text);
+                findings.push(at, "networks", text);
             }
         }
     }

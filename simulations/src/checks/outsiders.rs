@@ -1,50 +1,62 @@
-//! Promise 7: a node that is not admitted learns nothing and changes nothing, and what a peer garbles does
-//! no harm. (How a handshake finds out who has the token is shown in the gossip crate, where it is made.)
+//! Promise 7: a node that is not admitted can neither read nor change cluster state, and malformed messages from a peer
+//! do no harm. (Token verification in the handshake is tested in the gossip crate.)
 
 use std::collections::BTreeSet;
 
 use membership::id::NodeId;
 
-use super::{Check, Found, Truth};
-use crate::seen::Seen;
+use super::{Check, Findings, GroundTruth};
+use crate::observation::Observation;
 use crate::time::At;
 
 #[derive(Debug, Default)]
 pub(super) struct Outsiders {
     outside: BTreeSet<NodeId>,
-    /// Ids of records that were only noise.
+    /// IDs of records that were garbage.
     garbage: BTreeSet<u128>,
 }
 
 impl Check for Outsiders {
-    fn see(&mut self, at: At, seen: &Seen, _: &Truth, found: &mut Found) {
-        match seen {
-            Seen::Outsider { id, .. } => {
+    fn observe(
+        &mut self,
+        at: At,
+        observation: &Observation,
+        _: &GroundTruth,
+        findings: &mut Findings,
+    ) {
+        match observation {
+            Observation::Outsider { id, .. } => {
                 self.outside.insert(*id);
             }
-            Seen::Garbage { id } => {
+            Observation::Garbage { id } => {
                 self.garbage.insert(*id);
             }
-            Seen::LetIn { host, id } => {
-                found.push(at, "outsiders", format!("{host} lets {id} in, which has no token"));
+            Observation::OutsiderAdmitted { host, id } => {
+                findings.push(at, "outsiders", format!("{host} admits {id}, which has no token"));
             }
-            Seen::ToldOutsider { host, id } => {
-                found.push(at, "outsiders", format!("{host} tells {id}, which has no token"));
+            Observation::SentToOutsider { host, id } => {
+                findings.push(
+                    at,
+                    "outsiders",
+                    format!("{host} sends data to {id}, which has no token"),
+                );
             }
-            Seen::Verdict { host, about, to } if self.outside.contains(about) => {
-                let text = format!("{host} calls {about} {to:?}, which was never let in");
-                found.push(at, "outsiders", text);
+            Observation::Verdict { host, about, to } if self.outside.contains(about) => {
+                let text =
+                    format!("{host} marks {about} as {to:?}, although it was never admitted");
+                findings.push(at, "outsiders", text);
             }
-            Seen::Written { host, records } => {
+            Observation::Written { host, records } => {
                 for (key, _, writer) in records.iter().map(|record| record.name) {
                     if self.outside.contains(&writer) {
-                        let text = format!("{host} keeps {key:?} of {writer}, which has no token");
-                        found.push(at, "outsiders", text);
+                        let text =
+                            format!("{host} stores {key:?} from {writer}, which has no token");
+                        findings.push(at, "outsiders", text);
                     } else if self.garbage.contains(&key.id) {
-                        found.push(
+                        findings.push(
                             at,
                             "outsiders",
-                            format!("{host} keeps {key:?}, which is garbage"),
+                            format!("{host} stores {key:?}, which is garbage"),
                         );
                     }
                 }

@@ -1,37 +1,37 @@
-//! What was removed stays removed: once faults are over and news has travelled, nothing of a removed
-//! service is started any more, and at the end nothing of it runs.
+//! A removed service stays removed: once faults have ended and the removal has propagated, none of its tasks start, and
+//! none are running at the end.
 //!
-//! Nor does the removal itself start anything: while nothing is wrong, nobody takes a slot that another one has let go of for
-//! it.
+//! A removal also starts nothing: in the absence of faults, no node takes over a slot that another node released
+//! because of the removal.
 //!
-//! With two exceptions, both of promise 2. A removal that lost against a concurrent edit brings the
-//! service back, if it is kept and shown as a conflict wherever it lost. And a removal that is on no
-//! surviving disk any more, neither as what stands nor as a conflict, is known to nobody.
+//! Promise 2 allows two exceptions. A removal that loses to a concurrent edit restores the service, provided it is kept
+//! and reported as a conflict wherever it lost. A removal that survives on no disk, either as the current record or as
+//! a conflict, is lost.
 
 use std::collections::BTreeMap;
 
 use membership::id::ServiceId;
 use membership::record::{Key, Kind};
-use node::slot::{Epoch, Place};
+use node::slot::{Epoch, SlotId};
 
-use super::{Check, Found, Truth};
+use super::{Check, Findings, GroundTruth};
 use crate::links::HostIx;
-use crate::seen::{RecordName, Seen};
+use crate::observation::{Observation, RecordName};
 use crate::time::{At, Span};
-use crate::world::tell::ShortPlace;
+use crate::world::format::ShortSlot;
 
-const NEWS: Span = Span::secs(30);
+const PROPAGATION: Span = Span::secs(30);
 
 #[derive(Debug, Default)]
 pub(super) struct Removed {
-    /// With the tombstone.
+    /// Removed services and their tombstones.
     removed: BTreeMap<ServiceId, RecordName>,
-    /// Slots that a host stopped because it did not know of their service any more.
-    let_go: BTreeMap<Place, (HostIx, At)>,
+    /// Slots that a host stopped because it no longer knew their service.
+    released: BTreeMap<SlotId, (HostIx, At)>,
     /// When a node decided to run a slot.
-    decided: BTreeMap<(HostIx, Place), (Epoch, At)>,
-    /// Starts of what another host had just let go of. They are for a removal if one is acknowledged: a host may also have
-    /// forgotten a service with its disk.
+    decided: BTreeMap<(HostIx, SlotId), (Epoch, At)>,
+    /// Starts of slots that another host had just released. They count only once a removal is acknowledged, because a
+    /// host may also forget a service by losing its disk.
     suspects: Vec<(At, ServiceId, String)>,
 }
 
@@ -39,104 +39,111 @@ fn key_of(service: ServiceId) -> Key {
     Key { kind: Kind::Service, id: service.0 }
 }
 
-/// Whether a disk knows of the removal: a tombstone at least as late stands there, or it lost to what
-/// stands there and is kept.
-fn known_on(truth: &Truth, host: HostIx, tombstone: &RecordName) -> bool {
+/// Whether a disk has the removal: its current record is a tombstone at least as recent, or the removal lost and is
+/// kept as a conflict.
+fn known_on(truth: &GroundTruth, host: HostIx, tombstone: &RecordName) -> bool {
     let (key, stamp, writer) = *tombstone;
-    let standing = truth.disks.get(&host).and_then(|disk| disk.get(&key));
-    standing.is_some_and(|(now, by)| {
+    let current = truth.disks.get(&host).and_then(|disk| disk.get(&key));
+    current.is_some_and(|(now, by)| {
         (*now, *by) >= (stamp, writer) && truth.tombstones.contains(&(key, *now, *by))
     }) || lost_on(truth, host, tombstone)
 }
 
-fn lost_on(truth: &Truth, host: HostIx, tombstone: &RecordName) -> bool {
+fn lost_on(truth: &GroundTruth, host: HostIx, tombstone: &RecordName) -> bool {
     truth.lost_edits.get(&host).is_some_and(|kept| kept.contains(tombstone))
 }
 
 impl Removed {
-    /// Who let go of a slot for its service's removal before this host decided to run it, and when that was. The decision counts, and
-    /// not the start: what was taken while something was wrong is started anew for an update an hour later.
-    fn taken_from(&self, host: HostIx, place: Place, epoch: Epoch) -> Option<(HostIx, At)> {
-        let (other, when) = self.let_go.get(&place).copied()?;
-        let (of, decided) = self.decided.get(&(host, place)).copied()?;
-        let soon = decided > when && decided.since(when) <= NEWS;
+    /// Returns the host that released the slot shortly before `host` decided to run it, and the time of that decision.
+    /// The decision counts rather than the start: a slot taken over during a fault may restart for an update an hour
+    /// later.
+    fn taken_from(&self, host: HostIx, slot_id: SlotId, epoch: Epoch) -> Option<(HostIx, At)> {
+        let (other, when) = self.released.get(&slot_id).copied()?;
+        let (of, decided) = self.decided.get(&(host, slot_id)).copied()?;
+        let soon = decided > when && decided.since(when) <= PROPAGATION;
         (other != host && of == epoch && soon).then_some((other, decided))
     }
 
-    /// The host ought to know that the service is gone for good.
-    fn forbids(&self, truth: &Truth, host: HostIx, service: ServiceId) -> bool {
+    /// Whether the host should know that the service is permanently removed.
+    fn forbids(&self, truth: &GroundTruth, host: HostIx, service: ServiceId) -> bool {
         self.removed.get(&service).is_some_and(|tombstone| !lost_on(truth, host, tombstone))
     }
 }
 
 impl Check for Removed {
-    fn see(&mut self, at: At, seen: &Seen, truth: &Truth, found: &mut Found) {
-        match seen {
-            Seen::Removed { service } => {
+    fn observe(
+        &mut self,
+        at: At,
+        observation: &Observation,
+        truth: &GroundTruth,
+        findings: &mut Findings,
+    ) {
+        match observation {
+            Observation::Removed { service } => {
                 let key = key_of(*service);
                 let written = truth.tombstones.iter().filter(|(of, ..)| *of == key);
                 let never = (key, Default::default(), membership::id::NodeId(0));
                 self.removed.insert(*service, written.max().copied().unwrap_or(never));
                 for (when, of, text) in std::mem::take(&mut self.suspects) {
-                    if of == *service && at.since(when) <= NEWS {
-                        found.push(when, "removed", text);
-                    } else if at.since(when) <= NEWS {
+                    if of == *service && at.since(when) <= PROPAGATION {
+                        findings.push(when, "removed", text);
+                    } else if at.since(when) <= PROPAGATION {
                         self.suspects.push((when, of, text));
                     }
                 }
             }
-            // With the last disk that knew of it, nobody can.
-            Seen::DiskLost { .. } => self.removed.retain(|_, tombstone| {
+            // A removal is lost with the last disk that had it.
+            Observation::DiskLost { .. } => self.removed.retain(|_, tombstone| {
                 truth.disks.keys().any(|host| known_on(truth, *host, tombstone))
             }),
-            Seen::Claim { host, place, epoch, .. } => {
-                let decided = self.decided.entry((*host, *place)).or_insert((*epoch, at));
+            Observation::Claim { host, slot_id, epoch, .. } => {
+                let decided = self.decided.entry((*host, *slot_id)).or_insert((*epoch, at));
                 if decided.0 != *epoch {
                     *decided = (*epoch, at);
                 }
             }
-            Seen::Stop { host, place, view: None, .. } => {
-                self.let_go.insert(*place, (*host, at));
+            Observation::Stop { host, slot_id, view: None, .. } => {
+                self.released.insert(*slot_id, (*host, at));
             }
-            Seen::Start { host, place, epoch, .. }
-                if self.taken_from(*host, *place, *epoch).is_some_and(|(other, decided)| {
-                    decided.since(truth.disturbed.max(truth.parts_since)) > NEWS
-                        && truth.part.get(&other) == truth.part.get(host)
-                        // Of two hosts with one key the one is taken to have heard what the other has.
+            Observation::Start { host, slot_id, epoch, .. }
+                if self.taken_from(*host, *slot_id, *epoch).is_some_and(|(other, decided)| {
+                    decided.since(truth.disturbed.max(truth.partitions_since)) > PROPAGATION
+                        && truth.partition_of.get(&other) == truth.partition_of.get(host)
+                        // When two hosts share a key, peers assume that each has received what the other has.
                         && !truth.has_clone(at, *host)
                 }) =>
             {
                 let text = format!(
-                    "{host} starts {}, which was let go of because its service is removed",
-                    ShortPlace(*place)
+                    "{host} starts {}, which was released because its service was removed",
+                    ShortSlot(*slot_id)
                 );
-                if self.forbids(truth, *host, place.service) {
-                    found.push(at, "removed", text);
-                } else if !self.removed.contains_key(&place.service) {
-                    self.suspects.push((at, place.service, text));
+                if self.forbids(truth, *host, slot_id.service) {
+                    findings.push(at, "removed", text);
+                } else if !self.removed.contains_key(&slot_id.service) {
+                    self.suspects.push((at, slot_id.service, text));
                 }
             }
-            Seen::Start { host, place, .. }
-                if self.forbids(truth, *host, place.service)
-                    && truth.healed.is_some_and(|healed| at.since(healed) > NEWS) =>
+            Observation::Start { host, slot_id, .. }
+                if self.forbids(truth, *host, slot_id.service)
+                    && truth.healed.is_some_and(|healed| at.since(healed) > PROPAGATION) =>
             {
-                let text = format!("{host} starts {} of a removed service", ShortPlace(*place));
-                found.push(at, "removed", text);
+                let text = format!("{host} starts {} of a removed service", ShortSlot(*slot_id));
+                findings.push(at, "removed", text);
             }
             _ => {}
         }
     }
 
-    fn end(&mut self, at: At, truth: &Truth, found: &mut Found) {
+    fn end(&mut self, at: At, truth: &GroundTruth, findings: &mut Findings) {
         let left = truth
             .tasks
             .values()
-            .filter(|task| task.running && self.forbids(truth, task.host, task.place.service));
+            .filter(|task| task.running && self.forbids(truth, task.host, task.slot_id.service));
         for task in left {
-            found.push(
+            findings.push(
                 at,
                 "removed",
-                format!("{} still runs {:?} of a removed service", task.host, task.place),
+                format!("{} still runs {:?} of a removed service", task.host, task.slot_id),
             );
         }
     }

@@ -1,23 +1,23 @@
-//! Orderly ends lose nothing.
+//! Graceful shutdowns lose nothing.
 //!
-//! When a host goes down after a handover, everything that it wrote is on a standby host too, if there was one that stayed healthy.
-//! And a task that was stopped by its engine or host is never taken for one that has done its work.
+//! When a host goes down after a handover, all its writes are also on a standby host, provided a standby stayed
+//! healthy. A task stopped by its engine or host is never treated as completed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use membership::id::TaskId;
-use node::slot::{Place, TemplateId};
+use node::slot::{SlotId, TemplateId};
 
-use super::{Check, Found, Truth};
-use crate::engine::Became;
+use super::{Check, Findings, GroundTruth};
+use crate::engine::Transition;
 use crate::links::HostIx;
-use crate::seen::{Data, Seen};
+use crate::observation::{Observation, VolumeChange};
 use crate::time::{At, Span};
-use crate::world::tell::ShortTask;
+use crate::world::format::ShortTask;
 
 /// A host that has received changes within this time before the shutdown is a standby.
-const FOLLOWS: Span = Span::secs(10);
-/// Hosts that were healthy and connected for so long hold each other for alive.
+const STANDBY_WINDOW: Span = Span::secs(10);
+/// Hosts that have been healthy and connected for this long consider each other alive.
 const HEALTHY: Span = Span::secs(30);
 
 #[derive(Debug, Default)]
@@ -27,42 +27,45 @@ pub(super) struct Shutdowns {
     writers: BTreeMap<String, HostIx>,
     /// When each host last received changes of a volume.
     received: BTreeMap<(HostIx, String), At>,
-    /// When something was last wrong with each host.
-    troubled: BTreeMap<HostIx, At>,
-    ill: BTreeSet<(HostIx, &'static str)>,
+    /// When each host's health last changed.
+    health_changed: BTreeMap<HostIx, At>,
+    impaired: BTreeSet<(HostIx, &'static str)>,
     /// Since when two hosts have been connected without loss.
-    together: BTreeMap<(HostIx, HostIx), At>,
+    connected_since: BTreeMap<(HostIx, HostIx), At>,
     lossy: BTreeSet<(HostIx, HostIx)>,
     interrupted: BTreeSet<TaskId>,
-    /// The slots whose work was done by a task that ended by itself.
-    completed: BTreeSet<(Place, Option<TemplateId>)>,
+    /// Slots completed by a task that exited on its own.
+    completed: BTreeSet<(SlotId, Option<TemplateId>)>,
 }
 
 impl Shutdowns {
-    fn note(&mut self, at: At, host: HostIx, part: &'static str, well: bool) {
-        self.troubled.insert(host, at);
-        if well {
-            self.ill.remove(&(host, part));
+    fn note(&mut self, at: At, host: HostIx, part: &'static str, healthy: bool) {
+        self.health_changed.insert(host, at);
+        if healthy {
+            self.impaired.remove(&(host, part));
         } else {
-            self.ill.insert((host, part));
+            self.impaired.insert((host, part));
         }
     }
 
     fn was_healthy(&self, (writer, standby): (HostIx, HostIx), began: At) -> bool {
         let long_ago = |at: &At| began.since(*at) > HEALTHY && *at < began;
-        let well = |host: HostIx| {
-            !self.ill.iter().any(|(other, _)| *other == host)
-                && self.troubled.get(&host).is_none_or(long_ago)
+        let healthy = |host: HostIx| {
+            !self.impaired.iter().any(|(other, _)| *other == host)
+                && self.health_changed.get(&host).is_none_or(long_ago)
         };
         let pair = (writer.min(standby), writer.max(standby));
         let lossless = !self
             .lossy
             .iter()
             .any(|(a, b)| [*a, *b].iter().any(|it| [writer, standby].contains(it)));
-        well(writer) && well(standby) && lossless && self.together.get(&pair).is_some_and(long_ago)
+        healthy(writer)
+            && healthy(standby)
+            && lossless
+            && self.connected_since.get(&pair).is_some_and(long_ago)
     }
 
-    fn ended(&mut self, at: At, host: HostIx, truth: &Truth, found: &mut Found) {
+    fn ended(&mut self, at: At, host: HostIx, truth: &GroundTruth, findings: &mut Findings) {
         let Some(began) = self.began.remove(&host).filter(|_| !truth.any_clone(at)) else { return };
         let entries = &truth.entries;
         for (volume, _) in self.writers.iter().filter(|(_, writer)| **writer == host) {
@@ -73,66 +76,74 @@ impl Shutdowns {
             let standby = self.received.iter().find(|((other, of), when)| {
                 of == volume
                     && *other != host
-                    && began.since(**when) <= FOLLOWS
+                    && began.since(**when) <= STANDBY_WINDOW
                     && self.was_healthy((host, *other), began)
             });
             if let Some(((standby, _), _)) = standby.filter(|_| !is_copied) {
                 let text = format!(
-                    "{host} shuts down with the only copy of entry {newest} of {volume}, which {standby} could have had"
+                    "{host} shuts down with the only copy of entry {newest} of {volume}, which {standby} could have received"
                 );
-                found.push(at, "shutdown", text);
+                findings.push(at, "shutdown", text);
             }
         }
     }
 }
 
 impl Check for Shutdowns {
-    fn see(&mut self, at: At, seen: &Seen, truth: &Truth, found: &mut Found) {
-        match seen {
-            Seen::ShutdownBegan { host } => drop(self.began.insert(*host, at)),
-            Seen::ShutdownEnded { host } => self.ended(at, *host, truth, found),
-            Seen::Engine { host, well } => self.note(at, *host, "engine", *well),
-            Seen::Strained { host, strained } => self.note(at, *host, "loop", !strained),
-            Seen::Lossy(links) => {
+    fn observe(
+        &mut self,
+        at: At,
+        observation: &Observation,
+        truth: &GroundTruth,
+        findings: &mut Findings,
+    ) {
+        match observation {
+            Observation::ShutdownBegan { host } => drop(self.began.insert(*host, at)),
+            Observation::ShutdownEnded { host } => self.ended(at, *host, truth, findings),
+            Observation::Engine { host, healthy } => self.note(at, *host, "engine", *healthy),
+            Observation::Overloaded { host, overloaded } => {
+                self.note(at, *host, "loop", !overloaded)
+            }
+            Observation::Lossy(links) => {
                 for (a, b) in std::mem::take(&mut self.lossy) {
-                    self.troubled.extend([(a, at), (b, at)]);
+                    self.health_changed.extend([(a, at), (b, at)]);
                 }
                 self.lossy = links.iter().map(|(a, b, _)| (*a, *b)).collect();
             }
-            Seen::Parts(parts)
+            Observation::Partitions(parts)
                 if !self.writers.is_empty() || parts.iter().flatten().count() < 100 =>
             {
                 let pairs = parts.iter().flat_map(|part| {
                     part.iter().flat_map(|a| part.iter().filter(move |b| a < b).map(|b| (*a, *b)))
                 });
-                let since = |pair| (pair, self.together.get(&pair).copied().unwrap_or(at));
-                self.together = pairs.map(since).collect();
+                let since = |pair| (pair, self.connected_since.get(&pair).copied().unwrap_or(at));
+                self.connected_since = pairs.map(since).collect();
             }
-            Seen::Volume { host, volume, what: Data::Wrote { .. } } => {
+            Observation::Volume { host, volume, what: VolumeChange::Wrote { .. } } => {
                 self.writers.insert(volume.clone(), *host);
             }
-            Seen::Volume { host, volume, what: Data::Became { .. } } => {
+            Observation::Volume { host, volume, what: VolumeChange::Replaced { .. } } => {
                 self.received.insert((*host, volume.clone()), at);
             }
-            Seen::Container { task, what: Became::Interrupted, .. } => {
+            Observation::Container { task, what: Transition::Interrupted, .. } => {
                 self.interrupted.insert(*task);
             }
-            Seen::Completed { task, .. } if !self.interrupted.contains(task) => {
-                self.completed.extend(truth.tasks.get(task).map(|it| (it.place, it.template)));
+            Observation::Completed { task, .. } if !self.interrupted.contains(task) => {
+                self.completed.extend(truth.tasks.get(task).map(|it| (it.slot_id, it.template)));
             }
-            // Unless another task has done the slot's work, which is then not run again.
-            Seen::Completed { host, task }
+            // Allowed if another task has completed the slot, which then is not run again.
+            Observation::Completed { host, task }
                 if truth
                     .tasks
                     .get(task)
-                    .is_none_or(|it| !self.completed.contains(&(it.place, it.template))) =>
+                    .is_none_or(|it| !self.completed.contains(&(it.slot_id, it.template))) =>
             {
                 self.interrupted.remove(task);
                 let text = format!(
-                    "{host} takes {} for complete, which its engine stopped",
+                    "{host} treats {} as complete, although its engine stopped it",
                     ShortTask(*task)
                 );
-                found.push(at, "interrupted", text);
+                findings.push(at, "interrupted", text);
             }
             _ => {}
         }

@@ -1,33 +1,32 @@
-//! No false verdict: a member that runs, answers and can be reached is not called down. One of which there are
-//! two, with copies of one disk, is not one member: what answers the probes of one of them reaches the other, so
-//! neither can be judged, nor judge.
+//! No false verdicts: a running, responsive and reachable member is never marked down. Cloned members are exempt, both
+//! as judge and as target, because responses to one clone's probes reach the other.
 //!
-//! Reached by probes, that is: where every way from one to the other, over a third included, loses so many
-//! packets that most round trips fail now and then, nobody can tell a host from a dead one.
+//! Reachable means reachable by probes. If every path, direct or through a third host, loses so many packets that most
+//! round trips sometimes fail, a live host is indistinguishable from a dead one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use membership::id::NodeId;
 use membership::member::MemberState;
 
-use super::{Check, Found, Truth};
+use super::{Check, Findings, GroundTruth};
 use crate::links::HostIx;
-use crate::seen::Seen;
+use crate::observation::Observation;
 use crate::time::{At, Span};
 
-/// How long after a disturbance a verdict may still be about it.
-const ECHO: Span = Span::secs(20);
+/// How long after a fault a verdict may still result from it.
+const FAULT_GRACE: Span = Span::secs(20);
 
-/// Of round trips that lose a twentieth of their packets each way, six of ten fail once in ten thousand times.
-const SURE: u32 = 50;
-/// With a fifth lost that is as rare where a third host asks as well, and has to find the same.
-const FAIR: u32 = 200;
+/// Per mille. At 5% loss in each direction, six of ten round trips fail with a probability of 1 in 10,000.
+const MAX_DIRECT_LOSS: u32 = 50;
+/// Per mille. At 20% loss that is equally rare if a third host also probes and must fail too.
+const MAX_INDIRECT_LOSS: u32 = 200;
 
 #[derive(Debug, Default)]
 pub(super) struct Verdicts {
     up_since: BTreeMap<NodeId, (HostIx, At)>,
-    strained: BTreeSet<HostIx>,
-    /// Packets of a thousand that are lost between two hosts, where it is more than usual.
+    overloaded: BTreeSet<HostIx>,
+    /// Packet loss per mille between pairs of hosts, where it exceeds the baseline.
     losses: BTreeMap<(HostIx, HostIx), u32>,
 }
 
@@ -36,48 +35,58 @@ impl Verdicts {
         self.losses.get(&(a.min(b), a.max(b))).copied().unwrap_or(0)
     }
 
-    /// Neither the direct way nor one over a third host is good enough for probes.
-    fn is_out_of_hearing(&self, host: HostIx, target: HostIx, truth: &Truth) -> bool {
-        let part = truth.part.get(&host);
+    /// Whether neither the direct path nor a path through a third host is good enough for probes.
+    fn is_too_lossy(&self, host: HostIx, target: HostIx, truth: &GroundTruth) -> bool {
+        let part = truth.partition_of.get(&host);
         let others = truth
-            .part
+            .partition_of
             .iter()
             .filter(|(other, of)| Some(*of) == part && **other != host && **other != target);
-        let helps =
-            |other: HostIx| self.loss(host, other) <= FAIR && self.loss(other, target) <= FAIR;
-        self.loss(host, target) > SURE && !others.into_iter().any(|(other, _)| helps(*other))
+        let helps = |other: HostIx| {
+            self.loss(host, other) <= MAX_INDIRECT_LOSS
+                && self.loss(other, target) <= MAX_INDIRECT_LOSS
+        };
+        self.loss(host, target) > MAX_DIRECT_LOSS
+            && !others.into_iter().any(|(other, _)| helps(*other))
     }
 }
 
 impl Check for Verdicts {
-    fn see(&mut self, at: At, seen: &Seen, truth: &Truth, found: &mut Found) {
-        match seen {
-            Seen::Process { host, id, .. } => {
+    fn observe(
+        &mut self,
+        at: At,
+        observation: &Observation,
+        truth: &GroundTruth,
+        findings: &mut Findings,
+    ) {
+        match observation {
+            Observation::ProcessStarted { host, id, .. } => {
                 self.up_since.insert(*id, (*host, at));
             }
-            Seen::Strained { host, strained: true } => {
-                self.strained.insert(*host);
+            Observation::Overloaded { host, overloaded: true } => {
+                self.overloaded.insert(*host);
             }
-            Seen::Strained { host, strained: false } => {
-                self.strained.remove(host);
+            Observation::Overloaded { host, overloaded: false } => {
+                self.overloaded.remove(host);
             }
-            Seen::Lossy(pairs) => {
+            Observation::Lossy(pairs) => {
                 self.losses = pairs.iter().map(|(a, b, loss)| ((*a, *b), *loss)).collect();
             }
-            Seen::ProcessGone { host } => self.up_since.retain(|_, (of, _)| of != host),
-            Seen::Verdict { host, about, to: MemberState::Down } => {
+            Observation::ProcessExited { host } => self.up_since.retain(|_, (of, _)| of != host),
+            Observation::Verdict { host, about, to: MemberState::Down } => {
                 let Some((target, since)) = self.up_since.get(about) else { return };
-                let same_part =
-                    truth.part.contains_key(host) && truth.part.get(host) == truth.part.get(target);
-                let calm_since = truth.disturbed.max(truth.parts_since).max(*since);
-                let strained = [host, target].into_iter().any(|host| self.strained.contains(host));
-                let two = [host, target].into_iter().any(|one| truth.has_clone(at, *one));
-                let fair = !strained && !two && !self.is_out_of_hearing(*host, *target, truth);
-                if same_part && fair && at.since(calm_since) > ECHO {
-                    found.push(
+                let same_partition = truth.partition_of.contains_key(host)
+                    && truth.partition_of.get(host) == truth.partition_of.get(target);
+                let stable_since = truth.disturbed.max(truth.partitions_since).max(*since);
+                let overloaded =
+                    [host, target].into_iter().any(|host| self.overloaded.contains(host));
+                let cloned = [host, target].into_iter().any(|one| truth.has_clone(at, *one));
+                let reliable = !overloaded && !cloned && !self.is_too_lossy(*host, *target, truth);
+                if same_partition && reliable && at.since(stable_since) > FAULT_GRACE {
+                    findings.push(
                         at,
                         "verdicts",
-                        format!("{host} calls {target} down, which runs and can be reached"),
+                        format!("{host} marks {target} down, although it is running and reachable"),
                     );
                 }
             }

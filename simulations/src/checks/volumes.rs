@@ -1,52 +1,52 @@
-//! Volumes whose data follows their replica: what is written is not lost, but for the last seconds before a crash, and never mixed.
+//! Replicated volumes: no write is lost, except for the last seconds before a crash, and histories are never mixed.
 //!
-//! What was written when, and where it is, stands in [`super::entries`].
+//! [`super::entries`] tracks when each entry was written and where it is.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use membership::id::{NodeId, TaskId};
 use membership::time::Millis;
 
-use super::{Check, Found, Truth};
+use super::{Check, Findings, GroundTruth};
 use crate::links::HostIx;
-use crate::seen::{Data, Seen, Stored};
+use crate::observation::{Observation, StoredRecord, VolumeChange};
 use crate::time::{At, Span};
 use crate::volumes::{Entry, NOTHING};
 
-/// Hosts that were together for so long know of each other.
+/// Hosts that have been connected for this long know of each other.
 const KNOWN: Span = Span::secs(30);
-/// What a crash may take: what was written since the last round, five seconds before, and during one.
-const WINDOW: Span = Span::secs(10);
-/// Two that write at such a distance write at the same time: each does once a second.
-const AT_ONCE: Span = Span::ms(1_500);
+/// The most that a crash may lose: the writes of the five seconds since the last round, plus those during a round.
+const MAX_LOSS: Span = Span::secs(10);
+/// Writes this close together are concurrent, since each writer writes once per second.
+const CONCURRENT_WITHIN: Span = Span::ms(1_500);
 /// A planned move starts from content that was compared this recently.
 const VERIFIED: Span = Span::secs(180);
-/// How long a host must have been well to have stopped what it must not go on with.
-const WELL: Span = Span::secs(90);
+/// How long a host must have been healthy before it is expected to have stopped its fenced writers.
+const HEALTHY_FOR: Span = Span::secs(90);
 
 #[derive(Debug, Default)]
 pub(super) struct Volumes {
-    /// What each container wrote last.
+    /// The last entry written by each container.
     tasks: BTreeMap<(TaskId, String), Entry>,
     /// The latest write: its task, its volume, and the entry that it followed.
     latest: Option<(TaskId, String, Entry)>,
     /// The entries that were written to the second volume of a group, each directly after one to the first.
     paired: BTreeSet<Entry>,
-    /// What was there when the driver said that a tenure can begin.
+    /// The last entry at the time the driver reported that a writer term can begin.
     begun: BTreeMap<(HostIx, String), Entry>,
-    /// Who writes or wrote: by volume, when last.
+    /// The time of each host's last write, by volume.
     writers: BTreeMap<String, BTreeMap<HostIx, At>>,
-    /// The containers that wrote each volume, in the order in which they began to, with their nodes.
+    /// The containers that wrote each volume, with their nodes, in order of their first write.
     order: BTreeMap<String, Vec<(TaskId, HostIx, Option<NodeId>)>>,
-    /// The disks on which it stood that a node writes a volume.
-    tenures: BTreeMap<(String, NodeId, u64), BTreeSet<HostIx>>,
-    /// Since when two hosts have been in one part.
-    together: BTreeMap<(HostIx, HostIx), At>,
-    /// Since when each host has been well; none that is ill.
-    well: BTreeMap<HostIx, At>,
-    ill: BTreeMap<HostIx, u32>,
+    /// The disks that have stored each writer term.
+    stored_terms: BTreeMap<(String, NodeId, u64), BTreeSet<HostIx>>,
+    /// Since when two hosts have been in the same partition.
+    connected_since: BTreeMap<(HostIx, HostIx), At>,
+    /// Since when each host has been healthy. Meaningless while the host is impaired.
+    healthy: BTreeMap<HostIx, At>,
+    impaired: BTreeMap<HostIx, u32>,
     disturbed: Vec<At>,
-    /// When a container was last ordered on a host for a volume that two services share.
+    /// When a container was last requested on a host for a volume that two services share.
     shared: BTreeMap<(HostIx, String), At>,
     /// When an operator last took each volume over.
     taken_over: BTreeMap<String, At>,
@@ -54,52 +54,52 @@ pub(super) struct Volumes {
 }
 
 impl Volumes {
-    /// Nothing began or ended in this time. What strikes at its end is the crash itself.
-    fn calm(&self, from: At, to: At) -> bool {
+    /// Whether no fault began or ended in this interval. A fault at its very end is the crash itself.
+    fn is_stable(&self, from: At, to: At) -> bool {
         !self.disturbed.iter().any(|at| (from..to).contains(at))
     }
 
-    fn health(&mut self, at: At, host: HostIx, well: bool) {
-        let ill = self.ill.entry(host).or_default();
-        *ill = if well { ill.saturating_sub(1) } else { *ill + 1 };
-        self.well.insert(host, at);
+    fn health(&mut self, at: At, host: HostIx, healthy: bool) {
+        let impaired = self.impaired.entry(host).or_default();
+        *impaired = if healthy { impaired.saturating_sub(1) } else { *impaired + 1 };
+        self.healthy.insert(host, at);
     }
 
-    fn is_well(&self, at: At, host: HostIx, truth: &Truth) -> bool {
-        truth.part.contains_key(&host)
+    fn is_healthy(&self, at: At, host: HostIx, truth: &GroundTruth) -> bool {
+        truth.partition_of.contains_key(&host)
             && !truth.has_clone(at, host)
-            && self.was_well(at, host, WELL)
+            && self.was_healthy(at, host, HEALTHY_FOR)
     }
 
-    /// Nothing has ailed it for so long.
-    fn was_well(&self, at: At, host: HostIx, span: Span) -> bool {
-        let ill = self.ill.get(&host).is_some_and(|count| *count > 0);
-        !ill && self.well.get(&host).is_some_and(|since| at.since(*since) > span)
+    /// Whether the host has had no impairment for `span`.
+    fn was_healthy(&self, at: At, host: HostIx, span: Span) -> bool {
+        let impaired = self.impaired.get(&host).is_some_and(|count| *count > 0);
+        !impaired && self.healthy.get(&host).is_some_and(|since| at.since(*since) > span)
     }
 
     fn parts(&mut self, at: At, parts: &[Vec<HostIx>]) {
         let pairs = parts.iter().flat_map(|part| {
             part.iter().flat_map(|a| part.iter().filter(move |b| a < b).map(|b| (*a, *b)))
         });
-        let before = std::mem::take(&mut self.together);
-        self.together =
+        let before = std::mem::take(&mut self.connected_since);
+        self.connected_since =
             pairs.map(|pair| (pair, before.get(&pair).copied().unwrap_or(at))).collect();
         let here: BTreeSet<HostIx> = parts.iter().flatten().copied().collect();
-        self.well.retain(|host, _| here.contains(host));
+        self.healthy.retain(|host, _| here.contains(host));
         for host in here {
-            self.well.entry(host).or_insert(at);
+            self.healthy.entry(host).or_insert(at);
         }
     }
 
-    fn wrote(
+    fn check_history(
         &mut self,
         at: At,
         (host, volume): (HostIx, &str),
-        what: &Data,
-        truth: &Truth,
-        found: &mut Found,
+        what: &VolumeChange,
+        truth: &GroundTruth,
+        findings: &mut Findings,
     ) {
-        let Data::Wrote { task, entry, after, .. } = what else { return };
+        let VolumeChange::Wrote { task, entry, after, .. } = what else { return };
         let key = (host, volume.to_owned());
         let own = self.tasks.insert((*task, volume.to_owned()), *entry);
         let before = self.latest.replace((*task, volume.to_owned(), *after));
@@ -113,34 +113,34 @@ impl Volumes {
                 && theirs + 1 != *after
             {
                 let text = format!(
-                    "a container on {host} finds {first} at entry {theirs} and {volume} at {after}, which are of different moments"
+                    "a container on {host} finds {first} at entry {theirs} and {volume} at {after}, which are from different points in time"
                 );
-                found.push(at, "history", text);
+                findings.push(at, "history", text);
             }
         }
         let expected = own.or_else(|| self.begun.get(&key).copied());
-        // Another container of this host may have written in between: that is one history still.
-        let goes_on =
+        // Another container on this host may have written in between, which is still a linear history.
+        let continues =
             expected.is_none_or(|expected| truth.entries.beyond(expected, *after).is_some());
         let alone = !self.shared.contains_key(&key);
-        if !goes_on || alone && own.is_some_and(|own| own != *after) {
+        if !continues || alone && own.is_some_and(|own| own != *after) {
             let text = format!(
-                "a container on {host} writes {volume} after entry {after}, and had {expected:?} before it: the data changed beneath it"
+                "a container on {host} writes {volume} after entry {after}, but last saw {expected:?}: the data changed underneath it"
             );
-            found.push(at, "history", text);
+            findings.push(at, "history", text);
         }
         self.writers.entry(volume.to_owned()).or_default().insert(host, at);
     }
 
-    /// Who has a volume that is lent to one host at a time writes no more once another host has begun to: not after a pause, not
-    /// by a wrong clock, not for a moment.
-    fn in_turn(
+    /// Checks that the holder of a leased volume never writes after another host has started to: not even briefly,
+    /// after a pause, or with a wrong clock.
+    fn check_writer_order(
         &mut self,
         at: At,
         (host, volume): (HostIx, &str),
         task: TaskId,
-        truth: &Truth,
-        found: &mut Found,
+        truth: &GroundTruth,
+        findings: &mut Findings,
     ) {
         let order = self.order.entry(volume.to_owned()).or_default();
         let Some(turn) = order.iter().position(|(known, ..)| *known == task) else {
@@ -154,43 +154,50 @@ impl Volumes {
         let key = (host.min(other), host.max(other), volume.to_owned());
         if !truth.any_clone(at) && self.reported.insert(key) {
             let text =
-                format!("{volume} is fenced, and {host} writes on after {other} has begun to");
-            found.push(at, "fenced data", text);
+                format!("{volume} is fenced, but {host} keeps writing after {other} has started");
+            findings.push(at, "fenced data", text);
         }
     }
 
-    /// Two parts must not write at the same time.
-    fn alone(&mut self, at: At, host: HostIx, volume: &str, truth: &Truth, found: &mut Found) {
+    /// Checks that two partitions never write at the same time.
+    fn check_single_writer(
+        &mut self,
+        at: At,
+        host: HostIx,
+        volume: &str,
+        truth: &GroundTruth,
+        findings: &mut Findings,
+    ) {
         let writers = self.writers.get(volume).into_iter().flatten();
-        let at_once = writers.filter(|(other, when)| {
+        let concurrent = writers.filter(|(other, when)| {
             **other != host
-                && at.since(**when) <= AT_ONCE
-                && truth.part.get(*other) != truth.part.get(&host)
+                && at.since(**when) <= CONCURRENT_WITHIN
+                && truth.partition_of.get(*other) != truth.partition_of.get(&host)
         });
         let both =
-            |other: &HostIx| self.is_well(at, *other, truth) && self.is_well(at, host, truth);
-        let at_once: Vec<HostIx> =
-            at_once.map(|(other, _)| *other).filter(|other| both(other)).collect();
-        for other in at_once {
+            |other: &HostIx| self.is_healthy(at, *other, truth) && self.is_healthy(at, host, truth);
+        let concurrent: Vec<HostIx> =
+            concurrent.map(|(other, _)| *other).filter(|other| both(other)).collect();
+        for other in concurrent {
             let key = (host.min(other), host.max(other), volume.to_owned());
             if self.reported.insert(key) {
                 let text = format!(
-                    "{volume} is fenced, and is written on {host} and on {other}, which cannot reach each other"
+                    "{volume} is fenced, but is written on {host} and on {other}, which cannot reach each other"
                 );
-                found.push(at, "fenced data", text);
+                findings.push(at, "fenced data", text);
             }
         }
     }
 
-    /// The data for a new tenure is the newest that could be had, and what a crash took is little.
-    fn begins(
+    /// Checks that a new writer term starts from the newest available data and that a crash lost little.
+    fn check_promotion(
         &mut self,
         at: At,
         host: HostIx,
         volume: &str,
         (lost, reaches): (Option<Millis>, &[HostIx]),
-        truth: &Truth,
-        found: &mut Found,
+        truth: &GroundTruth,
+        findings: &mut Findings,
     ) {
         let entries = &truth.entries;
         let key = (host, volume.to_owned());
@@ -207,100 +214,107 @@ impl Volumes {
                 continue;
             }
             let pair = (host.min(*other), host.max(*other));
-            let known = self.together.get(&pair).is_some_and(|since| at.since(*since) > KNOWN);
-            // Who has been slow may have been called lost.
-            if reaches.contains(other) && known && self.was_well(at, *other, KNOWN) {
+            let known =
+                self.connected_since.get(&pair).is_some_and(|since| at.since(*since) > KNOWN);
+            // A host that was slow may have been marked down.
+            if reaches.contains(other) && known && self.was_healthy(at, *other, KNOWN) {
                 let text = format!(
-                    "{host} is to write {volume} from entry {mine}, and {other}, which it can reach, has {} more",
+                    "{host} becomes the writer of {volume} at entry {mine}, but the reachable host {other} has {} more",
                     more.len()
                 );
-                found.push(at, "newest data", text);
+                findings.push(at, "newest data", text);
                 continue;
             }
             let first = more.last().and_then(|entry| entries.get(*entry)).map(|entry| entry.at);
             let end = entries.get(*theirs).map(|entry| entry.at);
             let (Some(first), Some(end)) = (first, end) else { continue };
             let took = end.since(first);
-            let calm = self.calm(first - KNOWN, end);
-            if calm && took > WINDOW {
+            let stable = self.is_stable(first - KNOWN, end);
+            if stable && took > MAX_LOSS {
                 let text = format!(
-                    "{host} is to write {volume} without the last {took} that were written on {other}, and nothing had been wrong there"
+                    "{host} becomes the writer of {volume} without the last {took} of writes on {other}, which had no earlier fault"
                 );
-                found.push(at, "lost data", text);
-            } else if calm && lost.is_some_and(|lost| took > Span::from(lost) + Span::secs(2)) {
+                findings.push(at, "lost data", text);
+            } else if stable && lost.is_some_and(|lost| took > Span::from(lost) + Span::secs(2)) {
                 let text = format!(
-                    "{host} is to write {volume} without the last {took} that were written on {other}, and says that it is {lost:?}"
+                    "{host} becomes the writer of {volume} without the last {took} of writes on {other}, but reports a loss of {lost:?}"
                 );
-                found.push(at, "lost data", text);
+                findings.push(at, "lost data", text);
             }
         }
     }
 
-    /// No container writes before it stands on two disks that its node is the writer.
-    fn starts(
+    /// Checks that no container writes before its node's writer term is on two disks.
+    fn check_term_stored(
         &self,
         at: At,
         host: HostIx,
         volume: &str,
         (epoch, alive): (u64, usize),
-        truth: &Truth,
-        found: &mut Found,
+        truth: &GroundTruth,
+        findings: &mut Findings,
     ) {
         let Some(id) = truth.processes.get(&host) else { return };
         // A service that shares the volume starts in its owner's term, which is the node's latest.
         let terms = (volume.to_owned(), *id, 0)..=(volume.to_owned(), *id, u64::MAX);
         let shared = self.shared.get(&(host, volume.to_owned())) == Some(&at);
-        let owners = self.tenures.range(terms).next_back().filter(|_| shared).map(|it| it.1);
-        let own = self.tenures.get(&(volume.to_owned(), *id, epoch));
+        let owners = self.stored_terms.range(terms).next_back().filter(|_| shared).map(|it| it.1);
+        let own = self.stored_terms.get(&(volume.to_owned(), *id, epoch));
         let disks = own.or(owners).map_or(0, BTreeSet::len);
         if disks < alive.clamp(1, 2) {
             let text = format!(
-                "{host} starts a container that writes {volume} in tenure {epoch}, which stands on {disks} disks, with {alive} members alive"
+                "{host} starts a container that writes {volume} in writer term {epoch}, which is on {disks} disks, with {alive} members alive"
             );
-            found.push(at, "tenure", text);
+            findings.push(at, "tenure", text);
         }
     }
 
-    fn stored(&mut self, host: HostIx, records: &[Stored]) {
-        for tenure in records.iter().filter_map(|record| record.tenure.as_ref()) {
-            self.tenures.entry(tenure.clone()).or_default().insert(host);
+    fn stored(&mut self, host: HostIx, records: &[StoredRecord]) {
+        for term in records.iter().filter_map(|record| record.writer_term.as_ref()) {
+            self.stored_terms.entry(term.clone()).or_default().insert(host);
         }
     }
 }
 
 impl Check for Volumes {
-    fn see(&mut self, at: At, seen: &Seen, truth: &Truth, found: &mut Found) {
-        match seen {
-            Seen::Parts(parts) if parts.len() < 100 => self.parts(at, parts),
-            Seen::Disturbed => self.disturbed.push(at),
-            Seen::Engine { host, well } => self.health(at, *host, *well),
-            Seen::Strained { host, strained } => self.health(at, *host, !strained),
-            Seen::Process { host, .. } => drop(self.well.insert(*host, at)),
-            Seen::Written { host, records } | Seen::Rewritten { host, records } => {
+    fn observe(
+        &mut self,
+        at: At,
+        observation: &Observation,
+        truth: &GroundTruth,
+        findings: &mut Findings,
+    ) {
+        match observation {
+            Observation::Partitions(parts) if parts.len() < 100 => self.parts(at, parts),
+            Observation::Disturbed => self.disturbed.push(at),
+            Observation::Engine { host, healthy } => self.health(at, *host, *healthy),
+            Observation::Overloaded { host, overloaded } => self.health(at, *host, !overloaded),
+            Observation::ProcessStarted { host, .. } => drop(self.healthy.insert(*host, at)),
+            Observation::Written { host, records } | Observation::Rewritten { host, records } => {
                 self.stored(*host, records);
             }
-            Seen::VolumesLost { host } => self.begun.retain(|(of, _), _| of != host),
-            Seen::Volume { host, volume, what } => match what {
-                Data::Starts { epoch, alive } => {
-                    self.starts(at, *host, volume, (*epoch, *alive), truth, found);
+            Observation::VolumesLost { host } => self.begun.retain(|(of, _), _| of != host),
+            Observation::Volume { host, volume, what } => match what {
+                VolumeChange::Starts { epoch, alive } => {
+                    self.check_term_stored(at, *host, volume, (*epoch, *alive), truth, findings);
                 }
-                Data::Wrote { task, fenced, .. } => {
-                    self.wrote(at, (*host, volume), what, truth, found);
+                VolumeChange::Wrote { task, fenced, .. } => {
+                    self.check_history(at, (*host, volume), what, truth, findings);
                     if *fenced {
-                        self.in_turn(at, (*host, volume), *task, truth, found);
-                        self.alone(at, *host, volume, truth, found);
+                        self.check_writer_order(at, (*host, volume), *task, truth, findings);
+                        self.check_single_writer(at, *host, volume, truth, findings);
                     }
                 }
-                Data::Begins { lost, reaches } => {
-                    self.begins(at, *host, volume, (*lost, reaches), truth, found);
+                VolumeChange::TermBegins { lost, reaches } => {
+                    self.check_promotion(at, *host, volume, (*lost, reaches), truth, findings);
                 }
-                Data::Shared => _ = self.shared.insert((*host, volume.clone()), at),
-                Data::TakenOver => _ = self.taken_over.insert(volume.clone(), at),
-                Data::StartsCorrupt { since } if at.since(*since) > VERIFIED => {
+                VolumeChange::Shared => _ = self.shared.insert((*host, volume.clone()), at),
+                VolumeChange::TakenOver => _ = self.taken_over.insert(volume.clone(), at),
+                VolumeChange::StartsCorrupt { since } if at.since(*since) > VERIFIED => {
                     let text = format!(
                         "{host} starts from a copy of {volume} that has been corrupt since {since}, in a planned move"
                     );
-                    found.push(at, "verified data", text);
+                    findings.push(at, "verified data", text);
                 }
                 _ => {}
             },
@@ -308,16 +322,16 @@ impl Check for Volumes {
         }
     }
 
-    /// Everything that was written is somewhere still: in the history that goes on, or in what was set aside.
-    fn end(&mut self, at: At, truth: &Truth, found: &mut Found) {
+    /// Checks that every write still exists, in the current history or in a conflict copy.
+    fn end(&mut self, at: At, truth: &GroundTruth, findings: &mut Findings) {
         let entries = &truth.entries;
         for (volume, missing) in entries.missing() {
             let (count, first) = (missing.len(), missing[0]);
             let when = entries.get(first).map(|written| written.at).unwrap_or_default();
             let text = format!(
-                "{count} entries of {volume}, from {first} written at {when}, are on no disk any more, and no disk was lost"
+                "{count} entries of {volume}, from {first} written at {when}, are no longer on any disk, although no disk was lost"
             );
-            found.push(at, "kept data", text);
+            findings.push(at, "kept data", text);
         }
     }
 }

@@ -1,77 +1,80 @@
-//! `compare`: the figures of two runs side by side.
+//! `compare`: compares the metrics of two runs.
 
 use std::path::{Path, PathBuf};
 
 use clap::Args;
 
-use super::Ended;
-use crate::compare::{self, MOST_BYTES};
-use crate::figures::Sheet;
+use super::CommandStatus;
+use crate::compare::{self, MAX_BASELINE_BYTES};
+use crate::metrics::RunSummary;
 use crate::scenario::amount;
 
 #[derive(Args, Clone, Debug)]
 pub struct CompareFlags {
-    /// The figures of the earlier run, kept with --save or --json.
+    /// Metrics of the earlier run, written with --save or --json.
     baseline: PathBuf,
-    /// The figures of the later run.
+    /// Metrics of the later run.
     later: PathBuf,
-    /// How much worse is still taken.
+    /// Tolerated regression relative to the baseline.
     #[arg(long, default_value = "10%", value_parser = amount::share)]
     margin: u32,
 }
 
-fn read(path: &Path) -> Result<Sheet, String> {
-    let text = files::read_text(path, MOST_BYTES);
+fn read(path: &Path) -> Result<RunSummary, String> {
+    let text = files::read_text(path, MAX_BASELINE_BYTES);
     let text = text.map_err(|error| format!("{} cannot be read: {error}", path.display()))?;
-    compare::baseline(&text).map_err(|error| format!("{} {error}", path.display()))
+    compare::parse_baseline(&text).map_err(|error| format!("{} {error}", path.display()))
 }
 
-pub(super) fn run(flags: &CompareFlags) -> Ended {
+pub(super) fn run(flags: &CompareFlags) -> CommandStatus {
     match read(&flags.baseline).and_then(|before| Ok((before, read(&flags.later)?))) {
-        Ok((before, later)) => show(&before, &later, flags.margin),
+        Ok((before, later)) => print_comparison(&before, &later, flags.margin),
         Err(error) => {
             eprintln!("{error}");
-            Ended::Refused
+            CommandStatus::Error
         }
     }
 }
 
-/// Compares a run with a kept baseline, and prints both.
-pub(super) fn against(path: &Path, now: &Sheet, margin: u32) -> Ended {
+/// Compares a run with a saved baseline and prints both.
+pub(super) fn compare_with_baseline(path: &Path, now: &RunSummary, margin: u32) -> CommandStatus {
     match read(path) {
-        Ok(before) => show(&before, now, margin),
+        Ok(before) => print_comparison(&before, now, margin),
         Err(error) => {
             eprintln!("{error}");
-            Ended::Refused
+            CommandStatus::Error
         }
     }
 }
 
-fn show(before: &Sheet, now: &Sheet, margin: u32) -> Ended {
+fn print_comparison(before: &RunSummary, now: &RunSummary, margin: u32) -> CommandStatus {
     match compare::compare(before, now, margin) {
         Ok(lines) => {
-            say!("{}", compare::table(&lines));
+            outln!("{}", compare::table(&lines));
             if compare::is_worse(&lines) {
-                say!("worse than the baseline by more than {}.{}%", margin / 10, margin % 10);
-                Ended::Found
+                outln!("worse than the baseline by more than {}.{}%", margin / 10, margin % 10);
+                CommandStatus::Failure
             } else {
-                Ended::Clean
+                CommandStatus::Success
             }
         }
         Err(error) => {
             eprintln!("{error}");
-            Ended::Refused
+            CommandStatus::Error
         }
     }
 }
 
-/// Keeps the figures of a run.
+/// Writes the metrics of a run to `path`.
 ///
 /// # Errors
-/// A sentence that says what failed.
-pub(super) fn save(path: &Path, sheet: &Sheet) -> Result<(), String> {
-    let text = serde_json::to_string_pretty(sheet).map_err(|error| error.to_string())?;
+/// Returns a message if serializing or writing fails.
+pub(super) fn save(path: &Path, summary: &RunSummary) -> Result<(), String> {
+    let text = serde_json::to_string_pretty(summary).map_err(|error| error.to_string())?;
     std::fs::write(path, text + "\n").map_err(|error| {
-        format!("the run is over, but its figures cannot be written to {}: {error}", path.display())
+        format!(
+            "the run finished, but its metrics cannot be written to {}: {error}",
+            path.display()
+        )
     })
 }

@@ -1,26 +1,25 @@
-//! The commands of the simulator, for the two programs that have them: `simulations` and
-//! `shoal simulate`.
+//! Simulator subcommands, shared by the `simulations` binary and `shoal simulate`.
 
-#![allow(clippy::print_stderr, reason = "a command line prints")]
+#![allow(clippy::print_stderr, reason = "command-line output")]
 
-/// Prints a line on the standard output.
-macro_rules! say {
-    ($($text:tt)*) => { $crate::command::say(format_args!($($text)*)) };
+/// Prints a line to stdout.
+macro_rules! outln {
+    ($($text:tt)*) => { $crate::command::print_line(format_args!($($text)*)) };
 }
 
 mod compare;
 mod fidelity;
 mod fleet;
-mod keep;
-mod membership_alone;
-mod onlook;
+mod membership_only;
 mod outage;
-mod played;
+mod output;
 mod random;
 mod replay;
+mod run_flags;
 mod scenario;
 mod soak;
 mod vigil;
+mod watch_flags;
 
 use std::collections::BTreeMap;
 use std::io::{ErrorKind, Write};
@@ -28,26 +27,26 @@ use std::time::Duration;
 
 use clap::Subcommand;
 
-use crate::figures;
-use crate::from_cluster::Answers;
-use crate::gossip::Pace;
+use crate::from_cluster::ClusterResponses;
+use crate::gossip::GossipTiming;
 use crate::membership;
+use crate::metrics;
 use crate::run::Outcome;
 use crate::time::Span;
 use crate::world::Fidelity;
 
-/// Which program was asked.
+/// The binary that was invoked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Program {
-    /// The simulator's own.
+    /// The standalone `simulations` binary.
     Simulations,
     /// `shoal simulate`.
     Shoal,
 }
 
 impl Program {
-    /// What stands before the command on a line that replays a run.
-    fn replay(self) -> &'static str {
+    /// Returns the prefix of a replay command line.
+    fn replay_prefix(self) -> &'static str {
         match self {
             Self::Simulations => "cargo run --release -p simulations --",
             Self::Shoal => "shoal simulate",
@@ -55,70 +54,70 @@ impl Program {
     }
 }
 
-/// How a command ended.
+/// The exit status of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Ended {
-    /// What was asked was done, and nothing was found.
-    Clean,
-    /// Checks found violations, or a comparison found the run worse. What was found has been printed.
-    Found,
-    /// It could not be done. Why has been printed.
-    Refused,
+pub enum CommandStatus {
+    /// The command succeeded and found no problems.
+    Success,
+    /// Checks found violations, or a comparison found a regression. The details have been printed.
+    Failure,
+    /// The command could not be carried out. The reason has been printed.
+    Error,
 }
 
-impl From<Ended> for std::process::ExitCode {
-    fn from(ended: Ended) -> Self {
-        Self::from(match ended {
-            Ended::Clean => 0,
-            Ended::Found => 1,
-            Ended::Refused => 2,
+impl From<CommandStatus> for std::process::ExitCode {
+    fn from(status: CommandStatus) -> Self {
+        Self::from(match status {
+            CommandStatus::Success => 0,
+            CommandStatus::Failure => 1,
+            CommandStatus::Error => 2,
         })
     }
 }
 
-impl Ended {
-    fn with(violations: u64) -> Self {
-        if violations == 0 { Self::Clean } else { Self::Found }
+impl CommandStatus {
+    fn from_violations(violations: u64) -> Self {
+        if violations == 0 { Self::Success } else { Self::Failure }
     }
 }
 
 #[derive(Subcommand, Clone, Debug)]
 pub enum Simulate {
-    /// So many hosts run so many replicas; a share of the hosts is lost at once.
+    /// Run replicas on a cluster, then crash a fraction of its hosts at once.
     Run(outage::RunFlags),
-    /// Random clusters, operators and faults, one for each seed; all checks on.
+    /// Run a random cluster, workload and fault schedule for each seed, with all checks enabled.
     Random(random::RandomFlags),
-    /// Play a scenario: a cluster, a timeline of failures and commands, and what is expected of it.
+    /// Run a scenario: a cluster, a timeline of faults and commands, and expectations.
     Scenario(scenario::ScenarioFlags),
-    /// List the named scenarios.
+    /// List the built-in scenarios.
     Scenarios {
-        /// With what each shows and what to look at.
+        /// Include each scenario's description and what to look for.
         #[arg(long)]
         full: bool,
-        /// How a scenario file is written instead: every key and every word.
+        /// Print the scenario file reference instead: all keys and actions.
         #[arg(long, conflicts_with = "full")]
         keys: bool,
     },
-    /// Compare the figures of two runs: a table, and an exit code that says whether the later is worse.
+    /// Compare the metrics of two runs; exit with 1 if the later run regressed.
     Compare(compare::CompareFlags),
-    /// Random runs on all cores until told to stop; each finding is cut down and written to a folder.
+    /// Run random seeds on all CPUs until interrupted; shrink each failure and write it to a directory.
     Soak(soak::SoakFlags),
-    /// Runs a schedule from a file: what `soak` found, or `random --schedules` wrote.
+    /// Replay a schedule file written by `soak` or `random --schedules`.
     Replay(replay::ReplayFlags),
-    /// Whether the modelled gossip agrees with chitchat itself.
+    /// Check that the gossip model agrees with real chitchat.
     Fidelity(fidelity::FidelityFlags),
-    /// Hours of probes between many hosts over bad links, in which nobody may be called down.
+    /// Test the failure detector for false positives over hours of probing on lossy links.
     Vigil(vigil::VigilFlags),
-    /// A very large cluster of real cores over shared views; a share of its hosts is lost at once.
+    /// Crash a fraction of a very large cluster, simulated with real nodes that share views.
     Fleet(fleet::FleetFlags),
-    /// How well replicas follow a load, beside Kubernetes' autoscaler with its defaults.
+    /// Compare autoscaling with Kubernetes' default autoscaler.
     Scaling,
-    /// Membership alone, without services: how fast news and crashes are known, and what that costs.
+    /// Measure membership without services: propagation delay, failure detection time and traffic.
     Membership(membership::Args),
 }
 
 impl Simulate {
-    /// What chitchat's own choices are drawn from where it runs itself.
+    /// Returns the seed for chitchat's randomness, used with real gossip.
     pub fn seed(&self) -> u64 {
         match self {
             Self::Run(flags) => flags.seed,
@@ -130,22 +129,25 @@ impl Simulate {
         }
     }
 
-    /// Whether a running cluster has to be asked first ([`crate::from_cluster::PATHS`]).
-    pub fn wants_cluster(&self) -> bool {
+    /// Returns whether a running cluster must be queried first (see [`crate::from_cluster::PATHS`]).
+    pub fn needs_cluster(&self) -> bool {
         matches!(self, Self::Scenario(flags) if flags.from_cluster)
     }
 }
 
-/// Does what the command line asks; it prints what it finds. `cluster`: what a running cluster answered, if
-/// it was asked.
-pub fn run(what: Simulate, program: Program, cluster: Option<&Answers>) -> Ended {
-    match what {
+/// Runs a subcommand and prints its results. `cluster` holds the responses of a running cluster, if one was queried.
+pub fn run(
+    command: Simulate,
+    program: Program,
+    cluster: Option<&ClusterResponses>,
+) -> CommandStatus {
+    match command {
         Simulate::Run(flags) => outage::run(&flags, program),
         Simulate::Random(flags) => random::run(&flags, program),
         Simulate::Scenario(flags) => scenario::run(&flags, program, cluster),
         Simulate::Scenarios { keys: true, .. } => {
-            say!("{}", crate::scenario::library::keys());
-            Ended::Clean
+            outln!("{}", crate::scenario::library::keys());
+            CommandStatus::Success
         }
         Simulate::Scenarios { full, .. } => scenario::list(full),
         Simulate::Compare(flags) => compare::run(&flags),
@@ -155,15 +157,15 @@ pub fn run(what: Simulate, program: Program, cluster: Option<&Answers>) -> Ended
         Simulate::Vigil(flags) => vigil::run(&flags),
         Simulate::Fleet(flags) => fleet::run(&flags, program),
         Simulate::Scaling => {
-            say!("{}", crate::scaling::table());
-            Ended::Clean
+            outln!("{}", crate::scaling::table());
+            CommandStatus::Success
         }
-        Simulate::Membership(args) => membership_alone::run(&args),
+        Simulate::Membership(args) => membership_only::run(&args),
     }
 }
 
-/// Where nobody reads on, as behind `| head`, the command ends there and then: the rest would be worked out for nobody.
-fn say(line: std::fmt::Arguments<'_>) {
+/// Prints a line, exiting immediately on a broken pipe (as with `| head`) to avoid computing unread output.
+fn print_line(line: std::fmt::Arguments<'_>) {
     let Err(error) = writeln!(std::io::stdout(), "{line}") else { return };
     if error.kind() == ErrorKind::BrokenPipe {
         std::process::exit(0);
@@ -172,49 +174,49 @@ fn say(line: std::fmt::Arguments<'_>) {
     std::process::exit(2);
 }
 
-/// What carries facts, by the word that a flag takes.
-fn fidelity_of(word: &str) -> Fidelity {
-    if word == "real" { Fidelity::Real } else { Fidelity::Modelled(Pace::default()) }
+/// Parses the value of `--gossip`.
+fn parse_fidelity(word: &str) -> Fidelity {
+    if word == "real" { Fidelity::Real } else { Fidelity::Modelled(GossipTiming::default()) }
 }
 
-/// Real gossip draws from the operating system; only the simulator's own program puts a seed in its place.
-fn warn_of_real_gossip(gossip: Fidelity, program: Program) {
+/// Warns that real gossip uses OS randomness, which only the `simulations` binary replaces with a seeded source.
+fn warn_if_real_gossip(gossip: Fidelity, program: Program) {
     if gossip == Fidelity::Real && program == Program::Shoal {
         eprintln!(
-            "with real gossip this run cannot be replayed to the byte by `shoal simulate`: for that, use the program `simulations` (cargo run --release -p simulations --)"
+            "`shoal simulate` cannot replay a run with real gossip exactly; for that, use the `simulations` binary (cargo run --release -p simulations --)"
         );
     }
 }
 
-/// Runs the same command in two processes, one after the other, and compares their last lines: tokio counts
-/// its runtimes over the life of a process, so a second run in this one would draw other numbers.
-fn twice(program: Program) -> Ended {
+/// Runs the same command in two consecutive processes and compares their last lines. tokio numbers its runtimes per
+/// process, so a second run in this process would get different random numbers.
+fn run_twice(program: Program) -> CommandStatus {
     if program == Program::Shoal {
-        say!(
-            "shoal draws its randomness from the operating system, so chitchat's choices cannot be replayed in it; \
-             the program that can: cargo run --release -p simulations -- ... --twice"
+        outln!(
+            "shoal uses OS randomness, so it cannot replay chitchat's random choices; \
+             use instead: cargo run --release -p simulations -- ... --twice"
         );
-        return Ended::Refused;
+        return CommandStatus::Error;
     }
-    let (first, second) = match (again(), again()) {
+    let (first, second) = match (rerun(), rerun()) {
         (Ok(first), Ok(second)) => (first, second),
         (Err(error), _) | (_, Err(error)) => {
-            say!("the simulator could not run itself once more: {error}; nothing was compared");
-            return Ended::Refused;
+            outln!("the simulator could not re-execute itself: {error}; nothing was compared");
+            return CommandStatus::Error;
         }
     };
-    say!("{}", first.0.trim_end());
+    outln!("{}", first.0.trim_end());
     let last = |text: &str| text.lines().last().unwrap_or_default().to_owned();
     let (one, other) = (last(&first.0), last(&second.0));
     if one != other {
-        say!("not deterministic: the second run ended with\n{other}");
-        return Ended::Found;
+        outln!("not deterministic: the second run ended with\n{other}");
+        return CommandStatus::Failure;
     }
-    if first.1 && second.1 { Ended::Clean } else { Ended::Found }
+    if first.1 && second.1 { CommandStatus::Success } else { CommandStatus::Failure }
 }
 
-/// What this very command prints without `--twice`, and whether it ended well.
-fn again() -> std::io::Result<(String, bool)> {
+/// Reruns the current command without `--twice`. Returns its stdout and whether it succeeded.
+fn rerun() -> std::io::Result<(String, bool)> {
     let args = std::env::args_os().skip(1).filter(|arg| arg != "--twice");
     let output = std::process::Command::new(std::env::current_exe()?)
         .args(args)
@@ -223,40 +225,40 @@ fn again() -> std::io::Result<(String, bool)> {
     Ok((String::from_utf8_lossy(&output.stdout).into_owned(), output.status.success()))
 }
 
-/// What was simulated: host-hours, and the faults that struck, by kind.
+/// Totals over runs: simulated host time, and injected faults by kind.
 #[derive(Clone, Debug, Default)]
-struct Sum {
+struct RunTotals {
     host_us: u64,
     run_us: u64,
     faults: BTreeMap<String, u64>,
 }
 
-impl Sum {
+impl RunTotals {
     fn add(&mut self, outcome: &Outcome) {
         self.host_us += outcome.hosts as u64 * outcome.lasted.0;
         self.run_us += outcome.lasted.0;
-        for (kind, count) in &outcome.figures.faults_by_kind {
+        for (kind, count) in &outcome.metrics.faults_by_kind {
             *self.faults.entry(kind.clone()).or_default() += count;
         }
     }
 }
 
-impl Sum {
-    /// How fast that was, in words.
+impl RunTotals {
+    /// Formats the simulation speed.
     fn speed(&self, real: Duration) -> String {
         speed(Span(self.run_us), real)
     }
 }
 
-/// Virtual time against the time that it took.
+/// Formats simulated time relative to wall-clock time.
 fn speed(simulated: Span, real: Duration) -> String {
     let hours = simulated.as_ms() as f64 / 3_600_000.0;
-    let speed = figures::Pace::of(simulated, real).hours_per_second;
+    let speed = metrics::SimSpeed::of(simulated, real).hours_per_second;
     let seconds = real.as_secs_f64();
     format!("{hours:.3} simulated hours in {seconds:.1} s: {speed} hours per second")
 }
 
-impl std::fmt::Display for Sum {
+impl std::fmt::Display for RunTotals {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let tenths = self.host_us / 360_000_000;
         let all: u64 = self.faults.values().sum();
@@ -267,24 +269,28 @@ impl std::fmt::Display for Sum {
     }
 }
 
-/// A share as people write it, in thousandths.
-fn percent(text: &str) -> Result<u32, String> {
+/// Parses a percentage into per mille.
+fn parse_percent(text: &str) -> Result<u32, String> {
     let number = text.strip_suffix('%').unwrap_or(text);
     let share: u32 = number
         .parse()
-        .map_err(|_| format!("'{text}' is not a share: expected something like 30%"))?;
-    if share > 100 { Err(format!("{share}% is more than all there is")) } else { Ok(share * 10) }
+        .map_err(|_| format!("'{text}' is not a percentage: expected something like 30%"))?;
+    if share > 100 { Err(format!("{share}% exceeds 100%")) } else { Ok(share * 10) }
 }
 
-fn print_violations(outcome: &Outcome, program: Program, how: &str) {
+fn print_violations(outcome: &Outcome, program: Program, command_line: &str) {
     for violation in &outcome.violations {
-        say!("  {violation}");
+        outln!("  {violation}");
     }
     if outcome.count > 0 {
-        say!("  replay: {} {how} --seed {} --tell", program.replay(), outcome.seed);
+        outln!(
+            "  replay: {} {command_line} --seed {} --verbose",
+            program.replay_prefix(),
+            outcome.seed
+        );
     }
 }
 
-fn show(span: Option<Span>) -> String {
+fn format_span(span: Option<Span>) -> String {
     span.map_or_else(|| "never".to_owned(), |span| span.to_string())
 }

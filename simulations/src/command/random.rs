@@ -1,12 +1,12 @@
-//! `random`: clusters, operators and faults drawn from seeds.
+//! `random`: runs clusters, operator commands and faults generated from seeds.
 
 use std::path::PathBuf;
 use std::time::Instant;
 
 use clap::Args;
 
-use super::played::{PlayFlags, Told};
-use super::{Ended, Program, Sum, print_violations};
+use super::run_flags::{PlayFlags, RunDescription};
+use super::{CommandStatus, Program, RunTotals, print_violations};
 use crate::schedule::Schedule;
 
 #[derive(Args, Clone, Debug)]
@@ -14,64 +14,72 @@ pub struct RandomFlags {
     /// The first seed.
     #[arg(long, default_value_t = 1)]
     seed: u64,
+    /// Number of consecutive seeds to run.
     #[arg(long, default_value_t = 1)]
     count: u64,
-    /// Write each seed's schedule to this folder, for `replay`.
-    #[arg(long, value_name = "FOLDER")]
+    /// Write each seed's schedule to this directory, for `replay`.
+    #[arg(long, value_name = "DIR")]
     schedules: Option<PathBuf>,
     #[command(flatten)]
     play: PlayFlags,
 }
 
-pub(super) fn run(flags: &RandomFlags, program: Program) -> Ended {
-    if let Some(flag) = flags.play.of_one_run().filter(|_| flags.count > 1) {
+pub(super) fn run(flags: &RandomFlags, program: Program) -> CommandStatus {
+    if let Some(flag) = flags.play.single_run_flag().filter(|_| flags.count > 1) {
         eprintln!(
-            "{flag} is about one run, and --count asks for {}: nothing was run. \
-             Leave --count out, or {flag}",
+            "{flag} applies to a single run, but --count is {}; nothing was run. \
+             Omit either --count or {flag}",
             flags.count
         );
-        return Ended::Refused;
+        return CommandStatus::Error;
     }
-    let began = Instant::now();
-    let mut ended = Ended::Clean;
-    let mut sum = Sum::default();
+    let started = Instant::now();
+    let mut status = CommandStatus::Success;
+    let mut totals = RunTotals::default();
     for seed in flags.seed..flags.seed.saturating_add(flags.count) {
-        ended = ended.max(one(seed, flags, program, &mut sum));
-        if ended == Ended::Refused {
-            return ended;
+        status = status.max(run_seed(seed, flags, program, &mut totals));
+        if status == CommandStatus::Error {
+            return status;
         }
     }
-    if !flags.play.keep.json && flags.count > 1 {
-        say!("{sum}");
-        say!("{}", sum.speed(began.elapsed()));
+    if !flags.play.output.json && flags.count > 1 {
+        outln!("{totals}");
+        outln!("{}", totals.speed(started.elapsed()));
     }
-    ended
+    status
 }
 
-fn one(seed: u64, flags: &RandomFlags, program: Program, sum: &mut Sum) -> Ended {
+fn run_seed(
+    seed: u64,
+    flags: &RandomFlags,
+    program: Program,
+    totals: &mut RunTotals,
+) -> CommandStatus {
     let schedule = Schedule::draw(seed);
-    if let Some(folder) = &flags.schedules
-        && let Err(error) = schedule.save(&folder.join(format!("seed-{seed}.toml")))
+    if let Some(dir) = &flags.schedules
+        && let Err(error) = schedule.save(&dir.join(format!("seed-{seed}.toml")))
     {
         eprintln!("{error}");
-        return Ended::Refused;
+        return CommandStatus::Error;
     }
-    let told = Told {
+    let description = RunDescription {
         command: "random",
-        about: "The cluster, its faults and its operators were drawn from the seed.",
-        replay: &format!("{} random --seed {seed}", program.replay()),
+        about: "The cluster, faults and operator commands were generated from the seed.",
+        replay: &format!("{} random --seed {seed}", program.replay_prefix()),
     };
-    let Some(played) = flags.play.play(&schedule, told) else { return Ended::Refused };
-    sum.add(&played.outcome);
-    // Of many runs the sum is told in the end; of a single one everything.
-    if flags.count == 1 || flags.play.keep.json {
-        flags.play.keep.print(&played.sheet);
+    let Some(finished) = flags.play.run_schedule(&schedule, description) else {
+        return CommandStatus::Error;
+    };
+    totals.add(&finished.outcome);
+    // With several runs, print only the totals at the end; with a single run, print all metrics.
+    if flags.count == 1 || flags.play.output.json {
+        flags.play.output.print(&finished.summary);
     }
-    // The last line of a run is its seed, its trace and what was found.
-    if flags.count == 1 && !flags.play.keep.json {
-        say!("{sum}");
+    // A run's last line must be its seed, trace and violation count.
+    if flags.count == 1 && !flags.play.output.json {
+        outln!("{totals}");
     }
-    print_violations(&played.outcome, program, "random");
-    say!("{}", played.outcome.line());
-    flags.play.keep.end(&played.sheet, played.kept)
+    print_violations(&finished.outcome, program, "random");
+    outln!("{}", finished.outcome.line());
+    flags.play.output.finish(&finished.summary, finished.saved)
 }

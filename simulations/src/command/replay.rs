@@ -1,34 +1,34 @@
-//! `replay`: plays a schedule from a file, and cuts it down first where that is asked for.
+//! `replay`: runs a schedule from a file, optionally shrinking it first.
 
 use std::path::{Path, PathBuf};
 
 use clap::Args;
 
-use super::played::{PlayFlags, Told};
-use super::{Ended, Program};
-use crate::cores;
+use super::run_flags::{PlayFlags, RunDescription};
+use super::{CommandStatus, Program};
+use crate::node_factory;
 use crate::schedule::shrink::shrink;
 use crate::schedule::{FileError, Schedule};
 
-/// How many runs cutting it down may take.
+/// Maximum number of runs spent on shrinking.
 const SHRINK_RUNS: u32 = 1_000;
 
 #[derive(Args, Clone, Debug)]
 pub struct ReplayFlags {
-    /// A schedule: what `soak` wrote, or `random --schedules`.
+    /// Schedule file written by `soak` or `random --schedules`.
     file: PathBuf,
-    /// Cut it down first, and write the result beside it.
+    /// Shrink the schedule first, and write the result next to the file.
     #[arg(long)]
     shrink: bool,
     #[command(flatten)]
     play: PlayFlags,
 }
 
-pub(super) fn run(flags: &ReplayFlags, program: Program) -> Ended {
+pub(super) fn run(flags: &ReplayFlags, program: Program) -> CommandStatus {
     let read = || {
         let schedule = Schedule::load(&flags.file)?;
         if flags.shrink {
-            smaller(schedule, &flags.file)
+            shrink_and_save(schedule, &flags.file)
         } else {
             Ok((schedule, flags.file.clone()))
         }
@@ -37,34 +37,36 @@ pub(super) fn run(flags: &ReplayFlags, program: Program) -> Ended {
         Ok(read) => read,
         Err(error) => {
             eprintln!("{error}");
-            return Ended::Refused;
+            return CommandStatus::Error;
         }
     };
-    let told = Told {
+    let description = RunDescription {
         command: "replay",
-        about: "The cluster, its faults and its operators are those of a file.",
-        replay: &format!("{} replay {}", program.replay(), file.display()),
+        about: "The cluster, faults and operator commands were read from a file.",
+        replay: &format!("{} replay {}", program.replay_prefix(), file.display()),
     };
-    let Some(played) = flags.play.play(&schedule, told) else { return Ended::Refused };
-    flags.play.keep.print(&played.sheet);
-    for violation in &played.outcome.violations {
-        say!("  {violation}");
+    let Some(finished) = flags.play.run_schedule(&schedule, description) else {
+        return CommandStatus::Error;
+    };
+    flags.play.output.print(&finished.summary);
+    for violation in &finished.outcome.violations {
+        outln!("  {violation}");
     }
-    say!("{}", played.outcome.line());
-    flags.play.keep.end(&played.sheet, played.kept)
+    outln!("{}", finished.outcome.line());
+    flags.play.output.finish(&finished.summary, finished.saved)
 }
 
-/// The schedule cut down to what still fails, and the file that it is in now; as it was where it does not fail.
-fn smaller(schedule: Schedule, file: &Path) -> Result<(Schedule, PathBuf), FileError> {
-    let maker = || cores::real(cores::settings());
-    let outcome = schedule.run(false, maker());
-    let Some(shrunk) = shrink(&schedule, outcome, SHRINK_RUNS, &maker) else {
-        say!("it does not fail: there is nothing to cut down");
+/// Shrinks a failing schedule and returns it with the path of its new file. A passing schedule is returned unchanged.
+fn shrink_and_save(schedule: Schedule, file: &Path) -> Result<(Schedule, PathBuf), FileError> {
+    let factory = || node_factory::real(node_factory::settings());
+    let outcome = schedule.run(false, factory());
+    let Some(shrunk) = shrink(&schedule, outcome, SHRINK_RUNS, &factory) else {
+        outln!("the schedule does not fail; nothing to shrink");
         return Ok((schedule, file.to_owned()));
     };
     let path = file.with_extension("small.toml");
     let (left, all) = (shrunk.schedule.steps.len(), schedule.steps.len());
-    say!("{left} steps of {all} are left: {}", path.display());
+    outln!("shrunk to {left} of {all} steps: {}", path.display());
     shrunk.schedule.save(&path)?;
     Ok((shrunk.schedule, path))
 }

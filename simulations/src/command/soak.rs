@@ -1,4 +1,4 @@
-//! `soak`: seeds on all cores until told to stop.
+//! `soak`: runs seeds on all CPUs until stopped.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -6,107 +6,107 @@ use std::time::{Duration, Instant, SystemTime};
 
 use clap::Args;
 
-use super::{Ended, Program, Sum};
-use crate::cores;
-use crate::soak::{News, SoakSpec, soak, summary};
+use super::{CommandStatus, Program, RunTotals};
+use crate::node_factory;
+use crate::soak::{SoakEvent, SoakSpec, soak, summary};
 
 #[derive(Args, Clone, Debug)]
 pub struct SoakFlags {
-    /// The first seed; without one it is taken from the clock, and printed.
+    /// The first seed; by default it is derived from the clock and printed.
     #[arg(long)]
     seed: Option<u64>,
-    /// End after so many seeds.
+    /// Stop after this many seeds.
     #[arg(long)]
     count: Option<u64>,
-    /// End after so many seconds (Ctrl-C ends it at any time).
+    /// Stop after this many seconds (Ctrl-C stops at any time).
     #[arg(long = "for", value_name = "SECONDS")]
-    lasts: Option<u64>,
-    /// Runs at a time; by default one for each core.
+    duration_secs: Option<u64>,
+    /// Number of parallel runs; defaults to the number of CPUs.
     #[arg(long)]
     threads: Option<usize>,
-    /// Minutes of faults in each run, where not as its seed says: hours of churn, for instance.
+    /// Minutes of fault injection per run, e.g. for hours of churn; by default derived from the seed.
     #[arg(long)]
     minutes: Option<u64>,
-    /// Run each seed twice, or only one in so many, and compare the traces.
+    /// Run every seed (or one in EVERY) twice and compare the traces.
     #[arg(long, value_name = "EVERY", num_args = 0..=1, default_missing_value = "1")]
     twice: Option<u64>,
-    /// How many runs cutting one finding down may take; 0 leaves it as it is.
+    /// Maximum number of runs spent on shrinking a failure; 0 disables shrinking.
     #[arg(long, default_value_t = 300)]
     shrink: u32,
-    /// Where findings are written: one schedule each, and a line in findings.txt.
-    #[arg(long, default_value = "findings")]
-    folder: PathBuf,
-    /// Print only findings and the sum.
+    /// Directory for failures: one schedule file each, plus a line in findings.txt.
+    #[arg(long = "output-dir", alias = "folder", value_name = "DIR", default_value = "findings")]
+    output_dir: PathBuf,
+    /// Print only failures and the totals.
     #[arg(long)]
     quiet: bool,
 }
 
-/// A first seed that nobody has had: milliseconds since 1970.
-fn fresh() -> u64 {
+/// Returns a previously unused first seed: milliseconds since the Unix epoch.
+fn seed_from_clock() -> u64 {
     let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or_default()
 }
 
-pub(super) fn run(flags: &SoakFlags, program: Program) -> Ended {
-    let first = flags.seed.unwrap_or_else(fresh);
+pub(super) fn run(flags: &SoakFlags, program: Program) -> CommandStatus {
+    let first = flags.seed.unwrap_or_else(seed_from_clock);
     let threads = flags
         .threads
         .unwrap_or_else(|| std::thread::available_parallelism().map_or(1, std::num::NonZero::get));
     let spec = SoakSpec {
         first,
         count: flags.count,
-        lasts: flags.lasts.map(Duration::from_secs),
+        duration: flags.duration_secs.map(Duration::from_secs),
         threads,
         fault_secs: flags.minutes.map(|minutes| minutes.saturating_mul(60)),
         shrink_runs: flags.shrink,
         twice: flags.twice,
-        folder: Some(flags.folder.clone()),
+        dir: Some(flags.output_dir.clone()),
     };
-    say!(
-        "seeds from {first} on, {threads} at a time; again: {} soak --seed {first}",
-        program.replay()
+    outln!(
+        "starting at seed {first}, {threads} in parallel; to repeat: {} soak --seed {first}",
+        program.replay_prefix()
     );
-    let began = Instant::now();
+    let started = Instant::now();
     static STOP: AtomicBool = AtomicBool::new(false);
     stop_on_interrupt(&STOP);
-    let (mut sum, mut seeds, mut found) = (Sum::default(), 0u64, 0u64);
-    let maker = || cores::real(cores::settings());
-    soak(&spec, &maker, &STOP, |news| match news {
-        News::Ran(outcome) => {
-            sum.add(&outcome);
+    let (mut totals, mut seeds, mut found) = (RunTotals::default(), 0u64, 0u64);
+    let factory = || node_factory::real(node_factory::settings());
+    soak(&spec, &factory, &STOP, |event| match event {
+        SoakEvent::Ran(outcome) => {
+            totals.add(&outcome);
             seeds += 1;
             if !flags.quiet {
-                say!("{}", outcome.line());
+                outln!("{}", outcome.line());
             }
         }
-        News::Differs { seed, first, second } => {
+        SoakEvent::Differs { seed, first, second } => {
             found += 1;
-            say!("seed {seed} is not deterministic: {first} and {second}");
-            say!("  replay: {} random --seed {seed} --twice", program.replay());
+            outln!("seed {seed} is not deterministic: {first} and {second}");
+            outln!("  replay: {} random --seed {seed} --twice", program.replay_prefix());
         }
-        News::Found { seed, check, shrunk, path } => {
+        SoakEvent::Found { seed, check, shrunk, path } => {
             found += 1;
-            say!("{}", summary(seed, check, &shrunk));
+            outln!("{}", summary(seed, check, &shrunk));
             if flags.minutes.is_none() {
-                say!("  replay: {} random --seed {seed} --tell", program.replay());
+                outln!("  replay: {} random --seed {seed} --verbose", program.replay_prefix());
             }
             if let Some(path) = path {
-                say!("  cut down: {} replay {} --tell", program.replay(), path.display());
+                outln!("  shrunk: {} replay {} --verbose", program.replay_prefix(), path.display());
             }
         }
-        News::Unwritten { seed, error } => say!("seed {seed}: {error}"),
+        SoakEvent::WriteFailed { seed, error } => outln!("seed {seed}: {error}"),
     });
     let twice = match flags.twice {
         None => String::new(),
         Some(0 | 1) => ", each run twice".to_owned(),
         Some(every) => format!(", one in {every} run twice"),
     };
-    say!("{seeds} seeds from {first} on{twice}, {found} findings, {sum}");
-    say!("{}", sum.speed(began.elapsed()));
-    Ended::with(found)
+    outln!("{seeds} seeds from {first} on{twice}, {found} findings, {totals}");
+    outln!("{}", totals.speed(started.elapsed()));
+    CommandStatus::from_violations(found)
 }
 
-/// From the first interrupt on no new seed is begun; the second ends the program at once, as ever.
+/// Sets `stop` on the first interrupt, so that no new seed starts. A second interrupt exits immediately.
 fn stop_on_interrupt(stop: &'static AtomicBool) {
     std::thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build();
@@ -114,7 +114,7 @@ fn stop_on_interrupt(stop: &'static AtomicBool) {
         let interrupted = runtime.block_on(tokio::signal::ctrl_c());
         if interrupted.is_ok() {
             stop.store(true, Ordering::Relaxed);
-            say!("no further seed is begun; what is under way is finished (once more: at once)");
+            outln!("stopping after the runs in progress (press Ctrl-C again to exit now)");
             let _ = runtime.block_on(tokio::signal::ctrl_c());
             std::process::exit(130);
         }

@@ -1,56 +1,60 @@
-//! `vigil`: hours of probes over bad links, in which nobody may be called down.
+//! `vigil`: tests the failure detector for false positives over hours of probing on lossy links.
 
 use clap::Args;
 
-use super::{Ended, percent, speed};
-use crate::membership::{VigilSpec, vigil};
+use super::{CommandStatus, parse_percent, speed};
+use crate::membership::{ProbeSoakSpec, run_probe_soak};
 use crate::time::Span;
 
 #[derive(Args, Clone, Debug)]
 pub struct VigilFlags {
+    /// Number of hosts.
     #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(2..=10_000))]
     hosts: u32,
+    /// Simulated duration in hours.
     #[arg(long, default_value_t = 24, value_parser = clap::value_parser!(u32).range(1..=1_000))]
     hours: u32,
-    /// Messages lost on every link.
-    #[arg(long, default_value = "5%", value_parser = percent)]
+    /// Message loss rate on every link.
+    #[arg(long, default_value = "5%", value_parser = parse_percent)]
     loss: u32,
-    /// The share of hosts with worse links.
-    #[arg(long, default_value = "1%", value_parser = percent)]
-    bad: u32,
-    /// Messages lost on the way to and from them.
-    #[arg(long, default_value = "20%", value_parser = percent)]
-    bad_loss: u32,
+    /// Percentage of hosts with degraded links.
+    #[arg(long = "degraded-hosts", alias = "bad", default_value = "1%", value_parser = parse_percent)]
+    degraded_hosts: u32,
+    /// Message loss rate to and from hosts with degraded links.
+    #[arg(long = "degraded-loss", alias = "bad-loss", default_value = "20%")]
+    #[arg(value_parser = parse_percent)]
+    degraded_loss: u32,
+    /// Random seed.
     #[arg(long, default_value_t = 1)]
     seed: u64,
 }
 
-pub(super) fn run(flags: &VigilFlags) -> Ended {
-    let spec = VigilSpec {
+pub(super) fn run(flags: &VigilFlags) -> CommandStatus {
+    let spec = ProbeSoakSpec {
         seed: flags.seed,
         hosts: flags.hosts,
-        lasts: Span::secs(u64::from(flags.hours) * 3600),
+        duration: Span::secs(u64::from(flags.hours) * 3600),
         loss: flags.loss,
-        bad_hosts: flags.bad,
-        bad_loss: flags.bad_loss,
+        degraded_hosts: flags.degraded_hosts,
+        degraded_loss: flags.degraded_loss,
         crash: None,
     };
-    let began = std::time::Instant::now();
-    let report = vigil(&spec);
+    let started = std::time::Instant::now();
+    let report = run_probe_soak(&spec);
     let per_million = report.failed_probes * 1_000_000 / report.probes.max(1);
-    say!(
-        "{} hosts, {} of them with bad links, {} hours",
+    outln!(
+        "{} hosts, {} of them with degraded links, {} hours",
         report.hosts,
-        report.bad_hosts,
+        report.degraded_hosts,
         flags.hours
     );
-    say!("  probes                    {}", report.probes);
-    say!("  messages drawn            {}", report.messages);
-    say!("  probes that failed        {} ({per_million} in a million)", report.failed_probes);
-    say!("  edges reported down       {}", report.edges_down);
-    say!("  calls of unstable         {}", report.unstable);
-    say!("  false verdicts            {}", report.false_verdicts);
-    say!("  {}", speed(report.lasted, began.elapsed()));
-    say!("seed {} violations {}", flags.seed, report.false_verdicts);
-    Ended::with(report.false_verdicts)
+    outln!("  probes                    {}", report.probes);
+    outln!("  messages simulated         {}", report.messages);
+    outln!("  probes that failed        {} ({per_million} in a million)", report.failed_probes);
+    outln!("  edges reported down       {}", report.edges_down);
+    outln!("  unstable verdicts         {}", report.unstable);
+    outln!("  false verdicts            {}", report.false_verdicts);
+    outln!("  {}", speed(report.duration, started.elapsed()));
+    outln!("seed {} violations {}", flags.seed, report.false_verdicts);
+    CommandStatus::from_violations(report.false_verdicts)
 }

@@ -1,30 +1,30 @@
-//! One simulated container, and how the image it was made from behaves.
+//! A simulated container and the behaviour of its image.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
 use membership::id::{AssetId, NetworkId, ServiceId, TaskId};
 use membership::time::Wall;
-use node::io::runtime::{ContainerHealth, ContainerState, Found, StartTask};
-use node::slot::{Epoch, Place, PortStatus, Slot, TemplateId};
-use node::spec::files::Content;
+use node::io::runtime::{ContainerHealth, ContainerState, ObservedContainer, StartTask};
+use node::slot::{Epoch, PortStatus, Slot, SlotId, TemplateId};
+use node::spec::files::RedactedBytes;
 use serde_json::Value;
 
-use super::{Became, Change, EngineEvent, Out};
-use crate::chance::Chance;
+use super::{Change, EngineEvent, EngineOutput, Transition};
+use crate::rng::SimRng;
 use crate::time::Span;
 use crate::volumes::mounted;
 
-/// What a service does, written as its image: `sim/web`, `sim/crash`, `sim/flaky`, `sim/job`,
+/// A service's behaviour, selected by its image: `sim/web`, `sim/crash`, `sim/flaky`, `sim/job`,
 /// `sim/flaky-job`, `sim/missing`, `sim/slow`, `sim/sick`. Any other name is a well-behaved server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Manner {
+pub enum ImageBehavior {
     Web,
     /// Dies within seconds of every start.
     Crash,
     /// Three starts in ten die within 20 s.
     Flaky,
-    /// Does its work and ends with 0.
+    /// Does its work and exits with 0.
     Job,
     /// As `Job`, but three attempts in ten fail.
     FlakyJob,
@@ -32,11 +32,11 @@ pub enum Manner {
     CrashingJob,
     Missing,
     SlowPull,
-    /// Turns unhealthy now and then, where it has a health check.
+    /// Sometimes turns unhealthy, if it has a health check.
     Sick,
 }
 
-impl Manner {
+impl ImageBehavior {
     pub fn of(template: &Value) -> Self {
         let image = template["ContainerSpec"]["Image"].as_str().unwrap_or_default();
         match image.split(':').next().unwrap_or_default() {
@@ -51,7 +51,7 @@ impl Manner {
         }
     }
 
-    /// The same on an engine on which everything dies within seconds.
+    /// Returns the equivalent behaviour on an engine where every container dies within seconds.
     pub(super) fn crashing(self) -> Self {
         match self {
             Self::Job | Self::FlakyJob | Self::CrashingJob => Self::CrashingJob,
@@ -77,30 +77,35 @@ pub struct Container {
     pub created: Wall,
     pub state: ContainerState,
     pub ports: Vec<PortStatus>,
-    /// On networks of the cluster.
+    /// Addresses on cluster networks.
     pub addresses: Vec<(NetworkId, Ipv4Addr)>,
-    pub pieces: String,
-    /// The configs that it has as files.
-    pub configs: BTreeMap<AssetId, Content>,
+    pub named_resources: String,
+    /// The configs mounted as files.
+    pub configs: BTreeMap<AssetId, RedactedBytes>,
     /// The replicated volumes that it writes.
     pub volumes: Vec<String>,
-    /// Being stopped on request: not counted on any more.
+    /// A requested stop is in progress, so the container no longer counts as running.
     pub stopping: bool,
-    /// A stop of it has been begun at some time. Written on the container, so it outlives the stop, and
-    /// the engine's process too.
+    /// A stop was started at some point. The mark is stored on the container, so it outlives both the stop and the
+    /// engine's process.
     pub marked: bool,
     /// It was started before its engine last went down with its containers.
     pub predates_engine: bool,
-    /// Unique over the run of an engine, so that a late event of an earlier container is recognised.
+    /// Unique within an engine, to recognise late events from an earlier container.
     pub generation: u64,
-    manner: Manner,
+    behavior: ImageBehavior,
     health_check: bool,
     was_counted: bool,
     was_ready: bool,
 }
 
 impl Container {
-    pub(super) fn new(id: String, start: &StartTask, manner: Manner, generation: u64) -> Self {
+    pub(super) fn new(
+        id: String,
+        start: &StartTask,
+        behavior: ImageBehavior,
+        generation: u64,
+    ) -> Self {
         let mut next_port = 32_768 + (generation % 20_000) as u16;
         let ports = start.ports.iter().map(|port| {
             next_port += 1;
@@ -121,7 +126,7 @@ impl Container {
             created: start.created,
             state: ContainerState::Created,
             ports: ports.collect(),
-            pieces: start.pieces(),
+            named_resources: start.generic_resources(),
             addresses: start.networks.iter().map(|on| (on.network.id, on.address)).collect(),
             configs: start.files.files.iter().map(|f| (f.id, f.content.clone())).collect(),
             volumes: mounted(&start.template_json),
@@ -129,7 +134,7 @@ impl Container {
             marked: false,
             predates_engine: false,
             generation,
-            manner,
+            behavior,
             health_check: has_health_check(&start.template_json),
             was_counted: false,
             was_ready: false,
@@ -140,29 +145,32 @@ impl Container {
         matches!(self.state, ContainerState::Running { .. })
     }
 
-    /// Serves: running, healthy where it can tell, and not asked to stop.
+    /// Whether the container is running, not stopping, and healthy if it has a health check.
     pub fn is_ready(&self) -> bool {
         use ContainerHealth::{Healthy, None};
         !self.stopping && matches!(self.state, ContainerState::Running { health: None | Healthy })
     }
 
-    /// Does its work and ends.
+    /// Whether the container runs to completion.
     pub(super) fn is_job(&self) -> bool {
-        matches!(self.manner, Manner::Job | Manner::FlakyJob | Manner::CrashingJob)
+        matches!(
+            self.behavior,
+            ImageBehavior::Job | ImageBehavior::FlakyJob | ImageBehavior::CrashingJob
+        )
     }
 
-    pub fn place(&self) -> Place {
-        Place { service: self.service, slot: self.slot }
+    pub fn slot_id(&self) -> SlotId {
+        SlotId { service: self.service, slot: self.slot }
     }
 
-    pub(super) fn run(&mut self, images_act: bool, chance: &mut Chance, out: &mut Out) {
+    pub(super) fn run(&mut self, image_faults: bool, rng: &mut SimRng, out: &mut EngineOutput) {
         let health =
             if self.health_check { ContainerHealth::Starting } else { ContainerHealth::None };
         self.state = ContainerState::Running { health };
         let (container, generation) = (self.id.clone(), self.generation);
         if self.health_check {
             let health = ContainerHealth::Healthy;
-            let after = chance.tailed(Span::ms(500), Span::secs(8));
+            let after = rng.long_tailed(Span::ms(500), Span::secs(8));
             out.later.push((
                 after,
                 EngineEvent::Health { container: container.clone(), generation, health },
@@ -171,57 +179,64 @@ impl Container {
         let exits = |after, code| {
             (after, EngineEvent::Exits { container: container.clone(), generation, code })
         };
-        if images_act && self.manner == Manner::CrashingJob {
-            out.later.push(exits(chance.tailed(Span::ms(50), Span::secs(5)), 1));
+        if image_faults && self.behavior == ImageBehavior::CrashingJob {
+            out.later.push(exits(rng.long_tailed(Span::ms(50), Span::secs(5)), 1));
             return;
         }
-        // That it ends is what it is for, also when nothing goes wrong any more.
+        // A job exits by design, even after all faults are healed.
         if self.is_job() {
-            let fails = images_act && self.manner == Manner::FlakyJob && chance.per_mille(300);
-            let after = chance.span(Span::secs(1), Span::secs(20));
+            let fails =
+                image_faults && self.behavior == ImageBehavior::FlakyJob && rng.per_mille(300);
+            let after = rng.span(Span::secs(1), Span::secs(20));
             out.later.push(exits(after, i32::from(fails)));
             return;
         }
-        if !images_act {
+        if !image_faults {
             return;
         }
-        match self.manner {
-            Manner::Crash => out.later.push(exits(chance.tailed(Span::ms(50), Span::secs(5)), 1)),
-            Manner::Flaky if chance.per_mille(300) => {
-                out.later.push(exits(chance.tailed(Span::ms(50), Span::secs(20)), 1));
+        match self.behavior {
+            ImageBehavior::Crash => {
+                out.later.push(exits(rng.long_tailed(Span::ms(50), Span::secs(5)), 1))
             }
-            Manner::Sick if chance.per_mille(500) => {
+            ImageBehavior::Flaky if rng.per_mille(300) => {
+                out.later.push(exits(rng.long_tailed(Span::ms(50), Span::secs(20)), 1));
+            }
+            ImageBehavior::Sick if rng.per_mille(500) => {
                 let health = ContainerHealth::Unhealthy;
-                let after = chance.span(Span::secs(10), Span::secs(60));
+                let after = rng.span(Span::secs(10), Span::secs(60));
                 out.later.push((after, EngineEvent::Health { container, generation, health }));
             }
             _ => {}
         }
     }
 
-    pub(super) fn change(&self, what: Became) -> Change {
-        Change { task: self.task, place: self.place(), what }
+    pub(super) fn change(&self, what: Transition) -> Change {
+        Change { task: self.task, slot_id: self.slot_id(), what }
     }
 
-    /// Tells the checks when the container began or ceased to run, and to be ready.
-    pub(super) fn note(&mut self, out: &mut Out) {
+    /// Reports changes in the container's running and ready states to the checks.
+    pub(super) fn report_changes(&mut self, out: &mut EngineOutput) {
         let counted = self.is_running() && !self.stopping;
         if counted && !self.was_counted {
-            out.changes.push(self.change(Became::Started));
+            out.changes.push(self.change(Transition::Started));
         }
         let ready = self.is_ready();
         if ready != self.was_ready {
             self.was_ready = ready;
-            out.changes.push(self.change(if ready { Became::Ready } else { Became::NotReady }));
+            out.changes.push(self.change(if ready {
+                Transition::Ready
+            } else {
+                Transition::NotReady
+            }));
         }
         if !counted && self.was_counted {
-            out.changes.push(self.change(Became::Ended));
+            out.changes.push(self.change(Transition::Ended));
         }
         self.was_counted = counted;
     }
 
-    pub(super) fn found(&self) -> Found {
-        Found {
+    pub(super) fn inspect(&self) -> ObservedContainer {
+        ObservedContainer {
             container: self.id.clone(),
             task: self.task,
             service: self.service,
@@ -238,7 +253,7 @@ impl Container {
             volumes: self.volumes.clone(),
             pid: None,
             ports: self.ports.clone(),
-            pieces: self.pieces.clone(),
+            generic_resources: self.named_resources.clone(),
             addresses: self.addresses.clone(),
         }
     }

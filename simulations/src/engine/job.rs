@@ -1,9 +1,9 @@
-//! One call of the driver to the engine.
+//! A call from the driver to the engine.
 
 use node::io::runtime::{ActionId, ActionResult, RuntimeAction, StartFailure};
 
-use super::{Boot, Engine, EngineManner, Manner, lacking, no_such_image};
-use crate::chance::Chance;
+use super::{Boot, Engine, EngineBehavior, ImageBehavior, missing_image, no_such_image};
+use crate::rng::SimRng;
 use crate::time::Span;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -14,16 +14,16 @@ pub struct Job {
     pub boot: Boot,
     pub action_id: ActionId,
     pub action: RuntimeAction,
-    /// The engine has it; before that it waits for a free place.
+    /// The engine is executing the call. Until then it is queued.
     pub begun: bool,
-    /// The core has an answer already (a deadline), or is gone: the result goes nowhere.
+    /// The result is discarded, because the call has timed out or the core is gone.
     pub answered: bool,
     /// The caller died between create and start.
-    pub half: bool,
+    pub create_only: bool,
 }
 
 impl Job {
-    /// What a start, or the fetching before it, makes a container from.
+    /// Returns the template of a start, or of the pull that precedes it.
     pub(super) fn template(&self) -> Option<&serde_json::Value> {
         match &self.action {
             RuntimeAction::Start(start) => Some(&start.template_json),
@@ -34,40 +34,40 @@ impl Job {
 
     pub(super) fn duration(
         &self,
-        manner: EngineManner,
-        slow_image_is_here: bool,
-        chance: &mut Chance,
+        behavior: EngineBehavior,
+        has_slow_image: bool,
+        rng: &mut SimRng,
     ) -> Span {
-        let mut pull = |template| match Manner::of(template) {
-            Manner::SlowPull if manner.images_act && !slow_image_is_here => {
-                chance.span(Span::secs(5), Span::secs(90))
+        let mut pull = |template| match ImageBehavior::of(template) {
+            ImageBehavior::SlowPull if behavior.image_faults && !has_slow_image => {
+                rng.span(Span::secs(5), Span::secs(90))
             }
             _ => Span::ZERO,
         };
         match &self.action {
             RuntimeAction::Prepare { template_json, .. } => {
-                pull(template_json) + chance.tailed(Span::ms(2), Span::ms(50))
+                pull(template_json) + rng.long_tailed(Span::ms(2), Span::ms(50))
             }
             RuntimeAction::Start(start) => {
                 let pull = pull(&start.template_json);
-                pull + chance.tailed(manner.start.0, manner.start.1)
+                pull + rng.long_tailed(behavior.start.0, behavior.start.1)
             }
             RuntimeAction::Stop { grace, .. } => {
-                let takes = chance.tailed(manner.stop.0, manner.stop.1);
+                let takes = rng.long_tailed(behavior.stop.0, behavior.stop.1);
                 takes.min(Span::from(*grace) + Span::ms(100))
             }
             RuntimeAction::Remove { .. } | RuntimeAction::Refresh { .. } => {
-                chance.tailed(Span::ms(20), Span::ms(300))
+                rng.long_tailed(Span::ms(20), Span::ms(300))
             }
             RuntimeAction::List | RuntimeAction::Networks { .. } => {
-                chance.tailed(Span::ms(5), Span::ms(100))
+                rng.long_tailed(Span::ms(5), Span::ms(100))
             }
         }
     }
 }
 
-/// What the driver answers when the engine does not.
-pub(super) fn refusal(action: &RuntimeAction, message: &str) -> ActionResult {
+/// Returns the driver's result for an action when the engine does not respond.
+pub(super) fn failure(action: &RuntimeAction, message: &str) -> ActionResult {
     let message = message.to_owned();
     match action {
         RuntimeAction::Start(_) | RuntimeAction::Prepare { .. } => {
@@ -84,13 +84,13 @@ pub(super) fn refusal(action: &RuntimeAction, message: &str) -> ActionResult {
 
 impl Engine {
     pub(super) fn fetched(&mut self, template: &serde_json::Value) -> ActionResult {
-        let manner = Manner::of(template);
-        let missing = manner == Manner::Missing && self.manner.images_act;
-        if missing || lacking(self.manner, &self.images, template).is_some() {
+        let behavior = ImageBehavior::of(template);
+        let missing = behavior == ImageBehavior::Missing && self.behavior.image_faults;
+        if missing || missing_image(self.behavior, &self.images, template).is_some() {
             let (why, message) = no_such_image();
             return ActionResult::StartFailed { why, message };
         }
-        self.has_slow_image |= manner == Manner::SlowPull;
+        self.has_slow_image |= behavior == ImageBehavior::SlowPull;
         ActionResult::Prepared
     }
 }

@@ -1,19 +1,18 @@
-//! A simulated container engine with the part of the daemon that speaks to it.
+//! A simulated container engine, including the daemon's driver for it.
 //!
-//! It does what docker and its driver do as far as the core can tell: starts take time and only a few
-//! run at once, containers die, fall ill, or are removed by somebody else, the engine hangs or
-//! restarts, the driver gives up after a deadline although the engine may still carry the call out.
-//! Containers outlive the shoal process and die with their host.
+//! It behaves like Docker and its driver as far as the core can observe: starts take time and have limited concurrency;
+//! containers die, turn unhealthy or are removed externally; the engine hangs or restarts; the driver times out
+//! although the engine may still execute the call. Containers outlive the shoal process and die with their host.
 //!
-//! [`Engine`] keeps no clock: what is to happen later is handed to the caller in [`Out`] and comes back
-//! through [`Engine::on`].
+//! [`Engine`] has no clock: it returns future events to the caller in [`EngineOutput`] and receives them back through
+//! [`Engine::on`].
 
 mod container;
 mod job;
 mod network;
 mod outages;
 
-pub use container::{Container, Manner};
+pub use container::{Container, ImageBehavior};
 pub use job::{Job, JobId};
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -25,28 +24,28 @@ use node::io::runtime::{
     ActionId, ActionResult, ContainerHealth, ContainerState, RuntimeAction, RuntimeEvent,
     StartFailure,
 };
-use node::slot::Place;
+use node::slot::SlotId;
 
-use crate::chance::Chance;
+use crate::rng::SimRng;
 use crate::time::Span;
 
-/// Starts of the shoal process on a host, counted: an answer to an earlier one reaches nobody.
+/// Counts the starts of the shoal process on a host. Responses to an earlier process are dropped.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Boot(pub u64);
 
-/// How many calls the driver has under way at once; more wait (the real one's knee is at 4 to 8).
-const CALLS_AT_ONCE: usize = 8;
-/// The driver gives a start or stop up after this.
+/// Maximum number of concurrent calls; the rest are queued. Real throughput levels off at 4 to 8.
+const MAX_CONCURRENT_CALLS: usize = 8;
+/// The driver's timeout for a start or stop.
 const ACTION_DEADLINE: Span = Span::secs(60);
-/// The driver says that the engine is lost when it was silent for this long.
-const SILENCE: Span = Span::secs(10);
+/// The driver reports the engine as lost after it has been unresponsive for this long.
+const UNRESPONSIVE_AFTER: Span = Span::secs(10);
 
-/// What the engine wants to be told later.
+/// An event that the engine schedules for itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum EngineEvent {
     JobEnds(JobId),
     Deadline(JobId),
-    /// The container falls over by itself. The number is its generation: a later one is not meant.
+    /// The container exits on its own. Ignored if the generation no longer matches.
     Exits {
         container: String,
         generation: u64,
@@ -57,81 +56,81 @@ pub enum EngineEvent {
         generation: u64,
         health: ContainerHealth,
     },
-    /// The driver notices a silence that began with this hang.
+    /// The driver notices that the engine has been unresponsive since this hang.
     Silent {
         hang: u64,
     },
-    /// The daemon of the engine is up again.
+    /// The engine's daemon is up again.
     Up {
         hang: u64,
     },
 }
 
-/// What an engine does to the world when it is called.
+/// The effects of a call to an engine.
 #[derive(Debug, Default)]
-pub struct Out {
+pub struct EngineOutput {
     pub later: Vec<(Span, EngineEvent)>,
     /// For the shoal process of this boot.
     pub inputs: Vec<(Boot, Input)>,
     /// For the checks.
     pub changes: Vec<Change>,
-    /// Images that are needed for a call and not here. It waits for [`Engine::image_ends`].
-    pub lacks: Vec<(JobId, String)>,
+    /// Missing images that calls need. Each call waits for [`Engine::finish_image_fetch`].
+    pub missing_images: Vec<(JobId, String)>,
 }
 
-/// What became of a container, as an outsider asking the engine would see it.
+/// A change of a container's state, as an external observer of the engine would see it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change {
     pub task: TaskId,
-    pub place: Place,
-    pub what: Became,
+    pub slot_id: SlotId,
+    pub what: Transition,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Became {
+pub enum Transition {
     Started,
     Ready,
     NotReady,
-    /// It fell over by itself, turned unhealthy, or its image does not exist.
-    Fell,
+    /// It exited on its own, turned unhealthy, or its image does not exist.
+    Failed,
     /// Its engine or host went down under it.
     Interrupted,
-    /// Its start was answered with a failure. An earlier order to start it, which was given up, may still be carried out.
+    /// Its start was reported as failed. An earlier start that timed out may still be executed.
     NotStarted,
-    /// It runs no more, or was asked to stop: what it reserved is free.
+    /// It has exited or is being stopped, so its reservation is free.
     Ended,
     Gone,
 }
 
-/// Whether the engine answers.
+/// Whether the engine responds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Mood {
+pub enum EngineState {
     #[default]
-    Answers,
-    /// Takes calls and answers none; what was under way stands still.
-    Hangs,
+    Responsive,
+    /// Accepts calls but responds to none. Calls in progress are paused.
+    Hung,
     /// Its process is gone.
     Stopped,
 }
 
-/// How quick an engine is.
+/// An engine's speed and failure rates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct EngineManner {
+pub struct EngineBehavior {
     pub start: (Span, Span),
     pub stop: (Span, Span),
-    /// Starts that fail for no reason of the service's, per thousand.
+    /// Starts that fail through no fault of the service, per thousand.
     pub start_fails: u32,
     /// Events that never reach the driver, per thousand.
     pub events_lost: u32,
-    /// Whatever is started dies within seconds.
+    /// Every container that starts dies within seconds.
     pub all_crash: bool,
-    /// Services behave as their image says (crash, fall ill, ...); off after healing.
-    pub images_act: bool,
-    /// Any image can be pulled. Without a registry each is only where it was built, or has come to.
+    /// Containers misbehave as their image specifies (crash, turn unhealthy, ...). Disabled after healing.
+    pub image_faults: bool,
+    /// Any image can be pulled. Without a registry, an image exists only where it was built or transferred.
     pub registry: bool,
 }
 
-impl Default for EngineManner {
+impl Default for EngineBehavior {
     fn default() -> Self {
         Self {
             start: (Span::ms(200), Span::ms(1500)),
@@ -139,7 +138,7 @@ impl Default for EngineManner {
             start_fails: 0,
             events_lost: 0,
             all_crash: false,
-            images_act: true,
+            image_faults: true,
             registry: true,
         }
     }
@@ -147,15 +146,15 @@ impl Default for EngineManner {
 
 #[derive(Debug, Default)]
 pub struct Engine {
-    pub manner: EngineManner,
-    mood: Mood,
+    pub behavior: EngineBehavior,
+    state: EngineState,
     networks: BTreeMap<NetworkId, EngineNetwork>,
-    /// Counts hangs and stops, so that a late notice of an earlier one is recognised.
+    /// Counts hangs and stops, so that late events from an earlier one are ignored.
     hang: u64,
-    /// The driver has said that the engine is lost and not yet that it is back.
-    said_lost: bool,
+    /// The driver has reported the engine as lost, and not yet as back.
+    reported_lost: bool,
     containers: BTreeMap<String, Container>,
-    /// Images that were built here or have come from other hosts.
+    /// Images built on this host or received from other hosts.
     pub images: BTreeSet<String>,
     /// `sim/slow` has been fetched once.
     has_slow_image: bool,
@@ -164,19 +163,19 @@ pub struct Engine {
     next_job: u64,
     waiting: VecDeque<JobId>,
     running: usize,
-    /// What came due while the engine hung.
-    held: Vec<EngineEvent>,
-    /// Whom to tell: the shoal process that is attached, if any.
+    /// Events that became due during a hang.
+    deferred: Vec<EngineEvent>,
+    /// The attached shoal process, if any, which receives events.
     listener: Option<Boot>,
 }
 
 impl Engine {
-    pub fn new(manner: EngineManner) -> Self {
-        Self { manner, ..Self::default() }
+    pub fn new(behavior: EngineBehavior) -> Self {
+        Self { behavior, ..Self::default() }
     }
 
-    pub fn mood(&self) -> Mood {
-        self.mood
+    pub fn state(&self) -> EngineState {
+        self.state
     }
 
     pub fn containers(&self) -> impl Iterator<Item = &Container> {
@@ -187,58 +186,57 @@ impl Engine {
         self.jobs.values().filter(move |job| job.boot == boot)
     }
 
-    /// A shoal process attaches: it hears from now on what happens, and first whether the engine is
-    /// there at all.
-    pub fn attach(&mut self, boot: Boot, out: &mut Out) {
+    /// Attaches a shoal process. It first learns whether the engine is available, then receives its events.
+    pub fn attach(&mut self, boot: Boot, out: &mut EngineOutput) {
         self.listener = Some(boot);
-        self.said_lost = self.mood == Mood::Stopped;
-        if self.said_lost {
-            self.tell(RuntimeEvent::EngineLost { reason: "connection refused".to_owned() }, out);
+        self.reported_lost = self.state == EngineState::Stopped;
+        if self.reported_lost {
+            self.notify(RuntimeEvent::EngineLost { reason: "connection refused".to_owned() }, out);
         } else {
-            self.tell(RuntimeEvent::EngineBack { version: VERSION.to_owned() }, out);
+            self.notify(RuntimeEvent::EngineBack { version: VERSION.to_owned() }, out);
         }
-        if self.mood == Mood::Hangs {
-            out.later.push((SILENCE, EngineEvent::Silent { hang: self.hang }));
+        if self.state == EngineState::Hung {
+            out.later.push((UNRESPONSIVE_AFTER, EngineEvent::Silent { hang: self.hang }));
         }
     }
 
-    /// The shoal process is gone. Calls that wait are never made; of those under way the engine
-    /// carries some out to the end, and leaves some between create and start.
-    pub fn detach(&mut self, chance: &mut Chance) {
+    /// Detaches the shoal process. Queued calls are dropped. Some calls in progress complete, and others stop between
+    /// create and start.
+    pub fn detach(&mut self, rng: &mut SimRng) {
         self.listener = None;
         for id in std::mem::take(&mut self.waiting) {
             self.jobs.remove(&id);
         }
         for job in self.jobs.values_mut() {
             job.answered = true;
-            job.half = chance.per_mille(300);
+            job.create_only = rng.per_mille(300);
         }
     }
 
-    fn tell(&mut self, event: RuntimeEvent, out: &mut Out) {
+    fn notify(&mut self, event: RuntimeEvent, out: &mut EngineOutput) {
         if let Some(boot) = self.listener {
             out.inputs.push((boot, Input::Runtime(event)));
         }
     }
 
-    /// An event of the event stream, which may be lost and says nothing while the engine hangs.
-    fn tell_event(&mut self, event: RuntimeEvent, chance: &mut Chance, out: &mut Out) {
-        if self.mood == Mood::Answers && !chance.per_mille(self.manner.events_lost) {
-            self.tell(event, out);
+    /// Emits an event on the event stream, which is lossy and silent while the engine hangs.
+    fn emit_event(&mut self, event: RuntimeEvent, rng: &mut SimRng, out: &mut EngineOutput) {
+        if self.state == EngineState::Responsive && !rng.per_mille(self.behavior.events_lost) {
+            self.notify(event, out);
         }
     }
 
-    /// Takes an action of the core.
+    /// Accepts an action from the core.
     pub fn act(
         &mut self,
         boot: Boot,
         id: ActionId,
         action: RuntimeAction,
-        chance: &mut Chance,
-        out: &mut Out,
+        rng: &mut SimRng,
+        out: &mut EngineOutput,
     ) {
-        if self.mood == Mood::Stopped {
-            let result = job::refusal(&action, "connection refused");
+        if self.state == EngineState::Stopped {
+            let result = job::failure(&action, "connection refused");
             out.inputs.push((boot, Input::Done { id, result }));
             return;
         }
@@ -246,38 +244,37 @@ impl Engine {
         self.next_job += 1;
         self.jobs.insert(
             job_id,
-            Job { boot, action_id: id, action, begun: false, answered: false, half: false },
+            Job { boot, action_id: id, action, begun: false, answered: false, create_only: false },
         );
         self.waiting.push_back(job_id);
         out.later.push((ACTION_DEADLINE, EngineEvent::Deadline(job_id)));
-        self.begin_waiting(chance, out);
+        self.begin_waiting(rng, out);
     }
 
-    fn begin_waiting(&mut self, chance: &mut Chance, out: &mut Out) {
-        while self.mood == Mood::Answers && self.running < CALLS_AT_ONCE {
+    fn begin_waiting(&mut self, rng: &mut SimRng, out: &mut EngineOutput) {
+        while self.state == EngineState::Responsive && self.running < MAX_CONCURRENT_CALLS {
             let Some(id) = self.waiting.pop_front() else { return };
             let Some(job) = self.jobs.get_mut(&id) else { continue };
             job.begun = true;
             self.running += 1;
             let template = job.template();
             if let Some(image) =
-                template.and_then(|template| lacking(self.manner, &self.images, template))
+                template.and_then(|template| missing_image(self.behavior, &self.images, template))
             {
-                out.lacks.push((id, image));
+                out.missing_images.push((id, image));
                 continue;
             }
-            let takes = job.duration(self.manner, self.has_slow_image, chance);
+            let duration = job.duration(self.behavior, self.has_slow_image, rng);
             if let RuntimeAction::Stop { task, container, .. } = &job.action {
                 let (task, container) = (*task, container.clone());
                 self.begin_stop(task, &container, out);
             }
-            out.later.push((takes, EngineEvent::JobEnds(id)));
+            out.later.push((duration, EngineEvent::JobEnds(id)));
         }
     }
 
-    /// The container that an action means: by its id, or by the task in its labels where the answer
-    /// that would have told the id was lost.
-    fn named(&self, task: TaskId, container: &str) -> Option<String> {
+    /// Finds the container that an action refers to: by ID, or by its task label if the response with the ID was lost.
+    fn find_container(&self, task: TaskId, container: &str) -> Option<String> {
         if self.containers.contains_key(container) {
             return Some(container.to_owned());
         }
@@ -288,95 +285,94 @@ impl Engine {
         self.images.contains(image)
     }
 
-    /// The image that a call waits for has come, or nobody gives it.
-    pub fn image_ends(
+    /// Resumes a call whose image has arrived or is available from no peer.
+    pub fn finish_image_fetch(
         &mut self,
         id: JobId,
-        came: Option<String>,
-        chance: &mut Chance,
-        out: &mut Out,
+        image: Option<String>,
+        rng: &mut SimRng,
+        out: &mut EngineOutput,
     ) {
-        self.images.extend(came);
+        self.images.extend(image);
         if let Some(job) = self.jobs.get(&id) {
-            let takes = job.duration(self.manner, self.has_slow_image, chance);
-            out.later.push((takes, EngineEvent::JobEnds(id)));
+            let duration = job.duration(self.behavior, self.has_slow_image, rng);
+            out.later.push((duration, EngineEvent::JobEnds(id)));
         }
     }
 
-    /// From the first moment of a stop the container is not counted on any more.
-    fn begin_stop(&mut self, task: TaskId, container: &str, out: &mut Out) {
-        let Some(container) = self.named(task, container) else { return };
+    /// Marks a container as stopping. From then on it no longer counts as running.
+    fn begin_stop(&mut self, task: TaskId, container: &str, out: &mut EngineOutput) {
+        let Some(container) = self.find_container(task, container) else { return };
         if let Some(found) = self.containers.get_mut(&container) {
             found.stopping = true;
             found.marked = true;
-            found.note(out);
+            found.report_changes(out);
         }
     }
 
-    /// Something that was asked for in [`Out::later`] has come due.
-    pub fn on(&mut self, event: EngineEvent, chance: &mut Chance, out: &mut Out) {
+    /// Handles an event scheduled through [`EngineOutput::later`].
+    pub fn on(&mut self, event: EngineEvent, rng: &mut SimRng, out: &mut EngineOutput) {
         match event {
-            EngineEvent::Deadline(id) => self.deadline(id, chance, out),
+            EngineEvent::Deadline(id) => self.deadline(id, rng, out),
             EngineEvent::Silent { hang } => {
-                if self.hang == hang && self.mood == Mood::Hangs && !self.said_lost {
-                    self.said_lost = true;
-                    self.tell(
-                        RuntimeEvent::EngineLost { reason: "no answer for 10 s".to_owned() },
+                if self.hang == hang && self.state == EngineState::Hung && !self.reported_lost {
+                    self.reported_lost = true;
+                    self.notify(
+                        RuntimeEvent::EngineLost { reason: "no response for 10 s".to_owned() },
                         out,
                     );
                 }
             }
             EngineEvent::Up { hang } => {
                 if self.hang == hang {
-                    self.answers_again(chance, out);
+                    self.resume(rng, out);
                 }
             }
-            EngineEvent::JobEnds(_) if self.mood == Mood::Hangs => self.held.push(event),
-            EngineEvent::JobEnds(id) => self.job_ends(id, chance, out),
+            EngineEvent::JobEnds(_) if self.state == EngineState::Hung => self.deferred.push(event),
+            EngineEvent::JobEnds(id) => self.finish_job(id, rng, out),
             EngineEvent::Exits { container, generation, code } => {
-                // A job that was to fail, and is healed before it does, does its work after all: it would
-                // run for ever otherwise.
+                // A job that was due to fail succeeds if healing comes first. Otherwise it would run forever.
                 let is_job = self.containers.get(&container).is_some_and(Container::is_job);
-                let code = if is_job && !self.manner.images_act { 0 } else { code };
-                if self.manner.images_act || code == 0 {
-                    self.exits(&container, Some(generation), code, chance, out);
+                let code = if is_job && !self.behavior.image_faults { 0 } else { code };
+                if self.behavior.image_faults || code == 0 {
+                    self.exits(&container, Some(generation), code, rng, out);
                 }
             }
             EngineEvent::Health { container, generation, health } => {
-                self.health(&container, generation, health, chance, out);
+                self.health(&container, generation, health, rng, out);
             }
         }
     }
 
-    fn deadline(&mut self, id: JobId, chance: &mut Chance, out: &mut Out) {
+    fn deadline(&mut self, id: JobId, rng: &mut SimRng, out: &mut EngineOutput) {
         let Some(job) = self.jobs.get_mut(&id) else { return };
         if !job.answered {
             job.answered = true;
-            let result = job::refusal(&job.action, "no answer within 60 s");
+            let result = job::failure(&job.action, "no response within 60 s");
             out.inputs.push((job.boot, Input::Done { id: job.action_id, result }));
         }
         if !job.begun {
             self.jobs.remove(&id);
             self.waiting.retain(|waiting| *waiting != id);
         }
-        self.begin_waiting(chance, out);
+        self.begin_waiting(rng, out);
     }
 
-    fn job_ends(&mut self, id: JobId, chance: &mut Chance, out: &mut Out) {
+    fn finish_job(&mut self, id: JobId, rng: &mut SimRng, out: &mut EngineOutput) {
         let Some(job) = self.jobs.remove(&id) else { return };
         self.running = self.running.saturating_sub(1);
         let result = match &job.action {
-            RuntimeAction::Start(start) => self.start(start, job.half, chance, out),
+            RuntimeAction::Start(start) => self.start(start, job.create_only, rng, out),
             RuntimeAction::Prepare { template_json, .. } => self.fetched(template_json),
             RuntimeAction::Stop { task, container, .. }
             | RuntimeAction::Remove { task, container } => {
-                if let Some(container) = self.named(*task, container) {
-                    self.remove(&container, chance, out);
+                if let Some(container) = self.find_container(*task, container) {
+                    self.remove(&container, rng, out);
                 }
                 ActionResult::Stopped
             }
             RuntimeAction::Refresh { task, container, files } => {
-                let name = self.named(*task, container);
+                let name = self.find_container(*task, container);
                 let found = name.and_then(|name| self.containers.get_mut(&name));
                 if let Some(found) = found.filter(|found| found.is_running()) {
                     for file in &files.files {
@@ -385,61 +381,67 @@ impl Engine {
                 }
                 ActionResult::Refreshed
             }
-            RuntimeAction::Networks { wanted } => self.bring_networks(wanted.as_deref()),
+            RuntimeAction::Networks { desired: wanted } => {
+                self.reconcile_networks(wanted.as_deref())
+            }
             RuntimeAction::List => {
-                ActionResult::Listed(self.containers.values().map(Container::found).collect())
+                ActionResult::Listed(self.containers.values().map(Container::inspect).collect())
             }
         };
         if !job.answered {
             if let (RuntimeAction::Start(start), ActionResult::StartFailed { .. }) =
                 (&job.action, &result)
             {
-                let place = Place { service: start.service, slot: start.slot };
-                out.changes.push(Change { task: start.task, place, what: Became::NotStarted });
+                let slot_id = SlotId { service: start.service, slot: start.slot };
+                out.changes.push(Change {
+                    task: start.task,
+                    slot_id,
+                    what: Transition::NotStarted,
+                });
             }
             out.inputs.push((job.boot, Input::Done { id: job.action_id, result }));
         }
-        self.begin_waiting(chance, out);
+        self.begin_waiting(rng, out);
     }
 
     fn start(
         &mut self,
         start: &node::io::runtime::StartTask,
-        half: bool,
-        chance: &mut Chance,
-        out: &mut Out,
+        create_only: bool,
+        rng: &mut SimRng,
+        out: &mut EngineOutput,
     ) -> ActionResult {
-        let manner = Manner::of(&start.template_json);
-        let manner = if self.manner.all_crash { manner.crashing() } else { manner };
-        if let Err((why, message)) = self.may_start(start, &manner, chance) {
+        let behavior = ImageBehavior::of(&start.template_json);
+        let behavior = if self.behavior.all_crash { behavior.crashing() } else { behavior };
+        if let Err((why, message)) = self.may_start(start, &behavior, rng) {
             if why == StartFailure::NoSuchImage {
-                let place = Place { service: start.service, slot: start.slot };
-                out.changes.push(Change { task: start.task, place, what: Became::Fell });
+                let slot_id = SlotId { service: start.service, slot: start.slot };
+                out.changes.push(Change { task: start.task, slot_id, what: Transition::Failed });
             }
             return ActionResult::StartFailed { why, message };
         }
         self.next_container += 1;
-        self.has_slow_image |= manner == Manner::SlowPull;
+        self.has_slow_image |= behavior == ImageBehavior::SlowPull;
         let id = format!("c{:06}", self.next_container);
-        let mut container = Container::new(id.clone(), start, manner, self.next_container);
-        if half {
+        let mut container = Container::new(id.clone(), start, behavior, self.next_container);
+        if create_only {
             self.containers.insert(id, container);
             return ActionResult::Stopped;
         }
         self.make_networks(start);
-        container.run(self.manner.images_act, chance, out);
-        let found = container.found();
-        container.note(out);
+        container.run(self.behavior.image_faults, rng, out);
+        let found = container.inspect();
+        container.report_changes(out);
         self.containers.insert(id, container);
-        self.tell_event(RuntimeEvent::Container(Box::new(found.clone())), chance, out);
+        self.emit_event(RuntimeEvent::Container(Box::new(found.clone())), rng, out);
         ActionResult::Started(Box::new(found))
     }
 
     fn may_start(
         &self,
         start: &node::io::runtime::StartTask,
-        manner: &Manner,
-        chance: &mut Chance,
+        behavior: &ImageBehavior,
+        rng: &mut SimRng,
     ) -> Result<(), (StartFailure, String)> {
         if self.containers.values().any(|other| other.name == start.name) {
             return Err((
@@ -447,11 +449,11 @@ impl Engine {
                 format!("Conflict. The container name \"/{}\" is already in use", start.name),
             ));
         }
-        let missing = matches!(manner, Manner::Missing) && self.manner.images_act;
-        if missing || lacking(self.manner, &self.images, &start.template_json).is_some() {
+        let missing = matches!(behavior, ImageBehavior::Missing) && self.behavior.image_faults;
+        if missing || missing_image(self.behavior, &self.images, &start.template_json).is_some() {
             return Err(no_such_image());
         }
-        if chance.per_mille(self.manner.start_fails) {
+        if rng.per_mille(self.behavior.start_fails) {
             return Err((StartFailure::DidNotStart, "OCI runtime create failed".to_owned()));
         }
         if let Some(address) = self.address_in_use(start) {
@@ -479,21 +481,21 @@ impl Engine {
         container: &str,
         generation: Option<u64>,
         code: i32,
-        chance: &mut Chance,
-        out: &mut Out,
+        rng: &mut SimRng,
+        out: &mut EngineOutput,
     ) {
         let Some(found) = self.containers.get_mut(container) else { return };
         if generation.is_some_and(|wanted| wanted != found.generation) || !found.is_running() {
             return;
         }
         if generation.is_some() {
-            out.changes.push(found.change(Became::Fell));
+            out.changes.push(found.change(Transition::Failed));
         }
         found.state =
-            ContainerState::Exited { code, out_of_memory: code == 137 && chance.per_mille(100) };
-        found.note(out);
-        let news = RuntimeEvent::Container(Box::new(found.found()));
-        self.tell_event(news, chance, out);
+            ContainerState::Exited { code, out_of_memory: code == 137 && rng.per_mille(100) };
+        found.report_changes(out);
+        let event = RuntimeEvent::Container(Box::new(found.inspect()));
+        self.emit_event(event, rng, out);
     }
 
     fn health(
@@ -501,10 +503,10 @@ impl Engine {
         container: &str,
         generation: u64,
         health: ContainerHealth,
-        chance: &mut Chance,
-        out: &mut Out,
+        rng: &mut SimRng,
+        out: &mut EngineOutput,
     ) {
-        if health == ContainerHealth::Unhealthy && !self.manner.images_act {
+        if health == ContainerHealth::Unhealthy && !self.behavior.image_faults {
             return;
         }
         let Some(found) = self.containers.get_mut(container) else { return };
@@ -512,36 +514,36 @@ impl Engine {
             return;
         }
         if health == ContainerHealth::Unhealthy {
-            out.changes.push(found.change(Became::Fell));
+            out.changes.push(found.change(Transition::Failed));
         }
         found.state = ContainerState::Running { health };
-        found.note(out);
-        let news = RuntimeEvent::Container(Box::new(found.found()));
-        self.tell_event(news, chance, out);
+        found.report_changes(out);
+        let event = RuntimeEvent::Container(Box::new(found.inspect()));
+        self.emit_event(event, rng, out);
     }
 
-    fn remove(&mut self, container: &str, chance: &mut Chance, out: &mut Out) {
+    fn remove(&mut self, container: &str, rng: &mut SimRng, out: &mut EngineOutput) {
         let Some(mut gone) = self.containers.remove(container) else { return };
         if gone.is_running() {
             gone.state = ContainerState::Exited { code: 143, out_of_memory: false };
-            let news = RuntimeEvent::Container(Box::new(gone.found()));
-            self.tell_event(news, chance, out);
+            let event = RuntimeEvent::Container(Box::new(gone.inspect()));
+            self.emit_event(event, rng, out);
         }
-        gone.note(out);
-        out.changes.push(gone.change(Became::Gone));
-        self.tell_event(RuntimeEvent::Removed { task: gone.task, container: gone.id }, chance, out);
+        gone.report_changes(out);
+        out.changes.push(gone.change(Transition::Gone));
+        self.emit_event(RuntimeEvent::Removed { task: gone.task, container: gone.id }, rng, out);
     }
 
-    /// Somebody on the host removes a container without asking shoal.
-    pub fn remove_behind(&mut self, container: &str, chance: &mut Chance, out: &mut Out) {
-        if self.mood == Mood::Answers {
-            self.remove(container, chance, out);
+    /// Removes a container without shoal's involvement.
+    pub fn remove_externally(&mut self, container: &str, rng: &mut SimRng, out: &mut EngineOutput) {
+        if self.state == EngineState::Responsive {
+            self.remove(container, rng, out);
         }
     }
 
-    /// The process inside dies.
-    pub fn kill(&mut self, container: &str, chance: &mut Chance, out: &mut Out) {
-        self.exits(container, None, 137, chance, out);
+    /// Kills the container's process.
+    pub fn kill(&mut self, container: &str, rng: &mut SimRng, out: &mut EngineOutput) {
+        self.exits(container, None, 137, rng, out);
     }
 
     /// The number of containers of a service that run here and are not being stopped.
@@ -553,15 +555,16 @@ impl Engine {
     }
 }
 
-/// The image of a template, where there is no registry that has it and it is not here either.
-fn lacking(
-    manner: EngineManner,
+/// Returns the template's image if it is neither local nor available from a registry.
+fn missing_image(
+    behavior: EngineBehavior,
     here: &BTreeSet<String>,
     template: &serde_json::Value,
 ) -> Option<String> {
     let image = template["ContainerSpec"]["Image"].as_str()?;
-    let built = !matches!(Manner::of(template), Manner::Missing | Manner::SlowPull);
-    (!manner.registry && built && !here.contains(image)).then(|| image.to_owned())
+    let built =
+        !matches!(ImageBehavior::of(template), ImageBehavior::Missing | ImageBehavior::SlowPull);
+    (!behavior.registry && built && !here.contains(image)).then(|| image.to_owned())
 }
 
 fn no_such_image() -> (StartFailure, String) {

@@ -1,27 +1,28 @@
-//! An engine's networks that stand for networks of the cluster.
+//! The engine networks that back cluster networks.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 use membership::id::NetworkId;
-use node::io::network::engine::{EngineNetwork, FoundNetwork};
+use node::io::network::engine::{EngineNetwork, ObservedNetwork};
 use node::io::runtime::{ActionResult, StartTask};
 
 use super::Engine;
 
 impl Engine {
-    /// Makes what is wanted, takes down what is not and has no containers, and says what there is.
-    pub(super) fn bring_networks(&mut self, wanted: Option<&[EngineNetwork]>) -> ActionResult {
-        if let Some(wanted) = wanted {
+    /// Creates the desired networks, removes undesired ones without containers, and returns those that exist.
+    pub(super) fn reconcile_networks(&mut self, desired: Option<&[EngineNetwork]>) -> ActionResult {
+        if let Some(desired) = desired {
             let used: Vec<_> = self.networks.keys().filter(|id| self.is_used(**id)).collect();
             let used: Vec<_> = used.into_iter().copied().collect();
-            self.networks
-                .retain(|id, there| used.contains(id) || wanted.iter().any(|one| one == there));
-            for network in wanted {
+            self.networks.retain(|id, existing| {
+                used.contains(id) || desired.iter().any(|one| one == existing)
+            });
+            for network in desired {
                 self.networks.entry(network.id).or_insert_with(|| network.clone());
             }
         }
-        let found = self.networks.values().map(|network| FoundNetwork {
+        let found = self.networks.values().map(|network| ObservedNetwork {
             id: network.id,
             gateway: network.gateway,
             used: self.is_used(network.id),
@@ -39,16 +40,16 @@ impl Engine {
         running.flat_map(|container| &container.addresses).any(|(on, _)| *on == id)
     }
 
-    /// An address of a task that another container here has.
+    /// Returns an address of the task that another local container already uses.
     pub(super) fn address_in_use(&self, start: &StartTask) -> Option<Ipv4Addr> {
         let running = self.containers.values().filter(|container| container.is_running());
         let used: BTreeSet<(NetworkId, Ipv4Addr)> =
             running.flat_map(|container| container.addresses.iter().copied()).collect();
-        let wanted = start.networks.iter().map(|on| (on.network.id, on.address));
-        wanted.into_iter().find(|one| used.contains(one)).map(|(_, address)| address)
+        let desired = start.networks.iter().map(|on| (on.network.id, on.address));
+        desired.into_iter().find(|one| used.contains(one)).map(|(_, address)| address)
     }
 
-    /// A task's networks are made when they are missing.
+    /// Creates the task's networks if they are missing.
     pub(super) fn make_networks(&mut self, start: &StartTask) {
         for on in &start.networks {
             self.networks.entry(on.network.id).or_insert_with(|| on.network.clone());

@@ -1,103 +1,104 @@
-//! What befalls an engine: it hangs, its process ends and comes back, its host loses power or its disk.
+//! Engine outages: hangs, restarts, and the host's loss of power or disk.
 
 use node::io::Input;
 use node::io::runtime::RuntimeEvent;
 
-use super::{Became, Engine, EngineEvent, Mood, Out, SILENCE, VERSION, job};
-use crate::chance::Chance;
+use super::{
+    Engine, EngineEvent, EngineOutput, EngineState, Transition, UNRESPONSIVE_AFTER, VERSION, job,
+};
+use crate::rng::SimRng;
 
 impl Engine {
-    /// Stops answering. [`EngineEvent::Up`] is up to the caller, see [`Engine::recover`].
-    pub fn hang(&mut self, out: &mut Out) {
-        if self.mood == Mood::Answers {
-            self.mood = Mood::Hangs;
+    /// Stops responding. The caller schedules [`EngineEvent::Up`]; see [`Engine::recover`].
+    pub fn hang(&mut self, out: &mut EngineOutput) {
+        if self.state == EngineState::Responsive {
+            self.state = EngineState::Hung;
             self.hang += 1;
-            out.later.push((SILENCE, EngineEvent::Silent { hang: self.hang }));
+            out.later.push((UNRESPONSIVE_AFTER, EngineEvent::Silent { hang: self.hang }));
         }
     }
 
-    /// Its process ends; without live-restore it takes its containers down. Everything under way
-    /// fails at once.
-    pub fn stop(&mut self, containers_too: bool, chance: &mut Chance, out: &mut Out) {
-        if self.mood == Mood::Stopped {
+    /// Stops the engine's process and, without live-restore, its containers. All calls in progress fail immediately.
+    pub fn stop(&mut self, containers_too: bool, rng: &mut SimRng, out: &mut EngineOutput) {
+        if self.state == EngineState::Stopped {
             return;
         }
-        self.mood = Mood::Stopped;
+        self.state = EngineState::Stopped;
         self.hang += 1;
         self.running = 0;
-        self.held.clear();
+        self.deferred.clear();
         self.waiting.clear();
         for (_, job) in std::mem::take(&mut self.jobs) {
             if !job.answered {
-                let result = job::refusal(&job.action, "EOF");
+                let result = job::failure(&job.action, "EOF");
                 out.inputs.push((job.boot, Input::Done { id: job.action_id, result }));
             }
         }
-        // A stop that was under way ends with the engine that carried it out.
+        // A stop in progress is aborted when the engine exits.
         for container in self.containers.values_mut().filter(|container| container.is_running()) {
             container.stopping = false;
-            container.note(out);
+            container.report_changes(out);
         }
         if containers_too {
-            self.interrupt_all(0, chance, out);
+            self.interrupt_all(0, rng, out);
         }
-        if !self.said_lost {
-            self.said_lost = true;
-            self.tell(RuntimeEvent::EngineLost { reason: "event stream ended".to_owned() }, out);
+        if !self.reported_lost {
+            self.reported_lost = true;
+            self.notify(RuntimeEvent::EngineLost { reason: "event stream ended".to_owned() }, out);
         }
     }
 
     /// All containers exit with `code`: 0 when they are asked to stop, as most servers do.
-    fn interrupt_all(&mut self, code: i32, chance: &mut Chance, out: &mut Out) {
+    fn interrupt_all(&mut self, code: i32, rng: &mut SimRng, out: &mut EngineOutput) {
         for container in self.containers.values_mut() {
             container.predates_engine = true;
             if container.is_running() {
-                out.changes.push(container.change(Became::Interrupted));
+                out.changes.push(container.change(Transition::Interrupted));
             }
         }
         let all: Vec<String> = self.containers.keys().cloned().collect();
-        all.iter().for_each(|container| self.exits(container, None, code, chance, out));
+        all.iter().for_each(|container| self.exits(container, None, code, rng, out));
     }
 
-    /// Answers again, now.
-    pub fn recover(&mut self, chance: &mut Chance, out: &mut Out) {
-        self.answers_again(chance, out);
+    /// Makes the engine responsive again immediately.
+    pub fn recover(&mut self, rng: &mut SimRng, out: &mut EngineOutput) {
+        self.resume(rng, out);
     }
 
-    pub(super) fn answers_again(&mut self, chance: &mut Chance, out: &mut Out) {
-        if self.mood == Mood::Answers {
+    pub(super) fn resume(&mut self, rng: &mut SimRng, out: &mut EngineOutput) {
+        if self.state == EngineState::Responsive {
             return;
         }
-        self.mood = Mood::Answers;
+        self.state = EngineState::Responsive;
         self.hang += 1;
-        for event in std::mem::take(&mut self.held) {
-            self.on(event, chance, out);
+        for event in std::mem::take(&mut self.deferred) {
+            self.on(event, rng, out);
         }
-        if self.said_lost {
-            self.said_lost = false;
-            self.tell(RuntimeEvent::EngineBack { version: VERSION.to_owned() }, out);
+        if self.reported_lost {
+            self.reported_lost = false;
+            self.notify(RuntimeEvent::EngineBack { version: VERSION.to_owned() }, out);
         }
-        self.begin_waiting(chance, out);
+        self.begin_waiting(rng, out);
     }
 
-    /// Power is gone: everything in memory with it. Containers are found exited at the next boot.
-    pub fn power_lost(&mut self, chance: &mut Chance, out: &mut Out) {
+    /// Simulates a power failure, which loses all in-memory state. The next boot finds the containers exited.
+    pub fn power_lost(&mut self, rng: &mut SimRng, out: &mut EngineOutput) {
         self.listener = None;
-        let mut silent = Out::default();
-        self.stop(false, chance, &mut silent);
-        self.interrupt_all(137, chance, &mut silent);
+        let mut silent = EngineOutput::default();
+        self.stop(false, rng, &mut silent);
+        self.interrupt_all(137, rng, &mut silent);
         out.changes.append(&mut silent.changes);
-        self.said_lost = false;
+        self.reported_lost = false;
     }
 
     /// The disk was replaced: no containers are left.
-    pub fn wipe(&mut self, out: &mut Out) {
+    pub fn wipe(&mut self, out: &mut EngineOutput) {
         self.networks.clear();
         self.images.clear();
         for (_, mut gone) in std::mem::take(&mut self.containers) {
             gone.stopping = true;
-            gone.note(out);
-            out.changes.push(gone.change(Became::Gone));
+            gone.report_changes(out);
+            out.changes.push(gone.change(Transition::Gone));
         }
     }
 }

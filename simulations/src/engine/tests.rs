@@ -6,17 +6,17 @@ use node::io::runtime::{StartFailure, StartTask};
 use node::slot::{Epoch, Slot, TemplateId};
 
 use super::*;
-use crate::chance::Stream;
 use crate::queue::Queue;
+use crate::rng::Stream;
 use crate::time::At;
 
-/// An engine with its own little queue, so that a test reads as a script.
+/// An engine with its own event queue, so that a test reads like a script.
 struct Bench {
     engine: Engine,
     queue: Queue<EngineEvent>,
     now: At,
-    chance: Chance,
-    heard: Vec<Input>,
+    rng: SimRng,
+    inputs: Vec<Input>,
     changes: Vec<Change>,
 }
 
@@ -25,24 +25,24 @@ const BOOT: Boot = Boot(1);
 impl Bench {
     fn new() -> Self {
         let mut bench = Self {
-            engine: Engine::new(EngineManner::default()),
+            engine: Engine::new(EngineBehavior::default()),
             queue: Queue::default(),
             now: At::ZERO,
-            chance: Chance::new(1, Stream::Engines),
-            heard: Vec::new(),
+            rng: SimRng::new(1, Stream::Engines),
+            inputs: Vec::new(),
             changes: Vec::new(),
         };
         bench.with(|engine, _, out| engine.attach(BOOT, out));
         bench
     }
 
-    fn with(&mut self, f: impl FnOnce(&mut Engine, &mut Chance, &mut Out)) {
-        let mut out = Out::default();
-        f(&mut self.engine, &mut self.chance, &mut out);
+    fn with(&mut self, f: impl FnOnce(&mut Engine, &mut SimRng, &mut EngineOutput)) {
+        let mut out = EngineOutput::default();
+        f(&mut self.engine, &mut self.rng, &mut out);
         for (after, event) in out.later {
             self.queue.push(self.now + after, event);
         }
-        self.heard.extend(out.inputs.into_iter().map(|(_, input)| input));
+        self.inputs.extend(out.inputs.into_iter().map(|(_, input)| input));
         self.changes.extend(out.changes);
     }
 
@@ -62,11 +62,11 @@ impl Bench {
             ports: Vec::new(),
             files: Arc::default(),
             networks: Vec::new(),
-            apart: Vec::new(),
+            local_networks: Vec::new(),
             name_servers: Vec::new(),
         };
         let action = RuntimeAction::Start(Box::new(task));
-        self.with(|engine, chance, out| engine.act(BOOT, ActionId(n), action, chance, out));
+        self.with(|engine, rng, out| engine.act(BOOT, ActionId(n), action, rng, out));
     }
 
     fn run_for(&mut self, span: Span) {
@@ -74,13 +74,13 @@ impl Bench {
         while self.queue.next_at().is_some_and(|at| at <= until) {
             let (at, event) = self.queue.pop().unwrap();
             self.now = at;
-            self.with(|engine, chance, out| engine.on(event, chance, out));
+            self.with(|engine, rng, out| engine.on(event, rng, out));
         }
         self.now = until;
     }
 
     fn started(&self) -> usize {
-        self.heard
+        self.inputs
             .iter()
             .filter(|i| matches!(i, Input::Done { result: ActionResult::Started(_), .. }))
             .count()
@@ -88,36 +88,36 @@ impl Bench {
 }
 
 #[test]
-fn starts_run_a_few_at_a_time_and_all_end() {
+fn starts_have_limited_concurrency_and_all_finish() {
     let mut bench = Bench::new();
     (0..40).for_each(|n| bench.start(n, "sim/web"));
     bench.run_for(Span::ms(100));
     assert_eq!(bench.started(), 0);
     bench.run_for(Span::secs(10));
     assert_eq!(bench.started(), 40);
-    assert_eq!(bench.changes.iter().filter(|c| c.what == Became::Ready).count(), 40);
+    assert_eq!(bench.changes.iter().filter(|c| c.what == Transition::Ready).count(), 40);
 }
 
 #[test]
-fn a_hung_engine_is_reported_and_may_carry_a_call_out_after_the_driver_gave_up() {
+fn hung_engine_is_reported_and_may_execute_a_timed_out_call() {
     let mut bench = Bench::new();
     bench.start(1, "sim/web");
     bench.with(|engine, _, out| engine.hang(out));
     bench.run_for(Span::secs(70));
     assert!(
-        bench.heard.iter().any(|i| matches!(i, Input::Runtime(RuntimeEvent::EngineLost { .. })))
+        bench.inputs.iter().any(|i| matches!(i, Input::Runtime(RuntimeEvent::EngineLost { .. })))
     );
-    assert!(bench.heard.iter().any(|i| matches!(
+    assert!(bench.inputs.iter().any(|i| matches!(
         i,
         Input::Done {
             result: ActionResult::StartFailed { why: StartFailure::EngineUnavailable, .. },
             ..
         }
     )));
-    bench.with(|engine, chance, out| engine.recover(chance, out));
-    assert_eq!(bench.started(), 0, "nobody is told twice");
+    bench.with(|engine, rng, out| engine.recover(rng, out));
+    assert_eq!(bench.started(), 0, "the call gets no second response");
     assert_eq!(bench.engine.running_of(ServiceId(1)), 1, "but it runs");
-    assert!(matches!(bench.heard.last(), Some(Input::Runtime(RuntimeEvent::EngineBack { .. }))));
+    assert!(matches!(bench.inputs.last(), Some(Input::Runtime(RuntimeEvent::EngineBack { .. }))));
 }
 
 #[test]
@@ -125,16 +125,16 @@ fn containers_survive_the_process_and_die_with_the_host() {
     let mut bench = Bench::new();
     bench.start(1, "sim/web");
     bench.run_for(Span::secs(5));
-    bench.with(|engine, chance, _| engine.detach(chance));
+    bench.with(|engine, rng, _| engine.detach(rng));
     assert_eq!(bench.engine.running_of(ServiceId(1)), 1);
-    bench.with(|engine, chance, out| engine.power_lost(chance, out));
+    bench.with(|engine, rng, out| engine.power_lost(rng, out));
     assert_eq!(bench.engine.running_of(ServiceId(1)), 0);
     assert_eq!(bench.engine.containers().count(), 1, "it is found exited at the next boot");
-    assert_eq!(bench.changes.last().map(|c| c.what), Some(Became::Ended));
+    assert_eq!(bench.changes.last().map(|c| c.what), Some(Transition::Ended));
 }
 
 #[test]
-fn a_name_is_a_lock_and_a_stop_of_nothing_succeeds() {
+fn names_are_exclusive_and_stopping_a_missing_container_succeeds() {
     let mut bench = Bench::new();
     bench.start(1, "sim/web");
     bench.start(1, "sim/web");
@@ -145,18 +145,18 @@ fn a_name_is_a_lock_and_a_stop_of_nothing_succeeds() {
         container: "nothing".to_owned(),
         grace: Millis(1000),
     };
-    bench.with(|engine, chance, out| engine.act(BOOT, ActionId(9), stop, chance, out));
+    bench.with(|engine, rng, out| engine.act(BOOT, ActionId(9), stop, rng, out));
     bench.run_for(Span::secs(5));
-    assert!(matches!(bench.heard.last(), Some(Input::Done { result: ActionResult::Stopped, .. })));
+    assert!(matches!(bench.inputs.last(), Some(Input::Done { result: ActionResult::Stopped, .. })));
 }
 
 #[test]
-fn a_crashing_image_exits_and_behaves_once_images_do_not_act() {
+fn crashing_image_exits_until_image_faults_are_disabled() {
     let mut bench = Bench::new();
     bench.start(1, "sim/crash");
     bench.run_for(Span::secs(10));
     assert_eq!(bench.engine.running_of(ServiceId(1)), 0);
-    bench.engine.manner.images_act = false;
+    bench.engine.behavior.image_faults = false;
     bench.start(2, "sim/crash");
     bench.run_for(Span::secs(60));
     assert_eq!(bench.engine.running_of(ServiceId(1)), 1);

@@ -1,62 +1,61 @@
-//! What can go wrong: each fault as data, so that a run's faults can be written down, cut and replayed.
+//! Faults as data, so that a run's faults can be saved, shrunk and replayed.
 //!
-//! A [`Fault`] is a kind, the hosts that it strikes, how long it lasts and how bad it is. [`draw`] makes
-//! one from a seed, [`strike`] lets it happen, and what follows from it later ([`after`]) ends it. A
-//! [`Mix`] says which kinds a run has and how often each strikes: every run enables its own subset (swarm
-//! testing: Groce et al., 2012), because faults that always come together hide what each of them finds
-//! alone. Healing ends whatever has not ended by itself.
+//! A [`Fault`] has a kind, target hosts, a duration and a severity. [`draw`] generates one from a seed, [`inject`]
+//! applies it, and a later event ([`advance_host_stages`]) ends it. A [`Mix`] selects the kinds in a run and their rates. Every
+//! run enables its own subset (swarm testing: Groce et al., 2012), because faults that always occur together mask the
+//! bugs that each finds alone. Healing ends any fault that is still active.
 
-mod after;
 mod draw;
-mod strike;
+mod follow_up;
+mod inject;
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-pub use after::After;
-pub use draw::Ground;
+pub use draw::FailureDomains;
+pub use follow_up::FollowUp;
 
-use crate::chance::Chance;
+use crate::rng::SimRng;
 use crate::time::Span;
 
-/// The kinds. New ones are appended: the order is part of what a seed means.
+/// The kinds of fault. Append only: reordering changes the run that a seed produces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Kind {
     /// Power fails on one host, and comes back.
     Crash,
-    /// The same, and it comes back with an empty disk: as another node.
+    /// Like `Crash`, but the host comes back with an empty disk, and so as a new node.
     CrashWithDisk,
-    /// Power fails everywhere at once; each host comes back when it does.
+    /// Power fails on all hosts at once. Each takes its own time to boot.
     PowerLoss,
     /// `kill -9` of shoal alone, which is started again later.
     KillShoal,
     /// SIGSTOP of shoal.
     Freeze,
-    /// shoal gets so little processor time that each input takes it `amount` microseconds.
+    /// shoal is starved of CPU: each input takes `amount` microseconds.
     SlowLoop,
-    /// The network falls into two halves.
+    /// The network is partitioned into two halves.
     Halves,
-    /// A few hosts are cut off from all others.
+    /// A few hosts are partitioned from all others.
     Minority,
     /// Packets pass in one direction only; `amount` 0: nothing leaves the host, 1: nothing reaches it.
     OneWay,
-    /// Two sides that cannot talk, and one host that both can talk to: the first in the list.
+    /// A partition with one host, the first in the list, that can reach both sides.
     Bridge,
     /// Every link loses `amount` in a thousand datagrams.
     Loss,
-    /// The links of one host do.
+    /// Like `Loss`, for the links of one host.
     HostLoss,
-    /// `amount` in a thousand datagrams come late, and so after others that were sent later.
+    /// `amount` in a thousand datagrams are delayed and arrive out of order.
     Reorder,
-    /// The engine takes calls and answers none.
+    /// The engine accepts calls but responds to none.
     EngineHang,
-    /// The engine's process ends and comes back; `amount` 1: its containers end with it.
+    /// The engine restarts. If `amount` is 1, its containers exit too.
     EngineRestart,
     /// The `amount`-th running container of the host dies.
     ContainerDies,
-    /// Somebody removes it behind shoal's back.
+    /// The `amount`-th running container is removed without shoal's involvement.
     ContainerRemoved,
     DiskFull,
     /// Synced writes take up to `amount` milliseconds.
@@ -67,15 +66,15 @@ pub enum Kind {
     CrashStorm,
     /// All hosts of a rack lose power at once.
     RackLoss,
-    /// All hosts of a zone do.
+    /// All hosts of a zone lose power at once.
     ZoneLoss,
-    /// The network falls into two parts and heals, again and again, every `amount` milliseconds.
+    /// The network alternates between partitioned and healed every `amount` milliseconds.
     FlipFlop,
     /// One link between two hosts loses `amount` in a thousand datagrams.
     LinkLoss,
-    /// One link takes up to `amount` milliseconds.
+    /// One link has a delay of up to `amount` milliseconds.
     LinkDelay,
-    /// All links of one host do.
+    /// Like `LinkDelay`, for all links of one host.
     HostDelay,
     /// `amount` in a thousand datagrams arrive twice.
     Duplicate,
@@ -83,36 +82,36 @@ pub enum Kind {
     ClockJump,
     /// Starts and stops take `amount` times as long.
     EngineSlow,
-    /// Whatever is started on the host dies within seconds.
+    /// Every container started on the host dies within seconds.
     CrashLoop,
     /// Pulling an image takes up to `amount` milliseconds on the host.
     SlowPull,
-    /// The disk reports writes as done that a loss of power, which follows, takes back.
+    /// The disk acknowledges writes that a subsequent power failure loses.
     DiskLies,
-    /// Power fails in the middle of the next write; `amount` 1: the file is damaged, shoal refuses it,
-    /// and the operator gives the host an empty disk.
+    /// Power fails during the next write. If `amount` is 1, the file is corrupted, shoal rejects it, and the operator
+    /// gives the host an empty disk.
     TornWrite,
-    /// The disk is copied now, and the copy put in its place after a while: the host forgets.
+    /// The disk is copied now and later restored from that copy, which loses the writes in between.
     RestoredDisk,
     /// The second host comes up with a copy of the first one's disk, and so as the same node.
     ClonedNode,
-    /// All hosts that were kept spare join at once.
+    /// All spare hosts join at once.
     JoinStorm,
     /// shoal is rolled back to an older release, host by host, and forward again in the same way,
     /// `amount` milliseconds apart.
     RollingUpgrade,
-    /// Hosts crash and come back without end, a new crash every `amount` milliseconds or so.
+    /// Hosts keep crashing and rebooting, with a new crash about every `amount` milliseconds.
     Churn,
-    /// The next sync of the disk fails, once. Reads go on showing what was written; what is on the disk is seen
-    /// when power fails, after `lasts_ms`.
+    /// The next disk sync fails, once. Reads still return the written data; the real contents appear when power fails
+    /// after `lasts_ms`.
     SyncFails,
-    /// The hosts shut down in order, all at the same time, and boot again `lasts_ms` after they went down.
+    /// The hosts shut down gracefully, all at the same time, and boot again `lasts_ms` after they went down.
     Shutdown,
     /// shoal gets SIGTERM, and is started again `lasts_ms` after it has exited.
     RestartShoal,
 }
 
-/// So many kinds are drawn for a [`Mix`]. Later ones have streams of their own, so that seeds keep their meaning.
+/// The number of kinds that a [`Mix`] draws from. Later kinds have their own streams, so existing seeds are unaffected.
 const MIXED: usize = 40;
 
 pub const KINDS: [Kind; 42] = [
@@ -173,39 +172,39 @@ impl fmt::Display for Kind {
     }
 }
 
-/// One fault. Hosts are named by number; those that the run does not have are not struck.
+/// A fault. Hosts are identified by index; indices that do not exist in the run are ignored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Fault {
     pub kind: Kind,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub hosts: Vec<u32>,
-    /// Until it ends by itself.
+    /// The fault's duration.
     #[serde(default)]
     pub lasts_ms: u64,
-    /// How bad it is; see each kind.
+    /// The severity, whose meaning depends on the kind.
     #[serde(default)]
     pub amount: i64,
 }
 
-/// Which faults a run has, and how often each strikes.
+/// The kinds of fault in a run, and their rates.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mix {
-    /// With the longest pause between two strikes of the kind.
+    /// Each kind with the longest pause between two of its faults.
     pub rates: Vec<(Kind, Span)>,
 }
 
-/// The shortest pause between two strikes of one kind.
+/// The shortest pause between two faults of one kind.
 const SHORTEST_PAUSE: Span = Span::secs(1);
 
 impl Mix {
-    pub fn draw(chance: &mut Chance) -> Self {
-        let enabled = chance.between(2, 8) as usize;
+    pub fn draw(rng: &mut SimRng) -> Self {
+        let enabled = rng.between(2, 8) as usize;
         let mut kinds = KINDS[..MIXED].to_vec();
-        chance.shuffle(&mut kinds);
+        rng.shuffle(&mut kinds);
         kinds.truncate(enabled);
         kinds.sort();
-        let rates = kinds.into_iter().map(|kind| (kind, Span::secs(chance.between(10, 240))));
+        let rates = kinds.into_iter().map(|kind| (kind, Span::secs(rng.between(10, 240))));
         Self { rates: rates.collect() }
     }
 
@@ -213,9 +212,9 @@ impl Mix {
         Self { rates: kinds.iter().map(|kind| (*kind, pause.1)).collect() }
     }
 
-    /// The pause before the next strike of a kind: most are short, some as long as its rate says.
-    pub fn pause(longest: Span, chance: &mut Chance) -> Span {
-        chance.tailed(SHORTEST_PAUSE, longest.max(SHORTEST_PAUSE))
+    /// Draws the pause before a kind's next fault: usually short, at most `longest`.
+    pub fn pause(longest: Span, rng: &mut SimRng) -> Span {
+        rng.long_tailed(SHORTEST_PAUSE, longest.max(SHORTEST_PAUSE))
     }
 }
 
@@ -224,7 +223,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_kind_is_listed_once_in_its_place_and_has_the_name_that_files_use() {
+    fn kinds_are_listed_in_order_and_display_as_their_serialized_names() {
         for (n, kind) in KINDS.iter().enumerate() {
             assert_eq!(*kind as usize, n);
             let fault = Fault { kind: *kind, hosts: vec![1], lasts_ms: 5, amount: -1 };

@@ -1,5 +1,5 @@
-//! What a large cluster is made of, and the moment at which a run begins: every host is up, every slot runs
-//! where placement puts it, and everybody has heard of everybody.
+//! The hosts and services of a large cluster, and its initial state: every host is up, every slot runs where placement
+//! puts it, and all nodes know each other.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -10,23 +10,23 @@ use membership::member::{Profile, Resources};
 use membership::record::{Key, Kind, Record};
 use membership::time::Wall;
 use membership::wire;
-use node::slot::{Epoch, Place, Slot, TemplateId};
+use node::slot::{Epoch, Slot, SlotId, TemplateId};
 use node::spec::ServiceSpec;
 use placement::{Accepts, Cluster, Host, PLACEMENT_VERSION, Request};
 use serde_json::{Value, json};
 
 use super::engine::Container;
 use super::{FleetSpec, WALL_START};
-use crate::chance::Chance;
 use crate::host::addr_of;
 use crate::links::HostIx;
+use crate::rng::SimRng;
 
-/// What each replica reserves.
-pub const EACH: Resources = Resources { cpu_milli: 100, memory_bytes: 128 << 20 };
+/// The resources reserved by each replica.
+pub const REPLICA_RESOURCES: Resources = Resources { cpu_milli: 100, memory_bytes: 128 << 20 };
 
 /// A service of the run.
 #[derive(Debug)]
-pub struct Service {
+pub struct FleetService {
     pub id: ServiceId,
     pub name: String,
     pub template: TemplateId,
@@ -35,7 +35,7 @@ pub struct Service {
 
 /// A host before it starts.
 #[derive(Clone, Debug)]
-pub struct Site {
+pub struct FleetHostSpec {
     pub id: NodeId,
     pub name: String,
     pub addr: SocketAddr,
@@ -44,28 +44,37 @@ pub struct Site {
 }
 
 #[derive(Debug)]
-pub struct Plot {
-    pub sites: Vec<Site>,
-    pub services: Vec<Service>,
+pub struct FleetLayout {
+    pub hosts: Vec<FleetHostSpec>,
+    pub services: Vec<FleetService>,
     /// Replicas of each service.
     pub slots: usize,
 }
 
-impl Plot {
-    pub fn new(spec: &FleetSpec, chance: &mut Chance) -> Self {
+impl FleetLayout {
+    pub fn new(spec: &FleetSpec, rng: &mut SimRng) -> Self {
         let slots = (spec.replicas / spec.services).max(1);
-        // Room for twice as much as there is: after the loss of a third three quarters are full.
-        let room = 2 * (spec.services * slots).div_ceil(spec.hosts).max(1) as u64;
-        let capacity =
-            Resources { cpu_milli: EACH.cpu_milli * room, memory_bytes: EACH.memory_bytes * room };
-        let site = |n: usize| {
-            let id = NodeId(chance.id());
-            // The ordinary simulation draws a host's uptime here: with one seed both have the same nodes.
-            chance.below(100_000_000);
-            let addr = addr_of(HostIx(u32::try_from(n).unwrap_or(u32::MAX)));
-            Site { id, name: format!("host-{n}"), addr, zone: n % spec.zones.max(1), capacity }
+        // Twice the needed capacity, so that losing a third of the hosts leaves the rest 75% full.
+        let max_replicas = 2 * (spec.services * slots).div_ceil(spec.hosts).max(1) as u64;
+        let capacity = Resources {
+            cpu_milli: REPLICA_RESOURCES.cpu_milli * max_replicas,
+            memory_bytes: REPLICA_RESOURCES.memory_bytes * max_replicas,
         };
-        let sites: Vec<Site> = (0..spec.hosts).map(site).collect();
+        let host = |n: usize| {
+            let id = NodeId(rng.id());
+            // The regular simulation draws a host's uptime here. Consume that value so that one seed yields the same
+            // node IDs in both.
+            rng.below(100_000_000);
+            let addr = addr_of(HostIx(u32::try_from(n).unwrap_or(u32::MAX)));
+            FleetHostSpec {
+                id,
+                name: format!("host-{n}"),
+                addr,
+                zone: n % spec.zones.max(1),
+                capacity,
+            }
+        };
+        let hosts: Vec<FleetHostSpec> = (0..spec.hosts).map(host).collect();
         let service = |n: usize| {
             let name = format!("s{n}");
             let spec = json!({
@@ -73,22 +82,22 @@ impl Plot {
                 "TaskTemplate": {
                     "ContainerSpec": { "Image": "sim/plain" },
                     "Resources": { "Reservations": {
-                        "NanoCPUs": EACH.cpu_milli * 1_000_000,
-                        "MemoryBytes": EACH.memory_bytes,
+                        "NanoCPUs": REPLICA_RESOURCES.cpu_milli * 1_000_000,
+                        "MemoryBytes": REPLICA_RESOURCES.memory_bytes,
                     } },
                 },
                 "Mode": { "Replicated": { "Replicas": slots } },
             });
             let template = ServiceSpec::parse(&spec).map(|s| s.template).unwrap_or_default();
-            Service { id: ServiceId(chance.id()), name, template, spec }
+            FleetService { id: ServiceId(rng.id()), name, template, spec }
         };
-        Self { sites, services: (0..spec.services).map(service).collect(), slots }
+        Self { hosts, services: (0..spec.services).map(service).collect(), slots }
     }
 
-    /// What is on every disk: the services, and who belongs to the cluster.
+    /// Returns the records on every disk: services and admissions.
     pub fn records(&self) -> Vec<Record> {
         let stamp = Stamp { ms: WALL_START.0 - 1_000, counter: 0 };
-        let writer = self.sites.first().map_or(NodeId(0), |site| site.id);
+        let writer = self.hosts.first().map_or(NodeId(0), |host| host.id);
         let record = |kind, id, body: Value| Record {
             cell: CellId(0),
             key: Key { kind, id },
@@ -103,44 +112,45 @@ impl Plot {
             });
             record(Kind::Service, service.id.0, body)
         });
-        let admissions = self.sites.iter().map(|site| {
+        let admissions = self.hosts.iter().map(|host| {
             let body = json!({
-                "v": 1, "state": "admitted", "name": site.name, "addr": site.addr,
+                "v": 1, "state": "admitted", "name": host.name, "addr": host.addr,
                 "since_ms": stamp.ms,
             });
-            record(Kind::Admission, site.id.0, body)
+            record(Kind::Admission, host.id.0, body)
         });
         services.chain(admissions).collect()
     }
 
-    /// Where each slot runs, as one plan after the other puts it: (host, place, container).
-    pub fn placed(&self, chance: &mut Chance) -> Vec<(usize, TaskId, Container)> {
-        let mut cluster = Cluster::new(self.sites.iter().map(Site::as_host));
-        let numbers: BTreeMap<NodeId, usize> =
-            self.sites.iter().enumerate().map(|(n, site)| (site.id, n)).collect();
+    /// Places the services one after another. Returns (host, task, container) for each slot.
+    pub fn place_replicas(&self, rng: &mut SimRng) -> Vec<(usize, TaskId, Container)> {
+        let mut cluster = Cluster::new(self.hosts.iter().map(FleetHostSpec::as_host));
+        let indexes: BTreeMap<NodeId, usize> =
+            self.hosts.iter().enumerate().map(|(n, host)| (host.id, n)).collect();
         let slots: Vec<u32> = (1..=self.slots as u32).collect();
         let mut placed = Vec::with_capacity(self.slots * self.services.len());
         for service in &self.services {
-            let request = Request { service: service.id, resources: EACH, ..Request::default() };
+            let request =
+                Request { service: service.id, resources: REPLICA_RESOURCES, ..Request::default() };
             let plan = placement::plan(&cluster, &request, &BTreeMap::new(), &slots);
             for (slot, candidates) in plan.choices {
                 cluster.add_load(candidates[0], &request);
                 let container = Container {
-                    place: Place { service: service.id, slot: Slot::Index(slot) },
+                    slot_id: SlotId { service: service.id, slot: Slot::Index(slot) },
                     epoch: Epoch(1),
                     template: service.template,
                     created: Wall(WALL_START.0 - 1_000),
                     number: 0,
-                    given_up: false,
+                    released: false,
                 };
-                placed.push((numbers[&candidates[0]], TaskId(chance.id()), container));
+                placed.push((indexes[&candidates[0]], TaskId(rng.id()), container));
             }
         }
         placed
     }
 }
 
-impl Site {
+impl FleetHostSpec {
     fn zone_name(&self) -> String {
         format!("zone-{}", self.zone)
     }

@@ -1,9 +1,8 @@
-//! What must hold in a large cluster, checked as it happens, and at the end; and when each lost slot came
-//! back.
+//! Invariants of a large cluster, checked during and after the run, and the recovery time of each lost slot.
 //!
-//! The same promises as in [`crate::checks`], by tables instead of maps, because a million slots are looked
-//! at: nothing serving is stopped before its twin serves, nothing is started that serves already, no host
-//! holds more than it declares; and in the end every slot runs exactly once, zones as even as they can be.
+//! These are the guarantees of [`crate::checks`], using arrays instead of maps to handle a million slots: a serving
+//! replica is not stopped before its replacement serves, a slot that is already served is not started, and no host
+//! exceeds its declared capacity. At the end, every slot runs exactly once and zones are as balanced as possible.
 
 use std::collections::BTreeMap;
 
@@ -12,211 +11,219 @@ use membership::member::Resources;
 use crate::checks::Violation;
 use crate::time::{At, Span};
 
-/// At most so many violations are kept in words.
-const TOLD: usize = 20;
+/// Maximum number of violations stored with their text.
+const MAX_STORED: usize = 20;
 
-/// One slot, by the number of its service and its own, from 0.
+/// A slot, identified by zero-based service and slot indexes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Spot {
+pub struct SlotIx {
     pub service: usize,
     pub slot: usize,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Seat {
-    /// Containers on live hosts that serve, and those that are ordered or serve.
+struct SlotStatus {
+    /// Containers on live hosts that are serving (`ready`), and that are starting or serving (`active`).
     ready: u8,
-    ordered: u8,
-    /// It is without anybody.
+    active: u8,
+    /// Whether the slot is currently unserved.
     lost: bool,
-    /// It was, since the loss: until everybody has heard who took it, two may start it.
-    hit: bool,
+    /// Whether the slot was unserved at any time since the outage. Two nodes may start it until the new claim has
+    /// propagated.
+    affected: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Room {
+struct HostUsage {
     reserved: Resources,
     capacity: Resources,
 }
 
 #[derive(Debug, Default)]
-pub struct Checks {
-    seats: Vec<Vec<Seat>>,
-    rooms: Vec<Room>,
-    each: Resources,
+pub struct FleetChecks {
+    slots: Vec<Vec<SlotStatus>>,
+    hosts: Vec<HostUsage>,
+    per_replica: Resources,
     pub violations: Vec<Violation>,
     pub count: u64,
-    /// Slots that serve, and what serves beyond one for each.
+    /// Served slots (`served`), and serving containers beyond one per slot (`duplicates`).
     pub served: u64,
-    pub copies: u64,
+    pub duplicates: u64,
     pub lost: u64,
     lost_at: At,
-    /// How long each slot that was lost was without anybody, as far as it is back.
+    /// The downtime of each lost slot that has recovered.
     pub recovered: Vec<Span>,
     pub starts: u64,
     pub stops: u64,
-    /// Starts of lost slots that somebody else was starting, or had started.
-    pub twins: u64,
-    /// Slots that are served twice at the moment, since when.
-    doubled: BTreeMap<(usize, usize), At>,
-    /// For how long slots were served twice, all together.
-    pub duplicate: Span,
+    /// Starts of lost slots that another node was starting or had started.
+    pub duplicate_starts: u64,
+    /// Slots currently served twice, and since when.
+    duplicated_since: BTreeMap<(usize, usize), At>,
+    /// Total time that slots were served twice.
+    pub duplicate_time: Span,
 }
 
-impl Checks {
-    pub fn new(services: usize, slots: usize, hosts: &[Resources], each: Resources) -> Self {
+impl FleetChecks {
+    pub fn new(services: usize, slots: usize, hosts: &[Resources], per_replica: Resources) -> Self {
         Self {
-            seats: vec![vec![Seat::default(); slots]; services],
-            rooms: hosts.iter().map(|c| Room { capacity: *c, ..Room::default() }).collect(),
-            each,
+            slots: vec![vec![SlotStatus::default(); slots]; services],
+            hosts: hosts
+                .iter()
+                .map(|c| HostUsage { capacity: *c, ..HostUsage::default() })
+                .collect(),
+            per_replica,
             ..Self::default()
         }
     }
 
-    pub fn found(&mut self, at: At, check: &'static str, text: String) {
+    pub fn report(&mut self, at: At, check: &'static str, text: String) {
         self.count += 1;
-        if self.violations.len() < TOLD {
+        if self.violations.len() < MAX_STORED {
             self.violations.push(Violation { at, check, text });
         }
     }
 
-    /// One container more of a slot serves, which so many did before.
-    fn more(&mut self, before: u8) {
-        *(if before == 0 { &mut self.served } else { &mut self.copies }) += 1;
+    /// Counts one more serving container for a slot that had `before` of them.
+    fn add_serving(&mut self, before: u8) {
+        *(if before == 0 { &mut self.served } else { &mut self.duplicates }) += 1;
     }
 
-    /// One container less serves, and so many do now.
-    fn fewer(&mut self, now: u8) {
-        *(if now == 0 { &mut self.served } else { &mut self.copies }) -= 1;
+    /// Counts one fewer serving container for a slot that has `now` of them left.
+    fn remove_serving(&mut self, now: u8) {
+        *(if now == 0 { &mut self.served } else { &mut self.duplicates }) -= 1;
     }
 
-    /// Slots that are wanted.
-    pub fn wanted(&self) -> u64 {
-        self.seats.iter().map(|slots| slots.len() as u64).sum()
+    /// Returns the number of desired slots.
+    pub fn desired(&self) -> u64 {
+        self.slots.iter().map(|slots| slots.len() as u64).sum()
     }
 
     fn reserve(&mut self, host: usize) -> bool {
-        let room = &mut self.rooms[host];
-        room.reserved.cpu_milli += self.each.cpu_milli;
-        room.reserved.memory_bytes += self.each.memory_bytes;
-        room.reserved.cpu_milli <= room.capacity.cpu_milli
-            && room.reserved.memory_bytes <= room.capacity.memory_bytes
+        let usage = &mut self.hosts[host];
+        usage.reserved.cpu_milli += self.per_replica.cpu_milli;
+        usage.reserved.memory_bytes += self.per_replica.memory_bytes;
+        usage.reserved.cpu_milli <= usage.capacity.cpu_milli
+            && usage.reserved.memory_bytes <= usage.capacity.memory_bytes
     }
 
     fn free(&mut self, host: usize) {
-        let room = &mut self.rooms[host];
-        room.reserved.cpu_milli -= self.each.cpu_milli;
-        room.reserved.memory_bytes -= self.each.memory_bytes;
+        let usage = &mut self.hosts[host];
+        usage.reserved.cpu_milli -= self.per_replica.cpu_milli;
+        usage.reserved.memory_bytes -= self.per_replica.memory_bytes;
     }
 
-    /// It runs from the beginning.
-    pub fn runs(&mut self, host: usize, spot: Spot) {
-        let seat = &mut self.seats[spot.service][spot.slot];
-        let before = seat.ready;
-        (seat.ready, seat.ordered) = (seat.ready + 1, seat.ordered + 1);
-        self.more(before);
+    /// Records a replica that runs from the start.
+    pub fn add_initial(&mut self, host: usize, slot_ix: SlotIx) {
+        let status = &mut self.slots[slot_ix.service][slot_ix.slot];
+        let before = status.ready;
+        (status.ready, status.active) = (status.ready + 1, status.active + 1);
+        self.add_serving(before);
         if !self.reserve(host) {
-            self.found(At::ZERO, "capacity", format!("h{host} is full from the beginning"));
+            self.report(At::ZERO, "capacity", format!("h{host} is over capacity at the start"));
         }
     }
 
-    /// A node orders a start.
-    pub fn ordered(&mut self, at: At, host: usize, spot: Spot) {
+    /// Records that a node requested a start.
+    pub fn on_start(&mut self, at: At, host: usize, slot_ix: SlotIx) {
         self.starts += 1;
-        let seat = &mut self.seats[spot.service][spot.slot];
-        let (serves, under_way) = (seat.ready > 0, seat.ordered > 0);
-        let hit = seat.hit;
-        seat.ordered += 1;
-        if serves && !hit {
-            self.found(at, "moved", format!("h{host} starts {spot:?}, which serves elsewhere"));
+        let status = &mut self.slots[slot_ix.service][slot_ix.slot];
+        let (serves, under_way) = (status.ready > 0, status.active > 0);
+        let affected = status.affected;
+        status.active += 1;
+        if serves && !affected {
+            self.report(
+                at,
+                "moved",
+                format!("h{host} starts {slot_ix:?}, which is already served elsewhere"),
+            );
         } else if under_way {
-            self.twins += 1;
+            self.duplicate_starts += 1;
         }
         if !self.reserve(host) {
-            self.found(at, "capacity", format!("h{host} starts {spot:?} beyond what it holds"));
+            self.report(at, "capacity", format!("h{host} starts {slot_ix:?} beyond its capacity"));
         }
     }
 
-    /// A start is over and it serves.
-    pub fn serves(&mut self, at: At, spot: Spot) {
-        let seat = &mut self.seats[spot.service][spot.slot];
-        seat.ready += 1;
-        let before = seat.ready - 1;
+    /// Records that a start finished and the replica is serving.
+    pub fn on_ready(&mut self, at: At, slot_ix: SlotIx) {
+        let status = &mut self.slots[slot_ix.service][slot_ix.slot];
+        status.ready += 1;
+        let before = status.ready - 1;
         if before > 0 {
-            self.doubled.entry((spot.service, spot.slot)).or_insert(at);
+            self.duplicated_since.entry((slot_ix.service, slot_ix.slot)).or_insert(at);
         }
-        if std::mem::take(&mut seat.lost) {
+        if std::mem::take(&mut status.lost) {
             self.recovered.push(at.since(self.lost_at));
         }
-        self.more(before);
+        self.add_serving(before);
     }
 
-    /// A node orders a stop of what serves, or is being started.
-    pub fn stopped(&mut self, at: At, host: usize, spot: Spot, served: bool) {
+    /// Records that a node stopped a serving or starting replica.
+    pub fn on_stop(&mut self, at: At, host: usize, slot_ix: SlotIx, served: bool) {
         self.stops += 1;
-        let seat = &mut self.seats[spot.service][spot.slot];
-        seat.ordered -= 1;
+        let status = &mut self.slots[slot_ix.service][slot_ix.slot];
+        status.active -= 1;
         if served {
-            seat.ready -= 1;
-            let left = seat.ready;
+            status.ready -= 1;
+            let left = status.ready;
             if left == 1
-                && let Some(since) = self.doubled.remove(&(spot.service, spot.slot))
+                && let Some(since) = self.duplicated_since.remove(&(slot_ix.service, slot_ix.slot))
             {
-                self.duplicate.0 += at.since(since).0;
+                self.duplicate_time.0 += at.since(since).0;
             }
-            self.fewer(left);
+            self.remove_serving(left);
             if left == 0 {
-                self.found(
+                self.report(
                     at,
                     "make before break",
-                    format!("h{host} stops {spot:?}, the last one"),
+                    format!("h{host} stops {slot_ix:?}, its last replica"),
                 );
             }
         }
         self.free(host);
     }
 
-    /// Its host is gone.
-    pub fn gone(&mut self, at: At, host: usize, spot: Spot, served: bool) {
+    /// Records a replica lost with its host.
+    pub fn on_host_lost(&mut self, at: At, host: usize, slot_ix: SlotIx, served: bool) {
         self.lost_at = at;
-        let seat = &mut self.seats[spot.service][spot.slot];
-        seat.ordered -= 1;
-        seat.ready -= u8::from(served);
-        let left = seat.ready;
-        if served && seat.ready == 0 && !seat.lost {
-            (seat.lost, seat.hit) = (true, true);
+        let status = &mut self.slots[slot_ix.service][slot_ix.slot];
+        status.active -= 1;
+        status.ready -= u8::from(served);
+        let left = status.ready;
+        if served && status.ready == 0 && !status.lost {
+            (status.lost, status.affected) = (true, true);
             self.lost += 1;
         }
         if served {
-            self.fewer(left);
+            self.remove_serving(left);
         }
         self.free(host);
     }
 
-    /// For how long lost slots were not served, all together.
+    /// Returns the total downtime of the recovered slots.
     pub fn gap(&self) -> Span {
         Span(self.recovered.iter().map(|gap| gap.0).sum())
     }
 
-    /// Slots that do not run exactly once.
+    /// Returns the number of slots that do not run exactly once.
     pub fn missing(&self) -> u64 {
-        let wrong = |seat: &&Seat| seat.ready != 1 || seat.ordered != 1;
-        self.seats.iter().flatten().filter(wrong).count() as u64
+        let wrong = |status: &&SlotStatus| status.ready != 1 || status.active != 1;
+        self.slots.iter().flatten().filter(wrong).count() as u64
     }
 
-    pub fn all_back(&self) -> bool {
+    pub fn all_recovered(&self) -> bool {
         self.recovered.len() as u64 == self.lost
     }
 
-    /// At the end: each slot exactly once.
-    pub fn end(&mut self, at: At) {
+    /// Performs the final check that each slot runs exactly once.
+    pub fn finish(&mut self, at: At) {
         let missing = self.missing();
         if missing > 0 {
-            self.found(at, "exactly once", format!("{missing} slots do not run exactly once"));
+            self.report(at, "exactly once", format!("{missing} slots do not run exactly once"));
         }
     }
 
-    /// The time within which so many thousandths of the lost slots were back.
+    /// Returns the time within which `per_mille` of the recovered slots were served again.
     pub fn recovered_within(&self, per_mille: usize) -> Option<Span> {
         let mut all = self.recovered.clone();
         all.sort_unstable();
@@ -225,8 +232,8 @@ impl Checks {
     }
 }
 
-/// How uneven zones are that were given something: each got its last one while no other had fewer for its
-/// weight, but for `slack`. Gives whether that holds.
+/// Returns whether zones are balanced: each zone that gained replicas got its last one while no other zone had fewer
+/// relative to its weight, up to `slack`.
 pub fn zones_are_even(before: &[u64], after: &[u64], weights: &[u64], slack: u64) -> bool {
     let given = (0..after.len()).filter(|zone| after[*zone] > before[*zone]);
     given.clone().all(|zone| {
@@ -239,48 +246,48 @@ pub fn zones_are_even(before: &[u64], after: &[u64], weights: &[u64], slack: u64
 mod tests {
     use super::*;
 
-    fn checks() -> Checks {
+    fn checks() -> FleetChecks {
         let host = Resources { cpu_milli: 200, memory_bytes: 0 };
         let mut checks =
-            Checks::new(1, 2, &[host, host], Resources { cpu_milli: 100, memory_bytes: 0 });
-        checks.runs(0, Spot { service: 0, slot: 0 });
-        checks.runs(1, Spot { service: 0, slot: 1 });
+            FleetChecks::new(1, 2, &[host, host], Resources { cpu_milli: 100, memory_bytes: 0 });
+        checks.add_initial(0, SlotIx { service: 0, slot: 0 });
+        checks.add_initial(1, SlotIx { service: 0, slot: 1 });
         checks
     }
 
-    const FIRST: Spot = Spot { service: 0, slot: 0 };
+    const FIRST: SlotIx = SlotIx { service: 0, slot: 0 };
 
     #[test]
-    fn a_lost_slot_comes_back_once() {
+    fn lost_slot_recovers_exactly_once() {
         let mut checks = checks();
-        checks.gone(At(1_000), 0, FIRST, true);
+        checks.on_host_lost(At(1_000), 0, FIRST, true);
         assert_eq!((checks.lost, checks.missing(), checks.served), (1, 1, 1));
-        checks.ordered(At(2_000), 1, FIRST);
-        checks.serves(At(5_000), FIRST);
-        checks.end(At(6_000));
+        checks.on_start(At(2_000), 1, FIRST);
+        checks.on_ready(At(5_000), FIRST);
+        checks.finish(At(6_000));
         assert_eq!((checks.count, checks.recovered_within(1000)), (0, Some(Span::us(4_000))));
     }
 
     #[test]
-    fn what_must_not_be_is_found() {
+    fn detects_each_kind_of_violation() {
         let mut checks = checks();
-        checks.ordered(At(1), 1, FIRST);
-        checks.serves(At(2), FIRST);
-        assert_eq!((checks.served, checks.copies, checks.wanted()), (2, 1, 2));
+        checks.on_start(At(1), 1, FIRST);
+        checks.on_ready(At(2), FIRST);
+        assert_eq!((checks.served, checks.duplicates, checks.desired()), (2, 1, 2));
         assert_eq!(checks.violations[0].check, "moved");
-        checks.stopped(At(3), 0, FIRST, true);
-        assert_eq!((checks.count, checks.copies), (1, 0), "its twin serves");
-        checks.stopped(At(4), 1, FIRST, true);
+        checks.on_stop(At(3), 0, FIRST, true);
+        assert_eq!((checks.count, checks.duplicates), (1, 0), "its replacement is serving");
+        checks.on_stop(At(4), 1, FIRST, true);
         assert_eq!(checks.violations[1].check, "make before break");
-        checks.ordered(At(5), 1, FIRST);
-        checks.ordered(At(5), 1, FIRST);
+        checks.on_start(At(5), 1, FIRST);
+        checks.on_start(At(5), 1, FIRST);
         assert_eq!(checks.violations[2].check, "capacity");
-        checks.end(At(6));
+        checks.finish(At(6));
         assert_eq!(checks.violations[3].check, "exactly once");
     }
 
     #[test]
-    fn zones_that_were_given_something_are_even() {
+    fn only_zones_that_gained_replicas_must_be_balanced() {
         let weights = [10, 10, 10];
         assert!(zones_are_even(&[5, 3, 4], &[5, 5, 5], &weights, 0));
         assert!(zones_are_even(&[9, 3, 4], &[9, 5, 4], &weights, 0));

@@ -1,65 +1,65 @@
-//! What gossip would cost a large cluster, counted by the model of it ([`crate::gossip`]) without sending any.
+//! Estimates the gossip traffic of a large cluster from the model in [`crate::gossip`], without sending messages.
 //!
-//! Every node compares digests with a few others in each round, as often as the model does in a group of
-//! that size, and what pushes missed rides in the answers. A digest names every member: that is what a group
-//! of ten thousand pays for, and why the product has no group of that size (docs/ARCHITECTURE.md on 969).
+//! In each round, every node compares digests with a few peers, at the model's rate for a group of that size. Facts
+//! missed by pushes are piggybacked on the replies. A digest lists every member, which dominates the cost for ten
+//! thousand members and is why shoal has no gossip group of that size (see the 969 limit in docs/ARCHITECTURE.md).
 
 use super::Traffic;
-use super::news::MISSED;
-use crate::gossip::{DIGEST_LINE_BYTES, FACT_HEADER_BYTES, Pace};
+use super::propagation::MISSED;
+use crate::gossip::{DIGEST_LINE_BYTES, FACT_HEADER_BYTES, GossipTiming};
 use crate::time::At;
 use crate::world::net::PACKET_BYTES;
 
 #[derive(Clone, Debug, Default)]
-pub struct Cost {
+pub struct GossipCost {
     members: usize,
     alive: u64,
     counted: At,
-    news_until: At,
-    /// Microseconds that nodes spent with news to tell, and without, summed over nodes.
-    lively: u64,
-    quiet: u64,
-    /// What pushes missed.
+    active_until: At,
+    /// Microseconds that nodes spent with (`active_us`) and without (`idle_us`) updates to spread, summed over nodes.
+    active_us: u64,
+    idle_us: u64,
+    /// Traffic for facts missed by pushes, in thousandths.
     pulled: Traffic,
 }
 
-impl Cost {
+impl GossipCost {
     pub fn new(members: usize) -> Self {
         Self { members, alive: members as u64, ..Self::default() }
     }
 
-    /// Brings the count up to now.
-    pub fn pass(&mut self, now: At) {
-        let lively = now.min(self.news_until).since(self.counted.min(self.news_until));
+    /// Advances the estimate to `now`.
+    pub fn advance(&mut self, now: At) {
+        let active = now.min(self.active_until).since(self.counted.min(self.active_until));
         let all = now.since(self.counted);
-        self.lively += lively.0 * self.alive;
-        self.quiet += (all.0 - lively.0) * self.alive;
+        self.active_us += active.0 * self.alive;
+        self.idle_us += (all.0 - active.0) * self.alive;
         self.counted = now;
     }
 
-    /// So many hosts are left; the digests go on naming the others.
-    pub fn left(&mut self, now: At, alive: u64) {
-        self.pass(now);
+    /// Sets the number of surviving hosts. Digests still list the lost ones.
+    pub fn set_alive(&mut self, now: At, alive: u64) {
+        self.advance(now);
         self.alive = alive;
     }
 
-    /// A fact of this many bytes is published.
-    pub fn news(&mut self, now: At, bytes: u64) {
-        self.pass(now);
-        self.news_until = now + Pace::default().news_lasts(self.members);
-        let hearings = self.alive * MISSED;
-        // In an answer that is sent anyway, or in the answer to that, which is not.
-        self.pulled.messages += hearings / 2;
-        self.pulled.bytes += hearings * (bytes + (DIGEST_LINE_BYTES + FACT_HEADER_BYTES) as u64);
+    /// Records the publication of a fact of this size.
+    pub fn on_publish(&mut self, now: At, bytes: u64) {
+        self.advance(now);
+        self.active_until = now + GossipTiming::default().active_period(self.members);
+        let deliveries = self.alive * MISSED;
+        // The fact travels either in a reply that is sent anyway, or in an additional response to that reply.
+        self.pulled.messages += deliveries / 2;
+        self.pulled.bytes += deliveries * (bytes + (DIGEST_LINE_BYTES + FACT_HEADER_BYTES) as u64);
     }
 
-    /// What all nodes have sent so far.
+    /// Returns the total traffic of all nodes so far.
     pub fn sent(&self) -> Traffic {
-        let pace = Pace::default();
-        let rounds = self.lively / pace.round_every(self.members, true).0
-            + self.quiet / pace.round_every(self.members, false).0;
-        // A digest there, and one back.
-        let messages = rounds * pace.fanout as u64 * 2;
+        let timing = GossipTiming::default();
+        let rounds = self.active_us / timing.round_every(self.members, true).0
+            + self.idle_us / timing.round_every(self.members, false).0;
+        // One digest in each direction.
+        let messages = rounds * timing.fanout as u64 * 2;
         let digest = (self.members * DIGEST_LINE_BYTES) as u64 + PACKET_BYTES;
         Traffic {
             messages: messages + self.pulled.messages / 1000,
@@ -74,18 +74,18 @@ mod tests {
     use crate::time::Span;
 
     #[test]
-    fn an_idle_group_compares_digests_and_news_makes_it_livelier() {
-        // Without news a round comes every two seconds in a group of this size.
-        let mut cost = Cost::new(8);
-        cost.pass(At::ZERO + Span::secs(20));
+    fn idle_group_exchanges_digests_and_updates_speed_up_rounds() {
+        // An idle group of this size runs a round every two seconds.
+        let mut cost = GossipCost::new(8);
+        cost.advance(At::ZERO + Span::secs(20));
         let idle = cost.sent();
         assert_eq!(idle.messages, 8 * 10 * 3 * 2);
         assert_eq!(idle.bytes, idle.messages * (8 * 66 + 58));
-        cost.news(At::ZERO + Span::secs(20), 100);
-        cost.pass(At::ZERO + Span::secs(40));
-        // Ten rounds at half a second, then 7.5 at two, and one in fifty hears of it that way.
-        let lively = cost.sent();
-        assert_eq!(lively.messages - idle.messages, (8 * 10 + 60) * 6);
-        assert!(lively.bytes > idle.bytes);
+        cost.on_publish(At::ZERO + Span::secs(20), 100);
+        cost.advance(At::ZERO + Span::secs(40));
+        // Ten rounds at 0.5 s, then 7.5 rounds at 2 s; one node in fifty receives the fact by gossip.
+        let active = cost.sent();
+        assert_eq!(active.messages - idle.messages, (8 * 10 + 60) * 6);
+        assert!(active.bytes > idle.bytes);
     }
 }

@@ -1,38 +1,38 @@
-//! The engines of a large cluster: as slow as those of the ordinary simulation ([`crate::engine`]), with so
-//! little in each container that a million fit. They do not fail, and images do nothing of their own.
+//! Container engines for a large cluster. They have the latencies of [`crate::engine`] but keep so little state per
+//! container that a million fit in memory. They never fail, and images have no behaviour.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use membership::id::TaskId;
 use membership::time::Wall;
 use node::io::runtime::{
-    ActionId, ActionResult, ContainerHealth, ContainerState, Found, RuntimeAction,
+    ActionId, ActionResult, ContainerHealth, ContainerState, ObservedContainer, RuntimeAction,
 };
-use node::slot::{Epoch, Place, TemplateId};
+use node::slot::{Epoch, SlotId, TemplateId};
 
-use crate::chance::Chance;
-use crate::engine::EngineManner;
+use crate::engine::EngineBehavior;
+use crate::rng::SimRng;
 use crate::time::Span;
 
-/// Calls under way at once, as in the ordinary simulation.
-const CALLS_AT_ONCE: usize = 8;
+/// Maximum number of concurrent calls, as in the regular simulation.
+const MAX_CONCURRENT_CALLS: usize = 8;
 
 #[derive(Clone, Copy, Debug)]
 pub struct Container {
-    pub place: Place,
+    pub slot_id: SlotId,
     pub epoch: Epoch,
     pub template: TemplateId,
     pub created: Wall,
     pub number: u32,
-    /// Given up by its node: it is not counted on any more.
-    pub given_up: bool,
+    /// Whether its node has released it, so that it no longer counts as a replica.
+    pub released: bool,
 }
 
-/// One call of a driver.
+/// A runtime call.
 #[derive(Clone, Copy, Debug)]
 pub enum Call {
     Prepare,
-    /// No service of a fleet has files: there is nothing to bring up to date.
+    /// A no-op: fleet services have no secrets or configs to refresh.
     Refresh,
     Start(TaskId),
     Stop(TaskId),
@@ -41,19 +41,19 @@ pub enum Call {
 }
 
 #[derive(Debug, Default)]
-pub struct Engine {
+pub struct FleetEngine {
     containers: BTreeMap<TaskId, Container>,
     starting: BTreeMap<TaskId, Container>,
     waiting: VecDeque<(ActionId, Call)>,
     running: usize,
-    numbers: u32,
+    last_number: u32,
 }
 
-impl Engine {
-    /// Puts a container there that has been running since before.
-    pub fn has(&mut self, task: TaskId, mut container: Container) {
-        self.numbers += 1;
-        container.number = self.numbers;
+impl FleetEngine {
+    /// Adds a container that is already running.
+    pub fn add_running(&mut self, task: TaskId, mut container: Container) {
+        self.last_number += 1;
+        container.number = self.last_number;
         self.containers.insert(task, container);
     }
 
@@ -61,40 +61,40 @@ impl Engine {
         self.containers.iter().map(|(task, container)| (*task, container))
     }
 
-    /// What is being started.
+    /// Returns the containers being started.
     pub fn starting(&self) -> impl Iterator<Item = &Container> {
         self.starting.values()
     }
 
-    pub fn starts(&self, task: TaskId) -> Option<&Container> {
+    pub fn starting_container(&self, task: TaskId) -> Option<&Container> {
         self.starting.get(&task)
     }
 
-    /// A node says that it gives a task up; the stop comes later if it is still being started. Gives what
-    /// was counted on so far, if anything was.
-    pub fn give_up(&mut self, task: TaskId) -> Option<Container> {
-        let container = self.containers.get_mut(&task).filter(|found| !found.given_up);
+    /// Marks a task as released by its node; if it is still starting, the stop follows later. Returns the container if
+    /// it was running and not yet released.
+    pub fn release(&mut self, task: TaskId) -> Option<Container> {
+        let container = self.containers.get_mut(&task).filter(|found| !found.released);
         if let Some(container) = container {
-            container.given_up = true;
+            container.released = true;
             return Some(*container);
         }
-        let starting = self.starting.get_mut(&task).filter(|found| !found.given_up)?;
-        starting.given_up = true;
+        let starting = self.starting.get_mut(&task).filter(|found| !found.released)?;
+        starting.released = true;
         None
     }
 
-    /// Takes an action of a core.
-    pub fn act(&mut self, id: ActionId, action: &RuntimeAction) {
+    /// Queues a node's runtime action.
+    pub fn submit(&mut self, id: ActionId, action: &RuntimeAction) {
         let call = match action {
             RuntimeAction::Start(start) => {
-                self.numbers += 1;
+                self.last_number += 1;
                 let container = Container {
-                    place: Place { service: start.service, slot: start.slot },
+                    slot_id: SlotId { service: start.service, slot: start.slot },
                     epoch: start.epoch,
                     template: start.template,
                     created: start.created,
-                    number: self.numbers,
-                    given_up: false,
+                    number: self.last_number,
+                    released: false,
                 };
                 self.starting.insert(start.task, container);
                 Call::Start(start.task)
@@ -110,30 +110,30 @@ impl Engine {
         self.waiting.push_back((id, call));
     }
 
-    /// The calls that begin now, with how long they take.
+    /// Starts queued calls up to the concurrency limit and returns them with their durations.
     pub fn begin(
         &mut self,
-        manner: EngineManner,
-        chance: &mut Chance,
+        behavior: EngineBehavior,
+        rng: &mut SimRng,
     ) -> Vec<(Span, ActionId, Call)> {
         let mut begun = Vec::new();
-        while self.running < CALLS_AT_ONCE {
+        while self.running < MAX_CONCURRENT_CALLS {
             let Some((id, call)) = self.waiting.pop_front() else { break };
             self.running += 1;
-            let takes = match call {
-                Call::Start(_) => chance.tailed(manner.start.0, manner.start.1),
-                Call::Stop(_) => chance.tailed(manner.stop.0, manner.stop.1),
-                // Its image is there: nothing to fetch.
-                Call::Prepare | Call::Refresh => chance.tailed(Span::ms(2), Span::ms(50)),
-                Call::List | Call::Networks => chance.tailed(Span::ms(5), Span::ms(100)),
+            let duration = match call {
+                Call::Start(_) => rng.long_tailed(behavior.start.0, behavior.start.1),
+                Call::Stop(_) => rng.long_tailed(behavior.stop.0, behavior.stop.1),
+                // The image is already present, so there is no pull.
+                Call::Prepare | Call::Refresh => rng.long_tailed(Span::ms(2), Span::ms(50)),
+                Call::List | Call::Networks => rng.long_tailed(Span::ms(5), Span::ms(100)),
             };
-            begun.push((takes, id, call));
+            begun.push((duration, id, call));
         }
         begun
     }
 
-    /// A call is over: its answer.
-    pub fn end(&mut self, call: Call, name: impl Fn(Place) -> String) -> ActionResult {
+    /// Completes a call and returns its result.
+    pub fn complete(&mut self, call: Call, name: impl Fn(SlotId) -> String) -> ActionResult {
         self.running -= 1;
         match call {
             Call::Start(task) => match self.starting.remove(&task) {
@@ -149,36 +149,40 @@ impl Engine {
             }
             Call::Prepare => ActionResult::Prepared,
             Call::Refresh => ActionResult::Refreshed,
-            Call::List => self.listed(name),
-            // There are none in a fleet.
+            Call::List => self.list(name),
+            // A fleet has no networks.
             Call::Networks => ActionResult::Networks { found: Vec::new(), failed: Vec::new() },
         }
     }
 
-    pub fn listed(&self, name: impl Fn(Place) -> String) -> ActionResult {
+    pub fn list(&self, name: impl Fn(SlotId) -> String) -> ActionResult {
         ActionResult::Listed(self.containers().map(|(task, c)| found(task, c, &name)).collect())
     }
 }
 
-fn found(task: TaskId, container: &Container, name: &impl Fn(Place) -> String) -> Found {
-    Found {
+fn found(
+    task: TaskId,
+    container: &Container,
+    name: &impl Fn(SlotId) -> String,
+) -> ObservedContainer {
+    ObservedContainer {
         container: format!("c{}", container.number),
         task,
-        service: container.place.service,
-        service_name: name(container.place),
-        slot: container.place.slot,
+        service: container.slot_id.service,
+        service_name: name(container.slot_id),
+        slot: container.slot_id.slot,
         epoch: container.epoch,
         template: container.template,
         created: container.created,
         state: ContainerState::Running { health: ContainerHealth::None },
         started: Some(container.created),
-        stopping: container.given_up,
+        stopping: container.released,
         interrupted: false,
         stop_grace: None,
         volumes: Vec::new(),
         pid: None,
         ports: Vec::new(),
-        pieces: String::new(),
+        generic_resources: String::new(),
         addresses: Vec::new(),
     }
 }

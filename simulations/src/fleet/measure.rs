@@ -1,5 +1,5 @@
-//! How long news travels in the ordinary simulation: every node's core is watched from outside, and what it
-//! hears is compared with when it was published.
+//! Measures propagation delays in the regular simulation by wrapping every node's core and comparing when each fact is
+//! received with when it was published.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,55 +10,55 @@ use membership::fact::{FactKey, SignedFact};
 use membership::id::NodeId;
 use membership::message::Message;
 use membership::time::{Instant, Now, Wall};
-use node::foresight::Snapshot;
 use node::io::answers::{AssetInfo, ConflictInfo, MemberInfo, ServiceInfo, TaskInfo};
 use node::io::command::Maintenance;
-use node::io::network::picture::Picture as NetworkPicture;
+use node::io::network::config::DesiredNetworkConfig as NetworkPicture;
 use node::io::{Effect, Input};
 use node::query::networks::NetworkInfo;
-use node::slot::Place;
+use node::slot::SlotId;
+use node::what_if::Snapshot;
 
-use crate::core::Core;
-use crate::cores;
+use crate::node_core::Core;
+use crate::node_factory;
 use crate::outage::{self, OutageSpec};
 use crate::time::Span;
-use crate::world::{Fidelity, Maker};
+use crate::world::{CoreFactory, Fidelity};
 
-/// One fact, by what tells it from all others.
-type Name = (NodeId, u64, u64);
+/// The unique identity of a fact: owner, incarnation and sequence number.
+type FactId = (NodeId, u64, u64);
 
 #[derive(Debug, Default)]
-struct Log {
-    published: BTreeMap<Name, Wall>,
-    heard: BTreeSet<(NodeId, Name)>,
+struct DelayLog {
+    published: BTreeMap<FactId, Wall>,
+    received: BTreeSet<(NodeId, FactId)>,
     delays: Vec<Span>,
 }
 
-/// A core with somebody who listens at its door.
+/// A core wrapper that logs published and received facts.
 #[derive(Debug)]
-struct Overheard {
+struct InstrumentedCore {
     me: NodeId,
     core: Box<dyn Core>,
-    log: Rc<RefCell<Log>>,
+    log: Rc<RefCell<DelayLog>>,
 }
 
-fn name(fact: &SignedFact) -> Option<Name> {
+fn fact_id(fact: &SignedFact) -> Option<FactId> {
     let claims = matches!(fact.key, FactKey::Claims { .. });
     claims.then_some((fact.owner, fact.incarnation.0, fact.seq))
 }
 
-impl Log {
+impl DelayLog {
     fn on_fact(&mut self, me: NodeId, fact: &SignedFact, wall: Wall) {
-        let Some(name) = name(fact).filter(|_| fact.owner != me) else { return };
-        if let Some(published) = self.published.get(&name).copied()
-            && self.heard.insert((me, name))
+        let Some(fact_id) = fact_id(fact).filter(|_| fact.owner != me) else { return };
+        if let Some(published) = self.published.get(&fact_id).copied()
+            && self.received.insert((me, fact_id))
         {
             self.delays.push(Span::ms(wall.0.saturating_sub(published.0)));
         }
     }
 }
 
-impl Core for Overheard {
+impl Core for InstrumentedCore {
     fn handle(&mut self, now: Now, input: Input) -> Vec<Effect> {
         let mut log = self.log.borrow_mut();
         match &input {
@@ -71,9 +71,9 @@ impl Core for Overheard {
         let effects = self.core.handle(now, input);
         for effect in &effects {
             if let Effect::Publish(fact) = effect
-                && let Some(name) = name(fact)
+                && let Some(fact_id) = fact_id(fact)
             {
-                log.published.insert(name, now.wall);
+                log.published.insert(fact_id, now.wall);
             }
         }
         effects
@@ -111,34 +111,34 @@ impl Core for Overheard {
         self.core.networks()
     }
 
-    fn kept_away(&self) -> BTreeSet<Place> {
-        self.core.kept_away()
+    fn excluded_slots(&self) -> BTreeSet<SlotId> {
+        self.core.excluded_slots()
     }
 
-    fn network_picture(&self) -> Arc<NetworkPicture> {
-        self.core.network_picture()
+    fn network_config(&self) -> Arc<NetworkPicture> {
+        self.core.network_config()
     }
 
     fn pending(&self, maintenance: Maintenance) -> Vec<String> {
         self.core.pending(maintenance)
     }
 
-    fn givers(&self) -> Vec<NodeId> {
-        self.core.givers()
+    fn image_sources(&self) -> Vec<NodeId> {
+        self.core.image_sources()
     }
 }
 
-/// From publication to each node's first hearing, of all claims, sorted: in milliseconds of a run in which
-/// all hosts stay.
+/// Returns the sorted delays from the publication of each claim to its first receipt at each node, with millisecond
+/// resolution, in a run without host failures.
 pub fn delays(seed: u64, hosts: usize, replicas: u64, gossip: Fidelity) -> Vec<Span> {
-    let log = Rc::new(RefCell::new(Log::default()));
-    let inside = Rc::clone(&log);
-    let real = cores::real(cores::settings());
-    let maker: Maker = Box::new(move |args| {
+    let log = Rc::new(RefCell::new(DelayLog::default()));
+    let shared_log = Rc::clone(&log);
+    let real = node_factory::real(node_factory::settings());
+    let factory: CoreFactory = Box::new(move |args| {
         let me = args.id;
         let (core, effects) = real(args);
-        let log = Rc::clone(&inside);
-        (Box::new(Overheard { me, core, log }) as Box<dyn Core>, effects)
+        let log = Rc::clone(&shared_log);
+        (Box::new(InstrumentedCore { me, core, log }) as Box<dyn Core>, effects)
     });
     let spec = OutageSpec {
         seed,
@@ -147,9 +147,9 @@ pub fn delays(seed: u64, hosts: usize, replicas: u64, gossip: Fidelity) -> Vec<S
         kill_per_mille: 0,
         back_after: None,
         gossip,
-        tell: false,
+        verbose: false,
     };
-    outage::run(&spec, maker);
+    outage::run(&spec, factory);
     let mut delays = std::mem::take(&mut log.borrow_mut().delays);
     delays.sort_unstable();
     delays

@@ -1,67 +1,74 @@
-//! Very large clusters: ten thousand real cores that share a few views.
+//! Very large clusters: ten thousand real cores sharing a few views.
 //!
-//! Every host runs the product's own [`node::Node`]: it probes, doubts itself, works out whose turn it is,
-//! claims, starts and publishes. What makes ten thousand of them fit one machine is that nodes which have
-//! heard the same share one view ([`node::cohort`]): hosts are dealt out to a few cohorts, and news reaches
-//! a cohort after a delay drawn from what the ordinary simulation shows ([`news`]). Each cohort runs on a thread of its
-//! own, which changes nothing of what happens. Probes go over every
-//! edge; a host that runs answers them within the links' round trip. Engines take the time that they take in
-//! the ordinary simulation ([`engine`]), and fail at nothing.
+//! Every host runs the production [`node::Node`], which probes, suspends failover, ranks candidates, claims slots,
+//! starts tasks and publishes facts. Ten thousand nodes fit on one machine because nodes that have received the same
+//! facts share one view ([`node::cohort`]). Hosts are divided among a few cohorts, and a fact reaches a cohort after a
+//! delay sampled from measurements of the regular simulation ([`propagation`]). Each cohort runs on its own thread,
+//! which does not affect the result. Every edge is probed, and live hosts reply within the link's round-trip time.
+//! Engines have the same latencies as in the regular simulation ([`engine`]) and never fail.
 //!
-//! A run begins with a settled cluster ([`boot`]), loses a share of its hosts at one moment, and ends some
-//! time after every slot runs again. [`checks`] look at all of it.
+//! A run starts from a converged cluster ([`boot`]), crashes a fraction of its hosts at once, and ends shortly after
+//! every slot is running again. [`checks`] verifies the whole run.
 //!
-//! Left out, and so not shown by a run: links that lose or delay more than a switch does, partitions,
-//! commands, updates, evening out, and whether one gossip group could carry so many members (it cannot: see
-//! docs/ARCHITECTURE.md on 969).
+//! Not modelled: links with more loss or delay than a switch, partitions, commands, updates, rebalancing, and whether
+//! one gossip group could support this many members (it cannot; see the 969 limit in docs/ARCHITECTURE.md).
 
 pub mod boot;
-mod carry;
 pub mod checks;
 pub mod cost;
+mod effects;
 pub mod engine;
 pub mod measure;
-pub mod news;
 mod outcome;
+pub mod propagation;
 mod shard;
-mod sheet;
+mod summary;
 mod world;
 
 use membership::time::Wall;
 
 use crate::checks::Violation;
-use crate::figures::{Balance, Figures};
-use crate::scene::Watcher;
+use crate::metrics::{Balance, RunMetrics};
+use crate::snapshot::Watcher;
 use crate::time::{At, Span};
 
-/// The wall clock of a run starts here: 2026-01-01T00:00:00Z.
+/// The wall-clock time at the start of a run: 2026-01-01T00:00:00Z.
 pub const WALL_START: Wall = Wall(crate::host::WALL_ORIGIN_MS);
 
-/// A large cluster, and what it loses.
+/// Parameters of a large cluster and its outage.
 #[derive(Clone, Debug)]
 pub struct FleetSpec {
     pub seed: u64,
     pub hosts: usize,
     pub replicas: usize,
-    /// Services of equal size.
+    /// Number of equally sized services.
     pub services: usize,
     pub zones: usize,
     pub cohorts: usize,
-    /// Hosts lost, per thousand.
+    /// Hosts to crash, in per mille.
     pub kill_per_mille: u32,
-    /// Tell how far the run is, on the standard error stream.
-    pub tell: bool,
+    /// Whether to print progress to stderr.
+    pub verbose: bool,
 }
 
 impl FleetSpec {
-    /// Services of a hundred replicas each, three zones, three cohorts.
+    /// Creates a spec with 100 replicas per service, three zones and three cohorts.
     pub fn of(seed: u64, hosts: usize, replicas: usize, kill_per_mille: u32) -> Self {
         let services = (replicas / 100).max(1);
-        Self { seed, hosts, replicas, services, zones: 3, cohorts: 3, kill_per_mille, tell: false }
+        Self {
+            seed,
+            hosts,
+            replicas,
+            services,
+            zones: 3,
+            cohorts: 3,
+            kill_per_mille,
+            verbose: false,
+        }
     }
 }
 
-/// What came of it. All times from the loss.
+/// The result of a fleet run. Detection and recovery times are measured from the outage.
 #[derive(Clone, Debug)]
 pub struct FleetReport {
     pub trace: String,
@@ -69,38 +76,38 @@ pub struct FleetReport {
     pub count: u64,
     pub killed: usize,
     pub lost: u64,
-    /// Replicas on the hosts that are left, at the end.
+    /// Replicas per surviving host at the end.
     pub balance: Balance,
-    /// Until a cohort held a lost host for down: the first, half of them, 99 in 100, the last.
+    /// Time until a cohort considered a lost host down: first, p50, p99, last.
     pub detected: Option<(Span, Span, Span, Span)>,
-    /// Until lost slots ran again: the first, half of them, 99 in 100, the last.
+    /// Time until lost slots were running again: first, p50, p99, last.
     pub recovered: Option<(Span, Span, Span, Span)>,
     pub starts: u64,
     pub stops: u64,
-    pub twins: u64,
-    /// For how long slots were not served, and served twice, summed over slots.
+    pub duplicate_starts: u64,
+    /// Time that slots were unserved (`gap`) and served twice (`duplicate`), summed over slots.
     pub gap: Span,
     pub duplicate: Span,
-    /// Services whose zones are less even than one decider would have left them.
+    /// Services whose zone balance is worse than a central scheduler would achieve.
     pub uneven: u64,
-    /// Nodes that doubted themselves.
-    pub doubted: u64,
-    /// Per node and second, probes and pushes: while idle, and from the loss to the end.
+    /// Nodes that suspended failover.
+    pub suspended: u64,
+    /// Probe and push traffic per node per second: while idle, and from the outage to the end (`busy`).
     pub idle: Traffic,
     pub busy: Traffic,
-    /// The same of gossip, by its model.
+    /// Modelled gossip traffic over the same two periods.
     pub idle_gossip: Traffic,
     pub busy_gossip: Traffic,
-    /// All of it, from the idle seconds to the end.
+    /// All traffic from the start of the idle period to the end.
     pub all: Traffic,
-    pub lasted: Span,
+    pub duration: Span,
     /// When the hosts were lost.
     pub lost_at: At,
-    /// The loss and the verdicts, for the time axis; what else such a run measures stands above.
-    pub figures: Figures,
+    /// The outage and the verdicts, for the timeline. All other metrics are in the fields above.
+    pub metrics: RunMetrics,
 }
 
-/// Messages and bytes that leave one node in a second.
+/// Messages and bytes sent by one node per second.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Traffic {
     pub messages: u64,
@@ -108,18 +115,18 @@ pub struct Traffic {
 }
 
 impl FleetReport {
-    /// The last line of a run.
+    /// Returns the final output line of a run.
     pub fn line(&self, seed: u64) -> String {
         format!("seed {seed} trace {} violations {}", self.trace, self.count)
     }
 }
 
-/// Runs it.
+/// Runs the simulation.
 pub fn run(spec: &FleetSpec) -> FleetReport {
-    watched(spec, None)
+    run_watched(spec, None)
 }
 
-/// Runs it while somebody looks on.
-pub fn watched(spec: &FleetSpec, watcher: Option<Box<dyn Watcher>>) -> FleetReport {
+/// Runs the simulation with an optional watcher.
+pub fn run_watched(spec: &FleetSpec, watcher: Option<Box<dyn Watcher>>) -> FleetReport {
     world::Fleet::new(spec, watcher).run(spec)
 }

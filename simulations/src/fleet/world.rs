@@ -1,5 +1,5 @@
-//! The state of a large cluster, its first moment, and how its cohorts go on side by side ([`super::shard`]): for
-//! 20 ms each by itself, then all hear of what was said.
+//! The state of a large cluster, its startup, and the parallel execution of its cohorts ([`super::shard`]): each runs
+//! independently for 20 ms, then their outputs are exchanged.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,47 +12,49 @@ use membership::time::Millis;
 use node::cohort::Cohort;
 use node::io::runtime::RuntimeAction;
 use node::io::{Effect, Input};
-use node::{Node, Settings, Start};
+use node::{Node, NodeInit, Settings};
 
-use super::boot::{EACH, Plot};
-use super::carry::{name_in, published};
-use super::checks::Checks;
-use super::cost::Cost;
-use super::engine::Engine;
-use super::news::{self, GRID, Inbox};
-use super::shard::{Ground, Host, Said, Shard, moment};
+use super::boot::{FleetLayout, REPLICA_RESOURCES};
+use super::checks::FleetChecks;
+use super::cost::GossipCost;
+use super::effects::{service_name, split_published};
+use super::engine::FleetEngine;
+use super::propagation::{self, GRID, Inbox};
+use super::shard::{FleetHost, Shard, ShardOutput, SharedState, clock_at};
 use super::{FleetSpec, Traffic};
-use crate::chance::{Chance, Stream};
-use crate::figures::Figures;
+use crate::metrics::RunMetrics;
 use crate::queue::Queue;
-use crate::scene::{News, Sample, Scene, Sight, State, Tone, Watcher};
+use crate::rng::{SimRng, Stream};
+use crate::snapshot::{
+    ClusterEvent, ClusterSnapshot, EventKind, HostSnapshot, HostState, Sample, Watcher,
+};
 use crate::time::{At, Span};
 use crate::trace::Trace;
 use crate::world::net::PACKET_BYTES;
 
-/// To how many others each node hands news that is new to it: the core's own number.
-const HANDED_ON: u64 = 4;
+/// Number of peers to which each node forwards a new fact; matches the core's fanout.
+const PUSH_FANOUT: u64 = 4;
 
 pub(super) struct Fleet {
     pub(super) now: At,
-    pub(super) ground: Ground,
+    pub(super) shared: SharedState,
     pub(super) shards: Vec<Shard>,
-    pub(super) gossip: Chance,
+    pub(super) gossip: SimRng,
     pub(super) trace: Trace,
-    pub(super) checks: Checks,
-    /// What was pushed.
+    pub(super) checks: FleetChecks,
+    /// Push traffic.
     pub(super) sent: Traffic,
-    pub(super) cost: Cost,
-    /// What was done, and when cohorts held whom for down: for the time axis.
-    pub(super) figures: Figures,
-    /// What has happened since somebody looked last, and when they look next.
-    pub(super) news: Vec<News>,
+    pub(super) cost: GossipCost,
+    /// Faults and the cohorts' down verdicts, for the timeline.
+    pub(super) metrics: RunMetrics,
+    /// Events since the watcher's last snapshot.
+    pub(super) events: Vec<ClusterEvent>,
     watcher: Option<Box<dyn Watcher>>,
-    look: At,
-    /// Hosts that all cohorts held for down then, and that any did.
+    next_snapshot: At,
+    /// Number of hosts considered down by all cohorts and by any cohort, at the last snapshot.
     down: (usize, usize),
-    pub(super) doubted: BTreeSet<usize>,
-    wanted: u64,
+    pub(super) suspended: BTreeSet<usize>,
+    desired: u64,
     pub(super) alive: u64,
 }
 
@@ -65,49 +67,51 @@ impl node::Sign for NoSignature {
 
 impl Fleet {
     pub(super) fn new(spec: &FleetSpec, watcher: Option<Box<dyn Watcher>>) -> Self {
-        let mut chance = Chance::new(spec.seed, Stream::Hosts);
-        let plot = Plot::new(spec, &mut chance);
-        // What comes back, comes back elsewhere: nothing is evened out.
-        let settings = Settings { rebalance_every: Millis::ZERO, ..crate::cores::settings() };
-        let capacities: Vec<_> = plot.sites.iter().map(|site| site.capacity).collect();
-        let checks = Checks::new(plot.services.len(), plot.slots, &capacities, EACH);
-        let wanted = checks.wanted();
-        let ground = Ground {
-            numbers: plot.sites.iter().enumerate().map(|(n, site)| (site.id, n)).collect(),
-            services: plot.services.iter().enumerate().map(|(n, s)| (s.id, n)).collect(),
-            runs: vec![true; spec.hosts],
-            plot,
+        let mut rng = SimRng::new(spec.seed, Stream::Hosts);
+        let layout = FleetLayout::new(spec, &mut rng);
+        // Lost replicas restart on other hosts, and rebalancing is disabled.
+        let settings =
+            Settings { rebalance_every: Millis::ZERO, ..crate::node_factory::settings() };
+        let capacities: Vec<_> = layout.hosts.iter().map(|site| site.capacity).collect();
+        let checks =
+            FleetChecks::new(layout.services.len(), layout.slots, &capacities, REPLICA_RESOURCES);
+        let desired = checks.desired();
+        let shared = SharedState {
+            host_indexes: layout.hosts.iter().enumerate().map(|(n, site)| (site.id, n)).collect(),
+            services: layout.services.iter().enumerate().map(|(n, s)| (s.id, n)).collect(),
+            alive: vec![true; spec.hosts],
+            layout,
         };
         let mut fleet = Self {
             now: At::ZERO,
             shards: Vec::new(),
-            gossip: Chance::new(spec.seed, Stream::Gossip),
+            gossip: SimRng::new(spec.seed, Stream::Gossip),
             trace: Trace::new(false),
             checks,
             sent: Traffic::default(),
-            cost: Cost::new(spec.hosts),
-            figures: Figures::default(),
-            news: Vec::new(),
+            cost: GossipCost::new(spec.hosts),
+            metrics: RunMetrics::default(),
+            events: Vec::new(),
             watcher,
-            look: At::ZERO,
+            next_snapshot: At::ZERO,
             down: (0, 0),
-            doubted: BTreeSet::new(),
-            wanted,
+            suspended: BTreeSet::new(),
+            desired,
             alive: spec.hosts as u64,
-            ground,
+            shared,
         };
-        fleet.gather(spec, &settings);
-        fleet.boot(spec, &settings, &mut chance);
+        fleet.create_shards(spec, &settings);
+        fleet.boot(spec, &settings, &mut rng);
         fleet
     }
 
-    /// The cohorts, without hosts.
-    fn gather(&mut self, spec: &FleetSpec, settings: &Settings) {
-        let records = self.ground.plot.records();
-        let mut links = Chance::new(spec.seed, Stream::Links);
-        let mut engines = Chance::new(spec.seed, Stream::Engines);
+    /// Creates the cohorts, without hosts.
+    fn create_shards(&mut self, spec: &FleetSpec, settings: &Settings) {
+        let records = self.shared.layout.records();
+        let mut links = SimRng::new(spec.seed, Stream::Links);
+        let mut engines = SimRng::new(spec.seed, Stream::Engines);
         let cohorts = spec.cohorts.max(1);
-        let now = moment(self.now);
+        let now = clock_at(self.now);
         self.shards.extend((0..cohorts).map(|_| Shard {
             cohorts,
             now: self.now,
@@ -115,29 +119,29 @@ impl Fleet {
             hosts: Vec::new(),
             cohort: Cohort::new(CellId(0), records.clone(), settings.clone(), now),
             inbox: Inbox::default(),
-            look: None,
+            next_poll: None,
             down: BTreeSet::new(),
-            links: Chance::new(links.word(), Stream::Links),
-            engines: Chance::new(engines.word(), Stream::Engines),
-            said: Vec::new(),
+            links: SimRng::new(links.next_u64(), Stream::Links),
+            engines: SimRng::new(engines.next_u64(), Stream::Engines),
+            outbox: Vec::new(),
             sent: Traffic::default(),
         }));
     }
 
-    /// Everybody starts, finds its containers, and hears of everybody.
-    fn boot(&mut self, spec: &FleetSpec, settings: &Settings, chance: &mut Chance) {
-        let now = moment(self.now);
-        let mut engines: Vec<Engine> = Vec::new();
-        engines.resize_with(spec.hosts, Engine::default);
-        for (host, task, container) in self.ground.plot.placed(chance) {
-            engines[host].has(task, container);
-            self.checks.runs(host, self.ground.spot(container.place));
+    /// Starts every node, lets it adopt its containers, and distributes the initial facts.
+    fn boot(&mut self, spec: &FleetSpec, settings: &Settings, rng: &mut SimRng) {
+        let now = clock_at(self.now);
+        let mut engines: Vec<FleetEngine> = Vec::new();
+        engines.resize_with(spec.hosts, FleetEngine::default);
+        for (host, task, container) in self.shared.layout.place_replicas(rng) {
+            engines[host].add_running(task, container);
+            self.checks.add_initial(host, self.shared.slot_ix(container.slot_id));
         }
-        let mut seeds = Chance::new(spec.seed, Stream::Cores);
-        let (mut told, mut wanted) = (Vec::new(), Vec::new());
+        let mut seeds = SimRng::new(spec.seed, Stream::Cores);
+        let (mut initial_facts, mut deferred) = (Vec::new(), Vec::new());
         for (n, engine) in engines.into_iter().enumerate() {
-            let site = &self.ground.plot.sites[n];
-            let start = Start {
+            let site = &self.shared.layout.hosts[n];
+            let start = NodeInit {
                 me: site.id,
                 cluster: ClusterId(0xf1ee7),
                 cell: CellId(0),
@@ -146,172 +150,189 @@ impl Fleet {
                 wireguard: None,
                 settings: settings.clone(),
                 records: Vec::new(),
-                seed: seeds.word(),
+                seed: seeds.next_u64(),
                 now,
             };
             let at = n % self.shards.len();
             let shard = &mut self.shards[at];
             let (mut node, mut effects) =
                 Node::joining(start, Box::new(NoSignature), &mut shard.cohort);
-            // A peer has told it everything; it adopts what it finds running.
+            // Complete the initial sync; the node then adopts its running containers.
             let welcome = Message::Welcome { facts: 0 };
-            let peer = self.ground.plot.sites[(n + 1) % spec.hosts].id;
+            let peer = self.shared.layout.hosts[(n + 1) % spec.hosts].id;
             let mut inputs = vec![Input::Message { from: peer, message: welcome }];
             for effect in &effects {
                 if let Effect::Runtime { id, action: RuntimeAction::List } = effect {
-                    let result = engine.listed(|place| name_in(&self.ground, place));
+                    let result = engine.list(|slot_id| service_name(&self.shared, slot_id));
                     inputs.push(Input::Done { id: *id, result });
                 }
             }
             effects.extend(node.handle_in(&mut shard.cohort, now, inputs));
-            let (facts, rest) = published(effects);
-            told.extend(facts);
-            shard.hosts.push(Host { node: Some(node), engine, wake: None, answers: Vec::new() });
-            // Its list is answered already.
+            let (facts, rest) = split_published(effects);
+            initial_facts.extend(facts);
+            shard.hosts.push(FleetHost {
+                node: Some(node),
+                engine,
+                wake: None,
+                replies: Vec::new(),
+            });
+            // The list request has already been answered.
             let answered =
                 |e: &Effect| matches!(e, Effect::Runtime { action: RuntimeAction::List, .. });
-            wanted.push(rest.into_iter().filter(|e| !answered(e)).collect::<Vec<_>>());
+            deferred.push(rest.into_iter().filter(|e| !answered(e)).collect::<Vec<_>>());
         }
         self.now += Span::ms(10);
-        let now = moment(self.now);
-        for (n, wanted) in wanted.into_iter().enumerate() {
+        let now = clock_at(self.now);
+        for (n, deferred) in deferred.into_iter().enumerate() {
             let at = n % self.shards.len();
             let shard = &mut self.shards[at];
             shard.now = self.now;
-            shard.carry_out(&self.ground, n, wanted);
+            shard.execute(&self.shared, n, deferred);
             let Some(node) = &mut shard.hosts[n / shard.cohorts].node else { continue };
-            let (facts, rest) = published(node.handle_in(&mut shard.cohort, now, [Input::Tick]));
-            told.extend(facts);
-            shard.carry_out(&self.ground, n, rest);
+            let (facts, rest) =
+                split_published(node.handle_in(&mut shard.cohort, now, [Input::Tick]));
+            initial_facts.extend(facts);
+            shard.execute(&self.shared, n, rest);
         }
         for shard in &mut self.shards {
-            for fact in &told {
+            for fact in &initial_facts {
                 let _ = shard.cohort.on_fact(fact, now);
             }
-            shard.look(&self.ground);
+            shard.poll(&self.shared);
         }
         for n in 0..spec.hosts {
             let at = n % self.shards.len();
-            self.shards[at].plan_wake(n);
+            self.shards[at].schedule_wake(n);
         }
-        self.heed(self.now);
+        self.merge_outputs(self.now);
     }
 
-    pub(super) fn host(&self, n: usize) -> &Host {
+    pub(super) fn host(&self, n: usize) -> &FleetHost {
         &self.shards[n % self.shards.len()].hosts[n / self.shards.len()]
     }
 
-    pub(super) fn hosts(&self) -> impl Iterator<Item = &Host> {
-        (0..self.ground.runs.len()).map(|n| self.host(n))
+    pub(super) fn hosts(&self) -> impl Iterator<Item = &FleetHost> {
+        (0..self.shared.alive.len()).map(|n| self.host(n))
     }
 
-    /// Runs to a moment, or until something holds, looked at twice a second.
-    pub(super) fn until(&mut self, end: At, holds: impl Fn(&Self) -> bool) {
-        let mut look = self.now;
+    /// Runs until `end` or until `done` returns true, which is checked twice per second.
+    pub(super) fn run_until(&mut self, end: At, done: impl Fn(&Self) -> bool) {
+        let mut next_check = self.now;
         loop {
             let next = self.shards.iter().filter_map(|shard| shard.queue.next_at()).min();
             let Some(next) = next.filter(|at| *at < end) else { break };
             self.now = next;
-            if next >= look {
-                if holds(self) {
+            if next >= next_check {
+                if done(self) {
                     return;
                 }
-                look = next + Span::ms(500);
+                next_check = next + Span::ms(500);
             }
-            let part = At((next.0 / GRID.0 + 1) * GRID.0).min(end);
-            let ground = &self.ground;
+            let step_end = At((next.0 / GRID.0 + 1) * GRID.0).min(end);
+            let shared = &self.shared;
             std::thread::scope(|scope| {
                 for shard in &mut self.shards {
-                    scope.spawn(move || shard.run(ground, part));
+                    scope.spawn(move || shard.run(shared, step_end));
                 }
             });
-            self.heed(part);
-            if part >= self.look {
-                self.show(part);
+            self.merge_outputs(step_end);
+            if step_end >= self.next_snapshot {
+                self.notify_watcher(step_end);
             }
         }
         self.now = end;
     }
 
-    /// Lets whoever looks on look, once in a virtual second.
-    fn show(&mut self, at: At) {
-        self.look = at + Span::secs(1);
+    /// Sends a snapshot to the watcher, once per virtual second.
+    fn notify_watcher(&mut self, at: At) {
+        self.next_snapshot = at + Span::secs(1);
         let down = self.shards.iter().map(|shard| shard.down.len());
         let down = (down.clone().min().unwrap_or(0), down.max().unwrap_or(0));
         if down != self.down {
             let text = format!("{} hosts are down for all nodes, {} for some", down.0, down.1);
-            self.news.push(News { at, tone: Tone::Verdict, text });
+            self.events.push(ClusterEvent { at, kind: EventKind::Verdict, text });
             self.down = down;
         }
-        let news = std::mem::take(&mut self.news);
+        let events = std::mem::take(&mut self.events);
         if let Some(mut watcher) = self.watcher.take() {
-            watcher.second(&self.scene(at, news));
+            watcher.second(&self.snapshot(at, events));
             self.watcher = Some(watcher);
         }
     }
 
-    fn scene(&self, at: At, news: Vec<News>) -> Scene<'_> {
-        let sites = self.ground.plot.sites.iter().zip(self.hosts());
-        let hosts = sites.map(|(site, host)| Sight {
+    fn snapshot(&self, at: At, events: Vec<ClusterEvent>) -> ClusterSnapshot<'_> {
+        let sites = self.shared.layout.hosts.iter().zip(self.hosts());
+        let hosts = sites.map(|(site, host)| HostSnapshot {
             name: &site.name,
-            state: if host.node.is_some() { State::Up } else { State::Off },
-            replicas: host.engine.containers().filter(|(_, c)| !c.given_up).count() as u64,
+            state: if host.node.is_some() { HostState::Up } else { HostState::Off },
+            replicas: host.engine.containers().filter(|(_, c)| !c.released).count() as u64,
         });
-        let Checks { served, copies, starts, stops, .. } = self.checks;
-        Scene {
-            sample: Sample { at, wanted: self.wanted, ready: served, copies, starts, stops },
+        let FleetChecks { served, duplicates: copies, starts, stops, .. } = self.checks;
+        ClusterSnapshot {
+            sample: Sample {
+                at,
+                desired: self.desired,
+                ready: served,
+                duplicates: copies,
+                starts,
+                stops,
+            },
             violations: self.checks.count,
             hosts: hosts.collect(),
-            news,
+            events,
         }
     }
 
-    /// Takes in what the cohorts said, in the order of time, and hands news to all of them: at `from` at the earliest,
-    /// for so far they have come.
-    fn heed(&mut self, from: At) {
-        let said = self.shards.iter_mut().flat_map(|shard| std::mem::take(&mut shard.said));
-        let mut said: Vec<(At, Said)> = said.collect();
-        // Stable: what was said at one moment stays in the order of the cohorts.
-        said.sort_by_key(|(at, _)| *at);
-        for (at, said) in said {
-            match said {
-                Said::Published(n, fact) => self.publish(at, n, *fact, from),
-                Said::Starts(n, spot) => {
-                    self.trace.note(at, true, format_args!("h{n} starts {spot:?}"));
-                    self.checks.ordered(at, n, spot);
+    /// Processes the shards' output in time order and delivers facts to all cohorts, no earlier than `from`, the time
+    /// they have already reached.
+    fn merge_outputs(&mut self, from: At) {
+        let output = self.shards.iter_mut().flat_map(|shard| std::mem::take(&mut shard.outbox));
+        let mut output: Vec<(At, ShardOutput)> = output.collect();
+        // The sort is stable, so simultaneous events stay in cohort order.
+        output.sort_by_key(|(at, _)| *at);
+        for (at, output) in output {
+            match output {
+                ShardOutput::Published(n, fact) => self.publish(at, n, *fact, from),
+                ShardOutput::Starting(n, slot_ix) => {
+                    self.trace.record(at, true, format_args!("h{n} starts {slot_ix:?}"));
+                    self.checks.on_start(at, n, slot_ix);
                 }
-                Said::Serves(n, spot) => {
-                    self.trace.note(at, true, format_args!("h{n} serves {spot:?}"));
-                    self.checks.serves(at, spot);
+                ShardOutput::Ready(n, slot_ix) => {
+                    self.trace.record(at, true, format_args!("h{n} serves {slot_ix:?}"));
+                    self.checks.on_ready(at, slot_ix);
                 }
-                Said::GivesUp { host, spot, served } => {
-                    self.trace.note(at, true, format_args!("h{host} gives {spot:?} up"));
-                    self.checks.stopped(at, host, spot, served);
+                ShardOutput::Released { host, slot_ix, served } => {
+                    self.trace.record(at, true, format_args!("h{host} gives {slot_ix:?} up"));
+                    self.checks.on_stop(at, host, slot_ix, served);
                 }
-                Said::CalledDown(n) => {
-                    self.checks.found(at, "verdicts", format!("h{n} is called down and runs"));
+                ShardOutput::DeclaredDown(n) => {
+                    self.checks.report(
+                        at,
+                        "verdicts",
+                        format!("h{n} is declared down while running"),
+                    );
                 }
-                Said::Doubts(n) => _ = self.doubted.insert(n),
-                Said::Down(members) => {
-                    self.trace.note(at, true, format_args!("{} more down", members.len()));
+                ShardOutput::FailoverSuspended(n) => _ = self.suspended.insert(n),
+                ShardOutput::Down(members) => {
+                    self.trace.record(at, true, format_args!("{} more down", members.len()));
                     let verdict = |about| (at, about, MemberState::Down);
-                    self.figures.verdicts.extend(members.into_iter().map(verdict));
+                    self.metrics.verdicts.extend(members.into_iter().map(verdict));
                 }
             }
         }
     }
 
     fn publish(&mut self, at: At, n: usize, fact: SignedFact, from: At) {
-        self.trace.note(at, false, format_args!("h{n}p{:?}{}", fact.key, fact.seq));
+        self.trace.record(at, false, format_args!("h{n}p{:?}{}", fact.key, fact.seq));
         let bytes = fact.value.as_ref().map_or(0, Vec::len) as u64 + 120 + PACKET_BYTES;
-        self.sent.messages += HANDED_ON * self.alive;
-        self.sent.bytes += HANDED_ON * self.alive * bytes;
-        self.cost.news(at, bytes);
+        self.sent.messages += PUSH_FANOUT * self.alive;
+        self.sent.bytes += PUSH_FANOUT * self.alive * bytes;
+        self.cost.on_publish(at, bytes);
         let fact = Arc::new(fact);
         for shard in &mut self.shards {
-            let heard = at + news::delay(&mut self.gossip);
-            let heard = shard.inbox.put(heard.max(from), Arc::clone(&fact));
-            shard.plan_look(heard);
+            let arrival = at + propagation::delay(&mut self.gossip);
+            let arrival = shard.inbox.put(arrival.max(from), Arc::clone(&fact));
+            shard.schedule_poll(arrival);
         }
     }
 }

@@ -1,5 +1,5 @@
 use super::*;
-use crate::cores;
+use crate::node_factory;
 use crate::scenario::play::play;
 use crate::scenario::{Scenario, library};
 
@@ -18,7 +18,7 @@ fn node(n: u64, labels: &Value, set: &Value) -> Value {
     })
 }
 
-fn answers() -> Answers {
+fn responses() -> ClusterResponses {
     let service = |name: &str, replicas: u64| {
         json!({ "ID": name, "Version": { "Index": 1 }, "Spec": {
             "Name": name,
@@ -31,7 +31,7 @@ fn answers() -> Answers {
         }})
     };
     let nothing = json!({});
-    Answers {
+    ClusterResponses {
         nodes: json!([
             node(0, &json!({ "rack": "r1" }), &json!({ "disk": "ssd" })),
             node(1, &json!({ "rack": "r1" }), &nothing),
@@ -54,10 +54,10 @@ fn answers() -> Answers {
 }
 
 #[test]
-fn nodes_and_services_arrive_as_they_are() {
-    let cluster = Cluster::read(&answers()).unwrap();
+fn nodes_and_services_are_imported_unchanged() {
+    let cluster = ImportedCluster::read(&responses()).unwrap();
     let hosts = &cluster.layout.hosts;
-    assert_eq!(hosts.len(), 4, "the one that is down is left out");
+    assert_eq!(hosts.len(), 4, "the down node is skipped");
     assert_eq!((hosts[0].name.as_str(), hosts[0].zone.as_str()), ("box0", "east"));
     assert_eq!(hosts[1].capacity, Resources { cpu_milli: 4_000, memory_bytes: 8 << 30 });
     assert_eq!(cluster.layout.racks(), ["r1", "r2"]);
@@ -67,78 +67,78 @@ fn nodes_and_services_arrive_as_they_are() {
     assert_eq!(cluster.services.len(), 2);
     assert_eq!(cluster.largest(), Some(("web".to_owned(), 8)));
     let notes = cluster.notes.join("\n");
-    assert!(notes.contains("box5 is down") && notes.contains("odd is left out"), "{notes}");
+    assert!(notes.contains("box5 is down") && notes.contains("odd was skipped"), "{notes}");
     assert!(notes.contains("4 nodes, 2 services; 1 replica runs there now"), "{notes}");
 }
 
 #[test]
-fn what_is_no_cluster_is_refused_in_words() {
-    let one = Answers { nodes: json!([node(0, &json!({}), &json!({}))]), ..answers() };
-    assert!(Cluster::read(&one).unwrap_err().contains("at least two"));
-    let odd = Answers { nodes: json!({ "message": "x" }), ..answers() };
-    assert!(Cluster::read(&odd).unwrap_err().contains("GET /nodes"));
-    // Anything may come over a socket; none of it panics.
+fn invalid_cluster_is_rejected_with_a_message() {
+    let one = ClusterResponses { nodes: json!([node(0, &json!({}), &json!({}))]), ..responses() };
+    assert!(ImportedCluster::read(&one).unwrap_err().contains("at least two"));
+    let odd = ClusterResponses { nodes: json!({ "message": "x" }), ..responses() };
+    assert!(ImportedCluster::read(&odd).unwrap_err().contains("GET /nodes"));
+    // Arbitrary responses must not cause a panic.
     for value in [json!([null]), json!([[]]), json!([{ "Description": 3 }]), json!("x")] {
-        let garbage = Answers {
+        let garbage = ClusterResponses {
             nodes: value.clone(),
             services: value.clone(),
             tasks: value.clone(),
             status: value,
         };
-        let _ = Cluster::read(&garbage);
+        let _ = ImportedCluster::read(&garbage);
     }
 }
 
 #[test]
-fn names_of_the_scenario_that_the_cluster_does_not_have_are_given_away() {
-    let mut cluster = Cluster::read(&answers()).unwrap();
+fn unknown_scenario_names_are_mapped_to_cluster_hosts() {
+    let mut cluster = ImportedCluster::read(&responses()).unwrap();
     let file = library::file("zone-loss").unwrap();
     let written = Scenario::on("zone-loss", &file, None).unwrap().layout;
-    cluster.give_names(&written);
+    cluster.map_names(&written);
     assert_eq!(
         cluster.layout.group("zone-2").map(<[HostIx]>::len),
         Some(1),
-        "the one zone there is"
+        "maps to the only zone"
     );
     assert_eq!(cluster.layout.group("host-1"), Some(&[HostIx(0)][..]));
     assert_eq!(cluster.layout.group("host-12"), Some(&[HostIx(3)][..]));
     let notes = cluster.notes.join("\n");
-    assert!(notes.contains("'zone-2' of the scenario is here box0"), "{notes}");
+    assert!(notes.contains("'zone-2' in the scenario maps to box0"), "{notes}");
 }
 
 #[test]
-fn every_named_scenario_can_be_played_on_any_cluster() {
+fn every_built_in_scenario_loads_on_an_imported_cluster() {
     for (name, _) in library::LIBRARY {
         let file = library::file(name).unwrap();
-        let cluster = Cluster::read(&answers()).unwrap();
+        let cluster = ImportedCluster::read(&responses()).unwrap();
         let scenario = Scenario::on(name, &file, Some(cluster)).unwrap_or_else(|e| panic!("{e}"));
         assert_eq!(scenario.layout.hosts.len(), 4, "{name}");
     }
 }
 
 #[test]
-fn a_rack_of_the_cluster_is_lost_and_its_replicas_come_back() {
+fn imported_cluster_recovers_from_rack_loss() {
     let file = library::file("rack-loss").unwrap();
-    let cluster = Cluster::read(&answers()).unwrap();
+    let cluster = ImportedCluster::read(&responses()).unwrap();
     let scenario = Scenario::on("rack-loss", &file, Some(cluster)).unwrap();
-    let played = play(&scenario, 1, false, None, cores::real(cores::settings()));
-    assert_eq!(played.outcome.count, 0, "{:#?}", played.outcome.violations);
-    assert_eq!(played.sheet.wanted, 9);
-    assert!(played.sheet.moves.lost > 0);
+    let result = play(&scenario, 1, false, None, node_factory::real(node_factory::settings()));
+    assert_eq!(result.outcome.count, 0, "{:#?}", result.outcome.violations);
+    assert_eq!(result.sheet.wanted, 9);
+    assert!(result.sheet.moves.lost > 0);
 }
 
-/// What a service names and the simulated cluster does not have would keep its tasks from starting.
+/// References to objects missing from the simulated cluster would keep the service's tasks from starting.
 #[test]
-fn services_are_taken_over_without_secrets_configs_and_networks() {
-    let mut answers = answers();
-    let spec = &mut answers.services[0]["Spec"];
+fn services_are_imported_without_secrets_configs_and_networks() {
+    let mut responses = responses();
+    let spec = &mut responses.services[0]["Spec"];
     spec["TaskTemplate"]["ContainerSpec"]["Secrets"] = json!([{ "SecretID": format!("{:025}", 9), "SecretName": "key", "File": { "Name": "key" } }]);
     spec["TaskTemplate"]["Networks"] = json!([{ "Target": format!("{:025}", 8) }]);
-    let cluster = Cluster::read(&answers).unwrap();
+    let cluster = ImportedCluster::read(&responses).unwrap();
     let notes = cluster.notes.join("\n");
     assert!(notes.contains("web is simulated without its networks, secrets"), "{notes}");
     let file = library::file("rack-loss").unwrap();
     let scenario = Scenario::on("rack-loss", &file, Some(cluster)).unwrap();
-    let played = play(&scenario, 1, false, None, cores::real(cores::settings()));
-    assert_eq!((played.outcome.count, played.sheet.wanted), (0, 9));
+    let result = play(&scenario, 1, false, None, node_factory::real(node_factory::settings()));
+    assert_eq!((result.outcome.count, result.sheet.wanted), (0, 9));
 }

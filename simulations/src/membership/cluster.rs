@@ -1,6 +1,5 @@
-//! The nodes of a membership run and the loop that drives them: real cores, each beside a real chitchat,
-//! over the simulated network. A node has no containers and its disk always works, so all that it does
-//! is membership.
+//! The nodes of a membership run and their event loop: real cores, each with a real chitchat instance, over the
+//! simulated network. Nodes have no containers and their disks never fail, so only membership is exercised.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -9,7 +8,7 @@ use std::time::Duration;
 
 use gossip::facts::{FactGossip, FactGossipConfig};
 use gossip::trust::signature::SIGNATURE_BYTES;
-use gossip::{FromGossip, Pace, Signer};
+use gossip::{GossipEvent, NetworkProfile, Signer};
 use membership::fact::{FactKey, SignedFact};
 use membership::id::{CellId, Incarnation, NodeId};
 use membership::member::{MemberState, Profile, Resources};
@@ -17,28 +16,28 @@ use membership::time::{Instant, Now, Wall};
 use membership::wire;
 use node::io::runtime::{ActionResult, RuntimeEvent};
 use node::io::{Effect, Input, Notice};
-use node::{Node, Settings, Start};
+use node::{Node, NodeInit, Settings};
 use tokio::sync::mpsc;
 
-use super::net::{Carrier, Event, Ix, Shared};
-use super::seen::{News, Verdicts};
-use crate::chance::{Chance, Stream};
-use crate::cores::CLUSTER;
+use super::net::{Event, Ix, NetTransport, SharedNet};
+use super::tracking::{TrackedFact, Verdicts};
+use crate::node_factory::CLUSTER;
+use crate::rng::{SimRng, Stream};
 
-/// All nodes start within this, ms, so that their rounds are not in step.
+/// Nodes start within this many milliseconds, so that their rounds are not synchronized.
 const START_WITHIN_MS: u64 = 1_000;
-/// A connection is up after this, ms; its handshake is repeated by QUIC and so never lost.
+/// Connection setup time in ms. QUIC retransmits the handshake, so it is never lost.
 const DIAL_MS: u64 = 10;
-/// A synced write, ms.
+/// Duration of a synced write, in ms.
 const WRITE_MS: u64 = 5;
-/// After so much silence QUIC gives a connection up, ms: the product's idle timeout.
+/// The production QUIC idle timeout, in ms.
 const IDLE_MS: u64 = 10_000;
-/// Reports of all chitchats that wait for the loop.
+/// Capacity of the channels that carry chitchat's reports to the event loop.
 const REPORTS: usize = 1024;
-/// What wall clocks show at the start.
+/// Wall-clock time at the start.
 const EPOCH_MS: u64 = 1_700_000_000_000;
 
-/// Signs with zeros of a real signature's length: nobody forges here, and bytes are counted.
+/// Signs with zeros of a real signature's length: nothing is forged here, but bytes are counted.
 #[derive(Debug)]
 struct BlankSignature(NodeId);
 
@@ -62,7 +61,7 @@ impl node::Sign for BlankSignature {
     }
 }
 
-struct Running {
+struct RunningNode {
     core: Node,
     facts: FactGossip,
     incarnation: Incarnation,
@@ -70,38 +69,38 @@ struct Running {
 }
 
 pub(crate) struct Cluster {
-    pub(crate) net: Shared,
-    pub(crate) chance: Chance,
+    pub(crate) net: SharedNet,
+    pub(crate) rng: SimRng,
     ids: Vec<NodeId>,
     by_id: BTreeMap<NodeId, Ix>,
     addrs: Vec<SocketAddr>,
-    running: BTreeMap<Ix, Running>,
+    running: BTreeMap<Ix, RunningNode>,
     crashed: BTreeSet<Ix>,
     wakes: BTreeSet<(u64, Ix)>,
     dialling: BTreeSet<(Ix, Ix)>,
-    reports: mpsc::Receiver<(Ix, FromGossip)>,
-    report: mpsc::Sender<(Ix, FromGossip)>,
-    pub(crate) news: Option<News>,
+    reports: mpsc::Receiver<(Ix, GossipEvent)>,
+    report: mpsc::Sender<(Ix, GossipEvent)>,
+    pub(crate) tracked: Option<TrackedFact>,
     pub(crate) verdicts: Verdicts,
 }
 
 impl Cluster {
-    /// `nodes` nodes that will start within a second and join at the first.
+    /// Creates `nodes` nodes that start within a second and join through the first node.
     pub(crate) fn new(nodes: usize, loss_per_mille: u32, seed: u64) -> Self {
-        let mut chance = Chance::new(seed, Stream::Hosts);
-        let ids: Vec<NodeId> = (0..nodes).map(|_| NodeId(chance.id())).collect();
+        let mut rng = SimRng::new(seed, Stream::Hosts);
+        let ids: Vec<NodeId> = (0..nodes).map(|_| NodeId(rng.id())).collect();
         let addrs: Vec<SocketAddr> = (0..nodes)
             .map(|ix| SocketAddr::from(([10, 0, (ix >> 8) as u8, (ix & 0xff) as u8], 7946)))
             .collect();
-        let net = Shared::new(Chance::new(seed, Stream::Links), loss_per_mille, &addrs);
+        let net = SharedNet::new(SimRng::new(seed, Stream::Links), loss_per_mille, &addrs);
         for ix in 0..nodes {
-            let after = if ix == 0 { 0 } else { chance.between(1, START_WITHIN_MS) };
-            net.lock().later(after, Event::Start(ix));
+            let after = if ix == 0 { 0 } else { rng.between(1, START_WITHIN_MS) };
+            net.lock().schedule(after, Event::Start(ix));
         }
         let (report, reports) = mpsc::channel(REPORTS);
         Self {
             net,
-            chance,
+            rng,
             by_id: ids.iter().enumerate().map(|(ix, id)| (*id, ix)).collect(),
             ids,
             addrs,
@@ -111,7 +110,7 @@ impl Cluster {
             dialling: BTreeSet::new(),
             reports,
             report,
-            news: None,
+            tracked: None,
             verdicts: Verdicts::default(),
         }
     }
@@ -120,19 +119,19 @@ impl Cluster {
         self.net.lock().now()
     }
 
-    pub(crate) fn living(&self) -> Vec<Ix> {
+    pub(crate) fn live_nodes(&self) -> Vec<Ix> {
         self.running.keys().copied().collect()
     }
 
-    /// Goes on until `done`, for `within_ms` at most; false if it was not done by then.
+    /// Runs until `done` returns true, for at most `within_ms`. Returns false on timeout.
     pub(crate) async fn run(&mut self, within_ms: u64, done: impl Fn(&Self) -> bool) -> bool {
         let end = self.now().saturating_add(within_ms);
         loop {
             while let Ok((ix, report)) = self.reports.try_recv() {
-                self.take_report(ix, report);
+                self.handle_report(ix, report);
             }
             let now = self.now();
-            self.happen(now);
+            self.process_due(now);
             if done(self) {
                 return true;
             }
@@ -143,17 +142,17 @@ impl Cluster {
             let wake = self.wakes.first().map(|(at, _)| *at);
             let next = due.into_iter().chain(wake).chain([end]).min().unwrap_or(end);
             let pause = Duration::from_millis(next.saturating_sub(now));
-            let news = self.net.news.clone();
+            let notify = self.net.notify.clone();
             tokio::select! {
-                Some((ix, report)) = self.reports.recv() => self.take_report(ix, report),
-                () = news.notified() => {}
+                Some((ix, report)) = self.reports.recv() => self.handle_report(ix, report),
+                () = notify.notified() => {}
                 () = tokio::time::sleep(pause) => {}
             }
         }
     }
 
-    /// Everything that is due.
-    fn happen(&mut self, now: u64) {
+    /// Processes all due events and wake-ups.
+    fn process_due(&mut self, now: u64) {
         loop {
             let event = self.net.lock().take_due(now);
             let Some(event) = event else { break };
@@ -168,9 +167,9 @@ impl Cluster {
                     self.net.lock().deliver_chitchat(from, to, message);
                 }
                 Event::Input { to, input } => self.feed(to, *input),
-                Event::Silent(gone) => {
+                Event::IdleTimeout(gone) => {
                     self.net.lock().disconnect(gone);
-                    for ix in self.living() {
+                    for ix in self.live_nodes() {
                         self.feed(ix, Input::Disconnected { peer: self.ids[gone] });
                     }
                 }
@@ -190,7 +189,7 @@ impl Cluster {
     fn start(&mut self, ix: Ix) {
         let (id, addr, incarnation) = (self.ids[ix], self.addrs[ix], Incarnation(1));
         let now = self.clocks();
-        let start = Start {
+        let start = NodeInit {
             me: id,
             cluster: CLUSTER,
             cell: CellId(0),
@@ -199,7 +198,7 @@ impl Cluster {
             wireguard: None,
             settings: Settings::lan(),
             records: Vec::new(),
-            seed: self.chance.word(),
+            seed: self.rng.next_u64(),
             now,
         };
         let (core, effects) = Node::new(start, Box::new(BlankSignature(id)));
@@ -208,13 +207,13 @@ impl Cluster {
             cell: CellId(0),
             generation: incarnation,
             advertise: addr,
-            pace: Pace::Lan,
+            profile: NetworkProfile::Lan,
         };
-        let carrier = Carrier { shared: self.net.clone(), me: ix, addr };
+        let carrier = NetTransport { shared: self.net.clone(), me: ix, addr };
         let (out, mut reports) = mpsc::channel(REPORTS);
         let facts = FactGossip::spawn(config, Arc::new(carrier), Arc::new(BlankSignature(id)), out);
         let all = self.report.clone();
-        // Ends with the chitchat that it listens to.
+        // Exits when its chitchat instance does.
         tokio::spawn(async move {
             while let Some(report) = reports.recv().await {
                 if all.send((ix, report)).await.is_err() {
@@ -224,27 +223,27 @@ impl Cluster {
         });
         let wake_at = now.at.0 + 1;
         self.wakes.insert((wake_at, ix));
-        self.running.insert(ix, Running { core, facts, incarnation, wake_at });
-        self.take_effects(ix, effects);
+        self.running.insert(ix, RunningNode { core, facts, incarnation, wake_at });
+        self.apply_effects(ix, effects);
         if ix != 0 {
             self.dial(ix, 0);
         }
     }
 
-    /// Ends a node without a word.
+    /// Crashes a node without notifying its peers.
     pub(crate) fn crash(&mut self, ix: Ix) {
         if let Some(gone) = self.running.remove(&ix) {
             self.wakes.remove(&(gone.wake_at, ix));
             self.crashed.insert(ix);
             let mut net = self.net.lock();
             net.close(ix);
-            net.later(IDLE_MS, Event::Silent(ix));
+            net.schedule(IDLE_MS, Event::IdleTimeout(ix));
         }
     }
 
-    /// Lets a node publish one fact that nobody knows, and watches it spread.
-    pub(crate) fn tell_news(&mut self, ix: Ix, version: String) {
-        self.news = None;
+    /// Makes a node publish a new fact, and tracks its propagation.
+    pub(crate) fn publish_update(&mut self, ix: Ix, version: String) {
+        self.tracked = None;
         let now = self.clocks();
         let Some(running) = self.running.get_mut(&ix) else { return };
         let effects =
@@ -253,13 +252,13 @@ impl Cluster {
             Effect::Publish(fact) if fact.key == FactKey::Profile => Some(fact),
             _ => None,
         });
-        self.news = fact.map(|fact| News::new(fact, now.at.0));
-        self.take_effects(ix, effects);
-        self.plan_wake(ix);
+        self.tracked = fact.map(|fact| TrackedFact::new(fact, now.at.0));
+        self.apply_effects(ix, effects);
+        self.schedule_wake(ix);
     }
 
-    /// All nodes run, and each of them sees all of them alive.
-    pub(crate) fn all_see_all(&self, nodes: usize) -> bool {
+    /// Returns whether all nodes are running and each sees all of them as alive.
+    pub(crate) fn is_converged(&self, nodes: usize) -> bool {
         self.running.len() == nodes
             && self.running.values().all(|running| {
                 let members = running.core.members();
@@ -270,7 +269,7 @@ impl Cluster {
     fn dial(&mut self, from: Ix, to: Ix) {
         let up = from == to || self.crashed.contains(&to) || self.net.lock().is_connected(from, to);
         if !up && self.dialling.insert((from.min(to), from.max(to))) {
-            self.net.lock().later(DIAL_MS, Event::Dialled(from, to));
+            self.net.lock().schedule(DIAL_MS, Event::Dialled(from, to));
         }
     }
 
@@ -283,43 +282,43 @@ impl Cluster {
         for (me, peer) in [(a, b), (b, a)] {
             let addr = self.addrs[peer];
             if let Some(running) = self.running.get(&me) {
-                running.facts.greet(addr);
+                running.facts.sync_with(addr);
             }
             self.feed(me, Input::Connected { peer: self.ids[peer], addr });
         }
     }
 
-    fn take_report(&mut self, ix: Ix, report: FromGossip) {
+    fn handle_report(&mut self, ix: Ix, report: GossipEvent) {
         match report {
-            FromGossip::Fact(fact) => self.feed(ix, Input::Fact(fact)),
-            FromGossip::IncarnationNeeded { above, .. } => self.raise(ix, above),
-            FromGossip::Restarted { .. } => self.feed(ix, Input::Republish),
+            GossipEvent::Fact(fact) => self.feed(ix, Input::Fact(fact)),
+            GossipEvent::IncarnationNeeded { above, .. } => self.raise_incarnation(ix, above),
+            GossipEvent::Restarted { .. } => self.feed(ix, Input::Republish),
             _ => {}
         }
     }
 
-    fn raise(&mut self, ix: Ix, above: Incarnation) {
+    fn raise_incarnation(&mut self, ix: Ix, above: Incarnation) {
         let Some(running) = self.running.get_mut(&ix) else { return };
         running.incarnation = Incarnation(running.incarnation.max(above).0 + 1);
         running.facts.set_incarnation(running.incarnation);
         let input = Box::new(Input::Incarnation(running.incarnation));
-        self.net.lock().later(WRITE_MS, Event::Input { to: ix, input });
+        self.net.lock().schedule(WRITE_MS, Event::Input { to: ix, input });
     }
 
     fn feed(&mut self, ix: Ix, input: Input) {
         let now = self.clocks();
         let Some(running) = self.running.get_mut(&ix) else { return };
-        // What comes back to its owner is no news there.
+        // Ignore the fact when it returns to its owner.
         let id = self.ids[ix];
-        if let Some(news) = self.news.as_mut().filter(|news| news.owner != id) {
-            news.note(ix, &input, now.at.0);
+        if let Some(news) = self.tracked.as_mut().filter(|news| news.owner != id) {
+            news.record(ix, &input, now.at.0);
         }
         let effects = running.core.handle(now, input);
-        self.take_effects(ix, effects);
-        self.plan_wake(ix);
+        self.apply_effects(ix, effects);
+        self.schedule_wake(ix);
     }
 
-    fn plan_wake(&mut self, ix: Ix) {
+    fn schedule_wake(&mut self, ix: Ix) {
         let now = self.now();
         if let Some(running) = self.running.get_mut(&ix) {
             self.wakes.remove(&(running.wake_at, ix));
@@ -328,7 +327,7 @@ impl Cluster {
         }
     }
 
-    fn take_effects(&mut self, ix: Ix, effects: Vec<Effect>) {
+    fn apply_effects(&mut self, ix: Ix, effects: Vec<Effect>) {
         for effect in effects {
             match effect {
                 Effect::Send { to, message } => {
@@ -338,43 +337,43 @@ impl Cluster {
                 }
                 Effect::Publish(fact) => {
                     if let Some(running) = self.running.get(&ix) {
-                        // Refused only when too large, which a profile is not.
+                        // Publishing fails only for oversized facts, and a profile is small.
                         let _ = running.facts.publish(fact);
                     }
                 }
                 Effect::Persist { id, .. } => {
                     let input = Box::new(Input::Persisted { id, result: Ok(()) });
-                    self.net.lock().later(WRITE_MS, Event::Input { to: ix, input });
+                    self.net.lock().schedule(WRITE_MS, Event::Input { to: ix, input });
                 }
                 Effect::Peers(peers) => {
-                    let wanted: Vec<Ix> =
+                    let targets: Vec<Ix> =
                         peers.keys().filter_map(|id| self.by_id.get(id).copied()).collect();
-                    wanted.into_iter().for_each(|to| self.dial(ix, to));
+                    targets.into_iter().for_each(|to| self.dial(ix, to));
                 }
-                // There are no services: the runtime is only ever asked what it runs.
+                // There are no services, so the only runtime action is listing containers.
                 Effect::Runtime { id, .. } => {
                     let result = ActionResult::Listed(Vec::new());
                     let input = Box::new(Input::Done { id, result });
-                    self.net.lock().later(WRITE_MS, Event::Input { to: ix, input });
+                    self.net.lock().schedule(WRITE_MS, Event::Input { to: ix, input });
                 }
-                Effect::RaiseIncarnation { above } => self.raise(ix, above),
+                Effect::RaiseIncarnation { above } => self.raise_incarnation(ix, above),
                 Effect::Notice(Notice::Member { id, from, to, .. }) => {
                     let (now, crashed) = (self.now(), &self.crashed);
                     if let Some(about) = self.by_id.get(&id) {
-                        self.verdicts.note(ix, (*about, crashed.contains(about)), from, to, now);
+                        self.verdicts.record(ix, (*about, crashed.contains(about)), from, to, now);
                     }
                 }
-                // A living node's port answers nothing outside QUIC, a dead host nothing at all:
-                // silence either way.
-                Effect::AskHost { .. }
+                // A live node's port responds only to QUIC and a dead host does not respond at all, so there is no
+                // reply in either case.
+                Effect::ProbeHost { .. }
                 | Effect::Refuse(_)
                 | Effect::Reply { .. }
                 | Effect::Measure(_)
                 | Effect::Hosts(_)
                 | Effect::Volumes(_)
                 | Effect::Leases(_)
-                | Effect::Entry(_)
-                | Effect::LookForRoom(_)
+                | Effect::JoinPolicy(_)
+                | Effect::AssessCapacity(_)
                 | Effect::Notice(_)
                 | Effect::Forget(_)
                 | Effect::Rewrite { .. }

@@ -1,16 +1,15 @@
-//! Membership alone, measured: N nodes without any service, the real core with its detector and its
-//! pushes, the real chitchat, virtual time, a lossy network.
+//! Membership benchmark: N nodes without services, running the real core (failure detector and pushes) and real
+//! chitchat in virtual time over a lossy network.
 //!
-//! For each loss one cluster goes through four acts: all start and join; nothing happens for some
-//! minutes (what it costs, and whether anybody is taken for dead); single nodes publish something new
-//! (how fast it is known); single nodes crash (how fast all agree). A cluster is one thread in paused
-//! tokio time. The links, the cores and the acts draw from the seed; chitchat and tokio's `select` draw from
-//! the operating system, so figures vary a little from run to run.
+//! For each loss rate, one cluster goes through four phases: all nodes start and join; the cluster idles for some
+//! minutes (traffic and false verdicts); individual nodes publish updates (propagation delay); individual nodes crash
+//! (time until all agree). Each cluster runs on one thread with tokio's clock paused. Links, cores and phases use the
+//! seed, but chitchat and tokio's `select` use OS randomness, so results vary slightly between runs.
 
 mod cluster;
+mod format;
 mod net;
-mod seen;
-mod show;
+mod tracking;
 mod vigil;
 
 use std::time::Instant;
@@ -18,53 +17,56 @@ use std::time::Instant;
 use serde::Serialize;
 
 use self::cluster::Cluster;
-pub use self::net::{Sent, Traffic};
-pub use self::show::table;
-pub use self::vigil::{VigilReport, VigilSpec, vigil};
+pub use self::format::table;
+pub use self::net::{SentCounts, Traffic};
+pub use self::vigil::{ProbeSoakReport, ProbeSoakSpec, run_probe_soak};
 
-/// Within this all must see all, or the run goes on without.
+/// Deadline for all nodes to see each other. The run continues even if it is missed.
 const JOIN_WITHIN_MS: u64 = 120_000;
-/// Quiet before what idling costs is counted.
-const CALM_MS: u64 = 10_000;
-/// How long one piece of news or one crash is watched at most.
-const WATCH_MS: u64 = 120_000;
-/// Between two acts of one kind.
+/// Warm-up before idle traffic is measured.
+const WARM_UP_MS: u64 = 10_000;
+/// Maximum observation time for one update or crash.
+const OBSERVE_MS: u64 = 120_000;
+/// Pause between consecutive updates or crashes.
 const PAUSE_MS: u64 = 2_000;
-/// Up to this loss, in percent, a false verdict is a failure of the run.
+/// Up to this loss rate, in percent, a false verdict fails the run.
 pub const NO_FALSE_VERDICT_UP_TO: u32 = 5;
 
 /// `simulations membership`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Args {
+    /// Number of nodes.
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u16).range(2..=1000))]
     pub nodes: u16,
-    /// Shares of the messages that are lost, in percent; one cluster for each.
+    /// Message loss rates in percent; one cluster is simulated for each.
     #[arg(long, default_value = "0,5,20", value_delimiter = ',', value_parser = clap::value_parser!(u32).range(0..=90))]
     pub loss: Vec<u32>,
+    /// Random seed.
     #[arg(long, default_value_t = 1)]
     pub seed: u64,
-    /// Virtual minutes without any event, over which cost and false verdicts are counted.
+    /// Idle period in simulated minutes, over which traffic and false verdicts are counted.
     #[arg(long, default_value_t = 2)]
     pub minutes: u64,
-    /// Pieces of news whose spreading is measured.
-    #[arg(long, default_value_t = 10)]
-    pub news: usize,
-    /// Nodes that crash, one after the other, and stay away.
+    /// Number of updates whose propagation is measured.
+    #[arg(long = "updates", alias = "news", default_value_t = 10)]
+    pub updates: usize,
+    /// Number of nodes to crash permanently, one after another.
     #[arg(long, default_value_t = 5)]
     pub crashes: usize,
+    /// Print the results as JSON.
     #[arg(long)]
     pub json: bool,
 }
 
-/// The middle and the worst of some measurements, in virtual milliseconds.
+/// The median and maximum of a set of measurements, in virtual milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-pub struct Spread {
+pub struct TimeStats {
     pub median_ms: u64,
     pub worst_ms: u64,
 }
 
-/// What one cluster showed. Times are virtual milliseconds; `None` where something did not happen within
-/// two minutes.
+/// The results for one cluster. Times are virtual milliseconds, or `None` if the event did not occur within two
+/// minutes.
 #[derive(Clone, Debug, Serialize)]
 pub struct Report {
     pub nodes: u16,
@@ -72,26 +74,27 @@ pub struct Report {
     pub seed: u64,
     /// From the first start until every node saw every node alive.
     pub joined_ms: Option<u64>,
-    /// From publishing until all had the fact, as the product does it: pushes, and chitchat for the rest.
-    pub convergence: Option<Spread>,
-    /// Thousandths of the others whom the pushes reached at all.
+    /// Time from publication until all nodes had the fact, by push or chitchat, as in production.
+    pub convergence: Option<TimeStats>,
+    /// Per mille of the other nodes reached by pushes.
     pub pushed_per_mille: u64,
-    /// The same until all had it through chitchat, whatever the pushes did.
-    pub convergence_chitchat: Option<Spread>,
-    /// From a crash until the first, the middle and the last of the others called it down.
-    pub detected_first: Option<Spread>,
-    pub detected_median: Option<Spread>,
-    pub detected_last: Option<Spread>,
-    /// Crashes that were not called down by all in time.
+    /// Time until all nodes had received the fact through chitchat, regardless of pushes.
+    pub convergence_chitchat: Option<TimeStats>,
+    /// Time from a crash until the first, median and last survivor declared the node down.
+    pub detected_first: Option<TimeStats>,
+    pub detected_median: Option<TimeStats>,
+    pub detected_last: Option<TimeStats>,
+    /// Crashes that not all survivors detected in time.
     pub undetected: usize,
-    /// Bytes for each node and second of the quiet minutes, as sent.
+    /// Bytes sent per node per second during the idle period.
     pub bytes_per_node_second: PerClass,
     pub messages_per_node_second: PerClass,
-    /// Over the whole run, each observer counted: living nodes called down, or unstable for a while.
+    /// Verdicts over the whole run, counted per observer, that a live node is down (`false_verdicts`) or unstable
+    /// (`doubts`).
     pub false_verdicts: u64,
     pub doubts: u64,
     pub virtual_seconds: u64,
-    /// Thousandths of a second of this machine for one virtual second.
+    /// Wall-clock milliseconds per virtual second.
     pub wall_ms_per_virtual_second: u64,
 }
 
@@ -110,16 +113,16 @@ impl PerClass {
 }
 
 impl Report {
-    /// A living node was taken for dead although the network was not that bad.
+    /// Returns whether a live node was declared down at a loss rate that must be tolerated.
     pub fn is_failure(&self) -> bool {
         self.loss_percent <= NO_FALSE_VERDICT_UP_TO && self.false_verdicts > 0
     }
 }
 
-/// One cluster for each loss, each in a thread of its own; reports in the order of the losses.
+/// Simulates one cluster per loss rate, each on its own thread. Returns the reports in the same order.
 ///
 /// # Errors
-/// When the operating system gives no thread or timer.
+/// Fails if a runtime cannot be created or a cluster's thread panics.
 pub fn run(args: &Args) -> anyhow::Result<Vec<Report>> {
     let results: Vec<anyhow::Result<Report>> = std::thread::scope(|scope| {
         let threads: Vec<_> =
@@ -133,39 +136,40 @@ pub fn run(args: &Args) -> anyhow::Result<Vec<Report>> {
 fn run_one(args: &Args, loss: u32) -> anyhow::Result<Report> {
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build()?;
-    Ok(runtime.block_on(acts(args, loss)))
+    Ok(runtime.block_on(run_phases(args, loss)))
 }
 
-async fn acts(args: &Args, loss: u32) -> Report {
-    let began = Instant::now();
+async fn run_phases(args: &Args, loss: u32) -> Report {
+    let started = Instant::now();
     let mut cluster = Cluster::new(args.nodes.into(), loss * 10, args.seed);
     let joined_ms = join(&mut cluster, args.nodes.into()).await;
-    cluster.run(CALM_MS, |_| false).await;
+    cluster.run(WARM_UP_MS, |_| false).await;
     let quiet_ms = args.minutes.saturating_mul(60_000).max(1_000);
     let (from, before) = (cluster.now(), cluster.net.lock().traffic);
     cluster.run(quiet_ms, |_| false).await;
     let sent = cluster.net.lock().traffic.since(&before);
     let node_ms = (cluster.now() - from).max(1) * u64::from(args.nodes);
-    let (told, told_chitchat, pushed_per_mille) = tell(&mut cluster, args.news).await;
-    let [first, median, last] = crash(&mut cluster, args.crashes).await;
+    let (converged, converged_chitchat, pushed_per_mille) =
+        measure_propagation(&mut cluster, args.updates).await;
+    let [first, median, last] = measure_detection(&mut cluster, args.crashes).await;
     let virtual_ms = cluster.now().max(1);
-    let wall_us = u64::try_from(began.elapsed().as_micros()).unwrap_or(u64::MAX);
+    let wall_us = u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX);
     Report {
         nodes: args.nodes,
         loss_percent: loss,
         seed: args.seed,
         joined_ms,
-        convergence: spread(told),
+        convergence: time_stats(converged),
         pushed_per_mille,
-        convergence_chitchat: spread(told_chitchat),
+        convergence_chitchat: time_stats(converged_chitchat),
         undetected: args.crashes.min(usize::from(args.nodes) - 1) - last.len(),
-        detected_first: spread(first),
-        detected_median: spread(median),
-        detected_last: spread(last),
+        detected_first: time_stats(first),
+        detected_median: time_stats(median),
+        detected_last: time_stats(last),
         bytes_per_node_second: per_class(&sent, node_ms, |sent| sent.bytes),
         messages_per_node_second: per_class(&sent, node_ms, |sent| sent.messages),
-        false_verdicts: cluster.verdicts.wrong,
-        doubts: cluster.verdicts.doubts,
+        false_verdicts: cluster.verdicts.false_down,
+        doubts: cluster.verdicts.false_unstable,
         virtual_seconds: virtual_ms / 1000,
         wall_ms_per_virtual_second: wall_us / virtual_ms,
     }
@@ -173,58 +177,61 @@ async fn acts(args: &Args, loss: u32) -> Report {
 
 async fn join(cluster: &mut Cluster, nodes: usize) -> Option<u64> {
     while cluster.now() < JOIN_WITHIN_MS {
-        // Looked at four times a second: looking costs more than running does.
+        // Check only four times per second, because checking costs more than simulating.
         cluster.run(250, |_| false).await;
-        if cluster.all_see_all(nodes) {
+        if cluster.is_converged(nodes) {
             return Some(cluster.now());
         }
     }
     None
 }
 
-/// Until all had each piece of news, either way and by chitchat, and whom pushes reached, per mille.
-async fn tell(cluster: &mut Cluster, count: usize) -> (Vec<u64>, Vec<u64>, u64) {
-    let (mut told, mut gossiped, mut pushed, mut others_sum) = (Vec::new(), Vec::new(), 0, 0);
+/// Publishes `count` updates. Returns their convergence times by any route and by chitchat alone, and the per mille of
+/// nodes reached by pushes.
+async fn measure_propagation(cluster: &mut Cluster, count: usize) -> (Vec<u64>, Vec<u64>, u64) {
+    let (mut converged, mut gossiped, mut pushed, mut others_sum) = (Vec::new(), Vec::new(), 0, 0);
     for n in 0..count {
-        let living = cluster.living();
-        let Some(owner) = cluster.chance.pick(&living).copied() else { break };
-        let others = living.len() - 1;
-        cluster.tell_news(owner, format!("28.1.{n}"));
+        let live = cluster.live_nodes();
+        let Some(owner) = cluster.rng.pick(&live).copied() else { break };
+        let others = live.len() - 1;
+        cluster.publish_update(owner, format!("28.1.{n}"));
         let all_gossiped =
-            |c: &Cluster| c.news.as_ref().is_some_and(|news| news.gossiped.len() == others);
-        let done = cluster.run(WATCH_MS, all_gossiped).await;
-        let Some(news) = cluster.news.take() else { continue };
+            |c: &Cluster| c.tracked.as_ref().is_some_and(|news| news.gossiped.len() == others);
+        let done = cluster.run(OBSERVE_MS, all_gossiped).await;
+        let Some(news) = cluster.tracked.take() else { continue };
         others_sum += others as u64;
         pushed += news.pushed.len() as u64;
-        let heard = |ix| {
-            let ways = news.pushed.get(ix).into_iter().chain(news.gossiped.get(ix));
-            ways.min().map(|at| at - news.since)
+        let first_receipt = |ix| {
+            let receipts = news.pushed.get(ix).into_iter().chain(news.gossiped.get(ix));
+            receipts.min().map(|at| at - news.since)
         };
-        let times: Option<Vec<u64>> = living.iter().filter(|ix| **ix != owner).map(heard).collect();
-        told.extend(times.and_then(|times| times.into_iter().max()));
+        let times: Option<Vec<u64>> =
+            live.iter().filter(|ix| **ix != owner).map(first_receipt).collect();
+        converged.extend(times.and_then(|times| times.into_iter().max()));
         if done {
             gossiped.extend(news.gossiped.values().max().map(|at| at - news.since));
         }
         cluster.run(PAUSE_MS, |_| false).await;
     }
-    (told, gossiped, pushed * 1000 / others_sum.max(1))
+    (converged, gossiped, pushed * 1000 / others_sum.max(1))
 }
 
-/// For each crash that all called: until the first, the middle and the last of the others did.
-async fn crash(cluster: &mut Cluster, count: usize) -> [Vec<u64>; 3] {
+/// Crashes `count` nodes. For each crash that all survivors detected, returns the first, median and last detection
+/// time.
+async fn measure_detection(cluster: &mut Cluster, count: usize) -> [Vec<u64>; 3] {
     let mut times = [Vec::new(), Vec::new(), Vec::new()];
     for _ in 0..count {
-        let living = cluster.living();
-        let Some(victim) = cluster.chance.pick(&living).copied().filter(|_| living.len() > 1)
-        else {
+        let live = cluster.live_nodes();
+        let Some(victim) = cluster.rng.pick(&live).copied().filter(|_| live.len() > 1) else {
             break;
         };
-        let (at, others) = (cluster.now(), living.len() - 1);
+        let (at, others) = (cluster.now(), live.len() - 1);
         cluster.crash(victim);
-        let all = |c: &Cluster| c.verdicts.right.get(&victim).is_some_and(|v| v.len() == others);
-        if cluster.run(WATCH_MS, all).await {
-            let seen = cluster.verdicts.right.get(&victim).into_iter().flatten();
-            let mut after: Vec<u64> = seen.map(|(_, when)| when - at).collect();
+        let all =
+            |c: &Cluster| c.verdicts.detections.get(&victim).is_some_and(|v| v.len() == others);
+        if cluster.run(OBSERVE_MS, all).await {
+            let verdicts = cluster.verdicts.detections.get(&victim).into_iter().flatten();
+            let mut after: Vec<u64> = verdicts.map(|(_, when)| when - at).collect();
             after.sort_unstable();
             let middle = after.get(after.len() / 2).copied();
             times[0].extend(after.first());
@@ -236,13 +243,13 @@ async fn crash(cluster: &mut Cluster, count: usize) -> [Vec<u64>; 3] {
     times
 }
 
-fn spread(mut times: Vec<u64>) -> Option<Spread> {
+fn time_stats(mut times: Vec<u64>) -> Option<TimeStats> {
     times.sort_unstable();
     let median_ms = times.get(times.len() / 2).copied()?;
-    Some(Spread { median_ms, worst_ms: times.last().copied()? })
+    Some(TimeStats { median_ms, worst_ms: times.last().copied()? })
 }
 
-fn per_class(sent: &Traffic, node_ms: u64, of: impl Fn(Sent) -> u64) -> PerClass {
+fn per_class(sent: &Traffic, node_ms: u64, of: impl Fn(SentCounts) -> u64) -> PerClass {
     let rate = |sent| (of(sent) * 1000 + node_ms / 2) / node_ms;
     PerClass {
         probes: rate(sent.probes),

@@ -1,9 +1,8 @@
-//! The network of a membership run: what was sent and has not arrived, in virtual milliseconds.
+//! The simulated network of a membership run: messages in flight, in virtual milliseconds.
 //!
-//! Everything that nodes say to each other goes through [`Net`], the core's messages and chitchat's alike:
-//! it is counted, lost or delayed here. Loss strikes each message by itself, whatever its size. That is
-//! harsher than the product's network, where a message larger than a packet is a QUIC stream and
-//! its lost packets are sent again.
+//! All messages, from the core and from chitchat, pass through [`Net`], which counts, drops or delays them. Each
+//! message is lost independently, regardless of its size. This is harsher than production, where a message larger than
+//! a packet uses a QUIC stream and lost packets are retransmitted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -20,21 +19,21 @@ use serde::Serialize;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
 
-use crate::chance::Chance;
+use crate::rng::SimRng;
 
-/// chitchat's messages that wait for its loop, as in the product. Further ones are dropped.
+/// Capacity of chitchat's inbox, as in production. Further messages are dropped.
 const INBOX: usize = 128;
-/// The frame tag that the product puts before every message.
+/// Size of the frame tag that precedes every message in production.
 const TAG_BYTES: u64 = 1;
-/// How long a message is under way, ms: tokio's timers know nothing smaller than one.
+/// Range of message latency in ms. tokio's timers have a resolution of 1 ms.
 const DELAY_MS: (u64, u64) = (1, 3);
 
-/// Number of a node in its run.
+/// Index of a node in the run.
 pub(crate) type Ix = usize;
-/// What arrived for a chitchat, and from where.
-type Parcel = (SocketAddr, ChitchatMessage);
+/// An incoming chitchat message and its source address.
+type Datagram = (SocketAddr, ChitchatMessage);
 
-/// What happens later.
+/// A scheduled event.
 pub(crate) enum Event {
     Start(Ix),
     Dialled(Ix, Ix),
@@ -52,30 +51,30 @@ pub(crate) enum Event {
         to: Ix,
         input: Box<Input>,
     },
-    /// Its connections have been silent for so long that all give them up.
-    Silent(Ix),
+    /// All connections to this node have reached the idle timeout.
+    IdleTimeout(Ix),
 }
 
 /// Messages and bytes sent, lost ones included.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct Sent {
+pub struct SentCounts {
     pub messages: u64,
     pub bytes: u64,
 }
 
-/// What was sent, by class.
+/// Traffic by message class.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Traffic {
-    /// Pings, also for others, and their answers.
-    pub probes: Sent,
-    /// Pushed facts, and asking for them.
-    pub facts: Sent,
-    /// Desired state: comparing it, and sending what differs.
-    pub records: Sent,
-    pub chitchat: Sent,
+    /// Direct and indirect pings, and their acks.
+    pub probes: SentCounts,
+    /// Pushed facts and requests for them.
+    pub facts: SentCounts,
+    /// Anti-entropy and replication of desired state.
+    pub records: SentCounts,
+    pub chitchat: SentCounts,
 }
 
-impl Sent {
+impl SentCounts {
     fn add(&mut self, bytes: u64) {
         self.messages += 1;
         self.bytes += bytes + TAG_BYTES;
@@ -87,7 +86,7 @@ impl Sent {
 }
 
 impl Traffic {
-    fn class(&mut self, message: &Message) -> &mut Sent {
+    fn class(&mut self, message: &Message) -> &mut SentCounts {
         match message {
             Message::Ping { .. }
             | Message::Ack { .. }
@@ -108,7 +107,7 @@ impl Traffic {
         }
     }
 
-    /// What was sent since `before`, an earlier reading of the same counters.
+    /// Returns the traffic since `before`, an earlier reading of the same counters.
     pub(crate) fn since(&self, before: &Self) -> Self {
         Self {
             probes: self.probes.since(before.probes),
@@ -120,14 +119,14 @@ impl Traffic {
 }
 
 pub(crate) struct Net {
-    chance: Chance,
+    rng: SimRng,
     loss_per_mille: u32,
     queue: BTreeMap<(u64, u64), Event>,
     next: u64,
-    began: Instant,
+    started: Instant,
     by_addr: BTreeMap<SocketAddr, Ix>,
-    inboxes: BTreeMap<Ix, mpsc::Sender<Parcel>>,
-    /// Connections that are up: the smaller number first.
+    inboxes: BTreeMap<Ix, mpsc::Sender<Datagram>>,
+    /// Open connections, with the smaller index first.
     connected: BTreeSet<(Ix, Ix)>,
     pub(crate) traffic: Traffic,
 }
@@ -138,14 +137,14 @@ fn pair(a: Ix, b: Ix) -> (Ix, Ix) {
 
 impl Net {
     fn delay(&mut self) -> u64 {
-        self.chance.between(DELAY_MS.0, DELAY_MS.1)
+        self.rng.between(DELAY_MS.0, DELAY_MS.1)
     }
 
     pub(crate) fn now(&self) -> u64 {
-        u64::try_from(self.began.elapsed().as_millis()).unwrap_or(u64::MAX)
+        u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    pub(crate) fn later(&mut self, after_ms: u64, event: Event) {
+    pub(crate) fn schedule(&mut self, after_ms: u64, event: Event) {
         self.next += 1;
         let key = (self.now() + after_ms, self.next);
         self.queue.insert(key, event);
@@ -164,18 +163,18 @@ impl Net {
         self.connected.contains(&pair(a, b))
     }
 
-    /// False if they were already.
+    /// Connects two nodes. Returns false if they were already connected.
     pub(crate) fn connect(&mut self, a: Ix, b: Ix) -> bool {
         self.connected.insert(pair(a, b))
     }
 
-    pub(crate) fn disconnect(&mut self, gone: Ix) {
-        self.connected.retain(|(a, b)| *a != gone && *b != gone);
+    pub(crate) fn disconnect(&mut self, node: Ix) {
+        self.connected.retain(|(a, b)| *a != node && *b != node);
     }
 
-    /// Nothing that arrives reaches its chitchat any more.
-    pub(crate) fn close(&mut self, gone: Ix) {
-        self.inboxes.remove(&gone);
+    /// Stops delivering messages to the node's chitchat instance.
+    pub(crate) fn close(&mut self, node: Ix) {
+        self.inboxes.remove(&node);
     }
 
     pub(crate) fn send(&mut self, from: Ix, to: Ix, message: Message) {
@@ -183,17 +182,17 @@ impl Net {
             return;
         }
         let envelope = Envelope { cell: CellId(0), message };
-        // What cannot be encoded cannot be sent: the product drops it as well.
+        // Drop messages that cannot be encoded, as production does.
         let Ok(bytes) = wire::encode(&envelope) else { return };
         let message = envelope.message;
         self.traffic.class(&message).add(bytes.len() as u64);
-        self.carry(Event::Core { from, to, message });
+        self.transmit(Event::Core { from, to, message });
     }
 
-    fn carry(&mut self, event: Event) {
-        if !self.chance.per_mille(self.loss_per_mille) {
+    fn transmit(&mut self, event: Event) {
+        if !self.rng.per_mille(self.loss_per_mille) {
             let after = self.delay();
-            self.later(after, event);
+            self.schedule(after, event);
         }
     }
 
@@ -203,39 +202,39 @@ impl Net {
             return;
         };
         self.traffic.chitchat.add(m.serialized_len() as u64);
-        self.carry(Event::Chitchat { from: source, to, message: m });
+        self.transmit(Event::Chitchat { from: source, to, message: m });
     }
 
     pub(crate) fn deliver_chitchat(&self, from: SocketAddr, to: Ix, message: ChitchatMessage) {
         if let Some(inbox) = self.inboxes.get(&to) {
-            // A full inbox drops: a later exchange says more.
+            // Drop the message if the inbox is full; a later exchange makes up for it.
             let _ = inbox.try_send((from, message));
         }
     }
 }
 
-/// The network as nodes and the driver share it.
+/// The network handle shared by the nodes and the driver.
 #[derive(Clone)]
-pub(crate) struct Shared {
+pub(crate) struct SharedNet {
     net: Arc<Mutex<Net>>,
-    /// Something was sent: the driver looks again when it is due.
-    pub(crate) news: Arc<Notify>,
+    /// Signalled on send, so that the driver recomputes its next deadline.
+    pub(crate) notify: Arc<Notify>,
 }
 
-impl Shared {
-    pub(crate) fn new(chance: Chance, loss_per_mille: u32, addrs: &[SocketAddr]) -> Self {
+impl SharedNet {
+    pub(crate) fn new(rng: SimRng, loss_per_mille: u32, addrs: &[SocketAddr]) -> Self {
         let net = Net {
-            chance,
+            rng,
             loss_per_mille,
             queue: BTreeMap::new(),
             next: 0,
-            began: Instant::now(),
+            started: Instant::now(),
             by_addr: addrs.iter().enumerate().map(|(ix, addr)| (*addr, ix)).collect(),
             inboxes: BTreeMap::new(),
             connected: BTreeSet::new(),
             traffic: Traffic::default(),
         };
-        Self { net: Arc::new(Mutex::new(net)), news: Arc::default() }
+        Self { net: Arc::new(Mutex::new(net)), notify: Arc::default() }
     }
 
     pub(crate) fn lock(&self) -> MutexGuard<'_, Net> {
@@ -244,38 +243,38 @@ impl Shared {
 }
 
 /// chitchat's transport over the simulated network.
-pub(crate) struct Carrier {
-    pub(crate) shared: Shared,
+pub(crate) struct NetTransport {
+    pub(crate) shared: SharedNet,
     pub(crate) me: Ix,
     pub(crate) addr: SocketAddr,
 }
 
-struct CarrierSocket {
-    shared: Shared,
+struct NetSocket {
+    shared: SharedNet,
     me: Ix,
     addr: SocketAddr,
-    inbox: mpsc::Receiver<Parcel>,
+    inbox: mpsc::Receiver<Datagram>,
 }
 
 #[async_trait]
-impl Transport for Carrier {
+impl Transport for NetTransport {
     async fn open(&self, _: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
         let (sender, inbox) = mpsc::channel(INBOX);
         self.shared.lock().inboxes.insert(self.me, sender);
         let shared = self.shared.clone();
-        Ok(Box::new(CarrierSocket { shared, me: self.me, addr: self.addr, inbox }))
+        Ok(Box::new(NetSocket { shared, me: self.me, addr: self.addr, inbox }))
     }
 }
 
 #[async_trait]
-impl Socket for CarrierSocket {
+impl Socket for NetSocket {
     async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
         self.shared.lock().send_chitchat(self.me, self.addr, to, message);
-        self.shared.news.notify_one();
+        self.shared.notify.notify_one();
         Ok(())
     }
 
     async fn recv(&mut self) -> anyhow::Result<(SocketAddr, ChitchatMessage)> {
-        self.inbox.recv().await.ok_or_else(|| anyhow::Error::msg("the node has ended"))
+        self.inbox.recv().await.ok_or_else(|| anyhow::Error::msg("the node has stopped"))
     }
 }

@@ -1,38 +1,41 @@
-//! Nodes that are broken in what they say of volumes whose data follows their replica.
+//! Mutations that affect replicated volumes.
 
 use std::sync::Arc;
 
 use node::Effect;
 use node::io::command::{Command, Reply};
-use node::io::volumes::{Duties, News, Part};
+use node::io::volumes::{VolumeAssignments, VolumeReport, VolumeRole};
 use node::io::{CommandId, Input};
 
 use super::Mutation;
 
-/// What the driver is told.
-pub(super) fn told(how: Mutation, duties: &Duties) -> Arc<Duties> {
-    let mut duties = duties.clone();
-    for duty in duties.values_mut() {
-        match (&mut duty.part, how) {
-            (Part::Begins(begins), Mutation::TakesOldData) => {
-                begins.reached = false;
-                begins.ask.clear();
+/// Returns the mutated assignments for the driver.
+pub(super) fn mutate_assignments(
+    mutation: Mutation,
+    assignments: &VolumeAssignments,
+) -> Arc<VolumeAssignments> {
+    let mut assignments = assignments.clone();
+    for assignment in assignments.values_mut() {
+        match (&mut assignment.role, mutation) {
+            (VolumeRole::Promoting(begins), Mutation::TakesOldData) => {
+                begins.writer_alive = false;
+                begins.peers.clear();
                 begins.suspects.clear();
             }
-            (Part::Keeps { .. }, Mutation::KeepsNoCopies) => {
-                duty.part = Part::Rests { redundant: true };
+            (VolumeRole::Secondary { .. }, Mutation::KeepsNoCopies) => {
+                assignment.role = VolumeRole::Idle { redundant: true };
             }
             _ => {}
         }
     }
-    Arc::new(duties)
+    Arc::new(assignments)
 }
 
-/// An answer to what a node that hides what was set aside does not write down.
-pub(super) fn hides(how: Mutation, input: &Input) -> Option<Effect> {
+/// Returns a fake reply if the mutant drops this report of a conflict copy.
+pub(super) fn swallow_report(mutation: Mutation, input: &Input) -> Option<Effect> {
     match input {
-        Input::Command { id, command: Command::Volume(News::Aside { .. }) }
-            if how == Mutation::HidesAsides =>
+        Input::Command { id, command: Command::Volume(VolumeReport::ConflictCopy { .. }) }
+            if mutation == Mutation::HidesAsides =>
         {
             Some(answer(*id))
         }

@@ -1,4 +1,4 @@
-//! What an operator does, as data: drawn from a seed, written down, cut and replayed.
+//! Operator actions as data, so that they can be generated from a seed, saved, shrunk and replayed.
 
 use std::fmt;
 
@@ -6,12 +6,12 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::service;
-use crate::chance::Chance;
+use crate::rng::SimRng;
 use crate::volumes::{mount, mount_log};
 use crate::world::volumes::VolumeAct;
 
-impl fmt::Display for Act {
-    /// As a line of a report.
+impl fmt::Display for OperatorAction {
+    /// Formats the action as a line of a report.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Create { service, draft } => {
@@ -27,7 +27,7 @@ impl fmt::Display for Act {
             Self::Rename { service, to, .. } => write!(f, "rename s{service} to s{to}"),
             Self::Volume { service, does } => write!(f, "{does:?} on the volume of s{service}"),
             Self::Label { host, on } => {
-                write!(f, "{} h{host}", if *on { "label" } else { "take the label off" })
+                write!(f, "{} h{host}", if *on { "label" } else { "unlabel" })
             }
             Self::CreateAsset { asset, secret, .. } => {
                 write!(f, "create {} a{asset}", if *secret { "secret" } else { "config" })
@@ -41,31 +41,31 @@ impl fmt::Display for Act {
     }
 }
 
-/// A service to create, by what differs between services here.
+/// The parameters of a service to create.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Draft {
-    /// How it behaves: `sim/web`, `sim/crash`, ...
+pub struct ServiceParams {
+    /// The image, which selects the behaviour: `sim/web`, `sim/crash`, ...
     pub image: String,
-    /// One on each node, whatever `replicas` says.
+    /// Runs one replica on each node, ignoring `replicas`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub global: bool,
     pub replicas: u64,
     #[serde(default, skip_serializing_if = "is_default")]
     pub health_check: bool,
-    /// The label `shoal.partition`, where it has one.
+    /// The value of the `shoal.partition` label, if any.
     #[serde(default, skip_serializing_if = "is_default")]
     pub partition: Option<String>,
-    /// `start-first` or `stop-first`, and how many at once.
+    /// The update order (`start-first` or `stop-first`) and parallelism.
     #[serde(default, skip_serializing_if = "is_default")]
     pub update: Option<(String, u64)>,
-    /// Thousandths of a core that each replica reserves.
+    /// Millicores reserved by each replica.
     #[serde(default, skip_serializing_if = "is_default")]
     pub cpu_milli: u64,
-    /// A job of `replicas` slots, of which so many run at once; on each node once where it is global.
+    /// Makes it a job of `replicas` slots with this concurrency. A global job runs once on each node.
     #[serde(default, skip_serializing_if = "is_default")]
     pub job: Option<u64>,
-    /// At most so many replicas on one node; 0 for any number.
+    /// Maximum number of replicas per node; 0 for no limit.
     #[serde(default, skip_serializing_if = "is_default")]
     pub per_node: u64,
     /// Only on hosts with the label `disk=ssd`.
@@ -74,7 +74,7 @@ pub struct Draft {
     /// Only on nodes that operators have given the label `lab=on`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub on_lab: bool,
-    /// Its restart condition. Its tasks end by themselves: each slot does its work once.
+    /// The restart condition of a one-shot service, whose slots each run to completion once.
     #[serde(default, skip_serializing_if = "is_default")]
     pub once: Option<String>,
     /// Secrets and configs that its tasks get as files, by number.
@@ -83,16 +83,16 @@ pub struct Draft {
     /// Networks that its tasks are on, by number.
     #[serde(default, skip_serializing_if = "is_default")]
     pub networks: Vec<u32>,
-    /// The port at which it is reached on every node.
+    /// The port published on every node.
     #[serde(default, skip_serializing_if = "is_default")]
     pub port: Option<u16>,
-    /// Each replica writes a volume whose data follows it, with so many copies; 0 for none.
+    /// The number of copies of each replica's replicated volume; 0 for no volume.
     #[serde(default, skip_serializing_if = "is_default")]
     pub copies: u32,
     /// It writes a second replicated volume too.
     #[serde(default, skip_serializing_if = "is_default")]
     pub with_log: bool,
-    /// It is the renamed service of this number, and has its volumes.
+    /// The number of the service that this one renames, whose volumes it uses.
     #[serde(default, skip_serializing_if = "is_default")]
     pub renames: Option<u32>,
 }
@@ -101,7 +101,7 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
-impl Draft {
+impl ServiceParams {
     /// A plain web server.
     pub fn web(replicas: u64) -> Self {
         Self {
@@ -126,46 +126,46 @@ impl Draft {
         }
     }
 
-    /// A database, as small clusters have them.
-    pub fn draw_database(chance: &mut Chance) -> Self {
+    /// Draws a database typical of small clusters.
+    pub fn draw_database(rng: &mut SimRng) -> Self {
         let partitions = [None, Some("available"), Some("majority"), Some("fenced")];
         Self {
-            partition: partitions[chance.index(4)].map(str::to_owned),
-            health_check: chance.per_mille(300),
-            on_ssd: chance.per_mille(150),
-            copies: chance.between(1, 2) as u32,
-            ..Self::web(chance.between(1, 2))
+            partition: partitions[rng.index(4)].map(str::to_owned),
+            health_check: rng.per_mille(300),
+            on_ssd: rng.per_mille(150),
+            copies: rng.between(1, 2) as u32,
+            ..Self::web(rng.between(1, 2))
         }
     }
 
-    /// A job that can be done on any node.
-    pub fn draw_job(most_slots: u64, chance: &mut Chance) -> Self {
-        let slots = chance.between(1, most_slots);
-        let image = ["sim/job", "sim/job", "sim/flaky-job"][chance.index(3)];
+    /// Draws a job that can run on any node.
+    pub fn draw_job(max_slots: u64, rng: &mut SimRng) -> Self {
+        let slots = rng.between(1, max_slots);
+        let image = ["sim/job", "sim/job", "sim/flaky-job"][rng.index(3)];
         Self {
             image: image.to_owned(),
-            global: chance.per_mille(250),
-            partition: chance.per_mille(150).then(|| "majority".to_owned()),
-            cpu_milli: if chance.per_mille(300) { chance.between(10, 100) } else { 0 },
-            job: Some(chance.between(1, slots)),
+            global: rng.per_mille(250),
+            partition: rng.per_mille(150).then(|| "majority".to_owned()),
+            cpu_milli: if rng.per_mille(300) { rng.between(10, 100) } else { 0 },
+            job: Some(rng.between(1, slots)),
             ..Self::web(slots)
         }
     }
 
-    /// One-shot tasks, as people run migrations and mails.
-    pub fn draw_once(most_slots: u64, chance: &mut Chance) -> Self {
-        let never = chance.per_mille(500);
+    /// Draws a one-shot service, such as a migration or a mailing.
+    pub fn draw_once(max_slots: u64, rng: &mut SimRng) -> Self {
+        let never = rng.per_mille(500);
         let (condition, image) =
             if never { ("none", "sim/job") } else { ("on-failure", "sim/flaky-job") };
         Self {
             image: image.to_owned(),
             once: Some(condition.to_owned()),
-            global: chance.per_mille(200),
-            ..Self::web(chance.between(1, most_slots))
+            global: rng.per_mille(200),
+            ..Self::web(rng.between(1, max_slots))
         }
     }
 
-    fn draw(most_replicas: u64, hosts: u64, chance: &mut Chance) -> Self {
+    fn draw(max_replicas: u64, hosts: u64, rng: &mut SimRng) -> Self {
         let images = [
             "sim/web",
             "sim/web",
@@ -177,26 +177,25 @@ impl Draft {
             "sim/sick",
             "sim/missing",
         ];
-        let mut draft = Self::web(chance.between(1, most_replicas));
-        draft.image = chance.pick(&images).copied().unwrap_or("sim/web").to_owned();
-        draft.health_check = chance.per_mille(300);
-        draft.global = chance.per_mille(150);
-        if chance.per_mille(200) {
+        let mut draft = Self::web(rng.between(1, max_replicas));
+        draft.image = rng.pick(&images).copied().unwrap_or("sim/web").to_owned();
+        draft.health_check = rng.per_mille(300);
+        draft.global = rng.per_mille(150);
+        if rng.per_mille(200) {
             let policies = ["majority", "fenced"];
-            draft.partition = chance.pick(&policies).map(|policy| (*policy).to_owned());
+            draft.partition = rng.pick(&policies).map(|policy| (*policy).to_owned());
         }
-        if chance.per_mille(300) {
+        if rng.per_mille(300) {
             let orders = ["start-first", "stop-first"];
-            let parallelism = chance.between(0, 3);
-            draft.update = chance.pick(&orders).map(|order| ((*order).to_owned(), parallelism));
+            let parallelism = rng.between(0, 3);
+            draft.update = rng.pick(&orders).map(|order| ((*order).to_owned(), parallelism));
         }
-        // Little enough that everything fits on any one host: what is pending is no failure, but shows
-        // nothing either.
-        if chance.per_mille(200) {
-            draft.cpu_milli = chance.between(10, 100);
+        // Small enough that everything fits on any one host: a pending slot is no failure, but tests nothing.
+        if rng.per_mille(200) {
+            draft.cpu_milli = rng.between(10, 100);
         }
-        match chance.below(8) {
-            0 => draft.per_node = chance.between(1, 3),
+        match rng.below(8) {
+            0 => draft.per_node = rng.between(1, 3),
             1 => draft.on_ssd = true,
             _ => {}
         }
@@ -204,14 +203,14 @@ impl Draft {
         draft
     }
 
-    /// No more replicas than so many hosts may run.
+    /// Caps the replicas at the number that `hosts` hosts can run.
     pub fn fit(&mut self, hosts: u64) {
         if self.per_node > 0 {
             self.replicas = self.replicas.min(self.per_node * hosts);
         }
     }
 
-    /// Docker's spec.
+    /// Returns the Docker service spec.
     pub fn spec(&self, name: &str) -> Value {
         let mut spec = service(name, &self.image, self.replicas);
         let task = &mut spec["TaskTemplate"];
@@ -265,19 +264,19 @@ impl Draft {
     }
 }
 
-/// One thing that an operator does. Services are named by number, in the order of their creation.
+/// An operator action. Services are numbered in order of creation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
-pub enum Act {
+pub enum OperatorAction {
     Create {
         service: u32,
-        draft: Draft,
+        draft: ServiceParams,
     },
     Scale {
         service: u32,
         replicas: u64,
     },
-    /// Another environment, and so a new template.
+    /// Changes the environment, and so the template.
     Update {
         service: u32,
         tag: u64,
@@ -292,7 +291,7 @@ pub enum Act {
     Activate {
         host: u32,
     },
-    /// A node gets the label `lab=on`, or loses it.
+    /// Adds or removes the node label `lab=on`.
     Label {
         host: u32,
         on: bool,
@@ -301,14 +300,14 @@ pub enum Act {
     Rename {
         service: u32,
         to: u32,
-        draft: Draft,
+        draft: ServiceParams,
     },
-    /// Something is done to the first volume of a database, on the operator's host.
+    /// Acts on the first volume of a database, on the operator's host.
     Volume {
         service: u32,
         does: VolumeAct,
     },
-    /// Secrets and configs are named by number, too.
+    /// Secrets and configs are also identified by number.
     CreateAsset {
         asset: u32,
         secret: bool,
@@ -321,7 +320,7 @@ pub enum Act {
     RemoveAsset {
         asset: u32,
     },
-    /// So are networks. Without a subnet a range is chosen.
+    /// Networks are also identified by number. Without a subnet, one is allocated.
     CreateNetwork {
         network: u32,
         #[serde(default, skip_serializing_if = "is_default")]
@@ -330,7 +329,7 @@ pub enum Act {
     RemoveNetwork {
         network: u32,
     },
-    /// A service gets other networks, and another port or none.
+    /// Changes a service's networks and published port.
     Attach {
         service: u32,
         networks: Vec<u32>,
@@ -339,49 +338,49 @@ pub enum Act {
     },
 }
 
-/// What an operator remembers who draws acts one after the other.
+/// Generates a sequence of random operator actions.
 #[derive(Clone, Debug, Default)]
-pub struct Desk {
-    pub most_services: usize,
-    pub most_replicas: u64,
+pub struct ActionGenerator {
+    pub max_services: usize,
+    pub max_replicas: u64,
     pub hosts: u32,
-    services: Vec<(u32, Draft)>,
+    services: Vec<(u32, ServiceParams)>,
     created: u32,
     drained: Option<u32>,
 }
 
-impl Desk {
-    pub fn new(most_services: usize, most_replicas: u64, hosts: u32) -> Self {
-        Self { most_services, most_replicas, hosts, ..Self::default() }
+impl ActionGenerator {
+    pub fn new(max_services: usize, max_replicas: u64, hosts: u32) -> Self {
+        Self { max_services, max_replicas, hosts, ..Self::default() }
     }
 
-    /// Something that an operator might do next; nothing, now and then.
-    pub fn draw(&mut self, chance: &mut Chance) -> Option<Act> {
+    /// Draws the next action. Sometimes returns `None`.
+    pub fn draw(&mut self, rng: &mut SimRng) -> Option<OperatorAction> {
         let known: Vec<usize> = (0..self.services.len()).collect();
-        let chosen = chance.pick(&known).copied();
-        match (chance.below(10), chosen) {
-            (0..=3, _) if self.services.len() < self.most_services => {
-                let draft = Draft::draw(self.most_replicas, u64::from(self.hosts), chance);
+        let chosen = rng.pick(&known).copied();
+        match (rng.below(10), chosen) {
+            (0..=3, _) if self.services.len() < self.max_services => {
+                let draft = ServiceParams::draw(self.max_replicas, u64::from(self.hosts), rng);
                 self.created += 1;
                 self.services.push((self.created, draft.clone()));
-                Some(Act::Create { service: self.created, draft })
+                Some(OperatorAction::Create { service: self.created, draft })
             }
             (0..=5, Some(n)) => {
                 let (service, mut draft) = self.services[n].clone();
-                draft.replicas = chance.between(0, self.most_replicas);
+                draft.replicas = rng.between(0, self.max_replicas);
                 draft.fit(u64::from(self.hosts));
-                Some(Act::Scale { service, replicas: draft.replicas })
+                Some(OperatorAction::Scale { service, replicas: draft.replicas })
             }
             (6..=7, Some(n)) => {
-                Some(Act::Update { service: self.services[n].0, tag: chance.below(1000) })
+                Some(OperatorAction::Update { service: self.services[n].0, tag: rng.below(1000) })
             }
-            (8, Some(n)) => Some(Act::Remove { service: self.services.remove(n).0 }),
+            (8, Some(n)) => Some(OperatorAction::Remove { service: self.services.remove(n).0 }),
             (9, _) => Some(match self.drained.take() {
-                Some(host) => Act::Activate { host },
+                Some(host) => OperatorAction::Activate { host },
                 None => {
-                    let host = chance.below(u64::from(self.hosts)) as u32;
+                    let host = rng.below(u64::from(self.hosts)) as u32;
                     self.drained = Some(host);
-                    Act::Drain { host }
+                    OperatorAction::Drain { host }
                 }
             }),
             _ => None,

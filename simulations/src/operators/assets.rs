@@ -1,37 +1,36 @@
-//! Secrets and configs: operators create them, give them to services as files, replace and remove them.
+//! Operator actions on secrets and configs: create, attach to services, replace and remove.
 //!
-//! A content is told from everything else by a word that stands in it nowhere else, so that it is noticed
-//! wherever it is shown. Of a secret the core only ever has sealed bytes; they are as little for people as
-//! the plain ones of a config, and are looked for in the same way.
+//! Every content includes a unique marker, so a leak is detected in any output. The core only sees the encrypted bytes
+//! of a secret. They must not be displayed any more than the plain bytes of a config, and are detected in the same way.
 
 use membership::record::Digest;
 use node::io::command::Command;
 use node::spec::files::AssetKind;
-use node::spec::files::Content;
+use node::spec::files::RedactedBytes;
 use serde_json::{Value, json};
 
-use super::{Asked, CommandNo, Operators};
+use super::{CommandNo, Operators, PendingCommand};
 use crate::links::HostIx;
-use crate::seen::Seen;
+use crate::observation::Observation;
 use crate::world::World;
 
 /// Every content begins with this.
 const MARK: &str = "CONTENT-";
-/// The same as base64 and as a list of numbers.
-const MARK_OTHERWISE: [&str; 2] = ["Q09OVEVOVC", "67, 79, 78, 84, 69, 78, 84, 45"];
+/// The marker in base64 and as a list of byte values.
+const ENCODED_MARKS: [&str; 2] = ["Q09OVEVOVC", "67, 79, 78, 84, 69, 78, 84, 45"];
 
-/// Whether a text shows a content.
-pub fn shows_content(text: &str) -> bool {
-    text.contains(MARK) || MARK_OTHERWISE.iter().any(|mark| text.contains(mark))
+/// Whether `text` leaks the content of a secret or config.
+pub fn leaks_content(text: &str) -> bool {
+    text.contains(MARK) || ENCODED_MARKS.iter().any(|mark| text.contains(mark))
 }
 
-/// What tells one content from another.
-pub fn digest(content: &Content) -> Digest {
+/// Returns the digest that identifies a content.
+pub fn digest(content: &RedactedBytes) -> Digest {
     Digest::of_bytes(content.bytes())
 }
 
-fn content_of(asset: u32, content: u64) -> Content {
-    Content::new(format!("{MARK}{asset}-{content};").into_bytes())
+fn content_of(asset: u32, content: u64) -> RedactedBytes {
+    RedactedBytes::new(format!("{MARK}{asset}-{content};").into_bytes())
 }
 
 fn name_of(asset: u32) -> String {
@@ -49,12 +48,11 @@ impl Operators {
     ) -> CommandNo {
         let kind = if secret { AssetKind::Secret } else { AssetKind::Config };
         let (spec, content) = (json!({ "Name": name_of(asset) }), content_of(asset, content));
-        let asked = Asked::CreateAsset { asset, kind, content: content.clone() };
-        self.send(world, on, asked, Command::CreateAsset { kind, spec, content })
+        let request = PendingCommand::CreateAsset { asset, kind, content: content.clone() };
+        self.send(world, on, request, Command::CreateAsset { kind, spec, content })
     }
 
-    /// Another content in place of the one that a config has. `None` where it is no config, or the node does not
-    /// know it.
+    /// Replaces a config's content. Returns `None` if the asset is not a config or the node does not know it.
     pub(super) fn replace_config(
         &mut self,
         world: &mut World,
@@ -69,10 +67,12 @@ impl Operators {
         let process = world.hosts[on.i()].process.as_ref()?;
         let version = process.core.assets().into_iter().find(|view| view.id == id)?.version;
         let content = content_of(asset, content);
-        world.seen.push(Seen::Offered { asset: id, content: digest(&content) });
+        world
+            .observations
+            .push(Observation::ContentSupplied { asset: id, content: digest(&content) });
         let signal = Some("HUP".to_owned());
         let command = Command::ReplaceConfig { id, version, content, signal };
-        Some(self.send(world, on, Asked::Other, command))
+        Some(self.send(world, on, PendingCommand::Other, command))
     }
 
     pub(super) fn remove_asset(
@@ -82,11 +82,16 @@ impl Operators {
         asset: u32,
     ) -> Option<CommandNo> {
         let (kind, id) = *self.assets.get(&asset)?;
-        Some(self.send(world, on, Asked::RemoveAsset { asset }, Command::RemoveAsset { kind, id }))
+        Some(self.send(
+            world,
+            on,
+            PendingCommand::RemoveAsset { asset },
+            Command::RemoveAsset { kind, id },
+        ))
     }
 
-    /// The spec of a service that gets these as files. `None` where one of them does not exist: the client
-    /// looks them up by name and finds nothing.
+    /// Adds these assets to a service spec as files. Returns `None` if one does not exist, since the client's lookup by
+    /// name would fail.
     pub(super) fn with_files(&self, mut spec: Value, files: &[u32]) -> Option<Value> {
         for asset in files {
             let (kind, id) = *self.assets.get(asset)?;
@@ -127,11 +132,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_content_is_noticed_in_whatever_form_it_is_shown() {
+    fn leaked_content_is_detected_in_any_encoding() {
         let content = content_of(3, 7);
         let text = String::from_utf8(content.bytes().to_vec()).unwrap();
-        assert!(shows_content(&format!("it says {text}")));
-        assert!(shows_content(&format!("{:?}", content.bytes())));
-        assert!(!shows_content(&format!("{content:?}")));
+        assert!(leaks_content(&format!("it says {text}")));
+        assert!(leaks_content(&format!("{:?}", content.bytes())));
+        assert!(!leaks_content(&format!("{content:?}")));
     }
 }

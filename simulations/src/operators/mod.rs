@@ -1,5 +1,5 @@
-//! Operators: they create, scale, update, remove and drain on any node, at any time, and remember what
-//! they were told.
+//! Simulated operators. They create, scale, update and remove services and drain hosts, through any node at any time,
+//! and track the replies.
 
 mod act;
 pub mod assets;
@@ -12,81 +12,81 @@ use membership::member::MemberState;
 use node::io::answers::{Availability, MemberInfo};
 use node::io::command::{Command, CommandError, Reply};
 use node::spec::files::AssetKind;
-use node::spec::files::Content;
+use node::spec::files::RedactedBytes;
 use node::spec::registry_auth::AuthChange;
 use serde_json::{Value, json};
 
-pub use act::{Act, Desk, Draft};
+pub use act::{ActionGenerator, OperatorAction, ServiceParams};
 
-use crate::chance::Chance;
-use crate::core::Core;
 use crate::links::HostIx;
-use crate::seen::Seen;
+use crate::node_core::Core;
+use crate::observation::Observation;
+use crate::rng::SimRng;
 use crate::world::World;
 
-/// One command of one run.
+/// Identifies a command within a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct CommandNo(pub u64);
 
-/// An answer that an operator got.
+/// A reply to an operator's command.
 #[derive(Clone, Debug)]
-pub struct Replied {
+pub struct CommandReply {
     pub host: HostIx,
     pub command: CommandNo,
     pub result: Result<Reply, CommandError>,
 }
 
-/// What an operator asked for and has no answer to yet.
+/// A command that is awaiting its reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Asked {
+enum PendingCommand {
     Create { name: String },
     Remove { id: ServiceId },
-    Expel { id: NodeId },
-    CreateAsset { asset: u32, kind: AssetKind, content: Content },
+    RemoveNode { id: NodeId },
+    CreateAsset { asset: u32, kind: AssetKind, content: RedactedBytes },
     RemoveAsset { asset: u32 },
     CreateNetwork { network: u32 },
     RemoveNetwork { network: u32 },
     Other,
 }
 
-/// How eager the operators are, and what they know to be there.
+/// The operators' workload settings and the objects that they know to exist.
 #[derive(Debug)]
 pub struct Operators {
-    chance: Chance,
+    rng: SimRng,
     next: u64,
-    asked: BTreeMap<CommandNo, Asked>,
-    /// Services that an acknowledged create made and no remove was asked for.
+    pending: BTreeMap<CommandNo, PendingCommand>,
+    /// Services whose creation was acknowledged and whose removal was not requested.
     services: Vec<ServiceId>,
-    /// The same by their names.
+    /// Created services by name.
     named: BTreeMap<String, ServiceId>,
-    /// Secrets and configs, by the numbers that acts give them.
+    /// Secrets and configs, by their numbers in operator actions.
     assets: BTreeMap<u32, (AssetKind, AssetId)>,
-    /// Networks, likewise.
+    /// Networks, by their numbers in operator actions.
     networks: BTreeMap<u32, NetworkId>,
-    desk: Desk,
+    generator: ActionGenerator,
     pub refused: u64,
     pub acknowledged: u64,
 }
 
 impl Operators {
-    pub fn new(chance: Chance, most_services: usize, most_replicas: u64) -> Self {
+    pub fn new(rng: SimRng, max_services: usize, max_replicas: u64) -> Self {
         Self {
-            chance,
+            rng,
             next: 0,
-            asked: BTreeMap::new(),
+            pending: BTreeMap::new(),
             services: Vec::new(),
             named: BTreeMap::new(),
             assets: BTreeMap::new(),
             networks: BTreeMap::new(),
-            desk: Desk::new(most_services, most_replicas, 1),
+            generator: ActionGenerator::new(max_services, max_replicas, 1),
             refused: 0,
             acknowledged: 0,
         }
     }
 
-    fn number(&mut self, asked: Asked) -> CommandNo {
+    fn number(&mut self, pending: PendingCommand) -> CommandNo {
         self.next += 1;
-        self.asked.insert(CommandNo(self.next), asked);
+        self.pending.insert(CommandNo(self.next), pending);
         CommandNo(self.next)
     }
 
@@ -94,23 +94,28 @@ impl Operators {
         &mut self,
         world: &mut World,
         host: HostIx,
-        asked: Asked,
+        pending: PendingCommand,
         command: Command,
     ) -> CommandNo {
-        let number = self.number(asked);
+        let number = self.number(pending);
         world.command(host, number, command);
         number
     }
 
-    /// Has a host carry out any command.
+    /// Sends an arbitrary command to a host.
     pub fn command(&mut self, world: &mut World, host: HostIx, command: Command) -> CommandNo {
-        self.send(world, host, Asked::Other, command)
+        self.send(world, host, PendingCommand::Other, command)
     }
 
-    /// Creates a service on a host, whatever it is.
+    /// Creates a service from an arbitrary spec through the given host.
     pub fn create(&mut self, world: &mut World, host: HostIx, spec: Value) -> CommandNo {
         let name = spec["Name"].as_str().unwrap_or_default().to_owned();
-        self.send(world, host, Asked::Create { name }, Command::CreateService { spec, auth: None })
+        self.send(
+            world,
+            host,
+            PendingCommand::Create { name },
+            Command::CreateService { spec, auth: None },
+        )
     }
 
     /// Scales a service as the docker CLI does: reads it, changes the number, writes it back.
@@ -132,7 +137,7 @@ impl Operators {
         Some(self.send(
             world,
             host,
-            Asked::Other,
+            PendingCommand::Other,
             Command::UpdateService { id, version, spec, auth: AuthChange::Keep },
         ))
     }
@@ -149,14 +154,14 @@ impl Operators {
         Some(self.send(
             world,
             host,
-            Asked::Other,
+            PendingCommand::Other,
             Command::UpdateService { id, version, spec, auth: AuthChange::Keep },
         ))
     }
 
     pub fn remove(&mut self, world: &mut World, host: HostIx, id: ServiceId) -> CommandNo {
         self.services.retain(|known| *known != id);
-        self.send(world, host, Asked::Remove { id }, Command::RemoveService { id })
+        self.send(world, host, PendingCommand::Remove { id }, Command::RemoveService { id })
     }
 
     /// Sets the availability of a node: active, pause or drain.
@@ -171,10 +176,10 @@ impl Operators {
         let spec =
             json!({ "Role": member.role, "Labels": member.labels, "Availability": availability });
         let command = Command::UpdateNode { id, version: member.version, spec };
-        Some(self.send(world, host, Asked::Other, command))
+        Some(self.send(world, host, PendingCommand::Other, command))
     }
 
-    /// Sets what operators may set of a node: labels, role and availability, as Docker's NodeSpec.
+    /// Sets a node's labels, role and availability from a Docker NodeSpec.
     pub fn update_node(
         &mut self,
         world: &mut World,
@@ -184,12 +189,17 @@ impl Operators {
     ) -> Option<CommandNo> {
         let member = Self::members(world, host).into_iter().find(|member| member.id == id)?;
         let command = Command::UpdateNode { id, version: member.version, spec };
-        Some(self.send(world, host, Asked::Other, command))
+        Some(self.send(world, host, PendingCommand::Other, command))
     }
 
     /// Removes a node from the cluster.
-    pub fn expel(&mut self, world: &mut World, host: HostIx, id: NodeId) -> CommandNo {
-        self.send(world, host, Asked::Expel { id }, Command::RemoveNode { id, force: false })
+    pub fn remove_node(&mut self, world: &mut World, host: HostIx, id: NodeId) -> CommandNo {
+        self.send(
+            world,
+            host,
+            PendingCommand::RemoveNode { id },
+            Command::RemoveNode { id, force: false },
+        )
     }
 
     fn members(world: &World, host: HostIx) -> Vec<MemberInfo> {
@@ -200,77 +210,79 @@ impl Operators {
             .unwrap_or_default()
     }
 
-    /// The end of maintenance: every node is made active again, and nodes whose disk is gone for good
-    /// are removed from the cluster. True if there was anything to do.
-    pub fn tidy_up(&mut self, world: &mut World, host: HostIx) -> bool {
+    /// Ends maintenance: reactivates every node and removes nodes whose disk is permanently lost. Returns whether there
+    /// was anything to do.
+    pub fn clean_up(&mut self, world: &mut World, host: HostIx) -> bool {
         let current: Vec<NodeId> = world.hosts.iter().map(|host| host.id).collect();
-        let mut did = false;
+        let mut changed = false;
         for member in Self::members(world, host) {
             if !current.contains(&member.id) {
                 if member.state != MemberState::Left {
-                    self.expel(world, host, member.id);
-                    did = true;
+                    self.remove_node(world, host, member.id);
+                    changed = true;
                 }
             } else if member.availability != Availability::Active
                 && member.state != MemberState::Left
             {
                 self.availability(world, host, member.id, "active");
-                did = true;
+                changed = true;
             }
         }
-        did
+        changed
     }
 
-    /// Does what was drawn or written down, on this host or the next one that answers. False when nobody
-    /// answers, or the host knows no such service (yet).
-    pub fn act(&mut self, world: &mut World, host: u32, act: &Act) -> bool {
+    /// Performs an action on this host or the next active one. Returns false if no host is active or the host does not
+    /// know the service yet.
+    pub fn act(&mut self, world: &mut World, host: u32, act: &OperatorAction) -> bool {
         let count = world.hosts.len();
-        let answers = |n: &usize| world.hosts[(host as usize + n) % count].acts();
-        let Some(n) = (0..count).find(answers) else { return false };
+        let is_active = |n: &usize| world.hosts[(host as usize + n) % count].is_active();
+        let Some(n) = (0..count).find(is_active) else { return false };
         let on = world.hosts[(host as usize + n) % count].ix;
         let known = |service: &u32| self.named.get(&name_of(*service)).copied();
         let number = match act {
-            Act::Create { service, draft } => {
+            OperatorAction::Create { service, draft } => {
                 let name = name_of(*service);
                 let spec = self.with_files(draft.spec(&name), &draft.files);
                 let spec = spec.and_then(|spec| self.attached(spec, &draft.networks, draft.port));
                 spec.map(|spec| self.create(world, on, spec))
             }
-            Act::CreateAsset { asset, secret, content } => {
+            OperatorAction::CreateAsset { asset, secret, content } => {
                 Some(self.create_asset(world, on, *asset, *secret, *content))
             }
-            Act::ReplaceConfig { asset, content } => {
+            OperatorAction::ReplaceConfig { asset, content } => {
                 self.replace_config(world, on, *asset, *content)
             }
-            Act::RemoveAsset { asset } => self.remove_asset(world, on, *asset),
-            Act::CreateNetwork { network, subnet } => {
+            OperatorAction::RemoveAsset { asset } => self.remove_asset(world, on, *asset),
+            OperatorAction::CreateNetwork { network, subnet } => {
                 Some(self.create_network(world, on, *network, subnet.as_deref()))
             }
-            Act::RemoveNetwork { network } => self.remove_network(world, on, *network),
-            Act::Attach { service, networks, port } => {
+            OperatorAction::RemoveNetwork { network } => self.remove_network(world, on, *network),
+            OperatorAction::Attach { service, networks, port } => {
                 known(service).and_then(|id| self.attach(world, on, id, networks, *port))
             }
-            Act::Scale { service, replicas } => {
+            OperatorAction::Scale { service, replicas } => {
                 known(service).and_then(|id| self.scale(world, on, id, *replicas))
             }
-            Act::Update { service, tag } => known(service).and_then(|id| {
+            OperatorAction::Update { service, tag } => known(service).and_then(|id| {
                 self.update(world, on, id, |spec| {
                     spec["TaskTemplate"]["ContainerSpec"]["Env"] = json!([format!("V={tag}")]);
                 })
             }),
-            Act::Remove { service } => known(service).map(|id| self.remove(world, on, id)),
-            Act::Drain { host } => self.set_availability(world, on, *host, "drain"),
-            Act::Activate { host } => self.set_availability(world, on, *host, "active"),
-            Act::Rename { service, to, draft } => {
-                let create = Act::Create { service: *to, draft: draft.clone() };
-                return self.act(world, host, &Act::Remove { service: *service })
+            OperatorAction::Remove { service } => {
+                known(service).map(|id| self.remove(world, on, id))
+            }
+            OperatorAction::Drain { host } => self.set_availability(world, on, *host, "drain"),
+            OperatorAction::Activate { host } => self.set_availability(world, on, *host, "active"),
+            OperatorAction::Rename { service, to, draft } => {
+                let create = OperatorAction::Create { service: *to, draft: draft.clone() };
+                return self.act(world, host, &OperatorAction::Remove { service: *service })
                     && self.act(world, host, &create);
             }
-            Act::Volume { service, does } => {
+            OperatorAction::Volume { service, does } => {
                 let command = world.tamper(on, &format!("{}-1", name_of(*service)), *does);
                 command.map(|command| self.command(world, on, command))
             }
-            Act::Label { host, on: with } => self.label(world, on, *host, *with),
+            OperatorAction::Label { host, on: with } => self.label(world, on, *host, *with),
         };
         number.is_some()
     }
@@ -299,53 +311,56 @@ impl Operators {
         self.update_node(world, on, id, spec)
     }
 
-    /// Something that an operator might do just now, on a host that answers.
-    pub fn do_something(&mut self, world: &mut World) {
+    /// Performs a random action on an active host.
+    pub fn act_randomly(&mut self, world: &mut World) {
         let hosts = world.hosts.len() as u64;
-        let host = self.chance.below(hosts) as u32;
-        self.desk.hosts = hosts as u32;
-        if let Some(act) = self.desk.draw(&mut self.chance) {
+        let host = self.rng.below(hosts) as u32;
+        self.generator.hosts = hosts as u32;
+        if let Some(act) = self.generator.draw(&mut self.rng) {
             self.act(world, host, &act);
         }
     }
 
-    /// Takes an answer in. Gives what an acknowledged command took away.
-    pub fn on_reply(&mut self, replied: &Replied) -> Option<Seen> {
-        let asked = self.asked.remove(&replied.command)?;
-        match (&replied.result, asked) {
-            (Ok(Reply::Created { id, .. }), Asked::Create { name }) => {
+    /// Handles a reply. Returns the observation that an acknowledged command gives rise to, if any.
+    pub fn on_reply(&mut self, replied: &CommandReply) -> Option<Observation> {
+        let pending = self.pending.remove(&replied.command)?;
+        match (&replied.result, pending) {
+            (Ok(Reply::Created { id, .. }), PendingCommand::Create { name }) => {
                 self.acknowledged += 1;
                 self.services.push(*id);
                 self.named.insert(name, *id);
                 None
             }
-            (Ok(Reply::AssetCreated { id }), Asked::CreateAsset { asset, kind, content }) => {
+            (
+                Ok(Reply::AssetCreated { id }),
+                PendingCommand::CreateAsset { asset, kind, content },
+            ) => {
                 self.acknowledged += 1;
                 self.assets.insert(asset, (kind, *id));
-                Some(Seen::Offered { asset: *id, content: assets::digest(&content) })
+                Some(Observation::ContentSupplied { asset: *id, content: assets::digest(&content) })
             }
-            (Ok(_), Asked::RemoveAsset { asset }) => {
+            (Ok(_), PendingCommand::RemoveAsset { asset }) => {
                 self.acknowledged += 1;
                 self.assets.remove(&asset);
                 None
             }
-            (Ok(Reply::NetworkCreated { id, .. }), Asked::CreateNetwork { network }) => {
+            (Ok(Reply::NetworkCreated { id, .. }), PendingCommand::CreateNetwork { network }) => {
                 self.acknowledged += 1;
                 self.networks.insert(network, *id);
                 None
             }
-            (Ok(_), Asked::RemoveNetwork { network }) => {
+            (Ok(_), PendingCommand::RemoveNetwork { network }) => {
                 self.acknowledged += 1;
                 self.networks.remove(&network);
                 None
             }
-            (Ok(_), Asked::Remove { id }) => {
+            (Ok(_), PendingCommand::Remove { id }) => {
                 self.acknowledged += 1;
-                Some(Seen::Removed { service: id })
+                Some(Observation::Removed { service: id })
             }
-            (Ok(_), Asked::Expel { id }) => {
+            (Ok(_), PendingCommand::RemoveNode { id }) => {
                 self.acknowledged += 1;
-                Some(Seen::Expelled { id })
+                Some(Observation::NodeRemoved { id })
             }
             (Ok(_), _) => {
                 self.acknowledged += 1;
@@ -373,7 +388,7 @@ fn name_of(service: u32) -> String {
     format!("s{service}")
 }
 
-/// Docker's spec of a plain replicated service.
+/// Returns the Docker spec of a plain replicated service.
 pub fn service(name: &str, image: &str, replicas: u64) -> Value {
     json!({
         "Name": name,

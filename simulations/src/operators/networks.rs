@@ -1,14 +1,14 @@
-//! Networks of the cluster: operators create them, attach services to them, publish ports, and remove them.
+//! Operator actions on cluster networks: create, attach services, publish ports and remove.
 
 use membership::id::{NetworkId, ServiceId};
 use node::io::command::Command;
 use serde_json::{Value, json};
 
-use super::{Asked, CommandNo, Operators};
+use super::{CommandNo, Operators, PendingCommand};
 use crate::links::HostIx;
 use crate::world::World;
 
-/// The port in the containers that a published one leads to.
+/// The target port of every published port.
 const TARGET: u16 = 80;
 
 fn name_of(network: u32) -> String {
@@ -27,7 +27,12 @@ impl Operators {
         let spec = json!({
             "Name": name_of(network), "Driver": "overlay", "IPAM": { "Config": config },
         });
-        self.send(world, on, Asked::CreateNetwork { network }, Command::CreateNetwork { spec })
+        self.send(
+            world,
+            on,
+            PendingCommand::CreateNetwork { network },
+            Command::CreateNetwork { spec },
+        )
     }
 
     pub(super) fn remove_network(
@@ -37,12 +42,12 @@ impl Operators {
         network: u32,
     ) -> Option<CommandNo> {
         let id = *self.networks.get(&network)?;
-        let asked = Asked::RemoveNetwork { network };
-        Some(self.send(world, on, asked, Command::RemoveNetwork { id }))
+        let pending = PendingCommand::RemoveNetwork { network };
+        Some(self.send(world, on, pending, Command::RemoveNetwork { id }))
     }
 
-    /// The spec of a service that is on these networks, and reached at this port. `None` where there is no such
-    /// network: the client looks them up by name and finds nothing.
+    /// Adds networks and a published port to a service spec. Returns `None` if a network does not exist, since the
+    /// client's lookup by name would fail.
     pub(super) fn attached(
         &self,
         mut spec: Value,
@@ -55,7 +60,7 @@ impl Operators {
         Some(spec)
     }
 
-    /// Other networks and another port for a service that is there.
+    /// Changes the networks and published port of an existing service.
     pub(super) fn attach(
         &mut self,
         world: &mut World,
@@ -90,7 +95,7 @@ pub fn named_in(template: &Value) -> Vec<NetworkId> {
     all.filter_map(|one| one["Target"].as_str()?.parse().ok()).collect()
 }
 
-/// The ports at which a service of this spec is reached on every node.
+/// Returns the ports that the spec publishes on every node.
 pub fn published_in(spec: &Value) -> Vec<u16> {
     let all = spec["EndpointSpec"]["Ports"].as_array().into_iter().flatten();
     all.filter_map(|port| u16::try_from(port["PublishedPort"].as_u64()?).ok()).collect()

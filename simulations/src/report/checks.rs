@@ -1,71 +1,76 @@
-//! What was checked, in the reader's words, and what was found.
+//! Descriptions of the checks for the report, with their violation counts.
 
-use super::fidelity::Spreading;
+use super::fidelity::GossipMode;
 use crate::checks::Violation;
 
-/// The name of a check, as violations bear it, and what it watches.
+/// Each check's name, as it appears in violations, and its description.
 pub(super) const CHECKS: [(&str, &str); 34] = [
-    ("twins", "no slot runs twice for long within one connected part"),
-    ("make before break", "nothing that is ready is stopped before its better twin is ready"),
+    ("twins", "no slot runs twice for long within one network partition"),
+    ("make before break", "a ready replica is not stopped before its replacement is ready"),
     ("durable", "an acknowledged change is on two disks, and does not disappear"),
-    ("rising", "epochs and incarnations only rise"),
-    ("capacity", "reservations on a host never exceed what it has"),
-    ("minority", "a part without a majority starts nothing that may not run twice"),
-    ("removed", "nothing that was removed comes back"),
-    ("verdicts", "nobody who runs and can be reached is called down"),
-    ("moves", "nothing moves because something else failed"),
+    ("rising", "epochs and incarnations only increase"),
+    ("capacity", "reservations on a host never exceed its capacity"),
+    ("minority", "a minority partition starts no replica that must not run twice"),
+    ("removed", "removed objects never reappear"),
+    ("verdicts", "no running, reachable node is declared down"),
+    ("moves", "no replica moves because of an unrelated failure"),
     ("limits", "constraints and limits of a service hold on each host"),
-    ("adopted", "a node does not start beside what it runs already"),
-    ("answers", "a command is answered, and in a calm cluster not refused"),
-    ("conflicts", "of two concurrent edits the one that lost is kept and shown"),
-    ("expelled", "who was removed from the cluster is told nothing any more"),
-    ("outsiders", "who has no token learns nothing and changes nothing; garbage does no harm"),
-    ("jobs", "a slot of a job that has ended is not run again"),
-    ("files", "nothing runs without its secrets and configs, and nobody is shown their contents"),
+    ("adopted", "a node does not duplicate a replica that it already runs"),
+    ("answers", "every command gets a reply, and a stable cluster does not reject it"),
+    ("conflicts", "the losing one of two concurrent edits is kept and reported"),
+    ("expelled", "a removed node receives no further cluster state"),
+    (
+        "outsiders",
+        "a host without the join token can neither read nor change state; malformed input is harmless",
+    ),
+    ("jobs", "a finished job slot is not run again"),
+    ("files", "no task runs without its secrets and configs, and their contents are never exposed"),
     (
         "networks",
-        "nothing runs without its addresses, no two have the same, and each host is told of what runs",
+        "no task runs without its addresses, addresses are unique, and every host learns of running endpoints",
     ),
-    ("tenure", "no container writes data that follows before it is on two disks that it may"),
-    ("newest data", "a replica goes on from the newest data that can be reached"),
-    ("lost data", "a crash takes no more than the last seconds, and no more than is said"),
-    ("history", "data is what one replica after the other has written, never a mixture"),
-    ("fenced data", "fenced data is not written in two parts of the cluster"),
-    ("kept data", "what was written in vain is set aside and listed"),
-    ("verified data", "a planned move starts from content that was compared with the source"),
-    ("copies", "after healing each volume has one writer, and equal copies"),
+    (
+        "tenure",
+        "no container writes to a replicated volume before its writer term is stored on two disks",
+    ),
+    ("newest data", "a replica resumes from the newest reachable data"),
+    ("lost data", "a crash loses only the last seconds of writes, and no more than reported"),
+    ("history", "a volume holds the writes of successive replicas, never a mixture"),
+    ("fenced data", "fenced data is not written in two network partitions"),
+    ("kept data", "superseded writes are kept as a conflict copy and listed"),
+    ("verified data", "a planned move starts from content that was verified against the source"),
+    ("copies", "after healing each volume has one writer, and identical copies"),
     ("plans", "nodes with equal views make equal plans"),
     ("exactly once", "after healing every slot runs exactly once"),
-    ("rest", "after healing starts and stops come to an end"),
-    ("even", "after healing replicas lie evenly"),
-    ("silence", "and then nothing is started or stopped any more"),
-    ("expected", "what the scenario expects of its figures"),
-    ("fill", "the cluster can be filled"),
-    ("recovery", "what was lost is replaced"),
+    ("rest", "after healing starts and stops eventually cease"),
+    ("even", "after healing replicas are balanced"),
+    ("silence", "after convergence no replica is started or stopped"),
+    ("expected", "the metrics meet the scenario's expectations"),
+    ("fill", "the initial deployment completes"),
+    ("recovery", "lost replicas are replaced"),
 ];
 
-/// The same of a very large cluster, where less is looked at: nobody changes anything there.
-const OF_LARGE: [(&str, &str); 6] = [
-    ("make before break", "nothing that is ready is stopped before its better twin is ready"),
-    ("moved", "nothing is started that serves elsewhere and was not lost"),
-    ("capacity", "reservations on a host never exceed what it has"),
-    ("verdicts", "nobody who runs is called down"),
+/// The smaller set of checks for very large clusters, where no commands are issued.
+const FLEET_CHECKS: [(&str, &str); 6] = [
+    ("make before break", "a ready replica is not stopped before its replacement is ready"),
+    ("moved", "a slot served elsewhere is not started unless it was lost"),
+    ("capacity", "reservations on a host never exceed its capacity"),
+    ("verdicts", "no running node is declared down"),
     ("exactly once", "in the end every slot runs exactly once"),
-    (
-        "zones",
-        "what was lost is spread over the zones as evenly as one decider would spread it, but for a few",
-    ),
+    ("zones", "replacements are spread over the zones almost as evenly as by a central scheduler"),
 ];
 
-/// Each check with the number of its violations; those that are not in the list as well.
-pub(super) fn tallied(
-    spreading: Spreading,
+/// Returns each check with its violation count, including violated checks that are not listed above.
+pub(super) fn tally(
+    gossip_mode: GossipMode,
     violations: &[Violation],
 ) -> Vec<(String, &'static str, usize)> {
     let count = |name: &str| violations.iter().filter(|found| found.check == name).count();
-    let checks = if spreading == Spreading::InGroups { &OF_LARGE[..] } else { &CHECKS };
-    let mut rows: Vec<(String, &'static str, usize)> =
-        checks.iter().map(|(name, what)| ((*name).to_owned(), *what, count(name))).collect();
+    let checks = if gossip_mode == GossipMode::Cohorts { &FLEET_CHECKS[..] } else { &CHECKS };
+    let mut rows: Vec<(String, &'static str, usize)> = checks
+        .iter()
+        .map(|(name, description)| ((*name).to_owned(), *description, count(name)))
+        .collect();
     rows.retain(|(name, _, found)| *found > 0 || !["fill", "recovery"].contains(&name.as_str()));
     for violation in violations {
         if !rows.iter().any(|(name, ..)| name == violation.check) {

@@ -1,34 +1,34 @@
-//! How true the modelled gossip of a run is: what `simulations fidelity` last showed, kept with the program.
+//! The report section on the accuracy of modelled gossip, from the recorded output of `simulations fidelity`.
 
 use std::fmt::Write as _;
 
-use super::svg::escaped;
-use crate::fidelity::{Comparison, MARGIN_MS, MARGIN_PERCENT, kept};
+use super::svg::escape;
+use crate::fidelity::{Comparison, MARGIN_MS, MARGIN_PERCENT, recorded};
 use crate::world::Fidelity;
 
-/// How the nodes of a run heard of each other.
+/// How facts propagated between the nodes of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Spreading {
-    /// By chitchat itself.
+pub enum GossipMode {
+    /// Real chitchat.
     Chitchat,
-    /// By the model of it.
+    /// The model of chitchat.
     Modelled,
-    /// Very large clusters: in a few groups that hear the same at the same moment.
-    InGroups,
+    /// For very large clusters: a few cohorts, whose members receive each fact simultaneously.
+    Cohorts,
 }
 
-impl Spreading {
-    pub fn by(gossip: Fidelity) -> Self {
+impl GossipMode {
+    pub fn from_fidelity(gossip: Fidelity) -> Self {
         if gossip == Fidelity::Real { Self::Chitchat } else { Self::Modelled }
     }
 }
 
-pub(super) fn section(spreading: Spreading) -> String {
-    let text = match spreading {
-        Spreading::Modelled => return modelled(),
-        Spreading::Chitchat => "This run was under chitchat itself.",
-        Spreading::InGroups => {
-            "In a cluster of this size nodes hear in a few groups: news comes to all of a group at once, after a delay drawn from what the simulation of smaller clusters shows (<code>simulations fleet --measure</code>). What gossip would send is counted by its model."
+pub(super) fn section(gossip_mode: GossipMode) -> String {
+    let text = match gossip_mode {
+        GossipMode::Modelled => return modelled(),
+        GossipMode::Chitchat => "This run used real chitchat.",
+        GossipMode::Cohorts => {
+            "In a cluster of this size, nodes are grouped into a few cohorts. An update reaches a whole cohort at once, after a delay sampled from simulations of smaller clusters (<code>simulations fleet --measure</code>). Gossip traffic is estimated from the model."
         }
     };
     format!("<section id=\"gossip\"><h2>Gossip</h2>\n<p>{text}</p></section>\n")
@@ -36,9 +36,9 @@ pub(super) fn section(spreading: Spreading) -> String {
 
 fn modelled() -> String {
     let mut page = format!(
-        "<section id=\"gossip\"><h2>Gossip</h2>\n<p>Gossip was modelled in this run. The same news and the same outage under chitchat itself and under the model, as <code>simulations fidelity</code> showed them last; the two are taken to agree where they lie less than {MARGIN_PERCENT}% apart, or {MARGIN_MS} ms for times.</p>\n"
+        "<section id=\"gossip\"><h2>Gossip</h2>\n<p>Gossip was modelled in this run. The tables compare the same updates and outage under real chitchat and under the model, as last recorded by <code>simulations fidelity</code>. Values agree if they differ by at most {MARGIN_PERCENT}%, or by {MARGIN_MS} ms for times.</p>\n"
     );
-    for comparison in kept() {
+    for comparison in recorded() {
         page.push_str(&table(&comparison));
     }
     page.push_str("</section>\n");
@@ -54,12 +54,12 @@ fn table(comparison: &Comparison) -> String {
         let show = |value: Option<u64>| {
             value.map_or_else(|| "never".to_owned(), |value| format!("{value} {}", pair.unit))
         };
-        let (class, word) = if pair.agree { ("good", "agree") } else { ("bad", "apart") };
+        let (class, word) = if pair.agree { ("good", "agree") } else { ("bad", "differ") };
         // Writing into a string cannot fail.
         let _ = writeln!(
             page,
             "<tr><td>{}</td><td>{}</td><td>{}</td><td><span class=\"{class}\">{word}</span></td></tr>",
-            escaped(&pair.what),
+            escape(&pair.what),
             show(pair.real),
             show(pair.modelled),
         );

@@ -1,28 +1,28 @@
-//! The third drawing: each host as a row, what it was and how many replicas it ran.
+//! The third chart: one row per host, showing its state and replica count over time.
 
 use super::svg::{Axis, Drawing, LEFT};
 use crate::history::{History, HostRow};
-use crate::scene::State;
+use crate::snapshot::HostState;
 use crate::time::At;
 
-/// More hosts than this share rows.
-const MOST_ROWS: usize = 60;
+/// Above this many hosts, hosts share rows.
+const MAX_ROWS: usize = 60;
 
-/// The colour of a state, by the name of its class.
-pub(super) fn class(state: State) -> &'static str {
+/// Returns the CSS class that colours a state.
+pub(super) fn class(state: HostState) -> &'static str {
     match state {
-        State::Up => "s-up",
-        State::Absent => "s-absent",
-        State::Off => "s-off",
-        State::Frozen => "s-frozen",
-        State::NoShoal => "s-noshoal",
-        State::NoEngine => "s-noengine",
-        State::Slow => "s-slow",
-        State::CutOff => "s-cut",
+        HostState::Up => "s-up",
+        HostState::Absent => "s-absent",
+        HostState::Off => "s-off",
+        HostState::Frozen => "s-frozen",
+        HostState::NoShoal => "s-noshoal",
+        HostState::NoEngine => "s-noengine",
+        HostState::Slow => "s-slow",
+        HostState::Partitioned => "s-cut",
     }
 }
 
-/// Neighbouring hosts as one row: the worst that any of them is, and the sum of their replicas.
+/// Merges adjacent hosts into one row with their worst state and their total replicas.
 fn merged(rows: &[HostRow]) -> HostRow {
     if let [one] = rows {
         return one.clone();
@@ -35,7 +35,8 @@ fn merged(rows: &[HostRow]) -> HostRow {
     let mut merged =
         HostRow { name: format!("{} +{}", rows[0].name, rows.len() - 1), ..HostRow::default() };
     for at in moments {
-        let worst = rows.iter().filter_map(|row| value(&row.states, at)).max().unwrap_or(State::Up);
+        let worst =
+            rows.iter().filter_map(|row| value(&row.states, at)).max().unwrap_or(HostState::Up);
         let sum: u64 = rows.iter().filter_map(|row| value(&row.replicas, at)).sum();
         if merged.states.last().is_none_or(|(_, last)| *last != worst) {
             merged.states.push((at, worst));
@@ -52,41 +53,44 @@ fn value<T: Copy>(changes: &[(At, T)], at: At) -> Option<T> {
     after.checked_sub(1).map(|n| changes[n].1)
 }
 
-/// So many hosts share a row.
-pub(super) fn share(hosts: usize) -> usize {
-    hosts.div_ceil(MOST_ROWS).max(1)
+/// Returns the number of hosts per row.
+pub(super) fn hosts_per_row(hosts: usize) -> usize {
+    hosts.div_ceil(MAX_ROWS).max(1)
 }
 
 pub(super) fn rows(history: &History, axis: &Axis) -> String {
-    let rows: Vec<HostRow> = history.hosts.chunks(share(history.hosts.len())).map(merged).collect();
-    let high = (720.0 / rows.len().max(1) as f64).clamp(11.0, 26.0);
-    let most = rows.iter().flat_map(|row| row.replicas.iter().map(|(_, n)| *n)).max().unwrap_or(0);
-    let bottom = 4.0 + high * rows.len() as f64;
+    let rows: Vec<HostRow> =
+        history.hosts.chunks(hosts_per_row(history.hosts.len())).map(merged).collect();
+    let row_height = (720.0 / rows.len().max(1) as f64).clamp(11.0, 26.0);
+    let max = rows.iter().flat_map(|row| row.replicas.iter().map(|(_, n)| *n)).max().unwrap_or(0);
+    let bottom = 4.0 + row_height * rows.len() as f64;
     let mut drawing = Drawing::new(bottom + 20.0, "hosts over time");
     for (n, row) in rows.iter().enumerate() {
-        let y = 4.0 + high * n as f64;
+        let y = 4.0 + row_height * n as f64;
         let ends = row.states.iter().skip(1).map(|(at, _)| *at).chain([axis.to]);
         for ((at, state), end) in row.states.iter().zip(ends) {
             if end >= axis.from {
                 let (x, until) = (axis.x(*at), axis.x(end));
                 let title = format!("{}: {}", row.name, state.name());
-                drawing.rect(x, y, until - x, high - 2.0, class(*state), &title);
+                drawing.rect(x, y, until - x, row_height - 2.0, class(*state), &title);
             }
         }
-        // Replicas grow from the row's floor.
-        let floor = y + high - 2.0;
+        // Replica counts are drawn up from the row's baseline.
+        let floor = y + row_height - 2.0;
         let points: Vec<(f64, f64)> = row
             .replicas
             .iter()
             .chain(row.replicas.last().map(|(_, n)| (axis.to, *n)).as_ref())
-            .map(|(at, n)| (axis.x(*at), floor - *n as f64 / most.max(1) as f64 * (high - 4.0)))
+            .map(|(at, n)| {
+                (axis.x(*at), floor - *n as f64 / max.max(1) as f64 * (row_height - 4.0))
+            })
             .collect();
         drawing.steps(&points, Some(floor), "load");
         let name: String = row.name.chars().take(16).collect();
-        drawing.text(LEFT - 8.0, y + high / 2.0 + 3.0, "end", "name", &name);
+        drawing.text(LEFT - 8.0, y + row_height / 2.0 + 3.0, "end", "name", &name);
     }
     drawing.grid(axis, bottom, true);
-    drawing.end()
+    drawing.finish()
 }
 
 #[cfg(test)]
@@ -95,16 +99,20 @@ mod tests {
 
     #[test]
     fn hosts_that_share_a_row_show_the_worst_and_the_sum() {
-        let row = |states: &[(u64, State)], replicas: &[(u64, u64)]| HostRow {
+        let row = |states: &[(u64, HostState)], replicas: &[(u64, u64)]| HostRow {
             name: "h".to_owned(),
             states: states.iter().map(|(at, state)| (At(*at), *state)).collect(),
             replicas: replicas.iter().map(|(at, n)| (At(*at), *n)).collect(),
         };
-        let one = row(&[(0, State::Up), (5, State::Off), (9, State::Up)], &[(0, 2), (5, 0)]);
-        let two = row(&[(0, State::Up)], &[(0, 3), (6, 5)]);
+        let one =
+            row(&[(0, HostState::Up), (5, HostState::Off), (9, HostState::Up)], &[(0, 2), (5, 0)]);
+        let two = row(&[(0, HostState::Up)], &[(0, 3), (6, 5)]);
         let both = merged(&[one, two]);
-        assert_eq!(both.states, [(At(0), State::Up), (At(5), State::Off), (At(9), State::Up)]);
+        assert_eq!(
+            both.states,
+            [(At(0), HostState::Up), (At(5), HostState::Off), (At(9), HostState::Up)]
+        );
         assert_eq!(both.replicas, [(At(0), 5), (At(5), 3), (At(6), 5)]);
-        assert_eq!((share(60), share(61), share(600)), (1, 2, 10));
+        assert_eq!((hosts_per_row(60), hosts_per_row(61), hosts_per_row(600)), (1, 2, 10));
     }
 }

@@ -1,34 +1,34 @@
-//! Drawing: the shared time axis, and the few shapes that the report is made of.
+//! SVG helpers: the shared time axis and the shapes used in the report.
 //!
-//! Whatever comes from outside (names, messages) goes through [`escaped`] on its way into the page.
+//! All external text (names, messages) must pass through [`escape`] before it is written to the page.
 
 use std::fmt::Write as _;
 
 use crate::time::At;
 
-/// Width of every drawing, and what is left of the axis for names.
+/// The width of every chart, and of the left margin for labels.
 pub(super) const WIDTH: f64 = 1120.0;
 pub(super) const LEFT: f64 = 110.0;
 const RIGHT: f64 = 16.0;
 
-/// Text that means nothing to a browser but itself.
-pub(super) fn escaped(text: &str) -> String {
+/// Escapes text for HTML.
+pub(super) fn escape(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
-    for letter in text.chars() {
-        match letter {
+    for ch in text.chars() {
+        match ch {
             '&' => out.push_str("&amp;"),
             '<' => out.push_str("&lt;"),
             '>' => out.push_str("&gt;"),
             '"' => out.push_str("&quot;"),
             '\'' => out.push_str("&#39;"),
-            letter if letter.is_control() && letter != '\n' => out.push(' '),
-            letter => out.push(letter),
+            ch if ch.is_control() && ch != '\n' => out.push(' '),
+            ch => out.push(ch),
         }
     }
     out
 }
 
-/// Maps moments of the run to the horizontal axis; 0 is where the timeline begins.
+/// Maps simulation time to the horizontal axis. Time 0 is the start of the timeline.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Axis {
     pub(super) from: At,
@@ -49,7 +49,7 @@ impl Axis {
         micros.div_euclid(1_000_000)
     }
 
-    /// Marks at round times: the moment and what it is called.
+    /// Returns ticks at round times, with their labels.
     pub(super) fn ticks(&self) -> Vec<(At, String)> {
         const STEPS: [i64; 12] = [5, 10, 20, 30, 60, 120, 300, 600, 1_200, 3_600, 7_200, 21_600];
         let (first, last) = (self.seconds(self.from), self.seconds(self.to));
@@ -78,7 +78,7 @@ pub(super) fn clock(seconds: i64) -> String {
     }
 }
 
-/// A number where there is little room: `9999`, `10 k`, `25 M`.
+/// Formats a number compactly: `9999`, `10 k`, `25 M`.
 pub(super) fn short(number: u64) -> String {
     match number {
         0..10_000 => number.to_string(),
@@ -94,7 +94,7 @@ pub(super) fn rate(bytes: u64) -> String {
     format!("{text}{gap}B/s")
 }
 
-/// One drawing, growing.
+/// An SVG chart under construction.
 #[derive(Debug)]
 pub(super) struct Drawing {
     body: String,
@@ -104,7 +104,7 @@ pub(super) struct Drawing {
 
 impl Drawing {
     pub(super) fn new(height: f64, label: &str) -> Self {
-        Self { body: String::new(), height, label: escaped(label) }
+        Self { body: String::new(), height, label: escape(label) }
     }
 
     // Writing into a string cannot fail.
@@ -112,7 +112,7 @@ impl Drawing {
         let title = if title.is_empty() {
             String::new()
         } else {
-            format!("<title>{}</title>", escaped(title))
+            format!("<title>{}</title>", escape(title))
         };
         let _ = write!(
             self.body,
@@ -134,11 +134,11 @@ impl Drawing {
         let _ = write!(
             self.body,
             "<text x=\"{x:.1}\" y=\"{y:.1}\" text-anchor=\"{anchor}\" class=\"{class}\">{}</text>",
-            escaped(text)
+            escape(text)
         );
     }
 
-    /// A line in steps through these points, and the area below it down to `floor` where that is given.
+    /// Draws a step line through the points, filled down to `floor` if given.
     pub(super) fn steps(&mut self, points: &[(f64, f64)], floor: Option<f64>, class: &str) {
         let (Some(first), Some(last)) = (points.first(), points.last()) else { return };
         let mut path = match floor {
@@ -154,18 +154,18 @@ impl Drawing {
         let _ = write!(self.body, "<path d=\"{path}\" class=\"{class}\"/>");
     }
 
-    /// Vertical lines at round times, with their names below where there is room for them.
-    pub(super) fn grid(&mut self, axis: &Axis, bottom: f64, names: bool) {
+    /// Draws vertical grid lines at round times, with labels below if `labels` is set.
+    pub(super) fn grid(&mut self, axis: &Axis, bottom: f64, labels: bool) {
         for (at, name) in axis.ticks() {
             let x = axis.x(at);
             self.line((x, 0.0), (x, bottom), "grid");
-            if names {
+            if labels {
                 self.text(x, bottom + 13.0, "middle", "tick", &name);
             }
         }
     }
 
-    pub(super) fn end(self) -> String {
+    pub(super) fn finish(self) -> String {
         format!(
             "<svg viewBox=\"0 0 {WIDTH:.0} {:.0}\" role=\"img\" aria-label=\"{}\">{}</svg>\n",
             self.height, self.label, self.body
@@ -179,12 +179,12 @@ mod tests {
     use crate::time::Span;
 
     #[test]
-    fn what_comes_from_outside_cannot_leave_its_place() {
-        assert_eq!(escaped("<a href='x'>&\"\u{7}"), "&lt;a href=&#39;x&#39;&gt;&amp;&quot; ");
+    fn escapes_markup_and_control_characters() {
+        assert_eq!(escape("<a href='x'>&\"\u{7}"), "&lt;a href=&#39;x&#39;&gt;&amp;&quot; ");
     }
 
     #[test]
-    fn the_axis_has_a_dozen_round_marks_and_ends_at_its_ends() {
+    fn axis_has_round_ticks_and_clamps_to_its_range() {
         let axis = Axis { from: At(5_000_000), to: At(305_000_000), origin: At(20_000_000) };
         let ticks = axis.ticks();
         assert!((4..=13).contains(&ticks.len()), "{ticks:?}");

@@ -1,5 +1,5 @@
-//! What is demanded of secrets and configs once everything is healed: all nodes have the same, and what runs has
-//! them as they are now.
+//! Liveness of secrets and configs: after healing, all nodes have the same ones and running tasks have their current
+//! content.
 
 use std::collections::BTreeMap;
 
@@ -14,14 +14,14 @@ use super::Run;
 use crate::links::HostIx;
 use crate::operators::assets::{digest, named_in};
 
-/// All secrets and configs of a node, by what is in them.
+/// A node's secrets and configs, with digests of their content.
 pub(super) type Assets = BTreeMap<AssetId, (AssetKind, Digest)>;
 
 impl Run {
-    /// The secrets and configs that all nodes agree are there; in words where they do not.
+    /// Returns the secrets and configs that all nodes agree on, or a description of the difference.
     pub(super) fn agreed_assets(&self) -> Result<Assets, String> {
         let mut agreed: Option<(HostIx, Assets)> = None;
-        for host in self.world.hosts.iter().filter(|host| host.acts()) {
+        for host in self.world.hosts.iter().filter(|host| host.is_active()) {
             let Some(process) = &host.process else { continue };
             let views = process.core.assets().into_iter();
             let assets: Assets =
@@ -38,16 +38,16 @@ impl Run {
         Ok(agreed.map(|(_, assets)| assets).unwrap_or_default())
     }
 
-    /// A service that names what is gone, which takes two operators on two sides of a cut. What of it does not
-    /// run yet waits for its file, and nobody can help it.
+    /// Whether a service references a removed asset, which takes two operators on opposite sides of a partition. Its
+    /// unstarted tasks unavoidably wait for the file.
     pub(super) fn waits_for_files(spec: &str, assets: &Assets) -> bool {
         let spec: Value = serde_json::from_str(spec).unwrap_or_default();
         named_in(&spec["TaskTemplate"]).iter().any(|asset| !assets.contains_key(asset))
     }
 
-    /// The templates of this service whose tasks keep up with their configs: the present one, and the one before,
-    /// of which tasks run while an update is paused. `None` for a job, of which nothing older runs.
-    fn kept_up(&self, service: ServiceId) -> Option<Vec<TemplateId>> {
+    /// Returns the templates whose tasks receive config updates: the current one, and the previous one, which still
+    /// runs while an update is paused. Returns `None` for a job, which runs no older template.
+    fn refreshed_templates(&self, service: ServiceId) -> Option<Vec<TemplateId>> {
         let mut processes = self.world.hosts.iter().filter_map(|host| host.process.as_ref());
         let views = processes.next()?.core.services();
         let view = views.into_iter().find(|view| view.id == service)?;
@@ -58,17 +58,20 @@ impl Run {
         Some(specs.into_iter().flatten().map(|spec| template_id(&spec)).collect())
     }
 
-    /// What runs of a service has its configs as they are now; in words where something has an older one.
-    pub(super) fn has_present_files(
+    /// Checks that the service's running tasks have the current content of their configs.
+    pub(super) fn check_configs_current(
         &self,
         service: ServiceId,
         assets: &Assets,
     ) -> Result<(), String> {
-        let kept_up = self.kept_up(service);
+        let refreshed_templates = self.refreshed_templates(service);
         for host in &self.world.hosts {
             let running = host.engine.containers().filter(|c| c.is_running() && !c.stopping);
             for container in running.filter(|container| container.service == service) {
-                if kept_up.as_ref().is_some_and(|those| !those.contains(&container.template)) {
+                if refreshed_templates
+                    .as_ref()
+                    .is_some_and(|those| !those.contains(&container.template))
+                {
                     continue;
                 }
                 let old = container.configs.iter().find(|(id, content)| {
@@ -77,7 +80,7 @@ impl Run {
                     })
                 });
                 if let Some((id, _)) = old {
-                    return Err(format!("{} runs a task with an old content of {id}", host.ix));
+                    return Err(format!("{} runs a task with outdated content of {id}", host.ix));
                 }
             }
         }

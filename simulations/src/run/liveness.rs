@@ -1,43 +1,43 @@
-//! What is demanded once everything is healed: all nodes agree on what is wanted, every slot of it runs
-//! exactly once and nothing else runs, the replicas lie evenly, and nothing happens any more.
+//! Liveness after healing: all nodes agree on the desired state, every desired slot runs exactly once, nothing else
+//! runs, replicas are balanced, and the cluster goes quiet.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use membership::id::{NodeId, ServiceId};
 use membership::member::MemberState;
 use node::io::answers::{DesiredState, TaskInfo};
-use node::slot::{Place, Slot};
+use node::slot::{Slot, SlotId};
 use node::spec::{Mode, ServiceSpec};
 
 use super::Run;
 use crate::host::Host;
 use crate::links::HostIx;
-use crate::seen::Seen;
+use crate::observation::Observation;
 use crate::time::Span;
-use crate::world::tell::{ShortPlace, ShortTask};
+use crate::world::format::{ShortSlot, ShortTask};
 
-/// How long the cluster has to bring everything up after healing. Restart delays of up to a minute and
-/// a start that hung until its deadline fit in twice over.
-const SETTLE: Span = Span::secs(300);
-/// Without an action for this long the cluster counts as having come to rest.
-const REST: Span = Span::secs(90);
-/// Evening out may go on for this long.
-const REST_LIMIT: Span = Span::secs(1_200);
-/// For how long it then has to be silent.
-const SILENCE: Span = Span::secs(120);
+/// How long the cluster has to converge after healing: twice the sum of a restart delay of up to a minute and a start
+/// that hangs until its timeout.
+const CONVERGE_TIMEOUT: Span = Span::secs(300);
+/// The cluster counts as idle after this long without a start or stop.
+const IDLE_AFTER: Span = Span::secs(90);
+/// Time limit for rebalancing.
+const REBALANCE_TIMEOUT: Span = Span::secs(1_200);
+/// How long the cluster must then stay quiet.
+const QUIET_PERIOD: Span = Span::secs(120);
 
-/// A service as a node sees it, by what has to be equal everywhere.
-type Wanted = BTreeMap<ServiceId, (u64, Mode, String)>;
+/// The parts of each service that must be equal on all nodes.
+type DesiredServices = BTreeMap<ServiceId, (u64, Mode, String)>;
 
 impl Run {
-    fn wanted_by(&self, host: HostIx) -> Option<Wanted> {
+    fn desired_on(&self, host: HostIx) -> Option<DesiredServices> {
         let process = self.world.hosts[host.i()].process.as_ref()?;
         let views = process.core.services().into_iter().filter(|view| view.shadowed_by.is_none());
         Some(
             views
                 .filter_map(|view| {
                     let mode = ServiceSpec::parse(&view.spec).ok()?.mode;
-                    // How much of a global job is still wanted depends on how far it has come.
+                    // The desired count of a global job depends on its progress.
                     let desired = if mode == Mode::GlobalJob { 0 } else { view.desired };
                     Some((view.id, (desired, mode, view.spec.to_string())))
                 })
@@ -45,20 +45,20 @@ impl Run {
         )
     }
 
-    /// What all nodes agree is wanted; in words where they do not.
-    pub fn agreed(&self) -> Result<Wanted, String> {
+    /// Returns the desired state that all nodes agree on, or a description of the difference.
+    pub fn agreed(&self) -> Result<DesiredServices, String> {
         let stays = |host: &&Host| !(host.left || host.spare || host.outsider);
-        if let Some(host) = self.world.hosts.iter().filter(stays).find(|host| !host.acts()) {
-            return Err(format!("{} does not run", host.ix));
+        if let Some(host) = self.world.hosts.iter().filter(stays).find(|host| !host.is_active()) {
+            return Err(format!("{} is not running", host.ix));
         }
-        self.agreed_by_those_who_act()
+        self.agreed_by_active_hosts()
     }
 
-    /// The same, whoever does not run.
-    pub(super) fn agreed_by_those_who_act(&self) -> Result<Wanted, String> {
-        let mut agreed: Option<(HostIx, Wanted)> = None;
-        for host in self.world.hosts.iter().filter(|host| host.acts()) {
-            let Some(wanted) = self.wanted_by(host.ix) else { continue };
+    /// Like `agreed`, but ignores hosts that are not running.
+    pub(super) fn agreed_by_active_hosts(&self) -> Result<DesiredServices, String> {
+        let mut agreed: Option<(HostIx, DesiredServices)> = None;
+        for host in self.world.hosts.iter().filter(|host| host.is_active()) {
+            let Some(wanted) = self.desired_on(host.ix) else { continue };
             match &agreed {
                 None => agreed = Some((host.ix, wanted)),
                 Some((first, theirs)) if *theirs != wanted => {
@@ -73,60 +73,67 @@ impl Run {
         Ok(agreed.map(|(_, wanted)| wanted).unwrap_or_default())
     }
 
-    /// Every wanted slot is ready exactly once, and nothing else runs; in words where not.
-    pub fn whole(&self) -> Result<(), String> {
-        let mut places: BTreeSet<Place> = BTreeSet::new();
-        // Services that want more than there is room for, or what is gone: what runs of them is nobody's mistake.
-        let mut short_of_room: BTreeSet<ServiceId> = BTreeSet::new();
+    /// Checks that every desired slot is ready exactly once and that nothing else runs.
+    pub fn check_converged(&self) -> Result<(), String> {
+        let mut slot_ids: BTreeSet<SlotId> = BTreeSet::new();
+        // Services that lack capacity or reference something removed. Any number of their tasks may run.
+        let mut unplaceable: BTreeSet<ServiceId> = BTreeSet::new();
         let assets = self.agreed_assets()?;
         let networks = self.agreed_networks()?;
         for (service, (desired, mode, spec)) in self.agreed()? {
-            let suited = self.suited(&spec);
-            self.runs_only_on(service, &suited.nodes)?;
+            let eligible = self.eligible(&spec);
+            self.check_constraints(service, &eligible.nodes)?;
             if Self::waits_for_files(&spec, &assets) || Self::waits_for_networks(&spec, &networks) {
-                short_of_room.insert(service);
+                unplaceable.insert(service);
                 continue;
             }
-            self.has_present_files(service, &assets)?;
+            self.check_configs_current(service, &assets)?;
             match mode {
-                // Nothing of it is wanted any more, and so nothing of it may run.
-                Mode::ReplicatedJob | Mode::GlobalJob => self.job_done(service, &suited.nodes)?,
-                Mode::Replicated | Mode::Global if suited.once => self.work_is_done(service)?,
+                // A finished job has no desired slots, so none of its tasks may run.
+                Mode::ReplicatedJob | Mode::GlobalJob => {
+                    self.check_job_done(service, &eligible.nodes)?
+                }
+                Mode::Replicated | Mode::Global if eligible.once => {
+                    self.check_one_shot_done(service)?
+                }
                 Mode::Global => {
-                    places.extend(
-                        suited.nodes.iter().map(|node| Place { service, slot: Slot::Node(*node) }),
+                    slot_ids.extend(
+                        eligible
+                            .nodes
+                            .iter()
+                            .map(|node| SlotId { service, slot: Slot::Node(*node) }),
                     );
                 }
-                Mode::Replicated if suited.room < desired => {
-                    short_of_room.insert(service);
+                Mode::Replicated if eligible.capacity < desired => {
+                    unplaceable.insert(service);
                 }
                 Mode::Replicated => {
                     let slots = 1..=u32::try_from(desired).unwrap_or(u32::MAX);
-                    let slots = slots.map(|slot| Place { service, slot: Slot::Index(slot) });
-                    for place in slots {
-                        if self.waits_for_data(&spec, place) {
-                            short_of_room.insert(service);
+                    let slots = slots.map(|slot| SlotId { service, slot: Slot::Index(slot) });
+                    for slot_id in slots {
+                        if self.waits_for_data(&spec, slot_id) {
+                            unplaceable.insert(service);
                         } else {
-                            places.insert(place);
+                            slot_ids.insert(slot_id);
                         }
                     }
                 }
             }
         }
         let truth = &self.checks.truth;
-        for place in &places {
-            let holders = truth.holders(*place);
+        for slot_id in &slot_ids {
+            let holders = truth.holders(*slot_id);
             if holders.len() != 1 {
-                return Err(format!("{} is ready on {holders:?}", ShortPlace(*place)));
+                return Err(format!("{} is ready on {holders:?}", ShortSlot(*slot_id)));
             }
         }
         for (task, found) in &truth.tasks {
-            let wanted = found.ready && places.contains(&found.place);
-            if found.running && !wanted && !short_of_room.contains(&found.place.service) {
+            let wanted = found.ready && slot_ids.contains(&found.slot_id);
+            if found.running && !wanted && !unplaceable.contains(&found.slot_id.service) {
                 return Err(format!(
                     "{} of {} runs on {} and should not",
                     ShortTask(*task),
-                    ShortPlace(found.place),
+                    ShortSlot(found.slot_id),
                     found.host
                 ));
             }
@@ -134,14 +141,14 @@ impl Run {
         Ok(())
     }
 
-    /// Nothing of a service is where its constraints forbid it, whoever could take it; in words where it is.
-    fn runs_only_on(&self, service: ServiceId, nodes: &[NodeId]) -> Result<(), String> {
+    /// Checks that no task of the service violates its constraints, even if no other host could take it.
+    fn check_constraints(&self, service: ServiceId, nodes: &[NodeId]) -> Result<(), String> {
         let running = self.checks.truth.tasks.values().filter(|task| task.running);
-        for task in running.filter(|task| task.place.service == service) {
+        for task in running.filter(|task| task.slot_id.service == service) {
             if !nodes.contains(&self.world.hosts[task.host.i()].id) {
                 return Err(format!(
-                    "{} runs on {}, against its constraints",
-                    ShortPlace(task.place),
+                    "{} runs on {}, violating its constraints",
+                    ShortSlot(task.slot_id),
                     task.host
                 ));
             }
@@ -149,25 +156,29 @@ impl Run {
         Ok(())
     }
 
-    /// Every node says that the slots of a one-shot service have ended, well or not; in words where one does not.
-    fn work_is_done(&self, service: ServiceId) -> Result<(), String> {
-        for host in self.world.hosts.iter().filter(|host| host.acts()) {
+    /// Checks that every node reports all slots of a one-shot service as finished, successfully or not.
+    fn check_one_shot_done(&self, service: ServiceId) -> Result<(), String> {
+        for host in self.world.hosts.iter().filter(|host| host.is_active()) {
             let tasks = host.process.iter().flat_map(|process| process.core.tasks());
-            // What a host that is gone for good said last stands for ever, and nobody wants it.
+            // The last state reported by a permanently lost host never changes, but that task is not desired.
             let wanted = |task: &TaskInfo| task.desired != DesiredState::Shutdown;
-            let mut open = tasks
-                .filter(|task| task.service == service && wanted(task) && !task.state().is_over());
+            let mut open = tasks.filter(|task| {
+                task.service == service && wanted(task) && !task.state().is_terminal()
+            });
             if let Some(task) = open.next() {
                 let (state, ix) = (task.state(), host.ix);
-                return Err(format!("{service}.{} is still {state:?}, says {ix}", task.slot()));
+                return Err(format!(
+                    "{service}.{} is still {state:?} according to {ix}",
+                    task.slot()
+                ));
             }
         }
         Ok(())
     }
 
-    /// Every node says that each slot of a job has ended; in words where one does not.
-    fn job_done(&self, service: ServiceId, nodes: &[NodeId]) -> Result<(), String> {
-        for host in self.world.hosts.iter().filter(|host| host.acts()) {
+    /// Checks that every node reports all slots of a job as finished.
+    fn check_job_done(&self, service: ServiceId, nodes: &[NodeId]) -> Result<(), String> {
+        for host in self.world.hosts.iter().filter(|host| host.is_active()) {
             let Some(process) = &host.process else { continue };
             let view = process.core.services().into_iter().find(|view| view.id == service);
             let Some((view, job)) = view.and_then(|view| Some((view.clone(), view.job?))) else {
@@ -183,33 +194,33 @@ impl Run {
             if view.completed < wanted {
                 let (done, ix) = (view.completed, host.ix);
                 return Err(format!(
-                    "{done} of {wanted} slots of job {service} are done, says {ix}"
+                    "{done} of {wanted} slots of job {service} are done according to {ix}"
                 ));
             }
         }
         Ok(())
     }
 
-    /// The replicas of each replicated service differ by at most one between hosts; in words if not.
-    pub fn even(&self) -> Result<(), String> {
+    /// Checks that the replica counts of each replicated service differ by at most one between hosts.
+    pub fn check_balanced(&self) -> Result<(), String> {
         let hosts: Vec<HostIx> =
-            self.world.hosts.iter().filter(|host| host.acts()).map(|host| host.ix).collect();
-        let kept_away = self.kept_away();
+            self.world.hosts.iter().filter(|host| host.is_active()).map(|host| host.ix).collect();
+        let excluded = self.excluded();
         let loads = self.loads(&hosts);
-        let full = Self::have_their_share(&loads);
-        // Zones come before hosts: what one that is full does not take, its zone does without.
+        let full = Self::at_load_bound(&loads);
+        // Zone spreading takes precedence, so replicas that a full host rejects are missing from its zone.
         if full.contains(&true) && hosts.iter().any(|host| self.is_in_zone(*host)) {
             return Ok(());
         }
         let assets = self.agreed_assets()?;
         let networks = self.agreed_networks()?;
         for (service, (desired, mode, spec)) in self.agreed()? {
-            // What failed on a node is kept from it for up to an hour, and may lie unevenly that long.
-            let failed = kept_away.contains(&service)
+            // A slot that failed on a node is excluded from it for up to an hour, and may be unbalanced that long.
+            let failed = excluded.contains(&service)
                 || Self::waits_for_files(&spec, &assets)
                 || Self::waits_for_networks(&spec, &networks);
-            let suited = self.suited(&spec);
-            let spread = suited.alike && !suited.once;
+            let eligible = self.eligible(&spec);
+            let spread = eligible.uniform && !eligible.once;
             if mode != Mode::Replicated || desired == 0 || failed || !spread {
                 continue;
             }
@@ -217,38 +228,39 @@ impl Run {
                 .iter()
                 .map(|host| self.world.hosts[host.i()].engine.running_of(service))
                 .collect();
-            // Who has its share of everything together takes no more than one of any service.
+            // A host that has its share of the total load takes at most one replica of any service.
             let may_take = counts.iter().zip(&full).filter(|(count, full)| **count == 0 || !**full);
             let least = may_take.map(|(count, _)| count).min();
             if let (Some(least), Some(most)) = (least, counts.iter().max())
                 && most.saturating_sub(*least) > 1
             {
-                let (claims, members) = (self.claims_on(service), self.unlike_alive());
+                let (claims, members) = (self.claims_on(service), self.unhealthy_members());
                 return Err(format!(
-                    "replicas of {service} lie {counts:?} where all together lie {loads:?}; {claims}; {members}"
+                    "replicas of {service} are distributed as {counts:?} with total loads {loads:?}; {claims}; {members}"
                 ));
             }
         }
         Ok(())
     }
 
-    /// What each host has of all services together. What it holds and cannot start yet, for want of a network for
-    /// instance, is kept room for and counts like what runs.
+    /// Returns each host's load across all services. Claimed slots that cannot start yet, for example for lack of a
+    /// network, reserve capacity and count as running.
     fn loads(&self, hosts: &[HostIx]) -> Vec<usize> {
         let load = |host: &HostIx| {
             let host = &self.world.hosts[host.i()];
             let running = host.engine.containers().filter(|found| found.is_running()).count();
             let tasks = host.process.iter().flat_map(|process| process.core.tasks());
-            // Not what an earlier node had here whose disk is gone.
-            let held = tasks.filter(|task| task.node == Some(host.id) && !task.state().is_over());
+            // Exclude the tasks of an earlier node on this host whose disk was lost.
+            let held =
+                tasks.filter(|task| task.node == Some(host.id) && !task.state().is_terminal());
             running.max(held.count())
         };
         hosts.iter().map(load).collect()
     }
 
-    /// Whether one replica more would lift each host a quarter above the average, all services together.
-    /// Such a host is asked last, and evens nothing out.
-    fn have_their_share(loads: &[usize]) -> Vec<bool> {
+    /// Returns, per host, whether one more replica would put its total load over 25% above the average. Such a host
+    /// ranks last and takes no replicas in rebalancing.
+    fn at_load_bound(loads: &[usize]) -> Vec<bool> {
         let bound = (loads.iter().sum::<usize>() * 5).div_ceil(4 * loads.len().max(1));
         loads.iter().map(|load| load + 1 > bound).collect()
     }
@@ -257,22 +269,22 @@ impl Run {
         !self.world.hosts[host.i()].spec.zone.is_empty()
     }
 
-    /// Services of which some node keeps a slot away, because it failed there too often.
-    fn kept_away(&self) -> BTreeSet<ServiceId> {
+    /// Returns the services with a slot that some node excludes after repeated failures.
+    fn excluded(&self) -> BTreeSet<ServiceId> {
         let processes = self.world.hosts.iter().filter_map(|host| host.process.as_ref());
-        processes.flat_map(|p| p.core.kept_away()).map(|place| place.service).collect()
+        processes.flat_map(|p| p.core.excluded_slots()).map(|slot_id| slot_id.service).collect()
     }
 
-    /// Who holds what of a service, as each host sees it, where that differs from the first one's.
+    /// Describes the owners of the service's slots as seen by the first host, and by each host whose view differs.
     fn claims_on(&self, service: ServiceId) -> String {
-        let mut seen: Vec<(HostIx, String)> = Vec::new();
+        let mut per_host: Vec<(HostIx, String)> = Vec::new();
         for host in &self.world.hosts {
             let Some(process) = &host.process else { continue };
             let tasks = process
                 .core
                 .tasks()
                 .into_iter()
-                .filter(|task| task.service == service && !task.state().is_over());
+                .filter(|task| task.service == service && !task.state().is_terminal());
             let lines: Vec<String> = tasks
                 .map(|task| {
                     let on = task.node.and_then(|node| self.world.host_of(node));
@@ -280,15 +292,15 @@ impl Run {
                 })
                 .collect();
             let all = lines.join(", ");
-            if seen.first().is_none_or(|(_, first)| *first != all) {
-                seen.push((host.ix, all));
+            if per_host.first().is_none_or(|(_, first)| *first != all) {
+                per_host.push((host.ix, all));
             }
         }
-        format!("{seen:?}")
+        format!("{per_host:?}")
     }
 
-    /// Members that some host does not simply call alive, for the reader of a violation.
-    fn unlike_alive(&self) -> String {
+    /// Describes the members that some host does not consider fully alive, as context for a violation.
+    fn unhealthy_members(&self) -> String {
         let mut lines = Vec::new();
         for host in &self.world.hosts {
             let members =
@@ -307,14 +319,14 @@ impl Run {
         lines.join(", ")
     }
 
-    /// Equal views, equal plans: all nodes agree on who runs what and what is pending; in words if not.
-    pub fn alike(&self) -> Result<(), String> {
+    /// Checks that equal views give equal plans: all nodes agree on each slot's owner and on the pending slots.
+    pub fn check_plans_agree(&self) -> Result<(), String> {
         type Plan = BTreeSet<(ServiceId, Slot, Option<NodeId>)>;
         let mut first: Option<(HostIx, Plan)> = None;
-        for host in self.world.hosts.iter().filter(|host| host.acts()) {
+        for host in self.world.hosts.iter().filter(|host| host.is_active()) {
             let Some(process) = &host.process else { continue };
             let counts = |task: &TaskInfo| {
-                !task.state().is_over()
+                !task.state().is_terminal()
                     && !matches!(task.desired, DesiredState::Shutdown | DesiredState::Remove)
             };
             let tasks = process.core.tasks().into_iter().filter(counts);
@@ -331,54 +343,63 @@ impl Run {
         Ok(())
     }
 
-    fn demand_likeness(&mut self) {
-        if let Err(why) = self.alike() {
-            self.checks.found.push(self.world.now, "plans", why);
+    fn require_equal_plans(&mut self) {
+        if let Err(why) = self.check_plans_agree() {
+            self.checks.findings.push(self.world.now, "plans", why);
         }
     }
 
-    /// Demands everything above, in turn, and reports what does not come about.
-    pub fn demand_liveness(&mut self) {
-        match self.until_true(SETTLE, |run| run.whole().is_ok()) {
-            Some(took) => self.figures.settled_after = Some(took + Span::secs(10)),
+    /// Checks each liveness condition in turn and reports those that are not met.
+    pub fn require_liveness(&mut self) {
+        match self.until_true(CONVERGE_TIMEOUT, |run| run.check_converged().is_ok()) {
+            Some(took) => self.metrics.settled_after = Some(took + Span::secs(10)),
             None => {
-                let why = self.whole().err().unwrap_or_default();
+                let why = self.check_converged().err().unwrap_or_default();
                 let at = self.world.now;
-                self.checks.found.push(
+                self.checks.findings.push(
                     at,
                     "exactly once",
-                    format!("not within {SETTLE} after healing: {why}"),
+                    format!("not within {CONVERGE_TIMEOUT} after healing: {why}"),
                 );
-                self.demand_likeness();
+                self.require_equal_plans();
                 return;
             }
         }
-        // Nothing but time tells that evening out has ended: in zones, or by constraints, replicas need not lie evenly. A host that was
-        // given back its work a moment ago has not begun, however long nothing has happened before.
-        let whole_at = self.world.now;
-        self.demand_end_of_moves();
-        let rests = |run: &Self| run.world.now.since(run.figures.last_action.max(whole_at)) >= REST;
-        let rest = self.until_true(REST_LIMIT, |run| rests(run) && run.even().is_ok());
+        // Only elapsed time shows that rebalancing has ended, since zones and constraints allow uneven distributions.
+        // Count from convergence: a host that has just become available has not started rebalancing, however long the
+        // cluster was idle before.
+        let converged_at = self.world.now;
+        self.require_moves_to_end();
+        let is_idle = |run: &Self| {
+            run.world.now.since(run.metrics.last_action.max(converged_at)) >= IDLE_AFTER
+        };
+        let rest =
+            self.until_true(REBALANCE_TIMEOUT, |run| is_idle(run) && run.check_balanced().is_ok());
         let at = self.world.now;
         if rest.is_none() {
-            if !rests(self) {
-                let text = format!("still starting or stopping {REST_LIMIT} after all was whole");
-                self.checks.found.push(at, "rest", text);
+            if !is_idle(self) {
+                let text =
+                    format!("still starting or stopping {REBALANCE_TIMEOUT} after convergence");
+                self.checks.findings.push(at, "rest", text);
                 return;
             }
-            if let Err(why) = self.even() {
-                self.checks.found.push(at, "even", why);
+            if let Err(why) = self.check_balanced() {
+                self.checks.findings.push(at, "even", why);
             }
         }
-        if let Err(why) = self.whole() {
-            self.checks.found.push(at, "exactly once", format!("was, and is no more: {why}"));
+        if let Err(why) = self.check_converged() {
+            self.checks.findings.push(
+                at,
+                "exactly once",
+                format!("converged, then diverged: {why}"),
+            );
         }
-        self.demand_likeness();
-        if let Err(why) = self.networks_are_true() {
-            self.checks.found.push(at, "networks", why);
+        self.require_equal_plans();
+        if let Err(why) = self.check_networks() {
+            self.checks.findings.push(at, "networks", why);
         }
-        self.demand_equal_copies();
-        self.note(Seen::Settled { kept_away: self.kept_away() });
-        self.pass(SILENCE);
+        self.require_copies_in_sync();
+        self.note(Observation::Converged { excluded: self.excluded() });
+        self.pass(QUIET_PERIOD);
     }
 }

@@ -1,69 +1,79 @@
-//! What is demanded of volumes whose data follows their replica once everything is healed: each has one writer, its copies are equal to
-//! it, and what was set aside is listed.
+//! Liveness of replicated volumes: after healing, each has one writer, its copies are in sync, and all conflict copies
+//! are listed.
 
 use membership::id::NodeId;
 use membership::record::Kind;
-use node::desired::tenures::Tenure;
-use node::slot::{Place, Slot};
+use node::desired::writer_terms::WriterTerm;
+use node::slot::{Slot, SlotId};
 use node::spec::{Mode, ServiceSpec};
 
 use super::Run;
 use crate::host::Host;
 use crate::time::Span;
-use crate::volumes::Mark;
+use crate::volumes::VolumeMark;
 
-/// How long copies may take to be equal once nobody writes: a whole new one, and that it is written down.
-const EQUAL: Span = Span::secs(120);
+/// How long copies may take to catch up once writes have stopped: enough to build a new copy and record it.
+const SYNC_TIMEOUT: Span = Span::secs(120);
 
 /// Rebalancing waits two minutes before a move, and may first have to build a standby copy.
 const MOVE_PAUSE: Span = Span::secs(150);
-const MOST_MOVES: usize = 6;
+const MAX_MOVES: usize = 6;
 
 fn parsed(spec: &str) -> Option<ServiceSpec> {
     ServiceSpec::parse(&serde_json::from_str(spec).ok()?).ok()
 }
 
 impl Run {
-    /// Who writes a volume, as the first host that acts has it on its disk.
-    fn tenure(&self, volume: &str) -> Option<Tenure> {
-        let host = self.world.hosts.iter().find(|host| host.acts())?;
+    /// Returns a volume's writer term, as stored on the first active host.
+    fn writer_term(&self, volume: &str) -> Option<WriterTerm> {
+        let host = self.world.hosts.iter().find(|host| host.is_active())?;
         let records = host.disk.content().records.values();
         let bodies = records.filter(|record| record.key.kind == Kind::Volume);
-        let mut tenures =
+        let mut terms =
             bodies.filter_map(|record| serde_json::from_slice(record.body.as_deref()?).ok());
-        tenures.find(|tenure: &Tenure| tenure.volume == volume)
+        terms.find(|writer_term: &WriterTerm| writer_term.volume == volume)
     }
 
-    /// Every disk that had the data of this slot is gone: it waits for good, and nobody can help it.
-    pub(super) fn waits_for_data(&self, spec: &str, place: Place) -> bool {
-        let Slot::Index(slot) = place.slot else { return false };
-        let follows = parsed(spec).and_then(|spec| spec.follows);
-        let volume = follows.and_then(|follows| follows.of_slot(slot).ok());
-        let Some(tenure) = volume.and_then(|volume| self.tenure(&volume)) else { return false };
-        let hosts = || self.world.hosts.iter().filter(|host| host.acts());
-        let may_take = |host: &Host| tenure.writer == host.id || tenure.whole.contains(&host.id);
+    /// Whether every disk with this slot's data is lost, so that the slot unavoidably waits forever.
+    pub(super) fn waits_for_data(&self, spec: &str, slot_id: SlotId) -> bool {
+        let Slot::Index(slot) = slot_id.slot else { return false };
+        let replicated = parsed(spec).and_then(|spec| spec.replication);
+        let volume = replicated.and_then(|replicated| replicated.of_slot(slot).ok());
+        let Some(writer_term) = volume.and_then(|volume| self.writer_term(&volume)) else {
+            return false;
+        };
+        let hosts = || self.world.hosts.iter().filter(|host| host.is_active());
+        let may_take =
+            |host: &Host| writer_term.writer == host.id || writer_term.in_sync.contains(&host.id);
         // An operator may have deleted or changed all of it.
         let has = |host: &Host| {
-            host.volumes.here.get(&tenure.volume).is_some_and(|volume| {
-                let wrote = tenure.writer == host.id && volume.mark.and_then(Mark::epoch).is_some();
+            host.volumes.local.get(&writer_term.volume).is_some_and(|volume| {
+                let wrote = writer_term.writer == host.id
+                    && volume.mark.and_then(VolumeMark::epoch).is_some();
                 wrote || volume.seal == Some(volume.fingerprint)
             })
         };
         !hosts().any(may_take) || !hosts().any(has)
     }
 
-    /// In words where it is not so.
-    fn copies_are_equal(&self) -> Result<(), String> {
+    /// Checks that every replicated volume has its copies and that they are in sync.
+    fn check_copies_in_sync(&self) -> Result<(), String> {
         for (service, (desired, mode, text)) in self.agreed()? {
-            let Some(follows) = parsed(&text).and_then(|spec| spec.follows) else { continue };
+            let Some(replicated) = parsed(&text).and_then(|spec| spec.replication) else {
+                continue;
+            };
             if mode != Mode::Replicated {
                 continue;
             }
             for slot in 1..=u32::try_from(desired).unwrap_or(u32::MAX) {
-                let place = Place { service, slot: Slot::Index(slot) };
-                if !self.waits_for_data(&text, place) {
-                    for volume in follows.volumes(slot).map_err(|error| error.to_string())? {
-                        self.is_copied(&volume, follows.copies, &self.suited(&text).nodes)?;
+                let slot_id = SlotId { service, slot: Slot::Index(slot) };
+                if !self.waits_for_data(&text, slot_id) {
+                    for volume in replicated.volumes(slot).map_err(|error| error.to_string())? {
+                        self.check_volume_copies(
+                            &volume,
+                            replicated.copies,
+                            &self.eligible(&text).nodes,
+                        )?;
                     }
                 }
             }
@@ -71,8 +81,13 @@ impl Run {
         Ok(())
     }
 
-    fn is_copied(&self, volume: &str, copies: u32, suited: &[NodeId]) -> Result<(), String> {
-        let hosts = || self.world.hosts.iter().filter(|host| host.acts());
+    fn check_volume_copies(
+        &self,
+        volume: &str,
+        copies: u32,
+        eligible: &[NodeId],
+    ) -> Result<(), String> {
+        let hosts = || self.world.hosts.iter().filter(|host| host.is_active());
         let writes = |host: &&Host| {
             let mut running = host.engine.containers().filter(|found| found.is_running());
             running.any(|found| found.volumes.iter().any(|it| it == volume))
@@ -82,36 +97,42 @@ impl Run {
             let all: Vec<_> = writers.iter().map(|host| host.ix).collect();
             return Err(format!("{volume} is written on {all:?}"));
         };
-        let tenure = self.tenure(volume).ok_or_else(|| format!("nobody writes {volume}"))?;
-        let original = writer.volumes.here.get(volume).map(|there| there.last);
-        if tenure.writer != writer.id {
-            return Err(format!("{} writes {volume}, and {tenure:?} says otherwise", writer.ix));
+        let writer_term =
+            self.writer_term(volume).ok_or_else(|| format!("{volume} has no writer term"))?;
+        let original = writer.volumes.local.get(volume).map(|there| there.last);
+        if writer_term.writer != writer.id {
+            return Err(format!(
+                "{} writes {volume}, but the writer term is {writer_term:?}",
+                writer.ix
+            ));
         }
-        let wanted = (copies as usize).min(suited.iter().filter(|id| **id != writer.id).count());
-        // A host that the service may not run on keeps its copy while there are too few others.
-        let on_suited = tenure.copies.iter().filter(|id| suited.contains(id)).count();
-        if on_suited != wanted
-            || tenure.copies.len() > copies as usize
-            || tenure.whole != tenure.copies
+        let wanted = (copies as usize).min(eligible.iter().filter(|id| **id != writer.id).count());
+        // An ineligible host keeps its copy while there are too few eligible hosts.
+        let on_eligible = writer_term.copies.iter().filter(|id| eligible.contains(id)).count();
+        if on_eligible != wanted
+            || writer_term.copies.len() > copies as usize
+            || writer_term.in_sync != writer_term.copies
         {
-            return Err(format!("{volume} is to have {wanted} copies, and has {tenure:?}"));
+            return Err(format!("{volume} should have {wanted} copies, but has {writer_term:?}"));
         }
-        for host in hosts().filter(|host| tenure.copies.contains(&host.id)) {
-            let there = host.volumes.here.get(volume);
+        for host in hosts().filter(|host| writer_term.copies.contains(&host.id)) {
+            let there = host.volumes.local.get(volume);
             let equal = there.is_some_and(|there| {
-                Some(there.last) == original && matches!(there.mark, Some(Mark::Copy(_)))
+                Some(there.last) == original && matches!(there.mark, Some(VolumeMark::Copy(_)))
             });
             if !equal {
                 let ix = host.ix;
-                return Err(format!("{volume} ends with {original:?}, and on {ix} {there:?}"));
+                return Err(format!(
+                    "{volume} ends with {original:?}, but the copy on {ix} is {there:?}"
+                ));
             }
         }
         Ok(())
     }
 
-    /// What was set aside is listed by every node; in words where it is not.
-    fn asides_are_listed(&self) -> Result<(), String> {
-        let hosts = || self.world.hosts.iter().filter(|host| host.acts());
+    /// Checks that every node lists every conflict copy.
+    fn check_conflict_copies_listed(&self) -> Result<(), String> {
+        let hosts = || self.world.hosts.iter().filter(|host| host.is_active());
         for host in hosts() {
             let listed = host.process.iter().flat_map(|process| process.core.conflicts());
             let listed: Vec<String> = listed.map(|conflict| conflict.text).collect();
@@ -120,43 +141,46 @@ impl Run {
                 if let Some(name) = names.map(|(name, _)| name).find(|name| {
                     !listed.iter().any(|text| text.contains(&format!("VOLUME {name}:")))
                 }) {
-                    return Err(format!("{} keeps {name}, and {} lists none", other.ix, host.ix));
+                    return Err(format!(
+                        "{} has the conflict copy {name}, but {} does not list it",
+                        other.ix, host.ix
+                    ));
                 }
             }
         }
         Ok(())
     }
 
-    /// Rebalancing moves one database at a time, with a pause before each. It must come to an end.
-    pub(super) fn demand_end_of_moves(&mut self) {
+    /// Checks that rebalancing terminates. It moves one database at a time, with a pause before each.
+    pub(super) fn require_moves_to_end(&mut self) {
         if !self.world.writes.any {
             return;
         }
         let writers = |run: &Self| -> Vec<_> {
             run.world.hosts.iter().map(|host| run.world.writers(host.ix)).collect()
         };
-        for _ in 0..MOST_MOVES {
+        for _ in 0..MAX_MOVES {
             let before = writers(self);
             self.pass(MOVE_PAUSE);
             if writers(self) == before {
                 return;
             }
         }
-        self.checks.found.push(self.world.now, "silence", "databases keep moving".to_owned());
+        self.checks.findings.push(self.world.now, "silence", "databases keep moving".to_owned());
     }
 
-    pub(super) fn demand_equal_copies(&mut self) {
+    pub(super) fn require_copies_in_sync(&mut self) {
         if !self.world.writes.any {
             return;
         }
         self.world.writes.ended = true;
-        if self.until_true(EQUAL, |run| run.copies_are_equal().is_ok()).is_none()
-            && let Err(why) = self.copies_are_equal()
+        if self.until_true(SYNC_TIMEOUT, |run| run.check_copies_in_sync().is_ok()).is_none()
+            && let Err(why) = self.check_copies_in_sync()
         {
-            self.checks.found.push(self.world.now, "copies", why);
+            self.checks.findings.push(self.world.now, "copies", why);
         }
-        if let Err(why) = self.asides_are_listed() {
-            self.checks.found.push(self.world.now, "kept data", why);
+        if let Err(why) = self.check_conflict_copies_listed() {
+            self.checks.findings.push(self.world.now, "kept data", why);
         }
     }
 }

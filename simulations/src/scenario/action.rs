@@ -1,206 +1,201 @@
-//! What a step can do: the words of a timeline, which keys each takes, and what it means.
+//! The actions of a timeline step: their names, keys and descriptions.
 //!
-//! The list is data, so that the check at load, its messages and the documentation cannot differ.
+//! The list is data, so that validation, error messages and the documentation cannot diverge.
 
 use serde_json::Value;
 
 use crate::links::Quality;
 use crate::time::Span;
 
-/// One word for `do`.
+/// A valid value of the `do` key.
 #[derive(Clone, Copy, Debug)]
-pub struct Word {
+pub struct ActionDef {
     pub name: &'static str,
-    /// Keys that must be there.
-    pub needs: &'static [&'static str],
-    /// Keys that may be.
-    pub takes: &'static [&'static str],
-    pub means: &'static str,
+    /// Required keys.
+    pub required: &'static [&'static str],
+    /// Optional keys.
+    pub optional: &'static [&'static str],
+    pub description: &'static str,
 }
 
-const fn word(
+const fn def(
     name: &'static str,
-    needs: &'static [&'static str],
-    takes: &'static [&'static str],
-    means: &'static str,
-) -> Word {
-    Word { name, needs, takes, means }
+    required: &'static [&'static str],
+    optional: &'static [&'static str],
+    description: &'static str,
+) -> ActionDef {
+    ActionDef { name, required, optional, description }
 }
 
-/// Every word. `at`, `every` and `times` go with each; `as` and `apart` with each that takes `on`.
-pub const WORDS: [Word; 44] = [
-    word(
+/// All actions. Each also accepts `at`, `every` and `times`; those that accept `on` also accept `as` and `apart`.
+pub const ACTIONS: [ActionDef; 44] = [
+    def(
         "create",
         &["spec"],
         &[],
         "an operator creates a service; `spec` is written like a table of [[services]]",
     ),
-    word("scale", &["service", "replicas"], &[], "an operator changes the number of replicas"),
-    word("update", &["service"], &[], "an operator deploys a new version of a service"),
-    word("remove", &["service"], &[], "an operator removes a service"),
-    word("load", &["service", "cpus"], &[], "from now on a service has so many cores' work to do"),
-    word("drain", &["on"], &[], "an operator drains the nodes: their replicas move away"),
-    word("activate", &["on"], &[], "an operator lets the nodes take replicas again"),
-    word(
+    def("scale", &["service", "replicas"], &[], "an operator changes the number of replicas"),
+    def("update", &["service"], &[], "an operator deploys a new version of a service"),
+    def("remove", &["service"], &[], "an operator removes a service"),
+    def("load", &["service", "cpus"], &[], "sets a service's load, in CPU cores"),
+    def("drain", &["on"], &[], "an operator drains the nodes: their replicas move away"),
+    def("activate", &["on"], &[], "an operator lets the nodes take replicas again"),
+    def(
         "crash",
         &["on"],
         &["for", "disk"],
-        "power fails, without a word; with `for` it comes back then, with `disk = \"new\"` as an empty host",
+        "power fails without warning; with `for` the host boots after that time, with `disk = \"new\"` with an empty disk",
     ),
-    word("boot", &["on"], &[], "power comes back"),
-    word(
-        "reboot",
-        &["on"],
-        &[],
-        "off and on again at once; it is up after a boot of one to four seconds",
-    ),
-    word(
+    def("boot", &["on"], &[], "power comes back"),
+    def("reboot", &["on"], &[], "the host is power-cycled; booting takes one to four seconds"),
+    def(
         "shutdown",
         &["on"],
         &[],
-        "an orderly shutdown: the host hands its volumes over, goes down, and boots 30 s later",
+        "a graceful shutdown: the host hands its volumes over, goes down, and boots 30 s later",
     ),
-    word(
+    def(
         "restart-shoal",
         &["on"],
         &[],
         "the shoal process gets SIGTERM, and is started again 15 s after it has exited",
     ),
-    word("kill-shoal", &["on"], &["for"], "kill -9 of the shoal process; containers go on"),
-    word("start-shoal", &["on"], &[], "the shoal process starts again"),
-    word(
+    def("kill-shoal", &["on"], &["for"], "kill -9 of the shoal process; containers keep running"),
+    def("start-shoal", &["on"], &[], "the shoal process starts again"),
+    def(
         "freeze",
         &["on"],
         &["for"],
-        "the shoal process stands still (SIGSTOP, a virtual machine that is paused)",
+        "the shoal process is frozen (SIGSTOP, or a paused virtual machine)",
     ),
-    word("thaw", &["on"], &[], "the shoal process goes on"),
-    word(
+    def("thaw", &["on"], &[], "the shoal process resumes"),
+    def(
         "slow",
         &["on", "by"],
         &["for"],
-        "the shoal process takes `by` for every input: a starved processor",
+        "the shoal process takes `by` for every input, as if starved of CPU",
     ),
-    word("partition", &["on"], &["for"], "the hosts are cut off from all others, both ways"),
-    word(
+    def(
+        "partition",
+        &["on"],
+        &["for"],
+        "the hosts are partitioned from all others, in both directions",
+    ),
+    def(
         "bridge",
         &["from", "to"],
         &["for"],
-        "nothing passes between the two sides; all others reach both",
+        "the two sides cannot reach each other; all other hosts reach both",
     ),
-    word(
+    def(
         "one-way",
         &["from", "to"],
         &["for"],
-        "nothing passes from one side to the other; the way back works",
+        "packets from `from` to `to` are dropped; the other direction works",
     ),
-    word(
+    def(
         "network",
         &[],
         &["on", "for", "loss", "delay", "duplicated", "reordered"],
-        "the network is this bad, everywhere or at the hosts given with `on`",
+        "degrades the network, everywhere or for the hosts given with `on`",
     ),
-    word(
+    def(
         "link",
         &["from", "to"],
         &["for", "loss", "delay", "duplicated", "reordered"],
-        "every link between the two sides is this bad, both ways; all others are as they were",
+        "degrades every link between the two sides in both directions; other links are unchanged",
     ),
-    word(
+    def(
         "garbage",
         &["on"],
         &["for", "share"],
-        "a `share` of the hosts' messages (10% where it is not given) is followed by a broken one",
+        "a `share` of the hosts' messages (default 10%) is followed by a corrupted one",
     ),
-    word("engine-hang", &["on"], &["for"], "the container engine takes calls and answers none"),
-    word(
+    def("engine-hang", &["on"], &["for"], "the container engine accepts calls but never responds"),
+    def(
         "engine-restart",
         &["on"],
         &["for", "containers"],
-        "the engine is gone for a while; with `containers = true` its containers go with it",
+        "the engine is down for a while; with `containers = true` its containers stop too",
     ),
-    word(
+    def(
         "engine-slow",
         &["on"],
         &["for", "start", "share"],
         "starts take `start`, and a `share` of them fails",
     ),
-    word(
-        "slow-pull",
+    def("slow-pull", &["on"], &["for", "by"], "pulling an image takes up to `by` (default 45 s)"),
+    def(
+        "crash-loop",
         &["on"],
-        &["for", "by"],
-        "fetching an image takes up to `by` (45 s where it is not given)",
+        &["for"],
+        "every container started on the hosts exits within seconds",
     ),
-    word("crash-loop", &["on"], &["for"], "whatever is started there ends within seconds"),
-    word("container-dies", &["on"], &["service"], "the process in one container of each host ends"),
-    word(
+    def("container-dies", &["on"], &["service"], "one container on each host is killed"),
+    def(
         "container-removed",
         &["on"],
         &["service"],
-        "somebody removes one container of each host by hand",
+        "one container on each host is removed manually",
     ),
-    word(
+    def(
         "disk-full",
         &["on"],
         &["for"],
-        "every write to disk fails, and no image from another host finds room",
+        "every write to disk fails, and images from other hosts cannot be stored",
     ),
-    word(
-        "disk-slow",
+    def("disk-slow", &["on"], &["for", "by"], "a write takes up to `by` (default 15 s)"),
+    def(
+        "disk-lies",
         &["on"],
-        &["for", "by"],
-        "a write takes up to `by` (15 s where it is not given)",
+        &["for"],
+        "the disk acknowledges writes that a power failure will lose",
     ),
-    word("disk-lies", &["on"], &["for"], "writes are called done that a power loss will undo"),
-    word(
+    def(
         "sync-fails",
         &["on"],
         &[],
-        "the next write to disk fails, and is shown as if it were there until power fails",
+        "the next write to disk fails, but reads return its data until power fails",
     ),
-    word(
+    def(
         "torn-write",
         &["on", "for"],
         &["disk"],
-        "power fails in the middle of the next write and is back after `for`; with `disk = \"damaged\"` the file is unreadable then, and an operator gives the host an empty disk",
+        "power fails during the next write and returns after `for`; with `disk = \"damaged\"` the store is corrupted and an operator gives the host an empty disk",
     ),
-    word(
-        "copy-disk",
-        &["on"],
-        &[],
-        "somebody takes a copy of the disk, for a later `restore-disk`",
-    ),
-    word(
+    def("copy-disk", &["on"], &[], "takes a copy of the disk for a later `restore-disk`"),
+    def(
         "restore-disk",
         &["on"],
         &[],
-        "the host is switched off, and comes up two seconds later with the disk that `copy-disk` took",
+        "the host is powered off and boots two seconds later with the copy from `copy-disk`",
     ),
-    word(
+    def(
         "clone",
         &["from", "to"],
         &["for"],
-        "the first host of `to` comes up with a copy of the disk of the first of `from`, key and all; with `for` an operator notices and gives it an empty one",
+        "the first host of `to` boots with a copy of the disk of the first host of `from`, including its key; with `for` an operator then gives it an empty disk",
     ),
-    word(
+    def(
         "downgrade",
         &["on"],
         &["for"],
-        "shoal is started again as an older release, which knows an older placement",
+        "shoal restarts as an older release with an older placement version",
     ),
-    word("upgrade", &["on"], &[], "shoal is started again as the present release"),
-    word("clock", &["on", "by"], &["for"], "the wall clock jumps by `by`, as -1h or +20s"),
-    word("heal", &[], &[], "everything that steps have broken so far is mended at once"),
-    word("note", &["by"], &[], "does nothing; the text in `by` is shown on the time axis"),
-    word(
+    def("upgrade", &["on"], &[], "shoal restarts as the current release"),
+    def("clock", &["on", "by"], &["for"], "the wall clock jumps by `by`, as -1h or +20s"),
+    def("heal", &[], &[], "ends all faults from earlier steps"),
+    def("note", &["by"], &[], "does nothing; the text in `by` is shown on the timeline"),
+    def(
         "pause",
         &["on"],
         &[],
-        "an operator lets the nodes keep what they run and take nothing new",
+        "an operator pauses the nodes: they keep their replicas and take no new ones",
     ),
 ];
 
-/// What a step does, checked.
+/// The validated action of a step.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Action {
     Create(Value),
@@ -211,7 +206,7 @@ pub enum Action {
     Update {
         service: String,
     },
-    /// In thousandths of a core.
+    /// The load is in millicores.
     Load {
         service: String,
         milli: u64,
@@ -255,11 +250,11 @@ pub enum Action {
     DiskSlow(Span),
     DiskLies,
     SyncFails,
-    /// So many messages in a thousand are followed by a broken one.
+    /// The share of messages, per thousand, that is followed by a corrupted one.
     Garbage(u32),
     /// The links between two sets of hosts.
     Link(Quality),
-    /// The longest time that fetching an image takes.
+    /// The maximum duration of an image pull.
     SlowPull(Span),
     CrashLoop,
     TornWrite {
@@ -278,7 +273,7 @@ pub enum Action {
 }
 
 impl Action {
-    /// An operator's doing, and no fault.
+    /// Whether the action is an operator command.
     pub fn is_command(&self) -> bool {
         matches!(
             self,
@@ -290,7 +285,7 @@ impl Action {
         )
     }
 
-    /// Breaks something.
+    /// Whether the action is a fault.
     pub fn is_fault(&self) -> bool {
         !self.is_command()
             && !matches!(
@@ -307,9 +302,9 @@ impl Action {
     }
 }
 
-/// The word that lets a kind of fault happen in a timeline, alone or repeated with `every` and `apart`.
+/// Returns the action that produces a kind of fault in a timeline, alone or repeated with `every` and `apart`.
 #[cfg(test)]
-fn word_for(kind: crate::faults::Kind) -> &'static str {
+fn action_for(kind: crate::faults::Kind) -> &'static str {
     use crate::faults::Kind;
     match kind {
         Kind::Crash
@@ -346,7 +341,7 @@ fn word_for(kind: crate::faults::Kind) -> &'static str {
         Kind::RestoredDisk => "restore-disk",
         Kind::ClonedNode => "clone",
         Kind::ClockOff | Kind::ClockJump => "clock",
-        // Hosts of a table with `joins` are switched on by the timeline itself.
+        // The timeline itself powers on the hosts of a table with `joins`.
         Kind::JoinStorm => "boot",
         Kind::RollingUpgrade => "downgrade",
     }
@@ -357,10 +352,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_kind_of_fault_has_a_word() {
+    fn every_fault_kind_has_an_action() {
         for kind in crate::faults::KINDS {
-            let name = word_for(kind);
-            assert!(WORDS.iter().any(|word| word.name == name), "{kind}: {name}");
+            let name = action_for(kind);
+            assert!(ACTIONS.iter().any(|def| def.name == name), "{kind}: {name}");
         }
     }
 }

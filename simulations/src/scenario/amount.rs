@@ -1,7 +1,7 @@
-//! How amounts are written in a scenario file: durations (`30s`, `1h30m`), shares (`5%`), bytes (`2GiB`),
+//! Parsers for the quantities in a scenario file: durations (`30s`, `1h30m`), percentages (`5%`), bytes (`2GiB`) and
 //! cores (`0.5`).
 //!
-//! Everything is read into integers, for a run must not depend on how a machine rounds.
+//! All are parsed into integers, so that a run does not depend on floating-point rounding.
 
 use crate::time::Span;
 
@@ -24,17 +24,17 @@ const BYTES: [(&str, u64); 7] = [
     ("B", 1),
 ];
 
-/// The longest duration that is taken: a year and some days.
+/// The maximum duration.
 const LONGEST: Span = Span::secs(400 * 86_400);
 
-/// `500ms`, `30s`, `1h30m`, `2.5s`.
+/// Parses a duration such as `500ms`, `30s`, `1h30m` or `2.5s`.
 ///
 /// # Errors
-/// A sentence that says how a duration is written.
+/// A message that explains the expected format.
 pub fn span(text: &str) -> Result<Span, String> {
     let wrong = || {
         format!(
-            "'{text}' is no duration: write a number and a unit, as 500ms, 30s, 5m, 2h or 1h30m"
+            "'{text}' is not a duration: expected a number and a unit, such as 500ms, 30s, 5m, 2h or 1h30m"
         )
     };
     let mut rest = text.trim();
@@ -62,7 +62,7 @@ pub fn span(text: &str) -> Result<Span, String> {
     }
 }
 
-/// A number with up to six digits after the point, times `unit`, rounded down.
+/// Parses a number with up to six decimal places and multiplies it by `unit`, rounding down.
 fn decimal(text: &str, unit: u64) -> Option<u64> {
     let text = text.trim();
     let (whole, part) = text.split_once('.').unwrap_or((text, ""));
@@ -76,54 +76,58 @@ fn decimal(text: &str, unit: u64) -> Option<u64> {
     whole.checked_mul(unit)?.checked_add(fraction)
 }
 
-/// `30%`, `0.5%`; in thousandths.
+/// Parses a percentage such as `30%` or `0.5%` into thousandths.
 ///
 /// # Errors
-/// A sentence that says how a share is written.
+/// A message that explains the expected format.
 pub fn share(text: &str) -> Result<u32, String> {
     let number = text.trim().strip_suffix('%').and_then(|number| decimal(number, 10));
     match number {
         Some(share) if share <= 1000 => Ok(share as u32),
         Some(_) => Err(format!("'{text}' is more than 100%")),
-        None => Err(format!("'{text}' is no share: write a percentage, as 30% or 0.5%")),
+        None => Err(format!("'{text}' is not a percentage: expected a value such as 30% or 0.5%")),
     }
 }
 
-/// `512MiB`, `2GiB`.
+/// Parses a memory size such as `512MiB` or `2GiB`.
 ///
 /// # Errors
-/// A sentence that says how an amount of memory is written.
+/// A message that explains the expected format.
 pub fn bytes(text: &str) -> Result<u64, String> {
     let text = text.trim();
     let found = BYTES.iter().find_map(|(unit, size)| Some((text.strip_suffix(unit)?, *size)));
-    found
-        .and_then(|(number, size)| decimal(number, size))
-        .ok_or_else(|| format!("'{text}' is no amount of memory: write it as 512MiB or 2GiB"))
+    found.and_then(|(number, size)| decimal(number, size)).ok_or_else(|| {
+        format!("'{text}' is not a memory size: expected a value such as 512MiB or 2GiB")
+    })
 }
 
-/// Cores as a number, `0.5` or `4`, in thousandths.
+/// Converts a number of cores such as `0.5` or `4` into millicores.
 ///
 /// # Errors
-/// A sentence that says how cores are written.
+/// A message that explains the expected format.
 pub fn cores(value: f64) -> Result<u64, String> {
-    // Written down with three digits, which is exact for what people write, and read back as integers.
+    // Format with three decimal places, which is exact for realistic input, and parse that as an integer.
     (value.is_finite() && (0.0..=100_000.0).contains(&value))
         .then(|| decimal(&format!("{value:.3}"), 1000))
         .flatten()
-        .ok_or_else(|| format!("{value} is no number of cores: write 0.5 or 4"))
+        .ok_or_else(|| {
+            format!("{value} is not a valid number of cores: expected a value such as 0.5 or 4")
+        })
 }
 
-/// `-1h`, `+90s`: by how much a clock is off; in milliseconds.
+/// Parses a clock offset such as `-1h` or `+90s` into milliseconds.
 ///
 /// # Errors
-/// A sentence that says how an offset is written.
+/// A message that explains the expected format.
 pub fn offset_ms(text: &str) -> Result<i64, String> {
     let (sign, rest) = match text.trim().strip_prefix('-') {
         Some(rest) => (-1, rest),
         None => (1, text.trim().trim_start_matches('+')),
     };
     let off = span(rest)?;
-    i64::try_from(off.as_ms()).map(|ms| sign * ms).map_err(|_| format!("'{text}' is too far off"))
+    i64::try_from(off.as_ms())
+        .map(|ms| sign * ms)
+        .map_err(|_| format!("'{text}' is too large an offset"))
 }
 
 #[cfg(test)]

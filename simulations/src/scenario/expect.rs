@@ -1,12 +1,12 @@
-//! What a scenario expects of its figures. What is not met counts as a violation of the run.
+//! A scenario's expectations about its metrics. An unmet expectation counts as a violation.
 
 use super::amount;
 use super::file::Expect as Raw;
 use super::problem::Problems;
-use crate::figures::{Followed, Sheet, seconds};
+use crate::metrics::{RunSummary, ScalingMetrics, seconds};
 use crate::time::Span;
 
-/// Expectations, checked; `None` expects nothing.
+/// Validated expectations. `None` means no expectation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Expect {
     pub detected_within: Option<Span>,
@@ -28,16 +28,16 @@ pub struct Expect {
     pub ordered_within: Option<Span>,
 }
 
-/// The state of things when the timeline was over, before everything was healed.
+/// The state at the end of the timeline, before healing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct AtEnd {
+pub struct EndState {
     pub running_per_mille: u64,
-    /// For how long the oldest slot that is wanted and not served has been that.
+    /// How long the oldest desired slot without a ready replica has been unserved.
     pub open_gap: Option<Span>,
     pub starts: u64,
     pub stops: u64,
-    pub followed: Followed,
-    /// From when replicas began to wait to the order of a host.
+    pub followed: ScalingMetrics,
+    /// The time from the first pending replica until a host was requested.
     pub ordered: Option<Span>,
 }
 
@@ -84,9 +84,9 @@ impl Expect {
         }
     }
 
-    /// What can be expected on any cluster, whatever its size: not what was counted for one.
+    /// Keeps only the expectations that do not depend on the cluster's size.
     #[must_use]
-    pub(super) fn of_any_size(self) -> Self {
+    pub(super) fn size_independent(self) -> Self {
         Self {
             detected_within: self.detected_within,
             no_false_verdict: self.no_false_verdict,
@@ -95,8 +95,8 @@ impl Expect {
         }
     }
 
-    /// What was expected and did not come, in words.
-    pub fn judge(&self, sheet: &Sheet, end: &AtEnd) -> Vec<String> {
+    /// Returns a description of each unmet expectation.
+    pub fn evaluate(&self, sheet: &RunSummary, end: &EndState) -> Vec<String> {
         let mut unmet = Vec::new();
         let mut within = |key: &str, limit: Option<Span>, found: Option<u64>| {
             if let (Some(limit), Some(found)) = (limit, found)
@@ -115,28 +115,36 @@ impl Expect {
         within("gap_at_most", self.gap_at_most, sheet.gaps.max_ms.max(open));
         within("settled_within", self.settled_within, sheet.settled_ms);
         within("ordered_within", self.ordered_within, end.ordered.map(Span::as_ms));
-        within("enough_within", self.enough_within, end.followed.enough.map(Span::as_ms));
-        let needless = sheet.moves.all() - sheet.moves.least();
-        let mut most = |key: &str, limit: Option<u64>, found: u64| {
+        within(
+            "enough_within",
+            self.enough_within,
+            end.followed.longest_shortfall.map(Span::as_ms),
+        );
+        let needless = sheet.moves.total() - sheet.moves.minimum();
+        let mut at_most = |key: &str, limit: Option<u64>, found: u64| {
             if let Some(limit) = limit
                 && found > limit
             {
                 unmet.push(format!("{key} = {limit}: there were {found}"));
             }
         };
-        most("no_false_verdict", self.no_false_verdict.then_some(0), sheet.false_verdicts);
-        most("moves_at_most", self.moves_at_most, sheet.moves.all() - sheet.moves.created);
-        most("needless_moves_at_most", self.needless_moves_at_most, needless);
-        most("duplicate_seconds_at_most", self.duplicate_seconds_at_most, sheet.duplicate_seconds);
-        most("gap_seconds_at_most", self.gap_seconds_at_most, sheet.gap_seconds);
-        most("refused_at_most", self.refused_at_most, sheet.refused);
-        most("turns_at_most", self.turns_at_most, end.followed.turns);
+        at_most("no_false_verdict", self.no_false_verdict.then_some(0), sheet.false_verdicts);
+        at_most("moves_at_most", self.moves_at_most, sheet.moves.total() - sheet.moves.created);
+        at_most("needless_moves_at_most", self.needless_moves_at_most, needless);
+        at_most(
+            "duplicate_seconds_at_most",
+            self.duplicate_seconds_at_most,
+            sheet.duplicate_seconds,
+        );
+        at_most("gap_seconds_at_most", self.gap_seconds_at_most, sheet.gap_seconds);
+        at_most("refused_at_most", self.refused_at_most, sheet.refused);
+        at_most("turns_at_most", self.turns_at_most, end.followed.reversals);
         let percent = |share: u64| format!("{}.{}%", share / 10, share % 10);
-        let excess = u64::from(end.followed.excess);
+        let excess = u64::from(end.followed.overshoot);
         if let Some(limit) = self.excess_at_most.map(u64::from).filter(|limit| excess > *limit) {
             unmet.push(format!("excess_at_most = {}: it was {}", percent(limit), percent(excess)));
         }
-        let mut least = |key: &str, limit: Option<u32>, found: u64| {
+        let mut at_least = |key: &str, limit: Option<u32>, found: u64| {
             if let Some(limit) = limit
                 && found < u64::from(limit)
             {
@@ -147,8 +155,8 @@ impl Expect {
                 ));
             }
         };
-        least("running_at_least", self.running_at_least, sheet.running.least_per_mille);
-        least("running_at_end", self.running_at_end, end.running_per_mille);
+        at_least("running_at_least", self.running_at_least, sheet.running.least_per_mille);
+        at_least("running_at_end", self.running_at_end, end.running_per_mille);
         unmet
     }
 }
@@ -156,19 +164,19 @@ impl Expect {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::figures::{Moves, Running, Times};
+    use crate::metrics::{DurationStats, ReadyRatio, StartCounts};
 
-    const END: AtEnd = AtEnd {
+    const END: EndState = EndState {
         running_per_mille: 1000,
         open_gap: None,
         starts: 0,
         stops: 0,
         ordered: Some(Span::secs(20)),
-        followed: Followed { enough: None, excess: 100, turns: 1 },
+        followed: ScalingMetrics { longest_shortfall: None, overshoot: 100, reversals: 1 },
     };
 
     #[test]
-    fn each_expectation_is_met_or_told() {
+    fn each_unmet_expectation_is_reported() {
         let expect = Expect {
             detected_within: Some(Span::secs(3)),
             recovered_within: Some(Span::secs(5)),
@@ -187,34 +195,40 @@ mod tests {
             turns_at_most: Some(1),
             ordered_within: Some(Span::secs(20)),
         };
-        let good = Sheet {
-            moves: Moves { created: 9, lost: 4, ..Moves::default() },
+        let good = RunSummary {
+            moves: StartCounts { created: 9, lost: 4, ..StartCounts::default() },
             gap_seconds: 10,
-            ..Sheet::default()
+            ..RunSummary::default()
         };
-        assert_eq!(expect.judge(&good, &END), Vec::<String>::new());
-        let late = Times { count: 1, p50_ms: Some(9000), p99_ms: Some(9000), max_ms: Some(9000) };
-        let bad = Sheet {
+        assert_eq!(expect.evaluate(&good, &END), Vec::<String>::new());
+        let late =
+            DurationStats { count: 1, p50_ms: Some(9000), p99_ms: Some(9000), max_ms: Some(9000) };
+        let bad = RunSummary {
             detected: late,
             recovered: late,
             gaps: late,
             settled_ms: Some(61_000),
             false_verdicts: 1,
-            moves: Moves { lost: 4, elsewhere: 1, ..Moves::default() },
+            moves: StartCounts { lost: 4, elsewhere: 1, ..StartCounts::default() },
             duplicate_seconds: 1,
             gap_seconds: 11,
-            running: Running { least_per_mille: 499, latest_per_mille: 1000 },
+            running: ReadyRatio { least_per_mille: 499, latest_per_mille: 1000 },
             refused: 1,
-            ..Sheet::default()
+            ..RunSummary::default()
         };
-        let followed = Followed { enough: Some(Span::secs(6)), excess: 101, turns: 2 };
+        let followed =
+            ScalingMetrics { longest_shortfall: Some(Span::secs(6)), overshoot: 101, reversals: 2 };
         let ordered = Some(Span::secs(21));
-        let end = AtEnd { running_per_mille: 999, followed, ordered, ..END };
-        let unmet = expect.judge(&bad, &end);
+        let end = EndState { running_per_mille: 999, followed, ordered, ..END };
+        let unmet = expect.evaluate(&bad, &end);
         assert_eq!(unmet.len(), 16, "{unmet:#?}");
         assert!(unmet[0].contains("3.00 s") && unmet[0].contains("9.00 s"), "{unmet:?}");
-        let still_open = AtEnd { open_gap: Some(Span::secs(6)), ..END };
-        assert_eq!(expect.judge(&good, &still_open).len(), 2, "what never came back counts");
-        assert!(Expect::default().judge(&bad, &still_open).is_empty());
+        let still_open = EndState { open_gap: Some(Span::secs(6)), ..END };
+        assert_eq!(
+            expect.evaluate(&good, &still_open).len(),
+            2,
+            "a slot that never recovered counts"
+        );
+        assert!(Expect::default().evaluate(&bad, &still_open).is_empty());
     }
 }

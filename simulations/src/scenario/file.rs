@@ -1,24 +1,24 @@
-//! A scenario file as it is written, before anything in it is checked: see docs/SCENARIOS.md for every
-//! key. Unknown keys are errors, so that a slip of the pen does not become a scenario that tests nothing.
+//! The raw, unvalidated form of a scenario file. docs/SCENARIOS.md describes every key. Unknown keys are errors, so
+//! that a typo does not produce a scenario that tests nothing.
 
 use std::collections::BTreeMap;
 
 use serde::Deserialize;
 
-/// One text or several. A number, such as a host's, needs no quotes.
+/// A string or a list of strings. Numbers, such as a host's, need no quotes.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(from = "Written")]
 pub struct Texts(Vec<String>);
 
 #[derive(Deserialize)]
-#[serde(untagged, expecting = "expected a text or a number, or a list of them")]
+#[serde(untagged, expecting = "expected a string or a number, or a list of them")]
 enum Written {
     One(Word),
     Many(Vec<Word>),
 }
 
 #[derive(Deserialize)]
-#[serde(untagged, expecting = "expected a text or a number")]
+#[serde(untagged, expecting = "expected a string or a number")]
 enum Word {
     Number(u64),
     Text(String),
@@ -46,7 +46,7 @@ impl Texts {
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct File {
-    /// Texts for people. The named scenarios have them all.
+    /// Descriptive text. The built-in scenarios set all three fields.
     #[serde(default)]
     pub title: String,
     #[serde(default)]
@@ -56,9 +56,9 @@ pub struct File {
     pub duration: String,
     pub seed: Option<u64>,
     pub gossip: Option<String>,
-    /// How far clocks are off from the beginning.
+    /// The maximum initial clock offset.
     pub clocks_off: Option<String>,
-    /// After the duration everything is healed and liveness is demanded; `false` ends the run instead.
+    /// Whether to heal all faults and check liveness after `duration`. With `false` the run just ends.
     pub heal: Option<bool>,
     #[serde(default)]
     pub network: Network,
@@ -98,7 +98,7 @@ pub struct Hosts {
     pub name: Option<String>,
     pub count: Option<usize>,
     pub zone: Option<String>,
-    /// Spread over so many zones.
+    /// The number of zones to spread the hosts over.
     pub zones: Option<usize>,
     pub rack: Option<String>,
     pub racks: Option<usize>,
@@ -108,11 +108,11 @@ pub struct Hosts {
     pub labels: BTreeMap<String, String>,
     #[serde(default)]
     pub node_labels: BTreeMap<String, String>,
-    /// Has no token: it knocks, and is not let in.
+    /// The hosts have no token, so their attempts to join are rejected.
     pub outsider: Option<bool>,
-    /// Starts for the first time then, instead of before the timeline begins.
+    /// When the hosts first start. By default they start before the timeline begins.
     pub joins: Option<String>,
-    /// Comes only when the cluster orders a host.
+    /// The hosts start only when the cluster provisions them.
     pub ordered: Option<bool>,
 }
 
@@ -132,13 +132,13 @@ pub struct Service {
     pub max_per_node: Option<u64>,
     pub partition: Option<String>,
     pub health_check: Option<bool>,
-    /// The label `shoal.scale`: the replicas follow the load.
+    /// The `shoal.scale` label, which enables autoscaling.
     pub scale: Option<String>,
-    /// What it has to do, in cores.
+    /// The service's load, in cores.
     pub load: Option<f64>,
-    /// Its work comes as HTTP requests.
+    /// The load arrives as HTTP requests.
     pub routes: Option<bool>,
-    /// Each replica writes a volume whose data follows it, with so many copies.
+    /// Gives each replica a replicated volume with this many copies.
     pub copies: Option<u32>,
     pub update: Option<Update>,
 }
@@ -160,7 +160,7 @@ pub struct Step {
     pub on: Option<Texts>,
     pub from: Option<Texts>,
     pub to: Option<Texts>,
-    /// Gives the hosts that were chosen a name for later steps.
+    /// Names the selected hosts for later steps.
     #[serde(rename = "as")]
     pub named: Option<String>,
     #[serde(rename = "for")]

@@ -1,5 +1,5 @@
-//! The hosts of a scenario and the groups that steps can name: the whole cluster, zones, racks, the
-//! tables of the file, single hosts.
+//! The hosts of a scenario and the groups that steps can target: the whole cluster, zones, racks, the file's host
+//! tables, and single hosts.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,23 +13,22 @@ use crate::host::HostSpec;
 use crate::links::HostIx;
 use crate::time::Span;
 
-/// The most hosts that a scenario may have: beyond that a gossip group is full (docs/ARCHITECTURE.md).
-pub const MOST_HOSTS: usize = 969;
-/// The label that says in which rack a host stands.
+/// The maximum number of hosts in a scenario: the size limit of a gossip group (docs/ARCHITECTURE.md).
+pub const MAX_HOSTS: usize = 969;
+/// The label that names a host's rack.
 pub const RACK: &str = "rack";
 
-/// Hosts, and what they are called together.
+/// Hosts and their named groups.
 #[derive(Clone, Debug, Default)]
 pub struct Layout {
     pub hosts: Vec<HostSpec>,
-    /// Hosts that start for the first time so long after the beginning of the timeline.
+    /// Hosts that join late, with their start time relative to the timeline.
     pub joins: BTreeMap<HostIx, Span>,
-    /// So many hosts, the last, come only when the cluster orders them.
+    /// The number of hosts, at the end of `hosts`, that start only when the cluster provisions them.
     pub ordered: usize,
-    /// Hosts that have no token and want to join all the same.
+    /// Hosts that try to join without a token.
     pub outsiders: BTreeSet<HostIx>,
-    /// What operators have set on nodes before the timeline begins: labels, role, availability, as
-    /// Docker's NodeSpec.
+    /// The Docker NodeSpecs (labels, role, availability) that operators set before the timeline begins.
     pub node_specs: BTreeMap<HostIx, Value>,
     groups: BTreeMap<String, Vec<HostIx>>,
     zones: Vec<String>,
@@ -41,24 +40,24 @@ impl Layout {
         let mut layout = Self::default();
         let (mut zones, mut racks) = (0, 0);
         for (n, table) in tables.iter().enumerate() {
-            let place = format!("hosts[{}]", n + 1);
+            let path = format!("hosts[{}]", n + 1);
             let count = table.count.unwrap_or(1);
-            if count == 0 || count > MOST_HOSTS - layout.hosts.len() {
+            if count == 0 || count > MAX_HOSTS - layout.hosts.len() {
                 let text = format!(
-                    "{count} is out of range: all tables together may have 1 to {MOST_HOSTS} hosts"
+                    "{count} is out of range: all tables together may have 1 to {MAX_HOSTS} hosts"
                 );
-                problems.add(&place, "count", text);
+                problems.add(&path, "count", text);
                 continue;
             }
-            if table.zones.max(table.racks) > Some(MOST_HOSTS) {
+            if table.zones.max(table.racks) > Some(MAX_HOSTS) {
                 let key = if table.zones > table.racks { "zones" } else { "racks" };
-                problems.add(&place, key, format!("there may be {MOST_HOSTS} at most"));
+                problems.add(&path, key, format!("must be at most {MAX_HOSTS}"));
                 continue;
             }
             let capacity = Resources {
-                cpu_milli: problems.take(&place, "cpus", amount::cores(table.cpus.unwrap_or(8.0))),
+                cpu_milli: problems.take(&path, "cpus", amount::cores(table.cpus.unwrap_or(8.0))),
                 memory_bytes: problems.take(
-                    &place,
+                    &path,
                     "memory",
                     amount::bytes(table.memory.as_deref().unwrap_or("32GiB")),
                 ),
@@ -66,22 +65,26 @@ impl Layout {
             let joins = table
                 .joins
                 .as_deref()
-                .map(|text| problems.take(&place, "joins", amount::span(text)));
+                .map(|text| problems.take(&path, "joins", amount::span(text)));
             if table.zone.is_some() && table.zones.is_some() {
-                problems.add(&place, "zones", "give either `zone`, a name, or `zones`, a number");
+                problems.add(&path, "zones", "give either `zone`, a name, or `zones`, a number");
             }
             if table.rack.is_some() && table.racks.is_some() {
-                problems.add(&place, "racks", "give either `rack`, a name, or `racks`, a number");
+                problems.add(&path, "racks", "give either `rack`, a name, or `racks`, a number");
             }
             if table.ordered == Some(true) {
                 layout.ordered += count;
             } else if layout.ordered > 0 {
-                problems.add(&place, "ordered", "hosts that are ordered stand below all others");
+                problems.add(
+                    &path,
+                    "ordered",
+                    "tables with `ordered = true` must come after all others",
+                );
             }
             let name = table.name.clone().unwrap_or_else(|| "host".to_owned());
-            let before = layout.named(&name);
+            let before = layout.count_named(&name);
             for i in 0..count {
-                // Contiguous blocks: with a multiple of the zones' number, racks lie within zones.
+                // Contiguous blocks, so that racks nest within zones if their count is a multiple of the zone count.
                 let block = |blocks: usize| i * blocks / count + 1;
                 let zone = table.zones.filter(|zones| *zones > 0);
                 let zone =
@@ -111,21 +114,21 @@ impl Layout {
             racks += table.racks.unwrap_or(0);
         }
         if layout.hosts.len() < 2 {
-            problems.add("hosts", "count", "a cluster takes at least two hosts");
+            problems.add("hosts", "count", "a cluster needs at least two hosts");
         }
         if layout.joins.len() == layout.hosts.len() {
-            problems.add("hosts", "joins", "some hosts have to be there from the beginning");
+            problems.add("hosts", "joins", "some hosts must be present from the beginning");
         }
-        // Everybody is told to join the first three: somebody of them has to be there.
+        // The first three hosts are every node's seeds, so they must be present.
         let late_or_out = layout.joins.keys().chain(&layout.outsiders);
         if late_or_out.into_iter().any(|host| host.i() < 3) {
-            problems.add("hosts", "joins", "the first three hosts are those that others join: let hosts that join later, and outsiders, stand below them");
+            problems.add("hosts", "joins", "the first three hosts are the seeds that others join: list late joiners and outsiders after them");
         }
         layout
     }
 
-    /// So many hosts bear this name with a number already.
-    fn named(&self, name: &str) -> usize {
+    /// Returns the number of hosts already named `name-N`.
+    fn count_named(&self, name: &str) -> usize {
         let numbered = |host: &&HostSpec| {
             host.name.rsplit_once('-').is_some_and(|(base, number)| {
                 base == name && number.bytes().all(|byte| byte.is_ascii_digit())
@@ -134,7 +137,7 @@ impl Layout {
         self.hosts.iter().filter(numbered).count()
     }
 
-    /// Takes one more host in, under its name, its zone, its rack and a group's name.
+    /// Adds a host, and registers it under its name, its zone, its rack and `group`.
     pub fn push(&mut self, host: HostSpec, group: Option<&str>, joins: Option<Span>) {
         let ix = HostIx(u32::try_from(self.hosts.len()).unwrap_or(u32::MAX));
         if !host.zone.is_empty() {
@@ -153,7 +156,7 @@ impl Layout {
         self.hosts.push(host);
     }
 
-    /// A host goes by this name too, alone or with others.
+    /// Adds a host to the group `name`.
     pub fn name(&mut self, name: &str, host: HostIx) {
         let group = self.groups.entry(name.to_owned()).or_default();
         if !group.contains(&host) {
@@ -175,7 +178,7 @@ impl Layout {
         self.name(rack, host);
     }
 
-    /// Every name, with its hosts.
+    /// Returns every group with its hosts.
     pub fn groups(&self) -> impl Iterator<Item = (&str, &[HostIx])> {
         self.groups.iter().map(|(name, hosts)| (name.as_str(), hosts.as_slice()))
     }
@@ -219,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn racks_lie_within_zones_and_names_are_counted_through() {
+    fn racks_nest_in_zones_and_hosts_are_numbered_consecutively() {
         let layout = hosts(
             "[[hosts]]\ncount = 12\nzones = 2\nracks = 4\n[[hosts]]\nname = 'db'\ncount = 2\n[[hosts]]\nname = 'lone'",
         )
@@ -234,19 +237,19 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_cluster_is_said() {
-        for (text, says) in [
+    fn invalid_host_tables_are_reported() {
+        for (text, expected) in [
             ("[[hosts]]\ncount = 0", "hosts[1].count"),
             ("[[hosts]]\ncount = 1", "at least two"),
             ("[[hosts]]\ncount = 3\nmemory = '7'", "hosts[1].memory"),
             ("[[hosts]]\ncount = 3\ncpus = -1.0", "hosts[1].cpus"),
             ("[[hosts]]\ncount = 3\nzone = 'a'\nzones = 2", "hosts[1].zones"),
             ("[[hosts]]\ncount = 3\njoins = '5s'", "from the beginning"),
-            ("[[hosts]]\njoins = '5s'\n[[hosts]]\ncount = 3", "stand below"),
+            ("[[hosts]]\njoins = '5s'\n[[hosts]]\ncount = 3", "are the seeds"),
             ("[[hosts]]\ncount = 3\ncolour = 'red'", "unknown field"),
         ] {
             let error = hosts(text).unwrap_err();
-            assert!(error.contains(says), "{text}: {error}");
+            assert!(error.contains(expected), "{text}: {error}");
         }
     }
 }

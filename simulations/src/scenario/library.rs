@@ -1,8 +1,8 @@
-//! The named scenarios, which come with the program: each explains what it shows.
+//! The built-in scenarios. Each includes a description of what it shows.
 
 use super::{Scenario, ScenarioError, file};
 
-/// The name of a scenario, and its text.
+/// Pairs each scenario name with the text of its file.
 macro_rules! named {
     ($($name:literal),* $(,)?) => {
         [$(($name, include_str!(concat!("../../scenarios/", $name, ".toml")))),*]
@@ -45,21 +45,21 @@ pub const LIBRARY: [(&str, &str); 32] = named![
     "hours-of-churn",
 ];
 
-/// How a scenario file is written, as the manual says it: for those who have the program alone.
+/// Returns the manual's section on the scenario file format, for users who only have the binary.
 pub fn keys() -> &'static str {
     const PAGE: &str = include_str!("../../../docs/SCENARIOS.md");
     PAGE.split_once("# Writing a scenario\n\n").map_or(PAGE, |(_, section)| section.trim_end())
 }
 
-/// The text of a named scenario.
+/// Returns the text of a built-in scenario.
 pub fn text(name: &str) -> Option<&'static str> {
     LIBRARY.iter().find(|(known, _)| *known == name).map(|(_, text)| *text)
 }
 
-/// A named scenario as it is written.
+/// Returns a built-in scenario, parsed but not validated.
 ///
 /// # Errors
-/// The names that there are, when this is none of them.
+/// Fails for an unknown name, listing the valid ones.
 pub fn file(name: &str) -> Result<file::File, ScenarioError> {
     let Some(text) = text(name) else {
         let known: Vec<&str> = LIBRARY.iter().map(|(name, _)| *name).collect();
@@ -68,7 +68,7 @@ pub fn file(name: &str) -> Result<file::File, ScenarioError> {
         return Err(ScenarioError::one(
             name,
             format!(
-                "no scenario has this name, and no file either. {}There are {}",
+                "no built-in scenario or file has this name. {}Built-in scenarios: {}",
                 hint.unwrap_or_default(),
                 known.join(", ")
             ),

@@ -1,22 +1,22 @@
-//! Scenarios: runs that are written down in a file, for people who want to see what a failure would do
-//! before it happens. docs/SCENARIOS.md explains the file; [`library`] has the named ones.
+//! Scenarios: runs defined in a file, which let users see the effect of a failure before it happens. docs/SCENARIOS.md
+//! describes the format, and [`library`] has the built-in scenarios.
 //!
-//! A file is read by [`file`], checked as a whole ([`Scenario::parse`]: each error names the key and what
-//! would be right), played by [`play`] and judged by [`expect`]. The checks of every run watch as well.
+//! A file is deserialized by [`file`], validated as a whole ([`Scenario::parse`]; each error names the key and the
+//! valid values), executed by [`play`] and evaluated by [`expect`]. The usual checks run as well.
 
 pub mod action;
 pub mod amount;
-mod ends;
 pub mod expect;
 pub mod file;
+mod inject;
 pub mod layout;
 pub mod library;
 pub mod play;
 mod problem;
 pub mod service;
 pub mod step;
-mod strike;
 pub mod target;
+mod undo;
 
 use serde_json::Value;
 
@@ -25,18 +25,18 @@ use self::expect::Expect;
 use self::layout::Layout;
 use self::problem::Problems;
 use self::step::{Step, quality, range};
-use crate::engine::EngineManner;
+use crate::engine::EngineBehavior;
 use crate::faults::{KINDS, Kind};
-use crate::from_cluster::Cluster;
-use crate::gossip::Pace;
+use crate::from_cluster::ImportedCluster;
+use crate::gossip::GossipTiming;
 use crate::links::Quality;
 use crate::time::Span;
 use crate::world::Fidelity;
 
 pub use problem::ScenarioError;
 
-/// The largest file that is read, in bytes.
-pub const MOST_BYTES: usize = 1 << 20;
+/// The maximum file size, in bytes.
+pub const MAX_BYTES: usize = 1 << 20;
 
 /// Random faults and operators in the background.
 #[derive(Clone, Debug, PartialEq)]
@@ -46,16 +46,16 @@ pub struct Churn {
     pub from: Span,
     pub until: Span,
     pub operators: bool,
-    pub most_services: usize,
-    pub most_replicas: u64,
+    pub max_services: usize,
+    pub max_replicas: u64,
 }
 
-/// A scenario, checked.
+/// A validated scenario.
 #[derive(Clone, Debug)]
 pub struct Scenario {
     pub name: String,
     pub title: String,
-    /// What it shows, and what to look at.
+    /// What the scenario demonstrates.
     pub about: String,
     pub look_at: String,
     /// How long the timeline is.
@@ -65,20 +65,20 @@ pub struct Scenario {
     pub clocks_off_ms: u64,
     pub heal: bool,
     pub network: Quality,
-    pub engine: EngineManner,
+    pub engine: EngineBehavior,
     pub layout: Layout,
-    /// Docker's specs of what runs before the timeline begins.
+    /// The Docker specs of the services that run before the timeline begins.
     pub services: Vec<Value>,
-    /// What they have to do from the beginning, in thousandths of a core.
+    /// The services' initial loads, in millicores.
     pub loads: Vec<(String, u64)>,
     pub steps: Vec<Step>,
     pub churn: Option<Churn>,
     pub expect: Expect,
-    /// What a reader has to know beside the file: what is taken for what.
+    /// Notes for the reader on how the file was mapped to a real cluster.
     pub notes: Vec<String>,
 }
 
-/// The name of a kind of fault as a file has it: `one-way` for `OneWay`.
+/// Returns a fault kind's name in files, such as `one-way` for `OneWay`.
 pub fn kind_name(kind: Kind) -> String {
     let mut name = String::new();
     for letter in format!("{kind:?}").chars() {
@@ -91,51 +91,51 @@ pub fn kind_name(kind: Kind) -> String {
 }
 
 impl Scenario {
-    /// Reads and checks a scenario. `name` is what messages call the file.
+    /// Parses and validates a scenario. `name` identifies the file in messages.
     ///
     /// # Errors
-    /// Everything that is wrong with it, each with its key and what would be right.
+    /// Every problem in the file, each with its key and the valid values.
     pub fn parse(name: &str, text: &str) -> Result<Self, ScenarioError> {
         let file = Self::read(name, text)?;
         Self::on(name, &file, None)
     }
 
-    /// The file itself, with nothing but its form checked.
+    /// Deserializes the file without validating its values.
     ///
     /// # Errors
-    /// Where it is no TOML, or has keys that no scenario has.
+    /// Fails on invalid TOML or unknown keys.
     pub fn read(name: &str, text: &str) -> Result<file::File, ScenarioError> {
-        if text.len() > MOST_BYTES {
-            return Err(ScenarioError::one(name, format!("it is larger than {MOST_BYTES} bytes")));
+        if text.len() > MAX_BYTES {
+            return Err(ScenarioError::one(name, format!("it is larger than {MAX_BYTES} bytes")));
         }
         toml::from_str(text).map_err(|error: toml::de::Error| {
             let at = error.span().map(|at| at.start);
-            ScenarioError::one(name, files::with_unseen_cause(&error.to_string(), text, at))
+            ScenarioError::one(name, files::with_hidden_char_hint(&error.to_string(), text, at))
         })
     }
 
-    /// Checks a file; the hosts and services of `cluster` take the place of its own.
+    /// Validates a file. If `cluster` is given, its hosts and services replace those of the file.
     ///
     /// # Errors
     /// As [`Scenario::parse`].
     pub fn on(
         name: &str,
         file: &file::File,
-        cluster: Option<Cluster>,
+        cluster: Option<ImportedCluster>,
     ) -> Result<Self, ScenarioError> {
         let mut problems = Problems::default();
         let mut span = |key: &str, text: &str| problems.take("", key, amount::span(text));
         let duration = span("duration", &file.duration);
         let clocks_off_ms = span("clocks_off", file.clocks_off.as_deref().unwrap_or("0")).as_ms();
         if duration == Span::ZERO {
-            problems.add("", "duration", "a scenario lasts longer than nothing, as 2m");
+            problems.add("", "duration", "must be greater than zero, such as 2m");
         }
         let gossip = match file.gossip.as_deref() {
-            None | Some("modelled") => Fidelity::Modelled(Pace::default()),
+            None | Some("modelled") => Fidelity::Modelled(GossipTiming::default()),
             Some("real") => Fidelity::Real,
             Some(other) => {
                 problems.add("", "gossip", format!("'{other}' is not one of modelled, real"));
-                Fidelity::Modelled(Pace::default())
+                Fidelity::Modelled(GossipTiming::default())
             }
         };
         let net = &file.network;
@@ -154,8 +154,8 @@ impl Scenario {
         let specs: Vec<Value> = specs.collect();
         check_services(file, &specs, &mut problems);
         let loads = file.services.iter().enumerate().filter_map(|(n, service)| {
-            let place = format!("services[{}]", n + 1);
-            let milli = problems.take(&place, "load", amount::cores(service.load?));
+            let path = format!("services[{}]", n + 1);
+            let milli = problems.take(&path, "load", amount::cores(service.load?));
             Some((service.name.clone(), milli))
         });
         let loads = loads.collect();
@@ -165,9 +165,9 @@ impl Scenario {
         let (layout, services) = match cluster {
             None => (written, specs.clone()),
             Some(mut cluster) => {
-                cluster.give_names(&written);
+                cluster.map_names(&written);
                 largest = cluster.largest();
-                expect = expect.of_any_size();
+                expect = expect.size_independent();
                 notes = cluster.notes;
                 (cluster.layout, cluster.services)
             }
@@ -175,7 +175,7 @@ impl Scenario {
         let mut steps = steps(file, &layout, network, duration, &mut problems);
         if let Some(largest) = largest {
             steps.iter_mut().for_each(|step| {
-                notes.extend(meant(step, &specs, &services, &largest));
+                notes.extend(map_to_cluster(step, &specs, &services, &largest));
             });
             notes.dedup();
         }
@@ -205,9 +205,9 @@ impl Scenario {
     }
 }
 
-/// A step about a service that only the file has is about the cluster's largest one, scaled as the file
-/// scales its own. Gives what a reader has to know of it.
-fn meant(
+/// Redirects a step on a service that exists only in the file to the cluster's largest service, scaling replica counts
+/// proportionally. Returns a note for the reader.
+fn map_to_cluster(
     step: &mut Step,
     written: &[Value],
     services: &[Value],
@@ -232,20 +232,20 @@ fn meant(
         }
         _ => return None,
     };
-    // What a step creates, a later one may name.
+    // Services created by an earlier step are not redirected.
     base(theirs)?;
-    let note = format!("'{theirs}' of the scenario is here the service '{name}'");
+    let note = format!("the scenario's service '{theirs}' is mapped to '{name}'");
     theirs.clone_from(name);
     Some(note)
 }
 
-/// A paragraph on one line.
+/// Joins a paragraph into one line.
 fn unwrapped(text: &str) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-fn engine(raw: &file::Engine, problems: &mut Problems) -> EngineManner {
-    let mut engine = EngineManner::default();
+fn engine(raw: &file::Engine, problems: &mut Problems) -> EngineBehavior {
+    let mut engine = EngineBehavior::default();
     if let Some(texts) = &raw.start {
         engine.start = problems.take("engine", "start", range(texts));
     }
@@ -271,26 +271,26 @@ fn steps(
     let mut names = Vec::new();
     let mut steps = Vec::new();
     for (n, raw) in file.timeline.iter().enumerate() {
-        let place = format!("timeline[{}]", n + 1);
-        let Some(step) = Step::check(raw, &place, layout, &mut names, network, problems) else {
+        let path = format!("timeline[{}]", n + 1);
+        let Some(step) = Step::check(raw, &path, layout, &mut names, network, problems) else {
             continue;
         };
-        if step.moments().next_back().is_some_and(|last| last > duration) {
-            let text = format!("lies after the end: the duration is {duration}");
-            problems.add(&place, "at", text);
+        if step.start_times().next_back().is_some_and(|last| last > duration) {
+            let text = format!("is after the end of the scenario: the duration is {duration}");
+            problems.add(&path, "at", text);
         }
         let copied = |before: &Step| before.action == Action::CopyDisk && before.at <= step.at;
         if step.action == Action::RestoreDisk && !steps.iter().any(copied) {
             let text =
-                "there is no copy to restore: let a step with `do = \"copy-disk\"` stand above it";
-            problems.add(&place, "do", text);
+                "there is no copy to restore: add a step with `do = \"copy-disk\"` before it";
+            problems.add(&path, "do", text);
         }
         steps.push(step);
     }
     steps
 }
 
-/// Steps about services that nobody creates test nothing.
+/// Rejects duplicate names and steps on services that are never created, which would test nothing.
 fn check_services(file: &file::File, services: &[Value], problems: &mut Problems) {
     let created =
         file.timeline.iter().filter_map(|step| step.spec.as_ref()).map(|s| s.name.as_str());
@@ -306,7 +306,8 @@ fn check_services(file: &file::File, services: &[Value], problems: &mut Problems
         if let Some(name) = step.service.as_deref()
             && !known.contains(&name)
         {
-            let text = format!("no service is called '{name}': there are {}", known.join(", "));
+            let text =
+                format!("no service is called '{name}'; known services: {}", known.join(", "));
             problems.add(&format!("timeline[{}]", n + 1), "service", text);
         }
     }
@@ -322,7 +323,7 @@ fn churn_of(raw: &file::Churn, duration: Span, problems: &mut Problems) -> Churn
                 let hint = problem::nearest(name, known.iter().map(String::as_str))
                     .map(|near| format!("did you mean '{near}'? "));
                 let text = format!(
-                    "'{name}' is no kind of fault. {}There are {}",
+                    "'{name}' is not a kind of fault. {}Valid kinds: {}",
                     hint.unwrap_or_default(),
                     known.join(", ")
                 );
@@ -332,11 +333,7 @@ fn churn_of(raw: &file::Churn, duration: Span, problems: &mut Problems) -> Churn
     }
     let operators = raw.operators.unwrap_or(false);
     if kinds.is_empty() && !operators {
-        problems.add(
-            "churn",
-            "faults",
-            "names no fault, and operators do nothing: leave [churn] out",
-        );
+        problems.add("churn", "faults", "is empty and operators are disabled: remove [churn]");
     }
     let pause = raw.pause.as_ref().map(|texts| problems.take("churn", "pause", range(texts)));
     let mut span = |key: &str, text: &Option<String>, default: Span| match text {
@@ -349,7 +346,7 @@ fn churn_of(raw: &file::Churn, duration: Span, problems: &mut Problems) -> Churn
         problems.add(
             "churn",
             "until",
-            format!("has to lie after `from` and within the {duration}"),
+            format!("must be after `from` and within the duration of {duration}"),
         );
     }
     Churn {
@@ -358,8 +355,8 @@ fn churn_of(raw: &file::Churn, duration: Span, problems: &mut Problems) -> Churn
         from,
         until,
         operators,
-        most_services: raw.most_services.unwrap_or(5),
-        most_replicas: raw.most_replicas.unwrap_or(10),
+        max_services: raw.most_services.unwrap_or(5),
+        max_replicas: raw.most_replicas.unwrap_or(10),
     }
 }
 

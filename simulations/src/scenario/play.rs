@@ -1,5 +1,5 @@
-//! A scenario is played: the cluster comes up and runs what it is to run, the timeline passes, everything
-//! is healed and liveness demanded, and the figures are held against what was expected.
+//! Runs a scenario: forms the cluster, starts its services, executes the timeline, heals all faults, checks liveness,
+//! and compares the metrics with the expectations.
 
 use std::collections::BTreeMap;
 
@@ -9,48 +9,48 @@ use serde_json::json;
 
 use super::Scenario;
 use super::action::Action;
-use super::ends::{Ends, HANDS_ON};
-use super::expect::AtEnd;
+use super::expect::EndState;
+use super::inject::inject;
 use super::step::Step;
-use super::strike::strike;
-use crate::chance::{Chance, Stream};
+use super::undo::{OPERATOR_DELAY, Undo};
 use crate::checks::Violation;
 use crate::disk::Content;
 use crate::faults::Mix;
-use crate::figures::Sheet;
 use crate::history::MarkKind;
 use crate::links::{HostIx, Quality};
+use crate::metrics::RunSummary;
+use crate::observation::Observation;
+use crate::rng::{SimRng, Stream};
 use crate::run::{Outcome, Run, RunSpec};
-use crate::scene::Watcher;
-use crate::seen::Seen;
+use crate::snapshot::Watcher;
 use crate::time::{At, Span};
-use crate::world::Maker;
+use crate::world::CoreFactory;
 
-/// How long the hosts have to find each other, plus a second for every ten.
-const FORM: Span = Span::secs(30);
+/// Time limit for the cluster to form. One second is added per ten hosts.
+const FORM_TIMEOUT: Span = Span::secs(30);
 /// How long the services have to come up before the timeline begins without them.
-const FILL: Span = Span::secs(90);
-/// Quiet before the timeline begins.
-const CALM: Span = Span::secs(10);
-/// So many hosts are asked whether all see all.
-const ASKED: usize = 12;
+const START_TIMEOUT: Span = Span::secs(90);
+/// The quiet period before the timeline begins.
+const QUIET_PERIOD: Span = Span::secs(10);
+/// The number of hosts sampled to check that the cluster has formed.
+const SAMPLED_HOSTS: usize = 12;
 
 /// How a scenario ended.
 #[derive(Debug)]
-pub struct Played {
+pub struct ScenarioResult {
     pub outcome: Outcome,
-    pub sheet: Sheet,
-    pub end: AtEnd,
+    pub sheet: RunSummary,
+    pub end: EndState,
     /// When the timeline began, on the clock of the run.
     pub origin: At,
 }
 
-/// What is still to come.
+/// A scheduled timeline event.
 #[derive(Clone, Debug)]
-enum Item {
+enum TimelineEvent {
     Step(usize),
-    /// A step reaches these hosts (`apart`).
-    Reach(usize, Vec<HostIx>),
+    /// A staggered step (`apart`) is applied to these hosts.
+    Apply(usize, Vec<HostIx>),
     End(u64),
     Join(HostIx),
     Churn(bool),
@@ -59,41 +59,41 @@ enum Item {
 struct Player<'a> {
     scenario: &'a Scenario,
     run: Run,
-    agenda: BTreeMap<(At, u64), Item>,
+    agenda: BTreeMap<(At, u64), TimelineEvent>,
     next: u64,
-    chance: Chance,
+    rng: SimRng,
     named: BTreeMap<String, Vec<HostIx>>,
-    /// What ends the faults that go on, and the mark that shows each.
-    open: BTreeMap<u64, (Ends, usize)>,
-    /// Disks as somebody copied them.
+    /// The undo action and timeline mark of each active fault.
+    open: BTreeMap<u64, (Undo, usize)>,
+    /// Disk copies taken by `copy-disk`.
     copies: BTreeMap<HostIx, Content>,
     updates: u64,
 }
 
-/// Plays it with this seed. `watcher` looks on.
+/// Runs a scenario with the given seed and an optional watcher.
 pub fn play(
     scenario: &Scenario,
     seed: u64,
-    tell: bool,
+    verbose: bool,
     watcher: Option<Box<dyn Watcher>>,
-    maker: Maker,
-) -> Played {
+    factory: CoreFactory,
+) -> ScenarioResult {
     let started = std::time::Instant::now();
     let spec = RunSpec {
         hosts: scenario.layout.hosts.clone(),
         quality: scenario.network,
         engine: scenario.engine,
         clocks_off_ms: scenario.clocks_off_ms,
-        most_services: scenario.churn.as_ref().map_or(5, |churn| churn.most_services),
-        most_replicas: scenario.churn.as_ref().map_or(10, |churn| churn.most_replicas),
+        max_services: scenario.churn.as_ref().map_or(5, |churn| churn.max_services),
+        max_replicas: scenario.churn.as_ref().map_or(10, |churn| churn.max_replicas),
         gossip: scenario.gossip,
-        tell,
+        verbose,
         absent: scenario.layout.joins.keys().copied().collect(),
         outsiders: scenario.layout.outsiders.clone(),
         spare: scenario.layout.ordered,
         ..RunSpec::plain(seed, 0)
     };
-    let mut run = Run::new(&spec, maker);
+    let mut run = Run::new(&spec, factory);
     if let Some(watcher) = watcher {
         run.watch(watcher);
     }
@@ -102,31 +102,31 @@ pub fn play(
         run,
         agenda: BTreeMap::new(),
         next: 0,
-        chance: Chance::new(seed, Stream::Scenario),
+        rng: SimRng::new(seed, Stream::Scenario),
         named: BTreeMap::new(),
         open: BTreeMap::new(),
         copies: BTreeMap::new(),
         updates: 0,
     };
     player.form();
-    player.fill();
+    player.start_services();
     let origin = player.run.world.now;
     player.timeline(origin);
     let end = player.at_end();
     if scenario.heal {
         player.mark(MarkKind::Heal, "everything is healed".to_owned(), Vec::new());
         player.run.heal();
-        player.run.demand_liveness();
+        player.run.require_liveness();
     }
     let ended = player.run.world.now;
     let mut outcome = player.run.finish();
-    let mut sheet = Sheet::of(&scenario.name, &outcome, Some(started.elapsed()));
-    for text in scenario.expect.judge(&sheet, &end) {
+    let mut sheet = RunSummary::of(&scenario.name, &outcome, Some(started.elapsed()));
+    for text in scenario.expect.evaluate(&sheet, &end) {
         outcome.violations.push(Violation { at: ended, check: "expected", text });
         outcome.count += 1;
     }
     sheet.violations = outcome.count;
-    Played { outcome, sheet, end, origin }
+    ScenarioResult { outcome, sheet, end, origin }
 }
 
 impl Player<'_> {
@@ -138,22 +138,22 @@ impl Player<'_> {
         layout.all().into_iter().take(there).filter(|host| !absent(host)).collect()
     }
 
-    /// All hosts find each other.
+    /// Waits for the cluster to form.
     fn form(&mut self) {
         let present = self.present();
-        let limit = FORM + Span::secs(present.len() as u64 / 10);
+        let limit = FORM_TIMEOUT + Span::secs(present.len() as u64 / 10);
         let sees_all = |run: &Run, host: &HostIx| {
             let process = run.world.hosts[host.i()].process.as_ref();
             let members = process.map(|process| process.core.members()).unwrap_or_default();
             members.iter().filter(|member| member.state == MemberState::Alive).count()
                 == present.len()
         };
-        let asked: Vec<HostIx> = present.iter().copied().take(ASKED).collect();
-        self.run.until_true(limit, |run| asked.iter().all(|host| sees_all(run, host)));
+        let sampled: Vec<HostIx> = present.iter().copied().take(SAMPLED_HOSTS).collect();
+        self.run.until_true(limit, |run| sampled.iter().all(|host| sees_all(run, host)));
     }
 
-    /// Nodes are labelled, and the services of the beginning come up.
-    fn fill(&mut self) {
+    /// Labels the nodes and starts the initial services.
+    fn start_services(&mut self) {
         for (host, spec) in &self.scenario.layout.node_specs {
             let Some(via) = self.any_host() else { break };
             let id = self.run.world.hosts[host.i()].id;
@@ -170,27 +170,28 @@ impl Player<'_> {
             self.run.world.set_load(service, *milli);
         }
         self.run.pass(Span::secs(1));
-        let limit = FILL + Span::ms(self.scenario.services.iter().map(replicas).sum::<u64>() * 100);
+        let limit = START_TIMEOUT
+            + Span::ms(self.scenario.services.iter().map(replicas).sum::<u64>() * 100);
         self.run.until_true(limit, |run| {
-            let (wanted, ready) = run.figures.latest;
-            wanted > 0 && ready >= wanted
+            let (desired, ready) = run.metrics.latest;
+            desired > 0 && ready >= desired
         });
-        self.run.pass(CALM);
-        self.run.figures.counts_from = Some(self.run.world.now);
+        self.run.pass(QUIET_PERIOD);
+        self.run.metrics.measure_from = Some(self.run.world.now);
     }
 
     fn timeline(&mut self, origin: At) {
         for (n, step) in self.scenario.steps.iter().enumerate() {
-            for moment in step.moments() {
-                self.later(origin + moment, Item::Step(n));
+            for moment in step.start_times() {
+                self.later(origin + moment, TimelineEvent::Step(n));
             }
         }
         for (host, after) in &self.scenario.layout.joins {
-            self.later(origin + *after, Item::Join(*host));
+            self.later(origin + *after, TimelineEvent::Join(*host));
         }
         if let Some(churn) = &self.scenario.churn {
-            self.later(origin + churn.from, Item::Churn(true));
-            self.later(origin + churn.until, Item::Churn(false));
+            self.later(origin + churn.from, TimelineEvent::Churn(true));
+            self.later(origin + churn.until, TimelineEvent::Churn(false));
         }
         let end = origin + self.scenario.duration;
         while let Some(entry) = self.agenda.first_entry() {
@@ -200,41 +201,41 @@ impl Player<'_> {
             }
             let item = entry.remove();
             self.run.until(at);
-            self.happen(item);
+            self.handle(item);
         }
         self.run.until(end);
     }
 
-    fn later(&mut self, at: At, item: Item) {
+    fn later(&mut self, at: At, item: TimelineEvent) {
         self.next += 1;
         self.agenda.insert((at, self.next), item);
     }
 
-    fn happen(&mut self, item: Item) {
+    fn handle(&mut self, item: TimelineEvent) {
         match item {
-            Item::Step(n) => self.step(n),
-            Item::Reach(n, hosts) => self.act(n, &hosts),
-            Item::End(number) => self.end(number),
-            Item::Join(host) => {
+            TimelineEvent::Step(n) => self.step(n),
+            TimelineEvent::Apply(n, hosts) => self.act(n, &hosts),
+            TimelineEvent::End(number) => self.end(number),
+            TimelineEvent::Join(host) => {
                 let name = self.names(&[host]);
                 self.mark(MarkKind::Command, format!("{name} joins"), vec![host]);
                 self.run.world.power_on(host);
-                self.run.note(Seen::Disturbed);
+                self.run.note(Observation::Disturbed);
             }
-            Item::Churn(on) => self.churn(on),
+            TimelineEvent::Churn(on) => self.churn(on),
         }
     }
 
     fn churn(&mut self, on: bool) {
         let Some(churn) = &self.scenario.churn else { return };
-        self.run.operators_work(on && churn.operators);
+        self.run.set_operators_enabled(on && churn.operators);
         let mix = (on && !churn.kinds.is_empty()).then(|| Mix::only(&churn.kinds, churn.pause));
-        self.run.faults_strike(mix);
+        self.run.set_fault_mix(mix);
         let text = if on { "churn begins" } else { "churn ends" };
         self.mark(MarkKind::Note, text.to_owned(), Vec::new());
     }
 
-    /// A step comes: its hosts are chosen, and it happens to all of them, or to one after the other.
+    /// Starts a step: selects its hosts and applies it to all at once or one after another.
     fn step(&mut self, n: usize) {
         let step = &self.scenario.steps[n];
         let hosts = self.choose(step.on.as_ref(), &step.action);
@@ -246,7 +247,7 @@ impl Player<'_> {
         }
         for (k, host) in hosts.into_iter().enumerate() {
             let at = self.run.world.now + Span(step.apart.0.saturating_mul(k as u64));
-            self.later(at, Item::Reach(n, vec![host]));
+            self.later(at, TimelineEvent::Apply(n, vec![host]));
         }
     }
 
@@ -259,18 +260,18 @@ impl Player<'_> {
                 Action::Boot => !host.powered,
                 Action::StartShoal => host.powered && host.process.is_none(),
                 Action::Thaw => host.process.as_ref().is_some_and(|process| process.frozen),
-                _ => host.acts(),
+                _ => host.is_active(),
             }
         };
         let named = |name: &str| self.named.get(name).cloned();
-        target.pick(&self.scenario.layout, named, fit, &mut self.chance)
+        target.pick(&self.scenario.layout, named, fit, &mut self.rng)
     }
 
     fn act(&mut self, n: usize, hosts: &[HostIx]) {
         let step = &self.scenario.steps[n];
         let to = self.choose(step.to.as_ref(), &step.action);
         let text = self.describe(step, hosts, &to);
-        self.run.world.trace.note(self.run.world.now, true, format_args!("step {text}"));
+        self.run.world.trace.record(self.run.world.now, true, format_args!("step {text}"));
         let kind = match &step.action {
             Action::Heal => MarkKind::Heal,
             action if action.is_fault() => MarkKind::Fault,
@@ -287,33 +288,33 @@ impl Player<'_> {
             self.run.world.set_load(service, *milli);
         } else {
             if step.action.is_fault() {
-                self.run.figures.fault(step.word);
+                self.run.metrics.record_fault(step.name);
             }
             self.disks(step, hosts, mark);
             let base = self.scenario.network;
             let world = &mut self.run.world;
-            let ends = strike(&step.action, hosts, &to, world, base, &mut self.chance);
-            for ends in ends {
+            let undo = inject(&step.action, hosts, &to, world, base, &mut self.rng);
+            for undo in undo {
                 self.next += 1;
                 let number = self.next;
-                self.open.insert(number, (ends, mark));
+                self.open.insert(number, (undo, mark));
                 if let Some((least, most)) = step.lasts {
-                    let after = self.chance.span(least, most);
-                    self.later(self.run.world.now + after, Item::End(number));
+                    let after = self.rng.span(least, most);
+                    self.later(self.run.world.now + after, TimelineEvent::End(number));
                 }
             }
         }
-        self.run.note(Seen::Disturbed);
+        self.run.note(Observation::Disturbed);
     }
 
-    /// What a step does to disks over more than one moment.
+    /// Applies the disk actions that span more than one instant.
     fn disks(&mut self, step: &Step, hosts: &[HostIx], mark: usize) {
         for host in hosts {
             let world = &mut self.run.world;
             match step.action {
                 Action::TornWrite { damaged } => {
                     let (least, most) = step.lasts.unwrap_or_default();
-                    world.hosts[host.i()].torn = Some((self.chance.span(least, most), damaged));
+                    world.hosts[host.i()].torn = Some((self.rng.span(least, most), damaged));
                 }
                 Action::CopyDisk => {
                     let content = world.hosts[host.i()].disk.content().clone();
@@ -324,9 +325,9 @@ impl Player<'_> {
                     world.power_off(*host);
                     world.restore_disk(*host, copy);
                     self.next += 1;
-                    let ends = Ends::PowerOn { host: *host, new_disk: false };
-                    self.open.insert(self.next, (ends, mark));
-                    self.later(self.run.world.now + HANDS_ON, Item::End(self.next));
+                    let undo = Undo::PowerOn { host: *host, new_disk: false };
+                    self.open.insert(self.next, (undo, mark));
+                    self.later(self.run.world.now + OPERATOR_DELAY, TimelineEvent::End(self.next));
                 }
                 _ => {}
             }
@@ -334,18 +335,18 @@ impl Player<'_> {
     }
 
     fn end(&mut self, number: u64) {
-        let Some((ends, mark)) = self.open.remove(&number) else { return };
-        ends.apply(&mut self.run.world);
+        let Some((undo, mark)) = self.open.remove(&number) else { return };
+        undo.apply(&mut self.run.world);
         let now = self.run.world.now;
-        if let Some(mark) = self.run.figures.marks.get_mut(mark) {
+        if let Some(mark) = self.run.metrics.marks.get_mut(mark) {
             mark.until = Some(now);
         }
-        self.run.note(Seen::Disturbed);
+        self.run.note(Observation::Disturbed);
     }
 
     fn mark(&mut self, kind: MarkKind, text: String, hosts: Vec<HostIx>) -> usize {
         self.run.mark(kind, None, text, hosts);
-        self.run.figures.marks.len() - 1
+        self.run.metrics.marks.len() - 1
     }
 
     fn names(&self, hosts: &[HostIx]) -> String {
@@ -374,23 +375,24 @@ impl Player<'_> {
             Action::Clone => format!("of {on} on {}", self.names(to)),
             Action::Bridge => format!("{on} and {}", self.names(to)),
             Action::Link(quality) => {
-                format!("{on} and {}: {}", self.names(to), in_words(*quality))
+                format!("{on} and {}: {}", self.names(to), describe_quality(*quality))
             }
             Action::Clock { ms } => format!("{on} by {ms} ms"),
             Action::Network(quality) => {
                 let at = if hosts.is_empty() { String::new() } else { format!("{on}: ") };
-                format!("{at}{}", in_words(*quality))
+                format!("{at}{}", describe_quality(*quality))
             }
             Action::Note(text) => return text.clone(),
             _ => on,
         };
-        format!("{} {detail}", step.word).trim_end().to_owned()
+        format!("{} {detail}", step.name).trim_end().to_owned()
     }
 
-    /// Some host that answers.
+    /// Picks a random active host.
     fn any_host(&mut self) -> Option<HostIx> {
-        let acting = self.run.world.hosts.iter().filter(|host| host.acts()).map(|host| host.ix);
-        self.chance.pick(&acting.collect::<Vec<_>>()).copied()
+        let active =
+            self.run.world.hosts.iter().filter(|host| host.is_active()).map(|host| host.ix);
+        self.rng.pick(&active.collect::<Vec<_>>()).copied()
     }
 
     fn command(&mut self, action: &Action, hosts: &[HostIx]) {
@@ -432,29 +434,29 @@ impl Player<'_> {
         }
     }
 
-    fn at_end(&self) -> AtEnd {
-        let figures = &self.run.figures;
+    fn at_end(&self) -> EndState {
+        let metrics = &self.run.metrics;
         let now = self.run.world.now;
-        let (wanted, ready) = (figures.latest.0, self.run.ready());
-        AtEnd {
+        let (desired, ready) = (metrics.latest.0, self.run.ready());
+        EndState {
             running_per_mille: (ready * 1000)
-                .checked_div(wanted)
+                .checked_div(desired)
                 .map_or(1000, |share| share.min(1000)),
-            open_gap: figures.oldest_gap().map(|since| now.since(since)),
-            starts: figures.starts,
-            stops: figures.stops,
-            followed: figures.followed(),
-            ordered: figures.ordered,
+            open_gap: metrics.oldest_gap().map(|since| now.since(since)),
+            starts: metrics.starts,
+            stops: metrics.stops,
+            followed: metrics.scaling_metrics(),
+            ordered: metrics.provision_delay,
         }
     }
 }
 
-fn in_words(quality: Quality) -> String {
+fn describe_quality(quality: Quality) -> String {
     let (loss, (least, most)) = (quality.loss, quality.delay);
     format!("{}.{}% lost, {least} to {most}", loss / 10, loss % 10)
 }
 
-/// The service of this name, as a host knows it.
+/// Looks up a service by name on the given host.
 fn find(run: &Run, on: HostIx, name: &str) -> Option<ServiceId> {
     let core = &run.world.hosts[on.i()].process.as_ref()?.core;
     core.services().into_iter().find(|service| service.name == name).map(|service| service.id)

@@ -1,15 +1,14 @@
-//! What is wrong with a scenario file, all of it at once: in which file, under which key, and what would
-//! be right.
+//! Collects all errors in a scenario file, each with the file, the key and the valid values.
 
-/// Everything that was found wrong so far.
+/// The errors found so far.
 #[derive(Debug, Default)]
 pub(super) struct Problems {
     lines: Vec<String>,
 }
 
-/// A file that is no scenario.
+/// An invalid scenario file.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{file} is no scenario that can be run:\n{}\nNothing was run. `shoal simulate scenarios --keys` lists every key.", lines.iter().map(|line| format!("  {line}")).collect::<Vec<_>>().join("\n"))]
+#[error("{file} is not a valid scenario:\n{}\nNothing was run. `shoal simulate scenarios --keys` lists every key.", lines.iter().map(|line| format!("  {line}")).collect::<Vec<_>>().join("\n"))]
 pub struct ScenarioError {
     file: String,
     lines: Vec<String>,
@@ -22,20 +21,20 @@ impl ScenarioError {
 }
 
 impl Problems {
-    pub(super) fn add(&mut self, place: &str, key: &str, text: impl AsRef<str>) {
-        let dot = if place.is_empty() || key.is_empty() { "" } else { "." };
-        self.lines.push(format!("{place}{dot}{key}: {}", text.as_ref()));
+    pub(super) fn add(&mut self, path: &str, key: &str, text: impl AsRef<str>) {
+        let dot = if path.is_empty() || key.is_empty() { "" } else { "." };
+        self.lines.push(format!("{path}{dot}{key}: {}", text.as_ref()));
     }
 
-    /// The value, or its default with the error noted: reading goes on, to find the other errors.
+    /// Returns the value, or records the error and returns the default so that validation can continue.
     pub(super) fn take<T: Default>(
         &mut self,
-        place: &str,
+        path: &str,
         key: &str,
         read: Result<T, impl AsRef<str>>,
     ) -> T {
         read.unwrap_or_else(|error| {
-            self.add(place, key, error);
+            self.add(path, key, error);
             T::default()
         })
     }
@@ -49,13 +48,13 @@ impl Problems {
     }
 }
 
-/// The known word that is nearest to a wrong one, for "did you mean".
+/// Returns the known word closest to `word`, for "did you mean" hints.
 pub(super) fn nearest<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let scored = known.into_iter().map(|other| (distance(word, other), other));
     scored.min().filter(|(far, _)| *far * 3 <= word.len().max(3)).map(|(_, other)| other)
 }
 
-/// Edits between two words (Levenshtein).
+/// Returns the Levenshtein distance between two words.
 fn distance(a: &str, b: &str) -> usize {
     let b: Vec<char> = b.chars().collect();
     let mut row: Vec<usize> = (0..=b.len()).collect();
@@ -76,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_nearest_word() {
+    fn nearest_suggests_only_close_words() {
         let known = ["crash", "freeze", "one-way"];
         assert_eq!(nearest("crush", known), Some("crash"));
         assert_eq!(nearest("oneway", known), Some("one-way"));

@@ -1,4 +1,4 @@
-//! A service of a scenario as Docker's spec, which is what the simulated operators hand to a node.
+//! Converts a scenario's service into the Docker spec that the simulated operators submit.
 
 use node::spec::ServiceSpec;
 use serde_json::{Value, json};
@@ -8,33 +8,33 @@ use super::file::Service;
 use super::problem::{Problems, nearest};
 use crate::volumes::mount;
 
-/// How the containers of a service behave; the engine of the simulator reads it from the image's name.
+/// The available container behaviours. The simulated engine derives them from the image name.
 pub const BEHAVIOURS: [(&str, &str); 8] = [
     ("web", "serves until it is stopped"),
-    ("crash", "ends with an error within seconds of every start"),
-    ("flaky", "three starts in ten end within 20 s"),
+    ("crash", "exits with an error within seconds of every start"),
+    ("flaky", "three starts in ten exit within 20 s"),
     ("flaky-job", "does its work for up to 20 s and fails three times in ten"),
-    ("job", "does its work for up to 20 s and ends with 0"),
+    ("job", "does its work for up to 20 s and exits with 0"),
     ("missing", "its image does not exist"),
     ("slow", "its image takes 5 to 90 s to pull"),
-    ("sick", "turns unhealthy now and then, where it has a health check"),
+    ("sick", "sometimes turns unhealthy, if it has a health check"),
 ];
 
-pub(super) fn spec(service: &Service, place: &str, problems: &mut Problems) -> Value {
+pub(super) fn spec(service: &Service, path: &str, problems: &mut Problems) -> Value {
     let behaves = service.behaves.as_deref().unwrap_or("web");
     let known = BEHAVIOURS.map(|(name, _)| name);
     if !known.contains(&behaves) {
         let hint = nearest(behaves, known).map(|near| format!("; did you mean '{near}'?"));
         let text =
             format!("'{behaves}' is not one of {}{}", known.join(", "), hint.unwrap_or_default());
-        problems.add(place, "behaves", text);
+        problems.add(path, "behaves", text);
     }
     let global = service.global.unwrap_or(false);
     if global && service.replicas.is_some() {
         problems.add(
-            place,
+            path,
             "replicas",
-            "a global service has one on each node: leave `replicas` out",
+            "a global service runs one replica on each node: remove `replicas`",
         );
     }
     let mut spec = json!({
@@ -51,11 +51,11 @@ pub(super) fn spec(service: &Service, place: &str, problems: &mut Problems) -> V
         task["ContainerSpec"]["Healthcheck"] = json!({ "Test": ["CMD", "true"] });
     }
     if let Some(cpus) = service.cpus {
-        let milli = problems.take(place, "cpus", amount::cores(cpus));
+        let milli = problems.take(path, "cpus", amount::cores(cpus));
         task["Resources"]["Reservations"]["NanoCPUs"] = json!(milli.saturating_mul(1_000_000));
     }
     if let Some(memory) = &service.memory {
-        let bytes = problems.take(place, "memory", amount::bytes(memory));
+        let bytes = problems.take(path, "memory", amount::bytes(memory));
         task["Resources"]["Reservations"]["MemoryBytes"] = json!(bytes);
     }
     if !service.constraints.is_empty() {
@@ -86,7 +86,7 @@ pub(super) fn spec(service: &Service, place: &str, problems: &mut Problems) -> V
     }
     if let Some(update) = &service.update {
         let delay = update.delay.as_deref().unwrap_or("0");
-        let delay = problems.take(&format!("{place}.update"), "delay", amount::span(delay));
+        let delay = problems.take(&format!("{path}.update"), "delay", amount::span(delay));
         spec["UpdateConfig"] = json!({
             "Parallelism": update.parallelism.unwrap_or(1),
             "Order": update.order.as_deref().unwrap_or("stop-first"),
@@ -94,9 +94,9 @@ pub(super) fn spec(service: &Service, place: &str, problems: &mut Problems) -> V
             "FailureAction": "continue",
         });
     }
-    // The node itself has the last word on what a service may be.
+    // Finally, apply the node's own validation.
     if let Err(error) = ServiceSpec::parse(&spec) {
-        problems.add(place, "", error.to_string());
+        problems.add(path, "", error.to_string());
     }
     spec
 }
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn everything_that_can_be_said_arrives_in_the_spec() {
+    fn every_key_is_mapped_to_the_spec() {
         let spec = read(
             "name = 'db'\nreplicas = 3\nbehaves = 'sick'\ncpus = 0.5\nmemory = '1GiB'\nconstraints = ['node.labels.disk==ssd']\nspread = ['node.labels.rack']\nmax_per_node = 1\npartition = 'fenced'\nhealth_check = true\nupdate = { order = 'start-first', delay = '1s', parallelism = 2 }",
         )
@@ -127,8 +127,8 @@ mod tests {
     }
 
     #[test]
-    fn what_the_node_would_refuse_is_refused_at_once() {
-        for (text, says) in [
+    fn invalid_specs_are_rejected_at_load() {
+        for (text, expected) in [
             ("name = '-x'", "services[1]"),
             ("name = 'x'\nbehaves = 'wep'", "did you mean 'web'?"),
             ("name = 'x'\nglobal = true\nreplicas = 3", "services[1].replicas"),
@@ -138,7 +138,7 @@ mod tests {
             ("name = 'x'\nmemory = 'much'", "services[1].memory"),
         ] {
             let error = read(text).unwrap_err();
-            assert!(error.contains(says), "{text}: {error}");
+            assert!(error.contains(expected), "{text}: {error}");
         }
     }
 }

@@ -1,6 +1,6 @@
-//! A step of the timeline: read, checked against what its word takes, and made ready to be carried out.
+//! Parses a timeline step and validates it against the keys that its action accepts.
 
-use super::action::{Action, WORDS, Word};
+use super::action::{ACTIONS, Action, ActionDef};
 use super::amount;
 use super::file::{Step as Raw, Texts};
 use super::layout::Layout;
@@ -10,44 +10,47 @@ use super::target::Target;
 use crate::links::Quality;
 use crate::time::Span;
 
-/// Every repetition is planned before the run begins.
-const MOST_TIMES: u32 = 1_000_000;
+/// Bounded because every repetition is scheduled before the run begins.
+const MAX_TIMES: u32 = 1_000_000;
 
-/// One step, checked.
+/// A validated step.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Step {
     pub at: Span,
-    /// Again after this, so often in all.
+    /// The interval between repetitions; `times` is the total count.
     pub every: Span,
     pub times: u32,
-    /// Between one host and the next.
+    /// The delay between consecutive hosts.
     pub apart: Span,
-    /// As the file says it.
-    pub word: &'static str,
+    /// The action's name in the file.
+    pub name: &'static str,
     pub on: Option<Target>,
     pub to: Option<Target>,
     pub named: Option<String>,
-    /// How long it lasts, least and most.
+    /// The minimum and maximum duration.
     pub lasts: Option<(Span, Span)>,
     pub action: Action,
 }
 
-/// Two durations or one, as the least and the most.
+/// Parses one duration, or two as minimum and maximum.
 pub(super) fn range(texts: &Texts) -> Result<(Span, Span), String> {
     match texts.all().as_slice() {
         [one] => amount::span(one).map(|span| (span, span)),
         [least, most] => {
             let range = (amount::span(least)?, amount::span(most)?);
             if range.0 > range.1 {
-                return Err(format!("'{least}' is more than '{most}': the least comes first"));
+                return Err(format!("'{least}' is more than '{most}': the minimum comes first"));
             }
             Ok(range)
         }
-        _ => Err("write one duration, or the least and the most as [\"1s\", \"5s\"]".to_owned()),
+        _ => {
+            Err("write one duration, or a minimum and a maximum such as [\"1s\", \"5s\"]"
+                .to_owned())
+        }
     }
 }
 
-/// Which of the keys that only some words take are there.
+/// Returns the action-specific keys that the step sets.
 fn given(raw: &Raw) -> Vec<&'static str> {
     let keys = [
         ("on", raw.on.is_some()),
@@ -70,45 +73,49 @@ fn given(raw: &Raw) -> Vec<&'static str> {
         ("disk", raw.disk.is_some()),
         ("cpus", raw.cpus.is_some()),
     ];
-    keys.into_iter().filter(|(_, there)| *there).map(|(key, _)| key).collect()
+    keys.into_iter().filter(|(_, present)| *present).map(|(key, _)| key).collect()
 }
 
-/// Keys that a word takes, those included that go with `on`.
-fn taken(word: &Word) -> Vec<&'static str> {
-    let mut keys = [word.needs, word.takes].concat();
+/// Returns the keys that an action accepts, including those implied by `on`.
+fn accepted_keys(word: &ActionDef) -> Vec<&'static str> {
+    let mut keys = [word.required, word.optional].concat();
     if keys.contains(&"on") {
         keys.extend(["as", "apart"]);
     }
     keys
 }
 
-fn check_keys(raw: &Raw, word: &Word, place: &str, problems: &mut Problems) {
-    let there = given(raw);
-    let takes = taken(word);
-    for key in &there {
-        if !takes.contains(key) {
+fn check_keys(raw: &Raw, word: &ActionDef, path: &str, problems: &mut Problems) {
+    let present = given(raw);
+    let accepted = accepted_keys(word);
+    for key in &present {
+        if !accepted.contains(key) {
             let text =
-                format!("means nothing to '{}', which takes {}", word.name, takes.join(", "));
-            problems.add(place, key, text);
+                format!("is not valid for '{}', which accepts {}", word.name, accepted.join(", "));
+            problems.add(path, key, text);
         }
     }
-    for key in word.needs {
-        if !there.contains(key) {
-            problems.add(place, key, format!("is missing: '{}' means: {}", word.name, word.means));
+    for key in word.required {
+        if !present.contains(key) {
+            problems.add(
+                path,
+                key,
+                format!("is missing, and '{}' requires it ({})", word.name, word.description),
+            );
         }
     }
 }
 
-/// What a file says of the network, over `base`.
+/// Applies a file's network settings on top of `base`.
 pub(super) fn quality(
     base: Quality,
     [loss, duplicated, reordered]: [&Option<String>; 3],
     delay: &Option<Texts>,
-    place: &str,
+    path: &str,
     problems: &mut Problems,
 ) -> Quality {
     let mut share = |key: &str, text: &Option<String>, default: u32| match text {
-        Some(text) => problems.take(place, key, amount::share(text)),
+        Some(text) => problems.take(path, key, amount::share(text)),
         None => default,
     };
     let (loss, duplicated, reordered) = (
@@ -117,7 +124,7 @@ pub(super) fn quality(
         share("reordered", reordered, base.reordered),
     );
     let delay = match delay {
-        Some(texts) => problems.take(place, "delay", range(texts)),
+        Some(texts) => problems.take(path, "delay", range(texts)),
         None => base.delay,
     };
     Quality { delay, loss, duplicated, reordered }
@@ -126,28 +133,29 @@ pub(super) fn quality(
 impl Step {
     pub(super) fn check(
         raw: &Raw,
-        place: &str,
+        path: &str,
         layout: &Layout,
         names: &mut Vec<String>,
         base: Quality,
         problems: &mut Problems,
     ) -> Option<Self> {
-        let Some(word) = WORDS.iter().find(|word| word.name.eq_ignore_ascii_case(&raw.what)) else {
-            let known = WORDS.map(|word| word.name);
+        let Some(word) = ACTIONS.iter().find(|word| word.name.eq_ignore_ascii_case(&raw.what))
+        else {
+            let known = ACTIONS.map(|word| word.name);
             let hint = nearest(&raw.what, known).map(|near| format!("Did you mean '{near}'? "));
             let text = format!(
-                "'{}' is no word for a step. {}There are {}",
+                "'{}' is not an action. {}Valid actions: {}",
                 raw.what,
                 hint.unwrap_or_default(),
                 known.join(", ")
             );
-            problems.add(place, "do", text);
+            problems.add(path, "do", text);
             return None;
         };
-        check_keys(raw, word, place, problems);
+        check_keys(raw, word, path, problems);
         let target = |key: &str, texts: &Option<Texts>, problems: &mut Problems| {
             let texts = texts.as_ref()?;
-            Some(problems.take(place, key, Target::parse(&texts.all(), layout, names)))
+            Some(problems.take(path, key, Target::parse(&texts.all(), layout, names)))
         };
         let on = target("on", &raw.on, problems);
         let from = target("from", &raw.from, problems);
@@ -155,7 +163,7 @@ impl Step {
         names.extend(raw.named.clone());
         let mut span = |key: &str, text: &Option<String>| {
             text.as_ref()
-                .map(|text| problems.take(place, key, amount::span(text)))
+                .map(|text| problems.take(path, key, amount::span(text)))
                 .unwrap_or_default()
         };
         let (at, every, apart) = (
@@ -163,21 +171,29 @@ impl Step {
             span("every", &raw.every),
             span("apart", &raw.apart),
         );
-        if raw.times > Some(MOST_TIMES) {
-            problems.add(place, "times", format!("a step is repeated {MOST_TIMES} times at most"));
+        if raw.times > Some(MAX_TIMES) {
+            problems.add(
+                path,
+                "times",
+                format!("a step can be repeated {MAX_TIMES} times at most"),
+            );
             return None;
         }
         if raw.every.is_some() != raw.times.is_some() {
-            problems.add(place, "every", "goes together with `times`: every = \"40s\", times = 5");
+            problems.add(
+                path,
+                "every",
+                "must be used with `times`, such as every = \"40s\", times = 5",
+            );
         }
-        let lasts = raw.lasts.as_ref().map(|texts| problems.take(place, "for", range(texts)));
-        let action = action(word.name, raw, place, base, problems)?;
+        let lasts = raw.lasts.as_ref().map(|texts| problems.take(path, "for", range(texts)));
+        let action = action(word.name, raw, path, base, problems)?;
         Some(Self {
             at,
             every,
             times: raw.times.unwrap_or(1),
             apart,
-            word: word.name,
+            name: word.name,
             on: on.or(from),
             to,
             named: raw.named.clone(),
@@ -186,8 +202,8 @@ impl Step {
         })
     }
 
-    /// When it happens, each time.
-    pub fn moments(&self) -> impl DoubleEndedIterator<Item = Span> {
+    /// Returns the time of each repetition.
+    pub fn start_times(&self) -> impl DoubleEndedIterator<Item = Span> {
         let (at, every) = (self.at, self.every);
         (0..u64::from(self.times))
             .map(move |n| Span(at.0.saturating_add(every.0.saturating_mul(n))))
@@ -197,31 +213,31 @@ impl Step {
 fn action(
     word: &str,
     raw: &Raw,
-    place: &str,
+    path: &str,
     base: Quality,
     problems: &mut Problems,
 ) -> Option<Action> {
     let service = || raw.service.clone().unwrap_or_default();
     let by = |problems: &mut Problems, default: &str| {
         let text = raw.by.as_deref().unwrap_or(default);
-        problems.take(place, "by", amount::span(text))
+        problems.take(path, "by", amount::span(text))
     };
     Some(match word {
         "create" => {
             let wanted = raw.spec.as_ref()?;
-            Action::Create(service::spec(wanted, &format!("{place}.spec"), problems))
+            Action::Create(service::spec(wanted, &format!("{path}.spec"), problems))
         }
         "scale" => Action::Scale { service: service(), replicas: raw.replicas? },
         "update" => Action::Update { service: service() },
         "load" => Action::Load {
             service: service(),
-            milli: problems.take(place, "cpus", amount::cores(raw.cpus?)),
+            milli: problems.take(path, "cpus", amount::cores(raw.cpus?)),
         },
         "remove" => Action::Remove { service: service() },
         "drain" => Action::Availability("drain"),
         "activate" => Action::Availability("active"),
         "pause" => Action::Availability("pause"),
-        "crash" => Action::Crash { new_disk: disk_is(raw, "new", place, problems) },
+        "crash" => Action::Crash { new_disk: disk_is(raw, "new", path, problems) },
         "boot" => Action::Boot,
         "reboot" => Action::Reboot,
         "shutdown" => Action::Shutdown,
@@ -238,29 +254,29 @@ fn action(
             base,
             [&raw.loss, &raw.duplicated, &raw.reordered],
             &raw.delay,
-            place,
+            path,
             problems,
         )),
-        // What a link is worse by comes on top of what all have.
+        // A link's degradation is applied on top of the baseline.
         "link" => Action::Link(quality(
             Quality { delay: (Span::ZERO, Span::ZERO), ..Quality::default() },
             [&raw.loss, &raw.duplicated, &raw.reordered],
             &raw.delay,
-            place,
+            path,
             problems,
         )),
         "garbage" => {
             let share = raw.share.as_deref().unwrap_or("10%");
-            Action::Garbage(problems.take(place, "share", amount::share(share)))
+            Action::Garbage(problems.take(path, "share", amount::share(share)))
         }
         "engine-hang" => Action::EngineHang,
         "engine-restart" => Action::EngineRestart { containers: raw.containers.unwrap_or(false) },
         "engine-slow" => Action::EngineSlow {
-            start: raw.start.as_ref().map(|texts| problems.take(place, "start", range(texts))),
+            start: raw.start.as_ref().map(|texts| problems.take(path, "start", range(texts))),
             fails: raw
                 .share
                 .as_ref()
-                .map_or(0, |text| problems.take(place, "share", amount::share(text))),
+                .map_or(0, |text| problems.take(path, "share", amount::share(text))),
         },
         "container-dies" => Action::ContainerDies { service: raw.service.clone() },
         "container-removed" => Action::ContainerRemoved { service: raw.service.clone() },
@@ -270,7 +286,7 @@ fn action(
         "sync-fails" => Action::SyncFails,
         "slow-pull" => Action::SlowPull(by(problems, "45s")),
         "crash-loop" => Action::CrashLoop,
-        "torn-write" => Action::TornWrite { damaged: disk_is(raw, "damaged", place, problems) },
+        "torn-write" => Action::TornWrite { damaged: disk_is(raw, "damaged", path, problems) },
         "copy-disk" => Action::CopyDisk,
         "restore-disk" => Action::RestoreDisk,
         "clone" => Action::Clone,
@@ -278,26 +294,27 @@ fn action(
         "upgrade" => Action::Upgrade,
         "clock" => {
             let text = raw.by.as_deref().unwrap_or("0");
-            Action::Clock { ms: problems.take(place, "by", amount::offset_ms(text)) }
+            Action::Clock { ms: problems.take(path, "by", amount::offset_ms(text)) }
         }
         "heal" => Action::Heal,
         _ => Action::Note(raw.by.clone().unwrap_or_default()),
     })
 }
 
-/// Whether the disk comes back as `other` says, and not as it was.
-fn disk_is(raw: &Raw, other: &str, place: &str, problems: &mut Problems) -> bool {
+/// Whether the `disk` key is `other` rather than `kept`.
+fn disk_is(raw: &Raw, other: &str, path: &str, problems: &mut Problems) -> bool {
     match raw.disk.as_deref() {
         None | Some("kept") => false,
         Some(word) if word == other && raw.lasts.is_some() => true,
         Some(word) if word == other => {
-            let text =
-                format!("\"{other}\" takes `for`: the host comes back then, as an empty one");
-            problems.add(place, "disk", text);
+            let text = format!(
+                "\"{other}\" requires `for`, after which the host boots with an empty disk"
+            );
+            problems.add(path, "disk", text);
             false
         }
         Some(word) => {
-            problems.add(place, "disk", format!("'{word}' is not one of kept, {other}"));
+            problems.add(path, "disk", format!("'{word}' is not one of kept, {other}"));
             false
         }
     }

@@ -1,36 +1,35 @@
-//! Which hosts a step means: `all`, a name, `random`, `3`, `30%`, `2 of zone-1`, `a rack`, or a list of
-//! these.
+//! Host selectors of a step: `all`, a name, `random`, `3`, `30%`, `2 of zone-1`, `a rack`, or a list of these.
 
 use super::amount;
 use super::layout::Layout;
-use crate::chance::Chance;
 use crate::links::HostIx;
+use crate::rng::SimRng;
 
-/// How many of the hosts that are meant.
+/// How many hosts to select.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Many {
+enum Quantity {
     All,
     Count(usize),
     Share(u32),
 }
 
-/// Among which hosts.
+/// The hosts to select from.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Pool {
-    Everyone,
+    All,
     Named(String),
-    /// Some zone or rack, drawn from the seed.
+    /// A random zone or rack, drawn from the seed.
     SomeZone,
     SomeRack,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Part {
-    many: Many,
+    many: Quantity,
     pool: Pool,
 }
 
-/// Hosts, as a step means them. What is left to chance is drawn when the step comes.
+/// A host selector. Random choices are made when the step runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Target {
     parts: Vec<Part>,
@@ -38,13 +37,13 @@ pub struct Target {
 
 impl Target {
     pub fn all() -> Self {
-        Self { parts: vec![Part { many: Many::All, pool: Pool::Everyone }] }
+        Self { parts: vec![Part { many: Quantity::All, pool: Pool::All }] }
     }
 
-    /// Reads it; `named` are names that earlier steps gave with `as`.
+    /// Parses a selector. `named` holds the names that earlier steps defined with `as`.
     ///
     /// # Errors
-    /// A sentence that says what the cluster has instead.
+    /// A message that lists the valid selectors.
     pub fn parse(texts: &[&str], layout: &Layout, named: &[String]) -> Result<Self, String> {
         if texts.is_empty() {
             return Err("an empty list names no host".to_owned());
@@ -53,39 +52,39 @@ impl Target {
         Ok(Self { parts: parts.collect::<Result<_, _>>()? })
     }
 
-    /// Chooses the hosts, in the order of their numbers. Among equals those that pass `fit` go first.
+    /// Selects the hosts, sorted by index. Random selections prefer hosts that pass `fit`.
     pub fn pick(
         &self,
         layout: &Layout,
         named: impl Fn(&str) -> Option<Vec<HostIx>>,
         fit: impl Fn(HostIx) -> bool,
-        chance: &mut Chance,
+        rng: &mut SimRng,
     ) -> Vec<HostIx> {
         let mut picked = Vec::new();
         for part in &self.parts {
-            let some = |names: Vec<&str>, chance: &mut Chance| {
-                chance.pick(&names).and_then(|name| layout.group(name)).map(<[HostIx]>::to_vec)
+            let some = |names: Vec<&str>, rng: &mut SimRng| {
+                rng.pick(&names).and_then(|name| layout.group(name)).map(<[HostIx]>::to_vec)
             };
             let pool = match &part.pool {
-                Pool::Everyone => layout.all(),
+                Pool::All => layout.all(),
                 Pool::Named(name) => named(name)
                     .or_else(|| layout.group(name).map(<[HostIx]>::to_vec))
                     .unwrap_or_default(),
-                Pool::SomeZone => some(layout.zones(), chance).unwrap_or_default(),
-                Pool::SomeRack => some(layout.racks(), chance).unwrap_or_default(),
+                Pool::SomeZone => some(layout.zones(), rng).unwrap_or_default(),
+                Pool::SomeRack => some(layout.racks(), rng).unwrap_or_default(),
             };
             let count = match part.many {
-                Many::All => {
+                Quantity::All => {
                     picked.extend(pool);
                     continue;
                 }
-                Many::Count(count) => count,
-                Many::Share(share) => (pool.len() * share as usize).div_ceil(1000),
+                Quantity::Count(count) => count,
+                Quantity::Share(share) => (pool.len() * share as usize).div_ceil(1000),
             };
             let (mut first, mut rest): (Vec<_>, Vec<_>) =
                 pool.into_iter().filter(|host| !picked.contains(host)).partition(|host| fit(*host));
-            chance.shuffle(&mut first);
-            chance.shuffle(&mut rest);
+            rng.shuffle(&mut first);
+            rng.shuffle(&mut rest);
             picked.extend(first.into_iter().chain(rest).take(count));
         }
         picked.sort();
@@ -99,16 +98,16 @@ fn part(text: &str, layout: &Layout, named: &[String]) -> Result<Part, String> {
         Some((many, pool)) => (quantity(many.trim()), pool.trim()),
         None => match quantity(text) {
             Some(many) => (Some(many), "all"),
-            None => (Some(Many::All), text),
+            None => (Some(Quantity::All), text),
         },
     };
     let many = many.ok_or_else(|| {
         format!(
-            "'{text}': before 'of' stands a number or a share, as '2 of zone-1' or '30% of all'"
+            "'{text}': expected a number or a percentage before 'of', such as '2 of zone-1' or '30% of all'"
         )
     })?;
     let pool = match pool {
-        "all" => Pool::Everyone,
+        "all" => Pool::All,
         "a zone" if !layout.zones().is_empty() => Pool::SomeZone,
         "a zone" => {
             return Err(
@@ -118,7 +117,7 @@ fn part(text: &str, layout: &Layout, named: &[String]) -> Result<Part, String> {
         "a rack" if !layout.racks().is_empty() => Pool::SomeRack,
         "a rack" => {
             return Err(
-                "'a rack': no host stands in a rack; give the hosts `rack` or `racks`".to_owned()
+                "'a rack': no host is in a rack; give the hosts `rack` or `racks`".to_owned()
             );
         }
         name if layout.group(name).is_some() || named.iter().any(|known| known == name) => {
@@ -129,11 +128,11 @@ fn part(text: &str, layout: &Layout, named: &[String]) -> Result<Part, String> {
     Ok(Part { many, pool })
 }
 
-fn quantity(text: &str) -> Option<Many> {
+fn quantity(text: &str) -> Option<Quantity> {
     match text {
-        "random" => Some(Many::Count(1)),
-        _ if text.ends_with('%') => amount::share(text).ok().map(Many::Share),
-        _ => text.parse().ok().map(Many::Count),
+        "random" => Some(Quantity::Count(1)),
+        _ if text.ends_with('%') => amount::share(text).ok().map(Quantity::Share),
+        _ => text.parse().ok().map(Quantity::Count),
     }
 }
 
@@ -144,7 +143,7 @@ fn unknown(name: &str, layout: &Layout, named: &[String]) -> String {
     let last = layout.hosts.last().map_or("", |host| host.name.as_str());
     let groups = if known.is_empty() { String::new() } else { format!(", {}", known.join(", ")) };
     format!(
-        "no host or group is called '{name}': there are {first} to {last}{groups}; and all, random, a number, a share as 30%, '2 of GROUP', 'a zone', 'a rack'"
+        "no host or group is called '{name}'; valid names are {first} to {last}{groups}; other selectors are all, random, a number, a percentage such as 30%, '2 of GROUP', 'a zone', 'a rack'"
     )
 }
 
@@ -155,8 +154,8 @@ mod tests {
     use membership::member::Resources;
 
     use super::*;
-    use crate::chance::Stream;
     use crate::host::HostSpec;
+    use crate::rng::Stream;
 
     fn layout() -> Layout {
         let mut layout = Layout::default();
@@ -172,9 +171,9 @@ mod tests {
     fn pick(texts: &[&str]) -> Vec<u32> {
         let layout = layout();
         let target = Target::parse(texts, &layout, &["old".to_owned()]).unwrap();
-        let mut chance = Chance::new(1, Stream::Scenario);
+        let mut rng = SimRng::new(1, Stream::Scenario);
         let named = |name: &str| (name == "old").then(|| vec![HostIx(7)]);
-        let hosts = target.pick(&layout, named, |host| host.0 != 3, &mut chance);
+        let hosts = target.pick(&layout, named, |host| host.0 != 3, &mut rng);
         hosts.into_iter().map(|host| host.0).collect()
     }
 
@@ -195,20 +194,20 @@ mod tests {
         assert_eq!(
             pick(&["5 of zone-1"]),
             [1, 3, 5, 7, 9],
-            "the unfit ones where nothing else is left"
+            "unfit hosts are used when no others remain"
         );
     }
 
     #[test]
-    fn what_is_not_there_is_said_with_what_is() {
+    fn unknown_target_error_lists_valid_ones() {
         let layout = layout();
-        for (text, says) in [
+        for (text, expected) in [
             ("zone-9", "zone-0"),
             ("many of all", "before 'of'"),
             ("2 of nowhere", "no host or group is called 'nowhere'"),
         ] {
             let error = Target::parse(&[text], &layout, &[]).unwrap_err();
-            assert!(error.contains(says), "{error}");
+            assert!(error.contains(expected), "{error}");
         }
         assert!(Target::parse(&[], &layout, &[]).is_err());
         assert!(Target::parse(&["a rack"], &Layout::default(), &[]).unwrap_err().contains("racks"));

@@ -7,15 +7,15 @@ fn errors(more: &str) -> String {
 }
 
 #[test]
-fn errors_name_the_file_the_key_and_what_would_be_right() {
-    for (more, says) in [
+fn errors_name_the_file_the_key_and_valid_values() {
+    for (more, expected) in [
         (
             "[[timeline]]\nat = 'soon'\ndo = 'crash'\non = 'random'",
-            "timeline[1].at: 'soon' is no duration",
+            "timeline[1].at: 'soon' is not a duration",
         ),
         (
             "[[timeline]]\nat = '1s'\ndo = 'crush'\non = 'random'",
-            "timeline[1].do: 'crush' is no word for a step. Did you mean",
+            "timeline[1].do: 'crush' is not an action. Did you mean",
         ),
         ("[[timeline]]\nat = '1s'\ndo = 'crash'", "timeline[1].on: is missing"),
         (
@@ -24,22 +24,22 @@ fn errors_name_the_file_the_key_and_what_would_be_right() {
         ),
         (
             "[[timeline]]\nat = '1s'\ndo = 'crash'\non = 'all'\nloss = '5%'",
-            "timeline[1].loss: means nothing to 'crash'",
+            "timeline[1].loss: is not valid for 'crash'",
         ),
-        ("[[timeline]]\nat = '2m'\ndo = 'heal'", "lies after the end"),
+        ("[[timeline]]\nat = '2m'\ndo = 'heal'", "is after the end"),
         (
             "[[timeline]]\nat = '50s'\ndo = 'freeze'\non = 'random'\nevery = '20s'\ntimes = 2",
-            "lies after the end",
+            "is after the end",
         ),
         (
             "[[timeline]]\nat = '1s'\ndo = 'freeze'\non = 'random'\nevery = '20s'",
-            "goes together with `times`",
+            "must be used with `times`",
         ),
         (
             "[[timeline]]\nat = '1s'\ndo = 'scale'\nservice = 'wep'\nreplicas = 3",
-            "no service is called 'wep': there are web",
+            "no service is called 'wep'; known services: web",
         ),
-        ("[[timeline]]\nat = '1s'\ndo = 'crash'\non = 'all'\ndisk = 'new'", "takes `for`"),
+        ("[[timeline]]\nat = '1s'\ndo = 'crash'\non = 'all'\ndisk = 'new'", "requires `for`"),
         (
             "[[timeline]]\nat = '1s'\ndo = 'create'\nspec = { name = 'web' }",
             "two services are called 'web'",
@@ -50,7 +50,7 @@ fn errors_name_the_file_the_key_and_what_would_be_right() {
         ),
         (
             "[[timeline]]\nat = '1s'\ndo = 'freeze'\non = 'all'\nfor = ['9s', '1s']",
-            "the least comes first",
+            "the minimum comes first",
         ),
         (
             "[[timeline]]\nat = '1s'\ndo = 'restore-disk'\non = 'host-2'",
@@ -61,19 +61,19 @@ fn errors_name_the_file_the_key_and_what_would_be_right() {
             "'new' is not one of kept, damaged",
         ),
         ("[churn]\nfaults = ['one-ways']", "did you mean 'one-way'?"),
-        ("[churn]\noperators = false", "leave [churn] out"),
+        ("[churn]\noperators = false", "remove [churn]"),
         ("[expect]\nrecovered_within = '5'", "expect.recovered_within"),
         ("[expect]\nno_failures = true", "unknown field `no_failures`"),
         ("[network]\ndelay = ['1s', '2s', '3s']", "network.delay: write one duration, or"),
     ] {
         let text = errors(more);
         assert!(text.contains("my.toml"), "{text}");
-        assert!(text.to_lowercase().contains(&says.to_lowercase()), "{more}: {text}");
+        assert!(text.to_lowercase().contains(&expected.to_lowercase()), "{more}: {text}");
     }
 }
 
 #[test]
-fn the_named_ones_explain_themselves_and_one_of_your_own_need_not() {
+fn descriptions_are_required_only_for_built_in_scenarios() {
     for (name, _) in library::LIBRARY {
         let file = library::file(name).unwrap();
         for text in [&file.title, &file.about, &file.look_at] {
@@ -85,21 +85,21 @@ fn the_named_ones_explain_themselves_and_one_of_your_own_need_not() {
 }
 
 #[test]
-fn all_errors_are_told_at_once() {
+fn all_errors_are_reported_at_once() {
     let text =
         errors("[[timeline]]\nat = 'x'\ndo = 'crash'\non = 'mars'\n[expect]\ngap_at_most = 'y'");
     assert_eq!(text.lines().filter(|line| line.starts_with("  ")).count(), 3, "{text}");
 }
 
 #[test]
-fn what_is_no_toml_is_said_with_its_line() {
+fn invalid_toml_is_reported_with_its_line() {
     let text = errors("[[timeline]\n");
     assert!(text.contains("line 11"), "{text}");
-    assert!(Scenario::parse("x", &"#".repeat(MOST_BYTES + 1)).is_err());
+    assert!(Scenario::parse("x", &"#".repeat(MAX_BYTES + 1)).is_err());
 }
 
 #[test]
-fn each_word_has_an_action_and_takes_its_keys() {
+fn each_action_parses_with_all_its_keys() {
     let keys = |key: &str| match key {
         "on" | "from" => format!("{key} = 'zone-1'\n"),
         "to" => "to = 'zone-2'\n".to_owned(),
@@ -113,17 +113,17 @@ fn each_word_has_an_action_and_takes_its_keys() {
         "loss" | "duplicated" | "reordered" | "share" => format!("{key} = '5%'\n"),
         _ => format!("{key} = '1s'\n"),
     };
-    for word in action::WORDS {
-        let all: String = [word.needs, word.takes].concat().into_iter().map(keys).collect();
-        // What is to be restored has to be copied first.
+    for word in action::ACTIONS {
+        let all: String = [word.required, word.optional].concat().into_iter().map(keys).collect();
+        // A disk must be copied before it can be restored.
         let before = match word.name {
             "restore-disk" => "[[timeline]]\nat = '0s'\ndo = 'copy-disk'\non = 'zone-1'\n",
             _ => "",
         };
         let text = format!("{PLAIN}{before}[[timeline]]\nat = '1s'\ndo = '{}'\n{all}", word.name);
         let scenario = Scenario::parse("x", &text).unwrap_or_else(|e| panic!("{}: {e}", word.name));
-        assert_eq!(scenario.steps.last().map(|step| step.word), Some(word.name));
-        assert!(!word.means.is_empty());
+        assert_eq!(scenario.steps.last().map(|step| step.name), Some(word.name));
+        assert!(!word.description.is_empty());
     }
 }
 
@@ -133,9 +133,9 @@ fn kinds_of_faults_have_names() {
     assert_eq!(kind_name(Kind::CrashWithDisk), "crash-with-disk");
 }
 
-/// Words that nothing in the library uses: each can be played, and what it breaks is mended in the end.
+/// Actions that no built-in scenario uses can be run, and their faults are healed at the end.
 #[test]
-fn rarer_words_are_played_and_healed() {
+fn rarely_used_actions_run_and_heal() {
     let text = "title = 't'\nabout = 'a'\nlook_at = 'l'\nduration = '2m'\n[[hosts]]\ncount = 6\n[[services]]\nname = 'web'\nreplicas = 12\n\
         [[timeline]]\nat = '1s'\ndo = 'torn-write'\non = 'host-2'\nfor = '5s'\n\
         [[timeline]]\nat = '1s'\ndo = 'torn-write'\non = 'host-3'\nfor = '5s'\ndisk = 'damaged'\n\
@@ -147,12 +147,12 @@ fn rarer_words_are_played_and_healed() {
         [[timeline]]\nat = '70s'\ndo = 'downgrade'\non = '50%'\napart = '5s'\nfor = '15s'\n\
         [[timeline]]\nat = '100s'\ndo = 'upgrade'\non = 'host-1'\n";
     let scenario = Scenario::parse("rare", text).unwrap();
-    let maker = || crate::cores::real(crate::cores::settings());
-    let played = play::play(&scenario, 3, false, None, maker());
+    let factory = || crate::node_factory::real(crate::node_factory::settings());
+    let played = play::play(&scenario, 3, false, None, factory());
     assert_eq!(played.outcome.count, 0, "{:#?}", played.outcome.violations);
-    let told: Vec<&str> = played.outcome.figures.marks.iter().map(|mark| mark.what()).collect();
+    let marks: Vec<&str> = played.outcome.metrics.marks.iter().map(|mark| mark.action()).collect();
     for word in ["torn-write", "link", "slow-pull", "crash-loop", "downgrade", "upgrade"] {
-        assert!(told.contains(&word), "{word} in {told:?}");
+        assert!(marks.contains(&word), "{word} in {marks:?}");
     }
     // The damaged disk was replaced, so its host is another node now, and its slots were lost.
     assert!(played.sheet.detected.count > 0, "{:?}", played.sheet);
@@ -165,18 +165,18 @@ fn a_host_is_named_with_quotes_or_without() {
         Scenario::parse("my.toml", &format!("{PLAIN}{step}")).unwrap();
     }
     let wrong = errors("[[timeline]]\nat = '1s'\ndo = 'crash'\non = { a = 1 }");
-    assert!(wrong.contains("expected a text or a number, or a list of them"), "{wrong}");
+    assert!(wrong.contains("expected a string or a number, or a list of them"), "{wrong}");
 }
 
 #[test]
-fn numbers_beyond_all_reason_are_refused_by_name() {
-    for (more, says) in [
+fn huge_numbers_are_rejected_by_key() {
+    for (more, expected) in [
         ("[[hosts]]\ncount=25\nracks=5000000000000000000", "racks"),
         ("[[hosts]]\ncount=25\nzones=5000000000000000000", "zones"),
         ("[[hosts]]\ncount=18446744073709551615", "count"),
         ("[[timeline]]\nat='1s'\ndo='heal'\nevery='0s'\ntimes=4294967295", "times at most"),
     ] {
-        let said = errors(more);
-        assert!(said.contains(says), "{more}: {said}");
+        let error = errors(more);
+        assert!(error.contains(expected), "{more}: {error}");
     }
 }

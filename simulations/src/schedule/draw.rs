@@ -1,27 +1,27 @@
-//! What only some of the random runs have: jobs, one-shot tasks, labels that come and go, secrets and configs, networks. Each is drawn from a stream of its own,
-//! so that the rest of a run is the same with and without it.
+//! Optional workloads of random runs: jobs, one-shot tasks, changing labels, secrets and configs, and networks. Each
+//! has its own random stream, so the rest of a run is the same with or without it.
 
-use super::{CALM_MS, Schedule, Step, UP_MS, What};
-use crate::chance::{Chance, Stream};
-use crate::operators::{Act, Draft};
+use super::{FAULT_FREE_MS, Schedule, Step, StepAction, UP_MS};
+use crate::operators::{OperatorAction, ServiceParams};
+use crate::rng::{SimRng, Stream};
 use crate::time::Span;
 use crate::world::volumes::VolumeAct;
 
 /// The number of the first job among the services.
 const FIRST_JOB: u32 = 100;
 
-/// The numbers of the first one-shot service, and of the first that goes by a label.
+/// The numbers of the first one-shot service and the first service with a label constraint.
 const FIRST_ONCE: u32 = 200;
 const FIRST_LABELLED: u32 = 300;
 
-/// The number of the first service whose data follows it.
+/// The number of the first service with a replicated volume.
 const FIRST_DATABASE: u32 = 400;
 
-/// Ports that services are reached at: so few that some want the same.
+/// The range of published ports. It is small so that services collide.
 const FIRST_PORT: u16 = 8_000;
 const PORTS: u64 = 5;
-/// How many blocks of a small network one host may come to use at most, with all that operators create here.
-const BLOCKS_OF_A_HOST: u32 = 5;
+/// The maximum number of blocks of a small network that one host can need for this workload.
+const MAX_BLOCKS_PER_HOST: u32 = 5;
 
 /// From this seed on, every fourth run has databases with replicated volumes.
 const WITH_DATA: u64 = 1 << 40;
@@ -29,104 +29,114 @@ const WITH_DATA: u64 = 1 << 40;
 const WITH_TAMPERING: u64 = 1 << 41;
 
 impl Schedule {
-    /// In every third run there are jobs beside the services, each executed once or a few times.
-    pub(super) fn draw_jobs(&mut self, most_slots: u64) {
+    /// Adds jobs to every third run. Each job is executed once or a few times.
+    pub(super) fn draw_jobs(&mut self, max_slots: u64) {
         if !self.seed.is_multiple_of(3) {
             return;
         }
-        let mut chance = Chance::new(self.seed, Stream::Jobs);
-        for service in FIRST_JOB..FIRST_JOB + chance.between(1, 3) as u32 {
-            let mut at_ms = chance.between(UP_MS + 1_000, self.heal_ms);
-            let mut act = Act::Create { service, draft: Draft::draw_job(most_slots, &mut chance) };
+        let mut rng = SimRng::new(self.seed, Stream::Jobs);
+        for service in FIRST_JOB..FIRST_JOB + rng.between(1, 3) as u32 {
+            let mut at_ms = rng.between(UP_MS + 1_000, self.heal_ms);
+            let mut act = OperatorAction::Create {
+                service,
+                draft: ServiceParams::draw_job(max_slots, &mut rng),
+            };
             while at_ms < self.heal_ms {
-                let on = chance.below(u64::from(self.hosts)) as u32;
-                self.steps.push(Step { at_ms, what: What::Operator { on, act } });
-                at_ms += chance.tailed(Span::secs(5), Span::secs(120)).as_ms();
-                act = match chance.below(8) {
-                    0 => Act::Remove { service },
-                    1..=2 => Act::Scale { service, replicas: chance.between(1, most_slots) },
-                    _ => Act::Update { service, tag: chance.below(1000) },
+                let on = rng.below(u64::from(self.hosts)) as u32;
+                self.steps.push(Step { at_ms, what: StepAction::Operator { on, act } });
+                at_ms += rng.long_tailed(Span::secs(5), Span::secs(120)).as_ms();
+                act = match rng.below(8) {
+                    0 => OperatorAction::Remove { service },
+                    1..=2 => OperatorAction::Scale { service, replicas: rng.between(1, max_slots) },
+                    _ => OperatorAction::Update { service, tag: rng.below(1000) },
                 };
             }
         }
     }
 
-    /// In every third run there are services whose tasks do their work once, and again after each update.
-    pub(super) fn draw_once(&mut self, most_slots: u64) {
+    /// Adds one-shot services to every third run. Their tasks run once, and again after each update.
+    pub(super) fn draw_once(&mut self, max_slots: u64) {
         if self.seed % 3 != 1 {
             return;
         }
-        let mut chance = Chance::new(self.seed, Stream::Once);
-        for service in FIRST_ONCE..FIRST_ONCE + chance.between(1, 3) as u32 {
-            let mut at_ms = chance.between(UP_MS + 1_000, self.heal_ms);
-            let mut act = Act::Create { service, draft: Draft::draw_once(most_slots, &mut chance) };
+        let mut rng = SimRng::new(self.seed, Stream::Once);
+        for service in FIRST_ONCE..FIRST_ONCE + rng.between(1, 3) as u32 {
+            let mut at_ms = rng.between(UP_MS + 1_000, self.heal_ms);
+            let mut act = OperatorAction::Create {
+                service,
+                draft: ServiceParams::draw_once(max_slots, &mut rng),
+            };
             while at_ms < self.heal_ms {
-                let on = chance.below(u64::from(self.hosts)) as u32;
-                self.steps.push(Step { at_ms, what: What::Operator { on, act } });
-                at_ms += chance.tailed(Span::secs(10), Span::secs(200)).as_ms();
-                // A template that it has not had: the same once more would do what has been done.
-                act = match chance.below(5) {
-                    0 => Act::Remove { service },
-                    _ => Act::Update { service, tag: at_ms },
+                let on = rng.below(u64::from(self.hosts)) as u32;
+                self.steps.push(Step { at_ms, what: StepAction::Operator { on, act } });
+                at_ms += rng.long_tailed(Span::secs(10), Span::secs(200)).as_ms();
+                // Use a new template: a repeated one would rerun completed work.
+                act = match rng.below(5) {
+                    0 => OperatorAction::Remove { service },
+                    _ => OperatorAction::Update { service, tag: at_ms },
                 };
             }
         }
     }
 
-    /// In every fifth run there are services that go by a label, which nodes get and lose.
-    pub(super) fn draw_labels(&mut self, most_replicas: u64) {
+    /// Adds services with a label constraint to every fifth run, and toggles that label on nodes.
+    pub(super) fn draw_labels(&mut self, max_replicas: u64) {
         if self.seed % 5 != 3 {
             return;
         }
-        let mut chance = Chance::new(self.seed, Stream::Labels);
-        for service in FIRST_LABELLED..FIRST_LABELLED + chance.between(1, 2) as u32 {
-            let at_ms = chance.between(UP_MS + 1_000, UP_MS + CALM_MS);
-            let draft = Draft { on_lab: true, ..Draft::web(chance.between(1, most_replicas)) };
-            let (on, act) =
-                (chance.below(u64::from(self.hosts)) as u32, Act::Create { service, draft });
-            self.steps.push(Step { at_ms, what: What::Operator { on, act } });
+        let mut rng = SimRng::new(self.seed, Stream::Labels);
+        for service in FIRST_LABELLED..FIRST_LABELLED + rng.between(1, 2) as u32 {
+            let at_ms = rng.between(UP_MS + 1_000, UP_MS + FAULT_FREE_MS);
+            let draft =
+                ServiceParams { on_lab: true, ..ServiceParams::web(rng.between(1, max_replicas)) };
+            let (on, act) = (
+                rng.below(u64::from(self.hosts)) as u32,
+                OperatorAction::Create { service, draft },
+            );
+            self.steps.push(Step { at_ms, what: StepAction::Operator { on, act } });
         }
         let mut at_ms = UP_MS + 1_000;
         while at_ms < self.heal_ms {
-            let [on, host] = [0; 2].map(|_| chance.below(u64::from(self.hosts)) as u32);
-            let act = Act::Label { host, on: chance.per_mille(500) };
-            self.steps.push(Step { at_ms, what: What::Operator { on, act } });
-            at_ms += chance.tailed(Span::secs(3), Span::secs(90)).as_ms();
+            let [on, host] = [0; 2].map(|_| rng.below(u64::from(self.hosts)) as u32);
+            let act = OperatorAction::Label { host, on: rng.per_mille(500) };
+            self.steps.push(Step { at_ms, what: StepAction::Operator { on, act } });
+            at_ms += rng.long_tailed(Span::secs(3), Span::secs(90)).as_ms();
         }
     }
 
-    /// In every fourth run of the search for it there are databases whose data follows them, and hosts are drained under them.
+    /// Adds databases with replicated volumes, and drains their hosts. See `WITH_DATA` and `WITH_TAMPERING` for the
+    /// seeds.
     pub(super) fn draw_databases(&mut self) {
         if self.seed < WITH_DATA || self.seed < WITH_TAMPERING && self.seed % 4 != 2 {
             return;
         }
-        let mut chance = Chance::new(self.seed, Stream::Databases);
-        let mut step = |at_ms, act, chance: &mut Chance| {
-            let on = chance.below(u64::from(self.hosts)) as u32;
-            self.steps.push(Step { at_ms, what: What::Operator { on, act } });
+        let mut rng = SimRng::new(self.seed, Stream::Databases);
+        let mut step = |at_ms, act, rng: &mut SimRng| {
+            let on = rng.below(u64::from(self.hosts)) as u32;
+            self.steps.push(Step { at_ms, what: StepAction::Operator { on, act } });
         };
-        for service in FIRST_DATABASE..FIRST_DATABASE + chance.between(1, 2) as u32 {
-            let mut at_ms = chance.between(UP_MS + 1_000, UP_MS + CALM_MS);
+        for service in FIRST_DATABASE..FIRST_DATABASE + rng.between(1, 2) as u32 {
+            let mut at_ms = rng.between(UP_MS + 1_000, UP_MS + FAULT_FREE_MS);
             let with_log = self.seed >= WITH_TAMPERING && self.seed % 7 < 2;
-            let draft = Draft { with_log, ..Draft::draw_database(&mut chance) };
-            let mut act = Act::Create { service, draft };
+            let draft = ServiceParams { with_log, ..ServiceParams::draw_database(&mut rng) };
+            let mut act = OperatorAction::Create { service, draft };
             while at_ms < self.heal_ms {
-                step(at_ms, act, &mut chance);
-                at_ms += chance.tailed(Span::secs(10), Span::secs(200)).as_ms();
-                act = match chance.below(20) {
-                    0 => Act::Remove { service },
-                    1..=4 => Act::Scale { service, replicas: chance.between(0, 2) },
-                    _ => Act::Update { service, tag: at_ms },
+                step(at_ms, act, &mut rng);
+                at_ms += rng.long_tailed(Span::secs(10), Span::secs(200)).as_ms();
+                act = match rng.below(20) {
+                    0 => OperatorAction::Remove { service },
+                    1..=4 => OperatorAction::Scale { service, replicas: rng.between(0, 2) },
+                    _ => OperatorAction::Update { service, tag: at_ms },
                 };
             }
         }
-        let mut at_ms = UP_MS + CALM_MS;
+        let mut at_ms = UP_MS + FAULT_FREE_MS;
         while at_ms < self.heal_ms {
-            let host = chance.below(u64::from(self.hosts)) as u32;
-            step(at_ms, Act::Drain { host }, &mut chance);
-            at_ms += chance.span(Span::secs(5), Span::secs(60)).as_ms();
-            step(at_ms, Act::Activate { host }, &mut chance);
-            at_ms += chance.tailed(Span::secs(5), Span::secs(120)).as_ms();
+            let host = rng.below(u64::from(self.hosts)) as u32;
+            step(at_ms, OperatorAction::Drain { host }, &mut rng);
+            at_ms += rng.span(Span::secs(5), Span::secs(60)).as_ms();
+            step(at_ms, OperatorAction::Activate { host }, &mut rng);
+            at_ms += rng.long_tailed(Span::secs(5), Span::secs(120)).as_ms();
         }
     }
 
@@ -135,102 +145,105 @@ impl Schedule {
         if self.seed < WITH_TAMPERING {
             return;
         }
-        let mut chance = Chance::new(self.seed.rotate_left(1), Stream::Databases);
+        let mut rng = SimRng::new(self.seed.rotate_left(1), Stream::Databases);
         let mut acts = Vec::new();
-        let mut at_ms = UP_MS + CALM_MS;
+        let mut at_ms = UP_MS + FAULT_FREE_MS;
         while at_ms < self.heal_ms {
-            let does = VolumeAct::ALL[chance.index(VolumeAct::ALL.len())];
-            acts.push((at_ms, Act::Volume { service: FIRST_DATABASE, does }));
-            at_ms += chance.tailed(Span::secs(2), Span::secs(40)).as_ms();
+            let does = VolumeAct::ALL[rng.index(VolumeAct::ALL.len())];
+            acts.push((at_ms, OperatorAction::Volume { service: FIRST_DATABASE, does }));
+            at_ms += rng.long_tailed(Span::secs(2), Span::secs(40)).as_ms();
         }
         let created = self.steps.iter().find_map(|step| match &step.what {
-            What::Operator { act: Act::Create { service: FIRST_DATABASE, draft }, .. } => {
-                Some(draft.clone())
-            }
+            StepAction::Operator {
+                act: OperatorAction::Create { service: FIRST_DATABASE, draft },
+                ..
+            } => Some(draft.clone()),
             _ => None,
         });
-        if let Some(draft) = created.filter(|_| chance.per_mille(300)) {
-            let at_ms = chance.between(UP_MS + CALM_MS, self.heal_ms);
-            let draft = Draft { renames: Some(FIRST_DATABASE), ..draft };
+        if let Some(draft) = created.filter(|_| rng.per_mille(300)) {
+            let at_ms = rng.between(UP_MS + FAULT_FREE_MS, self.heal_ms);
+            let draft = ServiceParams { renames: Some(FIRST_DATABASE), ..draft };
             acts.push((
                 at_ms,
-                Act::Rename { service: FIRST_DATABASE, to: FIRST_DATABASE + 10, draft },
+                OperatorAction::Rename { service: FIRST_DATABASE, to: FIRST_DATABASE + 10, draft },
             ));
         }
         for (at_ms, act) in acts {
-            let on = chance.below(u64::from(self.hosts)) as u32;
-            self.steps.push(Step { at_ms, what: What::Operator { on, act } });
+            let on = rng.below(u64::from(self.hosts)) as u32;
+            self.steps.push(Step { at_ms, what: StepAction::Operator { on, act } });
         }
     }
 
-    /// In every fourth run there are secrets and configs, and half of the services get some as files.
+    /// Adds secrets and configs to every fourth run, and gives each service about half of them as files.
     pub(super) fn draw_assets(&mut self) {
         if self.seed % 4 != 1 {
             return;
         }
-        let mut chance = Chance::new(self.seed, Stream::Assets);
+        let mut rng = SimRng::new(self.seed, Stream::Assets);
         let mut steps = Vec::new();
         let mut assets: Vec<(u32, u64)> = Vec::new();
-        for asset in 1..=chance.between(2, 4) as u32 {
-            // Some are there before most services are, others come later.
-            let most = if asset <= 2 { UP_MS + CALM_MS / 2 } else { self.heal_ms };
-            let mut at_ms = chance.between(UP_MS + 500, most);
+        for asset in 1..=rng.between(2, 4) as u32 {
+            // Some are created before most services, others later.
+            let latest_ms = if asset <= 2 { UP_MS + FAULT_FREE_MS / 2 } else { self.heal_ms };
+            let mut at_ms = rng.between(UP_MS + 500, latest_ms);
             assets.push((asset, at_ms));
-            let secret = chance.per_mille(400);
-            let mut act = Act::CreateAsset { asset, secret, content: 0 };
+            let secret = rng.per_mille(400);
+            let mut act = OperatorAction::CreateAsset { asset, secret, content: 0 };
             while at_ms < self.heal_ms {
-                let on = chance.below(u64::from(self.hosts)) as u32;
-                steps.push(Step { at_ms, what: What::Operator { on, act } });
-                at_ms += chance.tailed(Span::secs(3), Span::secs(90)).as_ms();
-                act = match chance.below(12) {
-                    0 => Act::RemoveAsset { asset },
-                    _ => Act::ReplaceConfig { asset, content: chance.below(1_000) },
+                let on = rng.below(u64::from(self.hosts)) as u32;
+                steps.push(Step { at_ms, what: StepAction::Operator { on, act } });
+                at_ms += rng.long_tailed(Span::secs(3), Span::secs(90)).as_ms();
+                act = match rng.below(12) {
+                    0 => OperatorAction::RemoveAsset { asset },
+                    _ => OperatorAction::ReplaceConfig { asset, content: rng.below(1_000) },
                 };
             }
         }
         for step in &mut self.steps {
-            let What::Operator { act: Act::Create { draft, .. }, .. } = &mut step.what else {
+            let StepAction::Operator { act: OperatorAction::Create { draft, .. }, .. } =
+                &mut step.what
+            else {
                 continue;
             };
-            let there = assets.iter().filter(|(_, at_ms)| *at_ms < step.at_ms);
+            let existing = assets.iter().filter(|(_, at_ms)| *at_ms < step.at_ms);
             draft.files =
-                there.filter(|_| chance.per_mille(500)).map(|(asset, _)| *asset).collect();
+                existing.filter(|_| rng.per_mille(500)).map(|(asset, _)| *asset).collect();
         }
         self.steps.extend(steps);
         self.steps.sort_by_key(|step| step.at_ms);
     }
 
-    /// In two of five runs there are networks; most services are on some of them, and some publish a port.
+    /// Adds networks to two of five runs. Most services attach to some of them, and some publish a port.
     pub(super) fn draw_networks(&mut self) {
         if self.seed % 5 >= 2 {
             return;
         }
-        let mut chance = Chance::new(self.seed, Stream::Networks);
+        let mut rng = SimRng::new(self.seed, Stream::Networks);
         let mut steps = Vec::new();
         let mut networks: Vec<(u32, u64)> = Vec::new();
-        for network in 1..=chance.between(1, 3) as u32 {
-            let most = if network == 1 { UP_MS + CALM_MS / 2 } else { self.heal_ms };
-            let mut at_ms = chance.between(UP_MS + 500, most);
+        for network in 1..=rng.between(1, 3) as u32 {
+            let latest_ms = if network == 1 { UP_MS + FAULT_FREE_MS / 2 } else { self.heal_ms };
+            let mut at_ms = rng.between(UP_MS + 500, latest_ms);
             networks.push((network, at_ms));
-            // Two that were created on two sides of a cut may want the same range.
-            let subnet = chance.per_mille(600).then(|| {
-                let third = chance.below(2) * 8;
+            // Networks created on opposite sides of a partition may request the same subnet.
+            let subnet = rng.per_mille(600).then(|| {
+                let third = rng.below(2) * 8;
                 format!("10.77.{third}.0/{}", self.prefix())
             });
-            let mut act = Act::CreateNetwork { network, subnet: subnet.clone() };
+            let mut act = OperatorAction::CreateNetwork { network, subnet: subnet.clone() };
             while at_ms < self.heal_ms {
-                let on = chance.below(u64::from(self.hosts)) as u32;
-                steps.push(Step { at_ms, what: What::Operator { on, act } });
-                at_ms += chance.tailed(Span::secs(5), Span::secs(200)).as_ms();
-                // Created once more where it is thought to be missing: refused, but on two sides of a cut.
-                act = if chance.per_mille(400) {
-                    Act::RemoveNetwork { network }
+                let on = rng.below(u64::from(self.hosts)) as u32;
+                steps.push(Step { at_ms, what: StepAction::Operator { on, act } });
+                at_ms += rng.long_tailed(Span::secs(5), Span::secs(200)).as_ms();
+                // Creating it again is rejected as a duplicate, except across a partition.
+                act = if rng.per_mille(400) {
+                    OperatorAction::RemoveNetwork { network }
                 } else {
-                    Act::CreateNetwork { network, subnet: subnet.clone() }
+                    OperatorAction::CreateNetwork { network, subnet: subnet.clone() }
                 };
             }
         }
-        self.draw_attachments(&networks, &mut chance, &mut steps);
+        self.draw_attachments(&networks, &mut rng, &mut steps);
         self.steps.extend(steps);
         self.steps.sort_by_key(|step| step.at_ms);
     }
@@ -238,42 +251,47 @@ impl Schedule {
     fn draw_attachments(
         &mut self,
         networks: &[(u32, u64)],
-        chance: &mut Chance,
+        rng: &mut SimRng,
         steps: &mut Vec<Step>,
     ) {
         let (hosts, heal_ms) = (self.hosts, self.heal_ms);
         for step in &mut self.steps {
-            let What::Operator { act: Act::Create { draft, service }, .. } = &mut step.what else {
+            let StepAction::Operator { act: OperatorAction::Create { draft, service }, .. } =
+                &mut step.what
+            else {
                 continue;
             };
-            let some_at = |at_ms: u64, chance: &mut Chance| -> Vec<u32> {
-                let there = networks.iter().filter(|(_, from_ms)| *from_ms < at_ms);
-                there.filter(|_| chance.per_mille(600)).map(|(network, _)| *network).collect()
+            let some_at = |at_ms: u64, rng: &mut SimRng| -> Vec<u32> {
+                let existing = networks.iter().filter(|(_, from_ms)| *from_ms < at_ms);
+                existing.filter(|_| rng.per_mille(600)).map(|(network, _)| *network).collect()
             };
-            let port = |chance: &mut Chance| {
-                chance.per_mille(300).then(|| FIRST_PORT + chance.below(PORTS) as u16)
-            };
-            draft.networks = some_at(step.at_ms, chance);
+            let port =
+                |rng: &mut SimRng| rng.per_mille(300).then(|| FIRST_PORT + rng.below(PORTS) as u16);
+            draft.networks = some_at(step.at_ms, rng);
             if draft.job.is_some() || draft.once.is_some() {
                 continue;
             }
-            draft.port = port(chance);
-            if chance.per_mille(300) {
-                let at_ms = step.at_ms + chance.tailed(Span::secs(5), Span::secs(120)).as_ms();
-                let (service, on) = (*service, chance.below(u64::from(hosts)) as u32);
-                let act =
-                    Act::Attach { service, networks: some_at(at_ms, chance), port: port(chance) };
+            draft.port = port(rng);
+            if rng.per_mille(300) {
+                let at_ms = step.at_ms + rng.long_tailed(Span::secs(5), Span::secs(120)).as_ms();
+                let (service, on) = (*service, rng.below(u64::from(hosts)) as u32);
+                let act = OperatorAction::Attach {
+                    service,
+                    networks: some_at(at_ms, rng),
+                    port: port(rng),
+                };
                 if at_ms < heal_ms {
-                    steps.push(Step { at_ms, what: What::Operator { on, act } });
+                    steps.push(Step { at_ms, what: StepAction::Operator { on, act } });
                 }
             }
         }
     }
 
-    /// The size of the smallest range that has blocks for all hosts, however often each of them was alone.
+    /// Returns the prefix length of the smallest subnet with enough blocks for all hosts, however often each was
+    /// isolated.
     fn prefix(&self) -> u32 {
-        let blocks = (self.hosts + self.spare) * BLOCKS_OF_A_HOST;
-        // Blocks of 16 addresses, one in sixty-four and at least one for virtual ones.
+        let blocks = (self.hosts + self.spare) * MAX_BLOCKS_PER_HOST;
+        // Blocks have 16 addresses. One block in 64, and at least one, is reserved for virtual IPs.
         (21..=24).rev().find(|prefix| (1 << (28 - prefix)) * 63 / 64 >= blocks).unwrap_or(21)
     }
 }

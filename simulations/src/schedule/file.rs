@@ -1,35 +1,37 @@
-//! Schedules as files: TOML, with the version in front.
+//! The schedule file format: TOML, starting with a version.
 
 use std::path::{Path, PathBuf};
 
 use super::{Schedule, VERSION};
 
-/// The largest file that is read: some 100,000 steps.
+/// The maximum file size: about 100,000 steps.
 const MAX_FILE_BYTES: u64 = 16 << 20;
-/// The most hosts of a run from a file: what a run in one process can bear.
-const MOST_HOSTS: u32 = 2_000;
+/// The maximum number of hosts in a schedule file, limited by what one process can simulate.
+const MAX_HOSTS: u32 = 2_000;
 
 /// Why a schedule could not be read or written.
 #[derive(Debug, thiserror::Error)]
 pub enum FileError {
     #[error("cannot read the schedule {path}: {error}")]
     Read { path: PathBuf, error: files::TextError },
-    #[error("cannot write the schedule {path}: {error}; it is lost, the run's seed makes it again")]
+    #[error(
+        "cannot write the schedule {path}: {error}; it was not saved, but can be regenerated from the run's seed"
+    )]
     Write { path: PathBuf, error: std::io::Error },
-    #[error("{path} is no schedule that this program understands: {error}")]
+    #[error("{path} is not a valid schedule: {error}")]
     Parse { path: PathBuf, error: Box<toml::de::Error> },
     #[error(
-        "{path} is of version {found}, and this program knows version {VERSION}: use the program that wrote it"
+        "{path} has version {found}, but this binary supports version {VERSION}: use the binary that wrote it"
     )]
     Version { path: PathBuf, found: u16 },
-    #[error("{path} wants {found} hosts: a schedule has 1 to {MOST_HOSTS}")]
+    #[error("{path} has {found} hosts: a schedule must have 1 to {MAX_HOSTS}")]
     Hosts { path: PathBuf, found: u64 },
-    #[error("the schedule cannot be put into words: {0}")]
+    #[error("cannot serialize the schedule: {0}")]
     Format(#[from] toml::ser::Error),
 }
 
 impl Schedule {
-    /// As the text of a file.
+    /// Serializes the schedule to TOML.
     ///
     /// # Errors
     /// When a number is too large for TOML.
@@ -42,8 +44,8 @@ impl Schedule {
     pub fn save(&self, path: &Path) -> Result<(), FileError> {
         let text = self.text()?;
         let failed = |error| FileError::Write { path: path.to_owned(), error };
-        if let Some(folder) = path.parent().filter(|folder| !folder.as_os_str().is_empty()) {
-            std::fs::create_dir_all(folder).map_err(failed)?;
+        if let Some(dir) = path.parent().filter(|dir| !dir.as_os_str().is_empty()) {
+            std::fs::create_dir_all(dir).map_err(failed)?;
         }
         std::fs::write(path, text).map_err(failed)
     }
@@ -59,7 +61,7 @@ impl Schedule {
             return Err(FileError::Version { path: path.to_owned(), found: schedule.version });
         }
         let hosts = u64::from(schedule.hosts) + u64::from(schedule.spare);
-        if schedule.hosts == 0 || hosts > u64::from(MOST_HOSTS) {
+        if schedule.hosts == 0 || hosts > u64::from(MAX_HOSTS) {
             return Err(FileError::Hosts { path: path.to_owned(), found: hosts });
         }
         Ok(schedule)
@@ -68,15 +70,15 @@ impl Schedule {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, reason = "a test that cannot go on shall say where")]
+    #![allow(clippy::unwrap_used, reason = "a failing test should panic with its location")]
 
     use super::*;
 
     #[test]
-    fn what_is_saved_is_loaded_and_anything_else_is_refused_in_words() {
-        let folder = std::env::temp_dir().join(format!("shoal-schedule-{}", std::process::id()));
-        // The folder is made when it is not there.
-        let path = folder.join("deeper").join("some.toml");
+    fn schedules_round_trip_and_invalid_files_are_rejected() {
+        let dir = std::env::temp_dir().join(format!("shoal-schedule-{}", std::process::id()));
+        // A missing directory is created.
+        let path = dir.join("deeper").join("some.toml");
         for seed in 1..40 {
             let schedule = Schedule::draw(seed);
             schedule.save(&path).unwrap();
@@ -89,8 +91,8 @@ mod tests {
         assert!(refused("version = 2\nseed = 1\nhosts = 3\nheal_ms = 5").contains("version 2"));
         assert!(refused("version = 1\nseed = 1\nhosts = 0\nheal_ms = 5").contains("0 hosts"));
         assert!(refused("version = 1\nseed = 1\nhosts = 3\nheal_ms = 5\nx = 1").contains("`x`"));
-        assert!(refused("\u{0}").contains("a zero byte"));
-        std::fs::remove_dir_all(&folder).unwrap();
+        assert!(refused("\u{0}").contains("a NUL byte"));
+        std::fs::remove_dir_all(&dir).unwrap();
         assert!(Schedule::load(&path).unwrap_err().to_string().contains("cannot read"));
     }
 

@@ -1,9 +1,8 @@
-//! A random run as a list: which hosts there are, and which fault or command comes when.
+//! A random run as data: its hosts, and a timed list of faults and commands.
 //!
-//! The list is drawn from a seed before the run begins ([`Schedule::draw`]), which is what lets it be saved
-//! as a file, cut and replayed: a step that is taken out does not reshuffle the others, as it
-//! would if everything were drawn while the run goes on. What links, disks, engines and cores do is
-//! still drawn from the seed, each from its own stream.
+//! The list is generated from a seed before the run begins ([`Schedule::draw`]), so it can be saved, shrunk and
+//! replayed. Removing a step does not perturb the others, as it would if steps were drawn during the run. Links, disks,
+//! engines and cores still draw from the seed at run time, each from its own stream.
 
 mod draw;
 mod file;
@@ -15,31 +14,31 @@ use serde::{Deserialize, Serialize};
 
 pub use file::FileError;
 
-use crate::chance::{Chance, Stream};
-use crate::faults::{Fault, Ground, KINDS, Kind, Mix};
-use crate::operators::{Act, Desk};
+use crate::faults::{FailureDomains, Fault, KINDS, Kind, Mix};
+use crate::operators::{ActionGenerator, OperatorAction};
+use crate::rng::{SimRng, Stream};
 use crate::run::{Outcome, Run, RunSpec};
-use crate::scene::Watcher;
+use crate::snapshot::Watcher;
 use crate::time::{At, Span};
-use crate::world::Maker;
+use crate::world::CoreFactory;
 
 /// The version that files are written in.
 pub const VERSION: u16 = 1;
 
-/// Hosts come up before this.
+/// All hosts have started by this time.
 const UP_MS: u64 = 8_000;
-/// Operators work alone before faults begin.
-const CALM_MS: u64 = 20_000;
+/// How long operators work before faults begin.
+const FAULT_FREE_MS: u64 = 20_000;
 
-/// One thing that is done to the run.
+/// The action of a step.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum What {
+pub enum StepAction {
     Fault(Fault),
-    /// By an operator, on the host of this number or the next one that answers.
+    /// An operator action, on the host with this index or the next active one.
     Operator {
         on: u32,
-        act: Act,
+        act: OperatorAction,
     },
 }
 
@@ -49,27 +48,27 @@ pub struct Step {
     /// Since the start of the run.
     pub at_ms: u64,
     #[serde(rename = "do")]
-    pub what: What,
+    pub what: StepAction,
 }
 
-/// A whole run, but for what its seed adds.
+/// A complete run, except for the random choices made at run time.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Schedule {
     pub version: u16,
     pub seed: u64,
-    /// Hosts from the beginning; those that join later have the numbers after these.
+    /// The number of initial hosts. Spare hosts have the following indices.
     pub hosts: u32,
     #[serde(default)]
     pub spare: u32,
-    /// Hosts are spread over so many zones, and stand so many to a rack; 0 for none.
+    /// The number of zones; `per_rack` is the number of hosts per rack. 0 means none.
     #[serde(default)]
     pub zones: u32,
     #[serde(default)]
     pub per_rack: u32,
     #[serde(default)]
     pub clocks_off_ms: u64,
-    /// Engine events that are lost, and starts that fail for no reason, per thousand.
+    /// Lost engine events per thousand; `start_fails` is spurious start failures per thousand.
     #[serde(default)]
     pub events_lost: u32,
     #[serde(default)]
@@ -77,34 +76,34 @@ pub struct Schedule {
     /// There is no registry: hosts get images from each other.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub local_images: bool,
-    /// Healing begins so long after the start.
+    /// When healing begins, relative to the start.
     pub heal_ms: u64,
     #[serde(default)]
     pub steps: Vec<Step>,
 }
 
 impl Schedule {
-    /// The random run of a seed: a small cluster, operators at work, and minutes of faults.
+    /// Generates the random run of a seed: a small cluster, operator actions, and a few minutes of faults.
     pub fn draw(seed: u64) -> Self {
         Self::draw_for(seed, None)
     }
 
-    /// The same with this many seconds of faults.
+    /// Like [`Self::draw`], with an optional duration of the fault phase in seconds.
     pub fn draw_for(seed: u64, fault_secs: Option<u64>) -> Self {
-        let mut chance = Chance::new(seed, Stream::Workload);
-        let hosts = [2, 3, 3, 4, 5, 5, 7, 9][chance.index(8)];
-        let clocks_off_ms = chance.between(0, 500);
-        let zones = if chance.per_mille(300) { 3 } else { 0 };
-        let per_rack = if chance.per_mille(300) { 2 } else { 0 };
-        let most_replicas = chance.between(2, 12);
-        let events_lost = [0, 0, 0, 20][chance.index(4)];
-        let start_fails = [0, 0, 50][chance.index(3)];
-        let fault_secs = fault_secs.unwrap_or_else(|| chance.between(60, 400));
-        let heal_ms = UP_MS + CALM_MS + fault_secs * 1000;
-        let mut faults = Chance::new(seed, Stream::Faults);
+        let mut rng = SimRng::new(seed, Stream::Workload);
+        let hosts = [2, 3, 3, 4, 5, 5, 7, 9][rng.index(8)];
+        let clocks_off_ms = rng.between(0, 500);
+        let zones = if rng.per_mille(300) { 3 } else { 0 };
+        let per_rack = if rng.per_mille(300) { 2 } else { 0 };
+        let max_replicas = rng.between(2, 12);
+        let events_lost = [0, 0, 0, 20][rng.index(4)];
+        let start_fails = [0, 0, 50][rng.index(3)];
+        let fault_secs = fault_secs.unwrap_or_else(|| rng.between(60, 400));
+        let heal_ms = UP_MS + FAULT_FREE_MS + fault_secs * 1000;
+        let mut faults = SimRng::new(seed, Stream::Faults);
         let mix = Mix::draw(&mut faults);
         let joins = mix.rates.iter().any(|(kind, _)| *kind == Kind::JoinStorm);
-        let spare = if joins { chance.between(1, u64::from(hosts)) as u32 } else { 0 };
+        let spare = if joins { rng.between(1, u64::from(hosts)) as u32 } else { 0 };
         let mut schedule = Self {
             version: VERSION,
             seed,
@@ -115,22 +114,22 @@ impl Schedule {
             clocks_off_ms,
             events_lost,
             start_fails,
-            local_images: Chance::new(seed, Stream::Images).per_mille(250),
+            local_images: SimRng::new(seed, Stream::Images).per_mille(250),
             heal_ms,
             steps: Vec::new(),
         };
         schedule.draw_faults(&mix, &mut faults);
-        // In two runs of seven, hosts are also rebooted and upgraded in an orderly way.
+        // In two runs of seven, hosts are also rebooted and upgraded gracefully.
         if seed % 7 >= 5 {
-            let mut chance = Chance::new(seed, Stream::Maintenance);
-            let rate = |kind| (kind, Span::secs(chance.between(60, 240)));
+            let mut rng = SimRng::new(seed, Stream::Maintenance);
+            let rate = |kind| (kind, Span::secs(rng.between(60, 240)));
             let rates = [Kind::Shutdown, Kind::RestartShoal].map(rate).to_vec();
-            schedule.draw_faults(&Mix { rates }, &mut chance);
+            schedule.draw_faults(&Mix { rates }, &mut rng);
         }
-        schedule.draw_acts(most_replicas);
-        schedule.draw_jobs(most_replicas);
-        schedule.draw_once(most_replicas);
-        schedule.draw_labels(most_replicas);
+        schedule.draw_acts(max_replicas);
+        schedule.draw_jobs(max_replicas);
+        schedule.draw_once(max_replicas);
+        schedule.draw_labels(max_replicas);
         schedule.draw_databases();
         schedule.draw_tampering();
         schedule.steps.sort_by_key(|step| step.at_ms);
@@ -139,36 +138,36 @@ impl Schedule {
         schedule
     }
 
-    fn draw_faults(&mut self, mix: &Mix, chance: &mut Chance) {
-        let ground = Ground::of(self.spec(false).hosts.iter().take(self.hosts as usize));
+    fn draw_faults(&mut self, mix: &Mix, rng: &mut SimRng) {
+        let domains = FailureDomains::of(self.spec(false).hosts.iter().take(self.hosts as usize));
         for (kind, longest) in &mix.rates {
-            let mut at_ms = UP_MS + CALM_MS + chance.span(Span::ZERO, *longest).as_ms();
+            let mut at_ms = UP_MS + FAULT_FREE_MS + rng.span(Span::ZERO, *longest).as_ms();
             while at_ms < self.heal_ms {
-                let what = What::Fault(Fault::draw(*kind, &ground, chance));
+                let what = StepAction::Fault(Fault::draw(*kind, &domains, rng));
                 self.steps.push(Step { at_ms, what });
-                at_ms += Mix::pause(*longest, chance).as_ms();
+                at_ms += Mix::pause(*longest, rng).as_ms();
             }
         }
     }
 
-    fn draw_acts(&mut self, most_replicas: u64) {
-        let mut chance = Chance::new(self.seed, Stream::Operators);
-        let mut desk = Desk::new(5, most_replicas, self.hosts);
+    fn draw_acts(&mut self, max_replicas: u64) {
+        let mut rng = SimRng::new(self.seed, Stream::Operators);
+        let mut generator = ActionGenerator::new(5, max_replicas, self.hosts);
         let mut at_ms = UP_MS + 1_000;
         while at_ms < self.heal_ms {
-            let on = chance.below(u64::from(self.hosts)) as u32;
-            if let Some(act) = desk.draw(&mut chance) {
-                self.steps.push(Step { at_ms, what: What::Operator { on, act } });
+            let on = rng.below(u64::from(self.hosts)) as u32;
+            if let Some(act) = generator.draw(&mut rng) {
+                self.steps.push(Step { at_ms, what: StepAction::Operator { on, act } });
             }
-            at_ms += chance.tailed(Span::ms(200), Span::secs(20)).as_ms();
+            at_ms += rng.long_tailed(Span::ms(200), Span::secs(20)).as_ms();
         }
     }
 
     /// How the run is set up.
-    pub fn spec(&self, tell: bool) -> RunSpec {
+    pub fn spec(&self, verbose: bool) -> RunSpec {
         let all = (self.hosts + self.spare) as usize;
         let mut spec = RunSpec {
-            tell,
+            verbose,
             spare: self.spare as usize,
             clocks_off_ms: self.clocks_off_ms,
             ..RunSpec::plain(self.seed, all)
@@ -190,26 +189,31 @@ impl Schedule {
         spec
     }
 
-    /// Runs it, all checks on.
-    pub fn run(&self, tell: bool, maker: Maker) -> Outcome {
-        self.watched(tell, maker, None)
+    /// Runs the schedule with all checks.
+    pub fn run(&self, verbose: bool, factory: CoreFactory) -> Outcome {
+        self.run_watched(verbose, factory, None)
     }
 
-    /// Runs it while somebody looks on.
-    pub fn watched(&self, tell: bool, maker: Maker, watcher: Option<Box<dyn Watcher>>) -> Outcome {
-        let mut run = Run::new(&self.spec(tell), maker);
+    /// Runs the schedule with an optional watcher.
+    pub fn run_watched(
+        &self,
+        verbose: bool,
+        factory: CoreFactory,
+        watcher: Option<Box<dyn Watcher>>,
+    ) -> Outcome {
+        let mut run = Run::new(&self.spec(verbose), factory);
         if let Some(watcher) = watcher {
             run.watch(watcher);
         }
-        run.world.trace.note(
+        run.world.trace.record(
             At::ZERO,
             true,
             format_args!("{} hosts, {:?}", self.hosts, self.count_faults()),
         );
-        run.follow(&self.steps);
+        run.schedule_steps(&self.steps);
         run.until(At::ZERO + Span::ms(self.heal_ms));
         run.heal();
-        run.demand_liveness();
+        run.require_liveness();
         run.finish()
     }
 
@@ -217,7 +221,8 @@ impl Schedule {
     pub fn count_faults(&self) -> BTreeMap<Kind, u64> {
         let mut counts = BTreeMap::new();
         for kind in KINDS {
-            let of = |step: &&Step| matches!(&step.what, What::Fault(fault) if fault.kind == kind);
+            let of =
+                |step: &&Step| matches!(&step.what, StepAction::Fault(fault) if fault.kind == kind);
             let count = self.steps.iter().filter(of).count() as u64;
             if count > 0 {
                 counts.insert(kind, count);
@@ -232,7 +237,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_seed_is_one_list_and_every_kind_is_drawn_by_some_seed() {
+    fn schedules_are_deterministic_and_cover_every_fault_kind() {
         assert_eq!(Schedule::draw(5), Schedule::draw(5));
         assert_ne!(Schedule::draw(5).steps, Schedule::draw(6).steps);
         let mut counts = BTreeMap::new();
@@ -245,34 +250,36 @@ mod tests {
     }
 
     #[test]
-    fn some_runs_have_networks_and_what_they_are_for() {
-        let mut said = std::collections::BTreeSet::new();
+    fn some_runs_exercise_every_network_action() {
+        let mut features = std::collections::BTreeSet::new();
         let mut with = 0;
         for seed in 1..100 {
             let steps = Schedule::draw(seed).steps;
             let acts = steps.iter().filter_map(|step| match &step.what {
-                What::Operator { act, .. } => Some(act),
-                What::Fault(_) => None,
+                StepAction::Operator { act, .. } => Some(act),
+                StepAction::Fault(_) => None,
             });
             let mut any = false;
             for act in acts {
                 match act {
-                    Act::CreateNetwork { subnet, .. } => {
+                    OperatorAction::CreateNetwork { subnet, .. } => {
                         any = true;
-                        said.insert(if subnet.is_some() { "a range" } else { "no range" });
+                        features.insert(if subnet.is_some() { "a range" } else { "no range" });
                     }
-                    Act::RemoveNetwork { .. } => drop(said.insert("removed")),
-                    Act::Attach { .. } => drop(said.insert("attached later")),
-                    Act::Create { draft, .. } if !draft.networks.is_empty() => {
-                        said.insert("attached");
+                    OperatorAction::RemoveNetwork { .. } => drop(features.insert("removed")),
+                    OperatorAction::Attach { .. } => drop(features.insert("attached later")),
+                    OperatorAction::Create { draft, .. } if !draft.networks.is_empty() => {
+                        features.insert("attached");
                     }
-                    Act::Create { draft, .. } if draft.port.is_some() => drop(said.insert("port")),
+                    OperatorAction::Create { draft, .. } if draft.port.is_some() => {
+                        features.insert("port");
+                    }
                     _ => {}
                 }
             }
             with += u32::from(any);
         }
-        assert_eq!(said.len(), 6, "{said:?}");
+        assert_eq!(features.len(), 6, "{features:?}");
         assert!((20..60).contains(&with), "{with}");
     }
 }

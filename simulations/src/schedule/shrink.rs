@@ -1,54 +1,53 @@
-//! Cutting a failing run down to what it takes: fewer faults and commands, fewer hosts, less time.
+//! Shrinks a failing run to a minimal one: fewer faults and commands, fewer hosts, less time.
 //!
-//! Delta debugging (Zeller and Hildebrandt, "Simplifying and Isolating Failure-Inducing Input", 2002):
-//! leave out ever smaller parts of the list for as long as the run still fails in the same way, that is,
-//! with a violation of the same check.
+//! Uses delta debugging (Zeller and Hildebrandt, "Simplifying and Isolating Failure-Inducing Input", 2002): removes
+//! ever smaller parts of the list as long as the run still violates the same check.
 
-use super::{Schedule, Step, What};
+use super::{Schedule, Step, StepAction};
 use crate::run::Outcome;
-use crate::world::Maker;
+use crate::world::CoreFactory;
 
-/// How a run fails: the check that is violated first.
+/// Returns the first check that the run violated.
 pub fn failure(outcome: &Outcome) -> Option<&'static str> {
     outcome.violations.first().map(|violation| violation.check)
 }
 
-/// What came of shrinking.
+/// The result of shrinking.
 #[derive(Clone, Debug)]
 pub struct Shrunk {
     pub schedule: Schedule,
     pub outcome: Outcome,
-    /// Runs that it took.
+    /// The number of runs used.
     pub runs: u32,
 }
 
 struct Shrinker<'a> {
-    maker: &'a dyn Fn() -> Maker,
+    factory: &'a dyn Fn() -> CoreFactory,
     check: &'static str,
     best: Schedule,
     outcome: Outcome,
     runs: u32,
-    most_runs: u32,
+    max_runs: u32,
 }
 
-/// Cuts `schedule` down, which failed with `outcome`, in at most so many runs. `None` when it did not fail.
+/// Shrinks `schedule`, which failed with `outcome`, using at most `max_runs` runs. Returns `None` if it did not fail.
 pub fn shrink(
     schedule: &Schedule,
     outcome: Outcome,
-    most_runs: u32,
-    maker: &dyn Fn() -> Maker,
+    max_runs: u32,
+    factory: &dyn Fn() -> CoreFactory,
 ) -> Option<Shrunk> {
     let check = failure(&outcome)?;
     let mut shrinker =
-        Shrinker { maker, check, best: schedule.clone(), outcome, runs: 0, most_runs };
-    shrinker.end_at_once();
+        Shrinker { factory, check, best: schedule.clone(), outcome, runs: 0, max_runs };
+    shrinker.trim_idle_time();
     loop {
         let before = shrinker.best.clone();
-        shrinker.fewer_steps();
-        shrinker.fewer_hosts();
-        shrinker.milder_faults();
-        shrinker.end_at_once();
-        if shrinker.best == before || shrinker.runs >= most_runs {
+        shrinker.drop_steps();
+        shrinker.drop_hosts();
+        shrinker.weaken_faults();
+        shrinker.trim_idle_time();
+        if shrinker.best == before || shrinker.runs >= max_runs {
             break;
         }
     }
@@ -58,11 +57,11 @@ pub fn shrink(
 impl Shrinker<'_> {
     /// Keeps a candidate if it still fails in the same way.
     fn try_one(&mut self, candidate: Schedule) -> bool {
-        if candidate == self.best || self.runs >= self.most_runs {
+        if candidate == self.best || self.runs >= self.max_runs {
             return false;
         }
         self.runs += 1;
-        let outcome = candidate.run(false, (self.maker)());
+        let outcome = candidate.run(false, (self.factory)());
         let same = outcome.violations.iter().any(|violation| violation.check == self.check);
         if same {
             self.best = candidate;
@@ -71,7 +70,7 @@ impl Shrinker<'_> {
         same
     }
 
-    fn fewer_steps(&mut self) {
+    fn drop_steps(&mut self) {
         let mut part = self.best.steps.len().div_ceil(2);
         while part > 0 {
             let mut from = 0;
@@ -87,7 +86,7 @@ impl Shrinker<'_> {
         }
     }
 
-    fn fewer_hosts(&mut self) {
+    fn drop_hosts(&mut self) {
         let without_spare = Schedule { spare: 0, ..self.best.clone() };
         self.try_one(without_spare);
         while self.best.hosts > 1 && self.best.spare == 0 {
@@ -112,12 +111,12 @@ impl Shrinker<'_> {
     }
 
     /// Shorter faults, fewer replicas.
-    fn milder_faults(&mut self) {
+    fn weaken_faults(&mut self) {
         for n in 0..self.best.steps.len() {
             for _ in 0..3 {
                 let mut candidate = self.best.clone();
                 let Some(step) = candidate.steps.get_mut(n) else { return };
-                step.milder();
+                step.weaken();
                 if !self.try_one(candidate) {
                     break;
                 }
@@ -125,8 +124,8 @@ impl Shrinker<'_> {
         }
     }
 
-    /// Heals soon after the last step, and leaves out the time in which nothing is done.
-    fn end_at_once(&mut self) {
+    /// Heals soon after the last step and shortens idle periods.
+    fn trim_idle_time(&mut self) {
         let last = self.best.steps.last().map_or(0, |step| step.at_ms);
         for rest_ms in [1_000, 30_000, 120_000] {
             let heal_ms = (last.max(super::UP_MS) + rest_ms).min(self.best.heal_ms);
@@ -149,18 +148,18 @@ impl Shrinker<'_> {
 }
 
 impl Schedule {
-    /// Nothing that names a host which is not there, and no more replicas than fit.
+    /// Removes references to missing hosts and caps replicas at the number that fit.
     fn fit(&mut self) {
         let hosts = self.hosts;
         self.steps.retain_mut(|step| match &mut step.what {
-            What::Fault(fault) => {
+            StepAction::Fault(fault) => {
                 let had = fault.hosts.len();
                 fault.hosts.retain(|host| *host < hosts);
                 had == 0 || !fault.hosts.is_empty()
             }
-            What::Operator { on, act } => {
+            StepAction::Operator { on, act } => {
                 *on = (*on).min(hosts.saturating_sub(1));
-                if let crate::operators::Act::Create { draft, .. } = act {
+                if let crate::operators::OperatorAction::Create { draft, .. } = act {
                     draft.fit(u64::from(hosts));
                 }
                 true
@@ -170,13 +169,16 @@ impl Schedule {
 }
 
 impl Step {
-    fn milder(&mut self) {
+    fn weaken(&mut self) {
         match &mut self.what {
-            What::Fault(fault) => fault.lasts_ms /= 2,
-            What::Operator { act: crate::operators::Act::Create { draft, .. }, .. } => {
+            StepAction::Fault(fault) => fault.lasts_ms /= 2,
+            StepAction::Operator {
+                act: crate::operators::OperatorAction::Create { draft, .. },
+                ..
+            } => {
                 draft.replicas = draft.replicas.div_ceil(2);
             }
-            What::Operator { .. } => {}
+            StepAction::Operator { .. } => {}
         }
     }
 }

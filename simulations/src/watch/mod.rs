@@ -1,10 +1,10 @@
-//! `--watch`: the run as a live picture on a terminal, in virtual time at a chosen speed.
+//! `--watch`: a live terminal view of a run, in virtual time at an adjustable speed.
 //!
-//! The picture is a [`Watcher`] like the recorder of the report: it looks, and lets real time pass, and
-//! changes nothing of the run. A run that is watched has the same trace as one that is not.
+//! Like the report's recorder, the view is a [`Watcher`]: it only observes and sleeps, so watching does not change the
+//! run's trace.
 
 mod draw;
-mod still;
+mod view;
 
 use std::io::{self, IsTerminal};
 use std::time::{Duration, Instant};
@@ -12,126 +12,127 @@ use std::time::{Duration, Instant};
 use ratatui::DefaultTerminal;
 use ratatui::crossterm::event::{self, Event, KeyCode, KeyEventKind, KeyModifiers};
 
-use self::draw::{Pace, draw};
-use self::still::Still;
-use crate::scene::{Scene, Watcher};
+use self::draw::{Playback, draw};
+use self::view::ViewState;
+use crate::snapshot::{ClusterSnapshot, Watcher};
 
-/// Virtual seconds for each real one, least and most.
+/// Minimum and maximum virtual seconds per real second.
 const SPEEDS: (u32, u32) = (1, 256);
-/// While paused, keys are looked for this often.
-const LOOK: Duration = Duration::from_millis(50);
-/// What a program that was ended with Ctrl-C ends with.
+/// Keyboard polling interval.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Exit code after Ctrl-C.
 const INTERRUPTED: i32 = 130;
 
-/// The live picture.
+/// The live terminal view.
 #[derive(Debug)]
-pub struct Watch {
-    /// `None` once somebody has seen enough.
+pub struct LiveView {
+    /// `None` once the view has been closed.
     terminal: Option<DefaultTerminal>,
-    still: Still,
-    pace: Pace,
+    view: ViewState,
+    playback: Playback,
 }
 
-impl Watch {
-    /// Takes the terminal.
+impl LiveView {
+    /// Takes over the terminal.
     ///
     /// # Errors
-    /// A sentence, when standard output is no terminal or cannot be drawn on.
+    /// Returns a message if stdin or stdout is not a terminal, or the terminal cannot be initialized.
     pub fn new(title: &str, speed: u32) -> Result<Self, String> {
         if !io::stdout().is_terminal() || !io::stdin().is_terminal() {
-            return Err("--watch draws on a terminal, and this is none. Nothing was run. Leave it out, or write a report with --html FILE".to_owned());
+            return Err("--watch requires a terminal. Nothing was run. Omit it, or write a report with --html FILE".to_owned());
         }
-        let terminal = ratatui::try_init().map_err(|error| {
-            format!("the terminal cannot be drawn on: {error}. Nothing was run")
-        })?;
-        let pace = Pace { speed: speed.clamp(SPEEDS.0, SPEEDS.1), paused: false };
-        Ok(Self { terminal: Some(terminal), still: Still::new(title), pace })
+        let terminal = ratatui::try_init()
+            .map_err(|error| format!("cannot initialize the terminal: {error}. Nothing was run"))?;
+        let playback = Playback { speed: speed.clamp(SPEEDS.0, SPEEDS.1), paused: false };
+        Ok(Self { terminal: Some(terminal), view: ViewState::new(title), playback })
     }
 
-    /// Gives the terminal back; the run goes on without a picture.
-    fn leave(&mut self) {
+    /// Restores the terminal. The run continues without the view.
+    fn close(&mut self) {
         if self.terminal.take().is_some() {
             ratatui::restore();
         }
     }
 
     fn draw(&mut self) {
-        let (still, pace) = (&self.still, self.pace);
+        let (view, playback) = (&self.view, self.playback);
         if let Some(terminal) = &mut self.terminal
-            && terminal.draw(|frame| draw(frame, still, pace)).is_err()
+            && terminal.draw(|frame| draw(frame, view, playback)).is_err()
         {
-            self.leave();
+            self.close();
         }
     }
 
-    /// What a key does; true when the picture changes by it.
-    fn key(&mut self, code: KeyCode, modifiers: KeyModifiers) -> bool {
+    /// Handles a key press. Returns true if the view needs redrawing.
+    fn handle_key(&mut self, code: KeyCode, modifiers: KeyModifiers) -> bool {
         match code {
             KeyCode::Char('c') if modifiers.contains(KeyModifiers::CONTROL) => {
-                self.leave();
+                self.close();
                 std::process::exit(INTERRUPTED);
             }
-            KeyCode::Char('q') | KeyCode::Esc => self.leave(),
-            KeyCode::Char(' ') => self.pace.paused = !self.pace.paused,
-            KeyCode::Char('+' | '=') => self.pace.speed = (self.pace.speed * 2).min(SPEEDS.1),
-            KeyCode::Char('-') => self.pace.speed = (self.pace.speed / 2).max(SPEEDS.0),
+            KeyCode::Char('q') | KeyCode::Esc => self.close(),
+            KeyCode::Char(' ') => self.playback.paused = !self.playback.paused,
+            KeyCode::Char('+' | '=') => {
+                self.playback.speed = (self.playback.speed * 2).min(SPEEDS.1)
+            }
+            KeyCode::Char('-') => self.playback.speed = (self.playback.speed / 2).max(SPEEDS.0),
             _ => return false,
         }
         true
     }
 
-    /// Lets the real time of one virtual second pass, listening to keys.
+    /// Waits for the real-time equivalent of one virtual second while handling key presses.
     fn wait(&mut self) {
         let since = Instant::now();
         while self.terminal.is_some() {
-            let second = Duration::from_secs(1) / self.pace.speed;
+            let second = Duration::from_secs(1) / self.playback.speed;
             let left = second.saturating_sub(since.elapsed());
-            if left.is_zero() && !self.pace.paused {
+            if left.is_zero() && !self.playback.paused {
                 return;
             }
-            let wait = if self.pace.paused { LOOK } else { left.min(LOOK) };
+            let wait = if self.playback.paused { POLL_INTERVAL } else { left.min(POLL_INTERVAL) };
             match event::poll(wait) {
                 Ok(false) => {}
                 Ok(true) => match event::read() {
                     Ok(Event::Key(key)) if key.kind == KeyEventKind::Press => {
-                        if self.key(key.code, key.modifiers) {
+                        if self.handle_key(key.code, key.modifiers) {
                             self.draw();
                         }
                     }
                     Ok(Event::Resize(..)) => self.draw(),
                     Ok(_) => {}
-                    Err(_) => self.leave(),
+                    Err(_) => self.close(),
                 },
-                Err(_) => self.leave(),
+                Err(_) => self.close(),
             }
         }
     }
 }
 
-impl Watcher for Watch {
-    fn second(&mut self, scene: &Scene<'_>) {
+impl Watcher for LiveView {
+    fn second(&mut self, snapshot: &ClusterSnapshot<'_>) {
         if self.terminal.is_some() {
-            self.still.look(scene);
+            self.view.update(snapshot);
             self.draw();
             self.wait();
         }
     }
 }
 
-impl Drop for Watch {
+impl Drop for LiveView {
     fn drop(&mut self) {
-        self.leave();
+        self.close();
     }
 }
 
-/// Two that look on.
+/// A watcher that forwards to two watchers.
 #[derive(Debug)]
-pub struct Both<A, B>(pub A, pub B);
+pub struct WatcherPair<A, B>(pub A, pub B);
 
-impl<A: Watcher, B: Watcher> Watcher for Both<A, B> {
-    fn second(&mut self, scene: &Scene<'_>) {
-        self.0.second(scene);
-        self.1.second(scene);
+impl<A: Watcher, B: Watcher> Watcher for WatcherPair<A, B> {
+    fn second(&mut self, snapshot: &ClusterSnapshot<'_>) {
+        self.0.second(snapshot);
+        self.1.second(snapshot);
     }
 }
 
@@ -140,26 +141,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_change_the_pace_within_its_bounds() {
-        let pace = Pace { speed: 128, paused: false };
-        let mut watch = Watch { terminal: None, still: Still::new("x"), pace };
+    fn keys_change_the_speed_within_bounds() {
+        let playback = Playback { speed: 128, paused: false };
+        let mut watch = LiveView { terminal: None, view: ViewState::new("x"), playback };
         for _ in 0..3 {
-            assert!(watch.key(KeyCode::Char('+'), KeyModifiers::NONE));
+            assert!(watch.handle_key(KeyCode::Char('+'), KeyModifiers::NONE));
         }
-        assert_eq!(watch.pace.speed, 256);
+        assert_eq!(watch.playback.speed, 256);
         for _ in 0..12 {
-            watch.key(KeyCode::Char('-'), KeyModifiers::NONE);
+            watch.handle_key(KeyCode::Char('-'), KeyModifiers::NONE);
         }
-        watch.key(KeyCode::Char(' '), KeyModifiers::NONE);
-        assert_eq!(watch.pace, Pace { speed: 1, paused: true });
-        assert!(!watch.key(KeyCode::Char('x'), KeyModifiers::NONE));
+        watch.handle_key(KeyCode::Char(' '), KeyModifiers::NONE);
+        assert_eq!(watch.playback, Playback { speed: 1, paused: true });
+        assert!(!watch.handle_key(KeyCode::Char('x'), KeyModifiers::NONE));
     }
 
     #[test]
-    fn without_a_terminal_it_refuses_in_words() {
-        // Tests run without one: their output is captured or piped.
+    fn fails_with_a_message_without_a_terminal() {
+        // Tests have no terminal, because their output is captured or piped.
         if !io::stdout().is_terminal() {
-            let error = Watch::new("x", 5).unwrap_err();
+            let error = LiveView::new("x", 5).unwrap_err();
             assert!(error.contains("Nothing was run") && error.contains("--html"), "{error}");
         }
     }

@@ -1,56 +1,56 @@
-//! Clusters without a registry: an image is where it was built, and a host that lacks it gets it from another one, found by the
-//! product's own search ([`node::images::search`]).
+//! Clusters without a registry. An image exists where it was built, and a host that lacks it fetches it from a peer
+//! found by the product's own search ([`node::images::search`]).
 //!
-//! Whoever types a command has built the image that it names, unless some host has it. Nobody's image is lost for good: once
-//! all is healed, somebody builds again what no host has any more.
+//! The host that receives a command builds the image that it names, unless some host already has it. No image is lost
+//! permanently: after healing, images that no host has are rebuilt.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use membership::id::NodeId;
 use membership::member::MemberState;
 use membership::time::Instant;
-use node::images::Content;
-use node::images::search::{Next, Said, Search};
-use node::images::turns::{Serving, Turns};
+use node::images::ImageDigest;
+use node::images::fanout::{UploadDecision, UploadTracker};
+use node::images::search::{FetchFailure, ImageSearch, SearchStep};
 
 use super::{Event, World};
-use crate::engine::{Boot, JobId, Mood};
+use crate::engine::{Boot, EngineState, JobId};
 use crate::links::HostIx;
-use crate::seen::Seen;
+use crate::observation::Observation;
 use crate::time::Span;
 
-/// How many images a host gives at once, as the daemon has it.
-const GIVEN_AT_ONCE: usize = 2;
-/// How long a question is waited for.
-const ANSWER_TIME: Span = Span::secs(2);
-/// How long an image travels.
-const TRAVELS: (Span, Span) = (Span::ms(100), Span::secs(8));
-/// How often a frozen process is looked at.
-const LOOK_AGAIN: Span = Span::secs(1);
+/// The maximum number of concurrent image uploads per host, as in the daemon.
+const MAX_UPLOADS: usize = 2;
+/// The timeout of a request.
+const REQUEST_TIMEOUT: Span = Span::secs(2);
+/// The duration of an image transfer.
+const TRANSFER_TIME: (Span, Span) = (Span::ms(100), Span::secs(8));
+/// How often a frozen process is polled.
+const POLL_INTERVAL: Span = Span::secs(1);
 
 /// One host's search for one image, on behalf of a call to its engine.
 #[derive(Debug)]
-struct Trip {
+struct ImageFetch {
     image: String,
     boot: Boot,
-    search: Search,
-    /// It travels, from there.
+    search: ImageSearch,
+    /// The source of the transfer in progress.
     from: Option<(HostIx, Boot)>,
-    /// Hosts that had it and could be asked all the time.
+    /// Hosts that had the image and were reachable throughout the search.
     steady: BTreeSet<HostIx>,
 }
 
 #[derive(Debug, Default)]
 pub struct Images {
-    trips: BTreeMap<(HostIx, JobId), Trip>,
+    fetches: BTreeMap<(HostIx, JobId), ImageFetch>,
     built: BTreeSet<String>,
-    turns: BTreeMap<HostIx, Turns>,
-    /// Who is busy is taken for one that lacks the image: broken on purpose, to see that the check sees it.
+    turns: BTreeMap<HostIx, UploadTracker>,
+    /// A deliberate bug to test the check: a busy peer is treated as lacking the image.
     pub impatient: bool,
 }
 
 impl World {
-    /// An operator names an image on this host.
+    /// Builds an image on this host, unless some host has it.
     pub(super) fn build(&mut self, ix: HostIx, image: &str) {
         let somewhere = self.hosts.iter().any(|host| host.engine.has_image(image));
         if !image.is_empty() && !somewhere {
@@ -59,8 +59,8 @@ impl World {
         }
     }
 
-    /// Somebody builds what no host has any more that is still there.
-    pub fn build_again(&mut self) {
+    /// Rebuilds the images that no remaining host has.
+    pub fn rebuild_lost_images(&mut self) {
         let stays = |ix: &HostIx| {
             let host = &self.hosts[ix.i()];
             !(host.left || host.spare || host.outsider)
@@ -76,158 +76,179 @@ impl World {
 
     pub(super) fn search_image(&mut self, host: HostIx, job: JobId, image: String) {
         let found = &self.hosts[host.i()];
-        let search = Search::new(found.id, content_of(&image));
-        let (boot, steady) = (found.boots, self.who_could_give(host, &image));
-        self.images.trips.insert((host, job), Trip { image, boot, search, from: None, steady });
+        let search = ImageSearch::new(found.id, content_of(&image));
+        let (boot, steady) = (found.boots, self.available_sources(host, &image));
+        self.images
+            .fetches
+            .insert((host, job), ImageFetch { image, boot, search, from: None, steady });
         self.later(Span::us(50), Event::Image { host, job });
     }
 
-    /// The next step of a search, or the end of an image's way.
+    /// Advances a search, or completes its transfer.
     pub(super) fn image_step(&mut self, host: HostIx, job: JobId) {
-        let Some(mut trip) = self.images.trips.remove(&(host, job)) else { return };
-        let asker = &self.hosts[host.i()];
-        let Some(process) = asker.process.as_ref().filter(|process| process.boot == trip.boot)
+        let Some(mut fetch) = self.images.fetches.remove(&(host, job)) else { return };
+        let requester = &self.hosts[host.i()];
+        let Some(process) = requester.process.as_ref().filter(|process| process.boot == fetch.boot)
         else {
-            self.has_ended(host, &trip, false);
-            // What the engine pulled came through that process.
-            self.with_engine(host, |engine, chance, out| engine.image_ends(job, None, chance, out));
+            self.end_upload(host, &fetch, false);
+            // The engine's pull went through the process that has exited.
+            self.with_engine(host, |engine, rng, out| {
+                engine.finish_image_fetch(job, None, rng, out)
+            });
             return;
         };
         if process.frozen {
-            self.images.trips.insert((host, job), trip);
-            self.later(LOOK_AGAIN, Event::Image { host, job });
+            self.images.fetches.insert((host, job), fetch);
+            self.later(POLL_INTERVAL, Event::Image { host, job });
             return;
         }
-        let givers = process.core.givers();
-        let could = self.who_could_give(host, &trip.image);
-        trip.steady.retain(|giver| could.contains(giver));
-        let whole = trip.from.is_some_and(|(giver, boot)| {
-            could.contains(&giver) && self.hosts[giver.i()].runs(boot)
+        let sources = process.core.image_sources();
+        let available = self.available_sources(host, &fetch.image);
+        fetch.steady.retain(|source| available.contains(source));
+        let complete = fetch.from.is_some_and(|(source, boot)| {
+            available.contains(&source) && self.hosts[source.i()].runs(boot)
         });
-        self.has_ended(host, &trip, whole);
-        if whole && self.hosts[host.i()].disk.manner().full {
-            // It has come, and the engine has no room for it.
-            self.with_engine(host, |engine, chance, out| engine.image_ends(job, None, chance, out));
-            return;
-        }
-        let arrived = match trip.from.take() {
-            Some(_) if whole => true,
-            Some((giver, _)) => {
-                trip.search.on_answer(self.hosts[giver.i()].id, Said::Silent);
-                false
-            }
-            // Another call may have brought it.
-            None => self.hosts[host.i()].engine.has_image(&trip.image),
-        };
-        if arrived {
-            let image = Some(trip.image);
-            self.with_engine(host, |engine, chance, out| {
-                engine.image_ends(job, image, chance, out);
+        self.end_upload(host, &fetch, complete);
+        if complete && self.hosts[host.i()].disk.behavior().full {
+            // The image has arrived, but the disk is full.
+            self.with_engine(host, |engine, rng, out| {
+                engine.finish_image_fetch(job, None, rng, out)
             });
             return;
         }
-        let after = match trip.search.next(&givers) {
-            Next::Ask(members) => self.ask_for_image(host, &members, &mut trip),
-            Next::Wait(span) => Span::from(span),
-            Next::Nobody => {
-                let could = trip.steady.into_iter().collect();
-                self.seen.push(Seen::NoImage { host, image: trip.image, could });
-                self.with_engine(host, |engine, chance, out| {
-                    engine.image_ends(job, None, chance, out);
+        let arrived = match fetch.from.take() {
+            Some(_) if complete => true,
+            Some((source, _)) => {
+                fetch.search.on_answer(self.hosts[source.i()].id, FetchFailure::Unresponsive);
+                false
+            }
+            // Another call may have fetched it.
+            None => self.hosts[host.i()].engine.has_image(&fetch.image),
+        };
+        if arrived {
+            let image = Some(fetch.image);
+            self.with_engine(host, |engine, rng, out| {
+                engine.finish_image_fetch(job, image, rng, out);
+            });
+            return;
+        }
+        let after = match fetch.search.next(&sources) {
+            SearchStep::Query(members) => self.ask_for_image(host, &members, &mut fetch),
+            SearchStep::Wait(span) => Span::from(span),
+            SearchStep::NotFound => {
+                let available = fetch.steady.into_iter().collect();
+                self.observations.push(Observation::NoImage {
+                    host,
+                    image: fetch.image,
+                    sources: available,
+                });
+                self.with_engine(host, |engine, rng, out| {
+                    engine.finish_image_fetch(job, None, rng, out);
                 });
                 return;
             }
         };
-        self.images.trips.insert((host, job), trip);
+        self.images.fetches.insert((host, job), fetch);
         self.later(after, Event::Image { host, job });
     }
 
-    /// Asks some members, and takes the image from the first that gives it. Gives how long that takes.
-    fn ask_for_image(&mut self, host: HostIx, members: &[NodeId], trip: &mut Trip) -> Span {
+    /// Queries some members and starts a transfer from the first that offers the image. Returns the time this takes.
+    fn ask_for_image(&mut self, host: HostIx, members: &[NodeId], fetch: &mut ImageFetch) -> Span {
         let mut after = Span::ms(5);
         for member in members {
-            let there = self.named(host, *member).filter(|there| self.answers(host, *there));
-            let said = match there {
+            let peer =
+                self.resolve_host(host, *member).filter(|peer| self.can_serve_image(host, *peer));
+            let response = match peer {
                 None => {
-                    after = after.max(ANSWER_TIME);
-                    Said::Silent
+                    after = after.max(REQUEST_TIMEOUT);
+                    FetchFailure::Unresponsive
                 }
-                Some(there) if !self.hosts[there.i()].engine.has_image(&trip.image) => Said::Lacks,
-                Some(there)
-                    if self.gives(there) < GIVEN_AT_ONCE
-                        && self.has_its_turn(there, host, trip) =>
+                Some(peer) if !self.hosts[peer.i()].engine.has_image(&fetch.image) => {
+                    FetchFailure::Missing
+                }
+                Some(peer)
+                    if self.upload_count(peer) < MAX_UPLOADS
+                        && self.try_begin_upload(peer, host, fetch) =>
                 {
-                    trip.from = Some((there, self.hosts[there.i()].boots));
-                    return after + self.chances.images.tailed(TRAVELS.0, TRAVELS.1);
+                    fetch.from = Some((peer, self.hosts[peer.i()].boots));
+                    return after + self.rngs.images.long_tailed(TRANSFER_TIME.0, TRANSFER_TIME.1);
                 }
-                Some(_) if self.images.impatient => Said::Lacks,
-                Some(_) => Said::Busy,
+                Some(_) if self.images.impatient => FetchFailure::Missing,
+                Some(_) => FetchFailure::Busy,
             };
-            trip.search.on_answer(*member, said);
+            fetch.search.on_answer(*member, response);
         }
         after
     }
 
-    /// The giver has not given the image to enough others already; if so, it does now.
-    fn has_its_turn(&mut self, giver: HostIx, asker: HostIx, trip: &Trip) -> bool {
-        let to = self.hosts[asker.i()].id;
-        let (image, at) = (content_of(&trip.image), Instant(self.now.0 / 1_000));
-        let turns = self.images.turns.entry(giver).or_default();
-        match turns.of(image, to, at) {
-            Serving::Give => {
-                turns.begins(image, to, at);
+    /// Whether the source's upload limit for the image allows this transfer. If so, registers the transfer.
+    fn try_begin_upload(&mut self, source: HostIx, requester: HostIx, fetch: &ImageFetch) -> bool {
+        let to = self.hosts[requester.i()].id;
+        let (image, at) = (content_of(&fetch.image), Instant(self.now.0 / 1_000));
+        let turns = self.images.turns.entry(source).or_default();
+        match turns.decide(image, to, at) {
+            UploadDecision::Serve => {
+                turns.on_started(image, to, at);
                 true
             }
-            Serving::SendAway => false,
-            Serving::SendAwayAndAsk(few) => {
+            UploadDecision::Decline => false,
+            UploadDecision::DeclineAndCheck(few) => {
                 let has = |member: &NodeId| {
-                    let there = self.named(giver, *member).filter(|ix| self.answers(giver, *ix));
-                    there.is_some_and(|ix| self.hosts[ix.i()].engine.has_image(&trip.image))
+                    let peer = self
+                        .resolve_host(source, *member)
+                        .filter(|ix| self.can_serve_image(source, *ix));
+                    peer.is_some_and(|ix| self.hosts[ix.i()].engine.has_image(&fetch.image))
                 };
                 let have = few.iter().copied().filter(has).collect();
-                let turns = self.images.turns.entry(giver).or_default();
-                turns.have_it(image, &few, &have);
+                let turns = self.images.turns.entry(source).or_default();
+                turns.on_checked(image, &few, &have);
                 false
             }
         }
     }
 
-    /// What travelled has arrived, or came to nothing.
-    fn has_ended(&mut self, asker: HostIx, trip: &Trip, whole: bool) {
-        let Some((giver, _)) = trip.from else { return };
-        let to = self.hosts[asker.i()].id;
+    /// Records the end of a transfer, successful or not.
+    fn end_upload(&mut self, requester: HostIx, fetch: &ImageFetch, complete: bool) {
+        let Some((source, _)) = fetch.from else { return };
+        let to = self.hosts[requester.i()].id;
         let at = Instant(self.now.0 / 1_000);
-        self.images.turns.entry(giver).or_default().ends(content_of(&trip.image), to, whole, at);
+        self.images.turns.entry(source).or_default().on_finished(
+            content_of(&fetch.image),
+            to,
+            complete,
+            at,
+        );
     }
 
-    fn gives(&self, giver: HostIx) -> usize {
-        let from = |trip: &&Trip| trip.from.is_some_and(|(from, _)| from == giver);
-        self.images.trips.values().filter(from).count()
+    fn upload_count(&self, source: HostIx) -> usize {
+        let from = |fetch: &&ImageFetch| fetch.from.is_some_and(|(from, _)| from == source);
+        self.images.fetches.values().filter(from).count()
     }
 
-    fn answers(&self, asker: HostIx, giver: HostIx) -> bool {
-        let host = &self.hosts[giver.i()];
-        let engine = host.engine.mood() == Mood::Answers;
-        host.acts() && engine && self.links.both_ways(asker, giver)
+    fn can_serve_image(&self, requester: HostIx, source: HostIx) -> bool {
+        let host = &self.hosts[source.i()];
+        let engine = host.engine.state() == EngineState::Responsive;
+        host.is_active() && engine && self.links.both_ways(requester, source)
     }
 
-    /// Hosts that have an image, answer, and are alive in the eyes of the one that lacks it.
-    fn who_could_give(&self, asker: HostIx, image: &str) -> BTreeSet<HostIx> {
-        let Some(process) = &self.hosts[asker.i()].process else { return BTreeSet::new() };
+    /// Returns the reachable hosts that have the image and that the requester considers alive.
+    fn available_sources(&self, requester: HostIx, image: &str) -> BTreeSet<HostIx> {
+        let Some(process) = &self.hosts[requester.i()].process else { return BTreeSet::new() };
         let members = process.core.members().into_iter();
         let alive = members.filter(|member| !member.is_me && member.state == MemberState::Alive);
-        let hosts = alive.filter_map(|member| self.named(asker, member.id));
-        let gives =
-            |ix: &HostIx| self.answers(asker, *ix) && self.hosts[ix.i()].engine.has_image(image);
+        let hosts = alive.filter_map(|member| self.resolve_host(requester, member.id));
+        let gives = |ix: &HostIx| {
+            self.can_serve_image(requester, *ix) && self.hosts[ix.i()].engine.has_image(image)
+        };
         hosts.filter(gives).collect()
     }
 }
 
-/// Any content will do that is another one for another name.
-fn content_of(image: &str) -> Content {
+/// Derives a distinct placeholder content from an image name.
+fn content_of(image: &str) -> ImageDigest {
     let mut content = [0; 32];
     for (n, byte) in image.bytes().enumerate() {
         content[n % 32] ^= byte.rotate_left(n as u32 / 32);
     }
-    Content(content)
+    ImageDigest(content)
 }

@@ -1,4 +1,4 @@
-//! Orderly ends of a process, as `shoal up` has them: the node prepares, is polled until nothing is pending, and exits.
+//! Graceful process exits, as in `shoal up`: the node prepares, is polled until nothing is pending, and exits.
 
 use node::io::command::{Command, Maintenance};
 use node::io::{CommandId, Input};
@@ -6,36 +6,37 @@ use node::io::{CommandId, Input};
 use super::{Event, World};
 use crate::engine::Boot;
 use crate::links::HostIx;
-use crate::seen::Seen;
+use crate::observation::Observation;
 use crate::time::{At, Span};
 
-/// The id of its commands.
+/// The ID of the prepare commands.
 pub(super) const PREPARE: CommandId = CommandId(u64::MAX - 2);
 const POLL: Span = Span::ms(200);
-/// After these the process exits whatever is pending.
+/// After these timeouts the process exits even if work is pending.
 const SHUTDOWN_TIME: Span = Span::secs(300);
 const RESTART_TIME: Span = Span::secs(15);
 
-/// An orderly end that is under way.
+/// A graceful exit in progress.
 #[derive(Clone, Copy, Debug)]
 pub struct Exit {
     maintenance: Maintenance,
     deadline: At,
-    /// How long the host or the process is away afterwards.
-    away: Span,
+    /// How long the host or process stays down afterwards.
+    downtime: Span,
 }
 
 impl World {
-    /// The host shuts down in order, and boots again after `away`. False if its shoal cannot be told.
-    pub fn shut_down(&mut self, ix: HostIx, away: Span) -> bool {
+    /// Shuts the host down gracefully and boots it after `downtime`. Returns false if shoal is not running, frozen or
+    /// already exiting.
+    pub fn shut_down(&mut self, ix: HostIx, downtime: Span) -> bool {
         let deadline = self.now + SHUTDOWN_TIME;
-        self.begin_exit(ix, Exit { maintenance: Maintenance::Shutdown, deadline, away })
+        self.begin_exit(ix, Exit { maintenance: Maintenance::Shutdown, deadline, downtime })
     }
 
-    /// shoal gets SIGTERM, and is started again `away` after it has exited.
-    pub fn restart_process(&mut self, ix: HostIx, away: Span) -> bool {
+    /// Sends SIGTERM to shoal and restarts it `downtime` after it has exited.
+    pub fn restart_process(&mut self, ix: HostIx, downtime: Span) -> bool {
         let deadline = self.now + RESTART_TIME;
-        self.begin_exit(ix, Exit { maintenance: Maintenance::Restart, deadline, away })
+        self.begin_exit(ix, Exit { maintenance: Maintenance::Restart, deadline, downtime })
     }
 
     fn begin_exit(&mut self, ix: HostIx, exit: Exit) -> bool {
@@ -46,7 +47,7 @@ impl World {
         process.exit = Some(exit);
         let boot = process.boot;
         if exit.maintenance == Maintenance::Shutdown {
-            self.seen.push(Seen::ShutdownBegan { host: ix });
+            self.observations.push(Observation::ShutdownBegan { host: ix });
         }
         self.prepare_exit(ix, boot, exit);
         true
@@ -69,14 +70,14 @@ impl World {
             return self.prepare_exit(ix, boot, exit);
         }
         if exit.maintenance == Maintenance::Shutdown {
-            self.seen.push(Seen::ShutdownEnded { host: ix });
+            self.observations.push(Observation::ShutdownEnded { host: ix });
             self.end_process(ix);
-            self.with_engine(ix, |engine, chance, out| engine.stop(true, chance, out));
+            self.with_engine(ix, |engine, rng, out| engine.stop(true, rng, out));
             self.power_off(ix);
-            self.later(exit.away, Event::PowerBack { host: ix });
+            self.later(exit.downtime, Event::PowerBack { host: ix });
         } else {
-            self.kill_process(ix, Some(exit.away));
+            self.kill_process(ix, Some(exit.downtime));
         }
-        self.seen.push(Seen::Disturbed);
+        self.observations.push(Observation::Disturbed);
     }
 }

@@ -1,21 +1,20 @@
-//! The world of a run: hosts, links and what is in flight between them, advanced one event at a time.
+//! The simulated world: hosts, links and in-flight messages, advanced one event at a time.
 //!
-//! [`World::step`] takes the earliest event off the queue, lets it happen, and returns. Whatever a core
-//! answers is carried out by [`process`], as the daemon's loop would; [`net`] is what quinn and the
-//! network would do with the messages. Nothing here draws randomness except from the run's streams.
+//! [`World::step`] pops the earliest event, handles it, and returns. [`process`] executes a core's effects as the
+//! daemon's loop would, and [`net`] models quinn and the network. All randomness comes from the run's streams.
 
-mod errands;
+mod acme;
+pub mod faults;
+pub mod format;
 mod garbage;
 pub mod images;
 pub mod load;
 pub mod maintenance;
 pub mod net;
 mod observe;
-mod ordered;
 pub mod process;
-pub mod tell;
+mod provisioning;
 mod traffic;
-pub mod trouble;
 pub mod volumes;
 
 pub use traffic::{Sent, Traffic};
@@ -28,23 +27,23 @@ use membership::id::{Incarnation, NodeId};
 use membership::message::Message;
 use node::io::Input;
 
-use crate::authority::Authority;
-use crate::chance::{Chance, Stream};
-use crate::core::Core;
-use crate::engine::{Boot, Engine, EngineEvent, EngineManner, JobId, Mood, Out};
-use crate::gossip::{Carrier, GossipOut, Modelled, Outgoing, Pace, Payload};
+use crate::acme_ca::SimCa;
+use crate::engine::{Boot, Engine, EngineBehavior, EngineEvent, EngineOutput, EngineState, JobId};
+use crate::gossip::{GossipLayer, GossipOut, GossipTiming, Modelled, Outgoing, Payload};
 use crate::host::{Host, HostSpec};
 use crate::links::{HostIx, Links, Quality};
-use crate::operators::{CommandNo, Replied};
+use crate::node_core::Core;
+use crate::observation::{Observation, RecordName};
+use crate::operators::{CommandNo, CommandReply};
 use crate::queue::Queue;
 use crate::real_gossip::Chitchat;
-use crate::seen::{RecordName, Seen};
+use crate::rng::{SimRng, Stream};
 use crate::time::{At, Span};
 use crate::trace::Trace;
+use format::{ShortSlot, ShortTask};
 use net::{ConnId, Net, Pair};
-use tell::{ShortPlace, ShortTask};
 
-/// What is still to happen.
+/// A scheduled event.
 #[derive(Debug)]
 pub enum Event {
     /// A process that prepares its exit is polled.
@@ -123,30 +122,30 @@ pub enum Event {
         host: HostIx,
         boot: Boot,
     },
-    /// A node's errand has come to the certificate authority.
-    Errand {
+    /// A node's ACME action reaches the CA.
+    Acme {
         host: HostIx,
         boot: Boot,
     },
-    ErrandAgain {
+    AcmeRetry {
         host: HostIx,
         boot: Boot,
     },
-    /// The program that orders hosts is run on a host.
-    CallForHosts {
+    /// The provisioning hook runs on a host.
+    RunProvisioner {
         host: HostIx,
         boot: Boot,
     },
-    /// A machine that was ordered has booted.
-    HostComes {
+    /// A provisioned machine has booted.
+    HostBooted {
         host: HostIx,
     },
-    /// A host's search for an image goes on, or the image has come.
+    /// A host's image search advances, or its transfer completes.
     Image {
         host: HostIx,
         job: JobId,
     },
-    /// The driver of volumes looks at what is due.
+    /// The volume driver runs the jobs and timers that are due.
     Volumes {
         host: HostIx,
         boot: Boot,
@@ -163,7 +162,7 @@ pub enum Event {
         host: HostIx,
         after: Boot,
     },
-    /// Power returns to a host that was torn out of a write.
+    /// Power returns to a host after a torn write or a shutdown.
     PowerBack {
         host: HostIx,
     },
@@ -173,11 +172,11 @@ pub enum Event {
         to: HostIx,
         payload: Payload,
     },
-    /// Something that the runner planned; given back by [`World::step`].
-    Agenda(u64),
+    /// An event scheduled by the runner, which [`World::step`] returns to it.
+    Runner(u64),
 }
 
-/// What makes the core of a process that starts.
+/// The arguments for constructing the core of a starting process.
 #[derive(Debug)]
 pub struct StartArgs {
     pub host: HostIx,
@@ -189,28 +188,28 @@ pub struct StartArgs {
     pub now: membership::time::Now,
 }
 
-/// Makes cores; tests hand in other ones.
-pub type Maker = Box<dyn Fn(StartArgs) -> (Box<dyn Core>, Vec<node::io::Effect>)>;
+/// Constructs cores. Tests supply their own factories.
+pub type CoreFactory = Box<dyn Fn(StartArgs) -> (Box<dyn Core>, Vec<node::io::Effect>)>;
 
-/// The streams of chance that the world itself draws from.
+/// The world's own random streams.
 #[derive(Debug)]
-pub struct Chances {
-    pub links: Chance,
-    pub disks: Chance,
-    pub engines: Chance,
-    pub gossip: Chance,
-    pub cores: Chance,
-    pub garbage: Chance,
-    pub hosts: Chance,
-    pub images: Chance,
-    pub volumes: Chance,
+pub struct RngStreams {
+    pub links: SimRng,
+    pub disks: SimRng,
+    pub engines: SimRng,
+    pub gossip: SimRng,
+    pub cores: SimRng,
+    pub garbage: SimRng,
+    pub hosts: SimRng,
+    pub images: SimRng,
+    pub volumes: SimRng,
 }
 
-/// What carries facts beside the pushes.
+/// The gossip implementation of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fidelity {
-    Modelled(Pace),
-    /// chitchat itself; replayed only where its randomness comes from a seed, see [`crate::real_gossip`].
+    Modelled(GossipTiming),
+    /// The real chitchat. Replayable only with seeded OS randomness; see [`crate::real_gossip`].
     Real,
 }
 
@@ -219,28 +218,28 @@ pub enum Fidelity {
 pub struct WorldSpec {
     pub seed: u64,
     pub hosts: Vec<HostSpec>,
-    /// So many of them, the last, have yet to join.
+    /// The number of spare hosts, at the end of `hosts`, that have yet to join.
     pub spare: usize,
     pub quality: Quality,
-    pub engine: EngineManner,
+    pub engine: EngineBehavior,
     pub gossip: Fidelity,
-    pub tell: bool,
+    pub verbose: bool,
 }
 
-/// One fact on its way to everybody, for measuring.
+/// Measures the propagation of one fact.
 #[derive(Clone, Debug)]
-pub struct Watched {
+pub struct WatchedFact {
     owner: HostIx,
     key: FactKey,
     /// The fact, once its owner has published it.
     order: Option<(NodeId, Incarnation, u64)>,
-    /// When each other host heard of it first, by the way it came.
+    /// When each other host first received it by push; `gossip` has the same for gossip.
     pub pushed: BTreeMap<HostIx, At>,
     pub gossip: BTreeMap<HostIx, At>,
 }
 
-impl Watched {
-    fn is_it(&self, fact: &SignedFact) -> bool {
+impl WatchedFact {
+    fn matches(&self, fact: &SignedFact) -> bool {
         let it = (fact.owner, fact.incarnation, fact.seq);
         fact.key == self.key && self.order.is_some_and(|order| it >= order && it.0 == order.0)
     }
@@ -253,45 +252,45 @@ pub struct World {
     pub links: Links,
     pub trace: Trace,
     pub traffic: Traffic,
-    pub chances: Chances,
-    /// What was observed since the runner last took it.
-    pub seen: Vec<Seen>,
-    /// Answers to commands since the runner last took them.
-    pub replies: Vec<Replied>,
+    pub rngs: RngStreams,
+    /// Observations that the runner has not consumed yet.
+    pub observations: Vec<Observation>,
+    /// Command replies that the runner has not consumed yet.
+    pub replies: Vec<CommandReply>,
     /// Nodes that operators removed from the cluster.
-    pub expelled: BTreeSet<NodeId>,
+    pub removed_nodes: BTreeSet<NodeId>,
     /// See [`World::watch_next`].
-    pub watched: Option<Watched>,
-    pub authority: Authority,
-    /// Hosts of which so many messages in a thousand are followed by a broken one.
+    pub watched: Option<WatchedFact>,
+    pub ca: SimCa,
+    /// Hosts that corrupt messages, with their rates per thousand.
     pub garbling: BTreeMap<HostIx, u32>,
-    /// Broken messages that nobody could read, and those that could be read and were delivered.
+    /// The number of corrupted messages that were dropped; `readable` counts those that were delivered.
     pub unreadable: u64,
     pub readable: u64,
-    /// Handshakes let everybody in: broken on purpose, to see that the check sees it.
-    pub open_door: bool,
+    /// A deliberate bug to test the check: handshakes admit every host.
+    pub admit_all: bool,
     pub images: images::Images,
     pub writes: volumes::Writes,
-    /// The driver of volumes is broken on purpose.
-    pub sloppy: Option<volumes::Sloppy>,
-    cloud: ordered::Cloud,
+    /// A deliberate bug in the volume driver, if any.
+    pub volume_bug: Option<volumes::VolumeBug>,
+    cloud: provisioning::Cloud,
     loads: load::Loads,
     net: Net,
     by_id: BTreeMap<NodeId, HostIx>,
-    /// Hosts that bear the same id as another: copies of its disk.
+    /// Hosts that share another host's ID because they have a copy of its disk.
     clones: BTreeMap<NodeId, HostIx>,
-    /// How engines are when nothing is wrong with them.
-    pub engine: EngineManner,
+    /// The behaviour of a healthy engine.
+    pub engine: EngineBehavior,
     by_addr: BTreeMap<SocketAddr, HostIx>,
-    carrier: Box<dyn Carrier>,
+    gossip_layer: Box<dyn GossipLayer>,
     gossip_wake: Option<At>,
-    /// Which hosts everybody is told to join.
+    /// The seed hosts that every node joins.
     seeds: Vec<HostIx>,
-    maker: Maker,
-    /// Claims as last published: the trace tells only of changes.
-    claims: BTreeMap<(HostIx, node::slot::Place), (node::slot::Epoch, node::slot::Phase)>,
-    /// Commands that wait for their answer: where, the id of what they are about (0 for a create), and
-    /// what that node's disk held about it when they came.
+    factory: CoreFactory,
+    /// The last published claims, so that the trace prints only changes.
+    claims: BTreeMap<(HostIx, node::slot::SlotId), (node::slot::Epoch, node::slot::Phase)>,
+    /// Commands awaiting a reply: the host, the ID of the subject (0 for a create), and the subject's records on that
+    /// host's disk when the command arrived.
     commands: BTreeMap<CommandNo, (HostIx, u128, Vec<RecordName>)>,
 }
 
@@ -302,22 +301,22 @@ impl std::fmt::Debug for World {
 }
 
 impl World {
-    pub fn new(spec: &WorldSpec, maker: Maker) -> Self {
-        let stream = |stream| Chance::new(spec.seed, stream);
-        let carrier: Box<dyn Carrier> = match spec.gossip {
-            Fidelity::Modelled(pace) => Box::new(Modelled::new(pace)),
-            // Making a runtime fails only on a machine that can run nothing else either.
+    pub fn new(spec: &WorldSpec, factory: CoreFactory) -> Self {
+        let stream = |stream| SimRng::new(spec.seed, stream);
+        let gossip_layer: Box<dyn GossipLayer> = match spec.gossip {
+            Fidelity::Modelled(timing) => Box::new(Modelled::new(timing)),
+            // Creating a runtime fails only on a machine that cannot run anything else either.
             Fidelity::Real => {
                 Box::new(Chitchat::new().unwrap_or_else(|error| panic!("no runtime: {error}")))
             }
         };
-        let mut hosts_chance = stream(Stream::Hosts);
+        let mut hosts_rng = stream(Stream::Hosts);
         let mut hosts = Vec::new();
         for (n, host_spec) in spec.hosts.iter().enumerate() {
             let ix = HostIx(u32::try_from(n).unwrap_or(u32::MAX));
-            let id = NodeId(hosts_chance.id());
+            let id = NodeId(hosts_rng.id());
             let mut host = Host::new(ix, id, host_spec.clone(), Engine::new(spec.engine));
-            host.uptime_ms = hosts_chance.below(100_000_000);
+            host.uptime_ms = hosts_rng.below(100_000_000);
             host.spare = n >= spec.hosts.len() - spec.spare.min(spec.hosts.len() - 1);
             host.powered = !host.spare;
             hosts.push(host);
@@ -331,43 +330,45 @@ impl World {
             by_addr: hosts.iter().map(|host| (host.addr, host.ix)).collect(),
             seeds: hosts.iter().map(|host| host.ix).take(3).collect(),
             links: Links::new(spec.quality),
-            trace: Trace::new(spec.tell),
+            trace: Trace::new(spec.verbose),
             traffic: Traffic::default(),
-            chances: Chances {
+            rngs: RngStreams {
                 links: stream(Stream::Links),
                 disks: stream(Stream::Disks),
                 engines: stream(Stream::Engines),
                 gossip: stream(Stream::Gossip),
                 cores: stream(Stream::Cores),
                 garbage: stream(Stream::Garbage),
-                hosts: hosts_chance,
+                hosts: hosts_rng,
                 images: stream(Stream::Images),
                 volumes: stream(Stream::Volumes),
             },
-            seen: Vec::new(),
+            observations: Vec::new(),
             replies: Vec::new(),
-            expelled: BTreeSet::new(),
+            removed_nodes: BTreeSet::new(),
             watched: None,
-            authority: Authority::new(stream(Stream::Authority)),
+            ca: SimCa::new(stream(Stream::Authority)),
             garbling: BTreeMap::new(),
             unreadable: 0,
             readable: 0,
-            open_door: false,
+            admit_all: false,
             images: images::Images::default(),
             writes: volumes::Writes::default(),
-            sloppy: None,
-            cloud: ordered::Cloud::default(),
+            volume_bug: None,
+            cloud: provisioning::Cloud::default(),
             loads: load::Loads::default(),
             net: Net::default(),
-            carrier,
+            gossip_layer,
             gossip_wake: None,
-            maker,
+            factory,
             claims: BTreeMap::new(),
             commands: BTreeMap::new(),
             hosts,
         };
         for host in world.hosts.iter().filter(|host| !host.spare) {
-            world.seen.push(Seen::Host { host: host.ix, capacity: host.spec.capacity });
+            world
+                .observations
+                .push(Observation::Host { host: host.ix, capacity: host.spec.capacity });
         }
         world
     }
@@ -376,27 +377,27 @@ impl World {
         self.by_id.get(&id).copied()
     }
 
-    /// Takes down how the next fact that a host publishes under a key spreads.
+    /// Starts measuring the propagation of the next fact that a host publishes under `key`.
     pub fn watch_next(&mut self, owner: HostIx, key: FactKey) {
         let (pushed, gossip) = (BTreeMap::new(), BTreeMap::new());
-        self.watched = Some(Watched { owner, key, order: None, pushed, gossip });
+        self.watched = Some(WatchedFact { owner, key, order: None, pushed, gossip });
     }
 
     pub fn schedule(&mut self, at: At, agenda: u64) {
-        self.queue.push(at, Event::Agenda(agenda));
+        self.queue.push(at, Event::Runner(agenda));
     }
 
     fn later(&mut self, after: Span, event: Event) {
         self.queue.push(self.now + after, event);
     }
 
-    /// Lets the earliest event happen. Gives back the runner's own, `None` when it was the world's.
-    /// Does nothing when the queue is empty.
+    /// Handles the earliest event. Returns its number if the runner scheduled it, and otherwise `None`. Does nothing if
+    /// the queue is empty.
     pub fn step(&mut self) -> Option<u64> {
         let (at, event) = self.queue.pop()?;
         self.now = at;
         match event {
-            Event::Agenda(number) => return Some(number),
+            Event::Runner(number) => return Some(number),
             Event::Wake { host, boot, at } => self.wake(host, boot, at),
             Event::Turn { host, boot } => self.turn(host, boot),
             Event::Input { host, boot, input } => self.feed_boot(host, boot, *input),
@@ -413,18 +414,18 @@ impl World {
             Event::Written { host, boot } => self.written(host, boot),
             Event::Incarnation { host, boot, above } => self.incarnation_drawn(host, boot, above),
             Event::Attach { host, boot } => self.attach(host, boot),
-            Event::Errand { host, boot } => self.errand(host, boot),
-            Event::ErrandAgain { host, boot } => self.errand_again(host, boot),
-            Event::CallForHosts { host, boot } => self.call_for_hosts(host, boot),
-            Event::HostComes { host } => self.host_comes(host),
+            Event::Acme { host, boot } => self.run_acme_action(host, boot),
+            Event::AcmeRetry { host, boot } => self.retry_acme_action(host, boot),
+            Event::RunProvisioner { host, boot } => self.run_provisioner(host, boot),
+            Event::HostBooted { host } => self.host_booted(host),
             Event::Image { host, job } => self.image_step(host, job),
-            Event::Volumes { host, boot, at } => self.look_after_volumes(host, boot, at),
+            Event::Volumes { host, boot, at } => self.poll_volumes(host, boot, at),
             Event::Engine { host, event } => {
-                self.with_engine(host, |engine, chance, out| engine.on(event, chance, out));
+                self.with_engine(host, |engine, rng, out| engine.on(event, rng, out));
             }
             Event::EngineUp { host } => {
                 if self.hosts[host.i()].powered {
-                    self.with_engine(host, |engine, chance, out| engine.recover(chance, out));
+                    self.with_engine(host, |engine, rng, out| engine.recover(rng, out));
                 }
             }
             Event::ProcessStart { host, after } => {
@@ -442,47 +443,47 @@ impl World {
         None
     }
 
-    /// Calls an engine and does with its answers what its driver and the checks are to hear.
+    /// Calls a host's engine and dispatches its output to the driver and the checks.
     pub fn with_engine(
         &mut self,
         host: HostIx,
-        f: impl FnOnce(&mut Engine, &mut Chance, &mut Out),
+        f: impl FnOnce(&mut Engine, &mut SimRng, &mut EngineOutput),
     ) {
-        let mut out = Out::default();
-        let before = self.hosts[host.i()].engine.mood() == Mood::Answers;
+        let mut out = EngineOutput::default();
+        let before = self.hosts[host.i()].engine.state() == EngineState::Responsive;
         let writers = self.writers(host);
-        f(&mut self.hosts[host.i()].engine, &mut self.chances.engines, &mut out);
-        let well = self.hosts[host.i()].engine.mood() == Mood::Answers;
-        if well != before {
-            self.seen.push(Seen::Engine { host, well });
+        f(&mut self.hosts[host.i()].engine, &mut self.rngs.engines, &mut out);
+        let healthy = self.hosts[host.i()].engine.state() == EngineState::Responsive;
+        if healthy != before {
+            self.observations.push(Observation::Engine { host, healthy });
         }
         self.writers_changed(host, &writers);
         for (after, event) in out.later {
             self.later(after, Event::Engine { host, event });
         }
         for change in out.changes {
-            self.trace.note(
+            self.trace.record(
                 self.now,
                 true,
                 format_args!(
                     "{host} container {}/{} {:?}",
-                    ShortPlace(change.place),
+                    ShortSlot(change.slot_id),
                     ShortTask(change.task),
                     change.what
                 ),
             );
-            self.seen.push(Seen::Container {
+            self.observations.push(Observation::Container {
                 host,
-                place: change.place,
+                slot_id: change.slot_id,
                 task: change.task,
                 what: change.what,
             });
         }
-        for (job, image) in out.lacks {
+        for (job, image) in out.missing_images {
             self.search_image(host, job, image);
         }
         for (boot, input) in out.inputs {
-            // Never at once: an engine called by an effect would otherwise re-enter its core.
+            // Always deferred: an engine called from an effect would otherwise re-enter its core.
             self.later(Span::us(50), Event::Input { host, boot, input: Box::new(input) });
         }
     }
@@ -490,36 +491,36 @@ impl World {
     fn gossip_due(&mut self) {
         self.gossip_wake = None;
         let mut out = GossipOut::default();
-        self.carrier.due(self.now, &mut self.chances.gossip, &mut out);
-        self.carry(out);
+        self.gossip_layer.due(self.now, &mut self.rngs.gossip, &mut out);
+        self.dispatch_gossip(out);
     }
 
     fn gossip_connected(&mut self, host: HostIx, peer: HostIx) {
         let mut out = GossipOut::default();
-        self.carrier.connected(self.now, host, peer, &mut out);
-        self.carry(out);
+        self.gossip_layer.connected(self.now, host, peer, &mut out);
+        self.dispatch_gossip(out);
     }
 
     fn gossip_packet(&mut self, from: HostIx, to: HostIx, payload: Payload) {
-        if !self.hosts[to.i()].is_awake() || !self.same_side(from, to) {
+        if !self.hosts[to.i()].is_awake() || !self.can_handshake(from, to) {
             return;
         }
-        self.told(from, to);
+        self.observe_delivery(from, to);
         let mut out = GossipOut::default();
-        self.carrier.deliver(self.now, to, from, payload, &mut out);
-        self.carry(out);
+        self.gossip_layer.deliver(self.now, to, from, payload, &mut out);
+        self.dispatch_gossip(out);
     }
 
-    fn carry(&mut self, out: GossipOut) {
+    fn dispatch_gossip(&mut self, out: GossipOut) {
         for Outgoing { from, to, bytes, payload } in out.sends {
             self.traffic.gossiped(bytes as u64 + net::PACKET_BYTES);
-            self.trace.note(self.now, false, format_args!("g{from}{to}{bytes}"));
-            if let Some(after) = self.links.stream(from, to, &mut self.chances.links) {
+            self.trace.record(self.now, false, format_args!("g{from}{to}{bytes}"));
+            if let Some(after) = self.links.stream(from, to, &mut self.rngs.links) {
                 self.later(after, Event::Gossip { from, to, payload });
             }
         }
         for (host, fact) in out.facts {
-            if let Some(watched) = self.watched.as_mut().filter(|watched| watched.is_it(&fact)) {
+            if let Some(watched) = self.watched.as_mut().filter(|watched| watched.matches(&fact)) {
                 watched.gossip.entry(host).or_insert(self.now);
             }
             self.feed(host, Input::Fact(fact));
@@ -527,9 +528,9 @@ impl World {
         self.plan_gossip();
     }
 
-    /// Keeps one [`Event::GossipDue`] in the queue for when the carrier wants to be called.
+    /// Keeps an [`Event::GossipDue`] queued for the gossip layer's next deadline.
     fn plan_gossip(&mut self) {
-        let Some(due) = self.carrier.next_due() else { return };
+        let Some(due) = self.gossip_layer.next_due() else { return };
         if self.gossip_wake.is_none_or(|wake| due < wake) {
             self.gossip_wake = Some(due);
             self.queue.push(due.max(self.now), Event::GossipDue);

@@ -1,6 +1,5 @@
-//! What quinn and the network do with messages: connections that are dialled for ever, datagrams that
-//! may be lost, streams that are sent again until the idle timeout, and the stateless reset by which a
-//! peer learns of a restart.
+//! A model of quinn and the network: connections that are redialled indefinitely, lossy datagrams, streams that are
+//! retransmitted until the idle timeout, and the stateless reset by which a peer learns of a restart.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,19 +10,19 @@ use node::io::Input;
 
 use super::{Event, World};
 use crate::engine::Boot;
-use crate::links::{Fate, HostIx};
-use crate::seen::Seen;
+use crate::links::{Delivery, HostIx};
+use crate::observation::Observation;
 use crate::time::Span;
 
 /// UDP, IP and QUIC headers of one packet, roughly.
 pub const PACKET_BYTES: u64 = 28 + 30;
 /// Larger messages go as streams.
 const DATAGRAM_BYTES: usize = 1_150;
-/// A connection that was silent for this long is gone (the gossip crate's setting).
+/// The idle timeout of a connection (the gossip crate's setting).
 const IDLE: Span = Span::secs(10);
-/// How long one attempt to connect may take (the `lan` profile's).
+/// The timeout of a connection attempt (from the `lan` profile).
 const DIAL_DEADLINE: Span = Span::secs(3);
-/// How many messages wait for one peer to be dialled; more are dropped.
+/// The maximum number of messages queued for a peer that is being dialled. Further ones are dropped.
 const UNSENT: usize = 64;
 
 /// One connection, from its handshake to its end.
@@ -40,9 +39,9 @@ fn pair(a: HostIx, b: HostIx) -> Pair {
 #[derive(Clone, Copy, Debug)]
 struct Conn {
     id: ConnId,
-    /// Of the lower and the higher host.
+    /// The process runs of the lower and the higher host.
     boots: (Boot, Boot),
-    /// An [`Event::Idle`] is under way.
+    /// An [`Event::Idle`] is scheduled.
     idle_due: bool,
 }
 
@@ -83,22 +82,23 @@ impl World {
         }
     }
 
-    /// Of two hosts with one id, the one that `from` is connected to.
+    /// Of two hosts with the same ID, returns the one that `from` is connected to.
     pub(super) fn reached(&self, from: HostIx, target: HostIx) -> HostIx {
         let clone = self.clone_of(target).filter(|clone| self.usable(from, *clone).is_some());
         clone.filter(|_| self.usable(from, target).is_none()).unwrap_or(target)
     }
 
-    /// The run of a node's process that `peer` holds a connection to is as late as that of its clone
-    /// `ix`, which is therefore refused.
+    /// Whether `peer` rejects `ix` because it is its clone, or is connected to its clone with an equal or higher
+    /// incarnation.
     fn is_superseded(&self, ix: HostIx, peer: HostIx) -> bool {
-        let life = |ix: HostIx| self.hosts[ix.i()].process.as_ref().map(|p| p.incarnation);
+        let incarnation = |ix: HostIx| self.hosts[ix.i()].process.as_ref().map(|p| p.incarnation);
         self.clone_of(ix).is_some_and(|clone| {
-            clone == peer || (self.usable(peer, clone).is_some() && life(ix) <= life(clone))
+            clone == peer
+                || (self.usable(peer, clone).is_some() && incarnation(ix) <= incarnation(clone))
         })
     }
 
-    /// The connection that `from` believes to have to `to`.
+    /// Returns the connection that `from` believes it has to `to`.
     fn usable(&self, from: HostIx, to: HostIx) -> Option<ConnId> {
         let pair = pair(from, to);
         let conn = self.net.conns.get(&pair)?;
@@ -116,15 +116,15 @@ impl World {
         self.garble(from, to, conn, &bytes);
         let message = Box::new(envelope.message);
         self.traffic.sent(&message, bytes.len() as u64 + PACKET_BYTES);
-        self.trace.note(self.now, false, format_args!("m{from}{to}"));
+        self.trace.record(self.now, false, format_args!("m{from}{to}"));
         self.trace.bytes(&bytes);
         if bytes.len() > DATAGRAM_BYTES {
             self.stream(from, to, conn, message, 0);
             return;
         }
-        match self.links.datagram(from, to, &mut self.chances.links) {
-            Fate::Lost => {}
-            Fate::Arrives { after, again } => {
+        match self.links.datagram(from, to, &mut self.rngs.links) {
+            Delivery::Lost => {}
+            Delivery::Arrives { after, again } => {
                 if let Some(again) = again {
                     self.later(again, Event::Packet { from, to, conn, message: message.clone() });
                 }
@@ -144,7 +144,7 @@ impl World {
         if self.net.conns.get(&pair(from, to)).is_none_or(|current| current.id != conn) {
             return;
         }
-        match self.links.stream(from, to, &mut self.chances.links) {
+        match self.links.stream(from, to, &mut self.rngs.links) {
             Some(after) => self.later(after, Event::Packet { from, to, conn, message }),
             None => {
                 // The probe timeout of QUIC doubles with each loss.
@@ -162,14 +162,14 @@ impl World {
         };
         let host = &self.hosts[to.i()];
         if host.runs(current.boot_of(pair, to)) {
-            self.told(from, to);
+            self.observe_delivery(from, to);
             let host = &self.hosts[to.i()];
-            let news = matches!(&message, Message::Records { .. } | Message::Facts(_));
-            if news && self.expelled.contains(&host.id) {
-                self.seen.push(Seen::ToldExpelled { host: from, id: host.id });
+            let carries_state = matches!(&message, Message::Records { .. } | Message::Facts(_));
+            if carries_state && self.removed_nodes.contains(&host.id) {
+                self.observations.push(Observation::SentToRemoved { host: from, id: host.id });
             }
             if let (Some(watched), Message::Facts(facts)) = (&mut self.watched, &message)
-                && facts.iter().any(|fact| watched.is_it(fact))
+                && facts.iter().any(|fact| watched.matches(fact))
             {
                 watched.pushed.entry(to).or_insert(self.now);
             }
@@ -188,16 +188,16 @@ impl World {
         self.later(after, Event::Dial { from, boot, to });
     }
 
-    /// Dials whatever this host should be connected to and is not.
+    /// Dials every desired peer and seed that this host is not connected to.
     pub(super) fn plan_dials(&mut self, from: HostIx, soon: Span) {
         let Some(process) = self.hosts[from.i()].process.as_ref() else { return };
-        let wanted: BTreeSet<HostIx> = process
-            .wants
+        let desired: BTreeSet<HostIx> = process
+            .desired_peers
             .values()
             .filter_map(|addr| self.by_addr.get(addr).copied())
             .chain(self.seeds.iter().copied())
             .collect();
-        for to in wanted {
+        for to in desired {
             if to != from && self.usable(from, to).is_none() {
                 self.plan_dial(from, to, soon);
             }
@@ -214,16 +214,16 @@ impl World {
             a.process.as_ref().is_some_and(|process| process.refused.contains(&b.id))
         };
         let open = self.links.both_ways(from, to) && callee.powered;
-        let answers = open
+        let accepted = open
             && callee.is_awake()
             && caller.is_awake()
-            && self.same_side(from, to)
+            && self.can_handshake(from, to)
             && !refuses(caller, callee)
             && !refuses(callee, caller)
             && !self.is_superseded(from, to)
             && !self.is_superseded(to, from);
-        let round_trip = self.links.delay(from, to, &mut self.chances.links);
-        if answers && self.links.stream(from, to, &mut self.chances.links).is_some() {
+        let round_trip = self.links.delay(from, to, &mut self.rngs.links);
+        if accepted && self.links.stream(from, to, &mut self.rngs.links).is_some() {
             let to_boot = callee.boots;
             self.later(Span(round_trip.0 * 3), Event::DialUp { from, boot, to, to_boot });
         } else {
@@ -243,10 +243,10 @@ impl World {
         }
         let Some(process) = host.process.as_mut() else { return };
         process.unsent.remove(&to_id);
-        let wanted =
-            process.wants.values().any(|addr| *addr == to_addr) || self.seeds.contains(&to);
-        if wanted {
-            let pause = self.chances.links.span(Span::ms(500), Span::ms(1_500));
+        let desired =
+            process.desired_peers.values().any(|addr| *addr == to_addr) || self.seeds.contains(&to);
+        if desired {
+            let pause = self.rngs.links.span(Span::ms(500), Span::ms(1_500));
             self.plan_dial(from, to, pause);
         }
     }
@@ -261,7 +261,7 @@ impl World {
         if self.net.conns.get(&pair).is_some_and(|conn| conn.boots == boots) {
             return;
         }
-        // A later run of a process takes the place of its clone.
+        // A process with a higher incarnation replaces its clone's connection.
         for (one, peer) in [(from, to), (to, from)] {
             let old = self.clone_of(one).map(|clone| self::pair(clone, peer));
             if let Some((old, conn)) =
@@ -276,7 +276,10 @@ impl World {
         if self.hosts[from.i()].outsider != self.hosts[to.i()].outsider {
             let (inside, outside) =
                 if self.hosts[to.i()].outsider { (from, to) } else { (to, from) };
-            self.seen.push(Seen::LetIn { host: inside, id: self.hosts[outside.i()].id });
+            self.observations.push(Observation::OutsiderAdmitted {
+                host: inside,
+                id: self.hosts[outside.i()].id,
+            });
         }
         for (host, peer) in [(from, to), (to, from)] {
             let (peer_id, addr) = (self.hosts[peer.i()].id, self.hosts[peer.i()].addr);
@@ -301,8 +304,8 @@ impl World {
             && self.links.both_ways(pair.0, pair.1)
     }
 
-    /// Something about who can talk to whom has changed: connections that are broken by it will be
-    /// given up after the idle timeout, and the checks hear of the parts.
+    /// Handles a change in connectivity: schedules the idle timeout of broken connections and reports the new
+    /// partitions to the checks.
     pub(super) fn connectivity_changed(&mut self) {
         let broken: Vec<(Pair, ConnId)> = self
             .net
@@ -317,9 +320,9 @@ impl World {
             }
             self.later(IDLE, Event::Idle { pair, conn });
         }
-        let acting: Vec<HostIx> =
-            self.hosts.iter().filter(|host| host.acts()).map(|host| host.ix).collect();
-        self.seen.push(Seen::Parts(self.links.parts(&acting)));
+        let active: Vec<HostIx> =
+            self.hosts.iter().filter(|host| host.is_active()).map(|host| host.ix).collect();
+        self.observations.push(Observation::Partitions(self.links.components(&active)));
     }
 
     pub(super) fn idle(&mut self, pair: Pair, id: ConnId) {
@@ -355,7 +358,7 @@ impl World {
         self.disconnect(pair(host, by), conn);
     }
 
-    /// Ends a connection: both sides that still know it are told, and dial again.
+    /// Closes a connection. Each side that still has it is notified and redials.
     pub(super) fn disconnect(&mut self, pair: Pair, id: ConnId) {
         let Some(conn) = self.net.conns.get(&pair).copied().filter(|conn| conn.id == id) else {
             return;
@@ -370,19 +373,18 @@ impl World {
         }
     }
 
-    /// A process has started: peers that still hold a connection to the one before learn that it is
-    /// gone from the first packet that they send.
+    /// Resets the connections of a restarted host's previous process, as the first packet from each peer would.
     pub(super) fn reset_old_connections(&mut self, host: HostIx) {
         let old: Vec<(Pair, ConnId)> = self.conns_of(host);
         for (pair, conn) in old {
             if self.links.both_ways(pair.0, pair.1) {
-                let after = self.chances.links.span(Span::ms(1), Span::ms(300));
+                let after = self.rngs.links.span(Span::ms(1), Span::ms(300));
                 self.later(after, Event::Reset { pair, conn });
             }
         }
     }
 
-    /// It says goodbye on all its connections.
+    /// Closes all of a host's connections gracefully.
     pub(super) fn close_connections(&mut self, host: HostIx) {
         for (pair, conn) in self.conns_of(host) {
             if self.links.both_ways(pair.0, pair.1) {
@@ -401,23 +403,23 @@ impl World {
             .collect()
     }
 
-    /// What the host of a silent node says when asked outside QUIC.
-    pub(super) fn ask_host(&mut self, from: HostIx, target: NodeId) {
+    /// Probes the host of a silent node outside QUIC, to see whether its port is refused.
+    pub(super) fn probe_host(&mut self, from: HostIx, target: NodeId) {
         let Some(to) = self.host_of(target) else { return };
         let boot = self.hosts[from.i()].boots;
-        let asked = &self.hosts[to.i()];
-        let refused = asked.powered
-            && asked.process.is_none()
-            && asked.id == target
+        let probed = &self.hosts[to.i()];
+        let refused = probed.powered
+            && probed.process.is_none()
+            && probed.id == target
             && self.links.both_ways(from, to);
-        let lost = self.links.stream(from, to, &mut self.chances.links).is_none();
+        let lost = self.links.stream(from, to, &mut self.rngs.links).is_none();
         let refused = refused && !lost;
         let after = if refused {
-            Span(self.links.delay(from, to, &mut self.chances.links).0 * 2)
+            Span(self.links.delay(from, to, &mut self.rngs.links).0 * 2)
         } else {
             Span::secs(1)
         };
-        let input = Box::new(Input::HostAnswer { target, refused });
+        let input = Box::new(Input::HostProbed { target, refused });
         self.later(after, Event::Input { host: from, boot, input });
     }
 }

@@ -1,4 +1,4 @@
-//! What the checks get to see of a process: its effects as observations, and how its host looks to itself.
+//! Translates a process's effects, and its own view at that time, into observations for the checks.
 
 use std::collections::BTreeMap;
 
@@ -11,22 +11,22 @@ use membership::wire;
 use node::io::answers::MemberInfo;
 use node::io::runtime::RuntimeAction;
 use node::io::{Effect, Notice};
-use node::slot::{ClaimPart, Phase, Place, TaskState};
+use node::slot::{ClaimPart, Phase, SlotId, TaskState};
 use node::spec::ServiceSpec;
 use node::view::networks::Blocks;
 use placement::host::{Accepts, Host};
 
 use super::World;
+use super::format::{ShortAction, ShortNotice, ShortRecords, ShortSlot};
 use super::process::record_name;
-use super::tell::{ShortAction, ShortNotice, ShortPlace, ShortRecords};
 use crate::links::HostIx;
-use crate::operators::assets::{named_in, shows_content};
+use crate::observation::{LATE_REPORTS, Observation, OwnView, VolumeChange};
+use crate::operators::assets::{leaks_content, named_in};
 use crate::operators::networks;
-use crate::seen::{AFTERTHOUGHTS, Data, OwnView, Seen};
 use crate::volumes::mounted;
 
 impl World {
-    /// Tells the checks what a core has decided, with what it believed when it did.
+    /// Reports a core's decisions to the checks, with its view at the time.
     pub(super) fn observe(&mut self, ix: HostIx, effects: &[Effect]) {
         let acts = effects.iter().any(|effect| {
             matches!(
@@ -39,12 +39,13 @@ impl World {
         for effect in effects {
             match effect {
                 Effect::Send { message: Message::Records { records, .. }, .. } => {
-                    self.seen.push(Seen::Told {
+                    self.observations.push(Observation::RecordsSent {
                         host: ix,
                         records: records.iter().map(record_name).collect(),
                     });
                     if !records.is_empty() {
-                        self.seen.push(Seen::Spoke { host: ix, what: "records" });
+                        self.observations
+                            .push(Observation::Announced { host: ix, what: "records" });
                     }
                 }
                 Effect::Send { message: Message::Facts(facts), .. } => {
@@ -52,16 +53,17 @@ impl World {
                         matches!(fact.key, FactKey::Edges | FactKey::History { .. })
                     };
                     if !facts.is_empty() {
-                        let what = if facts.iter().all(late) { AFTERTHOUGHTS } else { "facts" };
-                        self.seen.push(Seen::Spoke { host: ix, what });
+                        let what = if facts.iter().all(late) { LATE_REPORTS } else { "facts" };
+                        self.observations.push(Observation::Announced { host: ix, what });
                     }
                 }
                 Effect::Send { message: Message::Stored(records), .. } => {
-                    self.seen.push(Seen::Told { host: ix, records: records.clone() });
+                    self.observations
+                        .push(Observation::RecordsSent { host: ix, records: records.clone() });
                 }
                 Effect::Send { .. } => {}
                 Effect::Publish(fact) => {
-                    self.trace.note(
+                    self.trace.record(
                         self.now,
                         false,
                         format_args!("{ix}p{:?}{}", fact.key, fact.seq),
@@ -69,33 +71,45 @@ impl World {
                     self.observe_fact(ix, fact);
                 }
                 Effect::Runtime { id, action } => {
-                    let told = *action != RuntimeAction::List;
+                    let printable = *action != RuntimeAction::List;
                     let short = ShortAction(action);
-                    self.trace.note(self.now, told, format_args!("{ix} -> {} {short}", id.0));
+                    self.trace.record(
+                        self.now,
+                        printable,
+                        format_args!("{ix} -> {} {short}", id.0),
+                    );
                     self.observe_action(ix, action, &views);
                 }
                 Effect::Notice(notice) => {
-                    self.trace.note(
+                    self.trace.record(
                         self.now,
                         true,
-                        format_args!("{ix} says {}", ShortNotice(notice)),
+                        format_args!("{ix} notice: {}", ShortNotice(notice)),
                     );
-                    self.look_for_contents(ix, "a notice", notice);
+                    self.check_for_leaks(ix, "a notice", notice);
                     match notice {
                         Notice::Member { id, to, .. } => {
-                            self.seen.push(Seen::Verdict { host: ix, about: *id, to: *to });
+                            self.observations.push(Observation::Verdict {
+                                host: ix,
+                                about: *id,
+                                to: *to,
+                            });
                         }
                         Notice::Task { task, state: TaskState::Shutdown, .. } => {
-                            let place =
+                            let container =
                                 self.hosts[ix.i()].engine.containers().find(|c| c.task == *task);
-                            let view = place.and_then(|c| views.get(&c.service).cloned());
-                            self.seen.push(Seen::GivesUp { host: ix, task: *task, view });
+                            let view = container.and_then(|c| views.get(&c.service).cloned());
+                            self.observations.push(Observation::Released {
+                                host: ix,
+                                task: *task,
+                                view,
+                            });
                         }
                         _ => {}
                     }
                 }
                 Effect::Persist { id, records } => {
-                    self.trace.note(
+                    self.trace.record(
                         self.now,
                         true,
                         format_args!("{ix} persists {} {}", id.0, ShortRecords(records)),
@@ -103,63 +117,73 @@ impl World {
                 }
                 Effect::Rewrite { id, records } => {
                     let count = records.len();
-                    self.trace.note(
+                    self.trace.record(
                         self.now,
                         true,
-                        format_args!("{ix} writes {} with all its {count} records anew", id.0),
+                        format_args!("{ix} rewrites {} with all {count} records", id.0),
                     );
                 }
-                other => self.trace.note(self.now, false, format_args!("{ix} -> {other:?}")),
+                other => self.trace.record(self.now, false, format_args!("{ix} -> {other:?}")),
             }
         }
     }
 
-    /// Nothing that people get to read has the content of a secret or config in it.
-    pub(crate) fn look_for_contents(
+    /// Reports a leak if user-visible output contains the content of a secret or config.
+    pub(crate) fn check_for_leaks(
         &mut self,
         host: HostIx,
         by: &'static str,
         shown: &dyn std::fmt::Debug,
     ) {
-        if shows_content(&format!("{shown:?}")) {
-            self.seen.push(Seen::Shown { host, by });
+        if leaks_content(&format!("{shown:?}")) {
+            self.observations.push(Observation::Leaked { host, by });
         }
     }
 
     fn observe_fact(&mut self, ix: HostIx, fact: &SignedFact) {
         let id = fact.owner;
-        self.seen.push(Seen::Published { id, incarnation: fact.incarnation, seq: fact.seq });
+        self.observations.push(Observation::Published {
+            id,
+            incarnation: fact.incarnation,
+            seq: fact.seq,
+        });
         if let FactKey::Blocks { network } = fact.key {
-            let said = fact.value.as_ref().and_then(|value| wire::decode::<Blocks>(value).ok());
-            let blocks = said.unwrap_or_default().blocks.into_iter();
+            let published =
+                fact.value.as_ref().and_then(|value| wire::decode::<Blocks>(value).ok());
+            let blocks = published.unwrap_or_default().blocks.into_iter();
             let used = blocks.filter(|block| block.since.is_some()).map(|block| block.index);
-            self.seen.push(Seen::Blocks { host: ix, network, blocks: used.collect() });
+            self.observations.push(Observation::Blocks {
+                host: ix,
+                network,
+                blocks: used.collect(),
+            });
         }
         if let (FactKey::Claims { service, .. }, Some(value)) = (fact.key, &fact.value)
             && let Ok(part) = wire::decode::<ClaimPart>(value)
         {
             for claim in part.claims {
-                let place = Place { service, slot: claim.slot };
-                let news = self.claims.insert((ix, place), (claim.epoch, claim.phase))
+                let slot_id = SlotId { service, slot: claim.slot };
+                let changed = self.claims.insert((ix, slot_id), (claim.epoch, claim.phase))
                     != Some((claim.epoch, claim.phase));
-                self.trace.note(
+                self.trace.record(
                     self.now,
-                    news,
+                    changed,
                     format_args!(
                         "{ix} claims {} epoch {} {:?} {:?}",
-                        ShortPlace(place),
+                        ShortSlot(slot_id),
                         claim.epoch.0,
                         claim.phase,
                         claim.task.state
                     ),
                 );
                 if claim.phase == Phase::Complete {
-                    self.seen.push(Seen::Completed { host: ix, task: claim.task.id });
+                    self.observations
+                        .push(Observation::Completed { host: ix, task: claim.task.id });
                 }
-                self.seen.push(Seen::Claim {
+                self.observations.push(Observation::Claim {
                     host: ix,
                     id,
-                    place,
+                    slot_id,
                     epoch: claim.epoch,
                     phase: claim.phase,
                 });
@@ -175,41 +199,61 @@ impl World {
     ) {
         match action {
             RuntimeAction::Start(start) => {
-                let place = Place { service: start.service, slot: start.slot };
+                let slot_id = SlotId { service: start.service, slot: start.slot };
                 let view = views.get(&start.service).cloned();
                 let (task, epoch, template) = (start.task, start.epoch, start.template);
-                self.seen.push(Seen::Start { host: ix, place, task, epoch, template, view });
+                self.observations.push(Observation::Start {
+                    host: ix,
+                    slot_id,
+                    task,
+                    epoch,
+                    template,
+                    view,
+                });
                 for volume in mounted(&start.template_json) {
                     self.writes.any = true;
                     if self.is_shared(ix, start.service) {
-                        let (volume, what) = (volume.clone(), Data::Shared);
-                        self.seen.push(Seen::Volume { host: ix, volume, what });
+                        let (volume, what) = (volume.clone(), VolumeChange::Shared);
+                        self.observations.push(Observation::Volume { host: ix, volume, what });
                     }
-                    let what = Data::Starts { epoch: epoch.0, alive: self.alive_as_seen_by(ix) };
-                    self.seen.push(Seen::Volume { host: ix, volume, what });
+                    let what =
+                        VolumeChange::Starts { epoch: epoch.0, alive: self.alive_as_seen_by(ix) };
+                    self.observations.push(Observation::Volume { host: ix, volume, what });
                 }
-                let pieces = start.pieces();
-                let named = placement::generic::pairs(&pieces)
+                let resources = start.generic_resources();
+                let named = placement::generic::pairs(&resources)
                     .filter(|(_, value)| value.parse::<u64>().is_err());
                 let named: Vec<String> =
                     named.map(|(kind, name)| format!("{kind}={name}")).collect();
                 if !named.is_empty() {
-                    self.seen.push(Seen::Pieces { host: ix, task, named });
+                    self.observations.push(Observation::NamedResources { host: ix, task, named });
                 }
-                let wants = named_in(&start.template_json);
-                if !wants.is_empty() {
+                let required = named_in(&start.template_json);
+                if !required.is_empty() {
                     let files = start.files.files.iter();
                     let has = files.map(|f| (f.id, Digest::of_bytes(f.content.bytes()))).collect();
-                    self.seen.push(Seen::Files { host: ix, task, place, wants, has });
+                    self.observations.push(Observation::Files {
+                        host: ix,
+                        task,
+                        slot_id,
+                        required,
+                        has,
+                    });
                 }
-                let wants = networks::named_in(&start.template_json);
-                if !wants.is_empty() || !start.networks.is_empty() {
+                let required = networks::named_in(&start.template_json);
+                if !required.is_empty() || !start.networks.is_empty() {
                     let has = start.networks.iter().map(|on| {
                         let block = on.network.subnet.block_of(on.address);
                         (on.network.id, on.address, block.unwrap_or(0))
                     });
                     let has = has.collect();
-                    self.seen.push(Seen::Addressed { host: ix, task, place, wants, has });
+                    self.observations.push(Observation::Addressed {
+                        host: ix,
+                        task,
+                        slot_id,
+                        required,
+                        has,
+                    });
                 }
             }
             RuntimeAction::Stop { task, .. } | RuntimeAction::Remove { task, .. } => {
@@ -217,12 +261,12 @@ impl World {
                     .engine
                     .containers()
                     .find(|container| container.task == *task);
-                let Some(place) = found.map(|container| container.place()) else {
-                    self.seen.push(Seen::CalledOff { task: *task });
+                let Some(slot_id) = found.map(|container| container.slot_id()) else {
+                    self.observations.push(Observation::StartCancelled { task: *task });
                     return;
                 };
-                let view = views.get(&place.service).cloned();
-                self.seen.push(Seen::Stop { host: ix, place, task: *task, view });
+                let view = views.get(&slot_id.service).cloned();
+                self.observations.push(Observation::Stop { host: ix, slot_id, task: *task, view });
             }
             RuntimeAction::Prepare { .. }
             | RuntimeAction::Refresh { .. }
@@ -246,13 +290,13 @@ impl World {
                 let broken = |host: &Host| spec.constraints.iter().find(|c| !c.holds(host));
                 let own = OwnView {
                     draining,
-                    // Another service bears its name: nothing of it is wanted for the time being.
+                    // An older service has the same name, so no replicas are desired for now.
                     desired: if view.shadowed_by.is_some() { 0 } else { view.desired },
                     global: spec.mode.is_global(),
                     partition: spec.partition,
                     stop_first: !spec.update.start_first || !spec.host_ports.is_empty(),
-                    // Two would write the same data.
-                    once: spec.runs_once() || spec.follows.is_some(),
+                    // Two tasks would write the same volume.
+                    once: spec.runs_once() || spec.replication.is_some(),
                     reservation: spec.reservation,
                     forbidden: own.and_then(broken).map(|constraint| format!("{constraint:?}")),
                     barred: hosts

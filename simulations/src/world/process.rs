@@ -1,5 +1,5 @@
-//! The simulated daemon loop: inputs go into the core one by one, and its effects are carried out in
-//! order, with nothing passing a write that has not reached the disk.
+//! The simulated daemon loop: feeds inputs to the core one by one and executes its effects in order. Nothing that
+//! depends on a write is sent before the write has reached the disk.
 
 use std::collections::VecDeque;
 
@@ -10,30 +10,30 @@ use membership::record::{Digest, Key, Kind, Record};
 use membership::time::Wall;
 use membership::wire;
 use node::Node;
-use node::desired::tenures::Tenure;
-use node::io::command::{Command, CommandError, Refused, Reply};
+use node::desired::writer_terms::WriterTerm;
+use node::io::command::{Command, CommandError, CommandErrorKind, Reply};
 use node::io::{CommandId, Effect, Input};
 use placement::PLACEMENT_VERSION;
 
-use super::errands::OWN;
+use super::acme::ACME_RESULT;
+use super::format::ShortInput;
 use super::maintenance::PREPARE;
-use super::ordered::CALLED;
-use super::tell::ShortInput;
+use super::provisioning::HOOK_RESULT;
 use super::{Event, StartArgs, World};
 use crate::engine::Boot;
-use crate::host::{BACKLOG, Process, Writing};
+use crate::host::{BACKLOG, PendingWrite, Process};
 use crate::links::HostIx;
-use crate::operators::{CommandNo, Replied};
-use crate::seen::{Lineage, RecordName, Seen, Stored};
+use crate::observation::{Lineage, Observation, RecordName, StoredRecord};
+use crate::operators::{CommandNo, CommandReply};
 use crate::time::{At, Span};
 
-/// The pause after a new incarnation could not be stored, as the daemon has it.
-const DRAW_AGAIN: Span = Span::secs(3);
+/// The retry delay after a new incarnation could not be stored, as in the daemon.
+const INCARNATION_RETRY: Span = Span::secs(3);
 
 impl World {
     /// Starts shoal on a host that is powered and does not run it.
     pub fn start_process(&mut self, ix: HostIx) {
-        let seed = self.chances.cores.word();
+        let seed = self.rngs.cores.next_u64();
         let host = &mut self.hosts[ix.i()];
         host.boots = Boot(host.boots.0 + 1);
         let boot = host.boots;
@@ -50,21 +50,21 @@ impl World {
             now,
         };
         let id = args.id;
-        self.trace.note(
+        self.trace.record(
             self.now,
             true,
             format_args!("{ix} starts as {id} incarnation {}", incarnation.0),
         );
-        let (core, effects) = (self.maker)(args);
+        let (core, effects) = (self.factory)(args);
         let mut process = Process::new(boot, incarnation, core);
         process.volumes.begin_at(self.now);
         self.hosts[ix.i()].process = Some(process);
-        self.seen.push(Seen::Process { host: ix, id, incarnation });
-        self.carrier.start(self.now, ix, id, incarnation, &self.seeds);
+        self.observations.push(Observation::ProcessStarted { host: ix, id, incarnation });
+        self.gossip_layer.start(self.now, ix, id, incarnation, &self.seeds);
         self.plan_gossip();
         self.reset_old_connections(ix);
         self.plan_dials(ix, Span::ms(5));
-        let after = self.chances.hosts.span(Span::ms(1), Span::ms(50));
+        let after = self.rngs.hosts.span(Span::ms(1), Span::ms(50));
         self.later(after, Event::Attach { host: ix, boot });
         self.take_effects(ix, effects);
         self.connectivity_changed();
@@ -76,9 +76,9 @@ impl World {
         }
     }
 
-    /// Hands an operator's command to a node. False if nothing runs there.
+    /// Sends an operator's command to a node. Returns false if the host is not active.
     pub fn command(&mut self, ix: HostIx, number: CommandNo, command: Command) -> bool {
-        if !self.hosts[ix.i()].acts() {
+        if !self.hosts[ix.i()].is_active() {
             return false;
         }
         let subject = subject_of(&command);
@@ -87,8 +87,8 @@ impl World {
             let image = &spec["TaskTemplate"]["ContainerSpec"]["Image"];
             self.build(ix, image.as_str().unwrap_or_default());
         }
-        self.seen.push(Seen::Asked { host: ix, command: number });
-        self.commands.insert(number, (ix, subject, self.held_about(ix, subject)));
+        self.observations.push(Observation::CommandSent { host: ix, command: number });
+        self.commands.insert(number, (ix, subject, self.stored_about(ix, subject)));
         self.feed(ix, Input::Command { id: CommandId(number.0), command });
         true
     }
@@ -99,7 +99,7 @@ impl World {
         }
     }
 
-    /// An input for a process: handled now, or when the process gets round to it.
+    /// Delivers an input to a process. It is queued if the process is frozen, slow or has a backlog.
     pub fn feed(&mut self, ix: HostIx, input: Input) {
         let slow = self.hosts[ix.i()].slow;
         let Some(process) = self.hosts[ix.i()].process.as_mut() else { return };
@@ -136,16 +136,16 @@ impl World {
         if process.frozen {
             return;
         }
-        // Where each input takes its time they are handled one by one.
-        let most = if slow == Span::ZERO { Node::BURST } else { 1 };
-        let burst = next_burst(&mut process.backlog, most);
+        // A slow process handles one input per turn.
+        let max = if slow == Span::ZERO { Node::BURST } else { 1 };
+        let burst = next_burst(&mut process.backlog, max);
         if !burst.is_empty() {
             self.handle(ix, burst);
         }
         self.plan_turn(ix, slow);
     }
 
-    /// Handles at once all that has waited for the process.
+    /// Handles the process's entire backlog immediately.
     pub(super) fn catch_up(&mut self, ix: HostIx) {
         loop {
             let process = self.hosts[ix.i()].process.as_mut().filter(|process| !process.frozen);
@@ -155,17 +155,17 @@ impl World {
         }
     }
 
-    /// Freezes a process (SIGSTOP) or lets it go on.
+    /// Freezes (SIGSTOP) or resumes a process.
     pub fn freeze(&mut self, ix: HostIx, frozen: bool) {
         let Some(process) = self.hosts[ix.i()].process.as_mut() else { return };
         process.frozen = frozen;
         process.turn_due = false;
         if !frozen {
-            // Its timer has long expired; it fires before what waits in the sockets is read.
+            // The timer has long expired, and fires before the queued packets are read.
             process.wake_at = None;
             process.backlog.push_front(Input::Tick);
         }
-        self.carrier.freeze(self.now, ix, frozen);
+        self.gossip_layer.freeze(self.now, ix, frozen);
         self.plan_gossip();
         self.plan_turn(ix, Span::us(10));
         self.connectivity_changed();
@@ -186,9 +186,9 @@ impl World {
 
     fn plan_wake(&mut self, ix: HostIx) {
         let Some(process) = self.hosts[ix.i()].process.as_ref() else { return };
-        let wanted = self.hosts[ix.i()].moment(process.core.next_wake());
-        // A core that is late already is woken a millisecond on: time must pass between two ticks.
-        let at = wanted.max(self.now + Span::ms(1));
+        let deadline = self.hosts[ix.i()].moment(process.core.next_wake());
+        // An overdue core is woken one millisecond later, because time must pass between two ticks.
+        let at = deadline.max(self.now + Span::ms(1));
         if process.wake_at.is_none_or(|wake| at < wake) {
             let boot = process.boot;
             if let Some(process) = self.hosts[ix.i()].process.as_mut() {
@@ -203,17 +203,17 @@ impl World {
         let Some(process) = self.hosts[ix.i()].process.as_mut() else { return };
         for input in &inputs {
             match input {
-                Input::Tick => self.trace.note(self.now, false, format_args!("{ix}t")),
+                Input::Tick => self.trace.record(self.now, false, format_args!("{ix}t")),
                 Input::Message { from, .. } => {
-                    self.trace.note(self.now, false, format_args!("{ix}<{:x}", from.0))
+                    self.trace.record(self.now, false, format_args!("{ix}<{:x}", from.0))
                 }
-                Input::Fact(fact) => self.trace.note(
+                Input::Fact(fact) => self.trace.record(
                     self.now,
                     false,
                     format_args!("{ix}f{:x}.{}", fact.owner.0, fact.seq),
                 ),
                 other => {
-                    self.trace.note(self.now, true, format_args!("{ix} <- {}", ShortInput(other)))
+                    self.trace.record(self.now, true, format_args!("{ix} <- {}", ShortInput(other)))
                 }
             }
         }
@@ -236,8 +236,8 @@ impl World {
         self.plan_wake(ix);
     }
 
-    /// Carries effects out, in order. A write goes on beside the loop and ends with an input: it is the
-    /// core that lets nothing of it leave before.
+    /// Executes effects in order. Writes are asynchronous and complete with an input; the core itself withholds
+    /// anything that depends on them.
     fn drain(&mut self, ix: HostIx) {
         loop {
             let Some(process) = self.hosts[ix.i()].process.as_mut() else { return };
@@ -251,19 +251,19 @@ impl World {
                     {
                         watched.order.get_or_insert((fact.owner, fact.incarnation, fact.seq));
                     }
-                    self.carrier.publish(self.now, ix, fact);
-                    // News may bring the next round forward.
+                    self.gossip_layer.publish(self.now, ix, fact);
+                    // A new fact may bring the next round forward.
                     self.plan_gossip();
                 }
                 Effect::Persist { id, records } => {
-                    self.queue_write(ix, Writing { id, records, anew: false });
+                    self.queue_write(ix, PendingWrite { id, records, rewrite: false });
                 }
                 Effect::Rewrite { id, records } => {
-                    self.queue_write(ix, Writing { id, records, anew: true });
+                    self.queue_write(ix, PendingWrite { id, records, rewrite: true });
                 }
                 Effect::Forget(records) => self.hosts[ix.i()].disk.forget(&records),
                 Effect::Peers(peers) => {
-                    process.wants = peers;
+                    process.desired_peers = peers;
                     self.plan_dials(ix, Span::ms(1));
                 }
                 Effect::Refuse(nodes) => {
@@ -271,29 +271,27 @@ impl World {
                     self.close_to_removed(ix, &nodes);
                 }
                 Effect::Runtime { id, action } => {
-                    self.with_engine(ix, |engine, chance, out| {
-                        engine.act(boot, id, action, chance, out)
-                    });
+                    self.with_engine(ix, |engine, rng, out| engine.act(boot, id, action, rng, out));
                 }
-                Effect::Reply { id: OWN, .. } => self.errand_heard(ix),
-                Effect::Reply { id: CALLED | PREPARE, .. } => {}
-                Effect::Reply { id, result } if Self::is_of_volumes(id) => {
-                    self.volumes_heard(ix, id, &result);
+                Effect::Reply { id: ACME_RESULT, .. } => self.acme_result_acked(ix),
+                Effect::Reply { id: HOOK_RESULT | PREPARE, .. } => {}
+                Effect::Reply { id, result } if Self::is_volume_report(id) => {
+                    self.on_volume_reply(ix, id, &result);
                 }
                 Effect::Reply { id, result } => self.reply(ix, CommandNo(id.0), result),
-                Effect::AskHost { target } => self.ask_host(ix, target),
+                Effect::ProbeHost { target } => self.probe_host(ix, target),
                 Effect::RaiseIncarnation { above } => {
-                    let after = self.hosts[ix.i()].disk.write_time(&mut self.chances.disks);
+                    let after = self.hosts[ix.i()].disk.write_time(&mut self.rngs.disks);
                     self.later(after, Event::Incarnation { host: ix, boot, above });
                 }
-                Effect::Certificates(latest) => self.hand_certificates(ix, latest),
-                Effect::Measure(asked) => self.measure(ix, &asked),
-                Effect::Hosts(lists) => self.hand_hosts(ix, lists),
-                Effect::Volumes(duties) => self.hand_volumes(ix, duties),
-                Effect::Leases(leases) => self.hand_leases(ix, &leases),
-                Effect::LookForRoom(question) => self.look_for_room(ix, &question),
-                // Whether greetings let in whom they should is tested where they are.
-                Effect::Entry(_) | Effect::Network(_) | Effect::Notice(_) => {}
+                Effect::Certificates(latest) => self.set_certificates(ix, latest),
+                Effect::Measure(request) => self.measure(ix, &request),
+                Effect::Hosts(lists) => self.set_desired_hosts(ix, lists),
+                Effect::Volumes(assignments) => self.set_volume_assignments(ix, assignments),
+                Effect::Leases(leases) => self.set_leases(ix, &leases),
+                Effect::AssessCapacity(question) => self.plan_capacity(ix, &question),
+                // Admission in the handshake is tested in the gossip crate.
+                Effect::JoinPolicy(_) | Effect::Network(_) | Effect::Notice(_) => {}
                 Effect::Exit => {
                     self.hosts[ix.i()].left = true;
                     self.close_connections(ix);
@@ -304,7 +302,7 @@ impl World {
         }
     }
 
-    fn queue_write(&mut self, ix: HostIx, write: Writing) {
+    fn queue_write(&mut self, ix: HostIx, write: PendingWrite) {
         let Some(process) = self.hosts[ix.i()].process.as_mut() else { return };
         process.writing.push_back(write);
         if process.writing.len() == 1 {
@@ -314,11 +312,11 @@ impl World {
 
     fn begin_write(&mut self, ix: HostIx) {
         let boot = self.hosts[ix.i()].boots;
-        let after = self.hosts[ix.i()].disk.write_time(&mut self.chances.disks);
+        let after = self.hosts[ix.i()].disk.write_time(&mut self.rngs.disks);
         self.later(after, Event::Written { host: ix, boot });
     }
 
-    /// The write at the head of the line has ended.
+    /// Completes the write at the head of the queue.
     pub(super) fn written(&mut self, ix: HostIx, boot: Boot) {
         let host = &mut self.hosts[ix.i()];
         let Some(process) = host.process.as_mut().filter(|process| process.boot == boot) else {
@@ -337,50 +335,52 @@ impl World {
         }
     }
 
-    fn write(&mut self, ix: HostIx, write: &Writing) -> Result<(), String> {
+    fn write(&mut self, ix: HostIx, write: &PendingWrite) -> Result<(), String> {
         let disk = &mut self.hosts[ix.i()].disk;
-        if write.anew {
+        if write.rewrite {
             disk.rewrite(&write.records)?;
             let records = write.records.iter().map(stored).collect();
-            self.seen.push(Seen::Rewritten { host: ix, records });
+            self.observations.push(Observation::Rewritten { host: ix, records });
         } else {
             disk.write(&write.records)?;
-            // What is said to be done and is not is no news for the checks.
-            if disk.is_sound() {
+            // A write that is acknowledged but not durable is not reported to the checks.
+            if disk.is_synced() {
                 self.note_write(ix, &write.records);
             }
         }
         Ok(())
     }
 
-    /// Tells the checks what is on a disk now, and how it came about.
+    /// Reports newly stored records and their lineage to the checks.
     fn note_write(&mut self, ix: HostIx, records: &[Record]) {
         let own = self.hosts[ix.i()].id;
-        for record in records.iter().filter(|record| record.writer == own && heeded(record)) {
+        for record in
+            records.iter().filter(|record| record.writer == own && is_operator_record(record))
+        {
             let lineage = Lineage {
                 digest: record.digest(),
                 ancestors: record.ancestors.clone(),
                 body: Digest::of_bytes(record.body.as_deref().unwrap_or_default()),
             };
-            self.seen.push(Seen::Drafted { record: record_name(record), lineage });
+            self.observations.push(Observation::Authored { record: record_name(record), lineage });
         }
         let records = records.iter().map(stored).collect();
-        self.seen.push(Seen::Written { host: ix, records });
+        self.observations.push(Observation::Written { host: ix, records });
     }
 
-    /// Power fails in the middle of a write. A transaction is there whole or not at all: this one is not.
+    /// Simulates a power failure during a write. Transactions are atomic, so the write is lost entirely.
     fn tear(&mut self, ix: HostIx, back: Span, damaged: bool) {
         if let Some(process) = self.hosts[ix.i()].process.as_mut() {
             process.writing.clear();
         }
-        self.trace.note(self.now, true, format_args!("{ix} is torn out of a write"));
+        self.trace.record(self.now, true, format_args!("{ix} loses power during a write"));
         self.power_off(ix);
         self.hosts[ix.i()].disk.damaged = damaged;
         self.later(back, Event::PowerBack { host: ix });
-        self.seen.push(Seen::Disturbed);
+        self.observations.push(Observation::Disturbed);
     }
 
-    /// Power is back; a damaged store is refused, so the operator puts an empty disk in.
+    /// Restores power. A corrupt store would be rejected, so the operator replaces the disk first.
     pub(super) fn power_back(&mut self, ix: HostIx) {
         if self.hosts[ix.i()].powered {
             return;
@@ -389,13 +389,13 @@ impl World {
             self.replace_disk(ix);
         }
         self.power_on(ix);
-        self.seen.push(Seen::Disturbed);
+        self.observations.push(Observation::Disturbed);
     }
 
     pub(super) fn incarnation_drawn(&mut self, ix: HostIx, boot: Boot, above: Incarnation) {
         let host = &mut self.hosts[ix.i()];
-        if host.runs(boot) && !host.disk.is_sound() {
-            self.later(DRAW_AGAIN, Event::Incarnation { host: ix, boot, above });
+        if host.runs(boot) && !host.disk.is_synced() {
+            self.later(INCARNATION_RETRY, Event::Incarnation { host: ix, boot, above });
             return;
         }
         if host.runs(boot) {
@@ -410,16 +410,16 @@ impl World {
 
     fn reply(&mut self, ix: HostIx, command: CommandNo, result: Result<Reply, CommandError>) {
         let records = self.acknowledged(ix, command, &result);
-        self.trace.note(self.now, true, format_args!("{ix} replies {} {result:?}", command.0));
-        self.look_for_contents(ix, "an answer", &result);
+        self.trace.record(self.now, true, format_args!("{ix} replies {} {result:?}", command.0));
+        self.check_for_leaks(ix, "a reply", &result);
         let refused = result.as_ref().err().map(|error| error.kind);
-        let stored = !matches!(refused, Some(Refused::NotStored | Refused::Busy));
-        self.seen.push(Seen::Answered { host: ix, command, stored });
+        let stored = !matches!(refused, Some(CommandErrorKind::NotStored | CommandErrorKind::Busy));
+        self.observations.push(Observation::Replied { host: ix, command, stored });
         if result.is_ok() {
             let alive = self.alive_as_seen_by(ix);
-            self.seen.push(Seen::Acked { host: ix, command, records, alive });
+            self.observations.push(Observation::Acked { host: ix, command, records, alive });
         }
-        self.replies.push(Replied { host: ix, command, result });
+        self.replies.push(CommandReply { host: ix, command, result });
     }
 
     pub(super) fn alive_as_seen_by(&self, ix: HostIx) -> usize {
@@ -429,9 +429,9 @@ impl World {
         })
     }
 
-    /// The records that an answer speaks of: what is new on the node's disk about the subject of the
-    /// command, or all of it when the command found everything as it wants it. Nothing when it has another command about it under way, whose records cannot be told
-    /// from these.
+    /// Returns the records that a reply acknowledges: the subject's new records on the node's disk, or all of them if
+    /// the command changed nothing. Returns none if another command on the same subject is in progress, since their
+    /// records cannot be distinguished.
     fn acknowledged(
         &mut self,
         ix: HostIx,
@@ -447,43 +447,44 @@ impl World {
         if self.commands.values().any(|(host, other, _)| *host == ix && *other == subject) {
             return Vec::new();
         }
-        let held = self.held_about(ix, subject);
+        let current = self.stored_about(ix, subject);
         let new: Vec<RecordName> =
-            held.iter().filter(|name| !before.contains(name)).copied().collect();
-        if new.is_empty() { held } else { new }
+            current.iter().filter(|name| !before.contains(name)).copied().collect();
+        if new.is_empty() { current } else { new }
     }
 
-    fn held_about(&self, ix: HostIx, subject: u128) -> Vec<RecordName> {
+    fn stored_about(&self, ix: HostIx, subject: u128) -> Vec<RecordName> {
         let disk = &self.hosts[ix.i()].disk;
         let kinds = [Kind::Service, Kind::Scale, Kind::NodeSettings, Kind::Secret, Kind::Config];
-        let held = kinds.map(|kind| Key { kind, id: subject }).into_iter().filter_map(|key| {
+        let current = kinds.map(|kind| Key { kind, id: subject }).into_iter().filter_map(|key| {
             let (stamp, writer) = disk.holds(&key)?;
             Some((key, stamp, writer))
         });
-        held.collect()
+        current.collect()
     }
 
-    /// The process is gone, without a word. A write that was under way may have reached the disk.
+    /// Ends the process abruptly. A write in progress may have reached the disk.
     pub fn end_process(&mut self, ix: HostIx) {
         let host = &mut self.hosts[ix.i()];
         let Some(process) = host.process.take() else { return };
         if let Some(write) = process.writing.into_iter().next()
-            && self.chances.disks.per_mille(500)
+            && self.rngs.disks.per_mille(500)
         {
-            // Nobody is left to hear how it ended.
+            // No process is left to receive the result.
             let _ = self.write(ix, &write);
         }
-        self.hosts[ix.i()].engine.detach(&mut self.chances.engines);
+        self.hosts[ix.i()].engine.detach(&mut self.rngs.engines);
         self.commands.retain(|_, (host, ..)| *host != ix);
-        self.carrier.stop(ix);
-        self.trace.note(self.now, true, format_args!("{ix} process ends"));
-        self.seen.push(Seen::ProcessGone { host: ix });
+        self.gossip_layer.stop(ix);
+        self.trace.record(self.now, true, format_args!("{ix} process exits"));
+        self.observations.push(Observation::ProcessExited { host: ix });
         self.connectivity_changed();
     }
 }
 
-/// What the daemon's loop takes from its line at one go: reports of peers together, anything else alone.
-fn next_burst(backlog: &mut VecDeque<Input>, most: usize) -> Vec<Input> {
+/// Takes the next batch from the queue, as the daemon's loop does: consecutive peer inputs together, any other input
+/// alone.
+fn next_burst(backlog: &mut VecDeque<Input>, max: usize) -> Vec<Input> {
     let from_peers = |input: &Input| {
         matches!(
             input,
@@ -491,10 +492,10 @@ fn next_burst(backlog: &mut VecDeque<Input>, most: usize) -> Vec<Input> {
                 | Input::Fact(_)
                 | Input::Connected { .. }
                 | Input::Disconnected { .. }
-                | Input::HostAnswer { .. }
+                | Input::HostProbed { .. }
         )
     };
-    let together = backlog.iter().take(most).take_while(|input| from_peers(input)).count();
+    let together = backlog.iter().take(max).take_while(|input| from_peers(input)).count();
     let count = together.max(1).min(backlog.len());
     backlog.drain(..count).collect()
 }
@@ -515,11 +516,11 @@ fn subject_of(command: &Command) -> u128 {
         | Command::Leave
         | Command::PrepareShutdown
         | Command::PrepareRestart
-        | Command::StartOver
+        | Command::ResetCluster
         | Command::CreateNetwork { .. }
-        | Command::AttachHere { .. }
+        | Command::AttachStandalone { .. }
         | Command::Certificate(_)
-        | Command::HostsCalled(_)
+        | Command::ProvisionerResult(_)
         | Command::ConflictCopy(_)
         | Command::ChangeToken { .. }
         | Command::CreateVolume { .. }
@@ -532,8 +533,8 @@ fn subject_of(command: &Command) -> u128 {
     }
 }
 
-/// What operators write.
-fn heeded(record: &Record) -> bool {
+/// Whether the record is of a kind that operators write.
+fn is_operator_record(record: &Record) -> bool {
     matches!(
         record.key.kind,
         Kind::Service | Kind::Scale | Kind::NodeSettings | Kind::Secret | Kind::Config
@@ -544,15 +545,21 @@ pub(super) fn record_name(record: &Record) -> RecordName {
     (record.key, record.stamp, record.writer)
 }
 
-pub(super) fn stored(record: &Record) -> Stored {
+pub(super) fn stored(record: &Record) -> StoredRecord {
     let body = record.body.as_deref().filter(|_| record.key.kind == Kind::Conflict);
     let loser = body.and_then(|body| wire::decode::<Record>(body).ok());
     let keeps = loser.as_ref().map(record_name);
-    let ended = node::recorded_ends(record);
+    let ended = node::recorded_completions(record);
     let body = record.body.as_deref().filter(|_| record.key.kind == Kind::Volume);
-    let tenure = body.and_then(|body| serde_json::from_slice::<Tenure>(body).ok());
-    let tenure = tenure.map(|tenure| (tenure.volume, tenure.writer, tenure.epoch));
-    Stored { name: record_name(record), tombstone: record.is_tombstone(), keeps, ended, tenure }
+    let term = body.and_then(|body| serde_json::from_slice::<WriterTerm>(body).ok());
+    let term = term.map(|term| (term.volume, term.writer, term.epoch));
+    StoredRecord {
+        name: record_name(record),
+        tombstone: record.is_tombstone(),
+        keeps,
+        ended,
+        writer_term: term,
+    }
 }
 
 fn profile_of(host: &crate::host::Host, started: Wall) -> Profile {
@@ -573,7 +580,7 @@ fn profile_of(host: &crate::host::Host, started: Wall) -> Profile {
     }
 }
 
-/// The release that a rolling upgrade begins with. There is only one release's code here, so such a node
-/// differs in what it says of itself: it knows an older placement, and nothing new may be put there.
-/// Another protocol version cannot be shown: greetings refuse it before a core hears of the node.
+/// The version that a rolling upgrade starts from. Only one release's code is available here, so such a node differs
+/// only in its profile: it reports an older placement version, and must receive no new replicas. A different protocol
+/// version cannot be simulated, because the handshake rejects it before any core sees the node.
 const OLDER: &str = "0.0.9";

@@ -1,4 +1,4 @@
-//! What left the hosts over the network, counted by kind.
+//! Counters of outgoing network traffic, by kind.
 
 use membership::message::Message;
 
@@ -42,7 +42,7 @@ pub struct Traffic {
     pub gossip_messages: u64,
     pub gossip_bytes: u64,
     pub probe_bytes: u64,
-    /// Of the messages that are not gossip, in the order of [`KINDS`].
+    /// Non-gossip traffic, in the order of [`KINDS`].
     kinds: [Sent; 5],
 }
 

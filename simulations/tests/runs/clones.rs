@@ -1,23 +1,23 @@
-//! Two processes with one key, a copied disk: they raise each other's incarnation, and ever more seldom, so that a
-//! cluster in which nobody notices stays as quiet as any other.
+//! Two processes with the same key (a cloned disk) outbid each other's incarnation with growing backoff, so an
+//! unnoticed clone causes little extra traffic.
 
 use simulations::faults::{Fault, Kind};
 use simulations::script::{Script, h};
 use simulations::time::Span;
 
-/// The incarnation that stands on each of the two disks.
-fn drawn(script: &Script) -> Vec<u64> {
+/// Returns the incarnation stored on each of the two disks.
+fn incarnations(script: &Script) -> Vec<u64> {
     let hosts = [1, 4].map(|n| &script.run.world.hosts[n]);
     hosts.map(|host| host.disk.content().incarnation.0).to_vec()
 }
 
-/// How often either of them draws a new one in so many seconds.
-fn draws(script: &mut Script, secs: u64) -> usize {
-    let mut before = drawn(script);
+/// Counts how often either process raises its incarnation within `secs` seconds.
+fn count_increments(script: &mut Script, secs: u64) -> usize {
+    let mut before = incarnations(script);
     let mut count = 0;
     for _ in 0..secs * 10 {
         script.run.pass(Span::ms(100));
-        let now = drawn(script);
+        let now = incarnations(script);
         count += before.iter().zip(&now).filter(|(before, now)| before != now).count();
         before = now;
     }
@@ -25,7 +25,7 @@ fn draws(script: &mut Script, secs: u64) -> usize {
 }
 
 #[test]
-fn two_processes_with_one_key_take_turns_ever_more_seldom_until_one_is_gone() {
+fn clones_back_off_until_one_is_removed() {
     for seed in [5_001, 5_002] {
         let mut script = Script::of(seed, 5);
         script.create_web(10);
@@ -33,20 +33,20 @@ fn two_processes_with_one_key_take_turns_ever_more_seldom_until_one_is_gone() {
         let sent = |script: &Script| script.run.world.traffic.messages;
         let before = sent(&script);
         script.pass(100);
-        let alone = sent(&script) - before;
+        let baseline = sent(&script) - before;
         let (kind, hosts, lasts_ms) = (Kind::ClonedNode, vec![1, 4], 900_000);
-        assert!(script.run.strike(&Fault { kind, hosts, lasts_ms, amount: 0 }));
-        let first = draws(&mut script, 60);
-        assert!(first >= 3, "they notice each other: {first}");
+        assert!(script.run.inject(&Fault { kind, hosts, lasts_ms, amount: 0 }));
+        let first = count_increments(&mut script, 60);
+        assert!(first >= 3, "the clones detect each other: {first}");
         script.pass(240);
         let before = sent(&script);
-        let later = draws(&mut script, 300);
-        let doubled = (sent(&script) - before) / 3;
-        assert!((5..=22).contains(&later), "one each in half a minute to a minute: {later}");
-        assert!(doubled < alone * 2, "{doubled} messages in place of {alone}");
+        let later = count_increments(&mut script, 300);
+        let with_clone = (sent(&script) - before) / 3;
+        assert!((5..=22).contains(&later), "one increment each per 30 to 60 s: {later}");
+        assert!(with_clone < baseline * 2, "{with_clone} messages instead of {baseline}");
         script.pass(310);
-        assert_ne!(script.id(h(1)), script.id(h(4)), "the copy got an empty disk");
-        script.wait_whole(200);
+        assert_ne!(script.id(h(1)), script.id(h(4)), "the clone got an empty disk");
+        script.wait_converged(200);
         script.done();
     }
 }

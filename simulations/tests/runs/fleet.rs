@@ -1,15 +1,15 @@
-//! Large clusters over shared views: what they must keep, and that they take as long as the ordinary
-//! simulation where both can be run.
+//! Large clusters with shared views: their invariants, and that their timings match the full simulation at sizes where
+//! both can run.
 
 use std::time::Duration;
 
-use simulations::cores;
 use simulations::fleet::{self, FleetReport, FleetSpec};
-use simulations::gossip::Pace;
+use simulations::gossip::GossipTiming;
 use simulations::history::{HostRow, Recorder};
+use simulations::node_factory;
 use simulations::outage::{self, OutageSpec};
-use simulations::report::{Material, Spreading, html};
-use simulations::scene::State;
+use simulations::report::{GossipMode, ReportInput, html};
+use simulations::snapshot::HostState;
 use simulations::time::Span;
 use simulations::world::Fidelity;
 
@@ -20,75 +20,85 @@ fn run(spec: &FleetSpec) -> FleetReport {
 }
 
 #[test]
-fn three_hundred_hosts_lose_a_third_and_move_nothing_else() {
+fn losing_a_third_of_300_hosts_moves_only_the_lost_replicas() {
     let report = run(&FleetSpec::of(7, 300, 3_000, 330));
     assert_eq!(report.killed, 99);
     assert!(report.lost > 800, "{} lost", report.lost);
-    // Each lost slot is started once, but for those that two took at once.
-    assert_eq!(report.starts, report.lost + report.twins);
-    assert_eq!(report.stops, report.twins);
-    assert!(report.twins * 20 < report.lost, "{} of {} twice", report.twins, report.lost);
+    // Each lost slot is started once, except those that two nodes claimed concurrently.
+    assert_eq!(report.starts, report.lost + report.duplicate_starts);
+    assert_eq!(report.stops, report.duplicate_starts);
+    assert!(
+        report.duplicate_starts * 20 < report.lost,
+        "{} of {} twice",
+        report.duplicate_starts,
+        report.lost
+    );
 }
 
 #[test]
-fn one_seed_is_one_run() {
+fn same_seed_gives_same_trace() {
     let trace = |seed| run(&FleetSpec::of(seed, 40, 400, 300)).trace;
     assert_eq!(trace(3), trace(3));
     assert_ne!(trace(3), trace(4));
 }
 
 #[test]
-fn who_looks_on_sees_the_loss_and_changes_nothing() {
+fn recorder_sees_the_outage_without_changing_the_run() {
     let spec = FleetSpec::of(3, 40, 400, 300);
     let (recorder, history) = Recorder::new();
-    let report = fleet::watched(&spec, Some(Box::new(recorder)));
+    let report = fleet::run_watched(&spec, Some(Box::new(recorder)));
     assert_eq!(report.trace, run(&spec).trace);
     let history = history.borrow();
     let least = history.samples.iter().map(|sample| sample.ready).min();
     assert_eq!(least, Some(400 - report.lost));
-    let last = history.samples.last().map(|sample| (sample.wanted, sample.ready, sample.copies));
+    let last =
+        history.samples.last().map(|sample| (sample.desired, sample.ready, sample.duplicates));
     assert_eq!(last, Some((400, 400, 0)));
-    let is_off = |row: &&HostRow| row.states.last().is_some_and(|(_, state)| *state == State::Off);
+    let is_off =
+        |row: &&HostRow| row.states.last().is_some_and(|(_, state)| *state == HostState::Off);
     assert_eq!(history.hosts.iter().filter(is_off).count(), 12);
-    let page = html(&Material {
+    let page = html(&ReportInput {
         title: "a third is lost",
         about: "",
         look_at: "",
-        sheet: &report.sheet("fleet", &spec, Duration::from_secs(1)),
-        figures: &report.figures,
+        summary: &report.summary("fleet", &spec, Duration::from_secs(1)),
+        metrics: &report.metrics,
         violations: &report.violations,
         history: &history,
         origin: report.lost_at,
         start_ms: (200, 1500),
-        spreading: Spreading::InGroups,
+        gossip_mode: GossipMode::Cohorts,
         replay: "",
     });
-    assert!(page.contains("12 of 40 with"), "the loss is set beside other orchestrators");
+    assert!(
+        page.contains("12 of 40 with"),
+        "the report compares the outage with other orchestrators"
+    );
 }
 
-/// The same outage in both: 8 of 24 hosts with one service of 240 replicas.
+/// Runs the same outage in both simulations: 8 of 24 hosts with one service of 240 replicas.
 #[test]
-fn it_takes_as_long_as_in_the_ordinary_simulation() {
+fn timings_match_the_full_simulation() {
     let mut spec = FleetSpec::of(5, 24, 240, 300);
     (spec.services, spec.zones) = (1, 1);
     let fleet = run(&spec);
-    let ordinary = OutageSpec {
+    let full = OutageSpec {
         seed: 5,
         hosts: 24,
         replicas: 240,
         kill_per_mille: 300,
         back_after: None,
-        gossip: Fidelity::Modelled(Pace::default()),
-        tell: false,
+        gossip: Fidelity::Modelled(GossipTiming::default()),
+        verbose: false,
     };
-    let ordinary = outage::run(&ordinary, cores::real(cores::settings()));
-    let (first, last) = ordinary.detected.expect("verdicts");
+    let full = outage::run(&full, node_factory::real(node_factory::settings()));
+    let (first, last) = full.detected.expect("verdicts");
     let (fleet_first, .., fleet_last) = fleet.detected.expect("verdicts");
     let (_, _, _, fleet_all) = fleet.recovered.expect("recovery");
-    let all = ordinary.recovered.expect("recovery");
-    let apart = |a: Span, b: Span| Span(a.0.abs_diff(b.0));
-    // Which hosts go, and who doubts himself, differs: seconds, not tenths, are compared.
-    assert!(apart(first, fleet_first) <= Span::secs(1), "{first} and {fleet_first}");
-    assert!(apart(last, fleet_last) <= Span::secs(3), "{last} and {fleet_last}");
-    assert!(apart(all, fleet_all) <= Span::secs(4), "{all} and {fleet_all}");
+    let all = full.recovered.expect("recovery");
+    let difference = |a: Span, b: Span| Span(a.0.abs_diff(b.0));
+    // The runs differ in which hosts fail and which suspend failover, so the tolerance is in seconds.
+    assert!(difference(first, fleet_first) <= Span::secs(1), "{first} and {fleet_first}");
+    assert!(difference(last, fleet_last) <= Span::secs(3), "{last} and {fleet_last}");
+    assert!(difference(all, fleet_all) <= Span::secs(4), "{all} and {fleet_all}");
 }

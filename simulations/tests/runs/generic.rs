@@ -1,16 +1,16 @@
-//! Generic resources: replicas go where GPUs are free, and no two tasks have one.
+//! Generic resources: replicas are placed where GPUs are free, and no two tasks share a GPU.
 
 use placement::generic::RESOURCES;
 use serde_json::{Value, json};
-use simulations::cores;
 use simulations::mutants::{Mutation, mutant};
+use simulations::node_factory;
 use simulations::operators::service;
 use simulations::run::{Run, RunSpec};
 use simulations::script::{Script, h};
-use simulations::world::Maker;
+use simulations::world::CoreFactory;
 
-/// Three hosts: without a GPU, with one, and with three.
-fn hosts(maker: Maker) -> Script {
+/// Three hosts with zero, one and three GPUs.
+fn hosts(maker: CoreFactory) -> Script {
     let mut spec = RunSpec::plain(91, 3);
     for (host, has) in [(1, "gpu=a"), (2, "gpu=a gpu=b gpu=c")] {
         spec.hosts[host].labels.insert(RESOURCES.to_owned(), has.to_owned());
@@ -32,42 +32,42 @@ fn with_gpus(name: &str, replicas: u64, gpus: u64) -> Value {
 }
 
 #[test]
-fn replicas_wait_for_gpus_and_get_those_that_come_free() {
-    let mut script = hosts(cores::real(cores::settings()));
+fn replicas_wait_for_free_gpus() {
+    let mut script = hosts(node_factory::real(node_factory::settings()));
     let large = script.create(h(0), with_gpus("large", 1, 2));
     script.pass(10);
     let small = script.create(h(0), with_gpus("small", 4, 1));
     script.pass(30);
     assert_eq!((script.counts(large), script.counts(small)), (vec![0, 0, 1], vec![0, 1, 1]));
-    let told = format!("{:?}", script.tasks(h(0)));
-    assert!(told.contains("less than 1 gpu is free on 3 nodes"), "{told}");
+    let tasks = format!("{:?}", script.tasks(h(0)));
+    assert!(tasks.contains("less than 1 gpu is free on 3 nodes"), "{tasks}");
     script.remove(h(0), large).unwrap();
     script.wait("all four run", 30, |script| script.counts(small) == [0, 1, 3]);
-    // No GPU is left for a new task beside its old one.
+    // No GPU is free to start a new task alongside the old one.
     let old = script.running(h(2));
     let first = |spec: &mut Value| {
         spec["UpdateConfig"] = json!({"Order": "start-first", "Parallelism": 2});
         spec["TaskTemplate"]["ForceUpdate"] = json!(1);
     };
     script.update(h(0), small, first).unwrap();
-    script.wait("all are new", 120, |script| {
+    script.wait("all tasks updated", 120, |script| {
         script.counts(small) == [0, 1, 3] && script.running(h(2)).is_disjoint(&old)
     });
     script.done();
 }
 
 #[test]
-fn an_update_that_asks_for_a_gpu_leaves_hosts_without_one() {
-    let mut script = hosts(cores::real(cores::settings()));
+fn update_that_requests_a_gpu_moves_replicas_off_hosts_without_one() {
+    let mut script = hosts(node_factory::real(node_factory::settings()));
     let web = script.create_web(3);
-    script.wait_whole(30);
+    script.wait_converged(30);
     script.update(h(0), web, |spec| reserve(spec, 1)).unwrap();
-    script.wait("all have one", 120, |script| script.counts(web) == [0, 1, 2]);
+    script.wait("a GPU for every replica", 120, |script| script.counts(web) == [0, 1, 2]);
     script.done();
 }
 
 #[test]
-fn one_that_forgets_with_a_restart_who_has_which_gpu_is_seen() {
+fn checker_detects_gpu_assignments_lost_in_a_restart() {
     let found = |maker| {
         let mut script = hosts(maker);
         script.create(h(0), with_gpus("first", 2, 1));
@@ -80,8 +80,9 @@ fn one_that_forgets_with_a_restart_who_has_which_gpu_is_seen() {
         assert_eq!(script.running(h(2)).len(), 3);
         format!("{:?}", script.run.finish().violations)
     };
-    assert_eq!(found(cores::real(cores::settings())), "[]");
+    assert_eq!(found(node_factory::real(node_factory::settings())), "[]");
     assert!(
-        found(mutant(Mutation::ForgetsPieces, cores::settings())).contains("two tasks with gpu=a")
+        found(mutant(Mutation::ForgetsPieces, node_factory::settings()))
+            .contains("two tasks with gpu=a")
     );
 }

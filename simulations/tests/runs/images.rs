@@ -1,18 +1,18 @@
-//! Clusters without a registry: what one host built runs on all, whoever fails meanwhile.
+//! Clusters without a registry: an image built on one host reaches all hosts despite failures.
 
-use simulations::cores;
-use simulations::disk::DiskManner;
-use simulations::links::Cut;
+use simulations::disk::DiskBehavior;
+use simulations::links::NetPartition;
 use simulations::mutants::{Mutation, mutant};
+use simulations::node_factory;
+use simulations::observation::Observation;
 use simulations::operators::service;
 use simulations::run::{Run, RunSpec};
 use simulations::script::h;
-use simulations::seen::Seen;
 use simulations::time::{At, Span};
-use simulations::world::Maker;
+use simulations::world::CoreFactory;
 
-/// So many hosts, and a service of as many replicas whose image the fourth host has built.
-fn built(seed: u64, hosts: usize, maker: Maker) -> Run {
+/// Creates `hosts` hosts and a service with as many replicas, whose image was built on the fourth host.
+fn with_local_image(seed: u64, hosts: usize, maker: CoreFactory) -> Run {
     let mut spec = RunSpec::plain(seed, hosts);
     spec.engine.registry = false;
     let mut run = Run::new(&spec, maker);
@@ -21,13 +21,13 @@ fn built(seed: u64, hosts: usize, maker: Maker) -> Run {
     run
 }
 
-fn real() -> Maker {
-    cores::real(cores::settings())
+fn real() -> CoreFactory {
+    node_factory::real(node_factory::settings())
 }
 
-fn found(mut run: Run) -> Vec<&'static str> {
+fn failed_checks(mut run: Run) -> Vec<&'static str> {
     run.heal();
-    run.demand_liveness();
+    run.require_liveness();
     let violations = run.finish().violations;
     let mut checks: Vec<&'static str> = violations.iter().map(|found| found.check).collect();
     checks.sort();
@@ -35,61 +35,62 @@ fn found(mut run: Run) -> Vec<&'static str> {
     checks
 }
 
-fn wait_whole(run: &mut Run, secs: u64) {
-    let whole = run.until_true(Span::secs(secs), |run| run.whole().is_ok());
-    assert!(whole.is_some(), "{:?}", run.whole());
+fn wait_converged(run: &mut Run, secs: u64) {
+    let converged = run.until_true(Span::secs(secs), |run| run.check_converged().is_ok());
+    assert!(converged.is_some(), "{:?}", run.check_converged());
 }
 
 #[test]
-fn a_crowd_gets_an_image_that_one_host_built_and_nobody_is_refused() {
-    let mut run = built(90, 30, real());
+fn locally_built_image_reaches_many_hosts() {
+    let mut run = with_local_image(90, 30, real());
     run.pass(Span::secs(2));
-    wait_whole(&mut run, 60);
+    wait_converged(&mut run, 60);
     let has = |host: &&simulations::host::Host| host.engine.has_image("app:dev");
     assert_eq!(run.world.hosts.iter().filter(has).count(), 30);
-    assert_eq!(found(run), Vec::<&str>::new());
+    assert_eq!(failed_checks(run), Vec::<&str>::new());
 }
 
 #[test]
-fn givers_that_die_freeze_or_are_cut_off_are_followed_by_others() {
+fn transfer_switches_source_after_a_crash_freeze_or_partition() {
     for seed in 0..6 {
-        let mut run = built(100 + seed, 9, real());
+        let mut run = with_local_image(100 + seed, 9, real());
         run.pass(Span::secs(3));
         match seed % 3 {
             0 => run.world.power_off(h(3)),
             1 => run.world.freeze(h(3), true),
-            _ => drop(run.world.cut(Cut::Groups(vec![0, 0, 0, 1]))),
+            _ => drop(run.world.partition(NetPartition::Groups(vec![0, 0, 0, 1]))),
         }
-        run.note(Seen::Disturbed);
+        run.note(Observation::Disturbed);
         run.pass(Span::secs(60));
-        assert_eq!(found(run), Vec::<&str>::new(), "seed {seed}");
+        assert_eq!(failed_checks(run), Vec::<&str>::new(), "seed {seed}");
     }
 }
 
 #[test]
-fn a_host_without_room_for_an_image_gets_it_when_there_is_some() {
-    let mut run = built(92, 9, real());
+fn host_with_a_full_disk_fetches_the_image_once_space_is_free() {
+    let mut run = with_local_image(92, 9, real());
     let full = [h(1), h(6)];
     let has = |run: &Run| full.map(|ix| run.world.hosts[ix.i()].engine.has_image("app:dev"));
     for ix in full {
-        let manner = DiskManner { full: true, ..DiskManner::default() };
-        run.world.hosts[ix.i()].disk.set_manner(manner);
+        let manner = DiskBehavior { full: true, ..DiskBehavior::default() };
+        run.world.hosts[ix.i()].disk.set_behavior(manner);
     }
-    run.note(Seen::Disturbed);
+    run.note(Observation::Disturbed);
     run.pass(Span::secs(40));
     assert_eq!(has(&run), [false; 2]);
     for ix in full {
-        run.world.hosts[ix.i()].disk.set_manner(DiskManner::default());
+        run.world.hosts[ix.i()].disk.set_behavior(DiskBehavior::default());
     }
-    wait_whole(&mut run, 90);
-    assert_eq!(found(run), Vec::<&str>::new());
+    wait_converged(&mut run, 90);
+    assert_eq!(failed_checks(run), Vec::<&str>::new());
 }
 
 #[test]
-fn one_that_asks_nobody_or_not_again_is_seen() {
-    let asks_nobody = built(91, 9, mutant(Mutation::AsksForNoImages, cores::settings()));
-    assert!(found(asks_nobody).contains(&"images"));
-    let mut impatient = built(91, 9, real());
-    impatient.world.images.impatient = true;
-    assert!(found(impatient).contains(&"images"));
+fn checker_detects_missing_image_requests_and_retries() {
+    let no_requests =
+        with_local_image(91, 9, mutant(Mutation::AsksForNoImages, node_factory::settings()));
+    assert!(failed_checks(no_requests).contains(&"images"));
+    let mut no_retries = with_local_image(91, 9, real());
+    no_retries.world.images.impatient = true;
+    assert!(failed_checks(no_retries).contains(&"images"));
 }

@@ -1,5 +1,5 @@
-//! Jobs: each slot runs to its end once, whoever dies, and nothing is run again afterwards. The check
-//! `jobs` watches all the while; here is counted what was started.
+//! Jobs: each slot runs to completion once, whichever host fails, and is never rerun. The `jobs` check runs throughout;
+//! these tests count the starts.
 
 use membership::id::ServiceId;
 use membership::record::Kind;
@@ -8,20 +8,20 @@ use node::slot::{Slot, TaskState};
 use serde_json::{Value, json};
 use simulations::script::{Script, h};
 
-fn job(image: &str, slots: u64, most: u64) -> Value {
+fn job(image: &str, slots: u64, max_concurrent: u64) -> Value {
     json!({
         "Name": "job",
         "TaskTemplate": { "ContainerSpec": { "Image": image } },
-        "Mode": { "ReplicatedJob": { "TotalCompletions": slots, "MaxConcurrent": most } },
+        "Mode": { "ReplicatedJob": { "TotalCompletions": slots, "MaxConcurrent": max_concurrent } },
     })
 }
 
 fn view(script: &Script, host: u32, id: ServiceId) -> ServiceInfo {
-    let process = script.run.world.hosts[host as usize].process.as_ref().expect("it runs");
-    process.core.services().into_iter().find(|view| view.id == id).expect("it knows of it")
+    let process = script.run.world.hosts[host as usize].process.as_ref().expect("running");
+    process.core.services().into_iter().find(|view| view.id == id).expect("the service exists")
 }
 
-/// Slots that are complete, as a node tells.
+/// Returns the slots that a node reports as complete in the current iteration.
 fn complete(script: &Script, host: u32, id: ServiceId) -> Vec<Slot> {
     let present = view(script, host, id).job.map(|job| job.iteration);
     let tasks = script.tasks(h(host)).into_iter().filter(|task| {
@@ -39,25 +39,25 @@ fn records(script: &Script, host: u32) -> usize {
     content.records.values().filter(live).count()
 }
 
-/// All is done, and for minutes nothing is started.
-fn stays_done(script: &mut Script, starts: u64) {
-    script.wait_whole(120);
+/// Asserts that the job completes with `starts` starts, and that nothing else starts for three minutes.
+fn assert_stays_complete(script: &mut Script, starts: u64) {
+    script.wait_converged(120);
     assert_eq!(script.actions().0, starts, "started so far");
     script.pass(180);
     assert_eq!(script.actions().0, starts, "started since");
 }
 
 #[test]
-fn so_many_at_once_and_each_slot_once() {
+fn job_respects_max_concurrent_and_runs_each_slot_once() {
     let mut script = Script::of(901, 3);
     let id = script.create(h(1), job("sim/job", 7, 2));
-    let mut most = 0;
+    let mut max_concurrent = 0;
     script.wait("done", 200, |script| {
-        most = most.max(script.counts(id).iter().sum::<usize>());
-        script.whole().is_ok()
+        max_concurrent = max_concurrent.max(script.counts(id).iter().sum::<usize>());
+        script.check_converged().is_ok()
     });
-    assert_eq!(most, 2);
-    stays_done(&mut script, 7);
+    assert_eq!(max_concurrent, 2);
+    assert_stays_complete(&mut script, 7);
     for host in 0..3 {
         assert_eq!(complete(&script, host, id), (0..7).map(Slot::Index).collect::<Vec<_>>());
         let view = view(&script, host, id);
@@ -67,7 +67,7 @@ fn so_many_at_once_and_each_slot_once() {
 }
 
 #[test]
-fn what_has_ended_is_not_run_again_when_its_host_dies_nor_when_all_come_back() {
+fn completed_slots_are_not_rerun_after_crashes() {
     for seed in 910..916 {
         let mut script = Script::of(seed, 3);
         let id = script.create(h(0), job("sim/job", 9, 3));
@@ -79,10 +79,10 @@ fn what_has_ended_is_not_run_again_when_its_host_dies_nor_when_all_come_back() {
             .filter(|task| task.node == Some(there) && task.state() != TaskState::Complete);
         let lost = lost.count() as u64;
         script.crash(h(2));
-        script.wait("done without it", 200, |script| {
+        script.wait("completion on the survivors", 200, |script| {
             (0..2).all(|host| view(script, host, id).completed == 9)
         });
-        // What ran there is begun again, and nothing else.
+        // Only the slots that were running on the crashed host restart.
         let starts = script.actions().0;
         assert!((9..=9 + lost).contains(&starts), "{starts} starts, {lost} lost");
         script.boot(h(2));
@@ -91,56 +91,57 @@ fn what_has_ended_is_not_run_again_when_its_host_dies_nor_when_all_come_back() {
         script.pass(20);
         (0..3).for_each(|n| script.boot(h(n)));
         script.pass(20);
-        stays_done(&mut script, starts);
+        assert_stays_complete(&mut script, starts);
         script.done();
     }
 }
 
 #[test]
-fn the_word_of_a_host_that_dies_right_after_counts() {
+fn completion_survives_an_immediate_crash_of_its_host() {
     let mut script = Script::of(902, 3);
     let id = script.create(h(0), job("sim/job", 1, 1));
-    script.wait("it runs", 30, |script| script.counts(id).contains(&1));
-    let holder = script.counts(id).iter().position(|count| *count == 1).expect("somewhere") as u32;
+    script.wait("a running task", 30, |script| script.counts(id).contains(&1));
+    let holder = script.counts(id).iter().position(|count| *count == 1).expect("running") as u32;
     let other = (holder + 1) % 3;
-    // From the others' first word of it on, whatever became of the record.
-    script.wait("heard of", 60, |script| view(script, other, id).completed == 1);
+    // The completion counts as soon as a peer has seen it, whether or not the record was replicated.
+    script
+        .wait("a peer to see the completion", 60, |script| view(script, other, id).completed == 1);
     script.crash(h(holder));
     script.pass(60);
     assert_eq!(script.actions().0, 1);
     script.boot(h(holder));
-    stays_done(&mut script, 1);
+    assert_stays_complete(&mut script, 1);
     script.done();
 }
 
 #[test]
-fn a_change_executes_it_anew_and_so_does_a_new_number() {
+fn update_or_scale_starts_a_new_iteration() {
     let mut script = Script::of(903, 3);
     let id = script.create(h(0), job("sim/job", 3, 3));
-    script.wait_whole(60);
+    script.wait_converged(60);
     let force = |spec: &mut Value| {
         let before = spec["TaskTemplate"]["ForceUpdate"].as_u64().unwrap_or(0);
         spec["TaskTemplate"]["ForceUpdate"] = json!(before + 1);
     };
-    script.update(h(1), id, force).expect("taken");
-    script.wait("begun anew", 30, |script| view(script, 2, id).completed < 3);
-    script.wait_whole(60);
+    script.update(h(1), id, force).expect("accepted");
+    script.wait("a new iteration", 30, |script| view(script, 2, id).completed < 3);
+    script.wait_converged(60);
     assert_eq!(script.actions().0, 6);
     assert_eq!(view(&script, 0, id).job.map(|job| job.iteration), Some(1));
-    script.scale(h(2), id, 2).expect("taken");
-    script.wait("begun anew", 30, |script| view(script, 0, id).completed < 2);
-    script.wait_whole(60);
+    script.scale(h(2), id, 2).expect("accepted");
+    script.wait("a new iteration", 30, |script| view(script, 0, id).completed < 2);
+    script.wait_converged(60);
     assert_eq!(complete(&script, 1, id), [Slot::Index(0), Slot::Index(1)]);
-    // The same once more while it runs: what runs is stopped, and counts for nothing.
-    script.update(h(0), id, force).expect("taken");
-    script.wait("begun anew", 30, |script| script.counts(id).iter().sum::<usize>() == 2);
-    script.update(h(0), id, force).expect("taken");
-    script.wait_whole(90);
+    // Force again during an iteration: running tasks are stopped and do not count.
+    script.update(h(0), id, force).expect("accepted");
+    script.wait("a new iteration", 30, |script| script.counts(id).iter().sum::<usize>() == 2);
+    script.update(h(0), id, force).expect("accepted");
+    script.wait_converged(90);
     assert_eq!(view(&script, 0, id).job.map(|job| job.iteration), Some(4));
-    // Nothing is changed by an update that says the same.
+    // An identical update changes nothing.
     let starts = script.actions().0;
-    script.update(h(0), id, |_| ()).expect("taken");
-    stays_done(&mut script, starts);
+    script.update(h(0), id, |_| ()).expect("accepted");
+    assert_stays_complete(&mut script, starts);
     script.done();
 }
 
@@ -158,7 +159,7 @@ fn failures_follow_the_restart_policy() {
         assert_eq!(script.actions().0, 2 * attempts);
         let seen = view(&script, 1, id);
         assert_eq!((seen.running, seen.completed), (0, 0));
-        // That it failed for good outlives the host, too.
+        // The permanent failure also survives a reboot.
         (0..3).for_each(|n| script.crash(h(n)));
         (0..3).for_each(|n| script.boot(h(n)));
         script.pass(60);
@@ -170,31 +171,31 @@ fn failures_follow_the_restart_policy() {
 }
 
 #[test]
-fn a_drained_host_stops_its_slot_before_another_begins_it() {
+fn drained_host_stops_its_slot_before_another_starts_it() {
     let mut script = Script::of(905, 2);
     let mut spec = job("sim/web", 1, 1);
     spec["TaskTemplate"]["ContainerSpec"]["StopGracePeriod"] = json!(5_000_000_000_u64);
     let id = script.create(h(0), spec);
-    script.wait("it runs", 30, |script| script.counts(id).contains(&1));
-    let holder = script.counts(id).iter().position(|count| *count == 1).expect("somewhere") as u32;
+    script.wait("a running task", 30, |script| script.counts(id).contains(&1));
+    let holder = script.counts(id).iter().position(|count| *count == 1).expect("running") as u32;
     script.availability(h(0), h(holder), "drain");
-    let mut most = 0;
-    script.wait("elsewhere", 60, |script| {
+    let mut max_concurrent = 0;
+    script.wait("the move", 60, |script| {
         let runs = |n: u32| {
             let containers = script.run.world.hosts[n as usize].engine.containers();
             containers.filter(|c| c.service == id && c.is_running()).count()
         };
-        most = most.max(runs(0) + runs(1));
+        max_concurrent = max_concurrent.max(runs(0) + runs(1));
         script.counts(id)[1 - holder as usize] == 1
     });
-    assert_eq!(most, 1);
-    script.remove(h(0), id).expect("taken");
+    assert_eq!(max_concurrent, 1);
+    script.remove(h(0), id).expect("accepted");
     script.pass(30);
     script.done();
 }
 
 #[test]
-fn a_global_job_runs_once_on_every_node_that_was_there() {
+fn global_job_runs_once_on_every_existing_node() {
     let mut script = Script::of(906, 4);
     script.pass(20);
     script.crash(h(3));
@@ -205,33 +206,33 @@ fn a_global_job_runs_once_on_every_node_that_was_there() {
     script.wait("done by three", 60, |script| view(script, 0, id).completed == 3);
     script.pass(60);
     assert_eq!(script.actions().0, 3);
-    // It was there before, and does its part late.
+    // The host was a member when the job was created, so it runs its slot late.
     script.boot(h(3));
     script.wait("done by all", 60, |script| view(script, 0, id).completed == 4);
     script.crash(h(1));
     script.pass(20);
     script.boot(h(1));
     script.pass(20);
-    stays_done(&mut script, 4);
+    assert_stays_complete(&mut script, 4);
     script.done();
 }
 
 #[test]
-fn what_is_recorded_goes_with_the_execution_and_with_the_service() {
+fn completion_records_are_deleted_with_their_iteration_or_service() {
     let mut script = Script::of(907, 3);
     let id = script.create(h(0), job("sim/job", 6, 6));
-    script.wait_whole(60);
+    script.wait_converged(60);
     script.pass(5);
-    assert!(records(&script, 0) >= 2, "somebody has run something");
-    // The execution before the present one is remembered, for it may turn out to count; the one before that is not.
-    script.scale(h(0), id, 1).expect("taken");
-    script.wait_whole(60);
-    script.scale(h(0), id, 0).expect("taken");
-    script.wait("only what is of the last two executions", 120, |script| {
-        script.whole().is_ok() && (0..3).all(|host| records(script, host) == 1)
+    assert!(records(&script, 0) >= 2, "completions were recorded");
+    // The previous iteration is kept because it may become current again; older ones are deleted.
+    script.scale(h(0), id, 1).expect("accepted");
+    script.wait_converged(60);
+    script.scale(h(0), id, 0).expect("accepted");
+    script.wait("records of the last two iterations only", 120, |script| {
+        script.check_converged().is_ok() && (0..3).all(|host| records(script, host) == 1)
     });
-    script.remove(h(1), id).expect("taken");
-    script.wait("nothing", 60, |script| (0..3).all(|host| records(script, host) == 0));
+    script.remove(h(1), id).expect("accepted");
+    script.wait("no records", 60, |script| (0..3).all(|host| records(script, host) == 0));
     script.pass(60);
     let containers = script.run.world.hosts.iter().map(|host| host.engine.containers().count());
     assert_eq!(containers.sum::<usize>(), 0);
@@ -239,17 +240,17 @@ fn what_is_recorded_goes_with_the_execution_and_with_the_service() {
 }
 
 #[test]
-fn in_the_smaller_part_a_job_that_wants_a_majority_waits() {
+fn majority_job_does_not_run_in_the_minority() {
     let mut script = Script::of(908, 3);
-    let cut = script.cut_off(&[h(2)]);
+    let partition = script.isolate(&[h(2)]);
     script.pass(20);
     let mut spec = job("sim/job", 5, 2);
     spec["Labels"] = json!({ "shoal.partition": "majority" });
     let id = script.create(h(0), spec);
     script.wait("done", 120, |script| view(script, 0, id).completed == 5);
-    script.mend(cut);
+    script.heal_partition(partition);
     script.pass(30);
     assert_eq!(script.actions().0, 5);
-    stays_done(&mut script, 5);
+    assert_stays_complete(&mut script, 5);
     script.done();
 }

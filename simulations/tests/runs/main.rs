@@ -1,22 +1,21 @@
-//! Whole clusters in virtual time, one file for each subject.
+//! Whole-cluster tests in virtual time, one module per topic.
 
-mod acknowledged;
+mod autoscaling;
 mod certificate_orders;
 mod clocks;
 mod clones;
-mod cuts;
+mod durability;
 mod fleet;
-mod foresight;
 mod generic;
 mod healing;
 mod images;
 mod job_runs;
-mod loads;
 mod maintenance;
 mod membership;
 mod mutants;
 mod networks;
 mod once_runs;
+mod partitions;
 mod removal;
 mod replay;
 mod routes;
@@ -29,3 +28,4 @@ mod stops;
 mod tombstones;
 mod updates;
 mod volumes;
+mod what_if;

@@ -1,23 +1,24 @@
-//! Reboots, restarts of shoal and restarts of the engine: nothing is lost, frozen or taken for finished.
+//! Reboots, daemon restarts and engine restarts: no data is lost, no container is frozen, and no task is mistaken for
+//! finished.
 
 use node::io::command::Maintenance;
 use serde_json::{Value, json};
-use simulations::cores;
 use simulations::host::Host;
 use simulations::links::HostIx;
 use simulations::mutants::{Mutation, mutant};
+use simulations::node_factory;
+use simulations::observation::Observation;
 use simulations::operators::service;
 use simulations::run::{Run, RunSpec};
 use simulations::script::h;
-use simulations::seen::Seen;
 use simulations::time::{At, Span};
 use simulations::volumes::mount;
-use simulations::world::Maker;
+use simulations::world::CoreFactory;
 
 const NONE: [&str; 0] = [];
 
-fn real() -> Maker {
-    cores::real(cores::settings())
+fn real() -> CoreFactory {
+    node_factory::real(node_factory::settings())
 }
 
 fn database() -> Value {
@@ -27,7 +28,7 @@ fn database() -> Value {
     db
 }
 
-fn cluster(hosts: usize, maker: Maker, spec: Value) -> Run {
+fn cluster(hosts: usize, maker: CoreFactory, spec: Value) -> Run {
     let mut run = Run::new(&RunSpec::plain(92, hosts), maker);
     run.until(At(10_000_000));
     run.operators.create(&mut run.world, h(0), spec);
@@ -51,10 +52,10 @@ fn last_entry(run: &Run, host: HostIx) -> Option<u64> {
     run.checks.truth.entries.last.get(&(host, "db-1".to_owned())).copied()
 }
 
-#[expect(clippy::print_stdout, reason = "a test that fails shows what was found")]
+#[expect(clippy::print_stdout, reason = "a failing test prints the violations")]
 fn violations(mut run: Run) -> Vec<&'static str> {
     run.heal();
-    run.demand_liveness();
+    run.require_liveness();
     let violations = run.finish().violations;
     violations.iter().for_each(|violation| println!("{violation}"));
     violations.iter().map(|found| found.check).collect()
@@ -65,12 +66,12 @@ fn has_conflict_copies(run: &Run) -> bool {
     processes.any(|process| !process.core.conflicts().is_empty())
 }
 
-fn rebooted(maker: Maker, all_at_once: bool) -> Run {
+fn rebooted(maker: CoreFactory, all_at_once: bool) -> Run {
     let mut run = cluster(3, maker, database());
     for _ in 0..3 {
         let hosts = if all_at_once { vec![h(0), h(1), h(2)] } else { vec![writer(&run)] };
         hosts.iter().for_each(|host| assert!(run.world.shut_down(*host, Span::secs(60))));
-        run.note(Seen::Disturbed);
+        run.note(Observation::Disturbed);
         run.pass(Span::secs(40));
         assert!(hosts.iter().all(|host| !run.world.hosts[host.i()].powered), "a handover hangs");
         assert_eq!(hosts_of(&run, "db").len(), usize::from(!all_at_once));
@@ -89,16 +90,17 @@ fn a_reboot_of_one_host_or_of_all_loses_no_write() {
 }
 
 #[test]
-fn a_node_that_does_not_wait_for_its_handover_is_seen() {
-    let run = rebooted(mutant(Mutation::ExitsAtOnce, cores::settings()), false);
+fn checker_detects_exit_before_handover() {
+    let run = rebooted(mutant(Mutation::ExitsAtOnce, node_factory::settings()), false);
     assert!(violations(run).contains(&"shutdown"));
 }
 
-/// Whether the database writes in every second for 45 s, during 20 s of which the process on `host` is away.
+/// Restarts the daemon on `host` with 20 s of downtime, and returns whether the database writes in each of the next 45
+/// seconds.
 fn writes_through_restart(run: &mut Run, host: HostIx) -> bool {
     let writer = writer(run);
     assert!(run.world.restart_process(host, Span::ms(19_500)));
-    run.note(Seen::Disturbed);
+    run.note(Observation::Disturbed);
     (0..45).all(|_| {
         let before = last_entry(run, writer);
         run.pass(Span::secs(1));
@@ -108,7 +110,7 @@ fn writes_through_restart(run: &mut Run, host: HostIx) -> bool {
 
 #[test]
 fn a_rolling_upgrade_freezes_no_fenced_container() {
-    // Of two members, each is needed for the majority.
+    // With two members, the majority needs both.
     for hosts in [2, 3] {
         let mut run = cluster(hosts, real(), database());
         for host in 0..hosts as u32 {
@@ -124,7 +126,7 @@ fn removing_its_service_does_not_thaw_a_container_without_a_lease() {
     let first = writer(&run);
     run.world.with_engine(first, |engine, _, out| engine.hang(out));
     run.world.freeze(first, true);
-    run.note(Seen::Disturbed);
+    run.note(Observation::Disturbed);
     run.pass(Span::secs(60));
     assert_eq!(hosts_of(&run, "db").len(), 2, "another host has taken over");
     let frozen_at = last_entry(&run, first);
@@ -137,7 +139,7 @@ fn removing_its_service_does_not_thaw_a_container_without_a_lease() {
     assert_eq!(violations(run), NONE);
 }
 
-fn after_engine_restarts(maker: Maker) -> Run {
+fn after_engine_restarts(maker: CoreFactory) -> Run {
     let mut web = service("web", "sim/web", 3);
     web["TaskTemplate"]["RestartPolicy"] = json!({ "Condition": "on-failure", "MaxAttempts": 1 });
     let mut run = cluster(3, maker, web);
@@ -145,29 +147,29 @@ fn after_engine_restarts(maker: Maker) -> Run {
         run.world.with_engine(h(1), |engine, chance, out| engine.stop(true, chance, out));
         run.pass(Span::secs(5));
         run.world.with_engine(h(1), |engine, chance, out| engine.recover(chance, out));
-        run.note(Seen::Disturbed);
+        run.note(Observation::Disturbed);
         run.pass(Span::secs(15));
     }
     run
 }
 
 #[test]
-fn a_task_that_its_engine_stopped_is_restarted_and_spends_no_attempt() {
+fn task_stopped_by_its_engine_restarts_without_using_an_attempt() {
     let run = after_engine_restarts(real());
     assert_eq!(hosts_of(&run, "web").len(), 3);
     // Liveness is not demanded: it expects services with this restart policy to finish.
     assert_eq!(run.finish().violations, []);
-    let run = after_engine_restarts(mutant(Mutation::TrustsExitCodes, cores::settings()));
+    let run = after_engine_restarts(mutant(Mutation::TrustsExitCodes, node_factory::settings()));
     assert!(violations(run).contains(&"interrupted"));
 }
 
 #[test]
-fn failures_cost_no_attempt_while_the_database_of_the_stack_waits() {
+fn failures_use_no_attempt_while_the_stack_database_is_pending() {
     let mut run = cluster(3, real(), database());
     let nodes: Vec<_> = run.world.hosts.iter().map(|host| host.id).collect();
     let first = writer(&run);
     let other = HostIx((first.0 + 1) % 3);
-    // No host may take the database over, and the application's host goes on restarting what it has.
+    // No host may take the database over, while the application's host keeps restarting its own tasks.
     let mut app = service("app", "sim/web", 1);
     app["Labels"] = json!({ "com.docker.stack.namespace": "shop" });
     app["TaskTemplate"]["RestartPolicy"] = json!({ "Condition": "on-failure", "MaxAttempts": 1 });
@@ -205,7 +207,7 @@ fn a_drain_is_pending_until_the_host_is_safe_to_reboot() {
     let (first, other) = (writer(&run), HostIx((writer(&run).0 + 1) % 3));
     let id = run.world.hosts[first.i()].id;
     let pending = |run: &Run| {
-        let process = run.world.hosts[other.i()].process.as_ref().expect("it runs");
+        let process = run.world.hosts[other.i()].process.as_ref().expect("running");
         process.core.pending(Maintenance::Drain(id))
     };
     run.operators.availability(&mut run.world, other, id, "drain");
@@ -215,20 +217,21 @@ fn a_drain_is_pending_until_the_host_is_safe_to_reboot() {
         run.pass(Span::ms(50));
     }
     let second = writer(&run);
-    let third = (0..3).map(HostIx).find(|host| ![first, second].contains(host)).expect("of three");
+    let third =
+        (0..3).map(HostIx).find(|host| ![first, second].contains(host)).expect("a third host");
     assert!(second != first && last_entry(&run, third).is_some(), "a standby copy is elsewhere");
 
     run.world.power_off(third);
     run.pass(Span::secs(20));
-    let process = run.world.hosts[second.i()].process.as_ref().expect("it runs");
+    let process = run.world.hosts[second.i()].process.as_ref().expect("running");
     let reasons = process.core.pending(Maintenance::Drain(id)).join("\n");
     assert!(reasons.contains("db is fenced and would stop"), "{reasons}");
 }
 
 #[test]
-fn a_reinstalled_host_takes_the_place_of_its_entry_unless_that_wrote_a_volume_last() {
+fn reinstalled_host_replaces_its_old_entry_unless_it_was_a_last_writer() {
     let members =
-        |run: &Run| run.world.hosts[0].process.as_ref().expect("it runs").core.members().len();
+        |run: &Run| run.world.hosts[0].process.as_ref().expect("running").core.members().len();
     for (replicas, expected) in [(1, 3), (0, 4)] {
         let mut run = cluster(3, real(), database());
         let (first, id) = (writer(&run), run.operators.services()[0]);

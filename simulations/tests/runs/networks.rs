@@ -1,24 +1,24 @@
-//! Networks of the cluster under faults: addresses stay apart, and every host is told of what runs.
+//! Cluster networks under faults: addresses stay unique, and every host's network config lists the running tasks.
 
 use membership::id::NetworkId;
 use node::io::command::{Command, Reply};
 use serde_json::{Value, json};
-use simulations::cores;
 use simulations::links::HostIx;
 use simulations::mutants::{Mutation, mutant};
-use simulations::operators::{Act, Draft, service};
+use simulations::node_factory;
+use simulations::operators::{OperatorAction, ServiceParams, service};
 use simulations::run::{Outcome, Run, RunSpec};
 use simulations::schedule::Schedule;
 use simulations::script::{Script, h};
 use simulations::time::Span;
-use simulations::world::Maker;
+use simulations::world::CoreFactory;
 
 fn network(script: &mut Script, on: HostIx, name: &str, subnet: Option<&str>) -> NetworkId {
     let config: Vec<Value> = subnet.iter().map(|subnet| json!({ "Subnet": subnet })).collect();
     let spec = json!({ "Name": name, "Driver": "overlay", "IPAM": { "Config": config } });
     match script.command(on, Command::CreateNetwork { spec }) {
         Ok(Reply::NetworkCreated { id, .. }) => id,
-        other => panic!("the network was answered {other:?}"),
+        other => panic!("unexpected reply to CreateNetwork: {other:?}"),
     }
 }
 
@@ -33,85 +33,85 @@ fn published(mut spec: Value, port: u16) -> Value {
     spec
 }
 
-fn wait_true(script: &mut Script, secs: u64) {
-    script.wait_whole(secs);
-    let why = |script: &Script| script.run.networks_are_true();
-    let took = script.run.until_true(Span::secs(secs), |run| run.networks_are_true().is_ok());
+fn wait_consistent(script: &mut Script, secs: u64) {
+    script.wait_converged(secs);
+    let why = |script: &Script| script.run.check_networks();
+    let took = script.run.until_true(Span::secs(secs), |run| run.check_networks().is_ok());
     assert!(took.is_some(), "at {}: {:?}", script.now(), why(script));
 }
 
 #[test]
-fn every_host_is_told_of_what_runs_through_crashes_cuts_updates_and_restarts() {
+fn network_config_stays_correct_through_crashes_partitions_updates_and_restarts() {
     for seed in [4_101, 4_102, 4_103] {
         let mut script = Script::of(seed, 4);
         let back = network(&mut script, h(0), "back", None);
         let small = network(&mut script, h(1), "small", Some("10.77.5.0/24"));
-        // The node that is asked may not have heard of the other's network yet.
+        // The node that receives the next command may not know the other node's network yet.
         script.pass(3);
         let web = published(on(service("web", "sim/web", 8), &[back, small]), 8080);
         let web = script.create(h(2), web);
         script.create(h(3), on(service("db", "sim/web", 3), &[back]));
-        wait_true(&mut script, 120);
+        wait_consistent(&mut script, 120);
         script.crash(h(1));
         script.pass(30);
         script.boot(h(1));
         script.kill_shoal(h(2));
         script.pass(5);
         script.start_shoal(h(2));
-        wait_true(&mut script, 200);
-        let cut = script.cut_off(&[h(0)]);
+        wait_consistent(&mut script, 200);
+        let partition = script.isolate(&[h(0)]);
         script.pass(40);
-        script.mend(cut);
-        wait_true(&mut script, 200);
+        script.heal_partition(partition);
+        wait_consistent(&mut script, 200);
         let changed = script.update(h(3), web, |spec| {
             spec["TaskTemplate"]["ForceUpdate"] = json!(1);
         });
         assert!(changed.is_ok(), "{changed:?}");
         script.pass(60);
-        wait_true(&mut script, 300);
-        script.scale(h(0), web, 2).expect("it is scaled");
-        script.remove(h(0), web).expect("it is removed");
-        wait_true(&mut script, 100);
+        wait_consistent(&mut script, 300);
+        script.scale(h(0), web, 2).expect("scaled");
+        script.remove(h(0), web).expect("removed");
+        wait_consistent(&mut script, 100);
         script.done();
     }
 }
 
 #[test]
-fn both_sides_of_a_cut_use_a_network_and_their_addresses_stay_apart() {
+fn address_collisions_are_resolved_after_a_partition() {
     let mut collided = 0;
     for seed in [4_201, 4_202, 4_203] {
         let mut script = Script::of(seed, 4);
-        // So few blocks that some bring two hosts to the same.
+        // With so few blocks, some seeds make two hosts choose the same one.
         let small = network(&mut script, h(0), "small", Some("10.77.5.0/24"));
         script.pass(3);
-        let cut = script.cut_off(&[h(0), h(1)]);
+        let partition = script.isolate(&[h(0), h(1)]);
         script.pass(20);
         script.create(h(0), on(service("left", "sim/web", 50), &[small]));
         script.create(h(2), on(service("right", "sim/web", 50), &[small]));
         script.pass(60);
-        script.mend(cut);
+        script.heal_partition(partition);
         script.run.pass(Span::ms(1));
         collided += script.run.shared_addresses().len();
-        wait_true(&mut script, 200);
+        wait_consistent(&mut script, 200);
         script.done();
     }
-    assert!(collided > 0, "nothing was to be mended");
+    assert!(collided > 0, "no address collision occurred");
 }
 
-/// Hosts that join while they cannot hear of each other may take the same first block, and with it the same address
-/// of their own: one of them has to make the network anew.
+/// Hosts that join on opposite sides of a partition may choose the same first block, and thus the same gateway address.
+/// One of them must then recreate the network.
 #[test]
-fn hosts_that_joined_on_both_sides_of_a_cut_end_up_with_blocks_of_their_own() {
+fn hosts_that_join_during_a_partition_end_up_with_distinct_blocks() {
     let mut collided = 0;
     for seed in 4_251..4_257 {
         let mut spec = RunSpec::plain(seed, 4);
         spec.absent.extend([h(2), h(3)]);
-        let mut run = Run::new(&spec, cores::real(cores::settings()));
+        let mut run = Run::new(&spec, node_factory::real(node_factory::settings()));
         run.pass(Span::secs(15));
         let mut script = Script { run };
         let small = network(&mut script, h(0), "small", Some("10.77.5.0/25"));
         script.pass(3);
-        let cut = script.cut_off(&[h(0), h(2)]);
+        let partition = script.isolate(&[h(0), h(2)]);
         script.pass(20);
         (2..4).for_each(|host| script.boot(h(host)));
         script.pass(20);
@@ -120,22 +120,22 @@ fn hosts_that_joined_on_both_sides_of_a_cut_end_up_with_blocks_of_their_own() {
         script.pass(40);
         let own = |script: &Script, host: usize| {
             let process = script.run.world.hosts[host].process.as_ref();
-            let picture = process.map(|process| process.core.network_picture());
-            picture.and_then(|all| all.networks.get(&small).map(|one| one.gateway))
+            let config = process.map(|process| process.core.network_config());
+            config.and_then(|all| all.networks.get(&small).map(|one| one.gateway))
         };
         collided += usize::from(own(&script, 2).is_some() && own(&script, 2) == own(&script, 3));
-        script.mend(cut);
-        wait_true(&mut script, 200);
+        script.heal_partition(partition);
+        wait_consistent(&mut script, 200);
         script.done();
     }
-    assert!(collided > 0, "nothing was to be mended");
+    assert!(collided > 0, "no address collision occurred");
 }
 
-/// Seed 2749344035: a service had come to a host while the other side of a cut removed the network that it is on. The next
-/// host claimed two of its slots, waited for the network, and took over nothing else to even load out.
+/// Seed 2749344035: the other side of a partition removes a running service's network. A host that claims two of its
+/// slots and waits for the network must still take over other replicas to rebalance.
 #[test]
-fn what_waits_for_a_network_does_not_keep_its_host_from_evening_out() {
-    // Which of the services a host comes to first goes by their ids.
+fn slots_waiting_for_a_network_do_not_block_rebalancing() {
+    // The order in which a host considers services depends on their IDs.
     for seed in 4_291..4_301 {
         let mut script = Script::of(seed, 3);
         let back = network(&mut script, h(0), "back", None);
@@ -145,45 +145,46 @@ fn what_waits_for_a_network_does_not_keep_its_host_from_evening_out() {
         let waiting = ["site", "shop"]
             .map(|name| script.create(h(0), on(service(name, "sim/web", 4), &[back])));
         let on_one = |script: &Script| waiting.iter().all(|id| script.counts(*id) == [0, 4, 0]);
-        script.wait("all on one", 60, |script| on_one(script));
-        // The one side removes all, the other one changes the services later: they stay, and their network is gone.
-        let cut = script.cut_off(&[h(2)]);
+        script.wait("all replicas on one host", 60, |script| on_one(script));
+        // One side removes everything and the other updates the services later, so the services survive without their
+        // network.
+        let partition = script.isolate(&[h(2)]);
         script.pass(10);
         for id in waiting {
-            script.remove(h(2), id).expect("nobody else is there");
+            script.remove(h(2), id).expect("accepted in isolation");
         }
         script.command(h(2), Command::RemoveNetwork { id: back }).expect("not in use");
         script.pass(5);
         for id in waiting {
-            script.update(h(0), id, |spec| spec["Labels"] = json!({ "a": "b" })).expect("taken");
+            script.update(h(0), id, |spec| spec["Labels"] = json!({ "a": "b" })).expect("accepted");
         }
-        script.mend(cut);
+        script.heal_partition(partition);
         script.pass(30);
         let web = script.create(h(0), service("web", "sim/web", 6));
-        script.wait("all on the only one", 60, |script| script.counts(web) == [0, 6, 0]);
+        script.wait("all on the active host", 60, |script| script.counts(web) == [0, 6, 0]);
         for host in [0, 2] {
             script.availability(h(0), h(host), "active");
         }
-        script.wait("the others take what they can", 300, |script| script.counts(web) == [2, 2, 2]);
-        assert!(on_one(&script), "what runs goes on");
+        script.wait("rebalancing", 300, |script| script.counts(web) == [2, 2, 2]);
+        assert!(on_one(&script), "running replicas are untouched");
         script.done();
     }
 }
 
-/// Seed 931001005: all replicas of a service wait on one host for a network that is gone. They are kept room for, so that
-/// the host takes over one of another service and then has its share.
+/// Seed 931001005: all replicas of a service wait on one host for a removed network. They reserve capacity, so the host
+/// reaches its share after taking over one replica of another service.
 #[test]
-fn who_holds_much_that_waits_for_a_network_has_its_share() {
+fn slots_waiting_for_a_network_count_towards_the_host_share() {
     let mut script = Script::of(4_331, 2);
     let back = network(&mut script, h(0), "back", None);
     script.availability(h(0), h(1), "pause");
-    // The one side removes the network while the other one puts a service on it.
-    let cut = script.cut_off(&[h(1)]);
+    // One side removes the network while the other attaches a service to it.
+    let partition = script.isolate(&[h(1)]);
     script.pass(10);
     script.command(h(1), Command::RemoveNetwork { id: back }).expect("not in use");
     let shop = script.create(h(0), on(service("shop", "sim/web", 6), &[back]));
-    script.wait("all on one", 60, |script| script.counts(shop) == [6, 0]);
-    script.mend(cut);
+    script.wait("all replicas on one host", 60, |script| script.counts(shop) == [6, 0]);
+    script.heal_partition(partition);
     script.pass(30);
     script.crash(h(0));
     script.pass(5);
@@ -193,19 +194,19 @@ fn who_holds_much_that_waits_for_a_network_has_its_share() {
     script.availability(h(0), h(0), "pause");
     script.availability(h(0), h(1), "active");
     let web = script.create(h(0), service("web", "sim/web", 5));
-    script.wait("all on the other", 60, |script| script.counts(web) == [0, 5]);
+    script.wait("all replicas on the other host", 60, |script| script.counts(web) == [0, 5]);
     script.availability(h(0), h(0), "active");
-    script.wait("it takes over what it can", 300, |script| script.counts(web) == [1, 4]);
+    script.wait("rebalancing", 300, |script| script.counts(web) == [1, 4]);
     script.pass(300);
     assert_eq!(script.counts(web), [1, 4]);
-    assert_eq!(script.run.even(), Ok(()));
+    assert_eq!(script.run.check_balanced(), Ok(()));
     script.done();
 }
 
-/// Three hosts have all blocks of a small network. The fourth cannot take over what is on that, and does not wait for it
-/// instead of taking over what it can.
+/// Three hosts own all blocks of a small network. The fourth cannot take over replicas on that network, and must take
+/// over others instead of waiting.
 #[test]
-fn what_waits_for_an_address_does_not_keep_its_host_from_evening_out() {
+fn slots_waiting_for_an_address_do_not_block_rebalancing() {
     for seed in 4_321..4_327 {
         let mut script = Script::of(seed, 4);
         let small = network(&mut script, h(0), "small", Some("10.77.5.0/26"));
@@ -217,22 +218,23 @@ fn what_waits_for_an_address_does_not_keep_its_host_from_evening_out() {
         let web = script.create(h(0), service("web", "sim/web", 8));
         script.wait("web runs", 60, |script| script.counts(web).iter().sum::<usize>() == 8);
         script.availability(h(0), h(3), "active");
-        script
-            .wait("the fourth takes what it can", 300, |script| script.counts(web) == [2, 2, 2, 2]);
-        assert!(all_served(&script), "what runs goes on");
+        script.wait("rebalancing to the fourth host", 300, |script| {
+            script.counts(web) == [2, 2, 2, 2]
+        });
+        assert!(all_served(&script), "running replicas are untouched");
         script.done();
     }
 }
 
-/// Seed 115849371: an engine took more than a minute to fetch an image, and the start was ordered again. The service had
-/// ceased to publish its port since, so that the second order had no address any more; the engine carried out the first.
+/// Seed 115849371: an image pull takes over a minute, so the start is retried. The service has unpublished its port
+/// meanwhile, but the address must stay allocated because the engine completes the first request.
 #[test]
-fn a_start_that_is_ordered_again_keeps_its_address() {
+fn retried_start_keeps_its_address() {
     for seed in 4_311..4_317 {
         let mut script = Script::of(seed, 2);
         let slow = script.create(h(0), published(service("slow", "sim/slow", 10), 8080));
         script.pass(2);
-        script.update(h(0), slow, |spec| spec["EndpointSpec"] = json!({})).expect("taken");
+        script.update(h(0), slow, |spec| spec["EndpointSpec"] = json!({})).expect("accepted");
         script.pass(71);
         script.create(h(0), published(service("web", "sim/web", 12), 8081));
         script.pass(30);
@@ -241,49 +243,49 @@ fn a_start_that_is_ordered_again_keeps_its_address() {
 }
 
 #[test]
-fn a_port_and_a_network_are_given_once() {
+fn port_and_network_conflicts_are_rejected() {
     let mut script = Script::of(4_301, 3);
     let back = network(&mut script, h(0), "back", None);
     script.create(h(0), published(on(service("web", "sim/web", 2), &[back]), 8080));
     let again = script.try_create(h(0), published(service("other", "sim/web", 1), 8080));
-    let why = again.expect_err("the port was given twice").message;
+    let why = again.expect_err("the port is in use").message;
     assert!(why.contains("port '8080' is already in use by service 'web'"), "{why}");
     let removed = script.command(h(0), Command::RemoveNetwork { id: back });
-    let why = removed.expect_err("it was removed").message;
+    let why = removed.expect_err("the network is in use").message;
     assert!(why.contains("network back is in use by service"), "{why}");
     let spec = json!({ "Name": "back", "Driver": "overlay" });
     let named = script.command(h(0), Command::CreateNetwork { spec });
-    assert!(named.expect_err("a second one").message.contains("already exists"));
+    assert!(named.expect_err("a second one").message.contains("the name is in use"));
     script.done();
 }
 
 #[test]
-fn networks_that_are_removed_with_their_services_leave_nothing_in_the_engines() {
+fn removed_networks_are_deleted_from_the_engines() {
     for seed in [4_351, 4_352, 4_353] {
         let mut script = Script::of(seed, 3);
         let back = network(&mut script, h(0), "back", None);
         script.pass(3);
         let web = script.create(h(0), on(service("web", "sim/web", 6), &[back]));
-        wait_true(&mut script, 60);
-        // Its containers are still being stopped when the network is removed, and nothing else is on one.
-        script.remove(h(0), web).expect("it is removed");
+        wait_consistent(&mut script, 60);
+        // The network is removed while its containers are still stopping, and no other service uses a network.
+        script.remove(h(0), web).expect("removed");
         let removed = script.command(h(0), Command::RemoveNetwork { id: back });
         assert!(removed.is_ok(), "{removed:?}");
         script.wait("the engines' networks to be gone", 100, |script| {
             script.run.world.hosts.iter().all(|host| host.engine.networks().next().is_none())
         });
-        // Made while a host was away, and removed before it was back: its engine still has it.
+        // A network is removed while a host is down, so that host's engine still has it at boot.
         let front = network(&mut script, h(0), "front", None);
         script.pass(3);
         let web = script.create(h(0), on(service("web", "sim/web", 6), &[front]));
-        wait_true(&mut script, 60);
+        wait_consistent(&mut script, 60);
         script.crash(h(2));
         script.pass(20);
-        script.remove(h(0), web).expect("it is removed");
+        script.remove(h(0), web).expect("removed");
         let removed = script.command(h(0), Command::RemoveNetwork { id: front });
         assert!(removed.is_ok(), "{removed:?}");
         script.boot(h(2));
-        script.wait("the network of the host that was away to be gone", 200, |script| {
+        script.wait("the rebooted host to delete the network", 200, |script| {
             script.run.world.hosts.iter().all(|host| host.engine.networks().next().is_none())
         });
         script.done();
@@ -291,7 +293,7 @@ fn networks_that_are_removed_with_their_services_leave_nothing_in_the_engines() 
 }
 
 #[test]
-fn what_no_block_is_left_for_waits_and_says_why() {
+fn task_without_an_address_block_is_pending_with_a_reason() {
     // Three blocks for hosts, and four hosts.
     let mut script = Script::of(4_401, 4);
     let tiny = network(&mut script, h(0), "tiny", Some("10.77.5.0/26"));
@@ -306,17 +308,17 @@ fn what_no_block_is_left_for_waits_and_says_why() {
         });
         script.counts(id).iter().sum::<usize>() == 3 && waits.count() == 1
     });
-    script.remove(h(0), id).expect("it is removed");
-    script.wait_whole(60);
+    script.remove(h(0), id).expect("removed");
+    script.wait_converged(60);
     script.done();
 }
 
 #[test]
-fn what_the_blocks_have_no_address_for_waits_and_says_why() {
+fn tasks_without_an_address_are_pending_with_a_reason() {
     let mut script = Script::of(4_402, 3);
     let tiny = network(&mut script, h(0), "tiny", Some("10.77.5.0/26"));
     let id = script.create(h(1), on(service("many", "sim/web", 60), &[tiny]));
-    script.wait("some run, and the rest says why not", 120, |script| {
+    script.wait("each replica running or pending with a reason", 120, |script| {
         let running = script.counts(id).iter().sum::<usize>();
         let all = script.tasks(h(2)).into_iter().filter(|task| task.service == id);
         let why = all.filter_map(|task| task.status.error);
@@ -327,23 +329,23 @@ fn what_the_blocks_have_no_address_for_waits_and_says_why() {
         });
         running > 20 && running + full.count() == 60
     });
-    script.remove(h(0), id).expect("it is removed");
-    script.wait_whole(60);
+    script.remove(h(0), id).expect("removed");
+    script.wait_converged(60);
     script.done();
 }
 
 #[test]
-fn a_subnet_of_a_few_addresses_carries_its_replicas_through_an_update_and_a_crash() {
+fn tiny_subnet_survives_an_update_and_a_crash() {
     let subnets = [("10.77.5.32/27", 6), ("10.77.5.16/28", 4), ("10.77.5.8/29", 1)];
     for (seed, (subnet, replicas)) in (4_411..4_423).zip(subnets.into_iter().cycle()) {
         let mut script = Script::of(seed, 3);
         let few = network(&mut script, h(0), "few", Some(subnet));
         let id = script.create(h(0), on(service("web", "sim/web", replicas), &[few]));
-        script.wait_whole(120);
+        script.wait_converged(120);
         let renewed = |spec: &mut Value| spec["TaskTemplate"]["ForceUpdate"] = json!(1);
-        script.update(h(0), id, renewed).expect("taken");
+        script.update(h(0), id, renewed).expect("accepted");
         script.pass(120);
-        script.wait_whole(120);
+        script.wait_converged(120);
         // A host that is down keeps its block, and a /29 has no second one.
         if replicas > 1 {
             script.run.world.power_off(h(2));
@@ -357,59 +359,59 @@ fn a_subnet_of_a_few_addresses_carries_its_replicas_through_an_update_and_a_cras
 
 /// Their addresses fill several facts.
 #[test]
-fn every_host_is_told_of_many_replicas_on_many_networks() {
+fn network_config_is_complete_with_many_replicas_and_networks() {
     let mut script = Script::of(4_431, 2);
     let all: Vec<NetworkId> =
         (0..100).map(|n| network(&mut script, h(0), &format!("n{n}"), None)).collect();
     let proxy = script.create(h(0), on(service("proxy", "sim/web", 22), &all));
-    wait_true(&mut script, 120);
+    wait_consistent(&mut script, 120);
     let fewer = |spec: &mut Value| spec["Mode"]["Replicated"]["Replicas"] = json!(4);
-    script.update(h(0), proxy, fewer).expect("taken");
-    wait_true(&mut script, 120);
+    script.update(h(0), proxy, fewer).expect("accepted");
+    wait_consistent(&mut script, 120);
     script.done();
 }
 
-/// The comparison can fail.
+/// The consistency check is able to fail.
 #[test]
-fn a_host_that_is_told_an_old_picture_is_found_out() {
-    let run = |how: Option<Mutation>| {
-        let sound = how.is_none();
-        let maker = match how {
-            Some(how) => mutant(how, cores::settings()),
-            None => cores::real(cores::settings()),
+fn stale_network_config_is_detected() {
+    let run = |mutation: Option<Mutation>| {
+        let unmodified = mutation.is_none();
+        let maker = match mutation {
+            Some(mutation) => mutant(mutation, node_factory::settings()),
+            None => node_factory::real(node_factory::settings()),
         };
         let mut run = Run::new(&RunSpec::plain(4_501, 3), maker);
         run.pass(Span::secs(15));
         let web = published(service("web", "sim/web", 4), 8080);
         run.operators.create(&mut run.world, h(0), web);
         run.pass(Span::secs(60));
-        // A broken one keeps the first that it drew, from before there was anything to tell.
-        assert_eq!(run.networks_are_true().is_ok(), sound);
+        // The mutant keeps its first config, computed before any task existed.
+        assert_eq!(run.check_networks().is_ok(), unmodified);
         run.world.power_off(h(2));
         run.pass(Span::secs(60));
-        run.networks_are_true()
+        run.check_networks()
     };
     assert_eq!(run(None), Ok(()));
     assert!(run(Some(Mutation::KeepsItsPicture)).is_err());
 }
 
-/// A service with more replicas than a block has addresses, which is reached at a port, and rest.
-fn with_networks(maker: Maker) -> Vec<&'static str> {
+/// Runs a service with a published port and more replicas than one block has addresses, until the cluster is idle.
+fn with_networks(maker: CoreFactory) -> Vec<&'static str> {
     let mut run = Run::new(&RunSpec::plain(4_601, 3), maker);
     run.pass(Span::secs(15));
     let subnet = Some("10.77.0.0/24".to_owned());
-    let create = Act::CreateNetwork { network: 1, subnet };
+    let create = OperatorAction::CreateNetwork { network: 1, subnet };
     assert!(run.operators.act(&mut run.world, 0, &create));
     run.pass(Span::secs(3));
-    let draft = Draft { networks: vec![1], port: Some(8_000), ..Draft::web(90) };
-    assert!(run.operators.act(&mut run.world, 1, &Act::Create { service: 1, draft }));
+    let draft = ServiceParams { networks: vec![1], port: Some(8_000), ..ServiceParams::web(90) };
+    assert!(run.operators.act(&mut run.world, 1, &OperatorAction::Create { service: 1, draft }));
     run.pass(Span::secs(60));
     run.heal();
-    run.demand_liveness();
-    found(run.finish())
+    run.require_liveness();
+    failed_checks(run.finish())
 }
 
-fn found(outcome: Outcome) -> Vec<&'static str> {
+fn failed_checks(outcome: Outcome) -> Vec<&'static str> {
     let mut checks: Vec<&'static str> =
         outcome.violations.into_iter().map(|violation| violation.check).collect();
     checks.sort();
@@ -418,64 +420,67 @@ fn found(outcome: Outcome) -> Vec<&'static str> {
 }
 
 #[test]
-fn one_that_overlooks_networks_or_what_others_have_of_them_is_seen() {
-    assert_eq!(with_networks(cores::real(cores::settings())), Vec::<&str>::new());
-    for how in [Mutation::OverlooksNetworks, Mutation::DeafToBlocks, Mutation::KeepsItsPicture] {
-        let checks = with_networks(mutant(how, cores::settings()));
-        assert!(checks.contains(&"networks"), "{how:?}: {checks:?}");
+fn checker_detects_network_mutants() {
+    assert_eq!(with_networks(node_factory::real(node_factory::settings())), Vec::<&str>::new());
+    for mutation in [Mutation::OverlooksNetworks, Mutation::DeafToBlocks, Mutation::KeepsItsPicture]
+    {
+        let checks = with_networks(mutant(mutation, node_factory::settings()));
+        assert!(checks.contains(&"networks"), "{mutation:?}: {checks:?}");
     }
 }
 
-/// In random runs, too.
 #[test]
-fn a_random_run_sees_them_as_well() {
-    let run = |how: Option<Mutation>| {
+fn random_run_detects_network_mutants() {
+    let run = |mutation: Option<Mutation>| {
         let schedule = Schedule::draw_for(5, Some(60));
-        let settings = cores::settings();
-        let maker =
-            how.map_or_else(|| cores::real(settings.clone()), |how| mutant(how, settings.clone()));
-        found(schedule.run(false, maker))
+        let settings = node_factory::settings();
+        let maker = mutation.map_or_else(
+            || node_factory::real(settings.clone()),
+            |mutation| mutant(mutation, settings.clone()),
+        );
+        failed_checks(schedule.run(false, maker))
     };
     assert_eq!(run(None), Vec::<&str>::new());
-    for how in [Mutation::OverlooksNetworks, Mutation::KeepsItsPicture] {
-        let checks = run(Some(how));
-        assert!(checks.contains(&"networks"), "{how:?}: {checks:?}");
+    for mutation in [Mutation::OverlooksNetworks, Mutation::KeepsItsPicture] {
+        let checks = run(Some(mutation));
+        assert!(checks.contains(&"networks"), "{mutation:?}: {checks:?}");
     }
 }
 
-fn range_of(script: &Script, name: &str) -> String {
+fn subnet_of(script: &Script, name: &str) -> String {
     let networks = script.run.world.hosts[0].process.iter().flat_map(|it| it.core.networks());
     networks.filter(|it| it.name == name).map(|it| it.subnet.to_string()).collect()
 }
 
 #[test]
-fn the_ingress_network_makes_way_while_it_is_unused_and_a_stack_gets_another_range_else() {
+fn subnet_overlap_moves_an_unused_ingress_network_or_reassigns_the_stack_subnet() {
     let mut script = Script::of(4_120, 3);
     let first = script.create(h(0), published(service("first", "sim/web", 3), 8080));
-    wait_true(&mut script, 120);
-    let asking = |name: &str, subnet: &str, labels: Value| Command::CreateNetwork {
+    wait_consistent(&mut script, 120);
+    let create = |name: &str, subnet: &str, labels: Value| Command::CreateNetwork {
         spec: json!({ "Name": name, "Labels": labels, "IPAM": { "Config": [{ "Subnet": subnet }] } }),
     };
-    assert!(script.command(h(0), asking("hand", "10.255.3.0/24", Value::Null)).is_err());
+    assert!(script.command(h(0), create("hand", "10.255.3.0/24", Value::Null)).is_err());
     let mut of_stack = Vec::new();
     for (name, subnet) in
         [("used", "10.255.3.0/24"), ("small", "10.9.0.0/30"), ("all", "10.0.0.0/8")]
     {
         let labels = json!({ "com.docker.stack.namespace": "shop" });
-        let reply = script.command(h(0), asking(name, subnet, labels));
+        let reply = script.command(h(0), create(name, subnet, labels));
         let Ok(Reply::NetworkCreated { id, warnings }) = reply else { panic!("{reply:?}") };
-        let said = format!("it has the range {} in place of {subnet}", range_of(&script, name));
-        assert!(warnings.len() == 1 && warnings[0].starts_with(&said), "{warnings:?}");
+        let expected =
+            format!("it uses the subnet {} instead of {subnet}", subnet_of(&script, name));
+        assert!(warnings.len() == 1 && warnings[0].starts_with(&expected), "{warnings:?}");
         of_stack.push(id);
     }
-    assert_eq!(range_of(&script, "ingress"), "10.255.0.0/16");
+    assert_eq!(subnet_of(&script, "ingress"), "10.255.0.0/16");
 
-    // Its containers are still there when the ingress network moves.
-    script.remove(h(0), first).expect("it is removed");
+    // The service's containers still exist when the ingress network moves.
+    script.remove(h(0), first).expect("removed");
     of_stack.push(network(&mut script, h(0), "back", Some("10.255.3.0/24")));
     script.create(h(0), published(on(service("web", "sim/web", 3), &of_stack), 8080));
-    wait_true(&mut script, 120);
-    assert_eq!(range_of(&script, "back"), "10.255.3.0/24");
-    assert!(!range_of(&script, "ingress").starts_with("10.255."));
+    wait_consistent(&mut script, 120);
+    assert_eq!(subnet_of(&script, "back"), "10.255.3.0/24");
+    assert!(!subnet_of(&script, "ingress").starts_with("10.255."));
     script.done();
 }

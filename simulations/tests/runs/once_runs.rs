@@ -1,14 +1,14 @@
-//! One-shot tasks: what has ended by its restart policy is not run again, whatever happens to hosts later. The check `jobs`
-//! watches all the while; here is counted what was started. And the labels that say where something may run at all.
+//! One-shot tasks: a task that has finished under its restart policy is not rerun, whatever happens to hosts later. The
+//! `jobs` check runs throughout; these tests count the starts. Also covers node label constraints.
 
 use membership::id::ServiceId;
 use membership::record::Kind;
 use node::slot::TaskState;
 use serde_json::{Value, json};
-use simulations::links::Cut;
-use simulations::operators::{Act, service};
+use simulations::links::NetPartition;
+use simulations::observation::Observation;
+use simulations::operators::{OperatorAction, service};
 use simulations::script::{Script, h};
-use simulations::seen::Seen;
 
 fn once(condition: &str, replicas: u64) -> Value {
     let mut spec = service("once", "sim/job", replicas);
@@ -17,41 +17,50 @@ fn once(condition: &str, replicas: u64) -> Value {
 }
 
 fn completed(script: &Script, host: u32, id: ServiceId) -> u64 {
-    let process = script.run.world.hosts[host as usize].process.as_ref().expect("it runs");
+    let process = script.run.world.hosts[host as usize].process.as_ref().expect("running");
     let views = process.core.services();
-    views.iter().find(|view| view.id == id).expect("it knows of it").completed
+    views.iter().find(|view| view.id == id).expect("the service exists").completed
 }
 
-/// So many have been started in all once everything has ended.
-fn ends_after(script: &mut Script, starts: u64) {
+/// Waits until all tasks have finished, and asserts the total number of starts.
+fn assert_finishes(script: &mut Script, starts: u64) {
     script.wait("started", 60, |script| script.actions().0 >= starts);
-    script.wait_whole(60);
+    script.wait_converged(60);
     assert_eq!(script.actions().0, starts);
 }
 
 #[test]
-fn what_has_ended_is_not_run_again_whatever_happens_to_hosts() {
+fn finished_tasks_are_not_rerun_after_host_changes() {
     for (seed, condition) in [(1_001, "none"), (1_002, "on-failure")] {
         let mut script = Script::of(seed, 3);
         script.availability(h(0), h(2), "drain");
         let id = script.create(h(0), once(condition, 6));
-        ends_after(&mut script, 6);
+        assert_finishes(&mut script, 6);
         script.availability(h(0), h(2), "active");
         script.pass(60);
-        assert_eq!(script.actions().0, 6, "load was evened out");
+        assert_eq!(script.actions().0, 6, "after rebalancing");
         script.availability(h(0), h(1), "drain");
         script.pass(20);
         script.availability(h(0), h(1), "active");
         script.crash(h(1));
         script.pass(40);
-        assert_eq!((script.actions().0, completed(&script, 0, id)), (6, 6), "a host was lost");
-        let told = script.tasks(h(2)).into_iter().filter(|t| t.state() == TaskState::Complete);
-        assert_eq!(told.count(), 6);
+        assert_eq!(
+            (script.actions().0, completed(&script, 0, id)),
+            (6, 6),
+            "after one host crashed"
+        );
+        let completed_tasks =
+            script.tasks(h(2)).into_iter().filter(|t| t.state() == TaskState::Complete);
+        assert_eq!(completed_tasks.count(), 6);
         (0..3).filter(|n| *n != 1).for_each(|n| script.crash(h(n)));
         (0..3).for_each(|n| script.boot(h(n)));
         script.pass(60);
-        assert_eq!((script.actions().0, completed(&script, 2, id)), (6, 6), "all were");
-        script.remove(h(1), id).expect("taken");
+        assert_eq!(
+            (script.actions().0, completed(&script, 2, id)),
+            (6, 6),
+            "after all hosts crashed"
+        );
+        script.remove(h(1), id).expect("accepted");
         script.pass(60);
         assert_eq!(script.actions().0, 6, "the service was removed");
         script.done();
@@ -59,30 +68,30 @@ fn what_has_ended_is_not_run_again_whatever_happens_to_hosts() {
 }
 
 #[test]
-fn it_is_done_anew_when_that_is_asked_for() {
+fn forced_update_or_scale_up_reruns_tasks() {
     let mut script = Script::of(1_003, 3);
     let id = script.create(h(0), once("none", 3));
-    ends_after(&mut script, 3);
-    // `--force`, and back to the template of before.
+    assert_finishes(&mut script, 3);
+    // `--force`, then back to the previous template.
     for (force, starts) in [(1, 6), (0, 9)] {
         script
             .update(h(1), id, |spec| spec["TaskTemplate"]["ForceUpdate"] = json!(force))
-            .expect("taken");
-        ends_after(&mut script, starts);
+            .expect("accepted");
+        assert_finishes(&mut script, starts);
     }
-    // What a smaller count dropped is wanted again; the rest is done.
-    script.scale(h(2), id, 1).expect("taken");
+    // Slots dropped by the scale-down run again; the remaining slot stays complete.
+    script.scale(h(2), id, 1).expect("accepted");
     script.pass(5);
-    script.scale(h(0), id, 3).expect("taken");
-    ends_after(&mut script, 11);
+    script.scale(h(0), id, 3).expect("accepted");
+    assert_finishes(&mut script, 11);
     script.pass(60);
     assert_eq!(script.actions().0, 11);
     script.done();
 }
 
-/// What runs once is not begun beside itself when its host is drained, nor moved to even load out.
+/// A one-shot task is neither duplicated by a drain nor moved by rebalancing.
 #[test]
-fn what_still_runs_is_begun_elsewhere_only_after_it_was_stopped() {
+fn running_task_is_stopped_before_it_starts_elsewhere() {
     let mut script = Script::of(1_004, 3);
     script.availability(h(0), h(2), "drain");
     let mut spec = once("none", 4);
@@ -91,10 +100,10 @@ fn what_still_runs_is_begun_elsewhere_only_after_it_was_stopped() {
     script.wait("all run", 60, |script| script.counts(id).iter().sum::<usize>() == 4);
     script.availability(h(0), h(2), "active");
     script.pass(90);
-    assert_eq!(script.actions().0, 4, "load was evened out");
+    assert_eq!(script.actions().0, 4, "after rebalancing");
     script.availability(h(0), h(1), "drain");
     let mut most = 0;
-    script.wait("elsewhere", 60, |script| {
+    script.wait("the move", 60, |script| {
         let counts = script.counts(id);
         most = most.max(counts.iter().sum::<usize>());
         counts[1] == 0 && counts.iter().sum::<usize>() == 4
@@ -102,19 +111,19 @@ fn what_still_runs_is_begun_elsewhere_only_after_it_was_stopped() {
     assert_eq!(most, 4);
 }
 
-/// The first host's records reach the third one by way of the second, and later than what that says of its slots.
+/// The first host's records reach the third via the second, and later than the second host's claim updates.
 #[test]
-fn fewer_replicas_start_nothing() {
+fn scale_down_starts_nothing() {
     let mut script = Script::of(1_005, 3);
-    script.run.world.cut(Cut::Between([h(0)].into(), [h(2)].into()));
-    script.run.note(Seen::Disturbed);
+    script.run.world.partition(NetPartition::Between([h(0)].into(), [h(2)].into()));
+    script.run.note(Observation::Disturbed);
     script.pass(60);
     let id = script.create(h(1), service("web", "sim/web", 12));
     script.wait("all run", 60, |script| script.counts(id).iter().sum::<usize>() == 12);
     script.pass(40);
     let starts = script.actions().0;
     for replicas in [9, 6, 3, 0] {
-        script.scale(h(0), id, replicas).expect("taken");
+        script.scale(h(0), id, replicas).expect("accepted");
         script.pass(30);
         assert_eq!(script.counts(id).iter().sum::<usize>() as u64, replicas);
     }
@@ -123,10 +132,10 @@ fn fewer_replicas_start_nothing() {
 }
 
 #[test]
-fn where_no_host_has_the_label_nothing_runs_and_the_reason_is_told() {
+fn replicas_are_pending_with_a_reason_when_no_host_has_the_label() {
     let mut script = Script::of(1_006, 3);
     let label = |script: &mut Script, host: u32, on: bool| {
-        let act = Act::Label { host, on };
+        let act = OperatorAction::Label { host, on };
         assert!(script.run.operators.act(&mut script.run.world, 0, &act));
     };
     label(&mut script, 1, true);
@@ -135,7 +144,7 @@ fn where_no_host_has_the_label_nothing_runs_and_the_reason_is_told() {
     spec["TaskTemplate"]["Placement"] = json!({ "Constraints": ["node.labels.lab==on"] });
     let id = script.create(h(0), spec);
     script.wait("all run there", 30, |script| script.counts(id) == [0, 3, 0]);
-    // To another host: the new ones are ready before the old ones stop.
+    // Move the label to another host: new replicas are ready before the old ones stop.
     label(&mut script, 2, true);
     label(&mut script, 1, false);
     script.wait("moved", 60, |script| script.counts(id) == [0, 0, 3]);
@@ -151,7 +160,7 @@ fn where_no_host_has_the_label_nothing_runs_and_the_reason_is_told() {
     script.done();
 }
 
-/// A typing error in a constraint, and another one in its correction, stop nothing.
+/// A typo in a constraint, and another in its correction, stop nothing.
 #[test]
 fn an_update_whose_constraints_no_host_satisfies_stops_nothing() {
     let mut script = Script::of(1_011, 3);
@@ -166,11 +175,11 @@ fn an_update_whose_constraints_no_host_satisfies_stops_nothing() {
         assert!(format!("{reply:?}").contains("no node satisfies"), "{reply:?}");
         script.pass(30);
         assert_eq!((script.counts(id), script.actions().0), (vec![2, 2, 2], starts), "{label}");
-        let told = script.tasks(h(2)).into_iter().filter_map(|task| task.status.error);
-        assert_eq!(told.filter(|why| why.contains("no node satisfies")).count(), 6);
+        let errors = script.tasks(h(2)).into_iter().filter_map(|task| task.status.error);
+        assert_eq!(errors.filter(|why| why.contains("no node satisfies")).count(), 6);
     }
-    // The operator who gives the label means it.
-    let act = Act::Label { host: 2, on: true };
+    // Once a host has the label, the replicas move there.
+    let act = OperatorAction::Label { host: 2, on: true };
     let reply = script.update(h(1), id, |spec| {
         spec["TaskTemplate"]["Placement"] = json!({ "Constraints": ["node.labels.lab==on"] });
     });
@@ -180,21 +189,21 @@ fn an_update_whose_constraints_no_host_satisfies_stops_nothing() {
     script.done();
 }
 
-/// Each host had removed what it had written itself, and had waited until all held the same again after the one before.
+/// Deletion must not take one round of convergence per host that wrote a record.
 #[test]
-fn what_is_written_of_a_removed_service_goes_at_once_whatever_the_number_of_hosts() {
+fn completion_records_of_a_removed_service_are_deleted_promptly() {
     let mut script = Script::of(1_009, 8);
     let mut spec = once("none", 1);
     spec["Mode"] = json!({ "Global": {} });
     let id = script.create(h(0), spec);
-    ends_after(&mut script, 8);
-    let ends = |script: &Script| {
+    assert_finishes(&mut script, 8);
+    let completions = |script: &Script| {
         let records = &script.run.world.hosts[3].disk.content().records;
         let written = records.values().filter(|record| record.key.kind == Kind::Completions);
         written.filter(|record| !record.is_tombstone()).count()
     };
-    script.wait("written", 30, |script| ends(script) == 8);
-    script.remove(h(1), id).expect("taken");
-    script.wait("removed", 40, |script| ends(script) == 0);
+    script.wait("written", 30, |script| completions(script) == 8);
+    script.remove(h(1), id).expect("accepted");
+    script.wait("removed", 40, |script| completions(script) == 0);
     script.done();
 }

@@ -1,4 +1,4 @@
-//! Removing members: one that is running, and one that comes back through a member that has not heard of its removal.
+//! Member removal: of a running member, and of one that rejoins through a member that is unaware of the removal.
 
 use membership::member::MemberState;
 use node::io::command::Command;
@@ -8,11 +8,11 @@ use simulations::script::{Script, h};
 fn a_running_member_that_is_removed_stops_its_tasks_and_takes_none_over() {
     let mut script = Script::of(81, 3);
     let web = script.create_web(6);
-    script.wait_whole(60);
+    script.wait_converged(60);
     assert_eq!(script.counts(web), [2, 2, 2]);
     let id = script.id(h(2));
     assert!(script.command(h(0), Command::RemoveNode { id, force: false }).is_err());
-    script.command(h(0), Command::RemoveNode { id, force: true }).expect("it is removed");
+    script.command(h(0), Command::RemoveNode { id, force: true }).expect("removed");
     script.wait("its replicas to move", 60, |script| script.counts(web) == [3, 3, 0]);
     // It considers the others down by now, and has its removal on disk.
     script.pass(120);
@@ -27,7 +27,7 @@ fn a_running_member_that_is_removed_stops_its_tasks_and_takes_none_over() {
 fn a_late_member_cannot_undo_a_removal() {
     let mut script = Script::of(82, 3);
     let web = script.create_web(4);
-    script.wait_whole(60);
+    script.wait_converged(60);
     script.crash(h(1));
     script.crash(h(2));
     let are_down = |script: &mut Script| {
@@ -37,7 +37,7 @@ fn a_late_member_cannot_undo_a_removal() {
     let id = script.id(h(2));
     script.command(h(0), Command::RemoveNode { id, force: false }).expect("it is down");
     script.crash(h(0));
-    // With another name it writes its admission again.
+    // The new name makes the node rewrite its admission record.
     script.run.world.hosts[2].spec.name = "renamed".to_owned();
     script.boot(h(1));
     script.boot(h(2));

@@ -1,9 +1,9 @@
-//! The simulator's own program with chitchat itself: one seed is one run, to the byte.
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on shall say where")]
+//! The simulator binary with real chitchat gossip: the same seed gives byte-identical output.
+#![allow(clippy::unwrap_used, reason = "a panic shows where the test failed")]
 
 use std::process::Command;
 
-/// What the program printed, whole, and its last line.
+/// Returns the binary's full output and its last line.
 fn run(seed: &str, more: &[&str]) -> (String, String) {
     let output = Command::new(env!("CARGO_BIN_EXE_simulations"))
         .args(["run", "--gossip", "real", "--hosts", "6", "--replicas", "12", "--seed", seed])
@@ -12,7 +12,7 @@ fn run(seed: &str, more: &[&str]) -> (String, String) {
         .unwrap();
     let text = String::from_utf8(output.stdout).unwrap();
     assert!(output.status.success(), "{text}");
-    // How fast this machine was is no part of it.
+    // Ignore the line that depends on this machine's speed.
     let lines = text.lines().filter(|line| !line.trim_start().starts_with("speed "));
     let text = lines.collect::<Vec<_>>().join("\n");
     let last = text.lines().last().unwrap_or_default().to_owned();
@@ -23,12 +23,12 @@ fn run(seed: &str, more: &[&str]) -> (String, String) {
 fn real_gossip_is_replayed_from_its_seed() {
     let (text, last) = run("3", &["--twice"]);
     assert!(last.starts_with("seed 3 trace ") && last.ends_with(" violations 0"), "{text}");
-    // Everything that was measured, not the trace alone.
+    // Compare all measurements, not only the trace.
     assert_eq!(run("3", &[]).0, text);
     assert_ne!(run("4", &[]).1.split(' ').nth(3), last.split(' ').nth(3));
 }
 
-/// The same of a scenario, whose file says that gossip is real, and what its seed is.
+/// The same holds for a scenario file that selects real gossip and sets a seed.
 #[test]
 fn a_scenario_with_real_gossip_is_replayed_from_its_seed() {
     let file = std::env::temp_dir().join(format!("shoal-real-{}.toml", std::process::id()));

@@ -1,8 +1,9 @@
-//! Routes of HTTP requests: what they have to go through may be defined by another service, and nobody passes while it is not.
+//! HTTP routes: a middleware may be defined by another service, and the route rejects all requests while it is
+//! undefined.
 
 use membership::id::ServiceId;
 use node::io::command::Reply;
-use node::spec::routes::TAKES;
+use node::spec::routes::PORTS_LABEL;
 use serde_json::{Value, json};
 use simulations::operators::service;
 use simulations::run::RunSpec;
@@ -26,19 +27,19 @@ fn create(script: &mut Script, spec: Value) -> (ServiceId, Vec<String>) {
     }
 }
 
-/// How many middlewares the only route has at a host, or why nobody passes.
-fn through(script: &Script) -> Result<usize, String> {
-    let process = script.run.world.hosts[1].process.as_ref().expect("it runs");
-    let picture = process.core.network_picture();
-    let [route] = picture.routes.as_slice() else { panic!("{:?}", picture.routes) };
-    route.through.as_ref().map(Vec::len).map_err(Clone::clone)
+/// Returns the number of middlewares of the only route on the second host, or the reason why the route is blocked.
+fn middleware_count(script: &Script) -> Result<usize, String> {
+    let process = script.run.world.hosts[1].process.as_ref().expect("running");
+    let config = process.core.network_config();
+    let [route] = config.routes.as_slice() else { panic!("{:?}", config.routes) };
+    route.middlewares.as_ref().map(Vec::len).map_err(Clone::clone)
 }
 
 #[test]
-fn nobody_passes_a_route_whose_middleware_is_missing_and_operators_are_told() {
+fn route_with_a_missing_middleware_is_blocked_with_a_warning() {
     let mut spec = RunSpec::plain(4_501, 2);
     for host in &mut spec.hosts {
-        host.labels.insert(TAKES.to_owned(), "80".to_owned());
+        host.labels.insert(PORTS_LABEL.to_owned(), "80".to_owned());
     }
     let mut script = Script::with(&spec);
     let web = [
@@ -49,9 +50,9 @@ fn nobody_passes_a_route_whose_middleware_is_missing_and_operators_are_told() {
     let (web, warnings) = create(&mut script, labelled("web", &web));
     let missing = "no service's labels define the middleware 'all'";
     assert!(warnings[0].contains(missing), "{warnings:?}");
-    script.wait_whole(60);
+    script.wait_converged(60);
     script.pass(5);
-    assert!(through(&script).is_err_and(|why| why.contains(missing)));
+    assert!(middleware_count(&script).is_err_and(|why| why.contains(missing)));
 
     let gate = [
         ("middlewares.all.chain.middlewares", "auth,limit"),
@@ -61,33 +62,33 @@ fn nobody_passes_a_route_whose_middleware_is_missing_and_operators_are_told() {
     let (first, warnings) = create(&mut script, labelled("gate", &gate));
     assert!(warnings.is_empty(), "{warnings:?}");
     script.pass(5);
-    assert_eq!(through(&script), Ok(2));
-    // Another one says otherwise: which of them is meant nobody knows.
+    assert_eq!(middleware_count(&script), Ok(2));
+    // A second service defines the middleware differently, which is ambiguous.
     let other = [("middlewares.limit.ratelimit.average", "500")];
     let (other, _) = create(&mut script, labelled("other", &other));
     script.pass(5);
-    assert!(through(&script).is_err_and(|why| why.contains("not in the same way")));
-    let told = script.update(h(0), web, |_| {});
-    let Ok(Reply::Done { warnings }) = told else { panic!("{told:?}") };
+    assert!(middleware_count(&script).is_err_and(|why| why.contains("conflicting definitions")));
+    let reply = script.update(h(0), web, |_| {});
+    let Ok(Reply::Done { warnings }) = reply else { panic!("{reply:?}") };
     assert!(warnings[0].contains("route 'web' of service 'web'"), "{warnings:?}");
-    script.remove(h(0), other).expect("it is removed");
+    script.remove(h(0), other).expect("removed");
     script.pass(5);
-    assert_eq!(through(&script), Ok(2));
+    assert_eq!(middleware_count(&script), Ok(2));
 
-    // Its replicas are on the ingress network, which clients are shown of published ports only.
-    let process = script.run.world.hosts[0].process.as_ref().expect("it runs");
+    // The replicas are on the ingress network, but clients see that only for services with published ports.
+    let process = script.run.world.hosts[0].process.as_ref().expect("running");
     let networks = process.core.networks();
     assert!(networks.iter().all(|network| network.tasks.is_empty()), "{networks:?}");
     let publish = |spec: &mut Value| {
         spec["EndpointSpec"] = json!({ "Ports": [{ "TargetPort": 80, "PublishedPort": 8080 }] });
     };
-    script.update(h(0), web, publish).expect("it is updated");
-    script.wait_whole(60);
+    script.update(h(0), web, publish).expect("updated");
+    script.wait_converged(60);
     script.pass(5);
-    let process = script.run.world.hosts[0].process.as_ref().expect("it runs");
+    let process = script.run.world.hosts[0].process.as_ref().expect("running");
     assert!(process.core.networks().iter().any(|network| !network.tasks.is_empty()));
-    script.remove(h(0), first).expect("it is removed");
-    script.remove(h(0), web).expect("it is removed");
+    script.remove(h(0), first).expect("removed");
+    script.remove(h(0), web).expect("removed");
     script.pass(30);
     script.done();
 }

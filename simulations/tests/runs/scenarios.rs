@@ -1,31 +1,31 @@
-//! Every named scenario, with all checks on and its own expectations: no violation. Each test takes some of
-//! them, so that they share the machine's cores.
+//! Every built-in scenario passes all checks and its own expectations. The scenarios are split over several tests so
+//! that they run in parallel.
 
-use simulations::cores;
+use simulations::node_factory;
 use simulations::scenario::Scenario;
 use simulations::scenario::library::LIBRARY;
-use simulations::scenario::play::{Played, play};
+use simulations::scenario::play::{ScenarioResult, play};
 use simulations::time::Span;
 
-/// Longer scenarios are cut down to this.
+/// Longer scenarios are truncated to this duration.
 const SHORTENED: Span = Span::secs(1200);
 
-fn played(name: &str, text: &str) -> Played {
+fn run_scenario(name: &str, text: &str) -> ScenarioResult {
     let mut scenario = Scenario::parse(name, text).unwrap_or_else(|error| panic!("{error}"));
-    // Hours are for those who have the time: twenty minutes of churn show that it works.
+    // Hours take too long for a test; twenty minutes of churn are enough.
     if let Some(churn) = &mut scenario.churn
         && scenario.duration > SHORTENED
     {
         scenario.duration = SHORTENED;
         churn.until = SHORTENED;
     }
-    play(&scenario, scenario.seed, false, None, cores::real(cores::settings()))
+    play(&scenario, scenario.seed, false, None, node_factory::real(node_factory::settings()))
 }
 
-/// Each `part`-th of four.
-fn clean(part: usize) {
+/// Runs every fourth scenario, starting at index `part`, and asserts that there are no violations.
+fn assert_clean(part: usize) {
     for (name, text) in LIBRARY.into_iter().skip(part).step_by(4) {
-        let played = played(name, text);
+        let played = run_scenario(name, text);
         assert!(
             played.outcome.count == 0,
             "{name}: {:#?}\nreplay: cargo run --release -p simulations -- scenario {name} --tell",
@@ -38,45 +38,45 @@ fn clean(part: usize) {
 
 #[test]
 fn the_first_quarter_of_the_library_is_clean() {
-    clean(0);
+    assert_clean(0);
 }
 
 #[test]
 fn the_second_quarter_of_the_library_is_clean() {
-    clean(1);
+    assert_clean(1);
 }
 
 #[test]
 fn the_third_quarter_of_the_library_is_clean() {
-    clean(2);
+    assert_clean(2);
 }
 
 #[test]
 fn the_fourth_quarter_of_the_library_is_clean() {
-    clean(3);
+    assert_clean(3);
 }
 
 #[test]
-fn one_seed_is_one_run_and_what_is_not_met_is_a_violation() {
+fn scenario_is_deterministic_and_an_unmet_expectation_is_a_violation() {
     let (name, text) = LIBRARY[0];
-    let trace = || played(name, text).outcome.trace;
+    let trace = || run_scenario(name, text).outcome.trace;
     assert_eq!(trace(), trace());
     let strict = text.replace("recovered_within = \"15s\"", "recovered_within = \"1ms\"");
-    let late = played(name, &strict);
+    let late = run_scenario(name, &strict);
     assert_eq!(late.outcome.count, 1, "{:#?}", late.outcome.violations);
     assert_eq!(late.outcome.violations[0].check, "expected");
     assert!(late.outcome.violations[0].text.contains("recovered_within"));
 }
 
-/// The page for people is true to the program: every word, key and name is in it.
+/// The documentation covers every action, key and name that the simulator accepts.
 #[test]
-fn the_documentation_has_every_word_and_every_name() {
+fn docs_list_every_action_key_and_name() {
     let page = include_str!("../../../docs/SCENARIOS.md");
     let printed = simulations::scenario::library::keys();
-    assert!(printed.len() < page.len(), "the page about scenario files has another heading");
-    for word in simulations::scenario::action::WORDS {
-        assert!(printed.contains(&format!("| `{}` |", word.name)), "the word {}", word.name);
-        for key in [word.needs, word.takes].concat() {
+    assert!(printed.len() < page.len(), "the heading of SCENARIOS.md has changed");
+    for word in simulations::scenario::action::ACTIONS {
+        assert!(printed.contains(&format!("| `{}` |", word.name)), "the action {}", word.name);
+        for key in [word.required, word.optional].concat() {
             assert!(page.contains(&format!("`{key}`")), "the key {key}");
         }
     }

@@ -5,12 +5,12 @@
 use std::collections::BTreeSet;
 
 use membership::id::{ServiceId, TaskId};
-use node::foresight::Change;
 use node::slot::Slot;
+use node::what_if::PlanChange;
 use serde_json::{Value, json};
-use simulations::cores;
 use simulations::links::HostIx;
 use simulations::mutants::{Mutation, mutant};
+use simulations::node_factory;
 use simulations::operators::service;
 use simulations::run::{Run, RunSpec};
 use simulations::script::{Script, h};
@@ -74,21 +74,22 @@ impl Stack {
         running.filter(|(_, id, _)| services.contains(id)).map(|(.., task)| task).collect()
     }
 
-    /// Passes a minute, in which the stack never runs on two hosts other than `cut_off`. Each service then runs once.
-    fn settle(&mut self, cut_off: &[HostIx]) {
+    /// Advances one minute, asserting that the stack never runs on two hosts outside `isolated`, and that each service
+    /// then runs once.
+    fn settle(&mut self, isolated: &[HostIx]) {
         for _ in 0..600 {
             self.script.run.pass(Span::ms(100));
-            let hosts = self.hosts().into_iter().filter(|host| !cut_off.contains(host));
+            let hosts = self.hosts().into_iter().filter(|host| !isolated.contains(host));
             assert!(hosts.count() <= 1, "the volume is open on two hosts: {:?}", self.running());
         }
         let running = self.running();
         let services: BTreeSet<ServiceId> = running.iter().map(|(_, id, _)| *id).collect();
-        let wanted = self.services.len();
-        assert_eq!((services.len(), running.len()), (wanted, wanted), "{running:?}");
+        let desired = self.services.len();
+        assert_eq!((services.len(), running.len()), (desired, desired), "{running:?}");
     }
 
-    fn core(&self, host: HostIx) -> &dyn simulations::core::Core {
-        self.script.run.world.hosts[host.i()].process.as_ref().expect("it runs").core.as_ref()
+    fn core(&self, host: HostIx) -> &dyn simulations::node_core::Core {
+        self.script.run.world.hosts[host.i()].process.as_ref().expect("running").core.as_ref()
     }
 }
 
@@ -103,8 +104,8 @@ fn a_stack_moves_together_as_planned_through_a_drain_and_a_crash() {
         for drains in [true, false] {
             let from = stack.host();
             let (id, on) = (stack.script.id(from), other_than(from));
-            let change = if drains { Change::Drain(id) } else { Change::Kill(id) };
-            let plan = stack.core(on).snapshot().foresee(&[change]).expect("it is a member");
+            let change = if drains { PlanChange::Drain(id) } else { PlanChange::Kill(id) };
+            let plan = stack.core(on).snapshot().what_if(&[change]).expect("it is a member");
             if drains {
                 stack.script.availability(on, from, "drain");
             } else {
@@ -128,8 +129,8 @@ fn a_stack_moves_together_as_planned_through_a_drain_and_a_crash() {
 
 #[test]
 #[should_panic(expected = "the volume is open on two hosts")]
-fn a_node_that_overlooks_sharing_is_detected() {
-    let maker = mutant(Mutation::OverlooksSharing, cores::settings());
+fn checker_detects_a_shared_volume_open_on_two_hosts() {
+    let maker = mutant(Mutation::OverlooksSharing, node_factory::settings());
     let mut script = Script { run: Run::new(&RunSpec::plain(1, 3), maker) };
     script.pass(10);
     Stack::on(script);
@@ -139,10 +140,10 @@ fn a_node_that_overlooks_sharing_is_detected() {
 fn a_stack_fails_over_together_in_a_network_partition() {
     let mut stack = Stack::new(4);
     let first = stack.host();
-    let cut = stack.script.cut_off(&[first]);
+    let partition = stack.script.isolate(&[first]);
     stack.settle(&[first]);
     let second = stack.host();
-    stack.script.mend(cut);
+    stack.script.heal_partition(partition);
     stack.settle(&[]);
     assert_ne!(second, first);
     assert_eq!(stack.host(), second);
@@ -196,7 +197,8 @@ fn the_owner_honours_a_constraint_of_a_companion_unless_no_host_satisfies_it() {
     constrain(&mut stack, "node.labels.disk==none".to_owned());
     stack.script.pass(60);
     assert_eq!(stack.tasks_of(&stack.services), others);
-    let why = stack.core(h(0)).snapshot().explainer().why(backup, Slot::Index(1)).unwrap().text;
+    let why =
+        stack.core(h(0)).snapshot().explainer().explain_slot(backup, Slot::Index(1)).unwrap().text;
     assert!(why.starts_with("it must run with app on "), "{why}");
     assert!(why.ends_with("does not satisfy node.labels.disk==none"), "{why}");
     stack.script.done();
@@ -207,7 +209,7 @@ fn a_job_runs_on_the_host_of_the_last_writer_with_and_without_an_owner() {
     let mut script = Script::of(7, 3);
     let app = script.create(h(0), database("app"));
     script.pass(60);
-    let writer = script.counts(app).iter().position(|count| *count == 1).expect("it runs");
+    let writer = script.counts(app).iter().position(|count| *count == 1).expect("running");
     for (name, replicas) in [("backup", 1), ("restore", 0)] {
         script.scale(h(0), app, replicas).unwrap();
         let mut job = companion(name, false);

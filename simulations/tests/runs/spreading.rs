@@ -1,15 +1,15 @@
-//! Where replicas lie: evenly, within what hosts hold, where constraints allow, away from drained hosts.
+//! Replica placement: balanced, within host capacity, subject to constraints, and off drained hosts.
 
 use node::io::command::{Command, Reply};
 use node::slot::TaskState;
 use node::spec::files::AssetKind;
-use node::spec::files::Content;
+use node::spec::files::RedactedBytes;
 use serde_json::json;
+use simulations::observation::Observation;
 use simulations::operators::assets::digest;
 use simulations::operators::service;
 use simulations::run::RunSpec;
 use simulations::script::{Script, h};
-use simulations::seen::Seen;
 
 #[test]
 fn replicas_over_equal_hosts_differ_by_at_most_one_for_every_count() {
@@ -18,18 +18,21 @@ fn replicas_over_equal_hosts_differ_by_at_most_one_for_every_count() {
     for replicas in [2, 3, 4, 5, 6, 7, 11, 13, 16, 24, 25, 26, 49, 50, 20, 9, 8, 1] {
         script.scale(h(replicas as u32 % 5), web, replicas).expect("scaled");
         script.wait("scaled, once each", 60, |script| {
-            script.counts(web).iter().sum::<usize>() == replicas as usize && script.whole().is_ok()
+            script.counts(web).iter().sum::<usize>() == replicas as usize
+                && script.check_converged().is_ok()
         });
-        script.wait("even", 120, |script| script.run.even().is_ok() && script.whole().is_ok());
+        script.wait("even", 120, |script| {
+            script.run.check_balanced().is_ok() && script.check_converged().is_ok()
+        });
     }
     script.done();
 }
 
 #[test]
-fn what_does_not_fit_is_pending_with_the_reason_and_runs_when_there_is_room() {
+fn replica_that_does_not_fit_is_pending_with_a_reason() {
     let mut script = Script::of(22, 3);
     let mut spec = service("big", "sim/web", 7);
-    // Each host holds 8 cores: two of these.
+    // Each host has 8 cores, enough for two replicas.
     spec["TaskTemplate"]["Resources"] =
         json!({ "Reservations": { "NanoCPUs": 3_500_000_000_i64 } });
     let big = script.create(h(0), spec);
@@ -42,12 +45,12 @@ fn what_does_not_fit_is_pending_with_the_reason_and_runs_when_there_is_room() {
         pending[0].status.error.clone().unwrap_or_else(|| pending[0].status.message.clone());
     assert!(reason.to_lowercase().contains("cpu") || reason.contains("core"), "{reason}");
     script.scale(h(2), big, 6).expect("scaled");
-    script.wait_whole(10);
+    script.wait_converged(10);
     script.done();
 }
 
 #[test]
-fn constraints_hold_and_zones_come_first() {
+fn constraints_are_respected_and_zones_are_balanced_first() {
     let mut spec = RunSpec::plain(23, 6);
     for (n, host) in spec.hosts.iter_mut().enumerate() {
         host.zone = format!("z{}", n / 2);
@@ -61,81 +64,88 @@ fn constraints_hold_and_zones_come_first() {
     let mut fast = service("fast", "sim/web", 6);
     fast["TaskTemplate"]["Placement"] = json!({ "Constraints": ["engine.labels.disk==ssd"] });
     let fast = script.create(h(1), fast);
-    script.wait_whole(30);
+    script.wait_converged(30);
     assert_eq!(script.counts(fast), [2, 0, 2, 0, 2, 0]);
     script.done();
 }
 
 #[test]
-fn a_drained_host_is_emptied_new_before_old_and_filled_again() {
+fn drained_host_is_emptied_start_first_and_refilled() {
     let mut script = Script::of(24, 4);
     let web = script.create_web(12);
     script.availability(h(1), h(2), "drain");
     script.wait("empty", 60, |script| script.counts(web)[2] == 0);
-    script.wait_whole(10);
+    script.wait_converged(10);
     script.pass(60);
     assert_eq!(script.counts(web), [4, 4, 0, 4]);
     script.availability(h(0), h(2), "active");
-    script.wait("even again", 200, |script| script.whole().is_ok() && script.run.even().is_ok());
+    script.wait("even again", 200, |script| {
+        script.check_converged().is_ok() && script.run.check_balanced().is_ok()
+    });
     script.done();
 }
 
 #[test]
-fn a_rolling_update_replaces_every_task_and_loses_no_slot_when_it_starts_first() {
+fn start_first_update_replaces_every_task_without_downtime() {
     let mut script = Script::of(25, 3);
     let mut spec = service("web", "sim/web", 6);
     spec["UpdateConfig"] = json!({ "Parallelism": 2, "Order": "start-first" });
     let web = script.create(h(0), spec);
-    script.wait_whole(30);
+    script.wait_converged(30);
     let before: Vec<_> = (0..3).map(|n| script.running(h(n))).collect();
     script
         .update(h(1), web, |spec| spec["TaskTemplate"]["ContainerSpec"]["Env"] = json!(["V=2"]))
         .expect("updated");
     let all = [h(0), h(1), h(2)];
     script.wait("all replaced", 120, |script| {
-        assert_eq!(script.slots(web, &all).len(), 6, "at no time is a slot without a ready task");
+        assert_eq!(script.slots(web, &all).len(), 6, "every slot always has a ready task");
         (0..3).all(|n| script.running(h(n)).is_disjoint(&before[n as usize]))
-            && script.whole().is_ok()
+            && script.check_converged().is_ok()
     });
     script.pass(60);
     script.done();
 }
 
 #[test]
-fn the_limit_for_each_node_holds_while_one_is_drained() {
+fn per_node_limit_holds_during_a_drain() {
     for hosts in [2, 3] {
         let mut script = Script::of(29, hosts);
         let mut spec = service("few", "sim/web", 2);
         spec["TaskTemplate"]["Placement"] = json!({ "MaxReplicas": 1 });
         let few = script.create(h(0), spec);
-        script.wait_whole(30);
+        script.wait_converged(30);
         let of = script.counts(few).iter().position(|count| *count == 1).unwrap_or(0);
         script.availability(h(1), h(of as u32), "drain");
-        // With three hosts there is room elsewhere, whoever the plan names first.
+        // With three hosts there is capacity elsewhere, whichever candidate ranks first.
         for _ in 0..60 {
             script.pass(1);
             assert!(script.counts(few).iter().all(|count| *count <= 1), "{:?}", script.counts(few));
         }
         let running: usize = script.counts(few).iter().sum();
-        assert_eq!(running, 2, "what nobody else may run stays where it is");
+        assert_eq!(running, 2, "a replica with no other eligible host stays in place");
         script.availability(h(1), h(of as u32), "active");
-        script.wait_whole(60);
+        script.wait_converged(60);
         script.done();
     }
 }
 
-/// Seed 230945: two slots that a host had claimed from a drained one waited for a config that was gone. The drained
-/// host left, and the other one, which was still about to relieve it, took over nothing to even load out any more.
+/// Seed 230945: two slots claimed from a drained host wait for a removed config, and the drained host then disappears.
+/// The unfinished replacement must not keep the claiming host from rebalancing.
 #[test]
-fn what_waits_for_a_file_does_not_keep_its_host_from_evening_out() {
+fn slots_waiting_for_a_config_do_not_block_rebalancing() {
     let mut script = Script::of(29, 3);
-    let (spec, content) = (json!({ "Name": "site", "Labels": {} }), Content::new(&b"old"[..]));
+    let (spec, content) =
+        (json!({ "Name": "site", "Labels": {} }), RedactedBytes::new(&b"old"[..]));
     let offered = digest(&content);
     let create = Command::CreateAsset { kind: AssetKind::Config, spec, content };
     let Ok(Reply::AssetCreated { id }) = script.command(h(0), create) else {
-        panic!("the config is not taken")
+        panic!("the config was rejected")
     };
-    script.run.world.seen.push(Seen::Offered { asset: id, content: offered });
+    script
+        .run
+        .world
+        .observations
+        .push(Observation::ContentSupplied { asset: id, content: offered });
     for host in [0, 2] {
         script.availability(h(0), h(host), "pause");
     }
@@ -144,15 +154,15 @@ fn what_waits_for_a_file_does_not_keep_its_host_from_evening_out() {
         { "ConfigID": id.to_string(), "ConfigName": "site", "File": { "Name": "site" } },
     ]);
     let site = script.create(h(0), site);
-    script.wait("all on one", 60, |script| script.counts(site) == [0, 4, 0]);
-    // The one side removes both, the other one changes the service later: it stays, and its config is gone.
-    let cut = script.cut_off(&[h(2)]);
+    script.wait("all replicas on one host", 60, |script| script.counts(site) == [0, 4, 0]);
+    // One side removes both and the other updates the service later, so the service survives without its config.
+    let partition = script.isolate(&[h(2)]);
     script.pass(10);
-    script.remove(h(2), site).expect("nobody else is there");
+    script.remove(h(2), site).expect("accepted in isolation");
     script.command(h(2), Command::RemoveAsset { kind: AssetKind::Config, id }).expect("not in use");
     script.pass(5);
-    script.update(h(0), site, |spec| spec["Labels"] = json!({ "a": "b" })).expect("taken");
-    script.mend(cut);
+    script.update(h(0), site, |spec| spec["Labels"] = json!({ "a": "b" })).expect("accepted");
+    script.heal_partition(partition);
     script.wait("the config is gone everywhere", 60, |script| {
         let hosts = script.run.world.hosts.iter();
         hosts.filter_map(|host| host.process.as_ref()).all(|p| p.core.assets().is_empty())
@@ -161,13 +171,17 @@ fn what_waits_for_a_file_does_not_keep_its_host_from_evening_out() {
         script.availability(h(0), h(host), availability);
     }
     script.pass(20);
-    assert_eq!(script.counts(site), [0, 4, 0], "it serves until somebody can take over");
+    assert_eq!(
+        script.counts(site),
+        [0, 4, 0],
+        "the replicas serve until another host can take over"
+    );
     script.crash(h(1));
     script.availability(h(0), h(0), "pause");
     let web = script.create(h(0), service("web", "sim/web", 4));
-    script.wait("all on the only one", 60, |script| script.counts(web) == [0, 0, 4]);
+    script.wait("all on the active host", 60, |script| script.counts(web) == [0, 0, 4]);
     script.availability(h(2), h(0), "active");
-    // It has claimed the others, and so has its share with one.
-    script.wait("it takes one over", 200, |script| script.counts(web) == [1, 0, 3]);
+    // The host has claimed the other service's slots, so one more replica completes its share.
+    script.wait("one rebalancing move", 200, |script| script.counts(web) == [1, 0, 3]);
     script.done();
 }

@@ -1,4 +1,4 @@
-//! Rolling updates: an old task is not given up for a new one that cannot be made.
+//! Rolling updates: an old task is not stopped for a new one that cannot be created.
 
 use std::collections::BTreeSet;
 
@@ -7,13 +7,13 @@ use membership::member::MemberState;
 use node::io::command::{Command, Reply};
 use node::slot::TaskState;
 use node::spec::files::AssetKind;
-use node::spec::files::Content;
+use node::spec::files::RedactedBytes;
 use serde_json::{Value, json};
 use simulations::links::HostIx;
+use simulations::observation::Observation;
 use simulations::operators::assets::digest;
 use simulations::operators::service;
 use simulations::script::{Script, h};
-use simulations::seen::Seen;
 use simulations::time::Span;
 
 fn running(script: &Script) -> BTreeSet<TaskId> {
@@ -30,13 +30,13 @@ fn image(name: &str, order: &str) -> impl FnOnce(&mut Value) {
 }
 
 #[test]
-fn an_update_to_an_image_that_is_not_to_be_had_stops_nothing_in_either_order() {
+fn update_to_a_missing_image_stops_nothing_in_either_order() {
     for (seed, order) in [(81, "stop-first"), (82, "start-first")] {
         let mut script = Script::of(seed, 3);
         let web = script.create_web(6);
         let (before, stops) = (running(&script), script.actions().1);
-        script.update(h(0), web, image("sim/missing", order)).expect("nobody knows it yet");
-        script.wait("it is seen to fail", 30, |script| {
+        script.update(h(0), web, image("sim/missing", order)).expect("accepted");
+        script.wait("a rejected task", 30, |script| {
             let failed = |task: &node::io::answers::TaskInfo| {
                 task.state() == TaskState::Rejected
                     && task.status.error.as_ref().is_some_and(|e| e.contains("No such image"))
@@ -54,13 +54,13 @@ fn a_slow_pull_does_not_keep_a_slot_empty() {
     let mut script = Script::of(83, 3);
     let web = script.create_web(3);
     let before = running(&script);
-    script.update(h(0), web, image("sim/slow", "stop-first")).expect("all are there");
+    script.update(h(0), web, image("sim/slow", "stop-first")).expect("accepted");
     let mut empty = Span::ZERO;
-    script.wait("all are new", 200, |script| {
+    script.wait("all tasks updated", 200, |script| {
         if script.counts(web).iter().sum::<usize>() < 3 {
             empty += Span::ms(100);
         }
-        script.whole().is_ok() && running(script).is_disjoint(&before)
+        script.check_converged().is_ok() && running(script).is_disjoint(&before)
     });
     // Three stops of at most two seconds and starts of at most one and a half, at different times.
     assert!(empty < Span::secs(12), "{empty}");
@@ -68,21 +68,24 @@ fn a_slow_pull_does_not_keep_a_slot_empty() {
     script.done();
 }
 
-/// The host whose node drives a service's updates, by the rule that all nodes go by.
-fn steward(script: &Script, service: ServiceId, hosts: &[HostIx]) -> HostIx {
+/// Returns the host that coordinates the service's updates, chosen by the same rule that the nodes use.
+fn coordinator(script: &Script, service: ServiceId, hosts: &[HostIx]) -> HostIx {
     let ids = hosts.iter().map(|host| script.id(*host));
-    let chosen = placement::steward(service, ids).expect("somebody is there");
-    *hosts.iter().find(|host| script.id(**host) == chosen).expect("it is one of them")
+    let chosen = placement::coordinator_for(service, ids).expect("at least one host");
+    *hosts
+        .iter()
+        .find(|host| script.id(**host) == chosen)
+        .expect("the coordinator is one of the hosts")
 }
 
 fn rollout(script: &Script, on: HostIx, service: ServiceId) -> String {
-    let process = script.run.world.hosts[on.i()].process.as_ref().expect("it runs");
+    let process = script.run.world.hosts[on.i()].process.as_ref().expect("running");
     let view = process.core.services().into_iter().find(|view| view.id == service);
     view.and_then(|view| view.update_status).map(|status| status.state).unwrap_or_default()
 }
 
 #[test]
-fn an_update_goes_on_though_one_steward_after_the_other_dies_half_way() {
+fn update_continues_when_successive_coordinators_crash() {
     for seed in 84..90 {
         let mut script = Script::of(seed, 5);
         let web = script.create_web(10);
@@ -91,25 +94,30 @@ fn an_update_goes_on_though_one_steward_after_the_other_dies_half_way() {
             spec["TaskTemplate"]["ContainerSpec"]["Image"] = json!("sim/next");
             spec["UpdateConfig"] = json!({ "Parallelism": 1, "Order": "stop-first" });
         };
-        script.update(h(0), web, change).expect("all are there");
+        script.update(h(0), web, change).expect("accepted");
         let mut alive: Vec<HostIx> = (0..5).map(h).collect();
         for replaced in [3, 6] {
             script.wait("some are new", 200, |script| {
                 let running = alive.iter().flat_map(|host| script.running(*host));
                 running.filter(|task| !before.contains(task)).count() >= replaced
             });
-            let dies = steward(&script, web, &alive);
+            let dies = coordinator(&script, web, &alive);
             alive.retain(|host| *host != dies);
-            assert_eq!(rollout(&script, alive[0], web), "updating", "it is not half way");
+            assert_eq!(
+                rollout(&script, alive[0], web),
+                "updating",
+                "the update is not in progress"
+            );
             let old = |script: &Script| {
                 let running = alive.iter().flat_map(|host| script.running(*host));
                 running.filter(|task| before.contains(task)).count()
             };
             let left = old(&script);
             script.crash(dies);
-            // Until the crash is seen nobody goes on: what was permitted is all that is replaced meanwhile.
-            script.wait("the crash is seen", 60, |script| {
-                // By anybody: the next steward may see it before the others do. It takes over from one that is unstable.
+            // Until the crash is detected, only the slots that were already released for update are replaced.
+            script.wait("crash detection", 60, |script| {
+                // Any host counts: the next coordinator may detect the crash first, and already takes over from an
+                // unstable member.
                 let seen = |host: &HostIx| script.state_of(*host, dies) != Some(MemberState::Alive);
                 let seen = alive.iter().any(seen);
                 let is = old(script);
@@ -129,40 +137,40 @@ fn an_update_goes_on_though_one_steward_after_the_other_dies_half_way() {
         for host in (0..5).map(h).filter(|host| !alive.contains(host)) {
             script.boot(host);
         }
-        script.wait_whole(200);
+        script.wait_converged(200);
         script.done();
     }
 }
 
-/// Seed 100605: a config replaced in place did not reach the tasks that a paused update had left as they were.
+/// Seed 100605: a config replaced in place must also reach the tasks that a paused update has not replaced.
 #[test]
-fn a_config_reaches_what_a_paused_update_has_left() {
+fn replaced_config_reaches_tasks_left_by_a_paused_update() {
     let mut script = Script::of(91, 3);
-    let content = |text: &str| Content::new(text.as_bytes());
+    let content = |text: &str| RedactedBytes::new(text.as_bytes());
     let spec = json!({ "Name": "site", "Labels": {} });
     let create = Command::CreateAsset { kind: AssetKind::Config, spec, content: content("old") };
     let Ok(Reply::AssetCreated { id }) = script.command(h(0), create) else {
-        panic!("the config is not taken")
+        panic!("the config was rejected")
     };
     for text in ["old", "new"] {
         let content = digest(&content(text));
-        script.run.world.seen.push(Seen::Offered { asset: id, content });
+        script.run.world.observations.push(Observation::ContentSupplied { asset: id, content });
     }
     let mut web = service("web", "sim/web", 4);
     web["TaskTemplate"]["ContainerSpec"]["Configs"] = json!([
         { "ConfigID": id.to_string(), "ConfigName": "site", "File": { "Name": "site" } },
     ]);
     let web = script.create(h(1), web);
-    script.wait_whole(60);
-    script.update(h(0), web, image("sim/missing", "stop-first")).expect("nobody knows it yet");
+    script.wait_converged(60);
+    script.update(h(0), web, image("sim/missing", "stop-first")).expect("accepted");
     script.wait("it is paused", 60, |script| rollout(script, h(1), web) == "paused");
-    let process = script.run.world.hosts[0].process.as_ref().expect("it runs");
+    let process = script.run.world.hosts[0].process.as_ref().expect("running");
     let version =
         process.core.assets().into_iter().find(|view| view.id == id).map(|view| view.version);
     let version = version.expect("it was created");
     let signal = Some("HUP".to_owned());
     let replace = Command::ReplaceConfig { id, version, content: content("new"), signal };
-    script.command(h(0), replace).expect("taken");
+    script.command(h(0), replace).expect("accepted");
     let all_new = |script: &Script| {
         let hosts = script.run.world.hosts.iter();
         let containers = hosts.flat_map(|host| host.engine.containers());
@@ -170,13 +178,13 @@ fn a_config_reaches_what_a_paused_update_has_left() {
             .filter(|container| container.is_running())
             .all(|container| container.configs.get(&id).is_some_and(|c| c.bytes() == b"new"))
     };
-    assert!(!all_new(&script), "nothing ran with the old one");
+    assert!(!all_new(&script), "no task had the old content");
     script.wait("all have the new content", 30, |script| all_new(script));
     assert_eq!(script.counts(web).iter().sum::<usize>(), 4);
     script.done();
 }
 
-fn asks_for(cores: f64) -> impl FnOnce(&mut Value) {
+fn reserve_cores(cores: f64) -> impl FnOnce(&mut Value) {
     move |spec| {
         let nano = (cores * 1e9) as u64;
         spec["TaskTemplate"]["Resources"] = json!({ "Reservations": { "NanoCPUs": nano } });
@@ -184,33 +192,33 @@ fn asks_for(cores: f64) -> impl FnOnce(&mut Value) {
 }
 
 #[test]
-fn an_update_that_asks_for_more_goes_where_there_is_room_and_waits_where_there_is_none() {
-    // Each host holds 8 cores.
+fn update_with_larger_reservations_moves_or_waits_for_capacity() {
+    // Each host has 8 cores.
     let mut script = Script::of(86, 2);
     let mut big = service("big", "sim/web", 1);
-    asks_for(7.0)(&mut big);
+    reserve_cores(7.0)(&mut big);
     let big = script.create(h(0), big);
-    script.wait_whole(30);
-    let of = script.counts(big).iter().position(|count| *count == 1).expect("it runs");
+    script.wait_converged(30);
+    let of = script.counts(big).iter().position(|count| *count == 1).expect("running");
     let small = script.create_web(2);
     script.wait("one on each", 60, |script| script.counts(small) == [1, 1]);
-    script.update(h(0), small, asks_for(2.0)).expect("taken");
-    script.wait("both beside the big one", 60, |script| {
-        script.counts(small)[1 - of] == 2 && script.whole().is_ok()
+    script.update(h(0), small, reserve_cores(2.0)).expect("accepted");
+    script.wait("both on the other host", 60, |script| {
+        script.counts(small)[1 - of] == 2 && script.check_converged().is_ok()
     });
 
     let before = running(&script);
-    script.update(h(1), small, asks_for(7.5)).expect("taken");
-    script.wait("it is said why nothing happens", 60, |script| {
-        let says = |task: &node::io::answers::TaskInfo| {
-            task.status.error.as_ref().is_some_and(|error| error.contains("no host has room"))
+    script.update(h(1), small, reserve_cores(7.5)).expect("accepted");
+    script.wait("the pending reason", 60, |script| {
+        let has_reason = |task: &node::io::answers::TaskInfo| {
+            task.status.error.as_ref().is_some_and(|error| error.contains("no host has capacity"))
         };
-        script.tasks(h(0)).iter().any(says)
+        script.tasks(h(0)).iter().any(has_reason)
     });
-    assert_eq!(running(&script), before, "what ran goes on");
-    script.remove(h(0), big).expect("taken");
+    assert_eq!(running(&script), before, "the old tasks keep running");
+    script.remove(h(0), big).expect("accepted");
     script.wait("one on each again", 60, |script| {
-        script.counts(small) == [1, 1] && script.whole().is_ok()
+        script.counts(small) == [1, 1] && script.check_converged().is_ok()
     });
     let remarks = script.tasks(h(0)).into_iter().filter(|task| task.state() == TaskState::Running);
     assert_eq!(remarks.filter_map(|task| task.status.error).next(), None);

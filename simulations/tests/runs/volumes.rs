@@ -1,33 +1,33 @@
-//! Volumes whose data follows their replica: a database is drained, crashes, returns and is cut off. The healthy cluster loses nothing but the
-//! last seconds before the crash, and each way of breaking it is caught by the check that is made for it.
+//! Replicated volumes: a database is drained, crashes, returns and is partitioned. A healthy cluster loses at most the
+//! last seconds before a crash, and each mutant is detected by the check designed for it.
 
 use membership::id::NodeId;
 use membership::record::Kind;
 use serde::Deserialize;
 use serde_json::json;
-use simulations::cores;
-use simulations::links::{Cut, HostIx};
+use simulations::links::{HostIx, NetPartition};
 use simulations::mutants::{Mutation, mutant};
+use simulations::node_factory;
+use simulations::observation::Observation;
 use simulations::operators::service;
 use simulations::run::{Run, RunSpec};
 use simulations::script::h;
-use simulations::seen::Seen;
 use simulations::time::{At, Span};
-use simulations::volumes::{Mark, Volume, mount, mount_log};
-use simulations::world::Maker;
-use simulations::world::volumes::{Sloppy, VolumeAct};
+use simulations::volumes::{Volume, VolumeMark, mount, mount_log};
+use simulations::world::CoreFactory;
+use simulations::world::volumes::{VolumeAct, VolumeBug};
 
-fn begin(maker: Maker, sloppy: Option<Sloppy>, partition: &str) -> Run {
-    with_database(Run::new(&RunSpec::plain(91, 5), maker), sloppy, partition)
+fn start_database(maker: CoreFactory, driver_bug: Option<VolumeBug>, partition: &str) -> Run {
+    with_database(Run::new(&RunSpec::plain(91, 5), maker), driver_bug, partition)
 }
 
-fn with_database(mut run: Run, sloppy: Option<Sloppy>, partition: &str) -> Run {
-    run.world.sloppy = sloppy;
+fn with_database(mut run: Run, driver_bug: Option<VolumeBug>, partition: &str) -> Run {
+    run.world.volume_bug = driver_bug;
     run.until(At(10_000_000));
     let mut db = service("db", "sim/web", 1);
     db["Labels"] = json!({ "shoal.partition": partition });
     mount(&mut db, 2);
-    if sloppy == Some(Sloppy::TearsGroups) {
+    if driver_bug == Some(VolumeBug::TearsGroups) {
         mount_log(&mut db);
     }
     run.operators.create(&mut run.world, h(0), db);
@@ -35,7 +35,7 @@ fn with_database(mut run: Run, sloppy: Option<Sloppy>, partition: &str) -> Run {
     run
 }
 
-/// Who writes the database now.
+/// Returns the host that currently writes the database.
 fn writer(run: &Run) -> Option<HostIx> {
     let writes = |host: &&simulations::host::Host| {
         host.engine.containers().any(|found| found.is_running() && !found.volumes.is_empty())
@@ -43,10 +43,10 @@ fn writer(run: &Run) -> Option<HostIx> {
     run.world.hosts.iter().find(writes).map(|host| host.ix)
 }
 
-#[expect(clippy::print_stdout, reason = "a test that fails shows what was found")]
-fn end(mut run: Run) -> Vec<&'static str> {
+#[expect(clippy::print_stdout, reason = "a failing test prints the violations")]
+fn failed_checks(mut run: Run) -> Vec<&'static str> {
     run.heal();
-    run.demand_liveness();
+    run.require_liveness();
     let violations = run.finish().violations;
     for violation in &violations {
         println!("{violation}");
@@ -57,9 +57,9 @@ fn end(mut run: Run) -> Vec<&'static str> {
     checks
 }
 
-/// The host that writes is drained, the next one crashes and returns.
-fn moved_and_lost(maker: Maker, sloppy: Option<Sloppy>) -> Vec<&'static str> {
-    let mut run = begin(maker, sloppy, "fenced");
+/// Drains the writer three times, then crashes and reboots the next writer.
+fn drain_and_crash(maker: CoreFactory, driver_bug: Option<VolumeBug>) -> Vec<&'static str> {
+    let mut run = start_database(maker, driver_bug, "fenced");
     for _ in 0..3 {
         if let Some(first) = writer(&run) {
             let id = run.world.hosts[first.i()].id;
@@ -71,51 +71,55 @@ fn moved_and_lost(maker: Maker, sloppy: Option<Sloppy>) -> Vec<&'static str> {
     }
     if let Some(second) = writer(&run) {
         run.world.power_off(second);
-        run.note(Seen::Disturbed);
+        run.note(Observation::Disturbed);
         run.pass(Span::secs(120));
         run.world.power_on(second);
-        run.note(Seen::Disturbed);
+        run.note(Observation::Disturbed);
         run.pass(Span::secs(60));
     }
-    end(run)
+    failed_checks(run)
 }
 
-/// The host that writes is cut off for a while.
-fn cut_off(maker: Maker, sloppy: Option<Sloppy>, partition: &str) -> Vec<&'static str> {
-    let mut run = begin(maker, sloppy, partition);
+/// Isolates the writer for a while.
+fn isolate_writer(
+    maker: CoreFactory,
+    driver_bug: Option<VolumeBug>,
+    partition: &str,
+) -> Vec<&'static str> {
+    let mut run = start_database(maker, driver_bug, partition);
     if let Some(first) = writer(&run) {
         let groups = (0..5).map(|n| u8::from(n == first.0)).collect();
-        let alone = run.world.cut(Cut::Groups(groups));
-        run.note(Seen::Disturbed);
+        let isolation = run.world.partition(NetPartition::Groups(groups));
+        run.note(Observation::Disturbed);
         run.pass(Span::secs(150));
-        run.world.mend(alone);
-        run.note(Seen::Disturbed);
+        run.world.remove_link_fault(isolation);
+        run.note(Observation::Disturbed);
         run.pass(Span::secs(60));
     }
-    end(run)
+    failed_checks(run)
 }
 
-fn real() -> Maker {
-    cores::real(cores::settings())
-}
-
-#[test]
-fn data_follows_a_replica_that_is_drained_or_lost() {
-    assert_eq!(moved_and_lost(real(), None), Vec::<&str>::new());
+fn real() -> CoreFactory {
+    node_factory::real(node_factory::settings())
 }
 
 #[test]
-fn of_a_cluster_in_parts_nothing_is_lost() {
+fn data_survives_drains_and_a_crash() {
+    assert_eq!(drain_and_crash(real(), None), Vec::<&str>::new());
+}
+
+#[test]
+fn partition_loses_no_data() {
     for partition in ["available", "majority", "fenced"] {
-        assert_eq!(cut_off(real(), None, partition), Vec::<&str>::new(), "{partition}");
+        assert_eq!(isolate_writer(real(), None, partition), Vec::<&str>::new(), "{partition}");
     }
 }
 
-fn broken(how: Mutation) -> Maker {
-    mutant(how, cores::settings())
+fn broken(mutation: Mutation) -> CoreFactory {
+    mutant(mutation, node_factory::settings())
 }
 
-/// Another host than this one that writes the database.
+/// Returns a writer of the database other than `of`.
 fn successor(run: &Run, of: HostIx) -> Option<HostIx> {
     let writes = |host: &&simulations::host::Host| {
         host.ix != of
@@ -125,22 +129,22 @@ fn successor(run: &Run, of: HostIx) -> Option<HostIx> {
 }
 
 #[test]
-fn a_fenced_database_goes_on_elsewhere_within_ten_seconds() {
-    let mut run = begin(real(), None, "fenced");
-    let first = writer(&run).expect("it runs");
+fn fenced_database_fails_over_within_ten_seconds() {
+    let mut run = start_database(real(), None, "fenced");
+    let first = writer(&run).expect("running");
     run.world.power_off(first);
-    run.note(Seen::Disturbed);
+    run.note(Observation::Disturbed);
     let lost = run.world.now;
     while successor(&run, first).is_none() && run.world.now.since(lost) < Span::secs(60) {
         run.pass(Span::ms(500));
     }
     let took = run.world.now.since(lost);
     assert!(took <= Span::secs(10), "{took}");
-    assert_eq!(end(run), Vec::<&str>::new());
+    assert_eq!(failed_checks(run), Vec::<&str>::new());
 }
 
-/// Where the databases lie after a host was lost and has been back for a while.
-fn after_a_return(maker: Maker) -> (Vec<usize>, Run) {
+/// Returns the number of databases per host after a host has crashed and been back for a while.
+fn after_a_return(maker: CoreFactory) -> (Vec<usize>, Run) {
     let mut run = Run::new(&RunSpec::plain(94, 3), maker);
     run.until(At(10_000_000));
     let mut db = service("db", "sim/web", 3);
@@ -148,10 +152,10 @@ fn after_a_return(maker: Maker) -> (Vec<usize>, Run) {
     run.operators.create(&mut run.world, h(0), db);
     run.pass(Span::secs(60));
     run.world.power_off(h(1));
-    run.note(Seen::Disturbed);
+    run.note(Observation::Disturbed);
     run.pass(Span::secs(60));
     run.world.power_on(h(1));
-    run.note(Seen::Disturbed);
+    run.note(Observation::Disturbed);
     run.pass(Span::secs(400));
     let on = |host: &simulations::host::Host| {
         host.engine.containers().filter(|found| found.is_running()).count()
@@ -160,56 +164,57 @@ fn after_a_return(maker: Maker) -> (Vec<usize>, Run) {
 }
 
 #[test]
-fn a_host_that_comes_back_is_handed_a_database_again_with_all_its_data() {
+fn returning_host_gets_a_database_back_with_all_its_data() {
     let (counts, run) = after_a_return(real());
     assert_eq!(counts, [1, 1, 1]);
-    assert_eq!(end(run), Vec::<&str>::new());
+    assert_eq!(failed_checks(run), Vec::<&str>::new());
     let (counts, _) = after_a_return(broken(Mutation::NeverEvensOut));
     assert_eq!(counts[1], 0);
 }
 
-/// Seed 1099511628042: the cut ended while the new database was starting, and the old one, which served, wrote on.
+/// Seed 1099511628042: the partition heals while the new database is starting. The old one is still serving but must
+/// not continue to write.
 #[test]
-fn who_began_last_to_write_a_fenced_database_goes_on_with_it() {
+fn newest_writer_of_a_fenced_database_wins_after_healing() {
     let mut run = Run::new(&RunSpec::plain(92, 5), real());
     run.until(At(10_000_000));
     let mut db = service("db", "sim/web", 1);
     db["Labels"] = json!({ "shoal.partition": "fenced" });
-    // It takes seconds to be ready.
+    // The health check delays readiness by seconds.
     db["TaskTemplate"]["ContainerSpec"]["Healthcheck"] = json!({ "Test": ["CMD", "true"] });
     mount(&mut db, 2);
     run.operators.create(&mut run.world, h(0), db);
     run.pass(Span::secs(60));
-    let first = writer(&run).expect("it runs");
+    let first = writer(&run).expect("running");
     let groups = (0..5).map(|n| u8::from(n == first.0)).collect();
-    let alone = run.world.cut(Cut::Groups(groups));
-    run.note(Seen::Disturbed);
-    let cut = run.world.now;
-    while successor(&run, first).is_none() && run.world.now.since(cut) < Span::secs(60) {
+    let isolation = run.world.partition(NetPartition::Groups(groups));
+    run.note(Observation::Disturbed);
+    let isolated_at = run.world.now;
+    while successor(&run, first).is_none() && run.world.now.since(isolated_at) < Span::secs(60) {
         run.pass(Span::ms(50));
     }
     let second = successor(&run, first).expect("it runs elsewhere");
-    run.world.mend(alone);
-    run.note(Seen::Disturbed);
+    run.world.remove_link_fault(isolation);
+    run.note(Observation::Disturbed);
     run.pass(Span::secs(60));
     assert_eq!(writer(&run), Some(second));
-    assert_eq!(end(run), Vec::<&str>::new());
+    assert_eq!(failed_checks(run), Vec::<&str>::new());
 }
 
-/// The writer comes back after a power cut of all hosts, and is drained a moment after it has begun to write again. Who follows it has
-/// heard in between that nobody wrote.
+/// The writer returns after a cluster-wide power failure, and is drained just after it resumes writing. Its successor
+/// has meanwhile been informed that there was no writer.
 #[test]
-fn who_has_just_begun_to_write_again_gives_that_too() {
+fn handover_includes_writes_made_just_after_a_restart() {
     for wait in 0..6 {
-        let mut run = begin(real(), None, "fenced");
-        let first = writer(&run).expect("it runs");
+        let mut run = start_database(real(), None, "fenced");
+        let first = writer(&run).expect("running");
         let hosts: Vec<HostIx> = run.world.hosts.iter().map(|host| host.ix).collect();
         hosts.iter().for_each(|host| run.world.power_off(*host));
         run.pass(Span::secs(2));
         hosts.iter().filter(|host| **host != first).for_each(|host| run.world.power_on(*host));
         run.pass(Span::secs(10));
         run.world.power_on(first);
-        run.note(Seen::Disturbed);
+        run.note(Observation::Disturbed);
         let on = run.world.now;
         while writer(&run).is_none() && run.world.now.since(on) < Span::secs(60) {
             run.pass(Span::ms(100));
@@ -222,11 +227,11 @@ fn who_has_just_begun_to_write_again_gives_that_too() {
         assert!(writer(&run).is_some_and(|second| second != first), "{wait}");
         let kept = run.world.hosts.iter().flat_map(|host| host.volumes.kept.keys());
         assert_eq!(kept.collect::<Vec<_>>(), Vec::<&String>::new(), "{wait}");
-        assert_eq!(end(run), Vec::<&str>::new(), "{wait}");
+        assert_eq!(failed_checks(run), Vec::<&str>::new(), "{wait}");
     }
 }
 
-/// What is written down of the copies of a volume.
+/// The replication fields of a volume record.
 #[derive(Debug, Default, PartialEq, Deserialize)]
 struct Copies {
     copies: Vec<NodeId>,
@@ -240,10 +245,10 @@ fn copies(run: &Run, at: HostIx) -> Copies {
     serde_json::from_slice(&body).unwrap_or_default()
 }
 
-/// Another host is to keep the only copy, and has just got it when the one before may go on with its own, which is older. Then the writer
-/// is lost.
+/// The only standby copy moves to another host. Just after that host has received it, the previous standby is
+/// reactivated with its older copy, and then the writer fails.
 #[test]
-fn who_kept_a_copy_until_a_moment_ago_is_asked_too() {
+fn failover_also_considers_a_recent_standby() {
     let mut tried = 0;
     for wait in 0..8 {
         let mut run = Run::new(&RunSpec::plain(93, 5), real());
@@ -252,16 +257,18 @@ fn who_kept_a_copy_until_a_moment_ago_is_asked_too() {
         mount(&mut db, 1);
         run.operators.create(&mut run.world, h(0), db);
         run.pass(Span::secs(60) + Span::ms(600 * wait));
-        let first = writer(&run).expect("it runs");
+        let first = writer(&run).expect("running");
         let ids = run.world.hosts.iter().map(|host| (host.ix, host.id)).collect::<Vec<_>>();
         let before = copies(&run, first);
-        let (keeper, id) = *ids.iter().find(|(_, id)| before.whole == [*id]).expect("one has it");
+        let (standby, id) =
+            *ids.iter().find(|(_, id)| before.whole == [*id]).expect("one in-sync standby");
         let has = |run: &Run, ix: HostIx| {
-            let mut here = run.world.hosts[ix.i()].volumes.here.values();
-            here.find(|volume| matches!(volume.mark, Some(Mark::Copy(_)))).map(|volume| volume.last)
+            let mut here = run.world.hosts[ix.i()].volumes.local.values();
+            here.find(|volume| matches!(volume.mark, Some(VolumeMark::Copy(_))))
+                .map(|volume| volume.last)
         };
         let others: Vec<HostIx> =
-            ids.iter().map(|(ix, _)| *ix).filter(|ix| ![first, keeper].contains(ix)).collect();
+            ids.iter().map(|(ix, _)| *ix).filter(|ix| ![first, standby].contains(ix)).collect();
         let newest = |run: &Run| others.iter().filter_map(|ix| has(run, *ix)).max();
         run.operators.availability(&mut run.world, h(0), id, "drain");
         let drained = run.world.now;
@@ -270,170 +277,178 @@ fn who_kept_a_copy_until_a_moment_ago_is_asked_too() {
         }
         run.operators.availability(&mut run.world, h(0), id, "active");
         run.pass(Span::ms(200));
-        let older = copies(&run, first) == before && has(&run, keeper) < newest(&run);
+        let older = copies(&run, first) == before && has(&run, standby) < newest(&run);
         tried += usize::from(older);
         run.world.power_off(first);
-        run.note(Seen::Disturbed);
+        run.note(Observation::Disturbed);
         run.pass(Span::secs(60));
-        assert_eq!(end(run), Vec::<&str>::new(), "{wait}");
+        assert_eq!(failed_checks(run), Vec::<&str>::new(), "{wait}");
     }
-    assert!(tried > 0, "the one that kept it on always had as much");
+    assert!(tried > 0, "the previous standby's copy was never older");
 }
 
 #[test]
-fn a_fenced_database_that_is_cut_off_for_a_moment_stands_still_and_is_not_stopped() {
-    let mut run = begin(real(), None, "fenced");
-    let first = writer(&run).expect("it runs");
+fn brief_partition_freezes_a_fenced_database_without_stopping_it() {
+    let mut run = start_database(real(), None, "fenced");
+    let first = writer(&run).expect("running");
     let tasks = |run: &Run| run.world.writers(first).into_keys().collect::<Vec<_>>();
     let before = tasks(&run);
     let groups = (0..5).map(|n| u8::from(n == first.0)).collect();
-    let alone = run.world.cut(Cut::Groups(groups));
-    run.note(Seen::Disturbed);
+    let isolation = run.world.partition(NetPartition::Groups(groups));
+    run.note(Observation::Disturbed);
     run.pass(Span::ms(4_500));
-    let still = run.world.hosts[first.i()].leases.values().all(|until| *until < run.world.now);
-    run.world.mend(alone);
-    run.note(Seen::Disturbed);
+    let expired = run.world.hosts[first.i()].leases.values().all(|until| *until < run.world.now);
+    run.world.remove_link_fault(isolation);
+    run.note(Observation::Disturbed);
     run.pass(Span::secs(30));
-    let goes_on = run.world.hosts[first.i()].leases.values().all(|until| *until > run.world.now);
-    assert!(still && goes_on, "{still} {goes_on}");
+    let renewed = run.world.hosts[first.i()].leases.values().all(|until| *until > run.world.now);
+    assert!(expired && renewed, "{expired} {renewed}");
     assert_eq!(tasks(&run), before);
-    assert_eq!(end(run), Vec::<&str>::new());
+    assert_eq!(failed_checks(run), Vec::<&str>::new());
 }
 
-/// The host that writes is cut off while its shoal is slow or stands still, and clocks jump.
+/// The writer is isolated while its daemon is slow or frozen, and its clock jumps.
 #[test]
-fn fenced_data_has_one_writer_whatever_is_slow_or_stands_still() {
+fn fenced_volume_has_one_writer_despite_slow_or_frozen_daemons() {
     for (slow, frozen, jump) in
         [(Span::ms(200), false, 0), (Span::ZERO, true, 0), (Span::ms(50), false, -3_600_000)]
     {
-        let mut run = begin(real(), None, "fenced");
-        let first = writer(&run).expect("it runs");
+        let mut run = start_database(real(), None, "fenced");
+        let first = writer(&run).expect("running");
         let groups = (0..5).map(|n| u8::from(n == first.0)).collect();
         run.world.slow_down(first, slow);
-        let alone = run.world.cut(Cut::Groups(groups));
+        let isolation = run.world.partition(NetPartition::Groups(groups));
         run.world.freeze(first, frozen);
         run.world.hosts[first.i()].clock_off_ms += jump;
-        run.note(Seen::Disturbed);
+        run.note(Observation::Disturbed);
         run.pass(Span::secs(40));
         assert!(successor(&run, first).is_some(), "{slow} {frozen} {jump}");
-        run.world.mend(alone);
+        run.world.remove_link_fault(isolation);
         run.world.freeze(first, false);
         run.world.slow_down(first, Span::ZERO);
-        run.note(Seen::Disturbed);
+        run.note(Observation::Disturbed);
         run.pass(Span::secs(60));
-        assert_eq!(end(run), Vec::<&str>::new(), "{slow} {frozen} {jump}");
+        assert_eq!(failed_checks(run), Vec::<&str>::new(), "{slow} {frozen} {jump}");
     }
 }
 
-/// While the database is scaled to nothing, its writer's folder becomes what `spoil` makes of one that it had a minute earlier.
-fn spoilt(sloppy: Option<Sloppy>, spoil: fn(Volume) -> Option<Volume>) -> Vec<&'static str> {
-    let mut run = begin(real(), sloppy, "fenced");
-    let (first, db) = (writer(&run).expect("it runs"), run.operators.services()[0]);
-    let earlier = run.world.hosts[first.i()].volumes.here["db-1"];
+/// While the database is scaled to zero, replaces the writer's directory with `damage` applied to its state of a minute
+/// earlier.
+fn with_damaged_writer(
+    driver_bug: Option<VolumeBug>,
+    damage: fn(Volume) -> Option<Volume>,
+) -> Vec<&'static str> {
+    let mut run = start_database(real(), driver_bug, "fenced");
+    let (first, db) = (writer(&run).expect("running"), run.operators.services()[0]);
+    let earlier = run.world.hosts[first.i()].volumes.local["db-1"];
     for replicas in [0, 1, 0] {
         run.operators.scale(&mut run.world, h(0), db, replicas);
         run.pass(Span::secs(20));
     }
-    run.world.spoil_volume(first, "db-1", spoil(earlier));
-    // Those that keep copies come anew, and know nothing of their age.
+    run.world.overwrite_volume(first, "db-1", damage(earlier));
+    // Restart all daemons, so that the standbys do not know the age of their copies.
     for ix in 0..5 {
         run.world.kill_process(h(ix), Some(Span::secs(1)));
     }
-    run.note(Seen::Disturbed);
+    run.note(Observation::Disturbed);
     run.pass(Span::secs(120));
     run.operators.scale(&mut run.world, h(0), db, 1);
     run.pass(Span::secs(60));
-    end(run)
+    failed_checks(run)
 }
 
 #[test]
-fn a_writer_whose_folder_is_gone_unsynced_or_old_takes_a_copy_back() {
-    let unsynced = |earlier| Some(Volume { mark: Some(Mark::Filling), ..earlier });
-    for spoil in [|_| None, unsynced, Some] as [fn(Volume) -> Option<Volume>; 3] {
-        assert_eq!(spoilt(None, spoil), Vec::<&str>::new());
-        let checks = spoilt(Some(Sloppy::TrustsItsFolder), spoil);
+fn writer_with_a_missing_incomplete_or_stale_directory_restores_from_a_standby() {
+    let unsynced = |earlier| Some(Volume { mark: Some(VolumeMark::Filling), ..earlier });
+    for damage in [|_| None, unsynced, Some] as [fn(Volume) -> Option<Volume>; 3] {
+        assert_eq!(with_damaged_writer(None, damage), Vec::<&str>::new());
+        let checks = with_damaged_writer(Some(VolumeBug::TrustsItsFolder), damage);
         assert!(checks.contains(&"kept data"), "{checks:?}");
     }
 }
 
-/// A lost writer comes back, and its process ends as soon as it has set its data aside.
+/// A failed writer returns, and crashes as soon as it has made a conflict copy of its data.
 #[test]
-fn what_one_process_has_set_aside_the_next_one_lists() {
-    let found = |sloppy| {
-        let mut run = begin(real(), sloppy, "fenced");
-        let first = writer(&run).expect("it runs");
+fn conflict_copy_is_listed_after_a_restart() {
+    let found = |driver_bug| {
+        let mut run = start_database(real(), driver_bug, "fenced");
+        let first = writer(&run).expect("running");
         run.world.power_off(first);
-        run.note(Seen::Disturbed);
+        run.note(Observation::Disturbed);
         run.pass(Span::secs(60));
         run.world.power_on(first);
-        run.note(Seen::Disturbed);
+        run.note(Observation::Disturbed);
         let on = run.world.now;
         while run.world.hosts[first.i()].volumes.kept.is_empty() {
-            assert!(run.world.now.since(on) < Span::secs(60), "nothing is set aside");
+            assert!(run.world.now.since(on) < Span::secs(60), "no conflict copy was made");
             run.pass(Span::ms(1));
         }
         run.world.power_off(first);
-        run.note(Seen::Disturbed);
-        end(run)
+        run.note(Observation::Disturbed);
+        failed_checks(run)
     };
     assert_eq!(found(None), Vec::<&str>::new());
-    assert_eq!(found(Some(Sloppy::ForgetsWhatItKept)), ["kept data"]);
+    assert_eq!(found(Some(VolumeBug::ForgetsWhatItKept)), ["kept data"]);
 }
 
 #[test]
-fn one_that_takes_old_data_is_seen() {
-    let checks = moved_and_lost(broken(Mutation::TakesOldData), None);
+fn checker_detects_start_from_stale_copy() {
+    let checks = drain_and_crash(broken(Mutation::TakesOldData), None);
     assert!(checks.contains(&"newest data"), "{checks:?}");
 }
 
 #[test]
-fn one_that_keeps_no_copies_is_seen() {
-    let checks = moved_and_lost(broken(Mutation::KeepsNoCopies), None);
+fn checker_detects_missing_standby_copies() {
+    let checks = drain_and_crash(broken(Mutation::KeepsNoCopies), None);
     assert!(checks.contains(&"copies"), "{checks:?}");
 }
 
 #[test]
-fn one_whose_peers_confirm_what_they_never_wrote_begins_too_soon() {
-    let checks = moved_and_lost(broken(Mutation::ConfirmsUnread), None);
+fn checker_detects_writing_before_the_term_is_durable() {
+    let checks = drain_and_crash(broken(Mutation::ConfirmsUnread), None);
     assert!(checks.contains(&"tenure"), "{checks:?}");
 }
 
 #[test]
-fn one_that_overlooks_the_fence_writes_twice() {
-    let checks = cut_off(broken(Mutation::OverlooksPartition), None, "fenced");
+fn checker_detects_two_writers_of_a_fenced_volume() {
+    let checks = isolate_writer(broken(Mutation::OverlooksPartition), None, "fenced");
     assert!(checks.contains(&"fenced data"), "{checks:?}");
 }
 
 #[test]
-fn one_that_hides_what_was_set_aside_is_seen() {
-    let checks = cut_off(broken(Mutation::HidesAsides), None, "available");
+fn checker_detects_hidden_conflict_copies() {
+    let checks = isolate_writer(broken(Mutation::HidesAsides), None, "available");
     assert!(checks.contains(&"kept data"), "{checks:?}");
 }
 
 #[test]
-fn a_driver_that_is_sloppy_is_seen() {
-    for (how, check) in [(Sloppy::SendsSeldom, "lost data"), (Sloppy::NeverRests, "silence")] {
-        let checks = moved_and_lost(real(), Some(how));
-        assert!(checks.contains(&check), "{how:?}: {checks:?}");
+fn checker_detects_driver_mutants() {
+    for (mutation, check) in
+        [(VolumeBug::SendsSeldom, "lost data"), (VolumeBug::NeverRests, "silence")]
+    {
+        let checks = drain_and_crash(real(), Some(mutation));
+        assert!(checks.contains(&check), "{mutation:?}: {checks:?}");
     }
-    let checks = cut_off(real(), Some(Sloppy::NeverStandsStill), "fenced");
+    let checks = isolate_writer(real(), Some(VolumeBug::NeverStandsStill), "fenced");
     assert!(checks.contains(&"fenced data"), "{checks:?}");
-    for (how, check) in [(Sloppy::KeepsNothing, "kept data"), (Sloppy::WritesBeneath, "history")] {
-        let checks = cut_off(real(), Some(how), "available");
-        assert!(checks.contains(&check), "{how:?}: {checks:?}");
+    for (mutation, check) in
+        [(VolumeBug::KeepsNothing, "kept data"), (VolumeBug::WritesBeneath, "history")]
+    {
+        let checks = isolate_writer(real(), Some(mutation), "available");
+        assert!(checks.contains(&check), "{mutation:?}: {checks:?}");
     }
 }
 
 #[test]
 fn a_failover_to_volumes_of_different_moments_is_detected() {
-    let checks = moved_and_lost(real(), Some(Sloppy::TearsGroups));
+    let checks = drain_and_crash(real(), Some(VolumeBug::TearsGroups));
     assert!(checks.contains(&"history"), "{checks:?}");
 }
 
 /// Every standby copy is damaged, and some minutes later the writer is drained.
-fn drain_to_damaged_copies(sloppy: Option<Sloppy>, damage: VolumeAct) -> Vec<&'static str> {
-    let mut run = begin(real(), sloppy, "fenced");
-    let first = writer(&run).expect("it runs");
+fn drain_to_damaged_copies(driver_bug: Option<VolumeBug>, damage: VolumeAct) -> Vec<&'static str> {
+    let mut run = start_database(real(), driver_bug, "fenced");
+    let first = writer(&run).expect("running");
     for standby in (0..5).map(h).filter(|host| *host != first) {
         run.world.tamper(standby, "db-1", damage);
     }
@@ -442,14 +457,14 @@ fn drain_to_damaged_copies(sloppy: Option<Sloppy>, damage: VolumeAct) -> Vec<&'s
     run.operators.availability(&mut run.world, h(0), id, "drain");
     run.pass(Span::secs(60));
     assert!(successor(&run, first).is_some());
-    end(run)
+    failed_checks(run)
 }
 
 #[test]
 fn damaged_standby_copies_are_repaired_before_a_planned_move() {
     for (damage, mutant, check) in [
-        (VolumeAct::Edit, Sloppy::IgnoresSeals, "kept data"),
-        (VolumeAct::Corrupt, Sloppy::SkipsVerification, "verified data"),
+        (VolumeAct::Edit, VolumeBug::IgnoresSeals, "kept data"),
+        (VolumeAct::Corrupt, VolumeBug::SkipsVerification, "verified data"),
     ] {
         assert_eq!(drain_to_damaged_copies(None, damage), Vec::<&str>::new());
         let checks = drain_to_damaged_copies(Some(mutant), damage);
@@ -459,28 +474,28 @@ fn damaged_standby_copies_are_repaired_before_a_planned_move() {
 
 #[test]
 fn a_takeover_on_a_host_without_data_fetches_it_from_the_writer() {
-    let mut run = begin(real(), None, "available");
-    let (first, db) = (writer(&run).expect("it runs"), run.operators.services()[0]);
+    let mut run = start_database(real(), None, "available");
+    let (first, db) = (writer(&run).expect("running"), run.operators.services()[0]);
     run.operators.scale(&mut run.world, h(0), db, 0);
     run.pass(Span::secs(20));
-    let has_copy = |host: &HostIx| run.world.hosts[host.i()].volumes.here.contains_key("db-1");
+    let has_copy = |host: &HostIx| run.world.hosts[host.i()].volumes.local.contains_key("db-1");
     let (holders, empty): (Vec<HostIx>, Vec<HostIx>) = (0..5).map(h).partition(has_copy);
     holders.iter().filter(|host| **host != first).for_each(|host| run.world.power_off(*host));
     run.world.tamper(first, "db-1", VolumeAct::Edit);
-    let edited = run.world.hosts[first.i()].volumes.here["db-1"].last;
+    let edited = run.world.hosts[first.i()].volumes.local["db-1"].last;
     let take = run.world.tamper(empty[0], "db-1", VolumeAct::Take).expect("a command");
     run.operators.command(&mut run.world, empty[0], take);
     run.pass(Span::secs(60));
-    let taken = run.world.hosts[empty[0].i()].volumes.here.get("db-1");
+    let taken = run.world.hosts[empty[0].i()].volumes.local.get("db-1");
     assert_eq!(taken.map(|volume| volume.last), Some(edited));
     run.operators.scale(&mut run.world, empty[0], db, 1);
-    assert_eq!(end(run), Vec::<&str>::new());
+    assert_eq!(failed_checks(run), Vec::<&str>::new());
 }
 
 #[test]
 fn a_conflict_copy_is_listed_again_after_all_stores_were_restored() {
-    let mut run = begin(real(), None, "fenced");
-    let first = writer(&run).expect("it runs");
+    let mut run = start_database(real(), None, "fenced");
+    let first = writer(&run).expect("running");
     let backups: Vec<_> = run.world.hosts.iter().map(|it| it.disk.content().clone()).collect();
     for standby in (0..5).map(h).filter(|host| *host != first) {
         run.world.tamper(standby, "db-1", VolumeAct::Edit);
@@ -491,19 +506,19 @@ fn a_conflict_copy_is_listed_again_after_all_stores_were_restored() {
         run.world.power_off(host);
         run.world.restore_disk(host, backup);
     }
-    run.note(Seen::Disturbed);
-    assert_eq!(end(run), Vec::<&str>::new());
+    run.note(Observation::Disturbed);
+    assert_eq!(failed_checks(run), Vec::<&str>::new());
 }
 
 #[test]
 fn a_standby_that_crashes_in_its_promotion_still_has_a_valid_copy() {
-    let mut run = begin(real(), None, "available");
-    let first = writer(&run).expect("it runs");
+    let mut run = start_database(real(), None, "available");
+    let first = writer(&run).expect("running");
     run.world.power_off(first);
-    run.note(Seen::Disturbed);
+    run.note(Observation::Disturbed);
     let volume =
-        |run: &Run, host: HostIx| run.world.hosts[host.i()].volumes.here.get("db-1").copied();
-    let is_marked = |it: Volume| matches!(it.mark, Some(Mark::Written { .. }));
+        |run: &Run, host: HostIx| run.world.hosts[host.i()].volumes.local.get("db-1").copied();
+    let is_marked = |it: Volume| matches!(it.mark, Some(VolumeMark::Written { .. }));
     let lost_at = run.world.now;
     let second = loop {
         assert!(run.world.now.since(lost_at) < Span::secs(60), "no standby is promoted");
@@ -515,10 +530,10 @@ fn a_standby_that_crashes_in_its_promotion_still_has_a_valid_copy() {
     };
     (0..5).map(h).for_each(|host| run.world.power_off(host));
     run.world.power_on(second);
-    run.note(Seen::Disturbed);
+    run.note(Observation::Disturbed);
     run.pass(Span::secs(400));
     assert_eq!(writer(&run), Some(second));
-    assert_eq!(end(run), Vec::<&str>::new());
+    assert_eq!(failed_checks(run), Vec::<&str>::new());
 }
 
 #[test]
@@ -527,19 +542,20 @@ fn hosts_that_join_a_minority_partition_do_not_give_it_a_lease() {
     let mut run = with_database(Run::new(&spec, real()), None, "fenced");
     let first = writer(&run).expect("it runs");
     // A standby is in the minority. New hosts join through one of the first three.
-    let is_standby =
-        |host: HostIx| host != first && run.world.hosts[host.i()].volumes.here.contains_key("db-1");
+    let is_standby = |host: HostIx| {
+        host != first && run.world.hosts[host.i()].volumes.local.contains_key("db-1")
+    };
     let mut minority: Vec<HostIx> = (0..5).map(h).filter(|host| *host != first).collect();
     minority.sort_by_key(|host| !is_standby(*host));
     minority.truncate(2);
     assert!(is_standby(minority[0]) && minority.iter().any(|host| host.0 < 3), "{minority:?}");
     let groups = (0..10).map(|n| u8::from(n >= 5 || minority.contains(&h(n)))).collect();
-    run.world.cut(Cut::Groups(groups));
+    run.world.partition(NetPartition::Groups(groups));
     (5..10).for_each(|n| run.world.join(h(n)));
-    run.note(Seen::Disturbed);
+    run.note(Observation::Disturbed);
     run.pass(Span::secs(120));
     assert_eq!((writer(&run), successor(&run, first)), (Some(first), None));
-    assert_eq!(end(run), Vec::<&str>::new());
+    assert_eq!(failed_checks(run), Vec::<&str>::new());
 }
 
 #[test]
@@ -547,14 +563,14 @@ fn hosts_that_joined_a_healthy_cluster_count_towards_a_lease() {
     let spec = RunSpec { spare: 3, ..RunSpec::plain(91, 5) };
     let mut run = with_database(Run::new(&spec, real()), None, "fenced");
     (2..5).for_each(|n| run.world.join(h(n)));
-    run.note(Seen::Disturbed);
+    run.note(Observation::Disturbed);
     run.pass(Span::secs(300));
     // One of the two founders is no majority of the founders.
     let first = writer(&run).expect("it runs");
     let lost = if first == h(0) { h(1) } else { h(0) };
     run.world.power_off(lost);
-    run.note(Seen::Disturbed);
+    run.note(Observation::Disturbed);
     run.pass(Span::secs(60));
     assert_eq!(writer(&run), Some(first));
-    assert_eq!(end(run), Vec::<&str>::new());
+    assert_eq!(failed_checks(run), Vec::<&str>::new());
 }

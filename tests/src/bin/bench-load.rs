@@ -1,11 +1,12 @@
-//! `cargo run --release -p tests --bin bench-load`: what clients notice while a service is changed and hosts fail.
+//! `cargo run --release -p tests --bin bench-load`: client-visible errors and latency during service changes and host
+//! failures.
 //!
-//! Three real hosts of this machine, a service whose port is published on all of them and that is on an overlay network.
-//! A load generator in a container asks its virtual address and its port on another host, one connection for each
-//! request, through a quiet time, scaling up and down, a rolling update and the crash of a host. Counted are the
-//! answers, the errors and how long answers took. With `--swarm` the same is done to Docker Swarm, as far as its data
-//! path works on this kernel: its virtual addresses and its routing mesh take IPVS.
-#![allow(clippy::print_stdout, reason = "this is a command line: it speaks to a person")]
+//! Three real hosts run a service on an overlay network, with a port published on all of them. A load generator in a
+//! container sends requests to the service's virtual IP and to its published port on another host, one connection per
+//! request. It records responses, errors and latency through a quiet period, scaling up and down, a rolling update and
+//! a host crash. `--swarm` measures Docker Swarm instead, if the kernel has the IPVS support that its virtual IPs and
+//! routing mesh need.
+#![allow(clippy::print_stdout, reason = "command-line tool")]
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -15,23 +16,23 @@ use anyhow::{Context, Result};
 use clap::Parser;
 use serde::Serialize;
 use tests::image::BUSYBOX;
-use tests::load::{Load, Served, requests};
+use tests::load::{Load, LoadReport, requests};
 use tests::{Host, Options, Testbed, secs, wait_for};
 
-const BOUND: Duration = secs(120);
-/// Before and after each change.
+const TIMEOUT: Duration = secs(120);
+/// Time under load before and after each change.
 const MARGIN: Duration = secs(3);
 const PUBLISHED: u16 = 8080;
 const SERVER: &str = "mkdir -p /www; hostname > /www/index.html; exec httpd -f -p 80 -h /www";
 
-/// What clients notice while a service is changed and hosts fail
+/// Measure client-visible errors and latency during service changes and host failures
 #[derive(Parser)]
 #[command(name = "bench-load", version)]
 struct Arguments {
     /// Replicas; scaled up to twice as many
     #[arg(long, default_value_t = 6)]
     replicas: usize,
-    /// Requests at a time
+    /// Concurrent requests
     #[arg(long, default_value_t = 4)]
     threads: usize,
     /// Docker Swarm instead of shoal
@@ -40,13 +41,13 @@ struct Arguments {
     /// The shoal binary; build it with --release
     #[arg(long)]
     shoal: Option<PathBuf>,
-    /// Write every figure here as JSON
+    /// Write all results to this file as JSON
     #[arg(long)]
     json: Option<PathBuf>,
 }
 
-/// A cluster with its service, and from where to where requests go.
-struct Scene {
+/// A cluster with its service, and the source and targets of the load.
+struct Bench {
     bed: Testbed,
     swarm: bool,
     client: i32,
@@ -68,48 +69,48 @@ struct Row {
 
 fn main() -> Result<()> {
     let arguments = Arguments::parse();
-    let mut scene = Scene::up(&arguments)?;
+    let mut bench = Bench::up(&arguments)?;
     let all = arguments.replicas;
-    if let Err(error) = scene.answers() {
-        println!("requests are not answered at {:?}: {error:#}", scene.targets);
-        return scene.bed.done();
+    if let Err(error) = bench.wait_for_targets() {
+        println!("no response from {:?}: {error:#}", bench.targets);
+        return bench.bed.done();
     }
-    scene.phase("quiet", |_| {
+    bench.phase("quiet", |_| {
         std::thread::sleep(secs(10));
         Ok(())
     })?;
-    for (what, replicas) in [("scaled up", 2 * all), ("scaled down", all)] {
-        scene.phase(what, |scene| {
+    for (label, replicas) in [("scaled up", 2 * all), ("scaled down", all)] {
+        bench.phase(label, |bench| {
             let scale = format!("web={replicas}");
-            scene.docker(&["service", "scale", "--detach", &scale])?;
-            scene.bed.wait_running("web", replicas, BOUND).map(drop)
+            bench.docker(&["service", "scale", "--detach", &scale])?;
+            bench.bed.wait_running("web", replicas, TIMEOUT).map(drop)
         })?;
     }
-    scene.phase("updated", |scene| {
-        let before = scene.bed.running("web").ids();
+    bench.phase("updated", |bench| {
+        let before = bench.bed.running("web").ids();
         let update = ["service", "update", "--detach", "--update-order", "start-first"];
-        let words: Vec<&str> = update.into_iter().chain(["--env-add", "A=b", "web"]).collect();
-        scene.docker(&words)?;
-        wait_for("all replicas to be new ones", BOUND, || {
-            let now = scene.bed.running("web").ids();
+        let args: Vec<&str> = update.into_iter().chain(["--env-add", "A=b", "web"]).collect();
+        bench.docker(&args)?;
+        wait_for("all replicas to be replaced", TIMEOUT, || {
+            let now = bench.bed.running("web").ids();
             let new = now.len() == all && now.is_disjoint(&before);
             if new { Ok(()) } else { Err(format!("{now:?}")) }
         })?;
         Ok(())
     })?;
-    scene.phase("a host crashed", |scene| {
-        scene.bed.crash(2)?;
-        scene.bed.wait_running("web", all, BOUND).map(drop)
+    bench.phase("a host crashed", |bench| {
+        bench.bed.crash(2)?;
+        bench.bed.wait_running("web", all, TIMEOUT).map(drop)
     })?;
-    print(&scene.rows);
+    print(&bench.rows);
     if let Some(path) = arguments.json {
-        std::fs::write(&path, serde_json::to_vec_pretty(&scene.rows)?)
+        std::fs::write(&path, serde_json::to_vec_pretty(&bench.rows)?)
             .with_context(|| format!("cannot write {}", path.display()))?;
     }
-    scene.bed.done()
+    bench.bed.done()
 }
 
-impl Scene {
+impl Bench {
     fn up(arguments: &Arguments) -> Result<Self> {
         let shoal = arguments.shoal.clone().or_else(tests::shoal::find_binary);
         let mut bed = Testbed::with(Options { shoal, ..Options::hosts(3) })?;
@@ -120,8 +121,8 @@ impl Scene {
         }
         let threads = arguments.threads;
         let (client, targets, rows) = (0, Vec::new(), Vec::new());
-        let mut scene = Self { bed, swarm: arguments.swarm, client, targets, threads, rows };
-        scene.docker(&["network", "create", "-d", "overlay", "--attachable", "app"])?;
+        let mut bench = Self { bed, swarm: arguments.swarm, client, targets, threads, rows };
+        bench.docker(&["network", "create", "-d", "overlay", "--attachable", "app"])?;
         let replicas = arguments.replicas.to_string();
         let mut create = vec!["service", "create", "--detach", "--name", "web"];
         create.extend(["--network", "app", "--publish", "8080:80", "--replicas", &replicas]);
@@ -129,39 +130,41 @@ impl Scene {
         create.extend(["--health-cmd", "wget -q -O /dev/null http://127.0.0.1/"]);
         create.extend(["--health-retries", "5", "--no-resolve-image"]);
         create.extend([BUSYBOX, "sh", "-c", SERVER]);
-        scene.docker(&create)?;
-        scene.bed.wait_running("web", arguments.replicas, BOUND)?;
+        bench.docker(&create)?;
+        bench.bed.wait_running("web", arguments.replicas, TIMEOUT)?;
         let run = ["run", "-d", "--name", "client", "--network", "app", BUSYBOX, "sleep", "1d"];
-        scene.docker(&run)?;
-        let pid = scene.bed.host(0).docker(["inspect", "-f", "{{.State.Pid}}", "client"])?;
-        scene.client = pid.trim().parse().context("the container's process")?;
-        let other = SocketAddr::new(scene.bed.host(1).address().parse()?, PUBLISHED);
-        scene.targets = vec![other, scene.virtual_address()?];
-        Ok(scene)
+        bench.docker(&run)?;
+        let pid = bench.bed.host(0).docker(["inspect", "-f", "{{.State.Pid}}", "client"])?;
+        bench.client = pid.trim().parse().context("the container's pid")?;
+        let other = SocketAddr::new(bench.bed.host(1).address().parse()?, PUBLISHED);
+        bench.targets = vec![other, bench.virtual_address()?];
+        Ok(bench)
     }
 
-    /// The docker command line of the first host, through whoever orchestrates.
-    fn docker(&self, words: &[&str]) -> Result<String> {
+    /// Runs the docker CLI on the first host against the orchestrator under test.
+    fn docker(&self, args: &[&str]) -> Result<String> {
         let host: &Host = self.bed.host(0);
-        if self.swarm { host.docker_with(words) } else { host.docker_by_shoal_with(words) }
+        if self.swarm { host.docker_with(args) } else { host.docker_by_shoal_with(args) }
     }
 
     fn virtual_address(&self) -> Result<SocketAddr> {
         let format = "{{range .Endpoint.VirtualIPs}}{{.NetworkID}} {{.Addr}}\n{{end}}";
-        let said = self.docker(&["service", "inspect", "-f", format, "web"])?;
+        let output = self.docker(&["service", "inspect", "-f", format, "web"])?;
         let id = self.docker(&["network", "inspect", "-f", "{{.Id}}", "app"])?;
-        let line = said.lines().find(|line| line.starts_with(id.trim()));
+        let line = output.lines().find(|line| line.starts_with(id.trim()));
         let address = line.and_then(|line| line.split([' ', '/']).nth(1)).unwrap_or_default();
-        format!("{address}:80").parse().with_context(|| format!("the service's addresses: {said}"))
+        format!("{address}:80")
+            .parse()
+            .with_context(|| format!("the service's addresses: {output}"))
     }
 
-    /// Waits until both targets answer.
-    fn answers(&self) -> Result<()> {
+    /// Waits until both targets respond.
+    fn wait_for_targets(&self) -> Result<()> {
         for target in &self.targets {
-            wait_for(&format!("answers at {target}"), secs(30), || {
-                let served =
+            wait_for(&format!("a response from {target}"), secs(30), || {
+                let report =
                     requests(self.client, *target, 1).map_err(|error| format!("{error:#}"))?;
-                if served.errors.is_empty() { Ok(()) } else { Err(format!("{served:?}")) }
+                if report.errors.is_empty() { Ok(()) } else { Err(format!("{report:?}")) }
             })?;
         }
         Ok(())
@@ -169,15 +172,15 @@ impl Scene {
 
     fn phase(
         &mut self,
-        what: &'static str,
-        act: impl FnOnce(&mut Self) -> Result<()>,
+        label: &'static str,
+        action: impl FnOnce(&mut Self) -> Result<()>,
     ) -> Result<()> {
         let load = Load::start(self.client, &self.targets, self.threads)?;
         std::thread::sleep(MARGIN);
-        act(self)?;
+        action(self)?;
         std::thread::sleep(MARGIN);
-        let served = load.stop()?;
-        let row = Row::of(what, &served);
+        let report = load.stop()?;
+        let row = Row::of(label, &report);
         println!("{row:?}");
         self.rows.push(row);
         Ok(())
@@ -185,16 +188,16 @@ impl Scene {
 }
 
 impl Row {
-    fn of(what: &'static str, served: &Served) -> Self {
+    fn of(label: &'static str, report: &LoadReport) -> Self {
         let ms = |time: Duration| time.as_secs_f64() * 1e3;
         Self {
-            what,
-            requests: served.requests(),
-            errors: served.errors.len(),
-            half_ms: ms(served.percentile(50)),
-            p99_ms: ms(served.percentile(99)),
-            slowest_ms: ms(served.percentile(100)),
-            first_error: served.errors.first().map(|(at, why)| format!("{at:.1?}: {why}")),
+            what: label,
+            requests: report.requests(),
+            errors: report.errors.len(),
+            half_ms: ms(report.percentile(50)),
+            p99_ms: ms(report.percentile(99)),
+            slowest_ms: ms(report.percentile(100)),
+            first_error: report.errors.first().map(|(at, cause)| format!("{at:.1?}: {cause}")),
         }
     }
 }
@@ -205,9 +208,9 @@ fn print(rows: &[Row]) {
         "", "requests", "errors", "p50, ms", "p99, ms", "slowest, ms"
     );
     for row in rows {
-        let Row { what, requests, errors, half_ms, p99_ms, slowest_ms, .. } = row;
+        let Row { what: label, requests, errors, half_ms, p99_ms, slowest_ms, .. } = row;
         println!(
-            "{what:<16}{requests:>10}{errors:>8}{half_ms:>10.1}{p99_ms:>10.1}{slowest_ms:>13.1}"
+            "{label:<16}{requests:>10}{errors:>8}{half_ms:>10.1}{p99_ms:>10.1}{slowest_ms:>13.1}"
         );
     }
 }

@@ -1,11 +1,10 @@
-//! `cargo run --release -p tests --bin bench-network`: what a network between two hosts carries, and how fast it answers.
+//! `cargo run --release -p tests --bin bench-network`: throughput and latency between two hosts.
 //!
-//! Two real hosts of this machine. The same stream and the same questions go from host to host as they are, between
-//! containers of an overlay network (VXLAN) and between containers of an encrypted one (TUN over QUIC, or WireGuard where
-//! the kernel has it: the rows say which). The ways take turns, and what counts is their ratio within one run: the hosts share one machine, so that sender, receiver and
-//! shoal compete for its cores, and no network card helps or hinders. `--wire` makes the way between them as slow as a
-//! real one.
-#![allow(clippy::print_stdout, reason = "this is a command line: it speaks to a person")]
+//! Runs the same TCP stream and ping-pong between two real hosts over three paths: directly, over an overlay network
+//! (VXLAN), and over an encrypted overlay network (TUN over QUIC, or WireGuard if the kernel has it; the output names
+//! which). The paths take turns, and only ratios within a run are meaningful: sender, receiver and shoal compete for
+//! one machine's cores, and no NIC is involved. `--wire` limits the link to a realistic speed.
+#![allow(clippy::print_stdout, reason = "command-line tool")]
 
 use std::collections::BTreeMap;
 use std::io::{ErrorKind, Read, Write};
@@ -18,64 +17,64 @@ use anyhow::{Context, Result, anyhow};
 use clap::Parser;
 use serde::Serialize;
 use tests::image::BUSYBOX;
-use tests::load::inside;
+use tests::load::in_netns;
 use tests::process::Process;
 use tests::{Host, Options, Testbed, secs, wait_for};
 
-/// How long a network may take to carry its first packet.
-const READY: Duration = secs(60);
-/// A way that carries nothing for so long is broken.
-const SILENCE: Duration = secs(10);
-const PIECE: usize = 128 * 1024;
-const QUESTION: usize = 64;
-/// What the encrypted network is called.
+/// Timeout for a network to deliver its first packet.
+const READY_TIMEOUT: Duration = secs(60);
+/// A path that delivers nothing for this long is considered broken.
+const IDLE_TIMEOUT: Duration = secs(10);
+const CHUNK_SIZE: usize = 128 * 1024;
+const PING_SIZE: usize = 64;
+/// Name of the encrypted network.
 const ENCRYPTED: &str = "encrypted";
 
-/// What a network between two hosts carries, and how fast it answers
+/// Measure throughput and latency between two hosts
 #[derive(Parser)]
 #[command(name = "bench-network", version)]
 struct Arguments {
-    /// How often each way is measured; medians need an odd number
+    /// Measurements per network path; use an odd number for medians
     #[arg(long, default_value_t = 5)]
     rounds: usize,
-    /// Seconds that a stream lasts
+    /// Duration of each stream, in seconds
     #[arg(long, default_value_t = 4)]
     seconds: u64,
-    /// Questions one after the other in a round
+    /// Sequential round trips per round
     #[arg(long, default_value_t = 3000)]
     questions: usize,
-    /// So fast is the wire between the hosts, in 10^6 bits a second; without it, as fast as the machine copies
+    /// Link speed between the hosts, in Mbit/s [default: unlimited]
     #[arg(long, value_name = "MBIT")]
     wire: Option<u32>,
     /// The shoal binary; build it with --release
     #[arg(long)]
     shoal: Option<PathBuf>,
-    /// Write every figure here as JSON
+    /// Write all results to this file as JSON
     #[arg(long)]
     json: Option<PathBuf>,
-    /// Only print the process ids and keep streaming over the encrypted network for so many seconds, for a profiler
+    /// For profiling: print the process ids, then stream over the encrypted network for this many seconds
     #[arg(long, value_name = "SECONDS")]
     profile: Option<u64>,
 }
 
-/// From whom to whom: processes whose network namespaces are used, and where the second one is reached.
-struct Way {
+/// A path to measure: the pids whose network namespaces hold client and server, and the server's address.
+struct NetPath {
     name: &'static str,
     from: i32,
     to: i32,
     address: Ipv4Addr,
 }
 
-/// One round of one way.
+/// The results of one round on one path.
 #[derive(Clone, Debug, Serialize)]
-struct Figures {
-    /// Of a stream, 10^6 bits a second, as received.
+struct Metrics {
+    /// Stream throughput at the receiver, in Mbit/s.
     megabits: f64,
-    /// Of a question and its answer, in microseconds.
+    /// Median round-trip time, in microseconds.
     half_us: f64,
     p99_us: f64,
-    /// Processor time of both shoals while the stream went, in percent of one core, and its bytes for each such
-    /// second, in 10^6.
+    /// CPU usage of both shoal processes during the stream, in percent of one core. The next field is the MB (10^6
+    /// bytes) streamed per second of that CPU time.
     shoal_percent: f64,
     megabytes_per_cpu_second: Option<f64>,
 }
@@ -90,35 +89,35 @@ fn main() -> Result<()> {
             host.slow_down_link(wire)?;
         }
     }
-    let mut ways = ways(&bed)?;
+    let mut net_paths = net_paths(&bed)?;
     let shoals: Vec<Process> = bed.hosts().iter().filter_map(Host::shoal_process).collect();
-    for way in &ways {
-        wait_for(&format!("the way {} to carry something", way.name), READY, || {
-            ask(way, 1).map(drop).map_err(|error| format!("{error:#}"))
+    for net_path in &net_paths {
+        wait_for(&format!("path {} to deliver a packet", net_path.name), READY_TIMEOUT, || {
+            ping_pong(net_path, 1).map(drop).map_err(|error| format!("{error:#}"))
         })?;
     }
     if let Some(seconds) = arguments.profile {
-        let way = ways.last().context("no way")?;
+        let net_path = net_paths.last().context("no network path")?;
         println!("shoal: {} (sends) and {} (receives)", shoals[0].pid, shoals[1].pid);
-        println!("{:.0} megabits a second", 8e-6 * stream(way, secs(seconds))?);
+        println!("{:.0} megabits a second", 8e-6 * stream(net_path, secs(seconds))?);
         return bed.done();
     }
-    let mut all: BTreeMap<&str, Vec<Figures>> = BTreeMap::new();
+    let mut all: BTreeMap<&str, Vec<Metrics>> = BTreeMap::new();
     for round in 1..=arguments.rounds {
-        for way in &ways {
-            let figures = measure(way, &arguments, &shoals)
-                .with_context(|| format!("round {round}, {}", way.name))?;
-            println!("round {round}, {}: {figures:?}", way.name);
-            all.entry(way.name).or_default().push(figures);
+        for net_path in &net_paths {
+            let metrics = measure(net_path, &arguments, &shoals)
+                .with_context(|| format!("round {round}, {}", net_path.name))?;
+            println!("round {round}, {}: {metrics:?}", net_path.name);
+            all.entry(net_path.name).or_default().push(metrics);
         }
     }
-    // Now, for two kernels take a moment to agree on keys.
-    for way in ways.iter_mut().filter(|way| way.name == ENCRYPTED) {
-        way.name = carried_by(bed.host(0))?;
-        let figures = all.remove(ENCRYPTED).unwrap_or_default();
-        all.insert(way.name, figures);
+    // Read the transport only now, because the two kernels need a moment to agree on keys.
+    for net_path in net_paths.iter_mut().filter(|net_path| net_path.name == ENCRYPTED) {
+        net_path.name = transport(bed.host(0))?;
+        let metrics = all.remove(ENCRYPTED).unwrap_or_default();
+        all.insert(net_path.name, metrics);
     }
-    print(&ways, &all);
+    print(&net_paths, &all);
     if let Some(path) = arguments.json {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let report = serde_json::json!({ "cores": cores, "ways": all });
@@ -128,10 +127,11 @@ fn main() -> Result<()> {
     bed.done()
 }
 
-/// The hosts themselves, and a container on each of them for each network.
-fn ways(bed: &Testbed) -> Result<Vec<Way>> {
-    let engine = |host: &Host| host.dockerd().map(|one| one.pid).context("no engine runs");
-    let mut ways = vec![Way {
+/// Returns the host-to-host path and, for each network, a path between containers on the two hosts.
+fn net_paths(bed: &Testbed) -> Result<Vec<NetPath>> {
+    let engine =
+        |host: &Host| host.dockerd().map(|item| item.pid).context("the engine is not running");
+    let mut net_paths = vec![NetPath {
         name: "host",
         from: engine(bed.host(0))?,
         to: engine(bed.host(1))?,
@@ -144,7 +144,7 @@ fn ways(bed: &Testbed) -> Result<Vec<Way>> {
         let mut pids = Vec::new();
         let mut address = Ipv4Addr::UNSPECIFIED;
         for host in bed.hosts() {
-            wait_for(&format!("{name} to be known on {}", host.name()), READY, || {
+            wait_for(&format!("{name} to be known on {}", host.name()), READY_TIMEOUT, || {
                 host.docker_by_shoal(["network", "inspect", name])
                     .map_err(|error| format!("{error:#}"))
             })?;
@@ -160,41 +160,41 @@ fn ways(bed: &Testbed) -> Result<Vec<Way>> {
                 "1d",
             ])?;
             let format = "{{.State.Pid}} {{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}";
-            let said = host.docker(["inspect", "-f", format, name])?;
-            let (pid, at) = said.trim().split_once(' ').context("pid and address")?;
+            let output = host.docker(["inspect", "-f", format, name])?;
+            let (pid, at) = output.trim().split_once(' ').context("pid and address")?;
             pids.push(pid.parse::<i32>()?);
             address = at.parse()?;
         }
-        let [from, to] = pids[..] else { anyhow::bail!("two containers are wanted") };
-        ways.push(Way { name, from, to, address });
+        let [from, to] = pids[..] else { anyhow::bail!("expected two containers") };
+        net_paths.push(NetPath { name, from, to, address });
     }
-    Ok(ways)
+    Ok(net_paths)
 }
 
-/// How packets of the encrypted network travel.
-fn carried_by(host: &Host) -> Result<&'static str> {
+/// Returns the transport of the encrypted network.
+fn transport(host: &Host) -> Result<&'static str> {
     let format = "{{index .Options \"shoal.network.way\"}}";
-    let said = host.docker_by_shoal(["network", "inspect", "-f", format, ENCRYPTED])?;
-    match said.trim() {
-        way if way.ends_with("wireguard") => Ok("wireguard"),
-        way if way.ends_with("quic") => Ok("quic"),
-        way => Err(anyhow!("the encrypted network travels by '{way}', which is not known here")),
+    let output = host.docker_by_shoal(["network", "inspect", "-f", format, ENCRYPTED])?;
+    match output.trim() {
+        net_path if net_path.ends_with("wireguard") => Ok("wireguard"),
+        net_path if net_path.ends_with("quic") => Ok("quic"),
+        net_path => Err(anyhow!("the encrypted network uses the unknown transport '{net_path}'")),
     }
 }
 
-fn measure(way: &Way, arguments: &Arguments, shoals: &[Process]) -> Result<Figures> {
+fn measure(net_path: &NetPath, arguments: &Arguments, shoals: &[Process]) -> Result<Metrics> {
     let ticks = || shoals.iter().map(Process::cpu_ticks).sum::<u64>();
-    let (before, begun) = (ticks(), Instant::now());
-    let bytes_per_second = stream(way, secs(arguments.seconds))?;
-    // Linux counts processor time in hundredths of a second for everybody.
+    let (before, start) = (ticks(), Instant::now());
+    let bytes_per_second = stream(net_path, secs(arguments.seconds))?;
+    // Linux always reports CPU time in ticks of 10 ms.
     let used = (ticks() - before) as f64 / 100.0;
-    let took = begun.elapsed().as_secs_f64();
-    let mut times = ask(way, arguments.questions)?;
+    let took = start.elapsed().as_secs_f64();
+    let mut times = ping_pong(net_path, arguments.questions)?;
     times.sort_unstable();
     let at = |percent: usize| {
         times.get(times.len() * percent / 100).map_or(0.0, |time| time.as_secs_f64() * 1e6)
     };
-    Ok(Figures {
+    Ok(Metrics {
         megabits: bytes_per_second * 8e-6,
         half_us: at(50),
         p99_us: at(99),
@@ -203,31 +203,31 @@ fn measure(way: &Way, arguments: &Arguments, shoals: &[Process]) -> Result<Figur
     })
 }
 
-/// Bytes a second of one stream, counted where it arrives.
-fn stream(way: &Way, span: Duration) -> Result<f64> {
+/// Returns the throughput of one stream in bytes per second, measured at the receiver.
+fn stream(net_path: &NetPath, duration: Duration) -> Result<f64> {
     let (client, served) = connect(
-        way,
+        net_path,
         |mut stream| {
-            let mut piece = vec![0; PIECE];
-            let mut begun = None;
+            let mut chunk = vec![0; CHUNK_SIZE];
+            let mut start = None;
             let mut bytes = 0;
             loop {
-                match stream.read(&mut piece) {
+                match stream.read(&mut chunk) {
                     Ok(0) => break,
                     Ok(read) => bytes += read,
                     Err(error) if error.kind() == ErrorKind::Interrupted => {}
                     Err(error) => return Err(error.into()),
                 }
-                begun.get_or_insert_with(Instant::now);
+                start.get_or_insert_with(Instant::now);
             }
-            let took = begun.context("nothing came")?.elapsed();
+            let took = start.context("no data received")?.elapsed();
             Ok(bytes as f64 / took.as_secs_f64())
         },
         move |mut stream| {
-            let piece = vec![7; PIECE];
-            let begun = Instant::now();
-            while begun.elapsed() < span {
-                stream.write_all(&piece)?;
+            let chunk = vec![7; CHUNK_SIZE];
+            let start = Instant::now();
+            while start.elapsed() < duration {
+                stream.write_all(&chunk)?;
             }
             Ok(())
         },
@@ -236,25 +236,25 @@ fn stream(way: &Way, span: Duration) -> Result<f64> {
     served
 }
 
-/// How long each of so many questions took to be answered, one after the other over one connection.
-fn ask(way: &Way, questions: usize) -> Result<Vec<Duration>> {
+/// Returns the times of `count` sequential round trips on one connection.
+fn ping_pong(net_path: &NetPath, count: usize) -> Result<Vec<Duration>> {
     let (times, served) = connect(
-        way,
+        net_path,
         |mut stream| {
-            let mut question = [0; QUESTION];
-            while stream.read_exact(&mut question).is_ok() {
-                stream.write_all(&question)?;
+            let mut ping = [0; PING_SIZE];
+            while stream.read_exact(&mut ping).is_ok() {
+                stream.write_all(&ping)?;
             }
             Ok(())
         },
         move |mut stream| {
-            let mut question = [0; QUESTION];
-            let mut times = Vec::with_capacity(questions);
-            for _ in 0..questions {
-                let begun = Instant::now();
-                stream.write_all(&question)?;
-                stream.read_exact(&mut question)?;
-                times.push(begun.elapsed());
+            let mut ping = [0; PING_SIZE];
+            let mut times = Vec::with_capacity(count);
+            for _ in 0..count {
+                let start = Instant::now();
+                stream.write_all(&ping)?;
+                stream.read_exact(&mut ping)?;
+                times.push(start.elapsed());
             }
             Ok(times)
         },
@@ -263,21 +263,21 @@ fn ask(way: &Way, questions: usize) -> Result<Vec<Duration>> {
     times
 }
 
-/// One TCP connection over the way: what both sides make of it.
+/// Opens one TCP connection over the path and returns the client's and the server's results.
 fn connect<A: Send + 'static, B: Send + 'static>(
-    way: &Way,
+    net_path: &NetPath,
     serve: impl FnOnce(TcpStream) -> Result<B> + Send + 'static,
     call: impl FnOnce(TcpStream) -> Result<A> + Send + 'static,
 ) -> Result<(Result<A>, Result<B>)> {
-    let (tell, told) = mpsc::channel();
-    let server = inside(way.to, move || {
+    let (port_tx, port_rx) = mpsc::channel();
+    let server = in_netns(net_path.to, move || {
         let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, 0))?;
-        tell.send(listener.local_addr()?.port())?;
+        port_tx.send(listener.local_addr()?.port())?;
         serve(ready(accept(&listener)?)?)
     })?;
-    let port = told.recv_timeout(SILENCE).context("the server does not listen")?;
-    let target = SocketAddr::V4(SocketAddrV4::new(way.address, port));
-    let client = inside(way.from, move || {
+    let port = port_rx.recv_timeout(IDLE_TIMEOUT).context("the server is not listening")?;
+    let target = SocketAddr::V4(SocketAddrV4::new(net_path.address, port));
+    let client = in_netns(net_path.from, move || {
         call(ready(TcpStream::connect_timeout(&target, secs(2)).context("connecting")?)?)
     })?;
     let client = client.join().map_err(|_| anyhow!("the client failed"))?;
@@ -285,7 +285,7 @@ fn connect<A: Send + 'static, B: Send + 'static>(
     Ok((client, server))
 }
 
-/// Waits for the one client, but not for ever.
+/// Accepts one client, with a timeout.
 fn accept(listener: &TcpListener) -> Result<TcpStream> {
     listener.set_nonblocking(true)?;
     let (stream, _) = wait_for("a client", secs(4), || {
@@ -297,32 +297,33 @@ fn accept(listener: &TcpListener) -> Result<TcpStream> {
 
 fn ready(stream: TcpStream) -> Result<TcpStream> {
     stream.set_nodelay(true)?;
-    stream.set_read_timeout(Some(SILENCE))?;
-    stream.set_write_timeout(Some(SILENCE))?;
+    stream.set_read_timeout(Some(IDLE_TIMEOUT))?;
+    stream.set_write_timeout(Some(IDLE_TIMEOUT))?;
     Ok(stream)
 }
 
-fn print(ways: &[Way], all: &BTreeMap<&str, Vec<Figures>>) {
-    let median = |name: &str, figure: fn(&Figures) -> f64| {
-        let mut values: Vec<f64> = all.get(name).into_iter().flatten().map(figure).collect();
+fn print(net_paths: &[NetPath], all: &BTreeMap<&str, Vec<Metrics>>) {
+    let median = |name: &str, metric: fn(&Metrics) -> f64| {
+        let mut values: Vec<f64> = all.get(name).into_iter().flatten().map(metric).collect();
         values.sort_by(f64::total_cmp);
         values.get(values.len() / 2).copied().unwrap_or(f64::NAN)
     };
     println!(
         "\n{:<8}{:>12}{:>9}{:>12}{:>12}{:>9}{:>10}{:>12}",
-        "", "Mbit/s", "of host", "answer, us", "p99, us", "of host", "shoal, %", "MB/cpu s"
+        "", "Mbit/s", "of host", "RTT, us", "p99, us", "of host", "shoal, %", "MB/cpu s"
     );
-    for Way { name, .. } in ways {
-        let (megabits, half) = (median(name, |one| one.megabits), median(name, |one| one.half_us));
-        // Only of what passes through shoal.
-        let carried = median(name, |one| one.megabytes_per_cpu_second.unwrap_or(f64::NAN));
+    for NetPath { name, .. } in net_paths {
+        let (megabits, half) =
+            (median(name, |item| item.megabits), median(name, |item| item.half_us));
+        // Only defined for traffic that passes through shoal.
+        let carried = median(name, |item| item.megabytes_per_cpu_second.unwrap_or(f64::NAN));
         let carried = if carried.is_nan() { "-".to_owned() } else { format!("{carried:.0}") };
         println!(
             "{name:<8}{megabits:>12.0}{:>9.2}{half:>12.0}{:>12.0}{:>9.2}{:>10.0}{carried:>12}",
-            megabits / median("host", |one| one.megabits),
-            median(name, |one| one.p99_us),
-            half / median("host", |one| one.half_us),
-            median(name, |one| one.shoal_percent),
+            megabits / median("host", |item| item.megabits),
+            median(name, |item| item.p99_us),
+            half / median("host", |item| item.half_us),
+            median(name, |item| item.shoal_percent),
         );
     }
 }

@@ -1,5 +1,5 @@
-//! The comparison with a Swarm by hand: `SHOAL_CONFORMANCE` names sections to play alone, all whose titles contain the
-//! text. The test `conformance` plays everything.
+//! Runs the comparison with Swarm manually. `SHOAL_CONFORMANCE` selects the sections whose titles contain its value.
+//! The `conformance` test runs all sections.
 
 use anyhow::Result;
 

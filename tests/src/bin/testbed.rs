@@ -1,8 +1,8 @@
-//! `testbed`: a cluster of real Docker hosts on this machine, by hand.
+//! `testbed`: manual control of a cluster of real Docker hosts on this machine.
 //!
-//! `testbed up 5` brings one up and says how to use it, `testbed down` takes it away. In between, hosts can
-//! be crashed, frozen and cut off. Each call finds the bed by its record on disk.
-#![allow(clippy::print_stdout, reason = "this is a command line: it speaks to a person")]
+//! `testbed up 5` starts a cluster and prints how to use it; `testbed down` removes it. In between, hosts can be
+//! crashed, frozen and partitioned. Each invocation finds the testbed through its state file.
+#![allow(clippy::print_stdout, reason = "command-line tool")]
 
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
@@ -12,26 +12,26 @@ use anyhow::{Context, Result, bail};
 use clap::{Parser, Subcommand};
 use tests::{Options, Power, Testbed, guard, removal, shoal};
 
-/// Real Docker hosts on this machine: make them, break them, remove them.
+/// Create, break and remove real Docker hosts on this machine.
 #[derive(Parser)]
 #[command(name = "testbed", version)]
 struct Arguments {
-    /// Which bed; several may be up at once.
+    /// Name of the testbed; several can run at once.
     #[arg(long, global = true, default_value = "hand", env = "TESTBED")]
     bed: String,
     #[command(subcommand)]
-    what: What,
+    what: Action,
 }
 
 #[derive(Subcommand)]
-enum What {
-    /// Bring up hosts, with shoal on each when its binary is found.
+enum Action {
+    /// Start hosts, each with shoal if its binary is found.
     Up {
         hosts: usize,
         /// The shoal binary [default: the newest in target/{release,quick,debug}].
         #[arg(long)]
         shoal: Option<PathBuf>,
-        /// Engines only.
+        /// Start only the engines.
         #[arg(long, conflicts_with = "shoal")]
         no_shoal: bool,
         /// Passed to `shoal up`: local, lan or wan.
@@ -40,20 +40,20 @@ enum What {
         /// Zone of each host in turn: --zone a --zone a --zone b.
         #[arg(long = "zone")]
         zones: Vec<String>,
-        /// Give shoal's data a disk of so many MiB on each host.
+        /// Put shoal's data on a separate disk of this size on each host.
         #[arg(long, value_name = "MIB")]
         disk: Option<u32>,
-        /// Containers outlive their engine's daemon.
+        /// Keep containers running when dockerd exits.
         #[arg(long)]
         live_restore: bool,
     },
-    /// Bring up engines only, until this program ends, in whatever way; each has another name.
+    /// Start engines only, in a uniquely named testbed that is removed when this process exits or is killed.
     Hold { hosts: usize },
     /// Remove everything.
     Down,
     /// Show the hosts and how to use them.
     Status,
-    /// Power off, silently.
+    /// Simulate a power failure.
     Crash {
         #[arg(required = true)]
         hosts: Vec<usize>,
@@ -68,21 +68,21 @@ enum What {
         #[arg(required = true)]
         hosts: Vec<usize>,
     },
-    /// Let frozen hosts go on; all of them when none is named.
+    /// Resume frozen hosts [default: all].
     Thaw { hosts: Vec<usize> },
-    /// Cut groups of hosts from each other: `cut 0,1 2`.
+    /// Partition groups of hosts from each other: `cut 0,1 2`.
     Cut {
         #[arg(required = true, num_args = 2..)]
         groups: Vec<String>,
-        /// Only packets from the first group to the second are lost.
+        /// Only drop packets from the first group to the second.
         #[arg(long)]
         one_way: bool,
     },
-    /// Lose so many percent of all packets.
+    /// Drop this percentage of all packets.
     Loss { percent: u8 },
-    /// End all cuts and losses.
+    /// Remove all partitions and packet loss.
     Heal,
-    /// A shell on a host, or a command.
+    /// Run a shell or a command on a host.
     Shell {
         host: usize,
         #[arg(trailing_var_arg = true)]
@@ -94,25 +94,25 @@ enum What {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<String>,
     },
-    /// kill -9 of shoal alone.
+    /// Send SIGKILL to shoal only.
     KillShoal { host: usize },
-    /// Start shoal on a host where it does not run.
+    /// Start shoal on a host where it is not running.
     StartShoal { host: usize },
     /// Make a host's engine hang (SIGSTOP of dockerd alone).
     HangEngine { host: usize },
-    /// Let it go on.
+    /// Resume a hung engine.
     UnhangEngine { host: usize },
-    /// Remove what killed programs left behind.
+    /// Remove testbeds left behind by killed processes.
     Sweep,
-    /// Used by the beds of tests: remove one when its program ends.
+    /// Internal: remove a test's testbed when the test process exits.
     #[command(hide = true)]
     Guard { directory: PathBuf },
 }
 
 fn main() -> Result<()> {
-    let Arguments { bed, what } = Arguments::parse();
-    match what {
-        What::Up { hosts, shoal, no_shoal, profile, zones, disk, live_restore } => {
+    let Arguments { bed, what: action } = Arguments::parse();
+    match action {
+        Action::Up { hosts, shoal, no_shoal, profile, zones, disk, live_restore } => {
             let options = Options {
                 hosts,
                 name: Some(bed),
@@ -125,23 +125,23 @@ fn main() -> Result<()> {
             };
             up(options, no_shoal)
         }
-        What::Hold { hosts } => hold(hosts),
-        What::Sweep => {
+        Action::Hold { hosts } => hold(hosts),
+        Action::Sweep => {
             let swept = removal::sweep()?;
-            println!("removed {} abandoned beds: {}", swept.len(), swept.join(" "));
+            println!("removed {} abandoned testbeds: {}", swept.len(), swept.join(" "));
             Ok(())
         }
-        What::Guard { directory } => guard::stand(&directory),
-        What::Down => {
+        Action::Guard { directory } => guard::run(&directory),
+        Action::Down => {
             Testbed::open(&bed)?.done()?;
-            println!("the bed {bed} is gone");
+            println!("removed testbed {bed}");
             Ok(())
         }
-        What::Status => {
+        Action::Status => {
             show(&Testbed::open(&bed)?);
             Ok(())
         }
-        other => act(Testbed::open(&bed)?, other),
+        other => apply(Testbed::open(&bed)?, other),
     }
 }
 
@@ -160,52 +160,52 @@ fn up(mut options: Options, no_shoal: bool) -> Result<()> {
 fn hold(hosts: usize) -> Result<()> {
     let bed = Testbed::up(hosts)?;
     show(&bed);
-    println!("\nup until this program ends (Ctrl-C)");
+    println!("\nrunning until this process exits (Ctrl-C)");
     loop {
         std::thread::park();
     }
 }
 
-fn act(mut bed: Testbed, what: What) -> Result<()> {
-    match what {
-        What::Crash { hosts } => bed.crash_together(&hosts)?,
-        What::Restart { hosts } => hosts.into_iter().try_for_each(|host| bed.restart(host))?,
-        What::Freeze { hosts } => hosts.into_iter().try_for_each(|host| bed.freeze(host))?,
-        What::Thaw { hosts } => {
+fn apply(mut bed: Testbed, action: Action) -> Result<()> {
+    match action {
+        Action::Crash { hosts } => bed.crash_together(&hosts)?,
+        Action::Restart { hosts } => hosts.into_iter().try_for_each(|host| bed.restart(host))?,
+        Action::Freeze { hosts } => hosts.into_iter().try_for_each(|host| bed.freeze(host))?,
+        Action::Thaw { hosts } => {
             let frozen = bed.hosts().iter().filter(|host| host.power() == Power::Frozen);
             let all = frozen.map(|host| host.index()).collect();
             let hosts = if hosts.is_empty() { all } else { hosts };
             hosts.into_iter().try_for_each(|host| bed.thaw(host))?;
         }
-        What::Cut { groups, one_way } => {
+        Action::Cut { groups, one_way } => {
             let groups: Vec<Vec<usize>> =
                 groups.iter().map(|group| indices(group)).collect::<Result<_>>()?;
             let groups: Vec<&[usize]> = groups.iter().map(Vec::as_slice).collect();
             match (one_way, groups.as_slice()) {
-                (true, [from, to]) => bed.cut_one_way(from, to)?,
+                (true, [from, to]) => bed.partition_one_way(from, to)?,
                 (true, _) => bail!("--one-way takes two groups: from, to"),
-                (false, groups) => bed.cut(groups)?,
+                (false, groups) => bed.partition(groups)?,
             }
         }
-        What::Loss { percent } => bed.lose(percent)?,
-        What::Heal => bed.heal()?,
-        What::Shell { host, command } => return shell(&bed, host, command),
-        What::Shoal { host, arguments } => {
-            let words: Vec<&str> = arguments.iter().map(String::as_str).collect();
-            print!("{}", bed.host(checked(&bed, host)?).shoal_with(&words)?);
+        Action::Loss { percent } => bed.set_loss(percent)?,
+        Action::Heal => bed.heal()?,
+        Action::Shell { host, command } => return shell(&bed, host, command),
+        Action::Shoal { host, arguments } => {
+            let args: Vec<&str> = arguments.iter().map(String::as_str).collect();
+            print!("{}", bed.host(checked(&bed, host)?).shoal_with(&args)?);
             return Ok(());
         }
-        What::KillShoal { host } => change(&mut bed, host)?.kill_shoal()?,
-        What::StartShoal { host } => change(&mut bed, host)?.start_shoal()?,
-        What::HangEngine { host } => change(&mut bed, host)?.hang_engine()?,
-        What::UnhangEngine { host } => change(&mut bed, host)?.unhang_engine()?,
-        What::Up { .. }
-        | What::Hold { .. }
-        | What::Down
-        | What::Status
-        | What::Sweep
-        | What::Guard { .. } => {
-            bail!("is done elsewhere")
+        Action::KillShoal { host } => change(&mut bed, host)?.kill_shoal()?,
+        Action::StartShoal { host } => change(&mut bed, host)?.start_shoal()?,
+        Action::HangEngine { host } => change(&mut bed, host)?.hang_engine()?,
+        Action::UnhangEngine { host } => change(&mut bed, host)?.unhang_engine()?,
+        Action::Up { .. }
+        | Action::Hold { .. }
+        | Action::Down
+        | Action::Status
+        | Action::Sweep
+        | Action::Guard { .. } => {
+            bail!("this command is handled in `main`")
         }
     }
     bed.save()?;
@@ -216,17 +216,17 @@ fn act(mut bed: Testbed, what: What) -> Result<()> {
 fn shell(bed: &Testbed, host: usize, command: Vec<String>) -> Result<()> {
     let host = bed.host(checked(bed, host)?);
     let command = if command.is_empty() { vec!["sh".to_string()] } else { command };
-    let words: Vec<&str> = command.iter().map(String::as_str).collect();
-    let line = host.command_line(&words)?;
+    let args: Vec<&str> = command.iter().map(String::as_str).collect();
+    let line = host.command_line(&args)?;
     let failed =
         Command::new(&line[0]).args(&line[1..]).env("DOCKER_HOST", host.engine().url()).exec();
     Err(failed).context("cannot start nsenter")
 }
 
 fn show(bed: &Testbed) {
-    println!("bed {} in {}", bed.name(), bed.directory().display());
+    println!("testbed {} in {}", bed.name(), bed.directory().display());
     if let Ok(faults) = bed.faults() {
-        println!("the switch drops: {faults}");
+        println!("network faults: {faults}");
     }
     for host in bed.hosts() {
         let shoal = match host.shoal_process() {
@@ -237,7 +237,7 @@ fn show(bed: &Testbed) {
         if let Ok(enter) = host.enter() {
             println!("  export DOCKER_HOST={}    # its engine", host.engine().url());
             if host.shoal_process().is_some() {
-                println!("  export DOCKER_HOST={}    # shoal there", host.shoal_api().url());
+                println!("  export DOCKER_HOST={}    # its shoal node", host.shoal_api().url());
             }
             println!("  {} sh", enter.join(" "));
         }
@@ -253,7 +253,7 @@ fn change(bed: &mut Testbed, host: usize) -> Result<&mut tests::Host> {
 fn checked(bed: &Testbed, host: usize) -> Result<usize> {
     let hosts = bed.hosts().len();
     if host >= hosts {
-        bail!("there is no h{host}: the bed has h0 to h{}", hosts - 1);
+        bail!("there is no h{host}: the testbed has h0 to h{}", hosts - 1);
     }
     Ok(host)
 }

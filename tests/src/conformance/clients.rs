@@ -1,4 +1,4 @@
-//! The clients that are driven: each docker CLI on this machine, and the Python SDK.
+//! The clients under test: every docker CLI on this machine, and the Python SDK.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 
-use crate::run::{self, TOOL_BOUND};
+use crate::run::{self, TOOL_TIMEOUT};
 use crate::wait::secs;
 
-/// The version of docker-py that the SDK's program was written for.
+/// The docker-py version that `sdk.py` was written for.
 pub const SDK: &str = "docker==7.1.0";
-/// Either half of its installation takes seconds, but the beds are brought up on the same cores meanwhile.
-const INSTALLED: Duration = secs(300);
+/// Timeout for each installation step. A step takes seconds, but competes with the starting testbeds for CPU.
+const INSTALL_TIMEOUT: Duration = secs(300);
 
 /// One docker CLI.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,25 +21,25 @@ pub struct Cli {
     pub version: String,
 }
 
-/// Every docker CLI on PATH, the newest first; each version once.
+/// Returns every distinct docker CLI version on PATH, newest first.
 ///
 /// # Errors
-/// When there is none.
-pub fn command_lines() -> Result<Vec<Cli>> {
+/// Fails if there is none.
+pub fn docker_clis() -> Result<Vec<Cli>> {
     let mut found: Vec<Cli> = Vec::new();
     let path = std::env::var_os("PATH").unwrap_or_default();
-    for path in std::env::split_paths(&path).map(|folder| folder.join("docker")) {
+    for path in std::env::split_paths(&path).map(|dir| dir.join("docker")) {
         if !path.is_file() {
             continue;
         }
-        let mut ask = Command::new(&path);
-        let version = run::succeed(ask.arg("--version"), b"", TOOL_BOUND)?;
+        let mut command = Command::new(&path);
+        let version = run::succeed(command.arg("--version"), b"", TOOL_TIMEOUT)?;
         let version = version.split([' ', ',']).nth(2).unwrap_or_default().to_owned();
-        if found.iter().all(|one| one.version != version) {
+        if found.iter().all(|item| item.version != version) {
             found.push(Cli { path, version });
         }
     }
-    found.sort_by_key(|one| std::cmp::Reverse(numbers(&one.version)));
+    found.sort_by_key(|item| std::cmp::Reverse(numbers(&item.version)));
     if found.is_empty() {
         bail!(
             "no docker command line on PATH: apt-get install docker.io (docker-cli on newer Debian)"
@@ -53,7 +53,7 @@ fn numbers(version: &str) -> Vec<u32> {
     digits.take(3).map(|part| part.parse().unwrap_or_default()).collect()
 }
 
-/// Installs the Python SDK into an environment of its own, and returns its interpreter.
+/// Installs the Python SDK into a virtual environment and returns its interpreter.
 ///
 /// # Errors
 /// As [`python_with`].
@@ -61,25 +61,25 @@ pub fn python_sdk(directory: &Path) -> Result<PathBuf> {
     python_with(&directory.join("sdk"), &[SDK])
 }
 
-/// Makes an environment with these packages in the folder, and returns its interpreter.
+/// Creates a virtual environment with `packages` in `dir` and returns its interpreter.
 ///
 /// # Errors
-/// With what to do, when there is no Python, no venv or no way to the packages.
-pub fn python_with(folder: &Path, packages: &[&str]) -> Result<PathBuf> {
-    let python = folder.join("bin/python");
+/// Fails with setup advice if Python, venv or the package index is unavailable.
+pub fn python_with(dir: &Path, packages: &[&str]) -> Result<PathBuf> {
+    let python = dir.join("bin/python");
     let advice = || {
         format!(
-            "Python clients are driven: they need python3 with venv (apt-get install python3-venv) and a way to PyPI \
+            "the Python clients need python3 with venv (apt-get install python3-venv) and access to PyPI \
              for {} (PIP_INDEX_URL names a mirror)",
             packages.join(", ")
         )
     };
     let mut make = Command::new("python3");
-    make.args(["-m", "venv"]).arg(folder);
-    run::succeed(&mut make, b"", INSTALLED).with_context(advice)?;
+    make.args(["-m", "venv"]).arg(dir);
+    run::succeed(&mut make, b"", INSTALL_TIMEOUT).with_context(advice)?;
     let mut install = Command::new(&python);
     install.args(["-m", "pip", "install", "--quiet", "--disable-pip-version-check"]);
-    run::succeed(install.args(packages), b"", INSTALLED).with_context(advice)?;
+    run::succeed(install.args(packages), b"", INSTALL_TIMEOUT).with_context(advice)?;
     Ok(python)
 }
 
@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn versions_are_numbers() {
+    fn versions_compare_numerically() {
         assert!(numbers("28.2.2") > numbers("20.10.24+dfsg1"));
         assert_eq!(numbers("20.10.24+dfsg1"), [20, 10, 24]);
     }

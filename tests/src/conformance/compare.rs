@@ -1,26 +1,26 @@
-//! From two transcripts to the difference, line by line.
+//! Line-by-line comparison of two transcripts.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// What one command came to.
+/// The output of one command.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Played {
+pub struct CommandOutput {
     pub section: String,
-    /// The command line, as the script has it.
+    /// The command line as written in the script.
     pub command: String,
-    /// Normalised.
+    /// The normalised output lines.
     pub lines: Vec<String>,
 }
 
-/// Who says a line that the other does not.
+/// The system that printed a line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Side {
     Swarm,
     Shoal,
 }
 
-/// A line that only one of the two says.
+/// A line that only one of the two systems printed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Difference {
     pub section: String,
@@ -31,25 +31,25 @@ pub struct Difference {
 
 impl fmt::Display for Difference {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let who = match self.side {
+        let side_label = match self.side {
             Side::Swarm => "only Swarm",
             Side::Shoal => "only shoal",
         };
-        write!(f, "{} | {} | {who}: {}", self.section, self.command, self.line)
+        write!(f, "{} | {} | {side_label}: {}", self.section, self.command, self.line)
     }
 }
 
-/// The lines that only one side has. Equal lines may stand in another order: most lists have none.
-pub fn differences(swarm: &[Played], shoal: &[Played]) -> Vec<Difference> {
+/// Returns the lines that only one side has. Order is ignored, because most lists are unordered.
+pub fn differences(swarm: &[CommandOutput], shoal: &[CommandOutput]) -> Vec<Difference> {
     let mut out = Vec::new();
     for pair in 0..swarm.len().max(shoal.len()) {
         let (a, b) = (swarm.get(pair), shoal.get(pair));
         let Some(shown) = a.or(b) else { continue };
         let mut balance: BTreeMap<&str, i64> = BTreeMap::new();
-        for line in a.iter().flat_map(|played| &played.lines) {
+        for line in a.iter().flat_map(|output| &output.lines) {
             *balance.entry(line).or_default() -= 1;
         }
-        for line in b.iter().flat_map(|played| &played.lines) {
+        for line in b.iter().flat_map(|output| &output.lines) {
             *balance.entry(line).or_default() += 1;
         }
         for (line, surplus) in balance {
@@ -74,15 +74,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_one_side_has_is_a_difference() {
-        let played = |lines: &[&str]| {
-            vec![Played {
+    fn reports_only_lines_missing_from_one_side() {
+        let output = |lines: &[&str]| {
+            vec![CommandOutput {
                 section: "s".into(),
                 command: "c".into(),
                 lines: lines.iter().map(|line| (*line).to_owned()).collect(),
             }]
         };
-        let found = differences(&played(&["a", "b", "b"]), &played(&["b", "c", "a"]));
+        let found = differences(&output(&["a", "b", "b"]), &output(&["b", "c", "a"]));
         let shown: Vec<(Side, &str)> = found.iter().map(|d| (d.side, d.line.as_str())).collect();
         assert_eq!(shown, [(Side::Swarm, "b"), (Side::Shoal, "c")]);
     }

@@ -1,4 +1,4 @@
-//! One plain request over a socket, for what no client shows: the status and the body as they are.
+//! Raw HTTP requests over a Unix socket, to see the status and body that clients hide.
 
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
@@ -8,8 +8,13 @@ use anyhow::{Context, Result};
 
 use crate::wait::secs;
 
-/// The status line's number and the body. HTTP/1.0: the answer ends with the connection.
-pub(super) fn ask(socket: &Path, method: &str, path: &str, body: &str) -> Result<(u16, String)> {
+/// Returns the status code and body. Uses HTTP/1.0, so the response ends when the connection closes.
+pub(super) fn request(
+    socket: &Path,
+    method: &str,
+    path: &str,
+    body: &str,
+) -> Result<(u16, String)> {
     let mut stream = UnixStream::connect(socket).context("connect")?;
     stream.set_read_timeout(Some(secs(20)))?;
     let path = encoded(path);
@@ -20,14 +25,18 @@ pub(super) fn ask(socket: &Path, method: &str, path: &str, body: &str) -> Result
     stream.write_all(head.as_bytes())?;
     stream.write_all(body.as_bytes())?;
     let mut bytes = Vec::new();
-    stream.read_to_end(&mut bytes).context("the answer")?;
+    stream.read_to_end(&mut bytes).context("reading the response")?;
     let text = String::from_utf8_lossy(&bytes);
-    let (head, body) = text.split_once("\r\n\r\n").context("an answer without a head")?;
-    let status = head.split(' ').nth(1).and_then(|code| code.parse().ok()).context("a status")?;
+    let (head, body) = text.split_once("\r\n\r\n").context("response has no header")?;
+    let status = head
+        .split(' ')
+        .nth(1)
+        .and_then(|code| code.parse().ok())
+        .context("response has no status")?;
     Ok((status, body.to_owned()))
 }
 
-/// Encodes what scripts write plainly for people: the JSON of filters.
+/// Percent-encodes the JSON filters that scripts write unescaped for readability.
 fn encoded(path: &str) -> String {
     path.bytes()
         .map(|byte| match byte {

@@ -1,27 +1,27 @@
-//! The intended differences: the table in docs/COMPATIBILITY.md, read by the machine as people read it.
+//! Parses the table of intended differences in docs/COMPATIBILITY.md.
 //!
-//! A row has four cells: the commands it is about, what only Swarm says, what only shoal says, and why. The first
-//! three are texts in backquotes in which `*` stands for anything; an empty one matches nothing. Rows stand between two
-//! comments, `<!-- differences -->` and `<!-- end of differences -->`. A reason that begins with `some engines:` is of a
-//! difference that not every engine shows: with the one that is installed it may match nothing.
+//! A row has four cells: the commands it applies to, the output only Swarm prints, the output only shoal prints, and
+//! the reason. The first three are backquoted patterns in which `*` matches anything; an empty pattern matches nothing.
+//! The table lies between the comments `<!-- differences -->` and `<!-- end of differences -->`. A reason that starts
+//! with `some engines:` marks an engine-dependent difference, which need not occur with the installed engine.
 
 use anyhow::{Context, Result, ensure};
 
 use super::compare::{Difference, Side};
 
-/// One row.
+/// One intended difference.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Row {
     pub commands: String,
     pub swarm: String,
     pub shoal: String,
-    pub why: String,
+    pub reason: String,
 }
 
-/// Reads the table out of the page.
+/// Parses the table from the document's text.
 ///
 /// # Errors
-/// The row that has not four cells, or no reason.
+/// Fails on a row that does not have four cells or has no reason.
 pub fn rows(page: &str) -> Result<Vec<Row>> {
     let (_, rest) = page.split_once("<!-- differences -->").context("no `<!-- differences -->`")?;
     let (table, _) = rest
@@ -30,32 +30,32 @@ pub fn rows(page: &str) -> Result<Vec<Row>> {
     let mut rows = Vec::new();
     for line in table.lines().filter(|line| line.starts_with("| `")) {
         let cells: Vec<&str> = line.trim_matches('|').split(" | ").map(str::trim).collect();
-        let [commands, swarm, shoal, why] = cells.as_slice() else {
+        let [commands, swarm, shoal, reason] = cells.as_slice() else {
             anyhow::bail!("a row of {} cells, not four: {line}", cells.len());
         };
         let plain = |cell: &str| cell.trim_matches('`').replace("\\|", "|");
-        ensure!(!why.is_empty(), "a row without a reason: {line}");
+        ensure!(!reason.is_empty(), "a row without a reason: {line}");
         rows.push(Row {
             commands: plain(commands),
             swarm: plain(swarm),
             shoal: plain(shoal),
-            why: (*why).to_owned(),
+            reason: (*reason).to_owned(),
         });
     }
     Ok(rows)
 }
 
-/// How the reason of a difference begins that depends on the engine.
+/// Prefix of the reason for an engine-dependent difference.
 const SOME_ENGINES: &str = "some engines:";
 
 impl Row {
-    /// Whether some difference has to match it, whichever engine is installed.
+    /// Returns whether the row must match a difference regardless of the installed engine.
     pub fn is_for_all_engines(&self) -> bool {
-        !self.why.starts_with(SOME_ENGINES)
+        !self.reason.starts_with(SOME_ENGINES)
     }
 
-    /// Whether it is about this command at all.
-    pub fn is_about(&self, command: &str) -> bool {
+    /// Returns whether the row applies to `command`.
+    pub fn applies_to(&self, command: &str) -> bool {
         matches(&self.commands, command)
     }
 
@@ -71,7 +71,7 @@ impl Row {
     }
 }
 
-/// Whether `text` is `pattern`, in which `*` stands for any number of letters.
+/// Returns whether `text` matches `pattern`, in which `*` matches any number of characters.
 fn matches(pattern: &str, text: &str) -> bool {
     let mut parts = pattern.split('*');
     let Some(mut rest) = parts.next().and_then(|first| text.strip_prefix(first)) else {
@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_star_is_anything() {
+    fn star_matches_any_text() {
         for (pattern, text) in [
             ("a*c", "abbc"),
             ("*", ""),
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_are_read_and_explain_their_side_only() -> Result<()> {
+    fn row_explains_only_its_own_side() -> Result<()> {
         let page = "x\n<!-- differences -->\n| commands | Swarm | shoal | why |\n| --- | --- | --- | --- |\n\
                     | `service ls*` | `a \\| b*` |  | it is so |\n<!-- end of differences -->\n";
         let rows = rows(page)?;
@@ -129,8 +129,8 @@ mod tests {
     }
 
     #[test]
-    fn the_page_can_be_read() -> Result<()> {
-        let page = std::fs::read_to_string(super::super::page())?;
+    fn compatibility_doc_parses() -> Result<()> {
+        let page = std::fs::read_to_string(super::super::compatibility_doc())?;
         ensure!(!rows(&page)?.is_empty());
         Ok(())
     }

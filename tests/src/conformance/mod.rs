@@ -1,19 +1,19 @@
-//! Docker's own clients against a real Swarm and against shoal, and the difference.
+//! Runs Docker's own clients against a real Swarm and against shoal, and compares the output.
 //!
-//! The command lines are data: the scripts in `tests/conformance` ([`script`] reads them). Each is played against the
-//! engines' own Swarm and against shoal, on hosts that are alike ([`beds`], [`player`]); what the clients print is freed of
-//! ids, times and names of hosts ([`normalise`]) and compared line by line ([`compare`]). A difference is fine when a row of
-//! the table in docs/COMPATIBILITY.md gives its reason ([`listed`]); any other is a failure, and so is a row that nothing
-//! matches any more ([`verdict`]).
+//! The commands come from the scripts in `tests/conformance` ([`script`]). Each script runs against the engine's
+//! built-in Swarm and against shoal on identical hosts ([`pool`], [`runner`]). The output is stripped of ids, times and
+//! host names ([`normalise`]) and compared line by line ([`compare`]). A difference is accepted if a row of the table
+//! in docs/COMPATIBILITY.md explains it ([`listed`]). Any other difference fails the test, as does a row that matches
+//! nothing ([`verdict`]).
 
-pub mod beds;
 pub mod clients;
 pub mod compare;
 mod http;
 pub mod listed;
 pub mod normalise;
 pub mod parts;
-pub mod player;
+pub mod pool;
+pub mod runner;
 pub mod script;
 pub mod verdict;
 
@@ -24,31 +24,31 @@ use std::thread;
 
 use anyhow::{Context, Result, anyhow, ensure};
 
-use beds::{Beds, Pair};
-use verdict::{TRIES, Verdict};
+use pool::{TestbedPool, Transcripts};
+use verdict::{MAX_ATTEMPTS, Verdict};
 
-/// Where the scripts and the SDK's program are.
-pub fn folder() -> PathBuf {
+/// Returns the directory that holds the scripts and `sdk.py`.
+pub fn scripts_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("conformance")
 }
 
-/// The page whose table lists the intended differences.
-pub fn page() -> PathBuf {
+/// Returns the path of the document that lists the intended differences.
+pub fn compatibility_doc() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/COMPATIBILITY.md")
 }
 
-/// Plays all sections whose titles contain `only` and compares. Transcripts and differences are kept in
+/// Runs and compares all sections whose titles contain `only`. Saves transcripts and differences in
 /// `TARGET/conformance`.
 ///
 /// # Errors
-/// With every difference that the page does not list, and, when all is played, every row that nothing matches.
+/// Lists every undocumented difference and, if all sections ran, every row that matched nothing.
 pub fn check(only: &str) -> Result<()> {
-    let rows = listed::rows(&std::fs::read_to_string(page())?)?;
-    let clis = clients::command_lines()?;
+    let rows = listed::rows(&std::fs::read_to_string(compatibility_doc())?)?;
+    let clis = clients::docker_clis()?;
     let parts = parts::parts(only, &clis)?;
     ensure!(!parts.is_empty(), "no section's title contains '{only}'");
     let named: Vec<&str> = clis.iter().map(|cli| cli.version.as_str()).collect();
-    say(&format!("docker CLIs {}; {} parts", named.join(", "), parts.len()));
+    log(&format!("docker CLIs {}; {} parts", named.join(", "), parts.len()));
 
     let scratch = tempfile::tempdir()?;
     let installed = OnceLock::new();
@@ -59,88 +59,88 @@ pub fn check(only: &str) -> Result<()> {
     let wants_sdk = parts.iter().any(|part| matches!(part, parts::Part::Sdk));
     let mut verdict = Verdict::new(&rows);
     thread::scope(|scope| -> Result<()> {
-        // Ready by the time that it is wanted; its failure is told there.
+        // Install the SDK in the background. A failure is reported where the SDK is used.
         scope.spawn(|| wants_sdk.then(&sdk));
-        let beds = Beds::up()?;
-        let mut wanted: Vec<usize> = (0..parts.len()).collect();
-        for _ in 0..TRIES {
-            let played = beds.play(&parts, &wanted, &sdk)?;
-            for (part, pair) in &played {
-                verdict.note(*part, pair);
+        let beds = TestbedPool::up()?;
+        let mut selected: Vec<usize> = (0..parts.len()).collect();
+        for _ in 0..MAX_ATTEMPTS {
+            let results = beds.run_parts(&parts, &selected, &sdk)?;
+            for (part, pair) in &results {
+                verdict.record(*part, pair);
             }
-            keep(&played, &verdict, &parts)?;
-            wanted = verdict.again();
-            // Rows are about all sections, not about a chosen few.
+            save_results(&results, &verdict, &parts)?;
+            selected = verdict.parts_to_retry();
+            // Unmatched rows only count when all sections run.
             if !only.is_empty() && verdict.unlisted(&parts).is_empty() {
                 break;
             }
-            if wanted.is_empty() {
+            if selected.is_empty() {
                 break;
             }
-            say(&format!("{} parts once more:", wanted.len()));
-            let idle = verdict.idle();
-            let idle = idle.iter().map(|row| format!("nothing matches {row:?}"));
-            verdict.unlisted(&parts).into_iter().chain(idle).for_each(|why| say(&why));
+            log(&format!("retrying {} parts:", selected.len()));
+            let unmatched = verdict.unmatched();
+            let unmatched = unmatched.iter().map(|row| format!("nothing matches {row:?}"));
+            verdict.unlisted(&parts).into_iter().chain(unmatched).for_each(|cause| log(&cause));
         }
         beds.done()
     })?;
-    judge(&verdict, &parts, only.is_empty())
+    check_verdict(&verdict, &parts, only.is_empty())
 }
 
-fn judge(verdict: &Verdict<'_>, parts: &[parts::Part], whole: bool) -> Result<()> {
-    let (unlisted, passing) = (verdict.unlisted(parts), verdict.passing());
-    say(&format!(
-        "{} commands; differences: {} listed, {} not, {} not every time",
+fn check_verdict(verdict: &Verdict<'_>, parts: &[parts::Part], ran_all: bool) -> Result<()> {
+    let (unlisted, intermittent) = (verdict.unlisted(parts), verdict.intermittent());
+    log(&format!(
+        "{} commands; differences: {} listed, {} unlisted, {} intermittent",
         verdict.commands(),
         verdict.listed().len(),
         unlisted.len(),
-        passing.len()
+        intermittent.len()
     ));
     ensure!(
         unlisted.is_empty(),
         "differences that docs/COMPATIBILITY.md does not list:\n{}",
         unlisted.join("\n")
     );
-    let idle = verdict.idle();
+    let unmatched = verdict.unmatched();
     ensure!(
-        !whole || idle.is_empty(),
-        "rows of docs/COMPATIBILITY.md that no difference matches any more:\n{idle:#?}"
+        !ran_all || unmatched.is_empty(),
+        "rows of docs/COMPATIBILITY.md that no difference matches any more:\n{unmatched:#?}"
     );
     Ok(())
 }
 
-/// Both transcripts and what differs, to be read; of what was played again, the last try.
-fn keep(
-    played: &std::collections::BTreeMap<usize, Pair>,
+/// Saves both transcripts and the differences for inspection. A retry overwrites the previous attempt.
+fn save_results(
+    results: &std::collections::BTreeMap<usize, Transcripts>,
     verdict: &Verdict<'_>,
     parts: &[parts::Part],
 ) -> Result<()> {
     let program = std::env::current_exe()?;
-    let built = program.ancestors().find(|folder| folder.ends_with("deps")).unwrap_or(&program);
+    let built = program.ancestors().find(|dir| dir.ends_with("deps")).unwrap_or(&program);
     let target = built.ancestors().nth(2).context("a target directory")?;
-    let folder = target.join("conformance");
-    std::fs::create_dir_all(&folder)?;
-    for (part, pair) in played {
-        for (name, said) in [("swarm", &pair.swarm), ("shoal", &pair.shoal)] {
+    let dir = target.join("conformance");
+    std::fs::create_dir_all(&dir)?;
+    for (part, pair) in results {
+        for (name, transcript) in [("swarm", &pair.swarm), ("shoal", &pair.shoal)] {
             let mut text = String::new();
-            for one in said {
-                writeln!(text, "$ {}\n{}\n", one.command, one.lines.join("\n"))?;
+            for item in transcript {
+                writeln!(text, "$ {}\n{}\n", item.command, item.lines.join("\n"))?;
             }
             let file = parts[*part].name().replace([' ', '/', ':'], "-");
-            std::fs::write(folder.join(format!("{file}.{name}.txt")), text)?;
+            std::fs::write(dir.join(format!("{file}.{name}.txt")), text)?;
         }
     }
     for (name, lines) in [
         ("listed.txt", verdict.listed().join("\n")),
         ("unlisted.txt", verdict.unlisted(parts).join("\n")),
-        ("not-every-time.txt", verdict.passing().join("\n")),
+        ("not-every-time.txt", verdict.intermittent().join("\n")),
     ] {
-        std::fs::write(folder.join(name), lines + "\n")?;
+        std::fs::write(dir.join(name), lines + "\n")?;
     }
     Ok(())
 }
 
-#[expect(clippy::print_stderr, reason = "a test that takes minutes says how far it is")]
-fn say(text: &str) {
+#[expect(clippy::print_stderr, reason = "a test that takes minutes reports its progress")]
+fn log(text: &str) {
     eprintln!("conformance: {text}");
 }

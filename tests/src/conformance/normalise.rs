@@ -1,14 +1,13 @@
-//! What two runs of one command may differ in without meaning anything: ids, times, addresses, which host, how wide a
-//! column is. The rest is kept as it is.
+//! Masks the parts of a command's output that vary between runs: ids, times, addresses, host names and column widths.
 
 use std::sync::OnceLock;
 
 use regex_lite::{Captures, Regex};
 use serde_json::Value;
 
-/// Rules in their order: a pattern and what takes its place.
+/// Patterns and their replacements, applied in order.
 const RULES: [(&str, &str); 18] = [
-    // What the parts of a Swarm say to each other about an error, in front of it.
+    // The gRPC prefix of Swarm's errors.
     (r"rpc error: code = [A-Za-z]+ desc = ", ""),
     (r"SWMKEY-1-[0-9A-Za-z+/]+", "KEY"),
     (r"version=\d+", "version=N"),
@@ -16,7 +15,7 @@ const RULES: [(&str, &str); 18] = [
     (r"^[0-9a-z]{12}( |$)", "ID$1"),
     (r"\b[0-9a-f]{64}\b", "HEX"),
     (r"\b[0-9a-z]{25}\b", "ID"),
-    // A token to join with, Swarm's and shoal's.
+    // Swarm's and shoal's join tokens.
     (r"\bSWMTKN-1-[0-9a-z]{50}-ID\b|\bSHOAL-1-[0-9A-Za-z_-]+|\bshoal1[0-9A-Za-z_-]+", "TOKEN"),
     (r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d+)?(Z|[+-]\d\d:\d\d)", "TIME"),
     (r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d(\.\d+)?( \+\d{4})? [a-zA-Z]+( [a-z]+)?", "TIME"),
@@ -27,7 +26,7 @@ const RULES: [(&str, &str); 18] = [
     (r"\b\d{1,3}\.\d{1,3}\.\d{1,3}\.\d{1,3}:\d+", "ADDR"),
     (r"\b10\.\d{1,3}\.\d{1,3}\.\d{1,3}\b", "ADDR"),
     (r"\bh\d\b", "HOST"),
-    // Whichever engine is installed.
+    // The engine version.
     (r"\b[23]\d\.\d{1,2}\.\d{1,2}(\+dfsg\d+)?\b", "ENGINE"),
     (r"(ID|HEX)\.\.\.", "$1"),
     (r" {2,}", "  "),
@@ -39,23 +38,23 @@ fn rules() -> &'static [(Regex, &'static str)] {
     COMPILED.get_or_init(|| {
         let compiled = RULES.iter().map(|(pattern, to)| (Regex::new(pattern), *to));
         #[expect(clippy::expect_used, reason = "constants, compiled by a test below")]
-        compiled.map(|(regex, to)| (regex.expect("a good pattern"), to)).collect()
+        compiled.map(|(regex, to)| (regex.expect("valid pattern"), to)).collect()
     })
 }
 
 fn short_id() -> &'static Regex {
     static COMPILED: OnceLock<Regex> = OnceLock::new();
     #[expect(clippy::expect_used, reason = "a constant")]
-    COMPILED.get_or_init(|| Regex::new(r"\b[0-9a-z]{12}\b").expect("a good pattern"))
+    COMPILED.get_or_init(|| Regex::new(r"\b[0-9a-z]{12}\b").expect("valid pattern"))
 }
 
-/// One line of text.
+/// Normalises one line.
 pub fn line(text: &str) -> String {
     let mut text = text.trim_end().to_owned();
     for (regex, to) in rules() {
         text = regex.replace_all(&text, *to).into_owned();
     }
-    // The first twelve letters of an id. Words of twelve letters have no digit in them.
+    // Short ids have twelve characters. Requiring a digit excludes ordinary twelve-letter words.
     let shortened = |found: &Captures<'_>| {
         let word = &found[0];
         let mixed = word.bytes().any(|b| b.is_ascii_digit());
@@ -64,18 +63,18 @@ pub fn line(text: &str) -> String {
     short_id().replace_all(&text, shortened).trim_end().to_owned()
 }
 
-/// What a command printed, as lines to compare: JSON as one line for each value in it, text line by line.
+/// Normalises a command's output into lines to compare. JSON yields one line per value.
 pub fn output(text: &str) -> Vec<String> {
     if let Ok(value @ (Value::Object(_) | Value::Array(_))) = serde_json::from_str::<Value>(text) {
         let mut lines = Vec::new();
         flatten("", &value, &mut lines);
         return lines;
     }
-    progress_left_out(text.lines().map(line).filter(|line| !line.is_empty()))
+    strip_progress(text.lines().map(line).filter(|line| !line.is_empty()))
 }
 
-/// How far a command that waits had come depends on the moment; that it came to its end does not.
-fn progress_left_out(lines: impl Iterator<Item = String>) -> Vec<String> {
+/// Drops intermediate progress lines, which depend on timing, and keeps the final one.
+fn strip_progress(lines: impl Iterator<Item = String>) -> Vec<String> {
     let mut kept: Vec<String> = Vec::new();
     let mut last_progress = None;
     for line in lines {
@@ -86,7 +85,7 @@ fn progress_left_out(lines: impl Iterator<Item = String>) -> Vec<String> {
         if line.starts_with("overall progress: ") {
             last_progress = Some(line);
         } else if matches!(first, "job progress" | "active tasks" | "rollback") {
-            // A job says at its end that it is complete, and a service what became of its update.
+            // Redundant: a job reports its completion at the end, and a service the outcome of its update.
         } else if !is_slot && (first != "ID" || rest.contains(' ')) && !rest.starts_with("Waiting ")
         {
             kept.push(line);
@@ -96,14 +95,14 @@ fn progress_left_out(lines: impl Iterator<Item = String>) -> Vec<String> {
     kept
 }
 
-/// `[].Spec.Name="web"`, a line for each value; lists without numbers, for most have no order.
+/// Emits one line per value, like `[].Spec.Name="web"`. Array indices are omitted because most lists are unordered.
 fn flatten(path: &str, value: &Value, out: &mut Vec<String>) {
     match value {
         Value::Object(map) if !map.is_empty() => {
             for (key, inner) in map {
                 let inner_path =
                     if path.is_empty() { line(key) } else { format!("{path}.{}", line(key)) };
-                // Only that it rises counts.
+                // Version indexes only have to increase; their values are arbitrary.
                 if path.ends_with("Version") && key == "Index" && inner.is_u64() {
                     out.push(format!("{inner_path}=N"));
                 } else {
@@ -126,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_means_nothing_goes_and_the_rest_stays() {
+    fn masks_only_variable_parts() {
         for (text, left) in [
             ("m0f3kq8xw1y2z3a4b5c6d7e8f   web    replicated  3/3", "ID  web  replicated  3/3"),
             ("m0f3kq8xw1y2 conformances", "ID conformances"),
@@ -150,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn progress_is_reduced_to_its_end() {
+    fn keeps_only_final_progress_line() {
         let text = "rollback: update rolled back\noverall progress: 0 out of 2 tasks\n1/2:\n2/2: preparing\n\
                     overall progress: 2 out of 2 tasks\nverify: Waiting 5 seconds to verify that tasks are stable...\n\
                     verify: Service x converged\n";

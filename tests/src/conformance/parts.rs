@@ -1,18 +1,18 @@
-//! What is played at one go, on one pair of beds: a section of a script with one docker CLI, or the Python SDK's program.
-//! Each stands alone, so that they can be played at the same time on several pairs, in any order, and again.
+//! Units of work for a pair of testbeds: one script section with one docker CLI, or the Python SDK script. Parts are
+//! independent, so they can run concurrently, in any order, and be retried.
 
 use std::path::PathBuf;
 
 use anyhow::{Context, Result};
 
 use super::clients::Cli;
-use super::folder;
 use super::script::{Section, Step, parse};
+use super::scripts_dir;
 
-/// The title of the SDK's part, as of a section.
+/// The section title used for the SDK part.
 const SDK: &str = "python sdk";
 
-/// One of them.
+/// One unit of work.
 #[derive(Clone, Debug)]
 pub enum Part {
     Section(Section, Cli),
@@ -20,7 +20,7 @@ pub enum Part {
 }
 
 impl Part {
-    /// What it is called where progress is told.
+    /// Returns the name used in progress output.
     pub fn name(&self) -> String {
         match self {
             Part::Section(section, cli) => format!("{} ({})", section.title, cli.version),
@@ -28,32 +28,32 @@ impl Part {
         }
     }
 
-    /// How long it takes, roughly: commands are quick, what is waited for is not.
+    /// Estimates the relative duration. Commands are quick; waits are not.
     fn weight(&self) -> usize {
         let Part::Section(section, _) = self else { return 100 };
         let of = |step: &Step| match step {
             Step::Wait { .. } | Step::Until { .. } => 4,
-            // Without -d the CLI watches for five seconds that a service stays as it is.
-            Step::Docker { line, .. } if watches(line) => 12,
+            // Without -d, the CLI spends five seconds verifying that the service is stable.
+            Step::Docker { line, .. } if waits_for_convergence(line) => 12,
             _ => 1,
         };
         section.steps.iter().map(of).sum()
     }
 }
 
-fn watches(line: &str) -> bool {
+fn waits_for_convergence(line: &str) -> bool {
     let changes = ["service create ", "service update ", "service scale ", "service rollback "];
     changes.iter().any(|word| line.starts_with(word))
         && ![" -d ", " --detach "].iter().any(|word| line.contains(word))
 }
 
-/// All parts whose titles contain `only`, the longest first: a long one that begins last is waited for by all others.
+/// Returns all parts whose titles contain `only`, longest first so that no long part delays the end of the run.
 ///
 /// # Errors
-/// A script that cannot be read.
+/// Fails if a script cannot be read or parsed.
 pub fn parts(only: &str, clis: &[Cli]) -> Result<Vec<Part>> {
     let mut files: Vec<PathBuf> =
-        std::fs::read_dir(folder())?.map(|entry| Ok(entry?.path())).collect::<Result<_>>()?;
+        std::fs::read_dir(scripts_dir())?.map(|entry| Ok(entry?.path())).collect::<Result<_>>()?;
     files.sort();
     let mut parts = Vec::new();
     for file in files.iter().filter(|file| file.extension().is_some_and(|ext| ext == "cmds")) {
@@ -76,13 +76,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_part_is_there_once_for_each_client_that_it_wants() -> Result<()> {
+    fn sections_yield_one_part_per_requested_client() -> Result<()> {
         let cli = |version: &str| Cli { path: "docker".into(), version: version.into() };
-        let (one, two) = (parts("", &[cli("2")])?, parts("", &[cli("2"), cli("1")])?);
+        let (item, two) = (parts("", &[cli("2")])?, parts("", &[cli("2"), cli("1")])?);
         let wants_all =
             |part: &&Part| matches!(part, Part::Section(section, _) if section.all_clients);
-        assert_eq!(two.len(), one.len() + one.iter().filter(wants_all).count());
-        assert_eq!(one.iter().filter(|part| matches!(part, Part::Sdk)).count(), 1);
+        assert_eq!(two.len(), item.len() + item.iter().filter(wants_all).count());
+        assert_eq!(item.iter().filter(|part| matches!(part, Part::Sdk)).count(), 1);
         assert_eq!(parts("python", &[cli("2")])?.len(), 1);
         Ok(())
     }

@@ -1,26 +1,26 @@
-//! The scripts: command lines as a person types them, and the little that a machine has to be told besides.
+//! The script format: docker command lines as a user would type them, plus a few directives.
 //!
 //! ```text
 //! # a comment
-//! == services                    a section; `all clients` after it plays it with each docker CLI, not only the newest
-//! docker service ls              compared: what it prints, how it ends
-//! do docker service rm web       done, not compared
-//! h1: docker node ls             on another host than h0 (works with `do` too: `do h1: docker ...`)
-//! wait web 3                     until three containers of the service run, by the engines
-//! until complete docker ...      asks until the answer contains the word ('or words'); not compared
-//! set ID docker ...              what it prints goes into $ID
-//! http GET /nodes/none           the plain API: status and body
-//! container web                  what the engine says of the service's container: compared
-//! file stack.yml                 the lines up to a lone dot are put into a file of that name
+//! == services                    a section; append `all clients` to run it with every docker CLI, not only the newest
+//! docker service ls              output and exit code are compared
+//! do docker service rm web       run, but not compared
+//! h1: docker node ls             run on a host other than h0 (works with `do` too: `do h1: docker ...`)
+//! wait web 3                     wait until the engines run three containers of the service
+//! until complete docker ...      retry until the output contains the word ('or words'); not compared
+//! set ID docker ...              store the output in $ID
+//! http GET /nodes/none           raw API request; status and body are compared
+//! container web                  compare `docker inspect` of the service's container
+//! file stack.yml                 write the following lines, up to a lone dot, to this file
 //! ```
 
 use anyhow::{Context, Result, bail};
 
-/// One part of a script that stands alone: it removes what it made.
+/// An independent part of a script. It removes everything it creates.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Section {
     pub title: String,
-    /// With each docker CLI that was found, not only with the newest.
+    /// Run with every docker CLI found, not only the newest.
     pub all_clients: bool,
     pub steps: Vec<Step>,
 }
@@ -30,24 +30,24 @@ pub struct Section {
 pub enum Step {
     /// A docker command line.
     Docker { host: usize, line: String, compared: bool },
-    /// A request of the plain API.
+    /// A raw API request.
     Http { method: String, path: String, body: String },
-    /// Until so many containers of a service run.
+    /// Waits until `containers` containers of a service run.
     Wait { service: String, containers: usize },
-    /// Until the output of a command contains a word.
+    /// Retries a command until its output contains `word`.
     Until { word: String, line: String },
-    /// The output of a command, by a name.
+    /// Stores the output of a command in a variable.
     Set { name: String, line: String },
-    /// The engine's own view of one of a service's containers.
+    /// Inspects one of a service's containers on its engine.
     Container { service: String },
-    /// A file for the commands that follow.
+    /// Writes a file for later commands.
     File { name: String, text: String },
 }
 
-/// Reads a script.
+/// Parses a script.
 ///
 /// # Errors
-/// The line that is none of the above.
+/// Fails on the first line that is not a valid step.
 pub fn parse(text: &str) -> Result<Vec<Section>> {
     let mut sections: Vec<Section> = Vec::new();
     let mut lines = text.lines().enumerate();
@@ -78,10 +78,10 @@ pub fn parse(text: &str) -> Result<Vec<Section>> {
 }
 
 fn step(line: &str) -> Result<Step> {
-    let (word, rest) = line.split_once(' ').context("a word alone")?;
+    let (word, rest) = line.split_once(' ').context("missing argument")?;
     let owned = str::to_owned;
     let two =
-        || rest.split_once(' ').map(|(a, b)| (owned(a), owned(b))).context("a word is missing");
+        || rest.split_once(' ').map(|(a, b)| (owned(a), owned(b))).context("missing argument");
     Ok(match word {
         "docker" => Step::Docker { host: 0, line: owned(rest), compared: true },
         "do" => match step(rest)? {
@@ -95,13 +95,13 @@ fn step(line: &str) -> Result<Step> {
         }
         "wait" => {
             let (service, count) = two()?;
-            Step::Wait { service, containers: count.parse().context("how many?")? }
+            Step::Wait { service, containers: count.parse().context("expected a container count")? }
         }
         "until" => {
-            // The word may be several, in quotes.
+            // A quoted phrase may take the place of the word.
             let quoted = rest.strip_prefix('\'').and_then(|rest| rest.split_once("' "));
             let (word, line) =
-                quoted.or_else(|| rest.split_once(' ')).context("a word is missing")?;
+                quoted.or_else(|| rest.split_once(' ')).context("missing argument")?;
             let line = line.strip_prefix("docker ").context("docker ...")?;
             Step::Until { word: owned(word), line: owned(line) }
         }
@@ -114,10 +114,10 @@ fn step(line: &str) -> Result<Step> {
             let index = host[1..host.len() - 1].parse().context("a host such as h1:")?;
             match step(rest)? {
                 Step::Docker { line, compared, .. } => Step::Docker { host: index, line, compared },
-                _ => bail!("a host is for docker commands"),
+                _ => bail!("a host prefix is only valid for docker commands"),
             }
         }
-        other => bail!("'{other}' is no step"),
+        other => bail!("unknown step '{other}'"),
     })
 }
 
@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_kind_of_step_is_read() -> Result<()> {
+    fn parses_every_kind_of_step() -> Result<()> {
         let sections = parse(
             "# x\n== one all clients\ndocker service ls\ndo h1: docker node ls\nwait web 3\n\
              until done docker service ps web\nset ID docker service ls -q\nhttp POST /a {\"b\": 1}\n\
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_that_is_no_step_is_named() {
+    fn rejects_invalid_steps() {
         for wrong in
             ["== a\nserve ls", "docker service ls", "== a\nwait web many", "== a\ndo wait web 3"]
         {

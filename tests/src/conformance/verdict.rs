@@ -1,40 +1,39 @@
-//! What comes of comparing: which differences the table explains, which it does not, and which of its rows nothing needs
-//! any more.
+//! The result of the comparison: listed differences, unlisted differences, and table rows that match nothing.
 //!
-//! On a busy machine a line may come early or late on either side, once. So a part that shows something unlisted is played
-//! again, and a command counts only if it differs every time. Nothing is lost by it that could be told from chance: a
-//! command that differs always fails, whatever it says each time. A row that nothing matched gets the same second chance.
+//! On a busy machine, a line can occasionally appear early or late on either side. A part with an unlisted difference
+//! is therefore retried, and a command only counts if it differs in every attempt, even if its output varies between
+//! attempts. Parts that an unmatched row applies to are retried too.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::beds::Pair;
-use super::compare::{Played, differences};
+use super::compare::{CommandOutput, differences};
 use super::listed::Row;
 use super::parts::Part;
+use super::pool::Transcripts;
 
-/// How often a part is played at most.
-pub const TRIES: usize = 3;
+/// Maximum number of attempts per part.
+pub const MAX_ATTEMPTS: usize = 3;
 
-/// What was found so far.
+/// The findings so far.
 #[derive(Debug)]
 pub struct Verdict<'a> {
     rows: &'a [Row],
-    /// How many differences each row explained, in all tries.
+    /// Number of differences that each row explained, over all attempts.
     used: Vec<usize>,
-    parts: BTreeMap<usize, Found>,
+    parts: BTreeMap<usize, PartFindings>,
 }
 
-/// Of one part.
+/// The findings for one part.
 #[derive(Debug)]
-struct Found {
-    /// As they were played last, by their place.
+struct PartFindings {
+    /// The commands of the last attempt, in order.
     commands: Vec<String>,
-    /// What the table explains, of the last try.
+    /// Differences in the last attempt that the table explains.
     listed: Vec<String>,
-    /// What it does not, by the place of the command: only commands that differed in every try.
+    /// Unexplained differences by command index, for commands that differed in every attempt.
     unlisted: BTreeMap<usize, Vec<String>>,
-    /// Those that differed in some try and agreed in another.
-    passing: BTreeSet<String>,
+    /// Differences that occurred in only some attempts.
+    intermittent: BTreeSet<String>,
 }
 
 impl<'a> Verdict<'a> {
@@ -42,63 +41,66 @@ impl<'a> Verdict<'a> {
         Verdict { rows, used: vec![0; rows.len()], parts: BTreeMap::new() }
     }
 
-    /// Takes in what a part came to, once more.
-    pub fn note(&mut self, part: usize, pair: &Pair) {
-        let mut now = Found {
-            commands: pair.swarm.iter().map(|played| played.command.clone()).collect(),
+    /// Records an attempt of a part.
+    pub fn record(&mut self, part: usize, pair: &Transcripts) {
+        let mut now = PartFindings {
+            commands: pair.swarm.iter().map(|outputs| outputs.command.clone()).collect(),
             listed: Vec::new(),
             unlisted: BTreeMap::new(),
-            passing: BTreeSet::new(),
+            intermittent: BTreeSet::new(),
         };
-        for place in 0..pair.swarm.len().max(pair.shoal.len()) {
-            let only = |played: &'_ [Played]| played.get(place).cloned().into_iter().collect();
-            let (swarm, shoal): (Vec<Played>, Vec<Played>) = (only(&pair.swarm), only(&pair.shoal));
+        for index in 0..pair.swarm.len().max(pair.shoal.len()) {
+            let only =
+                |outputs: &'_ [CommandOutput]| outputs.get(index).cloned().into_iter().collect();
+            let (swarm, shoal): (Vec<CommandOutput>, Vec<CommandOutput>) =
+                (only(&pair.swarm), only(&pair.shoal));
             for difference in differences(&swarm, &shoal) {
                 match self.rows.iter().position(|row| row.explains(&difference)) {
                     Some(row) => {
                         self.used[row] += 1;
-                        let why = &self.rows[row].why;
-                        now.listed.push(format!("{difference}\n    because: {why}"));
+                        let reason = &self.rows[row].reason;
+                        now.listed.push(format!("{difference}\n    because: {reason}"));
                     }
                     None => {
-                        now.unlisted.entry(place).or_default().push(difference.to_string());
+                        now.unlisted.entry(index).or_default().push(difference.to_string());
                     }
                 }
             }
-            // Two that fail alike are no agreement: the script asks for something that cannot be.
-            let vain = |played: &Played| played.lines.iter().any(|l| l.starts_with("in vain: "));
+            // A step that fails on both sides is not agreement: the script expects something impossible.
+            let failed =
+                |outputs: &CommandOutput| outputs.lines.iter().any(|l| l.starts_with("in vain: "));
             if let ([a], [b]) = (swarm.as_slice(), shoal.as_slice())
-                && vain(a)
-                && vain(b)
+                && failed(a)
+                && failed(b)
             {
-                let text = format!("{} | {} | both waited in vain", a.section, a.command);
-                now.unlisted.entry(place).or_default().push(text);
+                let text = format!("{} | {} | failed on both sides", a.section, a.command);
+                now.unlisted.entry(index).or_default().push(text);
             }
         }
         if let Some(before) = self.parts.remove(&part) {
-            now.passing = before.passing;
+            now.intermittent = before.intermittent;
             let (again, once): (BTreeMap<_, _>, BTreeMap<_, _>) = std::mem::take(&mut now.unlisted)
                 .into_iter()
-                .partition(|(place, _)| before.unlisted.contains_key(place));
-            let gone = before.unlisted.into_iter().filter(|(place, _)| !again.contains_key(place));
-            now.passing.extend(once.into_iter().chain(gone).flat_map(|(_, said)| said));
+                .partition(|(index, _)| before.unlisted.contains_key(index));
+            let gone = before.unlisted.into_iter().filter(|(index, _)| !again.contains_key(index));
+            now.intermittent.extend(once.into_iter().chain(gone).flat_map(|(_, texts)| texts));
             now.unlisted = again;
         }
         self.parts.insert(part, now);
     }
 
-    /// The parts to play again: with something unlisted in them, and those that an idle row is about.
-    pub fn again(&self) -> Vec<usize> {
-        let idle = self.idle();
-        let about = |found: &Found| {
-            found.commands.iter().any(|command| idle.iter().any(|row| row.is_about(command)))
+    /// Returns the parts to retry: those with unlisted differences, and those that an unmatched row applies to.
+    pub fn parts_to_retry(&self) -> Vec<usize> {
+        let unmatched = self.unmatched();
+        let about = |found: &PartFindings| {
+            found.commands.iter().any(|command| unmatched.iter().any(|row| row.applies_to(command)))
         };
         let again = self.parts.iter().filter(|(_, f)| !f.unlisted.is_empty() || about(f));
         again.map(|(part, _)| *part).collect()
     }
 
-    /// Rows that explained nothing.
-    pub fn idle(&self) -> Vec<&'a Row> {
+    /// Returns the rows that explained no difference, except engine-dependent ones.
+    pub fn unmatched(&self) -> Vec<&'a Row> {
         let unused = self.rows.iter().zip(&self.used).filter(|(_, count)| **count == 0);
         unused.map(|(row, _)| row).filter(|row| row.is_for_all_engines()).collect()
     }
@@ -111,19 +113,19 @@ impl<'a> Verdict<'a> {
         self.parts.values().flat_map(|found| &found.listed).map(String::as_str).collect()
     }
 
-    /// Differences without a reason, each with the part that showed it.
+    /// Returns the unexplained differences, each prefixed with its part's name.
     pub fn unlisted(&self, parts: &[Part]) -> Vec<String> {
-        let said = |(part, found): (&usize, &Found)| {
+        let texts = |(part, found): (&usize, &PartFindings)| {
             let name = parts.get(*part).map(Part::name).unwrap_or_default();
             let lines = found.unlisted.values().flatten();
             lines.map(|line| format!("{name}: {line}")).collect::<Vec<_>>()
         };
-        self.parts.iter().flat_map(said).collect()
+        self.parts.iter().flat_map(texts).collect()
     }
 
-    /// What differed in one try and not in another.
-    pub fn passing(&self) -> Vec<&str> {
-        self.parts.values().flat_map(|found| &found.passing).map(String::as_str).collect()
+    /// Returns the differences that occurred in only some attempts.
+    pub fn intermittent(&self) -> Vec<&str> {
+        self.parts.values().flat_map(|found| &found.intermittent).map(String::as_str).collect()
     }
 }
 
@@ -131,61 +133,66 @@ impl<'a> Verdict<'a> {
 mod tests {
     use super::*;
 
-    fn pair(swarm: &[&str], shoal: &[&str]) -> Pair {
-        let played = |said: &[&str]| {
-            let one = |(place, line): (usize, &&str)| Played {
+    fn pair(swarm: &[&str], shoal: &[&str]) -> Transcripts {
+        let outputs = |texts: &[&str]| {
+            let item = |(index, line): (usize, &&str)| CommandOutput {
                 section: "s".into(),
-                command: format!("c{place}"),
+                command: format!("c{index}"),
                 lines: vec![(*line).to_owned()],
             };
-            said.iter().enumerate().map(one).collect()
+            texts.iter().enumerate().map(item).collect()
         };
-        Pair { swarm: played(swarm), shoal: played(shoal) }
+        Transcripts { swarm: outputs(swarm), shoal: outputs(shoal) }
     }
 
     fn row(commands: &str, shoal: &str) -> Row {
-        Row { commands: commands.into(), swarm: "*".into(), shoal: shoal.into(), why: "so".into() }
+        Row {
+            commands: commands.into(),
+            swarm: "*".into(),
+            shoal: shoal.into(),
+            reason: "so".into(),
+        }
     }
 
     #[test]
-    fn what_differs_every_time_counts_and_what_differs_once_is_told() {
+    fn persistent_differences_fail_and_intermittent_ones_are_reported() {
         let mut verdict = Verdict::new(&[]);
-        verdict.note(0, &pair(&["a", "b", "c"], &["a", "x", "y"]));
-        assert_eq!(verdict.again(), [0]);
-        // The first now agrees; the second differs again, in other words.
-        verdict.note(0, &pair(&["a", "b", "c"], &["a", "b", "z"]));
+        verdict.record(0, &pair(&["a", "b", "c"], &["a", "x", "y"]));
+        assert_eq!(verdict.parts_to_retry(), [0]);
+        // c1 now agrees; c2 differs again, with different output.
+        verdict.record(0, &pair(&["a", "b", "c"], &["a", "b", "z"]));
         assert_eq!(verdict.unlisted(&[]).len(), 2, "{verdict:?}");
-        assert!(verdict.passing().iter().all(|line| line.contains("c1")), "{verdict:?}");
-        // What agreed once stays excused.
-        verdict.note(0, &pair(&["a", "b", "c"], &["a", "x", "c"]));
-        assert!(verdict.unlisted(&[]).is_empty() && verdict.again().is_empty());
+        assert!(verdict.intermittent().iter().all(|line| line.contains("c1")), "{verdict:?}");
+        // A command that agreed once stays accepted.
+        verdict.record(0, &pair(&["a", "b", "c"], &["a", "x", "c"]));
+        assert!(verdict.unlisted(&[]).is_empty() && verdict.parts_to_retry().is_empty());
     }
 
     #[test]
-    fn an_idle_row_has_the_parts_played_again_that_it_is_about() {
+    fn unmatched_row_retries_the_parts_it_applies_to() {
         let rows = [row("c0", "x"), row("c1", "y")];
         let mut verdict = Verdict::new(&rows);
-        verdict.note(0, &pair(&["a"], &["x"]));
-        verdict.note(1, &pair(&["a", "b"], &["a", "b"]));
-        assert_eq!((verdict.again(), verdict.idle()), (vec![1], vec![&rows[1]]));
-        verdict.note(1, &pair(&["a", "b"], &["a", "y"]));
-        assert!(verdict.again().is_empty() && verdict.listed().len() == 4);
+        verdict.record(0, &pair(&["a"], &["x"]));
+        verdict.record(1, &pair(&["a", "b"], &["a", "b"]));
+        assert_eq!((verdict.parts_to_retry(), verdict.unmatched()), (vec![1], vec![&rows[1]]));
+        verdict.record(1, &pair(&["a", "b"], &["a", "y"]));
+        assert!(verdict.parts_to_retry().is_empty() && verdict.listed().len() == 4);
     }
 
     #[test]
-    fn what_some_engines_say_need_not_be_said() {
-        let rows = [Row { why: "some engines: newer ones".into(), ..row("c0", "x") }];
+    fn engine_dependent_row_need_not_match() {
+        let rows = [Row { reason: "some engines: newer ones".into(), ..row("c0", "x") }];
         let mut verdict = Verdict::new(&rows);
-        verdict.note(0, &pair(&["a"], &["a"]));
-        assert!(verdict.idle().is_empty() && verdict.again().is_empty());
-        verdict.note(0, &pair(&["a"], &["x"]));
+        verdict.record(0, &pair(&["a"], &["a"]));
+        assert!(verdict.unmatched().is_empty() && verdict.parts_to_retry().is_empty());
+        verdict.record(0, &pair(&["a"], &["x"]));
         assert!(verdict.unlisted(&[]).is_empty());
     }
 
     #[test]
-    fn two_that_wait_in_vain_do_not_agree() {
+    fn failure_on_both_sides_is_a_difference() {
         let mut verdict = Verdict::new(&[]);
-        verdict.note(0, &pair(&["in vain: x"], &["in vain: x"]));
+        verdict.record(0, &pair(&["in vain: x"], &["in vain: x"]));
         assert_eq!(verdict.unlisted(&[]).len(), 1);
     }
 }

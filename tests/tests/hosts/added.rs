@@ -1,4 +1,5 @@
-//! Hosts are installed as the manual says, under systemd: by the Debian package, by `shoal host add` over ssh, and by user data.
+//! The documented ways to install a host under systemd: the Debian package, `shoal host add` over ssh, and cloud user
+//! data.
 
 use std::fs;
 use std::path::Path;
@@ -7,38 +8,38 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use tests::{Host, Options, Testbed, run, secs, wait_for};
 
-const SETTLE: Duration = secs(60);
+const TIMEOUT: Duration = secs(60);
 
 #[test]
-fn a_package_and_ssh_make_a_cluster_and_twice_does_nothing_twice() -> Result<()> {
+fn package_install_and_host_add_form_a_cluster_idempotently() -> Result<()> {
     let bed = Testbed::with(Options { systemd: true, ..Options::hosts(3) })?;
     let package = bed.build_package()?;
     let first = bed.host(0);
-    let said = first.install(&package)?;
-    ensure!(said.contains("this host is a cluster by itself"), "{said}");
+    let printed = first.install(&package)?;
+    ensure!(printed.contains("running as a single-node cluster"), "{printed}");
     let listed = first.tool(&["dpkg", "--listfiles", "shoal"])?;
     for file in ["man1/shoal-up.1.gz", "completions/shoal", "shoal.socket", "/etc/shoal/shoal.toml"]
     {
         ensure!(listed.contains(file), "the package lacks {file}: {listed}");
     }
-    bed.wait_members(&[0], SETTLE)?;
+    bed.wait_members(&[0], TIMEOUT)?;
     add_over_ssh(&bed)?;
 
-    // An upgrade and a removal touch no container.
+    // Upgrading or removing the package leaves the containers alone.
     bed.create(0, "web", 3, &[])?;
-    bed.wait_running("web", 3, SETTLE)?;
+    bed.wait_running("web", 3, TIMEOUT)?;
     let before = bed.running("web").ids();
     let pid = || first.tool(&["systemctl", "show", "--property=MainPID", "shoal"]);
     let old_process = pid()?;
     first.install(&package)?;
     ensure!(pid()? != old_process, "the upgrade did not restart shoal");
-    bed.wait_members(&[0, 1, 2], SETTLE)?;
+    bed.wait_members(&[0, 1, 2], TIMEOUT)?;
     let removed = first.tool(&["dpkg", "--remove", "shoal"])?;
-    ensure!(removed.contains("Its containers go on running"), "{removed}");
+    ensure!(removed.contains("Its containers keep running"), "{removed}");
     ensure!(bed.running("web").ids() == before, "a container was touched");
 
     first.install(&package)?;
-    bed.wait_members(&[0, 1, 2], SETTLE).context("installed again")?;
+    bed.wait_members(&[0, 1, 2], TIMEOUT).context("after reinstalling")?;
     first.tool(&["systemctl", "is-enabled", "shoal"])?;
 
     first.tool(&["systemctl", "disable", "--now", "shoal"])?;
@@ -52,25 +53,25 @@ fn a_package_and_ssh_make_a_cluster_and_twice_does_nothing_twice() -> Result<()>
     bed.done()
 }
 
-/// h1 has a program that does not run. h2 has a working one, in another directory than `host add` uses.
+/// h1 has a broken shoal binary. h2 has a working one, in a different directory than `host add` uses.
 fn add_over_ssh(bed: &Testbed) -> Result<()> {
-    let (first, folder) = (bed.host(0), bed.directory().display().to_string());
-    run::tool(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", &format!("{folder}/key")])?;
+    let (first, dir) = (bed.host(0), bed.directory().display().to_string());
+    run::tool(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", &format!("{dir}/key")])?;
     let config = format!(
-        "Host *\n  IdentityFile {folder}/key\n  StrictHostKeyChecking no\n  UserKnownHostsFile /dev/null\n  LogLevel ERROR\n"
+        "Host *\n  IdentityFile {dir}/key\n  StrictHostKeyChecking no\n  UserKnownHostsFile /dev/null\n  LogLevel ERROR\n"
     );
     fs::write(bed.directory().join("ssh_config"), config)?;
     for host in &bed.hosts()[1..] {
-        serve_ssh(host, &folder)?;
+        serve_ssh(host, &dir)?;
     }
     bed.host(1).tool(&["install", "/bin/false", "/usr/local/bin/shoal"])?;
     let unpack =
-        format!("dpkg-deb --fsys-tarfile '{folder}'/package/*.deb | tar -xC / ./usr/bin/shoal");
+        format!("dpkg-deb --fsys-tarfile '{dir}'/package/*.deb | tar -xC / ./usr/bin/shoal");
     bed.host(2).tool(&["sh", "-c", &unpack])?;
 
-    // The first token is worthless by then.
+    // Invalidate the original token.
     first.shoal(["token", "rotate"])?;
-    let ssh = format!("ssh -F {folder}/ssh_config");
+    let ssh = format!("ssh -F {dir}/ssh_config");
     let others = [1, 2].map(|index| format!("root@{}", bed.host(index).address()));
     let add = || -> Result<String> {
         let add = ["shoal", "host", "add", "--ssh", &ssh, &others[0], &others[1]];
@@ -78,18 +79,18 @@ fn add_over_ssh(bed: &Testbed) -> Result<()> {
         ensure!(output.status.success(), "{output:?}");
         Ok(output.stdout)
     };
-    let said = add()?;
-    let count = |text| said.matches(text).count();
-    ensure!(count("program copied") == 1 && count("joined the cluster") == 2, "{said}");
-    bed.wait_members(&[0, 1, 2], SETTLE)?;
+    let printed = add()?;
+    let count = |text| printed.matches(text).count();
+    ensure!(count("binary copied") == 1 && count("joined the cluster") == 2, "{printed}");
+    bed.wait_members(&[0, 1, 2], TIMEOUT)?;
     let again = add()?;
-    ensure!(again.matches("is a member already").count() == 2, "{again}");
+    ensure!(again.matches("is already a member").count() == 2, "{again}");
     Ok(())
 }
 
-fn serve_ssh(host: &Host, folder: &str) -> Result<()> {
+fn serve_ssh(host: &Host, dir: &str) -> Result<()> {
     let setup = format!(
-        "mkdir -m 700 /root/.ssh; install -m 600 '{folder}/key.pub' /root/.ssh/authorized_keys
+        "mkdir -m 700 /root/.ssh; install -m 600 '{dir}/key.pub' /root/.ssh/authorized_keys
         sed -i 's/^root:x:/root:*:/' /etc/passwd; dropbearkey -t ed25519 -f /run/dropbear.key"
     );
     host.tool(&["sh", "-ec", &setup])?;
@@ -99,48 +100,62 @@ fn serve_ssh(host: &Host, folder: &str) -> Result<()> {
 
 /// Each host has the package installed and its node running, like a clone of a cloud image.
 #[test]
-fn hosts_from_an_image_with_the_package_join_by_ticket() -> Result<()> {
+fn cloned_hosts_join_with_single_use_tokens() -> Result<()> {
     let mut bed = Testbed::with(Options { systemd: true, ..Options::hosts(3) })?;
     bed.install_on_all()?;
-    let (by_manual, by_hand) = (bed.host(1), bed.host(2));
+    let (provisioned, hand_configured) = (bed.host(1), bed.host(2));
     let key = |host: &Host| host.tool(&["sha256sum", "/var/lib/shoal/node.key"]);
-    let image_keys = [key(by_manual)?, key(by_hand)?];
-    by_hand.tool(&["sh", "-c", "echo mistake >/etc/shoal/shoal.toml; systemctl restart shoal"])?;
+    let image_keys = [key(provisioned)?, key(hand_configured)?];
+    hand_configured.tool(&[
+        "sh",
+        "-c",
+        "echo mistake >/etc/shoal/shoal.toml; systemctl restart shoal",
+    ])?;
 
     let user_data = user_data(&bed, "h1")?;
-    by_manual.tool(&["sh", "-c", &user_data])?;
-    bed.wait_members(&[0, 1], SETTLE)?;
-    let own_key = key(by_manual)?;
-    by_manual.tool(&["sh", "-c", &user_data])?;
-    ensure!(own_key != image_keys[0] && key(by_manual)? == own_key, "h1 has the wrong identity");
+    provisioned.tool(&["sh", "-c", &user_data])?;
+    bed.wait_members(&[0, 1], TIMEOUT)?;
+    let own_key = key(provisioned)?;
+    provisioned.tool(&["sh", "-c", &user_data])?;
+    ensure!(own_key != image_keys[0] && key(provisioned)? == own_key, "h1 has the wrong identity");
 
     // By default systemd abandons a unit after five starts in ten seconds.
-    wait_for("shoal to be restarted six times", SETTLE, || {
-        let count =
-            by_hand.tool(&["systemctl", "show", "--value", "--property=NRestarts", "shoal"]);
+    wait_for("shoal to be restarted six times", TIMEOUT, || {
+        let count = hand_configured.tool(&[
+            "systemctl",
+            "show",
+            "--value",
+            "--property=NRestarts",
+            "shoal",
+        ]);
         let count = count.map_err(|error| format!("{error:#}"))?;
         if count.trim().parse().is_ok_and(|count: u32| count > 5) { Ok(()) } else { Err(count) }
     })?;
     let ticket = bed.host(0).shoal(["token", "--ticket"])?;
     let settings = format!("join = [{:?}]\ntoken = {:?}", bed.host(0).address(), ticket.trim());
-    by_hand.tool(&["sh", "-c", "cd /etc/shoal; echo \"$0\" >new; mv new shoal.toml", &settings])?;
-    bed.wait_members(&[0, 1, 2], SETTLE)?;
-    let own_key = key(by_hand)?;
+    hand_configured.tool(&[
+        "sh",
+        "-c",
+        "cd /etc/shoal; echo \"$0\" >new; mv new shoal.toml",
+        &settings,
+    ])?;
+    bed.wait_members(&[0, 1, 2], TIMEOUT)?;
+    let own_key = key(hand_configured)?;
     ensure!(own_key != image_keys[1], "h2 joined with the key of the image");
-    by_hand.tool(&["systemctl", "restart", "shoal"])?;
-    bed.wait_members(&[0, 1, 2], SETTLE)?;
-    ensure!(key(by_hand)? == own_key, "a restart changed the identity of h2");
+    hand_configured.tool(&["systemctl", "restart", "shoal"])?;
+    bed.wait_members(&[0, 1, 2], TIMEOUT)?;
+    ensure!(key(hand_configured)? == own_key, "a restart changed the identity of h2");
     bed.done()
 }
 
-/// Runs the manual's program on h0, with a cloud that prints the user data of the host that is ordered.
+/// Runs the provisioning hook from docs/HOSTS.md on h0, with a fake cloud CLI that prints the new host's user data.
 fn user_data(bed: &Testbed, name: &str) -> Result<String> {
     let manual = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/HOSTS.md");
     let manual = fs::read_to_string(manual)?;
-    let (_, program) =
-        manual.split_once("```sh\n#!/bin/sh\n").context("no program in the manual")?;
-    let (program, _) = program.split_once("\n```").context("the program does not end")?;
-    let program = program.replace("10.0.0.5", bed.host(0).address());
+    let (_, hook) =
+        manual.split_once("```sh\n#!/bin/sh\n").context("no hook script in the manual")?;
+    let (hook, _) = hook.split_once("\n```").context("unterminated code block")?;
+    let hook = hook.replace("10.0.0.5", bed.host(0).address());
     let cloud = r#"hcloud() { if [ "$2" = create ]; then cat "${10}"; fi; }"#;
-    bed.host(0).tool(&["sh", "-c", &format!("{cloud}\nHOSTS_WANTED={name} HOSTS_GONE=\n{program}")])
+    bed.host(0).tool(&["sh", "-c", &format!("{cloud}\nHOSTS_WANTED={name} HOSTS_GONE=\n{hook}")])
 }

@@ -9,10 +9,11 @@ use serde_json::Value;
 use tests::image::BUSYBOX;
 use tests::{Host, Testbed, secs, wait_for};
 
-const SETTLE: Duration = secs(120);
+const TIMEOUT: Duration = secs(120);
 
-/// Appends each number to `a` and then to `z`, so in a state of one moment `a` is level with `z` or one ahead. The large file
-/// between them makes an archive of the live directory violate that. `starts` gets the last number at each start.
+/// Appends each number to `a` and then to `z`, so in a consistent snapshot `a` equals `z` or is one ahead. The large
+/// file between them makes an archive of the live directory violate that. Each start appends the last number to
+/// `starts`.
 const WRITER: &str = "cd /data; touch a z; [ -f m ] || head -c 12000000 /dev/urandom >m; n=$(tail -n 1 z); n=${n:-0}; \
     cp z a; echo $n >>starts; while :; do n=$((n+1)); echo $n >>a; echo $n >>z; usleep 5000; done";
 
@@ -29,12 +30,12 @@ fn create_database(host: &Host) -> Result<()> {
 
 /// Waits until the service's one task runs, and returns its host.
 fn host_of(bed: &Testbed, service: &str) -> Result<usize> {
-    bed.wait_running(service, 1, SETTLE)?;
-    Ok(bed.running(service).containers().next().context("it has stopped")?.0)
+    bed.wait_running(service, 1, TIMEOUT)?;
+    Ok(bed.running(service).containers().next().context("the task has stopped")?.0)
 }
 
-fn eventually<T>(what: &str, mut check: impl FnMut() -> Result<T>) -> Result<T> {
-    Ok(wait_for(what, SETTLE, || check().map_err(|error| format!("{error:#}")))?.0)
+fn eventually<T>(description: &str, mut check: impl FnMut() -> Result<T>) -> Result<T> {
+    Ok(wait_for(description, TIMEOUT, || check().map_err(|error| format!("{error:#}")))?.0)
 }
 
 fn volumes(host: &Host) -> Result<Vec<String>> {
@@ -65,13 +66,17 @@ fn wait_anchored(host: &Host, volume: &str) -> Result<()> {
     })
 }
 
-/// Checks that an archive is of one moment, and returns its last number.
+/// Checks that an archive is a consistent snapshot, and returns its last number.
 fn last_number(archive: &Path) -> Result<u64> {
     let last = |file: &str| -> Result<u64> {
         let mut tar = Command::new("tar");
         let output = tar.arg("-xOf").arg(archive).args(["--no-anchored", file]).output()?;
         ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-        Ok(String::from_utf8(output.stdout)?.lines().last().context("it is empty")?.parse()?)
+        Ok(String::from_utf8(output.stdout)?
+            .lines()
+            .last()
+            .context("the file is empty")?
+            .parse()?)
     };
     let (a, z) = (last("a")?, last("z")?);
     ensure!(a == z || a == z + 1, "the archive has a at {a} and z at {z}");
@@ -121,11 +126,11 @@ fn volumes_survive_prunes_and_are_backed_up_and_restored_from_any_node() -> Resu
     create_database(bed.host(0))?;
     create_service(bed.host(0), "parked", "source=plain", "echo kept >/data/file; sleep 1d")?;
     let (writer, parked) = (host_of(&bed, "db")?, host_of(&bed, "parked")?);
-    let standby = bed.wait_copied("db", 1, SETTLE)?[0];
+    let standby = bed.wait_copied("db", 1, TIMEOUT)?[0];
     let third = 3 - writer - standby;
     prunes_spare_protected_volumes(&bed, standby, parked)?;
 
-    // A container away from the writer would see the wrong directory.
+    // A container on another host than the writer would see the wrong directory.
     let refused =
         bed.host(third).docker_by_shoal(["create", "--volume", "db:/data:ro", BUSYBOX, "true"]);
     let refused = format!("{:#}", refused.err().context("the container was created")?);
@@ -139,12 +144,12 @@ fn volumes_survive_prunes_and_are_backed_up_and_restored_from_any_node() -> Resu
     let data =
         bed.host(writer).docker(["volume", "inspect", "--format", "{{.Mountpoint}}", "db"])?;
     let beside = bed.host(writer).tool(&["ls", data.trim().trim_end_matches("_data")])?;
-    ensure!(!beside.contains("shoal-export"), "the snapshot is still there: {beside}");
+    ensure!(!beside.contains("shoal-export"), "the snapshot was not removed: {beside}");
 
     let refused = bed.host(third).shoal_refuses(["volume", "import", "db", &path])?;
     ensure!(refused.contains("docker service scale db=0"), "{refused}");
     bed.host(0).docker_by_shoal(["service", "scale", "--detach", "db=0"])?;
-    bed.wait_running("db", 0, SETTLE)?;
+    bed.wait_running("db", 0, TIMEOUT)?;
     let newest = export(bed.host(standby), "db", &bed.directory().join("idle.tar"), &[])?;
     let short = bed.directory().join("short.tar");
     std::fs::write(&short, &std::fs::read(&backup)?[..5_000_000])?;
@@ -163,11 +168,11 @@ fn volumes_survive_prunes_and_are_backed_up_and_restored_from_any_node() -> Resu
     ensure!(status.contains("1 conflict copy") && !status.contains(name), "{status}");
     ensure!(export(bed.host(third), name, &bed.directory().join("copy.tar"), &[])? == newest);
     bed.host(0).docker_by_shoal(["service", "scale", "--detach", "db=0"])?;
-    bed.wait_running("db", 0, SETTLE)?;
+    bed.wait_running("db", 0, TIMEOUT)?;
     bed.host(third).shoal(["volume", "promote", name])?;
     starts_from(&bed, newest)?;
 
-    a_host_that_was_down_deletes_pruned_copies(&mut bed)?;
+    returning_host_deletes_pruned_copies(&mut bed)?;
     recovers_on_a_new_cluster(&mut bed, &path, saved)?;
     bed.done()
 }
@@ -175,7 +180,7 @@ fn volumes_survive_prunes_and_are_backed_up_and_restored_from_any_node() -> Resu
 fn prunes_spare_protected_volumes(bed: &Testbed, standby: usize, parked: usize) -> Result<()> {
     eventually("the file to be written", || read_file(bed.host(parked), "plain", "file"))?;
     bed.host(0).docker_by_shoal(["service", "scale", "--detach", "parked=0"])?;
-    bed.wait_running("parked", 0, SETTLE)?;
+    bed.wait_running("parked", 0, TIMEOUT)?;
     eventually("the first writes to be replicated", || read_file(bed.host(standby), "db", "z"))?;
     wait_anchored(bed.host(standby), "db")?;
     wait_anchored(bed.host(parked), "plain")?;
@@ -190,7 +195,7 @@ fn prunes_spare_protected_volumes(bed: &Testbed, standby: usize, parked: usize) 
     ensure!(read_file(bed.host(parked), "plain", "file")?.trim() == "kept");
 
     bed.host(0).docker_by_shoal(["service", "rm", "parked"])?;
-    eventually("the task's container to be gone", || {
+    eventually("the task's container to be removed", || {
         let left =
             bed.host(parked).docker(["ps", "--all", "--quiet", "--filter", "name=parked"])?;
         ensure!(left.trim().is_empty());
@@ -201,14 +206,14 @@ fn prunes_spare_protected_volumes(bed: &Testbed, standby: usize, parked: usize) 
     Ok(())
 }
 
-fn a_host_that_was_down_deletes_pruned_copies(bed: &mut Testbed) -> Result<()> {
+fn returning_host_deletes_pruned_copies(bed: &mut Testbed) -> Result<()> {
     let copies = conflict_copies(bed.host(0), 1)?;
     let (name, host) = name_and_host(&copies[0])?;
     let other = (host + 1) % 3;
     bed.host(0).docker_by_shoal(["service", "scale", "--detach", "db=0"])?;
-    bed.wait_running("db", 0, SETTLE)?;
+    bed.wait_running("db", 0, TIMEOUT)?;
     bed.crash(host)?;
-    bed.wait_state(other, host, "down", SETTLE)?;
+    bed.wait_state(other, host, "down", TIMEOUT)?;
     let refused = bed.host(other).shoal_refuses(["volume", "prune"])?;
     ensure!(refused.contains("--force"), "{refused}");
     let kept = bed.host(other).shoal(["volume", "prune", "--force", "--older-than", "1d"])?;

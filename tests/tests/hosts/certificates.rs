@@ -1,120 +1,125 @@
-//! Certificates by ACME on real hosts: one order, every host answers the authority and serves, and nothing is lost with the
-//! host that ordered.
+//! ACME certificates on real hosts: one order per name, every host answers challenges and serves the certificate, and
+//! losing the ordering host loses nothing.
 
 use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
-use tests::authority::{Answer, Authority, Door};
+use tests::acme_ca::{AcmeCa, HoldingProxy, HttpsResponse};
 use tests::image::BUSYBOX;
 use tests::{Testbed, secs, wait_for};
 
-/// Hosts that run shoal; the authority has one of its own behind them.
+/// Number of hosts that run shoal. The CA runs on one additional host.
 const HOSTS: usize = 3;
 const SERVER: &str = "mkdir /www; echo hello > /www/index.html; exec httpd -f -p 81 -h /www";
 
-fn up() -> Result<(Testbed, Authority)> {
+fn up() -> Result<(Testbed, AcmeCa)> {
     let mut bed = Testbed::up(HOSTS + 1)?;
-    let authority = Authority::start(&bed, HOSTS)?;
+    let ca = AcmeCa::start(&bed, HOSTS)?;
     for index in 0..HOSTS {
-        let mut flags = authority.flags();
+        let mut flags = ca.flags();
         flags.extend(["--http=:80".to_owned(), "--https=:443".to_owned()]);
         bed.host_mut(index).shoal_settings().flags = flags;
     }
     bed.shoal_up(HOSTS)?;
-    Ok((bed, authority))
+    Ok((bed, ca))
 }
 
 fn serve(bed: &Testbed, service: &str, name: &str) -> Result<()> {
     let rule = format!("traefik.http.routers.{service}.rule=Host(`{name}`)");
     let resolver = format!("traefik.http.routers.{service}.tls.certresolver=le");
     let port = format!("traefik.http.services.{service}.loadbalancer.server.port=81");
-    let mut words = vec!["service", "create", "--detach", "--name", service, "--mode", "global"];
+    let mut args = vec!["service", "create", "--detach", "--name", service, "--mode", "global"];
     for label in ["traefik.enable=true", &rule, &resolver, &port] {
-        words.extend(["--label", label]);
+        args.extend(["--label", label]);
     }
-    words.extend(["--stop-signal", "SIGKILL", BUSYBOX, "sh", "-c", SERVER]);
-    bed.host(0).docker_by_shoal_with(&words)?;
+    args.extend(["--stop-signal", "SIGKILL", BUSYBOX, "sh", "-c", SERVER]);
+    bed.host(0).docker_by_shoal_with(&args)?;
     Ok(())
 }
 
-/// Waits until these hosts answer by HTTPS under a name, all with one certificate that the authority signed for it.
-fn served(
+/// Waits until all `hosts` serve `name` over HTTPS with the same CA-signed certificate, and `accept` holds for it.
+fn wait_served(
     bed: &Testbed,
-    authority: &Authority,
+    ca: &AcmeCa,
     hosts: &[usize],
     name: &str,
-    right: impl Fn(&[u8]) -> bool,
+    accept: impl Fn(&[u8]) -> bool,
 ) -> Result<Vec<u8>> {
     let (certificate, _) = wait_for(&format!("HTTPS for {name}"), secs(120), || {
-        let mut shown: Vec<Answer> = Vec::new();
+        let mut responses: Vec<HttpsResponse> = Vec::new();
         for host in hosts {
-            let answer = authority.ask(bed.host(*host).address(), name);
-            shown.push(answer.map_err(|error| format!("host {host}: {error:#}"))?);
+            let response = ca.get(bed.host(*host).address(), name);
+            responses.push(response.map_err(|error| format!("host {host}: {error:#}"))?);
         }
-        let first = shown.first().map(|answer| answer.certificate.clone()).unwrap_or_default();
-        let same = shown.iter().all(|answer| answer.certificate == first);
-        if same && right(&first) { Ok(first) } else { Err("not the right certificate".to_owned()) }
+        let first =
+            responses.first().map(|response| response.certificate.clone()).unwrap_or_default();
+        let same = responses.iter().all(|response| response.certificate == first);
+        if same && accept(&first) { Ok(first) } else { Err("unexpected certificate".to_owned()) }
     })?;
     Ok(certificate)
 }
 
-/// What `shoal status` says of a name's certificate.
+/// Returns the entry of `shoal status` for a name's certificate.
 fn status(bed: &Testbed, host: usize, name: &str) -> Result<Value> {
     let status = bed.host(host).shoal_json(["status"])?;
     let all = status["certificates"].as_array().context("no certificates in the status")?;
-    let one = all.iter().find(|one| one["name"] == name);
-    one.cloned().with_context(|| format!("nothing of {name} in {all:?}"))
+    let item = all.iter().find(|item| item["name"] == name);
+    item.cloned().with_context(|| format!("no entry for {name} in {all:?}"))
 }
 
 #[test]
-fn one_order_serves_everywhere_and_outlives_the_host_that_made_it() -> Result<()> {
-    let (mut bed, authority) = up()?;
+fn one_order_serves_all_hosts_and_survives_loss_of_the_ordering_host() -> Result<()> {
+    let (mut bed, ca) = up()?;
     let addresses: Vec<String> =
         (0..HOSTS).map(|index| bed.host(index).address().to_owned()).collect();
     let addresses: Vec<&str> = addresses.iter().map(String::as_str).collect();
-    authority.lead("shop.example", &addresses)?;
+    ca.set_dns("shop.example", &addresses)?;
     serve(&bed, "shop", "shop.example")?;
-    let first = served(&bed, &authority, &[0, 1, 2], "shop.example", |_| true)?;
-    ensure!(authority.orders()? == 1, "{} orders for one name", authority.orders()?);
+    let first = wait_served(&bed, &ca, &[0, 1, 2], "shop.example", |_| true)?;
+    ensure!(ca.orders()? == 1, "{} orders for one name", ca.orders()?);
     let secrets = bed.host(1).docker_by_shoal(["secret", "ls", "--quiet"])?;
     ensure!(secrets.trim().is_empty(), "keys are shown among the secrets: {secrets}");
 
-    // The authority looks at a name, and the host that ordered is lost before it has its answer.
-    let door = Door::open(&authority)?;
-    authority.lead("late.example", &[bed.host(HOSTS).address()])?;
+    // The ordering host is lost while the CA is validating the challenge.
+    let proxy = HoldingProxy::open(&ca)?;
+    ca.set_dns("late.example", &[bed.host(HOSTS).address()])?;
     serve(&bed, "late", "late.example")?;
-    wait_for("the authority to look", secs(60), || {
-        if door.is_asked() { Ok(()) } else { Err(format!("{:?}", status(&bed, 0, "late.example"))) }
+    wait_for("the CA to start validation", secs(60), || {
+        if proxy.has_pending() {
+            Ok(())
+        } else {
+            Err(format!("{:?}", status(&bed, 0, "late.example")))
+        }
     })?;
     let orders = status(&bed, 0, "late.example")?["orders"].as_str().map(str::to_owned);
     let lost = (0..HOSTS).find(|index| Some(bed.host(*index).name()) == orders);
-    let Some(lost) = lost else { bail!("nobody orders: {orders:?}") };
+    let Some(lost) = lost else { bail!("no host is ordering: {orders:?}") };
     bed.unplug(lost)?;
-    let left: Vec<usize> = (0..HOSTS).filter(|index| *index != lost).collect();
-    door.lead(&authority, bed.host(left[0]).address())?;
+    let survivors: Vec<usize> = (0..HOSTS).filter(|index| *index != lost).collect();
+    proxy.forward_to(&ca, bed.host(survivors[0]).address())?;
     bed.crash(lost)?;
-    served(&bed, &authority, &left, "late.example", |_| true)?;
-    ensure!(authority.orders()? == 2, "another node did not go on with the order that there was");
+    wait_served(&bed, &ca, &survivors, "late.example", |_| true)?;
+    ensure!(ca.orders()? == 2, "no other node resumed the existing order");
 
-    // Everything stops at once: what was issued is on the disks.
-    bed.crash_together(&left)?;
+    // Issued certificates are on disk and survive a crash of all hosts.
+    bed.crash_together(&survivors)?;
     bed.restart_together(&[0, 1, 2])?;
-    served(&bed, &authority, &[0, 1, 2], "shop.example", |now| now == first)?;
-    served(&bed, &authority, &[0, 1, 2], "late.example", |_| true)?;
-    ensure!(authority.orders()? == 2, "a restart ordered anew");
+    wait_served(&bed, &ca, &[0, 1, 2], "shop.example", |now| now == first)?;
+    wait_served(&bed, &ca, &[0, 1, 2], "late.example", |_| true)?;
+    ensure!(ca.orders()? == 2, "a restart caused a new order");
     bed.done()
 }
 
 #[test]
-fn a_certificate_that_grows_old_is_replaced_once() -> Result<()> {
-    let (mut bed, authority) = up()?;
+fn expiring_certificate_is_renewed_once() -> Result<()> {
+    let (mut bed, ca) = up()?;
     let address = bed.host(0).address().to_owned();
-    authority.lead("shop.example", &[&address])?;
+    ca.set_dns("shop.example", &[&address])?;
     serve(&bed, "shop", "shop.example")?;
-    let first = served(&bed, &authority, &[0, 1, 2], "shop.example", |_| true)?;
-    // It holds for five years. Four of them pass for shoal; the authority does not notice.
-    let library = clock()?;
+    let first = wait_served(&bed, &ca, &[0, 1, 2], "shop.example", |_| true)?;
+    // The certificate is valid for five years. Advance shoal's clock by four, but not the CA's.
+    let library = faketime_library()?;
     for index in 0..HOSTS {
         let host = bed.host_mut(index);
         host.stop_shoal()?;
@@ -129,19 +134,19 @@ fn a_certificate_that_grows_old_is_replaced_once() -> Result<()> {
     for index in 0..HOSTS {
         bed.host_mut(index).start_shoal()?;
     }
-    served(&bed, &authority, &[0, 1, 2], "shop.example", |now| now != first)?;
-    // By that clock the new one is old as well.
-    tests::holds_for("one renewal", secs(15), || match authority.orders() {
+    wait_served(&bed, &ca, &[0, 1, 2], "shop.example", |now| now != first)?;
+    // By that clock the new certificate is due for renewal too, which must not cause a loop.
+    tests::holds_for("one renewal", secs(15), || match ca.orders() {
         Ok(2) => Ok(()),
         other => Err(format!("{other:?} orders")),
     })?;
     bed.done()
 }
 
-/// The library that shows a process another time.
-pub(crate) fn clock() -> Result<String> {
-    let folders = std::fs::read_dir("/usr/lib")?.flatten().map(|entry| entry.path());
-    let found = folders.map(|folder| folder.join("faketime/libfaketime.so.1"));
+/// Returns the path of libfaketime.
+pub(crate) fn faketime_library() -> Result<String> {
+    let dirs = std::fs::read_dir("/usr/lib")?.flatten().map(|entry| entry.path());
+    let found = dirs.map(|dir| dir.join("faketime/libfaketime.so.1"));
     let found = found.into_iter().find(|path| Path::exists(path));
     let found = found.context("no libfaketime: apt-get install libfaketime (tests/run does it)")?;
     Ok(found.display().to_string())

@@ -1,9 +1,9 @@
-//! Drop-in: Docker's own clients say the same to shoal as to a real Swarm, but for the differences that
-//! docs/COMPATIBILITY.md lists with their reasons.
+//! Docker's own clients produce the same output against shoal as against a real Swarm, except for the differences
+//! listed in docs/COMPATIBILITY.md.
 
 use anyhow::Result;
 
 #[test]
-fn dockers_clients_find_no_difference_that_is_not_listed() -> Result<()> {
+fn docker_clients_show_only_documented_differences() -> Result<()> {
     tests::conformance::check("")
 }

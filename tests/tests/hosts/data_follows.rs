@@ -1,4 +1,5 @@
-//! Data that follows its service: a container counts into a file of its volume, and goes on counting wherever it is started.
+//! Replicated volumes. A container appends a counter to a file in its volume, and must continue the sequence on
+//! whichever host it starts.
 
 use std::time::Duration;
 
@@ -6,12 +7,13 @@ use anyhow::{Context, Result, ensure};
 use tests::image::BUSYBOX;
 use tests::{Options, Testbed, secs, wait_for};
 
-const SETTLE: Duration = secs(90);
+const TIMEOUT: Duration = secs(90);
 const PER_SECOND: u64 = 20;
-/// What a crash may cost: five seconds and one round, and what a busy machine is late.
-const LOST: u64 = 15 * PER_SECOND;
+/// Numbers that a crash may lose: the five-second interval, one round, and the delays of a busy machine.
+const MAX_LOST: u64 = 15 * PER_SECOND;
 
-/// Goes on from the last number that is there. `latest` is written after `all`: in no state of one moment it is ahead.
+/// Continues from the last stored number. `latest` is written after `all`, so it is never ahead in a consistent
+/// snapshot.
 const COUNT: &str = "cd /data; touch all; [ -s first ] || hostname >first; n=$(tail -n 1 all); n=${n:-0}; \
     while :; do n=$((n+1)); echo $n >>all; echo $n >next; mv next latest; sleep 0.05; done";
 
@@ -44,26 +46,26 @@ fn create_many(
     create.extend(labels.iter().flat_map(|label| ["--label", label]));
     create.extend([BUSYBOX, "sh", "-c", COUNT]);
     bed.host(0).docker_by_shoal_with(&create)?;
-    bed.wait_running("db", replicas, SETTLE)?;
+    bed.wait_running("db", replicas, TIMEOUT)?;
     Ok(())
 }
 
-/// Where it runs.
+/// Returns the host that runs the service.
 fn writer(bed: &Testbed) -> Result<usize> {
     let count = bed.running("db");
     count.is_exactly(1).map_err(anyhow::Error::msg)?;
-    Ok(count.containers().next().context("nowhere")?.0)
+    Ok(count.containers().next().context("the service is not running")?.0)
 }
 
-/// A file of a volume, as it is on a host's disk.
+/// Reads a file of a volume directly from a host's disk.
 fn read(bed: &Testbed, host: usize, volume: &str, file: &str) -> Result<String> {
     let format = "{{.Mountpoint}}";
-    let folder = bed.host(host).docker(["volume", "inspect", "--format", format, volume])?;
-    bed.host(host).tool(&["cat", &format!("{}/{file}", folder.trim())])
+    let dir = bed.host(host).docker(["volume", "inspect", "--format", format, volume])?;
+    bed.host(host).tool(&["cat", &format!("{}/{file}", dir.trim())])
 }
 
-/// Everything that was counted: without a gap, and not ahead of itself.
-fn counted(bed: &Testbed, host: usize, volume: &str) -> Result<u64> {
+/// Returns the last number, after checking that the sequence has no gaps and that `latest` is not ahead of it.
+fn last_number(bed: &Testbed, host: usize, volume: &str) -> Result<u64> {
     let latest: u64 = read(bed, host, volume, "latest")?.trim().parse()?;
     let all = read(bed, host, volume, "all")?;
     let mut last = 0;
@@ -77,70 +79,74 @@ fn counted(bed: &Testbed, host: usize, volume: &str) -> Result<u64> {
 }
 
 #[test]
-fn data_follows_through_a_drain_and_a_crash() -> Result<()> {
+fn volume_data_survives_a_drain_and_a_crash() -> Result<()> {
     let mut bed = Testbed::up(3)?;
     bed.shoal_up_all()?;
     create(&bed, 1, &["shoal.partition=available"])?;
     let first = writer(&bed)?;
-    let copies = bed.wait_copied("numbers", 1, SETTLE)?;
+    let copies = bed.wait_copied("numbers", 1, TIMEOUT)?;
 
-    // What a crash would leave is foreseen, with its age.
-    let (name, keeper) = (format!("h{first}"), format!("h{}", copies[0]));
-    let foresees = |kill: &[&str], words: String| {
-        wait_for("the plan to say it", SETTLE, || {
-            let plan = bed.host(0).shoal_try(&[&["plan"], kill].concat(), SETTLE);
+    // The what-if plan shows which copy would survive a crash, and its age.
+    let (name, standby) = (format!("h{first}"), format!("h{}", copies[0]));
+    let plan_reports = |kill: &[&str], expected: String| {
+        wait_for("the plan to report the copies", TIMEOUT, || {
+            let plan = bed.host(0).shoal_try(&[&["plan"], kill].concat(), TIMEOUT);
             let plan = plan.map_err(|error| format!("{error:#}"))?.stdout;
-            if plan.contains(&words) { Ok(()) } else { Err(plan) }
+            if plan.contains(&expected) { Ok(()) } else { Err(plan) }
         })
     };
-    foresees(&["--kill", &name], format!("left its copy on {keeper} (whole, "))?;
-    foresees(&["--kill", &name, "--kill", &keeper], "numbers there would be left no copy".into())?;
+    plan_reports(&["--kill", &name], format!("left its copy on {standby} (whole, "))?;
+    plan_reports(
+        &["--kill", &name, "--kill", &standby],
+        "numbers there would be left no copy".into(),
+    )?;
 
     // A planned move loses nothing.
     bed.host(0).docker_by_shoal(["node", "update", "--availability", "drain", &name])?;
     let others: Vec<usize> = (0..3).filter(|host| *host != first).collect();
-    bed.wait_running_on(&others, "db", 1, SETTLE)?;
+    bed.wait_running_on(&others, "db", 1, TIMEOUT)?;
     let second = writer(&bed)?;
-    ensure!(copies == [second], "it went to h{second}, its copy was on {copies:?}");
-    let before = counted(&bed, first, "numbers")?;
-    wait_for("it to go on", SETTLE, || goes_on(&bed, second, before))?;
+    ensure!(copies == [second], "the task moved to h{second}, its copy was on {copies:?}");
+    let before = last_number(&bed, first, "numbers")?;
+    wait_for("the counter to advance", TIMEOUT, || is_advancing(&bed, second, before))?;
     bed.host(0).docker_by_shoal(["node", "update", "--availability", "active", &name])?;
 
-    // A crash loses the last seconds at most.
-    bed.wait_copied("numbers", 1, SETTLE)?;
-    let before = counted(&bed, second, "numbers")?;
+    // A crash loses only the last few seconds.
+    bed.wait_copied("numbers", 1, TIMEOUT)?;
+    let before = last_number(&bed, second, "numbers")?;
     bed.crash(second)?;
     let others: Vec<usize> = (0..3).filter(|host| *host != second).collect();
-    bed.wait_running_on(&others, "db", 1, SETTLE)?;
+    bed.wait_running_on(&others, "db", 1, TIMEOUT)?;
     let third = writer(&bed)?;
-    let after = counted(&bed, third, "numbers")?;
-    ensure!(after + LOST > before, "{after} is left of {before}");
-    let said = bed.host(third).docker_by_shoal(["service", "ps", "--no-trunc", "db"])?;
-    ensure!(said.contains("continues as it was up to"), "{said}");
+    let after = last_number(&bed, third, "numbers")?;
+    ensure!(after + MAX_LOST > before, "{after} is left of {before}");
+    let output = bed.host(third).docker_by_shoal(["service", "ps", "--no-trunc", "db"])?;
+    ensure!(output.contains("continues as it was up to"), "{output}");
 
-    // What the lost host had alone is kept there.
+    // Writes that only the crashed host has become a conflict copy there.
     bed.restart(second)?;
-    let mut kept = String::new();
-    wait_for("what was written last to be kept", SETTLE, || {
-        let said = bed.host(third).shoal(["conflicts", "ls"]).map_err(|e| format!("{e:#}"))?;
-        let name = said.split_whitespace().find(|word| word.starts_with("numbers.kept-"));
-        kept = name.map(|name| name.trim_end_matches(':').to_owned()).ok_or(said)?;
+    let mut conflict_copy = String::new();
+    wait_for("a conflict copy of the last writes", TIMEOUT, || {
+        let output = bed.host(third).shoal(["conflicts", "ls"]).map_err(|e| format!("{e:#}"))?;
+        let name = output.split_whitespace().find(|word| word.starts_with("numbers.kept-"));
+        conflict_copy = name.map(|name| name.trim_end_matches(':').to_owned()).ok_or(output)?;
         Ok(())
     })?;
-    let alone = counted(&bed, second, &kept)?;
-    ensure!(alone >= before, "{alone} of {before} are kept");
-    a_pruned_volume_comes_back(&bed, third)?;
+    let alone = last_number(&bed, second, &conflict_copy)?;
+    ensure!(alone >= before, "{alone} of {before} are in the conflict copy");
+    pruned_volume_is_restored(&bed, third)?;
     bed.done()
 }
 
-/// Somebody tidies the writer's engine up while the service is stopped. What is empty there must not become the data.
-fn a_pruned_volume_comes_back(bed: &Testbed, host: usize) -> Result<()> {
-    bed.wait_copied("numbers", 1, SETTLE)?;
-    let before = counted(bed, host, "numbers")?;
+/// An operator deletes the volume on the writer's engine while the service is stopped. The resulting empty volume must
+/// not replace the data.
+fn pruned_volume_is_restored(bed: &Testbed, host: usize) -> Result<()> {
+    bed.wait_copied("numbers", 1, TIMEOUT)?;
+    let before = last_number(bed, host, "numbers")?;
     let first = read(bed, host, "numbers", "first")?;
     bed.host(host).docker_by_shoal(["service", "scale", "--detach", "db=0"])?;
-    wait_for("the volume to be removed", SETTLE, || {
-        // The anchor container protects it, until somebody removes that too.
+    wait_for("the volume to be removed", TIMEOUT, || {
+        // The anchor container protects the volume, so remove it too.
         let stopped = bed.running("db").is_exactly(0);
         let users = bed.host(host).docker(["ps", "--all", "--quiet", "--filter", "volume=numbers"]);
         for user in stopped.and(users.map_err(|e| format!("{e:#}")))?.lines() {
@@ -153,77 +159,80 @@ fn a_pruned_volume_comes_back(bed: &Testbed, host: usize) -> Result<()> {
         bed.host(host).docker_by_shoal(pause)?;
     }
     bed.host(host).docker_by_shoal(["service", "scale", "--detach", "db=1"])?;
-    bed.wait_running_on(&[host], "db", 1, SETTLE)?;
-    wait_for("it to go on", SETTLE, || goes_on(bed, host, before))?;
-    ensure!(read(bed, host, "numbers", "first")? == first, "it began anew");
+    bed.wait_running_on(&[host], "db", 1, TIMEOUT)?;
+    wait_for("the counter to advance", TIMEOUT, || is_advancing(bed, host, before))?;
+    ensure!(read(bed, host, "numbers", "first")? == first, "the task started from an empty volume");
     Ok(())
 }
 
-/// As it is by default from three hosts on: `fenced`.
+/// `fenced` is the default with three or more hosts.
 #[test]
-fn fenced_data_has_one_writer_and_goes_on_within_seconds() -> Result<()> {
+fn fenced_volume_has_one_writer_and_fails_over_quickly() -> Result<()> {
     let mut bed = Testbed::up(3)?;
     bed.shoal_up_all()?;
     create(&bed, 1, &[])?;
     let first = writer(&bed)?;
-    bed.wait_copied("numbers", 1, SETTLE)?;
+    bed.wait_copied("numbers", 1, TIMEOUT)?;
     let container = bed.running("db").ids();
 
-    // Without its shoal a host cannot know whether others went on: the container stands still, and goes on with the next shoal.
+    // Without shoal, a host cannot know whether another has taken over, so the container is frozen until shoal returns.
     bed.host_mut(first).kill_shoal()?;
-    wait_for("it to stand still", SETTLE, || still(&bed, first))?;
+    wait_for("the container to be frozen", TIMEOUT, || is_frozen(&bed, first))?;
     bed.host_mut(first).start_shoal()?;
-    let before = counted(&bed, first, "numbers")?;
-    wait_for("it to go on", SETTLE, || goes_on(&bed, first, before))?;
-    ensure!(bed.running("db").ids() == container, "it was not to be stopped");
+    let before = last_number(&bed, first, "numbers")?;
+    wait_for("the counter to advance", TIMEOUT, || is_advancing(&bed, first, before))?;
+    ensure!(bed.running("db").ids() == container, "the container was replaced");
 
-    // Cut off it stands still before another host goes on.
+    // A partitioned writer is frozen before another host takes over.
     let others: Vec<usize> = (0..3).filter(|host| *host != first).collect();
-    bed.cut(&[&others, &[first]])?;
-    bed.wait_running_on(&others, "db", 1, SETTLE)?;
-    let alone = counted(&bed, first, "numbers")?;
-    let second = bed.running_on(&others, "db").containers().next().context("nowhere")?.0;
-    let before = counted(&bed, second, "numbers")?;
-    wait_for("the other to go on", SETTLE, || goes_on(&bed, second, before))?;
-    let later = counted(&bed, first, "numbers")?;
-    ensure!(alone == later, "it wrote {alone} to {later} while h{second} did");
+    bed.partition(&[&others, &[first]])?;
+    bed.wait_running_on(&others, "db", 1, TIMEOUT)?;
+    let alone = last_number(&bed, first, "numbers")?;
+    let second =
+        bed.running_on(&others, "db").containers().next().context("the service is not running")?.0;
+    let before = last_number(&bed, second, "numbers")?;
+    wait_for("the new writer's counter to advance", TIMEOUT, || {
+        is_advancing(&bed, second, before)
+    })?;
+    let later = last_number(&bed, first, "numbers")?;
+    ensure!(alone == later, "the old writer wrote {alone} to {later} while h{second} was writing");
     bed.heal()?;
-    bed.wait_running_on(&others, "db", 1, SETTLE)?;
-    bed.wait_running("db", 1, SETTLE)?;
-    let before = counted(&bed, second, "numbers")?;
-    wait_for("it to go on", SETTLE, || goes_on(&bed, second, before))?;
+    bed.wait_running_on(&others, "db", 1, TIMEOUT)?;
+    bed.wait_running("db", 1, TIMEOUT)?;
+    let before = last_number(&bed, second, "numbers")?;
+    wait_for("the counter to advance", TIMEOUT, || is_advancing(&bed, second, before))?;
     bed.done()
 }
 
-/// A planned move like a drain, but nobody has to ask for it.
+/// Rebalancing is a planned move like a drain, but happens automatically.
 #[test]
-fn a_host_that_stands_empty_is_handed_a_replica_with_all_its_data() -> Result<()> {
+fn rebalancing_moves_a_replica_with_all_its_data() -> Result<()> {
     let quick = Options { profile: Some("local".to_owned()), ..Options::hosts(3) };
     let mut bed = Testbed::with(quick)?;
     bed.shoal_up_all()?;
     create_many(&bed, (3, "numbers-{{.Task.Slot}}"), 2, &[])?;
     for slot in 1..=3 {
-        bed.wait_copied(&format!("numbers-{slot}"), 2, SETTLE)?;
+        bed.wait_copied(&format!("numbers-{slot}"), 2, TIMEOUT)?;
     }
     bed.host(0).docker_by_shoal(["node", "update", "--availability", "drain", "h2"])?;
-    bed.wait_running_on(&[0, 1], "db", 3, SETTLE)?;
+    bed.wait_running_on(&[0, 1], "db", 3, TIMEOUT)?;
     bed.host(0).docker_by_shoal(["node", "update", "--availability", "active", "h2"])?;
-    wait_for("one replica on each host", SETTLE * 2, || {
-        let one = |host: usize| bed.running_on(&[host], "db").is_exactly(1);
-        (0..3).try_for_each(one)
+    wait_for("one replica on each host", TIMEOUT * 2, || {
+        let item = |host: usize| bed.running_on(&[host], "db").is_exactly(1);
+        (0..3).try_for_each(item)
     })?;
     for (host, container) in bed.running("db").containers() {
-        let slot = container.slot.context("it is of a service")?;
-        counted(&bed, host, &format!("numbers-{slot}"))?;
+        let slot = container.slot.context("the container has no slot")?;
+        last_number(&bed, host, &format!("numbers-{slot}"))?;
     }
-    let kept = bed.host(0).shoal(["conflicts", "ls"])?;
-    ensure!(!kept.contains("kept-"), "what one host wrote did not come to the next: {kept}");
+    let conflicts = bed.host(0).shoal(["conflicts", "ls"])?;
+    ensure!(!conflicts.contains("kept-"), "writes did not reach the next host: {conflicts}");
     bed.done()
 }
 
-/// One host has a small disk for volumes. It keeps nothing of a copy that is too large, and another host gets it.
+/// One host has a small disk for volumes. It discards a copy that does not fit, and another host gets the copy instead.
 #[test]
-fn a_copy_that_has_no_room_leaves_the_disk_as_it_was() -> Result<()> {
+fn copy_that_does_not_fit_is_discarded() -> Result<()> {
     let mut bed = Testbed::up(3)?;
     let small = bed.host(1).directory().join("docker/volumes").display().to_string();
     let disk = bed.host(1).directory().join("small.ext4").display().to_string();
@@ -232,26 +241,26 @@ fn a_copy_that_has_no_room_leaves_the_disk_as_it_was() -> Result<()> {
     );
     bed.host(1).tool(&["sh", "-c", &mount])?;
     let free = |bed: &Testbed| -> Result<u64> {
-        let said = bed.host(1).tool(&["stat", "--file-system", "--format", "%a", &small])?;
-        Ok(said.trim().parse()?)
+        let output = bed.host(1).tool(&["stat", "--file-system", "--format", "%a", &small])?;
+        Ok(output.trim().parse()?)
     };
     let before = free(&bed)?;
     bed.shoal_up_all()?;
     let drain = ["node", "update", "--availability", "drain", "h1"];
     bed.host(0).docker_by_shoal(drain)?;
     let mount = "type=volume,source=numbers,target=/data,volume-label=shoal.copies=1";
-    // Packed it is next to nothing.
+    // Highly compressible, so the transfer is far smaller than the file.
     let fill = "cd /data; yes shoal | head -c 100000000 >text; touch written; exec sleep 1d";
     let create = ["service", "create", "--detach", "--name", "db", "--mount", mount];
-    let place = ["--constraint", "node.hostname!=h2", "--stop-signal", "SIGKILL"];
+    let placement = ["--constraint", "node.hostname!=h2", "--stop-signal", "SIGKILL"];
     let run = [BUSYBOX, "sh", "-c", fill];
-    bed.host(0).docker_by_shoal_with(&[&create[..], &place, &run].concat())?;
-    wait_for("all to be written", SETTLE, || {
+    bed.host(0).docker_by_shoal_with(&[&create[..], &placement, &run].concat())?;
+    wait_for("the file to be written", TIMEOUT, || {
         read(&bed, 0, "numbers", "written").map(drop).map_err(|error| format!("{error:#}"))
     })?;
     bed.host(0).docker_by_shoal(["node", "update", "--availability", "active", "h1"])?;
-    bed.wait_said(2, &["volume", "ls"], "has no room for a copy", SETTLE)?;
-    wait_for("the room to be given back", SETTLE, || {
+    bed.wait_output(2, &["volume", "ls"], "has no space for a copy", TIMEOUT)?;
+    wait_for("the disk space to be freed", TIMEOUT, || {
         let now = free(&bed).map_err(|error| format!("{error:#}"))?;
         if now * 10 > before * 9 { Ok(()) } else { Err(format!("{now} of {before} blocks")) }
     })?;
@@ -263,11 +272,11 @@ fn a_copy_that_has_no_room_leaves_the_disk_as_it_was() -> Result<()> {
         "node.hostname!=h2",
         "db",
     ])?;
-    ensure!(bed.wait_copied("numbers", 1, SETTLE)? == [2]);
+    ensure!(bed.wait_copied("numbers", 1, TIMEOUT)? == [2]);
     bed.done()
 }
 
-/// An image of shoal with the libraries that it was linked to here.
+/// Builds an image from the shoal binary and its shared libraries.
 fn import_shoal(bed: &Testbed, program: &str) -> Result<()> {
     let root = bed.directory().join("own");
     let linked = std::process::Command::new("ldd").arg(program).output()?;
@@ -275,7 +284,7 @@ fn import_shoal(bed: &Testbed, program: &str) -> Result<()> {
     let libraries = linked.split_whitespace().filter(|word| word.starts_with('/'));
     for (from, to) in libraries.map(|path| (path, path)).chain([(program, "/shoal")]) {
         let to = root.join(to.trim_start_matches('/'));
-        std::fs::create_dir_all(to.parent().context("a folder")?)?;
+        std::fs::create_dir_all(to.parent().context("no parent directory")?)?;
         std::fs::copy(from, to)?;
     }
     let tarball = bed.directory().join("own.tar").display().to_string();
@@ -285,38 +294,39 @@ fn import_shoal(bed: &Testbed, program: &str) -> Result<()> {
     Ok(())
 }
 
-/// The engine ends all that runs in a container with it. Who has the writers stand still must go on.
+/// The engine kills all of a container's processes when it stops. The lease keeper, which freezes the writers, must
+/// survive that.
 #[test]
-fn fenced_data_has_one_writer_also_where_shoal_runs_in_a_container() -> Result<()> {
+fn fencing_works_when_shoal_runs_in_a_container() -> Result<()> {
     let bed = Testbed::up(1)?;
     let host = bed.host(0);
     let up = host.shoal_up_argv()?;
     import_shoal(&bed, &up[0])?;
-    let folder = host.directory().display().to_string();
-    let folder = format!("{folder}:{folder}");
+    let dir = host.directory().display().to_string();
+    let dir = format!("{dir}:{dir}");
     let mut run = vec!["run", "--detach", "--name", "shoal", "--network", "host", "--pid", "host"];
     run.extend(["--cgroupns", "host", "--security-opt", "seccomp=unconfined"]);
-    // Not all that `--privileged` stands for is to be had on every test machine.
+    // Not every test machine can grant everything that `--privileged` implies.
     run.extend(
         ["SYS_ADMIN", "NET_ADMIN", "NET_RAW", "SYS_PTRACE"]
             .iter()
-            .flat_map(|one| ["--cap-add", *one]),
+            .flat_map(|item| ["--cap-add", *item]),
     );
-    run.extend(["-v", &folder, "-v", "/sys/fs/cgroup:/sys/fs/cgroup", "shoal:own"]);
+    run.extend(["-v", &dir, "-v", "/sys/fs/cgroup:/sys/fs/cgroup", "shoal:own"]);
     run.extend(up[1..].iter().map(String::as_str));
     host.docker_with(&run)?;
-    wait_for("shoal to answer", SETTLE, || host.shoal(["status"]).map_err(|e| format!("{e:#}")))?;
+    wait_for("shoal to respond", TIMEOUT, || host.shoal(["status"]).map_err(|e| format!("{e:#}")))?;
     create(&bed, 1, &["shoal.partition=fenced"])?;
     let container = bed.running("db").ids();
     host.docker(["stop", "--time", "1", "shoal"])?;
-    wait_for("it to stand still", SETTLE, || still(&bed, 0))?;
-    let before = counted(&bed, 0, "numbers")?;
+    wait_for("the container to be frozen", TIMEOUT, || is_frozen(&bed, 0))?;
+    let before = last_number(&bed, 0, "numbers")?;
     host.docker(["start", "shoal"])?;
-    wait_for("it to go on", SETTLE, || goes_on(&bed, 0, before))?;
-    ensure!(bed.running("db").ids() == container, "it was not to be stopped");
+    wait_for("the counter to advance", TIMEOUT, || is_advancing(&bed, 0, before))?;
+    ensure!(bed.running("db").ids() == container, "the container was replaced");
     host.docker(["rm", "--force", "shoal"])?;
-    // It has left the groups by which a host of this bed is ended.
-    // The brackets keep the script from finding itself.
+    // The lease keeper has left the host's cgroup, so the testbed would not kill it. The brackets stop the script from
+    // matching itself.
     let end = format!(
         "for one in /proc/[0-9]*; do tr '\\0' ' ' <$one/cmdline 2>/dev/null | \
          grep -q '[l]ease-keeper {}' && kill ${{one#/proc/}}; done; true",
@@ -326,13 +336,14 @@ fn fenced_data_has_one_writer_also_where_shoal_runs_in_a_container() -> Result<(
     bed.done()
 }
 
-fn goes_on(bed: &Testbed, host: usize, before: u64) -> Result<(), String> {
-    let now = counted(bed, host, "numbers").map_err(|error| format!("{error:#}"))?;
+fn is_advancing(bed: &Testbed, host: usize, before: u64) -> Result<(), String> {
+    let now = last_number(bed, host, "numbers").map_err(|error| format!("{error:#}"))?;
     if now > before { Ok(()) } else { Err(format!("{now} after {before}")) }
 }
 
-fn still(bed: &Testbed, host: usize) -> Result<(), String> {
-    let before = counted(bed, host, "numbers").map_err(|error| format!("{error:#}"))?;
+fn is_frozen(bed: &Testbed, host: usize) -> Result<(), String> {
+    let before = last_number(bed, host, "numbers").map_err(|error| format!("{error:#}"))?;
     std::thread::sleep(secs(1));
-    goes_on(bed, host, before).map_or(Ok(()), |()| Err("it goes on".to_owned()))
+    is_advancing(bed, host, before)
+        .map_or(Ok(()), |()| Err("the counter is still advancing".to_owned()))
 }

@@ -2,8 +2,8 @@
 
 use anyhow::Result;
 use tests::Testbed;
-use tests::database::Program;
-use tests::ordeal::{Operation, Ordeal};
+use tests::database::Dbms;
+use tests::endurance::{EnduranceTest, Operation};
 use tests::postgres::POSTGRES;
 use tests::sqlite::SQLITE;
 
@@ -18,12 +18,12 @@ fn sqlite_on_two_volumes_survives_a_crash_a_rename_and_a_reboot() -> Result<()> 
     survives(&SQLITE, &[Operation::Crash, Operation::Rename, Operation::Reboot])
 }
 
-fn survives(program: &'static Program, operations: &[Operation]) -> Result<()> {
+fn survives(dbms: &'static Dbms, operations: &[Operation]) -> Result<()> {
     let mut bed = Testbed::up(3)?;
     bed.shoal_up_all()?;
-    let mut ordeal = Ordeal::start(&mut bed, program, 30)?;
+    let mut test = EnduranceTest::start(&mut bed, dbms, 30)?;
     for operation in operations {
-        ordeal.perform(*operation)?;
+        test.perform(*operation)?;
     }
     bed.done()
 }

@@ -1,12 +1,12 @@
-//! Devices and privileges, which `docker run` has and a service's spec has not: asked for by labels, granted by the nodes
-//! whose operator allows it, and by no other. And generic resources, which engines declare.
+//! Devices, privileges and generic resources. A service spec has no fields for the first two, so they are requested
+//! with labels and granted only by nodes whose operator allows it. Generic resources are declared by the engines.
 
 use anyhow::{Context, Result, ensure};
 use tests::image::BUSYBOX;
 use tests::{Testbed, secs, wait_for};
 
 #[test]
-fn devices_and_privileges_are_granted_where_the_operator_allows_it() -> Result<()> {
+fn devices_and_privileges_require_operator_opt_in() -> Result<()> {
     let mut bed = Testbed::up(2)?;
     let allowed = ["--allow-privileged", "true", "--label", "fuse=true"];
     bed.host_mut(1).shoal_settings().flags.extend(allowed.map(str::to_owned));
@@ -32,35 +32,35 @@ fn devices_and_privileges_are_granted_where_the_operator_allows_it() -> Result<(
             "1d",
         ])
     };
-    let there = "engine.labels.fuse==true";
-    create("device", "shoal.devices=/dev/fuse:/dev/there:rw,/dev/zero:/dev/nil:r", there)?;
-    create("none", "team=a", there)?;
+    let on_h1 = "engine.labels.fuse==true";
+    create("device", "shoal.devices=/dev/fuse:/dev/there:rw,/dev/zero:/dev/nil:r", on_h1)?;
+    create("none", "team=a", on_h1)?;
     for name in ["device", "none"] {
         bed.wait_running(name, 1, secs(60))?;
     }
     let exec = |name: &str, line: &str| -> Result<String> {
         let running = bed.running(name);
-        let (host, container) = running.containers().next().context("nothing runs")?;
+        let (host, container) = running.containers().next().context("no container is running")?;
         bed.host(host).docker(["exec", &container.id, "sh", "-c", line])
     };
-    // By their numbers they are the host's, and they work; the engine was told what each is for.
+    // The devices have the host's device numbers and work, and the engine got their permissions.
     let numbers =
         "stat -c '%t %T' /dev/there /dev/nil; dd if=/dev/nil bs=1 count=3 2>/dev/null | wc -c";
     ensure!(exec("device", numbers)? == "a e5\n1 5\n3\n", "{}", exec("device", numbers)?);
     let running = bed.running("device");
-    let (host, container) = running.containers().next().context("nothing runs")?;
-    let asked = ["inspect", "--format", "{{json .HostConfig.Devices}}", &container.id];
-    let asked = bed.host(host).docker(asked)?;
+    let (host, container) = running.containers().next().context("no container is running")?;
+    let inspect = ["inspect", "--format", "{{json .HostConfig.Devices}}", &container.id];
+    let devices = bed.host(host).docker(inspect)?;
     ensure!(
-        asked.contains("\"CgroupPermissions\":\"rw\"")
-            && asked.contains("\"CgroupPermissions\":\"r\""),
-        "{asked}"
+        devices.contains("\"CgroupPermissions\":\"rw\"")
+            && devices.contains("\"CgroupPermissions\":\"r\""),
+        "{devices}"
     );
-    ensure!(exec("none", "stat /dev/there").is_err(), "anybody has the device");
+    ensure!(exec("none", "stat /dev/there").is_err(), "a service without the label has the device");
 
-    create("all", "shoal.privileged=true", there)?;
-    // A machine that is itself in a container may not have all capabilities to give: then the service has to fail as a
-    // plain container that asks for them does, and else to run.
+    create("all", "shoal.privileged=true", on_h1)?;
+    // A machine that is itself a container may be unable to grant all capabilities. The service must then fail in the
+    // same way as a plain privileged container; otherwise it must run.
     match bed.host(1).docker([
         "run",
         "--rm",
@@ -78,21 +78,23 @@ fn devices_and_privileges_are_granted_where_the_operator_allows_it() -> Result<(
         }
         Err(error) => {
             let error = format!("{error:#}");
-            let (_, why) = error.rsplit_once("container process: ").context(error.clone())?;
-            let why = why.split(':').next().unwrap_or(why).trim();
-            wait_for("the task to fail for the same reason", secs(60), || says(&bed, "all", why))?;
+            let (_, reason) = error.rsplit_once("container process: ").context(error.clone())?;
+            let reason = reason.split(':').next().unwrap_or(reason).trim();
+            wait_for("the task to fail for the same reason", secs(60), || {
+                ps_contains(&bed, "all", reason)
+            })?;
         }
     }
-    ensure!(exec("none", "mount -t tmpfs none /tmp").is_err(), "anybody may mount");
+    ensure!(exec("none", "mount -t tmpfs none /tmp").is_err(), "an unprivileged service can mount");
 
-    // The other node does not grant it, says so in the task, and runs nothing of it.
+    // The other node rejects the task with a reason and creates no container.
     for (name, label) in [("d", "shoal.devices=/dev/fuse"), ("p", "shoal.privileged=true")] {
         create(name, label, "node.hostname==h0")?;
         wait_for("the task to be rejected", secs(60), || {
-            says(&bed, name, "Rejected")?;
-            says(&bed, name, "--allow-privileged")
+            ps_contains(&bed, name, "Rejected")?;
+            ps_contains(&bed, name, "--allow-privileged")
         })?;
-        ensure!(bed.containers(0, name)?.is_empty(), "a container was made");
+        ensure!(bed.containers(0, name)?.is_empty(), "a container was created");
     }
     bed.done()
 }
@@ -113,11 +115,11 @@ services:
 ";
 
 #[test]
-fn each_gpu_is_one_tasks_also_after_a_restart_of_shoal() -> Result<()> {
+fn gpu_assignment_stays_exclusive_across_a_restart() -> Result<()> {
     let mut bed = Testbed::up(2)?;
-    let has = "--node-generic-resource";
+    let flag = "--node-generic-resource";
     bed.host_mut(1).stop_engine()?;
-    bed.host_mut(1).start_engine_with(&[has, "gpu=GPU-a", has, "gpu=GPU-b", has, "seat=9"])?;
+    bed.host_mut(1).start_engine_with(&[flag, "gpu=GPU-a", flag, "gpu=GPU-b", flag, "seat=9"])?;
     bed.shoal_up_all()?;
     let node = bed.host(0).docker_by_shoal([
         "node",
@@ -142,22 +144,22 @@ fn each_gpu_is_one_tasks_also_after_a_restart_of_shoal() -> Result<()> {
     bed.host_mut(1).start_shoal()?;
     bed.host(0).docker_by_shoal(["service", "scale", "--detach", "ml_train=3"])?;
     bed.wait_running("ml_train", 2, secs(60))?;
-    wait_for("the third to say why it waits", secs(60), || {
-        says(&bed, "ml_train", "less than 1 gpu is free on 2 nodes")
+    wait_for("the third task to report why it is pending", secs(60), || {
+        ps_contains(&bed, "ml_train", "less than 1 gpu is free on 2 nodes")
     })?;
-    let mut told = Vec::new();
+    let mut assigned = Vec::new();
     for (host, container) in bed.running("ml_train").containers() {
         let echo = "echo $DOCKER_RESOURCE_GPU $DOCKER_RESOURCE_SEAT";
-        told.push(bed.host(host).docker(["exec", &container.id, "sh", "-c", echo])?);
+        assigned.push(bed.host(host).docker(["exec", &container.id, "sh", "-c", echo])?);
     }
-    told.sort();
-    ensure!(told == ["GPU-a 2\n", "GPU-b 2\n"], "{told:?}");
+    assigned.sort();
+    ensure!(assigned == ["GPU-a 2\n", "GPU-b 2\n"], "{assigned:?}");
     bed.done()
 }
 
-/// Whether `service ps` says it.
-fn says(bed: &Testbed, service: &str, words: &str) -> Result<(), String> {
+/// Checks that the output of `service ps` contains `text`.
+fn ps_contains(bed: &Testbed, service: &str, text: &str) -> Result<(), String> {
     let ps = bed.host(0).docker_by_shoal(["service", "ps", "--no-trunc", service]);
     let ps = ps.map_err(|error| format!("{error:#}"))?;
-    if ps.contains(words) { Ok(()) } else { Err(ps) }
+    if ps.contains(text) { Ok(()) } else { Err(ps) }
 }

@@ -1,17 +1,17 @@
-//! Point 4, heal: what dies is replaced, each lost replica started once, and nothing else is touched.
+//! Self-healing: each lost replica is replaced exactly once, and no other container is affected.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use tests::image::{BUSYBOX, HEALTHY};
-use tests::{Act, Testbed, Watch, holds_for, secs, wait_for};
+use tests::{EventKind, Testbed, Watch, holds_for, secs, wait_for};
 
-/// Long enough for a verdict (2 s), the turns of the ranks and the starts, on two busy cores.
-const REPAIR: Duration = secs(60);
+/// Covers a verdict (2 s), the takeover delays and the container starts on two busy cores.
+const TIMEOUT: Duration = secs(60);
 
 #[test]
-fn a_container_that_fails_is_replaced_and_no_other_is_touched() -> Result<()> {
+fn only_the_failed_container_is_replaced() -> Result<()> {
     let mut bed = Testbed::up(3)?;
     bed.shoal_up_all()?;
     let foreign = bed.host(0).docker(["run", "-d", "--name", "foreign", BUSYBOX, "sleep", "1d"])?;
@@ -28,42 +28,46 @@ fn a_container_that_fails_is_replaced_and_no_other_is_touched() -> Result<()> {
         "SIGKILL",
         HEALTHY,
     ])?;
-    bed.wait_running("web", 6, REPAIR)?;
-    bed.wait_running("sick", 3, REPAIR)?;
+    bed.wait_running("web", 6, TIMEOUT)?;
+    bed.wait_running("sick", 3, TIMEOUT)?;
     let watch = bed.watch();
 
-    let killed = one_on(&bed, "web", 0)?;
+    let killed = container_on(&bed, "web", 0)?;
     bed.host(0).docker(["kill", &killed])?;
-    replaced(&bed, &watch, "web", 6, &killed)?;
-    let removed = one_on(&bed, "web", 1)?;
+    wait_replaced(&bed, &watch, "web", 6, &killed)?;
+    let removed = container_on(&bed, "web", 1)?;
     bed.host(1).docker(["rm", "-f", &removed])?;
-    replaced(&bed, &watch, "web", 6, &removed)?;
+    wait_replaced(&bed, &watch, "web", 6, &removed)?;
+    wait_for("the second start event", secs(5), || match watch.starts("web") {
+        seen if seen.len() < 2 => Err(format!("{seen:?}")),
+        _ => Ok(()),
+    })?;
     ensure!(watch.starts("web").len() == 2, "two were lost: {:?}", watch.starts("web"));
 
-    let unhealthy = one_on(&bed, "sick", 2)?;
+    let unhealthy = container_on(&bed, "sick", 2)?;
     bed.host(2).docker(["exec", &unhealthy, "touch", "/sick"])?;
-    replaced(&bed, &watch, "sick", 3, &unhealthy)?;
-    ensure!(watch.starts("sick").len() == 1, "one was sick: {:?}", watch.starts("sick"));
-    let said = bed.host(0).shoal(["service", "ps", "--no-trunc", "sick"])?;
-    ensure!(said.contains("unhealthy"), "the reason is not in `service ps`: {said}");
+    wait_replaced(&bed, &watch, "sick", 3, &unhealthy)?;
+    ensure!(watch.starts("sick").len() == 1, "one was unhealthy: {:?}", watch.starts("sick"));
+    let output = bed.host(0).shoal(["service", "ps", "--no-trunc", "sick"])?;
+    ensure!(output.contains("unhealthy"), "the reason is not in `service ps`: {output}");
 
     crash_loop_backs_off(&bed)?;
     let now = bed.host(0).docker(["inspect", "-f", "{{.Id}} {{.State.Running}}", "foreign"])?;
-    ensure!(now.trim() == format!("{} true", foreign.trim()), "the foreign one: {now}");
+    ensure!(now.trim() == format!("{} true", foreign.trim()), "the unmanaged container: {now}");
     bed.done()
 }
 
-/// A command that always fails is tried again at growing pauses, and `service ps` says how it failed.
+/// A command that always fails is retried with increasing delays, and `service ps` shows the failure.
 fn crash_loop_backs_off(bed: &Testbed) -> Result<()> {
     let watch = bed.watch();
     bed.host(0).shoal([
         "service", "create", "--detach", "--name", "loop", BUSYBOX, "sh", "-c", "exit 3",
     ])?;
     let pauses = || {
-        let times: Vec<Duration> = watch.starts("loop").iter().map(|one| one.at).collect();
+        let times: Vec<Duration> = watch.starts("loop").iter().map(|item| item.at).collect();
         times.windows(2).map(|pair| pair[1] - pair[0]).collect::<Vec<_>>()
     };
-    wait_for("four pauses between five starts", REPAIR, || {
+    wait_for("four pauses between five starts", TIMEOUT, || {
         let pauses = pauses();
         if pauses.len() >= 4 { Ok(()) } else { Err(format!("{pauses:?}")) }
     })?;
@@ -71,135 +75,140 @@ fn crash_loop_backs_off(bed: &Testbed) -> Result<()> {
     // Half a second, doubling: 0.5, 1, 2, 4.
     ensure!(pauses[0] >= Duration::from_millis(450), "no back-off: {pauses:?}");
     ensure!(pauses[3] >= secs(3) && pauses[3] > pauses[1], "no growing back-off: {pauses:?}");
-    let said = bed.host(1).shoal(["service", "ps", "--no-trunc", "loop"])?;
-    ensure!(said.contains("non-zero exit (3)"), "the reason is not in `service ps`: {said}");
+    let output = bed.host(1).shoal(["service", "ps", "--no-trunc", "loop"])?;
+    ensure!(output.contains("non-zero exit (3)"), "the reason is not in `service ps`: {output}");
     bed.host(1).shoal(["service", "rm", "loop"])?;
     Ok(())
 }
 
 #[test]
-fn a_lost_host_moves_what_was_lost_and_a_slow_one_moves_nothing() -> Result<()> {
+fn lost_host_triggers_failover_but_slow_host_does_not() -> Result<()> {
     let mut bed = Testbed::up(3)?;
     bed.shoal_up_all()?;
     bed.create(0, "web", 30, &[])?;
-    bed.wait_running("web", 30, REPAIR)?;
-    small_trouble_changes_nothing(&mut bed)?;
-    let lost = a_silent_crash_moves_what_was_lost(&mut bed)?;
-    a_returned_host_gives_up_and_takes_its_share(&mut bed, &lost)?;
-    a_long_freeze_is_a_loss(&mut bed)?;
-    down_to_the_last(&mut bed)?;
+    bed.wait_running("web", 30, TIMEOUT)?;
+    transient_faults_move_nothing(&mut bed)?;
+    let lost = crash_moves_only_lost_replicas(&mut bed)?;
+    returning_host_is_rebalanced(&mut bed, &lost)?;
+    long_freeze_triggers_failover(&mut bed)?;
+    last_host_runs_everything(&mut bed)?;
     bed.done()
 }
 
-fn small_trouble_changes_nothing(bed: &mut Testbed) -> Result<()> {
+fn transient_faults_move_nothing(bed: &mut Testbed) -> Result<()> {
     let before = bed.running("web").ids();
     let watch = bed.watch();
     bed.freeze_for(1, secs(1))?;
-    bed.stays_as("web", &before, secs(6)).context("after a freeze of 1 s")?;
-    bed.lose(5)?;
-    bed.stays_as("web", &before, secs(15)).context("under 5% loss")?;
+    bed.assert_stable("web", &before, secs(6)).context("after a freeze of 1 s")?;
+    bed.set_loss(5)?;
+    bed.assert_stable("web", &before, secs(15)).context("under 5% loss")?;
     bed.heal()?;
-    // Shoal alone is killed, and back well within its grace time.
+    // Only shoal is killed, and it returns well within the grace period.
     bed.host_mut(2).kill_shoal()?;
-    bed.wait_state(0, 2, "unstable", secs(15)).context("shoal gone, its host answers")?;
-    bed.stays_as("web", &before, secs(6)).context("while shoal is gone")?;
+    bed.wait_state(0, 2, "unstable", secs(15))
+        .context("shoal is down but its host is reachable")?;
+    bed.assert_stable("web", &before, secs(6)).context("while shoal is down")?;
     bed.host_mut(2).start_shoal()?;
     bed.wait_members(&[0, 1, 2], secs(30))?;
-    // An engine that hangs for a while, within its grace.
+    // The engine hangs for less than its grace period.
     bed.host(1).hang_engine()?;
-    let why = bed.wait_state(0, 1, "unstable", secs(40)).context("its engine hangs")?;
-    ensure!(why.contains("engine"), "the reason does not name the engine: {why}");
+    let reason = bed.wait_state(0, 1, "unstable", secs(40)).context("its engine hangs")?;
+    ensure!(reason.contains("engine"), "the reason does not name the engine: {reason}");
     bed.host(1).unhang_engine()?;
-    bed.wait_state(0, 1, "alive", secs(40)).context("its engine goes on")?;
-    bed.stays_as("web", &before, secs(6)).context("after the engine hung")?;
-    ensure!(watch.of("web", Act::Started).is_empty(), "{:?}", watch.happenings());
-    ensure!(watch.of("web", Act::Died).is_empty(), "{:?}", watch.happenings());
+    bed.wait_state(0, 1, "alive", secs(40)).context("its engine has resumed")?;
+    bed.assert_stable("web", &before, secs(6)).context("after the engine hung")?;
+    ensure!(watch.of("web", EventKind::Started).is_empty(), "{:?}", watch.events());
+    ensure!(watch.of("web", EventKind::Died).is_empty(), "{:?}", watch.events());
     Ok(())
 }
 
 /// Returns the slots that were lost with h2.
-fn a_silent_crash_moves_what_was_lost(bed: &mut Testbed) -> Result<BTreeSet<u64>> {
+fn crash_moves_only_lost_replicas(bed: &mut Testbed) -> Result<BTreeSet<u64>> {
     let survivors = bed.running_on(&[0, 1], "web").ids();
     let lost: BTreeSet<u64> = bed.running_on(&[2], "web").per_slot().into_keys().collect();
-    ensure!(lost.len() == 10, "an even spread over three: {}", bed.running("web"));
+    ensure!(lost.len() == 10, "expected an even spread over three hosts: {}", bed.running("web"));
     let watch = bed.watch();
     bed.crash(2)?;
-    bed.wait_running("web", 30, REPAIR)?;
-    ensure!(survivors.is_subset(&bed.running("web").ids()), "a replica moved that was not lost");
-    bed.stays_as("web", &bed.running("web").ids(), secs(5))?;
+    bed.wait_running("web", 30, TIMEOUT)?;
+    ensure!(survivors.is_subset(&bed.running("web").ids()), "a surviving replica moved");
+    bed.assert_stable("web", &bed.running("web").ids(), secs(5))?;
     let started = watch.starts_per_slot("web");
     ensure!(started.keys().copied().collect::<BTreeSet<_>>() == lost, "{started:?}, lost {lost:?}");
-    ensure!(started.values().all(|&times| times == 1), "each once: {started:?}");
-    let why = bed.wait_state(0, 2, "down", secs(5))?;
-    ensure!(!why.trim().is_empty(), "no reason");
+    ensure!(started.values().all(|&times| times == 1), "expected one start per slot: {started:?}");
+    let reason = bed.wait_state(0, 2, "down", secs(5))?;
+    ensure!(!reason.trim().is_empty(), "no reason");
     Ok(lost)
 }
 
-fn a_returned_host_gives_up_and_takes_its_share(
-    bed: &mut Testbed,
-    lost: &BTreeSet<u64>,
-) -> Result<()> {
+fn returning_host_is_rebalanced(bed: &mut Testbed, lost: &BTreeSet<u64>) -> Result<()> {
     let before = bed.running("web").ids();
     bed.restart(2)?;
     let watch = bed.watch();
     bed.wait_members(&[0, 1, 2], secs(30))?;
-    // Its containers ended with the host; the slots are held by others. It starts none of them.
-    bed.stays_as("web", &before, secs(10)).context("asked first, started nothing")?;
-    wait_for("load to be evened out", secs(120), || {
+    // Its containers died in the crash and other nodes now own the slots, so it starts none of them.
+    bed.assert_stable("web", &before, secs(10))
+        .context("the host must start nothing after its initial sync")?;
+    wait_for("the replicas to be rebalanced", secs(120), || {
         let count = bed.running("web");
-        if count.is_exactly(30).is_ok() && count.unevenness() <= 1 {
+        if count.is_exactly(30).is_ok() && count.imbalance() <= 1 {
             Ok(())
         } else {
             Err(count.to_string())
         }
     })?;
-    let (fewest, most) = watch.fewest_and_most("web", &before);
-    ensure!(fewest >= 30, "fewer than wanted ran while load was evened out: {fewest}");
-    ensure!(most <= 36, "evening out is gradual, but {most} ran at once");
+    let (fewest, most) = watch.min_max_running("web", &before);
+    ensure!(fewest >= 30, "fewer replicas than desired ran during rebalancing: {fewest}");
+    ensure!(most <= 36, "rebalancing must be gradual, but {most} ran at once");
     let moved = watch.starts("web").len();
-    ensure!((9..=11).contains(&moved), "{moved} starts to move 10; lost were {lost:?}");
+    ensure!((9..=11).contains(&moved), "{moved} starts to move 10; lost slots: {lost:?}");
     Ok(())
 }
 
-fn a_long_freeze_is_a_loss(bed: &mut Testbed) -> Result<()> {
+fn long_freeze_triggers_failover(bed: &mut Testbed) -> Result<()> {
     let survivors = bed.running_on(&[0, 2], "web").ids();
     let watch = bed.watch();
     bed.freeze(1)?;
-    bed.wait_running_on(&[0, 2], "web", 30, REPAIR)?;
-    ensure!(survivors.is_subset(&bed.running_on(&[0, 2], "web").ids()), "an unlost replica moved");
+    bed.wait_running_on(&[0, 2], "web", 30, TIMEOUT)?;
+    ensure!(
+        survivors.is_subset(&bed.running_on(&[0, 2], "web").ids()),
+        "a surviving replica moved"
+    );
     let started = watch.starts_per_slot("web");
     ensure!(started.len() == 30 - survivors.len(), "{started:?}");
-    ensure!(started.values().all(|&times| times == 1), "each once: {started:?}");
+    ensure!(started.values().all(|&times| times == 1), "expected one start per slot: {started:?}");
     bed.thaw(1)?;
-    bed.wait_running("web", 30, REPAIR).context("each slot ends up once after the thaw")?;
+    bed.wait_running("web", 30, TIMEOUT).context("each slot runs once after the thaw")?;
     bed.wait_members(&[0, 1, 2], secs(30))?;
     Ok(())
 }
 
-fn down_to_the_last(bed: &mut Testbed) -> Result<()> {
+fn last_host_runs_everything(bed: &mut Testbed) -> Result<()> {
     bed.crash(0)?;
-    bed.wait_running("web", 30, REPAIR)?;
+    bed.wait_running("web", 30, TIMEOUT)?;
     let survivors = bed.running_on(&[2], "web").ids();
     bed.crash(1)?;
-    bed.wait_running("web", 30, REPAIR).context("the last one runs all")?;
-    ensure!(survivors.is_subset(&bed.running("web").ids()), "an unlost replica moved");
-    // It takes commands: one survivor is a full cluster.
+    bed.wait_running("web", 30, TIMEOUT).context("the last host runs all replicas")?;
+    ensure!(survivors.is_subset(&bed.running("web").ids()), "a surviving replica moved");
+    // A single survivor still accepts commands.
     bed.host(2).shoal(["service", "scale", "--detach", "web=33"])?;
-    bed.wait_running("web", 33, REPAIR)?;
+    bed.wait_running("web", 33, TIMEOUT)?;
     bed.create(2, "late", 2, &[])?;
-    bed.wait_running("late", 2, REPAIR)?;
+    bed.wait_running("late", 2, TIMEOUT)?;
     bed.restart_together(&[0, 1])?;
     bed.wait_members(&[0, 1, 2], secs(60))?;
-    bed.wait_running("web", 33, REPAIR).context("each slot once when all are back")?;
+    bed.wait_running("web", 33, TIMEOUT).context("each slot runs once after all hosts return")?;
     for host in 0..3 {
-        let said = bed.host(host).shoal(["service", "ls"])?;
-        ensure!(said.contains("late") && said.contains("/33"), "h{host} missed a change: {said}");
+        let output = bed.host(host).shoal(["service", "ls"])?;
+        ensure!(
+            output.contains("late") && output.contains("/33"),
+            "h{host} missed a change: {output}"
+        );
     }
     Ok(())
 }
 
 #[test]
-fn an_engine_that_hangs_or_restarts_is_told_apart_from_a_lost_host() -> Result<()> {
+fn engine_hang_or_restart_is_distinguished_from_host_loss() -> Result<()> {
     let mut bed = Testbed::with(tests::Options {
         live_restore: true,
         profile: Some("local".into()),
@@ -207,40 +216,40 @@ fn an_engine_that_hangs_or_restarts_is_told_apart_from_a_lost_host() -> Result<(
     })?;
     bed.shoal_up_all()?;
     bed.create(0, "web", 8, &[])?;
-    bed.wait_running("web", 8, REPAIR)?;
+    bed.wait_running("web", 8, TIMEOUT)?;
 
-    // An upgrade of the engine under live-restore: the containers go on, and are adopted.
+    // An engine upgrade with live-restore: the containers keep running and are adopted.
     let before = bed.running("web").ids();
     let watch = bed.watch();
     bed.host_mut(1).stop_engine()?;
-    let why = bed.wait_state(0, 1, "unstable", secs(15))?;
-    ensure!(why.contains("engine"), "the reason does not name the engine: {why}");
+    let reason = bed.wait_state(0, 1, "unstable", secs(15))?;
+    ensure!(reason.contains("engine"), "the reason does not name the engine: {reason}");
     bed.host_mut(1).start_engine()?;
     bed.wait_state(0, 1, "alive", secs(30))?;
-    bed.stays_as("web", &before, secs(10))?;
+    bed.assert_stable("web", &before, secs(10))?;
     ensure!(watch.starts("web").is_empty(), "{:?}", watch.starts("web"));
 
-    // It hangs for longer than its grace (20 s): its replicas are started elsewhere, but not before.
+    // The engine hangs for longer than its grace period (20 s). Its replicas start elsewhere, but not earlier.
     let here = bed.running_on(&[0], "web").ids();
     bed.host(1).hang_engine()?;
     holds_for("the replicas of the other host", secs(15), || {
         let count = bed.running_on(&[0], "web");
         if count.ids() == here { Ok(()) } else { Err(count.to_string()) }
     })?;
-    let said = bed.host(1).shoal(["status"])?;
-    ensure!(said.contains("engine does not answer"), "its own status: {said}");
-    bed.wait_running_on(&[0], "web", 8, REPAIR)?;
+    let output = bed.host(1).shoal(["status"])?;
+    ensure!(output.contains("engine stopped responding"), "its own status: {output}");
+    bed.wait_running_on(&[0], "web", 8, TIMEOUT)?;
     bed.wait_state(0, 1, "draining", secs(15))?;
     bed.host(1).unhang_engine()?;
-    bed.wait_running("web", 8, REPAIR).context("each slot once after it goes on")?;
+    bed.wait_running("web", 8, TIMEOUT).context("each slot runs once after the engine resumes")?;
     bed.wait_members(&[0, 1], secs(30))?;
-    a_missing_shoal_is_waited_for_and_then_replaced(&mut bed)?;
+    dead_shoal_fails_over_after_grace_period(&mut bed)?;
     bed.done()
 }
 
-/// With shoal gone its containers serve: they are replaced after its grace (10 s) and not before, and when it
-/// comes back after all, each slot ends up once.
-fn a_missing_shoal_is_waited_for_and_then_replaced(bed: &mut Testbed) -> Result<()> {
+/// Containers keep running while shoal is down. They are replaced only after the grace period (10 s), and each slot
+/// runs exactly once after shoal returns.
+fn dead_shoal_fails_over_after_grace_period(bed: &mut Testbed) -> Result<()> {
     wait_for("h1 to have its share again", secs(60), || {
         let count = bed.running("web");
         if count.on(1) == 4 && count.is_exactly(8).is_ok() {
@@ -255,32 +264,42 @@ fn a_missing_shoal_is_waited_for_and_then_replaced(bed: &mut Testbed) -> Result<
         let count = bed.running_on(&[0], "web");
         if count.ids() == here { Ok(()) } else { Err(count.to_string()) }
     })?;
-    bed.wait_running_on(&[0], "web", 8, REPAIR)?;
-    ensure!(bed.running_on(&[1], "web").ids() == there, "nobody may touch them but their shoal");
+    bed.wait_running_on(&[0], "web", 8, TIMEOUT)?;
+    ensure!(
+        bed.running_on(&[1], "web").ids() == there,
+        "containers changed while their node was down"
+    );
     bed.host_mut(1).start_shoal()?;
-    bed.wait_running("web", 8, REPAIR).context("each slot once after shoal came back late")?;
+    bed.wait_running("web", 8, TIMEOUT).context("each slot runs once after shoal returns late")?;
     Ok(())
 }
 
-/// The id of one running container of the service on a host.
-fn one_on(bed: &Testbed, service: &str, host: usize) -> Result<String> {
+/// Returns the id of one of the service's running containers on a host.
+fn container_on(bed: &Testbed, service: &str, host: usize) -> Result<String> {
     let count = bed.running_on(&[host], service);
-    let found = count.containers().next().with_context(|| format!("none there: {count}"))?;
+    let found =
+        count.containers().next().with_context(|| format!("no container on that host: {count}"))?;
     Ok(found.1.id.clone())
 }
 
-/// Waits until another container runs in place of one, all others being the same.
-fn replaced(bed: &Testbed, watch: &Watch, service: &str, wanted: usize, gone: &str) -> Result<()> {
+/// Waits until container `gone` has been replaced and the service is back at `expected` replicas.
+fn wait_replaced(
+    bed: &Testbed,
+    watch: &Watch,
+    service: &str,
+    expected: usize,
+    gone: &str,
+) -> Result<()> {
     let starts = watch.starts(service).len();
-    wait_for(&format!("{gone} of {service} to be replaced"), REPAIR, || {
+    wait_for(&format!("{gone} of {service} to be replaced"), TIMEOUT, || {
         let count = bed.running(service);
-        match count.is_exactly(wanted) {
+        match count.is_exactly(expected) {
             Ok(()) if !count.ids().contains(gone) => Ok(()),
             _ => Err(format!("{count}, {starts} starts before")),
         }
     })?;
-    // The event of the start may come a moment after the listing.
-    wait_for("the event of the start", secs(5), || {
+    // The start event may arrive slightly after the container is listed.
+    wait_for("the start event", secs(5), || {
         let seen = watch.starts(service);
         if seen.is_empty() { Err(format!("{seen:?}")) } else { Ok(()) }
     })?;

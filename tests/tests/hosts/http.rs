@@ -1,5 +1,5 @@
-//! What nodes take from outside and pass on themselves, on real hosts: HTTP requests for services that run anywhere, by
-//! host and path, also after the host of a replica has crashed; and connections that begin with who asked.
+//! Ingress on real hosts: HTTP routing by host and path to replicas anywhere, including after a host crash, and the
+//! PROXY protocol.
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -7,16 +7,16 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use tests::image::BUSYBOX;
-use tests::load::answer;
+use tests::load::get;
 use tests::{Testbed, secs, wait_for};
 
 const REPLICAS: usize = 4;
-const SETTLE: Duration = secs(90);
-/// A web server that says which container it is, in.
+const TIMEOUT: Duration = secs(90);
+/// A web server that responds with its container's host name.
 const SERVER: &str = "mkdir -p /www/api; hostname | tee /www/index.html > /www/api/index.html; exec httpd -f -p 81 -h /www";
 
 #[test]
-fn any_node_takes_requests_for_services_anywhere() -> Result<()> {
+fn every_node_routes_requests_to_any_service() -> Result<()> {
     let mut bed = Testbed::up(3)?;
     for index in 0..3 {
         bed.host_mut(index).shoal_settings().flags = vec!["--http=0.0.0.0:8000".into()];
@@ -50,35 +50,35 @@ fn any_node_takes_requests_for_services_anywhere() -> Result<()> {
             SERVER,
         ])?;
     }
-    bed.wait_running("shop", REPLICAS, SETTLE)?;
-    bed.wait_running("api", 1, SETTLE)?;
-    everywhere(&bed, REPLICAS)?;
-    let (status, said) = ask(&bed, 1, "nobody.example", "/")?;
-    ensure!(status == "404" && said.contains("nobody.example"), "{status} {said}");
-    replicas_are_told_who_asked(&bed)?;
+    bed.wait_running("shop", REPLICAS, TIMEOUT)?;
+    bed.wait_running("api", 1, TIMEOUT)?;
+    wait_routed(&bed, REPLICAS)?;
+    let (status, body) = request(&bed, 1, "nobody.example", "/")?;
+    ensure!(status == "404" && body.contains("nobody.example"), "{status} {body}");
+    proxy_protocol_passes_client_address(&bed)?;
 
-    // The replicas of a lost host are replaced, and asked.
+    // The lost host's replicas are replaced, and the replacements receive requests.
     bed.crash(2)?;
-    bed.wait_running("shop", REPLICAS, SETTLE)?;
-    bed.wait_running("api", 1, SETTLE)?;
-    everywhere(&bed, REPLICAS)?;
+    bed.wait_running("shop", REPLICAS, TIMEOUT)?;
+    bed.wait_running("api", 1, TIMEOUT)?;
+    wait_routed(&bed, REPLICAS)?;
     bed.done()
 }
 
-/// Waits until each replica of the shop answers at each host, and the other service where it is meant.
-fn everywhere(bed: &Testbed, replicas: usize) -> Result<()> {
+/// Waits until every host routes to all `shop` replicas, and routes `/api` to the other service.
+fn wait_routed(bed: &Testbed, replicas: usize) -> Result<()> {
     for index in bed.running_hosts() {
-        wait_for("all replicas to answer", SETTLE, || {
-            let said = |host: &str, path: &str| match ask(bed, index, host, path) {
+        wait_for("all replicas to respond", TIMEOUT, || {
+            let fetch = |host: &str, path: &str| match request(bed, index, host, path) {
                 Ok((status, body)) if status == "200" => Ok(body),
                 Ok((status, body)) => Err(format!("{status} {body}")),
                 Err(error) => Err(format!("{error:#}")),
             };
             let mut seen = BTreeSet::new();
             for _ in 0..2 * replicas {
-                seen.insert(said("shop.example", "/")?);
+                seen.insert(fetch("shop.example", "/")?);
             }
-            let api = said("other.example", "/api/")?;
+            let api = fetch("other.example", "/api/")?;
             if seen.len() == replicas && !seen.contains(&api) {
                 return Ok(());
             }
@@ -88,12 +88,11 @@ fn everywhere(bed: &Testbed, replicas: usize) -> Result<()> {
     Ok(())
 }
 
-/// A server that answers with the first bytes of each connection, in figures: a header of the PROXY protocol's second
-/// version is so long.
+/// A server that responds with a hex dump of each connection's first 28 bytes, the length of a PROXY v2 header.
 const ECHO: &str =
     "nc -ll -p 82 -e sh -c 'printf \"HTTP/1.0 200 OK\\r\\n\\r\\n\"; head -c 28 | od -An -v -tx1'";
 
-fn replicas_are_told_who_asked(bed: &Testbed) -> Result<()> {
+fn proxy_protocol_passes_client_address(bed: &Testbed) -> Result<()> {
     bed.host(0).docker_by_shoal([
         "service",
         "create",
@@ -113,11 +112,11 @@ fn replicas_are_told_who_asked(bed: &Testbed) -> Result<()> {
         "-c",
         ECHO,
     ])?;
-    bed.wait_running("who", 3, SETTLE)?;
+    bed.wait_running("who", 3, TIMEOUT)?;
     let client: Ipv4Addr = bed.host(0).address().parse()?;
     let line = format!("PROXY TCP4 {client} ").into_bytes();
-    // Its replicas take turns, so that most connections go to other hosts.
-    told(bed, "the first version's header", |said, _| said.starts_with(&line))?;
+    // Connections are balanced over the replicas, so most go to other hosts.
+    wait_header(bed, "the PROXY v1 header", |header, _| header.starts_with(&line))?;
     let version = "shoal.ingress.proxy-protocol=v2";
     bed.host(1).docker_by_shoal([
         "service",
@@ -127,28 +126,32 @@ fn replicas_are_told_who_asked(bed: &Testbed) -> Result<()> {
         version,
         "who",
     ])?;
-    told(bed, "the second version's header", |said, asked| {
-        let addresses = [client.octets(), asked.octets()].concat();
-        said.starts_with(b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x0c") && said[16..24] == addresses
+    wait_header(bed, "the PROXY v2 header", |header, destination| {
+        let addresses = [client.octets(), destination.octets()].concat();
+        header.starts_with(b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x0c") && header[16..24] == addresses
     })?;
     bed.host(0).docker_by_shoal(["service", "rm", "who"])?;
     Ok(())
 }
 
-/// Waits until connections to each host begin as they should, several times in a row.
-fn told(bed: &Testbed, what: &str, right: impl Fn(&[u8], Ipv4Addr) -> bool) -> Result<()> {
-    let from = bed.host(0).dockerd().context("no engine runs")?.pid;
+/// Waits until several consecutive connections to each host start with the expected header.
+fn wait_header(
+    bed: &Testbed,
+    description: &str,
+    accept: impl Fn(&[u8], Ipv4Addr) -> bool,
+) -> Result<()> {
+    let from = bed.host(0).dockerd().context("the engine is not running")?.pid;
     for host in bed.hosts() {
-        let asked: Ipv4Addr = host.address().parse()?;
-        let target = SocketAddr::new(asked.into(), 9000);
-        wait_for(&format!("{what} at {}", host.name()), SETTLE, || {
+        let destination: Ipv4Addr = host.address().parse()?;
+        let target = SocketAddr::new(destination.into(), 9000);
+        wait_for(&format!("{description} at {}", host.name()), TIMEOUT, || {
             for _ in 0..4 {
-                let answered = answer(from, target, "a.host.with.a.name.that.is.long", "/");
-                let (_, figures) = answered.map_err(|error| format!("{error:#}"))?;
-                let bytes = figures.split_whitespace().map(|two| u8::from_str_radix(two, 16));
+                let response = get(from, target, "a.host.with.a.name.that.is.long", "/");
+                let (_, hex) = response.map_err(|error| format!("{error:#}"))?;
+                let bytes = hex.split_whitespace().map(|two| u8::from_str_radix(two, 16));
                 let bytes: Vec<u8> =
                     bytes.collect::<Result<_, _>>().map_err(|error| error.to_string())?;
-                if bytes.len() != 28 || !right(&bytes, asked) {
+                if bytes.len() != 28 || !accept(&bytes, destination) {
                     return Err(String::from_utf8_lossy(&bytes).into_owned());
                 }
             }
@@ -158,9 +161,9 @@ fn told(bed: &Testbed, what: &str, right: impl Fn(&[u8], Ipv4Addr) -> bool) -> R
     Ok(())
 }
 
-/// What the first host is answered by another one: the status and the body.
-fn ask(bed: &Testbed, at: usize, host: &str, path: &str) -> Result<(String, String)> {
-    let from = bed.host(0).dockerd().context("no engine runs")?.pid;
+/// Sends a request from the first host to host `at`, and returns the status and body.
+fn request(bed: &Testbed, at: usize, host: &str, path: &str) -> Result<(String, String)> {
+    let from = bed.host(0).dockerd().context("the engine is not running")?.pid;
     let target = SocketAddr::new(bed.host(at).address().parse()?, 8000);
-    answer(from, target, host, path)
+    get(from, target, host, path)
 }

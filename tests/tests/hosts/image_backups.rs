@@ -8,7 +8,7 @@ use tests::{Options, Testbed, run, secs, wait_for};
 
 use crate::images::{build, docker};
 
-const SETTLE: Duration = secs(60);
+const TIMEOUT: Duration = secs(60);
 
 #[test]
 fn images_survive_a_prune_on_all_hosts_and_the_loss_of_their_builder() -> Result<()> {
@@ -19,10 +19,10 @@ fn images_survive_a_prune_on_all_hosts_and_the_loss_of_their_builder() -> Result
     build(&bed, 0, "app:dev", "new")?;
     let create = "service create --detach --stop-signal SIGKILL --name app";
     docker(&bed, 0, &format!("{create} --constraint node.hostname==h0 app:dev"))?;
-    bed.wait_running_on(&[0], "app", 1, SETTLE)?;
-    // The task stays where it is, and so does the image.
+    bed.wait_running_on(&[0], "app", 1, TIMEOUT)?;
+    // The task stays on h0, so the image is not copied elsewhere.
     docker(&bed, 0, "service update --detach --constraint-rm node.hostname==h0 app")?;
-    let plan = bed.host(2).shoal_try(&["plan", "--kill", "h0"], SETTLE)?;
+    let plan = bed.host(2).shoal_try(&["plan", "--kill", "h0"], TIMEOUT)?;
     let is_named = plan.stdout.contains("the image app:dev is only on h0");
     ensure!(is_named && plan.status.code() == Some(3), "{plan:?}");
 
@@ -31,16 +31,16 @@ fn images_survive_a_prune_on_all_hosts_and_the_loss_of_their_builder() -> Result
         bed.host_mut(host).shoal_settings().flags.clear();
         bed.host_mut(host).start_shoal()?;
     }
-    bed.wait_members(&[0, 1, 2], SETTLE)?;
+    bed.wait_members(&[0, 1, 2], TIMEOUT)?;
     wait_for_backups(&bed, 1)?;
-    bed.wait_said(2, &["plan", "--kill", "h0"], "nothing would be left waiting", SETTLE)?;
+    bed.wait_output(2, &["plan", "--kill", "h0"], "nothing would be left waiting", TIMEOUT)?;
 
     let mut update = Command::new("docker");
     update.args(["-H", &bed.host(1).shoal_api().url()]);
     update.args("service update --detach --replicas 0 --image app:dev app".split(' '));
-    let output = run::run(&mut update, b"", SETTLE)?;
+    let output = run::run(&mut update, b"", TIMEOUT)?;
     ensure!(output.stderr.contains("app:dev resolves to an older image"), "{output:?}");
-    bed.wait_running("app", 0, SETTLE)?;
+    bed.wait_running("app", 0, TIMEOUT)?;
     wait_for_backups(&bed, 2)?;
 
     for host in bed.hosts() {
@@ -58,9 +58,9 @@ fn images_survive_a_prune_on_all_hosts_and_the_loss_of_their_builder() -> Result
     bed.done()
 }
 
-/// Waits until exactly so many images have backups, each on at least two running hosts.
+/// Waits until exactly `images` images have backups, each on at least two running hosts.
 fn wait_for_backups(bed: &Testbed, images: usize) -> Result<()> {
-    wait_for(&format!("backups of {images} images"), SETTLE, || {
+    wait_for(&format!("backups of {images} images"), TIMEOUT, || {
         let mut counts = std::collections::BTreeMap::new();
         for host in bed.running_hosts() {
             let files = std::fs::read_dir(bed.host(host).shoal_data().join("image-backups"));
@@ -80,10 +80,10 @@ fn wait_for_backups(bed: &Testbed, images: usize) -> Result<()> {
 fn wait_for_word(bed: &Testbed, word: &str) -> Result<()> {
     let read = || {
         let running = bed.running("app");
-        let (host, container) = running.containers().next().context("no task runs")?;
+        let (host, container) = running.containers().next().context("no task is running")?;
         bed.host(host).docker(["exec", &container.id, "cat", "/word"])
     };
-    wait_for(&format!("the {word} build to run"), SETTLE, || match read() {
+    wait_for(&format!("the {word} build to run"), TIMEOUT, || match read() {
         Ok(found) if found == word => Ok(()),
         other => Err(format!("{other:?}")),
     })

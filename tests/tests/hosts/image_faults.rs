@@ -1,4 +1,4 @@
-//! An image is on its way between hosts, and something goes wrong: it arrives all the same, or it is said why not.
+//! Faults during an image transfer between hosts: the image still arrives, or the task reports why it cannot.
 
 use std::io::Read;
 
@@ -8,88 +8,90 @@ use tests::{Options, Testbed, secs, wait_for};
 
 use crate::images::{build_in, docker};
 
-/// So that an image travels for seconds, and a fault strikes in the middle: megabytes a second, and of the image.
+/// Transfer rate in MB/s. With [`SIZE`] bytes, a transfer takes several seconds, so a fault can be injected in the
+/// middle.
 const RATE: &str = "4";
 const SIZE: u64 = 24_000_000;
-const ARRIVED: std::time::Duration = secs(90);
+const TRANSFER_TIMEOUT: std::time::Duration = secs(90);
 
 fn bed(hosts: usize) -> Result<Testbed> {
-    // Backups would take images to further hosts than a test means to.
+    // Backups would copy images to more hosts than the tests intend.
     let flags = ["--image-rate", RATE, "--backup-images", "false"].map(str::to_owned).to_vec();
     let mut bed = Testbed::with(Options { flags, disk_mib: Some(400), ..Options::hosts(hosts) })?;
     bed.shoal_up_all()?;
     Ok(bed)
 }
 
-/// An image with a layer that cannot be made smaller.
+/// Builds an image with an incompressible layer.
 fn build_large(bed: &Testbed, name: &str) -> Result<()> {
-    let folder = bed.directory().join("large");
-    std::fs::create_dir_all(&folder)?;
+    let dir = bed.directory().join("large");
+    std::fs::create_dir_all(&dir)?;
     let mut noise = std::fs::File::open("/dev/urandom")?.take(SIZE);
-    std::io::copy(&mut noise, &mut std::fs::File::create(folder.join("noise"))?)?;
-    build_in(bed, 0, name, &folder)
+    std::io::copy(&mut noise, &mut std::fs::File::create(dir.join("noise"))?)?;
+    build_in(bed, 0, name, &dir)
 }
 
-fn create_on(bed: &Testbed, asked: usize, host: usize, name: &str, image: &str) -> Result<()> {
+fn create_on(bed: &Testbed, via: usize, host: usize, name: &str, image: &str) -> Result<()> {
     let line = format!(
         "service create --detach --stop-signal SIGKILL --name {name} --constraint node.hostname==h{host} {image}"
     );
-    docker(bed, asked, &line)?;
+    docker(bed, via, &line)?;
     Ok(())
 }
 
-/// From which host the image of a service comes, once a part of it has come; `state`: what its task does meanwhile.
-fn comes_from(bed: &Testbed, asked: usize, service: &str, state: &str) -> Result<usize> {
-    wait_for("the image to be on its way", ARRIVED, || {
+/// Waits until a service's image is partly transferred and its task is in `state`. Returns the source host.
+fn transfer_source(bed: &Testbed, via: usize, service: &str, state: &str) -> Result<usize> {
+    wait_for("the image transfer to be in progress", TRANSFER_TIMEOUT, || {
         let line = format!(
             "service ps --no-trunc --format {{{{.CurrentState}}}}|{{{{.Error}}}} {service}"
         );
-        let told = docker(bed, asked, &line).map_err(|error| format!("{error:#}"))?;
+        let task_state = docker(bed, via, &line).map_err(|error| format!("{error:#}"))?;
         // Preparing 3 seconds ago|"large:1 from h1: 5 of 26 MB"
-        let (before, after) = told
+        let (before, after) = task_state
             .split_once(": ")
-            .filter(|_| told.starts_with(state))
-            .ok_or_else(|| told.clone())?;
-        let come = after.split(' ').next().and_then(|number| number.parse::<u64>().ok());
+            .filter(|_| task_state.starts_with(state))
+            .ok_or_else(|| task_state.clone())?;
+        let received = after.split(' ').next().and_then(|number| number.parse::<u64>().ok());
         let from = before.rsplit('h').next().and_then(|number| number.parse::<usize>().ok());
-        from.filter(|_| come.is_some_and(|come| (3..24).contains(&come))).ok_or(told)
+        from.filter(|_| received.is_some_and(|received| (3..24).contains(&received)))
+            .ok_or(task_state)
     })
     .map(|(from, _)| from)
 }
 
 #[test]
-fn a_giver_that_is_lost_freezes_or_is_cut_off_is_followed_by_another() -> Result<()> {
+fn transfer_fails_over_when_source_crashes_freezes_or_is_partitioned() -> Result<()> {
     let mut bed = bed(4)?;
     build_large(&bed, "large:1")?;
-    an_old_task_says_that_its_update_waits_for_the_image(&bed)?;
+    old_task_reports_update_waiting_for_image(&bed)?;
     create_on(&bed, 0, 2, "second", "large:1")?;
-    let giver = comes_from(&bed, 2, "second", "Preparing")?;
-    ensure!(giver < 2, "h{giver} had nothing to give");
-    bed.freeze(giver)?;
-    bed.wait_running_on(&[2], "second", 1, ARRIVED)?;
-    bed.thaw(giver)?;
+    let source = transfer_source(&bed, 2, "second", "Preparing")?;
+    ensure!(source < 2, "h{source} does not have the image");
+    bed.freeze(source)?;
+    bed.wait_running_on(&[2], "second", 1, TRANSFER_TIMEOUT)?;
+    bed.thaw(source)?;
     create_on(&bed, 2, 3, "third", "large:1")?;
-    let giver = comes_from(&bed, 3, "third", "Preparing")?;
-    let others: Vec<usize> = (0..4).filter(|host| *host != giver).collect();
-    bed.cut(&[&others, &[giver]])?;
-    let (next, _) = wait_for("another giver", ARRIVED, || {
-        let next = comes_from(&bed, 3, "third", "Preparing").map_err(|e| format!("{e:#}"))?;
-        if next == giver { Err(format!("h{next}")) } else { Ok(next) }
+    let source = transfer_source(&bed, 3, "third", "Preparing")?;
+    let others: Vec<usize> = (0..4).filter(|host| *host != source).collect();
+    bed.partition(&[&others, &[source]])?;
+    let (next, _) = wait_for("another source", TRANSFER_TIMEOUT, || {
+        let next = transfer_source(&bed, 3, "third", "Preparing").map_err(|e| format!("{e:#}"))?;
+        if next == source { Err(format!("h{next}")) } else { Ok(next) }
     })?;
     bed.crash(next)?;
-    bed.wait_running_on(&[3], "third", 1, ARRIVED)?;
+    bed.wait_running_on(&[3], "third", 1, TRANSFER_TIMEOUT)?;
     bed.done()
 }
 
-/// The first host gets it so.
-fn an_old_task_says_that_its_update_waits_for_the_image(bed: &Testbed) -> Result<()> {
+/// As a side effect, h1 receives the image.
+fn old_task_reports_update_waiting_for_image(bed: &Testbed) -> Result<()> {
     create_on(bed, 0, 1, "first", &format!("{BUSYBOX} sleep 1000000"))?;
-    bed.wait_running_on(&[1], "first", 1, ARRIVED)?;
+    bed.wait_running_on(&[1], "first", 1, TRANSFER_TIMEOUT)?;
     let old = bed.running("first").ids();
     docker(bed, 0, "service update --detach --image large:1 first")?;
-    ensure!(comes_from(bed, 2, "first", "Running")? == 0, "not from the builder");
+    ensure!(transfer_source(bed, 2, "first", "Running")? == 0, "not from the builder");
     ensure!(bed.running("first").ids() == old, "the old task does not wait for the image");
-    wait_for("the new task", ARRIVED, || {
+    wait_for("the new task", TRANSFER_TIMEOUT, || {
         let now = bed.running("first");
         if now.total() == 1 && now.ids() != old { Ok(()) } else { Err(now.to_string()) }
     })?;
@@ -97,59 +99,59 @@ fn an_old_task_says_that_its_update_waits_for_the_image(bed: &Testbed) -> Result
 }
 
 #[test]
-fn an_image_that_nobody_has_any_more_is_named_and_comes_with_its_host() -> Result<()> {
+fn lost_image_is_reported_and_arrives_when_its_host_returns() -> Result<()> {
     let mut bed = bed(3)?;
     build_large(&bed, "lost:1")?;
     create_on(&bed, 0, 1, "lost", "lost:1")?;
-    let giver = comes_from(&bed, 1, "lost", "Preparing")?;
-    ensure!(giver == 0, "h{giver} had nothing to give");
+    let source = transfer_source(&bed, 1, "lost", "Preparing")?;
+    ensure!(source == 0, "h{source} does not have the image");
     bed.crash(0)?;
-    wait_for("the reason", ARRIVED, || {
-        let said = docker(&bed, 1, "service ps --no-trunc --format {{.Error}} lost");
-        let said = said.map_err(|error| format!("{error:#}"))?;
-        if said.contains("No such image: lost:1") { Ok(()) } else { Err(said) }
+    wait_for("the reason", TRANSFER_TIMEOUT, || {
+        let output = docker(&bed, 1, "service ps --no-trunc --format {{.Error}} lost");
+        let output = output.map_err(|error| format!("{error:#}"))?;
+        if output.contains("No such image: lost:1") { Ok(()) } else { Err(output) }
     })?;
     bed.restart(0)?;
-    bed.wait_running_on(&[1], "lost", 1, ARRIVED)?;
+    bed.wait_running_on(&[1], "lost", 1, TRANSFER_TIMEOUT)?;
     bed.done()
 }
 
 #[test]
-fn full_disks_spoilt_files_and_pruning_keep_no_image_away() -> Result<()> {
+fn transfer_survives_full_disks_corruption_and_pruning() -> Result<()> {
     let bed = bed(3)?;
     build_large(&bed, "hard:1")?;
-    // The builder has no room to make it ready for others.
+    // The builder has no disk space to export the image.
     bed.host(0).fill_disk()?;
     create_on(&bed, 2, 1, "hard", "hard:1")?;
-    wait_for("the reason", ARRIVED, || {
-        let said = docker(&bed, 1, "service ps --no-trunc --format {{.Error}} hard");
-        let said = said.map_err(|error| format!("{error:#}"))?;
-        if said.contains("No such image: hard:1 (h0: ") { Ok(()) } else { Err(said) }
+    wait_for("the reason", TRANSFER_TIMEOUT, || {
+        let output = docker(&bed, 1, "service ps --no-trunc --format {{.Error}} hard");
+        let output = output.map_err(|error| format!("{error:#}"))?;
+        if output.contains("No such image: hard:1 (h0: ") { Ok(()) } else { Err(output) }
     })?;
     bed.host(0).free_disk()?;
-    bed.wait_running_on(&[1], "hard", 1, ARRIVED)?;
-    // Nothing can be kept for others on the host that lost the image and gets it again.
+    bed.wait_running_on(&[1], "hard", 1, TRANSFER_TIMEOUT)?;
+    // A host that lost the image fetches it again, even without space to cache its layers.
     bed.host(1).fill_disk()?;
     let task =
         bed.host(1).docker(["ps", "-q", "--filter", "label=com.docker.swarm.service.name=hard"])?;
     bed.host(1).docker(["rm", "-f", task.trim()])?;
     bed.host(1).docker(["image", "prune", "-af"])?;
-    bed.wait_running_on(&[1], "hard", 1, ARRIVED)?;
+    bed.wait_running_on(&[1], "hard", 1, TRANSFER_TIMEOUT)?;
     bed.host(1).free_disk()?;
-    spoil(&bed)?;
+    corrupt_cached_layer(&bed)?;
     create_on(&bed, 0, 2, "again", "hard:1")?;
-    comes_from(&bed, 0, "again", "Preparing")?;
+    transfer_source(&bed, 0, "again", "Preparing")?;
     bed.host(2).docker(["image", "prune", "-af"])?;
-    bed.wait_running_on(&[2], "again", 1, ARRIVED)?;
+    bed.wait_running_on(&[2], "again", 1, TRANSFER_TIMEOUT)?;
     bed.done()
 }
 
-/// Other bytes stand in the layer that the builder keeps for others.
-fn spoil(bed: &Testbed) -> Result<()> {
-    let folder = bed.host(0).shoal_data().join("images");
-    let mut files = std::fs::read_dir(&folder)?.collect::<Result<Vec<_>, _>>()?;
+/// Corrupts the largest layer in the builder's layer cache.
+fn corrupt_cached_layer(bed: &Testbed) -> Result<()> {
+    let dir = bed.host(0).shoal_data().join("images");
+    let mut files = std::fs::read_dir(&dir)?.collect::<Result<Vec<_>, _>>()?;
     files.sort_by_key(|file| file.metadata().map_or(0, |metadata| metadata.len()));
-    let largest = files.pop().context("nothing is kept for others")?;
+    let largest = files.pop().context("the layer cache is empty")?;
     let name = format!("images/{}", largest.file_name().to_string_lossy());
     bed.host(0).overwrite(&name, SIZE / 2, b"spoilt")
 }

@@ -1,17 +1,17 @@
-//! Images without a registry: what was built on one host runs on all.
+//! Images without a registry: an image built on one host runs on all hosts.
 
 use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Result, ensure};
 use tests::image::BUSYBOX;
-use tests::run::{self, TOOL_BOUND};
+use tests::run::{self, TOOL_TIMEOUT};
 use tests::{Testbed, secs, wait_for};
 
-const ARRIVED: std::time::Duration = secs(60);
+const TRANSFER_TIMEOUT: std::time::Duration = secs(60);
 
 #[test]
-fn an_image_that_was_built_on_one_host_runs_on_all() -> Result<()> {
+fn locally_built_image_runs_on_all_hosts() -> Result<()> {
     let mut bed = Testbed::up(3)?;
     bed.shoal_up_all()?;
     build(&bed, 0, "app:dev", "first")?;
@@ -20,28 +20,28 @@ fn an_image_that_was_built_on_one_host_runs_on_all() -> Result<()> {
         0,
         "service create --detach --stop-signal SIGKILL --name app --replicas 3 app:dev",
     )?;
-    bed.wait_running("app", 3, ARRIVED)?;
-    ensure!(bed.running("app").unevenness() == 0, "{}", bed.running("app"));
-    all_say(&bed, "app", "first")?;
-    a_later_build_runs_when_it_is_asked_for(&bed)?;
-    another_hosts_image_of_the_same_name_never_runs_instead(&bed)?;
-    what_no_host_can_run_waits(&bed)?;
-    who_received_an_image_gives_it_on(&mut bed)?;
-    what_no_service_needs_goes_after_a_day(&mut bed)?;
+    bed.wait_running("app", 3, TRANSFER_TIMEOUT)?;
+    ensure!(bed.running("app").imbalance() == 0, "{}", bed.running("app"));
+    assert_build(&bed, "app", "first")?;
+    update_deploys_a_newer_build(&bed)?;
+    same_tag_on_another_host_is_not_used(&bed)?;
+    unsupported_platform_stays_pending(&bed)?;
+    receiver_serves_image_to_other_hosts(&mut bed)?;
+    unused_image_is_removed_after_a_day(&mut bed)?;
     bed.done()
 }
 
-fn a_later_build_runs_when_it_is_asked_for(bed: &Testbed) -> Result<()> {
+fn update_deploys_a_newer_build(bed: &Testbed) -> Result<()> {
     build(bed, 0, "app:dev", "second")?;
     docker(bed, 0, "service update --detach --force --image app:dev app")?;
-    wait_for("the second build on all hosts", ARRIVED, || {
-        all_say(bed, "app", "second").map_err(|error| format!("{error:#}"))
+    wait_for("the second build on all hosts", TRANSFER_TIMEOUT, || {
+        assert_build(bed, "app", "second").map_err(|error| format!("{error:#}"))
     })?;
-    bed.wait_running("app", 3, ARRIVED)?;
+    bed.wait_running("app", 3, TRANSFER_TIMEOUT)?;
     Ok(())
 }
 
-fn another_hosts_image_of_the_same_name_never_runs_instead(bed: &Testbed) -> Result<()> {
+fn same_tag_on_another_host_is_not_used(bed: &Testbed) -> Result<()> {
     build(bed, 1, "same:1", "mine")?;
     build(bed, 2, "same:1", "another")?;
     docker(
@@ -49,29 +49,29 @@ fn another_hosts_image_of_the_same_name_never_runs_instead(bed: &Testbed) -> Res
         1,
         "service create --detach --stop-signal SIGKILL --name same --replicas 3 same:1",
     )?;
-    bed.wait_running("same", 3, ARRIVED)?;
-    all_say(bed, "same", "mine")?;
-    // What the people of the other host call so is theirs still.
+    bed.wait_running("same", 3, TRANSFER_TIMEOUT)?;
+    assert_build(bed, "same", "mine")?;
+    // The other host's local tag still points to its own image.
     let theirs = bed.host(2).docker(["run", "--rm", "same:1", "cat", "/word"])?;
     ensure!(theirs == "another", "{theirs}");
     docker(bed, 1, "service rm same")?;
     Ok(())
 }
 
-/// An image for another processor is sent to nobody, and the service says what it waits for.
-fn what_no_host_can_run_waits(bed: &Testbed) -> Result<()> {
-    let folder = bed.directory().join("other");
-    std::fs::create_dir_all(&folder)?;
-    std::fs::write(folder.join("word"), "other")?;
-    std::fs::write(folder.join("Dockerfile"), "FROM scratch\nCOPY word /word\n")?;
+/// An image for another architecture is not transferred, and the service reports why it is pending.
+fn unsupported_platform_stays_pending(bed: &Testbed) -> Result<()> {
+    let dir = bed.directory().join("other");
+    std::fs::create_dir_all(&dir)?;
+    std::fs::write(dir.join("word"), "other")?;
+    std::fs::write(dir.join("Dockerfile"), "FROM scratch\nCOPY word /word\n")?;
     let other = if cfg!(target_arch = "aarch64") { "amd64" } else { "arm64" };
-    let line = format!("build --quiet --platform linux/{other} --tag other:1 {}", folder.display());
+    let line = format!("build --quiet --platform linux/{other} --tag other:1 {}", dir.display());
     docker(bed, 0, &line)?;
     docker(bed, 0, "service create --detach --name other other:1 sleep 1d")?;
-    wait_for("the service to say what it waits for", ARRIVED, || {
-        let said = docker(bed, 1, "service ps --no-trunc other");
-        let said = said.map_err(|error| format!("{error:#}"))?;
-        if said.contains("unsupported platform") { Ok(()) } else { Err(said) }
+    wait_for("the service to report why it is pending", TRANSFER_TIMEOUT, || {
+        let output = docker(bed, 1, "service ps --no-trunc other");
+        let output = output.map_err(|error| format!("{error:#}"))?;
+        if output.contains("unsupported platform") { Ok(()) } else { Err(output) }
     })?;
     for host in [1, 2] {
         let here = bed.host(host).docker(["images", "--quiet", "cluster.shoal/other"])?;
@@ -81,30 +81,30 @@ fn what_no_host_can_run_waits(bed: &Testbed) -> Result<()> {
     Ok(())
 }
 
-fn who_received_an_image_gives_it_on(bed: &mut Testbed) -> Result<()> {
+fn receiver_serves_image_to_other_hosts(bed: &mut Testbed) -> Result<()> {
     build(bed, 0, "moves:1", "moved")?;
     docker(
         bed,
         0,
         "service create --detach --stop-signal SIGKILL --name moves --constraint node.hostname==h1 moves:1",
     )?;
-    bed.wait_running_on(&[1], "moves", 1, ARRIVED)?;
-    // The builder is lost with its image.
+    bed.wait_running_on(&[1], "moves", 1, TRANSFER_TIMEOUT)?;
+    // The builder crashes, so the image must come from h1.
     bed.crash(0)?;
     docker(
         bed,
         2,
         "service update --detach --constraint-rm node.hostname==h1 --constraint-add node.hostname==h2 moves",
     )?;
-    bed.wait_running_on(&[2], "moves", 1, ARRIVED)?;
+    bed.wait_running_on(&[2], "moves", 1, TRANSFER_TIMEOUT)?;
     Ok(())
 }
 
-/// Days pass for the shoal of one host.
-fn what_no_service_needs_goes_after_a_day(bed: &mut Testbed) -> Result<()> {
+/// Advances one node's clock by several days.
+fn unused_image_is_removed_after_a_day(bed: &mut Testbed) -> Result<()> {
     let time = bed.directory().join("time");
     std::fs::write(&time, "+0")?;
-    let library = crate::certificates::clock()?;
+    let library = crate::certificates::faketime_library()?;
     let host = bed.host_mut(2);
     host.stop_shoal()?;
     let clock = [
@@ -117,55 +117,58 @@ fn what_no_service_needs_goes_after_a_day(bed: &mut Testbed) -> Result<()> {
     let host = bed.host(2);
     let from_members =
         |name: &str| host.docker(["images", "--quiet", &format!("cluster.shoal/{name}")]);
-    ensure!(!from_members("same")?.is_empty(), "it is gone before its time");
+    ensure!(!from_members("same")?.is_empty(), "the image was removed too early");
     let mut hours = 0;
-    wait_for("the image to be removed", ARRIVED, || {
-        // What was not looked at yet has its day from now on.
+    wait_for("the image to be removed", TRANSFER_TIMEOUT, || {
+        // An image's one-day timer starts when it is first seen unused, so keep advancing the clock.
         hours += 25;
         std::fs::write(&time, format!("+{hours}h")).map_err(|error| error.to_string())?;
         std::thread::sleep(secs(2));
         let left = from_members("same").map_err(|error| format!("{error:#}"))?;
         if left.is_empty() { Ok(()) } else { Err(left) }
     })?;
-    ensure!(!from_members("moves")?.is_empty(), "a service runs it");
-    ensure!(!host.docker(["images", "--quiet", "same:1"])?.is_empty(), "it was built there");
+    ensure!(!from_members("moves")?.is_empty(), "an image in use was removed");
+    ensure!(
+        !host.docker(["images", "--quiet", "same:1"])?.is_empty(),
+        "a locally built image was removed"
+    );
     Ok(())
 }
 
-/// Builds an image that says `word`.
+/// Builds an image whose file `/word` contains `word`.
 pub(crate) fn build(bed: &Testbed, host: usize, name: &str, word: &str) -> Result<()> {
-    let folder = bed.directory().join(format!("build-{host}-{word}"));
-    std::fs::create_dir_all(&folder)?;
-    std::fs::write(folder.join("word"), word)?;
-    build_in(bed, host, name, &folder)
+    let dir = bed.directory().join(format!("build-{host}-{word}"));
+    std::fs::create_dir_all(&dir)?;
+    std::fs::write(dir.join("word"), word)?;
+    build_in(bed, host, name, &dir)
 }
 
-/// Builds an image that has all files of a folder.
-pub(crate) fn build_in(bed: &Testbed, host: usize, name: &str, folder: &Path) -> Result<()> {
+/// Builds an image that contains all files in `dir`.
+pub(crate) fn build_in(bed: &Testbed, host: usize, name: &str, dir: &Path) -> Result<()> {
     let file = format!("FROM {BUSYBOX}\nCOPY * /\nCMD [\"sleep\", \"1000000\"]\n");
-    std::fs::write(folder.join("Dockerfile"), file)?;
-    docker(bed, host, &format!("build --quiet --tag {name} {}", folder.display()))?;
+    std::fs::write(dir.join("Dockerfile"), file)?;
+    docker(bed, host, &format!("build --quiet --tag {name} {}", dir.display()))?;
     Ok(())
 }
 
-/// The docker command line against shoal on a host.
+/// Runs the docker CLI against shoal on a host.
 pub(crate) fn docker(bed: &Testbed, host: usize, line: &str) -> Result<String> {
     let mut command = Command::new("docker");
-    // The engines' own builder: the other one is not installed everywhere.
+    // Use the engine's legacy builder, since BuildKit is not installed everywhere.
     command.env("DOCKER_BUILDKIT", "0");
     command.args(["-H", &bed.host(host).shoal_api().url()]).args(line.split(' '));
-    run::succeed(&mut command, b"", TOOL_BOUND)
+    run::succeed(&mut command, b"", TOOL_TIMEOUT)
 }
 
-/// Every replica runs the build that says `word`, on a host each.
-fn all_say(bed: &Testbed, service: &str, word: &str) -> Result<()> {
+/// Checks that every running host has a replica, and that all replicas run the build marked `word`.
+fn assert_build(bed: &Testbed, service: &str, word: &str) -> Result<()> {
     for host in bed.running_hosts().into_iter().map(|index| bed.host(index)) {
         let filter = format!("label=com.docker.swarm.service.name={service}");
         let ids = host.docker(["ps", "-q", "--filter", &filter])?;
-        ensure!(!ids.is_empty(), "{} runs none", host.name());
+        ensure!(!ids.is_empty(), "{} runs no replica", host.name());
         for id in ids.split_whitespace() {
-            let said = host.docker(["exec", id, "cat", "/word"])?;
-            ensure!(said == word, "{} runs the build that says {said}", host.name());
+            let output = host.docker(["exec", id, "cat", "/word"])?;
+            ensure!(output == word, "{} runs the build marked {output}", host.name());
         }
     }
     Ok(())

@@ -1,5 +1,5 @@
-//! Services that share no network reach only each other's published ports, and name servers answer only their own containers.
-//! A running host can be shut out of the cluster.
+//! Services without a shared network reach only each other's published ports, and DNS servers answer only their own
+//! containers. A running host can be forcibly removed from the cluster.
 
 use anyhow::{Context, Result, ensure};
 use tests::image::BUSYBOX;
@@ -9,7 +9,7 @@ use tests::{Testbed, secs, wait_for};
 const SERVER: &str =
     "hostname > /www/index.html; httpd -p 5432 -h /www; exec httpd -f -p 80 -h /www";
 
-/// The one container of a service.
+/// The only container of a service.
 struct Task<'b> {
     bed: &'b Testbed,
     host: usize,
@@ -28,7 +28,7 @@ impl Task<'_> {
         self.run(&format!("timeout 2 wget -qO- http://{address}:{port}/"))
     }
 
-    /// What nslookup prints, whatever its exit code.
+    /// Returns nslookup's output, regardless of its exit code.
     fn look_up(&self, arguments: &str) -> Result<String> {
         self.run(&format!("nslookup -type=a {arguments} 2>&1; true")).map_err(anyhow::Error::msg)
     }
@@ -46,10 +46,10 @@ fn start<'b>(bed: &'b Testbed, name: &str, host: usize, flags: &str) -> Result<T
     let create = format!(
         "service create --detach --no-resolve-image --stop-signal SIGKILL --name {name} --constraint node.hostname==h{host} {flags}"
     );
-    let words: Vec<&str> = create.split(' ').chain([BUSYBOX, "sh", "-c", SERVER]).collect();
-    bed.host(0).docker_by_shoal_with(&words)?;
+    let args: Vec<&str> = create.split(' ').chain([BUSYBOX, "sh", "-c", SERVER]).collect();
+    bed.host(0).docker_by_shoal_with(&args)?;
     bed.wait_running(name, 1, secs(90))?;
-    let id = bed.running(name).ids().pop_first().context("its container")?;
+    let id = bed.running(name).ids().pop_first().context("no container")?;
     Ok(Task { bed, host, id })
 }
 
@@ -92,7 +92,7 @@ fn services_on_different_networks_are_isolated() -> Result<()> {
 }
 
 #[test]
-fn a_running_host_that_is_removed_by_force_stops_its_tasks_and_stays_out() -> Result<()> {
+fn force_removed_host_stops_its_tasks_and_stays_out() -> Result<()> {
     let mut bed = Testbed::up(3)?;
     bed.shoal_up_all()?;
     let create =
@@ -101,7 +101,7 @@ fn a_running_host_that_is_removed_by_force_stops_its_tasks_and_stays_out() -> Re
         &create.split(' ').chain([BUSYBOX, "sleep", "1d"]).collect::<Vec<_>>(),
     )?;
     bed.wait_running("web", 6, secs(60))?;
-    ensure!(bed.running("web").on(2) > 0, "nothing runs on the host that is to be removed");
+    ensure!(bed.running("web").on(2) > 0, "nothing runs on the host to remove");
 
     bed.host(0).docker_by_shoal(["node", "rm", "--force", "h2"])?;
     bed.wait_running_on(&[0, 1], "web", 6, secs(60))?;

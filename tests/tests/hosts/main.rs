@@ -1,7 +1,8 @@
-//! Tests on real Docker hosts, one file for each subject.
+//! Tests on real Docker hosts, one file per subject.
 //!
-//! One program, so that it is linked once and several beds stand side by side: most of a test is waiting.
-//! `tests/run --hosts NAME` runs those whose names contain NAME, as `heal` or `heal::a_silent`.
+//! They form a single binary, so that it is linked once and several testbeds can run in parallel; tests spend most of
+//! their time waiting. `tests/run --hosts NAME` runs the tests whose names contain NAME, such as `heal` or
+//! `heal::lost_host`.
 
 mod added;
 mod ansible;

@@ -1,5 +1,5 @@
-//! From a real Swarm to shoal, host by host, as docs/MIGRATING.md says: nothing is away for longer than a Swarm
-//! takes to drain one host, and in the end the Swarm is gone.
+//! Migrates a real Swarm to shoal host by host, following docs/MIGRATING.md. No replica is down for longer than Swarm
+//! takes to drain one host.
 
 use std::fs;
 use std::time::Duration;
@@ -8,25 +8,25 @@ use anyhow::{Context, Result, ensure};
 use tests::image::BUSYBOX;
 use tests::{Options, Testbed, secs, shoal, wait_for};
 
-/// A Swarm takes its time for a drain on two busy cores.
-const STEP: Duration = secs(120);
+/// Swarm drains slowly on two busy cores.
+const STEP_TIMEOUT: Duration = secs(120);
 const REPLICAS: usize = 6;
-/// What is looked at of a network that came along.
+/// The properties of an imported network that are checked.
 const NETWORK: &str = "{{.Driver}} {{.Scope}} {{(index .IPAM.Config 0).Subnet}} {{.Labels.tier}}";
 
 #[test]
-fn a_swarm_moves_over_host_by_host() -> Result<()> {
+fn swarm_migrates_host_by_host() -> Result<()> {
     let mut bed = Testbed::with(Options::hosts(3))?;
-    a_swarm(&bed)?;
+    start_swarm(&bed)?;
     let (watch, before) = (bed.watch(), bed.running("web").ids());
 
-    // The first host leaves, and is a cluster of its own.
+    // The first host leaves the Swarm and starts a shoal cluster.
     leave_the_swarm(&bed, 2)?;
     bed.host_mut(2).start_shoal()?;
     import(&bed)?;
     bed.host(2).shoal(["service", "scale", "web=2"])?;
     bed.host(0).docker(["service", "scale", "--detach", "web=4"])?;
-    wait_for("4 in the Swarm and 2 outside", STEP, || spread(&bed, &[4, 2]))?;
+    wait_for("4 in the Swarm and 2 outside", STEP_TIMEOUT, || spread(&bed, &[4, 2]))?;
 
     let token = bed.host(2).shoal(["token"])?.trim().to_owned();
     let join = format!("{}:{}", bed.host(2).address(), shoal::PORT);
@@ -36,44 +36,44 @@ fn a_swarm_moves_over_host_by_host() -> Result<()> {
     }
     leave_the_swarm(&bed, 1)?;
     bed.host_mut(1).start_shoal()?;
-    bed.wait_members(&[1, 2], STEP)?;
+    bed.wait_members(&[1, 2], STEP_TIMEOUT)?;
     bed.host(1).shoal(["service", "scale", &format!("web={REPLICAS}")])?;
-    // The new ones run; the Swarm's last host has nothing left to do.
-    wait_for("all of them outside", STEP, || spread(&bed, &[4, REPLICAS]))?;
+    // Once the new replicas run, the Swarm's last host is no longer needed.
+    wait_for("all of them outside", STEP_TIMEOUT, || spread(&bed, &[4, REPLICAS]))?;
     bed.host(0).docker(["service", "rm", "web"])?;
-    wait_for("none in the Swarm", STEP, || spread(&bed, &[0, REPLICAS]))?;
+    wait_for("none in the Swarm", STEP_TIMEOUT, || spread(&bed, &[0, REPLICAS]))?;
     bed.host(0).docker(["swarm", "leave", "--force"])?;
-    the_port_is_free(&bed, 0)?;
+    wait_port_free(&bed, 0)?;
     bed.host_mut(0).start_shoal()?;
-    bed.wait_members(&[0, 1, 2], STEP)?;
+    bed.wait_members(&[0, 1, 2], STEP_TIMEOUT)?;
 
-    // A global service of the Swarm runs on every host of the new cluster.
-    wait_for("one agent on each host", STEP, || match bed.running("agent").per_host() {
+    // The Swarm's global service runs on every host of the new cluster.
+    wait_for("one agent on each host", STEP_TIMEOUT, || match bed.running("agent").per_host() {
         each if each.values().copied().eq([1, 1, 1]) => Ok(()),
         each => Err(format!("{each:?}")),
     })?;
-    // A Swarm stops what is on a drained host before it starts it elsewhere: two at a time here.
-    let (fewest, _) = watch.fewest_and_most("web", &before);
+    // Swarm stops a drained host's tasks before it starts them elsewhere, here two at a time.
+    let (fewest, _) = watch.min_max_running("web", &before);
     ensure!(fewest >= REPLICAS - 2, "at some moment only {fewest} of {REPLICAS} ran");
-    the_files_came_along(&bed)?;
-    the_network_came_along(&bed)?;
+    secrets_and_configs_are_migrated(&bed)?;
+    network_is_migrated(&bed)?;
     bed.done()
 }
 
-/// A manager and two workers with a service that has a secret, a config, a label and a network, and one on every host.
-fn a_swarm(bed: &Testbed) -> Result<()> {
+/// Sets up a manager and two workers, a service with a secret, a config, a label and a network, and a global service.
+fn start_swarm(bed: &Testbed) -> Result<()> {
     let first = bed.host(0);
     first.docker(["swarm", "init", "--advertise-addr", first.address()])?;
     let token = first.docker(["swarm", "join-token", "-q", "worker"])?;
     let join = format!("{}:2377", first.address());
     for host in &bed.hosts()[1..] {
-        let words = ["swarm", "join", "--advertise-addr", host.address(), "--token", token.trim()];
-        host.docker([words[0], words[1], words[2], words[3], words[4], words[5], &join])?;
+        let args = ["swarm", "join", "--advertise-addr", host.address(), "--token", token.trim()];
+        host.docker([args[0], args[1], args[2], args[3], args[4], args[5], &join])?;
     }
-    let folder = bed.directory().join("secrets");
-    fs::create_dir_all(&folder)?;
+    let dir = bed.directory().join("secrets");
+    fs::create_dir_all(&dir)?;
     let file = |name: &str, content: &str| -> Result<String> {
-        let path = folder.join(name);
+        let path = dir.join(name);
         fs::write(&path, content)?;
         Ok(path.to_string_lossy().into_owned())
     };
@@ -91,42 +91,44 @@ fn a_swarm(bed: &Testbed) -> Result<()> {
             "service create --detach --no-resolve-image --name agent --mode global {BUSYBOX} sleep 1d"
         ),
     )?;
-    bed.wait_running("web", REPLICAS, STEP)?;
-    bed.wait_running("agent", 3, STEP)?;
+    bed.wait_running("web", REPLICAS, STEP_TIMEOUT)?;
+    bed.wait_running("agent", 3, STEP_TIMEOUT)?;
     Ok(())
 }
 
 fn docker(bed: &Testbed, line: &str) -> Result<String> {
     let url = bed.host(0).engine().url();
-    let words: Vec<&str> =
+    let args: Vec<&str> =
         ["docker", "-H", &url].into_iter().chain(line.split_whitespace()).collect();
-    bed.host(0).tool(&words)
+    bed.host(0).tool(&args)
 }
 
-/// Its replicas go to the hosts that stay, before it leaves.
+/// Drains a host and removes it from the Swarm.
 fn leave_the_swarm(bed: &Testbed, index: usize) -> Result<()> {
     let (manager, name) = (bed.host(0), bed.host(index).name());
     manager.docker(["node", "update", "--availability", "drain", &name])?;
     let elsewhere = |service: &str| bed.running(service).on(index);
-    wait_for("a drained host to be empty", STEP, || match elsewhere("web") + elsewhere("agent") {
-        0 => Ok(()),
-        left => Err(format!("{left} containers are left")),
+    wait_for("a drained host to be empty", STEP_TIMEOUT, || {
+        match elsewhere("web") + elsewhere("agent") {
+            0 => Ok(()),
+            left => Err(format!("{left} containers are left")),
+        }
     })?;
     bed.host(index).docker(["swarm", "leave"])?;
-    the_port_is_free(bed, index)
+    wait_port_free(bed, index)
 }
 
-/// An engine that has left a Swarm lets go of the port that shoal uses too a moment later.
-fn the_port_is_free(bed: &Testbed, index: usize) -> Result<()> {
+/// Waits until the engine releases the port that Swarm and shoal both use, shortly after it leaves the Swarm.
+fn wait_port_free(bed: &Testbed, index: usize) -> Result<()> {
     let local = format!(":{:04X} ", shoal::PORT);
-    wait_for("the Swarm to let go of its port", STEP, || {
+    wait_for("the Swarm to release its port", STEP_TIMEOUT, || {
         let sockets = ["cat", "/proc/net/udp", "/proc/net/udp6", "/proc/net/tcp", "/proc/net/tcp6"];
         let open = bed.host(index).tool(&sockets).map_err(|error| format!("{error:#}"))?;
-        // Of what is being closed (06) nothing keeps a listener away.
+        // Sockets in TIME_WAIT (06) do not block a listener.
         let held = |line: &&str| {
-            let mut words = line.split_whitespace().skip(1);
-            let here = words.next().is_some_and(|address| format!("{address} ").ends_with(&local));
-            here && words.nth(1).is_some_and(|state| state != "06")
+            let mut args = line.split_whitespace().skip(1);
+            let here = args.next().is_some_and(|address| format!("{address} ").ends_with(&local));
+            here && args.nth(1).is_some_and(|state| state != "06")
         };
         match open.lines().find(held) {
             None => Ok(()),
@@ -136,41 +138,44 @@ fn the_port_is_free(bed: &Testbed, index: usize) -> Result<()> {
     Ok(())
 }
 
-/// First without the bytes of the secret, which a Swarm does not show, then with them; and once more for nothing.
+/// Imports three times: without the secret's value, which Swarm does not expose; with it; and again as a no-op.
 fn import(bed: &Testbed) -> Result<()> {
     let from = bed.host(0).engine().url();
-    let said =
+    let output =
         bed.host(2).shoal_refuses(["import", "swarm", "--from", &from, "--stopped", "web"])?;
-    ensure!(said.contains("secret key is left out") && said.contains("web is left out"), "{said}");
-    // Its network and its config came already.
-    let folder = bed.directory().join("secrets").to_string_lossy().into_owned();
-    let words = ["import", "swarm", "--from", &from, "--stopped", "--secrets", &folder];
-    let said = bed.host(2).shoal(words)?;
-    ensure!(said.matches("created").count() == 3, "{said}");
+    ensure!(
+        output.contains("secret key is left out") && output.contains("web is left out"),
+        "{output}"
+    );
+    // The network and the config were imported by the first attempt.
+    let dir = bed.directory().join("secrets").to_string_lossy().into_owned();
+    let args = ["import", "swarm", "--from", &from, "--stopped", "--secrets", &dir];
+    let output = bed.host(2).shoal(args)?;
+    ensure!(output.matches("created").count() == 3, "{output}");
     let back = bed.host(2).docker_by_shoal(["network", "inspect", "--format", NETWORK, "back"])?;
     ensure!(back.trim() == "overlay swarm 10.7.0.0/16 back", "{back}");
-    let again = bed.host(2).shoal(words)?;
+    let again = bed.host(2).shoal(args)?;
     ensure!(!again.contains("created"), "{again}");
     Ok(())
 }
 
-/// How many replicas run on hosts in the Swarm (where shoal does not run) and outside of it.
-fn spread(bed: &Testbed, wanted: &[usize; 2]) -> Result<(), String> {
+/// Checks the replica counts on Swarm hosts (those without shoal) and on shoal hosts.
+fn spread(bed: &Testbed, expected: &[usize; 2]) -> Result<(), String> {
     let running = bed.running("web");
     let mut found = [0, 0];
     for host in bed.hosts() {
         let outside = usize::from(host.shoal_process().is_some());
         found[outside] += running.on(host.index());
     }
-    if found == *wanted { Ok(()) } else { Err(format!("{found:?} in the Swarm and outside")) }
+    if found == *expected { Ok(()) } else { Err(format!("{found:?} in the Swarm and outside")) }
 }
 
-fn the_files_came_along(bed: &Testbed) -> Result<()> {
-    bed.wait_running("web", REPLICAS, STEP)?;
+fn secrets_and_configs_are_migrated(bed: &Testbed) -> Result<()> {
+    bed.wait_running("web", REPLICAS, STEP_TIMEOUT)?;
     for (host, container) in bed.running("web").containers() {
         let line = "cat /run/secrets/key /etc/site; echo $A";
-        let said = bed.host(host).docker(["exec", &container.id, "sh", "-c", line])?;
-        ensure!(said == "sesameedition one1\n", "{said}");
+        let output = bed.host(host).docker(["exec", &container.id, "sh", "-c", line])?;
+        ensure!(output == "sesameedition one1\n", "{output}");
     }
     let web = bed.host(0).shoal_json(["service", "inspect", "web"])?;
     let label = web[0]["Spec"]["Labels"]["tier"].as_str().context("no label")?;
@@ -178,21 +183,20 @@ fn the_files_came_along(bed: &Testbed) -> Result<()> {
     Ok(())
 }
 
-/// Its replicas are on the network of the same name, with an address of its range, and find each other there by name
-/// and by alias.
-fn the_network_came_along(bed: &Testbed) -> Result<()> {
+/// Checks that the replicas are on a network with the same name and subnet, and resolve each other by name and alias.
+fn network_is_migrated(bed: &Testbed) -> Result<()> {
     let back =
         bed.host(0).docker_by_shoal(["network", "inspect", "--format", "{{.Id}}", "back"])?;
     let web = bed.host(0).shoal_json(["service", "inspect", "web"])?;
     let networks = &web[0]["Spec"]["TaskTemplate"]["Networks"];
-    let wanted = serde_json::json!([{ "Target": back.trim(), "Aliases": ["www"] }]);
-    ensure!(*networks == wanted, "{networks}, not {wanted}");
+    let expected = serde_json::json!([{ "Target": back.trim(), "Aliases": ["www"] }]);
+    ensure!(*networks == expected, "{networks}, not {expected}");
     for (host, container) in bed.running("web").containers() {
         let exec = |line: &str| bed.host(host).docker(["exec", &container.id, "sh", "-c", line]);
         let addresses = exec("hostname -i")?;
         ensure!(addresses.contains("10.7."), "{addresses}");
         for name in ["web", "www", "tasks.web"] {
-            wait_for("a name of the service", STEP, || {
+            wait_for("a name of the service", STEP_TIMEOUT, || {
                 let found = exec(&format!("nslookup {name}")).map_err(|e| format!("{e:#}"))?;
                 if found.contains("Address: 10.7.") { Ok(()) } else { Err(found) }
             })?;

@@ -1,5 +1,5 @@
-//! Networks of the whole cluster, driven by the real docker command line: containers on different hosts reach each
-//! other by address and by name, those of another network do not, and no two have one address, whatever fails.
+//! Overlay networks through the real docker CLI. Containers on different hosts reach each other by address and name,
+//! other networks stay isolated, and addresses remain unique under faults.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -9,44 +9,44 @@ use serde_json::Value;
 use tests::image::BUSYBOX;
 use tests::{Testbed, secs, wait_for};
 
-const REPAIR: Duration = secs(90);
-/// A web server that says which container it is.
+const TIMEOUT: Duration = secs(90);
+/// A web server that responds with its container's host name.
 const SERVER: &str = "hostname > /www/index.html; exec httpd -f -p 80 -h /www";
 
 #[test]
-fn containers_of_a_network_find_each_other_on_any_host() -> Result<()> {
+fn overlay_connects_containers_across_hosts() -> Result<()> {
     let mut bed = Testbed::up(3)?;
     bed.shoal_up_all()?;
-    networks_are_made_anywhere_and_shown_everywhere(&bed)?;
-    // One by each command line: they take the same words.
+    networks_are_visible_on_all_nodes(&bed)?;
+    // Create one service with each CLI; they accept the same arguments.
     let web = "service create --detach --name web --network back";
     bed.host(0).docker_by_shoal_with(&six_servers(web))?;
     let other = "service create --detach --name other --network name=front,alias=shop --endpoint-mode dnsrr";
     bed.host(1).shoal_with(&six_servers(other))?;
     for name in ["web", "other"] {
-        bed.wait_running(name, 6, REPAIR)?;
+        bed.wait_running(name, 6, TIMEOUT)?;
     }
-    every_container_has_an_address_of_its_own(&bed)?;
-    all_reach_each_other_and_nobody_else(&bed)?;
-    what_is_in_use_is_not_removed(&bed)?;
+    addresses_are_unique(&bed)?;
+    only_members_of_a_network_are_reachable(&bed)?;
+    network_in_use_cannot_be_removed(&bed)?;
     plain_containers_are_attached(&bed)?;
-    containers_have_addresses_of_the_hosts_network(&bed)?;
-    a_lost_host_takes_its_addresses_along(&mut bed)?;
-    halves_keep_their_addresses_apart(&mut bed)?;
-    networks_go_when_nothing_needs_them(&bed)?;
+    macvlan_uses_per_host_ranges(&bed)?;
+    dns_drops_addresses_of_a_lost_host(&mut bed)?;
+    addresses_stay_unique_across_a_partition(&mut bed)?;
+    removed_networks_leave_the_engines(&bed)?;
     bed.done()
 }
 
-/// The words of a command that creates a service, with what it runs.
+/// Appends the arguments for six web server replicas to a `service create` command.
 fn six_servers(create: &str) -> Vec<&str> {
     let rest = ["--replicas", "6", "--stop-signal", "SIGKILL", BUSYBOX, "sh", "-c", SERVER];
     create.split(' ').chain(rest).collect()
 }
 
-fn networks_are_made_anywhere_and_shown_everywhere(bed: &Testbed) -> Result<()> {
+fn networks_are_visible_on_all_nodes(bed: &Testbed) -> Result<()> {
     bed.host(0).docker_by_shoal(["network", "create", "-d", "overlay", "back"])?;
     bed.host(1).shoal(["network", "create", "--attachable", "front"])?;
-    wait_for("all hosts to show both networks", REPAIR, || {
+    wait_for("all hosts to show both networks", TIMEOUT, || {
         for host in bed.running_hosts() {
             let args =
                 ["network", "ls", "--filter", "driver=overlay", "--format", "{{.Name}} {{.Scope}}"];
@@ -58,8 +58,8 @@ fn networks_are_made_anywhere_and_shown_everywhere(bed: &Testbed) -> Result<()> 
         Ok(())
     })?;
     let again = bed.host(2).docker_by_shoal(["network", "create", "-d", "overlay", "back"]);
-    let why = format!("{:#}", again.err().context("a second network of one name was made")?);
-    ensure!(why.contains("network with name back already exists"), "{why}");
+    let reason = format!("{:#}", again.err().context("a duplicate network name was accepted")?);
+    ensure!(reason.contains("network with name back already exists"), "{reason}");
     let (back, front) = (subnet(bed, "back")?, subnet(bed, "front")?);
     ensure!(back != front && back.ends_with(".0.0/16"), "{back} {front}");
     Ok(())
@@ -77,18 +77,18 @@ fn subnet(bed: &Testbed, network: &str) -> Result<String> {
     subnet.map(str::to_owned).with_context(|| format!("{network} has no subnet: {shown}"))
 }
 
-/// Host, id and address of each running container of a service, as the engines say.
+/// Returns the host, id and address of each running container of a service, as reported by the engines.
 fn addresses(bed: &Testbed, service: &str, network: &str) -> Result<Vec<(usize, String, String)>> {
     let mut all = Vec::new();
     for (host, container) in bed.running(service).containers() {
         let format = format!("{{{{(index .NetworkSettings.Networks \"{network}\").IPAddress}}}}");
-        let said = bed.host(host).docker(["inspect", "--format", &format, &container.id])?;
-        all.push((host, container.id.clone(), said.trim().to_owned()));
+        let output = bed.host(host).docker(["inspect", "--format", &format, &container.id])?;
+        all.push((host, container.id.clone(), output.trim().to_owned()));
     }
     Ok(all)
 }
 
-fn every_container_has_an_address_of_its_own(bed: &Testbed) -> Result<()> {
+fn addresses_are_unique(bed: &Testbed) -> Result<()> {
     let subnet = subnet(bed, "back")?;
     let range = subnet.trim_end_matches("0.0/16").to_owned();
     let all = addresses(bed, "web", "back")?;
@@ -96,11 +96,11 @@ fn every_container_has_an_address_of_its_own(bed: &Testbed) -> Result<()> {
     ensure!(different.len() == 6 && different.iter().all(|a| a.starts_with(&range)), "{all:?}");
     let mut blocks: BTreeMap<&str, BTreeSet<usize>> = BTreeMap::new();
     for (host, _, address) in &all {
-        let block = address.rsplit_once('.').context("an address")?.0;
+        let block = address.rsplit_once('.').context("invalid address")?.0;
         blocks.entry(block).or_default().insert(*host);
     }
     ensure!(blocks.values().all(|hosts| hosts.len() == 1), "a block has two hosts: {blocks:?}");
-    // What the API says is what the engines have.
+    // The API reports the same addresses as the engines.
     let ids = bed.host(1).docker_by_shoal([
         "service",
         "ps",
@@ -112,10 +112,11 @@ fn every_container_has_an_address_of_its_own(bed: &Testbed) -> Result<()> {
     ])?;
     for id in ids.lines() {
         let format = "{{range .NetworksAttachments}}{{index .Addresses 0}}{{end}}";
-        let said =
+        let output =
             bed.host(1).docker_by_shoal(["inspect", "--type", "task", "--format", format, id])?;
-        let address = said.trim().strip_suffix("/16").with_context(|| format!("{said} of {id}"))?;
-        ensure!(different.contains(&address.to_owned()), "{address} is none of {different:?}");
+        let address =
+            output.trim().strip_suffix("/16").with_context(|| format!("{output} of {id}"))?;
+        ensure!(different.contains(&address.to_owned()), "{address} is not in {different:?}");
     }
     Ok(())
 }
@@ -124,59 +125,69 @@ fn exec(bed: &Testbed, host: usize, container: &str, line: &str) -> Result<Strin
     bed.host(host).docker(["exec", container, "sh", "-c", line])
 }
 
-fn all_reach_each_other_and_nobody_else(bed: &Testbed) -> Result<()> {
+fn only_members_of_a_network_are_reachable(bed: &Testbed) -> Result<()> {
     let web = addresses(bed, "web", "back")?;
-    let wanted: BTreeSet<String> = web.iter().map(|(_, _, address)| address.clone()).collect();
-    wait_for("all containers to reach all others, by address and by name", REPAIR, || {
+    let expected: BTreeSet<String> = web.iter().map(|(_, _, address)| address.clone()).collect();
+    wait_for("all containers to reach all others, by address and by name", TIMEOUT, || {
         for (host, id, _) in &web {
-            let ask =
+            let run =
                 |line: &str| exec(bed, *host, id, line).map_err(|e| format!("h{host}: {e:#}"));
             for (_, _, address) in &web {
-                ask(&format!("timeout 5 wget -q -O /dev/null http://{address}/"))?;
+                run(&format!("timeout 5 wget -q -O /dev/null http://{address}/"))?;
             }
-            ask("timeout 5 wget -q -O /dev/null http://web/")?;
-            let names = ask("nslookup tasks.web")?;
-            let found: BTreeSet<String> =
-                wanted.iter().filter(|address| names.contains(address.as_str())).cloned().collect();
-            if found != wanted {
-                return Err(format!("tasks.web on h{host} is {names}, and not {wanted:?}"));
+            run("timeout 5 wget -q -O /dev/null http://web/")?;
+            let names = run("nslookup tasks.web")?;
+            let found: BTreeSet<String> = expected
+                .iter()
+                .filter(|address| names.contains(address.as_str()))
+                .cloned()
+                .collect();
+            if found != expected {
+                return Err(format!("tasks.web on h{host} is {names}, expected {expected:?}"));
             }
         }
         Ok(())
     })?;
     let other = addresses(bed, "other", "front")?;
-    // Without a virtual address its names, the further one as well, lead to the replicas themselves.
-    let wanted: BTreeSet<&str> = other.iter().map(|(_, _, address)| address.as_str()).collect();
-    wait_for("a service without a virtual address to be found", REPAIR, || {
-        for ((host, id, _), name) in other.iter().flat_map(|one| [(one, "other"), (one, "shop")]) {
-            let said = exec(bed, *host, id, &format!("nslookup {name}"));
-            let said = said.map_err(|error| format!("h{host}: {error:#}"))?;
-            if answers(&said) != wanted {
-                return Err(format!("{name} on h{host} is {said}, and not {wanted:?}"));
+    // Without a virtual IP, the service name and its alias resolve to the replicas directly.
+    let expected: BTreeSet<&str> = other.iter().map(|(_, _, address)| address.as_str()).collect();
+    wait_for("a service without a virtual IP to resolve", TIMEOUT, || {
+        for ((host, id, _), name) in other.iter().flat_map(|item| [(item, "other"), (item, "shop")])
+        {
+            let output = exec(bed, *host, id, &format!("nslookup {name}"));
+            let output = output.map_err(|error| format!("h{host}: {error:#}"))?;
+            if answers(&output) != expected {
+                return Err(format!("{name} on h{host} is {output}, expected {expected:?}"));
             }
         }
         Ok(())
     })?;
     for (host, id, _) in other {
         let line = format!("timeout 3 wget -q -O /dev/null http://{}/", web[0].2);
-        ensure!(exec(bed, host, &id, &line).is_err(), "front reaches back from h{host}");
-        ensure!(exec(bed, host, &id, "nslookup web").is_err(), "front knows web on h{host}");
+        ensure!(
+            exec(bed, host, &id, &line).is_err(),
+            "network front reaches network back from h{host}"
+        );
+        ensure!(
+            exec(bed, host, &id, "nslookup web").is_err(),
+            "network front resolves web on h{host}"
+        );
     }
     Ok(())
 }
 
-fn what_is_in_use_is_not_removed(bed: &Testbed) -> Result<()> {
+fn network_in_use_cannot_be_removed(bed: &Testbed) -> Result<()> {
     let refused = bed.host(2).docker_by_shoal(["network", "rm", "back"]);
-    let why = format!("{:#}", refused.err().context("it was removed")?);
-    ensure!(why.contains("network back is in use by service"), "{why}");
+    let reason = format!("{:#}", refused.err().context("a network in use was removed")?);
+    ensure!(reason.contains("network back is in use by service"), "{reason}");
     Ok(())
 }
 
 fn plain_containers_are_attached(bed: &Testbed) -> Result<()> {
     let refused =
         bed.host(2).docker_by_shoal(["run", "--rm", "--network", "back", BUSYBOX, "true"]);
-    let why = format!("{:#}", refused.err().context("it was attached")?);
-    ensure!(why.contains("not manually attachable"), "{why}");
+    let reason = format!("{:#}", refused.err().context("the container was attached")?);
+    ensure!(reason.contains("not manually attachable"), "{reason}");
     bed.host(2).docker_by_shoal([
         "run",
         "-d",
@@ -190,36 +201,36 @@ fn plain_containers_are_attached(bed: &Testbed) -> Result<()> {
         "sleep",
         "1d",
     ])?;
-    wait_for("a plain container to reach the service", REPAIR, || {
+    wait_for("a plain container to reach the service", TIMEOUT, || {
         exec(bed, 2, "plain", "timeout 5 wget -q -O /dev/null http://other/")
             .map_err(|e| format!("{e:#}"))
     })?;
     let format = "{{.NetworkSettings.Networks.front.IPAddress}}";
     let plain = bed.host(2).docker(["inspect", "--format", format, "plain"])?;
     let far = addresses(bed, "other", "front")?.into_iter().find(|(host, ..)| *host != 2);
-    let (host, container, _) = far.context("a replica on another host")?;
-    wait_for("its names to be known on another host", REPAIR, || {
+    let (host, container, _) = far.context("no replica on another host")?;
+    wait_for("its names to resolve on another host", TIMEOUT, || {
         for name in ["plain", "aside"] {
-            let said = exec(bed, host, &container, &format!("nslookup {name}"));
-            let said = said.map_err(|error| format!("{name}: {error:#}"))?;
-            if answers(&said) != BTreeSet::from([plain.trim()]) {
-                return Err(format!("{name} is {said}, and not {plain}"));
+            let output = exec(bed, host, &container, &format!("nslookup {name}"));
+            let output = output.map_err(|error| format!("{name}: {error:#}"))?;
+            if answers(&output) != BTreeSet::from([plain.trim()]) {
+                return Err(format!("{name} is {output}, expected {plain}"));
             }
         }
         Ok(())
     })?;
-    // One that comes later finds services as well, though it began with the resolvers of its host.
+    // A container that is connected later also resolves services, although it started with its host's resolvers.
     bed.host(2).docker_by_shoal(["run", "-d", "--name", "later", BUSYBOX, "sleep", "1d"])?;
     bed.host(2).docker_by_shoal(["network", "connect", "front", "later"])?;
     for restarted in [false, true] {
         if restarted {
             bed.host(2).docker(["restart", "-t", "0", "later"])?;
         }
-        wait_for("a container that joined later to reach the service", REPAIR, || {
+        wait_for("a container that joined later to reach the service", TIMEOUT, || {
             exec(bed, 2, "later", "timeout 5 wget -q -O /dev/null http://other/")
                 .map_err(|e| format!("{e:#}"))
         })?;
-        wait_for("the name of a container that joined later", REPAIR, || {
+        wait_for("the name of a container that joined later", TIMEOUT, || {
             exec(bed, host, &container, "nslookup later").map_err(|error| format!("{error:#}"))
         })?;
     }
@@ -227,85 +238,87 @@ fn plain_containers_are_attached(bed: &Testbed) -> Result<()> {
     Ok(())
 }
 
-/// Services on the network that the hosts are on: each engine gives addresses of its own part of the range.
-fn containers_have_addresses_of_the_hosts_network(bed: &Testbed) -> Result<()> {
-    let network = bed.host(0).address().rsplit_once('.').context("an address")?.0.to_owned();
+/// Services on the hosts' own network (macvlan): each engine allocates addresses from its own part of the range.
+fn macvlan_uses_per_host_ranges(bed: &Testbed) -> Result<()> {
+    let network = bed.host(0).address().rsplit_once('.').context("invalid address")?.0.to_owned();
     for host in bed.running_hosts() {
         let (all, part) = (format!("{network}.0/24"), format!("{network}.{}/28", 160 + 16 * host));
-        let words = ["--subnet", &all, "--ip-range", &part, "-o", "parent=eth0", "part"];
-        let create = ["network", "create", "--config-only"].into_iter().chain(words);
+        let argv = ["--subnet", &all, "--ip-range", &part, "-o", "parent=eth0", "part"];
+        let create = ["network", "create", "--config-only"].into_iter().chain(argv);
         bed.host(host).docker_by_shoal_with(&create.collect::<Vec<_>>())?;
     }
-    let words = "network create -d macvlan --scope swarm --config-from part lan";
-    bed.host(0).docker_by_shoal_with(&words.split(' ').collect::<Vec<_>>())?;
+    let argv = "network create -d macvlan --scope swarm --config-from part lan";
+    bed.host(0).docker_by_shoal_with(&argv.split(' ').collect::<Vec<_>>())?;
     let hub = "service create --detach --name hub --mode global --network lan";
     let rest = ["--stop-signal", "SIGKILL", BUSYBOX, "sh", "-c", SERVER];
     bed.host(1).docker_by_shoal_with(&hub.split(' ').chain(rest).collect::<Vec<_>>())?;
-    bed.wait_running("hub", 3, REPAIR)?;
+    bed.wait_running("hub", 3, TIMEOUT)?;
     let all = addresses(bed, "hub", "lan")?;
     for (host, _, address) in &all {
         let last = address.rsplit_once('.').and_then(|(_, last)| last.parse::<usize>().ok());
         let part = last.map(|last| last / 16);
-        ensure!(part == Some(10 + host), "{address} is not of the part of h{host}");
+        ensure!(part == Some(10 + host), "{address} is outside the range of h{host}");
     }
     let ((from, id, _), (_, _, to)) = (&all[0], &all[1]);
-    let ask = format!("timeout 5 wget -q -O /dev/null http://{to}/");
-    wait_for("containers to reach each other over the hosts' network", REPAIR, || {
-        exec(bed, *from, id, &ask).map_err(|e| format!("{e:#}"))
+    let fetch = format!("timeout 5 wget -q -O /dev/null http://{to}/");
+    wait_for("containers to reach each other over the hosts' network", TIMEOUT, || {
+        exec(bed, *from, id, &fetch).map_err(|e| format!("{e:#}"))
     })?;
     bed.host(2).docker_by_shoal(["service", "rm", "hub"])?;
     bed.host(2).docker_by_shoal(["network", "rm", "lan"])?;
     Ok(())
 }
 
-fn all_different(bed: &Testbed) -> Result<(), String> {
+fn check_unique_addresses(bed: &Testbed) -> Result<(), String> {
     let all = addresses(bed, "web", "back").map_err(|e| format!("{e:#}"))?;
     let different: BTreeSet<&String> = all.iter().map(|(_, _, address)| address).collect();
     if different.len() == all.len() && all.len() == 6 { Ok(()) } else { Err(format!("{all:?}")) }
 }
 
-/// The addresses that nslookup was told, without that of whom it asked.
-fn answers(said: &str) -> BTreeSet<&str> {
-    let answers = said.split_once("Name:").map(|(_, answers)| answers).unwrap_or_default();
+/// Returns the addresses in nslookup's answer, excluding the server's.
+fn answers(output: &str) -> BTreeSet<&str> {
+    let answers = output.split_once("Name:").map(|(_, answers)| answers).unwrap_or_default();
     answers.split_whitespace().filter(|word| word.parse::<std::net::Ipv4Addr>().is_ok()).collect()
 }
 
-/// Names lead to what runs, all of it and nothing else.
-fn names_are_true(bed: &Testbed) -> Result<(), String> {
+/// Checks that `tasks.web` resolves to exactly the running replicas.
+fn dns_matches_replicas(bed: &Testbed) -> Result<(), String> {
     let all = addresses(bed, "web", "back").map_err(|e| format!("{e:#}"))?;
-    let wanted: BTreeSet<&str> = all.iter().map(|(_, _, address)| address.as_str()).collect();
-    let Some((host, id, _)) = all.first() else { return Err("nothing runs".to_owned()) };
-    let said = exec(bed, *host, id, "nslookup tasks.web").map_err(|e| format!("{e:#}"))?;
-    if answers(&said) == wanted { Ok(()) } else { Err(format!("{said} is not {wanted:?}")) }
+    let expected: BTreeSet<&str> = all.iter().map(|(_, _, address)| address.as_str()).collect();
+    let Some((host, id, _)) = all.first() else { return Err("no container is running".to_owned()) };
+    let output = exec(bed, *host, id, "nslookup tasks.web").map_err(|e| format!("{e:#}"))?;
+    if answers(&output) == expected { Ok(()) } else { Err(format!("{output} is not {expected:?}")) }
 }
 
-fn a_lost_host_takes_its_addresses_along(bed: &mut Testbed) -> Result<()> {
+fn dns_drops_addresses_of_a_lost_host(bed: &mut Testbed) -> Result<()> {
     bed.crash(2)?;
-    bed.wait_running("web", 6, REPAIR)?;
-    wait_for("names to lead to what runs after a crash", REPAIR, || names_are_true(bed))?;
-    all_different(bed).map_err(anyhow::Error::msg)?;
+    bed.wait_running("web", 6, TIMEOUT)?;
+    wait_for("DNS to match the replicas after a crash", TIMEOUT, || dns_matches_replicas(bed))?;
+    check_unique_addresses(bed).map_err(anyhow::Error::msg)?;
     bed.restart(2)?;
-    bed.wait_running("web", 6, REPAIR)?;
-    wait_for("names to lead to what runs after a return", REPAIR, || names_are_true(bed)).map(drop)
+    bed.wait_running("web", 6, TIMEOUT)?;
+    wait_for("DNS to match the replicas after a restart", TIMEOUT, || dns_matches_replicas(bed))
+        .map(drop)
 }
 
-fn halves_keep_their_addresses_apart(bed: &mut Testbed) -> Result<()> {
-    bed.cut(&[&[0], &[1, 2]])?;
-    bed.wait_running_on(&[1, 2], "web", 6, REPAIR)?;
-    // A network that only one side knows of, and is used there.
+fn addresses_stay_unique_across_a_partition(bed: &mut Testbed) -> Result<()> {
+    bed.partition(&[&[0], &[1, 2]])?;
+    bed.wait_running_on(&[1, 2], "web", 6, TIMEOUT)?;
+    // Both sides of the partition now allocate addresses independently.
     bed.host(0).docker_by_shoal(["service", "scale", "--detach", "web=6"])?;
     bed.heal()?;
-    bed.wait_running("web", 6, REPAIR)?;
-    wait_for("one address for each container after the halves have met", REPAIR, || {
-        all_different(bed)
+    bed.wait_running("web", 6, TIMEOUT)?;
+    wait_for("unique addresses after the partition heals", TIMEOUT, || {
+        check_unique_addresses(bed)
     })?;
-    wait_for("names to lead to what runs after healing", REPAIR, || names_are_true(bed)).map(drop)
+    wait_for("DNS to match the replicas after healing", TIMEOUT, || dns_matches_replicas(bed))
+        .map(drop)
 }
 
-fn networks_go_when_nothing_needs_them(bed: &Testbed) -> Result<()> {
+fn removed_networks_leave_the_engines(bed: &Testbed) -> Result<()> {
     bed.host(0).docker_by_shoal(["service", "rm", "web", "other"])?;
     bed.host(0).docker_by_shoal(["network", "rm", "back", "front"])?;
-    wait_for("the engines' networks to be gone", REPAIR, || {
+    wait_for("the engines' networks to be removed", TIMEOUT, || {
         for host in bed.running_hosts() {
             let args =
                 ["network", "ls", "--filter", "label=shoal.network.id", "--format", "{{.Name}}"];

@@ -1,5 +1,5 @@
-//! Networks across hosts in the kernels of real hosts: virtual addresses, published ports, and their repair, also while
-//! packets are lost and hosts are cut off.
+//! Load balancing in the kernels of real hosts: virtual IPs, published ports and their repair, including under packet
+//! loss and network partitions.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -7,16 +7,17 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use tests::image::BUSYBOX;
-use tests::load::{Datagrams, Load, Served, datagram, requests};
+use tests::load::{Load, LoadReport, UdpResponder, datagram, requests};
 use tests::{Host, Testbed, secs, wait_for};
 
-/// Starts on two busy cores, and the driver's next look.
-const REPAIR: Duration = secs(60);
+/// Covers container starts on two busy cores and the network driver's next reconciliation.
+const TIMEOUT: Duration = secs(60);
 const PUBLISHED: u16 = 8080;
-/// A web server that says which container it is, in.
+/// A web server that responds with its container's host name.
 const SERVER: &str = "mkdir -p /www; hostname > /www/index.html; exec httpd -f -p 80 -h /www";
 
-/// A network with a service that has its port published, and a container on the first host that asks it.
+/// Starts a cluster with a network, a service with a published port, and a client container on the first host. Returns
+/// the testbed and the client's pid.
 fn up(hosts: usize, replicas: usize) -> Result<(Testbed, i32)> {
     let mut bed = Testbed::up(hosts)?;
     bed.shoal_up_all()?;
@@ -49,7 +50,7 @@ fn up(hosts: usize, replicas: usize) -> Result<(Testbed, i32)> {
         "-c",
         SERVER,
     ])?;
-    bed.wait_running("web", replicas, REPAIR)?;
+    bed.wait_running("web", replicas, TIMEOUT)?;
     let client = "client";
     bed.host(0).docker_by_shoal([
         "run",
@@ -67,23 +68,23 @@ fn up(hosts: usize, replicas: usize) -> Result<(Testbed, i32)> {
         bed.host(0).docker_by_shoal(["network", "inspect", "-f", "{{.Id}}", "ingress"])?;
     ensure!(addresses(&bed)?.contains(ingress.trim()), "no address on the ingress network");
     let pid = bed.host(0).docker(["inspect", "-f", "{{.State.Pid}}", client])?;
-    Ok((bed, pid.trim().parse().context("the container's process")?))
+    Ok((bed, pid.trim().parse().context("the container's pid")?))
 }
 
-/// The service's addresses, each after its network.
+/// Returns one line per virtual IP of the service: the network id and the address.
 fn addresses(bed: &Testbed) -> Result<String> {
     let format = "{{range .Endpoint.VirtualIPs}}{{.NetworkID}} {{.Addr}}\n{{end}}";
     bed.host(0).docker_by_shoal(["service", "inspect", "-f", format, "web"])
 }
 
-/// The service's address on the network, with the port.
+/// Returns the service's virtual IP on the `app` network, with its port.
 fn virtual_address(bed: &Testbed) -> Result<SocketAddr> {
-    let said = addresses(bed)?;
+    let output = addresses(bed)?;
     let id = bed.host(0).docker_by_shoal(["network", "inspect", "-f", "{{.Id}}", "app"])?;
-    let line = said.lines().find(|line| line.starts_with(id.trim()));
+    let line = output.lines().find(|line| line.starts_with(id.trim()));
     let address = line.and_then(|line| line.split(' ').nth(1)).unwrap_or_default();
     let address = address.split('/').next().unwrap_or_default();
-    format!("{address}:80").parse().with_context(|| format!("the service's addresses: {said}"))
+    format!("{address}:80").parse().with_context(|| format!("the service's addresses: {output}"))
 }
 
 fn published(host: &Host) -> Result<SocketAddr> {
@@ -91,39 +92,49 @@ fn published(host: &Host) -> Result<SocketAddr> {
 }
 
 fn pid(host: &Host) -> Result<i32> {
-    Ok(host.dockerd().context("no engine runs")?.pid)
+    Ok(host.dockerd().context("the engine is not running")?.pid)
 }
 
-/// Waits until `replicas` different ones answer there, and nothing fails.
-fn all_answer(what: &str, pid: i32, target: SocketAddr, replicas: usize) -> Result<()> {
-    wait_for(&format!("all replicas to answer {what}"), REPAIR, || {
-        let served = requests(pid, target, 2 * replicas).map_err(|error| format!("{error:#}"))?;
-        if served.errors.is_empty() && served.answers.len() == replicas {
+/// Waits until `replicas` distinct replicas respond at `target` without errors.
+fn wait_all_respond(
+    description: &str,
+    pid: i32,
+    target: SocketAddr,
+    replicas: usize,
+) -> Result<()> {
+    wait_for(&format!("all replicas to respond {description}"), TIMEOUT, || {
+        let report = requests(pid, target, 2 * replicas).map_err(|error| format!("{error:#}"))?;
+        if report.errors.is_empty() && report.responses.len() == replicas {
             return Ok(());
         }
-        Err(format!("{served:?}"))
+        Err(format!("{report:?}"))
     })?;
     Ok(())
 }
 
-fn everywhere(bed: &Testbed, client: i32, address: SocketAddr, replicas: usize) -> Result<()> {
-    all_answer("at the virtual address", client, address, replicas)?;
+fn wait_balanced(bed: &Testbed, client: i32, address: SocketAddr, replicas: usize) -> Result<()> {
+    wait_all_respond("at the virtual IP", client, address, replicas)?;
     for index in bed.running_hosts() {
         let host = bed.host(index);
-        all_answer(&format!("at {}", host.name()), pid(bed.host(0))?, published(host)?, replicas)?;
+        wait_all_respond(
+            &format!("at {}", host.name()),
+            pid(bed.host(0))?,
+            published(host)?,
+            replicas,
+        )?;
     }
     Ok(())
 }
 
-fn no_errors(what: &str, served: &Served) -> Result<()> {
-    ensure!(served.requests() > 20, "{what}: only {} requests were made", served.requests());
-    let first: Vec<_> = served.errors.iter().take(5).collect();
-    let (failed, all) = (served.errors.len(), served.requests());
-    ensure!(failed == 0, "{what}: {failed} of {all} requests failed, first {first:?}");
+fn no_errors(description: &str, report: &LoadReport) -> Result<()> {
+    ensure!(report.requests() > 20, "{description}: only {} requests were made", report.requests());
+    let first: Vec<_> = report.errors.iter().take(5).collect();
+    let (failed, all) = (report.errors.len(), report.requests());
+    ensure!(failed == 0, "{description}: {failed} of {all} requests failed, first {first:?}");
     Ok(())
 }
 
-/// Names of shoal's own devices on a host.
+/// Returns the names of shoal's network devices on a host.
 fn devices(host: &Host) -> Result<BTreeSet<String>> {
     let links = host.tool(&["ip", "-o", "link"])?;
     let name = |line: &str| Some(line.split(": ").nth(1)?.split('@').next()?.to_owned());
@@ -132,123 +143,128 @@ fn devices(host: &Host) -> Result<BTreeSet<String>> {
 }
 
 #[test]
-fn connections_are_spread_repaired_and_outlive_shoal() -> Result<()> {
+fn load_balancing_is_repaired_and_outlives_shoal() -> Result<()> {
     const REPLICAS: usize = 6;
     let (mut bed, client) = up(3, REPLICAS)?;
     let address = virtual_address(&bed)?;
-    everywhere(&bed, client, address, REPLICAS)?;
-    all_answer("at the loopback", pid(bed.host(1))?, ([127, 0, 0, 1], PUBLISHED).into(), REPLICAS)?;
-    datagrams_are_spread_too(&bed, REPLICAS)?;
-    replicas_of_the_same_host_come_first_where_asked_for(&bed, client, address)?;
-    an_internal_network_has_no_way_out(&bed, client)?;
+    wait_balanced(&bed, client, address, REPLICAS)?;
+    wait_all_respond(
+        "at the loopback",
+        pid(bed.host(1))?,
+        ([127, 0, 0, 1], PUBLISHED).into(),
+        REPLICAS,
+    )?;
+    udp_is_load_balanced(&bed, REPLICAS)?;
+    prefer_local_uses_local_replicas(&bed, client, address)?;
+    internal_network_has_no_egress(&bed, client)?;
 
-    // What somebody deletes comes back, also where shoal was killed and started again.
+    // Deleted devices and rules are restored.
     let bridge = devices(bed.host(0))?.into_iter().filter(|name| name.starts_with("sh"));
     let bridge = bridge.collect::<Vec<_>>();
     let tunnel = devices(bed.host(0))?.into_iter().find(|name| name.starts_with("sv"));
     bed.host(0).tool(&["ip", "link", "del", &tunnel.context("no tunnel")?])?;
-    everywhere(&bed, client, address, REPLICAS)?;
+    wait_balanced(&bed, client, address, REPLICAS)?;
     for bridge in &bridge {
         bed.host(0).tool(&["ip", "link", "del", bridge])?;
     }
-    everywhere(&bed, client, address, REPLICAS)?;
+    wait_balanced(&bed, client, address, REPLICAS)?;
     bed.host(1).tool(&["nft", "delete", "table", "ip", "shoal"])?;
     bed.host(1).tool(&["iptables", "-F", "SHOAL"])?;
-    everywhere(&bed, client, address, REPLICAS)?;
+    wait_balanced(&bed, client, address, REPLICAS)?;
 
-    // Killed, it leaves all traffic flowing.
+    // Traffic keeps flowing while shoal is killed.
     let targets = [published(bed.host(1))?, address];
     let load = Load::start(client, &targets, 2)?;
     bed.host_mut(0).kill_shoal()?;
     bed.host_mut(1).kill_shoal()?;
-    everywhere(&bed, client, address, REPLICAS)?;
+    wait_balanced(&bed, client, address, REPLICAS)?;
     bed.host_mut(0).start_shoal()?;
     bed.host_mut(1).start_shoal()?;
-    bed.wait_members(&[0, 1, 2], REPAIR)?;
-    everywhere(&bed, client, address, REPLICAS)?;
+    bed.wait_members(&[0, 1, 2], TIMEOUT)?;
+    wait_balanced(&bed, client, address, REPLICAS)?;
     no_errors("while shoal was killed and started again", &load.stop()?)?;
 
-    what_is_lost_on_the_way_costs_time_and_hardly_a_request(&mut bed, client, address)?;
-    each_part_of_a_cut_cluster_serves_by_itself(&mut bed, client, address)?;
+    packet_loss_fails_few_requests(&mut bed, client, address)?;
+    each_side_of_a_partition_keeps_serving(&mut bed, client, address)?;
 
-    // An engine that was restarted, and a host that comes back under another address.
+    // Restart an engine, then bring a host back with a new address.
     bed.host_mut(1).stop_engine()?;
     bed.host_mut(1).start_engine()?;
-    bed.wait_running("web", REPLICAS, REPAIR)?;
-    everywhere(&bed, client, address, REPLICAS)?;
+    bed.wait_running("web", REPLICAS, TIMEOUT)?;
+    wait_balanced(&bed, client, address, REPLICAS)?;
     bed.crash(2)?;
     bed.readdress(2)?;
     bed.restart(2)?;
-    bed.wait_members(&[0, 1, 2], REPAIR)?;
-    bed.wait_running("web", REPLICAS, REPAIR)?;
-    everywhere(&bed, client, address, REPLICAS)?;
+    bed.wait_members(&[0, 1, 2], TIMEOUT)?;
+    bed.wait_running("web", REPLICAS, TIMEOUT)?;
+    wait_balanced(&bed, client, address, REPLICAS)?;
     bed.done()
 }
 
-fn what_is_lost_on_the_way_costs_time_and_hardly_a_request(
+fn packet_loss_fails_few_requests(
     bed: &mut Testbed,
     client: i32,
     address: SocketAddr,
 ) -> Result<()> {
     let before = bed.running("web").ids();
-    bed.lose(5)?;
-    // What is deleted comes back all the same. Until then the port is closed there, which is no matter of the load.
+    bed.set_loss(5)?;
+    // Deleted rules are restored under packet loss too. The port is closed until then, so start the load afterwards.
     bed.host(2).tool(&["nft", "delete", "table", "ip", "shoal"])?;
-    everywhere(bed, client, address, before.len())?;
-    // Where the replicas are is known everywhere.
+    wait_balanced(bed, client, address, before.len())?;
+    // Every host now knows where the replicas are.
     let targets = [published(bed.host(1))?, published(bed.host(2))?, address];
-    let load = Load::patient(client, &targets, 8, secs(30))?;
+    let load = Load::with_timeout(client, &targets, 8, secs(30))?;
     bed.host(0).docker_by_shoal(["service", "scale", "--detach", "web=8"])?;
-    bed.wait_running("web", 8, REPAIR)?;
-    everywhere(bed, client, address, 8)?;
+    bed.wait_running("web", 8, TIMEOUT)?;
+    wait_balanced(bed, client, address, 8)?;
     bed.host(0).docker_by_shoal([
         "service",
         "scale",
         "--detach",
         &format!("web={}", before.len()),
     ])?;
-    bed.wait_running("web", before.len(), REPAIR)?;
-    let served = load.stop()?;
+    bed.wait_running("web", before.len(), TIMEOUT)?;
+    let report = load.stop()?;
     bed.heal()?;
-    let (failed, all) = (served.errors.len(), served.requests());
-    // Who was sent to a replica that has gone since, and was not heard there in time, asks in vain.
-    ensure!(all > 100 && failed * 50 <= all, "{failed} of {all} requests: {:?}", served.errors);
-    ensure!(bed.running("web").ids() == before, "replicas were moved for some lost packets");
-    everywhere(bed, client, address, before.len())
+    let (failed, all) = (report.errors.len(), report.requests());
+    // A request can fail if packet loss delays it until its replica has been removed.
+    ensure!(all > 100 && failed * 50 <= all, "{failed} of {all} requests: {:?}", report.errors);
+    ensure!(bed.running("web").ids() == before, "packet loss moved replicas");
+    wait_balanced(bed, client, address, before.len())
 }
 
-fn each_part_of_a_cut_cluster_serves_by_itself(
+fn each_side_of_a_partition_keeps_serving(
     bed: &mut Testbed,
     client: i32,
     address: SocketAddr,
 ) -> Result<()> {
     let replicas = bed.running("web").ids().len();
-    bed.cut(&[&[0], &[1, 2]])?;
-    bed.wait_running_on(&[0], "web", replicas, REPAIR)?;
-    bed.wait_running_on(&[1, 2], "web", replicas, REPAIR)?;
-    all_answer("at the virtual address, cut off", client, address, replicas)?;
+    bed.partition(&[&[0], &[1, 2]])?;
+    bed.wait_running_on(&[0], "web", replicas, TIMEOUT)?;
+    bed.wait_running_on(&[1, 2], "web", replicas, TIMEOUT)?;
+    wait_all_respond("at the virtual IP during a partition", client, address, replicas)?;
     for (from, to) in [(0, 0), (1, 2), (2, 1)] {
-        let what = format!("at h{to}, cut off");
-        all_answer(&what, pid(bed.host(from))?, published(bed.host(to))?, replicas)?;
+        let description = format!("at h{to} during a partition");
+        wait_all_respond(&description, pid(bed.host(from))?, published(bed.host(to))?, replicas)?;
     }
     bed.heal()?;
-    bed.wait_running("web", replicas, REPAIR)?;
-    everywhere(bed, client, address, replicas)
+    bed.wait_running("web", replicas, TIMEOUT)?;
+    wait_balanced(bed, client, address, replicas)
 }
 
-/// Each replica answers datagrams at the port that is published for them on each host.
-fn datagrams_are_spread_too(bed: &Testbed, replicas: usize) -> Result<()> {
-    let mut answering = Vec::new();
+/// Checks that the published UDP port on every host reaches every replica.
+fn udp_is_load_balanced(bed: &Testbed, replicas: usize) -> Result<()> {
+    let mut responders = Vec::new();
     for (host, container) in bed.running("web").containers() {
         let pid = bed.host(host).docker(["inspect", "-f", "{{.State.Pid}}", &container.id])?;
-        answering.push(Datagrams::answer(pid.trim().parse()?, 81, container.id.clone())?);
+        responders.push(UdpResponder::start(pid.trim().parse()?, 81, container.id.clone())?);
     }
     let from = pid(bed.host(0))?;
     for host in bed.hosts() {
         let target = SocketAddr::new(host.address().parse()?, 8081);
-        wait_for(&format!("all replicas to answer datagrams at {}", host.name()), REPAIR, || {
-            let asked = (0..2 * replicas).map(|_| datagram(from, target));
-            let seen = asked.collect::<Result<BTreeSet<String>>>();
+        wait_for(&format!("all replicas to answer datagrams at {}", host.name()), TIMEOUT, || {
+            let replies = (0..2 * replicas).map(|_| datagram(from, target));
+            let seen = replies.collect::<Result<BTreeSet<String>>>();
             let seen = seen.map_err(|error| format!("{error:#}"))?;
             if seen.len() == replicas { Ok(()) } else { Err(format!("{seen:?}")) }
         })?;
@@ -256,15 +272,11 @@ fn datagrams_are_spread_too(bed: &Testbed, replicas: usize) -> Result<()> {
     Ok(())
 }
 
-fn replicas_of_the_same_host_come_first_where_asked_for(
-    bed: &Testbed,
-    client: i32,
-    address: SocketAddr,
-) -> Result<()> {
+fn prefer_local_uses_local_replicas(bed: &Testbed, client: i32, address: SocketAddr) -> Result<()> {
     let running = bed.running("web");
     let on = |host: usize| -> BTreeSet<String> {
         let here = running.containers().filter(|(at, _)| *at == host);
-        // As a container calls itself.
+        // A container's host name is its short id.
         here.map(|(_, container)| container.id.chars().take(12).collect()).collect()
     };
     let label = "shoal.network.prefer";
@@ -276,25 +288,25 @@ fn replicas_of_the_same_host_come_first_where_asked_for(
         (1, pid(bed.host(0))?, published(bed.host(1))?),
     ] {
         let local = on(host);
-        wait_for(&format!("only replicas of h{host} to answer at {target}"), REPAIR, || {
-            let served = requests(from, target, 12).map_err(|error| format!("{error:#}"))?;
-            let seen: BTreeSet<String> = served.answers.keys().cloned().collect();
-            let right = served.errors.is_empty() && seen == local;
-            if right { Ok(()) } else { Err(format!("{served:?} and not {local:?}")) }
+        wait_for(&format!("only replicas of h{host} to respond at {target}"), TIMEOUT, || {
+            let report = requests(from, target, 12).map_err(|error| format!("{error:#}"))?;
+            let seen: BTreeSet<String> = report.responses.keys().cloned().collect();
+            let local_only = report.errors.is_empty() && seen == local;
+            if local_only { Ok(()) } else { Err(format!("{report:?}, expected {local:?}")) }
         })?;
     }
     bed.host(0).docker_by_shoal(["service", "update", "--detach", "--label-rm", label, "web"])?;
     ensure!(bed.running("web").ids() == running.ids(), "a label restarted replicas");
-    everywhere(bed, client, address, running.ids().len())
+    wait_balanced(bed, client, address, running.ids().len())
 }
 
-fn an_internal_network_has_no_way_out(bed: &Testbed, client: i32) -> Result<()> {
+fn internal_network_has_no_egress(bed: &Testbed, client: i32) -> Result<()> {
     let create = ["network", "create", "-d", "overlay", "--attachable", "--internal", "cage"];
     bed.host(0).docker_by_shoal(create)?;
     let mut caged = Vec::new();
     for index in 0..2 {
         let host = bed.host(index);
-        wait_for("the network to be known", REPAIR, || {
+        wait_for("the network to be known", TIMEOUT, || {
             let known = host.docker_by_shoal(["network", "inspect", "cage"]);
             known.map_err(|error| format!("{error:#}"))
         })?;
@@ -314,15 +326,15 @@ fn an_internal_network_has_no_way_out(bed: &Testbed, client: i32) -> Result<()> 
     }
     let ping =
         |from: &str, to: &str| bed.host(0).docker(["exec", from, "ping", "-c", "1", "-W", "2", to]);
-    wait_for("containers of an internal network to reach each other", REPAIR, || {
+    wait_for("containers of an internal network to reach each other", TIMEOUT, || {
         ping("caged", &caged[1]).map_err(|error| format!("{error:#}"))
     })?;
-    // Who is on another network gets out, to what the other one does not reach.
+    // A container on a normal network can reach the address that the internal one cannot.
     let outside = bed.host(1).address();
     ping("client", outside)?;
     ensure!(ping("caged", outside).is_err(), "an internal network reaches {outside}");
-    let served = requests(client, published(bed.host(1))?, 1)?;
-    ensure!(served.errors.is_empty(), "{served:?}");
+    let report = requests(client, published(bed.host(1))?, 1)?;
+    ensure!(report.errors.is_empty(), "{report:?}");
     for index in 0..2 {
         bed.host(index).docker_by_shoal(["rm", "-f", "caged"])?;
     }
@@ -330,11 +342,11 @@ fn an_internal_network_has_no_way_out(bed: &Testbed, client: i32) -> Result<()> 
 }
 
 #[test]
-fn a_rolling_update_under_load_fails_no_request_and_a_crash_few() -> Result<()> {
+fn rolling_update_fails_no_requests_and_crash_fails_few() -> Result<()> {
     const REPLICAS: usize = 4;
     let (mut bed, client) = up(3, REPLICAS)?;
     let address = virtual_address(&bed)?;
-    everywhere(&bed, client, address, REPLICAS)?;
+    wait_balanced(&bed, client, address, REPLICAS)?;
     let targets = [published(bed.host(1))?, address];
     let load = Load::start(client, &targets, 2)?;
     let before = bed.running("web").ids();
@@ -348,7 +360,7 @@ fn a_rolling_update_under_load_fails_no_request_and_a_crash_few() -> Result<()> 
         "A=b",
         "web",
     ])?;
-    wait_for("all replicas to be new ones", secs(120), || {
+    wait_for("all replicas to be replaced", secs(120), || {
         let now = bed.running("web").ids();
         if now.len() == REPLICAS && now.is_disjoint(&before) {
             Ok(())
@@ -362,24 +374,24 @@ fn a_rolling_update_under_load_fails_no_request_and_a_crash_few() -> Result<()> 
     for replicas in [2 * REPLICAS, REPLICAS] {
         let scale = format!("web={replicas}");
         bed.host(0).docker_by_shoal(["service", "scale", "--detach", &scale])?;
-        bed.wait_running("web", replicas, REPAIR)?;
-        everywhere(&bed, client, address, replicas)?;
+        bed.wait_running("web", replicas, TIMEOUT)?;
+        wait_balanced(&bed, client, address, replicas)?;
     }
     no_errors("while scaled up and down", &load.stop()?)?;
 
     let load = Load::start(client, &targets, 2)?;
     bed.crash(2)?;
-    bed.wait_running("web", REPLICAS, REPAIR)?;
-    everywhere(&bed, client, address, REPLICAS)?;
-    let served = load.stop()?;
-    let (failed, all) = (served.errors.len(), served.requests());
-    // A request to the lost host waits for its time limit; two threads do so until the verdict.
-    ensure!(failed < all / 5, "{failed} of {all} requests failed: {:?}", served.errors);
+    bed.wait_running("web", REPLICAS, TIMEOUT)?;
+    wait_balanced(&bed, client, address, REPLICAS)?;
+    let report = load.stop()?;
+    let (failed, all) = (report.errors.len(), report.requests());
+    // Until the verdict, both threads can send requests to the lost host, which time out.
+    ensure!(failed < all / 5, "{failed} of {all} requests failed: {:?}", report.errors);
 
-    // Nothing is left where shoal has left, of the engine's networks for it neither.
+    // Leaving the cluster removes all of shoal's devices and rules, including those of its engine networks.
     let leaving = bed.host(1);
     leaving.shoal(["leave"])?;
-    wait_for("nothing to be left", REPAIR, || {
+    wait_for("the network state to be removed", TIMEOUT, || {
         let mut left = devices(leaving).map_err(|error| format!("{error:#}"))?;
         left.retain(|name| name.starts_with("sv") || name.starts_with("sh"));
         let tables = leaving.tool(&["nft", "list", "tables"]).map_err(|e| format!("{e:#}"))?;

@@ -1,5 +1,5 @@
-//! Secrets, configs and templates, driven by the real docker command line: what reaches the containers, what
-//! is on no disk, and what survives the end of shoal, of an engine, of a host.
+//! Secrets, configs and templates through the real docker CLI. They reach the containers and survive the loss of shoal,
+//! an engine or a host, and secrets never reach a disk in plaintext.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,28 +11,28 @@ use tests::image::BUSYBOX;
 use tests::tap::Tap;
 use tests::{Options, Testbed, secs, wait_for};
 
-const REPAIR: Duration = secs(60);
-/// What must not be found anywhere.
+const TIMEOUT: Duration = secs(60);
+/// Plaintext that must not be found anywhere.
 const SECRET: &str = "correct-horse-battery-staple-7d1f";
 const ROTATED: &str = "another-horse-altogether-93ac";
-/// The same two as the API carries them.
+/// The same two values in base64, as the API carries them.
 const SECRET_64: &str = "Y29ycmVjdC1ob3JzZS1iYXR0ZXJ5LXN0YXBsZS03ZDFm";
 const ROTATED_64: &str = "YW5vdGhlci1ob3JzZS1hbHRvZ2V0aGVyLTkzYWM=";
-/// What is sent from host to host in the open, to see that it would be seen.
-const OPEN: &str = "this-is-for-everybody-51c2";
+/// A control value sent in plaintext between hosts, to prove that the capture would detect a leak.
+const PLAINTEXT: &str = "this-is-for-everybody-51c2";
 
 #[test]
-fn secrets_and_configs_reach_containers_and_secrets_no_disk() -> Result<()> {
-    // Logs tell everything that they can tell.
+fn secrets_and_configs_reach_containers_without_leaking() -> Result<()> {
+    // Log at the most verbose level, to catch leaks.
     let flags = ["--log", "trace"].map(str::to_owned).to_vec();
     let mut bed = Testbed::with(Options { live_restore: true, flags, ..Options::hosts(3) })?;
-    let unsaid = [SECRET, SECRET_64, ROTATED, ROTATED_64];
-    let tap = Tap::between_hosts(&bed, &[unsaid.as_slice(), &[OPEN]].concat())?;
+    let secrets = [SECRET, SECRET_64, ROTATED, ROTATED_64];
+    let tap = Tap::between_hosts(&bed, &[secrets.as_slice(), &[PLAINTEXT]].concat())?;
     bed.shoal_up_all()?;
     let dir = bed.directory().to_owned();
     let secret = file(&dir, "secret", SECRET)?;
     bed.host(0).docker_by_shoal(["secret", "create", "key", &secret])?;
-    // Nobody's disk needs the plain file any more.
+    // Remove the input file, or the search for plaintext would find it.
     fs::remove_file(&secret)?;
     let site = file(&dir, "site", "edition one")?;
     bed.host(1).docker_by_shoal(["config", "create", "site", &site])?;
@@ -42,32 +42,32 @@ fn secrets_and_configs_reach_containers_and_secrets_no_disk() -> Result<()> {
     let made = ["config", "create", "--template-driver", "golang", "greeting", &greeting];
     bed.host(2).docker_by_shoal(made)?;
 
-    files_are_there_and_as_asked(&bed)?;
-    templates_are_filled_in_or_refused(&bed)?;
-    what_is_in_use_is_not_removed(&bed)?;
+    files_match_the_spec(&bed)?;
+    templates_are_expanded_or_rejected(&bed)?;
+    objects_in_use_cannot_be_removed(&bed)?;
     a_config_is_replaced_in_place(&bed, &dir)?;
-    nothing_else_has_the_secret(&bed)?;
+    assert_no_plaintext(&bed)?;
     restarts_leave_the_files_alone(&mut bed)?;
     a_secret_is_rotated(&bed, &dir)?;
-    a_lost_host_takes_no_secret_along(&mut bed)?;
-    nothing_else_has_the_secret(&bed)?;
-    what_ended_leaves_no_files(&bed)?;
-    nobody_can_read_it_between_hosts(&bed, tap)?;
+    secret_survives_host_loss(&mut bed)?;
+    assert_no_plaintext(&bed)?;
+    removed_tasks_leave_no_files(&bed)?;
+    secrets_are_encrypted_in_transit(&bed, tap)?;
     bed.done()
 }
 
-/// The secrets went from the host where they were made to all others, more than once; what carried them told nobody.
-fn nobody_can_read_it_between_hosts(bed: &Testbed, tap: Tap) -> Result<()> {
-    let say = format!(
-        "import socket; socket.socket(socket.AF_INET, socket.SOCK_DGRAM).sendto(b'{OPEN}', ('{}', 9))",
+/// The secrets were replicated to all hosts more than once, and must never have crossed the network in plaintext.
+fn secrets_are_encrypted_in_transit(bed: &Testbed, tap: Tap) -> Result<()> {
+    let send = format!(
+        "import socket; socket.socket(socket.AF_INET, socket.SOCK_DGRAM).sendto(b'{PLAINTEXT}', ('{}', 9))",
         bed.host(1).address()
     );
-    bed.host(0).tool(&["python3", "-c", &say])?;
-    let seen = tap.close()?;
-    let (open, unsaid) = seen.marked.split_last().context("nothing was looked for")?;
-    ensure!(*open > 0, "what is sent in the open is not seen: {seen:?}");
-    ensure!(seen.bytes > 100_000, "the hosts said next to nothing: {seen:?}");
-    ensure!(unsaid.iter().all(|packets| *packets == 0), "a secret could be read: {seen:?}");
+    bed.host(0).tool(&["python3", "-c", &send])?;
+    let capture = tap.close()?;
+    let (open, leaks) = capture.matches.split_last().context("no search texts")?;
+    ensure!(*open > 0, "the plaintext control was not captured: {capture:?}");
+    ensure!(capture.bytes > 100_000, "too little traffic was captured: {capture:?}");
+    ensure!(leaks.iter().all(|packets| *packets == 0), "a secret could be read: {capture:?}");
     Ok(())
 }
 
@@ -77,7 +77,7 @@ fn file(dir: &Path, name: &str, content: &str) -> Result<String> {
     Ok(path.to_string_lossy().into_owned())
 }
 
-fn files_are_there_and_as_asked(bed: &Testbed) -> Result<()> {
+fn files_match_the_spec(bed: &Testbed) -> Result<()> {
     bed.host(0).docker_by_shoal([
         "service",
         "create",
@@ -101,24 +101,27 @@ fn files_are_there_and_as_asked(bed: &Testbed) -> Result<()> {
         "-c",
         "trap 'cat /etc/site > /tmp/heard' HUP; while true; do sleep 0.1; done",
     ])?;
-    bed.wait_running("web", 6, REPAIR)?;
+    bed.wait_running("web", 6, TIMEOUT)?;
     for (host, container) in bed.running("web").containers() {
         let id = container.id.as_str();
-        let slot = container.slot.context("a slot")?;
+        let slot = container.slot.context("no slot")?;
         let exec = |line: &str| bed.host(host).docker(["exec", id, "sh", "-c", line]);
         ensure!(exec("cat /run/secrets/key")? == SECRET, "{}", exec("cat /run/secrets/key")?);
         let stat = exec("stat -c '%u %g %a' /run/secrets/key /etc/site")?;
         ensure!(stat.trim() == "7 8 400\n0 0 444", "{stat}");
-        ensure!(exec("stat -f -c %T /run/secrets/key")?.trim() == "tmpfs", "it is not in memory");
+        ensure!(
+            exec("stat -f -c %T /run/secrets/key")?.trim() == "tmpfs",
+            "the secret is not on tmpfs"
+        );
         ensure!(exec("echo x > /run/secrets/key").is_err(), "a secret can be written to");
         let greeting = exec("cat /srv/greeting")?;
-        let wanted = format!("web-{slot} on h{host}: edition one, web");
-        ensure!(greeting == wanted, "'{greeting}' is not '{wanted}'");
+        let expected = format!("web-{slot} on h{host}: edition one, web");
+        ensure!(greeting == expected, "'{greeting}' is not '{expected}'");
     }
     Ok(())
 }
 
-fn templates_are_filled_in_or_refused(bed: &Testbed) -> Result<()> {
+fn templates_are_expanded_or_rejected(bed: &Testbed) -> Result<()> {
     bed.host(1).docker_by_shoal([
         "service",
         "create",
@@ -141,14 +144,14 @@ fn templates_are_filled_in_or_refused(bed: &Testbed) -> Result<()> {
         "sleep",
         "1d",
     ])?;
-    bed.wait_running("words", 2, REPAIR)?;
+    bed.wait_running("words", 2, TIMEOUT)?;
     for (host, container) in bed.running("words").containers() {
-        let slot = container.slot.context("a slot")?;
+        let slot = container.slot.context("no slot")?;
         let line = format!("hostname; echo $TIER; echo $NODE; ls -d /data/{slot}");
-        let said = bed.host(host).docker(["exec", &container.id, "sh", "-c", &line])?;
-        let node = container.labels.get("shoal.node.id").context("a node")?;
-        let wanted = format!("words-{slot}\nfront\n{node} h{host} linux\n/data/{slot}\n");
-        ensure!(said == wanted, "{said} is not {wanted}");
+        let output = bed.host(host).docker(["exec", &container.id, "sh", "-c", &line])?;
+        let node = container.labels.get("shoal.node.id").context("no node id")?;
+        let expected = format!("words-{slot}\nfront\n{node} h{host} linux\n/data/{slot}\n");
+        ensure!(output == expected, "{output} is not {expected}");
         bed.host(host).docker(["volume", "inspect", &format!("v{slot}")])?;
     }
     let refused = bed.host(0).docker_by_shoal([
@@ -161,9 +164,9 @@ fn templates_are_filled_in_or_refused(bed: &Testbed) -> Result<()> {
         "A={{.Task.Slto}}",
         BUSYBOX,
     ]);
-    let why = format!("{:#}", refused.err().context("an unknown word was accepted")?);
-    ensure!(why.contains("ContainerSpec.Env[0]") && why.contains("Slto"), "{why}");
-    // Known only where the task is: the label is there, what it holds as a template is not.
+    let reason = format!("{:#}", refused.err().context("an unknown template field was accepted")?);
+    ensure!(reason.contains("ContainerSpec.Env[0]") && reason.contains("Slto"), "{reason}");
+    // This error only appears on the task's node: the config exists, but its template refers to a missing secret.
     let config = ["config", "create", "--template-driver", "golang", "lost", "-"];
     let api = bed.host(0).shoal_api().url();
     let argv = [["docker", "-H", &api].as_slice(), &config].concat();
@@ -182,7 +185,7 @@ fn templates_are_filled_in_or_refused(bed: &Testbed) -> Result<()> {
         "sleep",
         "1d",
     ])?;
-    wait_for("the task to be rejected", REPAIR, || {
+    wait_for("the task to be rejected", TIMEOUT, || {
         let ps = bed.host(2).docker_by_shoal(["service", "ps", "--no-trunc", "lost"]);
         let ps = ps.map_err(|e| format!("{e:#}"))?;
         if ps.contains("Rejected") && ps.contains("secret target none not found") {
@@ -196,13 +199,13 @@ fn templates_are_filled_in_or_refused(bed: &Testbed) -> Result<()> {
     Ok(())
 }
 
-fn what_is_in_use_is_not_removed(bed: &Testbed) -> Result<()> {
+fn objects_in_use_cannot_be_removed(bed: &Testbed) -> Result<()> {
     for (kind, name) in [("secret", "key"), ("config", "site")] {
         let refused = bed.host(2).docker_by_shoal([kind, "rm", name]);
-        let why = format!("{:#}", refused.err().context("it was removed")?);
+        let reason = format!("{:#}", refused.err().context("an object in use was removed")?);
         ensure!(
-            why.contains(&format!("{kind} '{name}' is in use by the following service: web")),
-            "{why}"
+            reason.contains(&format!("{kind} '{name}' is in use by the following service: web")),
+            "{reason}"
         );
     }
     Ok(())
@@ -211,42 +214,45 @@ fn what_is_in_use_is_not_removed(bed: &Testbed) -> Result<()> {
 fn a_config_is_replaced_in_place(bed: &Testbed, dir: &Path) -> Result<()> {
     let before = bed.running("web").ids();
     let two = file(dir, "site", "edition two, which is longer")?;
-    let said = bed.host(2).shoal(["config", "update", "site", &two, "--signal", "HUP"])?;
-    ensure!(said.contains("web"), "{said}");
-    wait_for("all to have heard", REPAIR, || {
+    let output = bed.host(2).shoal(["config", "update", "site", &two, "--signal", "HUP"])?;
+    ensure!(output.contains("web"), "{output}");
+    wait_for("all replicas to reload the config", TIMEOUT, || {
         for (host, container) in bed.running("web").containers() {
-            let heard = bed.host(host).docker(["exec", &container.id, "cat", "/tmp/heard"]);
-            let heard = heard.map_err(|e| format!("{e:#}"))?;
-            if heard != "edition two, which is longer" {
-                return Err(format!("h{host} heard {heard}"));
+            let reloaded = bed.host(host).docker(["exec", &container.id, "cat", "/tmp/heard"]);
+            let reloaded = reloaded.map_err(|e| format!("{e:#}"))?;
+            if reloaded != "edition two, which is longer" {
+                return Err(format!("h{host} read {reloaded}"));
             }
         }
         Ok(())
     })?;
     for (host, container) in bed.running("web").containers() {
         let greeting = bed.host(host).docker(["exec", &container.id, "cat", "/srv/greeting"])?;
-        ensure!(greeting.contains("edition two"), "a template sees the old one: {greeting}");
+        ensure!(greeting.contains("edition two"), "a template sees the old config: {greeting}");
     }
     ensure!(bed.running("web").ids() == before, "a container was replaced");
     Ok(())
 }
 
-/// The bytes are in no file of any host (data, engine, logs) and in nothing that an engine or shoal shows.
-fn nothing_else_has_the_secret(bed: &Testbed) -> Result<()> {
+/// Checks that the secrets are in no file of any host (data, engine, logs) and in no output of an engine or shoal.
+fn assert_no_plaintext(bed: &Testbed) -> Result<()> {
     for bytes in [SECRET, SECRET_64, ROTATED, ROTATED_64] {
-        let (files, _) = wait_for("a search that sees every file", REPAIR, || search(bed, bytes))?;
+        let (files, _) = wait_for("a search that sees every file", TIMEOUT, || search(bed, bytes))?;
         ensure!(files.is_empty(), "{bytes} is in {files}");
     }
     for host in bed.running_hosts() {
         let host = bed.host(host);
         let store = fs::read(host.shoal_data().join("store.redb"))?;
-        ensure!(store.len() > 1000 && !contains(&store, SECRET), "the store has it");
+        ensure!(store.len() > 1000 && !contains(&store, SECRET), "the store contains the secret");
         for id in host.docker(["ps", "-aq", "--no-trunc"])?.lines() {
             let shown = match host.docker(["inspect", id]) {
                 Err(error) if format!("{error:#}").to_lowercase().contains("no such") => continue,
                 shown => shown?,
             };
-            ensure!(!shown.contains(SECRET) && !shown.contains(ROTATED), "inspect shows it");
+            ensure!(
+                !shown.contains(SECRET) && !shown.contains(ROTATED),
+                "inspect shows the secret"
+            );
         }
         let shown = host.docker_by_shoal(["secret", "inspect", "key"])?;
         let events = host.docker_by_shoal(["events", "--since", "1h", "--until", "0s"])?;
@@ -255,8 +261,8 @@ fn nothing_else_has_the_secret(bed: &Testbed) -> Result<()> {
     Ok(())
 }
 
-/// Files of the bed that contain these bytes. A host that has just come back removes the containers that others have
-/// taken over: with files that vanish under its hands, `grep` has not seen everything.
+/// Returns the testbed's files that contain `bytes`. Fails if `grep` could not read every file, which happens while a
+/// restarted host removes containers that others have taken over.
 fn search(bed: &Testbed, bytes: &str) -> Result<String, String> {
     let mut grep = Command::new("grep");
     let found = grep.args(["-rlF", bytes]).arg(bed.directory()).output();
@@ -279,14 +285,14 @@ fn restarts_leave_the_files_alone(bed: &mut Testbed) -> Result<()> {
     bed.host_mut(0).start_shoal()?;
     bed.host_mut(1).start_engine()?;
     bed.wait_members(&[0, 1, 2], secs(60))?;
-    bed.stays_as("web", &before, secs(8))?;
-    everybody_reads(bed, SECRET)
+    bed.assert_stable("web", &before, secs(8))?;
+    assert_all_read(bed, SECRET)
 }
 
-fn everybody_reads(bed: &Testbed, secret: &str) -> Result<()> {
+fn assert_all_read(bed: &Testbed, secret: &str) -> Result<()> {
     for (host, container) in bed.running("web").containers() {
         let read = bed.host(host).docker(["exec", &container.id, "cat", "/run/secrets/key"])?;
-        ensure!(read == secret, "on h{host} it is {read}");
+        ensure!(read == secret, "the secret on h{host} is {read}");
     }
     Ok(())
 }
@@ -307,25 +313,25 @@ fn a_secret_is_rotated(bed: &Testbed, dir: &Path) -> Result<()> {
         "source=key2,target=key",
         "web",
     ])?;
-    bed.wait_running("web", 6, REPAIR)?;
-    wait_for("all to have the new one", REPAIR, || {
-        everybody_reads(bed, ROTATED).map_err(|e| format!("{e:#}"))
+    bed.wait_running("web", 6, TIMEOUT)?;
+    wait_for("all replicas to have the new secret", TIMEOUT, || {
+        assert_all_read(bed, ROTATED).map_err(|e| format!("{e:#}"))
     })?;
     Ok(())
 }
 
-fn a_lost_host_takes_no_secret_along(bed: &mut Testbed) -> Result<()> {
+fn secret_survives_host_loss(bed: &mut Testbed) -> Result<()> {
     bed.crash(2)?;
-    bed.wait_running("web", 6, REPAIR)?;
-    everybody_reads(bed, ROTATED)?;
+    bed.wait_running("web", 6, TIMEOUT)?;
+    assert_all_read(bed, ROTATED)?;
     bed.restart(2)?;
     bed.wait_members(&[0, 1, 2], secs(60)).map(|_| ())
 }
 
-fn what_ended_leaves_no_files(bed: &Testbed) -> Result<()> {
-    ensure!(!left_files(bed).is_empty(), "this finds nothing, whatever there is");
+fn removed_tasks_leave_no_files(bed: &Testbed) -> Result<()> {
+    ensure!(!task_files(bed).is_empty(), "no task files found, so the check would be vacuous");
     bed.host(1).docker_by_shoal(["service", "rm", "web"])?;
-    wait_for("memory to be free of secrets", REPAIR, || match left_files(bed) {
+    wait_for("the task files to be removed", TIMEOUT, || match task_files(bed) {
         left if left.is_empty() => Ok(()),
         left => Err(format!("{left:?}")),
     })?;
@@ -334,13 +340,13 @@ fn what_ended_leaves_no_files(bed: &Testbed) -> Result<()> {
     Ok(())
 }
 
-/// The files of tasks on all hosts, in their memory.
-fn left_files(bed: &Testbed) -> Vec<PathBuf> {
+/// Returns the in-memory secret and config files of the tasks on all hosts.
+fn task_files(bed: &Testbed) -> Vec<PathBuf> {
     let mut left = Vec::new();
     for host in bed.running_hosts() {
         let find = ["busybox", "find", "/run/shoal-files", "-type", "f"];
-        let said = bed.host(host).tool(&find).unwrap_or_default();
-        left.extend(said.lines().map(PathBuf::from));
+        let output = bed.host(host).tool(&find).unwrap_or_default();
+        left.extend(output.lines().map(PathBuf::from));
     }
     left
 }

@@ -1,76 +1,81 @@
-//! Point 5, partition: both parts go on, each as the service says, and what was changed in them meets again.
+//! Network partitions: both sides keep running according to each service's policy, and their changes merge after
+//! healing.
 
 use std::collections::BTreeSet;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use tests::{Act, Options, Testbed, secs, wait_for};
+use tests::{EventKind, Options, Testbed, secs, wait_for};
 
-const REPAIR: std::time::Duration = secs(60);
+const TIMEOUT: std::time::Duration = secs(60);
 const ALL: [usize; 5] = [0, 1, 2, 3, 4];
 const LARGER: [usize; 3] = [0, 1, 2];
 const SMALLER: [usize; 2] = [3, 4];
 
 #[test]
-fn both_parts_go_on_and_meet_again() -> Result<()> {
+fn both_sides_keep_running_and_merge_after_healing() -> Result<()> {
     let mut bed = Testbed::with(Options { profile: Some("local".into()), ..Options::hosts(5) })?;
     bed.shoal_up_all()?;
     bed.create(0, "web", 10, &[])?;
     bed.create(1, "ledger", 5, &["--partition", "majority"])?;
     bed.create(2, "lone", 5, &["--label", "shoal.partition=fenced"])?;
-    bed.wait_running("web", 10, REPAIR)?;
-    bed.wait_running("ledger", 5, REPAIR)?;
-    bed.wait_running("lone", 5, REPAIR)?;
-    one_cut_way_between_two_moves_nothing(&mut bed)?;
+    bed.wait_running("web", 10, TIMEOUT)?;
+    bed.wait_running("ledger", 5, TIMEOUT)?;
+    bed.wait_running("lone", 5, TIMEOUT)?;
+    one_way_partition_moves_nothing(&mut bed)?;
 
     let watch = bed.watch();
     let kept = bed.running_on(&SMALLER, "ledger").ids();
     let lone = bed.running("lone").ids();
-    bed.cut(&[&LARGER, &SMALLER])?;
-    bed.wait_running_on(&LARGER, "web", 10, REPAIR).context("the larger part")?;
-    bed.wait_running_on(&SMALLER, "web", 10, REPAIR).context("the smaller part")?;
-    bed.wait_running_on(&LARGER, "ledger", 5, REPAIR).context("majority, larger part")?;
-    bed.wait_running_on(&LARGER, "lone", 5, REPAIR).context("fenced, larger part")?;
-    // The smaller part keeps what it had of `majority`, starts none anew, and has stopped the fenced.
+    bed.partition(&[&LARGER, &SMALLER])?;
+    bed.wait_running_on(&LARGER, "web", 10, TIMEOUT).context("the majority side")?;
+    bed.wait_running_on(&SMALLER, "web", 10, TIMEOUT).context("the minority side")?;
+    bed.wait_running_on(&LARGER, "ledger", 5, TIMEOUT).context("majority, larger side")?;
+    bed.wait_running_on(&LARGER, "lone", 5, TIMEOUT).context("fenced, larger side")?;
+    // The minority keeps its `majority` replicas but starts no new ones, and has stopped its `fenced` replicas.
     let count = bed.running_on(&SMALLER, "ledger");
-    ensure!(count.ids() == kept, "majority, smaller part: {count}");
+    ensure!(count.ids() == kept, "majority, smaller side: {count}");
     let started = watch.starts("ledger");
-    ensure!(started.iter().all(|one| LARGER.contains(&one.host)), "{started:?}");
-    ensure!(bed.running_on(&SMALLER, "lone").total() == 0, "fenced, smaller part");
-    let (_, most) = watch.fewest_and_most("lone", &lone);
+    ensure!(started.iter().all(|item| LARGER.contains(&item.host)), "{started:?}");
+    ensure!(bed.running_on(&SMALLER, "lone").total() == 0, "fenced, smaller side");
+    let (_, most) = watch.min_max_running("lone", &lone);
     ensure!(most <= 5, "{most} of a fenced service ran at once");
-    not_repaired_in_the_smaller_part(&bed)?;
+    minority_does_not_replace_replicas(&bed)?;
 
     changes_on_both_sides(&bed)?;
     bed.heal()?;
-    bed.wait_members(&ALL, REPAIR)?;
-    changes_have_met(&bed)?;
-    let never_down = watch.fewest_and_most("web", &BTreeSet::new());
-    ensure!(never_down.1 <= 32, "10 and 12 wanted on two sides, {} ran at once", never_down.1);
+    bed.wait_members(&ALL, TIMEOUT)?;
+    changes_are_merged(&bed)?;
+    let never_down = watch.min_max_running("web", &BTreeSet::new());
+    ensure!(never_down.1 <= 32, "10 and 12 desired on the two sides, {} ran at once", never_down.1);
     bed.done()
 }
 
-fn one_cut_way_between_two_moves_nothing(bed: &mut Testbed) -> Result<()> {
+fn one_way_partition_moves_nothing(bed: &mut Testbed) -> Result<()> {
     let watch = bed.watch();
     let before = bed.running("web").ids();
-    bed.cut_one_way(&[1], &[0])?;
-    bed.stays_as("web", &before, secs(8)).context("one way between two of five hosts is cut")?;
+    bed.partition_one_way(&[1], &[0])?;
+    bed.assert_stable("web", &before, secs(8))
+        .context("during a one-way partition between two of five hosts")?;
     bed.heal()?;
     bed.wait_members(&ALL, secs(30))?;
-    ensure!(watch.of("web", Act::Started).is_empty(), "{:?}", watch.happenings());
+    ensure!(watch.of("web", EventKind::Started).is_empty(), "{:?}", watch.events());
     Ok(())
 }
 
-/// What ends in the smaller part of a `majority` service stays pending there, with the reason.
-fn not_repaired_in_the_smaller_part(bed: &Testbed) -> Result<()> {
+/// On the minority side, a lost replica of a `majority` service stays pending and reports why.
+fn minority_does_not_replace_replicas(bed: &Testbed) -> Result<()> {
     let count = bed.running_on(&SMALLER, "ledger");
     let Some((host, container)) = count.containers().next() else {
         // Two of five hosts hold two of five replicas.
-        anyhow::bail!("nothing of ledger in the smaller part: {count}");
+        anyhow::bail!("no ledger replica on the minority side: {count}");
     };
     bed.host(host).docker(["rm", "-f", &container.id])?;
-    bed.wait_said(host, &["service", "ps", "--no-trunc", "ledger"], "no majority", secs(30))?;
-    ensure!(bed.running_on(&SMALLER, "ledger").total() + 1 == count.total(), "repaired");
+    bed.wait_output(host, &["service", "ps", "--no-trunc", "ledger"], "no majority", secs(30))?;
+    ensure!(
+        bed.running_on(&SMALLER, "ledger").total() + 1 == count.total(),
+        "the minority replaced a replica"
+    );
     Ok(())
 }
 
@@ -81,41 +86,41 @@ fn changes_on_both_sides(bed: &Testbed) -> Result<()> {
     };
     update(0, "larger")?;
     update(3, "smaller")?;
-    // The number of replicas is a register of its own: no conflict with the edits of the spec.
+    // The replica count is a separate register, so scaling does not conflict with the spec edits.
     bed.host(1).shoal(["service", "scale", "--detach", "web=12"])?;
     bed.create(2, "made-in-larger", 3, &[])?;
     bed.create(4, "made-in-smaller", 3, &[])?;
-    bed.wait_running_on(&LARGER, "made-in-larger", 3, REPAIR)?;
-    bed.wait_running_on(&SMALLER, "made-in-smaller", 3, REPAIR)?;
-    bed.wait_running_on(&LARGER, "web", 12, REPAIR)?;
+    bed.wait_running_on(&LARGER, "made-in-larger", 3, TIMEOUT)?;
+    bed.wait_running_on(&SMALLER, "made-in-smaller", 3, TIMEOUT)?;
+    bed.wait_running_on(&LARGER, "web", 12, TIMEOUT)?;
     Ok(())
 }
 
-fn changes_have_met(bed: &Testbed) -> Result<()> {
-    bed.wait_running("web", 12, REPAIR).context("scaled on one side")?;
-    bed.wait_running("ledger", 5, REPAIR)?;
-    bed.wait_running("lone", 5, REPAIR)?;
-    bed.wait_running("made-in-larger", 3, REPAIR)?;
-    bed.wait_running("made-in-smaller", 3, REPAIR)?;
-    // One edit stands on every node, the other is listed on every node and kept whole.
-    let (winner, _) = wait_for("one edit to stand everywhere", secs(30), || {
+fn changes_are_merged(bed: &Testbed) -> Result<()> {
+    bed.wait_running("web", 12, TIMEOUT).context("scaled on one side")?;
+    bed.wait_running("ledger", 5, TIMEOUT)?;
+    bed.wait_running("lone", 5, TIMEOUT)?;
+    bed.wait_running("made-in-larger", 3, TIMEOUT)?;
+    bed.wait_running("made-in-smaller", 3, TIMEOUT)?;
+    // The same edit wins on every node. The other is listed on every node as a conflict, with its full content.
+    let (winner, _) = wait_for("one edit to win everywhere", secs(30), || {
         let sides: Result<BTreeSet<String>> = ALL.iter().map(|&host| side(bed, host)).collect();
         let sides = sides.map_err(|error| format!("{error:#}"))?;
         match sides.first() {
-            Some(one) if sides.len() == 1 => Ok(one.clone()),
+            Some(item) if sides.len() == 1 => Ok(item.clone()),
             _ => Err(format!("{sides:?}")),
         }
     })?;
     let lost = if winner == "larger" { "smaller" } else { "larger" };
     let mut conflict = String::new();
     for host in ALL {
-        bed.wait_said(host, &["status"], "CONFLICT web", secs(30))?;
+        bed.wait_output(host, &["status"], "CONFLICT web", secs(30))?;
         let list = bed.host(host).shoal_json(["conflicts", "ls"])?;
-        let list = list.as_array().context("a list")?;
+        let list = list.as_array().context("expected a list")?;
         ensure!(list.len() == 1, "h{host} lists {list:?}");
-        conflict = list[0]["id"].as_str().context("an id")?.to_string();
+        conflict = list[0]["id"].as_str().context("no id")?.to_string();
         let body = list[0]["body"].to_string();
-        ensure!(body.contains(lost), "h{host} did not keep the edit that lost: {list:?}");
+        ensure!(body.contains(lost), "h{host} did not keep the losing edit: {list:?}");
     }
     bed.host(4).shoal(["conflicts", "dismiss", &conflict])?;
     for host in ALL {
@@ -130,7 +135,7 @@ fn changes_have_met(bed: &Testbed) -> Result<()> {
     Ok(())
 }
 
-/// Whose edit of `web` a node shows.
+/// Returns which side's edit of `web` a node shows.
 fn side(bed: &Testbed, host: usize) -> Result<String> {
     let shown = bed.host(host).shoal_json(["service", "inspect", "web"])?;
     let label = shown[0]["Spec"]["Labels"]["side"].as_str();

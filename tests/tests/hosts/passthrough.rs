@@ -1,6 +1,6 @@
-//! What is not Swarm's goes through a node's socket as if it were the engine's own: containers, images, volumes, local
-//! networks, builds, events, and the connections that a client takes over for attach, exec and BuildKit's sessions. Each
-//! docker command line on this machine does the same by both sockets of one host, and has to get the same.
+//! A node's socket proxies non-Swarm requests to the engine: containers, images, volumes, local networks, builds,
+//! events, and the hijacked connections of attach, exec and BuildKit sessions. Every docker CLI on this machine runs
+//! the same commands against both sockets of one host and must get the same results.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -10,16 +10,16 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use tests::conformance::clients::{Cli, command_lines};
-use tests::conformance::compare::{Played, differences};
+use tests::conformance::clients::{Cli, docker_clis};
+use tests::conformance::compare::{CommandOutput, differences};
 use tests::conformance::normalise;
 use tests::image::BUSYBOX;
 use tests::{Engine, Testbed, run, secs};
 
-/// Far above what any of it takes.
-const BOUND: Duration = secs(90);
+/// Far longer than any of these commands takes.
+const TIMEOUT: Duration = secs(90);
 
-/// Command lines, and what is typed into them. What one leaves behind, a later one removes.
+/// Command lines and their stdin. Later commands remove what earlier ones create.
 const LINES: &[(&str, &str)] = &[
     ("version --format '{{.Server.Version}} {{.Server.APIVersion}} {{.Server.Os}}'", ""),
     ("run --rm -i shoal/busybox:1 cat", "typed into it\nto the end\n"),
@@ -104,32 +104,32 @@ const LINES: &[(&str, &str)] = &[
 ];
 
 #[test]
-fn what_is_not_swarms_is_the_engines_own_answer() -> Result<()> {
+fn non_swarm_requests_are_proxied_to_the_engine() -> Result<()> {
     let mut bed = Testbed::up(1)?;
     bed.shoal_up_all()?;
-    let mut with_kit = 0;
-    for cli in command_lines()? {
+    let mut with_buildkit = 0;
+    for cli in docker_clis()? {
         let mut both = Vec::new();
         for (name, socket) in [("engine", bed.host(0).engine()), ("shoal", bed.host(0).shoal_api())]
         {
             let client = Client::new(&bed, cli.clone(), &socket)?;
-            both.push(client.everything().with_context(|| format!("{} by {name}", cli.version))?);
+            both.push(client.run_all().with_context(|| format!("{} via {name}", cli.version))?);
         }
-        let [engine, shoal] = both.as_slice() else { bail!("two were played") };
-        ensure!(engine.len() > LINES.len(), "little was played");
-        with_kit += usize::from(shoal.iter().any(|one| one.command == BY_KIT));
+        let [engine, shoal] = both.as_slice() else { bail!("expected two transcripts") };
+        ensure!(engine.len() > LINES.len(), "the transcript is too short");
+        with_buildkit += usize::from(shoal.iter().any(|item| item.command == BUILDKIT_BUILD));
         let different = differences(engine, shoal);
         let shown: Vec<String> = different
             .iter()
-            .map(|one| format!("{} | {:?}: {}", one.command, one.side, one.line))
+            .map(|item| format!("{} | {:?}: {}", item.command, item.side, item.line))
             .collect();
-        ensure!(shown.is_empty(), "{}, Swarm being the engine: {shown:#?}", cli.version);
+        ensure!(shown.is_empty(), "{} (`Swarm` means the engine): {shown:#?}", cli.version);
     }
-    ensure!(with_kit > 0, "no docker command line here has BuildKit: Debian's 20.10 has");
+    ensure!(with_buildkit > 0, "no docker CLI on PATH has BuildKit; Debian's 20.10 does");
     bed.done()
 }
 
-/// One command line on one socket.
+/// One docker CLI connected to one socket.
 struct Client {
     cli: Cli,
     url: String,
@@ -144,7 +144,7 @@ impl Client {
         }
         fs::create_dir_all(directory.join("config"))?;
         fs::create_dir_all(directory.join("here"))?;
-        // Larger than any buffer on the way.
+        // Larger than any buffer along the path.
         let big: Vec<u8> = (0..12_u32 << 20).map(|at| (at.wrapping_mul(31) >> 7) as u8).collect();
         fs::write(directory.join("here/big"), big)?;
         fs::write(directory.join("here/small"), "small")?;
@@ -153,109 +153,109 @@ impl Client {
         Ok(Client { cli, url: socket.url(), directory })
     }
 
-    fn command(&self, words: &[&str]) -> Command {
+    fn command(&self, args: &[&str]) -> Command {
         let mut command = Command::new(&self.cli.path);
         command.env_clear().envs(run::inherited_environment());
         command.env("DOCKER_CONFIG", self.directory.join("config"));
-        command.current_dir(&self.directory).args(["-H", &self.url]).args(words);
+        command.current_dir(&self.directory).args(["-H", &self.url]).args(args);
         command
     }
 
-    /// How a command ends and what it says.
-    fn play(&self, line: &str, input: &str) -> Result<Played> {
-        let words = shlex::split(line).with_context(|| format!("unclosed quotes: {line}"))?;
-        let words: Vec<&str> = words.iter().map(String::as_str).collect();
-        self.played(line, &mut self.command(&words), input)
+    /// Runs a command line and returns its exit code and output.
+    fn run_line(&self, line: &str, input: &str) -> Result<CommandOutput> {
+        let args = shlex::split(line).with_context(|| format!("unclosed quotes: {line}"))?;
+        let args: Vec<&str> = args.iter().map(String::as_str).collect();
+        self.capture(line, &mut self.command(&args), input)
     }
 
-    fn played(&self, name: &str, command: &mut Command, input: &str) -> Result<Played> {
-        let output = run::run(command, input.as_bytes(), BOUND)?;
+    fn capture(&self, name: &str, command: &mut Command, input: &str) -> Result<CommandOutput> {
+        let output = run::run(command, input.as_bytes(), TIMEOUT)?;
         let mut lines = vec![format!("exit {:?}", output.status.code())];
         lines.extend(normalise::output(&output.stdout));
-        let said = normalise::output(&output.stderr);
-        lines.extend(said.into_iter().map(|line| format!("stderr: {line}")));
-        Ok(Played { section: self.cli.version.clone(), command: name.to_owned(), lines })
+        let text = normalise::output(&output.stderr);
+        lines.extend(text.into_iter().map(|line| format!("stderr: {line}")));
+        Ok(CommandOutput { section: self.cli.version.clone(), command: name.to_owned(), lines })
     }
 
-    fn done(&self, line: &str) -> Result<String> {
-        let words = shlex::split(line).with_context(|| format!("unclosed quotes: {line}"))?;
-        let words: Vec<&str> = words.iter().map(String::as_str).collect();
-        run::succeed(&mut self.command(&words), b"", BOUND)
+    fn succeed(&self, line: &str) -> Result<String> {
+        let args = shlex::split(line).with_context(|| format!("unclosed quotes: {line}"))?;
+        let args: Vec<&str> = args.iter().map(String::as_str).collect();
+        run::succeed(&mut self.command(&args), b"", TIMEOUT)
     }
 
-    fn everything(&self) -> Result<Vec<Played>> {
-        let mut played = LINES
+    fn run_all(&self) -> Result<Vec<CommandOutput>> {
+        let mut outputs = LINES
             .iter()
-            .map(|(line, input)| self.play(line, input).with_context(|| (*line).to_owned()))
+            .map(|(line, input)| self.run_line(line, input).with_context(|| (*line).to_owned()))
             .collect::<Result<Vec<_>>>()?;
         ensure!(
             fs::read(self.directory.join("back"))? == fs::read(self.directory.join("here/big"))?,
-            "a file was not the same after it had gone there and back"
+            "a file changed in a `docker cp` round trip"
         );
-        let seen = |name: &str, lines: Vec<String>| Played {
+        let entry = |name: &str, lines: Vec<String>| CommandOutput {
             section: self.cli.version.clone(),
             command: name.to_owned(),
             lines,
         };
-        played.push(seen("logs -f", self.logs_are_followed()?));
-        played.push(seen("attach", self.attached()?));
-        played.push(seen("events", self.events()?));
-        played.push(self.with_a_terminal()?);
-        played.extend(self.through_pipes()?);
-        played.extend(self.built()?);
-        Ok(played)
+        outputs.push(entry("logs -f", self.logs_are_followed()?));
+        outputs.push(entry("attach", self.attached()?));
+        outputs.push(entry("events", self.events()?));
+        outputs.push(self.with_a_terminal()?);
+        outputs.extend(self.through_pipes()?);
+        outputs.extend(self.run_builds()?);
+        Ok(outputs)
     }
 
-    /// Lines come when they are said, not when the container has ended.
+    /// Log lines are streamed as they are written, not when the container exits.
     fn logs_are_followed(&self) -> Result<Vec<String>> {
         let script = "echo first; until test -e /go; do sleep 0.1; done; echo last";
-        self.done(&format!("run -d --name talks {BUSYBOX} sh -c '{script}'"))?;
+        self.succeed(&format!("run -d --name talks {BUSYBOX} sh -c '{script}'"))?;
         let mut follow = Streamed::start(self.command(&["logs", "-f", "talks"]))?;
         let mut lines = vec![follow.line()?];
-        self.done("exec talks touch /go")?;
+        self.succeed("exec talks touch /go")?;
         lines.extend(follow.rest()?);
         ensure!(lines == ["first", "last"], "{lines:?}");
-        self.done("rm -f talks")?;
+        self.succeed("rm -f talks")?;
         Ok(lines)
     }
 
-    /// What is typed reaches the program while it runs; when the input ends, so does the program's.
+    /// Input reaches the running process, and closing the client's stdin closes the process's.
     fn attached(&self) -> Result<Vec<String>> {
         let script = "while read word; do echo \"heard $word\"; done; echo over";
-        self.done(&format!("create -i --name hears {BUSYBOX} sh -c '{script}'"))?;
-        self.done("start hears")?;
+        self.succeed(&format!("create -i --name hears {BUSYBOX} sh -c '{script}'"))?;
+        self.succeed("start hears")?;
         let mut attach = Streamed::start(self.command(&["attach", "hears"]))?;
         let mut lines = Vec::new();
         for word in ["one", "two"] {
-            attach.say(word)?;
+            attach.send_line(word)?;
             lines.push(attach.line()?);
         }
         attach.close_input();
         lines.extend(attach.rest()?);
         ensure!(lines == ["heard one", "heard two", "over"], "{lines:?}");
-        self.done("rm -f hears")?;
+        self.succeed("rm -f hears")?;
         Ok(lines)
     }
 
-    /// Told as they happen, and told again when asked for later.
+    /// Events are streamed live, and a later query returns the same events.
     fn events(&self) -> Result<Vec<String>> {
-        let since = self.done("info --format '{{.SystemTime}}'")?;
+        let since = self.succeed("info --format '{{.SystemTime}}'")?;
         let format = "{{.Type}} {{.Action}} {{.Actor.Attributes.name}}";
         let filters = ["--filter", "type=container", "--filter", "container=told"];
         let since = since.trim();
-        let words = [&["events", "--since", since, "--format", format][..], &filters].concat();
-        let mut events = Streamed::start(self.command(&words))?;
-        self.done(&format!("create --name told {BUSYBOX} true"))?;
-        self.done("start -a told")?;
-        self.done("rm told")?;
+        let args = [&["events", "--since", since, "--format", format][..], &filters].concat();
+        let mut events = Streamed::start(self.command(&args))?;
+        self.succeed(&format!("create --name told {BUSYBOX} true"))?;
+        self.succeed("start -a told")?;
+        self.succeed("rm told")?;
         let mut live = Vec::new();
         while live.last().is_none_or(|line: &String| !line.contains("destroy")) {
             live.push(events.line()?);
         }
         drop(events);
-        let until = self.done("info --format '{{.SystemTime}}'")?;
+        let until = self.succeed("info --format '{{.SystemTime}}'")?;
         let until = until.trim();
-        let again = self.done(&format!(
+        let again = self.succeed(&format!(
             "events --since {since} --until {until} --format '{format}' --filter container=told"
         ))?;
         let again: Vec<String> =
@@ -265,29 +265,29 @@ impl Client {
         Ok(live)
     }
 
-    /// `exec -it` and `run -it`, which want a terminal: `script` makes one, of a size of its own.
-    fn with_a_terminal(&self) -> Result<Played> {
-        self.done(&format!("run -d --name screen {BUSYBOX} sleep 1d"))?;
+    /// Runs `exec -it`, which needs a terminal. `script` provides one.
+    fn with_a_terminal(&self) -> Result<CommandOutput> {
+        self.succeed(&format!("run -d --name screen {BUSYBOX} sleep 1d"))?;
         let inner = "exec -it screen sh -c 'test -t 0 && test -t 1 && read word && echo \"seen $word\"; exit 4'";
         let line = format!("{} -H {} {inner}", self.cli.path.display(), self.url);
         let mut command = Command::new("script");
         command.env_clear().envs(run::inherited_environment());
         command.env("DOCKER_CONFIG", self.directory.join("config")).env("TERM", "xterm");
         command.args(["-q", "-e", "-c", &line, "/dev/null"]);
-        let mut played = self.played("exec -it", &mut command, "typed\n")?;
-        // Whether what is typed is shown once or twice depends on the moment.
-        played.lines.retain(|line| line.starts_with("exit") || line.contains("seen"));
+        let mut output = self.capture("exec -it", &mut command, "typed\n")?;
+        // The input may be echoed once or twice, depending on timing.
+        output.lines.retain(|line| line.starts_with("exit") || line.contains("seen"));
         ensure!(
-            played.lines.iter().any(|line| line.contains("seen typed"))
-                && played.lines[0] == "exit Some(4)",
-            "{played:?}"
+            output.lines.iter().any(|line| line.contains("seen typed"))
+                && output.lines[0] == "exit Some(4)",
+            "{output:?}"
         );
-        self.done("rm -f screen")?;
-        Ok(played)
+        self.succeed("rm -f screen")?;
+        Ok(output)
     }
 
     /// Archives on standard input and output: save, load, export, cp.
-    fn through_pipes(&self) -> Result<Vec<Played>> {
+    fn through_pipes(&self) -> Result<Vec<CommandOutput>> {
         let pipe = |line: &str| {
             let line =
                 line.replace("docker", &format!("{} -H {}", self.cli.path.display(), self.url));
@@ -308,32 +308,32 @@ impl Client {
             "docker export archive | tar -tf - | grep '^tmp/'",
             "docker rm archive",
         ];
-        let played: Vec<Played> = lines
+        let outputs: Vec<CommandOutput> = lines
             .iter()
-            .map(|line| self.played(line, &mut pipe(line), ""))
+            .map(|line| self.capture(line, &mut pipe(line), ""))
             .collect::<Result<_>>()?;
-        let bad = played.iter().find(|one| one.lines[0] != "exit Some(0)");
+        let bad = outputs.iter().find(|item| item.lines[0] != "exit Some(0)");
         ensure!(bad.is_none(), "{bad:?}");
-        Ok(played)
+        Ok(outputs)
     }
 
-    /// From a file of the client's, which the builder asks for over the session that the client holds open: both
-    /// connections are taken over, and bytes go both ways at any time.
-    fn built_with_a_secret(&self) -> Result<Played> {
-        let folder = self.directory.join("kit");
-        fs::create_dir_all(&folder)?;
-        let recipe = format!(
+    /// Builds with a secret from a client-side file, which the builder requests over the client's session. Both
+    /// connections are hijacked and carry data in both directions.
+    fn build_with_secret(&self) -> Result<CommandOutput> {
+        let dir = self.directory.join("kit");
+        fs::create_dir_all(&dir)?;
+        let dockerfile = format!(
             "FROM {BUSYBOX} AS made\nRUN --mount=type=secret,id=word sha256sum < /run/secrets/word > /sum\n\
              FROM scratch\nCOPY --from=made /sum /sum\n"
         );
-        fs::write(folder.join("Dockerfile"), recipe)?;
-        fs::write(folder.join("word"), "sesame")?;
-        let words = ["build", "--no-cache", "--secret", "id=word,src=kit/word", "-o", "out", "kit"];
-        let mut command = self.command(&words);
+        fs::write(dir.join("Dockerfile"), dockerfile)?;
+        fs::write(dir.join("word"), "sesame")?;
+        let args = ["build", "--no-cache", "--secret", "id=word,src=kit/word", "-o", "out", "kit"];
+        let mut command = self.command(&args);
         command.env("DOCKER_BUILDKIT", "1").env("BUILDKIT_PROGRESS", "plain");
-        let mut built = self.played(BY_KIT, &mut command, "")?;
+        let mut built = self.capture(BUILDKIT_BUILD, &mut command, "")?;
         ensure!(built.lines[0] == "exit Some(0)", "{built:#?}");
-        // What was built came back over the session, too.
+        // The build output also came back over the session.
         built.lines = vec![fs::read_to_string(self.directory.join("out/sum"))?];
         fs::remove_dir_all(self.directory.join("out"))?;
         let sum = "d0c04f4b1951e4aeaaec8223ed2039e542f3aae805a6fa7f6d794e5afff5d272";
@@ -341,21 +341,21 @@ impl Client {
         Ok(built)
     }
 
-    /// The classic builder, and BuildKit where the command line has it.
-    fn built(&self) -> Result<Vec<Played>> {
-        let folder = self.directory.join("build");
-        fs::create_dir_all(&folder)?;
-        let recipe = format!(
+    /// Builds with the legacy builder, and with BuildKit if the CLI has it.
+    fn run_builds(&self) -> Result<Vec<CommandOutput>> {
+        let dir = self.directory.join("build");
+        fs::create_dir_all(&dir)?;
+        let dockerfile = format!(
             "FROM {BUSYBOX}\nARG WHO=nobody\nCOPY big small /srv/\nRUN cat /srv/small > /srv/made && echo $WHO >> /srv/made\n\
              CMD [\"cat\", \"/srv/made\"]\n"
         );
-        fs::write(folder.join("Dockerfile"), recipe)?;
+        fs::write(dir.join("Dockerfile"), dockerfile)?;
         for file in ["big", "small"] {
-            fs::copy(self.directory.join("here").join(file), folder.join(file))?;
+            fs::copy(self.directory.join("here").join(file), dir.join(file))?;
         }
         let mut all = Vec::new();
-        for kit in ["0", "1"] {
-            let words = [
+        for buildkit in ["0", "1"] {
+            let args = [
                 "build",
                 "--no-cache",
                 "--build-arg",
@@ -364,45 +364,45 @@ impl Client {
                 "shoal/built:1",
                 "build",
             ];
-            let mut command = self.command(&words);
-            command.env("DOCKER_BUILDKIT", kit).env("BUILDKIT_PROGRESS", "plain");
-            let mut built = self.played(&format!("build {kit}"), &mut command, "")?;
-            if has_no_kit(&built) {
+            let mut command = self.command(&args);
+            command.env("DOCKER_BUILDKIT", buildkit).env("BUILDKIT_PROGRESS", "plain");
+            let mut built = self.capture(&format!("build {buildkit}"), &mut command, "")?;
+            if lacks_buildkit(&built) {
                 all.push(built);
                 continue;
             }
-            ensure!(built.lines[0] == "exit Some(0)", "DOCKER_BUILDKIT={kit}: {built:#?}");
-            // How BuildKit tells of it depends on the moment.
+            ensure!(built.lines[0] == "exit Some(0)", "DOCKER_BUILDKIT={buildkit}: {built:#?}");
+            // BuildKit's progress output depends on timing.
             built.lines.truncate(1);
             all.push(built);
-            if kit == "1" {
-                all.push(self.built_with_a_secret()?);
+            if buildkit == "1" {
+                all.push(self.build_with_secret()?);
             }
-            let made = self.play("run --rm shoal/built:1", "")?;
+            let made = self.run_line("run --rm shoal/built:1", "")?;
             ensure!(made.lines.contains(&"smallsomebody".to_owned()), "{made:?}");
             all.push(made);
-            self.done("rmi shoal/built:1")?;
+            self.succeed("rmi shoal/built:1")?;
         }
-        let bad = folder.join("Dockerfile");
+        let bad = dir.join("Dockerfile");
         fs::write(bad, format!("FROM {BUSYBOX}\nRUN exit 9\n"))?;
         let mut command = self.command(&["build", "--no-cache", "--force-rm", "build"]);
-        all.push(self.played("a build that fails", command.env("DOCKER_BUILDKIT", "0"), "")?);
+        all.push(self.capture("a build that fails", command.env("DOCKER_BUILDKIT", "0"), "")?);
         Ok(all)
     }
 }
 
-/// What a build that only BuildKit can do is called.
-const BY_KIT: &str = "build with a secret";
+/// Transcript name of the build that requires BuildKit.
+const BUILDKIT_BUILD: &str = "build with a secret";
 
-/// The newer command line has BuildKit in a plugin, which may not be there.
-fn has_no_kit(built: &Played) -> bool {
+/// Newer CLIs have BuildKit in a plugin, which may not be installed.
+fn lacks_buildkit(built: &CommandOutput) -> bool {
     built.lines.iter().any(|line| line.contains("buildx component is missing"))
 }
 
-/// A command that goes on while others run; ended when dropped.
+/// A background command, killed on drop.
 struct Streamed {
     child: Child,
-    /// What it says, line by line, until it ends.
+    /// Its stdout, line by line.
     lines: mpsc::Receiver<String>,
 }
 
@@ -414,16 +414,16 @@ impl Streamed {
         let (sender, lines) = mpsc::channel();
         std::thread::spawn(move || {
             for line in output.lines().map_while(Result::ok) {
-                // Nobody may want to hear the rest.
+                // The receiver may have been dropped.
                 let _ = sender.send(line);
             }
         });
         Ok(Streamed { child, lines })
     }
 
-    fn say(&mut self, word: &str) -> Result<()> {
-        let input = self.child.stdin.as_mut().context("its input is closed")?;
-        writeln!(input, "{word}").context("it does not listen")
+    fn send_line(&mut self, word: &str) -> Result<()> {
+        let input = self.child.stdin.as_mut().context("stdin is closed")?;
+        writeln!(input, "{word}").context("cannot write to stdin")
     }
 
     fn close_input(&mut self) {
@@ -431,27 +431,29 @@ impl Streamed {
     }
 
     fn line(&mut self) -> Result<String> {
-        self.lines.recv_timeout(BOUND).context("it says nothing")
+        self.lines.recv_timeout(TIMEOUT).context("no output")
     }
 
     fn rest(&mut self) -> Result<Vec<String>> {
         let mut rest = Vec::new();
         loop {
-            match self.lines.recv_timeout(BOUND) {
+            match self.lines.recv_timeout(TIMEOUT) {
                 Ok(line) => rest.push(line),
                 Err(mpsc::RecvTimeoutError::Disconnected) => break,
-                Err(mpsc::RecvTimeoutError::Timeout) => bail!("it does not end after {rest:?}"),
+                Err(mpsc::RecvTimeoutError::Timeout) => {
+                    bail!("the command did not exit after {rest:?}")
+                }
             }
         }
         let status = self.child.wait()?;
-        ensure!(status.success(), "it ended with {status}");
+        ensure!(status.success(), "the command exited with {status}");
         Ok(rest)
     }
 }
 
 impl Drop for Streamed {
     fn drop(&mut self) {
-        // Ended already, unless it is one that does not end.
+        // The process has already exited, unless it streams indefinitely.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }

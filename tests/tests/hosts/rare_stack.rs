@@ -1,5 +1,5 @@
-//! Stack files with what few have: a secret that a plugin gives, subnets of a few addresses, a port of SCTP, networks that cannot
-//! be had as they are written.
+//! Stack files with uncommon features: a secret from a plugin, tiny subnets, an SCTP port, and networks that cannot be
+//! created as specified.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use tests::image::BUSYBOX;
 use tests::{Testbed, secs, wait_for};
 
-const SETTLE: Duration = secs(90);
+const TIMEOUT: Duration = secs(90);
 const PLUGIN: [&str; 3] = ["/usr/bin/python3", "-c", include_str!("secret_plugin.py")];
 const STACK: &str = r#"
 version: "3.9"
@@ -30,7 +30,7 @@ networks:
 secrets:
   key: { driver: echo, labels: { path: shop/db } }
 "#;
-/// The first subnet is that of the other stack.
+/// Its first subnet overlaps one in [`STACK`].
 const OTHER_STACK: &str = r#"
 services:
   web:
@@ -52,30 +52,36 @@ fn a_stack_with_a_secret_driver_tiny_subnets_and_sctp_runs() -> Result<()> {
     let file = bed.directory().join("stack.yml");
     fs::write(&file, STACK)?;
     let file = file.to_string_lossy();
-    // The second time it finds everything there.
+    // The second deploy finds that everything already exists.
     for host in [0, 1] {
         let deploy = ["stack", "deploy", "--resolve-image=never", "-c", &file, "rare"];
         bed.host(host).docker_by_shoal(deploy)?;
-        bed.wait_running("rare_web", 3, SETTLE)?;
+        bed.wait_running("rare_web", 3, TIMEOUT)?;
     }
-    each_task_has_what_its_plugin_gave(&bed)?;
+    tasks_get_secrets_from_the_plugin(&bed)?;
     all_reach_each_other_within_their_subnets(&bed)?;
-    networks_that_cannot_be_had_are_replaced(&bed)?;
-    says_why(&bed, "sealed", "echo", "the plugin echo says: the vault is sealed")?;
-    says_why(&bed, "absent", "none/such:1", "the plugin none/such:1 is not on this host")?;
+    unavailable_networks_are_substituted(&bed)?;
+    assert_plugin_error(&bed, "sealed", "echo", "the plugin echo says: the vault is sealed")?;
+    assert_plugin_error(
+        &bed,
+        "absent",
+        "none/such:1",
+        "the plugin none/such:1 is not on this host",
+    )?;
     for host in [0, 1] {
         bed.host(host).docker(["plugin", "disable", "echo"])?;
     }
-    says_why(&bed, "off", "echo", "the plugin echo is disabled on this host")?;
+    assert_plugin_error(&bed, "off", "echo", "the plugin echo is disabled on this host")?;
     bed.done()
 }
 
-/// Two engines run it, with their host's Python. On the third host it runs by itself.
+/// Installs the plugin as a managed plugin on two engines, using the host's Python. On the third host it runs as a
+/// standalone process.
 fn install_plugins(bed: &Testbed) -> Result<()> {
-    let folder = bed.directory().join("plugin");
-    fs::create_dir_all(folder.join("rootfs/usr"))?;
+    let dir = bed.directory().join("plugin");
+    fs::create_dir_all(dir.join("rootfs/usr"))?;
     for name in ["lib", "lib64"] {
-        symlink(format!("usr/{name}"), folder.join("rootfs").join(name))?;
+        symlink(format!("usr/{name}"), dir.join("rootfs").join(name))?;
     }
     let usr =
         json!({"source": "/usr", "destination": "/usr", "type": "bind", "options": ["bind", "ro"]});
@@ -84,23 +90,23 @@ fn install_plugins(bed: &Testbed) -> Result<()> {
         "interface": {"socket": "echo.sock", "types": ["docker.secretprovider/1.0"]},
         "mounts": [usr],
     });
-    fs::write(folder.join("config.json"), config.to_string())?;
+    fs::write(dir.join("config.json"), config.to_string())?;
     for host in [0, 1] {
-        bed.host(host).docker(["plugin", "create", "echo", &folder.to_string_lossy()])?;
+        bed.host(host).docker(["plugin", "create", "echo", &dir.to_string_lossy()])?;
         bed.host(host).docker(["plugin", "enable", "echo"])?;
     }
     bed.host(2).spawn("plugin", &PLUGIN.map(String::from), &[]).map(drop)
 }
 
-fn each_task_has_what_its_plugin_gave(bed: &Testbed) -> Result<()> {
+fn tasks_get_secrets_from_the_plugin(bed: &Testbed) -> Result<()> {
     let running = bed.running("rare_web");
-    ensure!(running.unevenness() == 0, "not every plugin was asked: {:?}", running.per_host());
+    ensure!(running.imbalance() == 0, "not every plugin was used: {:?}", running.per_host());
     for (host, container) in running.containers() {
         let given = bed.host(host).docker(["exec", &container.id, "cat", "/run/secrets/key"])?;
-        let told: Value = serde_json::from_str(&given)?;
-        let slot = container.slot.context("a slot")?;
-        let task = told["TaskID"].as_str().context("a task")?;
-        for (field, wanted) in [
+        let request: Value = serde_json::from_str(&given)?;
+        let slot = container.slot.context("no slot")?;
+        let task = request["TaskID"].as_str().context("no task id")?;
+        for (field, expected) in [
             ("/SecretName", json!("rare_key")),
             ("/SecretLabels/path", json!("shop/db")),
             ("/ServiceLabels/com.docker.stack.namespace", json!("rare")),
@@ -108,39 +114,44 @@ fn each_task_has_what_its_plugin_gave(bed: &Testbed) -> Result<()> {
             ("/TaskName", json!(format!("rare_web.{slot}.{task}"))),
             ("/TaskImage", json!(BUSYBOX)),
         ] {
-            ensure!(told.pointer(field) == Some(&wanted), "{field} is not {wanted}: {told}");
+            ensure!(
+                request.pointer(field) == Some(&expected),
+                "{field} is not {expected}: {request}"
+            );
         }
-        let mut ports = told["ServiceEndpointSpec"]["Ports"].as_array().into_iter().flatten();
-        ensure!(ports.any(|port| port["Protocol"] == 2 && port["TargetPort"] == 2905), "{told}");
+        let mut ports = request["ServiceEndpointSpec"]["Ports"].as_array().into_iter().flatten();
+        ensure!(ports.any(|port| port["Protocol"] == 2 && port["TargetPort"] == 2905), "{request}");
     }
     Ok(())
 }
 
 fn all_reach_each_other_within_their_subnets(bed: &Testbed) -> Result<()> {
     let running = bed.running("rare_web");
-    let mut places = vec!["web".to_owned(), format!("{}:8080", bed.host(0).address())];
+    let mut targets = vec!["web".to_owned(), format!("{}:8080", bed.host(0).address())];
     for (host, container) in running.containers() {
-        for (network, begins, range) in [("few", "10.255.0.", 17..31), ("open", "10.77.1.", 33..63)]
+        for (network, prefix, range) in [("few", "10.255.0.", 17..31), ("open", "10.77.1.", 33..63)]
         {
             let format = format!("{{{{.NetworkSettings.Networks.rare_{network}.IPAddress}}}}");
             let address = bed.host(host).docker(["inspect", "-f", &format, &container.id])?;
-            let last = address.trim().strip_prefix(begins).and_then(|last| last.parse::<u8>().ok());
+            let last = address.trim().strip_prefix(prefix).and_then(|last| last.parse::<u8>().ok());
             ensure!(last.is_some_and(|last| range.contains(&last)), "{address} on {network}");
-            places.push(address.trim().to_owned());
+            targets.push(address.trim().to_owned());
         }
     }
-    let ask =
-        format!("set -ex; for at in {}; do timeout 3 wget -qO- http://$at; done", places.join(" "));
+    let script = format!(
+        "set -ex; for at in {}; do timeout 3 wget -qO- http://$at; done",
+        targets.join(" ")
+    );
     for (host, container) in running.containers() {
-        wait_for("all to answer", SETTLE, || {
+        wait_for("all targets to respond", TIMEOUT, || {
             bed.host(host)
-                .docker(["exec", &container.id, "sh", "-c", &ask])
+                .docker(["exec", &container.id, "sh", "-c", &script])
                 .map_err(|e| format!("{e:#}"))
         })?;
         let plain =
             ["run", "--rm", "--network", "rare_open", BUSYBOX, "wget", "-qO-", "http://web"];
         ensure!(bed.host(host).docker_by_shoal(plain)?.starts_with("web-"));
-        // Packets of SCTP are sent by `tests/run --kernel`.
+        // Actual SCTP traffic is tested by `tests/run --kernel`.
         let ports =
             bed.host(host).tool(&["nft", "-n", "list", "map", "ip", "shoal", "published"])?;
         ensure!(ports.contains("132 . 38412"), "{ports}");
@@ -148,7 +159,7 @@ fn all_reach_each_other_within_their_subnets(bed: &Testbed) -> Result<()> {
     Ok(())
 }
 
-fn networks_that_cannot_be_had_are_replaced(bed: &Testbed) -> Result<()> {
+fn unavailable_networks_are_substituted(bed: &Testbed) -> Result<()> {
     let file = bed.directory().join("other.yml");
     fs::write(&file, OTHER_STACK)?;
     let file = file.to_string_lossy();
@@ -160,33 +171,33 @@ fn networks_that_cannot_be_had_are_replaced(bed: &Testbed) -> Result<()> {
         &file,
         "other",
     ])?;
-    bed.wait_running("other_web", 3, SETTLE)?;
-    let ask = "set -e; for n in 1 2 3; do for at in one two; do timeout 3 wget -qO- http://$at; done; done";
+    bed.wait_running("other_web", 3, TIMEOUT)?;
+    let script = "set -e; for n in 1 2 3; do for at in one two; do timeout 3 wget -qO- http://$at; done; done";
     for (host, container) in bed.running("other_web").containers() {
-        wait_for("all to answer", SETTLE, || {
+        wait_for("all targets to respond", TIMEOUT, || {
             bed.host(host)
-                .docker(["exec", &container.id, "sh", "-c", ask])
+                .docker(["exec", &container.id, "sh", "-c", script])
                 .map_err(|e| format!("{e:#}"))
         })?;
     }
-    let said = bed.host(0).shoal_try(&["status"], SETTLE)?.stdout;
-    for words in ["in place of 10.77.1.0/24", "the plugin 'weave'", "the address driver 'infoblox'"]
+    let output = bed.host(0).shoal_try(&["status"], TIMEOUT)?.stdout;
+    for text in ["in place of 10.77.1.0/24", "the plugin 'weave'", "the address driver 'infoblox'"]
     {
-        ensure!(said.contains(words), "{said}");
+        ensure!(output.contains(text), "{output}");
     }
     Ok(())
 }
 
-fn says_why(bed: &Testbed, name: &str, plugin: &str, why: &str) -> Result<()> {
+fn assert_plugin_error(bed: &Testbed, name: &str, plugin: &str, reason: &str) -> Result<()> {
     let host = bed.host(0);
     host.docker_by_shoal(["secret", "create", "--driver", plugin, name])?;
     let create = format!(
         "service create -d --no-resolve-image --name {name} --secret {name} --constraint node.hostname==h0 {BUSYBOX} sleep 1d"
     );
     host.docker_by_shoal_with(&create.split(' ').collect::<Vec<_>>())?;
-    wait_for("the task to say why it does not start", SETTLE, || {
+    wait_for("the task to report why it cannot start", TIMEOUT, || {
         match host.docker_by_shoal(["service", "ps", "--no-trunc", name]) {
-            Ok(said) if said.contains(why) => Ok(()),
+            Ok(output) if output.contains(reason) => Ok(()),
             other => Err(format!("{other:?}")),
         }
     })?;

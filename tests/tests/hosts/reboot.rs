@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use tests::image::BUSYBOX;
 use tests::{Host, Options, Testbed, secs, wait_for};
 
-const SETTLE: Duration = secs(90);
+const TIMEOUT: Duration = secs(90);
 
 /// Syncs four records a second to the volume, and then acknowledges each in a file of the host. Records name their container, so a
 /// successor cannot recreate a lost one. Like a database, the writer needs a while after SIGTERM and writes a last record.
@@ -37,7 +37,7 @@ fn form_cluster(bed: &Testbed) -> Result<()> {
     for host in &bed.hosts()[1..] {
         host.shoal(["join", "--token", token.trim(), bed.host(0).address()])?;
     }
-    bed.wait_members(&[0, 1, 2], SETTLE).map(drop)
+    bed.wait_members(&[0, 1, 2], TIMEOUT).map(drop)
 }
 
 /// The container keeps writing while shoal is down for longer than an ordinary lease of 3 s.
@@ -48,14 +48,14 @@ fn restart_shoal(bed: &Testbed) -> Result<()> {
         printf '[Service]\\nExecStartPre=sh -c \"while [ -e /run/hold ]; do sleep 0.1; done\"\\n' >hold.conf
         systemctl daemon-reload; systemctl restart --no-block shoal";
     host.tool(&["sh", "-ec", delay_start])?;
-    wait_for("the old process to exit", SETTLE, || {
+    wait_for("the old process to exit", TIMEOUT, || {
         let state = host.tool(&["systemctl", "show", "--value", "--property=SubState", "shoal"]);
         let state = state.map_err(|error| format!("{error:#}"))?;
         if state.trim() == "start-pre" { Ok(()) } else { Err(state) }
     })?;
     wait_for_writes(host, 20)?;
     host.tool(&["rm", "/run/hold"])?;
-    bed.wait_members(&[0, 1, 2], SETTLE)?;
+    bed.wait_members(&[0, 1, 2], TIMEOUT)?;
     writer(bed)?;
     ensure!(bed.running("db").ids() == container, "the container was replaced");
     Ok(())
@@ -71,10 +71,10 @@ fn reboot_writer(bed: &mut Testbed) -> Result<()> {
     ensure!(handed_over < line("Stopping docker.service")?, "the engine was stopped first");
 
     // The successor starts while the old writer is off, so its data can only have come from the handover.
-    bed.wait_running("db", 1, SETTLE)?;
+    bed.wait_running("db", 1, TIMEOUT)?;
     bed.boot(old)?;
-    bed.wait_members(&[0, 1, 2], SETTLE)?;
-    bed.wait_state(old, old, "alive", SETTLE)?;
+    bed.wait_members(&[0, 1, 2], TIMEOUT)?;
+    bed.wait_state(old, old, "alive", TIMEOUT)?;
     check_nothing_lost(bed, 1)
 }
 
@@ -85,11 +85,12 @@ fn power_off_all(bed: &mut Testbed) -> Result<()> {
     bed.shut_down(&[others[0], others[1], old], "poweroff")?;
     bed.restart_together(&others)?;
     bed.boot(old)?;
-    bed.wait_members(&[0, 1, 2], SETTLE)?;
+    bed.wait_members(&[0, 1, 2], TIMEOUT)?;
     check_nothing_lost(bed, 2)
 }
 
-/// Checks that the volume has every record that any host saw acknowledged, after so many orderly stops of a writer.
+/// Checks that the volume has every record that was acknowledged on any host, and that at least `stops` writers stopped
+/// gracefully.
 fn check_nothing_lost(bed: &Testbed, stops: usize) -> Result<()> {
     let host = bed.host(writer(bed)?);
     let acknowledged = bed.hosts().iter().map(acknowledged).collect::<Result<Vec<_>>>()?.concat();
@@ -106,9 +107,9 @@ fn check_nothing_lost(bed: &Testbed, stops: usize) -> Result<()> {
 
 /// Waits until the service writes and its volume has a standby copy, and returns the writer's host.
 fn writer(bed: &Testbed) -> Result<usize> {
-    bed.wait_running("db", 1, SETTLE)?;
-    bed.wait_copied("data", 1, SETTLE)?;
-    let host = bed.running("db").containers().next().context("db does not run")?.0;
+    bed.wait_running("db", 1, TIMEOUT)?;
+    bed.wait_copied("data", 1, TIMEOUT)?;
+    let host = bed.running("db").containers().next().context("db is not running")?.0;
     wait_for_writes(bed.host(host), 2)?;
     Ok(host)
 }
@@ -120,7 +121,7 @@ fn acknowledged(host: &Host) -> Result<Vec<String>> {
 
 fn wait_for_writes(host: &Host, count: usize) -> Result<()> {
     let before = acknowledged(host)?.len();
-    wait_for(&format!("{count} more writes on {}", host.name()), SETTLE, || {
+    wait_for(&format!("{count} more writes on {}", host.name()), TIMEOUT, || {
         let new = acknowledged(host).map_err(|error| format!("{error:#}"))?.len() - before;
         if new >= count { Ok(()) } else { Err(format!("{new} writes")) }
     })

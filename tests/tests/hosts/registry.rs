@@ -1,4 +1,4 @@
-//! Point 2, run: images that no host has are fetched once, with the credentials that came with the service.
+//! Registry pulls: an image that no host has is fetched once, with the service's credentials.
 
 use std::collections::BTreeSet;
 use std::process::Command;
@@ -8,28 +8,28 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 use tests::registry::Registry;
-use tests::run::{self, TOOL_BOUND};
+use tests::run::{self, TOOL_TIMEOUT};
 use tests::{Testbed, secs, wait_for};
 
 const USER: &str = "reader";
-/// Needs a letter in which base64's two alphabets differ, in whatever place it comes to stand.
+/// At any alignment, encodes to a character that differs between the standard and URL-safe base64 alphabets.
 const PASSWORD: &str = "s?>~?>~?>~?>~t";
-const PULLED: std::time::Duration = secs(60);
+const PULL_TIMEOUT: std::time::Duration = secs(60);
 
 #[test]
-fn images_are_fetched_once_for_all_hosts_with_the_services_credentials() -> Result<()> {
+fn images_are_pulled_once_with_service_credentials() -> Result<()> {
     let mut bed = Testbed::up(3)?;
     bed.shoal_up_all()?;
     let registry =
         Registry::start(&bed, 0, &["team/app", "team/other", "team/multi"], USER, PASSWORD)?;
     log_in(&bed, &registry)?;
-    it_is_fetched_once(&bed, &registry)?;
-    without_credentials_the_reason_is_said_until_there_are_some(&bed, &registry)?;
-    what_the_registry_does_not_have_is_said(&bed, &registry)?;
-    nobody_is_shown_the_password(&bed)?;
+    image_is_fetched_once(&bed, &registry)?;
+    missing_credentials_are_reported_until_provided(&bed, &registry)?;
+    missing_image_is_reported(&bed, &registry)?;
+    password_is_never_exposed(&bed)?;
     a_pulled_image_keeps_no_temporary_tag(&bed)?;
-    a_member_of_another_architecture_is_no_source(&bed, &registry)?;
-    a_registry_error_brings_no_outdated_image_back(&bed, &registry)?;
+    other_architecture_is_not_used_as_source(&bed, &registry)?;
+    registry_error_does_not_downgrade_image(&bed, &registry)?;
     bed.done()
 }
 
@@ -45,20 +45,20 @@ fn a_pulled_image_keeps_no_temporary_tag(bed: &Testbed) -> Result<()> {
     Ok(())
 }
 
-fn pull(bed: &Testbed, host: usize, words: &[&str]) -> Result<()> {
+fn pull(bed: &Testbed, host: usize, args: &[&str]) -> Result<()> {
     let config = bed.directory().join("login").display().to_string();
-    bed.host(host).docker_with(&[&["--config", &config, "pull"], words].concat()).map(drop)
+    bed.host(host).docker_with(&[&["--config", &config, "pull"], args].concat()).map(drop)
 }
 
-/// The engine of h2 holds what that of a host of the other architecture would hold.
-fn a_member_of_another_architecture_is_no_source(bed: &Testbed, registry: &Registry) -> Result<()> {
+/// Pulls the other architecture's image on h2, to simulate a host of that architecture.
+fn other_architecture_is_not_used_as_source(bed: &Testbed, registry: &Registry) -> Result<()> {
     registry.publish(1, &ARCHITECTURES);
     let image = format!("{}/team/multi:1", registry.address());
     pull(bed, 2, &["--platform", &format!("linux/{}", ARCHITECTURES[1]), &image])?;
     let flags =
         ["--with-registry-auth", "--constraint", "node.hostname==h1", "--stop-signal", "KILL"];
     create(bed, "multi", &image, &flags)?;
-    bed.wait_running("multi", 3, PULLED)?;
+    bed.wait_running("multi", 3, PULL_TIMEOUT)?;
     let container = bed.running("multi").ids().pop_first().unwrap_or_default();
     let id = bed.host(1).docker(["inspect", "--format", "{{.Image}}", &container])?;
     let found =
@@ -67,11 +67,9 @@ fn a_member_of_another_architecture_is_no_source(bed: &Testbed, registry: &Regis
     Ok(())
 }
 
-/// The service runs version 2. Version 1 has the tag on h2, and in the second round also on h0, where the command is given.
-fn a_registry_error_brings_no_outdated_image_back(
-    bed: &Testbed,
-    registry: &Registry,
-) -> Result<()> {
+/// The service runs version 2. The tag points to version 1 on h2, and in the second round also on h0, which receives
+/// the command.
+fn registry_error_does_not_downgrade_image(bed: &Testbed, registry: &Registry) -> Result<()> {
     let image = format!("{}/team/multi:1", registry.address());
     let template =
         || docker(bed, &["service", "inspect", "--format", "{{json .Spec.TaskTemplate}}", "multi"]);
@@ -86,7 +84,7 @@ fn a_registry_error_brings_no_outdated_image_back(
         docker(bed, &update)?;
         let before = template()?;
         registry.fail_with(Some(429));
-        let output = run::run(&mut docker_command(bed, &update), b"", TOOL_BOUND)?;
+        let output = run::run(&mut docker_command(bed, &update), b"", TOOL_TIMEOUT)?;
         registry.fail_with(None);
         ensure!(template()? == before, "{before} became {}", template()?);
         ensure!(output.stderr.contains("the image was not updated"), "{output:?}");
@@ -94,93 +92,97 @@ fn a_registry_error_brings_no_outdated_image_back(
     Ok(())
 }
 
-/// As `docker login` does, which would ask the registry first: from here it cannot be reached.
+/// Writes the credentials as `docker login` would. The real command contacts the registry, which is unreachable from
+/// here.
 fn log_in(bed: &Testbed, registry: &Registry) -> Result<()> {
     let auth = STANDARD.encode(format!("{USER}:{PASSWORD}"));
     let config = json!({ "auths": { registry.address(): { "auth": auth } } });
-    let folder = bed.directory().join("login");
-    std::fs::create_dir_all(&folder)?;
-    Ok(std::fs::write(folder.join("config.json"), config.to_string())?)
+    let dir = bed.directory().join("login");
+    std::fs::create_dir_all(&dir)?;
+    Ok(std::fs::write(dir.join("config.json"), config.to_string())?)
 }
 
-/// The docker command line against shoal on the first host, by somebody who is logged in.
-fn docker(bed: &Testbed, words: &[&str]) -> Result<String> {
-    run::succeed(&mut docker_command(bed, words), b"", TOOL_BOUND)
+/// Runs the docker CLI, logged in, against shoal on the first host.
+fn docker(bed: &Testbed, args: &[&str]) -> Result<String> {
+    run::succeed(&mut docker_command(bed, args), b"", TOOL_TIMEOUT)
 }
 
-fn docker_command(bed: &Testbed, words: &[&str]) -> Command {
+fn docker_command(bed: &Testbed, args: &[&str]) -> Command {
     let mut command = Command::new("docker");
     command.arg("--config").arg(bed.directory().join("login"));
-    command.args(["-H", &bed.host(0).shoal_api().url()]).args(words);
+    command.args(["-H", &bed.host(0).shoal_api().url()]).args(args);
     command
 }
 
 fn create(bed: &Testbed, name: &str, image: &str, flags: &[&str]) -> Result<()> {
-    let mut words = vec!["service", "create", "--detach", "--name", name, "--replicas", "3"];
-    words.extend(flags);
-    words.extend([image, "sleep", "1000000"]);
-    docker(bed, &words)?;
+    let mut args = vec!["service", "create", "--detach", "--name", name, "--replicas", "3"];
+    args.extend(flags);
+    args.extend([image, "sleep", "1000000"]);
+    docker(bed, &args)?;
     Ok(())
 }
 
-fn it_is_fetched_once(bed: &Testbed, registry: &Registry) -> Result<()> {
+fn image_is_fetched_once(bed: &Testbed, registry: &Registry) -> Result<()> {
     let image = format!("{}/team/app:1", registry.address());
-    // The command line asks the local engine which bytes the tag stands for, and pins them.
+    // The CLI resolves the tag to a digest through the local engine, and pins it.
     create(bed, "app", &image, &["--with-registry-auth"])?;
-    bed.wait_running("app", 3, PULLED)?;
-    ensure!(bed.running("app").unevenness() == 0, "{}", bed.running("app"));
+    bed.wait_running("app", 3, PULL_TIMEOUT)?;
+    ensure!(bed.running("app").imbalance() == 0, "{}", bed.running("app"));
     let fetched = registry.fetched("team/app");
     ensure!(fetched.len() == 1, "fetched by {fetched:?}, not by one host");
     Ok(())
 }
 
-fn without_credentials_the_reason_is_said_until_there_are_some(
+fn missing_credentials_are_reported_until_provided(
     bed: &Testbed,
     registry: &Registry,
 ) -> Result<()> {
     let image = format!("{}/team/other:1", registry.address());
     create(bed, "other", &image, &["--no-resolve-image"])?;
-    wait_for("the refusal of every host", PULLED, || reasons(bed, "other", "no basic auth"))?;
+    wait_for("every host to reject the task", PULL_TIMEOUT, || {
+        rejected_everywhere(bed, "other", "no basic auth")
+    })?;
     ensure!(bed.running("other").total() == 0, "{}", bed.running("other"));
-    // New credentials are no new template, and what was refused is tried again by itself.
+    // New credentials do not change the task template, but rejected tasks are retried automatically.
     docker(
         bed,
         &["service", "update", "--detach", "--no-resolve-image", "--with-registry-auth", "other"],
     )?;
-    bed.wait_running("other", 3, PULLED)?;
-    // An update that says nothing of credentials keeps them.
+    bed.wait_running("other", 3, PULL_TIMEOUT)?;
+    // An update without credentials keeps the existing ones.
     docker(
         bed,
         &["service", "update", "--detach", "--no-resolve-image", "--env-add", "A=1", "other"],
     )?;
     bed.host(1).docker_by_shoal(["service", "rm", "other"])?;
-    bed.wait_running("other", 0, PULLED)?;
+    bed.wait_running("other", 0, PULL_TIMEOUT)?;
     Ok(())
 }
 
-fn what_the_registry_does_not_have_is_said(bed: &Testbed, registry: &Registry) -> Result<()> {
+fn missing_image_is_reported(bed: &Testbed, registry: &Registry) -> Result<()> {
     let image = format!("{}/team/none:1", registry.address());
     create(bed, "none", &image, &["--no-resolve-image", "--with-registry-auth"])?;
-    wait_for("the reason", PULLED, || reasons(bed, "none", "manifest unknown"))?;
+    wait_for("the reason", PULL_TIMEOUT, || rejected_everywhere(bed, "none", "manifest unknown"))?;
     bed.host(2).docker_by_shoal(["service", "rm", "none"])?;
     Ok(())
 }
 
-/// Whether tasks on all three hosts were rejected for this reason, and for the missing image.
-fn reasons(bed: &Testbed, service: &str, wanted: &str) -> Result<(), String> {
-    let said = bed.host(1).shoal_json(["service", "ps", service]).map_err(|e| format!("{e:#}"))?;
-    let tasks = said.as_array().cloned().unwrap_or_else(|| vec![said.clone()]);
+/// Checks that tasks on all three hosts were rejected with a missing image and the given reason.
+fn rejected_everywhere(bed: &Testbed, service: &str, expected: &str) -> Result<(), String> {
+    let printed =
+        bed.host(1).shoal_json(["service", "ps", service]).map_err(|e| format!("{e:#}"))?;
+    let tasks = printed.as_array().cloned().unwrap_or_else(|| vec![printed.clone()]);
     let texts: Vec<String> = tasks.iter().map(Value::to_string).collect();
     let fits = |task: &&Value| {
-        let why = task["error"].as_str().unwrap_or_default();
-        why.contains("No such image") && why.contains(wanted)
+        let reason = task["error"].as_str().unwrap_or_default();
+        reason.contains("No such image") && reason.contains(expected)
     };
-    let told: BTreeSet<&str> =
+    let nodes: BTreeSet<&str> =
         tasks.iter().filter(fits).filter_map(|task| task["node"].as_str()).collect();
-    if told.len() == 3 { Ok(()) } else { Err(texts.join("\n")) }
+    if nodes.len() == 3 { Ok(()) } else { Err(texts.join("\n")) }
 }
 
-fn nobody_is_shown_the_password(bed: &Testbed) -> Result<()> {
+fn password_is_never_exposed(bed: &Testbed) -> Result<()> {
     let secrets = [PASSWORD.to_owned(), STANDARD.encode(format!("{USER}:{PASSWORD}"))];
     let mut shown = Vec::new();
     for host in bed.hosts() {
@@ -191,7 +193,7 @@ fn nobody_is_shown_the_password(bed: &Testbed) -> Result<()> {
             shown.push(host.docker(["inspect", id])?);
         }
     }
-    let told = shown.iter().any(|text| secrets.iter().any(|secret| text.contains(secret)));
-    ensure!(!told, "the password is in what shoal or an engine shows");
+    let leaked = shown.iter().any(|text| secrets.iter().any(|secret| text.contains(secret)));
+    ensure!(!leaked, "the password appears in the output of shoal or an engine");
     Ok(())
 }

@@ -54,7 +54,7 @@ fn container_commands_reach_a_task_on_another_host() -> Result<()> {
     bed.host(1).docker(["run", "-d", "--name", "own", "--network=none", BUSYBOX, "sleep", "1d"])?;
     prints(&bed, "docker exec own true", 1, "No such container: own")?;
 
-    // More than the flow-control windows hold, in both directions. The input's end must reach the command.
+    // Send more than the flow-control windows hold, in both directions. EOF on stdin must reach the command.
     let file = "head -c 5000000 /dev/urandom >sent";
     let copy = "docker cp sent web.2:/tmp/f && docker cp web.2:/tmp/f back && cmp sent back";
     prints(&bed, &format!("{file} && {copy}"), 0, "")?;

@@ -1,5 +1,5 @@
-//! Replicas that follow their load, on real hosts: requests that each take processor time come five times as often, through
-//! a deploy and the crash of a host, and then cease.
+//! Autoscaling on real hosts. The rate of CPU-bound requests rises, stays high through a deploy, a partition and a host
+//! crash, and then drops to zero.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -8,72 +8,76 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use tests::image::BUSYBOX;
-use tests::load::{answer, inside};
-use tests::worker::{self, wanted};
+use tests::load::{get, in_netns};
+use tests::worker::{self, desired_replicas};
 use tests::{Testbed, holds_for, secs, wait_for};
 
-const SETTLE: Duration = secs(120);
+const TIMEOUT: Duration = secs(120);
 
 #[test]
-fn replicas_follow_the_requests() -> Result<()> {
+fn autoscaling_tracks_request_load() -> Result<()> {
     let mut bed = Testbed::up(3)?;
     for index in 0..3 {
-        bed.host_mut(index).shoal_settings().flags = vec![worker::ENTRY.into()];
+        bed.host_mut(index).shoal_settings().flags = vec![worker::INGRESS_FLAG.into()];
     }
     bed.shoal_up_all()?;
-    // Who decides about it is to be lost, and this test asks the first host.
-    let steward = loop {
+    // The coordinator will be crashed and the test queries h0, so recreate the service until they differ.
+    let coordinator = loop {
         worker::create(bed.host(0), "1..6")?;
-        match steward(&bed)? {
+        match coordinator(&bed)? {
             0 => _ = bed.host(0).docker_by_shoal(["service", "rm", "web"])?,
-            steward => break steward,
+            coordinator => break coordinator,
         }
     };
-    bed.wait_running("web", 1, SETTLE)?;
-    let visitors = Visitors::start(&bed)?;
-    // Little to do: one is enough, and what a request takes is learnt.
-    visitors.come(1);
+    bed.wait_running("web", 1, TIMEOUT)?;
+    let clients = Clients::start(&bed)?;
+    // Under light load one replica is enough, and the autoscaler learns the cost of a request.
+    clients.set_active(1);
     std::thread::sleep(secs(40));
-    ensure!(wanted(&bed, 1)? == 1, "{}", why(&bed)?);
+    ensure!(desired_replicas(&bed, 1)? == 1, "{}", explain(&bed)?);
 
-    visitors.come(30);
-    wait_for("more replicas", SETTLE, || at_least(&bed, 3))?;
-    // Three times as much is more than these may become.
+    clients.set_active(30);
+    wait_for("more replicas", TIMEOUT, || at_least(&bed, 3))?;
+    // Three times this load would exceed the maximum replica count.
     let plan = bed.host(2).shoal(["plan", "--load", "3x"])?;
-    ensure!(plan.contains("web would need") && plan.contains("and may have 6"), "{plan}");
-    // A deploy that knows of one replica does not undo it.
+    ensure!(plan.contains("web would need") && plan.contains("but its maximum is 6"), "{plan}");
+    // A deploy that specifies one replica does not undo the scale-up.
     let update = ["service", "update", "--detach", "--replicas", "1", "--env-add", "V=2", "web"];
-    let said = bed.host(1).docker_by_shoal(update)?;
-    ensure!(wanted(&bed, 2)? >= 3, "{said}: {}", why(&bed)?);
-    ensure!(why(&bed)?.contains("its replicas follow the load, from 1 to 6"), "{}", why(&bed)?);
-    // Nor does a cut in the middle of it, on either side.
-    let before = wanted(&bed, 1)?;
-    bed.cut(&[&[0, 1], &[2]])?;
+    let text = bed.host(1).docker_by_shoal(update)?;
+    ensure!(desired_replicas(&bed, 2)? >= 3, "{text}: {}", explain(&bed)?);
+    ensure!(
+        explain(&bed)?.contains("it autoscales between 1 and 6 replicas"),
+        "{}",
+        explain(&bed)?
+    );
+    // Neither does a network partition, on either side.
+    let before = desired_replicas(&bed, 1)?;
+    bed.partition(&[&[0, 1], &[2]])?;
     for index in 0..3 {
-        let lowered = || match wanted(&bed, index).map_err(|error| format!("{error:#}")) {
+        let lowered = || match desired_replicas(&bed, index).map_err(|error| format!("{error:#}")) {
             Ok(now) if now < before => Err(format!("h{index} lowered {before} to {now}")),
             Ok(_) => Ok(()),
             Err(error) => Err(error),
         };
-        holds_for("nothing to be lowered", secs(5), lowered)?;
+        holds_for("the replica count", secs(5), lowered)?;
     }
     bed.heal()?;
-    wait_for("one cluster with as many replicas", SETTLE, || at_least(&bed, before))?;
-    // Nor does the loss of whoever decides.
-    bed.crash(steward)?;
-    wait_for("the replicas of the lost host", SETTLE, || at_least(&bed, 3))?;
+    wait_for("the same replica count after healing", TIMEOUT, || at_least(&bed, before))?;
+    // Neither does the loss of the coordinator.
+    bed.crash(coordinator)?;
+    wait_for("the replicas of the lost host", TIMEOUT, || at_least(&bed, 3))?;
 
-    visitors.come(0);
+    clients.set_active(0);
     wait_for("fewer replicas", secs(600), || {
-        let now = wanted(&bed, 0).map_err(|error| format!("{error:#}"))?;
-        if now <= 2 { Ok(()) } else { Err(format!("{now} wanted")) }
+        let now = desired_replicas(&bed, 0).map_err(|error| format!("{error:#}"))?;
+        if now <= 2 { Ok(()) } else { Err(format!("{now} desired")) }
     })?;
-    ensure!(visitors.served.load(Ordering::Relaxed) > 20, "hardly anything was answered");
+    ensure!(clients.served.load(Ordering::Relaxed) > 20, "too few requests succeeded");
     bed.done()
 }
 
 #[test]
-fn replicas_follow_memory_and_a_reported_queue_and_zero_stops_them() -> Result<()> {
+fn autoscaling_tracks_memory_and_queue_and_stops_at_zero() -> Result<()> {
     let mut bed = Testbed::up(2)?;
     bed.shoal_up_all()?;
     let create = |name: &str, flags: &[&str], script: &str| {
@@ -94,90 +98,90 @@ fn replicas_follow_memory_and_a_reported_queue_and_zero_stops_them() -> Result<(
     let memory =
         ["--label=shoal.scale=1..2", "--label=shoal.scale.metric=memory", "--reserve-memory=10m"];
     create("cache", &memory, "head -c 20000000 /dev/zero >/dev/shm/data; exec sleep 1d")?;
-    bed.wait_running("worker", 3, SETTLE)?;
-    bed.wait_running("cache", 2, SETTLE)?;
-    bed.wait_said(1, &["explain", "worker"], "its load was 25.0", SETTLE)?;
+    bed.wait_running("worker", 3, TIMEOUT)?;
+    bed.wait_running("cache", 2, TIMEOUT)?;
+    bed.wait_output(1, &["explain", "worker"], "its load was 25.0", TIMEOUT)?;
 
     bed.host(1).docker_by_shoal(["service", "scale", "--detach", "worker=0"])?;
-    bed.wait_running("worker", 0, SETTLE)?;
+    bed.wait_running("worker", 0, TIMEOUT)?;
     holds_for("the service to stay stopped", secs(5), || bed.running("worker").is_exactly(0))?;
     bed.host(1).shoal(["service", "scale", "--detach", "worker=2..2"])?;
-    bed.wait_running("worker", 2, SETTLE)?;
+    bed.wait_running("worker", 2, TIMEOUT)?;
     let output = bed.host(0).shoal_try(
         &["service", "update", "--detach", "--label-rm=shoal.scale", "worker"],
-        SETTLE,
+        TIMEOUT,
     )?;
     ensure!(output.stderr.contains("is no longer autoscaled"), "{output:?}");
     bed.done()
 }
 
-/// The host that decides about the service.
-fn steward(bed: &Testbed) -> Result<usize> {
-    let ask = |words: [&str; 5]| bed.host(0).docker_by_shoal(words);
-    let service = ask(["service", "inspect", "--format", "{{.ID}}", "web"])?.trim().parse()?;
+/// Returns the host of the service's coordinator.
+fn coordinator(bed: &Testbed) -> Result<usize> {
+    let docker = |args: [&str; 5]| bed.host(0).docker_by_shoal(args);
+    let service = docker(["service", "inspect", "--format", "{{.ID}}", "web"])?.trim().parse()?;
     let mut nodes = Vec::new();
     for index in 0..3 {
-        let id = ask(["node", "inspect", "--format", "{{.ID}}", &format!("h{index}")])?;
+        let id = docker(["node", "inspect", "--format", "{{.ID}}", &format!("h{index}")])?;
         nodes.push(id.trim().parse()?);
     }
-    let steward = placement::steward(service, nodes.iter().copied());
-    nodes.iter().position(|node| Some(*node) == steward).context("nobody decides")
+    let coordinator = placement::coordinator_for(service, nodes.iter().copied());
+    nodes.iter().position(|node| Some(*node) == coordinator).context("no coordinator")
 }
 
-fn why(bed: &Testbed) -> Result<String> {
+fn explain(bed: &Testbed) -> Result<String> {
     bed.host(0).shoal(["explain", "web"])
 }
 
-/// So many are wanted, and as many run.
+/// Checks that at least `replicas` are desired and running.
 fn at_least(bed: &Testbed, replicas: u64) -> Result<(), String> {
-    let wanted = wanted(bed, 0).map_err(|error| format!("{error:#}"))?;
+    let desired = desired_replicas(bed, 0).map_err(|error| format!("{error:#}"))?;
     let running = bed.running("web").total() as u64;
-    if wanted >= replicas && running >= replicas {
+    if desired >= replicas && running >= replicas {
         Ok(())
     } else {
-        Err(format!("{wanted} wanted, {running} run"))
+        Err(format!("{desired} desired, {running} running"))
     }
 }
 
-/// People who ask the first host, one request after the other, so many at a time.
-struct Visitors {
+/// An adjustable number of clients that each send sequential requests to the first host.
+struct Clients {
     now: Arc<AtomicU64>,
     served: Arc<AtomicU64>,
 }
 
-const MOST: u64 = 30;
+const MAX_CLIENTS: u64 = 30;
 
-impl Visitors {
+impl Clients {
     fn start(bed: &Testbed) -> Result<Self> {
-        let pid = bed.host(0).dockerd().context("no engine runs")?.pid;
+        let pid = bed.host(0).dockerd().context("the engine is not running")?.pid;
         let target = SocketAddr::new(bed.host(0).address().parse()?, worker::PORT);
         let (now, served) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
-        for one in 0..MOST {
+        for client_index in 0..MAX_CLIENTS {
             let (now, served) = (Arc::downgrade(&now), Arc::clone(&served));
-            inside(pid, move || {
-                // They leave when the test ends.
+            in_netns(pid, move || {
+                // The clients stop when the test ends.
                 while let Some(now) = now.upgrade() {
-                    if one >= now.load(Ordering::Relaxed) {
+                    if client_index >= now.load(Ordering::Relaxed) {
                         std::thread::sleep(Duration::from_millis(100));
                         continue;
                     }
-                    let asked = Instant::now();
-                    let answered = answer(pid, target, "any", worker::PATH);
+                    let sent_at = Instant::now();
+                    let response = get(pid, target, "any", worker::PATH);
                     served.fetch_add(
-                        u64::from(answered.is_ok_and(|(s, _)| s == "200")),
+                        u64::from(response.is_ok_and(|(s, _)| s == "200")),
                         Ordering::Relaxed,
                     );
-                    // Whoever comes alone keeps a replica busy for a fifth of the time at most, however slow the machine is.
+                    // A single client keeps a replica busy for at most 20% of the time, however slow the machine is.
                     let alone = now.load(Ordering::Relaxed) == 1;
-                    let rests = if alone { asked.elapsed() * 4 } else { Duration::ZERO };
-                    std::thread::sleep(rests.max(Duration::from_millis(300)));
+                    let pause = if alone { sent_at.elapsed() * 4 } else { Duration::ZERO };
+                    std::thread::sleep(pause.max(Duration::from_millis(300)));
                 }
             })?;
         }
         Ok(Self { now, served })
     }
 
-    fn come(&self, many: u64) {
-        self.now.store(many, Ordering::Relaxed);
+    fn set_active(&self, count: u64) {
+        self.now.store(count, Ordering::Relaxed);
     }
 }

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use tests::image::BUSYBOX;
 use tests::{Testbed, secs, wait_for};
 
-const SETTLE: Duration = secs(90);
+const TIMEOUT: Duration = secs(90);
 const SERVICES: [&str; 3] = ["app", "cron", "backup"];
 
 fn create(bed: &Testbed, name: &str, flags: &[&str], script: &str) -> Result<()> {
@@ -15,7 +15,7 @@ fn create(bed: &Testbed, name: &str, flags: &[&str], script: &str) -> Result<()>
     bed.host(0).docker_by_shoal_with(&command).map(drop)
 }
 
-/// A server that appends a line to each file when it starts, and another one a second after it is told to stop.
+/// Returns a script that appends a line to each file on start, and another a second after SIGTERM.
 fn server(files: &str) -> String {
     format!(
         "note() {{ for f in {files}; do echo $1 >>$f; done; sync; }}; \
@@ -27,10 +27,12 @@ fn server(files: &str) -> String {
 fn common_host(bed: &Testbed, hosts: &[usize]) -> Result<usize> {
     let mut found = Vec::new();
     for service in SERVICES {
-        bed.wait_running_on(hosts, service, 1, SETTLE)?;
-        found.push(bed.running_on(hosts, service).containers().next().context("it is gone")?.0);
+        bed.wait_running_on(hosts, service, 1, TIMEOUT)?;
+        found.push(
+            bed.running_on(hosts, service).containers().next().context("the task has stopped")?.0,
+        );
     }
-    ensure!(found.iter().all(|host| *host == found[0]), "they run on {found:?}");
+    ensure!(found.iter().all(|host| *host == found[0]), "the services run on {found:?}");
     Ok(found[0])
 }
 
@@ -39,7 +41,7 @@ fn wait_logged(bed: &Testbed, host: usize, lines: &str) -> Result<()> {
     for (volume, file) in [("config", "app"), ("files", "app"), ("files", "cron")] {
         let inspect = ["volume", "inspect", "--format", "{{.Mountpoint}}", volume];
         let path = format!("{}/{file}", bed.host(host).docker(inspect)?.trim());
-        wait_for(&format!("{lines:?} in {volume}/{file}"), SETTLE, || {
+        wait_for(&format!("{lines:?} in {volume}/{file}"), TIMEOUT, || {
             let text = bed.host(host).tool(&["cat", &path]).map_err(|e| format!("{e:#}"))?;
             if text.split_whitespace().eq(lines.split(' ')) { Ok(()) } else { Err(text) }
         })?;
@@ -61,8 +63,8 @@ fn services_that_share_two_volumes_move_together() -> Result<()> {
     let other_than = |host: usize| Vec::from_iter((0..3).filter(|other| *other != host));
 
     let first = common_host(&bed, &[0, 1, 2])?;
-    let standby = bed.wait_copied("files", 1, SETTLE)?;
-    ensure!(bed.wait_copied("config", 1, SETTLE)? == standby, "the volumes have two standbys");
+    let standby = bed.wait_copied("files", 1, TIMEOUT)?;
+    ensure!(bed.wait_copied("config", 1, TIMEOUT)? == standby, "the volumes have two standbys");
 
     // The lines that both servers write while they stop arrive on the next host.
     let name = format!("h{first}");
@@ -71,9 +73,10 @@ fn services_that_share_two_volumes_move_together() -> Result<()> {
     wait_logged(&bed, second, "start stop start")?;
     bed.host(0).docker_by_shoal(["node", "update", "--availability", "active", &name])?;
 
-    let standby = bed.wait_copied("files", 1, SETTLE)?;
+    let standby = bed.wait_copied("files", 1, TIMEOUT)?;
     wait_logged(&bed, standby[0], "start stop start")?;
     bed.crash(second)?;
     let third = common_host(&bed, &other_than(second))?;
-    wait_logged(&bed, third, "start stop start start")
+    wait_logged(&bed, third, "start stop start start")?;
+    bed.done()
 }

@@ -1,13 +1,13 @@
-//! `shoal status` on one host names the problems of all hosts, and the log of a healthy cluster stays quiet.
+//! `shoal status` on any host reports the problems of all hosts, and the log of a healthy cluster stays quiet.
 
 use anyhow::{Context, Result, ensure};
 use tests::image::BUSYBOX;
 use tests::{Options, Testbed, secs, wait_for};
 
-fn wait_status(bed: &Testbed, host: usize, words: &str) -> Result<String> {
-    wait_for(words, secs(90), || {
+fn wait_status(bed: &Testbed, host: usize, text: &str) -> Result<String> {
+    wait_for(text, secs(90), || {
         let status = bed.host(host).shoal(["status"]).map_err(|error| format!("{error:#}"))?;
-        if status.contains(words) { Ok(status) } else { Err(status) }
+        if status.contains(text) { Ok(status) } else { Err(status) }
     })
     .map(|(status, _)| status)
 }
@@ -18,7 +18,7 @@ fn create(bed: &Testbed, name: &str, flags: &[&str], command: &[&str]) -> Result
 }
 
 #[test]
-fn status_names_the_problems_of_all_hosts() -> Result<()> {
+fn status_reports_the_problems_of_all_hosts() -> Result<()> {
     let mut bed = Testbed::with(Options { hosts: 3, disk_mib: Some(64), ..Options::default() })?;
     bed.shoal_up_all()?;
     let on_h1 = "--constraint=node.hostname==h1";
@@ -37,8 +37,8 @@ fn status_names_the_problems_of_all_hosts() -> Result<()> {
     let mistakes = ["--label=shoal.copy=1", "--mount=type=volume,source=cache,target=/c"];
     create(&bed, "broken", &mistakes, &["false"])?;
     let status = wait_status(&bed, 2, "crash loop")?;
-    for words in ["service broken: ", "did you mean shoal.copies", "broken (cache)"] {
-        ensure!(status.contains(words), "{words}: {status}");
+    for text in ["service broken: ", "did you mean shoal.copies", "broken (cache)"] {
+        ensure!(status.contains(text), "{text}: {status}");
     }
     bed.host(0).shoal([
         "service",
@@ -51,7 +51,7 @@ fn status_names_the_problems_of_all_hosts() -> Result<()> {
     ensure!(!status.contains("broken (cache)"), "{status}");
     bed.host(0).shoal(["service", "rm", "broken"])?;
 
-    let web = bed.running("web").ids().pop_first().context("web does not run")?;
+    let web = bed.running("web").ids().pop_first().context("web is not running")?;
     bed.host(1).docker(["pause", &web])?;
     let status = wait_status(&bed, 0, "task web.1: frozen on h1")?;
     ensure!(status.contains("1 of 2 replicas running, 1 frozen"), "{status}");
@@ -63,7 +63,7 @@ fn status_names_the_problems_of_all_hosts() -> Result<()> {
     wait_status(&bed, 2, "shoal service rollback web")?;
     for host in bed.hosts() {
         let log = std::fs::read_to_string(host.log("shoal"))?;
-        ensure!(!log.contains("packet rules mended"), "{}: {log}", host.name());
+        ensure!(!log.contains("packet rules repaired"), "{}: {log}", host.name());
     }
 
     bed.crash_together(&[0, 2])?;

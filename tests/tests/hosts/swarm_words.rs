@@ -1,15 +1,15 @@
-//! Swarm's own words against shoal's sockets, by the real docker command line, as people type them on new hosts:
-//! `swarm init` on the first, `join-token`, `swarm join` on the others, `swarm leave`. Wrong tokens and addresses
-//! cost nothing, and a node that has something keeps it.
+//! The `docker swarm` commands against shoal, as an operator uses them on new hosts: `init` on the first, `join-token`,
+//! `join` on the others, and `leave`. A wrong token or address changes nothing, and a node with its own services
+//! refuses to join.
 
 use anyhow::{Result, ensure};
 use tests::image::BUSYBOX;
 use tests::{Testbed, run, secs};
 
 #[test]
-fn a_cluster_is_made_with_swarm_init_and_join_alone() -> Result<()> {
+fn swarm_init_and_join_form_a_cluster() -> Result<()> {
     let mut bed = Testbed::up(3)?;
-    // Nobody is told of anybody: three clusters of one.
+    // Without `--join`, the hosts form three single-node clusters.
     for host in 0..3 {
         bed.host_mut(host).start_shoal()?;
     }
@@ -19,12 +19,12 @@ fn a_cluster_is_made_with_swarm_init_and_join_alone() -> Result<()> {
     let token = bed.host(0).docker_by_shoal(["swarm", "join-token", "-q", "worker"])?;
     let token = token.trim();
 
-    what_cannot_be_joined_changes_nothing(&bed, token)?;
-    what_a_node_has_it_keeps(&bed, token)?;
+    failed_join_changes_nothing(&bed, token)?;
+    node_with_services_refuses_to_join(&bed, token)?;
 
-    // With Swarm's port, and with none.
-    let said = bed.host(1).docker_by_shoal(["swarm", "join", "--token", token, &first])?;
-    ensure!(said.contains("This node joined a swarm as a manager."), "{said}");
+    // Join once without a port and once with Swarm's.
+    let text = bed.host(1).docker_by_shoal(["swarm", "join", "--token", token, &first])?;
+    ensure!(text.contains("This node joined a swarm as a manager."), "{text}");
     bed.wait_members(&[0, 1], secs(60))?;
     let second = format!("{}:2377", bed.host(1).address());
     bed.host(2).docker_by_shoal(["swarm", "join", "--token", token, &second])?;
@@ -34,7 +34,7 @@ fn a_cluster_is_made_with_swarm_init_and_join_alone() -> Result<()> {
     bed.create(2, "web", 6, &[])?;
     bed.wait_running("web", 6, secs(60))?;
 
-    // Nobody has to be told anything when processes start again.
+    // Membership survives a restart of all processes without further configuration.
     let before = bed.running("web").ids();
     for host in 0..3 {
         bed.host_mut(host).kill_shoal()?;
@@ -43,19 +43,19 @@ fn a_cluster_is_made_with_swarm_init_and_join_alone() -> Result<()> {
         bed.host_mut(host).start_shoal()?;
     }
     bed.wait_members(&[0, 1, 2], secs(60))?;
-    bed.stays_as("web", &before, secs(8))?;
+    bed.assert_stable("web", &before, secs(8))?;
 
-    let asked = refused(&bed, 2, &["swarm", "leave"])?;
-    ensure!(asked.contains("--force"), "{asked}");
+    let refusal = refused(&bed, 2, &["swarm", "leave"])?;
+    ensure!(refusal.contains("--force"), "{refusal}");
     bed.host(2).docker_by_shoal(["swarm", "leave", "--force"])?;
     bed.wait_members(&[0, 1], secs(60))?;
     bed.wait_running_on(&[0, 1], "web", 6, secs(60))?;
-    ensure!(bed.running_on(&[2], "web").total() == 0, "something was left behind");
+    ensure!(bed.running_on(&[2], "web").total() == 0, "containers were left on the host");
 
     let state = ["info", "--format", "{{.Swarm.LocalNodeState}}"];
     let state = bed.host(2).docker_by_shoal(state)?;
     ensure!(state.trim() == "inactive", "{state}");
-    // It comes back paused, and takes nothing until it is let.
+    // The host rejoins paused, and gets no tasks until it is activated.
     bed.host(0).docker_by_shoal([
         "service",
         "create",
@@ -77,21 +77,21 @@ fn a_cluster_is_made_with_swarm_init_and_join_alone() -> Result<()> {
         &first,
     ])?;
     bed.wait_members(&[0, 1, 2], secs(60))?;
-    bed.stays_as("all", &before, secs(6))?;
+    bed.assert_stable("all", &before, secs(6))?;
     let id = bed.host(2).docker_by_shoal(["info", "--format", "{{.Swarm.NodeID}}"])?;
     bed.host(0).docker_by_shoal(["node", "update", "--availability=active", id.trim()])?;
     bed.wait_running("all", 3, secs(60))?;
     bed.done()
 }
 
-/// What the docker command line says about a command that shoal on a host must refuse.
-fn refused(bed: &Testbed, host: usize, words: &[&str]) -> Result<String> {
+/// Runs a docker command that shoal must refuse, and returns the error message.
+fn refused(bed: &Testbed, host: usize, args: &[&str]) -> Result<String> {
     let api = bed.host(host).shoal_api().url();
     let mut command = std::process::Command::new("docker");
-    command.env_clear().envs(run::inherited_environment()).args(["-H", &api]).args(words);
+    command.env_clear().envs(run::inherited_environment()).args(["-H", &api]).args(args);
     let output = run::run(&mut command, b"", secs(60))?;
-    ensure!(!output.status.success(), "{words:?} was not refused: {output:?}");
-    Ok(output.complaint().to_owned())
+    ensure!(!output.status.success(), "{args:?} was not refused: {output:?}");
+    Ok(output.error_text().to_owned())
 }
 
 fn cluster_id(bed: &Testbed, host: usize) -> Result<String> {
@@ -99,26 +99,26 @@ fn cluster_id(bed: &Testbed, host: usize) -> Result<String> {
     Ok(shown.trim().to_owned())
 }
 
-fn what_cannot_be_joined_changes_nothing(bed: &Testbed, token: &str) -> Result<()> {
+fn failed_join_changes_nothing(bed: &Testbed, token: &str) -> Result<()> {
     let before = cluster_id(bed, 1)?;
     let first = bed.host(0).address();
     let others = bed.host(2).docker_by_shoal(["swarm", "join-token", "-q", "worker"])?;
-    let said = refused(bed, 1, &["swarm", "join", "--token", others.trim(), first])?;
-    ensure!(said.contains("does not accept this node's token"), "{said}");
-    let said = refused(bed, 1, &["swarm", "join", "--token", "SWMTKN-1-x-y", first])?;
-    ensure!(said.contains("invalid join token"), "{said}");
-    let said = refused(bed, 1, &["swarm", "join", "--token", token, "10.255.255.1:2377"])?;
-    ensure!(said.contains("Nothing was changed"), "{said}");
-    ensure!(cluster_id(bed, 1)? == before, "it is in another cluster");
+    let text = refused(bed, 1, &["swarm", "join", "--token", others.trim(), first])?;
+    ensure!(text.contains("does not accept this node's token"), "{text}");
+    let text = refused(bed, 1, &["swarm", "join", "--token", "SWMTKN-1-x-y", first])?;
+    ensure!(text.contains("invalid join token"), "{text}");
+    let text = refused(bed, 1, &["swarm", "join", "--token", token, "10.255.255.1:2377"])?;
+    ensure!(text.contains("Nothing was changed"), "{text}");
+    ensure!(cluster_id(bed, 1)? == before, "the node changed clusters");
     Ok(())
 }
 
-fn what_a_node_has_it_keeps(bed: &Testbed, token: &str) -> Result<()> {
+fn node_with_services_refuses_to_join(bed: &Testbed, token: &str) -> Result<()> {
     bed.create(1, "mine", 1, &[])?;
     bed.wait_running("mine", 1, secs(60))?;
-    let said = refused(bed, 1, &["swarm", "join", "--token", token, bed.host(0).address()])?;
-    ensure!(said.contains("would be lost"), "{said}");
-    // What is still being stopped is waited for by whoever asks next.
+    let text = refused(bed, 1, &["swarm", "join", "--token", token, bed.host(0).address()])?;
+    ensure!(text.contains("would be lost"), "{text}");
+    // No need to wait here: the next join waits for tasks that are still stopping.
     bed.host(1).docker_by_shoal(["service", "rm", "mine"])?;
     Ok(())
 }

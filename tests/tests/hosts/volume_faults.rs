@@ -1,4 +1,5 @@
-//! Replicated volumes survive what operators do behind shoal's back: existing data, deleted and changed copies, restores by hand.
+//! Replicated volumes survive changes made outside shoal: pre-existing data, deleted or modified copies, and manual
+//! restores.
 
 use std::time::Duration;
 
@@ -6,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use tests::image::BUSYBOX;
 use tests::{Testbed, secs, wait_for};
 
-const SETTLE: Duration = secs(90);
+const TIMEOUT: Duration = secs(90);
 
 /// Runs a script on the volume through the engine's own socket.
 fn edit(bed: &Testbed, host: usize, script: &str) -> Result<String> {
@@ -21,14 +22,14 @@ fn directory(bed: &Testbed, host: usize, volume: &str) -> String {
 /// Waits until the file on a host's disk has this content.
 fn wait_content(bed: &Testbed, host: usize, volume: &str, content: &str) -> Result<()> {
     let file = format!("{}/_data/file", directory(bed, host, volume));
-    wait_for(&format!("{volume} on h{host} to hold {content}"), SETTLE, || {
+    wait_for(&format!("{volume} on h{host} to hold {content}"), TIMEOUT, || {
         let found = bed.host(host).tool(&["cat", &file]).map_err(|error| format!("{error:#}"))?;
         if found.trim() == content { Ok(()) } else { Err(found) }
     })
     .map(drop)
 }
 
-/// Starts the service on this host, and nowhere else.
+/// Starts the service on `host` by draining all other hosts.
 fn run_on(bed: &Testbed, host: usize) -> Result<()> {
     for other in 0..3 {
         let availability = if other == host { "active" } else { "drain" };
@@ -36,7 +37,7 @@ fn run_on(bed: &Testbed, host: usize) -> Result<()> {
         bed.host(0).docker_by_shoal(update)?;
     }
     bed.host(0).docker_by_shoal(["service", "scale", "--detach", "wiki=1"])?;
-    bed.wait_running_on(&[host], "wiki", 1, SETTLE).map(drop)
+    bed.wait_running_on(&[host], "wiki", 1, TIMEOUT).map(drop)
 }
 
 #[test]
@@ -50,19 +51,19 @@ fn adopted_data_survives_damaged_copies_and_a_restore_by_hand() -> Result<()> {
     let create = ["service", "create", "--detach", "--name", "wiki", "--mount", mount];
     let flags = ["--constraint", "node.hostname!=h2", "--stop-signal", "SIGKILL"];
     bed.host(0).docker_by_shoal_with(&[&create[..], &flags, &[BUSYBOX, "sleep", "1d"]].concat())?;
-    bed.wait_running("wiki", 1, SETTLE)?;
-    let writer = bed.running("wiki").containers().next().context("it does not run")?.0;
+    bed.wait_running("wiki", 1, TIMEOUT)?;
+    let writer = bed.running("wiki").containers().next().context("the service is not running")?.0;
     let standby = 1 - writer;
     wait_content(&bed, writer, "pages", "first")?;
     wait_content(&bed, standby, "pages", "first")?;
-    bed.wait_copied("pages", 1, SETTLE)?;
+    bed.wait_copied("pages", 1, TIMEOUT)?;
 
     // A standby copy of an idle volume is deleted, and then changed. It is rebuilt both times, and the change is kept.
     bed.host(standby).tool(&["rm", "-r", &directory(&bed, standby, "pages")])?;
     wait_content(&bed, standby, "pages", "first")?;
-    bed.wait_said(0, &["volume", "ls"], &format!("h{standby}: in sync"), SETTLE)?;
+    bed.wait_output(0, &["volume", "ls"], &format!("h{standby}: in sync"), TIMEOUT)?;
     edit(&bed, standby, "echo misplaced >/d/file")?;
-    bed.wait_said(0, &["conflicts", "ls"], "pages.kept-", SETTLE)?;
+    bed.wait_output(0, &["conflicts", "ls"], "pages.kept-", TIMEOUT)?;
     let names = bed.host(standby).docker(["volume", "ls", "--quiet"])?;
     let conflict =
         names.lines().find(|name| name.starts_with("pages.kept-")).context(names.clone())?;
@@ -71,7 +72,7 @@ fn adopted_data_survives_damaged_copies_and_a_restore_by_hand() -> Result<()> {
 
     // A restore on the last writer's host becomes the volume's content, wherever the next task starts.
     bed.host(0).docker_by_shoal(["service", "scale", "--detach", "wiki=0"])?;
-    bed.wait_running("wiki", 0, SETTLE)?;
+    bed.wait_running("wiki", 0, TIMEOUT)?;
     edit(&bed, writer, "rm /d/file; echo restored >/d/file")?;
     run_on(&bed, standby)?;
     let file = format!("{}/_data/file", directory(&bed, standby, "pages"));

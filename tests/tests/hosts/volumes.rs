@@ -1,4 +1,5 @@
-//! Volumes that are the same on every host. A folder of the machine, which all hosts see, is the share.
+//! Shared volumes, which are the same on every host. A directory on the machine, visible to all hosts, acts as the
+//! share.
 
 use std::time::Duration;
 
@@ -6,7 +7,7 @@ use anyhow::{Result, ensure};
 use tests::image::BUSYBOX;
 use tests::{Testbed, secs, wait_for};
 
-const SETTLE: Duration = secs(90);
+const TIMEOUT: Duration = secs(90);
 
 #[test]
 fn a_volume_defined_once_is_the_same_on_every_host() -> Result<()> {
@@ -55,10 +56,10 @@ fn a_volume_defined_once_is_the_same_on_every_host() -> Result<()> {
         "touch /data/$(hostname); exec sleep 1d",
     ];
     let created = std::process::Command::new("docker").args(create).output()?;
-    let said = String::from_utf8_lossy(&created.stderr).into_owned();
-    ensure!(created.status.success() && !said.contains("stays on the host"), "{said}");
-    bed.wait_running("web", 3, SETTLE)?;
-    wait_for("what each host has written", SETTLE, || {
+    let output = String::from_utf8_lossy(&created.stderr).into_owned();
+    ensure!(created.status.success() && !output.contains("stays on the host"), "{output}");
+    bed.wait_running("web", 3, TIMEOUT)?;
+    wait_for("a file from each host", TIMEOUT, || {
         let found = std::fs::read_dir(&share).map_err(|error| error.to_string())?;
         let mut names: Vec<_> = found.flatten().map(|entry| entry.file_name()).collect();
         names.sort();
@@ -67,27 +68,31 @@ fn a_volume_defined_once_is_the_same_on_every_host() -> Result<()> {
 
     let remove = ["--host", &bed.host(2).shoal_api().url(), "volume", "rm", "data"];
     let refused = std::process::Command::new("docker").args(remove).output()?;
-    let said = String::from_utf8_lossy(&refused.stderr).into_owned();
-    ensure!(!refused.status.success() && said.contains("in use by services: web"), "{said}");
+    let output = String::from_utf8_lossy(&refused.stderr).into_owned();
+    ensure!(!refused.status.success() && output.contains("in use by services: web"), "{output}");
     bed.host(0).docker_by_shoal(["service", "rm", "web"])?;
-    bed.wait_running("web", 0, SETTLE)?;
-    wait_for("the volume to be removed", SETTLE, || {
-        // Until the last container has gone its engine keeps it.
+    bed.wait_running("web", 0, TIMEOUT)?;
+    wait_for("the volume to be removed", TIMEOUT, || {
+        // The engine refuses until the volume's last container has been removed.
         let removed = std::process::Command::new("docker").args(remove).output();
         let removed = removed.map_err(|error| error.to_string())?;
-        let said = String::from_utf8_lossy(&removed.stderr).into_owned();
-        if removed.status.success() || said.contains("o such volume") { Ok(()) } else { Err(said) }
+        let output = String::from_utf8_lossy(&removed.stderr).into_owned();
+        if removed.status.success() || output.contains("o such volume") {
+            Ok(())
+        } else {
+            Err(output)
+        }
     })?;
-    ensure!(share.join("h1").exists(), "the data on the share went with it");
+    ensure!(share.join("h1").exists(), "removing the volume deleted the data on the share");
 
     // A plugin that no engine has.
     let nowhere = "type=volume,source=x,target=/x,volume-driver=nowhere";
     let create = ["service", "create", "--detach", "--name", "never", "--mount", nowhere, BUSYBOX];
     bed.host(1).docker_by_shoal(create)?;
-    wait_for("the reason why it does not run", SETTLE, || {
+    wait_for("the task to report why it is pending", TIMEOUT, || {
         let list = ["service", "ps", "--no-trunc", "never"];
-        let said = bed.host(0).docker_by_shoal(list).map_err(|error| format!("{error:#}"))?;
-        if said.contains("missing plugin on 3 nodes") { Ok(()) } else { Err(said) }
+        let output = bed.host(0).docker_by_shoal(list).map_err(|error| format!("{error:#}"))?;
+        if output.contains("missing plugin on 3 nodes") { Ok(()) } else { Err(output) }
     })?;
     bed.done()
 }

@@ -1,7 +1,7 @@
-//! How a fact lies in chitchat: a short key, and the signed fact in base64 as its value.
+//! The encoding of facts in chitchat: a short key, with the signed fact in base64 as the value.
 //!
-//! chitchat's values are text, and one that does not fit a message blocks all later keys of its node
-//! for ever, so the size is checked before a value gets there.
+//! chitchat values are strings. A value that does not fit in one message permanently blocks all later keys of its node,
+//! so the size is checked before publishing.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
@@ -9,10 +9,10 @@ use membership::fact::{FactKey, SignedFact};
 use membership::id::{CellId, NodeId};
 use membership::wire::{self, WireError};
 
-/// No key is longer: the longest is that of a part of a service's claims.
+/// Maximum key length. The longest key is that of a part of a service's claims.
 pub(crate) const MAX_KEY_CHARS: usize = 40;
 
-/// Why a value under somebody's key was not believed.
+/// The reason a value in a node's key space was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum BadFact {
     #[error("it is not base64")]
@@ -23,14 +23,14 @@ pub(crate) enum BadFact {
     Owner(NodeId),
     #[error("it belongs under another key")]
     Key,
-    #[error("it is of cell {}", .0.0)]
+    #[error("it belongs to cell {}", .0.0)]
     Cell(CellId),
-    #[error("its signature is not its owner's")]
+    #[error("it is not signed by its owner")]
     Signature,
 }
 
-/// The key's text. Part of the format: members of all versions must write it alike.
-pub(crate) fn key_text(key: FactKey) -> String {
+/// Encodes a key. This is part of the wire format and must be identical in all versions.
+pub(crate) fn encode_key(key: FactKey) -> String {
     match key {
         FactKey::Profile => "profile".to_owned(),
         FactKey::Health => "health".to_owned(),
@@ -44,12 +44,12 @@ pub(crate) fn key_text(key: FactKey) -> String {
     }
 }
 
-/// The value's text.
-pub(crate) fn value_text(fact: &SignedFact) -> Result<String, WireError> {
+/// Encodes a fact as a chitchat value.
+pub(crate) fn encode_value(fact: &SignedFact) -> Result<String, WireError> {
     wire::encode(fact).map(|bytes| STANDARD_NO_PAD.encode(bytes))
 }
 
-/// Reads what lies in `owner`'s key space under `key`. The signature is not checked here.
+/// Decodes the value stored under `key` in `owner`'s key space. Does not verify the signature.
 pub(crate) fn read(
     owner: NodeId,
     cell: CellId,
@@ -64,7 +64,7 @@ pub(crate) fn read(
     if fact.cell != cell {
         return Err(BadFact::Cell(fact.cell));
     }
-    if key_text(fact.key) != key {
+    if encode_key(fact.key) != key {
         return Err(BadFact::Key);
     }
     Ok(fact)
@@ -94,13 +94,13 @@ mod tests {
     #[test]
     fn the_largest_fact_fits_a_message_three_times() {
         let key = FactKey::Claims { service: ServiceId(u128::MAX), part: u16::MAX };
-        let value = value_text(&fact(key, MAX_FACT_BYTES)).unwrap();
-        assert!(key_text(key).len() <= MAX_KEY_CHARS);
+        let value = encode_value(&fact(key, MAX_FACT_BYTES)).unwrap();
+        assert!(encode_key(key).len() <= MAX_KEY_CHARS);
         assert!(value.len() * 3 < MAX_CHITCHAT_BYTES, "{}", value.len());
     }
 
     #[test]
-    fn keys_and_values_round_trip_and_everything_else_is_refused() {
+    fn keys_and_values_round_trip_and_mismatches_are_rejected() {
         let owner = NodeId(u128::MAX);
         let cell = CellId(u16::MAX);
         for key in [
@@ -114,7 +114,7 @@ mod tests {
             FactKey::Containers { network: NetworkId(9) },
         ] {
             let good = fact(key, 10);
-            let (name, value) = (key_text(key), value_text(&good).unwrap());
+            let (name, value) = (encode_key(key), encode_value(&good).unwrap());
             assert_eq!(read(owner, cell, &name, &value), Ok(good));
             assert_eq!(read(NodeId(1), cell, &name, &value), Err(BadFact::Owner(owner)));
             assert_eq!(read(owner, CellId(0), &name, &value), Err(BadFact::Cell(cell)));

@@ -1,20 +1,18 @@
-//! Facts through chitchat.
+//! Fact dissemination through chitchat.
 //!
-//! [`FactGossip`] keeps one chitchat running over any transport: the daemon's is QUIC, the simulator's a
-//! channel in virtual time, the wiring is the same. It publishes this node's facts, hands up others'
-//! once their signature, owner and order are right, puts back what others wrote into this node's
-//! keys, and supervises the task.
+//! [`FactGossip`] runs and supervises chitchat over any transport: QUIC in the daemon, a virtual-time channel in the
+//! simulator. It publishes this node's facts, delivers other nodes' facts after checking signature, owner and order,
+//! and restores this node's keys when others overwrite them.
 //!
-//! **Generations.** chitchat takes a node that comes back under a generation it has used before for one
-//! that never went, and the two never agree again (measured). The generation is the incarnation under
-//! which this process started. When chitchat's task ends (it panics on some hostile messages), its
-//! state is gone and the generation is spent: the owner is asked for a new incarnation
-//! ([`FromGossip::IncarnationNeeded`]) and chitchat stays down until it comes; facts still travel by
-//! push. An incarnation that the core raises for its own reasons does not restart chitchat: facts carry
-//! their own (incarnation, seq), which alone orders them.
+//! **Generations.** If a node restarts with a generation that it has used before, chitchat does not notice the restart
+//! and the two sides never converge (measured). The generation is the incarnation with which this process started. When
+//! chitchat's task exits (it panics on some malicious messages), its state is lost and the generation cannot be reused.
+//! The owner is asked for a new incarnation ([`GossipEvent::IncarnationNeeded`]) and chitchat stays down until it gets
+//! one; facts are still pushed. chitchat is not restarted when the core increments the incarnation for other reasons,
+//! because facts are ordered only by their own (incarnation, seq).
 //!
-//! **Withdrawn keys** are kept as signed facts without a value, so that a withdrawal is as well proved
-//! as a value, and dropped by everybody after [`GRACE`].
+//! **Withdrawn keys** are stored as signed facts without a value, so that withdrawals are authenticated too. All nodes
+//! drop them after [`GRACE`].
 
 pub(crate) mod digest;
 pub(crate) mod guard;
@@ -36,50 +34,50 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
-use crate::config::Pace;
-pub use crate::facts::guard::{FULL_PACE_MEMBERS, MAX_DIGEST_BYTES, gossip_interval, quiet_factor};
-use crate::facts::guard::{Guard, SLOWEST};
+use crate::config::NetworkProfile;
+use crate::event::GossipEvent;
+pub use crate::facts::guard::{FULL_RATE_MEMBERS, MAX_DIGEST_BYTES, gossip_interval, quiet_factor};
+use crate::facts::guard::{Guard, MAX_SLOWDOWN};
 use crate::facts::keyspace::MAX_KEY_CHARS;
 use crate::lock::locked;
-use crate::report::FromGossip;
 use crate::trust::signature::Signer;
 
-/// How long chitchat remembers a node that is gone, and everybody a key that was withdrawn. A node
-/// that was cut off for longer gets the whole state anew.
+/// How long departed nodes and withdrawn keys are retained. A node that was partitioned for longer receives the full
+/// state again.
 pub const GRACE: Duration = Duration::from_secs(600);
 
-/// How many keys one node may have. Claims take one for each service (or more for large ones), so this
-/// is about services on one node; beyond it a publication is refused.
+/// Maximum number of keys per node; publishing more fails. Claims use one key per service (more for large services), so
+/// this roughly limits the services on one node.
 pub const MAX_KEYS: usize = 4096;
 
-/// How many changed keys of others wait to be checked. They are looked at as fast as the daemon takes
-/// them; one key counts once however often it changes. When full, further ones are dropped and
-/// counted (they come again with the key's next change).
-const MAX_ARRIVED: usize = 1 << 17;
+/// Maximum number of changed remote keys waiting for verification. They are processed as fast as the daemon consumes
+/// them, and repeated changes to one key count once. Excess changes are dropped and counted; the key is delivered at
+/// its next change.
+const MAX_INCOMING: usize = 1 << 17;
 
-/// After chitchat ended, it is started again at the earliest after this; doubled each time, up to 32 s.
-const RESTART_PAUSE: Duration = Duration::from_millis(500);
+/// Initial delay before restarting chitchat. Doubles each time, up to 32 s.
+const RESTART_DELAY: Duration = Duration::from_millis(500);
 
-/// What a [`FactGossip`] needs to know.
+/// Configuration for a [`FactGossip`].
 #[derive(Clone, Debug)]
 pub struct FactGossipConfig {
     pub cluster: ClusterId,
     pub cell: CellId,
-    /// Never used before, not even by an earlier run of this process.
+    /// Must never have been used before, including by an earlier run of this node.
     pub generation: Incarnation,
     pub advertise: SocketAddr,
-    pub pace: Pace,
+    pub profile: NetworkProfile,
 }
 
 /// Counters of one [`FactGossip`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FactStats {
-    /// Nodes in chitchat's state, this one included.
+    /// Nodes in chitchat's state, including this one.
     pub members: usize,
     pub restarts: u64,
-    /// Values that were not their owner's.
+    /// Values that failed verification.
     pub forged: u64,
-    /// Digest entries that should not exist.
+    /// Invalid digest entries.
     pub bad_entries: u64,
 }
 
@@ -87,13 +85,13 @@ pub(crate) struct Shared {
     pub(crate) config: FactGossipConfig,
     pub(crate) signer: Arc<dyn Signer>,
     pub(crate) guard: Arc<Guard>,
-    pub(crate) out: mpsc::Sender<FromGossip>,
-    pub(crate) own: Mutex<Own>,
-    pub(crate) arrived: Mutex<BTreeMap<(NodeId, Incarnation, String), String>>,
-    /// Addresses with which an exchange shall start now.
-    pub(crate) greet: Mutex<BTreeSet<SocketAddr>>,
-    /// The last fact handed up, by owner and key.
-    pub(crate) seen: Mutex<BTreeMap<(NodeId, FactKey), Seen>>,
+    pub(crate) out: mpsc::Sender<GossipEvent>,
+    pub(crate) own: Mutex<OwnFacts>,
+    pub(crate) incoming: Mutex<BTreeMap<(NodeId, Incarnation, String), String>>,
+    /// Addresses with which to start an exchange immediately.
+    pub(crate) pending_syncs: Mutex<BTreeSet<SocketAddr>>,
+    /// The last delivered fact, by owner and key.
+    pub(crate) delivered: Mutex<BTreeMap<(NodeId, FactKey), DeliveredFact>>,
     pub(crate) wake: Notify,
     pub(crate) incarnation: watch::Sender<Incarnation>,
     pub(crate) stop: CancellationToken,
@@ -102,18 +100,18 @@ pub(crate) struct Shared {
     pub(crate) bad_entries: AtomicU64,
 }
 
-/// What is remembered of a fact that was handed up.
-pub(crate) struct Seen {
+/// The version of a delivered fact, used to skip duplicates.
+pub(crate) struct DeliveredFact {
     pub(crate) order: (Incarnation, u64),
     pub(crate) withdrawn: Option<Instant>,
 }
 
 /// This node's facts.
 #[derive(Default)]
-pub(crate) struct Own {
-    /// By key text.
+pub(crate) struct OwnFacts {
+    /// Indexed by encoded key.
     pub(crate) facts: BTreeMap<String, OwnFact>,
-    /// Keys of which chitchat has yet to be told.
+    /// Keys that have not been written to chitchat yet.
     pub(crate) dirty: BTreeSet<String>,
 }
 
@@ -123,7 +121,7 @@ pub(crate) struct OwnFact {
     pub(crate) withdrawn: Option<Instant>,
 }
 
-/// One chitchat, kept running. Stops when dropped.
+/// A supervised chitchat instance. Stops when dropped.
 pub struct FactGossip {
     shared: Arc<Shared>,
     task: Mutex<Option<tokio::task::JoinHandle<()>>>,
@@ -136,16 +134,15 @@ impl fmt::Debug for FactGossip {
 }
 
 impl FactGossip {
-    /// Starts chitchat over `transport` in the current tokio runtime. `out` receives
-    /// [`FromGossip::Fact`], [`FromGossip::IncarnationNeeded`], [`FromGossip::Restarted`] and
-    /// [`FromGossip::GroupFull`].
+    /// Starts chitchat over `transport` in the current tokio runtime. `out` receives [`GossipEvent::Fact`],
+    /// [`GossipEvent::IncarnationNeeded`], [`GossipEvent::Restarted`] and [`GossipEvent::GroupFull`].
     pub fn spawn(
         config: FactGossipConfig,
         transport: Arc<dyn Transport>,
         signer: Arc<dyn Signer>,
-        out: mpsc::Sender<FromGossip>,
+        out: mpsc::Sender<GossipEvent>,
     ) -> Self {
-        let guard = Arc::new(Guard::new(signer.node(), config.pace));
+        let guard = Arc::new(Guard::new(signer.node(), config.profile));
         let shared = Arc::new(Shared {
             incarnation: watch::Sender::new(config.generation),
             config,
@@ -153,9 +150,9 @@ impl FactGossip {
             guard,
             out,
             own: Mutex::default(),
-            arrived: Mutex::default(),
-            greet: Mutex::default(),
-            seen: Mutex::default(),
+            incoming: Mutex::default(),
+            pending_syncs: Mutex::default(),
+            delivered: Mutex::default(),
             wake: Notify::new(),
             stop: CancellationToken::new(),
             restarts: AtomicU64::new(0),
@@ -169,7 +166,7 @@ impl FactGossip {
     /// Publishes or withdraws one of this node's facts; see [`crate::GossipHandle::publish`].
     ///
     /// # Errors
-    /// [`PublishError`]; what stood under the key still stands.
+    /// [`PublishError`]; the key keeps its previous value.
     pub fn publish(&self, mut fact: SignedFact) -> Result<SignedFact, PublishError> {
         let this = self.shared.signer.node();
         if fact.owner != this {
@@ -182,15 +179,15 @@ impl FactGossip {
         if fact.signature.is_empty() {
             self.shared.signer.sign(&mut fact);
         }
-        let text =
-            keyspace::value_text(&fact).map_err(|error| PublishError::Encode(error.to_string()))?;
+        let text = keyspace::encode_value(&fact)
+            .map_err(|error| PublishError::Encode(error.to_string()))?;
         let withdrawn = fact.value.is_none().then(Instant::now);
-        let key = keyspace::key_text(fact.key);
+        let key = keyspace::encode_key(fact.key);
         let mut own = locked(&self.shared.own);
         match own.facts.get(&key) {
-            Some(standing) if !fact.supersedes(&standing.fact) => return Ok(fact),
+            Some(current) if !fact.supersedes(&current.fact) => return Ok(fact),
             Some(_) => {}
-            // Nothing to withdraw: the key is spared.
+            // Nothing to withdraw, so do not create the key.
             None if withdrawn.is_some() => return Ok(fact),
             None if own.facts.len() >= MAX_KEYS => {
                 return Err(PublishError::TooManyKeys { limit: MAX_KEYS });
@@ -204,18 +201,18 @@ impl FactGossip {
         Ok(fact)
     }
 
-    /// Starts an exchange with the node at `addr` at once: a connection to it has just come up.
-    pub fn greet(&self, addr: SocketAddr) {
-        let mut greet = locked(&self.shared.greet);
-        // At most one for each member; beyond that the rounds do it.
-        if greet.len() < 1024 {
-            greet.insert(addr);
+    /// Starts an exchange with the node at `addr` immediately. Called when a connection to it is established.
+    pub fn sync_with(&self, addr: SocketAddr) {
+        let mut pending = locked(&self.shared.pending_syncs);
+        // At most one per member. Regular rounds cover any beyond the limit.
+        if pending.len() < 1024 {
+            pending.insert(addr);
         }
-        drop(greet);
+        drop(pending);
         self.shared.wake.notify_one();
     }
 
-    /// The owner's current incarnation. Starts chitchat again if it waits for one.
+    /// Sets the owner's current incarnation, and restarts chitchat if it is waiting for one.
     pub fn set_incarnation(&self, incarnation: Incarnation) {
         self.shared.incarnation.send_if_modified(|current| {
             let higher = incarnation > *current;
@@ -226,14 +223,14 @@ impl FactGossip {
         });
     }
 
-    /// Keeps these out of the state from now on.
+    /// Excludes these nodes from chitchat's state from now on.
     pub fn set_refused(&self, refused: BTreeSet<NodeId>) {
-        self.shared.guard.refuse(refused);
+        self.shared.guard.set_refused(refused);
     }
 
-    /// False if the group is full and `node` is not in it.
-    pub fn has_room_for(&self, node: NodeId, addr: SocketAddr) -> bool {
-        self.shared.guard.has_room_for(node, addr)
+    /// Returns false if the group is full and `node` is not in it.
+    pub fn has_capacity_for(&self, node: NodeId, addr: SocketAddr) -> bool {
+        self.shared.guard.has_capacity_for(node, addr)
     }
 
     pub fn stats(&self) -> FactStats {
@@ -245,12 +242,12 @@ impl FactGossip {
         }
     }
 
-    /// Ends all tasks and waits for that.
+    /// Stops all tasks and waits for them to exit.
     pub async fn shutdown(&self) {
         self.shared.stop.cancel();
         let task = locked(&self.task).take();
         if let Some(task) = task {
-            // It ends by itself, or panicked: either way it is gone.
+            // The task either exits or has panicked; both are fine here.
             let _ = task.await;
         }
     }
@@ -263,26 +260,26 @@ impl Drop for FactGossip {
 }
 
 impl Shared {
-    /// Takes note of a value that chitchat set. Called under chitchat's lock: must be quick.
-    pub(crate) fn note_arrival(&self, node: &chitchat::ChitchatId, key: &str, value: &str) {
+    /// Queues a value that chitchat has set. Called under chitchat's lock, so it must be fast.
+    pub(crate) fn queue_incoming(&self, node: &chitchat::ChitchatId, key: &str, value: &str) {
         let Ok(owner) = node.node_id.parse::<NodeId>() else { return };
         if key.len() > MAX_KEY_CHARS {
             self.forged.fetch_add(1, Ordering::Relaxed);
             return;
         }
-        let mut arrived = locked(&self.arrived);
-        if arrived.len() >= MAX_ARRIVED {
+        let mut incoming = locked(&self.incoming);
+        if incoming.len() >= MAX_INCOMING {
             self.bad_entries.fetch_add(1, Ordering::Relaxed);
             return;
         }
         let name = (owner, Incarnation(node.generation_id), key.to_owned());
-        arrived.insert(name, value.to_owned());
-        drop(arrived);
+        incoming.insert(name, value.to_owned());
+        drop(incoming);
         self.wake.notify_one();
     }
 
-    /// Reports to the owner unless it goes away; false if nobody listens any more.
-    pub(crate) async fn report(&self, report: FromGossip) -> bool {
+    /// Sends an event to the owner. Returns false on shutdown or if the receiver is gone.
+    pub(crate) async fn report(&self, report: GossipEvent) -> bool {
         tokio::select! {
             sent = self.out.send(report) => sent.is_ok(),
             () = self.stop.cancelled() => false,
@@ -290,52 +287,53 @@ impl Shared {
     }
 }
 
-/// Runs chitchat again and again, under a new generation each time.
+/// Runs chitchat and restarts it with a new generation whenever it exits.
 async fn supervise(shared: Arc<Shared>, transport: Arc<dyn Transport>) {
     let mut generation = shared.config.generation;
-    let mut pause = RESTART_PAUSE;
+    let mut delay = RESTART_DELAY;
     loop {
-        let began = Instant::now();
-        // A task of its own, so that a panic inside chitchat, also in calls of ours, ends here.
+        let started = Instant::now();
+        // Use a separate task to contain panics in chitchat, including those in our calls into it.
         let run = tokio::spawn(run::run(shared.clone(), transport.clone(), generation)).await;
-        let end = run.unwrap_or_else(|_| run::End::ended("chitchat panicked"));
-        let run::End::Ended { reason, above } = end else { return };
-        warn!(%reason, generation = generation.0, "chitchat ended; facts travel by push alone until it runs again");
+        let end = run.unwrap_or_else(|_| run::RunOutcome::failed("chitchat panicked"));
+        let run::RunOutcome::Failed { reason, above } = end else { return };
+        warn!(%reason, generation = generation.0, "chitchat exited; facts are only pushed until it restarts");
         shared.restarts.fetch_add(1, Ordering::Relaxed);
-        if began.elapsed() > RESTART_PAUSE * 64 {
-            pause = RESTART_PAUSE;
+        if started.elapsed() > RESTART_DELAY * 64 {
+            delay = RESTART_DELAY;
         }
         tokio::select! {
-            () = tokio::time::sleep(pause) => {}
+            () = tokio::time::sleep(delay) => {}
             () = shared.stop.cancelled() => return,
         }
-        pause = (pause * 2).min(RESTART_PAUSE * 64);
+        delay = (delay * 2).min(RESTART_DELAY * 64);
         match fresh_generation(&shared, generation.max(above), &reason).await {
             Some(fresh) => generation = fresh,
             None => return,
         }
-        info!(generation = generation.0, "chitchat starts again");
-        if !shared.report(FromGossip::Restarted { incarnation: generation }).await {
+        info!(generation = generation.0, "restarting chitchat");
+        if !shared.report(GossipEvent::Restarted { incarnation: generation }).await {
             return;
         }
     }
 }
 
-/// The owner's incarnation once it is above `spent`; asks for one each time that it is not. `None` when
-/// this node stops.
+/// Waits for the owner's incarnation to exceed `last_used`, requesting a new one whenever it does not. Returns `None`
+/// on shutdown.
 async fn fresh_generation(
     shared: &Shared,
-    spent: Incarnation,
+    last_used: Incarnation,
     reason: &str,
 ) -> Option<Incarnation> {
     let mut incarnation = shared.incarnation.subscribe();
     loop {
         let current = *incarnation.borrow_and_update();
-        if current > spent {
+        if current > last_used {
             return Some(current);
         }
-        let ask = FromGossip::IncarnationNeeded { reason: reason.to_owned(), above: spent };
-        if !shared.report(ask).await {
+        let request =
+            GossipEvent::IncarnationNeeded { reason: reason.to_owned(), above: last_used };
+        if !shared.report(request).await {
             return None;
         }
         tokio::select! {
@@ -345,50 +343,52 @@ async fn fresh_generation(
     }
 }
 
-/// chitchat's own settings. Its failure detector serves nothing but its choice of whom to gossip with
-/// and when to forget; the interval it is given is the base, which the guard thins out.
+/// Builds chitchat's configuration. Its failure detector is used only to choose gossip peers and to expire nodes. It
+/// runs at the base interval, and the guard throttles it.
 pub(crate) fn chitchat_config(
     config: &FactGossipConfig,
     node: NodeId,
     generation: Incarnation,
 ) -> chitchat::ChitchatConfig {
-    let base = config.pace.gossip_interval();
-    debug!(%node, generation = generation.0, "chitchat starts");
+    let base = config.profile.gossip_interval();
+    debug!(%node, generation = generation.0, "starting chitchat");
     chitchat::ChitchatConfig {
         chitchat_id: chitchat::ChitchatId::new(node.to_string(), generation.0, config.advertise),
         cluster_id: config.cluster.to_string(),
         gossip_interval: base,
         listen_addr: config.advertise,
-        // Ours: connections are made elsewhere, and each new one is greeted.
+        // No seeds: this crate manages connections and starts an exchange on each new one.
         seed_nodes: Vec::new(),
         failure_detector_config: chitchat::FailureDetectorConfig {
             phi_threshold: 8.0,
             sampling_window_size: 100,
-            // Longer ones are left out of the mean; a full group's interval must not be.
-            max_interval: base * SLOWEST as u32 * 4,
+            // Longer intervals are excluded from the mean, so this must exceed a full group's interval.
+            max_interval: base * MAX_SLOWDOWN as u32 * 4,
             initial_interval: base * 2,
             dead_node_grace_period: GRACE,
         },
         marked_for_deletion_grace_period: GRACE,
         catchup_callback: None,
-        // Nobody reads chitchat's list of live nodes. With this it stays empty and chitchat does not
-        // clone every node's state whenever one key changed (69 ms for 1,000 nodes x 50 keys).
+        // chitchat's live node list is unused. Keeping it empty stops chitchat from cloning every node's state on each
+        // key change (69 ms for 1,000 nodes x 50 keys).
         extra_liveness_predicate: Some(Box::new(|_| false)),
     }
 }
 
-/// Why a fact was not published. What was published under its key before still stands.
+/// The reason a fact was not published. The key keeps its previous value.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PublishError {
     #[error(
-        "the value has {bytes} bytes, more than the {limit} of one fact: split it over several keys (larger ones would block all later keys of this node)"
+        "the value is {bytes} bytes, which exceeds the limit of {limit} per fact: split it across several keys (a larger value would block all later keys of this node)"
     )]
     TooLarge { bytes: usize, limit: usize },
-    #[error("the fact is about {owner}, this node is {this}: a node publishes about itself only")]
+    #[error(
+        "the fact is about {owner}, but this node is {this}: a node can only publish facts about itself"
+    )]
     NotOurs { owner: NodeId, this: NodeId },
     #[error("the fact cannot be encoded: {0}")]
     Encode(String),
-    #[error("this node has {limit} keys already: withdraw some first")]
+    #[error("this node already has {limit} keys: withdraw some first")]
     TooManyKeys { limit: usize },
     #[error("this node is shutting down")]
     ShuttingDown,

@@ -1,4 +1,4 @@
-//! One run of chitchat, from its start to its end.
+//! A single run of chitchat, from start to exit.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,33 +11,33 @@ use membership::id::{Incarnation, NodeId};
 use tokio::time::{Instant, MissedTickBehavior};
 use tracing::{debug, warn};
 
-use crate::facts::guard::Guarded;
+use crate::event::GossipEvent;
+use crate::facts::guard::GuardedTransport;
 use crate::facts::keyspace::{self, BadFact};
-use crate::facts::{GRACE, Seen, Shared, chitchat_config};
+use crate::facts::{DeliveredFact, GRACE, Shared, chitchat_config};
 use crate::lock::locked;
-use crate::report::FromGossip;
 
-/// How often forgotten nodes and keys are cleared away.
-const HOUSEKEEPING: Duration = Duration::from_secs(5);
+/// Interval for pruning expired nodes and keys.
+const PRUNE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// "The group is full" is said this often at most.
-const FULL_PAUSE: Duration = Duration::from_secs(60);
+/// Minimum interval between "group is full" events.
+const GROUP_FULL_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The old run's socket may take a moment to close: this many attempts, this far apart.
+/// Attempts to open the transport, and the delay between them. The previous run's socket may take a moment to close.
 const OPEN_ATTEMPTS: u32 = 50;
-const OPEN_PAUSE: Duration = Duration::from_millis(100);
+const OPEN_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// How a run ended.
-pub(crate) enum End {
-    /// Because it was told to.
+/// The reason a run ended.
+pub(crate) enum RunOutcome {
+    /// Shutdown was requested.
     Stopped,
-    /// By itself. The next generation must be above `above` and above this run's.
-    Ended { reason: String, above: Incarnation },
+    /// chitchat failed. The next generation must exceed both `above` and this run's generation.
+    Failed { reason: String, above: Incarnation },
 }
 
-impl End {
-    pub(crate) fn ended(reason: impl Into<String>) -> Self {
-        Self::Ended { reason: reason.into(), above: Incarnation(0) }
+impl RunOutcome {
+    pub(crate) fn failed(reason: impl Into<String>) -> Self {
+        Self::Failed { reason: reason.into(), above: Incarnation(0) }
     }
 }
 
@@ -45,50 +45,52 @@ pub(crate) async fn run(
     shared: Arc<Shared>,
     transport: Arc<dyn Transport>,
     generation: Incarnation,
-) -> End {
+) -> RunOutcome {
     let chitchat = match start(&shared, transport, generation).await {
         Ok(chitchat) => chitchat,
-        Err(error) => return End::ended(error.to_string()),
+        Err(error) => return RunOutcome::failed(error.to_string()),
     };
     let _listener = listen(&shared, &chitchat).await;
-    let mut ended = Box::pin(chitchat.termination_watcher());
-    let mut housekeeping = tokio::time::interval(HOUSEKEEPING);
+    let mut terminated = Box::pin(chitchat.termination_watcher());
+    let mut housekeeping = tokio::time::interval(PRUNE_INTERVAL);
     housekeeping.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut said_full: Option<Instant> = None;
+    let mut last_full_report: Option<Instant> = None;
     shared.wake.notify_one();
     loop {
         tokio::select! {
             () = shared.stop.cancelled() => {
-                // It ends within one message; what it would still say is not needed.
-                let _ = tokio::time::timeout(OPEN_PAUSE * 5, chitchat.shutdown()).await;
-                return End::Stopped;
+                // It stops within one message, and any unsent messages can be dropped.
+                let _ = tokio::time::timeout(OPEN_RETRY_DELAY * 5, chitchat.shutdown()).await;
+                return RunOutcome::Stopped;
             }
-            result = &mut ended => {
+            result = &mut terminated => {
                 let reason = result.err().map_or_else(|| "it stopped".to_owned(), |e| e.to_string());
-                return End::ended(reason);
+                return RunOutcome::failed(reason);
             }
             () = shared.wake.notified() => {
                 publish(&shared, &chitchat).await;
-                greet(&shared, &chitchat);
-                if !take_arrived(&shared, &chitchat, generation).await {
-                    return End::Stopped;
+                start_pending_syncs(&shared, &chitchat);
+                if !deliver_incoming(&shared, &chitchat, generation).await {
+                    return RunOutcome::Stopped;
                 }
             }
-            _ = housekeeping.tick() => clear_away(&shared, &chitchat).await,
+            _ = housekeeping.tick() => prune_expired(&shared, &chitchat).await,
         }
-        let noticed = shared.guard.take_noticed();
-        shared.bad_entries.fetch_add(noticed.bad_entries, Ordering::Relaxed);
-        if let Some(later) = noticed.later_self {
+        let findings = shared.guard.take_findings();
+        shared.bad_entries.fetch_add(findings.bad_entries, Ordering::Relaxed);
+        if let Some(later) = findings.later_own_generation {
             let reason = format!(
-                "the cluster has seen this node under incarnation {}, later than {}: its data directory is an old copy, or another process uses it",
+                "the cluster has seen this node with incarnation {}, which is later than {}: its data directory is a stale copy, or another process is using it",
                 later.0, generation.0
             );
-            return End::Ended { reason, above: later };
+            return RunOutcome::Failed { reason, above: later };
         }
-        if noticed.full.is_some() && said_full.is_none_or(|said| said.elapsed() >= FULL_PAUSE) {
-            said_full = Some(Instant::now());
+        if findings.full.is_some()
+            && last_full_report.is_none_or(|at| at.elapsed() >= GROUP_FULL_INTERVAL)
+        {
+            last_full_report = Some(Instant::now());
             let members = shared.guard.members();
-            shared.report(FromGossip::GroupFull { members, refused: noticed.full }).await;
+            shared.report(GossipEvent::GroupFull { members, refused: findings.full }).await;
         }
     }
 }
@@ -99,10 +101,10 @@ async fn start(
     generation: Incarnation,
 ) -> anyhow::Result<ChitchatHandle> {
     let node = shared.signer.node();
-    let guarded = Guarded { inner: transport, guard: shared.guard.clone() };
+    let guarded = GuardedTransport { inner: transport, guard: shared.guard.clone() };
     let mut attempt = 0;
     loop {
-        shared.guard.begin(generation, shared.config.advertise);
+        shared.guard.reset(generation, shared.config.advertise);
         let values = {
             let mut own = locked(&shared.own);
             own.dirty.clear();
@@ -113,10 +115,10 @@ async fn start(
         match chitchat::spawn_chitchat(config, values, &guarded).await {
             Ok(handle) => return Ok(handle),
             Err(error) if attempt >= OPEN_ATTEMPTS => return Err(error),
-            Err(error) => debug!(%error, "chitchat's transport did not open, trying again"),
+            Err(error) => debug!(%error, "failed to open chitchat's transport, retrying"),
         }
         attempt += 1;
-        tokio::time::sleep(OPEN_PAUSE).await;
+        tokio::time::sleep(OPEN_RETRY_DELAY).await;
     }
 }
 
@@ -126,12 +128,12 @@ async fn listen(shared: &Arc<Shared>, chitchat: &ChitchatHandle) -> ListenerHand
     let chitchat = chitchat.lock().await;
     chitchat.subscribe_event("", move |event: KeyChangeEvent<'_>| {
         if let Some(shared) = listener.upgrade() {
-            shared.note_arrival(event.node, event.key, event.value);
+            shared.queue_incoming(event.node, event.key, event.value);
         }
     })
 }
 
-/// Tells chitchat what this node published since the last time.
+/// Writes this node's changed facts to chitchat.
 async fn publish(shared: &Shared, chitchat: &ChitchatHandle) {
     let changed: Vec<(String, Option<(String, bool)>)> = {
         let mut own = locked(&shared.own);
@@ -148,7 +150,7 @@ async fn publish(shared: &Shared, chitchat: &ChitchatHandle) {
     if changed.is_empty() {
         return;
     }
-    shared.guard.note_news(Instant::now());
+    shared.guard.note_update(Instant::now());
     let chitchat = chitchat.chitchat();
     let mut chitchat = chitchat.lock().await;
     let state = chitchat.self_node_state();
@@ -162,78 +164,82 @@ async fn publish(shared: &Shared, chitchat: &ChitchatHandle) {
     }
 }
 
-fn greet(shared: &Shared, chitchat: &ChitchatHandle) {
-    for addr in std::mem::take(&mut *locked(&shared.greet)) {
-        shared.guard.ask(addr);
-        // Fails only when chitchat has ended, which is noticed elsewhere.
+fn start_pending_syncs(shared: &Shared, chitchat: &ChitchatHandle) {
+    for addr in std::mem::take(&mut *locked(&shared.pending_syncs)) {
+        shared.guard.request_exchange(addr);
+        // Fails only if chitchat has exited, which the main loop detects.
         let _ = chitchat.gossip(addr);
     }
 }
 
-/// Checks what chitchat brought and hands up what is right. False if nobody listens any more.
-async fn take_arrived(shared: &Shared, chitchat: &ChitchatHandle, generation: Incarnation) -> bool {
+/// Verifies incoming values and delivers the valid facts. Returns false if the receiver is gone.
+async fn deliver_incoming(
+    shared: &Shared,
+    chitchat: &ChitchatHandle,
+    generation: Incarnation,
+) -> bool {
     let me = shared.signer.node();
-    let arrived = std::mem::take(&mut *locked(&shared.arrived));
-    for ((owner, spoken, key), value) in arrived {
+    let incoming = std::mem::take(&mut *locked(&shared.incoming));
+    for ((owner, owner_generation, key), value) in incoming {
         if owner == me {
-            if spoken == generation {
-                put_back(shared, chitchat, &key, &value).await;
+            if owner_generation == generation {
+                restore_own_key(shared, chitchat, &key, &value).await;
             }
             continue;
         }
-        if shared.guard.newest(owner).is_some_and(|newest| newest > spoken) {
+        if shared.guard.newest(owner).is_some_and(|newest| newest > owner_generation) {
             continue;
         }
         let fact = match keyspace::read(owner, shared.config.cell, &key, &value) {
             Ok(fact) => fact,
             Err(reason) => {
-                distrust(shared, owner, &key, &reason);
+                reject_fact(shared, owner, &key, &reason);
                 continue;
             }
         };
         let order = (fact.incarnation, fact.seq);
         let name = (owner, fact.key);
-        if locked(&shared.seen).get(&name).is_some_and(|seen| seen.order >= order) {
+        if locked(&shared.delivered).get(&name).is_some_and(|seen| seen.order >= order) {
             continue;
         }
         if !shared.signer.verify(&fact) {
-            distrust(shared, owner, &key, &BadFact::Signature);
+            reject_fact(shared, owner, &key, &BadFact::Signature);
             continue;
         }
         let withdrawn = fact.value.is_none().then(Instant::now);
-        if !shared.report(FromGossip::Fact(fact)).await {
+        if !shared.report(GossipEvent::Fact(fact)).await {
             return false;
         }
-        locked(&shared.seen).insert(name, Seen { order, withdrawn });
+        locked(&shared.delivered).insert(name, DeliveredFact { order, withdrawn });
     }
     true
 }
 
-fn distrust(shared: &Shared, owner: NodeId, key: &str, reason: &BadFact) {
-    // The first is worth a line; a flood of them only a number.
+fn reject_fact(shared: &Shared, owner: NodeId, key: &str, reason: &BadFact) {
+    // Log only the first, to avoid flooding the log.
     if shared.forged.fetch_add(1, Ordering::Relaxed) == 0 {
-        warn!(%owner, key, %reason, "a fact was not believed; more of them are only counted");
+        warn!(%owner, key, %reason, "rejected an invalid fact; further ones are counted but not logged");
     }
 }
 
-/// chitchat lets others write our keys too: what is not ours is replaced by what is, or deleted.
-async fn put_back(shared: &Shared, chitchat: &ChitchatHandle, key: &str, value: &str) {
+/// Restores or deletes one of this node's keys after a peer has written to it, which chitchat allows.
+async fn restore_own_key(shared: &Shared, chitchat: &ChitchatHandle, key: &str, value: &str) {
     {
         let mut own = locked(&shared.own);
-        // A key that is about to be written anyway is not compared: `value` may be our own last one.
+        // Skip keys with a pending write: `value` may be our own previous value.
         let ours = own.facts.get(key).is_some_and(|own| own.text == value);
         if ours || own.dirty.contains(key) {
             return;
         }
         own.dirty.insert(key.to_owned());
     }
-    distrust(shared, shared.signer.node(), key, &BadFact::Signature);
+    reject_fact(shared, shared.signer.node(), key, &BadFact::Signature);
     publish(shared, chitchat).await;
 }
 
-/// Follows chitchat in forgetting.
-async fn clear_away(shared: &Shared, chitchat: &ChitchatHandle) {
-    let held: BTreeSet<(NodeId, Incarnation)> = {
+/// Drops state for nodes and keys that chitchat has expired.
+async fn prune_expired(shared: &Shared, chitchat: &ChitchatHandle) {
+    let present: BTreeSet<(NodeId, Incarnation)> = {
         let chitchat = chitchat.chitchat();
         let chitchat = chitchat.lock().await;
         chitchat
@@ -242,11 +248,11 @@ async fn clear_away(shared: &Shared, chitchat: &ChitchatHandle) {
             .filter_map(|id| Some((id.node_id.parse().ok()?, Incarnation(id.generation_id))))
             .collect()
     };
-    shared.guard.prune(&held);
-    let owners: BTreeSet<NodeId> = held.iter().map(|(node, _)| *node).collect();
-    // Chitchat drops a withdrawn key at one time on some nodes and a little later on others.
-    let lately = |at: Option<Instant>| at.is_none_or(|at| at.elapsed() < GRACE * 2);
-    locked(&shared.seen)
-        .retain(|(owner, _), seen| owners.contains(owner) && lately(seen.withdrawn));
+    shared.guard.prune(&present);
+    let owners: BTreeSet<NodeId> = present.iter().map(|(node, _)| *node).collect();
+    // Nodes expire a withdrawn key at slightly different times, so remember it for longer.
+    let is_recent = |at: Option<Instant>| at.is_none_or(|at| at.elapsed() < GRACE * 2);
+    locked(&shared.delivered)
+        .retain(|(owner, _), seen| owners.contains(owner) && is_recent(seen.withdrawn));
     locked(&shared.own).facts.retain(|_, own| own.withdrawn.is_none_or(|at| at.elapsed() < GRACE));
 }

@@ -1,10 +1,9 @@
-//! Layers of images between hosts: calls as in [`crate::calls`], whose answers have many megabytes.
+//! Image layer transfers between hosts: calls as in [`crate::calls`], with responses of many megabytes.
 //!
-//! They travel over connections of their own, to the same port and under the same keys, told apart by their protocol
-//! name, as the packets of containers do. A transfer fills its own buffers and never those that probes and news wait
-//! in. The side that wants something makes the connection and asks over it; it ends when nothing has been said for ten
-//! seconds. A member of a version that does not know the protocol name refuses the handshake, which counts as not
-//! reached.
+//! Like container packets, they use separate connections with the same port and keys, distinguished by ALPN protocol
+//! name. A transfer therefore never fills the buffers used by probes and updates. The requester opens the connection
+//! and closes it after ten idle seconds. A member too old to know the protocol name rejects the handshake and counts as
+//! unreachable.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -18,71 +17,71 @@ use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
 use crate::calls::{self, CallError, CallReader, CallWriter};
-use crate::config::Pace;
+use crate::config::NetworkProfile;
 use crate::frame::CloseCode;
 use crate::lock::locked;
 use crate::peers::net::Net;
 use crate::peers::tunnel::connect;
 use crate::trust::tls::peer_of;
 
-/// Questions that wait for the daemon; further ones wait at the asker.
-const INBOX: usize = 64;
-/// Questions that one member may have open at once.
-const OPEN: u32 = 1024;
-/// Bytes on their way to one asker: what a gigabit carries in 60 ms.
+/// Requests queued for the daemon. Further ones wait at the caller.
+const INBOX_CAPACITY: usize = 64;
+/// Maximum concurrent requests per member.
+const MAX_OPEN_CALLS: u32 = 1024;
+/// Bytes in flight to one caller: 60 ms at 1 Gbit/s.
 const WINDOW: u32 = 8 * 1024 * 1024;
-/// A side that hears nothing for so long takes the other for gone.
-const IDLE: Duration = Duration::from_secs(10);
+/// Idle timeout of a connection.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// One question of a member, and where the answer goes.
+/// A member's blob request, with the writer for the response.
 #[derive(Debug)]
 pub struct BlobCall {
     pub from: NodeId,
     pub request: Bytes,
-    pub answer: CallWriter,
+    pub response: CallWriter,
 }
 
-/// The connections for blobs.
-pub(crate) struct Carriers {
+/// The connections used for blob transfers.
+pub(crate) struct BlobConnections {
     client: quinn::ClientConfig,
-    /// Those that this node made, to ask.
+    /// Connections that this node opened to send requests.
     out: Mutex<BTreeMap<NodeId, Connection>>,
-    /// The latest that each member made.
+    /// The latest connection that each member opened.
     incoming: Mutex<BTreeMap<NodeId, Connection>>,
     inbox: Mutex<Option<mpsc::Sender<BlobCall>>>,
 }
 
-impl fmt::Debug for Carriers {
+impl fmt::Debug for BlobConnections {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Carriers").finish_non_exhaustive()
+        f.debug_struct("BlobConnections").finish_non_exhaustive()
     }
 }
 
-impl Carriers {
-    pub(crate) fn new(mut client: quinn::ClientConfig, pace: Pace) -> Self {
-        client.transport_config(Arc::new(transport(pace)));
+impl BlobConnections {
+    pub(crate) fn new(mut client: quinn::ClientConfig, profile: NetworkProfile) -> Self {
+        client.transport_config(Arc::new(transport(profile)));
         Self { client, out: Mutex::default(), incoming: Mutex::default(), inbox: Mutex::default() }
     }
 
-    pub(crate) fn open(&self) -> mpsc::Receiver<BlobCall> {
-        let (sender, inbox) = mpsc::channel(INBOX);
+    pub(crate) fn listen(&self) -> mpsc::Receiver<BlobCall> {
+        let (sender, inbox) = mpsc::channel(INBOX_CAPACITY);
         *locked(&self.inbox) = Some(sender);
         inbox
     }
 
-    /// The node ends: whoever answers is told.
+    /// Closes the request channel on shutdown, so that its receiver exits.
     pub(crate) fn stop(&self) {
         *locked(&self.inbox) = None;
     }
 
-    /// Closes what there is with these peers.
+    /// Closes all connections to peers that match `refused`.
     pub(crate) fn close(&self, refused: impl Fn(NodeId) -> bool) {
         for connections in [&self.out, &self.incoming] {
             locked(connections).retain(|peer, connection| {
                 let keep = !refused(*peer);
                 if !keep {
-                    let why = b"this node was removed from the cluster";
-                    connection.close(CloseCode::Removed.code(), why);
+                    let reason = b"this node was removed from the cluster";
+                    connection.close(CloseCode::Removed.code(), reason);
                 }
                 keep
             });
@@ -95,12 +94,12 @@ impl Carriers {
     }
 }
 
-/// For the side that asks: it takes much and sends little.
-fn transport(pace: Pace) -> TransportConfig {
+/// Builds the transport config for the requester, which receives much and sends little.
+fn transport(profile: NetworkProfile) -> TransportConfig {
     let mut transport = TransportConfig::default();
     transport
-        .max_idle_timeout(IdleTimeout::try_from(IDLE).ok())
-        .initial_rtt(pace.initial_rtt())
+        .max_idle_timeout(IdleTimeout::try_from(IDLE_TIMEOUT).ok())
+        .initial_rtt(profile.initial_rtt())
         .max_concurrent_bidi_streams(VarInt::from_u32(0))
         .max_concurrent_uni_streams(VarInt::from_u32(0))
         .stream_receive_window(VarInt::from_u32(WINDOW / 2))
@@ -109,46 +108,46 @@ fn transport(pace: Pace) -> TransportConfig {
     transport
 }
 
-/// Asks a member, over the connection that there is or a new one. Whoever calls this also works for the connection that
-/// is made: its packets are opened on the caller's threads.
-pub(crate) async fn ask(net: &Net, to: NodeId, request: &[u8]) -> Result<CallReader, CallError> {
-    if let Some(connection) = net.carriers.live(to) {
-        match calls::ask(&connection, request).await {
-            // It ended just now.
+/// Sends a request to a member, reusing an open connection if there is one. A new connection is driven, and its packets
+/// are decrypted, on the caller's runtime.
+pub(crate) async fn call(net: &Net, to: NodeId, request: &[u8]) -> Result<CallReader, CallError> {
+    if let Some(connection) = net.blob_connections.live(to) {
+        match calls::send_request(&connection, request).await {
+            // The connection has just closed, so open a new one.
             Err(CallError::Lost) => {}
-            answer => return answer,
+            response => return response,
         }
     }
-    let connecting = connect(net, &net.carriers.client, to, "layers of images");
-    let made = timeout(net.pace.dial_deadline(), connecting).await.ok().flatten();
-    let connection = made.ok_or(CallError::NotConnected)?;
-    // Two made at the same moment both work; the one that is not kept ends by itself when it is idle.
-    locked(&net.carriers.out).insert(to, connection.clone());
-    let asked = calls::ask(&connection, request).await;
-    net.spawn(end_when_idle(connection));
-    asked
+    let connecting = connect(net, &net.blob_connections.client, to, "image layers");
+    let connected = timeout(net.profile.dial_timeout(), connecting).await.ok().flatten();
+    let connection = connected.ok_or(CallError::NotConnected)?;
+    // If two connections are opened concurrently, both work and the displaced one closes when idle.
+    locked(&net.blob_connections.out).insert(to, connection.clone());
+    let result = calls::send_request(&connection, request).await;
+    net.spawn(close_when_idle(connection));
+    result
 }
 
-/// The other side keeps every connection alive that is made to it, so this one ends them.
-async fn end_when_idle(connection: Connection) {
-    let said = || {
+/// Closes the connection once it is idle. The accepting side sends keep-alives, so QUIC's idle timeout never fires.
+async fn close_when_idle(connection: Connection) {
+    let frame_counts = || {
         let frames = connection.stats();
         (frames.frame_rx.stream, frames.frame_tx.stream)
     };
-    let mut before = said();
+    let mut before = frame_counts();
     loop {
         tokio::select! {
             _ = connection.closed() => return,
-            () = sleep(IDLE) => {}
+            () = sleep(IDLE_TIMEOUT) => {}
         }
-        if said() == before {
+        if frame_counts() == before {
             return connection.close(VarInt::from_u32(0), b"nothing more to ask");
         }
-        before = said();
+        before = frame_counts();
     }
 }
 
-/// Takes the questions of a connection that a member made for them, until it ends.
+/// Serves requests on an incoming blob connection until it closes.
 pub(crate) async fn receive(net: &Arc<Net>, connection: Connection) {
     let Some(peer) = peer_of(&connection) else {
         connection.close(CloseCode::Refused.code(), b"no Ed25519 certificate");
@@ -158,22 +157,24 @@ pub(crate) async fn receive(net: &Arc<Net>, connection: Connection) {
         connection.close(CloseCode::Removed.code(), b"not a member");
         return net.counters.refused.add(1);
     }
-    connection.set_max_concurrent_bi_streams(VarInt::from_u32(OPEN));
+    connection.set_max_concurrent_bi_streams(VarInt::from_u32(MAX_OPEN_CALLS));
     connection.set_send_window(u64::from(WINDOW));
-    locked(&net.carriers.incoming).insert(peer, connection.clone());
+    locked(&net.blob_connections.incoming).insert(peer, connection.clone());
     while let Ok((send, receive)) = connection.accept_bi().await {
         let task = net.clone();
         net.spawn(async move {
-            let Some((request, answer)) = calls::take(send, receive).await else { return };
-            let inbox = locked(&task.carriers.inbox).clone();
+            let Some((request, response)) = calls::read_request(send, receive).await else {
+                return;
+            };
+            let inbox = locked(&task.blob_connections.inbox).clone();
             if let Some(inbox) = inbox {
-                // Fails only when nobody answers any more, which the asker sees by the end of the stream.
-                let _ = inbox.send(BlobCall { from: peer, request, answer }).await;
+                // Fails only if the receiver is gone; the caller then sees the end of the stream.
+                let _ = inbox.send(BlobCall { from: peer, request, response }).await;
             }
         });
     }
-    let mut incoming = locked(&net.carriers.incoming);
-    if incoming.get(&peer).is_some_and(|one| one.stable_id() == connection.stable_id()) {
+    let mut incoming = locked(&net.blob_connections.incoming);
+    if incoming.get(&peer).is_some_and(|current| current.stable_id() == connection.stable_id()) {
         incoming.remove(&peer);
     }
 }

@@ -1,8 +1,8 @@
-//! One admitted connection: what goes out over it.
+//! The sending side of an admitted connection.
 //!
-//! A message that fits a packet is a QUIC datagram: it passes everything that waits, and may be lost.
-//! A larger one is a stream of its own. Streams wait in two lanes, one for the core's messages and one for
-//! chitchat's, so that neither holds the other up; each lane writes one stream at a time.
+//! A message that fits in one packet is sent as a QUIC datagram, which bypasses the queues and may be lost. A larger
+//! message gets its own stream. Streams are queued in two lanes, one for the core and one for chitchat, so that neither
+//! blocks the other. Each lane writes one stream at a time.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -16,21 +16,21 @@ use quinn::{SendDatagramError, VarInt};
 use tokio::time::{Instant, timeout};
 
 use crate::counters::Counters;
-use crate::frame::{Class, CloseCode};
+use crate::frame::{CloseCode, TrafficClass};
 use crate::lock::locked;
-use crate::peers::contest::Contender;
+use crate::peers::tie_break::Candidate;
 
-/// How long one stream may take from its opening to its last byte handed to QUIC.
-pub(crate) const STREAM_DEADLINE: Duration = Duration::from_secs(30);
+/// Timeout for one stream, from opening it to handing its last byte to QUIC.
+pub(crate) const STREAM_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Streams of the core that wait, for each peer. Further messages are dropped and counted: records and
-/// facts come again through anti-entropy.
-const CORE_LANE: Limit = Limit { frames: 256, bytes: 8 * 1024 * 1024, keep_newest: false };
+/// Per-peer queue limit for core streams. Further messages are dropped and counted; anti-entropy repairs missed records
+/// and facts.
+const CORE_LANE: LaneLimit = LaneLimit { frames: 256, bytes: 8 * 1024 * 1024, keep_newest: false };
 
-/// Streams of chitchat that wait, for each peer. The oldest is dropped: a later exchange says more.
-const CHITCHAT_LANE: Limit = Limit { frames: 8, bytes: 1024 * 1024, keep_newest: true };
+/// Per-peer queue limit for chitchat streams. The oldest is dropped, since a later exchange supersedes it.
+const CHITCHAT_LANE: LaneLimit = LaneLimit { frames: 8, bytes: 1024 * 1024, keep_newest: true };
 
-struct Limit {
+struct LaneLimit {
     frames: usize,
     bytes: usize,
     keep_newest: bool,
@@ -49,13 +49,13 @@ pub(crate) struct Connection {
     pub(crate) incarnation: Incarnation,
     pub(crate) instance: u64,
     pub(crate) nonce: u64,
-    /// Where the peer says that it is reached.
+    /// The peer's advertised address.
     pub(crate) advertised: SocketAddr,
-    /// This node made it.
+    /// Whether this node opened the connection.
     pub(crate) dialled: bool,
     pub(crate) since: Instant,
-    /// Where the peer's packets came from at first.
-    began_at: SocketAddr,
+    /// The peer's source address when the connection was established.
+    initial_addr: SocketAddr,
     counters: Arc<Counters>,
     runtime: tokio::runtime::Handle,
     core: Mutex<Lane>,
@@ -68,8 +68,8 @@ impl fmt::Debug for Connection {
     }
 }
 
-/// What the greetings said about a connection.
-pub(crate) struct Greeted {
+/// Connection parameters from the hello exchange.
+pub(crate) struct ConnectionInfo {
     pub(crate) peer: NodeId,
     pub(crate) incarnation: Incarnation,
     pub(crate) instance: u64,
@@ -79,16 +79,20 @@ pub(crate) struct Greeted {
 }
 
 impl Connection {
-    pub(crate) fn new(quic: quinn::Connection, greeted: &Greeted, counters: Arc<Counters>) -> Self {
+    pub(crate) fn new(
+        quic: quinn::Connection,
+        info: &ConnectionInfo,
+        counters: Arc<Counters>,
+    ) -> Self {
         Self {
-            began_at: canonical(quic.remote_address()),
+            initial_addr: canonical(quic.remote_address()),
             quic,
-            peer: greeted.peer,
-            incarnation: greeted.incarnation,
-            instance: greeted.instance,
-            nonce: greeted.nonce,
-            advertised: greeted.advertised,
-            dialled: greeted.dialled,
+            peer: info.peer,
+            incarnation: info.incarnation,
+            instance: info.instance,
+            nonce: info.nonce,
+            advertised: info.advertised,
+            dialled: info.dialled,
             since: Instant::now(),
             counters,
             runtime: tokio::runtime::Handle::current(),
@@ -97,8 +101,8 @@ impl Connection {
         }
     }
 
-    pub(crate) fn contender(&self) -> Contender {
-        Contender {
+    pub(crate) fn candidate(&self) -> Candidate {
+        Candidate {
             incarnation: self.incarnation,
             instance: self.instance,
             nonce: self.nonce,
@@ -114,23 +118,24 @@ impl Connection {
         canonical(self.quic.remote_address())
     }
 
-    /// The peer's host has another address than when the connection was made: QUIC goes along, and little else does.
-    pub(crate) fn moved(&self) -> bool {
-        self.observed().ip() != self.began_at.ip()
+    /// Returns true if the peer's IP has changed since the connection was established. QUIC migrates, but little else
+    /// does.
+    pub(crate) fn has_migrated(&self) -> bool {
+        self.observed().ip() != self.initial_addr.ip()
     }
 
     pub(crate) fn close(&self, code: CloseCode, reason: &str) {
         self.quic.close(code.code(), reason.as_bytes());
     }
 
-    /// Sends a frame: as a datagram if it fits one, else through its lane.
-    pub(crate) fn send(self: &Arc<Self>, class: Class, frame: Bytes) {
+    /// Sends a frame as a datagram if it fits, otherwise through its lane.
+    pub(crate) fn send(self: &Arc<Self>, class: TrafficClass, frame: Bytes) {
         let length = frame.len();
         if self.quic.max_datagram_size().is_some_and(|largest| length <= largest) {
-            // When QUIC's own buffer of unsent datagrams is full it drops the oldest.
+            // QUIC drops the oldest unsent datagram when its buffer is full.
             match self.quic.send_datagram(frame.clone()) {
                 Ok(()) => return self.counters.sent(class, false, length),
-                // The path's limit has just shrunk, or the peer takes none.
+                // The path MTU has just shrunk, or the peer does not accept datagrams.
                 Err(
                     SendDatagramError::TooLarge
                     | SendDatagramError::UnsupportedByPeer
@@ -144,14 +149,14 @@ impl Connection {
         self.enqueue(class, frame);
     }
 
-    fn lane(&self, class: Class) -> (&Mutex<Lane>, &'static Limit) {
+    fn lane(&self, class: TrafficClass) -> (&Mutex<Lane>, &'static LaneLimit) {
         match class {
-            Class::Core => (&self.core, &CORE_LANE),
-            Class::Chitchat => (&self.chitchat, &CHITCHAT_LANE),
+            TrafficClass::Core => (&self.core, &CORE_LANE),
+            TrafficClass::Chitchat => (&self.chitchat, &CHITCHAT_LANE),
         }
     }
 
-    fn enqueue(self: &Arc<Self>, class: Class, frame: Bytes) {
+    fn enqueue(self: &Arc<Self>, class: TrafficClass, frame: Bytes) {
         let (lane, limit) = self.lane(class);
         let mut lane = locked(lane);
         while lane.queue.len() >= limit.frames || lane.bytes + frame.len() > limit.bytes {
@@ -170,8 +175,8 @@ impl Connection {
         }
     }
 
-    /// The next frame of a lane; when there is none, its writer is taken to have ended.
-    fn next_frame(&self, class: Class) -> Option<Bytes> {
+    /// Pops the next frame of a lane. If the lane is empty, marks its writer as stopped.
+    fn next_frame(&self, class: TrafficClass) -> Option<Bytes> {
         let mut lane = locked(self.lane(class).0);
         let next = lane.queue.pop_front();
         match &next {
@@ -182,14 +187,14 @@ impl Connection {
     }
 }
 
-/// Writes out a lane and ends. Runs at most once for each lane.
-async fn write_lane(connection: Arc<Connection>, class: Class) {
+/// Drains a lane and exits. At most one writer runs per lane.
+async fn write_lane(connection: Arc<Connection>, class: TrafficClass) {
     while let Some(frame) = connection.next_frame(class) {
         let length = frame.len();
-        let written = timeout(STREAM_DEADLINE, write_stream(&connection.quic, class, frame)).await;
+        let written = timeout(STREAM_TIMEOUT, write_stream(&connection.quic, class, frame)).await;
         match written {
             Ok(Ok(())) => connection.counters.sent(class, true, length),
-            // The connection or the stream is gone; the rest of the lane meets the same end.
+            // The connection or stream is closed; the remaining frames will fail the same way.
             Ok(Err(_)) => connection.counters.unconnected.add(1),
             // Dropping the stream has reset it.
             Err(_) => connection.counters.slow_stream.add(1),
@@ -199,14 +204,14 @@ async fn write_lane(connection: Arc<Connection>, class: Class) {
 
 async fn write_stream(
     quic: &quinn::Connection,
-    class: Class,
+    class: TrafficClass,
     frame: Bytes,
 ) -> Result<(), quinn::WriteError> {
     let mut stream = quic.open_uni().await?;
-    // Set before the first byte: chitchat's exchanges are short and wait for nobody's bulk.
+    // Set before the first write, so that chitchat's short exchanges never wait behind bulk data.
     let _ = stream.set_priority(match class {
-        Class::Core => 0,
-        Class::Chitchat => 1,
+        TrafficClass::Core => 0,
+        TrafficClass::Chitchat => 1,
     });
     let result = stream.write_chunk(frame).await;
     match &result {
@@ -220,7 +225,7 @@ async fn write_stream(
     result
 }
 
-/// An IPv4 address that a dual-stack socket shows as IPv6, as IPv4.
+/// Converts an IPv4-mapped address from a dual-stack socket to plain IPv4.
 pub(crate) fn canonical(addr: SocketAddr) -> SocketAddr {
     SocketAddr::new(addr.ip().to_canonical(), addr.port())
 }

@@ -1,9 +1,8 @@
-//! Whom this node knows, is connected to, and should dial next.
+//! The peer table: known peers, their connections and the dial schedule.
 //!
-//! A peer is a [`NodeId`]; its address may change. Addresses come from three places, the earlier one
-//! counting more: the peer's own greeting on a live connection, the core's list (from its signed
-//! profile), and digests that other members pass on. Everything in here is decided under one lock
-//! without waiting; the sockets are elsewhere.
+//! A peer is identified by its [`NodeId`]; its address may change. Addresses come from three sources, in order of
+//! precedence: the peer's hello on a live connection, the core's member list (from the peer's signed profile), and
+//! other members' digests. This module does no IO, and all its decisions are made under one lock.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -15,85 +14,86 @@ use membership::id::NodeId;
 use rand::RngExt;
 use tokio::time::Instant;
 
-use crate::config::Pace;
+use crate::config::NetworkProfile;
 use crate::dial_error::DialError;
 use crate::facts::GRACE;
 use crate::peers::connection::Connection;
-use crate::peers::contest::{Outcome, contest};
-use crate::trust::entry::{Entry, EntrySecret};
+use crate::peers::tie_break::{TieBreak, break_tie};
+use crate::trust::rotation::{RotationSecret, TokenRotation};
 
-/// How many dials run at once, seeds not counted. Further ones wait.
+/// Maximum concurrent dials, excluding seeds. Further dials wait.
 pub(crate) const MAX_DIALS: usize = 32;
 
-/// What waits for a connection that is being made, for each peer: messages and their bytes. Further
-/// messages are dropped and counted.
-const MAX_HELD: usize = 64;
-const MAX_HELD_BYTES: usize = 4 * 1024 * 1024;
+/// Per-peer limits on the messages and bytes queued during a dial. Further messages are dropped and counted.
+const MAX_QUEUED: usize = 64;
+const MAX_QUEUED_BYTES: usize = 4 * 1024 * 1024;
 
-/// The first pause after a failed dial; doubled each time up to [`longest_pause`], and shortened by chance
-/// by up to half, so that the members of a healed half do not dial all at once.
-const FIRST_PAUSE: Duration = Duration::from_millis(250);
+/// Backoff after the first failed dial. It doubles up to [`max_backoff`], and jitter shortens it by up to half so that
+/// members do not all dial at once when a partition heals.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
 
-/// A message for an unconnected peer shortens its pause to this.
-const EAGER_PAUSE: Duration = Duration::from_millis(500);
+/// The backoff is shortened to this when there is a message for an unconnected peer.
+const EAGER_BACKOFF: Duration = Duration::from_millis(500);
 
-/// The one with the greater id lets the other dial first for this long: crossing dials are sorted out,
-/// but cost a handshake.
-const COURTESY: Duration = Duration::from_millis(300);
+/// The node with the greater id waits this long for the other to dial first. Simultaneous dials are resolved, but waste
+/// a handshake.
+const YIELD_DELAY: Duration = Duration::from_millis(300);
 
-/// A connection that lived longer than this was a good one: the next dial starts without a pause.
-const GOOD_LIFE: Duration = Duration::from_secs(10);
+/// A connection that lasted this long counts as stable, and resets the backoff.
+const STABLE_AFTER: Duration = Duration::from_secs(10);
 
-/// The longest pause between dials to one peer: 5 s (`wan`: 15 s), and so long that all unreachable peers
-/// together are dialled at most ten times a second.
-fn longest_pause(pace: Pace, unreachable: usize) -> Duration {
-    let base = match pace {
-        Pace::Local | Pace::Lan => Duration::from_secs(5),
-        Pace::Wan => Duration::from_secs(15),
+/// Returns the maximum backoff for one peer: 5 s (`wan`: 15 s), or longer if needed to limit the dials to all
+/// unreachable peers to ten per second.
+fn max_backoff(profile: NetworkProfile, unreachable: usize) -> Duration {
+    let base = match profile {
+        NetworkProfile::Local | NetworkProfile::Lan => Duration::from_secs(5),
+        NetworkProfile::Wan => Duration::from_secs(15),
     };
     base.max(Duration::from_millis(100) * u32::try_from(unreachable).unwrap_or(u32::MAX))
 }
 
-/// Where to dial and whom to expect there.
+/// An address to dial and the node expected there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Target {
+pub(crate) struct DialTarget {
     pub(crate) node: NodeId,
     pub(crate) addr: SocketAddr,
 }
 
 #[derive(Default)]
 struct Peer {
-    /// From the core's list: stay connected.
-    wanted: Option<SocketAddr>,
-    /// From its last greeting.
-    said: Option<SocketAddr>,
-    /// From others' digests, and when last.
-    heard: Option<(SocketAddr, Instant)>,
+    /// The address from the core's member list. If set, stay connected.
+    desired: Option<SocketAddr>,
+    /// The address from the peer's last hello.
+    advertised: Option<SocketAddr>,
+    /// The address from other members' digests, and when it was last seen.
+    gossiped: Option<(SocketAddr, Instant)>,
     live: Option<Arc<Connection>>,
-    /// What `live` replaced, until it is closed. If `live` ends first (its dialler gave up before it
-    /// heard that it was admitted), this one is used again, as the other side has done all the time.
+    /// The connection that `live` replaced, until it is closed. If `live` closes first (its dialler gave up before
+    /// learning that it was admitted), this one is reinstated, since the peer never stopped using it.
     retired: Option<Arc<Connection>>,
-    /// The last connection there was, for the greeting of the next.
+    /// The nonce of the previous connection, sent in the next hello.
     last_nonce: u64,
     dialling: bool,
     failures: u32,
     next_dial: Option<Instant>,
     last_failure: Option<Instant>,
-    held: VecDeque<Bytes>,
-    held_bytes: usize,
+    queued: VecDeque<Bytes>,
+    queued_bytes: usize,
 }
 
 impl Peer {
     fn addr(&self) -> Option<SocketAddr> {
-        // While connected, what it said itself is the truth; afterwards the core knows as much and hears
-        // of changes. A dial that fails tries the other one (see `address_for`).
-        self.said.or(self.wanted).or(self.heard.map(|(addr, _)| addr))
+        // The hello is authoritative while connected. Afterwards the core knows the same address and learns of changes.
+        // A failed dial tries the other addresses (see `next_dial_addr`).
+        self.advertised.or(self.desired).or(self.gossiped.map(|(addr, _)| addr))
     }
 
-    /// Which address the next dial takes: after failures the known ones in turn.
-    fn address_for(&self) -> Option<SocketAddr> {
+    /// Returns the address for the next dial, rotating through the known ones after failures.
+    fn next_dial_addr(&self) -> Option<SocketAddr> {
         let mut known = Vec::with_capacity(3);
-        for addr in [self.wanted, self.said, self.heard.map(|(addr, _)| addr)].into_iter().flatten()
+        for addr in [self.desired, self.advertised, self.gossiped.map(|(addr, _)| addr)]
+            .into_iter()
+            .flatten()
         {
             if !known.contains(&addr) {
                 known.push(addr);
@@ -102,58 +102,58 @@ impl Peer {
         known.get(self.failures as usize % known.len().max(1)).copied()
     }
 
-    fn kept(&self, now: Instant) -> bool {
-        self.wanted.is_some() || self.heard.is_some_and(|(_, at)| now < at + GRACE)
+    fn is_retained(&self, now: Instant) -> bool {
+        self.desired.is_some() || self.gossiped.is_some_and(|(_, at)| now < at + GRACE)
     }
 
-    fn drop_held(&mut self) -> usize {
-        self.held_bytes = 0;
-        std::mem::take(&mut self.held).len()
+    fn drop_queued(&mut self) -> usize {
+        self.queued_bytes = 0;
+        std::mem::take(&mut self.queued).len()
     }
 }
 
-/// What became of a message for a peer.
-pub(crate) enum Sending {
+/// The outcome of sending a message to a peer.
+pub(crate) enum SendOutcome {
     Now(Arc<Connection>, Bytes),
-    Held,
+    Queued,
     Dropped,
 }
 
-/// What became of a connection that passed its greeting.
+/// The outcome of admitting a connection after its hello exchange.
 pub(crate) enum Admission {
-    /// It is the one now. `held` waited for it; `replaced` is to be closed.
+    /// The connection is now active. The caller must send `queued` and close `replaced`.
     Live {
-        held: Vec<Bytes>,
+        queued: Vec<Bytes>,
         replaced: Option<Arc<Connection>>,
     },
     Duplicate,
     Superseded,
 }
 
-pub(crate) struct Peers {
+pub(crate) struct PeerTable {
     me: NodeId,
     own_addr: SocketAddr,
-    pace: Pace,
+    profile: NetworkProfile,
     map: BTreeMap<NodeId, Peer>,
     by_addr: BTreeMap<SocketAddr, NodeId>,
     refused: BTreeSet<NodeId>,
-    entry: Option<Entry>,
-    /// Peers that have shown that they know it.
-    shown: BTreeSet<NodeId>,
+    rotation: Option<TokenRotation>,
+    /// Peers that have proved knowledge of the rotation secret.
+    proven: BTreeSet<NodeId>,
     dialling: usize,
 }
 
-impl Peers {
-    pub(crate) fn new(me: NodeId, own_addr: SocketAddr, pace: Pace) -> Self {
+impl PeerTable {
+    pub(crate) fn new(me: NodeId, own_addr: SocketAddr, profile: NetworkProfile) -> Self {
         Self {
             me,
             own_addr,
-            pace,
+            profile,
             map: BTreeMap::new(),
             by_addr: BTreeMap::new(),
             refused: BTreeSet::new(),
-            entry: None,
-            shown: BTreeSet::new(),
+            rotation: None,
+            proven: BTreeSet::new(),
             dialling: 0,
         }
     }
@@ -166,8 +166,8 @@ impl Peers {
         self.map.values().filter_map(|peer| peer.live.as_ref())
     }
 
-    /// Who said that it is reached at `addr`.
-    pub(crate) fn at(&self, addr: SocketAddr) -> Option<NodeId> {
+    /// Returns the node that advertises `addr`.
+    pub(crate) fn node_at(&self, addr: SocketAddr) -> Option<NodeId> {
         self.by_addr.get(&addr).copied()
     }
 
@@ -175,9 +175,8 @@ impl Peers {
         self.map.get(&node)?.addr()
     }
 
-    /// What a greeting to `node` names as the last connection, 0 if there was none. `None` if there is
-    /// a connection now: then the dial is not needed any more, and naming that one would say that it has
-    /// been given up.
+    /// Returns the previous connection's nonce for a hello to `node`, or 0 if there was none. Returns `None` if a
+    /// connection is open: the dial is then unnecessary, and naming that connection would declare it abandoned.
     pub(crate) fn last_seen(&self, node: NodeId) -> Option<u64> {
         match self.map.get(&node) {
             Some(peer) if peer.live.as_ref().is_some_and(|live| live.is_open()) => None,
@@ -189,72 +188,74 @@ impl Peers {
         self.refused.contains(&node)
     }
 
-    /// It was removed, or does not know the present token.
+    /// Returns true if the node was removed or does not know the current token.
     pub(crate) fn is_refused(&self, node: NodeId) -> bool {
-        self.is_removed(node) || !self.is_let_in(node)
+        self.is_removed(node) || !self.is_admitted(node)
     }
 
-    fn is_let_in(&self, node: NodeId) -> bool {
-        let member = |entry: &Entry| entry.members.contains(&node);
-        self.entry.as_ref().is_none_or(member) || self.shown.contains(&node)
+    fn is_admitted(&self, node: NodeId) -> bool {
+        let member = |rotation: &TokenRotation| rotation.members.contains(&node);
+        self.rotation.as_ref().is_none_or(member) || self.proven.contains(&node)
     }
 
-    /// Everybody who is let in, where not everybody is who knows the first token.
-    pub(crate) fn inside(&self) -> Option<BTreeSet<NodeId>> {
-        self.entry.as_ref().map(|entry| entry.members.union(&self.shown).copied().collect())
+    /// Returns all admitted nodes, or `None` if the token was never rotated and any holder is admitted.
+    pub(crate) fn admitted_nodes(&self) -> Option<BTreeSet<NodeId>> {
+        self.rotation
+            .as_ref()
+            .map(|rotation| rotation.members.union(&self.proven).copied().collect())
     }
 
-    pub(crate) fn entry(&self) -> Option<&EntrySecret> {
-        self.entry.as_ref().map(|entry| &entry.secret)
+    pub(crate) fn rotation_secret(&self) -> Option<&RotationSecret> {
+        self.rotation.as_ref().map(|rotation| &rotation.secret)
     }
 
-    /// A peer has shown that it knows the entry, or has not. Whether it may be connected to.
-    pub(crate) fn lets_in(&mut self, node: NodeId, shows: bool) -> bool {
-        if shows {
-            self.shown.insert(node);
+    /// Records whether a peer proved knowledge of the rotation secret, and returns whether it is admitted.
+    pub(crate) fn record_proof(&mut self, node: NodeId, has_proof: bool) -> bool {
+        if has_proof {
+            self.proven.insert(node);
         }
-        self.is_let_in(node)
+        self.is_admitted(node)
     }
 
-    /// Returns the connections to close: to those who are not let in any more.
-    pub(crate) fn set_entry(&mut self, entry: Option<Entry>) -> Vec<Arc<Connection>> {
-        if entry.as_ref().map(|entry| &entry.secret) != self.entry() {
-            self.shown.clear();
+    /// Sets the token rotation and returns the connections of peers that are no longer admitted.
+    pub(crate) fn set_rotation(&mut self, rotation: Option<TokenRotation>) -> Vec<Arc<Connection>> {
+        if rotation.as_ref().map(|rotation| &rotation.secret) != self.rotation_secret() {
+            self.proven.clear();
         }
-        self.entry = entry;
-        let out = self.map.iter().filter(|(node, _)| !self.is_let_in(**node));
+        self.rotation = rotation;
+        let out = self.map.iter().filter(|(node, _)| !self.is_admitted(**node));
         out.filter_map(|(_, peer)| peer.live.clone()).collect()
     }
 
-    /// The members to stay connected to; what is neither in it, connected nor heard of is forgotten.
-    pub(crate) fn set_wanted(&mut self, wanted: &BTreeMap<NodeId, SocketAddr>, now: Instant) {
-        for (node, addr) in wanted {
+    /// Sets the members to stay connected to. Drops other peers unless they are connected or were recently gossiped.
+    pub(crate) fn set_desired(&mut self, desired: &BTreeMap<NodeId, SocketAddr>, now: Instant) {
+        for (node, addr) in desired {
             if *node == self.me {
                 continue;
             }
             let peer = self.map.entry(*node).or_default();
-            if peer.wanted != Some(*addr) {
-                peer.wanted = Some(*addr);
-                // News of an address are a reason to try at once.
+            if peer.desired != Some(*addr) {
+                peer.desired = Some(*addr);
+                // Dial a new address immediately.
                 peer.failures = 0;
                 peer.next_dial = None;
                 self.by_addr.insert(*addr, *node);
             }
         }
         for (node, peer) in &mut self.map {
-            if !wanted.contains_key(node) {
-                peer.wanted = None;
+            if !desired.contains_key(node) {
+                peer.desired = None;
             }
         }
-        self.forget(now);
+        self.prune(now);
     }
 
-    fn forget(&mut self, now: Instant) {
-        self.map.retain(|_, peer| peer.live.is_some() || peer.dialling || peer.kept(now));
+    fn prune(&mut self, now: Instant) {
+        self.map.retain(|_, peer| peer.live.is_some() || peer.dialling || peer.is_retained(now));
         self.by_addr.retain(|_, node| self.map.contains_key(node));
     }
 
-    /// Refuses these from now on; returns the connections to close.
+    /// Replaces the set of removed nodes and returns the connections to close.
     pub(crate) fn set_refused(&mut self, refused: BTreeSet<NodeId>) -> Vec<Arc<Connection>> {
         self.refused = refused;
         let refused = &self.refused;
@@ -265,30 +266,30 @@ impl Peers {
             .collect()
     }
 
-    /// A member's address, as somebody's digest says. True if it is news.
+    /// Records a member's address from a digest. Returns true if the node or its address is new.
     pub(crate) fn learn_address(&mut self, node: NodeId, addr: SocketAddr, now: Instant) -> bool {
         if node == self.me || self.refused.contains(&node) {
             return false;
         }
-        let courtesy = self.courtesy(node, now);
-        let news = !self.map.contains_key(&node);
+        let yield_until = self.yield_until(node, now);
+        let is_new = !self.map.contains_key(&node);
         let peer = self.map.entry(node).or_default();
-        if news {
-            peer.next_dial = courtesy;
+        if is_new {
+            peer.next_dial = yield_until;
         }
-        let changed = peer.heard.is_none_or(|(heard, _)| heard != addr);
-        peer.heard = Some((addr, now));
+        let changed = peer.gossiped.is_none_or(|(gossiped, _)| gossiped != addr);
+        peer.gossiped = Some((addr, now));
         if changed {
             self.by_addr.entry(addr).or_insert(node);
         }
-        news || changed
+        is_new || changed
     }
 
-    fn courtesy(&self, node: NodeId, now: Instant) -> Option<Instant> {
-        (self.me > node).then(|| now + COURTESY)
+    fn yield_until(&self, node: NodeId, now: Instant) -> Option<Instant> {
+        (self.me > node).then(|| now + YIELD_DELAY)
     }
 
-    /// Takes in a connection whose greetings are through. `last_seen` as in [`contest`].
+    /// Admits a connection after its hello exchange. See [`break_tie`] for `last_seen`.
     pub(crate) fn admit(&mut self, connection: Arc<Connection>, last_seen: u64) -> Admission {
         let me = self.me;
         let node = connection.peer;
@@ -296,57 +297,57 @@ impl Peers {
         if let Some(live) = &peer.live
             && live.is_open()
         {
-            match contest(me, node, &live.contender(), &connection.contender(), last_seen) {
-                Outcome::Newcomer => {}
-                Outcome::Incumbent => return Admission::Duplicate,
-                Outcome::Superseded => return Admission::Superseded,
+            match break_tie(me, node, &live.candidate(), &connection.candidate(), last_seen) {
+                TieBreak::KeepNew => {}
+                TieBreak::KeepExisting => return Admission::Duplicate,
+                TieBreak::Superseded => return Admission::Superseded,
             }
         }
-        peer.said = Some(connection.advertised);
+        peer.advertised = Some(connection.advertised);
         peer.last_nonce = connection.nonce;
         peer.next_dial = None;
-        peer.held_bytes = 0;
-        let held = std::mem::take(&mut peer.held).into();
+        peer.queued_bytes = 0;
+        let queued = std::mem::take(&mut peer.queued).into();
         self.by_addr.insert(connection.advertised, node);
         let instance = connection.instance;
         let replaced = peer.live.replace(connection);
-        // A run of the process that is over is not gone back to.
+        // Never fall back to a connection from an earlier run of the peer.
         peer.retired = replaced.clone().filter(|old| old.instance == instance);
-        Admission::Live { held, replaced }
+        Admission::Live { queued, replaced }
     }
 
-    /// A connection has ended. True if the peer has none any more because of that.
-    pub(crate) fn ended(&mut self, connection: &Connection, now: Instant) -> bool {
-        let courtesy = self.courtesy(connection.peer, now);
+    /// Handles a closed connection. Returns true if the peer is now disconnected.
+    pub(crate) fn on_closed(&mut self, connection: &Connection, now: Instant) -> bool {
+        let yield_until = self.yield_until(connection.peer, now);
         let Some(peer) = self.map.get_mut(&connection.peer) else { return false };
-        let is = |held: &Option<Arc<Connection>>| {
-            held.as_ref().is_some_and(|held| held.nonce == connection.nonce)
+        let is_same = |other: &Option<Arc<Connection>>| {
+            other.as_ref().is_some_and(|other| other.nonce == connection.nonce)
         };
-        if is(&peer.retired) {
+        if is_same(&peer.retired) {
             peer.retired = None;
         }
-        if !is(&peer.live) {
+        if !is_same(&peer.live) {
             return false;
         }
         peer.live = peer.retired.take().filter(|retired| retired.is_open());
-        if let Some(again) = &peer.live {
-            peer.last_nonce = again.nonce;
+        if let Some(reinstated) = &peer.live {
+            peer.last_nonce = reinstated.nonce;
             return false;
         }
-        // That it was connected is as good a reason to look for it as a digest that names it.
-        peer.heard = Some((connection.advertised, now));
-        if now.duration_since(connection.since) >= GOOD_LIFE {
+        // Having been connected justifies redialling just as much as a digest entry does.
+        peer.gossiped = Some((connection.advertised, now));
+        if now.duration_since(connection.since) >= STABLE_AFTER {
             peer.failures = 0;
-            peer.next_dial = courtesy;
+            peer.next_dial = yield_until;
         } else {
             peer.failures += 1;
-            peer.next_dial = Some(now + pause(peer.failures, longest_pause(self.pace, 0)));
+            peer.next_dial = Some(now + backoff(peer.failures, max_backoff(self.profile, 0)));
         }
         true
     }
 
-    /// The time of a replaced connection is over. False if it is in use again.
-    pub(crate) fn bury(&mut self, connection: &Connection) -> bool {
+    /// Releases a replaced connection after its linger period. Returns false if it has been reinstated.
+    pub(crate) fn release_retired(&mut self, connection: &Connection) -> bool {
         let Some(peer) = self.map.get_mut(&connection.peer) else { return true };
         if peer.live.as_ref().is_some_and(|live| live.nonce == connection.nonce) {
             return false;
@@ -357,54 +358,54 @@ impl Peers {
         true
     }
 
-    /// What to do with a message for `node`: its connection, or keep it for the dial.
-    pub(crate) fn send(&mut self, node: NodeId, frame: Bytes, now: Instant) -> Sending {
-        let Some(peer) = self.map.get_mut(&node) else { return Sending::Dropped };
+    /// Routes a message for `node`: returns its connection, queues the message for the dial, or drops it.
+    pub(crate) fn send(&mut self, node: NodeId, frame: Bytes, now: Instant) -> SendOutcome {
+        let Some(peer) = self.map.get_mut(&node) else { return SendOutcome::Dropped };
         if let Some(live) = &peer.live {
-            return Sending::Now(live.clone(), frame);
+            return SendOutcome::Now(live.clone(), frame);
         }
         if peer.addr().is_none() || self.refused.contains(&node) {
-            return Sending::Dropped;
+            return SendOutcome::Dropped;
         }
         if !peer.dialling {
-            let eager = peer.last_failure.map_or(now, |failed| failed + EAGER_PAUSE);
+            let eager = peer.last_failure.map_or(now, |failed| failed + EAGER_BACKOFF);
             if peer.next_dial.is_some_and(|next| next > eager) {
                 peer.next_dial = Some(eager);
             }
             if eager > now {
-                return Sending::Dropped;
+                return SendOutcome::Dropped;
             }
         }
-        if peer.held.len() >= MAX_HELD || peer.held_bytes + frame.len() > MAX_HELD_BYTES {
-            return Sending::Dropped;
+        if peer.queued.len() >= MAX_QUEUED || peer.queued_bytes + frame.len() > MAX_QUEUED_BYTES {
+            return SendOutcome::Dropped;
         }
-        peer.held_bytes += frame.len();
-        peer.held.push_back(frame);
-        Sending::Held
+        peer.queued_bytes += frame.len();
+        peer.queued.push_back(frame);
+        SendOutcome::Queued
     }
 
-    /// Shortens the pause before the next dial to whoever is at `addr`.
-    pub(crate) fn hasten(&mut self, node: NodeId, now: Instant) {
+    /// Shortens the backoff before the next dial to `node`.
+    pub(crate) fn expedite_dial(&mut self, node: NodeId, now: Instant) {
         if let Some(peer) = self.map.get_mut(&node)
             && peer.live.is_none()
         {
-            let eager = peer.last_failure.map_or(now, |failed| failed + EAGER_PAUSE);
+            let eager = peer.last_failure.map_or(now, |failed| failed + EAGER_BACKOFF);
             if peer.next_dial.is_some_and(|next| next > eager) {
                 peer.next_dial = Some(eager);
             }
         }
     }
 
-    /// Whom to dial now (they are marked as being dialled), and when to ask again.
-    pub(crate) fn due(&mut self, now: Instant) -> (Vec<Target>, Option<Instant>) {
+    /// Returns the peers to dial now, marking them as being dialled, and the time of the next due dial.
+    pub(crate) fn take_due(&mut self, now: Instant) -> (Vec<DialTarget>, Option<Instant>) {
         let mut due = Vec::new();
         let mut next: Option<Instant> = None;
         for (node, peer) in &mut self.map {
             if peer.live.is_some() || peer.dialling || self.refused.contains(node) {
                 continue;
             }
-            let wanted = peer.kept(now) || !peer.held.is_empty();
-            let Some(addr) = peer.address_for().filter(|addr| wanted && *addr != self.own_addr)
+            let desired = peer.is_retained(now) || !peer.queued.is_empty();
+            let Some(addr) = peer.next_dial_addr().filter(|addr| desired && *addr != self.own_addr)
             else {
                 continue;
             };
@@ -414,15 +415,15 @@ impl Peers {
                 None => {
                     peer.dialling = true;
                     self.dialling += 1;
-                    due.push(Target { node: *node, addr });
+                    due.push(DialTarget { node: *node, addr });
                 }
             }
         }
         (due, next)
     }
 
-    /// A dial has ended. Returns how many messages that waited for it were dropped.
-    pub(crate) fn dialled(
+    /// Records the result of a dial. Returns the number of queued messages that were dropped.
+    pub(crate) fn on_dial_finished(
         &mut self,
         node: NodeId,
         result: Result<(), &DialError>,
@@ -430,29 +431,29 @@ impl Peers {
     ) -> usize {
         self.dialling = self.dialling.saturating_sub(1);
         let unreachable = self.map.values().filter(|peer| peer.failures > 0).count();
-        let longest = longest_pause(self.pace, unreachable);
+        let longest = max_backoff(self.profile, unreachable);
         let Some(peer) = self.map.get_mut(&node) else { return 0 };
         peer.dialling = false;
         let mut dropped = 0;
         match result {
-            // Also after a duplicate, whose better twin may be a moment away.
-            Ok(()) => peer.next_dial = Some(now + FIRST_PAUSE),
+            // Also covers a duplicate, where the winning connection may be about to arrive.
+            Ok(()) => peer.next_dial = Some(now + INITIAL_BACKOFF),
             Err(_) if peer.live.is_some() => {}
             Err(_) => {
                 peer.failures = peer.failures.saturating_add(1);
                 peer.last_failure = Some(now);
-                peer.next_dial = Some(now + pause(peer.failures, longest));
-                dropped = peer.drop_held();
+                peer.next_dial = Some(now + backoff(peer.failures, longest));
+                dropped = peer.drop_queued();
             }
         }
-        self.forget(now);
+        self.prune(now);
         dropped
     }
 }
 
-/// The pause after the `failures`th failure in a row.
-pub(crate) fn pause(failures: u32, longest: Duration) -> Duration {
-    let doubled = FIRST_PAUSE * 2u32.saturating_pow(failures.saturating_sub(1).min(16));
+/// Returns the jittered backoff after `failures` consecutive failures.
+pub(crate) fn backoff(failures: u32, longest: Duration) -> Duration {
+    let doubled = INITIAL_BACKOFF * 2u32.saturating_pow(failures.saturating_sub(1).min(16));
     doubled.min(longest).mul_f64(rand::rng().random_range(0.5..1.0))
 }
 
@@ -464,113 +465,120 @@ mod tests {
         SocketAddr::from(([127, 0, 0, 1], port))
     }
 
-    fn peers(me: u128) -> Peers {
-        Peers::new(NodeId(me), addr(1), Pace::Lan)
+    fn peers(me: u128) -> PeerTable {
+        PeerTable::new(NodeId(me), addr(1), NetworkProfile::Lan)
     }
 
     const FAILED: DialError = DialError::ShuttingDown;
 
     #[tokio::test(start_paused = true)]
-    async fn a_wanted_peer_is_dialled_for_ever_and_ever_more_slowly() {
+    async fn desired_peer_is_redialled_with_exponential_backoff() {
         let mut peers = peers(1);
-        peers.set_wanted(&BTreeMap::from([(NodeId(2), addr(2))]), Instant::now());
-        let mut pauses = Vec::new();
+        peers.set_desired(&BTreeMap::from([(NodeId(2), addr(2))]), Instant::now());
+        let mut backoffs = Vec::new();
         for _ in 0..50 {
-            let (due, _) = peers.due(Instant::now());
-            assert_eq!(due, [Target { node: NodeId(2), addr: addr(2) }]);
-            assert!(peers.due(Instant::now()).0.is_empty(), "one dial at a time");
-            peers.dialled(NodeId(2), Err(&FAILED), Instant::now());
-            let (none, next) = peers.due(Instant::now());
+            let (due, _) = peers.take_due(Instant::now());
+            assert_eq!(due, [DialTarget { node: NodeId(2), addr: addr(2) }]);
+            assert!(peers.take_due(Instant::now()).0.is_empty(), "one dial at a time");
+            peers.on_dial_finished(NodeId(2), Err(&FAILED), Instant::now());
+            let (none, next) = peers.take_due(Instant::now());
             assert!(none.is_empty());
-            let pause = next.unwrap() - Instant::now();
-            pauses.push(pause);
-            tokio::time::advance(pause).await;
+            let backoff = next.unwrap() - Instant::now();
+            backoffs.push(backoff);
+            tokio::time::advance(backoff).await;
         }
-        assert!(pauses[0] <= Duration::from_millis(250) && pauses[1] >= Duration::from_millis(250));
-        assert!(pauses[49] >= Duration::from_millis(2500) && pauses[49] <= Duration::from_secs(5));
+        assert!(
+            backoffs[0] <= Duration::from_millis(250) && backoffs[1] >= Duration::from_millis(250)
+        );
+        assert!(
+            backoffs[49] >= Duration::from_millis(2500) && backoffs[49] <= Duration::from_secs(5)
+        );
     }
 
     #[tokio::test(start_paused = true)]
-    async fn many_unreachable_peers_cost_ten_dials_a_second_together() {
+    async fn unreachable_peers_share_ten_dials_per_second() {
         let mut peers = peers(1);
         let all: BTreeMap<_, _> = (2..502).map(|n| (NodeId(n), addr(n as u16))).collect();
-        peers.set_wanted(&all, Instant::now());
+        peers.set_desired(&all, Instant::now());
         let mut in_last_minute = 0;
         for step in 0..2 * 60 * 20 {
             let now = Instant::now();
-            let (due, _) = peers.due(now);
+            let (due, _) = peers.take_due(now);
             assert!(due.len() <= MAX_DIALS);
             for target in due {
-                peers.dialled(target.node, Err(&FAILED), now);
+                peers.on_dial_finished(target.node, Err(&FAILED), now);
                 in_last_minute += usize::from(step >= 60 * 20);
             }
             tokio::time::advance(Duration::from_millis(50)).await;
         }
-        // Chance shortens the pauses by a quarter on average.
+        // Jitter shortens the backoff by a quarter on average.
         assert!((600..=1200).contains(&in_last_minute), "{in_last_minute}");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_message_hastens_the_dial_and_is_dropped_when_that_fails() {
+    async fn message_expedites_dial_and_is_dropped_if_it_fails() {
         let mut peers = peers(1);
         let now = Instant::now();
         let frame = Bytes::from_static(b"x");
-        assert!(matches!(peers.send(NodeId(2), frame.clone(), now), Sending::Dropped));
-        peers.set_wanted(&BTreeMap::from([(NodeId(2), addr(2))]), now);
-        peers.due(now);
-        for held in 0..MAX_HELD + 9 {
+        assert!(matches!(peers.send(NodeId(2), frame.clone(), now), SendOutcome::Dropped));
+        peers.set_desired(&BTreeMap::from([(NodeId(2), addr(2))]), now);
+        peers.take_due(now);
+        for queued in 0..MAX_QUEUED + 9 {
             let sent = peers.send(NodeId(2), frame.clone(), now);
-            assert_eq!(matches!(sent, Sending::Held), held < MAX_HELD);
+            assert_eq!(matches!(sent, SendOutcome::Queued), queued < MAX_QUEUED);
         }
-        assert_eq!(peers.dialled(NodeId(2), Err(&FAILED), now), MAX_HELD);
+        assert_eq!(peers.on_dial_finished(NodeId(2), Err(&FAILED), now), MAX_QUEUED);
         for _ in 0..9 {
-            peers.due(Instant::now());
-            peers.dialled(NodeId(2), Err(&FAILED), Instant::now());
+            peers.take_due(Instant::now());
+            peers.on_dial_finished(NodeId(2), Err(&FAILED), Instant::now());
             tokio::time::advance(Duration::from_secs(6)).await;
         }
-        peers.due(Instant::now());
-        peers.dialled(NodeId(2), Err(&FAILED), Instant::now());
-        assert!(matches!(peers.send(NodeId(2), frame.clone(), Instant::now()), Sending::Dropped));
-        let (_, next) = peers.due(Instant::now());
-        assert!(next.unwrap() - Instant::now() <= EAGER_PAUSE);
+        peers.take_due(Instant::now());
+        peers.on_dial_finished(NodeId(2), Err(&FAILED), Instant::now());
+        assert!(matches!(
+            peers.send(NodeId(2), frame.clone(), Instant::now()),
+            SendOutcome::Dropped
+        ));
+        let (_, next) = peers.take_due(Instant::now());
+        assert!(next.unwrap() - Instant::now() <= EAGER_BACKOFF);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_wanted_and_heard_of_peers_stay_and_the_removed_are_left_alone() {
+    async fn unknown_peers_are_pruned_and_removed_peers_are_not_dialled() {
         let mut peers = peers(5);
         let now = Instant::now();
-        peers.set_wanted(&BTreeMap::from([(NodeId(2), addr(2)), (NodeId(5), addr(1))]), now);
+        peers.set_desired(&BTreeMap::from([(NodeId(2), addr(2)), (NodeId(5), addr(1))]), now);
         assert!(peers.learn_address(NodeId(3), addr(3), now));
         assert!(
             !peers.learn_address(NodeId(3), addr(3), now)
                 && !peers.learn_address(NodeId(5), addr(9), now)
         );
-        assert_eq!(peers.at(addr(3)), Some(NodeId(3)));
-        peers.set_wanted(&BTreeMap::new(), now);
+        assert_eq!(peers.node_at(addr(3)), Some(NodeId(3)));
+        peers.set_desired(&BTreeMap::new(), now);
         assert_eq!((peers.addr_of(NodeId(2)), peers.addr_of(NodeId(3))), (None, Some(addr(3))));
-        // The greater id is courteous, the smaller dials at once.
-        assert!(peers.due(now).0.is_empty());
+        // The node with the greater id waits; the smaller one dials immediately.
+        assert!(peers.take_due(now).0.is_empty());
         assert!(peers.learn_address(NodeId(9), addr(9), now));
-        assert_eq!(peers.due(now).0, [Target { node: NodeId(9), addr: addr(9) }]);
+        assert_eq!(peers.take_due(now).0, [DialTarget { node: NodeId(9), addr: addr(9) }]);
         peers.set_refused(BTreeSet::from([NodeId(3)]));
-        tokio::time::advance(COURTESY).await;
-        assert!(peers.due(Instant::now()).0.is_empty());
+        tokio::time::advance(YIELD_DELAY).await;
+        assert!(peers.take_due(Instant::now()).0.is_empty());
         tokio::time::advance(GRACE).await;
-        peers.dialled(NodeId(9), Err(&FAILED), Instant::now());
-        assert_eq!((peers.addr_of(NodeId(3)), peers.at(addr(9))), (None, None));
+        peers.on_dial_finished(NodeId(9), Err(&FAILED), Instant::now());
+        assert_eq!((peers.addr_of(NodeId(3)), peers.node_at(addr(9))), (None, None));
     }
 
     #[tokio::test(start_paused = true)]
     async fn after_a_failure_the_other_known_addresses_are_tried() {
         let mut peers = peers(1);
         let now = Instant::now();
-        peers.set_wanted(&BTreeMap::from([(NodeId(2), addr(2))]), now);
+        peers.set_desired(&BTreeMap::from([(NodeId(2), addr(2))]), now);
         peers.learn_address(NodeId(2), addr(22), now);
         let mut tried = Vec::new();
         for _ in 0..3 {
-            let (due, _) = peers.due(Instant::now());
+            let (due, _) = peers.take_due(Instant::now());
             tried.push(due[0].addr);
-            peers.dialled(NodeId(2), Err(&FAILED), Instant::now());
+            peers.on_dial_finished(NodeId(2), Err(&FAILED), Instant::now());
             tokio::time::advance(Duration::from_secs(6)).await;
         }
         assert_eq!(tried, [addr(2), addr(22), addr(2)]);

@@ -1,54 +1,54 @@
-//! The greeting: the first stream of every connection, once in each direction.
+//! The hello message, sent once in each direction on the first stream of a connection.
 //!
-//! TLS has proved that both sides hold the token; the greeting tells the rest: which cluster, cell and
-//! protocol versions, which run of the process, and where it is reached. The acceptor's greeting
-//! carries its verdict, so that a refusal arrives as a reason and not as a silence. (In TLS 1.3 a client
-//! believes itself connected before the server has seen its certificate: only the greeting shows that it
-//! was admitted.)
+//! TLS has already proved that both sides have the token. The hello adds the cluster, cell, protocol versions, process
+//! run and advertised address. The acceptor's hello carries its verdict, so that a rejection has an explicit reason
+//! instead of timing out. (A TLS 1.3 client considers itself connected before the server has checked its certificate;
+//! only the hello confirms admission.)
 //!
-//! The layout is written by hand and fixed for all versions, because it is what versions are agreed
-//! with. Later versions may append fields; what follows the known ones is ignored.
+//! The layout is hand-encoded and identical in all versions, because it is used to negotiate the version. Later
+//! versions may append fields; unknown trailing bytes are ignored.
 
 use std::net::{IpAddr, SocketAddr};
 
 use membership::id::{CellId, ClusterId, Incarnation};
 
-use crate::trust::entry::PROOF_BYTES;
+use crate::trust::rotation::PROOF_BYTES;
 
-/// Lowest and highest protocol version that this build speaks.
+/// The lowest and highest protocol versions that this build supports.
 pub const PROTOCOL_VERSIONS: (u16, u16) = (1, membership::wire::PROTOCOL_VERSION);
 
-/// The longest greeting that is read, leaving later versions room.
+/// Maximum hello size, with headroom for later versions.
 pub(crate) const MAX_HELLO_BYTES: usize = 512;
 
 const MAGIC: [u8; 6] = *b"SHOAL\x01";
 
-/// What one side says about itself and, from the acceptor, about the other.
+/// The sender's identity and, if it is the acceptor, its verdict on the dialler.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Hello {
-    pub(crate) verdict: Verdict,
+    pub(crate) verdict: HelloVerdict,
     pub(crate) versions: (u16, u16),
     pub(crate) cluster: ClusterId,
     pub(crate) cell: CellId,
     pub(crate) incarnation: Incarnation,
-    /// Random, drawn once by each process: two of one name are told apart by it.
+    /// A random per-process value that distinguishes two processes with the same node id.
     pub(crate) instance: u64,
-    /// Random, drawn by the dialler: the name of this connection on both sides.
+    /// A random value, chosen by the dialler, that identifies this connection on both sides.
     pub(crate) nonce: u64,
-    /// The connection that the dialler last had with the acceptor; 0 if none. An acceptor that still
-    /// holds that one for live learns here that the dialler has given it up.
+    /// The nonce of the dialler's previous connection to the acceptor, or 0. Informs an acceptor that still considers
+    /// that connection live that the dialler has abandoned it.
     pub(crate) last_seen: u64,
-    /// Where others are to reach the sender.
+    /// The sender's advertised address.
     pub(crate) addr: SocketAddr,
-    /// That the sender knows the present [entry](crate::trust::entry), where there is one. Since protocol 7.
+    /// Proof that the sender knows the current [rotation secret](crate::trust::rotation), if there is one. Since
+    /// protocol 7.
     pub(crate) proof: Option<[u8; PROOF_BYTES]>,
 }
 
-/// What becomes of a connection. Append only.
+/// The acceptor's decision on a connection. Append only.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
-    Welcome,
-    /// There is a better connection between the two already.
+pub(crate) enum HelloVerdict {
+    Accepted,
+    /// A preferred connection between the two nodes already exists.
     Duplicate,
     OtherCluster,
     OtherCell,
@@ -58,17 +58,17 @@ pub(crate) enum Verdict {
         members: u32,
     },
     Superseded,
-    Myself,
-    /// The cluster's token was changed, and the dialler does not know it.
-    NotLetIn,
-    /// Of a later version; the connection will be closed.
+    SelfDial,
+    /// The cluster token was rotated, and the dialler does not know the new one.
+    StaleToken,
+    /// A code from a later version. The connection will be closed.
     Unknown(u8),
 }
 
-impl Verdict {
+impl HelloVerdict {
     fn code(self) -> (u8, u32) {
         match self {
-            Self::Welcome => (0, 0),
+            Self::Accepted => (0, 0),
             Self::Duplicate => (1, 0),
             Self::OtherCluster => (2, 0),
             Self::OtherCell => (3, 0),
@@ -76,15 +76,15 @@ impl Verdict {
             Self::Removed => (5, 0),
             Self::Full { members } => (6, members),
             Self::Superseded => (7, 0),
-            Self::Myself => (8, 0),
-            Self::NotLetIn => (9, 0),
+            Self::SelfDial => (8, 0),
+            Self::StaleToken => (9, 0),
             Self::Unknown(code) => (code, 0),
         }
     }
 
-    fn of(code: u8, detail: u32) -> Self {
+    fn from_code(code: u8, detail: u32) -> Self {
         match code {
-            0 => Self::Welcome,
+            0 => Self::Accepted,
             1 => Self::Duplicate,
             2 => Self::OtherCluster,
             3 => Self::OtherCell,
@@ -92,17 +92,17 @@ impl Verdict {
             5 => Self::Removed,
             6 => Self::Full { members: detail },
             7 => Self::Superseded,
-            8 => Self::Myself,
-            9 => Self::NotLetIn,
+            8 => Self::SelfDial,
+            9 => Self::StaleToken,
             other => Self::Unknown(other),
         }
     }
 }
 
-/// Bytes that are no greeting.
+/// A malformed hello message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the peer's greeting is not shoal's")]
-pub(crate) struct NotAHello;
+#[error("the peer did not send a valid shoal hello")]
+pub(crate) struct InvalidHello;
 
 impl Hello {
     pub(crate) fn encode(&self) -> Vec<u8> {
@@ -134,10 +134,10 @@ impl Hello {
         out
     }
 
-    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, NotAHello> {
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, InvalidHello> {
         let mut rest = bytes;
         if take::<6>(&mut rest)? != MAGIC {
-            return Err(NotAHello);
+            return Err(InvalidHello);
         }
         let [code] = take(&mut rest)?;
         let detail = u32::from_be_bytes(take(&mut rest)?);
@@ -151,10 +151,10 @@ impl Hello {
         let ip: IpAddr = match take(&mut rest)? {
             [4] => IpAddr::from(take::<4>(&mut rest)?),
             [6] => IpAddr::from(take::<16>(&mut rest)?),
-            _ => return Err(NotAHello),
+            _ => return Err(InvalidHello),
         };
         let addr = SocketAddr::new(ip, u16::from_be_bytes(take(&mut rest)?));
-        let verdict = Verdict::of(code, detail);
+        let verdict = HelloVerdict::from_code(code, detail);
         let proof = take(&mut rest).ok();
         Ok(Self {
             verdict,
@@ -170,21 +170,21 @@ impl Hello {
         })
     }
 
-    /// What stands against talking to the sender at all, apart from who it is.
-    pub(crate) fn objection(&self, ours: &Self) -> Option<Verdict> {
+    /// Checks for a cluster, version or cell mismatch. Does not check the sender's identity.
+    pub(crate) fn mismatch(&self, ours: &Self) -> Option<HelloVerdict> {
         if self.cluster != ours.cluster {
-            return Some(Verdict::OtherCluster);
+            return Some(HelloVerdict::OtherCluster);
         }
         let (low, high) = self.versions;
         if low.max(ours.versions.0) > high.min(ours.versions.1) {
-            return Some(Verdict::Version);
+            return Some(HelloVerdict::Version);
         }
-        (self.cell != ours.cell).then_some(Verdict::OtherCell)
+        (self.cell != ours.cell).then_some(HelloVerdict::OtherCell)
     }
 }
 
-fn take<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N], NotAHello> {
-    let (first, after) = rest.split_first_chunk::<N>().ok_or(NotAHello)?;
+fn take<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N], InvalidHello> {
+    let (first, after) = rest.split_first_chunk::<N>().ok_or(InvalidHello)?;
     *rest = after;
     Ok(*first)
 }
@@ -195,7 +195,7 @@ mod tests {
 
     fn sample() -> Hello {
         Hello {
-            verdict: Verdict::Full { members: 969 },
+            verdict: HelloVerdict::Full { members: 969 },
             versions: (1, 2),
             cluster: ClusterId(0x0102_0304_0506_0708_090a_0b0c_0d0e_0f10),
             cell: CellId(3),
@@ -220,12 +220,12 @@ mod tests {
     }
 
     #[test]
-    fn greetings_round_trip_and_later_fields_are_ignored() {
-        let mut six = sample();
-        six.addr = "[fd00::7]:1".parse().unwrap();
-        let mut shown = sample();
-        shown.proof = Some([7; PROOF_BYTES]);
-        for hello in [sample(), six, shown] {
+    fn hello_round_trips_and_ignores_trailing_fields() {
+        let mut ipv6 = sample();
+        ipv6.addr = "[fd00::7]:1".parse().unwrap();
+        let mut with_proof = sample();
+        with_proof.proof = Some([7; PROOF_BYTES]);
+        for hello in [sample(), ipv6, with_proof] {
             let mut bytes = hello.encode();
             assert_eq!(Hello::decode(&bytes), Ok(hello.clone()));
             bytes.extend_from_slice(b"fields of version 9");
@@ -234,28 +234,28 @@ mod tests {
     }
 
     #[test]
-    fn no_cut_or_garbage_is_a_greeting_and_none_panics() {
+    fn truncated_or_garbage_hello_is_rejected() {
         let bytes = sample().encode();
-        assert_eq!(Verdict::of(9, 0), Verdict::NotLetIn);
+        assert_eq!(HelloVerdict::from_code(9, 0), HelloVerdict::StaleToken);
         for end in 0..bytes.len() {
-            assert_eq!(Hello::decode(&bytes[..end]), Err(NotAHello));
+            assert_eq!(Hello::decode(&bytes[..end]), Err(InvalidHello));
         }
-        assert_eq!(Hello::decode(&[0xff; 200]), Err(NotAHello));
+        assert_eq!(Hello::decode(&[0xff; 200]), Err(InvalidHello));
     }
 
     #[test]
-    fn objections_are_found_from_both_sides() {
+    fn mismatch_is_detected_by_both_sides() {
         let ours = sample();
         let check = |change: fn(&mut Hello), expected| {
             let mut theirs = sample();
             change(&mut theirs);
-            assert_eq!(theirs.objection(&ours), expected);
-            assert_eq!(ours.objection(&theirs), expected);
+            assert_eq!(theirs.mismatch(&ours), expected);
+            assert_eq!(ours.mismatch(&theirs), expected);
         };
         check(|_| {}, None);
         check(|hello| hello.versions = (2, 9), None);
-        check(|hello| hello.versions = (3, 9), Some(Verdict::Version));
-        check(|hello| hello.cluster = ClusterId(1), Some(Verdict::OtherCluster));
-        check(|hello| hello.cell = CellId(9), Some(Verdict::OtherCell));
+        check(|hello| hello.versions = (3, 9), Some(HelloVerdict::Version));
+        check(|hello| hello.cluster = ClusterId(1), Some(HelloVerdict::OtherCluster));
+        check(|hello| hello.cell = CellId(9), Some(HelloVerdict::OtherCell));
     }
 }

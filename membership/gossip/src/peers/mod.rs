@@ -1,13 +1,13 @@
-//! Connections: one to each peer, made and made again for ever. Small messages are datagrams and pass all queues; larger ones are
-//! streams. Packets of containers ([`tunnel`]), layers of images ([`blobs`]) and [`sessions`] have connections of their own.
+//! Peer connections: one per peer, redialled indefinitely. Small messages are datagrams and bypass the queues; larger
+//! ones use streams. Container packets ([`tunnel`]), image layers ([`blobs`]) and [`sessions`] use separate
+//! connections.
 
+pub(crate) mod admission;
 pub mod blobs;
-pub(crate) mod carrier;
+pub(crate) mod chitchat_transport;
 pub(crate) mod connection;
-pub(crate) mod contest;
 pub mod dial;
 pub(crate) mod directory;
-pub(crate) mod greeting;
 pub(crate) mod hello;
 pub(crate) mod net;
 pub mod port_check;
@@ -15,4 +15,5 @@ pub(crate) mod receive;
 #[cfg(test)]
 mod rogue_tests;
 pub mod sessions;
+pub(crate) mod tie_break;
 pub mod tunnel;

@@ -1,4 +1,4 @@
-//! What all tasks of one node share.
+//! State shared by all network tasks of a node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -13,18 +13,18 @@ use tokio::sync::{Notify, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::config::Pace;
+use crate::config::NetworkProfile;
 use crate::counters::Counters;
+use crate::event::{DisconnectReason, GossipEvent};
 use crate::facts::FactGossip;
-use crate::frame::Class;
+use crate::frame::TrafficClass;
 use crate::lock::locked;
-use crate::peers::blobs::Carriers;
+use crate::peers::blobs::BlobConnections;
 use crate::peers::connection::Connection;
-use crate::peers::directory::{Peers, Sending};
-use crate::peers::hello::{Hello, PROTOCOL_VERSIONS, Verdict};
+use crate::peers::directory::{PeerTable, SendOutcome};
+use crate::peers::hello::{Hello, HelloVerdict, PROTOCOL_VERSIONS};
 use crate::peers::sessions::Sessions;
 use crate::peers::tunnel::Tunnels;
-use crate::report::{DisconnectReason, FromGossip};
 use crate::trust::signature::KeySigner;
 use crate::trust::ticket::Tickets;
 
@@ -32,33 +32,33 @@ pub(crate) struct Net {
     pub(crate) me: NodeId,
     pub(crate) cluster: ClusterId,
     pub(crate) cell: CellId,
-    /// Random, drawn at start: see [`Hello::instance`].
+    /// Chosen randomly at startup; see [`Hello::instance`].
     pub(crate) instance: u64,
     pub(crate) incarnation: AtomicU64,
     pub(crate) local: SocketAddr,
     pub(crate) advertised: SocketAddr,
-    pub(crate) pace: Pace,
+    pub(crate) profile: NetworkProfile,
     pub(crate) endpoint: quinn::Endpoint,
     pub(crate) client: quinn::ClientConfig,
     pub(crate) signer: Arc<KeySigner>,
-    pub(crate) peers: Mutex<Peers>,
+    pub(crate) peers: Mutex<PeerTable>,
     pub(crate) counters: Arc<Counters>,
     pub(crate) tunnels: Tunnels,
-    pub(crate) carriers: Carriers,
+    pub(crate) blob_connections: BlobConnections,
     pub(crate) sessions: Sessions,
-    pub(crate) reports: mpsc::Sender<FromGossip>,
-    pub(crate) notices: Notices,
-    /// Where chitchat's messages go; replaced when chitchat starts again.
+    pub(crate) events: mpsc::Sender<GossipEvent>,
+    pub(crate) connection_events: ConnectionEvents,
+    /// The channel for incoming chitchat messages. Replaced when chitchat restarts.
     pub(crate) to_chitchat: Mutex<Option<mpsc::Sender<(SocketAddr, ChitchatMessage)>>>,
     pub(crate) facts: OnceLock<FactGossip>,
-    /// Wakes the task that dials.
+    /// Wakes the dial task.
     pub(crate) dial: Notify,
-    /// How many streams larger than a few packets are read at once, over all peers.
+    /// Limits concurrent reads of large streams across all peers.
     pub(crate) large_reads: Semaphore,
-    /// How many host questions are open at once.
-    pub(crate) questions: Arc<Semaphore>,
-    /// Peers whose malformed bytes were logged.
-    pub(crate) scolded: Mutex<BTreeSet<NodeId>>,
+    /// Limits concurrent port checks.
+    pub(crate) port_checks: Arc<Semaphore>,
+    /// Peers for which a malformed frame has already been logged.
+    pub(crate) warned_peers: Mutex<BTreeSet<NodeId>>,
     pub(crate) tickets: Arc<Tickets>,
     pub(crate) tasks: TaskTracker,
     pub(crate) stop: CancellationToken,
@@ -76,10 +76,10 @@ impl Net {
         Incarnation(self.incarnation.load(Ordering::Relaxed))
     }
 
-    /// This node's greeting, before it is known to whom.
+    /// Returns this node's hello without the per-connection fields.
     pub(crate) fn hello(&self) -> Hello {
         Hello {
-            verdict: Verdict::Welcome,
+            verdict: HelloVerdict::Accepted,
             versions: PROTOCOL_VERSIONS,
             cluster: self.cluster,
             cell: self.cell,
@@ -92,7 +92,7 @@ impl Net {
         }
     }
 
-    /// Runs a task that ends with the node.
+    /// Spawns a task that is cancelled on shutdown.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let stop = self.stop.clone();
         self.tasks.spawn_on(
@@ -106,13 +106,13 @@ impl Net {
         );
     }
 
-    /// Sends a frame to a peer, now or when the dial is through.
-    pub(crate) fn send(&self, to: NodeId, class: Class, frame: Bytes) {
-        let sending = locked(&self.peers).send(to, frame, tokio::time::Instant::now());
-        match sending {
-            Sending::Now(connection, frame) => connection.send(class, frame),
-            Sending::Held => self.dial.notify_one(),
-            Sending::Dropped => {
+    /// Sends a frame to a peer, either now or once the dial completes.
+    pub(crate) fn send(&self, to: NodeId, class: TrafficClass, frame: Bytes) {
+        let outcome = locked(&self.peers).send(to, frame, tokio::time::Instant::now());
+        match outcome {
+            SendOutcome::Now(connection, frame) => connection.send(class, frame),
+            SendOutcome::Queued => self.dial.notify_one(),
+            SendOutcome::Dropped => {
                 self.counters.unconnected.add(1);
                 self.dial.notify_one();
             }
@@ -120,9 +120,9 @@ impl Net {
     }
 
     pub(crate) fn note_connected(&self, connection: &Connection) {
-        self.notices.put(
+        self.connection_events.put(
             connection.peer,
-            FromGossip::Connected {
+            GossipEvent::Connected {
                 peer: connection.peer,
                 incarnation: connection.incarnation,
                 addr: connection.advertised,
@@ -132,32 +132,32 @@ impl Net {
     }
 
     pub(crate) fn note_disconnected(&self, peer: NodeId, reason: DisconnectReason) {
-        self.notices.put(peer, FromGossip::Disconnected { peer, reason });
+        self.connection_events.put(peer, GossipEvent::Disconnected { peer, reason });
     }
 }
 
-/// The latest state of each peer's connection that the daemon has not been told yet. As large as the
-/// number of peers, whatever happens: a later notice replaces an earlier one.
+/// The latest undelivered connection event for each peer. A newer event replaces an older one, so the size is bounded
+/// by the number of peers.
 #[derive(Default)]
-pub(crate) struct Notices {
-    latest: Mutex<BTreeMap<NodeId, FromGossip>>,
+pub(crate) struct ConnectionEvents {
+    latest: Mutex<BTreeMap<NodeId, GossipEvent>>,
     changed: Notify,
 }
 
-impl Notices {
-    fn put(&self, peer: NodeId, notice: FromGossip) {
-        locked(&self.latest).insert(peer, notice);
+impl ConnectionEvents {
+    fn put(&self, peer: NodeId, event: GossipEvent) {
+        locked(&self.latest).insert(peer, event);
         self.changed.notify_one();
     }
 }
 
-/// Hands notices to the daemon, in its pace.
-pub(crate) async fn pump(net: Arc<Net>) {
+/// Forwards connection events to the daemon as fast as it consumes them.
+pub(crate) async fn forward_connection_events(net: Arc<Net>) {
     loop {
-        net.notices.changed.notified().await;
-        let latest = std::mem::take(&mut *locked(&net.notices.latest));
-        for (_, notice) in latest {
-            if net.reports.send(notice).await.is_err() {
+        net.connection_events.changed.notified().await;
+        let latest = std::mem::take(&mut *locked(&net.connection_events.latest));
+        for (_, event) in latest {
+            if net.events.send(event).await.is_err() {
                 return;
             }
         }

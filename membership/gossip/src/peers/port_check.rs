@@ -1,14 +1,13 @@
-//! Is the host gone, or only its shoal?
+//! A port check that distinguishes a dead host from a dead shoal process.
 //!
-//! A kernel answers for a port on which nobody listens: UDP with an ICMP "port unreachable", TCP with a
-//! reset; a connected socket sees either as `ECONNREFUSED`. So a question outside QUIC tells a host
-//! whose shoal process is gone (its containers still serve: wait for the restart) from a host that is
-//! gone. Both are asked, because each alone fails: kernels send about one "unreachable" a second to one
-//! asker, and QUIC's own packets to the dead port use that up; TCP may be closed by a firewall.
+//! A kernel responds for a closed port with ICMP "port unreachable" (UDP) or a reset (TCP); a connected socket reports
+//! both as `ECONNREFUSED`. A refusal means that only the shoal process is gone: its containers are still serving, so
+//! peers should wait for a restart. Both protocols are checked because neither is reliable alone. Kernels send about
+//! one "unreachable" per second to each source, which QUIC's own packets to the dead port use up, and a firewall may
+//! block TCP.
 //!
-//! So that a reset means what it should, every node also listens on TCP under its QUIC port
-//! ([`sign_of_life`]) and takes connections only to close them. A process that is frozen still has the
-//! port: its kernel neither resets nor says "unreachable", which is silence, as of a host that is gone.
+//! To make a reset meaningful, every node also listens for TCP on its QUIC port ([`listen_tcp`]). A frozen process
+//! still holds the port, so its kernel sends neither a reset nor "unreachable", and it looks like a dead host.
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -21,109 +20,107 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use tracing::warn;
 
-use crate::report::HostAnswer;
+use crate::event::PortStatus;
 use crate::trust::ticket::Tickets;
 use crate::trust::token::Token;
 
-/// Pauses before the byte is sent again: a byte or its answer may be lost, and kernels limit how
-/// often they say "unreachable". Together 1 s, the deadline of the question.
-const PAUSES_MS: [u64; 4] = [100, 200, 300, 400];
+/// Delays between UDP retries, needed because packets may be lost and kernels rate-limit "unreachable". They add up to
+/// the check's 1 s timeout.
+const RETRY_DELAYS_MS: [u64; 4] = [100, 200, 300, 400];
 
-/// Connections that may be open for a moment while there are tickets.
-const GUESTS: usize = 32;
+/// Maximum concurrent TCP connections for ticket exchanges.
+const MAX_TICKET_CONNECTIONS: usize = 32;
 
-/// Asks the host at `addr`; takes a second unless it answers before.
+/// Checks the port at `addr`. Takes one second unless the host refuses sooner.
 ///
 /// # Errors
-/// When no socket can be had or this host has no route: nothing is known about the other host then.
-pub async fn ask_host(addr: SocketAddr) -> io::Result<HostAnswer> {
+/// Fails if no socket can be created or there is no route. The state of the remote host is then unknown.
+pub async fn check_port(addr: SocketAddr) -> io::Result<PortStatus> {
     let by_tcp = async {
         match timeout(Duration::from_secs(1), TcpStream::connect(addr)).await {
             Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {
-                HostAnswer::Refused
+                PortStatus::Refused
             }
-            _ => HostAnswer::Silent,
+            _ => PortStatus::Silent,
         }
     };
-    let by_udp = ask_by_udp(addr);
+    let by_udp = check_udp(addr);
     tokio::pin!(by_tcp, by_udp);
     tokio::select! {
-        answer = &mut by_tcp => match answer {
-            HostAnswer::Refused => Ok(HostAnswer::Refused),
-            HostAnswer::Silent => by_udp.await,
+        status = &mut by_tcp => match status {
+            PortStatus::Refused => Ok(PortStatus::Refused),
+            PortStatus::Silent => by_udp.await,
         },
-        answer = &mut by_udp => match answer {
-            Ok(HostAnswer::Refused) => Ok(HostAnswer::Refused),
-            Ok(HostAnswer::Silent) => Ok(by_tcp.await),
+        status = &mut by_udp => match status {
+            Ok(PortStatus::Refused) => Ok(PortStatus::Refused),
+            Ok(PortStatus::Silent) => Ok(by_tcp.await),
             Err(error) => Err(error),
         },
     }
 }
 
-/// Listens on TCP under the QUIC port and closes whatever connects: the sign that this process is there. Who shows a ticket is
-/// let in first.
-/// Where the port is taken, this node does without: a peer then believes the other protocol.
-pub(crate) async fn sign_of_life(addr: SocketAddr, tickets: Arc<Tickets>, token: Token) {
+/// Listens for TCP on the QUIC port to show that this process is alive. Connections are closed immediately, except for
+/// ticket exchanges. If the port is in use, the node runs without this listener and peers rely on UDP.
+pub(crate) async fn listen_tcp(addr: SocketAddr, tickets: Arc<Tickets>, token: Token) {
     let listener = match TcpListener::bind(addr).await {
         Ok(listener) => listener,
         Err(error) => {
-            warn!(%addr, %error, "cannot listen on TCP beside QUIC; should this process die, peers may take its whole host for gone");
+            warn!(%addr, %error, "cannot listen for TCP on the QUIC port; if this process dies, peers may consider the entire host down");
             return;
         }
     };
-    let places = Arc::new(Semaphore::new(GUESTS));
+    let permits = Arc::new(Semaphore::new(MAX_TICKET_CONNECTIONS));
     loop {
         match listener.accept().await {
             Ok((stream, _)) => {
-                // Without a place it is closed at once.
-                let Ok(place) = Arc::clone(&places).try_acquire_owned() else { continue };
+                // Without a permit, the connection is closed immediately.
+                let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else { continue };
                 let (tickets, token) = (Arc::clone(&tickets), token.clone());
                 tokio::spawn(async move {
-                    tickets.welcome(stream, &token).await;
-                    drop(place);
+                    tickets.serve(stream, &token).await;
+                    drop(permit);
                 });
             }
-            // Out of file descriptors, most likely: not worth spinning for.
+            // Most likely out of file descriptors. Sleep to avoid a busy loop.
             Err(_) => tokio::time::sleep(Duration::from_millis(100)).await,
         }
     }
 }
 
-async fn ask_by_udp(addr: SocketAddr) -> io::Result<HostAnswer> {
+async fn check_udp(addr: SocketAddr) -> io::Result<PortStatus> {
     let from: SocketAddr = match addr {
         SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
         SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
     };
     let socket = UdpSocket::bind(from).await?;
     socket.connect(addr).await?;
-    let mut answer = [0u8; 1];
-    for pause in PAUSES_MS {
-        let until = Instant::now() + Duration::from_millis(pause);
-        if let Some(said) = judge(socket.send(&[0]).await.map(|_| ())) {
-            return Ok(said);
+    let mut buffer = [0u8; 1];
+    for delay in RETRY_DELAYS_MS {
+        let until = Instant::now() + Duration::from_millis(delay);
+        if let Some(status) = classify(socket.send(&[0]).await.map(|_| ())) {
+            return Ok(status);
         }
-        while let Ok(read) = timeout_at(until, socket.recv(&mut answer)).await {
-            if let Some(said) = judge(read.map(|_| ())) {
-                return Ok(said);
+        while let Ok(read) = timeout_at(until, socket.recv(&mut buffer)).await {
+            if let Some(status) = classify(read.map(|_| ())) {
+                return Ok(status);
             }
         }
     }
-    Ok(HostAnswer::Silent)
+    Ok(PortStatus::Silent)
 }
 
-/// What one system call says about the host, if anything. The refusal arrives at whichever call
-/// comes next, also a send.
-fn judge(result: io::Result<()>) -> Option<HostAnswer> {
+/// Interprets the result of one socket call. The refusal is reported by the next call, which may be a send.
+fn classify(result: io::Result<()>) -> Option<PortStatus> {
     match result {
-        Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => Some(HostAnswer::Refused),
-        // "No route to host" comes from a router or from ARP: the host did not answer.
+        Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => Some(PortStatus::Refused),
+        // "No route to host" comes from a router or from ARP, so the host itself did not respond.
         Err(error)
             if matches!(
                 error.kind(),
                 io::ErrorKind::HostUnreachable | io::ErrorKind::NetworkUnreachable
             ) =>
         {
-            Some(HostAnswer::Silent)
+            Some(PortStatus::Silent)
         }
         _ => None,
     }
@@ -133,9 +130,9 @@ fn judge(result: io::Result<()>) -> Option<HostAnswer> {
 mod tests {
     use super::*;
 
-    /// A port that this test alone holds, for both protocols: whatever else runs on this machine takes free ports, too,
-    /// and one that is free for UDP need not be for TCP.
-    fn hold(ip: &str) -> (std::net::UdpSocket, std::net::TcpListener) {
+    /// Binds one port for both UDP and TCP. Other processes also take ephemeral ports, so a free UDP port may be in use
+    /// for TCP.
+    fn bind_both(ip: &str) -> (std::net::UdpSocket, std::net::TcpListener) {
         for _ in 0..100 {
             let udp = std::net::UdpSocket::bind((ip, 0)).unwrap();
             if let Ok(tcp) = std::net::TcpListener::bind(udp.local_addr().unwrap()) {
@@ -146,16 +143,19 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_port_without_a_process_refuses_and_one_that_nobody_reads_is_silent() {
-        // Addresses that no other test uses, where there are such: a port that was let go of stays free.
+    async fn closed_port_is_refused_and_unread_port_is_silent() {
+        // Where possible, use an address that no other test uses, so that a released port stays free.
         for ip in ["127.71.3.9", "::1"] {
-            let held = hold(ip);
-            let addr = held.0.local_addr().unwrap();
-            assert_eq!(ask_host(addr).await.unwrap(), HostAnswer::Silent);
-            drop(held);
-            let asked = Instant::now();
-            assert_eq!(ask_host(addr).await.unwrap(), HostAnswer::Refused);
-            assert!(asked.elapsed() < Duration::from_millis(900), "a refusal needs no deadline");
+            let sockets = bind_both(ip);
+            let addr = sockets.0.local_addr().unwrap();
+            assert_eq!(check_port(addr).await.unwrap(), PortStatus::Silent);
+            drop(sockets);
+            let started = Instant::now();
+            assert_eq!(check_port(addr).await.unwrap(), PortStatus::Refused);
+            assert!(
+                started.elapsed() < Duration::from_millis(900),
+                "a refusal arrives before the timeout"
+            );
         }
     }
 }

@@ -1,8 +1,8 @@
-//! What comes in over one connection.
+//! The receiving side of a connection.
 //!
-//! Nothing a peer sends may hurt: frames are measured before they are read, streams are few, slow ones
-//! are given up, datagrams have a rate, and whatever cannot be decoded closes the connection with a
-//! reason. A decoder that panics ends this one task, and the connection with it.
+//! Peer input is untrusted: frame sizes and concurrent streams are limited, slow streams time out, datagrams are
+//! rate-limited, and an undecodable frame closes the connection with a reason. A panic in a decoder ends only this task
+//! and its connection.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -18,28 +18,28 @@ use tokio::time::{Instant, timeout};
 use tracing::{debug, warn};
 
 use crate::calls;
+use crate::event::{DisconnectReason, GossipEvent};
 use crate::facts::digest::{self, MAX_CHITCHAT_BYTES};
-use crate::frame::{Class, CloseCode, TAG_CHITCHAT, TAG_CORE};
+use crate::frame::{CloseCode, TAG_CHITCHAT, TAG_CORE, TrafficClass};
 use crate::lock::locked;
-use crate::peers::connection::{Connection, STREAM_DEADLINE};
+use crate::peers::connection::{Connection, STREAM_TIMEOUT};
 use crate::peers::net::Net;
-use crate::report::{DisconnectReason, FromGossip};
 use crate::trust::signature::Signer;
 
-/// Streams that one peer may have open at once. A peer that wants more waits.
+/// Maximum concurrent streams per peer. Further streams wait.
 pub(crate) const STREAMS_PER_PEER: u32 = 16;
 
-/// Streams larger than this need a place among [`LARGE_READS`].
+/// Streams larger than this need one of the [`LARGE_READS`] permits.
 const SMALL_STREAM_BYTES: usize = 64 * 1024;
 
-/// How many large streams are read at once over all peers: at 2 MiB each, 32 MiB of memory.
+/// Maximum concurrent large reads across all peers. At 2 MiB each, they use up to 32 MiB.
 pub(crate) const LARGE_READS: usize = 16;
 
-/// Datagrams that one peer may send in a second; further ones are dropped and counted. A node's
-/// probes and news are some tens.
+/// Per-peer datagram rate limit. Excess datagrams are dropped and counted. Normal probes and updates amount to a few
+/// tens per second.
 const DATAGRAMS_PER_SECOND: u32 = 5000;
 
-/// What is wrong with a frame.
+/// The reason a frame was rejected.
 #[derive(Debug, thiserror::Error)]
 enum BadFrame {
     #[error("an empty frame")]
@@ -51,28 +51,28 @@ enum BadFrame {
     #[error("{0}")]
     Wire(#[from] wire::WireError),
     #[error("{0}")]
-    Digest(#[from] digest::NotChitchat),
-    #[error("a gossip message that cannot be unpacked")]
+    Digest(#[from] digest::ChitchatParseError),
+    #[error("a gossip message that cannot be decoded")]
     Chitchat,
 }
 
-/// The largest payload of a frame with this tag.
-fn largest(tag: u8) -> Result<usize, BadFrame> {
+/// Returns the maximum payload size for a frame with this tag.
+fn max_payload(tag: u8) -> Result<usize, BadFrame> {
     match tag {
         TAG_CORE => Ok(Envelope::LIMIT),
-        // A digest and a delta that are each just below the limit do not occur, but cost nothing.
+        // Allows a maximum-size digest plus a maximum-size delta. That never occurs, but the margin is free.
         TAG_CHITCHAT => Ok(2 * MAX_CHITCHAT_BYTES),
         other => Err(BadFrame::Tag(other)),
     }
 }
 
-/// Reads a connection until it ends, then says so.
+/// Reads from a connection until it closes, then reports the disconnect.
 pub(crate) async fn serve(net: Arc<Net>, connection: Arc<Connection>) {
-    // Also runs when this task panics or is cut off.
-    let _farewell = Farewell { net: net.clone(), connection: connection.clone() };
+    // The guard also runs if this task panics or is cancelled.
+    let _guard = DisconnectGuard { net: net.clone(), connection: connection.clone() };
     let mut second = Instant::now();
     let mut in_second = 0u32;
-    // The greeting is over; from now on a stream with two directions is a call.
+    // The hello exchange is complete, so every further bidirectional stream is a call.
     connection.quic.set_max_concurrent_bi_streams(VarInt::from_u32(calls::CALLS_PER_PEER));
     loop {
         tokio::select! {
@@ -85,21 +85,21 @@ pub(crate) async fn serve(net: Arc<Net>, connection: Arc<Connection>) {
                 in_second += 1;
                 if in_second > DATAGRAMS_PER_SECOND {
                     net.counters.flooded.add(1);
-                } else if let Err(bad) = take_datagram(&net, &connection, datagram) {
-                    return scold(&net, &connection, &bad);
+                } else if let Err(bad) = handle_datagram(&net, &connection, datagram) {
+                    return close_malformed(&net, &connection, &bad);
                 }
             }
             stream = connection.quic.accept_uni() => {
                 let Ok(stream) = stream else { return };
-                net.spawn(take_stream(net.clone(), connection.clone(), stream));
+                net.spawn(handle_stream(net.clone(), connection.clone(), stream));
             }
             call = connection.quic.accept_bi() => {
                 let Ok((send, receive)) = call else { return };
                 let (task, from) = (net.clone(), connection.peer);
                 net.spawn(async move {
-                    if let Some((request, answer)) = calls::take(send, receive).await {
+                    if let Some((request, response)) = calls::read_request(send, receive).await {
                         // Fails only when the daemon is gone.
-                        let _ = task.reports.send(FromGossip::Call { from, request, answer }).await;
+                        let _ = task.events.send(GossipEvent::Call { from, request, response }).await;
                     }
                 });
             }
@@ -107,23 +107,23 @@ pub(crate) async fn serve(net: Arc<Net>, connection: Arc<Connection>) {
     }
 }
 
-struct Farewell {
+struct DisconnectGuard {
     net: Arc<Net>,
     connection: Arc<Connection>,
 }
 
-impl Drop for Farewell {
+impl Drop for DisconnectGuard {
     fn drop(&mut self) {
-        // If it is still open, this task panicked over something that the peer sent. (A second close
-        // would overwrite the reason of the first.)
+        // If the connection is still open, this task panicked on the peer's input. (Closing twice would overwrite the
+        // first reason.)
         if self.net.stop.is_cancelled() {
             self.connection.close(CloseCode::Stopping, "stopping");
         } else if self.connection.is_open() {
-            self.connection.close(CloseCode::Malformed, "what was sent could not be handled");
+            self.connection.close(CloseCode::Malformed, "failed to handle a received message");
         }
-        let was_live = locked(&self.net.peers).ended(&self.connection, Instant::now());
+        let was_live = locked(&self.net.peers).on_closed(&self.connection, Instant::now());
         if was_live {
-            let reason = reason_of(self.connection.quic.close_reason());
+            let reason = disconnect_reason(self.connection.quic.close_reason());
             debug!(peer = %self.connection.peer, ?reason, "disconnected");
             self.net.note_disconnected(self.connection.peer, reason);
             self.net.dial.notify_one();
@@ -131,7 +131,7 @@ impl Drop for Farewell {
     }
 }
 
-fn reason_of(error: Option<ConnectionError>) -> DisconnectReason {
+fn disconnect_reason(error: Option<ConnectionError>) -> DisconnectReason {
     match error {
         Some(ConnectionError::TimedOut) => DisconnectReason::Silent,
         Some(ConnectionError::Reset) => DisconnectReason::Restarted,
@@ -156,66 +156,66 @@ fn reason_of(error: Option<ConnectionError>) -> DisconnectReason {
     }
 }
 
-fn scold(net: &Net, connection: &Connection, bad: &BadFrame) {
+fn close_malformed(net: &Net, connection: &Connection, bad: &BadFrame) {
     net.counters.malformed.add(1);
-    if locked(&net.scolded).insert(connection.peer) {
-        warn!(peer = %connection.peer, addr = %connection.observed(), reason = %bad, "closing the connection to a peer that sent what cannot be read; later cases are only counted");
+    if locked(&net.warned_peers).insert(connection.peer) {
+        warn!(peer = %connection.peer, addr = %connection.observed(), reason = %bad, "closing the connection to a peer that sent a malformed frame; further ones are counted but not logged");
     }
     connection.close(CloseCode::Malformed, &bad.to_string());
 }
 
-/// A datagram is never waited for: when the daemon lags it is dropped.
-fn take_datagram(net: &Net, connection: &Connection, frame: Bytes) -> Result<(), BadFrame> {
+/// Handles a datagram without waiting. It is dropped if the daemon is lagging.
+fn handle_datagram(net: &Net, connection: &Connection, frame: Bytes) -> Result<(), BadFrame> {
     let (tag, payload) = frame.split_first().ok_or(BadFrame::Empty)?;
     if *tag == TAG_CHITCHAT {
-        net.counters.received(Class::Chitchat, false, frame.len());
-        return take_chitchat(net, connection.advertised, payload);
+        net.counters.received(TrafficClass::Chitchat, false, frame.len());
+        return handle_chitchat(net, connection.advertised, payload);
     }
     if *tag != TAG_CORE {
         return Err(BadFrame::Tag(*tag));
     }
-    net.counters.received(Class::Core, false, frame.len());
-    if let Some(report) = take_core(net, connection.peer, payload)?
-        && net.reports.try_send(report).is_err()
+    net.counters.received(TrafficClass::Core, false, frame.len());
+    if let Some(event) = decode_core(net, connection.peer, payload)?
+        && net.events.try_send(event).is_err()
     {
         net.counters.reports_full.add(1);
     }
     Ok(())
 }
 
-/// A stream waits for the daemon, and its sender with it.
-async fn take_stream(net: Arc<Net>, connection: Arc<Connection>, stream: RecvStream) {
-    let frame = match timeout(STREAM_DEADLINE, read_stream(&net, stream)).await {
+/// Handles a stream. Waits for the daemon, which applies backpressure to the sender.
+async fn handle_stream(net: Arc<Net>, connection: Arc<Connection>, stream: RecvStream) {
+    let frame = match timeout(STREAM_TIMEOUT, read_stream(&net, stream)).await {
         Ok(Ok(Some(frame))) => frame,
         // Reset by the sender, or the connection is gone.
         Ok(Ok(None)) => return,
-        Ok(Err(bad)) => return scold(&net, &connection, &bad),
+        Ok(Err(bad)) => return close_malformed(&net, &connection, &bad),
         Err(_) => return net.counters.slow_stream.add(1),
     };
     let Some((tag, payload)) = frame.split_first() else { return };
     let result = if *tag == TAG_CHITCHAT {
-        net.counters.received(Class::Chitchat, true, frame.len());
-        take_chitchat(&net, connection.advertised, payload).map(|()| None)
+        net.counters.received(TrafficClass::Chitchat, true, frame.len());
+        handle_chitchat(&net, connection.advertised, payload).map(|()| None)
     } else {
-        net.counters.received(Class::Core, true, frame.len());
-        take_core(&net, connection.peer, payload)
+        net.counters.received(TrafficClass::Core, true, frame.len());
+        decode_core(&net, connection.peer, payload)
     };
     match result {
-        Ok(Some(report)) => {
+        Ok(Some(event)) => {
             drop(frame);
             // Fails only when the daemon is gone.
-            let _ = net.reports.send(report).await;
+            let _ = net.events.send(event).await;
         }
         Ok(None) => {}
-        Err(bad) => scold(&net, &connection, &bad),
+        Err(bad) => close_malformed(&net, &connection, &bad),
     }
 }
 
-/// The whole frame; `None` if it was broken off.
+/// Reads a complete frame. Returns `None` if the stream was aborted.
 async fn read_stream(net: &Net, mut stream: RecvStream) -> Result<Option<BytesMut>, BadFrame> {
     let mut frame = BytesMut::new();
     let mut limit = 1;
-    let mut _place = None;
+    let mut _permit = None;
     loop {
         let Ok(chunk) = stream.read_chunk(SMALL_STREAM_BYTES, true).await else { return Ok(None) };
         let Some(chunk) = chunk else { break };
@@ -223,25 +223,25 @@ async fn read_stream(net: &Net, mut stream: RecvStream) -> Result<Option<BytesMu
         if limit == 1
             && let Some(tag) = frame.first()
         {
-            limit = 1 + largest(*tag)?;
+            limit = 1 + max_payload(*tag)?;
         }
         if frame.len() > limit {
             return Err(BadFrame::TooLarge(limit));
         }
-        if frame.len() > SMALL_STREAM_BYTES && _place.is_none() {
-            // Closed only when the node stops.
-            let Ok(place) = net.large_reads.acquire().await else { return Ok(None) };
-            _place = Some(place);
+        if frame.len() > SMALL_STREAM_BYTES && _permit.is_none() {
+            // The semaphore is closed only on shutdown.
+            let Ok(permit) = net.large_reads.acquire().await else { return Ok(None) };
+            _permit = Some(permit);
         }
     }
     if frame.is_empty() { Err(BadFrame::Empty) } else { Ok(Some(frame)) }
 }
 
-/// Decodes a message of the core and leaves out facts that are not their owners'.
-fn take_core(net: &Net, from: NodeId, payload: &[u8]) -> Result<Option<FromGossip>, BadFrame> {
+/// Decodes a core message and removes facts that fail verification.
+fn decode_core(net: &Net, from: NodeId, payload: &[u8]) -> Result<Option<GossipEvent>, BadFrame> {
     let envelope: Envelope = wire::decode(payload)?;
     if envelope.cell != net.cell {
-        // Between cells nothing is said yet; a later version may.
+        // Cells do not exchange messages yet; a later version may.
         return Ok(None);
     }
     let mut message = envelope.message;
@@ -253,24 +253,24 @@ fn take_core(net: &Net, from: NodeId, payload: &[u8]) -> Result<Option<FromGossi
             return Ok(None);
         }
     }
-    Ok(Some(FromGossip::Message { from, message }))
+    Ok(Some(GossipEvent::Message { from, message }))
 }
 
-fn take_chitchat(net: &Net, from: SocketAddr, payload: &[u8]) -> Result<(), BadFrame> {
+fn handle_chitchat(net: &Net, from: SocketAddr, payload: &[u8]) -> Result<(), BadFrame> {
     if payload.len() > 2 * MAX_CHITCHAT_BYTES {
         return Err(BadFrame::TooLarge(2 * MAX_CHITCHAT_BYTES));
     }
-    let named = digest::inspect(payload)?;
+    let entries = digest::inspect(payload)?;
     let mut rest = payload;
     let message = ChitchatMessage::deserialize(&mut rest).map_err(|_| BadFrame::Chitchat)?;
     let now = Instant::now();
-    let news = {
+    let changed = {
         let mut peers = locked(&net.peers);
-        named.iter().fold(false, |news, entry| {
-            news | entry.node.is_some_and(|node| peers.learn_address(node, entry.addr, now))
+        entries.iter().fold(false, |changed, entry| {
+            changed | entry.node.is_some_and(|node| peers.learn_address(node, entry.addr, now))
         })
     };
-    if news {
+    if changed {
         net.dial.notify_one();
     }
     let to = locked(&net.to_chitchat).clone();

@@ -1,4 +1,4 @@
-//! Tests with a peer that holds the token and sends what it likes.
+//! Tests with a misbehaving peer that has a valid token.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -10,18 +10,18 @@ use membership::wire::{self, Versioned};
 use tokio::sync::mpsc::Receiver;
 use tokio::time::timeout;
 
-use crate::config::{Config, Pace};
+use crate::config::{Config, NetworkProfile};
+use crate::event::GossipEvent;
 use crate::frame::{TAG_CHITCHAT, TAG_CORE};
-use crate::peers::hello::{Hello, MAX_HELLO_BYTES, PROTOCOL_VERSIONS, Verdict};
-use crate::report::FromGossip;
+use crate::peers::hello::{Hello, HelloVerdict, MAX_HELLO_BYTES, PROTOCOL_VERSIONS};
 use crate::trust::identity::NodeKey;
 use crate::trust::tls::{self, SERVER_NAME};
 use crate::trust::token::Token;
 use crate::{DialError, Gossip, GossipHandle};
 
-const BOUND: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
-async fn node(token: &Token, seeds: Vec<String>) -> (GossipHandle, Receiver<FromGossip>) {
+async fn start_node(token: &Token, seeds: Vec<String>) -> (GossipHandle, Receiver<GossipEvent>) {
     let loopback = SocketAddr::from(([127, 0, 0, 1], 0));
     let config = Config {
         key: NodeKey::generate().unwrap(),
@@ -31,8 +31,8 @@ async fn node(token: &Token, seeds: Vec<String>) -> (GossipHandle, Receiver<From
         listen: loopback,
         advertise: loopback,
         seeds,
-        pace: Pace::Local,
-        entry: None,
+        profile: NetworkProfile::Local,
+        rotation: None,
     };
     Gossip::start(config).await.unwrap()
 }
@@ -46,13 +46,13 @@ struct Rogue {
 impl Rogue {
     fn new(token: &Token) -> Self {
         let key = NodeKey::generate().unwrap();
-        let roles = tls::roles(&key, token).unwrap();
+        let roles = tls::build_configs(&key, token).unwrap();
         let loopback = SocketAddr::from(([127, 0, 0, 1], 0));
         let server = quinn::ServerConfig::with_crypto(roles.server);
         let mut endpoint = quinn::Endpoint::server(server, loopback).unwrap();
         endpoint.set_default_client_config(quinn::ClientConfig::new(roles.client));
         let hello = Hello {
-            verdict: Verdict::Welcome,
+            verdict: HelloVerdict::Accepted,
             versions: PROTOCOL_VERSIONS,
             cluster: token.cluster(),
             cell: CellId(0),
@@ -70,28 +70,29 @@ impl Rogue {
         self.endpoint.connect(to, SERVER_NAME).unwrap().await.unwrap()
     }
 
-    async fn greet(&self, quic: &quinn::Connection, bytes: &[u8]) -> Option<Hello> {
+    async fn send_hello(&self, quic: &quinn::Connection, bytes: &[u8]) -> Option<Hello> {
         let (mut send, mut receive) = quic.open_bi().await.unwrap();
         send.write_all(bytes).await.unwrap();
         send.finish().unwrap();
-        let answer = timeout(BOUND, receive.read_to_end(MAX_HELLO_BYTES)).await.unwrap().ok()?;
-        Some(Hello::decode(&answer).unwrap())
+        let response =
+            timeout(TIMEOUT, receive.read_to_end(MAX_HELLO_BYTES)).await.unwrap().ok()?;
+        Some(Hello::decode(&response).unwrap())
     }
 
     async fn join(&mut self, to: SocketAddr) -> quinn::Connection {
         self.hello.nonce += 1;
-        // A later run each time, so that it replaces the one before whatever became of it.
+        // Pose as a later run each time, so that this connection always replaces the previous one.
         self.hello.instance += 1;
         self.hello.incarnation.0 += 1;
         let quic = self.connect(to).await;
-        let answer = self.greet(&quic, &self.hello.encode()).await.unwrap();
-        assert_eq!(answer.verdict, Verdict::Welcome);
+        let response = self.send_hello(&quic, &self.hello.encode()).await.unwrap();
+        assert_eq!(response.verdict, HelloVerdict::Accepted);
         quic
     }
 }
 
-async fn refused(quic: &quinn::Connection) -> String {
-    match timeout(BOUND, quic.closed()).await.unwrap() {
+async fn close_reason(quic: &quinn::Connection) -> String {
+    match timeout(TIMEOUT, quic.closed()).await.unwrap() {
         quinn::ConnectionError::ApplicationClosed(close) => {
             String::from_utf8_lossy(&close.reason).into_owned()
         }
@@ -113,36 +114,36 @@ fn ping() -> Vec<u8> {
     frame
 }
 
-/// Waits for the ping that shows that the node still works.
-async fn pinged(reports: &mut Receiver<FromGossip>, by: NodeId) {
-    let found = timeout(BOUND, async {
-        while let Some(report) = reports.recv().await {
-            if matches!(report, FromGossip::Message { from, message: Message::Ping { seq: 1 } } if from == by)
+/// Waits for a ping, which shows that the node still works.
+async fn wait_for_ping(events: &mut Receiver<GossipEvent>, by: NodeId) {
+    let found = timeout(TIMEOUT, async {
+        while let Some(event) = events.recv().await {
+            if matches!(event, GossipEvent::Message { from, message: Message::Ping { seq: 1 } } if from == by)
             {
                 return;
             }
         }
-        panic!("the node has ended");
+        panic!("the node has exited");
     });
     found.await.unwrap();
 }
 
 #[tokio::test]
-async fn garbage_closes_its_connection_with_a_reason_and_disturbs_nobody() {
+async fn malformed_frame_closes_only_its_connection_with_a_reason() {
     let token = Token::generate().unwrap();
-    let (handle, mut reports) = node(&token, Vec::new()).await;
+    let (handle, mut events) = start_node(&token, Vec::new()).await;
     let to = handle.local_addr();
     let mut good = Rogue::new(&token);
     let bystander = good.join(to).await;
     let mut rogue = Rogue::new(&token);
 
-    let cut = ping()[..3].to_vec();
+    let truncated = ping()[..3].to_vec();
     let mut trailing = ping();
     trailing.push(0);
     let cases: [(&[u8], &str); 7] = [
         (&[], "empty"),
         (&[9, 9, 9], "unknown kind"),
-        (&cut, "cut short"),
+        (&truncated, "truncated"),
         (&trailing, "left over"),
         (&[TAG_CHITCHAT, 1, 2, 3, 4], "gossip message"),
         (&[TAG_CHITCHAT], "gossip message"),
@@ -151,44 +152,44 @@ async fn garbage_closes_its_connection_with_a_reason_and_disturbs_nobody() {
     for (bytes, reason) in cases {
         let quic = rogue.join(to).await;
         quic.send_datagram(bytes.to_vec().into()).unwrap();
-        let said = refused(&quic).await;
-        assert!(said.contains(reason), "datagram {bytes:?}: {said}");
+        let message = close_reason(&quic).await;
+        assert!(message.contains(reason), "datagram {bytes:?}: {message}");
         let quic = rogue.join(to).await;
         stream(&quic, bytes).await;
-        let said = refused(&quic).await;
-        assert!(said.contains(reason), "stream {bytes:?}: {said}");
+        let message = close_reason(&quic).await;
+        assert!(message.contains(reason), "stream {bytes:?}: {message}");
     }
     assert_eq!(handle.stats().drops.malformed, 14);
     assert!(bystander.close_reason().is_none());
     bystander.send_datagram(ping().into()).unwrap();
-    pinged(&mut reports, good.id).await;
+    wait_for_ping(&mut events, good.id).await;
 }
 
 #[tokio::test]
-async fn frames_without_end_are_cut_off_at_their_limit() {
+async fn oversized_frames_are_rejected_at_the_limit() {
     let token = Token::generate().unwrap();
-    let (handle, mut reports) = node(&token, Vec::new()).await;
+    let (handle, mut events) = start_node(&token, Vec::new()).await;
     let mut rogue = Rogue::new(&token);
     for (tag, limit) in [(TAG_CORE, Envelope::LIMIT), (TAG_CHITCHAT, 2 * 65_507)] {
         let quic = rogue.join(handle.local_addr()).await;
         let mut endless = vec![tag; limit];
         endless.extend([0; 70_000]);
         stream(&quic, &endless).await;
-        assert!(refused(&quic).await.contains("a frame of more than"));
+        assert!(close_reason(&quic).await.contains("a frame of more than"));
     }
     let quic = rogue.join(handle.local_addr()).await;
     stream(&quic, &ping()).await;
-    pinged(&mut reports, rogue.id).await;
+    wait_for_ping(&mut events, rogue.id).await;
 }
 
 #[tokio::test]
-async fn streams_that_never_end_hold_up_nobody_else() {
+async fn stalled_streams_do_not_block_other_traffic() {
     let token = Token::generate().unwrap();
-    let (handle, mut reports) = node(&token, Vec::new()).await;
+    let (handle, mut events) = start_node(&token, Vec::new()).await;
     let mut rogue = Rogue::new(&token);
     let quic = rogue.join(handle.local_addr()).await;
     let mut open = Vec::new();
-    // As many as it may have; each says that a large message follows.
+    // Open the maximum number of streams and leave each message unfinished.
     for _ in 0..crate::peers::receive::STREAMS_PER_PEER {
         let mut stream = quic.open_uni().await.unwrap();
         stream.write_all(&[TAG_CORE; 100]).await.unwrap();
@@ -198,35 +199,35 @@ async fn streams_that_never_end_hold_up_nobody_else() {
     assert!(more.is_err(), "no more streams than allowed");
     // Its own datagrams and another peer's streams still pass.
     quic.send_datagram(ping().into()).unwrap();
-    pinged(&mut reports, rogue.id).await;
+    wait_for_ping(&mut events, rogue.id).await;
     let mut good = Rogue::new(&token);
     let other = good.join(handle.local_addr()).await;
     stream(&other, &ping()).await;
-    pinged(&mut reports, good.id).await;
+    wait_for_ping(&mut events, good.id).await;
 }
 
 #[tokio::test]
 async fn a_flood_of_datagrams_is_counted_and_survived() {
     let token = Token::generate().unwrap();
-    let (handle, mut reports) = node(&token, Vec::new()).await;
+    let (handle, mut events) = start_node(&token, Vec::new()).await;
     let mut rogue = Rogue::new(&token);
     let quic = rogue.join(handle.local_addr()).await;
-    // Nobody takes the reports meanwhile: they fill up, and what does not fit is dropped.
-    let full = timeout(BOUND, async {
+    // Nothing consumes events here, so the queue fills up and the excess is dropped.
+    let full = timeout(TIMEOUT, async {
         while handle.stats().drops.reports_full == 0 {
             quic.send_datagram_wait(ping().into()).await.unwrap();
         }
     });
     full.await.unwrap();
-    while reports.try_recv().is_ok() {}
+    while events.try_recv().is_ok() {}
     stream(&quic, &ping()).await;
-    pinged(&mut reports, rogue.id).await;
+    wait_for_ping(&mut events, rogue.id).await;
 }
 
 #[tokio::test]
 async fn bytes_that_are_not_quic_are_ignored() {
     let token = Token::generate().unwrap();
-    let (handle, mut reports) = node(&token, Vec::new()).await;
+    let (handle, mut events) = start_node(&token, Vec::new()).await;
     let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     for length in 0..1400 {
         let bytes: Vec<u8> = (0..length).map(|at| (at * 7 + length) as u8).collect();
@@ -235,40 +236,40 @@ async fn bytes_that_are_not_quic_are_ignored() {
     let mut rogue = Rogue::new(&token);
     let quic = rogue.join(handle.local_addr()).await;
     quic.send_datagram(ping().into()).unwrap();
-    pinged(&mut reports, rogue.id).await;
+    wait_for_ping(&mut events, rogue.id).await;
 }
 
 #[tokio::test]
-async fn greetings_that_do_not_fit_are_refused_with_the_reason() {
+async fn mismatched_hello_is_rejected_with_a_reason() {
     let token = Token::generate().unwrap();
-    let (handle, _reports) = node(&token, Vec::new()).await;
+    let (handle, _events) = start_node(&token, Vec::new()).await;
     let rogue = Rogue::new(&token);
     let check = async |change: fn(&mut Hello), verdict| {
         let mut hello = rogue.hello.clone();
         change(&mut hello);
         let quic = rogue.connect(handle.local_addr()).await;
-        let answer = rogue.greet(&quic, &hello.encode()).await.unwrap();
-        assert_eq!(answer.verdict, verdict);
-        assert_eq!((answer.versions, answer.cell), (PROTOCOL_VERSIONS, CellId(0)));
+        let response = rogue.send_hello(&quic, &hello.encode()).await.unwrap();
+        assert_eq!(response.verdict, verdict);
+        assert_eq!((response.versions, response.cell), (PROTOCOL_VERSIONS, CellId(0)));
         quic.close(0u32.into(), b"");
     };
-    check(|hello| hello.versions = (PROTOCOL_VERSIONS.1 + 1, 99), Verdict::Version).await;
-    check(|hello| hello.cell = CellId(3), Verdict::OtherCell).await;
-    check(|hello| hello.cluster.0 += 1, Verdict::OtherCluster).await;
+    check(|hello| hello.versions = (PROTOCOL_VERSIONS.1 + 1, 99), HelloVerdict::Version).await;
+    check(|hello| hello.cell = CellId(3), HelloVerdict::OtherCell).await;
+    check(|hello| hello.cluster.0 += 1, HelloVerdict::OtherCluster).await;
     assert!(handle.stats().connections.is_empty());
 
     for garbage in [&b"GET / HTTP/1.1\r\n\r\n"[..], &[0xff; 4000]] {
         let quic = rogue.connect(handle.local_addr()).await;
-        rogue.greet(&quic, garbage).await;
-        assert!(refused(&quic).await.contains("not a greeting"));
+        rogue.send_hello(&quic, garbage).await;
+        assert!(close_reason(&quic).await.contains("not a greeting"));
     }
-    // Nor does one who greets nobody stay connected.
+    // A peer that never sends a hello is disconnected too.
     let quic = rogue.connect(handle.local_addr()).await;
-    timeout(BOUND, quic.closed()).await.unwrap();
+    timeout(TIMEOUT, quic.closed()).await.unwrap();
 }
 
 #[tokio::test]
-async fn a_member_of_a_version_that_is_not_known_is_named_to_the_joiner() {
+async fn unsupported_version_is_reported_to_the_joining_node() {
     let token = Token::generate().unwrap();
     let rogue = Arc::new(Rogue::new(&token));
     let addr = rogue.endpoint.local_addr().unwrap();
@@ -284,10 +285,10 @@ async fn a_member_of_a_version_that_is_not_known_is_named_to_the_joiner() {
             quic.closed().await;
         }
     });
-    let (_handle, mut reports) = node(&token, vec![addr.to_string()]).await;
-    let error = timeout(BOUND, async {
+    let (_handle, mut events) = start_node(&token, vec![addr.to_string()]).await;
+    let error = timeout(TIMEOUT, async {
         loop {
-            if let FromGossip::SeedFailed { error, .. } = reports.recv().await.unwrap() {
+            if let GossipEvent::SeedFailed { error, .. } = events.recv().await.unwrap() {
                 return error;
             }
         }
@@ -297,39 +298,39 @@ async fn a_member_of_a_version_that_is_not_known_is_named_to_the_joiner() {
 }
 
 #[tokio::test]
-async fn a_dial_that_is_overtaken_by_the_peers_own_greets_nobody() {
+async fn dial_overtaken_by_incoming_connection_sends_no_hello() {
     let token = Token::generate().unwrap();
-    let (handle, _reports) = node(&token, Vec::new()).await;
+    let (handle, _events) = start_node(&token, Vec::new()).await;
     let mut rogue = Rogue::new(&token);
-    let there = rogue.endpoint.local_addr().unwrap();
-    handle.set_peers([(rogue.id, there)].into());
-    // The node dials, and its handshake is held up until the rogue's own dial is through. A greeting
-    // after that would name the rogue's connection as one that the node has given up.
-    let dial = timeout(BOUND, rogue.endpoint.accept()).await.unwrap().unwrap();
+    let rogue_addr = rogue.endpoint.local_addr().unwrap();
+    handle.set_peers([(rogue.id, rogue_addr)].into());
+    // The node's handshake is delayed until the rogue's own dial completes. Sending a hello after that would declare
+    // the rogue's connection abandoned.
+    let dial = timeout(TIMEOUT, rogue.endpoint.accept()).await.unwrap().unwrap();
     let quic = rogue.join(handle.local_addr()).await;
     let overtaken = dial.await.unwrap();
-    assert_eq!(refused(&overtaken).await, "connected meanwhile");
+    assert_eq!(close_reason(&overtaken).await, "connected meanwhile");
     assert!(quic.close_reason().is_none());
 }
 
 #[tokio::test]
-async fn when_a_dialler_gives_up_the_connection_that_was_replaced_is_used_again() {
+async fn replaced_connection_is_reinstated_when_dialler_gives_up() {
     let token = Token::generate().unwrap();
-    let (handle, mut reports) = node(&token, Vec::new()).await;
+    let (handle, mut events) = start_node(&token, Vec::new()).await;
     let mut rogue = Rogue::new(&token);
     let first = rogue.join(handle.local_addr()).await;
     rogue.hello.nonce += 1;
     let second = rogue.connect(handle.local_addr()).await;
-    let answer = rogue.greet(&second, &rogue.hello.encode()).await.unwrap();
-    assert_eq!(answer.verdict, Verdict::Welcome);
+    let response = rogue.send_hello(&second, &rogue.hello.encode()).await.unwrap();
+    assert_eq!(response.verdict, HelloVerdict::Accepted);
     let send_one = async |on: &quinn::Connection| {
         handle.send(rogue.id, Message::Ping { seq: 1 }).unwrap();
         let sent = async { while on.read_datagram().await.unwrap()[0] != TAG_CORE {} };
-        timeout(BOUND, sent).await.unwrap();
+        timeout(TIMEOUT, sent).await.unwrap();
     };
     send_one(&second).await;
     second.close(0u32.into(), b"gave up");
-    // Sent until the node has heard of the end of the second.
+    // Retry until the node notices that the second connection has closed.
     let again = async {
         loop {
             handle.send(rogue.id, Message::Ping { seq: 1 }).unwrap();
@@ -339,17 +340,17 @@ async fn when_a_dialler_gives_up_the_connection_that_was_replaced_is_used_again(
             }
         }
     };
-    timeout(BOUND, again).await.unwrap();
+    timeout(TIMEOUT, again).await.unwrap();
     assert_eq!(handle.stats().connections.len(), 1);
-    while let Ok(report) = reports.try_recv() {
-        assert!(!matches!(report, FromGossip::Disconnected { .. }));
+    while let Ok(event) = events.try_recv() {
+        assert!(!matches!(event, GossipEvent::Disconnected { .. }));
     }
 }
 
 #[tokio::test]
-async fn many_may_join_in_the_same_moment() {
+async fn many_nodes_can_join_concurrently() {
     let token = Token::generate().unwrap();
-    let (handle, _reports) = node(&token, Vec::new()).await;
+    let (handle, _events) = start_node(&token, Vec::new()).await;
     let to = handle.local_addr();
     let all: Vec<_> = (0..40)
         .map(|_| {
@@ -362,7 +363,7 @@ async fn many_may_join_in_the_same_moment() {
         .collect();
     let mut joined = Vec::new();
     for task in all {
-        joined.push(timeout(BOUND, task).await.unwrap().unwrap());
+        joined.push(timeout(TIMEOUT, task).await.unwrap().unwrap());
     }
     assert_eq!(handle.stats().connections.len(), 40);
 }

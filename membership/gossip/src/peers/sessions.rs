@@ -18,7 +18,7 @@ use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
 use crate::calls::CallError;
-use crate::config::Pace;
+use crate::config::NetworkProfile;
 use crate::frame::CloseCode;
 use crate::lock::locked;
 use crate::peers::net::Net;
@@ -51,11 +51,11 @@ impl fmt::Debug for Sessions {
 }
 
 impl Sessions {
-    pub(crate) fn new(mut client: quinn::ClientConfig, pace: Pace) -> Self {
+    pub(crate) fn new(mut client: quinn::ClientConfig, profile: NetworkProfile) -> Self {
         // The accepting side sets the idle timeout and sends the keep-alives.
         let mut transport = TransportConfig::default();
         transport
-            .initial_rtt(pace.initial_rtt())
+            .initial_rtt(profile.initial_rtt())
             .max_concurrent_bidi_streams(VarInt::from_u32(0))
             .max_concurrent_uni_streams(VarInt::from_u32(0))
             .datagram_receive_buffer_size(None);
@@ -76,7 +76,7 @@ pub(crate) async fn open(net: &Net, to: NodeId) -> Result<Session, CallError> {
         let connection = connect(net, &net.sessions.client, to, "a session").await?;
         connection.open_bi().await.ok()
     };
-    let streams = timeout(net.pace.dial_deadline(), opening).await.ok().flatten();
+    let streams = timeout(net.profile.dial_timeout(), opening).await.ok().flatten();
     let (send, receive) = streams.ok_or(CallError::NotConnected)?;
     Ok(Session { send, receive })
 }

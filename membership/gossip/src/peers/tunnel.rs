@@ -1,13 +1,12 @@
-//! Packets of containers between hosts, encrypted: each is one QUIC datagram.
+//! An encrypted tunnel for container packets between hosts, with one QUIC datagram per packet.
 //!
-//! They travel over connections of their own, to the same ports and under the same keys, told apart by their protocol
-//! name. So a transfer between containers fills its own buffers and never those that probes and news wait in. A node
-//! sends over the connection that it made and receives over those that others made to it; nobody has to agree on
-//! which of two to keep. A connection is made when there is a packet for it, and ends when there have been none for
-//! ten seconds.
+//! Packets use separate connections with the same port and keys, distinguished by ALPN protocol name, so container
+//! traffic never fills the buffers used by probes and updates. A node sends on the connections that it opened and
+//! receives on those that its peers opened, so no tie-break is needed. A connection is opened on demand and closed
+//! after ten idle seconds.
 //!
-//! A packet that does not fit a datagram (the path is narrower than usual, or not measured yet) goes as a stream, so
-//! that there is no size that never arrives. What cannot be sent is dropped and counted, as by any network.
+//! A packet that does not fit in a datagram (the path MTU is low or not yet discovered) is sent as a stream, so no
+//! packet size is black-holed. Packets that cannot be sent are dropped and counted, as on any network.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -24,89 +23,89 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 
-use crate::config::Pace;
-use crate::counters::{Count, Flow};
+use crate::config::NetworkProfile;
+use crate::counters::{Counter, TrafficCounters};
 use crate::frame::CloseCode;
 use crate::lock::locked;
 use crate::peers::net::Net;
 use crate::stats::Traffic;
 use crate::trust::tls::{SERVER_NAME, peer_of};
 
-/// The largest packet, in bytes. Devices that feed the tunnel have a smaller MTU.
+/// Maximum packet size in bytes. The devices that feed the tunnel have a smaller MTU.
 pub const MAX_PACKET_BYTES: usize = 9216;
 
-/// Received packets that wait for the device; what comes while it is full is dropped.
-const INBOX: usize = 4096;
-/// Packets that wait for a connection which is being made, for each peer.
-const HELD: usize = 64;
-/// Packets on the way as streams, over all peers.
-const STREAMS: usize = 256;
-/// Unsent bytes for one peer: some milliseconds at a gigabit. Beyond it packets are dropped, which tells the sending
-/// container to slow down.
+/// Received packets queued for the device. Further packets are dropped.
+const INBOX_CAPACITY: usize = 4096;
+/// Packets queued per peer while its connection is being established.
+const MAX_QUEUED: usize = 64;
+/// Maximum packets in flight as streams, across all peers.
+const MAX_STREAMS: usize = 256;
+/// Send buffer per peer: a few milliseconds at 1 Gbit/s. Excess packets are dropped, which signals congestion to the
+/// sending container.
 const UNSENT_BYTES: usize = 1024 * 1024;
-/// After a dial that failed, packets are dropped for so long before the next.
-const PAUSE: Duration = Duration::from_secs(1);
-const STREAM_DEADLINE: Duration = Duration::from_secs(3);
-/// A connection over which nothing comes back is lost after so long.
-const SILENCE: Duration = Duration::from_secs(10);
-/// Packets that were on their way to a connection when it was given up still get through.
-const FAREWELL: Duration = Duration::from_secs(1);
-/// When quinn measures anew how large packets may be, after it took losses for a path that has become narrower. That is
-/// what bursts look like which a full queue drops: until then all larger packets go as streams, at a third of the speed.
-const MEASURED_AGAIN: Duration = Duration::from_secs(1);
+/// Delay before redialling after a failure. Packets are dropped in the meantime.
+const REDIAL_DELAY: Duration = Duration::from_secs(1);
+const STREAM_TIMEOUT: Duration = Duration::from_secs(3);
+/// A connection that receives nothing for this long is considered lost.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Delay before closing an unused connection, so that packets already handed to it are still delivered.
+const CLOSE_DELAY: Duration = Duration::from_secs(1);
+/// Delay before quinn reruns MTU discovery after detecting a black hole. Burst losses from a full queue look like one,
+/// and until the rerun all large packets are sent as streams, at a third of the throughput.
+const BLACK_HOLE_COOLDOWN: Duration = Duration::from_secs(1);
 
-/// The way out to one peer.
-enum Way {
+/// The state of the outgoing connection to one peer.
+enum LinkState {
     Dialling(VecDeque<Bytes>),
     Open(Connection),
-    /// Until when there is no use in trying.
+    /// The dial failed; do not retry before this time.
     Failed(Instant),
 }
 
-/// All that is shared between senders, dials and receivers.
+/// Tunnel state shared by senders, dial tasks and receivers.
 pub(crate) struct Tunnels {
     client: quinn::ClientConfig,
-    out: Mutex<BTreeMap<NodeId, Way>>,
-    /// The latest connection that each peer made.
+    out: Mutex<BTreeMap<NodeId, LinkState>>,
+    /// The latest connection that each peer opened.
     incoming: Mutex<BTreeMap<NodeId, Connection>>,
     inbox: Mutex<Option<mpsc::Sender<(NodeId, Bytes)>>>,
     streams: Arc<Semaphore>,
-    packets: Flow,
-    /// For want of a connection, of room or of a receiver.
-    dropped: Count,
+    packets: TrafficCounters,
+    /// Packets dropped for lack of a connection, buffer space or a receiver.
+    dropped: Counter,
 }
 
 impl Tunnels {
-    pub(crate) fn new(mut client: quinn::ClientConfig, pace: Pace) -> Self {
-        client.transport_config(Arc::new(transport(pace)));
+    pub(crate) fn new(mut client: quinn::ClientConfig, profile: NetworkProfile) -> Self {
+        client.transport_config(Arc::new(transport(profile)));
         Self {
             client,
             out: Mutex::default(),
             incoming: Mutex::default(),
             inbox: Mutex::default(),
-            streams: Arc::new(Semaphore::new(STREAMS)),
-            packets: Flow::default(),
-            dropped: Count::default(),
+            streams: Arc::new(Semaphore::new(MAX_STREAMS)),
+            packets: TrafficCounters::default(),
+            dropped: Counter::default(),
         }
     }
 
-    /// Packets and bytes that were carried, and how many packets were dropped.
+    /// Returns the tunnel traffic and the number of dropped packets.
     pub(crate) fn read(&self) -> (Traffic, u64) {
         (self.packets.read(), self.dropped.get())
     }
 
-    /// Connections that are open, those that others made included.
-    pub(crate) fn open(&self) -> usize {
-        let is_open = |way: &&Way| matches!(way, Way::Open(one) if one.close_reason().is_none());
+    /// Returns the number of open connections, both outgoing and incoming.
+    pub(crate) fn open_count(&self) -> usize {
+        let is_open = |link: &&LinkState| matches!(link, LinkState::Open(conn) if conn.close_reason().is_none());
         locked(&self.out).values().filter(is_open).count() + locked(&self.incoming).len()
     }
 
-    /// The node ends: whoever takes packets is told.
+    /// Closes the packet channel on shutdown, so that its receiver exits.
     pub(crate) fn stop(&self) {
         *locked(&self.inbox) = None;
     }
 
-    /// Closes what there is with these peers.
+    /// Closes all connections to peers that match `refused`.
     pub(crate) fn close(&self, refused: impl Fn(NodeId) -> bool) {
         let close = |connection: &Connection| {
             connection.close(CloseCode::Removed.code(), b"this node was removed from the cluster");
@@ -118,9 +117,9 @@ impl Tunnels {
             }
             keep
         });
-        locked(&self.out).retain(|peer, way| {
+        locked(&self.out).retain(|peer, link| {
             let keep = !refused(*peer);
-            if let (false, Way::Open(connection)) = (keep, &*way) {
+            if let (false, LinkState::Open(connection)) = (keep, &*link) {
                 close(connection);
             }
             keep
@@ -128,15 +127,15 @@ impl Tunnels {
     }
 }
 
-/// For the side that sends. Nothing comes back over this connection, so it takes no streams.
-fn transport(pace: Pace) -> TransportConfig {
-    let mut sizes = MtuDiscoveryConfig::default();
-    sizes.black_hole_cooldown(MEASURED_AGAIN);
+/// Builds the transport config for the sender. The connection is one-way, so it accepts no streams.
+fn transport(profile: NetworkProfile) -> TransportConfig {
+    let mut mtu_discovery = MtuDiscoveryConfig::default();
+    mtu_discovery.black_hole_cooldown(BLACK_HOLE_COOLDOWN);
     let mut transport = TransportConfig::default();
     transport
-        .max_idle_timeout(IdleTimeout::try_from(SILENCE).ok())
-        .initial_rtt(pace.initial_rtt())
-        .mtu_discovery_config(Some(sizes))
+        .max_idle_timeout(IdleTimeout::try_from(IDLE_TIMEOUT).ok())
+        .initial_rtt(profile.initial_rtt())
+        .mtu_discovery_config(Some(mtu_discovery))
         .max_concurrent_bidi_streams(VarInt::from_u32(0))
         .max_concurrent_uni_streams(VarInt::from_u32(0))
         .datagram_receive_buffer_size(Some(64 * 1024))
@@ -144,7 +143,7 @@ fn transport(pace: Pace) -> TransportConfig {
     transport
 }
 
-/// Sends packets. Cheap to clone; never blocks.
+/// The sending half of the tunnel. Cheap to clone; never blocks.
 #[derive(Clone)]
 pub struct Tunnel {
     net: Arc<Net>,
@@ -157,10 +156,10 @@ impl fmt::Debug for Tunnel {
 }
 
 impl Tunnel {
-    /// The sender, and what comes in: each packet with the member that sent it. A second call takes the packets over
-    /// from the first.
+    /// Returns the sender and a receiver that yields each packet with its source member. A second call replaces the
+    /// first one's receiver.
     pub(crate) fn open(net: Arc<Net>) -> (Self, mpsc::Receiver<(NodeId, Bytes)>) {
-        let (sender, inbox) = mpsc::channel(INBOX);
+        let (sender, inbox) = mpsc::channel(INBOX_CAPACITY);
         *locked(&net.tunnels.inbox) = Some(sender);
         (Self { net }, inbox)
     }
@@ -173,25 +172,25 @@ impl Tunnel {
         }
         let mut out = locked(&tunnels.out);
         match out.get_mut(&to) {
-            Some(Way::Open(connection)) if connection.close_reason().is_none() => {
+            Some(LinkState::Open(connection)) if connection.close_reason().is_none() => {
                 let connection = connection.clone();
                 drop(out);
                 return self.send_over(&connection, packet);
             }
-            Some(Way::Dialling(held)) => {
-                if held.len() < HELD {
-                    held.push_back(packet);
+            Some(LinkState::Dialling(queued)) => {
+                if queued.len() < MAX_QUEUED {
+                    queued.push_back(packet);
                 } else {
                     tunnels.dropped.add(1);
                 }
                 return;
             }
-            Some(Way::Failed(until)) if *until > Instant::now() => {
+            Some(LinkState::Failed(until)) if *until > Instant::now() => {
                 return tunnels.dropped.add(1);
             }
             _ => {}
         }
-        out.insert(to, Way::Dialling(VecDeque::from([packet])));
+        out.insert(to, LinkState::Dialling(VecDeque::from([packet])));
         drop(out);
         let task = self.clone();
         self.net.spawn(async move { task.dial(to).await });
@@ -201,29 +200,29 @@ impl Tunnel {
         let tunnels = &self.net.tunnels;
         let length = packet.len();
         if connection.max_datagram_size().is_some_and(|largest| length <= largest) {
-            // QUIC would drop the oldest packet for the newest: a transfer would lose its beginning.
+            // Tail-drop here. QUIC would drop the oldest packet instead, and a transfer would lose its beginning.
             if connection.datagram_send_buffer_space() < length {
                 return tunnels.dropped.add(1);
             }
             match connection.send_datagram(packet.clone()) {
                 Ok(()) => return tunnels.packets.sent(length),
                 Err(SendDatagramError::ConnectionLost(_)) => return tunnels.dropped.add(1),
-                // The path has just become narrower.
+                // The path MTU has just shrunk.
                 Err(_) => {}
             }
         }
-        let Ok(place) = self.net.tunnels.streams.clone().try_acquire_owned() else {
+        let Ok(permit) = self.net.tunnels.streams.clone().try_acquire_owned() else {
             return tunnels.dropped.add(1);
         };
         let (net, connection) = (self.net.clone(), connection.clone());
         self.net.spawn(async move {
-            let _place = place;
+            let _permit = permit;
             let write = async {
                 let mut stream = connection.open_uni().await.ok()?;
                 stream.write_chunk(packet).await.ok()?;
                 stream.finish().ok()
             };
-            match timeout(STREAM_DEADLINE, write).await {
+            match timeout(STREAM_TIMEOUT, write).await {
                 Ok(Some(())) => net.tunnels.packets.sent(length),
                 _ => net.tunnels.dropped.add(1),
             }
@@ -232,29 +231,29 @@ impl Tunnel {
 
     async fn dial(self, to: NodeId) {
         let net = &self.net;
-        let connecting = connect(net, &net.tunnels.client, to, "packets of containers");
-        let made = timeout(net.pace.dial_deadline(), connecting).await.ok().flatten();
-        let way = match &made {
-            Some(connection) => Way::Open(connection.clone()),
-            None => Way::Failed(Instant::now() + PAUSE),
+        let connecting = connect(net, &net.tunnels.client, to, "container packets");
+        let connected = timeout(net.profile.dial_timeout(), connecting).await.ok().flatten();
+        let link = match &connected {
+            Some(connection) => LinkState::Open(connection.clone()),
+            None => LinkState::Failed(Instant::now() + REDIAL_DELAY),
         };
-        let before = locked(&net.tunnels.out).insert(to, way);
-        let Some(Way::Dialling(held)) = before else { return };
-        match made {
+        let before = locked(&net.tunnels.out).insert(to, link);
+        let Some(LinkState::Dialling(queued)) = before else { return };
+        match connected {
             Some(connection) => {
-                for packet in held {
+                for packet in queued {
                     self.send_over(&connection, packet);
                 }
                 self.close_unused(to, connection).await;
             }
-            None => net.tunnels.dropped.add(held.len() as u64),
+            None => net.tunnels.dropped.add(queued.len() as u64),
         }
     }
 }
 
 impl Tunnel {
-    /// Waits until a connection has carried nothing for its time, and closes it; the next packet makes another. QUIC does not
-    /// do it by itself, since the other side asks now and then whether this one is there.
+    /// Closes a connection once it has carried no packets for the tunnel idle timeout; the next packet opens a new one.
+    /// QUIC's idle timeout never fires because the accepting side sends keep-alives.
     async fn close_unused(&self, to: NodeId, connection: Connection) {
         let carried = || {
             let sent = connection.stats().frame_tx;
@@ -264,7 +263,7 @@ impl Tunnel {
         loop {
             tokio::select! {
                 _ = connection.closed() => return,
-                () = sleep(self.net.pace.tunnel_idle()) => {}
+                () = sleep(self.net.profile.tunnel_idle_timeout()) => {}
             }
             let now = carried();
             if now == before {
@@ -272,29 +271,29 @@ impl Tunnel {
             }
             before = now;
         }
-        locked(&self.net.tunnels.out).retain(|node, way| {
-            let is_it =
-                matches!(&*way, Way::Open(one) if one.stable_id() == connection.stable_id());
-            *node != to || !is_it
+        locked(&self.net.tunnels.out).retain(|node, link| {
+            let is_same =
+                matches!(&*link, LinkState::Open(conn) if conn.stable_id() == connection.stable_id());
+            *node != to || !is_same
         });
-        sleep(FAREWELL).await;
+        sleep(CLOSE_DELAY).await;
         connection.close(CloseCode::Unused.code(), b"no packets");
     }
 }
 
-/// A connection to a member for something of its own, told apart by the protocol name in `client`.
+/// Opens a dedicated connection to a member, using the ALPN protocol name in `client`.
 pub(crate) async fn connect(
     net: &Net,
     client: &quinn::ClientConfig,
     to: NodeId,
-    what: &str,
+    purpose: &str,
 ) -> Option<Connection> {
     let addr = {
         let peers = locked(&net.peers);
         peers.addr_of(to).filter(|_| !peers.is_refused(to))
     }?;
     let failed = |error: &dyn fmt::Display| {
-        debug!(node = %to, %addr, %error, "no connection for {what}");
+        debug!(node = %to, %addr, %error, "failed to connect for {purpose}");
     };
     let connecting = net
         .endpoint
@@ -304,13 +303,13 @@ pub(crate) async fn connect(
     let connection = connecting.await.map_err(|error| failed(&error)).ok()?;
     if peer_of(&connection) != Some(to) {
         connection.close(CloseCode::Refused.code(), b"another node was expected here");
-        failed(&"another node answers there");
+        failed(&"a different node responded at this address");
         return None;
     }
     Some(connection)
 }
 
-/// Takes the packets of a connection that a member made for them, until it ends.
+/// Receives packets on an incoming tunnel connection until it closes.
 pub(crate) async fn receive(net: &Arc<Net>, connection: Connection) {
     let Some(peer) = peer_of(&connection) else {
         connection.close(CloseCode::Refused.code(), b"no Ed25519 certificate");
@@ -327,36 +326,36 @@ pub(crate) async fn receive(net: &Arc<Net>, connection: Connection) {
     loop {
         tokio::select! {
             packet = connection.read_datagram() => match packet {
-                Ok(packet) => take(net, peer, packet),
+                Ok(packet) => deliver(net, peer, packet),
                 Err(_) => break,
             },
             stream = connection.accept_uni() => match stream {
                 Ok(stream) => {
                     let task = net.clone();
-                    net.spawn(async move { take_stream(&task, peer, stream).await });
+                    net.spawn(async move { receive_stream(&task, peer, stream).await });
                 }
                 Err(_) => break,
             },
         }
     }
     let mut incoming = locked(&net.tunnels.incoming);
-    if incoming.get(&peer).is_some_and(|one| one.stable_id() == connection.stable_id()) {
+    if incoming.get(&peer).is_some_and(|conn| conn.stable_id() == connection.stable_id()) {
         incoming.remove(&peer);
     }
 }
 
-async fn take_stream(net: &Net, peer: NodeId, mut stream: RecvStream) {
-    match timeout(STREAM_DEADLINE, stream.read_to_end(MAX_PACKET_BYTES)).await {
-        Ok(Ok(packet)) => take(net, peer, packet.into()),
+async fn receive_stream(net: &Net, peer: NodeId, mut stream: RecvStream) {
+    match timeout(STREAM_TIMEOUT, stream.read_to_end(MAX_PACKET_BYTES)).await {
+        Ok(Ok(packet)) => deliver(net, peer, packet.into()),
         _ => net.tunnels.dropped.add(1),
     }
 }
 
-fn take(net: &Net, peer: NodeId, packet: Bytes) {
+fn deliver(net: &Net, peer: NodeId, packet: Bytes) {
     let length = packet.len();
-    let taken = match &*locked(&net.tunnels.inbox) {
+    let delivered = match &*locked(&net.tunnels.inbox) {
         Some(inbox) => inbox.try_send((peer, packet)).is_ok(),
         None => false,
     };
-    if taken { net.tunnels.packets.received(length) } else { net.tunnels.dropped.add(1) }
+    if delivered { net.tunnels.packets.received(length) } else { net.tunnels.dropped.add(1) }
 }

@@ -1,9 +1,8 @@
-//! A node's key, and its name, which follows from the key.
+//! The node key and the node id derived from it.
 //!
-//! The key is Ed25519 and lies in the data directory as PKCS#8, readable by its owner only. `NodeId`
-//! is the first 128 bits, big-endian, of the SHA-256 of the raw 32-byte public key. The same key signs
-//! the node's certificate requests and its facts, so whoever sees a certificate or a fact can compute
-//! whose it is without asking anybody.
+//! The key is Ed25519, stored in the data directory as PKCS#8 and readable only by its owner. `NodeId` is the first 128
+//! bits, big-endian, of the SHA-256 of the raw 32-byte public key. The node's certificate and its facts use the same
+//! key, so the owner of either can be computed without a lookup.
 
 use std::fmt;
 use std::fs;
@@ -20,13 +19,13 @@ use sha2::{Digest, Sha256};
 /// Length of a raw Ed25519 public key in bytes.
 pub const PUBLIC_KEY_BYTES: usize = 32;
 
-/// The file in the data directory.
+/// The name of the key file in the data directory.
 pub const KEY_FILE: &str = "node.key";
 
-/// No key file is longer: PKCS#8 v2 of Ed25519 has 83 to 85 bytes.
+/// Maximum key file size. An Ed25519 key in PKCS#8 v2 takes 83 to 85 bytes.
 const MAX_KEY_FILE_BYTES: u64 = 4096;
 
-/// The name of the node with this public key.
+/// Derives the node id from a public key.
 pub fn node_id_of(public_key: &[u8; PUBLIC_KEY_BYTES]) -> NodeId {
     let digest = Sha256::digest(public_key);
     let mut first = [0u8; 16];
@@ -34,20 +33,22 @@ pub fn node_id_of(public_key: &[u8; PUBLIC_KEY_BYTES]) -> NodeId {
     NodeId(u128::from_be_bytes(first))
 }
 
-/// Why a node's key could not be had.
+/// An error loading or creating the node key.
 #[derive(Debug, thiserror::Error)]
 pub enum KeyError {
-    #[error("cannot read this node's key {path}: {source}. Without it this host is another node")]
+    #[error(
+        "cannot read this node's key {path}: {source}. Without the key, this host loses its node identity"
+    )]
     Read { path: PathBuf, source: io::Error },
     #[error(
-        "cannot write this node's new key {path}: {source}. Give a data directory that is writable with --data-dir; nothing was changed"
+        "cannot write this node's new key {path}: {source}. Specify a writable data directory with --data-dir; nothing was changed"
     )]
     Write { path: PathBuf, source: io::Error },
     #[error(
-        "{path} is not an Ed25519 key in PKCS#8: it is damaged. Restore it from a backup, or remove it to start as a new node (the cluster will then hold the old one for down)"
+        "{path} is corrupt: it is not an Ed25519 key in PKCS#8 format. Restore it from a backup, or remove it to start as a new node (the cluster will then list the old node as down)"
     )]
-    Damaged { path: PathBuf },
-    #[error("the system's source of randomness failed: no key was made")]
+    Corrupt { path: PathBuf },
+    #[error("the system random number generator failed: no key was generated")]
     Randomness,
 }
 
@@ -65,7 +66,7 @@ struct Inner {
 }
 
 impl NodeKey {
-    /// A new key that is nowhere on disk.
+    /// Generates a key without storing it.
     ///
     /// # Errors
     /// [`KeyError::Randomness`].
@@ -73,20 +74,20 @@ impl NodeKey {
         let document = Ed25519KeyPair::generate_pkcs8(&SystemRandom::new())
             .map_err(|_| KeyError::Randomness)?;
         Self::from_pkcs8(document.as_ref())
-            .ok_or_else(|| KeyError::Damaged { path: PathBuf::from("the new key") })
+            .ok_or_else(|| KeyError::Corrupt { path: PathBuf::from("the new key") })
     }
 
-    /// Reads the key in `data_dir`, or makes one there if there is none.
+    /// Loads the key from `data_dir`, creating it if it does not exist.
     ///
     /// # Errors
-    /// A key that is there but cannot be read or understood is never replaced.
+    /// [`KeyError`]. An unreadable or invalid key file is never replaced.
     pub fn load_or_create(data_dir: &Path) -> Result<Self, KeyError> {
         let path = data_dir.join(KEY_FILE);
         match read_limited(&path) {
-            Ok(bytes) => Self::from_pkcs8(&bytes).ok_or(KeyError::Damaged { path }),
+            Ok(bytes) => Self::from_pkcs8(&bytes).ok_or(KeyError::Corrupt { path }),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let key = Self::generate()?;
-                files::write_whole(&path, key.pkcs8())
+                files::write_atomic(&path, key.pkcs8())
                     .map_err(|source| KeyError::Write { path, source })?;
                 Ok(key)
             }
@@ -117,7 +118,7 @@ impl NodeKey {
         self.inner.pair.sign(message)
     }
 
-    /// 32 bytes that only this node knows and that are the same at each start, for `purpose`.
+    /// Derives a 32-byte secret for `purpose` that is stable across restarts.
     pub fn derive(&self, purpose: &str) -> [u8; 32] {
         let mut out = [0; 32];
         let secret = hkdf::Salt::new(hkdf::HKDF_SHA256, b"shoal node key 1").extract(self.pkcs8());
@@ -150,7 +151,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     #[test]
-    fn a_key_survives_on_disk_and_is_for_its_owner_only() {
+    fn key_is_persisted_with_owner_only_permissions() {
         let dir = tempfile::tempdir().unwrap();
         let first = NodeKey::load_or_create(dir.path()).unwrap();
         let again = NodeKey::load_or_create(dir.path()).unwrap();
@@ -163,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_key_is_reported_and_not_replaced() {
+    fn corrupt_key_is_reported_and_not_replaced() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join(KEY_FILE);
         for garbage in [&b""[..], b"not a key", &[0u8; 5000]] {
@@ -174,8 +175,8 @@ mod tests {
     }
 
     #[test]
-    fn the_name_follows_from_the_public_key() {
-        // Known answer, so that no later version renames every node.
+    fn node_id_is_derived_from_public_key() {
+        // Known-answer test: a change here would give every node a new id.
         assert_eq!(node_id_of(&[7; 32]).to_string(), "4hbcscie2f2pmmn9uj64ejc53");
     }
 

@@ -1,7 +1,7 @@
-//! Who may talk: a node's key, the cluster's token, tickets, and the certificates and signatures that are made of them.
+//! Authentication: node keys, the cluster token, tickets, and the certificates and signatures derived from them.
 
-pub mod entry;
 pub mod identity;
+pub mod rotation;
 pub mod signature;
 pub mod ticket;
 pub(crate) mod tls;

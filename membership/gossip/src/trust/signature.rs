@@ -1,9 +1,8 @@
-//! Who says so: signatures of facts.
+//! Signing and verification of facts.
 //!
-//! Facts are relayed, so the connection that brings one proves nothing about its owner. The signature
-//! of a fact is its owner's raw Ed25519 public key (32 bytes) followed by the signature (64 bytes)
-//! over [`SignedFact::signed_bytes`]; the key must hash to the owner's [`NodeId`]. So a fact proves
-//! itself, without any directory of keys.
+//! Facts are relayed, so the connection that delivers one does not authenticate its owner. A fact's signature is the
+//! owner's raw Ed25519 public key (32 bytes) followed by the signature (64 bytes) over [`SignedFact::signed_bytes`].
+//! The key must hash to the owner's [`NodeId`], so facts are self-certifying and need no key directory.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -19,45 +18,45 @@ use crate::trust::identity::{NodeKey, PUBLIC_KEY_BYTES, node_id_of};
 /// Length of a fact's signature: public key, then Ed25519 signature.
 pub const SIGNATURE_BYTES: usize = PUBLIC_KEY_BYTES + 64;
 
-/// Verified facts that are remembered, so that the copies which an epidemic brings from several sides
-/// are checked once. Two generations of this many; 32 bytes each.
-const REMEMBERED: usize = 4096;
+/// Entries per generation in the cache of verified facts, which avoids re-verifying copies that gossip delivers from
+/// several peers. There are two generations, and an entry takes 32 bytes.
+const CACHE_CAPACITY: usize = 4096;
 
-/// Signs this node's facts and checks everybody's. The daemon's is [`KeySigner`]; the simulator's
-/// signs nothing, [`Unsigned`].
+/// Signs this node's facts and verifies those of all nodes. The daemon uses [`KeySigner`] and the simulator uses
+/// [`Unsigned`].
 pub trait Signer: Send + Sync + fmt::Debug {
-    /// The node whose facts it signs.
+    /// Returns the node whose facts this signs.
     fn node(&self) -> NodeId;
     /// Fills in the signature of one of this node's facts.
     fn sign(&self, fact: &mut SignedFact);
-    /// True if the fact's owner wrote it.
+    /// Returns true if the fact was signed by its owner.
     fn verify(&self, fact: &SignedFact) -> bool;
 }
 
 /// Signs with a node's key.
 pub struct KeySigner {
     key: NodeKey,
-    seen: Mutex<Seen>,
+    cache: Mutex<VerifiedCache>,
 }
 
 #[derive(Default)]
-struct Seen {
+struct VerifiedCache {
     young: HashSet<[u8; 32]>,
     old: HashSet<[u8; 32]>,
 }
 
-impl Seen {
-    fn remember(&mut self, name: [u8; 32]) {
-        if self.young.len() >= REMEMBERED {
+impl VerifiedCache {
+    fn insert(&mut self, digest: [u8; 32]) {
+        if self.young.len() >= CACHE_CAPACITY {
             self.old = std::mem::take(&mut self.young);
         }
-        self.young.insert(name);
+        self.young.insert(digest);
     }
 }
 
 impl KeySigner {
     pub fn new(key: NodeKey) -> Self {
-        Self { key, seen: Mutex::default() }
+        Self { key, cache: Mutex::default() }
     }
 }
 
@@ -94,23 +93,23 @@ impl Signer for KeySigner {
         let mut hash = Sha256::new();
         hash.update(&fact.signature);
         hash.update(&signed);
-        let name: [u8; 32] = hash.finalize().into();
-        let known = {
-            let seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
-            seen.young.contains(&name) || seen.old.contains(&name)
+        let digest: [u8; 32] = hash.finalize().into();
+        let cached = {
+            let cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+            cache.young.contains(&digest) || cache.old.contains(&digest)
         };
-        if known {
+        if cached {
             return true;
         }
         if UnparsedPublicKey::new(&ED25519, key).verify(&signed, signature).is_err() {
             return false;
         }
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner).remember(name);
+        self.cache.lock().unwrap_or_else(PoisonError::into_inner).insert(digest);
         true
     }
 }
 
-/// Signs nothing and believes everything: for the simulator, where nobody lies.
+/// A no-op signer that accepts every fact, for the simulator, where all nodes are honest.
 #[derive(Clone, Copy, Debug)]
 pub struct Unsigned(pub NodeId);
 
@@ -151,7 +150,7 @@ mod tests {
         let theirs = KeySigner::new(NodeKey::generate().unwrap());
         let mut good = fact(ours.node());
         ours.sign(&mut good);
-        // Twice each: the second answer comes from what is remembered.
+        // Verify twice to exercise the cache.
         assert!(theirs.verify(&good) && theirs.verify(&good));
         let check = |change: &dyn Fn(&mut SignedFact)| {
             let mut bad = good.clone();
@@ -172,14 +171,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_remembered_is_bounded() {
-        let mut seen = Seen::default();
-        for n in 0..3 * REMEMBERED {
-            let mut name = [0u8; 32];
-            name[..8].copy_from_slice(&n.to_be_bytes());
-            seen.remember(name);
-            assert!(seen.young.contains(&name));
+    fn verification_cache_is_bounded() {
+        let mut cache = VerifiedCache::default();
+        for n in 0..3 * CACHE_CAPACITY {
+            let mut digest = [0u8; 32];
+            digest[..8].copy_from_slice(&n.to_be_bytes());
+            cache.insert(digest);
+            assert!(cache.young.contains(&digest));
         }
-        assert_eq!(seen.young.len() + seen.old.len(), 2 * REMEMBERED);
+        assert_eq!(cache.young.len() + cache.old.len(), 2 * CACHE_CAPACITY);
     }
 }

@@ -1,21 +1,21 @@
-//! Tickets: what a new host is given instead of the cluster's token.
+//! Tickets: single-use join tokens that a new host receives instead of the cluster token.
 //!
-//! A ticket is good for one host and a quarter of an hour, at the member that made it. The host shows that it has it, and gets
-//! the token over the same connection. Both sides draw a key for this one exchange, so neither who reads the ticket later nor who
-//! has recorded the exchange learns the token from it.
+//! A ticket is valid for one host and 15 minutes, and only at the member that issued it. The host proves possession and
+//! receives the token over the same connection. Both sides use ephemeral keys, so neither a ticket leaked later nor a
+//! recording of the exchange reveals the token.
 //!
-//! Text form: `SHOAL-TICKET-<50 base-36 digits>-<8 base-36 digits>`, as a token's. The exchange goes over the TCP port beside
-//! QUIC ([`crate::peers::port_check`]), which takes nothing while no ticket is open:
+//! The text form is `SHOAL-TICKET-<50 base-36 digits>-<8 base-36 digits>`, encoded like a token. The exchange uses TCP
+//! on the QUIC port ([`crate::peers::port_check`]), which reads nothing while no ticket is outstanding:
 //!
 //! ```text
-//! host:    name of the exchange (16), number of the ticket (16), public key (32), proof (32)
-//! member:  public key (32), the token and the entry, sealed (80); to hosts of an older version the token alone (48)
+//! host:    protocol magic (16), ticket id (16), public key (32), proof (32)
+//! member:  public key (32), encrypted token and rotation secret (80), or for older hosts the token alone (48)
 //! ```
 //!
-//! A token that [was changed](crate::trust::entry) is a ticket as well, which every member takes, as often as it is shown.
+//! A [rotated token](crate::trust::rotation) is a reusable ticket that every member accepts.
 //!
-//! The ticket is used up before the member answers: of two hosts that show it at once, one is let in. If the answer is lost, a
-//! new ticket is needed.
+//! The ticket is consumed before the member responds, so only one of two hosts that present it concurrently is
+//! admitted. If the response is lost, a new ticket is needed.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -35,51 +35,53 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::lock::locked;
-use crate::trust::entry::EntrySecret;
-use crate::trust::token::{SECRET_BYTES, Token, TokenError, bare, secret_of, text_of};
+use crate::trust::rotation::RotationSecret;
+use crate::trust::token::{
+    SECRET_BYTES, Token, TokenError, decode_secret, encode_secret, trim_token,
+};
 
 const PREFIX: &str = "SHOAL-TICKET-";
-const STANDING: &str = "SHOAL-2-";
-/// The first bytes of an exchange: that of older versions, and the present one.
-const NAME: &[u8; 16] = b"shoal ticket 1\r\n";
-const WITH_ENTRY: &[u8; 16] = b"shoal ticket 2\r\n";
-/// How long a ticket is good.
-pub const GOOD_FOR: Duration = Duration::from_secs(15 * 60);
-/// Tickets that are open at once; the oldest goes when there is one more.
-const MOST: usize = 1_000;
+const ROTATED_PREFIX: &str = "SHOAL-2-";
+/// The magic bytes that start an exchange: the legacy version, then the current one.
+const MAGIC_V1: &[u8; 16] = b"shoal ticket 1\r\n";
+const MAGIC_V2: &[u8; 16] = b"shoal ticket 2\r\n";
+/// The lifetime of a ticket.
+pub const TICKET_TTL: Duration = Duration::from_secs(15 * 60);
+/// Maximum outstanding tickets. Issuing another evicts the oldest.
+const MAX_TICKETS: usize = 1_000;
 /// How long each side waits for the other.
-const PATIENCE: Duration = Duration::from_secs(5);
+const IO_TIMEOUT: Duration = Duration::from_secs(5);
 
 const KEY_BYTES: usize = 32;
-const QUESTION_BYTES: usize = 16 + 16 + KEY_BYTES + KEY_BYTES;
+const REQUEST_BYTES: usize = 16 + 16 + KEY_BYTES + KEY_BYTES;
 const TAG_BYTES: usize = 16;
 
-/// What a host gets for a ticket.
-pub type Given = (Token, Option<EntrySecret>);
+/// The secrets that a host receives in exchange for a ticket.
+pub type JoinSecrets = (Token, Option<RotationSecret>);
 
-/// Why a ticket did not get the token.
+/// An error issuing a ticket or exchanging it for the token.
 #[derive(Debug, thiserror::Error)]
 pub enum TicketError {
     #[error("{member} cannot be reached: {source}")]
     Unreachable { member: String, source: io::Error },
     #[error(
-        "{member} does not take the ticket: it was used, it is older than 15 minutes, {member} was started again since, or another member made it. `shoal token --ticket` on {member} makes a new one"
+        "{member} rejected the ticket: it was already used, is older than 15 minutes, was issued before {member} restarted, or was issued by another member. Run `shoal token --ticket` on {member} to get a new one"
     )]
     Refused { member: String },
     #[error(
-        "{member} does not take the token: it has been changed since, or is another cluster's. `shoal token` on {member} prints the present one"
+        "{member} rejected the token: it has been rotated, or belongs to another cluster. Run `shoal token` on {member} to get the current one"
     )]
-    Changed { member: String },
-    #[error("the system's source of randomness failed")]
+    TokenRotated { member: String },
+    #[error("the system random number generator failed")]
     Randomness,
 }
 
-/// What a new host shows. Never printed by itself.
+/// The credential that a new host presents to join. Redacted in `Debug` output.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Ticket {
     secret: [u8; SECRET_BYTES],
-    /// It is a token that every member takes.
-    standing: bool,
+    /// Whether this is a rotated token, which every member accepts repeatedly.
+    reusable: bool,
 }
 
 impl fmt::Debug for Ticket {
@@ -92,102 +94,105 @@ impl Ticket {
     fn generate() -> Result<Self, TicketError> {
         let mut secret = [0; SECRET_BYTES];
         SystemRandom::new().fill(&mut secret).map_err(|_| TicketError::Randomness)?;
-        Ok(Self { secret, standing: false })
+        Ok(Self { secret, reusable: false })
     }
 
-    /// What new hosts are given once the token has been changed.
-    pub fn standing(entry: &EntrySecret) -> Self {
-        Self { secret: *entry.bytes(), standing: true }
+    /// Returns the reusable ticket that serves as the join token after a rotation.
+    pub fn reusable(rotation: &RotationSecret) -> Self {
+        Self { secret: *rotation.bytes(), reusable: true }
     }
 
-    /// The text to hand to the new host.
+    /// Returns the text form to give to the new host.
     pub fn reveal(&self) -> String {
-        text_of(if self.standing { STANDING } else { PREFIX }, &self.secret)
+        encode_secret(if self.reusable { ROTATED_PREFIX } else { PREFIX }, &self.secret)
     }
 
-    /// Whether a text means to be a ticket, whole or not.
-    pub fn is_meant(text: &str) -> bool {
-        let text = bare(text);
-        text.starts_with(PREFIX) || text.starts_with(STANDING)
+    /// Returns whether `text` has the prefix of a ticket or a rotated token. Does not validate the rest.
+    pub fn has_ticket_prefix(text: &str) -> bool {
+        let text = trim_token(text);
+        text.starts_with(PREFIX) || text.starts_with(ROTATED_PREFIX)
     }
 
-    /// Whether a text is meant as a ticket for one host, and not as a rotated token.
+    /// Returns whether `text` has the prefix of a single-use ticket, as opposed to a rotated token.
     pub fn is_single_use(text: &str) -> bool {
-        bare(text).starts_with(PREFIX)
+        trim_token(text).starts_with(PREFIX)
     }
 
     fn derive(&self, label: &[u8], context: &[u8]) -> [u8; KEY_BYTES] {
         derive(&self.secret, &[label, context])
     }
 
-    /// By which the member finds it, and nobody learns it.
-    fn number(&self) -> [u8; 16] {
-        let mut number = [0; 16];
-        number.copy_from_slice(&self.derive(b"number", b"")[..16]);
-        number
+    /// Returns a lookup id that does not reveal the secret.
+    fn id(&self) -> [u8; 16] {
+        let mut id = [0; 16];
+        id.copy_from_slice(&self.derive(b"number", b"")[..16]);
+        id
     }
 
-    fn proof(&self, said: &[u8]) -> hmac::Tag {
+    fn proof(&self, transcript: &[u8]) -> hmac::Tag {
         let key = hmac::Key::new(hmac::HMAC_SHA256, &self.derive(b"proof", b""));
-        hmac::sign(&key, said)
+        hmac::sign(&key, transcript)
     }
 
-    fn is_shown(&self, said: &[u8], proof: &[u8]) -> bool {
+    fn verify_proof(&self, transcript: &[u8], proof: &[u8]) -> bool {
         let key = hmac::Key::new(hmac::HMAC_SHA256, &self.derive(b"proof", b""));
-        hmac::verify(&key, said, proof).is_ok()
+        hmac::verify(&key, transcript, proof).is_ok()
     }
 
-    /// Under which the token travels: it follows from the ticket, from both keys that were drawn, and from all that was said.
-    fn seal(&self, shared: &[u8], said: &[u8]) -> Option<LessSafeKey> {
-        let ticket = self.derive(b"seal", said);
+    /// Derives the key that encrypts the token from the ticket, the X25519 shared secret and the transcript.
+    fn encryption_key(&self, shared: &[u8], transcript: &[u8]) -> Option<LessSafeKey> {
+        let ticket = self.derive(b"seal", transcript);
         let key = derive(shared, &[&ticket]);
         UnboundKey::new(&CHACHA20_POLY1305, &key).ok().map(LessSafeKey::new)
     }
 
-    /// Shows the ticket to a member and gets the cluster's token, and the entry where the token has been changed.
+    /// Exchanges the ticket at a member for the cluster token and, after a rotation, the rotation secret.
     ///
     /// # Errors
-    /// [`TicketError`]; the ticket is still good unless the member has answered.
-    pub async fn exchange(&self, member: &str) -> Result<Given, TicketError> {
-        match self.show(member, WITH_ENTRY).await {
-            // A member of an older version closes, and the ticket is as good as before.
-            Err(TicketError::Refused { .. }) if !self.standing => self.show(member, NAME).await,
-            Err(TicketError::Refused { member }) => Err(TicketError::Changed { member }),
+    /// [`TicketError`]. The ticket remains valid unless the member has responded.
+    pub async fn exchange(&self, member: &str) -> Result<JoinSecrets, TicketError> {
+        match self.present(member, MAGIC_V2).await {
+            // An older member closes the connection without consuming the ticket, so retry with the legacy magic.
+            Err(TicketError::Refused { .. }) if !self.reusable => {
+                self.present(member, MAGIC_V1).await
+            }
+            Err(TicketError::Refused { member }) => Err(TicketError::TokenRotated { member }),
             other => other,
         }
     }
 
-    async fn show(&self, member: &str, name: &[u8; 16]) -> Result<Given, TicketError> {
+    async fn present(&self, member: &str, magic: &[u8; 16]) -> Result<JoinSecrets, TicketError> {
         let unreachable = |source| TicketError::Unreachable { member: member.to_owned(), source };
-        let late = |_| unreachable(io::Error::from(io::ErrorKind::TimedOut));
+        let timed_out = |_| unreachable(io::Error::from(io::ErrorKind::TimedOut));
         let refused = || TicketError::Refused { member: member.to_owned() };
-        let connecting = timeout(PATIENCE, TcpStream::connect(member)).await;
-        let mut stream = connecting.map_err(late)?.map_err(unreachable)?;
+        let connecting = timeout(IO_TIMEOUT, TcpStream::connect(member)).await;
+        let mut stream = connecting.map_err(timed_out)?.map_err(unreachable)?;
         let random = SystemRandom::new();
         let own = EphemeralPrivateKey::generate(&X25519, &random);
         let own = own.map_err(|_| TicketError::Randomness)?;
         let public = own.compute_public_key().map_err(|_| TicketError::Randomness)?;
-        let mut said = [&name[..], &self.number(), public.as_ref()].concat();
-        let proof = self.proof(&said);
-        said.extend_from_slice(proof.as_ref());
-        stream.write_all(&said).await.map_err(unreachable)?;
-        let secrets = if name == WITH_ENTRY { 2 } else { 1 };
-        let mut answer = vec![0; KEY_BYTES + secrets * SECRET_BYTES + TAG_BYTES];
-        // A member that does not take it says nothing and closes.
-        let read = timeout(PATIENCE, stream.read_exact(&mut answer)).await;
-        read.map_err(late)?.map_err(|_| refused())?;
-        let (theirs, sealed) = answer.split_at_mut(KEY_BYTES);
-        said.extend_from_slice(theirs);
+        let mut transcript = [&magic[..], &self.id(), public.as_ref()].concat();
+        let proof = self.proof(&transcript);
+        transcript.extend_from_slice(proof.as_ref());
+        stream.write_all(&transcript).await.map_err(unreachable)?;
+        let secrets = if magic == MAGIC_V2 { 2 } else { 1 };
+        let mut response = vec![0; KEY_BYTES + secrets * SECRET_BYTES + TAG_BYTES];
+        // A member rejects a ticket by closing the connection without a response.
+        let read = timeout(IO_TIMEOUT, stream.read_exact(&mut response)).await;
+        read.map_err(timed_out)?.map_err(|_| refused())?;
+        let (theirs, ciphertext) = response.split_at_mut(KEY_BYTES);
+        transcript.extend_from_slice(theirs);
         let theirs = UnparsedPublicKey::new(&X25519, &*theirs);
-        let given = agree_ephemeral(own, &theirs, |shared| {
-            let opened = self.seal(shared, &said)?;
-            let opened = opened.open_in_place(nonce(), Aad::from(&said), sealed).ok()?;
-            let (token, entry) = opened.split_first_chunk::<SECRET_BYTES>()?;
-            // Zeros stand for none.
-            let entry = EntrySecret::read(entry).filter(|_| entry.iter().any(|byte| *byte != 0));
-            Some((Token::of(*token), entry))
+        let received = agree_ephemeral(own, &theirs, |shared| {
+            let opened = self.encryption_key(shared, &transcript)?;
+            let opened = opened.open_in_place(nonce(), Aad::from(&transcript), ciphertext).ok()?;
+            let (token, rotation) = opened.split_first_chunk::<SECRET_BYTES>()?;
+            // All zeros means that there is no rotation secret.
+            let rotation = RotationSecret::from_bytes(rotation)
+                .filter(|_| rotation.iter().any(|byte| *byte != 0));
+            Some((Token::from_secret(*token), rotation))
         });
-        given.ok().flatten().ok_or_else(refused)
+        received.ok().flatten().ok_or_else(refused)
     }
 }
 
@@ -195,16 +200,16 @@ impl FromStr for Ticket {
     type Err = TokenError;
 
     fn from_str(text: &str) -> Result<Self, TokenError> {
-        let text = bare(text);
-        let standing = text.starts_with(STANDING);
-        let prefix = if standing { STANDING } else { PREFIX };
-        secret_of(prefix, text).map(|secret| Self { secret, standing })
+        let text = trim_token(text);
+        let reusable = text.starts_with(ROTATED_PREFIX);
+        let prefix = if reusable { ROTATED_PREFIX } else { PREFIX };
+        decode_secret(prefix, text).map(|secret| Self { secret, reusable })
     }
 }
 
 fn derive(secret: &[u8], info: &[&[u8]]) -> [u8; KEY_BYTES] {
     let mut out = [0; KEY_BYTES];
-    let secret = hkdf::Salt::new(hkdf::HKDF_SHA256, NAME).extract(secret);
+    let secret = hkdf::Salt::new(hkdf::HKDF_SHA256, MAGIC_V1).extract(secret);
     // Both calls fail only for outputs above 255 hash lengths; this one is one hash long.
     if let Ok(material) = secret.expand(info, hkdf::HKDF_SHA256) {
         let _ = material.fill(&mut out);
@@ -212,100 +217,101 @@ fn derive(secret: &[u8], info: &[&[u8]]) -> [u8; KEY_BYTES] {
     out
 }
 
-/// Each key seals one thing.
+/// Returns a fixed nonce, which is safe because each key encrypts only one message.
 fn nonce() -> Nonce {
     Nonce::assume_unique_for_key([0; 12])
 }
 
-/// The tickets that are open at this member, and until when, by [`since_boot`].
+/// This member's outstanding tickets and their expiry times, measured by [`since_boot`].
 #[derive(Default)]
 pub(crate) struct Tickets {
     open: Mutex<BTreeMap<[u8; 16], (Ticket, Duration)>>,
-    /// Where the token has been changed: it is a ticket itself.
-    entry: Mutex<Option<EntrySecret>>,
+    /// The rotation secret, if any, which is also accepted as a ticket.
+    rotation: Mutex<Option<RotationSecret>>,
 }
 
 impl Tickets {
-    pub(crate) fn set_entry(&self, entry: Option<EntrySecret>) {
-        *locked(&self.entry) = entry;
+    pub(crate) fn set_rotation(&self, rotation: Option<RotationSecret>) {
+        *locked(&self.rotation) = rotation;
     }
 
-    /// A new one.
+    /// Issues a new single-use ticket.
     pub(crate) fn issue(&self) -> Result<Ticket, TicketError> {
         let ticket = Ticket::generate()?;
         let now = since_boot();
         let mut open = locked(&self.open);
         open.retain(|_, (_, until)| now < *until);
-        if open.len() >= MOST
+        if open.len() >= MAX_TICKETS
             && let Some(oldest) = open.iter().min_by_key(|(_, (_, until))| *until).map(|(n, _)| *n)
         {
             open.remove(&oldest);
         }
-        open.insert(ticket.number(), (ticket.clone(), now + GOOD_FOR));
+        open.insert(ticket.id(), (ticket.clone(), now + TICKET_TTL));
         Ok(ticket)
     }
 
-    /// The ticket that a host has shown it has; nobody else can use it from now on.
-    fn take(&self, number: &[u8], said: &[u8], proof: &[u8]) -> Option<Ticket> {
-        let standing = locked(&self.entry).as_ref().map(Ticket::standing);
-        if let Some(standing) = standing.filter(|standing| standing.number() == number) {
-            return standing.is_shown(said, proof).then_some(standing);
+    /// Verifies the proof and returns the ticket, consuming it if it is single-use.
+    fn redeem(&self, id: &[u8], transcript: &[u8], proof: &[u8]) -> Option<Ticket> {
+        let reusable = locked(&self.rotation).as_ref().map(Ticket::reusable);
+        if let Some(reusable) = reusable.filter(|reusable| reusable.id() == id) {
+            return reusable.verify_proof(transcript, proof).then_some(reusable);
         }
         let mut open = locked(&self.open);
-        let (ticket, until) = open.get(number)?;
-        if !ticket.is_shown(said, proof) {
+        let (ticket, until) = open.get(id)?;
+        if !ticket.verify_proof(transcript, proof) {
             return None;
         }
         let in_time = since_boot() < *until;
-        open.remove(number).map(|(ticket, _)| ticket).filter(|_| in_time)
+        open.remove(id).map(|(ticket, _)| ticket).filter(|_| in_time)
     }
 
     fn is_empty(&self) -> bool {
         let now = since_boot();
-        locked(&self.entry).is_none() && locked(&self.open).values().all(|(_, until)| *until <= now)
+        locked(&self.rotation).is_none()
+            && locked(&self.open).values().all(|(_, until)| *until <= now)
     }
 
-    /// Takes whoever shows a ticket, and hands the token over. Who shows none is told nothing.
-    pub(crate) async fn welcome(&self, stream: TcpStream, token: &Token) {
+    /// Sends the token to a client that presents a valid ticket. Other clients get no response.
+    pub(crate) async fn serve(&self, stream: TcpStream, token: &Token) {
         if !self.is_empty() {
-            // Slow ones and strangers end here as well.
-            let _ = timeout(PATIENCE * 2, self.answer(stream, token)).await;
+            // The timeout also disconnects slow and unauthenticated clients.
+            let _ = timeout(IO_TIMEOUT * 2, self.respond(stream, token)).await;
         }
     }
 
-    async fn answer(&self, mut stream: TcpStream, token: &Token) -> Option<()> {
-        let mut question = [0; QUESTION_BYTES];
-        stream.read_exact(&mut question).await.ok()?;
-        let (said, proof) = question.split_at(QUESTION_BYTES - KEY_BYTES);
-        let (name, rest) = said.split_at(NAME.len());
-        let (number, theirs) = rest.split_at(16);
-        let entry = locked(&self.entry).clone();
-        if name == NAME && entry.is_some() {
+    async fn respond(&self, mut stream: TcpStream, token: &Token) -> Option<()> {
+        let mut request = [0; REQUEST_BYTES];
+        stream.read_exact(&mut request).await.ok()?;
+        let (transcript, proof) = request.split_at(REQUEST_BYTES - KEY_BYTES);
+        let (magic, rest) = transcript.split_at(MAGIC_V1.len());
+        let (id, theirs) = rest.split_at(16);
+        let rotation = locked(&self.rotation).clone();
+        if magic == MAGIC_V1 && rotation.is_some() {
             let host = stream.peer_addr().ok().map(|addr| addr.ip());
             tracing::warn!(
                 ?host,
-                "a host of an older version cannot join since the token has been changed: upgrade shoal there"
+                "a host running an older version cannot join because the token has been rotated: upgrade shoal on that host"
             );
             return None;
         }
-        if name != NAME && name != WITH_ENTRY {
+        if magic != MAGIC_V1 && magic != MAGIC_V2 {
             return None;
         }
-        let ticket = self.take(number, said, proof)?;
+        let ticket = self.redeem(id, transcript, proof)?;
         let own = EphemeralPrivateKey::generate(&X25519, &SystemRandom::new()).ok()?;
         let public = own.compute_public_key().ok()?;
-        let said = [&question[..], public.as_ref()].concat();
+        let transcript = [&request[..], public.as_ref()].concat();
         let theirs = UnparsedPublicKey::new(&X25519, theirs);
-        let mut sealed = token.secret().to_vec();
-        if name == WITH_ENTRY {
-            sealed.extend(entry.map_or([0; SECRET_BYTES], |entry| *entry.bytes()));
+        let mut ciphertext = token.secret().to_vec();
+        if magic == MAGIC_V2 {
+            ciphertext.extend(rotation.map_or([0; SECRET_BYTES], |rotation| *rotation.bytes()));
         }
         agree_ephemeral(own, &theirs, |shared| {
-            let seal = ticket.seal(shared, &said)?;
-            seal.seal_in_place_append_tag(nonce(), Aad::from(&said), &mut sealed).ok()
+            let key = ticket.encryption_key(shared, &transcript)?;
+            key.seal_in_place_append_tag(nonce(), Aad::from(&transcript), &mut ciphertext).ok()
         })
         .ok()??;
-        stream.write_all(&[public.as_ref(), &sealed].concat()).await.ok()?;
+        stream.write_all(&[public.as_ref(), &ciphertext].concat()).await.ok()?;
         tracing::info!(host = ?stream.peer_addr().ok().as_ref().map(SocketAddr::ip), "a ticket was used");
         Some(())
     }
@@ -323,31 +329,31 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = listener.local_addr().unwrap().to_string();
         let (tickets, token) = (Arc::new(Tickets::default()), Token::generate().unwrap());
-        let (serving, given) = (Arc::clone(&tickets), token.clone());
+        let (serving, served_token) = (Arc::clone(&tickets), token.clone());
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
-                let (serving, given) = (Arc::clone(&serving), given.clone());
-                tokio::spawn(async move { serving.welcome(stream, &given).await });
+                let (serving, served_token) = (Arc::clone(&serving), served_token.clone());
+                tokio::spawn(async move { serving.serve(stream, &served_token).await });
             }
         });
         (tickets, token, addr)
     }
 
     #[tokio::test]
-    async fn a_ticket_gets_the_token_once() {
+    async fn ticket_is_single_use() {
         let (tickets, token, addr) = member().await;
         let ticket: Ticket = tickets.issue().unwrap().reveal().parse().unwrap();
         let other = tickets.issue().unwrap();
         assert!(ticket.exchange(&addr).await.unwrap() == (token, None));
         assert!(matches!(ticket.exchange(&addr).await, Err(TicketError::Refused { .. })));
-        assert!(other.exchange(&addr).await.is_ok(), "each is good for one host");
-        let made_up = Ticket::generate().unwrap();
+        assert!(other.exchange(&addr).await.is_ok(), "each ticket admits one host");
+        let unissued = Ticket::generate().unwrap();
         tickets.issue().unwrap();
-        assert!(matches!(made_up.exchange(&addr).await, Err(TicketError::Refused { .. })));
+        assert!(matches!(unissued.exchange(&addr).await, Err(TicketError::Refused { .. })));
     }
 
     #[tokio::test]
-    async fn of_two_hosts_that_show_it_at_once_one_is_let_in() {
+    async fn concurrent_use_of_a_ticket_admits_one_host() {
         let (tickets, _, addr) = member().await;
         let ticket = tickets.issue().unwrap();
         let (one, other) = tokio::join!(ticket.exchange(&addr), ticket.exchange(&addr));
@@ -355,7 +361,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn one_that_is_old_is_worth_nothing() {
+    async fn expired_ticket_is_rejected() {
         let (tickets, _, addr) = member().await;
         let ticket = tickets.issue().unwrap();
         for (_, until) in locked(&tickets.open).values_mut() {
@@ -365,36 +371,38 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_host_of_an_older_version_gets_the_token_until_it_is_changed() {
+    async fn legacy_exchange_works_until_token_is_rotated() {
         let (tickets, token, addr) = member().await;
         let ticket = tickets.issue().unwrap();
-        assert!(ticket.show(&addr, NAME).await.unwrap() == (token, None));
-        tickets.set_entry(Some(EntrySecret::generate().unwrap()));
+        assert!(ticket.present(&addr, MAGIC_V1).await.unwrap() == (token, None));
+        tickets.set_rotation(Some(RotationSecret::generate().unwrap()));
         let ticket = tickets.issue().unwrap();
-        assert!(matches!(ticket.show(&addr, NAME).await, Err(TicketError::Refused { .. })));
-        assert!(ticket.exchange(&addr).await.is_ok(), "it was not used up");
+        assert!(matches!(ticket.present(&addr, MAGIC_V1).await, Err(TicketError::Refused { .. })));
+        assert!(ticket.exchange(&addr).await.is_ok(), "the ticket was not consumed");
     }
 
     #[tokio::test]
-    async fn a_changed_token_is_taken_again_and_again_until_it_is_changed_once_more() {
+    async fn rotated_token_is_reusable_until_next_rotation() {
         let (tickets, token, addr) = member().await;
-        let entry = EntrySecret::generate().unwrap();
-        tickets.set_entry(Some(entry.clone()));
-        let text = format!("\"{}-manager\"", Ticket::standing(&entry).reveal());
-        assert!(text.starts_with("\"SHOAL-2-") && Ticket::is_meant(&text));
-        let changed: Ticket = text.parse().unwrap();
+        let rotation = RotationSecret::generate().unwrap();
+        tickets.set_rotation(Some(rotation.clone()));
+        let text = format!("\"{}-manager\"", Ticket::reusable(&rotation).reveal());
+        assert!(text.starts_with("\"SHOAL-2-") && Ticket::has_ticket_prefix(&text));
+        let rotated: Ticket = text.parse().unwrap();
         for _ in 0..2 {
-            assert!(changed.exchange(&addr).await.unwrap() == (token.clone(), Some(entry.clone())));
+            assert!(
+                rotated.exchange(&addr).await.unwrap() == (token.clone(), Some(rotation.clone()))
+            );
         }
-        tickets.set_entry(Some(EntrySecret::generate().unwrap()));
-        assert!(matches!(changed.exchange(&addr).await, Err(TicketError::Changed { .. })));
+        tickets.set_rotation(Some(RotationSecret::generate().unwrap()));
+        assert!(matches!(rotated.exchange(&addr).await, Err(TicketError::TokenRotated { .. })));
     }
 
     #[test]
-    fn its_text_is_checked_and_hidden() {
-        let ticket = Ticket { secret: [7; SECRET_BYTES], standing: false };
+    fn ticket_text_is_validated_and_redacted() {
+        let ticket = Ticket { secret: [7; SECRET_BYTES], reusable: false };
         let text = ticket.reveal();
-        assert!(Ticket::is_meant(&text) && text.parse::<Ticket>() == Ok(ticket.clone()));
+        assert!(Ticket::has_ticket_prefix(&text) && text.parse::<Ticket>() == Ok(ticket.clone()));
         assert!(text.replace('7', "8").parse::<Ticket>().is_err() || !text.contains('7'));
         assert!(text.parse::<Token>().is_err());
         assert_eq!(format!("{ticket:?}"), "Ticket(hidden)");

@@ -1,12 +1,10 @@
-//! What the token and the node's key become: certificates and a TLS 1.3 handshake that both sides
-//! must pass.
+//! Certificates and mutual TLS 1.3, derived from the cluster token and the node key.
 //!
-//! Every holder of the token has the same certificate authority (its key follows from the token) and
-//! signs its own certificate with it. Both sides of a connection prove theirs. Certificates of all
-//! clusters and nodes look alike but for the key: one fixed name, no cluster, no host. The ALPN
-//! protocol name contains a tag made of the token, so that an endpoint answers whoever does not hold
-//! the token with a bare alert, before any certificate. Validity is so wide that no clock is wrong
-//! enough to matter: who is admitted is decided by the token and by the list of removed nodes.
+//! Every token holder derives the same CA key and signs its own certificate with it. Both sides of a connection present
+//! a certificate. Certificates differ only in their keys: they have one fixed name and identify neither cluster nor
+//! host. The ALPN protocol name includes a tag derived from the token, so a client without the token gets only an alert
+//! and never sees a certificate. The validity period is wide enough to make clock errors irrelevant; admission depends
+//! on the token and the list of removed nodes.
 
 use std::sync::Arc;
 
@@ -25,7 +23,7 @@ use rustls::server::WebPkiClientVerifier;
 use crate::trust::identity::{NodeKey, PUBLIC_KEY_BYTES, node_id_of};
 use crate::trust::token::Token;
 
-/// The one name in every member's certificate.
+/// The server name in every member's certificate.
 pub(crate) const SERVER_NAME: &str = "shoal";
 
 /// PKCS#8 v1 around an Ed25519 seed (RFC 8410, section 7).
@@ -37,25 +35,25 @@ const PKCS8_HEADER: [u8; 16] = [
 const SPKI_HEADER: [u8; 12] =
     [0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00];
 
-/// Both roles of one node.
-pub(crate) struct Roles {
+/// The server and client TLS configs of one node.
+pub(crate) struct TlsConfigs {
     pub(crate) server: Arc<QuicServerConfig>,
     pub(crate) client: Arc<QuicClientConfig>,
-    /// For connections that carry packets of containers.
+    /// For connections that carry container packets.
     pub(crate) tunnel: Arc<QuicClientConfig>,
-    /// For connections that carry layers of images.
+    /// For connections that carry image layers.
     pub(crate) blobs: Arc<QuicClientConfig>,
     pub(crate) sessions: Arc<QuicClientConfig>,
 }
 
-/// What a connection is for.
+/// The purpose of a connection, negotiated through ALPN.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Purpose {
-    /// Everything that nodes say to each other.
+    /// Messages between nodes.
     Members,
-    /// Packets of containers.
+    /// Container packets.
     Packets,
-    /// Layers of images.
+    /// Image layers.
     Blobs,
     /// One two-way byte stream.
     Session,
@@ -66,7 +64,7 @@ const PACKETS: &[u8] = b"shoal-packets/1 ";
 const SESSION: &[u8] = b"shoal-session/1 ";
 const BLOBS: &[u8] = b"shoal-blobs/1 ";
 
-/// The protocol name that only holders of the token speak.
+/// Returns the ALPN protocol name, which only token holders can compute.
 fn protocol_name(purpose: Purpose, token: &Token) -> Vec<u8> {
     let mut name = match purpose {
         Purpose::Members => MEMBERS.to_vec(),
@@ -91,20 +89,20 @@ fn params(common_name: &str, alternative: &[&str]) -> Result<CertificateParams, 
     Ok(params)
 }
 
-/// This cluster's authority and this node's certificate under it.
+/// Returns the cluster's CA certificate and this node's leaf certificate.
 fn certificates(
     key: &NodeKey,
     token: &Token,
 ) -> Result<(CertificateDer<'static>, CertificateDer<'static>), rcgen::Error> {
     let mut pkcs8 = PKCS8_HEADER.to_vec();
-    pkcs8.extend_from_slice(&token.authority_seed());
-    let authority_key =
+    pkcs8.extend_from_slice(&token.ca_seed());
+    let ca_key =
         KeyPair::from_pkcs8_der_and_sign_algo(&PrivatePkcs8KeyDer::from(pkcs8), &PKCS_ED25519)?;
-    let mut authority = params("shoal", &[])?;
-    authority.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-    authority.key_usages = vec![KeyUsagePurpose::KeyCertSign];
-    let root = authority.self_signed(&authority_key)?.der().clone();
-    let issuer = Issuer::new(authority, authority_key);
+    let mut ca = params("shoal", &[])?;
+    ca.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    ca.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+    let root = ca.self_signed(&ca_key)?.der().clone();
+    let issuer = Issuer::new(ca, ca_key);
 
     let node_key = KeyPair::from_pkcs8_der_and_sign_algo(
         &PrivatePkcs8KeyDer::from(key.pkcs8()),
@@ -117,8 +115,8 @@ fn certificates(
     Ok((root, leaf.signed_by(&node_key, &issuer)?.der().clone()))
 }
 
-/// Makes both roles of a node. The error is only for keys that ring or rustls refuse.
-pub(crate) fn roles(key: &NodeKey, token: &Token) -> Result<Roles, String> {
+/// Builds a node's TLS configs. Fails only if ring or rustls rejects a key.
+pub(crate) fn build_configs(key: &NodeKey, token: &Token) -> Result<TlsConfigs, String> {
     let (root, leaf) = certificates(key, token).map_err(|error| error.to_string())?;
     let mut roots = RootCertStore::empty();
     roots.add(root).map_err(|error| error.to_string())?;
@@ -138,7 +136,7 @@ pub(crate) fn roles(key: &NodeKey, token: &Token) -> Result<Roles, String> {
     server.alpn_protocols = [Purpose::Members, Purpose::Packets, Purpose::Blobs, Purpose::Session]
         .map(|purpose| protocol_name(purpose, token))
         .to_vec();
-    // Resumption would spare 1 ms on a reconnect and let a removed node in without its key.
+    // Resumption would save 1 ms per reconnect, but would admit a removed node without its key.
     server.send_tls13_tickets = 0;
 
     let mut client = rustls::ClientConfig::builder_with_provider(provider)
@@ -156,7 +154,7 @@ pub(crate) fn roles(key: &NodeKey, token: &Token) -> Result<Roles, String> {
     let mut sessions = client.clone();
     sessions.alpn_protocols = vec![protocol_name(Purpose::Session, token)];
 
-    Ok(Roles {
+    Ok(TlsConfigs {
         server: Arc::new(QuicServerConfig::try_from(server).map_err(|error| error.to_string())?),
         client: Arc::new(QuicClientConfig::try_from(client).map_err(|error| error.to_string())?),
         tunnel: Arc::new(QuicClientConfig::try_from(tunnel).map_err(|error| error.to_string())?),
@@ -167,7 +165,7 @@ pub(crate) fn roles(key: &NodeKey, token: &Token) -> Result<Roles, String> {
     })
 }
 
-/// What the dialler of an admitted connection made it for.
+/// Returns the purpose that the dialler negotiated for a connection.
 pub(crate) fn purpose_of(connection: &quinn::Connection) -> Purpose {
     let data = connection.handshake_data().and_then(|data| data.downcast::<HandshakeData>().ok());
     let protocol = data.and_then(|data| data.protocol).unwrap_or_default();
@@ -182,7 +180,7 @@ pub(crate) fn purpose_of(connection: &quinn::Connection) -> Purpose {
     }
 }
 
-/// Whose certificate this is; `None` if its key is not Ed25519.
+/// Returns the certificate's node id, or `None` if its key is not Ed25519.
 fn node_of_certificate(certificate: &CertificateDer<'_>) -> Option<NodeId> {
     let parsed = webpki::EndEntityCert::try_from(certificate).ok()?;
     let spki = parsed.subject_public_key_info();
@@ -190,7 +188,7 @@ fn node_of_certificate(certificate: &CertificateDer<'_>) -> Option<NodeId> {
     Some(node_id_of(key))
 }
 
-/// Who is at the other end of an admitted connection.
+/// Returns the node id of the peer of an authenticated connection.
 pub(crate) fn peer_of(connection: &quinn::Connection) -> Option<NodeId> {
     let chain = connection.peer_identity()?.downcast::<Vec<CertificateDer<'static>>>().ok()?;
     node_of_certificate(chain.first()?)
@@ -201,7 +199,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_certificate_names_its_node_and_nothing_else() {
+    fn certificate_identifies_only_its_node() {
         let token = Token::generate().unwrap();
         let key = NodeKey::generate().unwrap();
         let (root, leaf) = certificates(&key, &token).unwrap();
@@ -216,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn two_holders_of_a_token_have_one_authority_and_other_tokens_another() {
+    fn ca_depends_only_on_the_token() {
         let (token, other) = (Token::generate().unwrap(), Token::generate().unwrap());
         let (a, b) = (NodeKey::generate().unwrap(), NodeKey::generate().unwrap());
         let root = |key: &NodeKey, token: &Token| certificates(key, token).unwrap().0;
@@ -228,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_certificate_names_nobody() {
+    fn invalid_certificate_has_no_node_id() {
         assert_eq!(node_of_certificate(&CertificateDer::from(vec![0u8; 40])), None);
     }
 }

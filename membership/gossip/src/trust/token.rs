@@ -1,10 +1,9 @@
-//! The cluster's token: one secret that admits.
+//! The cluster token: the shared secret that grants membership.
 //!
-//! Text form: `SHOAL-1-<50 base-36 digits>-<8 base-36 digits>`, a random 32-byte secret and a checksum over
-//! it, so that a token cut short or mistyped is told from one of another cluster. Everything the
-//! cluster shares follows from the secret by HKDF-SHA-256 with a label for each use: the cluster's id,
-//! the key with which every member signs its own certificate, and the protocol name that is spoken
-//! only among those who hold the token. So any member admits, and none has to be asked.
+//! The text form is `SHOAL-1-<50 base-36 digits>-<8 base-36 digits>`: a random 32-byte secret and its checksum, which
+//! distinguishes a truncated or mistyped token from another cluster's. All shared values are derived from the secret
+//! with HKDF-SHA-256 and a per-use label: the cluster id, the CA key with which each member signs its own certificate,
+//! and the ALPN protocol name. Any member can therefore admit a node without consulting the others.
 
 use std::fmt;
 use std::io;
@@ -20,18 +19,17 @@ use crate::trust::identity::read_limited;
 
 pub(crate) const SECRET_BYTES: usize = 32;
 const PREFIX: &str = "SHOAL-1-";
-/// What may stand behind a token and means nothing: Docker's clients expect two texts that differ, one for workers and one
-/// for managers.
-pub const FOR_MANAGERS: &str = "-manager";
+/// An optional, ignored token suffix. Docker clients expect different tokens for workers and managers.
+pub const MANAGER_SUFFIX: &str = "-manager";
 /// 36^50 > 2^256: fifty digits hold the secret.
 const SECRET_CHARS: usize = 50;
 /// 36^8 > 2^40: eight digits hold a checksum of 40 bits.
 const CHECK_CHARS: usize = 8;
 
-/// The file in the data directory.
+/// The name of the token file in the data directory.
 pub const TOKEN_FILE: &str = "cluster.token";
 
-/// What is wrong with a text that should be a token. None of these repeats the text: it is a secret.
+/// An error parsing a token. The messages never include the token, since it is a secret.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
     #[error(
@@ -39,24 +37,22 @@ pub enum TokenError {
     )]
     NotAToken,
     #[error(
-        "this token is of a later kind than this shoal knows (it knows {PREFIX}...): upgrade shoal on this host"
+        "this token uses a newer format than this version of shoal supports ({PREFIX}...): upgrade shoal on this host"
     )]
-    LaterKind,
+    NewerFormat,
     #[error(
-        "the token is cut short or has something added: it has {found} characters, a whole one has {expected}. Copy it again from `shoal token`"
+        "the token is truncated or has extra characters: it has {found} characters instead of {expected}. Copy it again from `shoal token`"
     )]
     Length { found: usize, expected: usize },
     #[error(
-        "the token has a '{found}' in it: only 0-9, a-z and dashes occur. Copy it again from `shoal token`"
+        "the token contains '{found}', but only 0-9, a-z and dashes are valid. Copy it again from `shoal token`"
     )]
     Character { found: char },
-    #[error(
-        "the token has a typing error: its checksum is wrong. Copy it again from `shoal token`"
-    )]
+    #[error("the token contains a typo: its checksum is wrong. Copy it again from `shoal token`")]
     Checksum,
 }
 
-/// Why the token file could not be used.
+/// An error generating, reading or writing the token.
 #[derive(Debug, thiserror::Error)]
 pub enum TokenFileError {
     #[error("cannot read the cluster's token {path}: {source}")]
@@ -65,18 +61,18 @@ pub enum TokenFileError {
     Write { path: PathBuf, source: io::Error },
     #[error("{path}: {source}")]
     Bad { path: PathBuf, source: TokenError },
-    #[error("the system's source of randomness failed: no token was made")]
+    #[error("the system random number generator failed: no token was generated")]
     Randomness,
 }
 
-/// The secret that admits to one cluster. Prints as the cluster's id; [`Token::reveal`] shows it.
+/// A cluster's shared secret. `Debug` prints only the cluster id; [`Token::reveal`] returns the secret.
 #[derive(Clone)]
 pub struct Token {
     secret: [u8; SECRET_BYTES],
 }
 
 impl Token {
-    /// A new cluster's token.
+    /// Generates the token for a new cluster.
     ///
     /// # Errors
     /// [`TokenFileError::Randomness`].
@@ -86,7 +82,7 @@ impl Token {
         Ok(Self { secret })
     }
 
-    pub(crate) fn of(secret: [u8; SECRET_BYTES]) -> Self {
+    pub(crate) fn from_secret(secret: [u8; SECRET_BYTES]) -> Self {
         Self { secret }
     }
 
@@ -94,15 +90,15 @@ impl Token {
         &self.secret
     }
 
-    /// The text to hand to whom shall join.
+    /// Returns the text form to give to a joining host.
     pub fn reveal(&self) -> String {
-        text_of(PREFIX, &self.secret)
+        encode_secret(PREFIX, &self.secret)
     }
 
-    /// Reads the token in `data_dir`; `None` if there is none.
+    /// Loads the token from `data_dir`. Returns `None` if there is no token file.
     ///
     /// # Errors
-    /// When there is one that cannot be read or understood.
+    /// Fails if the file exists but cannot be read or parsed.
     pub fn load(data_dir: &Path) -> Result<Option<Self>, TokenFileError> {
         let path = data_dir.join(TOKEN_FILE);
         let bytes = match read_limited(&path) {
@@ -117,37 +113,37 @@ impl Token {
         text.parse().map(Some).map_err(|source| TokenFileError::Bad { path, source })
     }
 
-    /// Puts the token into `data_dir`, readable by its owner only.
+    /// Writes the token to `data_dir`, readable only by its owner.
     ///
     /// # Errors
-    /// [`TokenFileError::Write`]; an earlier file is then unchanged.
+    /// [`TokenFileError::Write`]; any existing file is unchanged.
     pub fn store(&self, data_dir: &Path) -> Result<(), TokenFileError> {
         let path = data_dir.join(TOKEN_FILE);
-        files::write_whole(&path, format!("{}\n", self.reveal()).as_bytes())
+        files::write_atomic(&path, format!("{}\n", self.reveal()).as_bytes())
             .map_err(|source| TokenFileError::Write { path, source })
     }
 
-    /// The name of the cluster that this token admits to.
+    /// Returns the id of this token's cluster.
     pub fn cluster(&self) -> ClusterId {
         let mut id = [0u8; 16];
         id.copy_from_slice(&self.derive("cluster id")[..16]);
         ClusterId(u128::from_be_bytes(id))
     }
 
-    /// The seed of the Ed25519 key that signs the certificates of this cluster's members.
-    pub(crate) fn authority_seed(&self) -> [u8; 32] {
+    /// Returns the seed of the Ed25519 CA key that signs member certificates.
+    pub(crate) fn ca_seed(&self) -> [u8; 32] {
         self.derive("certificate authority")
     }
 
-    /// What tells this cluster's TLS protocol name from others': an endpoint answers a stranger who
-    /// does not know it with a bare alert, before it shows its certificate.
+    /// Returns the cluster-specific part of the ALPN protocol name. A client without it gets only an alert and never
+    /// sees a certificate.
     pub(crate) fn protocol_tag(&self) -> [u8; 8] {
         let mut tag = [0u8; 8];
         tag.copy_from_slice(&self.derive("protocol name")[..8]);
         tag
     }
 
-    /// The key under which secrets lie on the members' disks.
+    /// Returns the key that encrypts secrets at rest.
     pub fn secrets_key(&self) -> [u8; 32] {
         self.derive("secrets at rest")
     }
@@ -166,7 +162,7 @@ impl Token {
 }
 
 impl PartialEq for Token {
-    /// Without an early exit, so that the time says nothing about where two tokens differ.
+    /// Compares in constant time.
     fn eq(&self, other: &Self) -> bool {
         self.secret.iter().zip(&other.secret).fold(0u8, |diff, (a, b)| diff | (a ^ b)) == 0
     }
@@ -183,40 +179,40 @@ impl fmt::Debug for Token {
 impl FromStr for Token {
     type Err = TokenError;
 
-    /// Quotes around it are no part of it: tools that write settings put them there.
+    /// Parses a token, ignoring the surrounding quotes that configuration tools may add.
     fn from_str(text: &str) -> Result<Self, TokenError> {
-        let text = bare(text);
+        let text = trim_token(text);
         if !text.starts_with(PREFIX) {
             let later = text.strip_prefix("SHOAL-").and_then(|rest| rest.split_once('-'));
             return Err(match later {
                 Some((kind, _)) if kind.parse::<u32>().is_ok_and(|kind| kind > 1) => {
-                    TokenError::LaterKind
+                    TokenError::NewerFormat
                 }
                 _ => TokenError::NotAToken,
             });
         }
-        secret_of(PREFIX, text).map(|secret| Self { secret })
+        decode_secret(PREFIX, text).map(|secret| Self { secret })
     }
 }
 
-/// The text without what tools put around it.
-pub(crate) fn bare(text: &str) -> &str {
-    let around = |c: char| c.is_whitespace() || matches!(c, '"' | '\'' | '`' | '\u{feff}');
-    let text = text.trim_matches(around);
-    text.strip_suffix(FOR_MANAGERS).unwrap_or(text)
+/// Strips surrounding whitespace, quotes, byte-order marks and the manager suffix.
+pub(crate) fn trim_token(text: &str) -> &str {
+    let is_wrapper = |c: char| c.is_whitespace() || matches!(c, '"' | '\'' | '`' | '\u{feff}');
+    let text = text.trim_matches(is_wrapper);
+    text.strip_suffix(MANAGER_SUFFIX).unwrap_or(text)
 }
 
-/// A secret as a text that shows when it was cut short or mistyped.
-pub(crate) fn text_of(prefix: &str, secret: &[u8; SECRET_BYTES]) -> String {
+/// Encodes a secret with a checksum that detects truncation and typos.
+pub(crate) fn encode_secret(prefix: &str, secret: &[u8; SECRET_BYTES]) -> String {
     let digits = to_base36(secret, SECRET_CHARS);
     format!("{prefix}{digits}-{}", to_base36(&checksum(secret), CHECK_CHARS))
 }
 
-/// The secret in such a text.
-pub(crate) fn secret_of(prefix: &str, text: &str) -> Result<[u8; SECRET_BYTES], TokenError> {
+/// Decodes the output of `encode_secret`.
+pub(crate) fn decode_secret(prefix: &str, text: &str) -> Result<[u8; SECRET_BYTES], TokenError> {
     let rest = text.strip_prefix(prefix).ok_or(TokenError::NotAToken)?;
-    let known = |c: &char| c.is_ascii_digit() || c.is_ascii_lowercase() || *c == '-';
-    if let Some(found) = rest.chars().find(|c| !known(c)) {
+    let is_valid = |c: &char| c.is_ascii_digit() || c.is_ascii_lowercase() || *c == '-';
+    if let Some(found) = rest.chars().find(|c| !is_valid(c)) {
         return Err(TokenError::Character { found });
     }
     let expected = prefix.len() + SECRET_CHARS + 1 + CHECK_CHARS;
@@ -247,7 +243,7 @@ fn to_base36(bytes: &[u8], width: usize) -> String {
     const DIGITS: &[u8; 36] = b"0123456789abcdefghijklmnopqrstuvwxyz";
     let mut number = bytes.to_vec();
     let mut digits = vec![b'0'; width];
-    for place in digits.iter_mut().rev() {
+    for digit in digits.iter_mut().rev() {
         let mut remainder = 0u32;
         for byte in &mut number {
             let value = (remainder << 8) | u32::from(*byte);
@@ -255,12 +251,12 @@ fn to_base36(bytes: &[u8], width: usize) -> String {
             *byte = (value / 36) as u8;
             remainder = value % 36;
         }
-        *place = DIGITS[remainder as usize];
+        *digit = DIGITS[remainder as usize];
     }
     String::from_utf8(digits).unwrap_or_default()
 }
 
-/// `None` for a character that is no digit and for a number that does not fit.
+/// Decodes base 36. Returns `None` for an invalid digit or on overflow.
 fn from_base36<const N: usize>(text: &str) -> Option<[u8; N]> {
     let mut number = [0u8; N];
     for character in text.chars() {
@@ -308,21 +304,21 @@ mod tests {
     }
 
     #[test]
-    fn each_damage_is_named_and_none_is_accepted() {
-        let whole = fixed().reveal();
+    fn each_kind_of_corruption_has_its_own_error() {
+        let valid = fixed().reveal();
         assert_eq!("hello".parse::<Token>(), Err(TokenError::NotAToken));
         assert_eq!(
-            whole.replace("SHOAL-1", "SHOAL-2").parse::<Token>(),
-            Err(TokenError::LaterKind)
+            valid.replace("SHOAL-1", "SHOAL-2").parse::<Token>(),
+            Err(TokenError::NewerFormat)
         );
-        assert!(matches!(whole[..40].parse::<Token>(), Err(TokenError::Length { found: 40, .. })));
-        assert!(matches!(format!("{whole}0").parse::<Token>(), Err(TokenError::Length { .. })));
+        assert!(matches!(valid[..40].parse::<Token>(), Err(TokenError::Length { found: 40, .. })));
+        assert!(matches!(format!("{valid}0").parse::<Token>(), Err(TokenError::Length { .. })));
         assert_eq!(
-            whole.replace('k', "K").parse::<Token>(),
+            valid.replace('k', "K").parse::<Token>(),
             Err(TokenError::Character { found: 'K' })
         );
-        for at in PREFIX.len()..whole.len() {
-            let mut typo = whole.clone().into_bytes();
+        for at in PREFIX.len()..valid.len() {
+            let mut typo = valid.clone().into_bytes();
             typo[at] = if typo[at] == b'7' { b'8' } else { b'7' };
             let typo = String::from_utf8(typo).unwrap();
             assert_eq!(typo.parse::<Token>(), Err(TokenError::Checksum), "{typo}");
@@ -341,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn the_file_is_for_its_owner_only() {
+    fn token_file_has_owner_only_permissions() {
         use std::os::unix::fs::PermissionsExt;
         let dir = tempfile::tempdir().unwrap();
         assert!(Token::load(dir.path()).unwrap().is_none());
@@ -351,6 +347,6 @@ mod tests {
         assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         std::fs::write(&path, "SHOAL-1-abc").unwrap();
         let error = Token::load(dir.path()).unwrap_err().to_string();
-        assert!(error.contains("cut short") && error.contains(TOKEN_FILE), "{error}");
+        assert!(error.contains("truncated") && error.contains(TOKEN_FILE), "{error}");
     }
 }

@@ -1,26 +1,27 @@
-//! Who gets in, who does not, and what each of them is told.
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on shall say where")]
+//! Admission and rejection of peers, and the errors that they see.
+#![allow(clippy::unwrap_used, reason = "tests should panic at the point of failure")]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use crate::support::{BOUND, Node, pair, setup};
+use crate::support::{Node, TIMEOUT, pair, setup};
 use gossip::{
-    DialError, DisconnectReason, Entry, EntrySecret, FromGossip, Gossip, StartError, Ticket, Token,
+    DialError, DisconnectReason, Gossip, GossipEvent, RotationSecret, StartError, Ticket, Token,
+    TokenRotation,
 };
 use membership::message::Message;
 
 async fn seed_failure(node: &mut Node) -> DialError {
-    node.wait("a failed seed", |report| match report {
-        FromGossip::SeedFailed { error, .. } => Some(error),
+    node.wait("a failed seed", |event| match event {
+        GossipEvent::SeedFailed { error, .. } => Some(error),
         _ => None,
     })
     .await
 }
 
 #[tokio::test]
-async fn with_the_token_nodes_meet_and_talk() {
+async fn nodes_with_the_same_token_connect_and_exchange_messages() {
     let (mut a, mut b) = pair().await;
     let (a_id, b_id) = (a.id(), b.id());
     a.handle.send(b_id, Message::Ping { seq: 7 }).unwrap();
@@ -33,7 +34,7 @@ async fn with_the_token_nodes_meet_and_talk() {
 }
 
 #[tokio::test]
-async fn another_clusters_token_is_refused_in_words() {
+async fn foreign_token_is_rejected_with_a_clear_error() {
     let a = setup(&Token::generate().unwrap()).start().await;
     let mut b = setup(&Token::generate().unwrap()).seed(&a).start().await;
     let error = seed_failure(&mut b).await;
@@ -43,7 +44,7 @@ async fn another_clusters_token_is_refused_in_words() {
 }
 
 #[tokio::test]
-async fn an_unreachable_seed_and_an_unknown_name_are_told_apart() {
+async fn unreachable_seed_and_unresolvable_name_give_different_errors() {
     let token = Token::generate().unwrap();
     let silent = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     let addr = silent.local_addr().unwrap();
@@ -55,25 +56,25 @@ async fn an_unreachable_seed_and_an_unknown_name_are_told_apart() {
     let mut seeds = setup(&token);
     seeds.seeds = vec!["no-such-host.invalid:7946".to_owned()];
     let mut node = seeds.start().await;
-    assert!(matches!(seed_failure(&mut node).await, DialError::Name { .. }));
+    assert!(matches!(seed_failure(&mut node).await, DialError::Resolve { .. }));
 }
 
 #[tokio::test]
 async fn a_seed_that_comes_up_later_is_joined() {
     let token = Token::generate().unwrap();
-    let place = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
-    let addr = place.local_addr().unwrap();
+    let reservation = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+    let addr = reservation.local_addr().unwrap();
     let mut early = setup(&token);
     early.seeds = vec![addr.to_string()];
     let mut early = early.start().await;
     assert_eq!(seed_failure(&mut early).await, DialError::Unreachable { addr });
-    drop(place);
+    drop(reservation);
     let mut late = setup(&token);
     late.listen = addr;
     let late = late.start().await;
     let peer = early
-        .wait("the seed", |report| match report {
-            FromGossip::SeedJoined { peer, .. } => Some(peer),
+        .wait("the seed", |event| match event {
+            GossipEvent::SeedJoined { peer, .. } => Some(peer),
             _ => None,
         })
         .await;
@@ -81,7 +82,7 @@ async fn a_seed_that_comes_up_later_is_joined() {
 }
 
 #[tokio::test]
-async fn another_cell_is_refused_in_words() {
+async fn other_cell_is_rejected_with_a_clear_error() {
     let token = Token::generate().unwrap();
     let a = setup(&token).start().await;
     let mut b = setup(&token).seed(&a);
@@ -94,13 +95,13 @@ async fn another_cell_is_refused_in_words() {
 }
 
 #[tokio::test]
-async fn a_removed_node_is_cut_off_and_told_so() {
+async fn removed_node_is_disconnected_with_the_reason() {
     let (a, mut b) = pair().await;
     let (a_id, b_id) = (a.id(), b.id());
     a.handle.set_refused(BTreeSet::from([b_id]));
     let reason = b
-        .wait("the end of the connection", |report| match report {
-            FromGossip::Disconnected { peer, reason } if peer == a_id => Some(reason),
+        .wait("a disconnect", |event| match event {
+            GossipEvent::Disconnected { peer, reason } if peer == a_id => Some(reason),
             _ => None,
         })
         .await;
@@ -108,13 +109,13 @@ async fn a_removed_node_is_cut_off_and_told_so() {
     let error = seed_failure(&mut b).await;
     assert_eq!(error, DialError::Removed { addr: a.handle.advertised() });
     assert!(a.peers().is_empty());
-    // Taken back, it is let in again.
+    // Once it is no longer refused, it can reconnect.
     a.handle.set_refused(BTreeSet::new());
     b.connected(a_id).await;
 }
 
 #[tokio::test]
-async fn a_second_process_with_the_same_key_is_found_out() {
+async fn second_process_with_the_same_key_is_detected() {
     let token = Token::generate().unwrap();
     let mut a = setup(&token).start().await;
     let mut b = setup(&token).seed(&a);
@@ -122,7 +123,7 @@ async fn a_second_process_with_the_same_key_is_found_out() {
     let mut b = b.start().await;
     b.connected(a.id()).await;
     a.connected(b.id()).await;
-    // A copy of b's data directory, with an earlier number in it.
+    // A copy of b's data directory with an earlier incarnation.
     let mut copy = setup(&token).seed(&a);
     std::fs::copy(b.dir.path().join("node.key"), copy.dir.path().join("node.key")).unwrap();
     copy.incarnation = 4;
@@ -133,7 +134,7 @@ async fn a_second_process_with_the_same_key_is_found_out() {
 }
 
 #[tokio::test]
-async fn start_errors_are_in_the_operators_words() {
+async fn start_errors_are_actionable() {
     let token = Token::generate().unwrap();
     let a = setup(&token).start().await;
     let mut second = setup(&token);
@@ -153,7 +154,7 @@ async fn start_errors_are_in_the_operators_words() {
 }
 
 #[tokio::test]
-async fn nodes_meet_over_ipv6_and_a_dual_stack_socket_takes_both() {
+async fn nodes_connect_over_ipv6_and_dual_stack() {
     let token = Token::generate().unwrap();
     let mut six = setup(&token);
     six.listen = "[::1]:0".parse().unwrap();
@@ -178,22 +179,22 @@ async fn nodes_meet_over_ipv6_and_a_dual_stack_socket_takes_both() {
 }
 
 #[tokio::test]
-async fn a_node_that_only_listens_on_ipv4_says_why_it_cannot_reach_ipv6() {
+async fn ipv4_only_node_reports_address_family_mismatch() {
     let token = Token::generate().unwrap();
     let mut node = setup(&token);
     node.seeds = vec!["[::1]:7946".to_owned()];
     let mut node = node.start().await;
-    assert!(matches!(seed_failure(&mut node).await, DialError::Family { .. }));
+    assert!(matches!(seed_failure(&mut node).await, DialError::AddressFamily { .. }));
 }
 
-/// An endpoint as an outsider has it: any certificate, any protocol name.
+/// Creates an outsider's client endpoint that offers the given ALPN names and has no certificate.
 fn outsider(names: &[&[u8]]) -> quinn::Endpoint {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let mut tls = rustls::ClientConfig::builder_with_provider(provider.clone())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .unwrap()
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(Recorder(provider)))
+        .with_custom_certificate_verifier(Arc::new(PanickingVerifier(provider)))
         .with_no_client_auth();
     tls.alpn_protocols = names.iter().map(|name| name.to_vec()).collect();
     let quic = quinn::crypto::rustls::QuicClientConfig::try_from(tls).unwrap();
@@ -202,11 +203,11 @@ fn outsider(names: &[&[u8]]) -> quinn::Endpoint {
     endpoint
 }
 
-/// Fails the test when it is shown a certificate.
+/// A verifier that fails the test if the server presents a certificate.
 #[derive(Debug)]
-struct Recorder(Arc<rustls::crypto::CryptoProvider>);
+struct PanickingVerifier(Arc<rustls::crypto::CryptoProvider>);
 
-impl rustls::client::danger::ServerCertVerifier for Recorder {
+impl rustls::client::danger::ServerCertVerifier for PanickingVerifier {
     fn verify_server_cert(
         &self,
         _end_entity: &rustls::pki_types::CertificateDer<'_>,
@@ -247,10 +248,10 @@ async fn an_outsider_sees_no_certificate_and_gets_an_alert() {
     for names in [&[][..], &[&b"h3"[..]], &[b"shoal/1 0000000000000000"]] {
         let endpoint = outsider(names);
         let connecting = endpoint.connect(node.handle.local_addr(), "shoal").unwrap();
-        let error = tokio::time::timeout(BOUND, connecting).await.unwrap().unwrap_err();
+        let error = tokio::time::timeout(TIMEOUT, connecting).await.unwrap().unwrap_err();
         assert!(matches!(error, quinn::ConnectionError::ConnectionClosed(_)), "{error:?}");
     }
-    node.until("the refusals are counted", |handle| handle.stats().drops.refused == 3).await;
+    node.wait_until("the refusals are counted", |handle| handle.stats().drops.refused == 3).await;
     assert!(node.peers().is_empty());
 }
 
@@ -264,39 +265,41 @@ async fn a_known_member_is_found_without_seeds() {
     a.connected(b.id()).await;
 }
 
-/// The members know each other by the records; who joins later has the new token; who has only the old one stays outside.
+/// Members are admitted through the records and new hosts through the new token. A host with only the old token is
+/// rejected.
 #[tokio::test]
-async fn once_the_token_is_changed_the_old_one_lets_nobody_in() {
+async fn old_token_is_rejected_after_rotation() {
     let (mut a, b) = pair().await;
     let token = Token::load(a.dir.path()).unwrap();
-    assert!(token.is_none(), "the nodes of these tests have it in memory");
+    assert!(token.is_none(), "test nodes keep the token in memory");
     let token = a.token.clone();
-    let secret = EntrySecret::generate().unwrap();
+    let secret = RotationSecret::generate().unwrap();
     let members = BTreeSet::from([a.id(), b.id()]);
-    let entry = Entry { secret: secret.clone(), members };
-    a.handle.set_entry(Some(entry.clone()));
-    b.handle.set_entry(Some(entry));
+    let rotation = TokenRotation { secret: secret.clone(), members };
+    a.handle.set_rotation(Some(rotation.clone()));
+    b.handle.set_rotation(Some(rotation));
     let mut outsider = setup(&token).seed(&a).start().await;
     let error = seed_failure(&mut outsider).await;
-    assert_eq!(error, DialError::NotLetIn { addr: a.handle.advertised() });
+    assert_eq!(error, DialError::StaleToken { addr: a.handle.advertised() });
 
-    let text = a.handle.changed_token().unwrap();
-    let given = text.parse::<Ticket>().unwrap();
-    let given = given.exchange(&a.handle.advertised().to_string()).await.unwrap();
-    assert!(given == (token.clone(), Some(secret.clone())));
+    let text = a.handle.rotated_token().unwrap();
+    let exchanged = text.parse::<Ticket>().unwrap();
+    let exchanged = exchanged.exchange(&a.handle.advertised().to_string()).await.unwrap();
+    assert!(exchanged == (token.clone(), Some(secret.clone())));
     let mut newcomer = setup(&token).seed(&a);
-    newcomer.entry = Some(Entry { secret, members: BTreeSet::new() });
+    newcomer.rotation = Some(TokenRotation { secret, members: BTreeSet::new() });
     let mut newcomer = newcomer.start().await;
     let (a_id, new_id) = (a.id(), newcomer.id());
     newcomer.connected(a_id).await;
     a.connected(new_id).await;
-    // Who was a member and has not heard of the change is let in as well.
+    // An existing member is admitted without proving the new token.
     assert!(a.peers().contains_key(&b.id()) && !a.peers().contains_key(&outsider.id()));
 
-    // Changed once more, it is the newcomer that the records do not name yet and that does not know the new one.
+    // A second rotation excludes the newcomer, which is not in the records yet and lacks the new secret.
     let members = BTreeSet::from([a.id(), b.id()]);
-    a.handle.set_entry(Some(Entry { secret: EntrySecret::generate().unwrap(), members }));
-    a.until("the newcomer is outside", |handle| {
+    a.handle
+        .set_rotation(Some(TokenRotation { secret: RotationSecret::generate().unwrap(), members }));
+    a.wait_until("the newcomer is disconnected", |handle| {
         handle.stats().connections.iter().all(|connection| connection.peer != new_id)
     })
     .await;

@@ -1,5 +1,5 @@
-//! Layers of images: they arrive whole, from members only, and beside the news.
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on shall say where")]
+//! Image layer transfers arrive intact, are restricted to members, and do not block other messages.
+#![allow(clippy::unwrap_used, reason = "tests should panic at the point of failure")]
 
 use std::collections::BTreeSet;
 
@@ -8,26 +8,26 @@ use membership::message::Message;
 use tokio::sync::mpsc::Receiver;
 use tokio::time::timeout;
 
-use crate::support::{BOUND, Node, pair};
+use crate::support::{Node, TIMEOUT, pair};
 
 const FRAME: usize = 128 * 1024;
 const FRAMES: usize = 400;
 
-/// Answers each call with as many bytes as the request says frames, each frame with its number.
-async fn give(mut calls: Receiver<BlobCall>) {
-    while let Some(BlobCall { request, mut answer, .. }) = calls.recv().await {
+/// Responds to each call with 100 frames per unit in the request, each filled with its index.
+async fn serve_blobs(mut calls: Receiver<BlobCall>) {
+    while let Some(BlobCall { request, mut response, .. }) = calls.recv().await {
         for number in 0..request[0] as usize * 100 {
-            if answer.send(&vec![number as u8; FRAME]).await.is_err() {
+            if response.send(&vec![number as u8; FRAME]).await.is_err() {
                 break;
             }
         }
     }
 }
 
-async fn take(asker: &Node, giver: &Node, request: &[u8]) -> Result<usize, CallError> {
-    let mut answer = asker.handle.call_for_blob(giver.id(), request).await?;
+async fn fetch_blob(client: &Node, server: &Node, request: &[u8]) -> Result<usize, CallError> {
+    let mut response = client.handle.call_for_blob(server.id(), request).await?;
     let mut frames = 0;
-    while let Some(frame) = answer.next().await {
+    while let Some(frame) = response.next().await {
         let frame = frame?;
         assert!(frame.len() == FRAME && frame.iter().all(|byte| *byte == frames as u8));
         frames += 1;
@@ -36,15 +36,15 @@ async fn take(asker: &Node, giver: &Node, request: &[u8]) -> Result<usize, CallE
 }
 
 #[tokio::test]
-async fn fifty_megabytes_arrive_and_news_passes_them() {
+async fn large_transfer_completes_without_blocking_messages() {
     let (a, mut b) = pair().await;
-    let giving = tokio::spawn(give(a.handle.blob_calls()));
-    let asking = take(&b, &a, &[4]);
-    assert_eq!(timeout(BOUND, asking).await.unwrap(), Ok(FRAMES));
-    // One that is not read on fills its own buffers and no others.
+    let serving = tokio::spawn(serve_blobs(a.handle.blob_calls()));
+    let fetching = fetch_blob(&b, &a, &[4]);
+    assert_eq!(timeout(TIMEOUT, fetching).await.unwrap(), Ok(FRAMES));
+    // An unread response fills only its own buffers.
     let stuck = b.handle.call_for_blob(a.id(), &[9]).await.unwrap();
     for seq in 0..20 {
-        let news = async {
+        let ping = async {
             loop {
                 a.handle.send(b.id(), Message::Ping { seq }).unwrap();
                 if b.message(a.id()).await == (Message::Ping { seq }) {
@@ -52,18 +52,18 @@ async fn fifty_megabytes_arrive_and_news_passes_them() {
                 }
             }
         };
-        timeout(BOUND, news).await.unwrap();
+        timeout(TIMEOUT, ping).await.unwrap();
     }
     drop((stuck, a, b));
-    timeout(BOUND, giving).await.unwrap().unwrap();
+    timeout(TIMEOUT, serving).await.unwrap().unwrap();
 }
 
 #[tokio::test]
-async fn who_was_removed_is_given_nothing() {
+async fn removed_node_cannot_fetch_blobs() {
     let (a, b) = pair().await;
-    let _giving = tokio::spawn(give(a.handle.blob_calls()));
-    assert_eq!(timeout(BOUND, take(&b, &a, &[1])).await.unwrap(), Ok(100));
+    let _serving = tokio::spawn(serve_blobs(a.handle.blob_calls()));
+    assert_eq!(timeout(TIMEOUT, fetch_blob(&b, &a, &[1])).await.unwrap(), Ok(100));
     a.handle.set_refused(BTreeSet::from([b.id()]));
-    let refused = async { while take(&b, &a, &[1]).await == Ok(100) {} };
-    timeout(BOUND, refused).await.unwrap();
+    let refused = async { while fetch_blob(&b, &a, &[1]).await == Ok(100) {} };
+    timeout(TIMEOUT, refused).await.unwrap();
 }

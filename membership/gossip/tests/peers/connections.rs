@@ -1,12 +1,12 @@
-//! Connections: restarts, moves, crossing dials, big and small messages, hostile bytes, silent hosts.
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on shall say where")]
+//! Connections: restarts, address changes, simultaneous dials, message sizes, forged facts and port checks.
+#![allow(clippy::unwrap_used, reason = "tests should panic at the point of failure")]
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use crate::support::{BOUND, Node, Setup, pair, setup};
-use gossip::{DisconnectReason, FromGossip, HostAnswer, SendError, Token};
+use crate::support::{Node, Setup, TIMEOUT, pair, setup};
+use gossip::{DisconnectReason, GossipEvent, PortStatus, SendError, Token};
 use membership::clock::Stamp;
 use membership::fact::FactKey;
 use membership::id::{CellId, Incarnation, NodeId};
@@ -27,12 +27,12 @@ fn records(writer: NodeId, bytes: usize) -> Message {
 }
 
 #[tokio::test]
-async fn crossing_dials_end_in_one_connection_that_stays() {
+async fn simultaneous_dials_yield_one_stable_connection() {
     let token = Token::generate().unwrap();
     for _ in 0..10 {
         let mut a = setup(&token).start().await;
         let mut b = setup(&token).start().await;
-        // Messages to each other force both to dial in the same moment.
+        // Sending in both directions forces simultaneous dials.
         a.handle.set_peers(BTreeMap::from([(b.id(), b.handle.advertised())]));
         b.handle.set_peers(BTreeMap::from([(a.id(), a.handle.advertised())]));
         a.handle.send(b.id(), Message::Ping { seq: 1 }).unwrap();
@@ -40,10 +40,10 @@ async fn crossing_dials_end_in_one_connection_that_stays() {
         let (a_id, b_id) = (a.id(), b.id());
         assert_eq!(a.message(b_id).await, Message::Ping { seq: 2 });
         assert_eq!(b.message(a_id).await, Message::Ping { seq: 1 });
-        // Both hold the same one, and go on holding it: dialled by one, accepted by the other.
-        let one = Instant::now();
+        // Both sides settle on the same connection: dialled by one, accepted by the other.
+        let started = Instant::now();
         let mut settled = None;
-        while one.elapsed() < BOUND {
+        while started.elapsed() < TIMEOUT {
             let (from_a, from_b) = (a.peers().get(&b_id).copied(), b.peers().get(&a_id).copied());
             if let (Some(x), Some(y)) = (from_a, from_b)
                 && x != y
@@ -56,33 +56,33 @@ async fn crossing_dials_end_in_one_connection_that_stays() {
         assert!(settled.is_some(), "one connection: {:?} {:?}", a.peers(), b.peers());
         let mut ended = 0;
         for node in [&mut a, &mut b] {
-            while let Ok(report) = node.reports.try_recv() {
-                ended += usize::from(matches!(report, FromGossip::Disconnected { .. }));
+            while let Ok(event) = node.events.try_recv() {
+                ended += usize::from(matches!(event, GossipEvent::Disconnected { .. }));
             }
         }
-        assert_eq!(ended, 0, "the daemon is not told of the twin that went");
+        assert_eq!(ended, 0, "closing the duplicate emits no event");
     }
 }
 
-/// Runs a node in a runtime of its own and takes that away: nothing more is sent, as in a crash.
+/// Simulates a crash: runs a node in its own runtime and then shuts that runtime down, so that nothing more is sent.
 async fn crash(setup: Setup, peer: &mut Node) -> (tempfile::TempDir, SocketAddr) {
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let node = runtime.spawn(setup.start()).await.unwrap();
     peer.connected(node.id()).await;
     let addr = node.handle.local_addr();
-    // The handle says goodbye when it is dropped: not before there is nothing left that could send it.
-    let gone = move || runtime.shutdown_timeout(Duration::from_secs(5));
-    tokio::task::spawn_blocking(gone).await.unwrap();
+    // Dropping the handle sends a close frame, so drop it only after the runtime is gone.
+    let shut_down = move || runtime.shutdown_timeout(Duration::from_secs(5));
+    tokio::task::spawn_blocking(shut_down).await.unwrap();
     (node.dir, addr)
 }
 
 #[tokio::test]
-async fn a_crashed_node_that_is_back_is_noticed_at_once() {
+async fn restart_after_crash_is_detected_immediately() {
     let token = Token::generate().unwrap();
     let mut a = setup(&token).start().await;
     let (dir, addr) = crash(setup(&token).seed(&a), &mut a).await;
-    assert_eq!(a.peers().len(), 1, "nothing told a of the crash");
+    assert_eq!(a.peers().len(), 1, "a has not noticed the crash");
     let mut again = setup(&token);
     again.dir = dir;
     again.listen = addr;
@@ -91,19 +91,19 @@ async fn a_crashed_node_that_is_back_is_noticed_at_once() {
     let restarted = Instant::now();
     a.handle.send(b.id(), Message::Ping { seq: 1 }).unwrap();
     let reason = a
-        .wait("the end of the old connection", |report| match report {
-            FromGossip::Disconnected { peer, reason } if peer == b.id() => Some(reason),
+        .wait("the old connection to close", |event| match event {
+            GossipEvent::Disconnected { peer, reason } if peer == b.id() => Some(reason),
             _ => None,
         })
         .await;
-    // By QUIC's stateless reset; the idle timeout would take ten seconds.
+    // Detected through QUIC's stateless reset; the idle timeout would take ten seconds.
     assert_eq!(reason, DisconnectReason::Restarted);
     assert!(restarted.elapsed() < Duration::from_secs(5), "{:?}", restarted.elapsed());
     assert_eq!(a.connected(b.id()).await, Incarnation(2));
 }
 
 #[tokio::test]
-async fn a_later_run_that_dials_replaces_the_connection_of_the_crashed_one() {
+async fn restarted_node_replaces_its_stale_connection() {
     let token = Token::generate().unwrap();
     let mut a = setup(&token).start().await;
     let (dir, _) = crash(setup(&token).seed(&a), &mut a).await;
@@ -116,7 +116,7 @@ async fn a_later_run_that_dials_replaces_the_connection_of_the_crashed_one() {
 }
 
 #[tokio::test]
-async fn a_node_that_comes_back_under_another_address_replaces_its_old_self() {
+async fn restart_with_new_address_updates_the_peer() {
     let token = Token::generate().unwrap();
     let mut a = setup(&token).start().await;
     let mut b = setup(&token).seed(&a).start().await;
@@ -131,8 +131,8 @@ async fn a_node_that_comes_back_under_another_address_replaces_its_old_self() {
     let b = moved.start().await;
     assert_ne!(b.handle.advertised(), old);
     let addr = a
-        .wait("the new address", |report| match report {
-            FromGossip::Connected { peer, addr, .. } if peer == b_id && addr != old => Some(addr),
+        .wait("the new address", |event| match event {
+            GossipEvent::Connected { peer, addr, .. } if peer == b_id && addr != old => Some(addr),
             _ => None,
         })
         .await;
@@ -142,15 +142,15 @@ async fn a_node_that_comes_back_under_another_address_replaces_its_old_self() {
 }
 
 #[tokio::test]
-async fn a_node_that_stops_says_so() {
+async fn graceful_shutdown_notifies_peers() {
     let (a, mut b) = pair().await;
     let a_id = a.id();
     a.handle.send(b.id(), Message::Leaving).unwrap();
     a.stop().await;
     assert_eq!(b.message(a_id).await, Message::Leaving);
     let reason = b
-        .wait("the farewell", |report| match report {
-            FromGossip::Disconnected { peer, reason } if peer == a_id => Some(reason),
+        .wait("a disconnect", |event| match event {
+            GossipEvent::Disconnected { peer, reason } if peer == a_id => Some(reason),
             _ => None,
         })
         .await;
@@ -168,47 +168,47 @@ async fn the_largest_record_arrives_and_a_larger_message_is_refused() {
     assert_eq!(a.handle.stats().streams.messages_out, 1);
 }
 
-/// Round trips of pings from `a` to `b`, which echoes, one after the other. They are datagrams, which a busy machine may
-/// lose: then another one is sent, and that one counts.
+/// Returns the sorted round-trip times of sequential pings from `a` to `b`. A busy machine may lose datagrams; the ping
+/// is then resent and the retry is timed.
 async fn pings(a: &mut Node, b: &mut Node, count: u64) -> Vec<Duration> {
     let (a_id, b_id) = (a.id(), b.id());
     let mut trips = Vec::new();
     for seq in 0..count {
-        let trip = timeout(BOUND, async {
+        let trip = timeout(TIMEOUT, async {
             loop {
                 let sent = Instant::now();
                 a.handle.send(b_id, Message::Ping { seq }).unwrap();
-                let there_and_back = async {
+                let round_trip = async {
                     while b.message(a_id).await != (Message::Ping { seq }) {}
                     b.handle.send(a_id, Message::Ack { seq }).unwrap();
                     while a.message(b_id).await != (Message::Ack { seq }) {}
                 };
-                if timeout(BOUND / 10, there_and_back).await.is_ok() {
+                if timeout(TIMEOUT / 10, round_trip).await.is_ok() {
                     return sent.elapsed();
                 }
             }
         });
-        trips.push(trip.await.expect("one of many pings comes back"));
+        trips.push(trip.await.expect("at least one ping is acknowledged"));
     }
     trips.sort();
     trips
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn probes_pass_the_bulk_that_waits() {
+async fn probes_bypass_queued_bulk_data() {
     let (mut a, mut b) = pair().await;
     let b_id = b.id();
     let quiet = pings(&mut a, &mut b, 50).await;
-    // Seven of the largest records, one after the other through the same connection.
+    // Queue seven maximum-size records on the same connection.
     let start = Instant::now();
     for _ in 0..7 {
         a.handle.send(b_id, records(a.id(), MAX_BODY_BYTES)).unwrap();
     }
     let busy = pings(&mut a, &mut b, 50).await;
-    b.until("the bulk is there", |handle| handle.stats().streams.messages_in == 7).await;
+    b.wait_until("all records have arrived", |handle| handle.stats().streams.messages_in == 7)
+        .await;
     let bulk = start.elapsed();
-    // The median under load stays far below what one record takes; behind the queue it would be as
-    // long as all of them.
+    // The median under load is far below the total transfer time, which a ping stuck behind the queue would take.
     assert!(busy[25] < bulk / 5, "quiet {:?}, busy {:?}, bulk {bulk:?}", quiet[25], busy[25]);
 }
 
@@ -242,10 +242,10 @@ async fn a_message_to_a_known_node_waits_for_the_dial() {
 }
 
 #[tokio::test]
-async fn pushed_facts_are_signed_on_the_way_out_and_checked_on_the_way_in() {
+async fn pushed_facts_are_signed_on_send_and_verified_on_receipt() {
     let (a, mut b) = pair().await;
     let fact = a.fact(1, 1, FactKey::Health, b"fine");
-    // Claims to be of a node that did not sign it.
+    // A fact attributed to a node that did not sign it.
     let mut forged = a.fact(1, 2, FactKey::Edges, b"down with b");
     forged.owner = b.id();
     forged.signature = vec![1; 96];
@@ -258,23 +258,25 @@ async fn pushed_facts_are_signed_on_the_way_out_and_checked_on_the_way_in() {
 }
 
 #[tokio::test]
-async fn a_host_without_shoal_refuses_and_a_silent_one_does_not() {
+async fn port_check_distinguishes_stopped_from_frozen_process() {
     let (mut a, b) = pair().await;
     let b_id = b.id();
     let addr = b.handle.local_addr();
-    let answer = |target| {
-        move |report| match report {
-            FromGossip::HostAnswer { target: found, answer } if found == target => Some(answer),
+    let port_status = |target| {
+        move |event| match event {
+            GossipEvent::PortChecked { target: found, status: answer } if found == target => {
+                Some(answer)
+            }
             _ => None,
         }
     };
     a.handle.set_peers(BTreeMap::from([(b_id, addr)]));
     b.stop().await;
-    a.handle.ask_host(b_id);
-    assert_eq!(a.wait("an answer", answer(b_id)).await, HostAnswer::Refused);
-    // A process that is frozen has both ports and answers on neither.
+    a.handle.check_port(b_id);
+    assert_eq!(a.wait("a port check result", port_status(b_id)).await, PortStatus::Refused);
+    // A frozen process holds both ports and responds on neither.
     let _silent = std::net::UdpSocket::bind(addr).unwrap();
-    let _still = std::net::TcpListener::bind(addr).unwrap();
-    a.handle.ask_host(b_id);
-    assert_eq!(a.wait("an answer", answer(b_id)).await, HostAnswer::Silent);
+    let _frozen_tcp = std::net::TcpListener::bind(addr).unwrap();
+    a.handle.check_port(b_id);
+    assert_eq!(a.wait("a port check result", port_status(b_id)).await, PortStatus::Silent);
 }

@@ -1,23 +1,23 @@
-//! Facts through chitchat over real QUIC, and what a hostile member can do to them.
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on shall say where")]
+//! Fact dissemination through chitchat over real QUIC connections.
+#![allow(clippy::unwrap_used, reason = "tests should panic at the point of failure")]
 
 use std::time::Duration;
 
 use crate::support::{Node, setup};
-use gossip::{FromGossip, PublishError, Token};
+use gossip::{GossipEvent, PublishError, Token};
 use membership::fact::{FactKey, MAX_FACT_BYTES, SignedFact};
 use membership::id::{Incarnation, NodeId, ServiceId};
 
 async fn fact_of(node: &mut Node, owner: NodeId, key: FactKey) -> SignedFact {
-    node.wait("a fact", |report| match report {
-        FromGossip::Fact(fact) if fact.owner == owner && fact.key == key => Some(fact),
+    node.wait("a fact", |event| match event {
+        GossipEvent::Fact(fact) if fact.owner == owner && fact.key == key => Some(fact),
         _ => None,
     })
     .await
 }
 
 #[tokio::test]
-async fn three_nodes_share_facts_and_learn_of_each_other() {
+async fn three_nodes_share_facts_and_discover_each_other() {
     let token = Token::generate().unwrap();
     let a = setup(&token).start().await;
     // b and c know only a.
@@ -33,7 +33,7 @@ async fn three_nodes_share_facts_and_learn_of_each_other() {
     let claims = fact_of(&mut b, c_id, key).await;
     assert_eq!(claims.value.map(|value| value.len()), Some(MAX_FACT_BYTES));
 
-    // Later news replace, a withdrawal too.
+    // Later values and withdrawals replace earlier ones.
     b.handle.publish(b.fact(1, 2, FactKey::Health, b"b is not fine")).unwrap();
     let health = fact_of(&mut c, b_id, FactKey::Health).await;
     assert_eq!((health.seq, health.value.as_deref()), (2, Some(&b"b is not fine"[..])));
@@ -41,15 +41,15 @@ async fn three_nodes_share_facts_and_learn_of_each_other() {
     b.handle.publish(withdrawn).unwrap();
     assert_eq!(fact_of(&mut c, b_id, FactKey::Health).await.value, None);
 
-    // They have met without being told: the mesh is whole.
-    b.until("b knows both", |handle| handle.stats().connections.len() == 2).await;
-    c.until("c knows both", |handle| handle.stats().connections.len() == 2).await;
+    // b and c discovered each other through gossip, so the mesh is complete.
+    b.wait_until("b knows both", |handle| handle.stats().connections.len() == 2).await;
+    c.wait_until("c knows both", |handle| handle.stats().connections.len() == 2).await;
     assert_eq!(b.handle.stats().gossip_members, 3);
     assert_eq!(b.handle.stats().drops.forged_facts, 0);
 }
 
 #[tokio::test]
-async fn a_publication_is_checked_before_it_can_do_harm() {
+async fn publish_rejects_oversized_and_foreign_facts() {
     let node = setup(&Token::generate().unwrap()).start().await;
     let large = node.fact(1, 1, FactKey::Health, &[0; MAX_FACT_BYTES + 1]);
     assert!(matches!(node.handle.publish(large), Err(PublishError::TooLarge { .. })));
@@ -79,7 +79,7 @@ async fn facts_of_a_later_run_replace_those_of_the_earlier_one() {
 }
 
 #[tokio::test]
-async fn a_node_started_with_an_old_number_asks_for_a_later_one_and_recovers() {
+async fn node_with_stale_incarnation_requests_a_new_one_and_recovers() {
     let token = Token::generate().unwrap();
     let mut a = setup(&token).start().await;
     let mut b = setup(&token).seed(&a);
@@ -89,30 +89,30 @@ async fn a_node_started_with_an_old_number_asks_for_a_later_one_and_recovers() {
     b.handle.publish(b.fact(9, 1, FactKey::Health, b"nine")).unwrap();
     fact_of(&mut a, b_id, FactKey::Health).await;
     let dir = b.stop().await;
-    // Its data directory is replaced by an old copy: it believes itself to be in its third run.
+    // Simulate restoring a stale copy of the data directory, which is at incarnation 3.
     let mut old = setup(&token).seed(&a);
     old.dir = dir;
     old.incarnation = 3;
     let mut b = old.start().await;
     let above = b
-        .wait("the question for a number", |report| match report {
-            FromGossip::IncarnationNeeded { above, .. } => Some(above),
+        .wait("an incarnation request", |event| match event {
+            GossipEvent::IncarnationNeeded { above, .. } => Some(above),
             _ => None,
         })
         .await;
     assert_eq!(above, Incarnation(9));
     b.handle.publish(b.fact(10, 1, FactKey::Health, b"ten")).unwrap();
-    // Not enough, and so it asks again.
+    // Still too low, so the request is repeated.
     b.handle.set_incarnation(Incarnation(4));
-    b.wait("the question again", |report| match report {
-        FromGossip::IncarnationNeeded { above, .. } => Some(above),
+    b.wait("a second incarnation request", |event| match event {
+        GossipEvent::IncarnationNeeded { above, .. } => Some(above),
         _ => None,
     })
     .await;
     b.handle.set_incarnation(Incarnation(10));
     let incarnation = b
-        .wait("the new start", |report| match report {
-            FromGossip::Restarted { incarnation } => Some(incarnation),
+        .wait("the chitchat restart", |event| match event {
+            GossipEvent::Restarted { incarnation } => Some(incarnation),
             _ => None,
         })
         .await;

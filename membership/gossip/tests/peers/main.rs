@@ -1,4 +1,4 @@
-//! Real connections between peers on this machine, and what gossip carries over them.
+//! Integration tests with real connections between local peers.
 
 mod admission;
 mod blobs;

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
-use crate::support::{BOUND, pair};
+use crate::support::{TIMEOUT, pair};
 
 #[tokio::test]
 async fn a_reply_written_just_before_the_session_is_dropped_arrives_completely() {
@@ -25,7 +25,7 @@ async fn a_reply_written_just_before_the_session_is_dropped_arrives_completely()
         client.read_to_end(&mut reply).await.unwrap();
         assert!(from == b.id() && reply == b"ping".repeat(50_000));
     };
-    timeout(BOUND, exchange).await.unwrap();
+    timeout(TIMEOUT, exchange).await.unwrap();
 }
 
 #[tokio::test]
@@ -44,5 +44,5 @@ async fn removing_a_member_ends_its_open_session_and_refuses_new_ones() {
         }
         assert!(sessions.try_recv().is_err());
     };
-    timeout(BOUND, removal).await.unwrap();
+    timeout(TIMEOUT, removal).await.unwrap();
 }

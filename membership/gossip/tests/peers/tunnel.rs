@@ -1,5 +1,6 @@
-//! Packets of containers: they arrive whatever their size, over and over, from members only, and beside the news.
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on shall say where")]
+//! Container packets arrive at every size, survive reconnects, are restricted to members, and do not block other
+//! messages.
+#![allow(clippy::unwrap_used, reason = "tests should panic at the point of failure")]
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -7,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use crate::support::{BOUND, pair, setup};
+use crate::support::{TIMEOUT, pair, setup};
 use bytes::Bytes;
 use gossip::Token;
 use gossip::peers::tunnel::{MAX_PACKET_BYTES, Tunnel};
@@ -19,8 +20,14 @@ use tokio::time::{sleep, timeout};
 
 type Inbox = mpsc::Receiver<(NodeId, Bytes)>;
 
-/// Sends until it arrives, as whoever sends packets has to.
-async fn arrives(tunnel: &Tunnel, from: NodeId, to: NodeId, inbox: &mut Inbox, packet: &Bytes) {
+/// Resends a packet until it arrives, since the tunnel is unreliable.
+async fn send_until_delivered(
+    tunnel: &Tunnel,
+    from: NodeId,
+    to: NodeId,
+    inbox: &mut Inbox,
+    packet: &Bytes,
+) {
     let arrived = async {
         loop {
             tunnel.send(to, packet.clone());
@@ -33,7 +40,7 @@ async fn arrives(tunnel: &Tunnel, from: NodeId, to: NodeId, inbox: &mut Inbox, p
             }
         }
     };
-    timeout(BOUND, arrived).await.unwrap();
+    timeout(TIMEOUT, arrived).await.unwrap();
 }
 
 fn packet(bytes: usize, mark: u8) -> Bytes {
@@ -48,12 +55,12 @@ async fn packets_of_all_sizes_arrive_both_ways() {
         [1, 60, 1150, 1300, 1400, 1500, 4000, MAX_PACKET_BYTES].into_iter().enumerate()
     {
         let packet = packet(bytes, mark as u8);
-        arrives(&to_b, a.id(), b.id(), &mut at_b, &packet).await;
-        arrives(&to_a, b.id(), a.id(), &mut at_a, &packet).await;
+        send_until_delivered(&to_b, a.id(), b.id(), &mut at_b, &packet).await;
+        send_until_delivered(&to_a, b.id(), a.id(), &mut at_a, &packet).await;
     }
     let carried = a.handle.stats().packets;
     assert!(carried.messages_out >= 8 && carried.bytes_out > 10_000, "{carried:?}");
-    // Larger ones are nobody's packets.
+    // Oversized and empty packets are dropped.
     let dropped = a.handle.stats().drops.packets;
     to_b.send(b.id(), packet(MAX_PACKET_BYTES + 1, 9));
     to_b.send(b.id(), Bytes::new());
@@ -61,26 +68,26 @@ async fn packets_of_all_sizes_arrive_both_ways() {
 }
 
 #[tokio::test]
-async fn a_connection_that_carries_nothing_is_closed_and_made_again() {
+async fn idle_tunnel_is_closed_and_reopened() {
     let (a, b) = pair().await;
     let ((to_b, _at_a), (_to_a, mut at_b)) = (a.handle.tunnel(), b.handle.tunnel());
     for mark in 0..2 {
-        arrives(&to_b, a.id(), b.id(), &mut at_b, &packet(100, mark)).await;
+        send_until_delivered(&to_b, a.id(), b.id(), &mut at_b, &packet(100, mark)).await;
         assert!(a.handle.stats().tunnels > 0);
         let closed = async {
             while a.handle.stats().tunnels + b.handle.stats().tunnels > 0 {
                 sleep(Duration::from_millis(50)).await;
             }
         };
-        timeout(BOUND, closed).await.unwrap();
+        timeout(TIMEOUT, closed).await.unwrap();
     }
 }
 
 #[tokio::test]
-async fn news_passes_a_flood_of_packets() {
+async fn messages_are_delivered_during_a_packet_flood() {
     let (a, mut b) = pair().await;
     let ((to_b, _at_a), (_to_a, mut at_b)) = (a.handle.tunnel(), b.handle.tunnel());
-    arrives(&to_b, a.id(), b.id(), &mut at_b, &packet(1000, 0)).await;
+    send_until_delivered(&to_b, a.id(), b.id(), &mut at_b, &packet(1000, 0)).await;
     let reader = tokio::spawn(async move {
         let mut bytes = 0;
         while let Some((_, packet)) = at_b.recv().await {
@@ -92,20 +99,20 @@ async fn news_passes_a_flood_of_packets() {
         for _ in 0..200 {
             to_b.send(b.id(), packet(1100, 1));
         }
-        // A datagram may be lost where the system's buffers are small, so it is sent until it is there.
-        let news = async {
+        // Datagrams may be lost if the system's buffers are small, so resend until one arrives.
+        let ping = async {
             loop {
                 a.handle.send(b.id(), Message::Ping { seq: round }).unwrap();
-                let heard = timeout(Duration::from_millis(250), b.message(a.id())).await;
-                if heard == Ok(Message::Ping { seq: round }) {
+                let received = timeout(Duration::from_millis(250), b.message(a.id())).await;
+                if received == Ok(Message::Ping { seq: round }) {
                     return;
                 }
             }
         };
-        timeout(BOUND, news).await.unwrap();
+        timeout(TIMEOUT, ping).await.unwrap();
     }
     drop((to_b, a, b));
-    let bytes = timeout(BOUND, reader).await.unwrap().unwrap();
+    let bytes = timeout(TIMEOUT, reader).await.unwrap().unwrap();
     assert!(bytes > 100_000, "{bytes}");
 }
 
@@ -113,7 +120,7 @@ async fn news_passes_a_flood_of_packets() {
 async fn a_removed_member_gets_no_packets_through() {
     let (a, b) = pair().await;
     let ((to_b, _at_a), (_to_a, mut at_b)) = (a.handle.tunnel(), b.handle.tunnel());
-    arrives(&to_b, a.id(), b.id(), &mut at_b, &packet(100, 1)).await;
+    send_until_delivered(&to_b, a.id(), b.id(), &mut at_b, &packet(100, 1)).await;
     b.handle.set_refused(BTreeSet::from([a.id()]));
     while at_b.try_recv().is_ok() {}
     for _ in 0..20 {
@@ -121,24 +128,24 @@ async fn a_removed_member_gets_no_packets_through() {
         let next = timeout(Duration::from_millis(50), at_b.recv()).await;
         assert!(next.is_err(), "{next:?}");
     }
-    // Taken in again, its packets pass again.
+    // Once it is no longer refused, its packets are delivered again.
     b.handle.set_refused(BTreeSet::new());
-    arrives(&to_b, a.id(), b.id(), &mut at_b, &packet(100, 3)).await;
+    send_until_delivered(&to_b, a.id(), b.id(), &mut at_b, &packet(100, 3)).await;
 }
 
-/// More than QUIC sends before it has measured the path: a packet of this size travels whole or as a stream.
+/// Larger than QUIC's initial MTU. A packet of this size is a datagram after MTU discovery and a stream before.
 const LARGE: usize = 1300;
 
-/// What stands between a node and the others, and counts large packets, or drops them.
+/// A UDP relay in front of a node that counts large packets and optionally drops them.
 #[derive(Default)]
 struct Relay {
     large: AtomicUsize,
-    narrow: AtomicBool,
+    drop_large: AtomicBool,
 }
 
 impl Relay {
-    /// Passes on what comes to `socket` from anywhere to `node`, and back to whoever spoke last.
-    async fn pass(self: Arc<Self>, socket: UdpSocket, node: SocketAddr) {
+    /// Forwards packets from any sender to `node`, and replies to the most recent sender.
+    async fn forward(self: Arc<Self>, socket: UdpSocket, node: SocketAddr) {
         let (mut bytes, mut other) = ([0; 65_536], None);
         while let Ok((length, from)) = socket.recv_from(&mut bytes).await {
             if from != node {
@@ -146,7 +153,7 @@ impl Relay {
             }
             if length > LARGE {
                 self.large.fetch_add(1, Ordering::Relaxed);
-                if self.narrow.load(Ordering::Relaxed) {
+                if self.drop_large.load(Ordering::Relaxed) {
                     continue;
                 }
             }
@@ -157,32 +164,35 @@ impl Relay {
         }
     }
 
-    /// Waits until large packets travel whole, or do not: but for the few with which QUIC measures the path.
-    async fn until(&self, whole: bool) {
+    /// Waits until large packets are, or are not, sent as datagrams, ignoring QUIC's few MTU probes.
+    async fn wait_until(&self, as_datagrams: bool) {
         let reached = async {
             loop {
                 let before = self.large.load(Ordering::Relaxed);
                 sleep(Duration::from_millis(300)).await;
                 let large = self.large.load(Ordering::Relaxed) - before;
-                if if whole { large > 30 } else { large < 8 } {
+                if if as_datagrams { large > 30 } else { large < 8 } {
                     return;
                 }
             }
         };
-        assert!(timeout(BOUND, reached).await.is_ok(), "waited in vain for {whole}");
+        assert!(
+            timeout(TIMEOUT, reached).await.is_ok(),
+            "timed out waiting for large datagrams = {as_datagrams}"
+        );
     }
 }
 
 #[tokio::test]
-async fn large_packets_travel_whole_again_seconds_after_losses() {
+async fn path_mtu_recovers_within_seconds_after_losses() {
     let token = Token::generate().unwrap();
     let mut far = setup(&token);
-    // Its address is its own, so any port is free.
+    // The node has a unique address, so every port is free.
     far.listen.set_port(7946);
     let socket = UdpSocket::bind(setup(&token).listen).await.unwrap();
     far.advertise = socket.local_addr().ok();
     let relay = Arc::new(Relay::default());
-    let passing = tokio::spawn(Arc::clone(&relay).pass(socket, far.listen));
+    let forwarding = tokio::spawn(Arc::clone(&relay).forward(socket, far.listen));
     let mut far = far.start().await;
     let mut near = setup(&token).seed(&far).start().await;
     near.connected(far.id()).await;
@@ -196,13 +206,13 @@ async fn large_packets_travel_whole_again_seconds_after_losses() {
         }
     });
     let reading = tokio::spawn(async move { while at_far.recv().await.is_some() {} });
-    relay.until(true).await;
-    relay.narrow.store(true, Ordering::Relaxed);
-    relay.until(false).await;
-    relay.narrow.store(false, Ordering::Relaxed);
-    // Left to itself quinn would measure again after a minute.
-    relay.until(true).await;
-    for task in [sending, reading, passing] {
+    relay.wait_until(true).await;
+    relay.drop_large.store(true, Ordering::Relaxed);
+    relay.wait_until(false).await;
+    relay.drop_large.store(false, Ordering::Relaxed);
+    // By default, quinn would rerun MTU discovery only after a minute.
+    relay.wait_until(true).await;
+    for task in [sending, reading, forwarding] {
         task.abort();
     }
 }

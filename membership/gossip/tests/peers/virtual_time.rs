@@ -1,5 +1,5 @@
-//! The same wiring of chitchat in virtual time, over chitchat's own channels instead of QUIC.
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on shall say where")]
+//! `FactGossip` tests in virtual time, over in-memory channels instead of QUIC.
+#![allow(clippy::unwrap_used, reason = "tests should panic at the point of failure")]
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -10,7 +10,7 @@ use async_trait::async_trait;
 use chitchat::transport::{ChannelTransport, Socket, Transport};
 use chitchat::{ChitchatMessage, Deserializable};
 use gossip::facts::{FactGossip, FactGossipConfig, GRACE};
-use gossip::{FromGossip, KeySigner, NodeKey, Pace, Signer, Unsigned};
+use gossip::{GossipEvent, KeySigner, NetworkProfile, NodeKey, Signer, Unsigned};
 use membership::fact::{FactKey, SignedFact};
 use membership::id::{CellId, ClusterId, Incarnation, NodeId};
 use tokio::sync::mpsc;
@@ -18,7 +18,7 @@ use tokio::time::{Instant, timeout};
 
 struct Sim {
     facts: FactGossip,
-    reports: mpsc::Receiver<FromGossip>,
+    events: mpsc::Receiver<GossipEvent>,
     node: NodeId,
     addr: SocketAddr,
 }
@@ -28,17 +28,17 @@ fn addr(n: u16) -> SocketAddr {
 }
 
 fn start<T: Transport + Clone>(n: u16, generation: u64, net: &T, signer: Arc<dyn Signer>) -> Sim {
-    let (out, reports) = mpsc::channel(4096);
+    let (out, events) = mpsc::channel(4096);
     let config = FactGossipConfig {
         cluster: ClusterId(1),
         cell: CellId(0),
         generation: Incarnation(generation),
         advertise: addr(n),
-        pace: Pace::Lan,
+        profile: NetworkProfile::Lan,
     };
     let node = signer.node();
     let facts = FactGossip::spawn(config, Arc::new(net.clone()), signer, out);
-    Sim { facts, reports, node, addr: addr(n) }
+    Sim { facts, events, node, addr: addr(n) }
 }
 
 fn unsigned<T: Transport + Clone>(n: u16, net: &T) -> Sim {
@@ -59,7 +59,7 @@ fn fact(owner: NodeId, seq: u64, value: Option<&[u8]>) -> SignedFact {
 
 async fn next_fact(sim: &mut Sim) -> SignedFact {
     loop {
-        if let FromGossip::Fact(fact) = sim.reports.recv().await.unwrap() {
+        if let GossipEvent::Fact(fact) = sim.events.recv().await.unwrap() {
             return fact;
         }
     }
@@ -71,14 +71,14 @@ async fn forty_nodes_agree_within_seconds_of_virtual_time() {
     let mut all: Vec<Sim> = (1..=40).map(|n| unsigned(n, &net)).collect();
     for sim in &all {
         sim.facts.publish(fact(sim.node, 1, Some(b"here"))).unwrap();
-        sim.facts.greet(all[0].addr);
+        sim.facts.sync_with(all[0].addr);
     }
     let began = Instant::now();
     for sim in &mut all {
-        let mut heard = BTreeMap::new();
-        while heard.len() < 39 {
+        let mut received = BTreeMap::new();
+        while received.len() < 39 {
             let fact = timeout(Duration::from_secs(60), next_fact(sim)).await.unwrap();
-            heard.insert(fact.owner, fact.seq);
+            received.insert(fact.owner, fact.seq);
         }
     }
     assert!(began.elapsed() < Duration::from_secs(20), "{:?}", began.elapsed());
@@ -86,45 +86,45 @@ async fn forty_nodes_agree_within_seconds_of_virtual_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_is_gone_is_forgotten_after_the_grace() {
+async fn departed_node_expires_after_the_grace_period() {
     let net = ChannelTransport::with_mtu(65_507);
     let (mut a, b) = (unsigned(1, &net), unsigned(2, &net));
     b.facts.publish(fact(b.node, 1, Some(b"here"))).unwrap();
-    b.facts.greet(a.addr);
+    b.facts.sync_with(a.addr);
     next_fact(&mut a).await;
     tokio::time::sleep(Duration::from_secs(20)).await;
     assert_eq!(a.facts.stats().members, 2);
     b.facts.shutdown().await;
     tokio::time::sleep(GRACE / 2).await;
-    assert_eq!(a.facts.stats().members, 2, "remembered for a while");
+    assert_eq!(a.facts.stats().members, 2, "retained during the grace period");
     tokio::time::sleep(GRACE).await;
     assert_eq!(a.facts.stats().members, 1);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_withdrawn_key_is_news_and_then_gone_everywhere() {
+async fn withdrawal_is_delivered_and_then_expires() {
     let net = ChannelTransport::with_mtu(65_507);
     let (mut a, b) = (unsigned(1, &net), unsigned(2, &net));
     b.facts.publish(fact(b.node, 1, Some(b"here"))).unwrap();
-    b.facts.greet(a.addr);
+    b.facts.sync_with(a.addr);
     assert_eq!(next_fact(&mut a).await.seq, 1);
     b.facts.publish(fact(b.node, 2, None)).unwrap();
     let gone = next_fact(&mut a).await;
     assert_eq!((gone.seq, gone.value), (2, None));
-    // Long after the grace the key can be used anew, and a stranger hears only of that.
+    // Long after the grace period the key can be reused, and a new node sees only the new value.
     tokio::time::sleep(GRACE * 2).await;
     b.facts.publish(fact(b.node, 3, Some(b"again"))).unwrap();
     let mut c = unsigned(3, &net);
-    c.facts.greet(b.addr);
+    c.facts.sync_with(b.addr);
     assert_eq!(next_fact(&mut c).await.seq, 3);
 }
 
-/// A network that hands messages over as they are. (chitchat's own packs each again and insists that
-/// nothing changes by that, which no hand-made message passes.)
+/// A transport that delivers messages unchanged. (chitchat's channel transport re-encodes each message and asserts that
+/// it round-trips, which handcrafted messages do not.)
 #[derive(Clone, Default)]
-struct Hub(Arc<Mutex<Boxes>>);
+struct Hub(Arc<Mutex<Inboxes>>);
 
-type Boxes = BTreeMap<SocketAddr, mpsc::Sender<(SocketAddr, ChitchatMessage)>>;
+type Inboxes = BTreeMap<SocketAddr, mpsc::Sender<(SocketAddr, ChitchatMessage)>>;
 
 struct HubSocket {
     hub: Hub,
@@ -155,7 +155,7 @@ impl Socket for HubSocket {
     }
 }
 
-/// A member that speaks chitchat itself and says what it likes.
+/// A misbehaving member that sends raw chitchat messages.
 struct Rogue {
     socket: Box<dyn Socket>,
 }
@@ -195,7 +195,7 @@ fn syn(node: NodeId, generation: u64, at: SocketAddr) -> Vec<u8> {
     out
 }
 
-/// An ACK with one key, and then `max_version` if there is one.
+/// Encodes an ACK with one key, followed by `max_version` if given.
 fn ack(
     node: NodeId,
     generation: u64,
@@ -241,40 +241,42 @@ fn keys() -> Arc<KeySigner> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_rightly_signed_fact_under_another_nodes_name_is_not_believed() {
+async fn signed_fact_in_another_nodes_key_space_is_rejected() {
     let net = Hub::default();
     let (a_keys, victim, rogue) = (keys(), keys(), keys());
     let mut a = start(1, 1, &net, a_keys);
-    let mut mole = Rogue::new(9, &net).await;
+    let mut attacker = Rogue::new(9, &net).await;
     tokio::time::sleep(Duration::from_secs(1)).await;
 
-    // The rogue's own fact in the victim's key space; then one with the victim's name on it.
+    // The rogue's own fact in the victim's key space, then one that claims the victim as its owner.
     let own = signed(&rogue, 1, b"victim has left");
     let mut renamed = signed(&rogue, 2, b"victim has left");
     renamed.owner = victim.node();
-    mole.send(a.addr, &syn(victim.node(), 1, addr(2))).await;
-    mole.send(a.addr, &ack(victim.node(), 1, addr(2), ("health", &text(&own), 1), None)).await;
-    mole.send(a.addr, &ack(victim.node(), 1, addr(2), ("health", &text(&renamed), 2), None)).await;
-    // What the victim really signed is believed, whoever brings it.
+    attacker.send(a.addr, &syn(victim.node(), 1, addr(2))).await;
+    attacker.send(a.addr, &ack(victim.node(), 1, addr(2), ("health", &text(&own), 1), None)).await;
+    attacker
+        .send(a.addr, &ack(victim.node(), 1, addr(2), ("health", &text(&renamed), 2), None))
+        .await;
+    // A fact that the victim really signed is accepted from any relay.
     let real = signed(&victim, 1, b"fine");
-    mole.send(a.addr, &ack(victim.node(), 1, addr(2), ("health", &text(&real), 3), None)).await;
-    let heard = timeout(Duration::from_secs(10), next_fact(&mut a)).await.unwrap();
-    assert_eq!(heard, real);
-    // The first may have been overwritten before it was looked at.
+    attacker.send(a.addr, &ack(victim.node(), 1, addr(2), ("health", &text(&real), 3), None)).await;
+    let received = timeout(Duration::from_secs(10), next_fact(&mut a)).await.unwrap();
+    assert_eq!(received, real);
+    // The forged values may have been overwritten before they were verified.
     assert!(a.facts.stats().forged <= 2);
-    // Alone, each is looked at and refused.
+    // Sent one at a time, each is verified and rejected.
     for (version, bad) in [(4, &own), (5, &renamed)] {
         let before = a.facts.stats().forged;
         let kv = ("health", &*text(bad), version);
-        mole.send(a.addr, &ack(victim.node(), 1, addr(2), kv, None)).await;
+        attacker.send(a.addr, &ack(victim.node(), 1, addr(2), kv, None)).await;
         tokio::time::sleep(Duration::from_secs(1)).await;
         assert_eq!(a.facts.stats().forged, before + 1);
     }
-    assert!(a.reports.try_recv().is_err(), "nothing of it was handed up");
+    assert!(a.events.try_recv().is_err(), "no forged fact was delivered");
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_others_write_into_our_keys_is_put_back() {
+async fn own_keys_are_restored_after_foreign_writes() {
     let net = Hub::default();
     let (a_keys, rogue) = (keys(), keys());
     let a_id = a_keys.node();
@@ -282,71 +284,71 @@ async fn what_others_write_into_our_keys_is_put_back() {
     let mut b = start(2, 1, &net, keys());
     let ours = a.facts.publish(fact(a_id, 1, Some(b"fine"))).unwrap();
     tokio::time::sleep(Duration::from_secs(1)).await;
-    let mut mole = Rogue::new(9, &net).await;
-    let lie = text(&signed(&rogue, 1, b"dying"));
-    mole.send(a.addr, &ack(a_id, 1, addr(1), ("health", &lie, 500), None)).await;
-    mole.send(a.addr, &ack(a_id, 1, addr(1), ("nonsense", &lie, 501), None)).await;
+    let mut attacker = Rogue::new(9, &net).await;
+    let forged = text(&signed(&rogue, 1, b"dying"));
+    attacker.send(a.addr, &ack(a_id, 1, addr(1), ("health", &forged, 500), None)).await;
+    attacker.send(a.addr, &ack(a_id, 1, addr(1), ("nonsense", &forged, 501), None)).await;
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert_eq!(a.facts.stats().forged, 2);
-    // A node that comes later sees what a said.
-    b.facts.greet(a.addr);
-    let heard = timeout(Duration::from_secs(10), next_fact(&mut b)).await.unwrap();
-    assert_eq!(heard, ours);
+    // A node that syncs later sees a's original fact.
+    b.facts.sync_with(a.addr);
+    let received = timeout(Duration::from_secs(10), next_fact(&mut b)).await.unwrap();
+    assert_eq!(received, ours);
     assert_eq!(b.facts.stats().forged, 0);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_message_that_kills_chitchat_costs_an_incarnation_and_no_facts() {
+async fn chitchat_panic_needs_a_new_incarnation_but_loses_no_facts() {
     let net = Hub::default();
     let mut a = start(1, 4, &net, keys());
     let ours = a.facts.publish(fact(a.node, 1, Some(b"fine"))).unwrap();
     tokio::time::sleep(Duration::from_secs(1)).await;
-    let mut mole = Rogue::new(9, &net).await;
-    // A delta whose highest version lies below its own keys: an assertion in chitchat.
-    mole.send(a.addr, &ack(a.node, 4, addr(1), ("health", "x", 900), Some(600))).await;
-    let asked = timeout(Duration::from_secs(10), a.reports.recv()).await.unwrap().unwrap();
-    let FromGossip::IncarnationNeeded { above, .. } = asked else { panic!("{asked:?}") };
+    let mut attacker = Rogue::new(9, &net).await;
+    // A delta whose max version is below that of its own keys trips an assertion in chitchat.
+    attacker.send(a.addr, &ack(a.node, 4, addr(1), ("health", "x", 900), Some(600))).await;
+    let request = timeout(Duration::from_secs(10), a.events.recv()).await.unwrap().unwrap();
+    let GossipEvent::IncarnationNeeded { above, .. } = request else { panic!("{request:?}") };
     assert_eq!(above, Incarnation(4));
-    // Nothing happens under the spent number.
+    // chitchat does not restart with the same incarnation.
     a.facts.set_incarnation(Incarnation(4));
     tokio::time::sleep(Duration::from_secs(60)).await;
-    assert!(a.reports.try_recv().is_err());
+    assert!(a.events.try_recv().is_err());
     a.facts.set_incarnation(Incarnation(5));
-    let back = timeout(Duration::from_secs(60), a.reports.recv()).await.unwrap().unwrap();
-    assert!(matches!(back, FromGossip::Restarted { incarnation: Incarnation(5) }));
+    let back = timeout(Duration::from_secs(60), a.events.recv()).await.unwrap().unwrap();
+    assert!(matches!(back, GossipEvent::Restarted { incarnation: Incarnation(5) }));
     let mut b = start(2, 1, &net, keys());
     tokio::time::sleep(Duration::from_secs(1)).await;
-    b.facts.greet(a.addr);
+    b.facts.sync_with(a.addr);
     assert_eq!(timeout(Duration::from_secs(10), next_fact(&mut b)).await.unwrap(), ours);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_full_group_says_so_and_goes_on() {
+async fn full_group_is_reported_and_keeps_working() {
     let net = Hub::default();
     let mut a = unsigned(1, &net);
-    let mut mole = Rogue::new(9, &net).await;
+    let mut attacker = Rogue::new(9, &net).await;
     tokio::time::sleep(Duration::from_secs(1)).await;
     for n in 10..1300u32 {
         let at = SocketAddr::from(([10, 1, (n >> 8) as u8, n as u8], 7946));
-        mole.send(a.addr, &syn(NodeId(n.into()), 1, at)).await;
+        attacker.send(a.addr, &syn(NodeId(n.into()), 1, at)).await;
         if n % 50 == 0 {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
-    let full = timeout(Duration::from_secs(10), a.reports.recv()).await.unwrap().unwrap();
-    assert!(matches!(full, FromGossip::GroupFull { members: 969, refused: Some(_) }), "{full:?}");
-    assert!(a.facts.has_room_for(NodeId(10), addr(3)));
-    assert!(!a.facts.has_room_for(NodeId(5000), addr(3)));
-    // It still works: chitchat did not panic over its own digest.
+    let full = timeout(Duration::from_secs(10), a.events.recv()).await.unwrap().unwrap();
+    assert!(matches!(full, GossipEvent::GroupFull { members: 969, refused: Some(_) }), "{full:?}");
+    assert!(a.facts.has_capacity_for(NodeId(10), addr(3)));
+    assert!(!a.facts.has_capacity_for(NodeId(5000), addr(3)));
+    // The node still works: chitchat did not panic on its own digest size.
     assert_eq!(a.facts.stats().restarts, 0);
     let mut b = unsigned(2, &net);
-    let said = a.facts.publish(fact(a.node, 1, Some(b"fine"))).unwrap();
-    b.facts.greet(a.addr);
-    let heard = loop {
+    let published = a.facts.publish(fact(a.node, 1, Some(b"fine"))).unwrap();
+    b.facts.sync_with(a.addr);
+    let received = loop {
         let fact = timeout(Duration::from_secs(60), next_fact(&mut b)).await.unwrap();
         if fact.owner == a.node {
             break fact;
         }
     };
-    assert_eq!(heard, said);
+    assert_eq!(received, published);
 }

@@ -1,10 +1,10 @@
-//! A cluster of detectors in virtual time: latency, loss, cuts, crashes, freezes, and reports that
-//! spread by gossip. The same seed gives the same run.
+//! A deterministic cluster of detectors in virtual time, with latency, loss, partitions, crashes, freezes and gossiped
+//! reports.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use membership::detector::{Detector, EdgeReport, Jury, ProbeAction, Timing, Verdict};
+use membership::detector::{Detector, EdgeReport, ProbeAction, ReportAggregator, Timing, Verdict};
 use membership::id::{Incarnation, NodeId};
 use membership::time::Instant;
 use rand::{RngExt, SeedableRng};
@@ -13,16 +13,16 @@ use rand_chacha::ChaCha8Rng;
 const GOSSIP_EVERY: u64 = 1_000;
 const FANOUT: usize = 4;
 
-/// What a node says of itself: its incarnation and its report.
+/// A node's published incarnation and report.
 #[derive(Clone, Debug)]
-struct News {
+struct NodeUpdate {
     incarnation: Incarnation,
     seq: u64,
     report: Rc<EdgeReport>,
 }
 
 #[derive(Clone, Debug)]
-enum Said {
+enum SimMessage {
     Ping(u64),
     Ack(u64),
     PingFor {
@@ -33,26 +33,26 @@ enum Said {
         seq: u64,
         target: usize,
     },
-    AskHost,
-    HostRefuses,
-    News(Rc<BTreeMap<usize, News>>),
-    /// Everything the sender has heard; answered with what the receiver knows better.
-    Gossip(Rc<BTreeMap<usize, News>>),
+    PortCheck,
+    PortRefused,
+    Push(Rc<BTreeMap<usize, NodeUpdate>>),
+    /// The sender's full state. The receiver responds with any newer entries.
+    Gossip(Rc<BTreeMap<usize, NodeUpdate>>),
 }
 
 #[derive(Clone, Debug)]
 enum Event {
     Wake(usize),
     Gossip(usize),
-    Arrive { from: usize, to: usize, said: Said },
+    Arrive { from: usize, to: usize, message: SimMessage },
     Thaw(usize),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Process {
-    Runs,
+    Running,
     Frozen,
-    /// The host answers, nobody listens.
+    /// The host is up, but the port is closed.
     Gone,
     /// The host is off.
     Off,
@@ -61,21 +61,21 @@ enum Process {
 struct Node {
     process: Process,
     detector: Detector,
-    jury: Jury,
+    aggregator: ReportAggregator,
     members: BTreeMap<NodeId, Incarnation>,
-    known: Rc<BTreeMap<usize, News>>,
+    known: Rc<BTreeMap<usize, NodeUpdate>>,
     seq: u64,
     wake: u64,
-    /// What waits in a frozen process's sockets.
-    inbox: Vec<(usize, Said)>,
-    seen: BTreeMap<NodeId, Verdict>,
-    /// How long the loop takes to get round to anything.
+    /// Messages queued in a frozen process's sockets.
+    inbox: Vec<(usize, SimMessage)>,
+    last_verdicts: BTreeMap<NodeId, Verdict>,
+    /// The delay that the event loop adds to every event.
     slowness: u64,
 }
 
-/// A verdict that a node arrived at.
+/// A change in one node's verdict on a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Change {
+pub(crate) struct VerdictChange {
     pub(crate) at: u64,
     pub(crate) viewer: usize,
     pub(crate) target: usize,
@@ -84,14 +84,14 @@ pub(crate) struct Change {
 
 pub(crate) struct Cluster {
     pub(crate) now: u64,
-    /// Messages lost, in 1000.
+    /// Message loss in parts per thousand.
     pub(crate) loss: u32,
-    pub(crate) log: Vec<Change>,
+    pub(crate) log: Vec<VerdictChange>,
     pub(crate) pings: usize,
     timing: Timing,
     nodes: Vec<Node>,
     indexes: BTreeMap<NodeId, usize>,
-    cut: BTreeSet<(usize, usize)>,
+    blocked_links: BTreeSet<(usize, usize)>,
     queue: BTreeMap<(u64, u64), Event>,
     tie: u64,
     rng: ChaCha8Rng,
@@ -102,19 +102,19 @@ pub(crate) fn id(index: usize) -> NodeId {
     NodeId((index as u128 + 1).wrapping_mul(0x9E37_79B9_7F4A_7C15_F39C_C060_5CED_C835))
 }
 
-fn version(known: &BTreeMap<usize, News>) -> u64 {
-    known.values().map(|news| news.incarnation.0 + news.seq).sum()
+fn version(known: &BTreeMap<usize, NodeUpdate>) -> u64 {
+    known.values().map(|update| update.incarnation.0 + update.seq).sum()
 }
 
 impl Node {
     fn set_members(&mut self) {
-        self.jury.set_members(&self.members);
-        self.detector.follow(&mut self.jury);
+        self.aggregator.set_members(&self.members);
+        self.detector.follow(&mut self.aggregator);
     }
 }
 
 impl Cluster {
-    /// A cluster that has been quiet for five seconds.
+    /// Creates a cluster and runs it for five seconds without faults.
     pub(crate) fn new(size: usize, timing: Timing, seed: u64) -> Self {
         let members: BTreeMap<NodeId, Incarnation> =
             (0..size).map(|n| (id(n), Incarnation(1))).collect();
@@ -126,26 +126,26 @@ impl Cluster {
             timing,
             nodes: Vec::new(),
             indexes: (0..size).map(|n| (id(n), n)).collect(),
-            cut: BTreeSet::new(),
+            blocked_links: BTreeSet::new(),
             queue: BTreeMap::new(),
             tie: 0,
             rng: ChaCha8Rng::seed_from_u64(seed),
         };
         for n in 0..size {
             let mut detector = Detector::new(id(n), timing);
-            let mut jury = Jury::new(Some(id(n)), &timing);
-            jury.set_members(&members);
-            detector.follow(&mut jury);
+            let mut aggregator = ReportAggregator::new(Some(id(n)), &timing);
+            aggregator.set_members(&members);
+            detector.follow(&mut aggregator);
             cluster.nodes.push(Node {
-                process: Process::Runs,
+                process: Process::Running,
                 detector,
-                jury,
+                aggregator,
                 members: members.clone(),
                 known: Rc::default(),
                 seq: 0,
                 wake: 0,
                 inbox: Vec::new(),
-                seen: BTreeMap::new(),
+                last_verdicts: BTreeMap::new(),
                 slowness: 0,
             });
             cluster.push(0, Event::Wake(n));
@@ -175,19 +175,19 @@ impl Cluster {
         let incarnation = Incarnation(self.incarnation(n).0 + 1);
         let node = &mut self.nodes[n];
         node.members.insert(id(n), incarnation);
-        node.process = Process::Runs;
+        node.process = Process::Running;
         node.detector = Detector::new(id(n), self.timing);
-        node.jury = Jury::new(Some(id(n)), &self.timing);
+        node.aggregator = ReportAggregator::new(Some(id(n)), &self.timing);
         node.set_members();
         node.known = Rc::default();
-        node.seen.clear();
+        node.last_verdicts.clear();
         node.wake = self.now;
         self.push(self.now, Event::Wake(n));
         self.push(self.now, Event::Gossip(n));
     }
 
-    /// `viewer` hears that `n` was removed from the cluster.
-    pub(crate) fn hear_of_removal(&mut self, viewer: usize, n: usize) {
+    /// Notifies `viewer` that `n` was removed from the cluster.
+    pub(crate) fn notify_removal(&mut self, viewer: usize, n: usize) {
         let node = &mut self.nodes[viewer];
         node.members.remove(&id(n));
         node.set_members();
@@ -202,32 +202,32 @@ impl Cluster {
         self.nodes[n].slowness = slowness;
     }
 
-    pub(crate) fn cut_one_way(&mut self, from: usize, to: usize) {
-        self.cut.insert((from, to));
+    pub(crate) fn block_one_way(&mut self, from: usize, to: usize) {
+        self.blocked_links.insert((from, to));
     }
 
-    /// Nothing passes between the nodes below `first` and the others.
+    /// Partitions the nodes below `first` from the others.
     pub(crate) fn partition(&mut self, first: usize) {
         for a in 0..first {
             for b in first..self.size() {
-                self.cut.extend([(a, b), (b, a)]);
+                self.blocked_links.extend([(a, b), (b, a)]);
             }
         }
     }
 
     pub(crate) fn heal(&mut self) {
-        self.cut.clear();
+        self.blocked_links.clear();
     }
 
-    // What can be seen.
+    // Inspection.
 
     pub(crate) fn incarnation(&self, n: usize) -> Incarnation {
         self.nodes[n].members[&id(n)]
     }
 
-    /// How often node `n` saw node `of` come back.
+    /// Returns how often node `n` saw node `of` recover.
     pub(crate) fn flaps(&self, n: usize, of: usize) -> usize {
-        self.nodes[n].jury.flaps(id(of), &self.timing, self.now())
+        self.nodes[n].aggregator.flaps(id(of), &self.timing, self.now())
     }
 
     pub(crate) fn detector(&self, n: usize) -> &Detector {
@@ -235,10 +235,10 @@ impl Cluster {
     }
 
     pub(crate) fn verdict(&self, viewer: usize, target: usize) -> Verdict {
-        self.nodes[viewer].seen[&id(target)]
+        self.nodes[viewer].last_verdicts[&id(target)]
     }
 
-    /// The members that `viewer` holds for down.
+    /// Returns the members that `viewer` considers down.
     pub(crate) fn down(&self, viewer: usize) -> Vec<usize> {
         (0..self.size()).filter(|t| self.verdict(viewer, *t) == Verdict::Down).collect()
     }
@@ -253,7 +253,8 @@ impl Cluster {
         self.run_until(millis, |_| false);
     }
 
-    /// Runs until `done`, looked at after every event; false if that did not happen within `millis`.
+    /// Runs until `done`, which is checked after every verdict change. Returns false if it does not hold within
+    /// `millis`.
     pub(crate) fn run_until(&mut self, millis: u64, done: impl Fn(&Self) -> bool) -> bool {
         let end = self.now + millis;
         while let Some(entry) = self.queue.first_entry() {
@@ -282,57 +283,57 @@ impl Cluster {
         match event {
             Event::Wake(n) => {
                 let node = &self.nodes[n];
-                if node.process == Process::Runs && node.wake == self.now {
+                if node.process == Process::Running && node.wake == self.now {
                     self.tick(n);
-                    self.settle(n);
+                    self.after_input(n);
                 }
             }
             Event::Gossip(n) => {
                 if self.nodes[n].process != Process::Off && self.nodes[n].process != Process::Gone {
                     self.push(self.now + GOSSIP_EVERY, Event::Gossip(n));
                 }
-                if self.nodes[n].process == Process::Runs && self.size() > 1 {
+                if self.nodes[n].process == Process::Running && self.size() > 1 {
                     let all = self.nodes[n].known.clone();
-                    for peer in self.others(n) {
-                        self.send(n, peer, Said::Gossip(all.clone()));
+                    for peer in self.random_peers(n) {
+                        self.send(n, peer, SimMessage::Gossip(all.clone()));
                     }
                 }
             }
             Event::Thaw(n) => {
                 if self.nodes[n].process == Process::Frozen {
-                    self.nodes[n].process = Process::Runs;
+                    self.nodes[n].process = Process::Running;
                     self.tick(n);
-                    for (from, said) in std::mem::take(&mut self.nodes[n].inbox) {
-                        self.hear(n, from, said);
+                    for (from, message) in std::mem::take(&mut self.nodes[n].inbox) {
+                        self.receive(n, from, message);
                     }
-                    self.settle(n);
+                    self.after_input(n);
                 }
             }
-            Event::Arrive { from, to, said } => match self.nodes[to].process {
+            Event::Arrive { from, to, message } => match self.nodes[to].process {
                 Process::Off => {}
                 Process::Gone => {
-                    if matches!(said, Said::AskHost) {
-                        self.send(to, from, Said::HostRefuses);
+                    if matches!(message, SimMessage::PortCheck) {
+                        self.send(to, from, SimMessage::PortRefused);
                     }
                 }
-                // A socket's buffer is finite too.
+                // Socket buffers are finite.
                 Process::Frozen if self.nodes[to].inbox.len() < 1_000 => {
-                    self.nodes[to].inbox.push((from, said));
+                    self.nodes[to].inbox.push((from, message));
                 }
                 Process::Frozen => {}
-                Process::Runs => {
-                    let is_ping = matches!(said, Said::Ping(_));
-                    self.hear(to, from, said);
+                Process::Running => {
+                    let is_ping = matches!(message, SimMessage::Ping(_));
+                    self.receive(to, from, message);
                     if !is_ping {
-                        self.settle(to);
+                        self.after_input(to);
                     }
                 }
             },
         }
     }
 
-    /// A few different others, whatever is known about them.
-    fn others(&mut self, n: usize) -> BTreeSet<usize> {
+    /// Picks a few distinct random peers, regardless of their state.
+    fn random_peers(&mut self, n: usize) -> BTreeSet<usize> {
         let mut others = BTreeSet::new();
         while others.len() < FANOUT.min(self.size() - 1) {
             let peer = self.rng.random_range(0..self.size());
@@ -343,12 +344,12 @@ impl Cluster {
         others
     }
 
-    fn send(&mut self, from: usize, to: usize, said: Said) {
-        self.pings += usize::from(matches!(said, Said::Ping(_)));
+    fn send(&mut self, from: usize, to: usize, message: SimMessage) {
+        self.pings += usize::from(matches!(message, SimMessage::Ping(_)));
         let lost = self.rng.random_range(0..1000) < self.loss;
-        if !lost && !self.cut.contains(&(from, to)) {
+        if !lost && !self.blocked_links.contains(&(from, to)) {
             let at = self.now + self.nodes[to].slowness + self.rng.random_range(1..4);
-            self.push(at, Event::Arrive { from, to, said });
+            self.push(at, Event::Arrive { from, to, message });
         }
     }
 
@@ -359,62 +360,62 @@ impl Cluster {
     fn tick(&mut self, n: usize) {
         let now = self.now();
         let node = &mut self.nodes[n];
-        for action in node.detector.tick(&mut node.jury, now, &mut self.rng) {
+        for action in node.detector.tick(&mut node.aggregator, now, &mut self.rng) {
             self.perform(n, action);
         }
     }
 
     fn perform(&mut self, n: usize, action: ProbeAction) {
-        let (to, said) = match action {
-            ProbeAction::Ping { to, seq } => (to, Said::Ping(seq)),
+        let (to, message) = match action {
+            ProbeAction::Ping { to, seq } => (to, SimMessage::Ping(seq)),
             ProbeAction::PingFor { helper, seq, target } => {
-                (helper, Said::PingFor { seq, target: self.index(target) })
+                (helper, SimMessage::PingFor { seq, target: self.index(target) })
             }
             ProbeAction::IndirectAck { to, seq, target } => {
-                (to, Said::IndirectAck { seq, target: self.index(target) })
+                (to, SimMessage::IndirectAck { seq, target: self.index(target) })
             }
-            ProbeAction::AskHost { target } => (target, Said::AskHost),
+            ProbeAction::AskHost { target } => (target, SimMessage::PortCheck),
         };
         let to = self.index(to);
-        self.send(n, to, said);
+        self.send(n, to, message);
     }
 
-    fn hear(&mut self, n: usize, from: usize, said: Said) {
+    fn receive(&mut self, n: usize, from: usize, message: SimMessage) {
         let now = self.now();
-        let Node { detector, jury, .. } = &mut self.nodes[n];
-        let action = match said {
-            Said::Ping(seq) => return self.send(n, from, Said::Ack(seq)),
-            Said::Ack(seq) => detector.on_ack(jury, id(from), seq, now),
-            Said::PingFor { seq, target } => {
-                detector.on_ping_for(jury, id(from), seq, id(target), now)
+        let Node { detector, aggregator, .. } = &mut self.nodes[n];
+        let action = match message {
+            SimMessage::Ping(seq) => return self.send(n, from, SimMessage::Ack(seq)),
+            SimMessage::Ack(seq) => detector.on_ack(aggregator, id(from), seq, now),
+            SimMessage::PingFor { seq, target } => {
+                detector.on_ping_for(aggregator, id(from), seq, id(target), now)
             }
-            Said::IndirectAck { seq, target } => {
-                detector.on_indirect_ack(jury, id(target), seq, now);
+            SimMessage::IndirectAck { seq, target } => {
+                detector.on_indirect_ack(aggregator, id(target), seq, now);
                 None
             }
-            Said::AskHost => None,
-            Said::HostRefuses => {
-                detector.on_host_answer(jury, id(from), true, now);
+            SimMessage::PortCheck => None,
+            SimMessage::PortRefused => {
+                detector.on_host_answer(aggregator, id(from), true, now);
                 None
             }
-            Said::News(all) => {
-                self.learn(n, &all);
+            SimMessage::Push(all) => {
+                self.merge_updates(n, &all);
                 None
             }
-            Said::Gossip(all) => {
-                self.learn(n, &all);
+            SimMessage::Gossip(all) => {
+                self.merge_updates(n, &all);
                 if self.nodes[n].known.len() == all.len()
                     && version(&self.nodes[n].known) == version(&all)
                 {
                     return;
                 }
-                let mut better = BTreeMap::clone(&self.nodes[n].known);
-                better.retain(|owner, ours| {
+                let mut newer = BTreeMap::clone(&self.nodes[n].known);
+                newer.retain(|owner, ours| {
                     all.get(owner)
                         .is_none_or(|t| (t.incarnation, t.seq) < (ours.incarnation, ours.seq))
                 });
-                if !better.is_empty() {
-                    self.send(n, from, Said::News(Rc::new(better)));
+                if !newer.is_empty() {
+                    self.send(n, from, SimMessage::Push(Rc::new(newer)));
                 }
                 None
             }
@@ -424,47 +425,47 @@ impl Cluster {
         }
     }
 
-    /// Takes in what is new and passes that on.
-    fn learn(&mut self, n: usize, all: &BTreeMap<usize, News>) {
+    /// Merges newer entries and forwards them.
+    fn merge_updates(&mut self, n: usize, all: &BTreeMap<usize, NodeUpdate>) {
         let node = &mut self.nodes[n];
         let mut fresh = BTreeMap::new();
-        for (owner, news) in all.iter().filter(|(owner, _)| **owner != n) {
-            let held = node.known.get(owner).map(|held| (held.incarnation, held.seq));
-            if held.is_some_and(|held| held >= (news.incarnation, news.seq)) {
+        for (owner, update) in all.iter().filter(|(owner, _)| **owner != n) {
+            let stored = node.known.get(owner).map(|stored| (stored.incarnation, stored.seq));
+            if stored.is_some_and(|stored| stored >= (update.incarnation, update.seq)) {
                 continue;
             }
-            Rc::make_mut(&mut node.known).insert(*owner, news.clone());
-            fresh.insert(*owner, news.clone());
+            Rc::make_mut(&mut node.known).insert(*owner, update.clone());
+            fresh.insert(*owner, update.clone());
             let incarnation = node.members.entry(id(*owner)).or_default();
-            *incarnation = news.incarnation.max(*incarnation);
+            *incarnation = update.incarnation.max(*incarnation);
         }
         if !fresh.is_empty() {
             node.set_members();
-            for (owner, news) in &fresh {
-                let report = EdgeReport::clone(&news.report);
-                node.jury.on_report(id(*owner), news.incarnation, report);
+            for (owner, update) in &fresh {
+                let report = EdgeReport::clone(&update.report);
+                node.aggregator.on_report(id(*owner), update.incarnation, report);
             }
             self.spread(n, fresh);
         }
     }
 
-    fn spread(&mut self, n: usize, news: BTreeMap<usize, News>) {
-        let news = Rc::new(news);
-        for peer in self.others(n) {
-            self.send(n, peer, Said::News(news.clone()));
+    fn spread(&mut self, n: usize, update: BTreeMap<usize, NodeUpdate>) {
+        let update = Rc::new(update);
+        for peer in self.random_peers(n) {
+            self.send(n, peer, SimMessage::Push(update.clone()));
         }
     }
 
-    /// What a driver does after everything it fed: note verdicts, refute, publish, set the timer.
-    fn settle(&mut self, n: usize) {
+    /// Does the driver's work after each input: records verdicts, refutes, publishes and sets the timer.
+    fn after_input(&mut self, n: usize) {
         let now = self.now();
         let node = &mut self.nodes[n];
-        node.jury.judge(now);
-        let verdicts = node.jury.verdicts();
-        if *verdicts != node.seen {
+        node.aggregator.judge(now);
+        let verdicts = node.aggregator.verdicts();
+        if *verdicts != node.last_verdicts {
             for (target, verdict) in verdicts {
-                if node.seen.get(target).copied().unwrap_or(Verdict::Up) != *verdict {
-                    self.log.push(Change {
+                if node.last_verdicts.get(target).copied().unwrap_or(Verdict::Up) != *verdict {
+                    self.log.push(VerdictChange {
                         at: self.now,
                         viewer: n,
                         target: self.indexes[target],
@@ -472,32 +473,32 @@ impl Cluster {
                     });
                 }
             }
-            node.seen.clone_from(verdicts);
+            node.last_verdicts.clone_from(verdicts);
         }
         let refute = node.detector.refute_needed();
         if refute {
-            let incarnation = node.members.get_mut(&id(n)).expect("itself");
+            let incarnation = node.members.get_mut(&id(n)).expect("a node is its own member");
             incarnation.0 += 1;
             node.set_members();
         }
         let report = node.detector.take_changed_report();
         if refute || report.is_some() {
             node.seq += 1;
-            let news = News {
+            let update = NodeUpdate {
                 incarnation: node.members[&id(n)],
                 seq: node.seq,
                 report: Rc::new(node.detector.report().clone()),
             };
-            Rc::make_mut(&mut node.known).insert(n, news.clone());
+            Rc::make_mut(&mut node.known).insert(n, update.clone());
             if self.size() > 1 {
-                self.spread(n, BTreeMap::from([(n, news)]));
+                self.spread(n, BTreeMap::from([(n, update)]));
             }
         }
         let node = &mut self.nodes[n];
-        let look = node.jury.next_look().unwrap_or(Instant(u64::MAX));
-        let wake = node.detector.next_wake().min(look).0.max(self.now) + node.slowness;
+        let evaluation = node.aggregator.next_evaluation().unwrap_or(Instant(u64::MAX));
+        let wake = node.detector.next_wake().min(evaluation).0.max(self.now) + node.slowness;
         if wake != node.wake && wake < u64::MAX / 2 {
-            // A slow loop gets round to it when it gets round to it, and not later for being asked.
+            // On a slow loop, further inputs must not postpone a pending wake-up.
             let pending = node.wake > self.now && node.slowness > 0;
             if !pending {
                 node.wake = wake;

@@ -1,4 +1,4 @@
-//! The failure detector in virtual time: what it must notice, how soon, and what it must not.
+//! Failure detector tests in virtual time: detection, detection latency and false positives.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test may fail")]
 
 mod cluster;
@@ -7,7 +7,7 @@ use self::cluster::Cluster;
 use membership::detector::{Timing, Verdict};
 use membership::time::Millis;
 
-/// Runs until every node in `viewers` holds exactly `gone` for down; how long that took.
+/// Runs until every node in `viewers` considers exactly `gone` down, and returns the elapsed time.
 fn until_down(
     cluster: &mut Cluster,
     viewers: impl Iterator<Item = usize>,
@@ -30,15 +30,15 @@ fn assert_all_up(cluster: &mut Cluster, within: u64) -> u64 {
     let views: Vec<_> = all.map(|viewer| cluster.down(viewer)).collect();
     assert!(up, "still down, by viewer: {views:?}");
     let took = cluster.now - start;
-    // And it stays so.
+    // The verdicts must then stay stable.
     let before = cluster.log.len();
     cluster.run_for(10_000);
-    assert_eq!(cluster.log.get(before), None, "not settled");
+    assert_eq!(cluster.log.get(before), None, "verdicts kept changing");
     took
 }
 
-/// Nobody is called anything but up for so long.
-fn assert_nothing_happens(cluster: &mut Cluster, millis: u64) {
+/// Asserts that no verdict changes for the given time.
+fn assert_no_verdict_changes(cluster: &mut Cluster, millis: u64) {
     cluster.run_for(millis);
     assert_eq!(cluster.log.first(), None, "{} nodes", cluster.size());
 }
@@ -62,7 +62,7 @@ fn a_crash_is_agreed_on_in_about_two_seconds() {
 }
 
 #[test]
-fn an_idle_node_of_many_probes_as_little_as_one_of_three() {
+fn idle_probe_rate_is_independent_of_cluster_size() {
     let each_second = |cluster: &mut Cluster| {
         cluster.pings = 0;
         cluster.run_for(10_000);
@@ -72,7 +72,7 @@ fn an_idle_node_of_many_probes_as_little_as_one_of_three() {
         let mut cluster = Cluster::new(size, Timing::lan(), 1);
         let idle = each_second(&mut cluster);
         assert!((6..=8).contains(&idle), "{size} nodes: {idle}");
-        // A member that stays away is asked now and then, and keeps nobody awake.
+        // A member that stays down is probed only occasionally, and does not prevent idling.
         cluster.crash(0);
         cluster.run_for(10_000);
         let without_one = each_second(&mut cluster);
@@ -81,7 +81,7 @@ fn an_idle_node_of_many_probes_as_little_as_one_of_three() {
 }
 
 #[test]
-fn the_profiles_keep_their_word() {
+fn profiles_meet_their_detection_times() {
     for (timing, limit) in
         [(Timing::local(), 1_200), (Timing::lan(), 2_300), (Timing::wan(), 8_800)]
     {
@@ -93,18 +93,21 @@ fn the_profiles_keep_their_word() {
 }
 
 #[test]
-fn one_of_two_goes_on_alone_after_a_few_seconds() {
+fn survivor_of_two_continues_after_a_few_seconds() {
     for seed in 0..10 {
         let mut cluster = Cluster::new(2, Timing::lan(), seed);
         cluster.crash(1);
         let took = until_down(&mut cluster, 0..1, &[1], 10_000);
         assert!((2_500..4_500).contains(&took), "{took}");
-        assert!(!cluster.detector(0).holds_back(cluster.now()), "it may take over at once");
+        assert!(
+            !cluster.detector(0).is_failover_suspended(cluster.now()),
+            "it may take over at once"
+        );
     }
 }
 
 #[test]
-fn the_last_survivor_of_three_goes_on_alone() {
+fn last_survivor_of_three_continues_alone() {
     for seed in 0..10 {
         let mut cluster = Cluster::new(3, Timing::lan(), seed);
         cluster.crash(1);
@@ -112,12 +115,12 @@ fn the_last_survivor_of_three_goes_on_alone() {
         let took = until_down(&mut cluster, 0..1, &[1, 2], 10_000);
         assert!(took < 4_500, "{took}");
         cluster.run_for(1_000);
-        assert!(!cluster.detector(0).holds_back(cluster.now()));
+        assert!(!cluster.detector(0).is_failover_suspended(cluster.now()));
     }
 }
 
 #[test]
-fn a_rack_that_fails_at_once_is_seen_as_what_it_is() {
+fn rack_failure_is_detected_exactly() {
     for (size, survivors) in [(9, 6), (30, 20), (30, 12), (60, 20)] {
         let mut cluster = Cluster::new(size, Timing::lan(), 7);
         (survivors..size).for_each(|n| cluster.crash(n));
@@ -134,12 +137,12 @@ fn hours_of_five_percent_loss_change_no_verdict() {
     for (size, minutes) in [(2, 60), (3, 120), (5, 60), (30, 5)] {
         let mut cluster = Cluster::new(size, Timing::lan(), 11);
         cluster.loss = 50;
-        assert_nothing_happens(&mut cluster, minutes * 60_000);
+        assert_no_verdict_changes(&mut cluster, minutes * 60_000);
     }
 }
 
 #[test]
-fn a_crash_is_seen_through_heavy_loss() {
+fn crash_is_detected_despite_heavy_loss() {
     for (size, loss) in [(5, 50), (5, 200), (30, 50), (30, 200)] {
         for seed in 0..5 {
             let mut cluster = Cluster::new(size, Timing::lan(), seed);
@@ -160,23 +163,26 @@ fn a_freeze_of_one_second_is_not_noticed() {
             let mut cluster = Cluster::new(size, Timing::lan(), seed);
             cluster.run_for(seed * 23);
             cluster.freeze(0, 1_000);
-            assert_nothing_happens(&mut cluster, 20_000);
+            assert_no_verdict_changes(&mut cluster, 20_000);
         }
     }
 }
 
 #[test]
-fn a_freeze_of_five_seconds_is_noticed_and_mended() {
+fn five_second_freeze_is_detected_and_refuted() {
     for size in [3, 5, 30] {
         for seed in 0..5 {
             let mut cluster = Cluster::new(size, Timing::lan(), seed);
             cluster.freeze(0, 5_000);
             let took = until_down(&mut cluster, 1..size, &[0], 4_900);
             cluster.run_for(5_000 - took);
-            assert!(cluster.detector(0).holds_back(cluster.now()), "thawed and bold");
+            assert!(
+                cluster.detector(0).is_failover_suspended(cluster.now()),
+                "failover must be suspended after a freeze"
+            );
             let took = assert_all_up(&mut cluster, 5_000);
             assert!(took < 2_500, "{size} nodes: {took}");
-            // It was called down once and refuted it; it never called anybody down.
+            // It was declared down once and refuted that, and never accused another member.
             assert!(cluster.incarnation(0).0 > 1);
             assert_eq!(cluster.log.iter().find(|c| c.target != 0), None);
             assert_eq!(cluster.flaps(1, 0), 1);
@@ -185,16 +191,16 @@ fn a_freeze_of_five_seconds_is_noticed_and_mended() {
 }
 
 #[test]
-fn all_frozen_at_once_accuse_nobody() {
+fn cluster_wide_freeze_causes_no_accusations() {
     for seed in 0..10 {
         let mut cluster = Cluster::new(5, Timing::lan(), seed);
         (0..5).for_each(|n| cluster.freeze(n, 60_000));
-        assert_nothing_happens(&mut cluster, 80_000);
+        assert_no_verdict_changes(&mut cluster, 80_000);
     }
 }
 
 #[test]
-fn each_side_of_a_partition_sees_the_other_as_down_and_both_find_back() {
+fn partition_is_detected_on_both_sides_and_heals() {
     for (size, first) in [(2, 1), (3, 1), (10, 5), (30, 15), (30, 4), (60, 8)] {
         let mut cluster = Cluster::new(size, Timing::lan(), 3);
         cluster.partition(first);
@@ -216,18 +222,18 @@ fn each_side_of_a_partition_sees_the_other_as_down_and_both_find_back() {
 }
 
 #[test]
-fn a_cut_in_one_direction_between_two_of_three_is_gone_round() {
+fn indirect_probes_mask_a_one_way_link_failure() {
     let mut cluster = Cluster::new(3, Timing::lan(), 1);
-    cluster.cut_one_way(0, 1);
-    assert_nothing_happens(&mut cluster, 600_000);
+    cluster.block_one_way(0, 1);
+    assert_no_verdict_changes(&mut cluster, 600_000);
 }
 
 #[test]
-fn who_does_not_reach_half_of_the_others_is_unstable_and_not_down() {
-    // Without helpers: with them the others find a way round, see the next test.
+fn half_reachable_node_is_unstable_but_not_down() {
+    // Disable indirect probes, which would route around the fault (see the next test).
     let timing = Timing { indirect_helpers: 0, ..Timing::lan() };
     let mut cluster = Cluster::new(20, timing, 1);
-    (10..20).for_each(|n| cluster.cut_one_way(0, n));
+    (10..20).for_each(|n| cluster.block_one_way(0, n));
     cluster.run_for(300_000);
     assert!((1..20).all(|v| matches!(cluster.verdict(v, 0), Verdict::Unstable { of: 10, .. })));
     assert_eq!(cluster.log.iter().find(|c| c.verdict == Verdict::Down || c.target != 0), None);
@@ -236,27 +242,27 @@ fn who_does_not_reach_half_of_the_others_is_unstable_and_not_down() {
 }
 
 #[test]
-fn who_does_not_reach_half_of_the_others_is_reached_through_the_rest() {
+fn half_reachable_node_stays_up_with_indirect_probes() {
     let mut cluster = Cluster::new(20, Timing::lan(), 1);
-    (10..20).for_each(|n| cluster.cut_one_way(0, n));
-    assert_nothing_happens(&mut cluster, 300_000);
+    (10..20).for_each(|n| cluster.block_one_way(0, n));
+    assert_no_verdict_changes(&mut cluster, 300_000);
 }
 
 #[test]
-fn who_reaches_few_does_not_come_and_go_all_the_time() {
+fn mostly_isolated_node_rarely_flaps() {
     let mut cluster = Cluster::new(20, Timing::lan(), 1);
-    (4..20).for_each(|n| cluster.cut_one_way(0, n));
+    (4..20).for_each(|n| cluster.block_one_way(0, n));
     cluster.run_for(600_000);
-    let comings = (1..20).map(|viewer| cluster.flaps(viewer, 0));
-    let most = comings.max().unwrap();
+    let flaps = (1..20).map(|viewer| cluster.flaps(viewer, 0));
+    let most = flaps.max().unwrap();
     assert!(most <= 20, "{most} times in ten minutes");
 }
 
 #[test]
-fn who_can_hear_but_not_speak_is_down() {
+fn node_that_can_receive_but_not_send_is_down() {
     for size in [3, 5, 30] {
         let mut cluster = Cluster::new(size, Timing::lan(), 5);
-        (1..size).for_each(|n| cluster.cut_one_way(0, n));
+        (1..size).for_each(|n| cluster.block_one_way(0, n));
         let took = until_down(&mut cluster, 1..size, &[0], 10_000);
         assert!(took < 3_000, "{took}");
         cluster.run_for(60_000);
@@ -267,7 +273,7 @@ fn who_can_hear_but_not_speak_is_down() {
 }
 
 #[test]
-fn a_process_that_is_gone_is_waited_for() {
+fn dead_process_gets_a_grace_period() {
     let timing = Timing { gone_grace: Millis(8_000), ..Timing::lan() };
     for size in [2, 3, 30] {
         let mut cluster = Cluster::new(size, timing, 2);
@@ -282,7 +288,7 @@ fn a_process_that_is_gone_is_waited_for() {
 }
 
 #[test]
-fn a_process_that_comes_back_in_time_was_never_down() {
+fn process_restarted_within_grace_period_is_never_down() {
     for size in [2, 3, 30] {
         let mut cluster = Cluster::new(size, Timing::lan(), 2);
         cluster.kill_process(0);
@@ -304,14 +310,14 @@ fn a_host_that_dies_after_its_process_is_down_at_once() {
     cluster.crash(0);
     let took = until_down(&mut cluster, 1..5, &[0], 10_000);
     assert!(took < 6_000, "{took}");
-    // The host comes up again before shoal does: that is no reason to believe its old claims.
+    // The host comes back before shoal does, which must not revalidate its old claims.
     cluster.kill_process(0);
     cluster.run_for(10_000);
     assert!((1..5).all(|viewer| cluster.down(viewer) == [0]));
 }
 
 #[test]
-fn a_node_that_is_always_late_still_notices() {
+fn chronically_late_node_still_detects_crashes() {
     let mut cluster = Cluster::new(3, Timing::lan(), 6);
     cluster.slow_down(0, 170);
     cluster.run_for(60_000);
@@ -338,7 +344,7 @@ fn the_same_seed_gives_the_same_run() {
 }
 
 #[test]
-fn what_a_node_sends_does_not_depend_on_the_size_of_the_cluster() {
+fn probe_target_count_is_bounded() {
     for size in [12, 30, 100] {
         let cluster = Cluster::new(size, Timing::lan(), 1);
         let most = (0..size).map(|n| cluster.detector(n).observed().count()).max();
@@ -347,22 +353,22 @@ fn what_a_node_sends_does_not_depend_on_the_size_of_the_cluster() {
 }
 
 #[test]
-fn who_is_down_stays_so_while_others_that_are_down_are_removed() {
-    let (living, size) = (5, 18);
+fn down_members_stay_down_while_others_are_removed() {
+    let (survivors, size) = (5, 18);
     for seed in 0..5 {
         let mut cluster = Cluster::new(size, Timing::lan(), seed);
-        (living..size).for_each(|n| cluster.crash(n));
-        let gone: Vec<usize> = (living..size).collect();
-        until_down(&mut cluster, 0..living, &gone, 30_000);
+        (survivors..size).for_each(|n| cluster.crash(n));
+        let gone: Vec<usize> = (survivors..size).collect();
+        until_down(&mut cluster, 0..survivors, &gone, 30_000);
         cluster.run_for(10_000);
         cluster.log.clear();
-        // An operator removes them one after the other; who hears of it last is half a second late.
-        for removed in living..size {
-            for viewer in 0..living {
-                cluster.hear_of_removal(viewer, removed);
+        // An operator removes them one by one. The last node learns of each removal half a second late.
+        for removed in survivors..size {
+            for viewer in 0..survivors {
+                cluster.notify_removal(viewer, removed);
                 cluster.run_for(100);
             }
         }
-        assert_nothing_happens(&mut cluster, 20_000);
+        assert_no_verdict_changes(&mut cluster, 20_000);
     }
 }

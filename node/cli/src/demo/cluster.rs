@@ -1,4 +1,4 @@
-//! The demo's cluster: its nodes, its directory, and how all of it goes away.
+//! The demo cluster: its nodes, its temporary directory and its cleanup.
 
 use std::fs::OpenOptions;
 use std::io::Write;
@@ -7,43 +7,43 @@ use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
-use super::crash::Silence;
+use super::crash::Blackhole;
 use super::node::DemoNode;
-use super::stage::Stage;
+use super::runtime::DemoRuntime;
 use super::{Member, SERVICE};
 use crate::client::Client;
 use crate::exit::{Failure, Outcome};
-use crate::output::say;
+use crate::output::print_line;
 
-/// How long the nodes may take to find each other.
-const JOIN_TIME: Duration = Duration::from_secs(30);
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+/// Timeout for the nodes to discover each other.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 const NAMES: [&str; 9] =
     ["alpha", "beta", "gamma", "delta", "epsilon", "zeta", "eta", "theta", "iota"];
 
 #[derive(Debug)]
-pub(super) struct Cluster {
-    stage: Stage,
+pub(super) struct DemoCluster {
+    runtime: DemoRuntime,
     dir: TempDir,
     nodes: Vec<DemoNode>,
-    dead: Vec<(String, Silence)>,
+    dead: Vec<(String, Blackhole)>,
     id: Option<String>,
 }
 
-impl Cluster {
-    pub(super) fn new(stage: Stage) -> Result<Self, Failure> {
+impl DemoCluster {
+    pub(super) fn new(runtime: DemoRuntime) -> Result<Self, Failure> {
         let dir = tempfile::Builder::new().prefix("shoal-demo-").tempdir().map_err(|error| {
-            Failure::failed(format!("cannot make a temporary directory for the demo: {error}"))
+            Failure::failed(format!("cannot create a temporary directory for the demo: {error}"))
         })?;
-        Ok(Self { stage, dir, nodes: Vec::new(), dead: Vec::new(), id: None })
+        Ok(Self { runtime, dir, nodes: Vec::new(), dead: Vec::new(), id: None })
     }
 
-    pub(super) fn stage(&self) -> &Stage {
-        &self.stage
+    pub(super) fn runtime(&self) -> &DemoRuntime {
+        &self.runtime
     }
 
-    /// The first node: it is asked for everything and never killed.
+    /// Returns a client for the first node, which serves all requests and is never killed.
     pub(super) fn client(&self) -> Result<Client, Failure> {
         let first = self.nodes.first().map(DemoNode::client);
         first.ok_or_else(|| Failure::failed("the demo has no node"))
@@ -61,7 +61,7 @@ impl Cluster {
             .collect()
     }
 
-    /// The second node: the first is the one that is asked.
+    /// Returns the node to kill: the second, because the first serves the requests.
     pub(super) fn victim(&self) -> Member {
         self.members().swap_remove(1)
     }
@@ -70,26 +70,26 @@ impl Cluster {
         let token_file = self.dir.path().join("token");
         for name in NAMES.iter().take(usize::from(count)) {
             let join = self.nodes.first().map(|first| (first.addr, token_file.as_path()));
-            let flags = self.stage.flags();
+            let flags = self.runtime.flags();
             self.nodes.push(DemoNode::spawn(self.dir.path(), name, join, &flags)?);
             if let Some(node) = self.nodes.last_mut() {
-                node.until_ready().await?;
-                say(format!("  {name:<8} {}  unix://{}", node.addr, node.socket.display()))?;
+                node.wait_until_ready().await?;
+                print_line(format!("  {name:<8} {}  unix://{}", node.addr, node.socket.display()))?;
             }
             if self.nodes.len() == 1 {
-                self.remember(&token_file).await?;
+                self.save_id_and_token(&token_file).await?;
             }
         }
-        self.all_alive(usize::from(count)).await
+        self.wait_until_all_alive(usize::from(count)).await
     }
 
-    /// The cluster's id, by which its containers are found again, and its token for the next nodes.
-    async fn remember(&mut self, token_file: &std::path::Path) -> Outcome {
+    /// Stores the cluster id, used to find the demo's containers, and writes the join token for the other nodes.
+    async fn save_id_and_token(&mut self, token_file: &std::path::Path) -> Outcome {
         let client = self.client()?;
         let status = client.get("/shoal/v1/status").await?;
         self.id = status["cluster"]["id"].as_str().map(str::to_owned);
-        let answer = client.get("/shoal/v1/token").await?;
-        let token = answer["token"].as_str().unwrap_or_default();
+        let response = client.get("/shoal/v1/token").await?;
+        let token = response["token"].as_str().unwrap_or_default();
         OpenOptions::new()
             .write(true)
             .create_new(true)
@@ -99,11 +99,11 @@ impl Cluster {
             .map_err(|error| Failure::failed(format!("cannot write the demo's token: {error}")))
     }
 
-    async fn all_alive(&self, count: usize) -> Outcome {
-        let began = Instant::now();
+    async fn wait_until_all_alive(&self, count: usize) -> Outcome {
+        let started = Instant::now();
         loop {
             let mut ready = 0;
-            // Every node's own view: a service made too early would be spread over fewer.
+            // Check every node's view: a service created too early would be spread over fewer nodes.
             for node in &self.nodes {
                 let members = node.client().get("/shoal/v1/members").await?;
                 let alive = members
@@ -116,43 +116,43 @@ impl Cluster {
             if ready == count {
                 return Ok(());
             }
-            if began.elapsed() > JOIN_TIME {
+            if started.elapsed() > JOIN_TIMEOUT {
                 return Err(Failure::failed(format!(
-                    "the nodes of the demo have not found each other after {} s; logs are in {}",
-                    JOIN_TIME.as_secs(),
+                    "the demo nodes did not discover each other within {} s; logs are in {}",
+                    JOIN_TIMEOUT.as_secs(),
                     self.dir.path().display()
                 )));
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Lets a node die as its host would, and tells when.
+    /// Simulates a failure of the node's host, and returns the time of the failure.
     pub(super) async fn crash(&mut self, victim: &Member) -> Result<Instant, Failure> {
         let node = self
             .nodes
             .iter_mut()
             .find(|node| node.id == victim.id)
-            .ok_or_else(|| Failure::failed("the demo has lost sight of a node"))?;
+            .ok_or_else(|| Failure::failed("unknown demo node"))?;
         let died = Instant::now();
         node.kill().await;
-        self.dead.push((node.id.clone(), Silence::at(node.addr)?));
-        self.stage.kill_tasks(&node.id, &node.data_dir).await?;
+        self.dead.push((node.id.clone(), Blackhole::bind(node.addr)?));
+        self.runtime.kill_tasks(&node.id, &node.data_dir).await?;
         Ok(died)
     }
 
-    /// Ends all nodes first, so that nobody starts anything again, then what they started.
+    /// Kills all nodes first, so that none restarts a task, then removes their tasks.
     pub(super) async fn clean_up(mut self) -> Outcome {
         for node in &mut self.nodes {
             node.kill().await;
         }
         let mut processes = 0;
-        if matches!(self.stage, Stage::Process { .. }) {
+        if matches!(self.runtime, DemoRuntime::Process { .. }) {
             for node in &self.nodes {
                 processes += super::crash::kill_processes(&node.data_dir);
             }
         }
-        let containers = self.stage.clean_up(self.id.as_deref()).await;
+        let containers = self.runtime.clean_up(self.id.as_deref()).await;
         let path = self.dir.path().to_owned();
         let removed = self
             .dir
@@ -160,14 +160,14 @@ impl Cluster {
             .map_err(|error| Failure::failed(format!("cannot remove {}: {error}", path.display())));
         let containers = containers?;
         removed?;
-        let what = match self.stage {
-            Stage::Docker { .. } => format!("{containers} containers removed"),
-            Stage::Process { .. } => format!("{processes} processes ended"),
+        let summary = match self.runtime {
+            DemoRuntime::Docker { .. } => format!("{containers} containers removed"),
+            DemoRuntime::Process { .. } => format!("{processes} processes killed"),
         };
-        say(format!("\nCleaned up: {} nodes ended, {what}.", self.nodes.len()))
+        print_line(format!("\nCleaned up: {} nodes stopped, {summary}.", self.nodes.len()))
     }
 
-    /// Says what stays, how to use it and how to end it.
+    /// Leaves the cluster running, and prints how to use it and how to remove it.
     pub(super) fn leave_running(self) -> Outcome {
         let living: Vec<&DemoNode> = self
             .nodes
@@ -175,34 +175,34 @@ impl Cluster {
             .filter(|node| self.dead.iter().all(|(dead, _)| *dead != node.id))
             .collect();
         let Some(first) = living.first() else {
-            return Err(Failure::failed("no node of the demo is left"));
+            return Err(Failure::failed("no demo node is running"));
         };
         let socket = first.socket.display();
-        say("\nIt goes on running. Try:")?;
-        say(format!("  export SHOAL_HOST=unix://{socket}"))?;
-        say("  shoal status")?;
-        say(format!("  shoal service ps {SERVICE}"))?;
-        say(format!("  shoal service scale {SERVICE}=30"))?;
-        say(format!("  shoal service logs -f {SERVICE}"))?;
-        say(format!("  docker -H unix://{socket} service ls"))?;
+        print_line("\nThe cluster is still running. Try:")?;
+        print_line(format!("  export SHOAL_HOST=unix://{socket}"))?;
+        print_line("  shoal status")?;
+        print_line(format!("  shoal service ps {SERVICE}"))?;
+        print_line(format!("  shoal service scale {SERVICE}=30"))?;
+        print_line(format!("  shoal service logs -f {SERVICE}"))?;
+        print_line(format!("  docker -H unix://{socket} service ls"))?;
         let pids: Vec<String> =
             living.iter().filter_map(|node| node.pid()).map(|pid| pid.to_string()).collect();
         let dir = self.dir.keep();
-        say("\nTo end it:")?;
-        if matches!(self.stage, Stage::Process { .. }) {
-            // Nodes that end leave their replicas running: that is what they are for.
-            say(format!("  shoal service scale {SERVICE}=0"))?;
+        print_line("\nTo remove it:")?;
+        if matches!(self.runtime, DemoRuntime::Process { .. }) {
+            // By design, replicas keep running when their node exits.
+            print_line(format!("  shoal service scale {SERVICE}=0"))?;
         }
-        // They take their own files away as they end, which `rm` would stumble over.
-        say(format!("  kill {} && sleep 3 && rm -r {}", pids.join(" "), dir.display()))?;
-        if let (Stage::Docker { image, imported, .. }, Some(id)) = (&self.stage, &self.id) {
+        // Exiting nodes delete their own files, which would race with `rm`.
+        print_line(format!("  kill {} && sleep 3 && rm -r {}", pids.join(" "), dir.display()))?;
+        if let (DemoRuntime::Docker { image, imported, .. }, Some(id)) = (&self.runtime, &self.id) {
             let label = node::io::runtime::label::CLUSTER;
-            say(format!("  docker rm -f $(docker ps -aq --filter label={label}={id})"))?;
+            print_line(format!("  docker rm -f $(docker ps -aq --filter label={label}={id})"))?;
             if *imported {
-                say(format!("  docker rmi {image}"))?;
+                print_line(format!("  docker rmi {image}"))?;
             }
         }
-        // Dropping a node would end it.
+        // Dropping a node would kill it.
         self.nodes.into_iter().for_each(std::mem::forget);
         Ok(())
     }

@@ -1,9 +1,8 @@
-//! The death of a host, on a machine that goes on living.
+//! Simulates a host failure on a machine that keeps running.
 //!
-//! When a host dies, nothing answers any more: no process, no container, and no kernel that says "port
-//! unreachable". On one machine the kernel lives on and would tell the others that only shoal is gone,
-//! and they would rightly wait for it to come back. So the demo takes the dead node's ports itself, at
-//! once, and never answers on them.
+//! A failed host is silent: not even its kernel replies with "port unreachable". Here the kernel survives, so peers
+//! would conclude that only the shoal process is down, and would wait for it to restart. The demo therefore binds the
+//! killed node's ports immediately and never responds on them.
 
 use std::fs;
 use std::net::{SocketAddr, TcpListener, UdpSocket};
@@ -14,28 +13,30 @@ use nix::unistd::Pid;
 
 use crate::exit::Failure;
 
-/// Holds a dead node's ports and is silent on them.
+/// Holds a killed node's ports without responding.
 #[derive(Debug)]
-pub(super) struct Silence(#[allow(dead_code, reason = "held, not used")] (UdpSocket, TcpListener));
+pub(super) struct Blackhole(
+    #[allow(dead_code, reason = "held, not used")] (UdpSocket, TcpListener),
+);
 
-impl Silence {
-    pub(super) fn at(addr: SocketAddr) -> Result<Self, Failure> {
-        let taken = |error: std::io::Error| {
-            Failure::failed(format!("cannot take the port {addr} of the killed node: {error}"))
+impl Blackhole {
+    pub(super) fn bind(addr: SocketAddr) -> Result<Self, Failure> {
+        let bind_error = |error: std::io::Error| {
+            Failure::failed(format!("cannot bind the killed node's address {addr}: {error}"))
         };
         Ok(Self((
-            UdpSocket::bind(addr).map_err(taken)?,
-            // Connections are taken by the kernel and wait here for ever, as on a line that is cut.
-            TcpListener::bind(addr).map_err(taken)?,
+            UdpSocket::bind(addr).map_err(bind_error)?,
+            // The kernel accepts connections, which then hang as in a network partition.
+            TcpListener::bind(addr).map_err(bind_error)?,
         )))
     }
 }
 
-/// The environment variable that each process of the process runtime carries.
-const MARK: &str = "SHOAL_TASK_ID=";
+/// Environment variable set on every process of the process runtime.
+const TASK_ID_PREFIX: &str = "SHOAL_TASK_ID=";
 
-/// Kills the process groups of all tasks that the process runtime recorded in a node's directory: those
-/// processes whose environment names one of these tasks, and no other.
+/// Kills the process groups of all tasks that the process runtime recorded in a node's data directory. Only processes
+/// whose environment names one of these tasks are affected.
 pub(super) fn kill_processes(data_dir: &Path) -> usize {
     let tasks: Vec<String> = fs::read_dir(data_dir.join("process"))
         .into_iter()
@@ -44,7 +45,7 @@ pub(super) fn kill_processes(data_dir: &Path) -> usize {
         .collect();
     let mut killed = 0;
     for (pid, task) in marked_processes() {
-        // A group leader has its group's number; whoever else carries the mark dies with the group.
+        // A group leader's pid is its group id. Other marked processes die with their group.
         if tasks.contains(&task) && killpg(Pid::from_raw(pid), Signal::SIGKILL).is_ok() {
             killed += 1;
         }
@@ -53,15 +54,19 @@ pub(super) fn kill_processes(data_dir: &Path) -> usize {
 }
 
 fn marked_processes() -> Vec<(i32, String)> {
-    let of = |entry: fs::DirEntry| {
+    let parse_entry = |entry: fs::DirEntry| {
         let pid = entry.file_name().to_str()?.parse::<i32>().ok()?;
         let environ = fs::read(entry.path().join("environ")).ok()?;
-        let task = environ
-            .split(|byte| *byte == 0)
-            .find_map(|variable| std::str::from_utf8(variable).ok()?.strip_prefix(MARK))?;
+        let task = environ.split(|byte| *byte == 0).find_map(|variable| {
+            std::str::from_utf8(variable).ok()?.strip_prefix(TASK_ID_PREFIX)
+        })?;
         Some((pid, task.to_owned()))
     };
-    fs::read_dir("/proc").into_iter().flatten().filter_map(|entry| of(entry.ok()?)).collect()
+    fs::read_dir("/proc")
+        .into_iter()
+        .flatten()
+        .filter_map(|entry| parse_entry(entry.ok()?))
+        .collect()
 }
 
 #[cfg(test)]
@@ -85,7 +90,7 @@ mod tests {
                 .unwrap()
         };
         let (mut recorded, mut foreign) = (start(&ours), start("foreign"));
-        // A program that has just been executed has no environment yet, for an instant.
+        // Right after exec, a process briefly shows no environment.
         let marked = || marked_processes().into_iter().map(|(pid, _)| pid).collect::<Vec<_>>();
         let pids = [&recorded, &foreign].map(|child| i32::try_from(child.id()).unwrap());
         let deadline = Instant::now() + Duration::from_secs(30);
@@ -102,12 +107,15 @@ mod tests {
     }
 
     #[test]
-    fn silence_takes_both_protocols() {
-        // Whoever else lives on this machine may take a free port before we do.
+    fn blackhole_binds_udp_and_tcp() {
+        // Another process may bind a free port first.
         let mut free = (0..50).map(|_| super::super::node::free_addr().unwrap());
-        let (addr, held) = free.find_map(|addr| Some((addr, Silence::at(addr).ok()?))).unwrap();
+        let (addr, held) = free.find_map(|addr| Some((addr, Blackhole::bind(addr).ok()?))).unwrap();
         assert!(UdpSocket::bind(addr).is_err());
-        assert!(std::net::TcpStream::connect(addr).is_ok(), "connections are taken, not refused");
+        assert!(
+            std::net::TcpStream::connect(addr).is_ok(),
+            "connections are accepted, not refused"
+        );
         drop(held);
     }
 }

@@ -1,29 +1,34 @@
-//! A tiny image without a registry: a tar archive around the static busybox of this host.
+//! Builds a minimal image without a registry: a tar archive of this host's static busybox.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// What the demo's replicas and curious people call.
+/// Applets for the demo's replicas and for users who explore them.
 const APPLETS: [&str; 16] = [
     "sh", "sleep", "echo", "hostname", "cat", "ls", "ps", "kill", "date", "env", "head", "tail",
     "wget", "httpd", "nc", "top",
 ];
-/// A busybox is about 1 to 2 MB; something much larger is something else.
+/// busybox is about 1 to 2 MB, so a much larger file is not busybox.
 const MAX_BYTES: u64 = 16 * 1024 * 1024;
 
 const BLOCK: usize = 512;
 
-/// The archive, if this host has a busybox. Whether it is static is found out by running it.
+/// Builds the archive if this host has busybox. The caller runs the image to check that the binary is static.
 pub(super) fn from_busybox() -> Option<Vec<u8>> {
-    let program = fs::read(find_busybox()?).ok()?;
-    let mut tar = Vec::with_capacity(program.len() + 64 * BLOCK);
+    let binary = fs::read(find_busybox()?).ok()?;
+    let mut tar = Vec::with_capacity(binary.len() + 64 * BLOCK);
     for dir in ["bin/", "etc/", "tmp/"] {
-        entry(&mut tar, dir, if dir == "tmp/" { 0o1777 } else { 0o755 }, Kind::Directory);
+        append_entry(
+            &mut tar,
+            dir,
+            if dir == "tmp/" { 0o1777 } else { 0o755 },
+            EntryKind::Directory,
+        );
     }
-    entry(&mut tar, "bin/busybox", 0o755, Kind::File(&program));
-    entry(&mut tar, "etc/passwd", 0o644, Kind::File(b"root:x:0:0:root:/:/bin/sh\n"));
+    append_entry(&mut tar, "bin/busybox", 0o755, EntryKind::File(&binary));
+    append_entry(&mut tar, "etc/passwd", 0o644, EntryKind::File(b"root:x:0:0:root:/:/bin/sh\n"));
     for applet in APPLETS {
-        entry(&mut tar, &format!("bin/{applet}"), 0o777, Kind::Link("busybox"));
+        append_entry(&mut tar, &format!("bin/{applet}"), 0o777, EntryKind::Link("busybox"));
     }
     // Two empty blocks end an archive.
     tar.resize(tar.len() + 2 * BLOCK, 0);
@@ -35,26 +40,26 @@ fn find_busybox() -> Option<PathBuf> {
     std::env::split_paths(&path)
         .chain([PathBuf::from("/bin"), PathBuf::from("/usr/bin")])
         .map(|dir| dir.join("busybox"))
-        .find(|file| is_program(file))
+        .find(|file| is_candidate(file))
 }
 
-fn is_program(file: &Path) -> bool {
+fn is_candidate(file: &Path) -> bool {
     fs::metadata(file).is_ok_and(|meta| meta.is_file() && meta.len() <= MAX_BYTES)
 }
 
 #[derive(Clone, Copy)]
-enum Kind<'a> {
+enum EntryKind<'a> {
     File(&'a [u8]),
     Directory,
     Link(&'a str),
 }
 
-/// One entry in the ustar format (POSIX.1-1988): a header of 512 bytes, then the content in blocks.
-fn entry(tar: &mut Vec<u8>, name: &str, mode: u32, kind: Kind<'_>) {
+/// Appends a ustar entry (POSIX.1-1988): a 512-byte header, then the content padded to whole blocks.
+fn append_entry(tar: &mut Vec<u8>, name: &str, mode: u32, kind: EntryKind<'_>) {
     let (flag, content, target): (u8, &[u8], &str) = match kind {
-        Kind::File(content) => (b'0', content, ""),
-        Kind::Directory => (b'5', &[], ""),
-        Kind::Link(target) => (b'2', &[], target),
+        EntryKind::File(content) => (b'0', content, ""),
+        EntryKind::Directory => (b'5', &[], ""),
+        EntryKind::Link(target) => (b'2', &[], target),
     };
     let mut header = [0_u8; BLOCK];
     let mut put = |at: usize, bytes: &[u8]| header[at..at + bytes.len()].copy_from_slice(bytes);
@@ -64,7 +69,7 @@ fn entry(tar: &mut Vec<u8>, name: &str, mode: u32, kind: Kind<'_>) {
     put(116, b"0000000");
     put(124, format!("{:011o}", content.len()).as_bytes());
     put(136, b"00000000000");
-    // The checksum is made with spaces in its own place.
+    // The checksum is computed with its own field filled with spaces.
     put(148, b"        ");
     put(156, &[flag]);
     put(157, target.as_bytes());
@@ -81,11 +86,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_archive_is_what_tar_reads() {
+    fn tar_can_extract_the_archive() {
         let mut tar = Vec::new();
-        entry(&mut tar, "bin/", 0o755, Kind::Directory);
-        entry(&mut tar, "bin/busybox", 0o755, Kind::File(&[7; 700]));
-        entry(&mut tar, "bin/sh", 0o777, Kind::Link("busybox"));
+        append_entry(&mut tar, "bin/", 0o755, EntryKind::Directory);
+        append_entry(&mut tar, "bin/busybox", 0o755, EntryKind::File(&[7; 700]));
+        append_entry(&mut tar, "bin/sh", 0o777, EntryKind::Link("busybox"));
         tar.resize(tar.len() + 2 * BLOCK, 0);
         assert_eq!(tar.len() % BLOCK, 0);
         let dir = tempfile::tempdir().unwrap();

@@ -1,9 +1,9 @@
-//! `shoal demo`: a cluster on this machine that loses a host, to be watched.
+//! `shoal demo`: runs a cluster on this machine and shows it recovering from a host failure.
 //!
-//! Several nodes run as child processes of this very program, on loopback addresses and in a temporary
-//! directory; a service is spread over them; one node is made to die as a host dies, silently and with
-//! all that ran on it; and the times are measured by asking a survivor. Everything is cleaned up in the
-//! end, also after Ctrl-C, SIGTERM and a panic; only after a SIGKILL of the demo itself something stays.
+//! The nodes are child processes of this binary, on loopback addresses and in a temporary directory. The demo spreads a
+//! service over them, silently kills one node with all its tasks, and measures the recovery by polling a surviving
+//! node. It cleans up on exit, including after Ctrl-C, SIGTERM or a panic. Only a SIGKILL of the demo itself leaves
+//! anything behind.
 
 use std::panic::AssertUnwindSafe;
 use std::time::{Duration, Instant};
@@ -13,37 +13,37 @@ use futures_util::FutureExt;
 use serde_json::json;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use self::cluster::Cluster;
-use self::stage::Stage;
+use self::cluster::DemoCluster;
+use self::runtime::DemoRuntime;
 use crate::exit::{Code, Failure, Outcome};
-use crate::output::{note, say};
+use crate::output::{note, print_line};
 
 mod cluster;
 mod crash;
 mod image;
 mod node;
+mod runtime;
 mod show;
-mod stage;
 mod watch;
 
 const SERVICE: &str = "demo";
-/// How long the replicas may take to run in the first place.
-const START_TIME: Duration = Duration::from_secs(120);
-/// How long the survivors may take to be whole again before the demo gives up.
-const HEAL_TIME: Duration = Duration::from_secs(120);
+/// Timeout for the replicas to start initially.
+const START_TIMEOUT: Duration = Duration::from_secs(120);
+/// Timeout for the surviving nodes to run all replicas again.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct DemoFlags {
-    /// How many nodes
+    /// Number of nodes
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(2..=9))]
     nodes: u8,
-    /// How many replicas
+    /// Number of replicas
     #[arg(long, default_value_t = 9, value_parser = clap::value_parser!(u16).range(1..=200))]
     replicas: u16,
     /// Leave the cluster running at the end
     #[arg(long)]
     keep: bool,
-    /// `docker` or `process` [default: docker, if it answers]
+    /// `docker` or `process` [default: docker, if available]
     #[arg(long, value_parser = ["docker", "process"])]
     runtime: Option<String>,
     /// The Docker engine's socket
@@ -51,41 +51,42 @@ pub(crate) struct DemoFlags {
     docker: String,
 }
 
-/// How the story ended.
-enum End {
-    Told,
+/// How the demo ended.
+enum DemoEnd {
+    Completed,
     Interrupted(&'static str),
 }
 
 pub(crate) async fn run(flags: DemoFlags) -> Outcome {
-    // From here on no signal ends this process before it has cleaned up.
+    // From here on, termination signals are handled so that cleanup runs.
     let mut signals = Signals::listen()?;
-    let mut cluster = Cluster::new(Stage::choose(&flags.docker, flags.runtime.as_deref()).await?)?;
+    let mut cluster =
+        DemoCluster::new(DemoRuntime::choose(&flags.docker, flags.runtime.as_deref()).await?)?;
     let ended = tokio::select! {
-        told = AssertUnwindSafe(story(&flags, &mut cluster)).catch_unwind() => match told {
-            Ok(told) => told.map(|()| End::Told),
-            Err(_) => Err(Failure::failed("the demo itself broke; this is a mistake in shoal")),
+        result = AssertUnwindSafe(run_scenario(&flags, &mut cluster)).catch_unwind() => match result {
+            Ok(result) => result.map(|()| DemoEnd::Completed),
+            Err(_) => Err(Failure::failed("the demo panicked; this is a bug in shoal")),
         },
-        signal = signals.next() => Ok(End::Interrupted(signal)),
+        signal = signals.next() => Ok(DemoEnd::Interrupted(signal)),
     };
-    if flags.keep && matches!(ended, Ok(End::Told)) {
+    if flags.keep && matches!(ended, Ok(DemoEnd::Completed)) {
         return cluster.leave_running();
     }
-    if let Ok(End::Interrupted(signal)) = &ended {
+    if let Ok(DemoEnd::Interrupted(signal)) = &ended {
         note(format!("\n{signal}: cleaning up"));
     }
     let cleaned = cluster.clean_up().await;
     match ended {
-        Ok(End::Told) => cleaned,
-        Ok(End::Interrupted(_)) => cleaned.and(Err(Failure::new(
+        Ok(DemoEnd::Completed) => cleaned,
+        Ok(DemoEnd::Interrupted(_)) => cleaned.and(Err(Failure::new(
             Code::NotConverged,
-            "the demo was interrupted; nothing of it is left running",
+            "the demo was interrupted; nothing is left running",
         ))),
         Err(failure) => Err(failure),
     }
 }
 
-/// What asks the demo to end.
+/// The signals that interrupt the demo.
 struct Signals {
     interrupt: Signal,
     terminate: Signal,
@@ -113,51 +114,56 @@ impl Signals {
     }
 }
 
-async fn story(flags: &DemoFlags, cluster: &mut Cluster) -> Outcome {
-    say(cluster.stage().introduction(flags.nodes))?;
-    let began = Instant::now();
+async fn run_scenario(flags: &DemoFlags, cluster: &mut DemoCluster) -> Outcome {
+    print_line(cluster.runtime().introduction(flags.nodes))?;
+    let started = Instant::now();
     cluster.start(flags.nodes).await?;
-    say(format!("  {} nodes know each other after {}\n", flags.nodes, seconds(began.elapsed())))?;
+    print_line(format!(
+        "  {} nodes formed a cluster after {}\n",
+        flags.nodes,
+        seconds(started.elapsed())
+    ))?;
 
     let replicas = flags.replicas;
-    say(format!("Creating a service of {replicas} replicas:"))?;
-    let began = Instant::now();
-    let spec = cluster.stage().spec(SERVICE, replicas);
+    print_line(format!("Creating a service of {replicas} replicas:"))?;
+    let started = Instant::now();
+    let spec = cluster.runtime().spec(SERVICE, replicas);
     cluster.client()?.post("/services/create", &spec).await?;
-    let before = watch::until_whole(cluster, usize::from(replicas), START_TIME).await?;
-    say(format!("  all {replicas} running after {}\n", seconds(began.elapsed())))?;
-    show::spread(&cluster.members(), &before)?;
+    let before = watch::wait_until_running(cluster, usize::from(replicas), START_TIMEOUT).await?;
+    print_line(format!("  all {replicas} running after {}\n", seconds(started.elapsed())))?;
+    show::print_placement(&cluster.members(), &before)?;
 
     let victim = cluster.victim();
     let lost = before.iter().filter(|replica| replica.node == victim.id).count();
-    say(format!(
-        "\nThe host {} dies: its shoal and its {lost} replicas are killed at once, and nobody is told.",
+    print_line(format!(
+        "\nKilling host {}: its shoal process and {lost} replicas die without notifying the other nodes.",
         victim.name
     ))?;
     let died = cluster.crash(&victim).await?;
-    let healed = watch::recovery(cluster, &victim, &before, died, HEAL_TIME).await?;
-    show::recovery(&healed, &victim.name, usize::from(replicas), lost)?;
-    say("")?;
-    show::spread(&cluster.members(), &healed.after)?;
-    how_to_go_on(flags.keep)
+    let recovery =
+        watch::measure_recovery(cluster, &victim, &before, died, RECOVERY_TIMEOUT).await?;
+    show::print_recovery(&recovery, &victim.name, usize::from(replicas), lost)?;
+    print_line("")?;
+    show::print_placement(&cluster.members(), &recovery.after)?;
+    print_next_steps(flags.keep)
 }
 
-fn how_to_go_on(keep: bool) -> Outcome {
+fn print_next_steps(keep: bool) -> Outcome {
     if keep {
         return Ok(());
     }
-    say("\nTo play with it:           shoal demo --keep")?;
-    say("A first node of your own:  shoal up")?;
-    say("On it, for the next host:  shoal token")?;
-    say("Then, on any node:         shoal service create --name web --replicas 3 IMAGE")?;
-    say("The docker command line:   docker -H unix:///run/shoal/docker.sock service ls")
+    print_line("\nKeep the cluster running:  shoal demo --keep")?;
+    print_line("Start your own first node: shoal up")?;
+    print_line("Print its join token:      shoal token")?;
+    print_line("Then, on any node:         shoal service create --name web --replicas 3 IMAGE")?;
+    print_line("Or use the docker CLI:     docker -H unix:///run/shoal/docker.sock service ls")
 }
 
 fn seconds(time: Duration) -> String {
     format!("{}.{} s", time.as_secs(), time.subsec_millis() / 100)
 }
 
-/// One running replica, as a node showed it.
+/// A running replica, as reported by a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Replica {
     slot: u64,
@@ -165,7 +171,7 @@ struct Replica {
     node: String,
 }
 
-/// One node of the demo.
+/// A demo node's identity and liveness.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Member {
     id: String,
@@ -173,8 +179,8 @@ struct Member {
     alive: bool,
 }
 
-/// The filter for the tasks that are meant to run.
-fn wanted_tasks() -> String {
+/// Returns the request path that lists the tasks whose desired state is `running`.
+fn desired_tasks_path() -> String {
     let filter = json!({ "service": [SERVICE], "desired-state": ["running"] });
     format!("/tasks?{}", crate::client::filters(&filter))
 }

@@ -1,4 +1,4 @@
-//! One node of the demo: a child process with a directory, a socket and a log of its own.
+//! A demo node: a child process with its own data directory, socket and log.
 
 use std::fs::File;
 use std::net::{SocketAddr, TcpListener, UdpSocket};
@@ -12,10 +12,10 @@ use tokio::process::{Child, Command};
 use crate::client::Client;
 use crate::exit::{Failure, Outcome};
 
-/// How long a node may take to answer on its socket.
-const READY_TIME: Duration = Duration::from_secs(30);
-const LOOK_EVERY: Duration = Duration::from_millis(50);
-/// How much of a node's log is shown when it did not start.
+/// Timeout for a node to respond on its socket.
+const READY_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Number of log lines shown when a node fails to start.
 const LOG_LINES: usize = 8;
 
 #[derive(Debug)]
@@ -26,11 +26,11 @@ pub(super) struct DemoNode {
     pub(super) data_dir: PathBuf,
     log: PathBuf,
     child: Child,
-    /// Known once it answers.
+    /// Empty until the node has responded.
     pub(super) id: String,
 }
 
-/// A port of 127.0.0.1 that is free for UDP and for TCP right now.
+/// Returns a port on 127.0.0.1 that is currently free for both UDP and TCP.
 pub(super) fn free_addr() -> Result<SocketAddr, Failure> {
     const TRIES: usize = 50;
     for _ in 0..TRIES {
@@ -41,12 +41,12 @@ pub(super) fn free_addr() -> Result<SocketAddr, Failure> {
             return Ok(addr);
         }
     }
-    Err(Failure::failed("no free port on 127.0.0.1 was found for a node of the demo"))
+    Err(Failure::failed("no free port on 127.0.0.1 for a demo node"))
 }
 
 impl DemoNode {
-    /// Starts the process. It is to be kept at once, so that whatever happens next it is ended and
-    /// waited for; [`Self::until_ready`] comes after.
+    /// Starts the process. Store the result before calling [`Self::wait_until_ready`], so that cleanup kills and reaps
+    /// the process even if startup fails.
     pub(super) fn spawn(
         dir: &Path,
         name: &str,
@@ -54,29 +54,29 @@ impl DemoNode {
         flags: &[String],
     ) -> Result<Self, Failure> {
         let addr = free_addr()?;
-        let cannot = |what: &str, error: std::io::Error| {
-            Failure::failed(format!("cannot {what} for the node {name} of the demo: {error}"))
+        let cannot = |action: &str, error: std::io::Error| {
+            Failure::failed(format!("cannot {action} for demo node {name}: {error}"))
         };
         let (socket, data_dir) = (dir.join(format!("{name}.sock")), dir.join(name));
         let log = dir.join(format!("{name}.log"));
-        let log_file = File::create(&log).map_err(|e| cannot("write a log", e))?;
-        let program = std::env::current_exe().map_err(|e| cannot("find this program", e))?;
-        let mut command = Command::new(program);
+        let log_file = File::create(&log).map_err(|e| cannot("create the log file", e))?;
+        let binary = std::env::current_exe().map_err(|e| cannot("locate the shoal binary", e))?;
+        let mut command = Command::new(binary);
         command
             .arg("up")
             .args(["--name", name, "--listen", &addr.to_string(), "--profile", "local"])
             .arg("--data-dir")
             .arg(&data_dir)
             .args(["--api", &format!("unix://{}", socket.display())])
-            // The demo decides everything: no settings file of this host.
+            // Ignore this host's settings file.
             .args(["--config", "/dev/null"])
             .args(flags)
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(log_file)
-            // Ctrl-C is the demo's to handle: it must still be able to ask its nodes.
+            // Keep Ctrl-C from reaching the nodes: the demo handles it, and still needs them to respond.
             .process_group(0)
-            // Whatever goes wrong here, no node is left behind.
+            // Never leave a node running, even on an error path.
             .kill_on_drop(true);
         for (key, _) in std::env::vars_os() {
             if key.to_string_lossy().starts_with("SHOAL_") {
@@ -90,22 +90,22 @@ impl DemoNode {
         Ok(Self { name: name.to_owned(), addr, socket, data_dir, log, child, id: String::new() })
     }
 
-    /// Waits until it answers, and learns its id.
-    pub(super) async fn until_ready(&mut self) -> Outcome {
+    /// Waits until the node responds, and records its id.
+    pub(super) async fn wait_until_ready(&mut self) -> Outcome {
         let name = self.name.clone();
-        match tokio::time::timeout(READY_TIME, self.ready()).await {
+        match tokio::time::timeout(READY_TIMEOUT, self.poll_status()).await {
             Ok(Ok(status)) => {
                 self.id = status["node"]["id"].as_str().unwrap_or_default().to_owned();
                 Ok(())
             }
-            Ok(Err(why)) => {
-                let said = self.last_words();
-                Err(Failure::failed(format!("the node {name} of the demo {why}:\n{said}")))
+            Ok(Err(reason)) => {
+                let tail = self.log_tail();
+                Err(Failure::failed(format!("demo node {name} {reason}:\n{tail}")))
             }
             Err(_) => Err(Failure::failed(format!(
-                "the node {name} of the demo does not answer after {} s:\n{}",
-                READY_TIME.as_secs(),
-                self.last_words()
+                "demo node {name} did not respond within {} s:\n{}",
+                READY_TIMEOUT.as_secs(),
+                self.log_tail()
             ))),
         }
     }
@@ -118,29 +118,29 @@ impl DemoNode {
         self.child.id()
     }
 
-    async fn ready(&mut self) -> Result<Value, String> {
+    async fn poll_status(&mut self) -> Result<Value, String> {
         let client = self.client();
         loop {
             if let Ok(status) = client.get("/shoal/v1/status").await {
                 return Ok(status);
             }
             if let Ok(Some(status)) = self.child.try_wait() {
-                return Err(format!("ended at once ({status})"));
+                return Err(format!("exited during startup ({status})"));
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    fn last_words(&self) -> String {
+    fn log_tail(&self) -> String {
         let text = std::fs::read_to_string(&self.log).unwrap_or_default();
         let lines: Vec<&str> = text.lines().collect();
         let from = lines.len().saturating_sub(LOG_LINES);
         lines[from..].iter().map(|line| format!("  {line}")).collect::<Vec<_>>().join("\n")
     }
 
-    /// SIGKILL, and wait for the end. Twice is as good as once.
+    /// Sends SIGKILL and waits for the process to exit. Idempotent.
     pub(super) async fn kill(&mut self) {
-        // It has ended already: nothing to do.
+        // An error means that it has already exited.
         let _ = self.child.kill().await;
     }
 }

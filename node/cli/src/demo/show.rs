@@ -1,16 +1,16 @@
-//! What the demo prints of its cluster.
+//! The demo's output.
 
 use super::watch::Recovery;
 use super::{Member, Replica, SERVICE, seconds};
 use crate::exit::Outcome;
-use crate::output::{Colour, Palette, say};
+use crate::output::{Colour, Palette, print_line};
 
-/// One line for each node: how many replicas, and which.
-pub(super) fn spread(members: &[Member], replicas: &[Replica]) -> Outcome {
+/// Prints one line per node with its replicas.
+pub(super) fn print_placement(members: &[Member], replicas: &[Replica]) -> Outcome {
     let palette = Palette::stdout();
     for member in members {
         if !member.alive {
-            say(palette.paint(Colour::Red, &format!("  {:<8} dead", member.name)))?;
+            print_line(palette.paint(Colour::Red, &format!("  {:<8} dead", member.name)))?;
             continue;
         }
         let slots: Vec<String> = replicas
@@ -19,27 +19,36 @@ pub(super) fn spread(members: &[Member], replicas: &[Replica]) -> Outcome {
             .map(|replica| format!("{SERVICE}.{}", replica.slot))
             .collect();
         let bar = palette.paint(Colour::Green, &"█".repeat(slots.len()));
-        say(format!("  {:<8} {:>3} {bar} {}", member.name, slots.len(), slots.join(" ")))?;
+        print_line(format!("  {:<8} {:>3} {bar} {}", member.name, slots.len(), slots.join(" ")))?;
     }
     Ok(())
 }
 
-/// The measured times.
-pub(super) fn recovery(seen: &Recovery, victim: &str, replicas: usize, lost: usize) -> Outcome {
+/// Prints the measured recovery times.
+pub(super) fn print_recovery(
+    recovery: &Recovery,
+    victim: &str,
+    replicas: usize,
+    lost: usize,
+) -> Outcome {
     let palette = Palette::stdout();
-    let line = |what: String, after: Option<std::time::Duration>| {
-        let after = after.map_or("not seen".to_owned(), |time| format!("after {}", seconds(time)));
-        say(format!("  {what:<42} {}", palette.paint(Colour::Bold, &after)))
+    let line = |event: String, after: Option<std::time::Duration>| {
+        let after =
+            after.map_or("not observed".to_owned(), |time| format!("after {}", seconds(time)));
+        print_line(format!("  {event:<42} {}", palette.paint(Colour::Bold, &after)))
     };
-    line(format!("{victim} is agreed to be down"), seen.down)?;
+    line(format!("{victim} is declared down"), recovery.down)?;
     if lost > 0 {
-        line("the first lost replica runs elsewhere".to_owned(), seen.first)?;
+        line("the first lost replica is running again".to_owned(), recovery.first)?;
     }
-    line(format!("all {replicas} replicas run again"), Some(seen.whole))?;
+    line(format!("all {replicas} replicas run again"), Some(recovery.all_running))?;
     let kept = replicas.saturating_sub(lost);
-    if seen.moved == 0 {
-        say(format!("  the other {kept} replicas were not touched"))
+    if recovery.moved == 0 {
+        print_line(format!("  the other {kept} replicas were unaffected"))
     } else {
-        say(format!("  {} of the other {kept} replicas were restarted or moved", seen.moved))
+        print_line(format!(
+            "  {} of the other {kept} replicas were restarted or moved",
+            recovery.moved
+        ))
     }
 }

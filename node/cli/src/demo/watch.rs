@@ -1,59 +1,67 @@
-//! Measuring, by asking a survivor forty times a second.
+//! Measures recovery by polling a surviving node 40 times per second.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use super::cluster::Cluster;
-use super::{Member, Replica, wanted_tasks};
+use super::cluster::DemoCluster;
+use super::{Member, Replica, desired_tasks_path};
 use crate::client::Client;
 use crate::exit::{Code, Failure};
 
-const LOOK_EVERY: Duration = Duration::from_millis(25);
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
-/// What was seen after a node died; times count from its death.
+/// Observations after a node was killed. Durations are measured from the kill.
 #[derive(Debug)]
 pub(super) struct Recovery {
     pub(super) down: Option<Duration>,
     pub(super) first: Option<Duration>,
-    pub(super) whole: Duration,
+    pub(super) all_running: Duration,
     pub(super) after: Vec<Replica>,
-    /// Replicas on the survivors that are not the tasks they were.
+    /// Number of replicas on surviving nodes whose task was replaced.
     pub(super) moved: usize,
 }
 
 /// Waits until every slot has a running task.
-pub(super) async fn until_whole(
-    cluster: &Cluster,
+pub(super) async fn wait_until_running(
+    cluster: &DemoCluster,
     replicas: usize,
     limit: Duration,
 ) -> Result<Vec<Replica>, Failure> {
     let client = cluster.client()?;
-    let began = Instant::now();
+    let started = Instant::now();
     loop {
-        let (running, trouble) = running(&client).await?;
+        let (running, task_error) = running(&client).await?;
         if slots(&running).len() == replicas && running.len() == replicas {
             return Ok(running);
         }
-        if began.elapsed() > limit {
-            return Err(too_slow(running.len(), replicas, limit, trouble));
+        if started.elapsed() > limit {
+            return Err(timeout_failure(running.len(), replicas, limit, task_error));
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-fn too_slow(running: usize, replicas: usize, limit: Duration, trouble: Option<String>) -> Failure {
-    let why = trouble.map(|text| format!(": {text}")).unwrap_or_default();
+fn timeout_failure(
+    running: usize,
+    replicas: usize,
+    limit: Duration,
+    task_error: Option<String>,
+) -> Failure {
+    let detail = task_error.map(|text| format!(": {text}")).unwrap_or_default();
     Failure::new(
         Code::NotConverged,
-        format!("only {running} of {replicas} replicas run after {} s{why}", limit.as_secs()),
+        format!(
+            "only {running} of {replicas} replicas are running after {} s{detail}",
+            limit.as_secs()
+        ),
     )
 }
 
-/// Watches until everything that ran on the victim runs elsewhere.
-pub(super) async fn recovery(
-    cluster: &Cluster,
+/// Polls until all of the victim's replicas run on other nodes.
+pub(super) async fn measure_recovery(
+    cluster: &DemoCluster,
     victim: &Member,
     before: &[Replica],
     died: Instant,
@@ -67,14 +75,14 @@ pub(super) async fn recovery(
         if down.is_none() && is_down(&client, &victim.id).await? {
             down = Some(died.elapsed());
         }
-        let (seen, trouble) = running(&client).await?;
-        let seen_at = died.elapsed();
-        let now: Vec<Replica> = seen.into_iter().filter(|r| r.node != victim.id).collect();
+        let (observed, task_error) = running(&client).await?;
+        let observed_at = died.elapsed();
+        let now: Vec<Replica> = observed.into_iter().filter(|r| r.node != victim.id).collect();
         if first.is_none() && now.iter().any(|r| lost.contains(&r.slot)) {
-            first = Some(seen_at);
+            first = Some(observed_at);
         }
         if slots(&now).len() == before.len() && (lost.is_empty() || first.is_some()) {
-            // Whole and not detected can only be a look that came between two; look once more.
+            // The node may have been declared down between the two requests above, so check again.
             if down.is_none() && is_down(&client, &victim.id).await? {
                 down = Some(died.elapsed());
             }
@@ -83,12 +91,12 @@ pub(super) async fn recovery(
                 .filter(|r| r.node != victim.id)
                 .filter(|r| !now.iter().any(|n| n.task == r.task))
                 .count();
-            return Ok(Recovery { down, first, whole: seen_at, after: now, moved });
+            return Ok(Recovery { down, first, all_running: observed_at, after: now, moved });
         }
         if died.elapsed() > limit {
-            return Err(too_slow(now.len(), before.len(), limit, trouble));
+            return Err(timeout_failure(now.len(), before.len(), limit, task_error));
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -102,11 +110,11 @@ async fn is_down(client: &Client, id: &str) -> Result<bool, Failure> {
     Ok(members.any(|member| member["id"] == id && member["state"] == "down"))
 }
 
-/// The running replicas, and why one that does not run does not.
+/// Returns the running replicas, and the error of a task that is not running, if any.
 async fn running(client: &Client) -> Result<(Vec<Replica>, Option<String>), Failure> {
-    let tasks = client.get(&wanted_tasks()).await?;
+    let tasks = client.get(&desired_tasks_path()).await?;
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let (mut replicas, mut trouble) = (Vec::new(), None);
+    let (mut replicas, mut task_error) = (Vec::new(), None);
     for task in tasks.as_array().into_iter().flatten() {
         if task["Status"]["State"] == "running" {
             replicas.push(Replica {
@@ -115,9 +123,9 @@ async fn running(client: &Client) -> Result<(Vec<Replica>, Option<String>), Fail
                 node: text(&task["NodeID"]),
             });
         } else if let Some(error) = task["Status"]["Err"].as_str() {
-            trouble = Some(error.to_owned());
+            task_error = Some(error.to_owned());
         }
     }
     replicas.sort_by_key(|replica| replica.slot);
-    Ok((replicas, trouble))
+    Ok((replicas, task_error))
 }

@@ -1,10 +1,10 @@
-//! `shoal host add`: further hosts are brought into the cluster over ssh.
+//! `shoal host`: adds hosts to the cluster over ssh, and lists provisioned hosts.
 //!
-//! A host is looked at first ([`found`]); what is missing there is then done step by step, so that adding a host twice
-//! does nothing twice, and one that failed half way goes on where it stood. The node there starts as a cluster of its own and
-//! then joins by `shoal join`: the token goes over standard input, into no file and no list of processes.
+//! Each host is probed first ([`probe`]) and only the missing steps run, so `host add` is idempotent and resumes after
+//! a partial failure. The new node starts as a single-node cluster and then runs `shoal join`. The token is passed on
+//! standard input, so it appears in no file and no process list.
 
-mod found;
+mod probe;
 mod ssh;
 
 use clap::{Args, Subcommand};
@@ -13,19 +13,19 @@ use serde_json::Value;
 use crate::age;
 use crate::client::Client;
 use crate::exit::{Failure, Outcome};
-use crate::output::{self, Format, note, say};
+use crate::output::{self, Format, note, print_line};
 use crate::service::FormatFlag;
-use found::{Found, Here, Step};
-use ssh::Login;
+use probe::{HostProbe, LocalInfo, SetupStep};
+use ssh::SshTarget;
 
-const LOOK: &str = include_str!("look.sh");
-/// The unit of the Debian package, whose program lies elsewhere.
+const PROBE_SCRIPT: &str = include_str!("look.sh");
+/// The Debian package's systemd unit. Its binary path is replaced on installation.
 const UNIT: &str = include_str!("../../packaging/shoal.service");
-const PACKAGED: &str = "/usr/bin/shoal";
-const COPIED: &str = "/usr/local/bin/shoal";
+const PACKAGED_PATH: &str = "/usr/bin/shoal";
+const INSTALL_PATH: &str = "/usr/local/bin/shoal";
 const INSTALL_FILE: &str = r#"chmod 644 "$1.new"; mv "$1.new" "$1""#;
-/// The host's C library may be too old for the program.
-const INSTALL_PROGRAM: &str = r#"chmod 755 "$1.new"
+/// Checks that the binary runs before installing it, because the host's C library may be too old.
+const INSTALL_BINARY: &str = r#"chmod 755 "$1.new"
 if ! said="$("$1.new" --version 2>&1)"; then
     rm "$1.new"
     echo "this build of shoal does not run there ($said): install a build for that system, then add the host again" >&2
@@ -35,22 +35,22 @@ mv "$1.new" "$1""#;
 
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum HostCommand {
-    /// Install shoal on further hosts over ssh, start it there, and let them join
+    /// Install and start shoal on hosts over ssh, and join them to the cluster
     Add(AddFlags),
-    /// List the hosts that the cluster has ordered by itself, and why
+    /// List automatically provisioned hosts and the reason for each
     #[command(visible_alias = "list")]
     Ls(FormatFlag),
 }
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct AddFlags {
-    /// Where to log in, as root or as somebody who may use sudo without a password
+    /// SSH destinations; the user must be root or have passwordless sudo
     #[arg(required = true, value_name = "[USER@]HOST")]
     hosts: Vec<String>,
     /// The member that the new hosts join [default: this node]
     #[arg(long, value_name = "HOST[:PORT]")]
     join: Option<String>,
-    /// The command that logs in, with its options, parted by spaces
+    /// SSH command and its options, separated by spaces
     #[arg(long, value_name = "COMMAND", default_value = "ssh")]
     ssh: String,
 }
@@ -63,9 +63,9 @@ pub(crate) async fn run(client: &Client, command: HostCommand) -> Outcome {
 }
 
 async fn list(client: &Client, format: Format) -> Outcome {
-    let answer = client.get("/shoal/v1/hosts").await?;
+    let response = client.get("/shoal/v1/hosts").await?;
     if format == Format::Json {
-        return output::json(&answer);
+        return output::json(&response);
     }
     let text = |value: &Value, key: &str| value[key].as_str().unwrap_or_default().to_owned();
     let row = |host: &Value| {
@@ -73,14 +73,16 @@ async fn list(client: &Client, format: Format) -> Outcome {
         vec![text(host, "name"), text(host, "state"), since, text(host, "why")]
     };
     let rows: Vec<Vec<String>> =
-        answer["hosts"].as_array().into_iter().flatten().map(row).collect();
-    output::table(&["HOST", "STATE", "SINCE", "WHY"], &rows)?;
-    if let Some(trouble) = answer["trouble"].as_str() {
-        note(format!("hosts cannot be ordered: {trouble}"));
+        response["hosts"].as_array().into_iter().flatten().map(row).collect();
+    output::table(&["HOST", "STATE", "SINCE", "REASON"], &rows)?;
+    if let Some(problem) = response["trouble"].as_str() {
+        note(format!("cannot provision hosts: {problem}"));
     }
-    note(match answer["keeper"].as_str() {
-        Some(keeper) => format!("{keeper} orders hosts: {} members", text(&answer, "range")),
-        None => "no member has a program that orders hosts (--hosts-hook)".to_owned(),
+    note(match response["keeper"].as_str() {
+        Some(provisioner) => {
+            format!("{provisioner} provisions hosts: {} members", text(&response, "range"))
+        }
+        None => "no member has a provisioning hook (--hosts-hook)".to_owned(),
     });
     Ok(())
 }
@@ -89,7 +91,7 @@ async fn add(client: &Client, flags: &AddFlags) -> Outcome {
     let status = client.get("/shoal/v1/status").await?;
     let token = client.get("/shoal/v1/token").await?;
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let here = Here {
+    let local = LocalInfo {
         machine: std::env::consts::ARCH.to_owned(),
         version: daemon::daemon::SHOAL_VERSION.to_owned(),
         cluster: text(&status["cluster"]["id"]),
@@ -98,11 +100,11 @@ async fn add(client: &Client, flags: &AddFlags) -> Outcome {
     let mut failed = 0;
     for host in &flags.hosts {
         let ssh = flags.ssh.split_whitespace().map(str::to_owned).collect();
-        let login = Login { ssh, to: host.clone() };
-        match bring_in(&login, &here, &member, &text(&token["token"])).await {
-            Ok(done) => say(format!("{host}: {done}"))?,
-            Err(why) => {
-                note(format!("{host}: not added: {why}"));
+        let login = SshTarget { ssh, destination: host.clone() };
+        match add_host(&login, &local, &member, &text(&token["token"])).await {
+            Ok(done) => print_line(format!("{host}: {done}"))?,
+            Err(reason) => {
+                note(format!("{host}: not added: {reason}"));
                 failed += 1;
             }
         }
@@ -111,98 +113,106 @@ async fn add(client: &Client, flags: &AddFlags) -> Outcome {
         return Ok(());
     }
     Err(Failure::failed(format!(
-        "{failed} of {} hosts were not added; the same command goes on where it stopped",
+        "{failed} of {} hosts were not added; run the same command again to resume",
         flags.hosts.len()
     )))
 }
 
-/// Does what is missing on one host, and says what that was.
-async fn bring_in(login: &Login, here: &Here, member: &str, token: &str) -> Result<String, String> {
-    let found = Found::read(&login.run("sh -s", LOOK.as_bytes()).await?);
-    let steps = found.steps(here)?;
+/// Runs the missing setup steps on one host, and returns a summary of them.
+async fn add_host(
+    login: &SshTarget,
+    local: &LocalInfo,
+    member: &str,
+    token: &str,
+) -> Result<String, String> {
+    let probe = HostProbe::parse(&login.run("sh -s", PROBE_SCRIPT.as_bytes()).await?);
+    let steps = probe.steps(local)?;
     if steps.is_empty() {
-        return Ok("is a member already".to_owned());
+        return Ok("is already a member".to_owned());
     }
-    if let Some(version) = found.program().filter(|version| *version != here.version) {
+    if let Some(version) = probe.installed_version().filter(|version| *version != local.version) {
         note(format!(
-            "{}: it has shoal {version}, and this is {}: its program is left as it is",
-            login.to, here.version
+            "{}: it has shoal {version}, and this is {}: keeping the installed binary",
+            login.destination, local.version
         ));
     }
-    let work = Work {
+    let setup = HostSetup {
         login,
-        sudo: if found.by_sudo() { "sudo -n " } else { "" },
-        program: found.path().unwrap_or(COPIED),
+        sudo: if probe.needs_sudo() { "sudo -n " } else { "" },
+        binary: probe.path().unwrap_or(INSTALL_PATH),
         member,
         token,
     };
     let mut done = Vec::new();
     for step in steps {
-        done.push(work.carry_out(step).await?);
+        done.push(setup.run_step(step).await?);
     }
     Ok(done.join(", "))
 }
 
-/// What the steps on one host need to know.
-struct Work<'a> {
-    login: &'a Login,
+/// Context for the setup steps on one host.
+struct HostSetup<'a> {
+    login: &'a SshTarget,
     sudo: &'a str,
-    /// Where shoal is there, or will be.
-    program: &'a str,
+    /// Existing or future path of the binary on the host.
+    binary: &'a str,
     member: &'a str,
     token: &'a str,
 }
 
-impl Work<'_> {
-    async fn carry_out(&self, step: Step) -> Result<String, String> {
+impl HostSetup<'_> {
+    async fn run_step(&self, step: SetupStep) -> Result<String, String> {
         let sudo = self.sudo;
         match step {
-            Step::Program => {
-                let program = std::fs::read("/proc/self/exe")
-                    .map_err(|error| format!("this program cannot be read to copy it: {error}"))?;
-                self.write(self.program, INSTALL_PROGRAM, &program).await?;
-                Ok(format!("program copied to {}", self.program))
+            SetupStep::Binary => {
+                let binary = std::fs::read("/proc/self/exe")
+                    .map_err(|error| format!("cannot read the shoal binary to copy it: {error}"))?;
+                self.write(self.binary, INSTALL_BINARY, &binary).await?;
+                Ok(format!("binary copied to {}", self.binary))
             }
-            Step::Unit => {
-                let unit = unit_for(self.program);
+            SetupStep::Unit => {
+                let unit = unit_for(self.binary);
                 self.write("/etc/systemd/system/shoal.service", INSTALL_FILE, unit.as_bytes())
                     .await?;
                 Ok("service installed".to_owned())
             }
-            Step::Start => {
+            SetupStep::Start => {
                 let reload = format!("{sudo}systemctl daemon-reload");
                 let line = format!("{reload} && {sudo}systemctl enable --now shoal.service");
                 self.login.run(&line, b"").await?;
                 Ok("started".to_owned())
             }
-            Step::Join => {
+            SetupStep::Join => {
                 let line = format!(
                     "{sudo}{} --host unix:///run/shoal/docker.sock join --wait 60s --token-file - {}",
-                    quoted(self.program),
-                    quoted(self.member)
+                    shell_quote(self.binary),
+                    shell_quote(self.member)
                 );
-                let said = self.login.run(&line, self.token.as_bytes()).await?;
-                Ok(said.trim().to_owned())
+                let output = self.login.run(&line, self.token.as_bytes()).await?;
+                Ok(output.trim().to_owned())
             }
         }
     }
 
     /// Writes `PATH.new` and runs `install` on it, so that an interrupted copy replaces nothing.
     async fn write(&self, path: &str, install: &str, content: &[u8]) -> Result<(), String> {
-        let script = quoted(&format!(r#"set -e; umask 077; cat >"$1.new"; {install}"#));
-        let line = format!("{}sh -c {script} sh {}", self.sudo, quoted(path));
+        let script = shell_quote(&format!(r#"set -e; umask 077; cat >"$1.new"; {install}"#));
+        let line = format!("{}sh -c {script} sh {}", self.sudo, shell_quote(path));
         self.login.run(&line, content).await.map(drop)
     }
 }
 
-/// The package's unit, changed to start the program at `path`.
+/// Returns the package's unit, changed to start the binary at `path`.
 fn unit_for(path: &str) -> String {
     let escaped = path.replace('%', "%%");
-    UNIT.replace(PACKAGED, &if path.contains(' ') { format!("\"{escaped}\"") } else { escaped })
+    UNIT.replace(
+        PACKAGED_PATH,
+        &if path.contains(' ') { format!("\"{escaped}\"") } else { escaped },
+    )
 }
 
-/// One word for the other host's shell, whatever is in it.
-fn quoted(word: &str) -> String {
+/// Quotes any string as a single word for the remote shell.
+fn shell_quote(word: &str) -> String {
     format!("'{}'", word.replace('\'', "'\\''"))
 }
 
@@ -211,28 +221,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_unit_starts_the_program_where_it_is() {
-        assert!(unit_for(COPIED).contains("ExecStart=/usr/local/bin/shoal up\n"));
+    fn unit_uses_the_installed_path() {
+        assert!(unit_for(INSTALL_PATH).contains("ExecStart=/usr/local/bin/shoal up\n"));
         assert!(unit_for("/opt/100% b/shoal").contains("ExecStart=\"/opt/100%% b/shoal\" up\n"));
-        assert_eq!(quoted("a'b"), r"'a'\''b'");
+        assert_eq!(shell_quote("a'b"), r"'a'\''b'");
     }
 
     #[tokio::test]
-    async fn a_program_that_does_not_run_is_not_installed() {
+    async fn binary_that_does_not_run_is_not_installed() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("it's shoal");
-        let program = path.to_str().unwrap();
+        let binary = path.to_str().unwrap();
         // A local shell stands in for ssh, whose arguments are `--`, the host and the command.
         let ssh = ["sh", "-c", r#"sh -c "$2""#].map(String::from).to_vec();
-        let login = Login { ssh, to: "host".to_owned() };
-        let work = Work { login: &login, sudo: "", program, member: "", token: "" };
+        let login = SshTarget { ssh, destination: "host".to_owned() };
+        let setup = HostSetup { login: &login, sudo: "", binary, member: "", token: "" };
 
         let broken = b"#!/bin/sh\necho GLIBC_2.34 not found >&2; exit 1";
-        let error = work.write(program, INSTALL_PROGRAM, broken).await.unwrap_err();
+        let error = setup.write(binary, INSTALL_BINARY, broken).await.unwrap_err();
         assert!(error.contains("does not run there (GLIBC_2.34 not found)"), "{error}");
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
 
-        work.write(program, INSTALL_PROGRAM, b"#!/bin/sh\necho joined").await.unwrap();
-        assert_eq!(work.carry_out(Step::Join).await, Ok("joined".to_owned()));
+        setup.write(binary, INSTALL_BINARY, b"#!/bin/sh\necho joined").await.unwrap();
+        assert_eq!(setup.run_step(SetupStep::Join).await, Ok("joined".to_owned()));
     }
 }

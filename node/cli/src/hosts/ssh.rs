@@ -1,4 +1,4 @@
-//! Commands on another host, by the `ssh` that the user has: with its settings, keys, agent and known hosts.
+//! Runs remote commands through the user's `ssh`, so that its configuration, keys, agent and known hosts apply.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -6,29 +6,29 @@ use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 
-/// How long a host may take over one step. The longest is copying the program.
-const STEP_TIME: Duration = Duration::from_secs(300);
+/// Timeout for one remote command. Copying the binary takes longest.
+const STEP_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// How one host is reached.
+/// An ssh command and its destination.
 #[derive(Clone, Debug)]
-pub(crate) struct Login {
-    /// The program and its options.
+pub(crate) struct SshTarget {
+    /// The ssh binary and its options.
     pub(crate) ssh: Vec<String>,
     /// `[USER@]HOST`
-    pub(crate) to: String,
+    pub(crate) destination: String,
 }
 
-impl Login {
-    /// Runs a command line in the host's shell, with something to read, and returns what it printed.
+impl SshTarget {
+    /// Runs a command line in the remote shell with `input` on standard input, and returns its standard output.
     ///
     /// # Errors
-    /// What it, or `ssh`, complained of.
+    /// Returns the standard error of the command or of `ssh`, or a description of the failure.
     pub(crate) async fn run(&self, line: &str, input: &[u8]) -> Result<String, String> {
         let (program, options) = self.ssh.split_first().ok_or("no ssh command was given")?;
         let mut child = Command::new(program)
             .args(options)
-            // What follows is the host and a command, whatever it looks like.
-            .args(["--", &self.to, line])
+            // Keeps the destination from being parsed as an option.
+            .args(["--", &self.destination, line])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
@@ -38,25 +38,25 @@ impl Login {
         let stdin = child.stdin.take();
         let feed = async {
             if let Some(mut stdin) = stdin {
-                // A command may end without reading everything; its status tells.
+                // A command may exit without reading all input. Its exit status reports any failure.
                 let _ = stdin.write_all(input).await;
                 let _ = stdin.shutdown().await;
             }
         };
         let both = async { tokio::join!(feed, child.wait_with_output()).1 };
-        let output = tokio::time::timeout(STEP_TIME, both)
+        let output = tokio::time::timeout(STEP_TIMEOUT, both)
             .await
-            .map_err(|_| format!("it did not answer within {} s", STEP_TIME.as_secs()))?
-            .map_err(|error| format!("`{program}` broke off: {error}"))?;
+            .map_err(|_| format!("the host did not respond within {} s", STEP_TIMEOUT.as_secs()))?
+            .map_err(|error| format!("`{program}` failed: {error}"))?;
         if output.status.success() {
             return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
         }
-        let said = String::from_utf8_lossy(&output.stderr);
-        let said = said.trim();
-        Err(if said.is_empty() {
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        let stderr = stderr.trim();
+        Err(if stderr.is_empty() {
             format!("`{line}` failed ({})", output.status)
         } else {
-            said.to_owned()
+            stderr.to_owned()
         })
     }
 }

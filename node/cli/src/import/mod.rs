@@ -1,7 +1,7 @@
-//! `shoal import swarm`: reads what a Swarm's manager knows and creates it here.
+//! `shoal import swarm`: reads the objects of a Swarm from a manager and creates them in this cluster.
 //!
-//! Nothing in the Swarm is changed, and what is here already is left as it is: the command can be run again, after
-//! a secret was added or a flag thought of, and then does what is left. docs/MIGRATING.md says when to run it.
+//! The Swarm is only read, and existing objects are left unchanged. The command can therefore be rerun, for example
+//! after adding a secret or a flag, and creates only the missing objects. docs/MIGRATING.md describes when to run it.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -20,14 +20,14 @@ use crate::output::{self, Format, note};
 
 mod translate;
 
-use translate::{Fate, Here, Item, Kind, Swarm, Wishes};
+use translate::{ExistingObjects, ImportAction, ImportItem, ImportOptions, ObjectKind, Swarm};
 
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum ImportCommand {
-    /// Create here what a Docker Swarm runs: networks, services, configs, and secrets whose bytes you have
+    /// Import a Docker Swarm's networks, services and configs, and the secrets whose values you provide
     ///
-    /// Nothing in the Swarm is changed. What is here already under the same name is left as it is, so the
-    /// command can be run again.
+    /// The Swarm is not modified. Objects that already exist here under the same name are left unchanged, so the
+    /// command can be rerun.
     #[command(
         after_help = "Example:\n  shoal import swarm --dry-run\n  shoal import swarm --stopped --secrets ./secrets\n  shoal service scale web=5"
     )]
@@ -36,28 +36,28 @@ pub(crate) enum ImportCommand {
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct SwarmFlags {
-    /// The socket of an engine that is a manager of the Swarm
+    /// Docker socket of a Swarm manager
     #[arg(long, value_name = "ADDRESS", default_value = "unix:///var/run/docker.sock")]
     from: String,
-    /// Create replicated services with no replicas: `shoal service scale` starts them when you are ready
+    /// Create replicated services with 0 replicas; start them later with `shoal service scale`
     #[arg(long)]
     stopped: bool,
-    /// A folder with a file for each secret, named like it: a Swarm does not show the bytes
-    #[arg(long, value_name = "FOLDER")]
+    /// Directory with one file per secret, named after the secret; Swarm does not expose secret values
+    #[arg(long, value_name = "DIR")]
     secrets: Option<PathBuf>,
-    /// Create services without the overlay networks that they are on in the Swarm
+    /// Do not attach services to their overlay networks
     #[arg(long)]
     without_networks: bool,
-    /// Open ports that the Swarm opens on every node only on the hosts that run a replica
+    /// Publish routing mesh ports in host mode instead, only on hosts that run a replica
     #[arg(long)]
     publish_on_hosts: bool,
-    /// Only say what would be done
+    /// Show the planned changes without making them
     #[arg(long)]
     dry_run: bool,
-    /// How to print it
+    /// Output format
     #[arg(long, value_enum, default_value_t)]
     format: Format,
-    /// Only these services, and what they use [default: everything]
+    /// Import only these services and their dependencies [default: everything]
     #[arg(value_name = "SERVICE")]
     services: Vec<String>,
 }
@@ -66,40 +66,42 @@ pub(crate) async fn run(client: &Client, command: ImportCommand) -> Outcome {
     let ImportCommand::Swarm(flags) = command;
     let manager = Client::new(host::socket(Some(&flags.from), None)?);
     let swarm = read(&manager, &flags.from).await?;
-    let mut here = Here {
+    let mut existing = ExistingObjects {
         networks: network_ids(&client.get("/networks").await?),
         services: ids(&client.get("/services").await?),
         configs: ids(&client.get("/configs").await?),
         secrets: ids(&client.get("/secrets").await?),
     };
-    let items = translate::plan(&swarm, &here, &wishes(&flags, &swarm)?);
+    let items = translate::plan(&swarm, &existing, &import_options(&flags, &swarm)?);
     let mut rows = Vec::with_capacity(items.len());
     for item in items {
-        let done = if flags.dry_run {
-            foreseen(&item)
+        let result = if flags.dry_run {
+            dry_run_result(&item)
         } else {
-            carry_out(client, &item, flags.secrets.as_deref(), &mut here).await
+            import_item(client, &item, flags.secrets.as_deref(), &mut existing).await
         };
-        rows.push((item, done));
+        rows.push((item, result));
     }
-    show(&rows, &flags)
+    print_results(&rows, &flags)
 }
 
-/// All that is needed of a manager.
+/// Reads all objects to import from a Swarm manager.
 async fn read(manager: &Client, from: &str) -> Result<Swarm, Failure> {
     let list = async |path: &str| match manager.get(path).await {
         Ok(Value::Array(list)) => Ok(list),
         Ok(_) => Ok(Vec::new()),
         Err(ClientError::Refused { status: StatusCode::SERVICE_UNAVAILABLE, .. }) => {
             Err(Failure::failed(format!(
-                "the engine at {from} is not a manager of a Swarm: run this on a manager, or name the socket of one with --from. Nothing was changed"
+                "the engine at {from} is not a manager of a Swarm: run this on a manager, or pass a manager's socket with --from. Nothing was changed"
             )))
         }
         Err(error @ (ClientError::Unreachable { .. } | ClientError::Denied(_))) => {
-            let why = error.to_string();
-            let why = why.split(". Start one").next().unwrap_or_default();
-            let why = why.replace("a shoal node", "the Swarm's manager");
-            Err(Failure::failed(format!("{why}. Name its socket with --from. Nothing was changed")))
+            let reason = error.to_string();
+            let reason = reason.split(". Start one").next().unwrap_or_default();
+            let reason = reason.replace("a shoal node", "the Swarm's manager");
+            Err(Failure::failed(format!(
+                "{reason}. Pass its socket with --from. Nothing was changed"
+            )))
         }
         Err(error) => Err(error.into()),
     };
@@ -112,10 +114,10 @@ async fn read(manager: &Client, from: &str) -> Result<Swarm, Failure> {
 }
 
 fn ids(list: &Value) -> BTreeMap<String, String> {
-    let things = list.as_array().into_iter().flatten();
-    things
-        .filter_map(|one| {
-            Some((translate::name_of(one).to_owned(), one["ID"].as_str()?.to_owned()))
+    let objects = list.as_array().into_iter().flatten();
+    objects
+        .filter_map(|object| {
+            Some((translate::name_of(object).to_owned(), object["ID"].as_str()?.to_owned()))
         })
         .collect()
 }
@@ -123,133 +125,146 @@ fn ids(list: &Value) -> BTreeMap<String, String> {
 fn network_ids(list: &Value) -> BTreeMap<String, String> {
     let all = list.as_array().into_iter().flatten();
     all.filter(|network| network["Scope"] == "swarm")
-        .filter_map(|one| Some((one["Name"].as_str()?.to_owned(), one["Id"].as_str()?.to_owned())))
+        .filter_map(|object| {
+            Some((object["Name"].as_str()?.to_owned(), object["Id"].as_str()?.to_owned()))
+        })
         .collect()
 }
 
-fn wishes(flags: &SwarmFlags, swarm: &Swarm) -> Result<Wishes, Failure> {
-    let mut wishes = Wishes {
+fn import_options(flags: &SwarmFlags, swarm: &Swarm) -> Result<ImportOptions, Failure> {
+    let mut import_options = ImportOptions {
         only: flags.services.clone(),
         stopped: flags.stopped,
         without_networks: flags.without_networks,
         publish_on_hosts: flags.publish_on_hosts,
-        ..Wishes::default()
+        ..ImportOptions::default()
     };
-    if let Some(folder) = &flags.secrets {
-        if !folder.is_dir() {
+    if let Some(dir) = &flags.secrets {
+        if !dir.is_dir() {
             let text =
-                format!("--secrets {}: no such folder; nothing was changed", folder.display());
+                format!("--secrets {}: no such directory; nothing was changed", dir.display());
             return Err(Failure::usage(text));
         }
         let names = swarm.secrets.iter().map(translate::name_of);
         let known = names
-            .filter(|name| translate::secret_file(folder, name).is_some_and(|file| file.is_file()));
-        wishes.known_secrets = known.map(str::to_owned).collect();
+            .filter(|name| translate::secret_file(dir, name).is_some_and(|file| file.is_file()));
+        import_options.known_secrets = known.map(str::to_owned).collect();
     }
-    Ok(wishes)
+    Ok(import_options)
 }
 
-/// What became of one thing.
+/// The result of importing one object.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Done {
+enum ImportResult {
     Created,
     WouldBeCreated,
-    ThereAlready,
-    LeftOut(String),
+    AlreadyExists,
+    Skipped(String),
 }
 
-fn foreseen(item: &Item) -> Done {
-    match &item.fate {
-        Fate::Create(_) => Done::WouldBeCreated,
-        Fate::Exists => Done::ThereAlready,
-        Fate::LeftOut(why) => Done::LeftOut(why.clone()),
+fn dry_run_result(item: &ImportItem) -> ImportResult {
+    match &item.action {
+        ImportAction::Create(_) => ImportResult::WouldBeCreated,
+        ImportAction::Exists => ImportResult::AlreadyExists,
+        ImportAction::Skip(reason) => ImportResult::Skipped(reason.clone()),
     }
 }
 
-async fn carry_out(client: &Client, item: &Item, secrets: Option<&Path>, here: &mut Here) -> Done {
-    let Fate::Create(body) = &item.fate else { return foreseen(item) };
+async fn import_item(
+    client: &Client,
+    item: &ImportItem,
+    secrets: Option<&Path>,
+    existing: &mut ExistingObjects,
+) -> ImportResult {
+    let ImportAction::Create(body) = &item.action else { return dry_run_result(item) };
     let body = match item.kind {
-        Kind::Secret if body["Driver"].is_null() => with_bytes(body.clone(), secrets, &item.name),
-        Kind::Service => translate::with_ids(body.clone(), here)
+        ObjectKind::Secret if body["Driver"].is_null() => {
+            with_secret_data(body.clone(), secrets, &item.name)
+        }
+        ObjectKind::Service => translate::with_ids(body.clone(), existing)
             .map_err(|missing| format!("it needs {missing}, which could not be created")),
-        Kind::Secret | Kind::Config | Kind::Network => Ok(body.clone()),
+        ObjectKind::Secret | ObjectKind::Config | ObjectKind::Network => Ok(body.clone()),
     };
-    let made = match body {
+    let created = match body {
         Ok(body) => client
-            .post(&format!("/{}s/create", item.kind.word()), &body)
+            .post(&format!("/{}s/create", item.kind.as_str()), &body)
             .await
             .map_err(|error| error.to_string()),
-        Err(why) => Err(why),
+        Err(reason) => Err(reason),
     };
-    match made {
-        Ok(answer) => {
+    match created {
+        Ok(response) => {
             let known = match item.kind {
-                Kind::Secret => &mut here.secrets,
-                Kind::Config => &mut here.configs,
-                Kind::Network => &mut here.networks,
-                Kind::Service => &mut here.services,
+                ObjectKind::Secret => &mut existing.secrets,
+                ObjectKind::Config => &mut existing.configs,
+                ObjectKind::Network => &mut existing.networks,
+                ObjectKind::Service => &mut existing.services,
             };
-            let id = answer["ID"].as_str().or(answer["Id"].as_str()).unwrap_or_default().to_owned();
+            let id =
+                response["ID"].as_str().or(response["Id"].as_str()).unwrap_or_default().to_owned();
             known.insert(item.name.clone(), id);
-            Done::Created
+            ImportResult::Created
         }
-        Err(why) => Done::LeftOut(why),
+        Err(reason) => ImportResult::Skipped(reason),
     }
 }
 
-/// Reads the bytes of a secret only when they are sent.
-fn with_bytes(mut body: Value, folder: Option<&Path>, name: &str) -> Result<Value, String> {
-    let file = folder.and_then(|folder| translate::secret_file(folder, name));
-    let file = file.ok_or("its bytes are not known")?;
+/// Adds a secret's value to the request. The file is read only just before sending.
+fn with_secret_data(mut body: Value, dir: Option<&Path>, name: &str) -> Result<Value, String> {
+    let file = dir.and_then(|dir| translate::secret_file(dir, name));
+    let file = file.ok_or("its value was not provided")?;
     let bytes = std::fs::read(&file).map(Zeroizing::new);
     let bytes = bytes.map_err(|error| format!("cannot read {}: {error}", file.display()))?;
     body["Data"] = json!(STANDARD.encode(&*bytes));
     Ok(body)
 }
 
-fn show(rows: &[(Item, Done)], flags: &SwarmFlags) -> Outcome {
-    let words = |done: &Done| match done {
-        Done::Created => "created".to_owned(),
-        Done::WouldBeCreated => "would be created".to_owned(),
-        Done::ThereAlready => "there already".to_owned(),
-        Done::LeftOut(_) => "left out".to_owned(),
+fn print_results(rows: &[(ImportItem, ImportResult)], flags: &SwarmFlags) -> Outcome {
+    let result_text = |result: &ImportResult| match result {
+        ImportResult::Created => "created".to_owned(),
+        ImportResult::WouldBeCreated => "would be created".to_owned(),
+        ImportResult::AlreadyExists => "there already".to_owned(),
+        ImportResult::Skipped(_) => "left out".to_owned(),
     };
-    let why = |done: &Done| match done {
-        Done::LeftOut(why) => Some(why.clone()),
+    let reason = |result: &ImportResult| match result {
+        ImportResult::Skipped(reason) => Some(reason.clone()),
         _ => None,
     };
     if flags.format == Format::Json {
-        let list = rows.iter().map(|(item, done)| {
+        let list = rows.iter().map(|(item, result)| {
             json!({
-                "kind": item.kind.word(), "name": item.name, "result": words(done),
-                "why": why(done), "notes": item.notes,
+                "kind": item.kind.as_str(), "name": item.name, "result": result_text(result),
+                "why": reason(result), "notes": item.notes,
             })
         });
         output::json(&list.collect())?;
     } else {
         let table: Vec<Vec<String>> = rows
             .iter()
-            .map(|(item, done)| vec![item.kind.word().to_owned(), item.name.clone(), words(done)])
+            .map(|(item, result)| {
+                vec![item.kind.as_str().to_owned(), item.name.clone(), result_text(result)]
+            })
             .collect();
         output::table(&["KIND", "NAME", "RESULT"], &table)?;
-        for (item, done) in rows {
-            let (kind, name) = (item.kind.word(), &item.name);
-            if let Some(why) = why(done) {
-                note(format!("{kind} {name} is left out: {why}"));
-            } else if *done != Done::ThereAlready {
+        for (item, result) in rows {
+            let (kind, name) = (item.kind.as_str(), &item.name);
+            if let Some(reason) = reason(result) {
+                note(format!("{kind} {name} is left out: {reason}"));
+            } else if *result != ImportResult::AlreadyExists {
                 item.notes.iter().for_each(|text| note(format!("{kind} {name} {text}")));
             }
         }
     }
-    let left = rows.iter().filter(|(_, done)| matches!(done, Done::LeftOut(_))).count();
-    match (left, flags.dry_run) {
+    let skipped =
+        rows.iter().filter(|(_, result)| matches!(result, ImportResult::Skipped(_))).count();
+    match (skipped, flags.dry_run) {
         (0, _) => Ok(()),
-        (left, true) => Err(Failure::failed(format!(
-            "{left} of {} would be left out; nothing was changed",
+        (skipped, true) => Err(Failure::failed(format!(
+            "{skipped} of {} would be left out; nothing was changed",
             rows.len()
         ))),
-        (left, false) => Err(Failure::failed(format!(
-            "{left} of {} left out. What was created stands; run the command again when the reasons are dealt with: it creates only what is missing",
+        (skipped, false) => Err(Failure::failed(format!(
+            "{skipped} of {} left out. The created objects are kept; fix the problems above and rerun the command to create the rest",
             rows.len()
         ))),
     }

@@ -1,16 +1,15 @@
-//! What of a Swarm becomes what here: decided from what was read of both, without asking anybody.
+//! Plans an import from the objects of the Swarm and of this cluster. This module does no IO.
 //!
-//! A spec goes over as it is: shoal speaks the same language. What cannot go over are ids. A Swarm's ids of
-//! networks, secrets and configs mean nothing here, so references to them get the ids that theirs have here. What shoal
-//! cannot run is left out with the reason, rather than
-//! created without the part that it cannot do.
+//! shoal uses Swarm's spec format, so specs are copied unchanged except for ids: references to networks, secrets and
+//! configs are rewritten to their ids in this cluster. An object that shoal cannot run is skipped with a reason, rather
+//! than created without the unsupported part.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use serde_json::{Value, json};
 
-/// What a Swarm's manager told.
+/// The objects read from a Swarm manager.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Swarm {
     pub(super) services: Vec<Value>,
@@ -19,39 +18,39 @@ pub(super) struct Swarm {
     pub(super) secrets: Vec<Value>,
 }
 
-/// What there is here already: ids by name.
+/// The ids of the objects that already exist in this cluster, by name.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Here {
+pub(super) struct ExistingObjects {
     pub(super) networks: BTreeMap<String, String>,
     pub(super) services: BTreeMap<String, String>,
     pub(super) configs: BTreeMap<String, String>,
     pub(super) secrets: BTreeMap<String, String>,
 }
 
-/// What the operator asked for.
+/// The options of an import.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Wishes {
-    /// Only these services and what they use; all where it is empty.
+pub(super) struct ImportOptions {
+    /// Import only these services and their dependencies. Empty means all.
     pub(super) only: Vec<String>,
     /// Replicated services are created with no replicas.
     pub(super) stopped: bool,
     pub(super) without_networks: bool,
-    /// Ports that the Swarm's mesh opened everywhere are opened where a replica runs.
+    /// Convert routing mesh ports to host mode.
     pub(super) publish_on_hosts: bool,
-    /// Names of the secrets whose bytes the operator has in a folder.
+    /// Names of the secrets that have a file in the `--secrets` directory.
     pub(super) known_secrets: BTreeSet<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Kind {
+pub(super) enum ObjectKind {
     Network,
     Secret,
     Config,
     Service,
 }
 
-impl Kind {
-    pub(super) fn word(self) -> &'static str {
+impl ObjectKind {
+    pub(super) fn as_str(self) -> &'static str {
         match self {
             Self::Network => "network",
             Self::Secret => "secret",
@@ -62,112 +61,125 @@ impl Kind {
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub(super) enum Fate {
-    /// Sent to the node like this; for a secret, with its bytes put in.
+pub(super) enum ImportAction {
+    /// Create the object with this request body. A secret's value is added when it is sent.
     Create(Value),
     Exists,
-    /// Why, and what to do.
-    LeftOut(String),
+    /// Skip the object. Holds the reason and the remedy.
+    Skip(String),
 }
 
-/// One thing of the Swarm.
+/// A Swarm object and its planned action.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Item {
-    pub(super) kind: Kind,
+pub(super) struct ImportItem {
+    pub(super) kind: ObjectKind,
     pub(super) name: String,
-    pub(super) fate: Fate,
-    /// What differs from how it was in the Swarm.
+    pub(super) action: ImportAction,
+    /// Differences from the object in the Swarm.
     pub(super) notes: Vec<String>,
 }
 
-/// What is to be done, in the order in which it works: services last, which refer to the others.
-pub(super) fn plan(swarm: &Swarm, here: &Here, wishes: &Wishes) -> Vec<Item> {
-    let wanted = |service: &&Value| {
-        wishes.only.is_empty() || wishes.only.iter().any(|name| name == name_of(service))
+/// Returns the planned actions in dependency order: services last, because they refer to the other objects.
+pub(super) fn plan(
+    swarm: &Swarm,
+    existing: &ExistingObjects,
+    options: &ImportOptions,
+) -> Vec<ImportItem> {
+    let is_selected = |service: &&Value| {
+        options.only.is_empty() || options.only.iter().any(|name| name == name_of(service))
     };
-    let services: Vec<&Value> = swarm.services.iter().filter(wanted).collect();
+    let services: Vec<&Value> = swarm.services.iter().filter(is_selected).collect();
     let used = |list: &str, key: &str| -> BTreeSet<&str> {
         let all = services.iter().flat_map(|service| references(&service["Spec"], list));
         all.filter_map(|reference| reference[key].as_str()).collect()
     };
     let (secrets, configs) = (used("Secrets", "SecretName"), used("Configs", "ConfigName"));
-    let all = wishes.only.is_empty();
+    let all = options.only.is_empty();
 
-    let mut items: Vec<Item> = Vec::new();
+    let mut items: Vec<ImportItem> = Vec::new();
     let used_networks: BTreeSet<&str> =
         services.iter().flat_map(|service| attachments(&service["Spec"])).collect();
     items.extend(swarm.networks.iter().filter_map(|network| {
         let id = network["Id"].as_str().unwrap_or_default();
-        let known = all || used_networks.contains(id) || used_networks.contains(plain(network));
-        known.then(|| overlay(network, here, wishes)).flatten()
+        let known =
+            all || used_networks.contains(id) || used_networks.contains(network_name(network));
+        known.then(|| overlay(network, existing, options)).flatten()
     }));
     let chosen = |asset: &&Value, used: &BTreeSet<&str>| all || used.contains(name_of(asset));
     items.extend(
-        swarm.secrets.iter().filter(|s| chosen(s, &secrets)).map(|s| secret(s, here, wishes)),
+        swarm.secrets.iter().filter(|s| chosen(s, &secrets)).map(|s| secret(s, existing, options)),
     );
-    items.extend(swarm.configs.iter().filter(|c| chosen(c, &configs)).map(|c| config(c, here)));
+    items.extend(swarm.configs.iter().filter(|c| chosen(c, &configs)).map(|c| config(c, existing)));
     let missing: BTreeSet<String> = items
         .iter()
-        .filter(|item| item.kind == Kind::Secret && matches!(item.fate, Fate::LeftOut(_)))
+        .filter(|item| {
+            item.kind == ObjectKind::Secret && matches!(item.action, ImportAction::Skip(_))
+        })
         .map(|item| item.name.clone())
         .collect();
-    items.extend(services.iter().map(|one| service(one, swarm, here, wishes, &missing)));
-    for name in &wishes.only {
+    items.extend(services.iter().map(|item| service(item, swarm, existing, options, &missing)));
+    for name in &options.only {
         if !services.iter().any(|service| name_of(service) == name) {
-            let why = "the Swarm has no service of this name".to_owned();
-            let fate = Fate::LeftOut(why);
-            items.push(Item { kind: Kind::Service, name: name.clone(), fate, notes: Vec::new() });
+            let reason = "the Swarm has no service of this name".to_owned();
+            let action = ImportAction::Skip(reason);
+            items.push(ImportItem {
+                kind: ObjectKind::Service,
+                name: name.clone(),
+                action,
+                notes: Vec::new(),
+            });
         }
     }
     items.sort_by(|a, b| (a.kind, &a.name).cmp(&(b.kind, &b.name)));
     items
 }
 
-/// A file of this name in the operator's folder holds the secret's bytes. Names of secrets cannot leave it.
-pub(super) fn secret_file(folder: &Path, name: &str) -> Option<std::path::PathBuf> {
+/// Returns the file in the `--secrets` directory that holds a secret's value, or `None` if the name would escape the
+/// directory.
+pub(super) fn secret_file(dir: &Path, name: &str) -> Option<std::path::PathBuf> {
     let safe = !name.is_empty() && !name.contains('/') && name != "." && name != "..";
-    safe.then(|| folder.join(name))
+    safe.then(|| dir.join(name))
 }
 
-/// Puts in the ids that networks, secrets and configs have here.
+/// Rewrites references to networks, secrets and configs to their ids in this cluster.
 ///
 /// # Errors
-/// The name of what is not here.
-pub(super) fn with_ids(mut spec: Value, here: &Here) -> Result<Value, String> {
+/// Returns the name of an object that does not exist in this cluster.
+pub(super) fn with_ids(mut spec: Value, existing: &ExistingObjects) -> Result<Value, String> {
     for (list, id, name, ids) in [
-        ("Secrets", "SecretID", "SecretName", &here.secrets),
-        ("Configs", "ConfigID", "ConfigName", &here.configs),
+        ("Secrets", "SecretID", "SecretName", &existing.secrets),
+        ("Configs", "ConfigID", "ConfigName", &existing.configs),
     ] {
-        // Indexing for change would write an empty field into specs that have none.
+        // Mutable indexing would insert an empty field into specs that lack it.
         let references = spec.pointer_mut(&format!("/TaskTemplate/ContainerSpec/{list}"));
         for reference in references.and_then(Value::as_array_mut).into_iter().flatten() {
-            let wanted = reference[name].as_str().unwrap_or_default().to_owned();
-            reference[id] = json!(ids.get(&wanted).ok_or(wanted)?);
+            let target = reference[name].as_str().unwrap_or_default().to_owned();
+            reference[id] = json!(ids.get(&target).ok_or(target)?);
         }
     }
     let networks = spec.pointer_mut("/TaskTemplate/Networks").and_then(Value::as_array_mut);
     for network in networks.into_iter().flatten() {
-        let wanted = network["Target"].as_str().unwrap_or_default().to_owned();
-        if !is_engines_own(&wanted) {
-            let id = here.networks.get(&wanted);
-            network["Target"] = json!(id.ok_or_else(|| format!("the network {wanted}"))?);
+        let target = network["Target"].as_str().unwrap_or_default().to_owned();
+        if !is_builtin_network(&target) {
+            let id = existing.networks.get(&target);
+            network["Target"] = json!(id.ok_or_else(|| format!("the network {target}"))?);
         }
     }
     Ok(spec)
 }
 
-/// Networks that every engine has.
-fn is_engines_own(name: &str) -> bool {
+/// Whether this is one of the networks that every engine has.
+fn is_builtin_network(name: &str) -> bool {
     matches!(name, "host" | "bridge" | "none")
 }
 
 /// The name of a service, a secret or a config.
-pub(super) fn name_of(thing: &Value) -> &str {
-    thing["Spec"]["Name"].as_str().unwrap_or_default()
+pub(super) fn name_of(object: &Value) -> &str {
+    object["Spec"]["Name"].as_str().unwrap_or_default()
 }
 
 /// The name of a network, which has no spec.
-fn plain(network: &Value) -> &str {
+fn network_name(network: &Value) -> &str {
     network["Name"].as_str().unwrap_or_default()
 }
 
@@ -175,7 +187,7 @@ fn references<'a>(spec: &'a Value, list: &str) -> impl Iterator<Item = &'a Value
     spec["TaskTemplate"]["ContainerSpec"][list].as_array().into_iter().flatten()
 }
 
-/// The networks of a service, as the spec names them: mostly by id. Old clients wrote them outside of the template.
+/// Returns a service's network references, which are usually ids. Old clients put them outside the task template.
 fn attachments(spec: &Value) -> impl Iterator<Item = &str> {
     [&spec["TaskTemplate"]["Networks"], &spec["Networks"]]
         .into_iter()
@@ -184,84 +196,90 @@ fn attachments(spec: &Value) -> impl Iterator<Item = &str> {
         .filter_map(|network| network["Target"].as_str())
 }
 
-/// What a Swarm's own allocator wrote into a network's options.
-const NUMBERS: &str = "com.docker.network.driver.overlay.vxlanid_list";
-/// What the subnets begin with that a Swarm chose itself, unless it was told otherwise.
-const CHOSEN: &str = "10.0.";
+/// Network option set by Swarm's VXLAN id allocator.
+const VXLAN_IDS_OPTION: &str = "com.docker.network.driver.overlay.vxlanid_list";
+/// Prefix of the subnets in Swarm's default address pool.
+const DEFAULT_POOL_PREFIX: &str = "10.0.";
 
-/// Networks of the whole Swarm that people made; those of the engine itself are everywhere.
-fn overlay(network: &Value, here: &Here, wishes: &Wishes) -> Option<Item> {
-    let name = plain(network).to_owned();
-    let made = network["Scope"] == "swarm"
+/// Plans a user-defined, swarm-scoped network. Returns `None` for others: built-in networks exist on every engine.
+fn overlay(
+    network: &Value,
+    existing: &ExistingObjects,
+    options: &ImportOptions,
+) -> Option<ImportItem> {
+    let name = network_name(network).to_owned();
+    let is_imported = network["Scope"] == "swarm"
         && network["Ingress"] != json!(true)
-        && !is_engines_own(&name)
-        && !wishes.without_networks;
-    if !made {
+        && !is_builtin_network(&name)
+        && !options.without_networks;
+    if !is_imported {
         return None;
     }
     let mut notes = Vec::new();
-    let fate = if here.networks.contains_key(&name) {
-        Fate::Exists
+    let action = if existing.networks.contains_key(&name) {
+        ImportAction::Exists
     } else if network["Driver"] != "overlay" {
-        Fate::LeftOut(format!(
+        ImportAction::Skip(format!(
             "networks of the driver {} are not supported; import the services on it with --without-networks",
             network["Driver"]
         ))
     } else {
-        Fate::Create(created(network, &mut notes))
+        ImportAction::Create(create_request(network, &mut notes))
     };
-    Some(Item { kind: Kind::Network, name, fate, notes })
+    Some(ImportItem { kind: ObjectKind::Network, name, action, notes })
 }
 
-/// The request that makes a network like this one.
-fn created(network: &Value, notes: &mut Vec<String>) -> Value {
+/// Builds the request that creates an equivalent network.
+fn create_request(network: &Value, notes: &mut Vec<String>) -> Value {
     let mut options = network["Options"].clone();
     if let Some(options) = options.as_object_mut() {
-        options.shift_remove(NUMBERS);
+        options.shift_remove(VXLAN_IDS_OPTION);
     }
     let subnets = network.pointer("/IPAM/Config").and_then(Value::as_array);
-    let subnets = subnets.into_iter().flatten().filter_map(|one| one["Subnet"].as_str());
-    // A subnet that the Swarm took from its own pool is as good as any, and smaller than one of shoal's choosing.
-    let asked: Vec<Value> = subnets
+    let subnets = subnets.into_iter().flatten().filter_map(|item| item["Subnet"].as_str());
+    // Drop subnets from Swarm's default pool: they were chosen arbitrarily, and are smaller than shoal's.
+    let ipam_config: Vec<Value> = subnets
         .filter(|subnet| {
-            let kept = !subnet.starts_with(CHOSEN);
+            let kept = !subnet.starts_with(DEFAULT_POOL_PREFIX);
             if !kept {
-                notes.push(format!("gets another subnet than {subnet}, which the Swarm chose"));
+                notes.push(format!(
+                    "gets a new subnet instead of {subnet}, which the Swarm assigned automatically"
+                ));
             }
             kept
         })
         .map(|subnet| json!({ "Subnet": subnet }))
         .collect();
     json!({
-        "Name": plain(network), "Driver": "overlay", "CheckDuplicate": true,
+        "Name": network_name(network), "Driver": "overlay", "CheckDuplicate": true,
         "Internal": network["Internal"], "Attachable": network["Attachable"],
         "Labels": network["Labels"], "Options": options,
-        "IPAM": { "Driver": "default", "Config": asked },
+        "IPAM": { "Driver": "default", "Config": ipam_config },
     })
 }
 
-fn secret(secret: &Value, here: &Here, wishes: &Wishes) -> Item {
+fn secret(secret: &Value, existing: &ExistingObjects, options: &ImportOptions) -> ImportItem {
     let name = name_of(secret).to_owned();
     let driver = &secret["Spec"]["Driver"];
-    let fate = if here.secrets.contains_key(&name) {
-        Fate::Exists
+    let action = if existing.secrets.contains_key(&name) {
+        ImportAction::Exists
     } else if !driver.is_null() && driver["Name"] != "" {
-        Fate::Create(json!({
+        ImportAction::Create(json!({
             "Name": name,
             "Labels": labels(secret),
             "Driver": driver,
             "Templating": templating(secret),
         }))
-    } else if wishes.known_secrets.contains(&name) {
-        Fate::Create(
+    } else if options.known_secrets.contains(&name) {
+        ImportAction::Create(
             json!({ "Name": name, "Labels": labels(secret), "Templating": templating(secret) }),
         )
     } else {
-        Fate::LeftOut(format!(
-            "a Swarm does not show the bytes of secrets. Create it with `docker secret create {name} FILE` and import again, or put its bytes in a file of this name in the folder of --secrets"
+        ImportAction::Skip(format!(
+            "Swarm does not expose secret values. Create it with `docker secret create {name} FILE` and import again, or put its value in a file of this name in the --secrets directory"
         ))
     };
-    Item { kind: Kind::Secret, name, fate, notes: Vec::new() }
+    ImportItem { kind: ObjectKind::Secret, name, action, notes: Vec::new() }
 }
 
 fn labels(asset: &Value) -> &Value {
@@ -272,90 +290,91 @@ fn templating(asset: &Value) -> &Value {
     &asset["Spec"]["Templating"]
 }
 
-fn config(config: &Value, here: &Here) -> Item {
+fn config(config: &Value, existing: &ExistingObjects) -> ImportItem {
     let name = name_of(config).to_owned();
-    let fate = if here.configs.contains_key(&name) {
-        Fate::Exists
+    let action = if existing.configs.contains_key(&name) {
+        ImportAction::Exists
     } else {
-        Fate::Create(json!({
+        ImportAction::Create(json!({
             "Name": name,
             "Labels": labels(config),
             "Data": config["Spec"]["Data"],
             "Templating": templating(config),
         }))
     };
-    Item { kind: Kind::Config, name, fate, notes: Vec::new() }
+    ImportItem { kind: ObjectKind::Config, name, action, notes: Vec::new() }
 }
 
 fn service(
     service: &Value,
     swarm: &Swarm,
-    here: &Here,
-    wishes: &Wishes,
+    existing: &ExistingObjects,
+    options: &ImportOptions,
     missing: &BTreeSet<String>,
-) -> Item {
+) -> ImportItem {
     let name = name_of(service).to_owned();
     let mut notes = Vec::new();
-    let fate = if here.services.contains_key(&name) {
-        Fate::Exists
+    let action = if existing.services.contains_key(&name) {
+        ImportAction::Exists
     } else {
         let spec = service["Spec"].clone();
-        translated(spec, swarm, wishes, missing, &mut notes)
-            .map_or_else(Fate::LeftOut, Fate::Create)
+        translate_spec(spec, swarm, options, missing, &mut notes)
+            .map_or_else(ImportAction::Skip, ImportAction::Create)
     };
-    Item { kind: Kind::Service, name, fate, notes }
+    ImportItem { kind: ObjectKind::Service, name, action, notes }
 }
 
-fn translated(
+fn translate_spec(
     mut spec: Value,
     swarm: &Swarm,
-    wishes: &Wishes,
+    options: &ImportOptions,
     missing: &BTreeSet<String>,
     notes: &mut Vec<String>,
 ) -> Result<Value, String> {
     let lacking = references(&spec, "Secrets")
-        .filter_map(|one| one["SecretName"].as_str())
+        .filter_map(|item| item["SecretName"].as_str())
         .find(|name| missing.contains(*name));
     if let Some(secret) = lacking {
-        return Err(format!("it needs the secret {secret}, which is not here"));
+        return Err(format!("it needs the secret {secret}, which does not exist in this cluster"));
     }
-    networks(&mut spec, swarm, wishes, notes);
-    ports(&mut spec, wishes, notes);
-    if wishes.stopped && spec["Mode"]["Replicated"].is_object() {
+    networks(&mut spec, swarm, options, notes);
+    ports(&mut spec, options, notes);
+    if options.stopped && spec["Mode"]["Replicated"].is_object() {
         let replicas = spec["Mode"]["Replicated"]["Replicas"].as_u64().unwrap_or(1);
         spec["Mode"]["Replicated"]["Replicas"] = json!(0);
         notes.push(format!("has no replicas yet; it had {replicas} in the Swarm"));
-    } else if wishes.stopped {
+    } else if options.stopped {
         notes.push(
-            "runs at once: only replicated services can be created without replicas".to_owned(),
+            "starts immediately: only replicated services can be created without replicas"
+                .to_owned(),
         );
     }
     let constraints = spec["TaskTemplate"]["Placement"]["Constraints"].as_array();
     for constraint in constraints.into_iter().flatten().filter_map(Value::as_str) {
         if constraint.trim_start().to_ascii_lowercase().starts_with("node.id") {
             notes.push(format!(
-                "the constraint {constraint} names a node of the Swarm; nodes have other ids here"
+                "the constraint {constraint} names a node of the Swarm; node ids differ in this cluster"
             ));
         }
     }
     Ok(spec)
 }
 
-/// Names for ids; [`with_ids`] puts in those that they have here.
-fn networks(spec: &mut Value, swarm: &Swarm, wishes: &Wishes, notes: &mut Vec<String>) {
+/// Replaces network ids with names. [`with_ids`] later resolves the names in this cluster.
+fn networks(spec: &mut Value, swarm: &Swarm, options: &ImportOptions, notes: &mut Vec<String>) {
     let names: BTreeMap<&str, &str> = swarm
         .networks
         .iter()
         .filter_map(|n| Some((n["Id"].as_str()?, n["Name"].as_str()?)))
         .collect();
-    let mut all = taken(spec, "Networks");
-    all.extend(taken(&mut spec["TaskTemplate"], "Networks"));
+    let mut all = take_list(spec, "Networks");
+    all.extend(take_list(&mut spec["TaskTemplate"], "Networks"));
     let mut kept = Vec::new();
     for mut network in all {
         let target = network["Target"].as_str().unwrap_or_default().to_owned();
         let name = names.get(target.as_str()).copied().unwrap_or(&target).to_owned();
-        if wishes.without_networks && !is_engines_own(&name) {
-            notes.push(format!("is not on the network {name}"));
+        if options.without_networks && !is_builtin_network(&name) {
+            notes.push(format!("is not attached to the network {name}"));
         } else {
             network["Target"] = json!(name);
             kept.push(network);
@@ -366,25 +385,25 @@ fn networks(spec: &mut Value, swarm: &Swarm, wishes: &Wishes, notes: &mut Vec<St
     }
 }
 
-/// Takes a list out of an object.
-fn taken(parent: &mut Value, key: &str) -> Vec<Value> {
+/// Removes a list from a JSON object and returns it.
+fn take_list(parent: &mut Value, key: &str) -> Vec<Value> {
     match parent.as_object_mut().and_then(|map| map.shift_remove(key)) {
         Some(Value::Array(list)) => list,
         _ => Vec::new(),
     }
 }
 
-/// A port that is open on every node stays so, unless the operator wants it on the hosts that run a replica only.
-fn ports(spec: &mut Value, wishes: &Wishes, notes: &mut Vec<String>) {
+/// Converts routing mesh ports to host mode if `--publish-on-hosts` was given.
+fn ports(spec: &mut Value, options: &ImportOptions, notes: &mut Vec<String>) {
     let ports = spec.pointer_mut("/EndpointSpec/Ports").and_then(Value::as_array_mut);
-    for port in ports.into_iter().flatten().filter(|_| wishes.publish_on_hosts) {
+    for port in ports.into_iter().flatten().filter(|_| options.publish_on_hosts) {
         if port["PublishMode"].as_str().unwrap_or("ingress") == "host" {
             continue;
         }
         let number = port["PublishedPort"].as_u64().or(port["TargetPort"].as_u64()).unwrap_or(0);
         port["PublishMode"] = json!("host");
         notes.push(format!(
-            "port {number} is open only on hosts that run a replica, at most one on each"
+            "port {number} is open only on hosts that run a replica, with at most one replica per host"
         ));
     }
 }

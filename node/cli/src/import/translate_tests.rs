@@ -52,45 +52,51 @@ fn swarm() -> Swarm {
     }
 }
 
-fn fates(items: &[Item]) -> Vec<(Kind, &str, &'static str)> {
-    let word = |fate: &Fate| match fate {
-        Fate::Create(_) => "create",
-        Fate::Exists => "exists",
-        Fate::LeftOut(_) => "out",
+fn actions(items: &[ImportItem]) -> Vec<(ObjectKind, &str, &'static str)> {
+    let word = |action: &ImportAction| match action {
+        ImportAction::Create(_) => "create",
+        ImportAction::Exists => "exists",
+        ImportAction::Skip(_) => "out",
     };
-    items.iter().map(|item| (item.kind, item.name.as_str(), word(&item.fate))).collect()
+    items.iter().map(|item| (item.kind, item.name.as_str(), word(&item.action))).collect()
 }
 
-fn body<'a>(items: &'a [Item], name: &str) -> &'a Value {
-    match &items.iter().find(|item| item.name == name).unwrap().fate {
-        Fate::Create(body) => body,
+fn body<'a>(items: &'a [ImportItem], name: &str) -> &'a Value {
+    match &items.iter().find(|item| item.name == name).unwrap().action {
+        ImportAction::Create(body) => body,
         other => panic!("{name}: {other:?}"),
     }
 }
 
 #[test]
-fn what_cannot_run_here_is_left_out_with_what_needs_it() {
-    let items = plan(&swarm(), &Here::default(), &Wishes::default());
+fn unimportable_objects_and_their_dependents_are_skipped() {
+    let items = plan(&swarm(), &ExistingObjects::default(), &ImportOptions::default());
     assert_eq!(
-        fates(&items),
+        actions(&items),
         [
-            (Kind::Network, "back", "create"),
-            (Kind::Secret, "key", "out"),
-            (Kind::Config, "site", "create"),
-            (Kind::Service, "assets", "out"),
-            (Kind::Service, "hosted", "create"),
-            (Kind::Service, "networked", "create"),
-            (Kind::Service, "plain", "create"),
-            (Kind::Service, "published", "create"),
+            (ObjectKind::Network, "back", "create"),
+            (ObjectKind::Secret, "key", "out"),
+            (ObjectKind::Config, "site", "create"),
+            (ObjectKind::Service, "assets", "out"),
+            (ObjectKind::Service, "hosted", "create"),
+            (ObjectKind::Service, "networked", "create"),
+            (ObjectKind::Service, "plain", "create"),
+            (ObjectKind::Service, "published", "create"),
         ]
     );
     let back = body(&items, "back");
     assert_eq!(back["IPAM"]["Config"], json!([{ "Subnet": "10.7.0.0/16" }]));
     assert_eq!((&back["Internal"], &back["Options"]), (&json!(true), &json!({ "encrypted": "" })));
-    let here = Here { networks: [("back".to_owned(), "new".to_owned())].into(), ..Here::default() };
+    let existing = ExistingObjects {
+        networks: [("back".to_owned(), "new".to_owned())].into(),
+        ..ExistingObjects::default()
+    };
     let networked = body(&items, "networked").clone();
-    assert_eq!(with_ids(networked.clone(), &Here::default()), Err("the network back".to_owned()));
-    let networked = with_ids(networked, &here).unwrap();
+    assert_eq!(
+        with_ids(networked.clone(), &ExistingObjects::default()),
+        Err("the network back".to_owned())
+    );
+    let networked = with_ids(networked, &existing).unwrap();
     assert_eq!(networked["TaskTemplate"]["Networks"], json!([{ "Target": "new" }]));
     assert_eq!(
         body(&items, "published")["EndpointSpec"],
@@ -102,19 +108,20 @@ fn what_cannot_run_here_is_left_out_with_what_needs_it() {
 }
 
 #[test]
-fn wishes_change_what_goes_over_and_are_told() {
-    let wishes = Wishes {
+fn options_change_the_specs_and_add_notes() {
+    let options = ImportOptions {
         stopped: true,
         without_networks: true,
         publish_on_hosts: true,
         known_secrets: ["key".to_owned()].into(),
-        ..Wishes::default()
+        ..ImportOptions::default()
     };
-    let items = plan(&swarm(), &Here::default(), &wishes);
-    let out: Vec<_> = fates(&items).into_iter().filter(|(.., fate)| *fate != "create").collect();
+    let items = plan(&swarm(), &ExistingObjects::default(), &options);
+    let out: Vec<_> =
+        actions(&items).into_iter().filter(|(.., action)| *action != "create").collect();
     assert!(out.is_empty(), "{out:?}");
-    assert!(items.iter().all(|item| item.kind != Kind::Network));
-    let services = items.iter().filter(|item| item.kind == Kind::Service);
+    assert!(items.iter().all(|item| item.kind != ObjectKind::Network));
+    let services = items.iter().filter(|item| item.kind == ObjectKind::Service);
     for item in services {
         assert_eq!(body(&items, &item.name)["Mode"]["Replicated"]["Replicas"], 0);
         assert!(item.notes.iter().any(|note| note.contains("it had 3")), "{item:?}");
@@ -125,50 +132,50 @@ fn wishes_change_what_goes_over_and_are_told() {
 }
 
 #[test]
-fn one_service_takes_along_what_it_uses() {
-    let only = |name: &str| Wishes {
+fn selected_service_includes_its_dependencies() {
+    let only = |name: &str| ImportOptions {
         only: vec![name.to_owned()],
         known_secrets: ["key".to_owned()].into(),
-        ..Wishes::default()
+        ..ImportOptions::default()
     };
-    let items = plan(&swarm(), &Here::default(), &only("assets"));
+    let items = plan(&swarm(), &ExistingObjects::default(), &only("assets"));
     assert_eq!(
-        fates(&items),
+        actions(&items),
         [
-            (Kind::Secret, "key", "create"),
-            (Kind::Config, "site", "create"),
-            (Kind::Service, "assets", "create"),
+            (ObjectKind::Secret, "key", "create"),
+            (ObjectKind::Config, "site", "create"),
+            (ObjectKind::Service, "assets", "create"),
         ]
     );
-    let items = plan(&swarm(), &Here::default(), &only("nosuch"));
-    assert_eq!(fates(&items), [(Kind::Service, "nosuch", "out")]);
+    let items = plan(&swarm(), &ExistingObjects::default(), &only("nosuch"));
+    assert_eq!(actions(&items), [(ObjectKind::Service, "nosuch", "out")]);
 }
 
 #[test]
 fn a_second_import_creates_nothing() {
     let ids =
         |names: &[&str]| names.iter().map(|n| ((*n).to_owned(), format!("new-{n}"))).collect();
-    let here = Here {
+    let existing = ExistingObjects {
         networks: ids(&["back"]),
         services: ids(&["plain", "assets", "networked", "hosted", "published"]),
         configs: ids(&["site"]),
         secrets: ids(&["key"]),
     };
-    let items = plan(&swarm(), &here, &Wishes::default());
-    assert!(fates(&items).iter().all(|(_, _, fate)| *fate != "create"), "{items:?}");
-    let spec = with_ids(swarm().services[1]["Spec"].clone(), &here).unwrap();
+    let items = plan(&swarm(), &existing, &ImportOptions::default());
+    assert!(actions(&items).iter().all(|(_, _, action)| *action != "create"), "{items:?}");
+    let spec = with_ids(swarm().services[1]["Spec"].clone(), &existing).unwrap();
     let container = &spec["TaskTemplate"]["ContainerSpec"];
     assert_eq!(container["Secrets"][0]["SecretID"], "new-key");
     assert_eq!(container["Configs"][0]["ConfigID"], "new-site");
-    let lost = with_ids(swarm().services[1]["Spec"].clone(), &Here::default());
+    let lost = with_ids(swarm().services[1]["Spec"].clone(), &ExistingObjects::default());
     assert_eq!(lost, Err("key".to_owned()));
 }
 
 #[test]
-fn names_of_secrets_do_not_leave_their_folder() {
-    let folder = Path::new("/secrets");
-    assert_eq!(secret_file(folder, "key"), Some(folder.join("key")));
+fn secret_names_cannot_escape_the_directory() {
+    let dir = Path::new("/secrets");
+    assert_eq!(secret_file(dir, "key"), Some(dir.join("key")));
     for bad in ["", ".", "..", "../etc/passwd", "/etc/passwd", "a/b"] {
-        assert_eq!(secret_file(folder, bad), None, "{bad}");
+        assert_eq!(secret_file(dir, bad), None, "{bad}");
     }
 }

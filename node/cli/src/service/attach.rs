@@ -1,19 +1,19 @@
-//! The networks that a service is on. On the command line they have names; in a spec each is a reference that holds the
-//! id, as the docker CLI writes it, in the order of the ids.
+//! A service's network attachments. The command line names networks; a spec refers to them by id and is sorted by id,
+//! as with the docker CLI.
 
 use serde_json::{Value, json};
 
-use super::values::Attached;
-use crate::client::{Client, encoded};
+use super::values::NetworkAttachment;
+use crate::client::{Client, url_encode};
 use crate::exit::Failure;
 
-/// Looks the ids up, and writes the references.
+/// Resolves network names to ids and builds the references.
 ///
 /// # Errors
-/// The node's own words when there is no such network, or when it does not answer.
+/// Fails if a network does not exist or the node does not respond.
 pub(super) async fn references(
     client: &Client,
-    networks: &[Attached],
+    networks: &[NetworkAttachment],
 ) -> Result<Vec<Value>, Failure> {
     let mut references = Vec::with_capacity(networks.len());
     for network in networks {
@@ -34,13 +34,13 @@ pub(super) async fn ids(client: &Client, names: &[String]) -> Result<Vec<String>
     Ok(ids)
 }
 
-/// Of the cluster's network: one of this host alone may have the same name.
+/// Resolves a name in swarm scope, because a local network may have the same name.
 async fn id(client: &Client, name: &str) -> Result<String, Failure> {
-    let network = client.get(&format!("/networks/{}?scope=swarm", encoded(name))).await?;
+    let network = client.get(&format!("/networks/{}?scope=swarm", url_encode(name))).await?;
     Ok(network["Id"].as_str().unwrap_or(name).to_owned())
 }
 
-/// Takes away by id, then adds; what is attached already gets the new aliases.
+/// Removes networks by id, then adds. Adding an attached network replaces its aliases.
 pub(super) fn change(template: &mut Value, add: &[Value], remove: &[String]) {
     if add.is_empty() && remove.is_empty() {
         return;
@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn networks_are_exchanged_in_one_change_and_kept_in_order() {
+    fn networks_are_swapped_in_one_update_and_stay_sorted() {
         let on = |id: &str| json!({ "Target": id });
         let mut template = json!({ "Networks": [on("b"), on("c")] });
         change(&mut template, &[on("a")], &["c".to_owned()]);

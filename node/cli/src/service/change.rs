@@ -1,34 +1,34 @@
-//! Commands that change a service: create, scale, update, rollback. Each is stored first, by the node,
-//! on two disks; then we wait until it has come about.
+//! Commands that change a service: create, scale, update and rollback. The node first persists the change on two hosts,
+//! then the command waits for the service to converge.
 
 use clap::Args;
 use node::spec::scale::SCALE_LABEL;
 use serde_json::{Value, json};
 
 use super::flags::{ChangeFlags, CreateFlags, WaitFlags};
-use super::{attach, converge, find, given, spec, text};
+use super::{assets, attach, converge, find, spec, text};
 use crate::client::Client;
 use crate::exit::{Failure, Outcome};
-use crate::output::{note, say};
+use crate::output::{note, print_line};
 
-/// How often a change is made anew on top of somebody else's that came between.
-const TRIES: usize = 5;
+/// Maximum attempts of an update that conflicts with concurrent updates.
+const MAX_ATTEMPTS: usize = 5;
 
 pub(super) async fn create(client: &Client, flags: &CreateFlags) -> Outcome {
-    let mut wanted = spec::create(flags)?;
+    let mut new_spec = spec::create(flags)?;
     attach::change(
-        &mut wanted["TaskTemplate"],
+        &mut new_spec["TaskTemplate"],
         &attach::references(client, &flags.network).await?,
         &[],
     );
-    let container = &mut wanted["TaskTemplate"]["ContainerSpec"];
-    for (kind, files) in [(given::SECRETS, &flags.secret), (given::CONFIGS, &flags.config)] {
-        given::change(container, kind, &given::references(client, kind, files).await?, &[]);
+    let container = &mut new_spec["TaskTemplate"]["ContainerSpec"];
+    for (kind, files) in [(assets::SECRETS, &flags.secret), (assets::CONFIGS, &flags.config)] {
+        assets::change(container, kind, &assets::references(client, kind, files).await?, &[]);
     }
-    let made = client.post("/services/create", &wanted).await?;
-    warn(&made);
-    let id = text(&made, "ID").to_owned();
-    say(&id)?;
+    let created = client.post("/services/create", &new_spec).await?;
+    print_warnings(&created);
+    let id = text(&created, "ID").to_owned();
+    print_line(&id)?;
     let name = match &flags.name {
         Some(name) => name.clone(),
         None => text(&find(client, &id).await?["Spec"], "Name").to_owned(),
@@ -36,27 +36,27 @@ pub(super) async fn create(client: &Client, flags: &CreateFlags) -> Outcome {
     converge::wait(client, &id, &name, &Value::Null, &flags.shared.wait).await
 }
 
-fn warn(answer: &Value) {
-    for warning in answer["Warnings"].as_array().into_iter().flatten() {
+fn print_warnings(response: &Value) {
+    for warning in response["Warnings"].as_array().into_iter().flatten() {
         note(format!("warning: {}", warning.as_str().unwrap_or_default()));
     }
 }
 
-/// Reads, edits and writes; again when somebody else was quicker.
+/// Does a read-modify-write of the spec, retrying after a concurrent update. Returns the service as it was before.
 async fn edit(
     client: &Client,
-    wanted: &str,
+    name_or_id: &str,
     change: impl Fn(&mut Value) -> Result<(), Failure>,
 ) -> Result<Value, Failure> {
-    let mut tries = TRIES;
+    let mut tries = MAX_ATTEMPTS;
     loop {
-        let service = find(client, wanted).await?;
+        let service = find(client, name_or_id).await?;
         let mut spec = service["Spec"].clone();
         change(&mut spec)?;
         let (id, version) = (text(&service, "ID"), &service["Version"]["Index"]);
         match client.post(&format!("/services/{id}/update?version={version}"), &spec).await {
-            Ok(answer) => {
-                warn(&answer);
+            Ok(response) => {
+                print_warnings(&response);
                 return Ok(service);
             }
             Err(error) if error.is_out_of_sequence() && tries > 1 => tries -= 1,
@@ -71,24 +71,24 @@ fn name_of(service: &Value) -> String {
 
 pub(super) async fn update(client: &Client, flags: &ChangeFlags) -> Outcome {
     if flags.rollback {
-        let alone =
+        let rollback_flags =
             RollbackFlags { wait: flags.shared.wait.clone(), service: flags.service.clone() };
-        return rollback(client, &alone).await;
+        return rollback(client, &rollback_flags).await;
     }
     let networks = attach::references(client, &flags.network_add).await?;
-    let left = attach::ids(client, &flags.network_rm).await?;
-    let secrets = given::references(client, given::SECRETS, &flags.secret_add).await?;
-    let configs = given::references(client, given::CONFIGS, &flags.config_add).await?;
+    let detached = attach::ids(client, &flags.network_rm).await?;
+    let secrets = assets::references(client, assets::SECRETS, &flags.secret_add).await?;
+    let configs = assets::references(client, assets::CONFIGS, &flags.config_add).await?;
     let before = edit(client, &flags.service, |spec| {
         spec::change(spec, flags)?;
-        attach::change(&mut spec["TaskTemplate"], &networks, &left);
+        attach::change(&mut spec["TaskTemplate"], &networks, &detached);
         let container = &mut spec["TaskTemplate"]["ContainerSpec"];
-        given::change(container, given::SECRETS, &secrets, &flags.secret_rm);
-        given::change(container, given::CONFIGS, &configs, &flags.config_rm);
+        assets::change(container, assets::SECRETS, &secrets, &flags.secret_rm);
+        assets::change(container, assets::CONFIGS, &configs, &flags.config_rm);
         Ok(())
     })
     .await?;
-    say(&flags.service)?;
+    print_line(&flags.service)?;
     let (id, name) = (text(&before, "ID"), name_of(&before));
     converge::wait(client, id, &name, &before, &flags.shared.wait).await
 }
@@ -97,13 +97,13 @@ pub(super) async fn update(client: &Client, flags: &ChangeFlags) -> Outcome {
 pub(crate) struct RollbackFlags {
     #[command(flatten)]
     wait: WaitFlags,
-    /// Name, id, or the beginning of an id
+    /// Name, id or id prefix
     #[arg(value_name = "SERVICE")]
     service: String,
 }
 
 pub(super) async fn rollback(client: &Client, flags: &RollbackFlags) -> Outcome {
-    let mut tries = TRIES;
+    let mut tries = MAX_ATTEMPTS;
     let service = loop {
         let service = find(client, &flags.service).await?;
         let (id, version) = (text(&service, "ID"), &service["Version"]["Index"]);
@@ -114,7 +114,7 @@ pub(super) async fn rollback(client: &Client, flags: &RollbackFlags) -> Outcome 
             Err(error) => return Err(error.into()),
         }
     };
-    say(&flags.service)?;
+    print_line(&flags.service)?;
     converge::wait_for_rollback(client, text(&service, "ID"), &name_of(&service), &flags.wait).await
 }
 
@@ -122,27 +122,27 @@ pub(super) async fn rollback(client: &Client, flags: &RollbackFlags) -> Outcome 
 pub(crate) struct ScaleFlags {
     #[command(flatten)]
     wait: WaitFlags,
-    /// How many replicas of what; 2..40 lets them follow the load between these numbers
-    #[arg(required = true, value_name = "SERVICE=REPLICAS", value_parser = count_of)]
-    services: Vec<(String, Count)>,
+    /// Services and their replica counts; a range such as 2..40 enables autoscaling between those bounds
+    #[arg(required = true, value_name = "SERVICE=REPLICAS", value_parser = parse_count)]
+    services: Vec<(String, ReplicaCount)>,
 }
 
-/// What `shoal service scale` is asked for.
+/// The replica count argument of `shoal service scale`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Count {
-    So(u64),
-    /// As the label says it.
-    Between(String),
+enum ReplicaCount {
+    Fixed(u64),
+    /// An autoscaling range, in the syntax of the `shoal.scale` label.
+    Range(String),
 }
 
-fn count_of(text: &str) -> Result<(String, Count), String> {
+fn parse_count(text: &str) -> Result<(String, ReplicaCount), String> {
     if let Some((name, range)) = text.split_once('=').filter(|(_, count)| count.contains("..")) {
-        return Ok((name.to_owned(), Count::Between(range.to_owned())));
+        return Ok((name.to_owned(), ReplicaCount::Range(range.to_owned())));
     }
-    scale_of(text).map(|(name, count)| (name, Count::So(count)))
+    parse_scale(text).map(|(name, count)| (name, ReplicaCount::Fixed(count)))
 }
 
-pub(crate) fn scale_of(text: &str) -> Result<(String, u64), String> {
+pub(crate) fn parse_scale(text: &str) -> Result<(String, u64), String> {
     text.split_once('=')
         .filter(|(name, _)| !name.is_empty())
         .and_then(|(name, count)| Some((name.to_owned(), count.parse().ok()?)))
@@ -151,7 +151,7 @@ pub(crate) fn scale_of(text: &str) -> Result<(String, u64), String> {
 
 pub(super) async fn scale(client: &Client, flags: &ScaleFlags) -> Outcome {
     let mut changed = Vec::new();
-    // All are stored first, so that they happen at the same time; then each is waited for.
+    // Store all changes before waiting, so that the services scale concurrently.
     for (service, replicas) in &flags.services {
         let before = edit(client, service, |spec| {
             let (mode, count) = match spec::mode_key(spec) {
@@ -164,8 +164,8 @@ pub(super) async fn scale(client: &Client, flags: &ScaleFlags) -> Outcome {
                 }
             };
             match replicas {
-                Count::So(replicas) => spec["Mode"][mode][count] = json!(replicas),
-                Count::Between(range) => {
+                ReplicaCount::Fixed(replicas) => spec["Mode"][mode][count] = json!(replicas),
+                ReplicaCount::Range(range) => {
                     if !spec["Labels"].is_object() {
                         spec["Labels"] = json!({});
                     }
@@ -180,9 +180,9 @@ pub(super) async fn scale(client: &Client, flags: &ScaleFlags) -> Outcome {
         })
         .await?;
         match replicas {
-            Count::So(replicas) => say(format!("{service} scaled to {replicas}"))?,
-            Count::Between(range) => {
-                say(format!("{service} follows its load, with {range} replicas"))?;
+            ReplicaCount::Fixed(replicas) => print_line(format!("{service} scaled to {replicas}"))?,
+            ReplicaCount::Range(range) => {
+                print_line(format!("{service} autoscales within {range} replicas"))?;
             }
         }
         changed.push(before);
@@ -199,12 +199,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn scales_are_names_and_numbers() {
-        assert_eq!(scale_of("web=5"), Ok(("web".to_owned(), 5)));
+    fn scale_arguments_are_parsed() {
+        assert_eq!(parse_scale("web=5"), Ok(("web".to_owned(), 5)));
         for bad in ["web", "=5", "web=", "web=-1", "web=x"] {
-            assert!(scale_of(bad).is_err() && count_of(bad).is_err(), "{bad}");
+            assert!(parse_scale(bad).is_err() && parse_count(bad).is_err(), "{bad}");
         }
-        let range = Count::Between("2..40".to_owned());
-        assert_eq!(count_of("web=2..40"), Ok(("web".to_owned(), range)));
+        let range = ReplicaCount::Range("2..40".to_owned());
+        assert_eq!(parse_count("web=2..40"), Ok(("web".to_owned(), range)));
     }
 }

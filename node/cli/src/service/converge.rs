@@ -1,72 +1,71 @@
-//! Waiting until a change has come about: the docker CLI's rule, looked at five times a second.
+//! Waits for a service to converge, using the docker CLI's rule and polling five times per second.
 //!
-//! A service has converged when every slot that it wants has a running task made from its present
-//! template, and this has stayed so for a while: for `--update-monitor` where that is set, else for a
-//! second. Tasks on nodes that are down do not count.
+//! A service has converged when every desired slot has a running task with the current template, and this has held for
+//! `--update-monitor` (or one second if that is unset). Tasks on nodes that are down do not count.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use super::display::Display;
+use super::display::ProgressDisplay;
 use super::flags::WaitFlags;
 use super::spec::mode_key;
 use crate::client::{Client, filters};
 use crate::exit::{Code, Failure, Outcome};
 
-const LOOK_EVERY: Duration = Duration::from_millis(200);
-const STABLE: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const DEFAULT_STABLE_TIME: Duration = Duration::from_secs(1);
 
-/// How far a service has come.
+/// A service's progress towards its desired state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Progress {
-    pub(super) wanted: usize,
-    /// Of a job: that have run to their end.
+    pub(super) desired: usize,
+    /// For a job, the number of completed slots.
     pub(super) running: usize,
-    /// Of a job: slots that failed and are not tried again.
-    pub(super) lost: usize,
+    /// For a job, the number of slots that failed and will not be retried.
+    pub(super) failed: usize,
     job: bool,
-    /// Why the rest is not running, and how many say so.
-    pub(super) troubles: BTreeMap<String, usize>,
+    /// The reasons why tasks are not running, with the number of tasks for each.
+    pub(super) reasons: BTreeMap<String, usize>,
 }
 
 impl Progress {
-    /// What is counted.
-    pub(super) fn what(&self) -> &'static str {
+    /// Returns the word for the counted state.
+    pub(super) fn counted_state(&self) -> &'static str {
         if self.job { "done" } else { "running" }
     }
 
-    fn converged(&self, global: bool) -> bool {
-        // A global service that has no task yet has not been looked at by anybody.
-        self.running == self.wanted && !(global && self.wanted == 0)
+    fn has_converged(&self, global: bool) -> bool {
+        // A global service without tasks has not been scheduled yet.
+        self.running == self.desired && !(global && self.desired == 0)
     }
 }
 
-/// What was asked, which decides how a rollback is read.
+/// The requested operation, which determines whether a rollback is a failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Asked<'a> {
-    /// With the update status of before: a rollback that it tells of is none of ours.
+enum Operation<'a> {
+    /// A create, scale or update. Holds the previous update status, so that an earlier rollback is ignored.
     Change(&'a Value),
     Rollback,
 }
 
-impl Asked<'_> {
-    /// Whether this status tells that what was asked failed and is, or was, taken back. A quick rollback is
-    /// over before anybody looks.
+impl Operation<'_> {
+    /// Whether the status shows that this operation failed and is being, or has been, rolled back. A fast rollback can
+    /// complete between two polls.
     fn failed(self, status: &Value) -> bool {
-        let back = matches!(
+        let is_rollback = matches!(
             status["State"].as_str(),
             Some("rollback_started" | "rollback_paused" | "rollback_completed")
         );
         match self {
-            Self::Change(before) => back && before["StartedAt"] != status["StartedAt"],
+            Self::Change(before) => is_rollback && before["StartedAt"] != status["StartedAt"],
             Self::Rollback => false,
         }
     }
 }
 
-/// Waits as `flags` say. `before` is the service as it was before the change; nothing when it is new.
+/// Waits for convergence according to `flags`. `before` is the service before the change, or null for a new service.
 pub(crate) async fn wait(
     client: &Client,
     id: &str,
@@ -74,17 +73,17 @@ pub(crate) async fn wait(
     before: &Value,
     flags: &WaitFlags,
 ) -> Outcome {
-    wait_for(client, id, name, flags, Asked::Change(&before["UpdateStatus"])).await
+    wait_for(client, id, name, flags, Operation::Change(&before["UpdateStatus"])).await
 }
 
-/// The same after a rollback that was asked for: that it comes about is what is wanted.
+/// Like [`wait`], but for a requested rollback, whose completion is a success.
 pub(crate) async fn wait_for_rollback(
     client: &Client,
     id: &str,
     name: &str,
     flags: &WaitFlags,
 ) -> Outcome {
-    wait_for(client, id, name, flags, Asked::Rollback).await
+    wait_for(client, id, name, flags, Operation::Rollback).await
 }
 
 async fn wait_for(
@@ -92,7 +91,7 @@ async fn wait_for(
     id: &str,
     name: &str,
     flags: &WaitFlags,
-    asked: Asked<'_>,
+    operation: Operation<'_>,
 ) -> Outcome {
     if flags.detach {
         return Ok(());
@@ -103,25 +102,30 @@ async fn wait_for(
             None => std::future::pending().await,
         }
     };
-    let display = Display::new(name, flags.quiet);
+    let display = ProgressDisplay::new(name, flags.quiet);
     let result = tokio::select! {
-        done = watch(client, id, &display, asked) => done,
+        done = watch(client, id, &display, operation) => done,
         () = limit => Err(Failure::new(
             Code::NotConverged,
-            format!("the change of {name} is stored and has not come about within the time given; it goes on. See `shoal service ps {name}`"),
+            format!("timed out waiting for {name} to converge; the change is stored and continues in the background. See `shoal service ps {name}`"),
         )),
         _ = tokio::signal::ctrl_c() => Err(Failure::new(
             Code::NotConverged,
-            format!("stopped waiting; the change of {name} is stored and goes on in the background. See `shoal service ps {name}`"),
+            format!("stopped waiting; the change to {name} is stored and continues in the background. See `shoal service ps {name}`"),
         )),
     };
     display.finish();
     result
 }
 
-async fn watch(client: &Client, id: &str, display: &Display, asked: Asked<'_>) -> Outcome {
+async fn watch(
+    client: &Client,
+    id: &str,
+    display: &ProgressDisplay,
+    operation: Operation<'_>,
+) -> Outcome {
     let mut since: Option<Instant> = None;
-    // Why the update failed, if the node takes it back while we watch.
+    // The reason for the failure, if the update is rolled back while we wait.
     let mut failed: Option<String> = None;
     loop {
         let service = client.get(&format!("/services/{id}")).await?;
@@ -137,21 +141,21 @@ async fn watch(client: &Client, id: &str, display: &Display, asked: Asked<'_>) -
             let progress = job_progress(&service, &tasks);
             display.show(&progress, None);
             match progress {
-                Progress { wanted, running, .. } if wanted == running => return Ok(()),
-                Progress { wanted, running, lost, .. } if wanted == running + lost => {
+                Progress { desired, running, .. } if desired == running => return Ok(()),
+                Progress { desired, running, failed: lost, .. } if desired == running + lost => {
                     return Err(Failure::new(
                         Code::NotConverged,
                         format!(
-                            "{running} of {wanted} slots ran to their end; {lost} failed as often as the restart policy allows"
+                            "{running} of {desired} slots completed; {lost} failed and exhausted the restart policy"
                         ),
                     ));
                 }
-                _ => tokio::time::sleep(LOOK_EVERY).await,
+                _ => tokio::time::sleep(POLL_INTERVAL).await,
             }
             continue;
         }
         let progress = progress(&service, &tasks, &nodes);
-        let converged = progress.converged(global);
+        let converged = progress.has_converged(global);
         let update = service["UpdateStatus"]["State"].as_str().unwrap_or_default();
         let message = service["UpdateStatus"]["Message"].as_str().unwrap_or_default();
         match update {
@@ -161,14 +165,14 @@ async fn watch(client: &Client, id: &str, display: &Display, asked: Asked<'_>) -
                     format!("service update paused: {message}"),
                 ));
             }
-            _ if failed.is_none() && asked.failed(&service["UpdateStatus"]) => {
-                display.say(&format!("rolling back: {message}"));
+            _ if failed.is_none() && operation.failed(&service["UpdateStatus"]) => {
+                display.print_line(&format!("rolling back: {message}"));
                 failed = Some(message.to_owned());
             }
             _ => {}
         }
         let stable = stable_time(&service["Spec"]);
-        let left = match (converged, since) {
+        let remaining = match (converged, since) {
             (false, _) => {
                 since = None;
                 None
@@ -179,8 +183,8 @@ async fn watch(client: &Client, id: &str, display: &Display, asked: Asked<'_>) -
             }
             (true, Some(then)) => Some(stable.saturating_sub(then.elapsed())),
         };
-        display.show(&progress, left);
-        if left == Some(Duration::ZERO) {
+        display.show(&progress, remaining);
+        if remaining == Some(Duration::ZERO) {
             return match failed {
                 None => Ok(()),
                 Some(reason) => Err(Failure::new(
@@ -189,7 +193,10 @@ async fn watch(client: &Client, id: &str, display: &Display, asked: Asked<'_>) -
                 )),
             };
         }
-        tokio::time::sleep(left.map_or(LOOK_EVERY, |left| left.min(LOOK_EVERY))).await;
+        tokio::time::sleep(
+            remaining.map_or(POLL_INTERVAL, |remaining| remaining.min(POLL_INTERVAL)),
+        )
+        .await;
     }
 }
 
@@ -197,10 +204,10 @@ fn stable_time(spec: &Value) -> Duration {
     spec["UpdateConfig"]["Monitor"]
         .as_u64()
         .filter(|nanos| *nanos > 0)
-        .map_or(STABLE, Duration::from_nanos)
+        .map_or(DEFAULT_STABLE_TIME, Duration::from_nanos)
 }
 
-/// Swarm's order of desired and observed states, as far as it decides here.
+/// Returns the position of a task state in Swarm's state order.
 fn rank(state: &str) -> u8 {
     const ORDER: [&str; 15] = [
         "new",
@@ -233,7 +240,7 @@ fn progress(service: &Value, tasks: &Value, nodes: &Value) -> Progress {
         .map(|node| text(&node["ID"]))
         .collect();
     let global = !service["Spec"]["Mode"]["Global"].is_null();
-    // For each slot the task that is meant to live: the lowest desired state, then the lowest state.
+    // Pick each slot's current task: lowest desired state first, then lowest observed state.
     let mut slots: BTreeMap<String, ((u8, u8), &Value)> = BTreeMap::new();
     for task in tasks.as_array().into_iter().flatten() {
         if down.contains(&text(&task["NodeID"])) {
@@ -251,7 +258,7 @@ fn progress(service: &Value, tasks: &Value, nodes: &Value) -> Progress {
     let running_rank = rank("running");
     slots.retain(|_, ((desired, _), _)| *desired <= running_rank);
     let mut out = Progress {
-        wanted: if global {
+        desired: if global {
             slots.len()
         } else {
             let replicas = service["Spec"]["Mode"]["Replicated"]["Replicas"].as_u64().unwrap_or(1);
@@ -263,18 +270,18 @@ fn progress(service: &Value, tasks: &Value, nodes: &Value) -> Progress {
         if *state == running_rank {
             out.running += 1;
         } else {
-            *out.troubles.entry(trouble(task)).or_default() += 1;
+            *out.reasons.entry(task_reason(task)).or_default() += 1;
         }
     }
     out
 }
 
-/// How far the present execution of a job has come. A global one is wanted on the nodes that have a task.
+/// Returns the progress of a job's current iteration. A global job's total is the number of nodes that have a task.
 fn job_progress(service: &Value, tasks: &Value) -> Progress {
     let iteration = &service["JobStatus"]["JobIteration"]["Index"];
     let global = mode_key(&service["Spec"]) == "GlobalJob";
     let complete = rank("complete");
-    // For each slot: done beats what is under way, which beats what has failed.
+    // Per slot, a completed task takes precedence over an active one, and that over a failed one.
     let mut slots: BTreeMap<String, (u8, &Value)> = BTreeMap::new();
     for task in tasks.as_array().into_iter().flatten() {
         if task["JobIteration"]["Index"] != *iteration {
@@ -282,10 +289,10 @@ fn job_progress(service: &Value, tasks: &Value) -> Progress {
         }
         let slot = if global { &task["NodeID"] } else { &task["Slot"] };
         let state = rank(task["Status"]["State"].as_str().unwrap_or_default());
-        let wanted = task["DesiredState"] == "complete" || task["DesiredState"] == "ready";
+        let is_active = task["DesiredState"] == "complete" || task["DesiredState"] == "ready";
         let order = if state == complete {
             0
-        } else if wanted {
+        } else if is_active {
             1
         } else {
             2
@@ -295,26 +302,26 @@ fn job_progress(service: &Value, tasks: &Value) -> Progress {
             _ => _ = slots.insert(slot.to_string(), (order, task)),
         }
     }
-    let count = |wanted: u8| slots.values().filter(|(order, _)| *order == wanted).count();
+    let count = |expected: u8| slots.values().filter(|(order, _)| *order == expected).count();
     let total = service["Spec"]["Mode"]["ReplicatedJob"]["TotalCompletions"].as_u64();
     let mut out = Progress {
-        // One that nobody has looked at yet is not done.
-        wanted: match total {
+        // A global job that has not been scheduled yet is not complete.
+        desired: match total {
             Some(total) => usize::try_from(total).unwrap_or(usize::MAX),
             None => slots.len().max(1),
         },
         running: count(0),
-        lost: count(2),
+        failed: count(2),
         job: true,
-        troubles: BTreeMap::new(),
+        reasons: BTreeMap::new(),
     };
     for (_, task) in slots.values().filter(|(order, _)| *order > 0) {
-        *out.troubles.entry(trouble(task)).or_default() += 1;
+        *out.reasons.entry(task_reason(task)).or_default() += 1;
     }
     out
 }
 
-fn trouble(task: &Value) -> String {
+fn task_reason(task: &Value) -> String {
     let state = task["Status"]["State"].as_str().unwrap_or("unknown");
     match task["Status"]["Err"].as_str() {
         Some(error) if !error.is_empty() => format!("{state}: {error}"),
@@ -339,14 +346,14 @@ mod tests {
     }
 
     #[test]
-    fn a_rollback_is_a_failure_also_when_it_is_over_but_not_when_it_is_an_old_one() {
+    fn only_a_new_rollback_fails_the_update() {
         let status = |state: &str, at: &str| json!({"State": state, "StartedAt": at});
         let (old, new) = (status("rollback_completed", "1"), status("rollback_completed", "2"));
-        assert!(Asked::Change(&old).failed(&new));
-        assert!(Asked::Change(&Value::Null).failed(&status("rollback_started", "2")));
-        assert!(!Asked::Change(&old).failed(&old));
-        assert!(!Asked::Change(&old).failed(&status("completed", "2")));
-        assert!(!Asked::Rollback.failed(&new));
+        assert!(Operation::Change(&old).failed(&new));
+        assert!(Operation::Change(&Value::Null).failed(&status("rollback_started", "2")));
+        assert!(!Operation::Change(&old).failed(&old));
+        assert!(!Operation::Change(&old).failed(&status("completed", "2")));
+        assert!(!Operation::Rollback.failed(&new));
     }
 
     #[test]
@@ -358,33 +365,33 @@ mod tests {
             task(3, "a", "running", "starting"),
             task(3, "a", "running", "running"),
         ]);
-        let seen = progress(&replicated(3), &tasks, &nodes());
-        assert_eq!((seen.wanted, seen.running), (3, 1));
-        assert_eq!(seen.troubles, BTreeMap::from([("starting".to_owned(), 1)]));
-        assert!(!seen.converged(false));
+        let actual = progress(&replicated(3), &tasks, &nodes());
+        assert_eq!((actual.desired, actual.running), (3, 1));
+        assert_eq!(actual.reasons, BTreeMap::from([("starting".to_owned(), 1)]));
+        assert!(!actual.has_converged(false));
     }
 
     #[test]
-    fn scaling_down_has_converged_when_no_more_than_wanted_are_meant_to_run() {
+    fn scale_down_converges_once_surplus_tasks_are_marked_for_removal() {
         let mut tasks =
             json!([task(1, "a", "running", "running"), task(2, "a", "running", "running")]);
-        assert!(!progress(&replicated(1), &tasks, &nodes()).converged(false));
+        assert!(!progress(&replicated(1), &tasks, &nodes()).has_converged(false));
         tasks[1]["DesiredState"] = json!("remove");
-        assert!(progress(&replicated(1), &tasks, &nodes()).converged(false));
-        assert!(progress(&replicated(0), &json!([]), &nodes()).converged(false));
+        assert!(progress(&replicated(1), &tasks, &nodes()).has_converged(false));
+        assert!(progress(&replicated(0), &json!([]), &nodes()).has_converged(false));
     }
 
     #[test]
     fn a_global_service_needs_at_least_one_task() {
         let global = json!({"Spec": {"Mode": {"Global": {}}}});
-        assert!(!progress(&global, &json!([]), &nodes()).converged(true));
+        assert!(!progress(&global, &json!([]), &nodes()).has_converged(true));
         let tasks =
             json!([{"NodeID": "a", "DesiredState": "running", "Status": {"State": "running"}}]);
-        assert!(progress(&global, &tasks, &nodes()).converged(true));
+        assert!(progress(&global, &tasks, &nodes()).has_converged(true));
     }
 
     #[test]
-    fn of_a_job_slots_count_that_ended_well_in_this_execution() {
+    fn job_progress_counts_only_the_current_iteration() {
         let job = json!({
             "Spec": {"Mode": {"ReplicatedJob": {"TotalCompletions": 3, "MaxConcurrent": 2}}},
             "JobStatus": {"JobIteration": {"Index": 4}},
@@ -402,15 +409,15 @@ mod tests {
             of(3, 2, "complete", "complete"),
             of(4, 2, "shutdown", "failed"),
         ]);
-        let seen = job_progress(&job, &tasks);
-        assert_eq!((seen.wanted, seen.running, seen.lost), (3, 1, 1));
+        let actual = job_progress(&job, &tasks);
+        assert_eq!((actual.desired, actual.running, actual.failed), (3, 1, 1));
         let global = json!({"Spec": {"Mode": {"GlobalJob": {}}}, "JobStatus": {"JobIteration": {"Index": 0}}});
-        let seen = job_progress(&global, &json!([]));
-        assert_eq!((seen.wanted, seen.running), (1, 0));
+        let actual = job_progress(&global, &json!([]));
+        assert_eq!((actual.desired, actual.running), (1, 0));
     }
 
     #[test]
-    fn the_monitor_decides_how_long_it_must_hold() {
+    fn update_monitor_sets_the_stable_time() {
         assert_eq!(stable_time(&json!({})), Duration::from_secs(1));
         assert_eq!(stable_time(&json!({"UpdateConfig": {"Monitor": 0}})), Duration::from_secs(1));
         let spec = json!({"UpdateConfig": {"Monitor": 3_000_000_000_u64}});

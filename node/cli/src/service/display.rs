@@ -1,4 +1,4 @@
-//! Progress while a person or a log waits: a bar on a terminal, plain lines elsewhere.
+//! Convergence progress: a bar on a terminal, plain lines otherwise.
 
 use std::cell::RefCell;
 use std::io::IsTerminal;
@@ -10,25 +10,25 @@ use super::converge::Progress;
 use crate::escape;
 use crate::output::note;
 
-/// How often a line may say that more, or fewer, are running.
-const COUNT_EVERY: Duration = Duration::from_secs(1);
-/// How often it may say anew why the rest is not: reasons go back and forth while something is retried.
-const REASON_EVERY: Duration = Duration::from_secs(10);
+/// Minimum interval between lines that report a changed count.
+const COUNT_INTERVAL: Duration = Duration::from_secs(1);
+/// Minimum interval between lines that report only changed reasons, which alternate while tasks are retried.
+const REASON_INTERVAL: Duration = Duration::from_secs(10);
 
-pub(super) struct Display {
+pub(super) struct ProgressDisplay {
     name: String,
     quiet: bool,
     bar: Option<ProgressBar>,
-    last: RefCell<Option<Said>>,
+    last: RefCell<Option<PrintedLine>>,
 }
 
-struct Said {
+struct PrintedLine {
     at: Instant,
     counts: (usize, usize),
     line: String,
 }
 
-impl Display {
+impl ProgressDisplay {
     pub(super) fn new(name: &str, quiet: bool) -> Self {
         let bar = (!quiet && std::io::stderr().is_terminal()).then(|| {
             let bar = ProgressBar::with_draw_target(None, ProgressDrawTarget::stderr());
@@ -40,7 +40,7 @@ impl Display {
         Self { name: name.to_owned(), quiet, bar, last: RefCell::new(None) }
     }
 
-    pub(super) fn say(&self, line: &str) {
+    pub(super) fn print_line(&self, line: &str) {
         match &self.bar {
             Some(bar) => bar.println(escape::lines(line)),
             None if !self.quiet => note(line),
@@ -48,39 +48,40 @@ impl Display {
         }
     }
 
-    /// `left` is how long it must stay as it is, once all that is wanted runs.
-    pub(super) fn show(&self, progress: &Progress, left: Option<Duration>) {
+    /// `remaining` is how much longer the service must stay stable, once all desired tasks are running.
+    pub(super) fn show(&self, progress: &Progress, remaining: Option<Duration>) {
         let reasons: Vec<String> =
-            progress.troubles.iter().map(|(why, count)| format!("{count} {why}")).collect();
+            progress.reasons.iter().map(|(reason, count)| format!("{count} {reason}")).collect();
         let reasons = escape::line(&reasons.join("; "));
         match &self.bar {
             Some(bar) => {
-                bar.set_length(u64::try_from(progress.wanted).unwrap_or(u64::MAX));
+                bar.set_length(u64::try_from(progress.desired).unwrap_or(u64::MAX));
                 bar.set_position(u64::try_from(progress.running).unwrap_or(u64::MAX));
-                bar.set_message(match left.filter(|left| !left.is_zero()) {
-                    Some(left) => format!("watching for {} s more", left.as_secs() + 1),
+                bar.set_message(match remaining.filter(|remaining| !remaining.is_zero()) {
+                    Some(remaining) => format!("verifying for {} more s", remaining.as_secs() + 1),
                     None => reasons,
                 });
             }
-            None if !self.quiet => self.line(progress, &reasons, left),
+            None if !self.quiet => self.line(progress, &reasons, remaining),
             None => {}
         }
     }
 
-    fn line(&self, progress: &Progress, reasons: &str, left: Option<Duration>) {
-        let counts = (progress.running, progress.wanted);
-        let mut line = format!("{}: {} of {} {}", self.name, counts.0, counts.1, progress.what());
+    fn line(&self, progress: &Progress, reasons: &str, remaining: Option<Duration>) {
+        let counts = (progress.running, progress.desired);
+        let mut line =
+            format!("{}: {} of {} {}", self.name, counts.0, counts.1, progress.counted_state());
         if !reasons.is_empty() {
             line = format!("{line} ({reasons})");
         }
         let mut last = self.last.borrow_mut();
-        let due = last.as_ref().is_none_or(|said| {
-            let pause = if said.counts == counts { REASON_EVERY } else { COUNT_EVERY };
-            said.line != line && (said.at.elapsed() >= pause || left.is_some())
+        let due = last.as_ref().is_none_or(|previous| {
+            let pause = if previous.counts == counts { REASON_INTERVAL } else { COUNT_INTERVAL };
+            previous.line != line && (previous.at.elapsed() >= pause || remaining.is_some())
         });
         if due {
             note(&line);
-            *last = Some(Said { at: Instant::now(), counts, line });
+            *last = Some(PrintedLine { at: Instant::now(), counts, line });
         }
     }
 

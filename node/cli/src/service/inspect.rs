@@ -5,19 +5,19 @@ use serde_json::Value;
 
 use super::{mode, text};
 use crate::age;
-use crate::client::{Client, encoded};
+use crate::client::{Client, url_encode};
 use crate::exit::Outcome;
 use crate::output::{self, Colour, Format, Palette, bytes, cores};
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct InspectFlags {
-    /// How to print it [default: json]
+    /// Output format [default: json]
     #[arg(long, value_enum)]
     format: Option<Format>,
-    /// For people; the same as --format table
+    /// Print in a human-readable format; same as --format table
     #[arg(long)]
     pretty: bool,
-    /// Names, ids, or the beginnings of ids
+    /// Names, ids or id prefixes
     #[arg(required = true, value_name = "SERVICE")]
     services: Vec<String>,
 }
@@ -25,7 +25,7 @@ pub(crate) struct InspectFlags {
 pub(super) async fn run(client: &Client, flags: &InspectFlags) -> Outcome {
     let mut all = Vec::new();
     for service in &flags.services {
-        let path = format!("/services/{}?insertDefaults=true", encoded(service));
+        let path = format!("/services/{}?insertDefaults=true", url_encode(service));
         all.push(client.get(&path).await?);
     }
     if flags.pretty || flags.format == Some(Format::Table) {
@@ -52,8 +52,8 @@ fn pretty(service: &Value) -> Outcome {
         "Mode",
         match mode(spec) {
             (name @ "replicated-job", Some(total)) => {
-                let most = &spec["Mode"]["ReplicatedJob"]["MaxConcurrent"];
-                format!("{name}, {total} slots, {most} at once")
+                let max_concurrent = &spec["Mode"]["ReplicatedJob"]["MaxConcurrent"];
+                format!("{name}, {total} slots, {max_concurrent} at once")
             }
             (name, Some(replicas)) => format!("{name}, {replicas} replicas"),
             (name, None) => name.to_owned(),
@@ -68,7 +68,7 @@ fn pretty(service: &Value) -> Outcome {
     let job = &service["JobStatus"];
     if !job.is_null() {
         let (number, at) = (&job["JobIteration"]["Index"], age::ago(text(job, "LastExecution")));
-        line("Execution", format!("{number}, asked for {at}"));
+        line("Execution", format!("{number}, requested {at}"));
     }
     line("Image", text(container, "Image").to_owned());
     line("Entrypoint", list(&container["Command"], " "));
@@ -83,17 +83,17 @@ fn pretty(service: &Value) -> Outcome {
     line("Limits", amounts(&template["Resources"]["Limits"]));
     line("Restart", text(&template["RestartPolicy"], "Condition").to_owned());
     if job.is_null() {
-        line("Update one by one", rollout(&spec["UpdateConfig"]));
-        line("Roll back", rollout(&spec["RollbackConfig"]));
+        line("Update policy", rollout(&spec["UpdateConfig"]));
+        line("Rollback policy", rollout(&spec["RollbackConfig"]));
     }
     line("Ports", super::ls::ports(&service["Endpoint"]["Ports"]));
-    output::say(lines.join("\n"))
+    output::print_line(lines.join("\n"))
 }
 
-fn list(value: &Value, between: &str) -> String {
+fn list(value: &Value, separator: &str) -> String {
     let texts: Vec<&str> =
         value.as_array().into_iter().flatten().filter_map(Value::as_str).collect();
-    texts.join(between)
+    texts.join(separator)
 }
 
 fn pairs(value: &Value) -> String {
@@ -107,7 +107,7 @@ fn pairs(value: &Value) -> String {
 }
 
 fn mounts(value: &Value) -> String {
-    let one = |mount: &Value| {
+    let format_mount = |mount: &Value| {
         let read_only = if mount["ReadOnly"] == true { " (read only)" } else { "" };
         format!(
             "{} {} -> {}{read_only}",
@@ -116,7 +116,7 @@ fn mounts(value: &Value) -> String {
             text(mount, "Target")
         )
     };
-    let texts: Vec<String> = value.as_array().into_iter().flatten().map(one).collect();
+    let texts: Vec<String> = value.as_array().into_iter().flatten().map(format_mount).collect();
     texts.join(", ")
 }
 
@@ -134,7 +134,7 @@ fn amounts(value: &Value) -> String {
 fn rollout(config: &Value) -> String {
     let seconds = |key: &str| config[key].as_f64().unwrap_or_default() / 1e9;
     format!(
-        "{} at once, {}, {} s between, watched for {} s, on failure {}",
+        "{} at once, {}, {} s delay, monitored for {} s, on failure {}",
         config["Parallelism"],
         text(config, "Order"),
         seconds("Delay"),

@@ -1,4 +1,4 @@
-//! `shoal service logs`: what the replicas print, from all hosts, tagged `web.3@host | line`.
+//! `shoal service logs`: the replicas' output from all hosts, prefixed as `web.3@host | line`.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -8,11 +8,11 @@ use clap::Args;
 use http_body_util::BodyExt;
 
 use super::{text, values};
-use crate::client::{Client, encoded};
+use crate::client::{Client, url_encode};
 use crate::exit::{Failure, Outcome};
-use crate::output::{Colour, Palette, short};
+use crate::output::{Colour, Palette, short_id};
 
-/// The longest frame that is read: a line of a node's is at most 64 KiB, with its tags.
+/// Maximum frame size. A node sends lines of at most 64 KiB, including their tags.
 const MAX_FRAME_BYTES: usize = 1024 * 1024;
 
 const COLOURS: [Colour; 5] =
@@ -20,32 +20,32 @@ const COLOURS: [Colour; 5] =
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct LogFlags {
-    /// Go on with what is printed from now on
+    /// Follow the log output
     #[arg(long, short = 'f')]
     follow: bool,
-    /// The last so many lines of each replica
+    /// Number of lines to show from the end of each replica's log
     #[arg(long, short = 'n', value_name = "LINES")]
     tail: Option<u64>,
-    /// Lines since a time (2026-01-31T12:00:00Z) or a while ago (10m)
+    /// Show logs since a timestamp (2026-01-31T12:00:00Z) or a relative time (10m)
     #[arg(long, value_name = "TIME")]
     since: Option<String>,
-    /// Show when each line was printed
+    /// Show timestamps
     #[arg(long, short = 't')]
     timestamps: bool,
-    /// The lines alone, without tags
+    /// Do not prefix lines with the replica and host
     #[arg(long)]
     raw: bool,
-    /// Name, id, or the beginning of an id, of a service or a task
+    /// Name, id or id prefix of a service or task
     #[arg(value_name = "SERVICE")]
     service: String,
 }
 
 pub(super) async fn run(client: &Client, flags: &LogFlags) -> Outcome {
     let (scope, template) =
-        match client.get(&format!("/services/{}", encoded(&flags.service))).await {
+        match client.get(&format!("/services/{}", url_encode(&flags.service))).await {
             Ok(service) => ("services", service["Spec"]["TaskTemplate"].clone()),
             Err(error) if error.is_not_found() => {
-                match client.get(&format!("/tasks/{}", encoded(&flags.service))).await {
+                match client.get(&format!("/tasks/{}", url_encode(&flags.service))).await {
                     Ok(task) => ("tasks", task["Spec"].clone()),
                     Err(other) if other.is_not_found() => return Err(error.into()),
                     Err(other) => return Err(other.into()),
@@ -56,11 +56,11 @@ pub(super) async fn run(client: &Client, flags: &LogFlags) -> Outcome {
     let tty = template["ContainerSpec"]["TTY"] == true;
     if tty && !flags.raw {
         return Err(Failure::failed(
-            "the replicas of this service have terminals, whose output has no lines to tag: use --raw",
+            "this service uses a TTY, so its output cannot be prefixed line by line: use --raw",
         ));
     }
     let mut stream = client.stream(&path(scope, flags)?).await?;
-    let mut tags = Tags::new(client, flags, Palette::stdout());
+    let mut prefixer = LinePrefixer::new(client, flags, Palette::stdout());
     let mut buffer = BytesMut::new();
     loop {
         let frame = tokio::select! {
@@ -69,7 +69,9 @@ pub(super) async fn run(client: &Client, flags: &LogFlags) -> Outcome {
         };
         let Some(frame) = frame else { return Ok(()) };
         let frame = frame.map_err(|error| {
-            Failure::failed(format!("the log broke off: {error}. Run the command again"))
+            Failure::failed(format!(
+                "the log stream was interrupted: {error}. Run the command again"
+            ))
         })?;
         let Some(data) = frame.data_ref() else { continue };
         if tty {
@@ -78,14 +80,14 @@ pub(super) async fn run(client: &Client, flags: &LogFlags) -> Outcome {
         }
         buffer.extend_from_slice(data);
         while let Some((stream, payload)) = next_frame(&mut buffer)? {
-            let line = tags.tag(&payload).await?;
+            let line = prefixer.tag(&payload).await?;
             write(stream, &line)?;
         }
     }
 }
 
 fn path(scope: &str, flags: &LogFlags) -> Result<String, Failure> {
-    let mut path = format!("/{scope}/{}/logs?stdout=1&stderr=1", encoded(&flags.service));
+    let mut path = format!("/{scope}/{}/logs?stdout=1&stderr=1", url_encode(&flags.service));
     if flags.follow {
         path.push_str("&follow=1");
     }
@@ -99,12 +101,12 @@ fn path(scope: &str, flags: &LogFlags) -> Result<String, Failure> {
         path.push_str(&format!("&tail={tail}"));
     }
     if let Some(since) = &flags.since {
-        path.push_str(&format!("&since={}", encoded(&since_time(since)?)));
+        path.push_str(&format!("&since={}", url_encode(&since_time(since)?)));
     }
     Ok(path)
 }
 
-/// A while ago becomes a time by this host's clock; a time is left to the node to read.
+/// Converts a relative time using this host's clock. A timestamp is passed to the node unparsed.
 fn since_time(text: &str) -> Result<String, Failure> {
     match values::duration(text) {
         Ok(ago) if text != "0" => {
@@ -117,19 +119,19 @@ fn since_time(text: &str) -> Result<String, Failure> {
         }
         _ if text.starts_with(|c: char| c.is_ascii_digit()) => Ok(text.to_owned()),
         _ => Err(Failure::usage(format!(
-            "--since {text}: write a time like 2026-01-31T12:00:00Z or a while like 10m"
+            "--since {text}: expected a timestamp like 2026-01-31T12:00:00Z or a duration like 10m"
         ))),
     }
 }
 
-/// Takes one whole frame off the front, if there is one.
+/// Removes and returns the first frame, if it is complete.
 fn next_frame(buffer: &mut BytesMut) -> Result<Option<(u8, BytesMut)>, Failure> {
     let Some(head) = buffer.get(..8) else { return Ok(None) };
     let stream = head[0];
     let length = usize::try_from(u32::from_be_bytes([head[4], head[5], head[6], head[7]]))
         .unwrap_or(usize::MAX);
     if !matches!(stream, 1 | 2) || length > MAX_FRAME_BYTES {
-        return Err(Failure::failed("the node sent a log that cannot be read"));
+        return Err(Failure::failed("the node sent a malformed log stream"));
     }
     if buffer.len() < 8 + length {
         return Ok(None);
@@ -145,11 +147,11 @@ fn write(stream: u8, bytes: &[u8]) -> Outcome {
         let mut out = std::io::stdout().lock();
         out.write_all(bytes).and_then(|()| out.flush())
     };
-    result.map_err(|error| Failure::of_output(&error))
+    result.map_err(|error| Failure::from_output_error(&error))
 }
 
-/// Puts `web.3@host | ` in front of lines. Names are asked for once and remembered.
-struct Tags<'a> {
+/// Prefixes lines with `web.3@host | `. Names are looked up once and cached.
+struct LinePrefixer<'a> {
     client: &'a Client,
     raw: bool,
     timestamps: bool,
@@ -158,7 +160,7 @@ struct Tags<'a> {
     tasks: BTreeMap<String, (String, usize)>,
 }
 
-impl<'a> Tags<'a> {
+impl<'a> LinePrefixer<'a> {
     fn new(client: &'a Client, flags: &LogFlags, palette: Palette) -> Self {
         Self {
             client,
@@ -174,8 +176,8 @@ impl<'a> Tags<'a> {
         if self.raw {
             return Ok(payload.to_vec());
         }
-        let (stamp, rest) = if self.timestamps { word(payload) } else { (&b""[..], payload) };
-        let (details, line) = word(rest);
+        let (stamp, rest) = if self.timestamps { split_word(payload) } else { (&b""[..], payload) };
+        let (details, line) = split_word(rest);
         let details = String::from_utf8_lossy(details);
         let detail = |name: &str| {
             details
@@ -201,10 +203,10 @@ impl<'a> Tags<'a> {
         if let Some(name) = self.nodes.get(id) {
             return name.clone();
         }
-        let name = match self.client.get(&format!("/nodes/{}", encoded(id))).await {
+        let name = match self.client.get(&format!("/nodes/{}", url_encode(id))).await {
             Ok(node) => text(&node["Description"], "Hostname").to_owned(),
-            // Forgotten meanwhile: the id says at least which one.
-            Err(_) => short(id),
+            // The node may have been removed, so fall back to its id.
+            Err(_) => short_id(id),
         };
         self.nodes.insert(id.to_owned(), name.clone());
         name
@@ -214,13 +216,13 @@ impl<'a> Tags<'a> {
         if let Some(known) = self.tasks.get(id) {
             return known.clone();
         }
-        let known = self.ask_task(id).await.unwrap_or_else(|| (short(id), 0));
+        let known = self.fetch_task(id).await.unwrap_or_else(|| (short_id(id), 0));
         self.tasks.insert(id.to_owned(), known.clone());
         known
     }
 
-    async fn ask_task(&self, id: &str) -> Option<(String, usize)> {
-        let task = self.client.get(&format!("/tasks/{}", encoded(id))).await.ok()?;
+    async fn fetch_task(&self, id: &str) -> Option<(String, usize)> {
+        let task = self.client.get(&format!("/tasks/{}", url_encode(id))).await.ok()?;
         let service = text(&task, "ServiceID").to_owned();
         let service = self.client.get(&format!("/services/{service}")).await.ok()?;
         let name = text(&service["Spec"], "Name").to_owned();
@@ -231,8 +233,8 @@ impl<'a> Tags<'a> {
     }
 }
 
-/// Up to the first space, and what follows it.
-fn word(bytes: &[u8]) -> (&[u8], &[u8]) {
+/// Splits at the first space.
+fn split_word(bytes: &[u8]) -> (&[u8], &[u8]) {
     match bytes.iter().position(|byte| *byte == b' ') {
         Some(at) => (&bytes[..at], &bytes[at + 1..]),
         None => (bytes, b""),
@@ -244,20 +246,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn frames_are_taken_whole() {
+    fn only_complete_frames_are_returned() {
         let mut buffer =
             BytesMut::from(&[1, 0, 0, 0, 0, 0, 0, 3, b'a', b'b', b'\n', 2, 0, 0, 0][..]);
         let (stream, payload) = next_frame(&mut buffer).unwrap().unwrap();
         assert_eq!((stream, &payload[..]), (1, &b"ab\n"[..]));
-        assert_eq!(next_frame(&mut buffer), Ok(None), "half a head waits");
+        assert_eq!(next_frame(&mut buffer), Ok(None), "incomplete header");
         buffer.extend_from_slice(&[0, 0, 0, 2, b'x']);
-        assert_eq!(next_frame(&mut buffer), Ok(None), "half a payload waits");
+        assert_eq!(next_frame(&mut buffer), Ok(None), "incomplete payload");
         buffer.extend_from_slice(b"\n");
         assert_eq!(next_frame(&mut buffer).unwrap().unwrap().0, 2);
     }
 
     #[test]
-    fn nonsense_is_refused_before_it_is_stored() {
+    fn malformed_frames_are_rejected_before_buffering() {
         let mut huge = BytesMut::from(&[1, 0, 0, 0, 0xff, 0xff, 0xff, 0xff][..]);
         assert!(next_frame(&mut huge).is_err());
         let mut odd = BytesMut::from(&b"{\"message\":"[..]);
@@ -265,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn since_is_a_time_or_a_while() {
+    fn since_accepts_timestamp_or_duration() {
         assert_eq!(since_time("2026-01-31T12:00:00Z"), Ok("2026-01-31T12:00:00Z".to_owned()));
         assert!(since_time("10m").unwrap().parse::<u64>().is_ok());
         assert!(since_time("yesterday").is_err());
@@ -273,7 +275,7 @@ mod tests {
 
     #[test]
     fn words_end_at_the_first_space() {
-        assert_eq!(word(b"a b c"), (&b"a"[..], &b"b c"[..]));
-        assert_eq!(word(b""), (&b""[..], &b""[..]));
+        assert_eq!(split_word(b"a b c"), (&b"a"[..], &b"b c"[..]));
+        assert_eq!(split_word(b""), (&b""[..], &b""[..]));
     }
 }

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::{FormatFlag, mode, text};
 use crate::client::Client;
 use crate::exit::Outcome;
-use crate::output::{self, Colour, Format, Palette, short};
+use crate::output::{self, Colour, Format, Palette, short_id};
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct LsFlags {
@@ -22,7 +22,9 @@ pub(super) async fn run(client: &Client, flags: &LsFlags) -> Outcome {
         client.get("/services?status=true").await?.as_array().cloned().unwrap_or_default();
     services.sort_by(|a, b| text(&a["Spec"], "Name").cmp(text(&b["Spec"], "Name")));
     if flags.quiet {
-        return services.iter().try_for_each(|service| output::say(short(text(service, "ID"))));
+        return services
+            .iter()
+            .try_for_each(|service| output::print_line(short_id(text(service, "ID"))));
     }
     if flags.format.format == Format::Json {
         return output::json(&services.iter().map(as_json).collect());
@@ -44,15 +46,15 @@ fn is_job(service: &Value) -> bool {
     !service["JobStatus"].is_null()
 }
 
-/// How many slots of a job are done, and of how many.
-fn of_job(service: &Value) -> (u64, u64) {
+/// Returns a job's completed and total slot counts.
+fn job_counts(service: &Value) -> (u64, u64) {
     let status = &service["ServiceStatus"];
     let done = status["CompletedTasks"].as_u64().unwrap_or_default();
     (done, mode(&service["Spec"]).1.unwrap_or(done + counts(service).1))
 }
 
 fn completed(service: &Value) -> String {
-    let (done, all) = of_job(service);
+    let (done, all) = job_counts(service);
     if is_job(service) { format!(" ({done}/{all} completed)") } else { String::new() }
 }
 
@@ -68,13 +70,13 @@ fn image(service: &Value) -> &str {
 
 fn row(service: &Value, palette: Palette) -> Vec<String> {
     let (running, desired) = counts(service);
-    let whole = match (is_job(service), of_job(service)) {
+    let is_complete = match (is_job(service), job_counts(service)) {
         (true, (done, all)) => done == all,
         (false, _) => running == desired,
     };
-    let colour = if whole { Colour::Green } else { Colour::Yellow };
+    let colour = if is_complete { Colour::Green } else { Colour::Yellow };
     vec![
-        short(text(service, "ID")),
+        short_id(text(service, "ID")),
         text(&service["Spec"], "Name").to_owned(),
         mode(&service["Spec"]).0.to_owned(),
         palette.paint(colour, &format!("{running}/{desired}{}", completed(service))),
@@ -84,7 +86,7 @@ fn row(service: &Value, palette: Palette) -> Vec<String> {
 }
 
 pub(super) fn ports(ports: &Value) -> String {
-    let one = |port: &Value| {
+    let format_port = |port: &Value| {
         let published = port["PublishedPort"].as_u64().unwrap_or_default();
         let (target, protocol) = (&port["TargetPort"], text(port, "Protocol"));
         if published == 0 {
@@ -93,7 +95,7 @@ pub(super) fn ports(ports: &Value) -> String {
             format!("*:{published}->{target}/{protocol}")
         }
     };
-    let all: Vec<String> = ports.as_array().into_iter().flatten().map(one).collect();
+    let all: Vec<String> = ports.as_array().into_iter().flatten().map(format_port).collect();
     all.join(", ")
 }
 
@@ -105,7 +107,7 @@ fn as_json(service: &Value) -> Value {
         "mode": mode(&service["Spec"]).0,
         "running": running,
         "desired": desired,
-        "completed": is_job(service).then(|| of_job(service).0),
+        "completed": is_job(service).then(|| job_counts(service).0),
         "image": image(service),
         "ports": service["Endpoint"]["Ports"].as_array().cloned().unwrap_or_default(),
         "update": service["UpdateStatus"],

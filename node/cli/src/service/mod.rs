@@ -3,16 +3,16 @@
 use clap::Subcommand;
 use serde_json::Value;
 
-use crate::client::{Client, encoded};
+use crate::client::{Client, url_encode};
 use crate::exit::{Failure, Outcome};
 use crate::output::Format;
 
+mod assets;
 mod attach;
 mod change;
 mod converge;
 mod display;
 mod flags;
-mod given;
 mod inspect;
 mod logs;
 mod ls;
@@ -20,38 +20,38 @@ mod ps;
 mod spec;
 mod values;
 
-pub(crate) use change::scale_of;
-pub(crate) use flags::word;
-pub(crate) use ps::rows_of_tasks;
+pub(crate) use change::parse_scale;
+pub(crate) use flags::value_name;
+pub(crate) use ps::print_tasks;
 pub(crate) use values::{bytes, cpus, duration, label};
 
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum ServiceCommand {
-    /// Create a service and wait until it runs
+    /// Create a service and wait until it is running
     #[command(after_help = "Example:\n  shoal service create --name web --replicas 3 nginx")]
     Create(Box<flags::CreateFlags>),
     /// List services
     #[command(visible_alias = "list")]
     Ls(ls::LsFlags),
-    /// List the tasks of services, with the reason of whatever is not running
+    /// List the tasks of services, with the reason for any that are not running
     Ps(ps::PsFlags),
     /// Show services in detail
     Inspect(inspect::InspectFlags),
     /// Change the number of replicas
     #[command(
-        after_help = "Examples:\n  shoal service scale web=100 db=2\n  shoal service scale web=2..40     as many as the load asks for"
+        after_help = "Examples:\n  shoal service scale web=100 db=2\n  shoal service scale web=2..40     autoscale between 2 and 40 replicas"
     )]
     Scale(change::ScaleFlags),
-    /// Change a service, replacing its replicas a few at a time
+    /// Update a service with a rolling update
     Update(Box<flags::ChangeFlags>),
-    /// Go back to a service's previous spec
+    /// Roll back to a service's previous spec
     Rollback(change::RollbackFlags),
-    /// Show what the replicas of a service print, from all hosts
+    /// Show the logs of a service's replicas from all hosts
     Logs(logs::LogFlags),
     /// Remove services and stop their replicas
     #[command(visible_alias = "remove")]
     Rm {
-        /// Names, ids, or the beginnings of ids
+        /// Names, ids or id prefixes
         #[arg(required = true, value_name = "SERVICE")]
         services: Vec<String>,
     },
@@ -71,9 +71,9 @@ pub(crate) async fn run(client: &Client, command: ServiceCommand) -> Outcome {
     }
 }
 
-/// One service, by name, id or the beginning of an id.
-async fn find(client: &Client, wanted: &str) -> Result<Value, Failure> {
-    Ok(client.get(&format!("/services/{}", encoded(wanted))).await?)
+/// Fetches a service by name, id or id prefix.
+async fn find(client: &Client, name_or_id: &str) -> Result<Value, Failure> {
+    Ok(client.get(&format!("/services/{}", url_encode(name_or_id))).await?)
 }
 
 fn text<'a>(value: &'a Value, key: &str) -> &'a str {
@@ -81,15 +81,15 @@ fn text<'a>(value: &'a Value, key: &str) -> &'a str {
 }
 
 async fn remove(client: &Client, services: &[String]) -> Outcome {
-    each(services, async |service: &String| {
-        client.delete(&format!("/services/{}", encoded(service))).await?;
-        crate::output::say(service)
+    try_each(services, async |service: &String| {
+        client.delete(&format!("/services/{}", url_encode(service))).await?;
+        crate::output::print_line(service)
     })
     .await
 }
 
-/// Does something for each, goes on after a refusal, and fails in the end if any was refused.
-pub(crate) async fn each<T>(items: &[T], act: impl AsyncFn(&T) -> Outcome) -> Outcome {
+/// Runs `act` on every item, continuing after errors, and fails at the end if any item failed.
+pub(crate) async fn try_each<T>(items: &[T], act: impl AsyncFn(&T) -> Outcome) -> Outcome {
     let mut failed: Option<Failure> = None;
     for item in items {
         if let Err(failure) = act(item).await {
@@ -104,7 +104,7 @@ pub(crate) async fn each<T>(items: &[T], act: impl AsyncFn(&T) -> Outcome) -> Ou
     failed.map_or(Ok(()), Err)
 }
 
-/// The mode as people call it, with how many replicas or slots where it is so many.
+/// Returns the mode's display name, and the number of replicas or slots if the mode has one.
 fn mode(spec: &Value) -> (&'static str, Option<u64>) {
     let mode = &spec["Mode"];
     match spec::mode_key(spec) {
@@ -117,7 +117,7 @@ fn mode(spec: &Value) -> (&'static str, Option<u64>) {
 
 #[derive(clap::Args, Clone, Copy, Debug, Default)]
 pub(crate) struct FormatFlag {
-    /// How to print it
+    /// Output format
     #[arg(long, value_enum, default_value_t)]
     pub(crate) format: Format,
 }

@@ -1,4 +1,4 @@
-//! `shoal service ps`: where each replica is, since when, and why whatever is not running is not.
+//! `shoal service ps`: lists tasks with their node, state, age and error.
 
 use std::collections::BTreeMap;
 
@@ -9,16 +9,16 @@ use super::{FormatFlag, find, text};
 use crate::age;
 use crate::client::{Client, filters};
 use crate::exit::{Failure, Outcome};
-use crate::output::{self, Colour, Format, Palette, short};
+use crate::output::{self, Colour, Format, Palette, short_id};
 
-/// Longer errors are cut in the table; `--no-trunc` shows them whole.
+/// Longer errors are truncated in the table, unless `--no-trunc` is given.
 const ERROR_CHARS: usize = 60;
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct PsFlags {
     #[command(flatten)]
     format: FormatFlag,
-    /// Show whole ids and errors
+    /// Do not truncate ids and errors
     #[arg(long)]
     no_trunc: bool,
     /// KEY=VALUE: desired-state=running|shutdown, node=NAME, name=PREFIX, id=PREFIX
@@ -27,33 +27,33 @@ pub(crate) struct PsFlags {
     /// Print task ids only
     #[arg(long, short = 'q')]
     quiet: bool,
-    /// Names, ids, or the beginnings of ids
+    /// Names, ids or id prefixes
     #[arg(required = true, value_name = "SERVICE")]
     services: Vec<String>,
 }
 
 pub(super) async fn run(client: &Client, flags: &PsFlags) -> Outcome {
-    let mut wanted = Map::new();
+    let mut task_filters = Map::new();
     let mut ids = Vec::new();
     for service in &flags.services {
         ids.push(find(client, service).await?["ID"].clone());
     }
-    wanted.insert("service".to_owned(), Value::Array(ids));
+    task_filters.insert("service".to_owned(), Value::Array(ids));
     for filter in &flags.filter {
         let (key, value) = filter.split_once('=').ok_or_else(|| {
             Failure::usage(format!("'{filter}' is not KEY=VALUE, such as desired-state=running"))
         })?;
-        let list = wanted.entry(key).or_insert_with(|| json!([]));
+        let list = task_filters.entry(key).or_insert_with(|| json!([]));
         if let Some(list) = list.as_array_mut() {
             list.push(json!(value));
         }
     }
-    let tasks = client.get(&format!("/tasks?{}", filters(&Value::Object(wanted)))).await?;
-    rows_of_tasks(client, tasks, flags.format.format, flags.no_trunc, flags.quiet).await
+    let tasks = client.get(&format!("/tasks?{}", filters(&Value::Object(task_filters)))).await?;
+    print_tasks(client, tasks, flags.format.format, flags.no_trunc, flags.quiet).await
 }
 
 /// Prints tasks of any services; the same for `service ps` and `node ps`.
-pub(crate) async fn rows_of_tasks(
+pub(crate) async fn print_tasks(
     client: &Client,
     tasks: Value,
     format: Format,
@@ -63,19 +63,19 @@ pub(crate) async fn rows_of_tasks(
     let (services, nodes) = tokio::try_join!(client.get("/services"), client.get("/nodes"))?;
     let services = names(&services, |s| &s["Spec"]["Name"]);
     let nodes = names(&nodes, |n| &n["Description"]["Hostname"]);
-    let mut rows: Vec<Row> = tasks
+    let mut rows: Vec<TaskRow> = tasks
         .as_array()
         .into_iter()
         .flatten()
-        .map(|task| Row::new(task, &services, &nodes))
+        .map(|task| TaskRow::new(task, &services, &nodes))
         .collect();
     rows.sort_by(|a, b| a.order().cmp(&b.order()));
     if quiet {
-        let id = |row: &Row| if no_trunc { row.id.clone() } else { short(&row.id) };
-        return rows.iter().try_for_each(|row| output::say(id(row)));
+        let id = |row: &TaskRow| if no_trunc { row.id.clone() } else { short_id(&row.id) };
+        return rows.iter().try_for_each(|row| output::print_line(id(row)));
     }
     if format == Format::Json {
-        return output::json(&rows.iter().map(Row::as_json).collect());
+        return output::json(&rows.iter().map(TaskRow::as_json).collect());
     }
     let palette = Palette::stdout();
     let mut lines = Vec::new();
@@ -98,7 +98,7 @@ fn names(list: &Value, name: impl Fn(&Value) -> &Value) -> BTreeMap<String, Stri
         .collect()
 }
 
-struct Row {
+struct TaskRow {
     id: String,
     service: String,
     slot: u64,
@@ -108,25 +108,25 @@ struct Row {
     task: Value,
 }
 
-impl Row {
+impl TaskRow {
     fn new(
         task: &Value,
         services: &BTreeMap<String, String>,
         nodes: &BTreeMap<String, String>,
     ) -> Self {
         let service_id = text(task, "ServiceID");
-        let service = services.get(service_id).cloned().unwrap_or_else(|| short(service_id));
+        let service = services.get(service_id).cloned().unwrap_or_else(|| short_id(service_id));
         let node_id = text(task, "NodeID");
         let node = (!node_id.is_empty())
-            .then(|| nodes.get(node_id).cloned().unwrap_or_else(|| short(node_id)));
+            .then(|| nodes.get(node_id).cloned().unwrap_or_else(|| short_id(node_id)));
         let slot = task["Slot"].as_u64();
-        let place = slot.map_or_else(
+        let suffix = slot.map_or_else(
             || node.clone().unwrap_or_else(|| "?".to_owned()),
             |slot| slot.to_string(),
         );
         Self {
             id: text(task, "ID").to_owned(),
-            name: format!("{service}.{place}"),
+            name: format!("{service}.{suffix}"),
             service,
             slot: slot.unwrap_or_default(),
             node,
@@ -135,7 +135,7 @@ impl Row {
         }
     }
 
-    /// By place, and the newest task of a place first.
+    /// Sort key: by service and slot, newest task first.
     fn order(&self) -> impl Ord + '_ {
         (
             self.service.as_str(),
@@ -165,13 +165,14 @@ impl Row {
             _ => Colour::Yellow,
         };
         let image = text(&self.task["Spec"]["ContainerSpec"], "Image");
-        let current = format!("{} {}", capital(self.state()), age::ago(text(status, "Timestamp")));
+        let current =
+            format!("{} {}", capitalize(self.state()), age::ago(text(status, "Timestamp")));
         vec![
-            if no_trunc { self.id.clone() } else { short(&self.id) },
+            if no_trunc { self.id.clone() } else { short_id(&self.id) },
             if repeated { format!(" \\_ {}", self.name) } else { self.name.clone() },
             if no_trunc { image } else { super::ls::without_digest(image) }.to_owned(),
             self.node.clone().unwrap_or_default(),
-            capital(text(&self.task, "DesiredState")),
+            capitalize(text(&self.task, "DesiredState")),
             palette.paint(colour, &current),
             error,
             super::ls::ports(&status["PortStatus"]["Ports"]),
@@ -200,7 +201,7 @@ impl Row {
     }
 }
 
-fn capital(word: &str) -> String {
+fn capitalize(word: &str) -> String {
     let mut chars = word.chars();
     chars.next().map(|first| first.to_uppercase().chain(chars).collect()).unwrap_or_default()
 }

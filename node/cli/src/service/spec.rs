@@ -1,12 +1,12 @@
-//! From flags to a ServiceSpec: the same JSON that the docker CLI sends for the same flags.
+//! Builds a ServiceSpec from flags: the same JSON that the docker CLI sends for the same flags.
 //!
-//! `update` changes the spec that it read and leaves what it does not know as it is.
+//! `update` modifies the spec that it read, and preserves unknown fields.
 
 use std::collections::BTreeMap;
 
 use serde_json::{Map, Value, json};
 
-use super::flags::{ChangeFlags, CreateFlags, HealthFlags, ProcessFlags, SharedFlags, word};
+use super::flags::{ChangeFlags, CreateFlags, HealthFlags, ProcessFlags, SharedFlags, value_name};
 use super::values;
 use crate::exit::Failure;
 
@@ -15,7 +15,7 @@ const PARTITION_LABEL: &str = "shoal.partition";
 
 /// The spec of a new service.
 pub(crate) fn create(flags: &CreateFlags) -> Result<Value, Failure> {
-    only_replicated(flags.mode.key(), &flags.shared)?;
+    check_mode_flags(flags.mode.key(), &flags.shared)?;
     let mut spec = json!({
         "Labels": labels(&flags.label),
         "TaskTemplate": {
@@ -35,7 +35,7 @@ pub(crate) fn create(flags: &CreateFlags) -> Result<Value, Failure> {
         container["Args"] = json!(flags.args);
     }
     if !flags.env.is_empty() {
-        container["Env"] = json!(last_of_each(&[], &flags.env));
+        container["Env"] = json!(merge_env(&[], &flags.env));
     }
     if !flags.container_label.is_empty() {
         container["Labels"] = labels(&flags.container_label);
@@ -49,11 +49,11 @@ pub(crate) fn create(flags: &CreateFlags) -> Result<Value, Failure> {
     if !flags.publish.is_empty() {
         spec["EndpointSpec"]["Ports"] = json!(flags.publish);
     }
-    shared(&mut spec, &flags.shared)?;
+    apply_shared_flags(&mut spec, &flags.shared)?;
     Ok(spec)
 }
 
-/// As the docker CLI does: where nothing limits how many slots run at once, all do.
+/// Applies the job flags. As in the docker CLI, concurrency defaults to the number of replicas.
 fn job(mode: &mut Value, flags: &SharedFlags) {
     if let Some(replicas) = flags.replicas {
         mode["TotalCompletions"] = json!(replicas);
@@ -61,8 +61,8 @@ fn job(mode: &mut Value, flags: &SharedFlags) {
             mode["MaxConcurrent"] = json!(replicas);
         }
     }
-    if let Some(most) = flags.max_concurrent {
-        mode["MaxConcurrent"] = json!(most);
+    if let Some(max) = flags.max_concurrent {
+        mode["MaxConcurrent"] = json!(max);
     }
 }
 
@@ -70,7 +70,7 @@ fn labels(pairs: &[(String, String)]) -> Value {
     Value::Object(pairs.iter().map(|(key, value)| (key.clone(), json!(value))).collect())
 }
 
-/// As the docker CLI does before it sends: `nginx` means `nginx:latest`.
+/// Appends `:latest` to an image without a tag or digest, as the docker CLI does.
 fn with_tag(image: &str) -> String {
     let last = image.rsplit('/').next().unwrap_or(image);
     if last.contains(':') || image.contains('@') {
@@ -80,13 +80,13 @@ fn with_tag(image: &str) -> String {
     }
 }
 
-/// How the API calls the mode of a spec.
+/// Returns the API key of a spec's mode.
 pub(super) fn mode_key(spec: &Value) -> &'static str {
     let modes = ["Global", "ReplicatedJob", "GlobalJob"];
     modes.into_iter().find(|mode| !spec["Mode"][mode].is_null()).unwrap_or("Replicated")
 }
 
-fn only_replicated(mode: &str, flags: &SharedFlags) -> Result<(), Failure> {
+fn check_mode_flags(mode: &str, flags: &SharedFlags) -> Result<(), Failure> {
     let refuse = |flag: &str, with: &str| {
         Err(Failure::usage(format!("{flag} can only be used with {with}")))
     };
@@ -105,16 +105,16 @@ fn only_replicated(mode: &str, flags: &SharedFlags) -> Result<(), Failure> {
 
 /// Changes a spec that was read from the node.
 pub(crate) fn change(spec: &mut Value, flags: &ChangeFlags) -> Result<(), Failure> {
-    only_replicated(mode_key(spec), &flags.shared)?;
+    check_mode_flags(mode_key(spec), &flags.shared)?;
     let container = &mut spec["TaskTemplate"]["ContainerSpec"];
     if let Some(image) = &flags.image {
         container["Image"] = json!(with_tag(image));
     }
     if let Some(args) = &flags.args {
-        container["Args"] = json!(values::words(args).map_err(Failure::usage)?);
+        container["Args"] = json!(values::split_words(args).map_err(Failure::usage)?);
     }
     if !flags.env_add.is_empty() || !flags.env_rm.is_empty() {
-        let mut env = last_of_each(&texts(&container["Env"]), &flags.env_add);
+        let mut env = merge_env(&texts(&container["Env"]), &flags.env_add);
         env.retain(|entry| !flags.env_rm.iter().any(|name| name == variable(entry)));
         set_list(container, "Env", env.into_iter().map(Value::from).collect());
     }
@@ -138,7 +138,7 @@ pub(crate) fn change(spec: &mut Value, flags: &ChangeFlags) -> Result<(), Failur
         let force = spec["TaskTemplate"]["ForceUpdate"].as_u64().unwrap_or(0);
         spec["TaskTemplate"]["ForceUpdate"] = json!(force.wrapping_add(1));
     }
-    shared(spec, &flags.shared)
+    apply_shared_flags(spec, &flags.shared)
 }
 
 fn texts(list: &Value) -> Vec<String> {
@@ -149,8 +149,8 @@ fn variable(entry: &str) -> &str {
     entry.split_once('=').map_or(entry, |(name, _)| name)
 }
 
-/// Of several settings of one variable the last counts.
-fn last_of_each(old: &[String], new: &[String]) -> Vec<String> {
+/// Merges environment variables, keeping the last value of each.
+fn merge_env(old: &[String], new: &[String]) -> Vec<String> {
     let all: Vec<&String> = old.iter().chain(new).collect();
     let last: BTreeMap<&str, usize> =
         all.iter().enumerate().map(|(at, entry)| (variable(entry), at)).collect();
@@ -161,7 +161,7 @@ fn last_of_each(old: &[String], new: &[String]) -> Vec<String> {
         .collect()
 }
 
-/// An empty list is left out, as the docker CLI leaves it out.
+/// Sets a list, or omits it if it is empty, as the docker CLI does.
 fn set_list(parent: &mut Value, key: &str, list: Vec<Value>) {
     if list.is_empty() {
         if let Some(map) = parent.as_object_mut() {
@@ -172,7 +172,7 @@ fn set_list(parent: &mut Value, key: &str, list: Vec<Value>) {
     }
 }
 
-/// Removes, then adds; what is added replaces what has the same `identity`.
+/// Removes, then adds. An added item replaces any item with the same `identity` field.
 fn change_list(
     parent: &mut Value,
     key: &str,
@@ -204,17 +204,17 @@ fn change_labels(parent: &mut Value, add: &[(String, String)], remove: &[String]
     parent["Labels"] = Value::Object(labels);
 }
 
-fn shared(spec: &mut Value, flags: &SharedFlags) -> Result<(), Failure> {
+fn apply_shared_flags(spec: &mut Value, flags: &SharedFlags) -> Result<(), Failure> {
     if mode_key(spec) == "ReplicatedJob" {
         job(&mut spec["Mode"]["ReplicatedJob"], flags);
     } else if let Some(replicas) = flags.replicas {
         spec["Mode"]["Replicated"]["Replicas"] = json!(replicas);
     }
     if let Some(mode) = &flags.endpoint_mode {
-        spec["EndpointSpec"]["Mode"] = json!(word(mode));
+        spec["EndpointSpec"]["Mode"] = json!(value_name(mode));
     }
     if let Some(partition) = &flags.partition {
-        spec["Labels"][PARTITION_LABEL] = json!(word(partition));
+        spec["Labels"][PARTITION_LABEL] = json!(value_name(partition));
     }
     let template = &mut spec["TaskTemplate"];
     for (part, field, amount) in [
@@ -225,7 +225,7 @@ fn shared(spec: &mut Value, flags: &SharedFlags) -> Result<(), Failure> {
         ("Reservations", "MemoryBytes", flags.reserve_memory),
     ] {
         match amount {
-            // Zero takes a limit away.
+            // Zero removes the limit or reservation.
             Some(0) => {
                 if let Some(map) = template["Resources"][part].as_object_mut() {
                     map.shift_remove(field);
@@ -245,9 +245,9 @@ fn shared(spec: &mut Value, flags: &SharedFlags) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Writes what was given into one part of the spec; a part that was silent gets Docker's defaults
-/// for the rest, so that what is stored is complete.
-fn part(parent: &mut Value, key: &str, defaults: &Value, given: &[(&str, Option<Value>)]) {
+/// Writes the given fields into one section of the spec. A missing section is first filled with Docker's defaults, so
+/// that the stored section is complete.
+fn set_section(parent: &mut Value, key: &str, defaults: &Value, given: &[(&str, Option<Value>)]) {
     if given.iter().all(|(_, value)| value.is_none()) {
         return;
     }
@@ -261,21 +261,21 @@ fn part(parent: &mut Value, key: &str, defaults: &Value, given: &[(&str, Option<
     }
 }
 
-fn number<T: Into<Value>>(value: Option<T>) -> Option<Value> {
+fn to_value<T: Into<Value>>(value: Option<T>) -> Option<Value> {
     value.map(Into::into)
 }
 
 fn restart(template: &mut Value, flags: &SharedFlags) {
     let defaults = json!({ "Condition": "any", "Delay": 5 * SECOND, "MaxAttempts": 0 });
-    part(
+    set_section(
         template,
         "RestartPolicy",
         &defaults,
         &[
-            ("Condition", number(flags.restart_condition.as_ref().map(word))),
-            ("Delay", number(flags.restart_delay)),
-            ("MaxAttempts", number(flags.restart_max_attempts)),
-            ("Window", number(flags.restart_window)),
+            ("Condition", to_value(flags.restart_condition.as_ref().map(value_name))),
+            ("Delay", to_value(flags.restart_delay)),
+            ("MaxAttempts", to_value(flags.restart_max_attempts)),
+            ("Window", to_value(flags.restart_window)),
         ],
     );
 }
@@ -289,35 +289,35 @@ fn rollouts(spec: &mut Value, flags: &SharedFlags) {
         "Order": "stop-first",
     });
     let (update, rollback) = (&flags.update, &flags.rollback_config);
-    part(
+    set_section(
         spec,
         "UpdateConfig",
         &defaults,
         &[
-            ("Parallelism", number(update.update_parallelism)),
-            ("Delay", number(update.update_delay)),
-            ("FailureAction", number(update.update_failure_action.as_ref().map(word))),
-            ("Monitor", number(update.update_monitor)),
+            ("Parallelism", to_value(update.update_parallelism)),
+            ("Delay", to_value(update.update_delay)),
+            ("FailureAction", to_value(update.update_failure_action.as_ref().map(value_name))),
+            ("Monitor", to_value(update.update_monitor)),
             ("MaxFailureRatio", update.update_max_failure_ratio.map(ratio)),
-            ("Order", number(update.update_order.as_ref().map(word))),
+            ("Order", to_value(update.update_order.as_ref().map(value_name))),
         ],
     );
-    part(
+    set_section(
         spec,
         "RollbackConfig",
         &defaults,
         &[
-            ("Parallelism", number(rollback.rollback_parallelism)),
-            ("Delay", number(rollback.rollback_delay)),
-            ("FailureAction", number(rollback.rollback_failure_action.as_ref().map(word))),
-            ("Monitor", number(rollback.rollback_monitor)),
+            ("Parallelism", to_value(rollback.rollback_parallelism)),
+            ("Delay", to_value(rollback.rollback_delay)),
+            ("FailureAction", to_value(rollback.rollback_failure_action.as_ref().map(value_name))),
+            ("Monitor", to_value(rollback.rollback_monitor)),
             ("MaxFailureRatio", rollback.rollback_max_failure_ratio.map(ratio)),
-            ("Order", number(rollback.rollback_order.as_ref().map(word))),
+            ("Order", to_value(rollback.rollback_order.as_ref().map(value_name))),
         ],
     );
 }
 
-/// 0 and 1 are written as whole numbers, as Go writes them.
+/// Encodes 0 and 1 as integers, as Go does.
 fn ratio(value: f64) -> Value {
     if value == 0.0 {
         json!(0)
@@ -330,7 +330,7 @@ fn ratio(value: f64) -> Value {
 
 fn process(container: &mut Value, flags: &ProcessFlags) -> Result<(), Failure> {
     let entrypoint = match &flags.entrypoint {
-        Some(line) => Some(values::words(line).map_err(Failure::usage)?),
+        Some(line) => Some(values::split_words(line).map_err(Failure::usage)?),
         None => None,
     };
     let Some(map) = container.as_object_mut() else {
@@ -341,14 +341,14 @@ fn process(container: &mut Value, flags: &ProcessFlags) -> Result<(), Failure> {
             map.insert(key.to_owned(), value);
         }
     };
-    set("StopGracePeriod", number(flags.stop_grace_period));
-    set("StopSignal", number(flags.stop_signal.clone()));
-    set("User", number(flags.user.clone()));
-    set("Dir", number(flags.workdir.clone()));
-    set("Hostname", number(flags.hostname.clone()));
-    set("Init", number(flags.init));
-    set("ReadOnly", number(flags.read_only));
-    set("TTY", number(flags.tty));
+    set("StopGracePeriod", to_value(flags.stop_grace_period));
+    set("StopSignal", to_value(flags.stop_signal.clone()));
+    set("User", to_value(flags.user.clone()));
+    set("Dir", to_value(flags.workdir.clone()));
+    set("Hostname", to_value(flags.hostname.clone()));
+    set("Init", to_value(flags.init));
+    set("ReadOnly", to_value(flags.read_only));
+    set("TTY", to_value(flags.tty));
     set("Command", entrypoint.filter(|words| !words.is_empty()).map(|words| json!(words)));
     Ok(())
 }
@@ -360,17 +360,17 @@ fn health(container: &mut Value, flags: &HealthFlags) {
     }
     let given = [
         ("Test", flags.health_cmd.as_ref().map(|command| json!(["CMD-SHELL", command]))),
-        ("Interval", number(flags.health_interval)),
-        ("Timeout", number(flags.health_timeout)),
-        ("StartPeriod", number(flags.health_start_period)),
-        ("Retries", number(flags.health_retries)),
+        ("Interval", to_value(flags.health_interval)),
+        ("Timeout", to_value(flags.health_timeout)),
+        ("StartPeriod", to_value(flags.health_start_period)),
+        ("Retries", to_value(flags.health_retries)),
     ];
     if given.iter().any(|(_, value)| value.is_some())
         && container["Healthcheck"]["Test"] == json!(["NONE"])
         && let Some(map) = container["Healthcheck"].as_object_mut()
     {
-        // It was switched off; asking for one switches it on again.
+        // The health check was disabled. Any health flag enables it again.
         *map = Map::new();
     }
-    part(container, "Healthcheck", &json!({}), &given);
+    set_section(container, "Healthcheck", &json!({}), &given);
 }

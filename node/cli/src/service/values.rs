@@ -1,11 +1,11 @@
-//! Reading what people write on the command line, in the docker CLI's grammar: `1m30s`, `64m`, `0.5`,
-//! `type=bind,source=/a,target=/b`, `mode=host,target=80,published=8080`.
+//! Parsers for command-line values, in the docker CLI's syntax: `1m30s`, `64m`, `0.5`, `type=bind,source=/a,target=/b`,
+//! `mode=host,target=80,published=8080`.
 //!
 //! All results are in the API's units: nanoseconds, bytes, billionths of a core.
 
 use serde_json::{Map, Value, json};
 
-/// A duration as Go writes it: `300ms`, `1.5s`, `1h30m`. In nanoseconds.
+/// Parses a Go duration (`300ms`, `1.5s`, `1h30m`) into nanoseconds.
 pub(crate) fn duration(text: &str) -> Result<i64, String> {
     const UNITS: [(&str, i64); 7] = [
         ("ns", 1),
@@ -16,35 +16,35 @@ pub(crate) fn duration(text: &str) -> Result<i64, String> {
         ("m", 60_000_000_000),
         ("h", 3_600_000_000_000),
     ];
-    let wrong = || format!("'{text}' is not a duration: write it like 500ms, 10s or 1m30s");
+    let invalid = || format!("'{text}' is not a duration: write it like 500ms, 10s or 1m30s");
     if text == "0" {
         return Ok(0);
     }
     let (mut rest, mut total) = (text, 0_i64);
     if rest.is_empty() {
-        return Err(wrong());
+        return Err(invalid());
     }
     while !rest.is_empty() {
-        let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.').ok_or_else(wrong)?;
+        let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.').ok_or_else(invalid)?;
         let (number, tail) = rest.split_at(digits);
         let end = tail.find(|c: char| c.is_ascii_digit() || c == '.').unwrap_or(tail.len());
-        let unit = UNITS.iter().find(|(name, _)| *name == &tail[..end]).ok_or_else(wrong)?.1;
-        let part = scaled(number, unit).ok_or_else(wrong)?;
-        total = total.checked_add(part).ok_or_else(wrong)?;
+        let unit = UNITS.iter().find(|(name, _)| *name == &tail[..end]).ok_or_else(invalid)?.1;
+        let part = scaled(number, unit).ok_or_else(invalid)?;
+        total = total.checked_add(part).ok_or_else(invalid)?;
         rest = &tail[end..];
     }
     Ok(total)
 }
 
-/// A decimal number times `unit`, cut to a whole, without floating point.
+/// Multiplies a decimal number by `unit` and truncates the result, without floating point.
 fn scaled(number: &str, unit: i64) -> Option<i64> {
-    let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
+    let (integer, fraction) = number.split_once('.').unwrap_or((number, ""));
     let digits = |part: &str| part.bytes().all(|b| b.is_ascii_digit());
-    if (whole.is_empty() && fraction.is_empty()) || !digits(whole) || !digits(fraction) {
+    if (integer.is_empty() && fraction.is_empty()) || !digits(integer) || !digits(fraction) {
         return None;
     }
-    let whole: i128 = if whole.is_empty() { 0 } else { whole.parse().ok()? };
-    let mut value = whole.checked_mul(i128::from(unit))?;
+    let integer: i128 = if integer.is_empty() { 0 } else { integer.parse().ok()? };
+    let mut value = integer.checked_mul(i128::from(unit))?;
     // Eighteen digits are finer than any unit.
     let fraction = fraction.get(..fraction.len().min(18))?;
     if !fraction.is_empty() {
@@ -54,9 +54,9 @@ fn scaled(number: &str, unit: i64) -> Option<i64> {
     i64::try_from(value).ok()
 }
 
-/// `64m`, `1.5g`, `512MiB`, `1000`: powers of 1024, as everywhere in Docker. In bytes.
+/// Parses a size (`64m`, `1.5g`, `512MiB`, `1000`) into bytes. Units are powers of 1024, as in Docker.
 pub(crate) fn bytes(text: &str) -> Result<i64, String> {
-    let wrong = || format!("'{text}' is not an amount of memory: write it like 64m or 1.5g");
+    let invalid = || format!("'{text}' is not an amount of memory: write it like 64m or 1.5g");
     let lower = text.trim().to_ascii_lowercase();
     let digits = lower.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(lower.len());
     let (number, unit) = lower.split_at(digits);
@@ -67,18 +67,18 @@ pub(crate) fn bytes(text: &str) -> Result<i64, String> {
         "g" | "gb" | "gib" => 30,
         "t" | "tb" | "tib" => 40,
         "p" | "pb" | "pib" => 50,
-        _ => return Err(wrong()),
+        _ => return Err(invalid()),
     };
-    scaled(number, 1 << unit).ok_or_else(wrong)
+    scaled(number, 1 << unit).ok_or_else(invalid)
 }
 
-/// Cores, as a decimal number. In billionths.
+/// Parses a decimal number of cores into nano-CPUs.
 pub(crate) fn cpus(text: &str) -> Result<i64, String> {
     scaled(text.trim(), 1_000_000_000)
         .ok_or_else(|| format!("'{text}' is not a number of cores: write it like 0.5 or 2"))
 }
 
-/// 0 to 1; kept as it was written, so that 0.4 stays 0.4.
+/// Parses a ratio from 0 to 1. It stays an `f64`, so that 0.4 is sent as 0.4.
 pub(crate) fn ratio(text: &str) -> Result<f64, String> {
     match text.parse::<f64>() {
         Ok(ratio) if (0.0..=1.0).contains(&ratio) => Ok(ratio),
@@ -96,7 +96,7 @@ pub(crate) fn label(text: &str) -> Result<(String, String), String> {
     }
 }
 
-/// `KEY=VALUE`, or `KEY` to take the value from our own environment, where it has one.
+/// Parses `KEY=VALUE`, or `KEY`, which takes its value from this process's environment if it is set.
 pub(crate) fn env(text: &str) -> Result<String, String> {
     if text.is_empty() || text.starts_with('=') {
         return Err(format!("invalid environment variable: '{text}'"));
@@ -107,7 +107,7 @@ pub(crate) fn env(text: &str) -> Result<String, String> {
     Ok(std::env::var(text).map_or_else(|_| text.to_owned(), |value| format!("{text}={value}")))
 }
 
-/// Splits at commas, with double quotes around fields that hold some.
+/// Splits at commas, except inside double quotes.
 fn fields(text: &str) -> Vec<String> {
     let (mut out, mut field, mut quoted) = (Vec::new(), String::new(), false);
     for c in text.chars() {
@@ -155,7 +155,7 @@ fn publish_long(text: &str) -> Result<Value, String> {
         }
     }
     if !out.contains_key("TargetPort") {
-        return Err(format!("'{text}' names no target port"));
+        return Err(format!("'{text}' has no target port"));
     }
     out.insert("PublishMode".to_owned(), json!(mode));
     Ok(Value::Object(out))
@@ -232,7 +232,7 @@ pub(crate) fn mount(text: &str) -> Result<Value, String> {
         }
     }
     if let Some(Value::Object(options)) = out.get_mut("VolumeOptions") {
-        // The docker CLI sends it with every other option of a volume.
+        // The docker CLI sends this whenever any volume option is set.
         options.entry("DriverConfig").or_insert_with(|| json!({}));
     }
     if out.get("ReadOnly") == Some(&json!(false)) {
@@ -253,16 +253,16 @@ fn put(map: &mut Map<String, Value>, path: &[&str], value: Value) {
     }
 }
 
-/// A secret or a config that a service is given: its name, and the file it becomes, as the API writes it.
+/// A secret or config to mount: its name, and the target file in the API's format.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Given {
+pub(crate) struct AssetMount {
     pub(crate) source: String,
     pub(crate) file: Value,
 }
 
-/// `--secret` and `--config`: `NAME`, or `source=NAME[,target=FILE][,uid=0][,gid=0][,mode=0444]`. The file is named
-/// like the source where no target is given; relative names are in /run/secrets and in / respectively.
-pub(crate) fn given(text: &str) -> Result<Given, String> {
+/// Parses `--secret` and `--config`: `NAME`, or `source=NAME[,target=FILE][,uid=0][,gid=0][,mode=0444]`. The target
+/// defaults to the source name. Relative targets are in /run/secrets for secrets, and in / for configs.
+pub(crate) fn asset_mount(text: &str) -> Result<AssetMount, String> {
     let (mut source, mut target) = (String::new(), String::new());
     let (mut uid, mut gid, mut mode) = ("0".to_owned(), "0".to_owned(), 0o444_u32);
     if !text.contains('=') && !text.contains(',') {
@@ -297,19 +297,19 @@ pub(crate) fn given(text: &str) -> Result<Given, String> {
     if target.is_empty() {
         target.clone_from(&source);
     }
-    Ok(Given { source, file: json!({ "Name": target, "UID": uid, "GID": gid, "Mode": mode }) })
+    Ok(AssetMount { source, file: json!({ "Name": target, "UID": uid, "GID": gid, "Mode": mode }) })
 }
 
-/// A network that a service is on, and its further names there.
+/// A network attachment and the service's aliases on that network.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Attached {
+pub(crate) struct NetworkAttachment {
     pub(crate) name: String,
     pub(crate) aliases: Vec<String>,
 }
 
 /// `--network`: `NAME`, or `name=NAME[,alias=OTHER-NAME]...`
-pub(crate) fn attached(text: &str) -> Result<Attached, String> {
-    let mut out = Attached { name: String::new(), aliases: Vec::new() };
+pub(crate) fn network_attachment(text: &str) -> Result<NetworkAttachment, String> {
+    let mut out = NetworkAttachment { name: String::new(), aliases: Vec::new() };
     if !text.contains('=') {
         text.clone_into(&mut out.name);
     } else {
@@ -321,11 +321,11 @@ pub(crate) fn attached(text: &str) -> Result<Attached, String> {
             }
         }
     }
-    if out.name.is_empty() { Err(format!("'{text}' names no network")) } else { Ok(out) }
+    if out.name.is_empty() { Err(format!("'{text}' has no network name")) } else { Ok(out) }
 }
 
-/// A command line in one argument, as `--args` and `--entrypoint` take it, split like a shell does.
-pub(crate) fn words(text: &str) -> Result<Vec<String>, String> {
+/// Splits the value of `--args` or `--entrypoint` into words, like a shell.
+pub(crate) fn split_words(text: &str) -> Result<Vec<String>, String> {
     let (mut out, mut word, mut quote) = (Vec::new(), None::<String>, None::<char>);
     let mut chars = text.chars();
     while let Some(c) = chars.next() {
@@ -333,7 +333,7 @@ pub(crate) fn words(text: &str) -> Result<Vec<String>, String> {
             (Some(q), c) if c == q => quote = None,
             (Some('\''), c) => word.get_or_insert_default().push(c),
             (_, '\\') => {
-                let next = chars.next().ok_or("a backslash at the end escapes nothing")?;
+                let next = chars.next().ok_or("trailing backslash")?;
                 word.get_or_insert_default().push(next);
             }
             (None, '"' | '\'') => {
@@ -345,7 +345,7 @@ pub(crate) fn words(text: &str) -> Result<Vec<String>, String> {
         }
     }
     if quote.is_some() {
-        return Err(format!("a quote is not closed in: {text}"));
+        return Err(format!("unterminated quote in: {text}"));
     }
     out.extend(word);
     Ok(out)
@@ -356,7 +356,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_are_gos() {
+    fn durations_use_go_syntax() {
         for (text, nanos) in [
             ("0", 0),
             ("1s", 1_000_000_000),
@@ -414,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn mounts_are_dockers() {
+    fn mounts_use_docker_syntax() {
         assert_eq!(
             mount("src=v,dst=/x,ro,volume-nocopy,volume-label=a=b,volume-driver=d,volume-opt=o=p"),
             Ok(json!({
@@ -438,26 +438,26 @@ mod tests {
     }
 
     #[test]
-    fn words_are_a_shells() {
-        let split = |text| words(text).unwrap();
+    fn words_are_split_like_a_shell() {
+        let split = |text| split_words(text).unwrap();
         assert_eq!(split("sh -c 'echo hi' \"a b\"c\\ d"), ["sh", "-c", "echo hi", "a bc d"]);
         assert_eq!(split("  "), Vec::<String>::new());
         assert_eq!(split("''"), [""]);
-        assert!(words("'x").is_err());
-        assert!(words("x\\").is_err());
+        assert!(split_words("'x").is_err());
+        assert!(split_words("x\\").is_err());
     }
 
     #[test]
     fn secrets_and_configs_become_files() {
         let of = |name: &str, uid: &str, mode: u32| json!({"Name": name, "UID": uid, "GID": "0", "Mode": mode});
-        let named = |name: &str, file| Ok(Given { source: name.to_owned(), file });
-        assert_eq!(given("key"), named("key", of("key", "0", 0o444)));
+        let named = |name: &str, file| Ok(AssetMount { source: name.to_owned(), file });
+        assert_eq!(asset_mount("key"), named("key", of("key", "0", 0o444)));
         assert_eq!(
-            given("source=key,target=/etc/k,uid=7,mode=0400"),
+            asset_mount("source=key,target=/etc/k,uid=7,mode=0400"),
             named("key", of("/etc/k", "7", 0o400))
         );
         for bad in ["", "target=x", "source=a,uid=b", "source=a,mode=9", "source=a,x=y", "a,b"] {
-            assert!(given(bad).is_err(), "{bad}");
+            assert!(asset_mount(bad).is_err(), "{bad}");
         }
     }
 }

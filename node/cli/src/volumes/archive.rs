@@ -19,10 +19,10 @@ use super::action_path;
 use super::progress::Progress;
 use crate::client::{Client, ClientError};
 use crate::exit::{Code, Failure, Outcome};
-use crate::output::{self, note, say};
+use crate::output::{self, note, print_line};
 
 const CHUNK_BYTES: usize = 128 * 1024;
-/// Chunks that have been read and wait for the node.
+/// Maximum number of chunks buffered for sending to the node.
 const QUEUE: usize = 8;
 
 /// The destination of an archive.
@@ -88,7 +88,8 @@ pub(super) async fn export(
         let total =
             head.headers.get("shoal-volume-bytes").and_then(|it| header_text(it).parse().ok());
         progress.phase(format!("exporting {volume} from {host}"), total);
-        let incomplete = |why: String| Failure::failed(format!("the archive is incomplete: {why}"));
+        let incomplete =
+            |reason: String| Failure::failed(format!("the archive is incomplete: {reason}"));
         while let Some(frame) = body.frame().await {
             let frame =
                 frame.map_err(|_| incomplete("lost the connection to the node".to_owned()))?;
@@ -154,7 +155,7 @@ pub(super) async fn import(
     let (chunks, mut queue) = mpsc::channel(QUEUE);
     let (failed, mut read_error) = mpsc::channel(1);
     let (counter, waiting) = (progress.clone(), format!("switching {volume} to the imported data"));
-    // A thread of its own, because a read of standard input cannot be cancelled.
+    // A dedicated thread, because a read of standard input cannot be cancelled.
     std::thread::spawn(move || match read_chunks(file, &chunks, &counter) {
         Ok(()) => counter.phase(waiting, None),
         Err(error) => {
@@ -169,12 +170,12 @@ pub(super) async fn import(
         StreamBody::new(futures_util::stream::poll_fn(move |context| queue.poll_recv(context)));
     let url = action_path(volume, "import", node);
     let work = async { Client::json(client.transfer(Method::POST, &url, body).await?).await };
-    let answer = progress.show_during(quiet, work).await.map_err(|error| {
+    let response = progress.show_during(quiet, work).await.map_err(|error| {
         read_error.try_recv().map_or_else(|_| restore_failure(error), unreadable)
     })?;
     let (size, host) =
-        (output::bytes(progress.bytes()), answer["host"].as_str().unwrap_or_default());
-    say(format!("imported {volume} on {host}: {size}"))
+        (output::bytes(progress.bytes()), response["host"].as_str().unwrap_or_default());
+    print_line(format!("imported {volume} on {host}: {size}"))
 }
 
 fn read_chunks(
@@ -198,8 +199,8 @@ pub(super) fn restore_failure(error: ClientError) -> Failure {
         ClientError::Refused { status: StatusCode::GATEWAY_TIMEOUT, message } => {
             Failure::new(Code::NotConverged, message)
         }
-        ClientError::Broken(why) => Failure::failed(format!(
-            "lost the connection to the node ({why}). The volume has either its previous or the new data: check `shoal volume ls --conflicts`, or run the command again"
+        ClientError::Interrupted(reason) => Failure::failed(format!(
+            "lost the connection to the node ({reason}). The volume has either its previous or the new data: check `shoal volume ls --conflicts`, or run the command again"
         )),
         error => error.into(),
     }

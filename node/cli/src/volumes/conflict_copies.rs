@@ -12,15 +12,15 @@ use tokio::time::{Instant, sleep};
 use super::archive::restore_failure;
 use super::size;
 use crate::age;
-use crate::client::{Client, encoded};
+use crate::client::{Client, url_encode};
 use crate::exit::{Code, Failure, Outcome};
-use crate::output::{self, Format, note, say, short};
+use crate::output::{self, Format, note, print_line, short_id};
 
 const PATH: &str = "/shoal/v1/conflict-copies";
-/// How long reachable hosts may go without deleting another copy.
+/// Timeout for the next deletion on a reachable host. It restarts after each deletion.
 const DELETE_TIMEOUT: Duration = Duration::from_secs(45);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// A shorter word is more likely a mistyped name than the start of an id.
+/// A shorter argument is more likely a mistyped name than an id prefix.
 const MIN_ID_PREFIX: usize = 6;
 
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -38,7 +38,7 @@ struct ConflictCopy {
 
 impl ConflictCopy {
     fn path(&self) -> String {
-        format!("{PATH}/{}", encoded(&self.id))
+        format!("{PATH}/{}", url_encode(&self.id))
     }
 
     fn row(&self) -> Vec<String> {
@@ -48,10 +48,10 @@ impl ConflictCopy {
             (true, false, _) => format!("removed when {} returns", self.host),
             (false, _, None) => "never".to_owned(),
             (false, _, Some(..=0)) => "due".to_owned(),
-            (false, _, Some(seconds)) => format!("in {}", age::span(seconds)),
+            (false, _, Some(seconds)) => format!("in {}", age::format_duration(seconds)),
         };
         let (name, host, created) = (self.name.clone(), self.host.clone(), age::ago(&self.created));
-        vec![name, host, size(self.bytes), created, expires, short(&self.id)]
+        vec![name, host, size(self.bytes), created, expires, short_id(&self.id)]
     }
 }
 
@@ -72,40 +72,45 @@ pub(super) async fn list(client: &Client, format: Format) -> Outcome {
     table(&fetch(client).await?.iter().collect::<Vec<_>>())
 }
 
-fn find<'a>(copies: &'a [ConflictCopy], wanted: &str) -> Result<&'a ConflictCopy, Failure> {
-    let by_id = |copy: &ConflictCopy| wanted.len() >= MIN_ID_PREFIX && copy.id.starts_with(wanted);
-    let found: Vec<_> = copies.iter().filter(|copy| copy.name == wanted || by_id(copy)).collect();
+fn find<'a>(copies: &'a [ConflictCopy], name_or_id: &str) -> Result<&'a ConflictCopy, Failure> {
+    let by_id =
+        |copy: &ConflictCopy| name_or_id.len() >= MIN_ID_PREFIX && copy.id.starts_with(name_or_id);
+    let found: Vec<_> =
+        copies.iter().filter(|copy| copy.name == name_or_id || by_id(copy)).collect();
     match found[..] {
         [copy] => Ok(copy),
         [] => Err(Failure::failed(format!(
-            "{wanted:?} is not a conflict copy: `shoal volume ls --conflicts` lists them. Nothing was changed"
+            "{name_or_id:?} is not a conflict copy: `shoal volume ls --conflicts` lists them. Nothing was changed"
         ))),
         _ => {
             let choices: Vec<_> =
-                found.iter().map(|it| format!("{} on {}", short(&it.id), it.host)).collect();
+                found.iter().map(|it| format!("{} on {}", short_id(&it.id), it.host)).collect();
             Err(Failure::failed(format!(
-                "{wanted} is ambiguous: use one of the ids {}. Nothing was changed",
+                "{name_or_id} is ambiguous: use one of the ids {}. Nothing was changed",
                 choices.join(", ")
             )))
         }
     }
 }
 
-pub(super) async fn promote(client: &Client, wanted: &str) -> Outcome {
+pub(super) async fn promote(client: &Client, name_or_id: &str) -> Outcome {
     let copies = fetch(client).await?;
-    let copy = find(&copies, wanted)?;
+    let copy = find(&copies, name_or_id)?;
     let path = format!("{}/promote", copy.path());
     client.transfer(Method::POST, &path, Empty::new()).await.map_err(restore_failure)?;
-    say(format!("promoted {}: it is now the data of {} on {}", copy.name, copy.volume, copy.host))
+    print_line(format!(
+        "promoted {}: it is now the data of {} on {}",
+        copy.name, copy.volume, copy.host
+    ))
 }
 
-pub(super) async fn remove(client: &Client, wanted: &[String]) -> Outcome {
+pub(super) async fn remove(client: &Client, names: &[String]) -> Outcome {
     let copies = fetch(client).await?;
-    let chosen: Result<Vec<_>, _> = wanted.iter().map(|wanted| find(&copies, wanted)).collect();
+    let chosen: Result<Vec<_>, _> = names.iter().map(|name| find(&copies, name)).collect();
     delete(client, chosen?).await
 }
 
-/// A copy whose age cannot be read is not old.
+/// Whether `prune` selects this copy. A copy with an unparsable creation time never matches `older_than`.
 fn is_selected(copy: &ConflictCopy, volumes: &[String], older_than: Option<Millis>) -> bool {
     let age = age::seconds_since(&copy.created).and_then(|age| u64::try_from(age).ok());
     !copy.removing
@@ -122,7 +127,7 @@ pub(super) async fn prune(
     let copies = fetch(client).await?;
     let chosen: Vec<_> = copies.iter().filter(|it| is_selected(it, volumes, older_than)).collect();
     if chosen.is_empty() {
-        return say("no conflict copies match");
+        return print_line("no conflict copies match");
     }
     if !force {
         table(&chosen)?;
@@ -139,10 +144,10 @@ fn confirm(bytes: u64) -> Outcome {
     }
     let question = format!("No other host has this data. Delete {}? [y/N] ", output::bytes(bytes));
     let mut answer = String::new();
-    let asked = io::stderr()
+    let prompted = io::stderr()
         .write_all(question.as_bytes())
         .and_then(|()| io::stdin().read_line(&mut answer));
-    if asked.is_ok() && matches!(answer.trim().to_ascii_lowercase().as_str(), "y" | "yes") {
+    if prompted.is_ok() && matches!(answer.trim().to_ascii_lowercase().as_str(), "y" | "yes") {
         return Ok(());
     }
     Err(Failure::failed("nothing was deleted"))
@@ -164,14 +169,14 @@ async fn delete(client: &Client, chosen: Vec<&ConflictCopy>) -> Outcome {
             let (name, host) = (&copy.name, &copy.host);
             match listed.iter().find(|other| other.id == copy.id) {
                 Some(other) if other.host_reachable => pending.push(copy),
-                Some(_) => say(format!("{name} will be deleted when {host} returns"))?,
+                Some(_) => print_line(format!("{name} will be deleted when {host} returns"))?,
                 None if !copy.host_reachable => {
-                    say(format!(
+                    print_line(format!(
                         "forgot {name}: {host} is no longer a member, and keeps the data"
                     ))?;
                 }
                 None => {
-                    say(format!("deleted {name} on {host} ({})", size(copy.bytes)))?;
+                    print_line(format!("deleted {name} on {host} ({})", size(copy.bytes)))?;
                     deadline = Instant::now() + DELETE_TIMEOUT;
                 }
             }
@@ -210,7 +215,7 @@ mod tests {
     #[test]
     fn a_copy_is_chosen_only_by_an_unambiguous_name_or_id() {
         let copies = [copy("db0000aa", "db", ""), copy("111111bb", "db", ""), copy("2", "web", "")];
-        let id = |wanted| find(&copies, wanted).map(|copy| copy.id.as_str()).map_err(|e| e.message);
+        let id = |name| find(&copies, name).map(|copy| copy.id.as_str()).map_err(|e| e.message);
         assert_eq!((id("web.kept-1"), id("111111")), (Ok("2"), Ok("111111bb")));
         assert!(id("db.kept-1").unwrap_err().contains("ambiguous"));
         assert!(id("db").unwrap_err().contains("not a conflict copy"), "db is also a hex number");

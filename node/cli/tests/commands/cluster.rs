@@ -1,4 +1,4 @@
-//! Members, status, token, conflicts, leaving; and how a node is found.
+//! Tests of `node`, `status`, `token`, `conflicts` and `leave`, and of connecting to a node.
 
 use membership::id::NodeId;
 use membership::member::MemberState;
@@ -49,7 +49,7 @@ async fn members_are_listed_with_the_reason() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn status_says_what_needs_looking_at() {
+async fn status_shows_warnings() {
     let server = Server::start().await;
     server.ok(&["service", "create", "-d", "--name", "web", "--replicas", "4", "x"]).await;
     server.fake.world().conflicts.push(ConflictInfo {
@@ -61,14 +61,14 @@ async fn status_says_what_needs_looking_at() {
         body: Some(json!({"Name": "web"})),
     });
     let status = server.ok(&["status"]).await;
-    for words in [
+    for expected in [
         "alpha at 10.0.0.1:7946",
         "3 of 3 members alive",
         "1, 4 of 4 replicas running",
         "CONFLICT web",
         "shoal conflicts show ab0000000000",
     ] {
-        assert!(status.contains(words), "{words}: {status}");
+        assert!(status.contains(expected), "{expected}: {status}");
     }
     assert_eq!(server.run(&["status", "--format", "json"]).await.json()["node"]["name"], "alpha");
     assert!(server.ok(&["conflicts", "ls"]).await.contains("CONFLICT web"));
@@ -102,17 +102,17 @@ async fn leaving_waits_until_the_node_is_gone() {
     assert!(waiting.err.contains("replicas left on this node"), "{waiting:?}");
     let leaving = server.run(&["leave"]);
     let (left, ()) = tokio::join!(leaving, async {
-        // The command was taken: then the node goes.
+        // Stop the node once it has accepted the command.
         while server.fake.world().commands.len() < 3 {
             tokio::task::yield_now().await;
         }
-        server.end().await;
+        server.shut_down().await;
     });
     assert_eq!((left.code, left.out.as_str()), (0, "this node has left the cluster\n"), "{left:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_is_not_there_is_code_4_with_what_to_do() {
+async fn unreachable_node_exits_with_4_and_a_hint() {
     let dir = tempfile::tempdir().unwrap();
     let host = format!("unix://{}/none.sock", dir.path().display());
     let shoal = env!("CARGO_BIN_EXE_shoal");
@@ -129,7 +129,7 @@ async fn a_node_that_is_not_there_is_code_4_with_what_to_do() {
     drop(std::os::unix::net::UnixListener::bind(&stale).unwrap());
     let refused = output(shoal, &["-H", &format!("unix://{}", stale.display()), "status"]).await;
     assert_eq!(refused.code, 4);
-    assert!(refused.err.contains("nobody answers on it"), "{refused:?}");
+    assert!(refused.err.contains("connection refused"), "{refused:?}");
     assert_eq!(output(shoal, &["-H", "tcp://1.2.3.4:1", "status"]).await.code, 2);
     assert_eq!(output(shoal, &["nonsense"]).await.code, 2);
     let help = output(shoal, &["--help"]).await;
@@ -138,7 +138,7 @@ async fn a_node_that_is_not_there_is_code_4_with_what_to_do() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn wrong_settings_stop_a_node_before_it_starts() {
+async fn invalid_settings_prevent_startup() {
     let up =
         output(env!("CARGO_BIN_EXE_shoal"), &["up", "--listen", "nowhere", "--profile", "moon"])
             .await;

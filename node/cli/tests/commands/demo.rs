@@ -1,4 +1,4 @@
-//! `shoal demo` from beginning to end, on plain processes: it recovers, and leaves nothing behind.
+//! End-to-end tests of `shoal demo` on plain processes: it recovers, and leaves nothing behind.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -11,10 +11,10 @@ use tokio::process::Command;
 
 use crate::run::output;
 
-const PATIENCE: Duration = Duration::from_secs(150);
+const TIMEOUT: Duration = Duration::from_secs(150);
 
-/// Processes whose command line names something under `dir`, or that work in it.
-fn left_in(dir: &Path) -> Vec<String> {
+/// Returns the pids of processes whose command line or working directory is under `dir`.
+fn leftover_processes(dir: &Path) -> Vec<String> {
     let dir = dir.to_str().unwrap();
     let names = |process: &Path| {
         let line = std::fs::read(process.join("cmdline")).unwrap_or_default();
@@ -34,7 +34,7 @@ fn demo(dir: &Path) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_shoal"));
     command
         .args(["demo", "--runtime", "process", "--replicas", "6"])
-        // All that it makes lies in here, and is found by it.
+        // The demo creates everything under this directory, which identifies leftovers.
         .env("TMPDIR", dir)
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
@@ -46,67 +46,67 @@ fn demo(dir: &Path) -> Command {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_demo_recovers_and_leaves_nothing_behind() {
     let dir = tempfile::tempdir().unwrap();
-    let done = tokio::time::timeout(PATIENCE, demo(dir.path()).output()).await.unwrap().unwrap();
+    let done = tokio::time::timeout(TIMEOUT, demo(dir.path()).output()).await.unwrap().unwrap();
     let out = String::from_utf8_lossy(&done.stdout);
     assert!(done.status.success(), "{out} {}", String::from_utf8_lossy(&done.stderr));
-    for words in [
+    for expected in [
         "all 6 running",
-        "beta is agreed to be down",
+        "beta is declared down",
         "all 6 replicas run again",
         "Cleaned up: 3 nodes",
     ] {
-        assert!(out.contains(words), "{words}: {out}");
+        assert!(out.contains(expected), "{expected}: {out}");
     }
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
-    assert_eq!(left_in(dir.path()), Vec::<String>::new());
+    assert_eq!(leftover_processes(dir.path()), Vec::<String>::new());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn interrupted_at_any_time_it_cleans_up() {
+async fn demo_cleans_up_when_interrupted_at_any_stage() {
     for (line, signal) in [
         ("Starting", Signal::SIGINT),
         ("  beta", Signal::SIGTERM),
         ("Creating", Signal::SIGINT),
-        ("The host beta dies", Signal::SIGTERM),
+        ("Killing host beta", Signal::SIGTERM),
     ] {
         let dir = tempfile::tempdir().unwrap();
         let mut child = demo(dir.path()).spawn().unwrap();
         let pid = Pid::from_raw(i32::try_from(child.id().unwrap()).unwrap());
-        let mut said = BufReader::new(child.stdout.take().unwrap()).lines();
+        let mut stdout = BufReader::new(child.stdout.take().unwrap()).lines();
         let run = async {
-            while let Some(text) = said.next_line().await.unwrap() {
+            while let Some(text) = stdout.next_line().await.unwrap() {
                 if text.starts_with(line) {
                     kill(pid, signal).unwrap();
                     break;
                 }
             }
-            // Read on, or its last words find nobody.
-            while said.next_line().await.unwrap().is_some() {}
+            // Keep reading, or the demo's remaining output would hit a closed pipe.
+            while stdout.next_line().await.unwrap().is_some() {}
             child.wait().await.unwrap()
         };
-        let status = tokio::time::timeout(PATIENCE, run).await.expect("it ends");
+        let status = tokio::time::timeout(TIMEOUT, run).await.expect("the demo exits");
         assert_eq!(status.code(), Some(3), "after '{line}'");
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0, "after '{line}'");
-        assert_eq!(left_in(dir.path()), Vec::<String>::new(), "after '{line}'");
+        assert_eq!(leftover_processes(dir.path()), Vec::<String>::new(), "after '{line}'");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn it_cleans_up_when_nobody_reads_any_more() {
+async fn demo_cleans_up_when_stdout_is_closed() {
     let dir = tempfile::tempdir().unwrap();
     let mut child = demo(dir.path()).spawn().unwrap();
-    let mut said = BufReader::new(child.stdout.take().unwrap()).lines();
-    assert!(said.next_line().await.unwrap().unwrap().starts_with("Starting"));
+    let mut stdout = BufReader::new(child.stdout.take().unwrap()).lines();
+    assert!(stdout.next_line().await.unwrap().unwrap().starts_with("Starting"));
     // As `shoal demo | head -1` does.
-    drop(said);
-    let status = tokio::time::timeout(PATIENCE, child.wait()).await.unwrap().unwrap();
+    drop(stdout);
+    let status = tokio::time::timeout(TIMEOUT, child.wait()).await.unwrap().unwrap();
     assert!(status.success(), "{status}");
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
-    assert_eq!(left_in(dir.path()), Vec::<String>::new());
+    assert_eq!(leftover_processes(dir.path()), Vec::<String>::new());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_docker_it_says_why_it_uses_processes() {
+async fn demo_reports_why_docker_is_unavailable() {
     let shoal = env!("CARGO_BIN_EXE_shoal");
     let refused =
         output(shoal, &["demo", "--runtime", "docker", "--docker", "unix:///nonexistent.sock"])

@@ -1,5 +1,5 @@
-//! `shoal import swarm`, against a manager that says what a real one says; and secrets and configs given to
-//! services by name.
+//! Tests of `shoal import swarm` against a fake Swarm manager, including the secret and config references of imported
+//! services.
 
 use std::io::Write;
 
@@ -9,8 +9,8 @@ use tokio::net::UnixListener;
 
 use crate::run::Server;
 
-/// Answers each list of a manager's API, one request on each connection.
-fn manager(server: &Server, status: &'static str, answer: fn(&str) -> Value) -> String {
+/// Starts a fake manager that serves the list endpoints, one request per connection.
+fn manager(server: &Server, status: &'static str, respond: fn(&str) -> Value) -> String {
     let socket = server.dir().join("manager.sock");
     let listener = UnixListener::bind(&socket).unwrap();
     tokio::spawn(async move {
@@ -21,7 +21,7 @@ fn manager(server: &Server, status: &'static str, answer: fn(&str) -> Value) -> 
             }
             let head = String::from_utf8(head).unwrap();
             let path = head.split(' ').nth(1).unwrap().trim_start_matches('/');
-            let body = answer(path).to_string();
+            let body = respond(path).to_string();
             let text = format!(
                 "HTTP/1.1 {status}\r\nContent-Type: application/json\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{body}",
                 body.len()
@@ -66,7 +66,7 @@ fn swarm(list: &str) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_swarm_is_imported_again_and_again_until_nothing_is_left_out() {
+async fn repeated_imports_create_the_remaining_objects() {
     let server = Server::start().await;
     let from = manager(&server, "200 OK", swarm);
     let import = async |more: &[&str]| {
@@ -81,21 +81,21 @@ async fn a_swarm_is_imported_again_and_again_until_nothing_is_left_out() {
 
     let first = import(&[]).await;
     assert_eq!(first.code, 1, "{first:?}");
-    for words in [
-        "secret key is left out: a Swarm does not show the bytes",
+    for expected in [
+        "secret key is left out: Swarm does not expose secret values",
         "service web is left out: it needs the secret key",
         "service front is left out: it needs the network back, which could not be created",
-        "4 of 5 left out. What was created stands",
+        "4 of 5 left out. The created objects are kept",
     ] {
-        assert!(first.err.contains(words), "{words}: {first:?}");
+        assert!(first.err.contains(expected), "{expected}: {first:?}");
     }
     assert_eq!(server.fake.world().assets.len(), 1, "the config");
 
-    let folder = server.dir().join("secrets");
-    std::fs::create_dir(&folder).unwrap();
-    std::fs::File::create(folder.join("key")).unwrap().write_all(b"sesame").unwrap();
-    let folder = folder.to_str().unwrap();
-    let second = import(&["--stopped", "--secrets", folder, "web"]).await;
+    let dir = server.dir().join("secrets");
+    std::fs::create_dir(&dir).unwrap();
+    std::fs::File::create(dir.join("key")).unwrap().write_all(b"sesame").unwrap();
+    let dir = dir.to_str().unwrap();
+    let second = import(&["--stopped", "--secrets", dir, "web"]).await;
     assert_eq!(second.code, 0, "{second:?}");
     assert!(second.err.contains("service web has no replicas yet; it had 4"), "{second:?}");
     assert!(second.err.contains("node.id==abc names a node of the Swarm"), "{second:?}");
@@ -111,7 +111,7 @@ async fn a_swarm_is_imported_again_and_again_until_nothing_is_left_out() {
     let list: Value = serde_json::from_str(&rest.out).unwrap();
     let results: Vec<_> =
         list.as_array().unwrap().iter().map(|one| (&one["name"], &one["result"])).collect();
-    let wanted = [
+    let expected = [
         ("key", "there already"),
         ("site", "there already"),
         ("front", "created"),
@@ -119,22 +119,22 @@ async fn a_swarm_is_imported_again_and_again_until_nothing_is_left_out() {
     ];
     assert_eq!(
         results,
-        wanted.map(|(name, result)| (json!(name), json!(result))).each_ref().map(|(n, r)| (n, r))
+        expected.map(|(name, result)| (json!(name), json!(result))).each_ref().map(|(n, r)| (n, r))
     );
     assert_eq!(rest.code, 0, "{rest:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_engine_outside_a_swarm_is_told_from_one_that_does_not_answer() {
+async fn non_manager_and_unreachable_engine_give_different_errors() {
     let server = Server::start().await;
-    let said = |_: &str| json!({ "message": "This node is not a swarm manager. Use ..." });
-    let from = manager(&server, "503 Service Unavailable", said);
+    let respond = |_: &str| json!({ "message": "This node is not a swarm manager. Use ..." });
+    let from = manager(&server, "503 Service Unavailable", respond);
     let refused = server.run(&["import", "swarm", "--from", &from]).await;
     assert_eq!(refused.code, 1, "{refused:?}");
     assert!(refused.err.contains("is not a manager of a Swarm"), "{refused:?}");
     let absent = server.run(&["import", "swarm", "--from", "unix:///nonexistent/x.sock"]).await;
     assert_eq!(absent.code, 1, "{absent:?}");
     assert!(absent.err.contains("cannot reach the Swarm's manager"), "{absent:?}");
-    let folder = ["import", "swarm", "--from", &from, "--secrets", "/nonexistent"];
-    assert_eq!(server.run(&folder).await.code, 1, "the manager is asked first");
+    let args = ["import", "swarm", "--from", &from, "--secrets", "/nonexistent"];
+    assert_eq!(server.run(&args).await.code, 1, "the manager is queried first");
 }

@@ -1,4 +1,4 @@
-//! Jobs on a real node that runs plain processes, by the docker command line and by shoal's own.
+//! Tests of jobs on a real node with the process runtime, through both the docker CLI and the shoal CLI.
 
 use std::net::UdpSocket;
 use std::path::{Path, PathBuf};
@@ -9,7 +9,7 @@ use tokio::process::{Child, Command};
 
 use crate::run::{Output, output};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 struct Node {
     dir: tempfile::TempDir,
@@ -20,11 +20,11 @@ struct Node {
 impl Node {
     async fn start() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        // Taken for a moment only: nobody else is told of it.
+        // Bound only briefly, to find a free port.
         let port = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
         let process = Self::up(dir.path(), port);
         let node = Self { dir, port, process };
-        node.wait("it answers", || async { node.docker(&["info"]).await.code == 0 }).await;
+        node.wait("the node responds", || async { node.docker(&["info"]).await.code == 0 }).await;
         node
     }
 
@@ -52,7 +52,7 @@ impl Node {
         self.process.kill().await.unwrap();
         let _ = std::fs::remove_file(Self::socket_in(self.dir.path()));
         self.process = Self::up(self.dir.path(), self.port);
-        self.wait("it answers", || async { self.docker(&["info"]).await.code == 0 }).await;
+        self.wait("the node responds", || async { self.docker(&["info"]).await.code == 0 }).await;
     }
 
     fn host(&self) -> String {
@@ -74,23 +74,23 @@ impl Node {
         output(shoal, &[&["--host", self.host().as_str()][..], args].concat()).await
     }
 
-    async fn wait<F: Future<Output = bool>>(&self, what: &str, holds: impl Fn() -> F) {
-        let look = async {
+    async fn wait<F: Future<Output = bool>>(&self, description: &str, holds: impl Fn() -> F) {
+        let poll = async {
             while !holds().await {
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         };
-        let done = tokio::time::timeout(PATIENCE, look).await;
-        assert!(done.is_ok(), "not within {PATIENCE:?}: {what}");
+        let done = tokio::time::timeout(TIMEOUT, poll).await;
+        assert!(done.is_ok(), "not within {TIMEOUT:?}: {description}");
     }
 
-    /// One line for each attempt.
+    /// Returns the recorded attempts, one per line.
     fn attempts(&self) -> Vec<String> {
-        let said = std::fs::read_to_string(self.dir.path().join("attempts")).unwrap_or_default();
-        said.lines().map(str::to_owned).collect()
+        let content = std::fs::read_to_string(self.dir.path().join("attempts")).unwrap_or_default();
+        content.lines().map(str::to_owned).collect()
     }
 
-    /// A command that writes a line into `attempts` and ends with this code.
+    /// Returns a shell command that appends a line to `attempts` and then runs `and_then`.
     fn line(&self, and_then: &str) -> String {
         format!(
             "echo {{{{.Task.Slot}}}} >> {}; {and_then}",
@@ -100,7 +100,7 @@ impl Node {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_job_is_done_once_and_executed_anew_when_that_is_asked_for() {
+async fn job_runs_once_and_reruns_only_on_request() {
     let mut node = Node::start().await;
     let attempts = format!("A={}", node.dir.path().join("attempts").display());
     let work = "echo $SLOT >> $A; sleep 0.2";
@@ -124,7 +124,12 @@ async fn a_job_is_done_once_and_executed_anew_when_that_is_asked_for() {
     .await;
     let again = node.ok(&["service", "update", "--force", "job"]).await;
     assert!(again.contains("job complete"), "{again}");
-    assert_eq!(node.attempts().len(), 10, "the restart made none: {:?}", node.attempts());
+    assert_eq!(
+        node.attempts().len(),
+        10,
+        "the restart must not rerun tasks: {:?}",
+        node.attempts()
+    );
     let status = node.ok(&["service", "inspect", "--format", "{{json .JobStatus}}", "job"]).await;
     assert!(status.contains(r#""JobIteration":{"Index":1}"#), "{status}");
 
@@ -137,15 +142,15 @@ async fn a_job_is_done_once_and_executed_anew_when_that_is_asked_for() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_failing_job_is_tried_as_often_as_its_policy_says() {
+async fn failing_job_is_retried_according_to_its_restart_policy() {
     let node = Node::start().await;
     let work = node.line("exit 3").replace("{{.Task.Slot}}", "x");
     let job = ["service", "create", "--name", "job", "--mode", "replicated-job"];
     let policy = ["--restart-condition", "on-failure", "--restart-max-attempts", "2"];
     let run = ["--restart-delay", "100ms", "process", "sh", "-c", &work];
-    let made = node.shoal(&[&job[..], &policy, &run].concat()).await;
-    assert_eq!(made.code, 3, "{made:?}");
-    assert!(made.err.contains("1 failed as often as the restart policy allows"), "{made:?}");
+    let created = node.shoal(&[&job[..], &policy, &run].concat()).await;
+    assert_eq!(created.code, 3, "{created:?}");
+    assert!(created.err.contains("1 failed and exhausted the restart policy"), "{created:?}");
     assert_eq!(node.attempts().len(), 3);
     let ps = node.ok(&["service", "ps", "--no-trunc", "job"]).await;
     assert!(ps.contains("task: non-zero exit (3)"), "{ps}");
@@ -168,7 +173,7 @@ async fn a_failing_job_is_tried_as_often_as_its_policy_says() {
 async fn a_global_job_runs_on_this_node_once() {
     let node = Node::start().await;
     let work = node.line("true").replace("{{.Task.Slot}}", "x");
-    let made = node
+    let created = node
         .shoal(&[
             "service",
             "create",
@@ -182,7 +187,7 @@ async fn a_global_job_runs_on_this_node_once() {
             &work,
         ])
         .await;
-    assert_eq!(made.code, 0, "{made:?}");
+    assert_eq!(created.code, 0, "{created:?}");
     assert_eq!(node.attempts(), ["x"]);
     let ls = node.ok(&["service", "ls"]).await;
     assert!(ls.contains("global job") && ls.contains("0/0 (1/1 completed)"), "{ls}");

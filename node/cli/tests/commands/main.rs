@@ -1,19 +1,19 @@
-//! The binary as people and scripts use it, against the API of a node in memory.
+//! End-to-end tests of the `shoal` binary against the API of an in-memory node.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on panics")]
+#![allow(clippy::unwrap_used, reason = "tests panic on failure")]
 
 #[path = "../../../daemon/tests/api/fake.rs"]
 mod fake;
 
 mod cluster;
 mod demo;
-mod foresight;
 mod import;
 mod inputs;
 mod run;
 mod services;
 mod simulate;
 mod socket;
+mod what_if;
 
 #[cfg(feature = "docker-cli")]
 mod jobs;

@@ -1,4 +1,4 @@
-//! Starts the API of a fake node, and `shoal` against it.
+//! Test harness: serves the API of a fake node and runs `shoal` against it.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -10,13 +10,13 @@ use serde_json::Value;
 use tokio::process::Command;
 use tokio_util::sync::CancellationToken;
 
-use crate::fake::Fake;
+use crate::fake::FakeBackend;
 
 /// Longer than any command takes on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) struct Server {
-    pub(crate) fake: Arc<Fake>,
+    pub(crate) fake: Arc<FakeBackend>,
     pub(crate) socket: PathBuf,
     stop: CancellationToken,
     dir: tempfile::TempDir,
@@ -44,34 +44,34 @@ impl Output {
 
 impl Server {
     pub(crate) async fn start() -> Self {
-        Self::of(|_| None).await
+        Self::start_with(|_| None).await
     }
 
-    /// Of a node that is meant to have an engine, which does not answer: networks can be used then.
+    /// Starts a node that is configured with an (unresponsive) engine, which enables networks.
     #[cfg(feature = "docker-cli")]
     pub(crate) async fn with_engine() -> Self {
-        Self::of(|dir| Some(dir.join("engine.sock"))).await
+        Self::start_with(|dir| Some(dir.join("engine.sock"))).await
     }
 
-    async fn of(engine: impl FnOnce(&Path) -> Option<PathBuf>) -> Self {
+    async fn start_with(engine: impl FnOnce(&Path) -> Option<PathBuf>) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("docker.sock");
-        let fake = Fake::new(engine(dir.path()));
+        let fake = FakeBackend::new(engine(dir.path()));
         let stop = CancellationToken::new();
         let api = ApiSocket::bind(&socket).await.unwrap();
         tokio::spawn(api.serve(fake.clone(), stop.clone()));
         Self { fake, socket, stop, dir }
     }
 
-    /// Ends the API and waits until its socket is gone.
-    pub(crate) async fn end(&self) {
+    /// Stops the API and waits until its socket is gone.
+    pub(crate) async fn shut_down(&self) {
         self.stop.cancel();
         let gone = async {
             while self.socket.exists() {
                 tokio::task::yield_now().await;
             }
         };
-        tokio::time::timeout(PATIENCE, gone).await.unwrap();
+        tokio::time::timeout(TIMEOUT, gone).await.unwrap();
     }
 
     pub(crate) async fn run(&self, args: &[&str]) -> Output {
@@ -79,7 +79,7 @@ impl Server {
         output(env!("CARGO_BIN_EXE_shoal"), &[&["--host", host.as_str()][..], args].concat()).await
     }
 
-    /// Runs it, expects success, and gives what it printed.
+    /// Runs `shoal`, asserts success, and returns its standard output.
     pub(crate) async fn ok(&self, args: &[&str]) -> String {
         let output = self.run(args).await;
         assert_eq!(output.code, 0, "shoal {args:?}: {output:?}");
@@ -105,7 +105,7 @@ pub(crate) async fn output(program: &str, args: &[&str]) -> Output {
         .env_remove("SHOAL_HOST")
         .stdin(Stdio::null())
         .kill_on_drop(true);
-    let done = tokio::time::timeout(PATIENCE, command.output());
+    let done = tokio::time::timeout(TIMEOUT, command.output());
     let output = done.await.unwrap_or_else(|_| panic!("{program} {args:?} hangs")).unwrap();
     Output {
         code: output.status.code().unwrap_or(-1),

@@ -1,4 +1,4 @@
-//! The same flags make the same spec: what `shoal` sends is compared with what the docker CLI sends.
+//! Checks that `shoal` and the docker CLI send the same spec for the same flags.
 
 use node::io::command::Command;
 use serde_json::{Value, json};
@@ -69,7 +69,7 @@ fn last_spec(server: &Server) -> Value {
     }
 }
 
-/// What the docker CLI writes as empty means the same as absent.
+/// Removes empty strings and nulls, which the docker CLI sends for absent fields.
 fn without_empties(value: &mut Value) {
     if let Value::Object(map) = value {
         map.retain(|_, inner| *inner != "" && !inner.is_null());
@@ -88,8 +88,9 @@ async fn both(flags: &str, before: Option<&str>) -> (Value, Value) {
         }
         for kind in ["secret", "config"] {
             for name in ["one", "two"] {
-                let made = server.docker(&[kind, "create", name, content.to_str().unwrap()]).await;
-                assert_eq!(made.code, 0, "{made:?}");
+                let created =
+                    server.docker(&[kind, "create", name, content.to_str().unwrap()]).await;
+                assert_eq!(created.code, 0, "{created:?}");
             }
         }
         let run = async |line: &str| {
@@ -113,7 +114,7 @@ async fn both(flags: &str, before: Option<&str>) -> (Value, Value) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn create_sends_what_docker_sends() {
+async fn create_sends_the_same_spec_as_docker() {
     for flags in CREATE {
         let (docker, shoal) = both(flags, None).await;
         assert_eq!(sorted_files(shoal), sorted_files(docker), "{flags}");
@@ -121,14 +122,14 @@ async fn create_sends_what_docker_sends() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn update_sends_what_docker_sends() {
+async fn update_sends_the_same_spec_as_docker() {
     for flags in UPDATE {
         let (docker, shoal) = both(flags, Some(BASE)).await;
         assert_eq!(sorted(shoal), sorted(docker), "{flags}");
     }
 }
 
-/// The docker CLI goes through maps here and loses the order, which means nothing.
+/// Sorts the lists whose order is insignificant and which the docker CLI reorders.
 fn sorted(spec: Value) -> Value {
     sorted_lists(spec, &["Env", "Secrets", "Configs"])
 }

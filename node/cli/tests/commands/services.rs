@@ -7,7 +7,7 @@ use serde_json::json;
 use crate::run::Server;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_life_of_a_service() {
+async fn service_lifecycle() {
     let server = Server::start().await;
     let created = server
         .run(&["service", "create", "--name", "web", "--replicas", "3", "busybox", "sleep", "9"])
@@ -39,10 +39,10 @@ async fn the_life_of_a_service() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn networks_are_listed_and_removed_also_where_none_can_be_made() {
+async fn networks_can_be_listed_and_removed_without_docker() {
     let server = Server::start().await;
-    let made = server.run(&["network", "create", "back"]).await;
-    assert!(made.code == 1 && made.err.contains("run nodes with Docker"), "{made:?}");
+    let created = server.run(&["network", "create", "back"]).await;
+    assert!(created.code == 1 && created.err.contains("run nodes with Docker"), "{created:?}");
     server.fake.world().create_network(json!({ "Name": "back", "Attachable": true }));
     let ls = server.ok(&["network", "ls"]).await;
     assert!(ls.contains("10.9.0.0/16") && ls.contains("services, containers"), "{ls}");
@@ -53,7 +53,7 @@ async fn networks_are_listed_and_removed_also_where_none_can_be_made() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn scripts_read_json() {
+async fn json_output_is_machine_readable() {
     let server = Server::start().await;
     server.ok(&["service", "create", "-d", "--name", "web", "--replicas", "2", "busybox"]).await;
     let ls = server.run(&["service", "ls", "--format", "json"]).await.json();
@@ -71,7 +71,7 @@ async fn scripts_read_json() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_does_not_run_says_why() {
+async fn pending_tasks_show_a_reason() {
     let server = Server::start().await;
     server.fake.world().full = true;
     let created = server
@@ -100,7 +100,7 @@ async fn what_does_not_run_says_why() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn refusals_are_in_the_words_that_were_typed() {
+async fn errors_use_the_names_that_were_typed() {
     let server = Server::start().await;
     let nowhere = server.run(&["service", "create", "--network", "nope", "busybox"]).await;
     assert_eq!((nowhere.code, nowhere.err.as_str()), (1, "shoal: network nope not found\n"));
@@ -114,14 +114,14 @@ async fn refusals_are_in_the_words_that_were_typed() {
     let scaled = server.run(&["service", "scale", "agent=2"]).await;
     assert!(scaled.err.contains("agent is a global service"), "{scaled:?}");
     let both = server.run(&["service", "rm", "nope", "agent"]).await;
-    assert_eq!((both.code, both.out.as_str()), (1, "agent\n"), "it goes on after a refusal");
+    assert_eq!((both.code, both.out.as_str()), (1, "agent\n"), "it continues after an error");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_change_by_somebody_else_is_kept() {
+async fn concurrent_updates_are_all_applied() {
     let server = Server::start().await;
     server.ok(&["service", "create", "-d", "--name", "web", "busybox"]).await;
-    // Ten edits at once: each is made on top of the others.
+    // Concurrent edits: each is retried on top of the others.
     let edits = (0..5).map(|n| {
         let label = format!("l{n}=x");
         let server = &server;
@@ -187,8 +187,8 @@ async fn history_and_failures_are_shown() {
         task.status.state = TaskState::Failed;
         task.status.error = Some(format!("task: non-zero exit (137): {}", "x".repeat(80)));
     }
-    let cut = server.ok(&["service", "ps", "web"]).await;
-    assert!(cut.contains("Failed") && cut.contains('…'), "{cut}");
-    let whole = server.ok(&["service", "ps", "--no-trunc", "web"]).await;
-    assert!(whole.contains(&"x".repeat(80)), "{whole}");
+    let truncated = server.ok(&["service", "ps", "web"]).await;
+    assert!(truncated.contains("Failed") && truncated.contains('…'), "{truncated}");
+    let full = server.ok(&["service", "ps", "--no-trunc", "web"]).await;
+    assert!(full.contains(&"x".repeat(80)), "{full}");
 }

@@ -1,6 +1,6 @@
-//! `shoal simulate`: the simulator from the one binary, and with a running cluster to begin with.
+//! Tests of `shoal simulate`, including simulations that start from a running cluster.
 
-use simulations::compare::baseline;
+use simulations::compare::parse_baseline;
 
 use crate::run::{Server, output};
 
@@ -16,11 +16,11 @@ async fn the_nodes_and_services_of_a_running_cluster_are_simulated() {
     let args = ["simulate", "scenario", file, "--from-cluster", "--json", "--html", report];
     let done = server.run(&args).await;
     assert_eq!(done.code, 0, "{done:?}");
-    let sheet = baseline(&done.out).unwrap();
+    let sheet = parse_baseline(&done.out).unwrap();
     assert_eq!((sheet.hosts, sheet.wanted), (3, 8), "three nodes, and twice the replicas");
     assert!(sheet.moves.lost > 0 && sheet.violations == 0, "{sheet:?}");
-    assert!(done.err.contains("taken over from the cluster: 3 nodes, 1 service;"), "{done:?}");
-    assert!(done.err.contains("'shop' of the scenario is here the service 'web'"), "{done:?}");
+    assert!(done.err.contains("imported from the cluster: 3 nodes, 1 service;"), "{done:?}");
+    assert!(done.err.contains("'shop' is mapped to 'web'"), "{done:?}");
     let page = std::fs::read_to_string(report).unwrap();
     assert!(page.contains("gamma") && page.contains("shoal simulate scenario"));
     let commands = server.fake.world().commands.len();
@@ -28,16 +28,16 @@ async fn the_nodes_and_services_of_a_running_cluster_are_simulated() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_cannot_be_simulated_is_said_and_nothing_is_asked_for_in_vain() {
+async fn invalid_simulations_are_rejected_with_a_reason() {
     let shoal = env!("CARGO_BIN_EXE_shoal");
     let listed = output(shoal, &["simulate", "scenarios"]).await;
     assert!(listed.code == 0 && listed.out.contains("rack-loss"), "{listed:?}");
     let unknown = output(shoal, &["simulate", "scenario", "rack-los"]).await;
     assert_eq!(unknown.code, 2);
     assert!(unknown.err.contains("did you mean 'rack-loss'?"), "{unknown:?}");
-    for what in [["scenario", "rack-loss"], ["random", "--seed=1"]] {
-        let watched = output(shoal, &["simulate", what[0], what[1], "--watch"]).await;
-        assert!(watched.code == 2 && watched.err.contains("this is none"), "{watched:?}");
+    for args in [["scenario", "rack-loss"], ["random", "--seed=1"]] {
+        let watched = output(shoal, &["simulate", args[0], args[1], "--watch"]).await;
+        assert!(watched.code == 2 && watched.err.contains("requires a terminal"), "{watched:?}");
     }
     let nowhere =
         ["-H", "unix:///nowhere.sock", "simulate", "scenario", "rack-loss", "--from-cluster"];
@@ -47,7 +47,7 @@ async fn what_cannot_be_simulated_is_said_and_nothing_is_asked_for_in_vain() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_random_run_is_played_again_from_its_file_with_a_report() {
+async fn random_run_replays_from_its_file_with_a_report() {
     let shoal = env!("CARGO_BIN_EXE_shoal");
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name).display().to_string();
@@ -61,11 +61,11 @@ async fn a_random_run_is_played_again_from_its_file_with_a_report() {
     let page = std::fs::read_to_string(page).unwrap();
     assert!(page.contains(&format!("shoal simulate replay {file}")));
     let many = output(shoal, &["simulate", "random", "--count", "2", "--watch"]).await;
-    assert!(many.code == 2 && many.err.contains("--watch is about one run"), "{many:?}");
+    assert!(many.code == 2 && many.err.contains("--watch applies to a single run"), "{many:?}");
 }
 
 #[test]
-fn who_reads_no_further_is_told_no_more() {
+fn closed_stdout_exits_silently() {
     let (reader, writer) = std::io::pipe().unwrap();
     drop(reader);
     let mut shoal = std::process::Command::new(env!("CARGO_BIN_EXE_shoal"));

@@ -1,4 +1,4 @@
-//! The socket of the API across restarts: held by systemd it stays, for containers that have it mounted.
+//! Socket activation: an API socket held by systemd survives restarts, so containers that mount it keep working.
 
 use std::net::UdpSocket;
 use std::os::fd::OwnedFd;
@@ -11,12 +11,12 @@ use tokio::process::{Child, Command};
 
 use crate::run::output;
 
-/// Less than a command may take, so that the node's own words are printed.
-const LONG: Duration = Duration::from_secs(50);
+/// Shorter than the command timeout, so that a failure prints the node's log.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(50);
 
-/// As systemd starts a service whose socket it holds: as descriptor 3, with two variables that say so.
-fn up(held: &UnixListener, dir: &std::path::Path, socket: &str, listen: &str) -> Child {
-    let held = OwnedFd::from(held.try_clone().unwrap());
+/// Starts a node as systemd's socket activation does: the socket is descriptor 3, announced by two variables.
+fn up(listener: &UnixListener, dir: &std::path::Path, socket: &str, listen: &str) -> Child {
+    let listener = OwnedFd::from(listener.try_clone().unwrap());
     Command::new("sh")
         .arg("-c")
         .arg("exec 3<&0 </dev/null; export LISTEN_FDS=1 LISTEN_PID=$$; exec \"$0\" \"$@\"")
@@ -26,7 +26,7 @@ fn up(held: &UnixListener, dir: &std::path::Path, socket: &str, listen: &str) ->
         .args(["--api", &format!("unix://{socket}")])
         .arg("--data-dir")
         .arg(dir.join("data"))
-        .stdin(Stdio::from(held))
+        .stdin(Stdio::from(listener))
         .stdout(Stdio::null())
         .stderr(std::fs::File::options().create(true).append(true).open(dir.join("log")).unwrap())
         .kill_on_drop(true)
@@ -35,29 +35,29 @@ fn up(held: &UnixListener, dir: &std::path::Path, socket: &str, listen: &str) ->
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_socket_that_systemd_holds_is_the_same_one_after_a_restart() {
+async fn activated_socket_survives_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("docker.sock");
     let socket = path.to_str().unwrap().to_owned();
-    let held = UnixListener::bind(&path).unwrap();
+    let listener = UnixListener::bind(&path).unwrap();
     let mounted = std::fs::metadata(&path).unwrap().ino();
-    // Taken for a moment only: nobody else is told of it.
+    // Bound only briefly, to find a free port.
     let port = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
     for _ in 0..2 {
-        let mut node = up(&held, dir.path(), &socket, &format!("127.0.0.1:{port}"));
-        // Nobody has to wait for it to be there: who comes early is answered when it is.
+        let mut node = up(&listener, dir.path(), &socket, &format!("127.0.0.1:{port}"));
+        // No need to wait for startup: early connections are queued until the node accepts them.
         let host = format!("unix://{socket}");
-        let said = || std::fs::read_to_string(dir.path().join("log")).unwrap_or_default();
-        // The socket is there without a node, too: who asks when it has ended would wait for ever.
-        let words = ["node", "ls", "--host", &host];
+        let read_log = || std::fs::read_to_string(dir.path().join("log")).unwrap_or_default();
+        // The socket exists even without a node, so a request would hang if the node had exited.
+        let args = ["node", "ls", "--host", &host];
         let members = tokio::select! {
-            members = output(env!("CARGO_BIN_EXE_shoal"), &words) => members,
-            ended = node.wait() => panic!("the node has ended, {ended:?}: {}", said()),
-            () = tokio::time::sleep(LONG) => panic!("no answer: {}", said()),
+            members = output(env!("CARGO_BIN_EXE_shoal"), &args) => members,
+            ended = node.wait() => panic!("the node exited, {ended:?}: {}", read_log()),
+            () = tokio::time::sleep(RESPONSE_TIMEOUT) => panic!("no response: {}", read_log()),
         };
         assert!(members.out.contains("alone"), "{} {}", members.out, members.err);
-        let told = nix::unistd::Pid::from_raw(i32::try_from(node.id().unwrap()).unwrap());
-        nix::sys::signal::kill(told, nix::sys::signal::Signal::SIGTERM).unwrap();
+        let pid = nix::unistd::Pid::from_raw(i32::try_from(node.id().unwrap()).unwrap());
+        nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGTERM).unwrap();
         assert!(node.wait().await.unwrap().success());
         assert_eq!(std::fs::metadata(&path).unwrap().ino(), mounted);
     }

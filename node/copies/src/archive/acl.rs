@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_texts_of_gnu_tar_and_bsdtar_are_read() {
+    fn gnu_tar_and_bsdtar_acls_are_parsed() {
         let gnu = "user::rw-\nuser:70:r-x\ngroup::r--\nmask::r-x\nother::---\n";
         let bsd = "user::rw-,group::r--,other::---,user:no-such-user:r-x:70,mask::r-x";
         let attribute = from_text(gnu.as_bytes()).unwrap();

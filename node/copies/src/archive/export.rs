@@ -10,14 +10,14 @@ use rustix::fs::{OFlags, readlinkat};
 use super::header::{self, BLOCK, GID, Header, LINK, MODE, MTIME, NAME, SIZE, UID, XATTR};
 use super::{CHUNK, acl};
 use crate::Error;
-use crate::looks::Looks;
-use crate::tree::{Found, Kind, Tree};
+use crate::metadata::FileMeta;
+use crate::tree::{FileKind, Tree, TreeEntry};
 
 /// busybox skips longer extended headers.
 const BUSYBOX_RECORDS: usize = 4095;
 
-/// Writes a directory that nothing writes to as a tar archive, with names relative to `./`. Sockets, devices and mounts are left
-/// out. `progress` gets the number of archive bytes so far, and the total is returned.
+/// Writes a quiescent directory as a tar archive, with names relative to `./`. Sockets, devices and mounts are skipped.
+/// `progress` receives the number of archive bytes so far, and the total is returned.
 ///
 /// # Errors
 /// When the directory cannot be read, a file changes while it is read, or `out` fails. The archive then lacks its end marker, so
@@ -33,11 +33,16 @@ pub fn export(
     // tar sets a directory's time when it leaves it, so its contents must not be interrupted by a name like `dir-2`.
     entries.sort_by(|one, other| one.name.path().cmp(other.name.path()));
     let mut first_names = HashMap::new();
-    for found in entries.iter().filter(|found| found.kind != Kind::Other) {
-        if found.kind != Kind::Folder && found.stamp.links > 1 {
-            let first: &Found = first_names.entry(found.stamp.inode).or_insert(found);
+    for found in entries.iter().filter(|found| found.kind != FileKind::Other) {
+        if found.kind != FileKind::Directory && found.stamp.links > 1 {
+            let first: &TreeEntry = first_names.entry(found.stamp.inode).or_insert(found);
             if first.name != found.name {
-                writer.header(b'1', found, &Looks::plain(found), &archive_name(first))?;
+                writer.header(
+                    b'1',
+                    found,
+                    &FileMeta::without_xattrs(found),
+                    &archive_name(first),
+                )?;
                 continue;
             }
         }
@@ -49,8 +54,8 @@ pub fn export(
     Ok(writer.written)
 }
 
-fn archive_name(found: &Found) -> Vec<u8> {
-    let is_subdirectory = found.kind == Kind::Folder && !found.name.is_root();
+fn archive_name(found: &TreeEntry) -> Vec<u8> {
+    let is_subdirectory = found.kind == FileKind::Directory && !found.name.is_root();
     [&b"./"[..], &found.name.0, if is_subdirectory { b"/" } else { b"" }].concat()
 }
 
@@ -66,31 +71,31 @@ impl Writer<'_> {
         self.out.write_all(bytes).map_err(Error::Stream)
     }
 
-    fn entry(&mut self, tree: &Tree, found: &Found) -> Result<(), Error> {
+    fn entry(&mut self, tree: &Tree, found: &TreeEntry) -> Result<(), Error> {
         let name = &found.name;
-        let failed = |error| Error::file("read", &tree.full(name))(error);
+        let failed = |error| Error::file("read", &tree.full_path(name))(error);
         match found.kind {
-            Kind::Folder => {
-                let looks = tree.folder(&name.0).and_then(|folder| Looks::of(found, folder));
-                self.header(b'5', found, &looks.map_err(failed)?, b"")
+            FileKind::Directory => {
+                let meta = tree.dir(&name.0).and_then(|dir| FileMeta::of(found, dir));
+                self.header(b'5', found, &meta.map_err(failed)?, b"")
             }
-            Kind::File => {
+            FileKind::File => {
                 let file = tree.file(name, OFlags::RDONLY).map_err(failed)?;
-                self.header(b'0', found, &Looks::of(found, &file).map_err(failed)?, b"")?;
+                self.header(b'0', found, &FileMeta::of(found, &file).map_err(failed)?, b"")?;
                 self.content(file, found.stamp.len, &failed)?;
-                if tree.look(name).map_err(failed)?.stamp != found.stamp {
+                if tree.lookup(name).map_err(failed)?.stamp != found.stamp {
                     return Err(failed(io::Error::other("it changed during the export")));
                 }
                 Ok(())
             }
-            Kind::Symlink => {
-                let target = tree.place(name).and_then(|(folder, last)| {
-                    Ok(readlinkat(&folder, last, Vec::new())?.into_bytes())
-                });
-                self.header(b'2', found, &Looks::plain(found), &target.map_err(failed)?)
+            FileKind::Symlink => {
+                let target = tree
+                    .locate(name)
+                    .and_then(|(dir, last)| Ok(readlinkat(&dir, last, Vec::new())?.into_bytes()));
+                self.header(b'2', found, &FileMeta::without_xattrs(found), &target.map_err(failed)?)
             }
-            Kind::Pipe => self.header(b'6', found, &Looks::plain(found), b""),
-            Kind::Other => Ok(()),
+            FileKind::Pipe => self.header(b'6', found, &FileMeta::without_xattrs(found), b""),
+            FileKind::Other => Ok(()),
         }
     }
 
@@ -110,11 +115,17 @@ impl Writer<'_> {
         self.write(&[0; BLOCK][..header::padding(len)])
     }
 
-    fn header(&mut self, kind: u8, found: &Found, looks: &Looks, link: &[u8]) -> Result<(), Error> {
+    fn header(
+        &mut self,
+        kind: u8,
+        found: &TreeEntry,
+        meta: &FileMeta,
+        link: &[u8],
+    ) -> Result<(), Error> {
         let name = archive_name(found);
         let mut header = Header::new(kind, &name, 0);
         header.set_text(LINK, link);
-        header.set_number(MODE, looks.mode.into());
+        header.set_number(MODE, meta.mode.into());
         let mut records = Vec::new();
         let texts = [(b'L', "path", &name[..]), (b'K', "linkpath", link)];
         let long_texts = texts.iter().filter(|(.., text)| text.len() > NAME.len());
@@ -122,20 +133,18 @@ impl Writer<'_> {
             header::push_record(&mut records, key.as_bytes(), text);
         }
         let size = if kind == b'0' { found.stamp.len } else { 0 };
-        for (field, key, number) in [
-            (SIZE, "size", size),
-            (UID, "uid", looks.owner.into()),
-            (GID, "gid", looks.group.into()),
-        ] {
+        for (field, key, number) in
+            [(SIZE, "size", size), (UID, "uid", meta.owner.into()), (GID, "gid", meta.group.into())]
+        {
             if !header.set_number(field, number) {
                 header::push_record(&mut records, key.as_bytes(), number.to_string().as_bytes());
             }
         }
-        let fits = header.set_number(MTIME, looks.time.0.max(0).cast_unsigned());
-        if !fits || looks.time.0 < 0 || looks.time.1 != 0 {
-            header::push_record(&mut records, b"mtime", header::format_time(looks.time).as_bytes());
+        let fits = header.set_number(MTIME, meta.time.0.max(0).cast_unsigned());
+        if !fits || meta.time.0 < 0 || meta.time.1 != 0 {
+            header::push_record(&mut records, b"mtime", header::format_time(meta.time).as_bytes());
         }
-        push_attributes(&mut records, looks);
+        push_attributes(&mut records, meta);
         if records.len() > BUSYBOX_RECORDS {
             for (kind, _, text) in long_texts {
                 self.extension(*kind, &[*text, b"\0"].concat())?;
@@ -147,7 +156,7 @@ impl Writer<'_> {
         self.write(&header.finish())
     }
 
-    /// A header whose data describes the next entry.
+    /// Writes an extension header, whose data describes the next entry.
     fn extension(&mut self, kind: u8, data: &[u8]) -> Result<(), Error> {
         self.write(&Header::new(kind, b"././@PaxHeader", data.len() as u64).finish())?;
         self.write(data)?;
@@ -155,8 +164,8 @@ impl Writer<'_> {
     }
 }
 
-fn push_attributes(records: &mut Vec<u8>, looks: &Looks) {
-    for (name, value) in &looks.attributes {
+fn push_attributes(records: &mut Vec<u8>, meta: &FileMeta) {
+    for (name, value) in &meta.attributes {
         header::push_record(records, &[XATTR, &header::escape_key(name)].concat(), value);
         if let Some((key, _)) = acl::KINDS.iter().find(|(_, attribute)| attribute == name)
             && let Some(text) = acl::to_text(value)

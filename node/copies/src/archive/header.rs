@@ -20,7 +20,7 @@ const USTAR: &[u8; 8] = b"ustar\x0000";
 /// The key prefix of extended attributes.
 pub(super) const XATTR: &[u8] = b"SCHILY.xattr.";
 
-/// Zeros that follow `len` bytes of data.
+/// Returns the number of padding bytes after `len` bytes of data.
 pub(super) fn padding(len: u64) -> usize {
     (BLOCK - (len % BLOCK as u64) as usize) % BLOCK
 }
@@ -75,7 +75,7 @@ impl Header {
         bytes.map(|(at, byte)| value(if CHECKSUM.contains(&at) { b' ' } else { *byte })).sum()
     }
 
-    /// Some old programs sum signed bytes.
+    /// Also accepts a sum of signed bytes, which some old tar implementations write.
     pub(super) fn has_valid_checksum(&self) -> bool {
         let sums = [self.sum(i64::from), self.sum(|byte| byte.cast_signed().into())];
         number(&self.0[CHECKSUM]).is_some_and(|stored| sums.contains(&stored))
@@ -151,7 +151,7 @@ pub(super) fn parse_time(text: &[u8]) -> Option<(i64, u32)> {
     Some((total.div_euclid(1_000_000_000).try_into().ok()?, total.rem_euclid(1_000_000_000) as u32))
 }
 
-/// GNU tar escapes the two characters that cannot stand in a key.
+/// Escapes the two characters that a key cannot contain, as GNU tar does.
 pub(super) fn escape_key(name: &[u8]) -> Vec<u8> {
     let escaped = name.iter().flat_map(|byte| match byte {
         b'%' => b"%25",
@@ -180,7 +180,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_beyond_octal_survive() {
+    fn numbers_beyond_octal_round_trip() {
         for (size, fits) in [(0, true), ((8 << 30) - 1, true), (8 << 30, false), (1 << 50, false)] {
             let mut header = Header::new(b'0', b"file", 0);
             assert_eq!(header.set_number(SIZE, size), fits);
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn records_of_every_length_survive() {
+    fn records_of_every_length_round_trip() {
         for len in 0..1_100 {
             let (mut records, value) = (Vec::new(), vec![b'\n'; len]);
             push_record(&mut records, b"key", &value);
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn times_before_1970_survive() {
+    fn times_before_1970_round_trip() {
         assert_eq!(format_time((-1, 750_000_000)), "-0.250000000");
         assert_eq!(parse_time(b"-0.25"), Some((-1, 750_000_000)));
         assert_eq!(parse_time(b"7.1234567891"), Some((7, 123_456_789)));

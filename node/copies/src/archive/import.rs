@@ -15,14 +15,15 @@ use rustix::fs::{
 use super::header::{BLOCK, Header};
 use super::reader::{Body, Entry, Reader, not_a_tar};
 use super::{CHUNK, invalid, quoted};
-use crate::looks::Looks;
+use crate::metadata::FileMeta;
 use crate::pages::{self, PAGE};
-use crate::steps::Name;
-use crate::tree::{Kind, Tree};
+use crate::steps::RelPath;
+use crate::tree::{FileKind, Tree};
 use crate::{Error, apply};
 
 /// Unpacks a tar archive, plain or compressed with gzip or zstd, into the empty directory `data`, and syncs it. Owners are
-/// restored by number, pages of zeros become holes, and devices are left out. `progress` gets the number of uncompressed archive
+/// restored by number, pages of zeros become holes, and devices are skipped. `progress` receives the number of
+/// uncompressed archive
 /// bytes so far, and the total is returned.
 ///
 /// # Errors
@@ -50,31 +51,32 @@ fn decompressed(from: &mut dyn Read) -> Result<Box<dyn Read + '_>, Error> {
     let mut start = Vec::new();
     from.take(BLOCK as u64).read_to_end(&mut start).map_err(Error::Stream)?;
     let block = <[u8; BLOCK]>::try_from(&start[..]).ok().map(Header);
-    let whole = BufReader::with_capacity(CHUNK, io::Cursor::new(start.clone()).chain(from));
+    let input = BufReader::with_capacity(CHUNK, io::Cursor::new(start.clone()).chain(from));
     Ok(match start[..] {
-        _ if block.as_ref().is_some_and(Header::has_valid_checksum) => Box::new(whole),
-        [0x1f, 0x8b, ..] => Box::new(BufReader::new(MultiGzDecoder::new(whole))),
+        _ if block.as_ref().is_some_and(Header::has_valid_checksum) => Box::new(input),
+        [0x1f, 0x8b, ..] => Box::new(BufReader::new(MultiGzDecoder::new(input))),
         // A data frame, or the skippable frame that pzstd begins with.
         [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => {
-            Box::new(BufReader::new(zstd::Decoder::with_buffer(whole).map_err(Error::Stream)?))
+            Box::new(BufReader::new(zstd::Decoder::with_buffer(input).map_err(Error::Stream)?))
         }
-        _ if block.is_some() => Box::new(whole),
+        _ if block.is_some() => Box::new(input),
         _ => return Err(not_a_tar(&start)),
     })
 }
 
-/// A path of the archive as a name within the volume; None if it is absolute, has `..` or is too long.
-fn contained(path: &[u8]) -> Option<Name> {
+/// Converts an archive path to a name within the volume. Returns `None` if it is absolute, contains `..` or is too
+/// long.
+fn contained(path: &[u8]) -> Option<RelPath> {
     let parts = path.split(|byte| *byte == b'/').filter(|part| !matches!(part, [] | [b'.']));
-    let name = Name(parts.collect::<Vec<_>>().join(&b'/').into());
-    (name.is_proper() && (name.is_root() || !path.starts_with(b"/"))).then_some(name)
+    let name = RelPath(parts.collect::<Vec<_>>().join(&b'/').into());
+    (name.is_valid() && (name.is_root() || !path.starts_with(b"/"))).then_some(name)
 }
 
 struct Unpacker<'a> {
     tree: &'a Tree,
     reader: Reader<'a>,
     /// Their metadata is set last: creating entries changes times, and inherits default ACLs.
-    directories: BTreeMap<Name, Looks>,
+    directories: BTreeMap<RelPath, FileMeta>,
     progress: &'a mut dyn FnMut(u64),
 }
 
@@ -83,18 +85,18 @@ impl Unpacker<'_> {
         while let Some(entry) = self.reader.next()? {
             self.entry(entry)?;
         }
-        for (name, looks) in self.directories.iter().rev() {
-            let set = self.tree.folder(&name.0).and_then(|directory| looks.put_on(directory));
-            set.map_err(Error::file("write", &self.tree.full(name)))?;
+        for (name, meta) in self.directories.iter().rev() {
+            let set = self.tree.dir(&name.0).and_then(|directory| meta.apply_to(directory));
+            set.map_err(Error::file("write", &self.tree.full_path(name)))?;
         }
-        let failed = Error::file("sync", &self.tree.full(&Name::default()));
+        let failed = Error::file("sync", &self.tree.full_path(&RelPath::default()));
         syncfs(self.tree.root()).map_err(|error| failed(error.into()))?;
         (self.progress)(self.reader.offset);
         Ok(self.reader.offset)
     }
 
-    fn entry(&mut self, Entry { name: path, looks, body }: Entry) -> Result<(), Error> {
-        let refused = |why: &str| invalid(format!("{} {why}", quoted(&path)));
+    fn entry(&mut self, Entry { name: path, meta, body }: Entry) -> Result<(), Error> {
+        let refused = |reason: &str| invalid(format!("{} {reason}", quoted(&path)));
         let name = contained(&path)
             .ok_or_else(|| refused("is outside the volume, or is not a valid path"))?;
         if name.is_root() && !matches!(body, Body::Directory) {
@@ -102,19 +104,19 @@ impl Unpacker<'_> {
         }
         let tree = self.tree;
         // The name comes from the archive, and the message may reach a terminal.
-        let shown = tree.full(&Name(name.0.escape_ascii().collect()));
+        let shown = tree.full_path(&RelPath(name.0.escape_ascii().collect()));
         let failed = |error| Error::file("create", &shown)(error);
         if !make_parents(tree, &name).map_err(failed)? {
             return Err(refused("leads through a symbolic link or a file"));
         }
         match body {
             Body::Directory => {
-                if tree.folder(&name.0).is_err() {
+                if tree.dir(&name.0).is_err() {
                     self.remove(&name)
                         .and_then(|()| make_directory(tree, &name))
                         .map_err(failed)?;
                 }
-                self.directories.insert(name, looks);
+                self.directories.insert(name, meta);
                 Ok(())
             }
             Body::File { len, extents } => {
@@ -122,41 +124,43 @@ impl Unpacker<'_> {
                 for (at, count) in extents {
                     self.extent(&file, at, count, &failed)?;
                 }
-                looks.put_on(&file).map_err(failed)
+                meta.apply_to(&file).map_err(failed)
             }
             Body::HardLink(target) => {
-                let is_file = |to: &Name| tree.look(to).is_ok_and(|it| it.kind != Kind::Folder);
+                let is_file =
+                    |to: &RelPath| tree.lookup(to).is_ok_and(|it| it.kind != FileKind::Directory);
                 let to = contained(&target).filter(is_file).ok_or_else(|| {
                     let target = quoted(&target);
                     refused(&format!("is a hard link to {target}, which is not in the archive"))
                 })?;
                 self.link(&name, &to).map_err(failed)
             }
-            Body::Symlink(target) => self.special(&name, Some(&target), &looks).map_err(failed),
-            Body::Pipe => self.special(&name, None, &looks).map_err(failed),
+            Body::Symlink(target) => self.special(&name, Some(&target), &meta).map_err(failed),
+            Body::Pipe => self.special(&name, None, &meta).map_err(failed),
             Body::Device => {
-                tracing::warn!(name = %quoted(&path), "a device in an archive is left out");
+                tracing::warn!(name = %quoted(&path), "skipping a device node in the archive");
                 Ok(())
             }
         }
     }
 
     /// A later entry replaces an earlier one of the same name, unless that is a directory with contents.
-    fn remove(&mut self, name: &Name) -> io::Result<()> {
-        let Ok(found) = self.tree.look(name) else { return Ok(()) };
-        let (directory, last) = self.tree.place(name)?;
-        let flags = if found.kind == Kind::Folder { AtFlags::REMOVEDIR } else { AtFlags::empty() };
+    fn remove(&mut self, name: &RelPath) -> io::Result<()> {
+        let Ok(found) = self.tree.lookup(name) else { return Ok(()) };
+        let (directory, last) = self.tree.locate(name)?;
+        let flags =
+            if found.kind == FileKind::Directory { AtFlags::REMOVEDIR } else { AtFlags::empty() };
         unlinkat(&directory, last, flags)?;
-        self.tree.forget_folders();
+        self.tree.clear_dir_cache();
         self.directories.remove(name);
         Ok(())
     }
 
-    fn create_file(&mut self, name: &Name, len: u64) -> io::Result<File> {
+    fn create_file(&mut self, name: &RelPath, len: u64) -> io::Result<File> {
         self.remove(name)?;
-        let (directory, last) = self.tree.place(name)?;
-        let how = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
-        let file = File::from(openat(&directory, last, how, Mode::RUSR | Mode::WUSR)?);
+        let (directory, last) = self.tree.locate(name)?;
+        let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
+        let file = File::from(openat(&directory, last, flags, Mode::RUSR | Mode::WUSR)?);
         file.set_len(len)?;
         Ok(file)
     }
@@ -178,44 +182,49 @@ impl Unpacker<'_> {
         Ok(())
     }
 
-    fn link(&mut self, name: &Name, to: &Name) -> io::Result<()> {
+    fn link(&mut self, name: &RelPath, to: &RelPath) -> io::Result<()> {
         // GNU tar stores a file that was named twice as a link to itself.
         if name == to {
             return Ok(());
         }
         self.remove(name)?;
-        let ((from, first), (directory, last)) = (self.tree.place(to)?, self.tree.place(name)?);
+        let ((from, first), (directory, last)) = (self.tree.locate(to)?, self.tree.locate(name)?);
         Ok(linkat(&from, first, &directory, last, AtFlags::empty())?)
     }
 
     /// A symbolic link if there is a target, otherwise a pipe.
-    fn special(&mut self, name: &Name, target: Option<&[u8]>, looks: &Looks) -> io::Result<()> {
+    fn special(
+        &mut self,
+        name: &RelPath,
+        target: Option<&[u8]>,
+        meta: &FileMeta,
+    ) -> io::Result<()> {
         self.remove(name)?;
-        let (directory, last) = self.tree.place(name)?;
+        let (directory, last) = self.tree.locate(name)?;
         match target {
             Some(target) => symlinkat(target, &directory, last)?,
             None => mknodat(&directory, last, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0)?,
         }
-        looks.put_at(&directory, last, target.is_some())
+        meta.apply_at(&directory, last, target.is_some())
     }
 }
 
-fn make_directory(tree: &Tree, name: &Name) -> io::Result<()> {
-    let (parent, last) = tree.place(name)?;
+fn make_directory(tree: &Tree, name: &RelPath) -> io::Result<()> {
+    let (parent, last) = tree.locate(name)?;
     mkdirat(&parent, last, Mode::RWXU)?;
     // The mode of directories that the archive does not list, whatever the umask.
-    Ok(fchmod(tree.folder(&name.0)?, Mode::from_raw_mode(0o755))?)
+    Ok(fchmod(tree.dir(&name.0)?, Mode::from_raw_mode(0o755))?)
 }
 
 /// Returns false if a parent exists and is not a directory.
-fn make_parents(tree: &Tree, name: &Name) -> io::Result<bool> {
-    if tree.place(name).is_ok() {
+fn make_parents(tree: &Tree, name: &RelPath) -> io::Result<bool> {
+    if tree.locate(name).is_ok() {
         return Ok(true);
     }
     for end in (0..name.0.len()).filter(|at| name.0[*at] == b'/') {
-        let parent = Name(name.0[..end].into());
-        match tree.look(&parent) {
-            Ok(found) if found.kind == Kind::Folder => {}
+        let parent = RelPath(name.0[..end].into());
+        match tree.lookup(&parent) {
+            Ok(found) if found.kind == FileKind::Directory => {}
             Ok(_) => return Ok(false),
             Err(_) => make_directory(tree, &parent)?,
         }

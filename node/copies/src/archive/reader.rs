@@ -7,7 +7,7 @@ use std::ops::Range;
 use super::header::{self, BLOCK, GID, Header, LINK, MODE, MTIME, SIZE, UID, XATTR, decimal};
 use super::{acl, invalid, quoted};
 use crate::Error;
-use crate::looks::{Looks, OF_THE_HOST};
+use crate::metadata::{FileMeta, SELINUX_XATTR};
 
 /// Bounds the memory for the extended headers of one entry.
 const MAX_EXTENSIONS: u64 = 32 * 1024 * 1024;
@@ -16,13 +16,13 @@ const MAX_EXTENTS: usize = 4 * 1024 * 1024;
 
 pub(super) struct Entry {
     pub(super) name: Vec<u8>,
-    pub(super) looks: Looks,
+    pub(super) meta: FileMeta,
     pub(super) body: Body,
 }
 
 pub(super) enum Body {
     Directory,
-    /// The data of the extents (offset, length) follows; [`Reader::read`] must take all of it.
+    /// The data of the extents (offset, length) follows; [`Reader::read`] must consume all of it.
     File {
         len: u64,
         extents: Vec<(u64, u64)>,
@@ -33,7 +33,7 @@ pub(super) enum Body {
     Device,
 }
 
-/// The pax records of one entry. The last record with a key counts.
+/// The pax records of one entry. The last record with a given key wins.
 #[derive(Default)]
 struct Records(Vec<(Vec<u8>, Vec<u8>)>);
 
@@ -50,12 +50,12 @@ impl Records {
         }
     }
 
-    fn looks(&self, header: &Header) -> Option<Looks> {
+    fn meta(&self, header: &Header) -> Option<FileMeta> {
         // The highest id means "no change" to the kernel.
         let id = |key, field| {
             u32::try_from(self.number(key, header, field)?).ok().filter(|id| *id != u32::MAX)
         };
-        Some(Looks {
+        Some(FileMeta {
             mode: (header::number(&header.0[MODE])? & 0o7777) as u16,
             owner: id("uid", UID)?,
             group: id("gid", GID)?,
@@ -74,7 +74,7 @@ impl Records {
                 Some((header::unescape_key(key.strip_prefix(XATTR)?), value.clone()))
             })
             .collect();
-        all.remove(OF_THE_HOST);
+        all.remove(SELINUX_XATTR);
         for (key, name) in acl::KINDS {
             if let Some(text) = self.get(key).filter(|it| !it.is_empty() && !all.contains_key(name))
             {
@@ -122,8 +122,8 @@ impl<'a> Reader<'a> {
         Ok(block)
     }
 
-    fn damaged(&self, what: &str) -> Error {
-        invalid(format!("it is damaged near byte {}: {what}", self.offset))
+    fn damaged(&self, detail: &str) -> Error {
+        invalid(format!("it is damaged near byte {}: {detail}", self.offset))
     }
 
     /// None at the end marker.
@@ -182,9 +182,9 @@ impl<'a> Reader<'a> {
         let name = records.get("GNU.sparse.name").or(records.get("path"));
         let name = name.map_or_else(|| header.name(), Vec::from);
         let link = records.get("linkpath").unwrap_or(header::until_nul(&header.0[LINK])).to_vec();
-        let numbers = records.looks(header).zip(records.number("size", header, SIZE));
-        let (mut looks, size) = numbers.ok_or_else(|| self.damaged("an invalid number"))?;
-        looks.attributes = records.attributes().ok_or_else(|| {
+        let numbers = records.meta(header).zip(records.number("size", header, SIZE));
+        let (mut meta, size) = numbers.ok_or_else(|| self.damaged("an invalid number"))?;
+        meta.attributes = records.attributes().ok_or_else(|| {
             let name = quoted(&name);
             invalid(format!("the ACL of {name} is malformed, or names an unknown user or group"))
         })?;
@@ -203,7 +203,7 @@ impl<'a> Reader<'a> {
                 )));
             }
         };
-        Ok(Entry { name, looks, body })
+        Ok(Entry { name, meta, body })
     }
 
     fn file(&mut self, header: &Header, records: &Records, size: u64) -> Result<Body, Error> {
@@ -275,7 +275,7 @@ fn checked_file(len: Option<u64>, map: Option<Vec<u64>>, stored: Option<u64>) ->
     (left == 0).then(|| Body::File { len, extents: pairs.iter().map(|it| (*it).into()).collect() })
 }
 
-/// The error for input that begins with these bytes.
+/// Returns the error for non-tar input that begins with these bytes.
 pub(super) fn not_a_tar(start: &[u8]) -> Error {
     let formats = [(&b"\xfd7zXZ"[..], "xz"), (b"BZh", "bzip2"), (b"PK\x03\x04", "zip")];
     invalid(match formats.iter().find(|(magic, _)| start.starts_with(magic)) {

@@ -1,47 +1,48 @@
 //! Takes a journal through its remaining stages. The same code runs right after a commit and after a crash.
 //!
-//! Setting files aside and dropping those links both change ctimes. So the old seal is removed before the first, and the new seal
-//! is taken after the second; in between, the journal's plan says which entries must not have changed.
+//! Stashing files and dropping those links both change ctimes. The old seal is therefore removed before the former, and
+//! the new seal is computed after the latter. In between, the journal's plan defines which entries must not have
+//! changed.
 
 use std::path::Path;
 
 use super::Copy;
-use crate::apply::Applying;
+use crate::apply::Applier;
 use crate::footprint::Watch;
 use crate::journal::{Journal, Stage, sync_directory};
-use crate::mark::Stored;
-use crate::received::Received;
+use crate::mark::StoredMark;
+use crate::received::StepReader;
 use crate::steps::Step;
 use crate::tree::Tree;
 use crate::{Error, Mark, Position, crash, seal};
 
-/// Whether a volume has the round of this position at this stage.
-fn has(beside: &Path, stage: Stage, position: Position) -> Result<bool, Error> {
-    match Journal::open(beside, stage) {
-        Err(error) if error.is_of_the_stream() => Ok(false),
+/// Whether a volume has a journal for `position` at `stage`.
+fn has_journal(meta_dir: &Path, stage: Stage, position: Position) -> Result<bool, Error> {
+    match Journal::open(meta_dir, stage) {
+        Err(error) if error.is_stream_error() => Ok(false),
         journal => Ok(journal?.is_some_and(|journal| journal.position == position)),
     }
 }
 
-fn commit_staged(beside: &Path) -> Result<(), Error> {
-    Stage::Staged.advance(Stage::Committed, beside)?;
+fn commit_staged(meta_dir: &Path) -> Result<(), Error> {
+    Stage::Staged.advance(Stage::Committed, meta_dir)?;
     crash::point();
-    sync_directory(beside)
+    sync_directory(meta_dir)
 }
 
 impl Copy {
-    /// Reads the mark again, and finishes or drops an interrupted round.
-    pub(crate) fn settle(&mut self) -> Result<(), Error> {
+    /// Reloads the mark, and finishes or drops an interrupted round.
+    pub(crate) fn recover(&mut self) -> Result<(), Error> {
         if self.lost_writes {
             self.store(Mark::Filling, None)?;
             self.lost_writes = false;
         }
-        self.stored = Stored::read(&self.beside)?;
+        self.stored = StoredMark::read(&self.meta_dir)?;
         self.pending = None;
         self.finish(Watch::default()).map(drop)
     }
 
-    /// Returns false if it sealed a round during which another program changed the directory.
+    /// Finishes a round. Returns false if another process changed the directory during the round.
     pub(super) fn finish(&mut self, mut watch: Watch) -> Result<bool, Error> {
         let finished = self
             .resolve_staged()
@@ -51,11 +52,11 @@ impl Copy {
         match (finished, self.pending) {
             (Ok(is_intact), _) => {
                 self.pending = None;
-                self.asides.clear()?;
+                self.stash.clear()?;
                 Ok(is_intact)
             }
-            (Err(error), _) if error.is_of_the_stream() => {
-                self.give_up(&error)?;
+            (Err(error), _) if error.is_stream_error() => {
+                self.discard_journal(&error)?;
                 Err(error)
             }
             (Err(cause), Some(position)) => {
@@ -66,68 +67,72 @@ impl Copy {
     }
 
     fn resolve_staged(&self) -> Result<(), Error> {
-        let Some(journal) = Journal::open(&self.beside, Stage::Staged)? else { return Ok(()) };
+        let Some(journal) = Journal::open(&self.meta_dir, Stage::Staged)? else { return Ok(()) };
         if let Some(plan) = journal.plan()? {
             for peer in plan.peers() {
-                if has(peer, Stage::Committed, journal.position)? {
-                    return commit_staged(&self.beside);
+                if has_journal(peer, Stage::Committed, journal.position)? {
+                    return commit_staged(&self.meta_dir);
                 }
             }
         }
-        Stage::Staged.remove(&self.beside)
+        Stage::Staged.remove(&self.meta_dir)
     }
 
     fn prepare_committed(&mut self) -> Result<(), Error> {
-        let Some(mut journal) = Journal::open(&self.beside, Stage::Committed)? else {
+        let Some(mut journal) = Journal::open(&self.meta_dir, Stage::Committed)? else {
             return Ok(());
         };
         let plan = journal.plan()?.filter(|plan| plan.from == self.stored);
-        let Some(plan) = plan.filter(|_| !Stage::Applying.path(&self.beside).exists()) else {
-            // An older release has gone on with the directory.
-            return Stage::Committed.remove(&self.beside);
+        let Some(plan) = plan.filter(|_| !Stage::Applying.path(&self.meta_dir).exists()) else {
+            // An older release has modified the directory since the commit.
+            return Stage::Committed.remove(&self.meta_dir);
         };
         self.pending = Some(journal.position);
         // This file is the peers' evidence of the commit, and is about to be renamed.
         for peer in plan.peers() {
-            if has(peer, Stage::Staged, journal.position)? {
+            if has_journal(peer, Stage::Staged, journal.position)? {
                 commit_staged(peer)?;
             }
         }
-        seal::remove(&self.beside)?;
-        self.asides.clear()?;
+        seal::remove(&self.meta_dir)?;
+        self.stash.clear()?;
         let tree = Tree::open(&self.root)?;
-        let mut received = Received::new(&mut journal.stream)?;
-        while let Some(Step::Aside { number, name }) = received.next()? {
-            self.asides.add(&tree, number, &name)?;
+        let mut received = StepReader::new(&mut journal.stream)?;
+        while let Some(Step::Stash { number, name }) = received.next()? {
+            self.stash.add(&tree, number, &name)?;
             crash::point();
         }
-        self.asides.sync()?;
-        Stage::Committed.advance(Stage::Applying, &self.beside)?;
+        self.stash.sync()?;
+        Stage::Committed.advance(Stage::Applying, &self.meta_dir)?;
         crash::point();
-        sync_directory(&self.beside)
+        sync_directory(&self.meta_dir)
     }
 
     fn apply_journal(&mut self, watch: &mut Watch) -> Result<(), Error> {
-        let Some(mut journal) = Journal::open(&self.beside, Stage::Applying)? else {
+        let Some(mut journal) = Journal::open(&self.meta_dir, Stage::Applying)? else {
             return Ok(());
         };
         self.pending = Some(journal.position);
-        let mut received = Received::new(&mut journal.stream)?;
-        Applying::new(&self.root, &self.asides, watch)?.all(&mut received, None, &mut |_| {})?;
+        let mut received = StepReader::new(&mut journal.stream)?;
+        Applier::new(&self.root, &self.stash, watch)?.apply_all(
+            &mut received,
+            None,
+            &mut |_| {},
+        )?;
         let last = received.last();
         self.store(Mark::Copy(journal.position), last)?;
         crash::point();
-        Stage::Applying.advance(Stage::Applied, &self.beside)?;
+        Stage::Applying.advance(Stage::Applied, &self.meta_dir)?;
         crash::point();
         Ok(())
     }
 
     fn seal_applied(&mut self, watch: &Watch) -> Result<bool, Error> {
-        let Some(journal) = Journal::open(&self.beside, Stage::Applied)? else { return Ok(true) };
-        if self.asides.are_there() {
+        let Some(journal) = Journal::open(&self.meta_dir, Stage::Applied)? else { return Ok(true) };
+        if self.stash.exists() {
             // Otherwise a power cut could bring the journal back without the files that it needs.
-            sync_directory(&self.beside)?;
-            self.asides.clear()?;
+            sync_directory(&self.meta_dir)?;
+            self.stash.clear()?;
             crash::point();
         }
         let mut is_intact = true;
@@ -135,7 +140,7 @@ impl Copy {
             && stored.mark == Mark::Copy(journal.position)
             && !stored.is_own()
             && let Some(plan) = journal.plan()?
-            && seal::read(&self.beside, self.stored)?.is_none()
+            && seal::read(&self.meta_dir, self.stored)?.is_none()
         {
             let after = seal::settled_walk(&self.root)?;
             is_intact = plan.expected.is_met_by(&after) && watch.is_met_by(&after);
@@ -144,28 +149,28 @@ impl Copy {
                 // Dropping the links changed ctimes after the last sync.
                 self.sync()?;
             }
-            // A seal that cannot match records the foreign change durably.
+            // A seal that cannot match records the external change durably.
             let seal = if is_intact { fingerprint } else { !fingerprint };
-            seal::write(&self.beside, None, stored, seal)?;
+            seal::write(&self.meta_dir, None, stored, seal)?;
             crash::point();
         }
-        Stage::Applied.remove(&self.beside)?;
+        Stage::Applied.remove(&self.meta_dir)?;
         Ok(is_intact)
     }
 
-    /// For a journal that can never be applied: the disk corrupted it, or another program changed the directory.
-    fn give_up(&mut self, why: &Error) -> Result<(), Error> {
+    /// Discards a journal that can never be applied, because it is corrupt or another process changed the directory.
+    fn discard_journal(&mut self, why: &Error) -> Result<(), Error> {
         let directory = self.root.display();
-        tracing::warn!(%why, %directory, "a round cannot be applied, the copy has to be filled anew");
+        tracing::warn!(%why, %directory, "cannot apply a round; the copy needs a full resync");
         self.store(Mark::Filling, None)?;
         self.pending = None;
-        Stage::ALL.into_iter().try_for_each(|stage| stage.remove(&self.beside))?;
-        seal::remove(&self.beside)?;
-        sync_directory(&self.beside)?;
-        self.asides.clear()
+        Stage::ALL.into_iter().try_for_each(|stage| stage.remove(&self.meta_dir))?;
+        seal::remove(&self.meta_dir)?;
+        sync_directory(&self.meta_dir)?;
+        self.stash.clear()
     }
 }
 
 fn moves_files(mut journal: Journal) -> Result<bool, Error> {
-    Ok(matches!(Received::new(&mut journal.stream)?.next()?, Some(Step::Aside { .. })))
+    Ok(matches!(StepReader::new(&mut journal.stream)?.next()?, Some(Step::Stash { .. })))
 }

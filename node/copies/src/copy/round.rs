@@ -6,38 +6,38 @@
 use std::io::{self, Read};
 use std::os::unix::ffi::OsStrExt;
 
-use files::Draft;
+use files::AtomicFile;
 
 use super::Copy;
 use crate::footprint::{Expected, Footprint, Watch};
 use crate::growth::Growth;
 use crate::journal::{self, Plan, Stage, Tee};
-use crate::received::Received;
+use crate::received::StepReader;
 use crate::steps::Step;
-use crate::tree::{Found, Kind, Tree};
+use crate::tree::{FileKind, Tree, TreeEntry};
 use crate::{Error, Position, crash, seal};
 
-/// One volume's part of a round, in a journal that has no name yet.
-struct Part<'a> {
-    draft: Draft,
+/// One volume's part of a round, in a journal that has not been renamed into place yet.
+struct ReceivedPart<'a> {
+    draft: AtomicFile,
     /// Entries that the round will change, as they were when the seal was checked.
-    touched: Vec<&'a Found>,
+    touched: Vec<&'a TreeEntry>,
     growth: u64,
 }
 
 pub(crate) fn round(
     copies: &mut [Copy],
-    room: u64,
+    max_growth: u64,
     from: &mut dyn Read,
     position: Position,
 ) -> Result<(), Error> {
-    copies.iter_mut().try_for_each(Copy::settle)?;
+    copies.iter_mut().try_for_each(Copy::recover)?;
     let before = copies.iter().map(Copy::check_seal).collect::<Result<Vec<_>, _>>()?;
-    if let Err(error) = commit(copies, &before, room, from, position) {
+    if let Err(error) = commit(copies, &before, max_growth, from, position) {
         for copy in copies.iter().rev() {
-            // A journal whose placing failed may have its name all the same.
-            let _ = Stage::Committed.remove(&copy.beside);
-            let _ = Stage::Staged.remove(&copy.beside);
+            // A journal may exist under its final name even though placing it failed.
+            let _ = Stage::Committed.remove(&copy.meta_dir);
+            let _ = Stage::Staged.remove(&copy.meta_dir);
         }
         return Err(error);
     }
@@ -52,19 +52,19 @@ pub(crate) fn round(
 
 fn commit(
     copies: &[Copy],
-    before: &[Vec<Found>],
-    mut room: u64,
+    before: &[Vec<TreeEntry>],
+    mut max_growth: u64,
     from: &mut dyn Read,
     position: Position,
 ) -> Result<(), Error> {
     let mut parts = Vec::new();
     for (at, (copy, before)) in copies.iter().zip(before).enumerate() {
         let stage = if at + 1 == copies.len() { Stage::Committed } else { Stage::Staged };
-        let peers = copies.iter().filter(|peer| peer.beside != copy.beside);
-        let peers = peers.map(|peer| peer.beside.as_os_str().as_bytes().to_vec()).collect();
+        let peers = copies.iter().filter(|peer| peer.meta_dir != copy.meta_dir);
+        let peers = peers.map(|peer| peer.meta_dir.as_os_str().as_bytes().to_vec()).collect();
         let part = copy.receive(from, position, stage, before, peers)?;
         let full = || Error::file("write", &copy.root)(io::ErrorKind::StorageFull.into());
-        room = room.checked_sub(part.growth).ok_or_else(full)?;
+        max_growth = max_growth.checked_sub(part.growth).ok_or_else(full)?;
         parts.push(part);
     }
     for (copy, part) in copies.iter().zip(&parts) {
@@ -72,7 +72,7 @@ fn commit(
     }
     for (copy, part) in copies.iter().zip(parts) {
         crash::point();
-        part.draft.place().map_err(Error::file("write a journal in", &copy.beside))?;
+        part.draft.commit().map_err(Error::file("write a journal in", &copy.meta_dir))?;
     }
     crash::point();
     Ok(())
@@ -84,12 +84,12 @@ impl Copy {
         from: &mut dyn Read,
         position: Position,
         stage: Stage,
-        before: &'a [Found],
+        before: &'a [TreeEntry],
         peers: Vec<Vec<u8>>,
-    ) -> Result<Part<'a>, Error> {
-        let path = stage.path(&self.beside);
+    ) -> Result<ReceivedPart<'a>, Error> {
+        let path = stage.path(&self.meta_dir);
         let failed = |error| Error::file("write", &path)(error);
-        let mut draft = Draft::new(&path).map_err(failed)?;
+        let mut draft = AtomicFile::new(&path).map_err(failed)?;
         journal::write_head(draft.file(), position).map_err(failed)?;
         crash::point();
         let mut tee = Tee { from, to: draft.file(), failed: None };
@@ -99,30 +99,30 @@ impl Copy {
         }
         let (expected, touched, growth) = checked?;
         Plan { from: self.stored, peers, expected }.append_to(draft.file()).map_err(failed)?;
-        Ok(Part { draft, touched, growth })
+        Ok(ReceivedPart { draft, touched, growth })
     }
 
     /// Reads a whole difference. Returns its expected result, the entries that it touches, and the disk space that it needs.
     fn check_stream<'a>(
         &self,
         from: &mut dyn Read,
-        before: &'a [Found],
-    ) -> Result<(Expected, Vec<&'a Found>, u64), Error> {
-        let mut received = Received::new(from)?;
+        before: &'a [TreeEntry],
+    ) -> Result<(Expected, Vec<&'a TreeEntry>, u64), Error> {
+        let mut received = StepReader::new(from)?;
         self.check_basis(received.after(), before)?;
         let tree = Tree::open(&self.root)?;
         let mut footprint = Footprint::new(received.after().is_none());
         let mut growth = match received.after() {
             Some(_) => Growth::default(),
-            None => Growth::of_a_whole_copy(before),
+            None => Growth::for_full_transfer(before),
         };
         while let Some(step) = received.next()? {
-            growth.see(&step, &tree);
-            footprint.see(&step);
-            if let Step::Aside { name, .. } = step {
+            growth.record(&step, &tree);
+            footprint.record(&step);
+            if let Step::Stash { name, .. } = step {
                 let at = before.binary_search_by(|found| found.name.cmp(&name));
-                if !at.is_ok_and(|at| before[at].kind == Kind::File) {
-                    return Err(Error::OtherBasis);
+                if !at.is_ok_and(|at| before[at].kind == FileKind::File) {
+                    return Err(Error::BasisMismatch);
                 }
             }
         }
@@ -130,16 +130,17 @@ impl Copy {
         Ok((expected, touched, growth.bytes()))
     }
 
-    /// Keeps a round from overwriting a foreign change that was made while it was received.
-    fn check_unchanged(&self, touched: &[&Found]) -> Result<(), Error> {
+    /// Prevents a round from overwriting an external change made while the round was being received.
+    fn check_unchanged(&self, touched: &[&TreeEntry]) -> Result<(), Error> {
         let tree = Tree::open(&self.root)?;
-        let is_unchanged = |old: &&Found| {
-            old.kind == Kind::Other || tree.look(&old.name).is_ok_and(|now| now.stamp == old.stamp)
+        let is_unchanged = |old: &&TreeEntry| {
+            old.kind == FileKind::Other
+                || tree.lookup(&old.name).is_ok_and(|now| now.stamp == old.stamp)
         };
         if touched.iter().all(is_unchanged) {
             return Ok(());
         }
-        let is_sealed = seal::read(&self.beside, self.stored)?.is_some();
-        Err(if is_sealed { Error::Modified } else { Error::OtherBasis })
+        let is_sealed = seal::read(&self.meta_dir, self.stored)?.is_some();
+        Err(if is_sealed { Error::Modified } else { Error::BasisMismatch })
     }
 }

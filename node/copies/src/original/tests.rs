@@ -2,7 +2,7 @@ use std::fs;
 use std::os::unix::fs::FileExt;
 
 use super::*;
-use crate::pages::Pages;
+use crate::pages::PageHashes;
 use crate::{Copy, Position};
 
 /// A volume whose files were read while a write was in flight: their stamps are settled, and the copy has the old content.
@@ -30,9 +30,9 @@ impl InFlight {
         fs::remove_file(this.dir.path().join("beside/seal")).unwrap();
         let file = File::options().read(true).write(true).open(this.copied()).unwrap();
         file.write_all_at(b"old", 0).unwrap();
-        let old: Pages = reading::pages(&file, 3).unwrap();
-        let known = this.original.known.get_mut(&Name(b"7"[..].into())).unwrap();
-        let Thing::File(body) = &mut known.thing else { panic!("not a file") };
+        let old: PageHashes = reading::pages(&file, 3).unwrap();
+        let known = this.original.known.get_mut(&RelPath(b"7"[..].into())).unwrap();
+        let RemoteState::File(body) = &mut known.state else { panic!("not a file") };
         body.pages = Arc::new(old);
         assert!(!this.original.stir().unwrap());
         this
@@ -58,7 +58,7 @@ fn a_file_is_read_again_once_when_its_stamp_is_old() {
     let mut volume = InFlight::new();
     volume.original.longest_write = Duration::ZERO;
     assert!(volume.original.stir().unwrap());
-    assert_eq!(volume.round(), 1, "files that are equal cause no round");
+    assert_eq!(volume.round(), 1, "unchanged files are not part of the round");
     assert_eq!(fs::read(volume.copied()).unwrap(), b"new");
     volume.original.distrust_recent();
     assert!(!volume.original.stir().unwrap(), "confirmed stamps stay trusted");
@@ -66,10 +66,10 @@ fn a_file_is_read_again_once_when_its_stamp_is_old() {
 
 #[test]
 fn a_final_round_reads_all_recent_files() {
-    for stirs in [true, false] {
+    for prescans in [true, false] {
         let mut volume = InFlight::new();
         volume.original.distrust_recent();
-        assert!(!stirs || volume.original.stir().unwrap());
+        assert!(!prescans || volume.original.stir().unwrap());
         assert_eq!(volume.round(), FILES as u64);
         assert_eq!(fs::read(volume.copied()).unwrap(), b"new");
     }

@@ -1,4 +1,4 @@
-//! A control group of a test's own, with a process in it that writes all the time. Both go with it.
+//! A test cgroup with a process that writes continuously. Both are removed on drop.
 
 use std::cell::RefCell;
 use std::fs;
@@ -11,49 +11,50 @@ use nix::sys::signal::Signal;
 use nix::unistd::Pid;
 
 #[derive(Debug)]
-pub(crate) struct Version {
+pub(crate) struct CgroupVersion {
     roots: &'static [&'static str],
-    order: &'static str,
-    words: [&'static str; 2],
+    control_file: &'static str,
+    values: [&'static str; 2],
     state: (&'static str, &'static str),
 }
 
-pub(crate) const VERSIONS: [Version; 2] = [
-    Version {
+pub(crate) const VERSIONS: [CgroupVersion; 2] = [
+    CgroupVersion {
         roots: &["/sys/fs/cgroup/freezer"],
-        order: "freezer.state",
-        words: ["THAWED", "FROZEN"],
+        control_file: "freezer.state",
+        values: ["THAWED", "FROZEN"],
         state: ("freezer.state", "FROZEN\n"),
     },
-    Version {
+    CgroupVersion {
         roots: &["/sys/fs/cgroup", "/sys/fs/cgroup/unified"],
-        order: "cgroup.freeze",
-        words: ["0", "1"],
+        control_file: "cgroup.freeze",
+        values: ["0", "1"],
         state: ("cgroup.events", "frozen 1\n"),
     },
 ];
 
-impl Version {
+impl CgroupVersion {
     fn root(&self) -> Option<&Path> {
-        let file = if self.order == "freezer.state" { "tasks" } else { "cgroup.controllers" };
+        let file =
+            if self.control_file == "freezer.state" { "tasks" } else { "cgroup.controllers" };
         self.roots.iter().map(Path::new).find(|root| root.join(file).exists())
     }
 
-    pub(crate) fn is_here(&self) -> bool {
+    pub(crate) fn is_available(&self) -> bool {
         self.root().is_some()
     }
 }
 
-pub(crate) struct Group {
-    version: &'static Version,
+pub(crate) struct TestCgroup {
+    version: &'static CgroupVersion,
     path: PathBuf,
     writer: Child,
     others: RefCell<Vec<Child>>,
     written: tempfile::NamedTempFile,
 }
 
-impl Group {
-    pub(crate) fn new(version: &'static Version) -> Self {
+impl TestCgroup {
+    pub(crate) fn new(version: &'static CgroupVersion) -> Self {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let count = COUNT.fetch_add(1, Ordering::Relaxed);
         let path = version.root().unwrap().join(format!("copies-{}-{count}", std::process::id()));
@@ -68,7 +69,7 @@ impl Group {
         Self { version, path, writer, others: RefCell::default(), written }
     }
 
-    /// Has a script run in it too. It ends with the group.
+    /// Runs an additional script in the cgroup, until the cgroup is dropped.
     pub(crate) fn join(&self, script: &str) {
         let joined = Command::new("sh").args(["-c", script]).spawn().unwrap();
         fs::write(self.path.join("cgroup.procs"), joined.id().to_string()).unwrap();
@@ -93,12 +94,12 @@ impl Group {
     }
 
     pub(crate) fn pause(&self, is_paused: bool) {
-        let word = self.version.words[usize::from(is_paused)];
-        fs::write(self.path.join(self.version.order), word).unwrap();
+        let word = self.version.values[usize::from(is_paused)];
+        fs::write(self.path.join(self.version.control_file), word).unwrap();
     }
 }
 
-impl Drop for Group {
+impl Drop for TestCgroup {
     fn drop(&mut self) {
         self.pause(false);
         let members = fs::read_to_string(self.path.join("cgroup.procs")).unwrap_or_default();
@@ -121,10 +122,13 @@ pub(crate) fn stop(id: i32) {
     nix::sys::signal::kill(Pid::from_raw(id), Signal::SIGSTOP).unwrap();
 }
 
-pub(crate) fn wait_for(what: &str, condition: impl Fn() -> bool) {
-    let began = Instant::now();
+pub(crate) fn wait_for(description: &str, condition: impl Fn() -> bool) {
+    let started = Instant::now();
     while !condition() {
-        assert!(began.elapsed() < Duration::from_secs(30), "it does not come to it that {what}");
+        assert!(
+            started.elapsed() < Duration::from_secs(30),
+            "timed out waiting until {description}"
+        );
         std::thread::sleep(Duration::from_millis(1));
     }
 }

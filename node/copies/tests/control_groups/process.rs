@@ -1,6 +1,6 @@
-//! A process for the tests to kill: a guard, with a folder as its argument a keeper of leases, with a list and groups one that freezes
-//! them and hangs.
-#![allow(clippy::unwrap_used, clippy::print_stdout, reason = "a process of tests")]
+//! A helper process for the tests to kill. Without arguments it is a guard, and with a directory it is a lease keeper.
+//! With a list file, a pid file and cgroups, it freezes the cgroups and hangs.
+#![allow(clippy::unwrap_used, clippy::print_stdout, reason = "a test helper")]
 
 use std::path::PathBuf;
 use std::process::{Command, ExitCode};
@@ -10,12 +10,12 @@ fn main() -> ExitCode {
     let arguments: Vec<PathBuf> = std::env::args_os().skip(1).map(PathBuf::from).collect();
     let (list, guard_id, groups) = match arguments.as_slice() {
         [] => return copies::guard_main(),
-        [folder] => return copies::keeper_main(folder),
+        [dir] => return copies::keeper_main(dir),
         [list, guard_id, groups @ ..] => (list, guard_id, groups),
     };
     let mut guard = Command::new("sh");
-    let it = std::env::current_exe().unwrap();
-    guard.args(["-c", "echo $$ >\"$0\"; exec \"$1\""]).args([guard_id, &it]);
+    let executable = std::env::current_exe().unwrap();
+    guard.args(["-c", "echo $$ >\"$0\"; exec \"$1\""]).args([guard_id, &executable]);
     let mut freezer = copies::Freezer::start(guard, list).unwrap();
     let frozen = freezer.freeze(groups, Duration::from_secs(600)).unwrap();
     println!("frozen");

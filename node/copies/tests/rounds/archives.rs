@@ -13,7 +13,7 @@ use copies::{Error, export, import};
 use rustix::fs::{CWD, FileType, Mode, XattrFlags, mknodat, setxattr};
 use tempfile::TempDir;
 
-use crate::pair::look;
+use crate::pair::read_tree;
 
 fn directory() -> TempDir {
     tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap()
@@ -27,9 +27,9 @@ fn shell(directory: &Path, script: &str) -> Vec<u8> {
 }
 
 fn exported(data: &Path) -> Vec<u8> {
-    let (mut archive, mut told) = (Vec::new(), 0);
-    let total = export(data, &mut archive, &mut |bytes| told = bytes).unwrap();
-    assert_eq!([total, told], [archive.len() as u64; 2]);
+    let (mut archive, mut reported) = (Vec::new(), 0);
+    let total = export(data, &mut archive, &mut |bytes| reported = bytes).unwrap();
+    assert_eq!([total, reported], [archive.len() as u64; 2]);
     archive
 }
 
@@ -39,8 +39,8 @@ fn imported(mut archive: &[u8]) -> TempDir {
     into
 }
 
-/// The message with which an archive is refused.
-fn refusal(mut archive: &[u8]) -> String {
+/// Returns the error message with which an archive is rejected.
+fn import_error(mut archive: &[u8]) -> String {
     let into = directory();
     let error = import(&mut archive, into.path(), &mut |_| {}).unwrap_err();
     assert_eq!(fs::read_dir(into.path()).unwrap().count(), 0, "{error}");
@@ -73,7 +73,7 @@ fn volume_with_every_kind() -> TempDir {
     for name in ["system.posix_acl_default", "system.posix_acl_access"] {
         setxattr(at("dir"), name, &acl, XattrFlags::empty()).unwrap();
     }
-    // Only root can.
+    // This succeeds only as root.
     let _ = lchown(at("dir/file"), Some(3_000_000), Some(70));
     let _ = lchown(at(""), Some(70), Some(70));
     fs::set_permissions(at("dir/file"), PermissionsExt::from_mode(0o4751)).unwrap();
@@ -82,13 +82,14 @@ fn volume_with_every_kind() -> TempDir {
 }
 
 fn assert_equal(one: &Path, other: &Path, context: &str) {
-    let (one, other) = (look(one), look(other));
+    let (one, other) = (read_tree(one), read_tree(other));
     assert_eq!(Vec::from_iter(one.keys()), Vec::from_iter(other.keys()), "{context}");
     for (name, seen) in &one {
-        let there = &other[name];
-        let metadata = |it: &crate::pair::Seen| (it.0, it.1, it.2, it.3.clone(), it.5.clone());
-        assert_eq!(metadata(seen), metadata(there), "{context}: {name:?}");
-        assert!(seen.4 == there.4, "{context}: the content of {name:?}");
+        let actual = &other[name];
+        let metadata =
+            |it: &crate::pair::EntryState| (it.0, it.1, it.2, it.3.clone(), it.5.clone());
+        assert_eq!(metadata(seen), metadata(actual), "{context}: {name:?}");
+        assert!(seen.4 == actual.4, "{context}: the content of {name:?}");
     }
 }
 
@@ -116,7 +117,7 @@ fn archives_of_gnu_tar_are_imported() {
     // This format has no attributes and no fractions of seconds.
     let restored = imported(&shell(volume.path(), "tar -cS --format=gnu ."));
     let plain = |root: &Path| {
-        let entries = look(root).into_iter();
+        let entries = read_tree(root).into_iter();
         Vec::from_iter(entries.map(|(name, it)| (name, it.0, it.1, it.2.0, it.4, it.5)))
     };
     assert!(plain(volume.path()) == plain(restored.path()));
@@ -135,7 +136,7 @@ fn a_truncated_or_damaged_archive_is_refused() {
     shell(volume.path(), "mkdir dir; seq 300 >dir/one; : >two");
     let plain = exported(volume.path());
     for end in (512..plain.len()).step_by(256) {
-        assert!(refusal(&plain[..end]).contains("truncated"), "{end}");
+        assert!(import_error(&plain[..end]).contains("truncated"), "{end}");
     }
     let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
     gzip.write_all(&plain).unwrap();
@@ -143,17 +144,17 @@ fn a_truncated_or_damaged_archive_is_refused() {
     for packed in [&gzip, &zstd::encode_all(&plain[..], 1).unwrap()] {
         assert_equal(volume.path(), imported(packed).path(), "compressed");
         for end in [20, packed.len() / 2, packed.len() - 1] {
-            assert!(refusal(&packed[..end]).contains("truncated"), "{end}");
+            assert!(import_error(&packed[..end]).contains("truncated"), "{end}");
         }
     }
     let checksum = gzip.len() - 6;
     gzip[checksum] ^= 1;
-    assert!(refusal(&gzip).contains("checksum"));
+    assert!(import_error(&gzip).contains("checksum"));
 
     let last = plain.len() - 3 * 512;
     let mut flipped = plain.clone();
     flipped[last + 3] ^= 1;
-    for (input, says) in [
+    for (input, expected) in [
         (flipped, "wrong checksum"),
         (plain.repeat(2), "data follows the end marker"),
         (vec![], "the input is empty"),
@@ -162,8 +163,8 @@ fn a_truncated_or_damaged_archive_is_refused() {
         (b"-- PostgreSQL database dump\n".repeat(99), "not a tar archive"),
         (b"\xfd7zXZ\0".repeat(99), "xz format"),
     ] {
-        let message = refusal(&input);
-        assert!(message.contains(says), "{message}");
+        let message = import_error(&input);
+        assert!(message.contains(expected), "{message}");
     }
     let occupied = import(&mut &plain[..], volume.path(), &mut |_| {});
     assert!(matches!(occupied, Err(Error::File { .. })) && volume.path().join("two").exists());
@@ -179,11 +180,11 @@ fn no_entry_leaves_the_volume() {
         work.path(),
         &format!("echo changed >file; ln file hard; ln -s '{out}' link; ln -s '{out}/victim' last"),
     );
-    let before = look(outside.path());
+    let before = read_tree(outside.path());
     let archive = |rule: &str, names: &str| {
         shell(work.path(), &format!("tar -cP --transform 's|^file$|{rule}' {names}"))
     };
-    for (rule, names, says) in [
+    for (rule, names, expected) in [
         (format!("../{sibling}/victim|"), "file", "outside the volume"),
         (format!("{out}/victim|"), "file", "outside the volume"),
         ("link/victim|".into(), "link file", "through a symbolic link"),
@@ -193,13 +194,13 @@ fn no_entry_leaves_the_volume() {
         ("link/victim|RSh".into(), "link file hard", "hard link"),
         (".|".into(), "file", "not a directory"),
     ] {
-        let message = refusal(&archive(&rule, names));
-        assert!(message.contains(says), "{rule}: {message}");
+        let message = import_error(&archive(&rule, names));
+        assert!(message.contains(expected), "{rule}: {message}");
     }
     // A file replaces a symbolic link of its name, and is not written through it.
     let restored = imported(&archive("last|", "last file"));
     assert!(!restored.path().join("last").is_symlink());
-    assert_eq!(look(outside.path()), before);
+    assert_eq!(read_tree(outside.path()), before);
 }
 
 #[test]
@@ -210,5 +211,5 @@ fn a_file_that_changes_fails_the_export() {
     let mut archive = Vec::new();
     let result = export(volume.path(), &mut archive, &mut |_| fs::write(&path, "longer").unwrap());
     assert!(result.unwrap_err().to_string().contains("changed during the export"));
-    assert!(refusal(&archive).contains("truncated"));
+    assert!(import_error(&archive).contains("truncated"));
 }

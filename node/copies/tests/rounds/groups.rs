@@ -11,45 +11,46 @@ use copies::{
     snapshot, unmark,
 };
 
-use crate::pair::{in_memory, look};
+use crate::pair::{in_memory, read_tree};
 
 /// Both sides of a group.
-pub(crate) struct Group {
+pub(crate) struct VolumeGroup {
     dir: tempfile::TempDir,
-    pub(crate) here: Vec<Dirs>,
-    pub(crate) there: Vec<Dirs>,
+    pub(crate) local: Vec<Dirs>,
+    pub(crate) remote: Vec<Dirs>,
     pub(crate) source: Source,
     pub(crate) target: Target,
     pub(crate) position: Position,
 }
 
 fn dirs(root: &Path, name: &str) -> Dirs {
-    let dirs = Dirs { data: root.join(name).join("data"), beside: root.join(name).join("beside") };
+    let dirs =
+        Dirs { data: root.join(name).join("data"), meta_dir: root.join(name).join("beside") };
     fs::create_dir_all(&dirs.data).unwrap();
     dirs
 }
 
-fn connect(here: &[Dirs], there: &[Dirs]) -> (Source, Target) {
-    let (target, mut inventory) = (Target::open(there).unwrap(), Vec::new());
+fn connect(local: &[Dirs], remote: &[Dirs]) -> (Source, Target) {
+    let (target, mut inventory) = (Target::open(remote).unwrap(), Vec::new());
     target.inventory(&mut inventory).unwrap();
-    (Source::against(here, &mut inventory.as_slice()).unwrap(), target)
+    (Source::from_inventory(local, &mut inventory.as_slice()).unwrap(), target)
 }
 
-impl Group {
+impl VolumeGroup {
     /// Volumes with a few files, not copied yet.
     pub(crate) fn new(volumes: usize) -> Self {
         let dir = in_memory();
         let side =
             |side| Vec::from_iter((0..volumes).map(|n| dirs(dir.path(), &format!("{side}{n}"))));
-        let (here, there) = (side("here"), side("there"));
-        for Dirs { data, .. } in &here {
+        let (local, remote) = (side("here"), side("there"));
+        for Dirs { data, .. } in &local {
             fs::create_dir(data.join("dir")).unwrap();
             fs::write(data.join("dir/idle"), "idle").unwrap();
             fs::write(data.join("busy"), "busy").unwrap();
             fs::write(data.join("large"), [7; 100_000]).unwrap();
         }
-        let (source, target) = connect(&here, &there);
-        Self { dir, here, there, source, target, position: Position::default() }
+        let (source, target) = connect(&local, &remote);
+        Self { dir, local, remote, source, target, position: Position::default() }
     }
 
     fn in_sync(volumes: usize) -> Self {
@@ -59,11 +60,11 @@ impl Group {
     }
 
     pub(crate) fn reconnect(&mut self) {
-        (self.source, self.target) = connect(&self.here, &self.there);
+        (self.source, self.target) = connect(&self.local, &self.remote);
     }
 
     fn write_everywhere(&self, text: &str) {
-        self.here.iter().for_each(|dirs| fs::write(dirs.data.join("busy"), text).unwrap());
+        self.local.iter().for_each(|dirs| fs::write(dirs.data.join("busy"), text).unwrap());
     }
 
     pub(crate) fn stream(&self) -> Vec<u8> {
@@ -72,9 +73,9 @@ impl Group {
         stream
     }
 
-    pub(crate) fn take(&mut self, room: u64, from: &mut dyn Read) -> Result<(), Error> {
+    pub(crate) fn apply(&mut self, max_growth: u64, from: &mut dyn Read) -> Result<(), Error> {
         self.position.round += 1;
-        self.target.round_within(room, from, self.position)
+        self.target.round_within(max_growth, from, self.position)
     }
 
     /// A successful round must leave equal, intact copies.
@@ -82,23 +83,23 @@ impl Group {
         self.source.stir().unwrap();
         let mut stream = Vec::new();
         let difference = self.source.difference(&mut stream, None).unwrap();
-        self.take(u64::MAX, &mut stream.as_slice())?;
+        self.apply(u64::MAX, &mut stream.as_slice())?;
         self.source.accept(difference);
         assert_eq!(self.target.position(), Some(self.position));
-        assert!(contents(&self.here) == contents(&self.there));
-        assert_eq!(self.intact(), vec![Some(true); self.there.len()]);
+        assert!(contents(&self.local) == contents(&self.remote));
+        assert_eq!(self.intact(), vec![Some(true); self.remote.len()]);
         Ok(())
     }
 
     /// Whether each seal matches.
     pub(crate) fn intact(&self) -> Vec<Option<bool>> {
-        let found = inspect(&self.there).unwrap();
+        let found = inspect(&self.remote).unwrap();
         found.iter().map(|it| it.seal.map(|seal| seal == it.fingerprint)).collect()
     }
 }
 
 fn contents(group: &[Dirs]) -> impl PartialEq + use<> {
-    Vec::from_iter(group.iter().map(|dirs| look(&dirs.data)))
+    Vec::from_iter(group.iter().map(|dirs| read_tree(&dirs.data)))
 }
 
 /// Runs an action just before the end of the stream is read.
@@ -120,7 +121,7 @@ fn overwrite_keeping_the_time(path: PathBuf) {
     file.set_modified(time).unwrap();
 }
 
-const FOREIGN_CHANGES: [fn(&Path); 7] = [
+const EXTERNAL_CHANGES: [fn(&Path); 7] = [
     |data| overwrite_keeping_the_time(data.join("dir/idle")),
     |data| overwrite_keeping_the_time(data.join("busy")),
     |data| fs::remove_file(data.join("large")).unwrap(),
@@ -132,36 +133,36 @@ const FOREIGN_CHANGES: [fn(&Path); 7] = [
 
 #[test]
 fn a_modified_copy_is_reported_and_left_alone() {
-    for change in FOREIGN_CHANGES {
-        let mut group = Group::new(2);
+    for change in EXTERNAL_CHANGES {
+        let mut group = VolumeGroup::new(2);
         let stream = group.stream();
-        group.take(u64::MAX, &mut stream.as_slice()).unwrap();
-        // At once: within the same tick of the clock, unless sealing waited.
-        change(&group.there[1].data);
+        group.apply(u64::MAX, &mut stream.as_slice()).unwrap();
+        // Change it immediately: within the same clock tick, unless sealing waited.
+        change(&group.remote[1].data);
         assert_eq!(group.intact(), [Some(true), Some(false)]);
-        let (before, marks) = (contents(&group.there), inspect(&group.there).unwrap());
+        let (before, marks) = (contents(&group.remote), inspect(&group.remote).unwrap());
         group.write_everywhere("next");
         group.reconnect();
         assert!(matches!(group.round(), Err(Error::Modified)));
         let filled = group.target.fill(&mut group.stream().as_slice(), &mut |_| {});
         assert!(matches!(filled, Err(Error::Modified)));
         group.target.adopt_seal().unwrap();
-        assert!(contents(&group.there) == before && inspect(&group.there).unwrap() == marks);
+        assert!(contents(&group.remote) == before && inspect(&group.remote).unwrap() == marks);
 
-        unmark(&group.there[1..]).unwrap();
-        assert_eq!(inspect(&group.there).unwrap()[1].mark, None);
+        unmark(&group.remote[1..]).unwrap();
+        assert_eq!(inspect(&group.remote).unwrap()[1].mark, None);
         group.round().unwrap();
     }
 }
 
 #[test]
-fn a_change_during_a_round_is_not_sealed_in() {
-    for change in FOREIGN_CHANGES {
-        let mut group = Group::in_sync(1);
+fn external_change_during_a_round_breaks_the_seal() {
+    for change in EXTERNAL_CHANGES {
+        let mut group = VolumeGroup::in_sync(1);
         group.write_everywhere("next");
-        let (stream, data) = (group.stream(), group.there[0].data.clone());
-        let taken = group.take(u64::MAX, &mut Interrupted(&stream, Some(|| change(&data))));
-        assert!(matches!(taken, Err(Error::Modified)), "{taken:?}");
+        let (stream, data) = (group.stream(), group.remote[0].data.clone());
+        let result = group.apply(u64::MAX, &mut Interrupted(&stream, Some(|| change(&data))));
+        assert!(matches!(result, Err(Error::Modified)), "{result:?}");
         assert_eq!(group.intact(), [Some(false)]);
     }
 }
@@ -170,10 +171,10 @@ fn a_change_during_a_round_is_not_sealed_in() {
 fn a_change_to_an_unsealed_directory_voids_the_inventory() {
     // During the fill, or between the fill and the first round.
     for (during_the_fill, name) in [(true, "busy"), (false, "dir/idle")] {
-        let mut group = Group::new(1);
+        let mut group = VolumeGroup::new(1);
         let mut stream = Vec::new();
         let difference = group.source.difference(&mut stream, None).unwrap();
-        let path = group.there[0].data.join(name);
+        let path = group.remote[0].data.join(name);
         let change = || fs::write(&path, "foreign").unwrap();
         let mut from = Interrupted(&stream, during_the_fill.then_some(change));
         let mut result = group.target.fill(&mut from, &mut |_| {});
@@ -183,7 +184,7 @@ fn a_change_to_an_unsealed_directory_voids_the_inventory() {
             change();
             result = group.round();
         }
-        assert!(matches!(result, Err(Error::OtherBasis)), "{result:?}");
+        assert!(matches!(result, Err(Error::BasisMismatch)), "{result:?}");
         group.reconnect();
         group.round().unwrap();
     }
@@ -191,28 +192,31 @@ fn a_change_to_an_unsealed_directory_voids_the_inventory() {
 
 #[test]
 fn a_round_that_fails_in_the_last_volume_changes_none() {
-    let mut group = Group::in_sync(3);
-    for Dirs { data, .. } in &group.here {
+    let mut group = VolumeGroup::in_sync(3);
+    for Dirs { data, .. } in &group.local {
         fs::rename(data.join("large"), data.join("moved")).unwrap();
         fs::write(data.join("new"), [1; 150_000]).unwrap();
     }
-    let (stream, before) = (group.stream(), inspect(&group.there).unwrap());
-    assert!(group.take(u64::MAX, &mut &stream[..stream.len() - 1]).is_err());
-    assert_eq!(inspect(&group.there).unwrap(), before);
+    let (stream, before) = (group.stream(), inspect(&group.remote).unwrap());
+    assert!(group.apply(u64::MAX, &mut &stream[..stream.len() - 1]).is_err());
+    assert_eq!(inspect(&group.remote).unwrap(), before);
     // Each volume alone would fit.
-    assert!(group.take(120_000, &mut stream.as_slice()).unwrap_err().is_full());
-    assert_eq!(inspect(&group.there).unwrap(), before);
+    assert!(group.apply(120_000, &mut stream.as_slice()).unwrap_err().is_full());
+    assert_eq!(inspect(&group.remote).unwrap(), before);
     group.round().unwrap();
 }
 
 #[test]
 fn the_stream_of_a_group_is_the_streams_of_its_volumes() {
-    let group = Group::new(2);
+    let group = VolumeGroup::new(2);
     let mut separate = Vec::new();
-    for (here, there) in group.here.iter().zip(&group.there) {
+    for (local, remote) in group.local.iter().zip(&group.remote) {
         let mut inventory = Vec::new();
-        copies::Copy::open(&there.data, &there.beside).unwrap().inventory(&mut inventory).unwrap();
-        let original = Original::against(&here.data, &mut inventory.as_slice()).unwrap();
+        copies::Copy::open(&remote.data, &remote.meta_dir)
+            .unwrap()
+            .inventory(&mut inventory)
+            .unwrap();
+        let original = Original::from_inventory(&local.data, &mut inventory.as_slice()).unwrap();
         original.difference(&mut separate, None).unwrap();
     }
     assert_eq!(group.stream(), separate);
@@ -220,31 +224,31 @@ fn the_stream_of_a_group_is_the_streams_of_its_volumes() {
 
 #[test]
 fn volumes_join_and_leave_a_group() {
-    let mut group = Group::in_sync(2);
-    group.here[0] = dirs(group.dir.path(), "added here");
-    group.there[0] = dirs(group.dir.path(), "added there");
+    let mut group = VolumeGroup::in_sync(2);
+    group.local[0] = dirs(group.dir.path(), "added here");
+    group.remote[0] = dirs(group.dir.path(), "added there");
     group.write_everywhere("next");
-    let added = inspect(&group.there).unwrap()[0];
+    let added = inspect(&group.remote).unwrap()[0];
     assert_eq!((added.mark, added.empty, added.seal), (None, true, None));
     group.reconnect();
     assert_eq!(group.target.position(), None);
     group.round().unwrap();
 
-    fs::remove_dir_all(&group.there[0].data).unwrap();
-    assert!(inspect(&group.there).is_err(), "a missing volume is not an empty one");
+    fs::remove_dir_all(&group.remote[0].data).unwrap();
+    assert!(inspect(&group.remote).is_err(), "a missing volume is not an empty one");
 }
 
 #[test]
 fn a_copy_that_is_marked_for_a_task_is_recognised_until_it_changes_or_is_marked_again() {
-    let mut group = Group::in_sync(2);
-    let Some(Mark::Copy(position)) = inspect(&group.there).unwrap()[0].mark else { panic!() };
-    let former = |group: &Group| -> Vec<_> {
-        inspect(&group.there).unwrap().iter().map(|it| it.former).collect()
+    let mut group = VolumeGroup::in_sync(2);
+    let Some(Mark::Copy(position)) = inspect(&group.remote).unwrap()[0].mark else { panic!() };
+    let former = |group: &VolumeGroup| -> Vec<_> {
+        inspect(&group.remote).unwrap().iter().map(|it| it.former).collect()
     };
     assert_eq!(former(&group), [None, None]);
     group.target.begin_writing(2).unwrap();
     assert_eq!(former(&group), [Some(position); 2]);
-    overwrite_keeping_the_time(group.there[1].data.join("busy"));
+    overwrite_keeping_the_time(group.remote[1].data.join("busy"));
     assert_eq!(former(&group), [Some(position), None]);
     group.target.begin_writing(2).unwrap();
     assert_eq!(former(&group), [None, None]);
@@ -252,48 +256,48 @@ fn a_copy_that_is_marked_for_a_task_is_recognised_until_it_changes_or_is_marked_
 
 #[test]
 fn a_writer_seals_the_state_that_it_inspected() {
-    let mut group = Group::in_sync(2);
+    let mut group = VolumeGroup::in_sync(2);
     group.target.begin_writing(2).unwrap();
-    let found = inspect(&group.there).unwrap();
+    let found = inspect(&group.remote).unwrap();
     assert_eq!((found[0].mark, found[0].seal), (Some(Mark::Written { epoch: 2 }), None));
     assert!((100_000..150_000).contains(&found[0].bytes) && !found[0].empty);
-    overwrite_keeping_the_time(group.there[1].data.join("busy"));
+    overwrite_keeping_the_time(group.remote[1].data.join("busy"));
     let position = Position { epoch: 2, round: 9 };
     assert!(group.target.seal(position, &[found[0].fingerprint]).is_err());
     group.target.seal(position, &[found[0].fingerprint, found[1].fingerprint]).unwrap();
     assert_eq!(group.intact(), [Some(true), Some(false)]);
-    let found = inspect(&group.there).unwrap();
+    let found = inspect(&group.remote).unwrap();
     assert!(found.iter().all(|it| it.own && it.mark == Some(Mark::Copy(position))));
 }
 
 #[test]
-fn a_seal_that_an_older_release_left_behind_does_not_count() {
-    let mut group = Group::in_sync(1);
-    let Dirs { data, beside } = group.there[0].clone();
+fn seal_is_ignored_after_an_older_release_changes_the_mark() {
+    let mut group = VolumeGroup::in_sync(1);
+    let Dirs { data, meta_dir } = group.remote[0].clone();
     // As protocol 8 marks its own copy of round 7 in epoch 1.
     fs::write(data.join("busy"), "newer").unwrap();
-    fs::write(beside.join("mark"), [b'v', 1, 0, 1, 7, 0]).unwrap();
+    fs::write(meta_dir.join("mark"), [b'v', 1, 0, 1, 7, 0]).unwrap();
     assert_eq!(group.intact(), [None]);
     group.target.adopt_seal().unwrap();
     assert_eq!(group.intact(), [Some(true)]);
-    assert!(inspect(&group.there).unwrap()[0].own);
+    assert!(inspect(&group.remote).unwrap()[0].own);
 
     // An empty round seals as well.
     group.reconnect();
     group.round().unwrap();
-    fs::remove_file(beside.join("seal")).unwrap();
+    fs::remove_file(meta_dir.join("seal")).unwrap();
     assert!(group.source.difference(&mut Vec::new(), None).unwrap().is_empty());
     group.round().unwrap();
 }
 
-/// Writes to the volume before each freeze, of which the first ones fail.
+/// Writers that modify the volume before each freeze, and whose first freezes fail.
 struct Flaky<'a> {
     data: &'a Path,
     failures: u32,
 }
 
 impl Writers for Flaky<'_> {
-    fn frozen(
+    fn with_frozen(
         &mut self,
         _: Duration,
         read: &mut dyn FnMut(Option<Frozen<'_>>),
@@ -301,7 +305,7 @@ impl Writers for Flaky<'_> {
         fs::write(self.data.join("busy"), self.failures.to_string()).unwrap();
         self.failures = self.failures.saturating_sub(1);
         if self.failures > 0 {
-            return Err(FreezeError::TooSlow("container".into()));
+            return Err(FreezeError::Timeout("container".into()));
         }
         read(None);
         Ok(())
@@ -310,13 +314,13 @@ impl Writers for Flaky<'_> {
 
 #[test]
 fn a_snapshot_retries_and_then_gives_up() {
-    let group = Group::new(2);
-    let data = &group.here[0].data;
+    let group = VolumeGroup::new(2);
+    let data = &group.local[0].data;
     let mut copied = 0;
     let mut writers = Flaky { data, failures: 3 };
-    snapshot(data, &group.there[0], &mut writers, &mut |bytes| copied = bytes).unwrap();
-    assert!(contents(&group.here[..1]) == contents(&group.there[..1]) && copied > 0);
+    snapshot(data, &group.remote[0], &mut writers, &mut |bytes| copied = bytes).unwrap();
+    assert!(contents(&group.local[..1]) == contents(&group.remote[..1]) && copied > 0);
 
-    let result = snapshot(data, &group.there[1], &mut Flaky { data, failures: 99 }, &mut |_| {});
+    let result = snapshot(data, &group.remote[1], &mut Flaky { data, failures: 99 }, &mut |_| {});
     assert!(matches!(result, Err(Error::TooBusy { .. })), "{result:?}");
 }

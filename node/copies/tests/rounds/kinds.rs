@@ -1,4 +1,4 @@
-//! Every kind of thing that a volume can hold, and every way in which one becomes another.
+//! Tests of every file type that a volume can hold, and of every transition between types.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -11,7 +11,7 @@ use rustix::fs::{CWD, FileType, Mode, XattrFlags, mknodat, setxattr};
 use crate::pair::Pair;
 
 #[test]
-fn everything_arrives_with_all_that_belongs_to_it() {
+fn all_file_types_are_replicated_with_their_metadata() {
     let mut pair = Pair::new();
     fs::create_dir_all(pair.at("folder/inner")).unwrap();
     fs::write(pair.at("folder/file"), "text").unwrap();
@@ -31,22 +31,22 @@ fn everything_arrives_with_all_that_belongs_to_it() {
     pair.original.stir().unwrap();
     let mut stream = Vec::new();
     let difference = pair.original.difference(&mut stream, None).unwrap();
-    assert_eq!(difference.left_out, 1, "the socket");
+    assert_eq!(difference.skipped, 1, "the socket");
     assert!(stream.len() < 10_000, "holes are not sent: {}", stream.len());
     pair.copy.round(&mut stream.as_slice(), copies::Position::default()).unwrap();
-    let sparse = fs::metadata(pair.there("sparse")).unwrap();
+    let sparse = fs::metadata(pair.in_copy("sparse")).unwrap();
     assert_eq!(sparse.len(), 1 << 39);
-    assert!(sparse.blocks() < 100, "nor do they need room");
-    assert!(!pair.there("socket").exists());
+    assert!(sparse.blocks() < 100, "holes use no disk space");
+    assert!(!pair.in_copy("socket").exists());
     pair.original.accept(difference);
     // Too long to compare byte by byte.
     fs::remove_file(pair.at("sparse")).unwrap();
     drop(socket);
-    pair.follow_and_accept();
+    pair.replicate_and_accept();
 }
 
 #[test]
-fn one_kind_becomes_another() {
+fn file_type_changes_are_replicated() {
     let mut pair = Pair::in_memory();
     let make: [fn(&std::path::Path); 6] = [
         |path| fs::write(path, "a file").unwrap(),
@@ -62,10 +62,10 @@ fn one_kind_becomes_another() {
     for from in make {
         for to in make {
             from(&pair.at("it"));
-            pair.follow_and_accept();
+            pair.replicate_and_accept();
             let _ = fs::remove_dir_all(pair.at("it")).or_else(|_| fs::remove_file(pair.at("it")));
             to(&pair.at("it"));
-            pair.follow_and_accept();
+            pair.replicate_and_accept();
             let _ = fs::remove_dir_all(pair.at("it")).or_else(|_| fs::remove_file(pair.at("it")));
         }
     }
@@ -77,20 +77,20 @@ fn only_pages_that_differ_are_sent() {
     // Long enough to be read by several threads.
     let content: Vec<u8> = (0..12_000u32).flat_map(|n| [n.to_le_bytes(); 250].concat()).collect();
     fs::write(pair.at("data"), &content).unwrap();
-    pair.follow_and_accept();
+    pair.replicate_and_accept();
     let file = File::options().write(true).open(pair.at("data")).unwrap();
     file.write_all_at(&[1; 8192], 40 * 4096).unwrap();
     file.write_all_at(&[0; 4096], 99 * 4096).unwrap();
     file.write_all_at(b"end", 11_999_000).unwrap();
-    let difference = pair.follow();
-    assert_eq!(difference.differ, 8192 + (12_000_000 - 2929 * 4096));
+    let difference = pair.replicate();
+    assert_eq!(difference.changed_bytes, 8192 + (12_000_000 - 2929 * 4096));
     pair.original.accept(difference);
     // The same content under another name, and as another file.
     fs::rename(pair.at("data"), pair.at("moved")).unwrap();
-    let difference = pair.follow();
-    assert_eq!(difference.differ, 0);
+    let difference = pair.replicate();
+    assert_eq!(difference.changed_bytes, 0);
     pair.original.accept(difference);
     fs::copy(pair.at("moved"), pair.at("new")).unwrap();
     fs::rename(pair.at("new"), pair.at("moved")).unwrap();
-    assert_eq!(pair.follow().differ, 0);
+    assert_eq!(pair.replicate().changed_bytes, 0);
 }

@@ -1,9 +1,9 @@
-//! Originals and their copies, as callers use them: everything that differs arrives, and nothing else is sent.
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on shall say where")]
+//! Tests of replication through the public API: every change arrives, and nothing else is sent.
+#![allow(clippy::unwrap_used, reason = "tests panic on failure")]
 
 mod archives;
-mod chance;
+mod edge_cases;
 mod groups;
 mod kinds;
 mod pair;
-mod traps;
+mod random;

@@ -1,4 +1,4 @@
-//! An original with its copy, and a look that sees every difference between the two.
+//! A test fixture with an original and its copy, and a full comparison of the two.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use copies::{Copy, Difference, Original, Position};
 
-/// A directory where nothing waits for a disk, if there is such a place.
+/// Returns a temporary directory on tmpfs, if available.
 pub(crate) fn in_memory() -> tempfile::TempDir {
     let memory = Some(Path::new("/dev/shm")).filter(|memory| memory.is_dir());
     tempfile::tempdir_in(memory.unwrap_or(Path::new(env!("CARGO_TARGET_TMPDIR")))).unwrap()
@@ -22,7 +22,7 @@ pub(crate) struct Pair {
 }
 
 impl Pair {
-    /// On a disk, which /tmp is not on many hosts.
+    /// Creates a pair on a real disk, which /tmp is not on many hosts.
     pub(crate) fn new() -> Self {
         Self::within(tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap())
     }
@@ -42,12 +42,12 @@ impl Pair {
         self.dir.path().join("volume").join(name)
     }
 
-    pub(crate) fn there(&self, name: impl AsRef<Path>) -> PathBuf {
+    pub(crate) fn in_copy(&self, name: impl AsRef<Path>) -> PathBuf {
         self.dir.path().join("copy").join(name)
     }
 
-    /// One round, after which both are equal.
-    pub(crate) fn follow(&mut self) -> Difference {
+    /// Runs one round, and asserts that both sides are equal.
+    pub(crate) fn replicate(&mut self) -> Difference {
         self.original.stir().unwrap();
         let mut stream = Vec::new();
         let difference = self.original.difference(&mut stream, None).unwrap();
@@ -59,28 +59,29 @@ impl Pair {
         difference
     }
 
-    pub(crate) fn follow_and_accept(&mut self) {
-        let difference = self.follow();
+    pub(crate) fn replicate_and_accept(&mut self) {
+        let difference = self.replicate();
         self.original.accept(difference);
     }
 
     pub(crate) fn assert_equal(&self) {
-        let (here, there) = (look(&self.at("")), look(&self.there("")));
-        for (name, seen) in &here {
-            assert_eq!(Some(seen), there.get(name), "{}", name.display());
+        let (expected, actual) = (read_tree(&self.at("")), read_tree(&self.in_copy("")));
+        for (name, seen) in &expected {
+            assert_eq!(Some(seen), actual.get(name), "{}", name.display());
         }
-        assert_eq!(here.len(), there.len(), "something is there that should not be");
+        assert_eq!(expected.len(), actual.len(), "the copy has extra entries");
     }
 }
 
-/// What can be seen of one name: kind, looks, attributes, content, and the first name of the same file.
-pub(crate) type Seen = (u32, (u32, u32), (i64, i64), Vec<(Vec<u8>, Vec<u8>)>, Vec<u8>, PathBuf);
+/// The observable state of an entry: mode, owner, time, extended attributes, content, and the first name of its inode.
+pub(crate) type EntryState =
+    (u32, (u32, u32), (i64, i64), Vec<(Vec<u8>, Vec<u8>)>, Vec<u8>, PathBuf);
 
-pub(crate) fn look(root: &Path) -> BTreeMap<PathBuf, Seen> {
+pub(crate) fn read_tree(root: &Path) -> BTreeMap<PathBuf, EntryState> {
     let (mut seen, mut first, mut left) = (BTreeMap::new(), BTreeMap::new(), vec![root.to_owned()]);
     while let Some(path) = left.pop() {
-        let about = fs::symlink_metadata(&path).unwrap();
-        let kind = about.file_type();
+        let metadata = fs::symlink_metadata(&path).unwrap();
+        let kind = metadata.file_type();
         let content = if kind.is_dir() {
             let mut names: Vec<_> =
                 fs::read_dir(&path).unwrap().map(|entry| entry.unwrap().path()).collect();
@@ -97,11 +98,11 @@ pub(crate) fn look(root: &Path) -> BTreeMap<PathBuf, Seen> {
             Vec::new()
         };
         let name = path.strip_prefix(root).unwrap().to_owned();
-        let same = first.entry(about.ino()).or_insert(name.clone()).clone();
+        let same = first.entry(metadata.ino()).or_insert(name.clone()).clone();
         let attributes = if kind.is_symlink() { Vec::new() } else { attributes(&path) };
-        let owner = (about.uid(), about.gid());
-        let time = (about.mtime(), about.mtime_nsec());
-        seen.insert(name, (about.mode(), owner, time, attributes, content, same));
+        let owner = (metadata.uid(), metadata.gid());
+        let time = (metadata.mtime(), metadata.mtime_nsec());
+        seen.insert(name, (metadata.mode(), owner, time, attributes, content, same));
     }
     seen
 }

@@ -1,8 +1,7 @@
-//! One certificate authority, spoken to by ACME (the crate `instant-acme`), with HTTP-01 as the proof that a name leads
-//! here.
+//! ACME client for one certificate authority (CA), built on `instant-acme`. Uses the HTTP-01 challenge.
 //!
-//! An order may have been begun by another node, which went away anywhere on the way: what is done next follows from what
-//! the authority says of it.
+//! Another node may have started an order and failed at any step, so the next step is always derived from the order
+//! status that the CA reports.
 
 use std::future::Future;
 use std::path::Path;
@@ -25,91 +24,90 @@ use instant_acme::{
     NewAccount, NewOrder, OrderStatus, RetryPolicy,
 };
 use membership::time::{Millis, Wall};
-use node::io::certificates::Order;
-use node::spec::files::Content;
+use node::io::certificates::AcmeOrder;
+use node::spec::files::RedactedBytes;
 use rcgen::{CertificateParams, DistinguishedName, KeyPair};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
 use zeroize::Zeroizing;
 
-use super::Settings;
+use super::AcmeSettings;
 use super::leaf::validity;
-use crate::causes::with_causes;
+use crate::error_chain::with_causes;
 use crate::vault::VaultError;
 
 /// RFC 8555, section 6.1, requires it on every request.
 const AGENT: &str = concat!("shoal/", env!("CARGO_PKG_VERSION"));
-/// The largest answer that is read, in bytes.
-const MAX_ANSWER: usize = 1024 * 1024;
-/// How long the authority is waited for while it looks at a name, and while it signs. An order that takes longer is
-/// looked at again later.
-const WAITED: Duration = Duration::from_secs(60);
-const PATIENCE: RetryPolicy = RetryPolicy::new().timeout(WAITED);
-/// How long is waited at least when it says that it was asked too often.
-const TOO_OFTEN: Millis = Millis(3_600_000);
+/// Maximum response size, in bytes.
+const MAX_RESPONSE_BYTES: usize = 1024 * 1024;
+/// Timeout for the CA's validation, and again for signing. A slower order is polled again later.
+const POLL_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_POLICY: RetryPolicy = RetryPolicy::new().timeout(POLL_TIMEOUT);
+/// Backoff after a rate-limit error that has no `Retry-After`.
+const RATE_LIMIT_BACKOFF: Millis = Millis(3_600_000);
 
-/// Why an errand failed, in words, and how long the authority wants to be left alone.
+/// A failed ACME action: the reason, and the retry delay that the CA asked for.
 #[derive(Debug)]
-pub(super) struct Fault {
-    pub(super) why: String,
+pub(super) struct AcmeError {
+    pub(super) reason: String,
     pub(super) wait: Option<Millis>,
-    /// The authority does not know the account any more.
+    /// The CA no longer knows the account.
     pub(super) lost_account: bool,
 }
 
-impl Fault {
-    pub(super) fn new(why: impl Into<String>) -> Self {
-        Self { why: why.into(), wait: None, lost_account: false }
+impl AcmeError {
+    pub(super) fn new(reason: impl Into<String>) -> Self {
+        Self { reason: reason.into(), wait: None, lost_account: false }
     }
 }
 
-impl From<Error> for Fault {
+impl From<Error> for AcmeError {
     fn from(error: Error) -> Self {
         let kind = match &error {
             Error::Api(problem) => problem.r#type.clone().unwrap_or_default(),
             _ => String::new(),
         };
-        let wait = kind.ends_with(":rateLimited").then_some(TOO_OFTEN);
+        let wait = kind.ends_with(":rateLimited").then_some(RATE_LIMIT_BACKOFF);
         let lost_account = kind.ends_with(":accountDoesNotExist");
-        Self { why: with_causes(&error), wait, lost_account }
+        Self { reason: with_causes(&error), wait, lost_account }
     }
 }
 
-impl From<VaultError> for Fault {
+impl From<VaultError> for AcmeError {
     fn from(error: VaultError) -> Self {
         Self::new(error.to_string())
     }
 }
 
-/// What came of an order.
-pub(super) struct Got {
+/// The certificate that an order produced.
+pub(super) struct IssuedChain {
     pub(super) chain: String,
     pub(super) from: Wall,
     pub(super) until: Wall,
 }
 
-/// How far an order has come.
-pub(super) enum Finished {
-    Got(Got),
-    /// The authority works on it (RFC 8555, sections 7.4 and 8.2), and wants to be asked again after so long.
+/// The result of driving an order forward.
+pub(super) enum OrderOutcome {
+    Issued(IssuedChain),
+    /// The CA is still processing the order (RFC 8555, sections 7.4 and 8.2). Poll again after this delay.
     Later(Millis),
 }
 
-impl Finished {
+impl OrderOutcome {
     fn later(next: Option<Instant>) -> Self {
-        let wait = next.map_or(WAITED, |next| next.saturating_duration_since(Instant::now()));
+        let wait = next.map_or(POLL_TIMEOUT, |next| next.saturating_duration_since(Instant::now()));
         Self::Later(Millis(u64::try_from(wait.as_millis()).unwrap_or(u64::MAX)))
     }
 }
 
-/// Makes an account; gives what is needed to use it.
+/// Registers an account and returns its credentials.
 pub(super) async fn register(
-    settings: &Settings,
+    settings: &AcmeSettings,
     directory: &str,
-) -> Result<Zeroizing<Vec<u8>>, Fault> {
+) -> Result<Zeroizing<Vec<u8>>, AcmeError> {
     let mail = settings.mail.as_ref().map(|mail| format!("mailto:{mail}"));
     let contact: Vec<&str> = mail.iter().map(String::as_str).collect();
-    // Nobody comes here without `--acme-agree`.
+    // Only reachable with `--acme-agree`.
     let account = NewAccount {
         contact: &contact,
         terms_of_service_agreed: true,
@@ -117,72 +115,75 @@ pub(super) async fn register(
     };
     let (_, credentials) =
         builder(settings, Arc::default())?.create(&account, directory.to_owned(), None).await?;
-    let json = serde_json::to_vec(&credentials).map_err(|error| Fault::new(error.to_string()))?;
+    let json =
+        serde_json::to_vec(&credentials).map_err(|error| AcmeError::new(error.to_string()))?;
     Ok(Zeroizing::new(json))
 }
 
-/// When the authority wants a certificate renewed, and after how long it wants to be asked again (RFC 9773). Who asks needs no
-/// account.
-pub(super) async fn renewal(
-    settings: &Settings,
+/// Fetches the CA's suggested renewal window and the delay until the next poll (RFC 9773). Needs no account.
+pub(super) async fn renewal_window(
+    settings: &AcmeSettings,
     directory: &str,
-    number: &CertificateIdentifier<'_>,
-) -> Result<(Option<(Wall, Wall)>, Millis), Fault> {
-    let web = web(settings, Arc::default())?;
-    let listed = web.read(directory).await?;
+    cert_id: &CertificateIdentifier<'_>,
+) -> Result<(Option<(Wall, Wall)>, Millis), AcmeError> {
+    let client = https_client(settings, Arc::default())?;
+    let listed = client.read(directory).await?;
     let at = listed["renewalInfo"].as_str();
-    let at = at.ok_or_else(|| Fault::new("the authority does not say when to renew"))?;
-    let said = web.read(&format!("{at}/{number}")).await?;
+    let at = at.ok_or_else(|| AcmeError::new("the CA provides no renewal information"))?;
+    let info = client.read(&format!("{at}/{cert_id}")).await?;
     let time = |name: &str| {
-        let nanos = crate::api::show::rfc3339::parse(said["suggestedWindow"][name].as_str()?)?;
+        let nanos = crate::api::show::rfc3339::parse(info["suggestedWindow"][name].as_str()?)?;
         Some(Wall(u64::try_from(nanos / 1_000_000).ok()?))
     };
-    let again = Millis::from_secs(web.said.load(Ordering::Relaxed));
+    let again = Millis::from_secs(client.retry_after.load(Ordering::Relaxed));
     Ok((time("start").zip(time("end")), again))
 }
 
-/// An account with an authority that answers.
-pub(super) struct Authority {
+/// An account at a reachable CA.
+pub(super) struct AcmeClient {
     account: Account,
-    /// How many seconds it wanted to be left alone with its last answer; 0: it said nothing.
-    said: Arc<AtomicU64>,
+    /// `Retry-After` of the last response, in seconds; 0 if absent.
+    retry_after: Arc<AtomicU64>,
 }
 
-impl Authority {
-    pub(super) async fn connect(settings: &Settings, account: &[u8]) -> Result<Self, Fault> {
+impl AcmeClient {
+    pub(super) async fn connect(
+        settings: &AcmeSettings,
+        account: &[u8],
+    ) -> Result<Self, AcmeError> {
         let credentials: AccountCredentials = serde_json::from_slice(account)
-            .map_err(|error| Fault::new(format!("the account cannot be read: {error}")))?;
-        let said = Arc::default();
-        let builder = builder(settings, Arc::clone(&said))?;
-        Ok(Self { account: builder.from_credentials(credentials).await?, said })
+            .map_err(|error| AcmeError::new(format!("cannot parse the ACME account: {error}")))?;
+        let retry_after = Arc::default();
+        let builder = builder(settings, Arc::clone(&retry_after))?;
+        Ok(Self { account: builder.from_credentials(credentials).await?, retry_after })
     }
 
-    /// What failed, with the time that the authority said with it.
-    pub(super) fn as_said(&self, fault: Fault) -> Fault {
-        match self.said.load(Ordering::Relaxed) {
-            0 => fault,
-            seconds => Fault { wait: Some(Millis::from_secs(seconds)), ..fault },
+    /// Adds the last response's `Retry-After`, if any, to an error.
+    pub(super) fn with_retry_after(&self, error: AcmeError) -> AcmeError {
+        match self.retry_after.load(Ordering::Relaxed) {
+            0 => error,
+            seconds => AcmeError { wait: Some(Millis::from_secs(seconds)), ..error },
         }
     }
 
-    /// Orders a certificate; gives what every node has to know before the authority looks. `replaces`: the present one, so
-    /// that the new one does not count against the authority's limits.
+    /// Creates an order and returns the challenge data that every node needs before validation. `replaces` identifies
+    /// the current certificate, so that the new one does not count against the CA's rate limits.
     pub(super) async fn open(
         &self,
         name: &str,
         replaces: Option<CertificateIdentifier<'_>>,
-        seal: impl FnOnce(&[u8]) -> Result<Content, VaultError>,
-    ) -> Result<Order, Fault> {
-        let key = KeyPair::generate().map_err(|error| Fault::new(error.to_string()))?;
-        let key = seal(&Zeroizing::new(key.serialize_der()))?;
+        encrypt: impl FnOnce(&[u8]) -> Result<RedactedBytes, VaultError>,
+    ) -> Result<AcmeOrder, AcmeError> {
+        let key = KeyPair::generate().map_err(|error| AcmeError::new(error.to_string()))?;
+        let key = encrypt(&Zeroizing::new(key.serialize_der()))?;
         let identifiers = [Identifier::Dns(name.to_owned())];
         let plain = NewOrder::new(&identifiers);
         let mut order = match replaces {
             None => self.account.new_order(&plain).await?,
-            Some(number) => {
-                let replacing = NewOrder::new(&identifiers).replaces(number);
+            Some(cert_id) => {
+                let replacing = NewOrder::new(&identifiers).replaces(cert_id);
                 match self.account.new_order(&replacing).await {
-                    Err(error) if is_about_replacing(&error) => {
+                    Err(error) if is_replaces_rejected(&error) => {
                         self.account.new_order(&plain).await?
                     }
                     order => order?,
@@ -195,77 +196,76 @@ impl Authority {
         while let Some(authorization) = authorizations.next().await {
             let mut authorization = authorization?;
             if authorization.status == AuthorizationStatus::Valid {
-                // It looked a short while ago, and does not want to again.
+                // The CA validated the name recently and reuses that result.
                 continue;
             }
             let challenge = authorization.challenge(ChallengeType::Http01).ok_or_else(|| {
-                Fault::new(
-                    "the authority does not offer to look by HTTP, and shoal knows no other way",
+                AcmeError::new(
+                    "the CA does not offer the HTTP-01 challenge, the only one that shoal supports",
                 )
             })?;
             token.clone_from(&challenge.token);
             answer = challenge.key_authorization().as_str().to_owned();
         }
-        Ok(Order { url, key, token, answer })
+        Ok(AcmeOrder { url, key, token, answer })
     }
 
-    /// Has the authority look, and fetches the certificate, from wherever the order stands.
+    /// Triggers validation and fetches the certificate, resuming from the order's current status.
     pub(super) async fn finish(
         &self,
         name: &str,
-        order: &Order,
+        order: &AcmeOrder,
         key: &[u8],
-    ) -> Result<Finished, Fault> {
+    ) -> Result<OrderOutcome, AcmeError> {
         let mut order = self.account.order(order.url.clone()).await?;
         let chain = loop {
             match order.state().status {
                 OrderStatus::Pending => {
-                    have_checked(&mut order).await?;
-                    let ended = order.poll_ready(&PATIENCE).await;
-                    // Another node may have gone on with it meanwhile.
+                    start_validation(&mut order).await?;
+                    let ended = order.poll_ready(&POLL_POLICY).await;
+                    // Another node may have advanced the order in the meantime.
                     match (ended, order.state().status) {
                         (Err(Error::Timeout(next)), OrderStatus::Pending) => {
-                            return Ok(Finished::later(next));
+                            return Ok(OrderOutcome::later(next));
                         }
                         (Err(error), OrderStatus::Pending) => return Err(error.into()),
                         _ => {}
                     }
                 }
                 OrderStatus::Ready => {
-                    let asked = order.finalize_csr(&request(name, key)?).await;
-                    if let Err(error) = asked
+                    let finalized = order.finalize_csr(&build_csr(name, key)?).await;
+                    if let Err(error) = finalized
                         && order.refresh().await?.status == OrderStatus::Ready
                     {
                         return Err(error.into());
                     }
-                    let wait = Duration::from_secs(self.said.load(Ordering::Relaxed));
+                    let wait = Duration::from_secs(self.retry_after.load(Ordering::Relaxed));
                     if order.state().status == OrderStatus::Processing {
-                        if wait > WAITED {
-                            return Ok(Finished::later(Some(Instant::now() + wait)));
+                        if wait > POLL_TIMEOUT {
+                            return Ok(OrderOutcome::later(Some(Instant::now() + wait)));
                         }
                         tokio::time::sleep(wait).await;
                     }
                 }
-                OrderStatus::Processing => match order.poll_certificate(&PATIENCE).await {
+                OrderStatus::Processing => match order.poll_certificate(&POLL_POLICY).await {
                     Ok(chain) => break chain,
-                    Err(Error::Timeout(next)) => return Ok(Finished::later(next)),
+                    Err(Error::Timeout(next)) => return Ok(OrderOutcome::later(next)),
                     Err(error) => return Err(error.into()),
                 },
                 OrderStatus::Valid => {
                     let chain = order.certificate().await?;
-                    break chain
-                        .ok_or_else(|| Fault::new("the authority keeps the certificate"))?;
+                    break chain.ok_or_else(|| AcmeError::new("the CA returned no certificate"))?;
                 }
-                OrderStatus::Invalid => return Err(refusal(&mut order).await),
+                OrderStatus::Invalid => return Err(order_error(&mut order).await),
             }
         };
         let (from, until) = validity(&chain)?;
-        Ok(Finished::Got(Got { chain, from, until }))
+        Ok(OrderOutcome::Issued(IssuedChain { chain, from, until }))
     }
 }
 
-/// The authority takes the order, but not as one for another certificate's place.
-fn is_about_replacing(error: &Error) -> bool {
+/// Whether the CA rejected the `replaces` field rather than the order itself.
+fn is_replaces_rejected(error: &Error) -> bool {
     match error {
         Error::Unsupported(_) => true,
         Error::Api(problem) => {
@@ -279,8 +279,8 @@ fn is_about_replacing(error: &Error) -> bool {
     }
 }
 
-/// Tells the authority that the answer is there, unless it is looking already.
-async fn have_checked(order: &mut instant_acme::Order) -> Result<(), Fault> {
+/// Marks the pending challenges as ready, unless validation has already started.
+async fn start_validation(order: &mut instant_acme::Order) -> Result<(), AcmeError> {
     let mut authorizations = order.authorizations();
     while let Some(authorization) = authorizations.next().await {
         let mut authorization = authorization?;
@@ -296,107 +296,115 @@ async fn have_checked(order: &mut instant_acme::Order) -> Result<(), Fault> {
     Ok(())
 }
 
-/// What the authority found wrong.
-async fn refusal(order: &mut instant_acme::Order) -> Fault {
+/// Fetches the CA's reason for an invalid order.
+async fn order_error(order: &mut instant_acme::Order) -> AcmeError {
     let mut found = order.state().error.clone();
     let mut authorizations = order.authorizations();
     while let Some(Ok(mut authorization)) = authorizations.next().await {
-        // What was known of it is from before the authority looked.
+        // The cached state predates validation.
         let Ok(state) = authorization.refresh().await else { continue };
-        let wrong = state.challenges.iter().find_map(|challenge| challenge.error.clone());
-        found = wrong.or(found);
+        let challenge_error = state.challenges.iter().find_map(|challenge| challenge.error.clone());
+        found = challenge_error.or(found);
     }
     found.map_or_else(
-        || Fault::new("the authority has ended the order and does not say why"),
+        || AcmeError::new("the CA marked the order invalid without giving a reason"),
         |problem| Error::Api(problem).into(),
     )
 }
 
-/// What is to be signed.
-fn request(name: &str, key: &[u8]) -> Result<Vec<u8>, Fault> {
-    let wrong = |error: rcgen::Error| Fault::new(format!("no request can be made: {error}"));
-    let key = KeyPair::try_from(&PrivatePkcs8KeyDer::from(key)).map_err(wrong)?;
-    let mut params = CertificateParams::new([name.to_owned()]).map_err(wrong)?;
+/// Builds the certificate signing request (CSR).
+fn build_csr(name: &str, key: &[u8]) -> Result<Vec<u8>, AcmeError> {
+    let to_error = |error: rcgen::Error| AcmeError::new(format!("cannot build the CSR: {error}"));
+    let key = KeyPair::try_from(&PrivatePkcs8KeyDer::from(key)).map_err(to_error)?;
+    let mut params = CertificateParams::new([name.to_owned()]).map_err(to_error)?;
     params.distinguished_name = DistinguishedName::new();
-    Ok(params.serialize_request(&key).map_err(wrong)?.der().to_vec())
+    Ok(params.serialize_request(&key).map_err(to_error)?.der().to_vec())
 }
 
-fn builder(settings: &Settings, said: Arc<AtomicU64>) -> Result<AccountBuilder, Fault> {
-    Ok(Account::builder_with_http(Box::new(web(settings, said)?)))
+fn builder(
+    settings: &AcmeSettings,
+    retry_after: Arc<AtomicU64>,
+) -> Result<AccountBuilder, AcmeError> {
+    Ok(Account::builder_with_http(Box::new(https_client(settings, retry_after)?)))
 }
 
-fn web(settings: &Settings, said: Arc<AtomicU64>) -> Result<Web, Fault> {
+fn https_client(
+    settings: &AcmeSettings,
+    retry_after: Arc<AtomicU64>,
+) -> Result<HttpsClient, AcmeError> {
     let mut roots = rustls::RootCertStore::empty();
     roots.add_parsable_certificates(match &settings.ca {
-        Some(path) => trusted(path)?,
+        Some(path) => load_roots(path)?,
         None => rustls_native_certs::load_native_certs().certs,
     });
     if roots.is_empty() {
-        let why = match &settings.ca {
+        let reason = match &settings.ca {
             Some(path) => format!("there is no certificate in {}", path.display()),
-            None => "this host trusts no authority: install ca-certificates".to_owned(),
+            None => {
+                "this host has no trusted root certificates: install ca-certificates".to_owned()
+            }
         };
-        return Err(Fault::new(why));
+        return Err(AcmeError::new(reason));
     }
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let config = rustls::ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
-        .map_err(|error| Fault::new(error.to_string()))?
+        .map_err(|error| AcmeError::new(error.to_string()))?
         .with_root_certificates(roots)
         .with_no_client_auth();
     let connector =
         HttpsConnectorBuilder::new().with_tls_config(config).https_only().enable_http1().build();
-    Ok(Web { client: Client::builder(TokioExecutor::new()).build(connector), said })
+    Ok(HttpsClient { client: Client::builder(TokioExecutor::new()).build(connector), retry_after })
 }
 
-fn trusted(path: &Path) -> Result<Vec<CertificateDer<'static>>, Fault> {
-    let failed = |error: String| Fault::new(format!("{} cannot be read: {error}", path.display()));
+fn load_roots(path: &Path) -> Result<Vec<CertificateDer<'static>>, AcmeError> {
+    let failed = |error: String| AcmeError::new(format!("cannot read {}: {error}", path.display()));
     let text = files::read_bytes(path).map_err(|error| failed(error.to_string()))?;
     CertificateDer::pem_slice_iter(&text)
         .collect::<Result<_, _>>()
         .map_err(|error| failed(error.to_string()))
 }
 
-/// How the crate's requests go out: by the same hyper and rustls as everything else.
-struct Web {
+/// HTTP client for `instant-acme`, using the same hyper and rustls as the rest of the daemon.
+struct HttpsClient {
     client: Client<HttpsConnector<HttpConnector>, BodyWrapper<Bytes>>,
-    /// See [`Authority::said`].
-    said: Arc<AtomicU64>,
+    /// See [`AcmeClient::retry_after`].
+    retry_after: Arc<AtomicU64>,
 }
 
-impl Web {
-    /// What is at an address, as JSON.
-    async fn read(&self, url: &str) -> Result<serde_json::Value, Fault> {
-        let wrong = |error: &dyn std::fmt::Display| Fault::new(format!("{url}: {error}"));
+impl HttpsClient {
+    /// Fetches a URL as JSON.
+    async fn read(&self, url: &str) -> Result<serde_json::Value, AcmeError> {
+        let to_error = |error: &dyn std::fmt::Display| AcmeError::new(format!("{url}: {error}"));
         let request = Request::get(url).body(BodyWrapper::default());
-        let answer = self.request(request.map_err(|error| wrong(&error))?).await?;
-        if !answer.parts.status.is_success() {
-            return Err(wrong(&answer.parts.status));
+        let response = self.request(request.map_err(|error| to_error(&error))?).await?;
+        if !response.parts.status.is_success() {
+            return Err(to_error(&response.parts.status));
         }
-        let mut body = answer.body;
-        let bytes = body.into_bytes().await.map_err(|error| wrong(&error))?;
-        serde_json::from_slice(&bytes).map_err(|error| wrong(&error))
+        let mut body = response.body;
+        let bytes = body.into_bytes().await.map_err(|error| to_error(&error))?;
+        serde_json::from_slice(&bytes).map_err(|error| to_error(&error))
     }
 }
 
-impl HttpClient for Web {
+impl HttpClient for HttpsClient {
     fn request(
         &self,
         mut request: Request<BodyWrapper<Bytes>>,
     ) -> Pin<Box<dyn Future<Output = Result<BytesResponse, Error>> + Send>> {
         request.headers_mut().entry(USER_AGENT).or_insert(HeaderValue::from_static(AGENT));
-        let (answer, said) = (self.client.request(request), Arc::clone(&self.said));
+        let (response, retry_after) = (self.client.request(request), Arc::clone(&self.retry_after));
         Box::pin(async move {
-            let answer = answer.await.map_err(|error| Error::Other(Box::new(error)))?;
-            let wait = answer.headers().get(RETRY_AFTER).and_then(|wait| wait.to_str().ok());
-            said.store(wait.and_then(seconds).unwrap_or(0), Ordering::Relaxed);
-            Ok(answer.map(|body| Limited::new(body, MAX_ANSWER)).into())
+            let response = response.await.map_err(|error| Error::Other(Box::new(error)))?;
+            let wait = response.headers().get(RETRY_AFTER).and_then(|wait| wait.to_str().ok());
+            retry_after.store(wait.and_then(parse_retry_after).unwrap_or(0), Ordering::Relaxed);
+            Ok(response.map(|body| Limited::new(body, MAX_RESPONSE_BYTES)).into())
         })
     }
 }
 
-/// What `Retry-After` says: seconds, or a date.
-fn seconds(wait: &str) -> Option<u64> {
+/// Parses a `Retry-After` value, either seconds or a date, into seconds.
+fn parse_retry_after(wait: &str) -> Option<u64> {
     let until = |wait| httpdate::parse_http_date(wait).ok()?.duration_since(SystemTime::now()).ok();
     wait.trim().parse().ok().or_else(|| Some(until(wait.trim())?.as_secs() + 1))
 }
@@ -406,11 +414,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_time_to_wait_is_a_number_or_a_date() {
+    fn retry_after_accepts_seconds_or_a_date() {
         let date = httpdate::fmt_http_date(SystemTime::now() + Duration::from_secs(500));
-        assert!(seconds(&date).is_some_and(|wait| (490..=501).contains(&wait)), "{date}");
+        assert!(parse_retry_after(&date).is_some_and(|wait| (490..=501).contains(&wait)), "{date}");
         assert_eq!(
-            [" 7", "soon", "Sun, 06 Nov 1994 08:49:37 GMT"].map(seconds),
+            [" 7", "soon", "Sun, 06 Nov 1994 08:49:37 GMT"].map(parse_retry_after),
             [Some(7), None, None]
         );
     }
@@ -420,7 +428,7 @@ mod tests {
         let is_repeated = |kind: &str| {
             let problem =
                 serde_json::json!({ "type": format!("urn:ietf:params:acme:error:{kind}") });
-            is_about_replacing(&Error::Api(serde_json::from_value(problem).unwrap()))
+            is_replaces_rejected(&Error::Api(serde_json::from_value(problem).unwrap()))
         };
         assert!(["unauthorized", "alreadyReplaced", "malformed"].into_iter().all(is_repeated));
         assert!(!is_repeated("rateLimited"));
@@ -451,18 +459,20 @@ mod tests {
             stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}").unwrap();
             head
         });
-        let settings = Settings { directory, mail: None, ca: Some(ca.path().to_owned()) };
-        web(&settings, Arc::default()).unwrap().read(&settings.directory).await.unwrap();
+        let settings = AcmeSettings { directory, mail: None, ca: Some(ca.path().to_owned()) };
+        https_client(&settings, Arc::default()).unwrap().read(&settings.directory).await.unwrap();
         let head = server.join().unwrap();
         assert!(head.contains(&format!("user-agent: {AGENT}")), "{head:?}");
     }
 
     #[test]
-    fn a_request_is_for_the_name_and_the_key() {
+    fn csr_contains_the_name_and_the_key() {
         let key = KeyPair::generate().unwrap();
-        let asked = request("a.example", &key.serialize_der()).unwrap();
-        let has = |bytes: &[u8]| asked.windows(bytes.len()).any(|part| part == bytes);
+        let csr = build_csr("a.example", &key.serialize_der()).unwrap();
+        let has = |bytes: &[u8]| csr.windows(bytes.len()).any(|part| part == bytes);
         assert!(has(b"a.example") && has(key.public_key_raw()));
-        assert!(request("a.example", b"no key").unwrap_err().why.contains("no request"));
+        assert!(
+            build_csr("a.example", b"no key").unwrap_err().reason.contains("cannot build the CSR")
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! What a certificate says of itself: from when until when it holds, and by which number its authority knows it.
+//! Reads the validity period and the ACME certificate identifier from a leaf certificate.
 
 use instant_acme::CertificateIdentifier;
 use membership::time::Wall;
@@ -7,18 +7,18 @@ use rustls::pki_types::{CertificateDer, Der};
 use yasna::Tag;
 use yasna::tags::TAG_UTCTIME;
 
-use super::authority::Fault;
+use super::authority::AcmeError;
 
-/// RFC 5280, section 4.2.1.1: `id-ce-authorityKeyIdentifier`, as it is written.
+/// DER encoding of `id-ce-authorityKeyIdentifier` (RFC 5280, section 4.2.1.1).
 const AUTHORITY_KEY: [u8; 5] = [6, 3, 0x55, 0x1d, 0x23];
 
-/// From when and until when a chain's first certificate holds.
-pub(super) fn validity(chain: &str) -> Result<(Wall, Wall), Fault> {
+/// Returns the validity period of a chain's first certificate.
+pub(super) fn validity(chain: &str) -> Result<(Wall, Wall), AcmeError> {
     let unreadable = |error: &dyn std::fmt::Display| {
-        Fault::new(format!("the authority sent what is no certificate: {error}"))
+        AcmeError::new(format!("the CA sent an invalid certificate: {error}"))
     };
     let leaf = CertificateDer::from_pem_slice(chain.as_bytes()).map_err(|e| unreadable(&e))?;
-    times(&leaf).ok_or_else(|| unreadable(&"it does not say until when it holds"))
+    times(&leaf).ok_or_else(|| unreadable(&"it has no readable validity period"))
 }
 
 /// RFC 5280, section 4.1: after an optional version come serial number, algorithm, issuer and validity.
@@ -35,9 +35,9 @@ fn times(certificate: &[u8]) -> Option<(Wall, Wall)> {
     Some((time(&validity.next()?)?, time(&validity.next()?)?))
 }
 
-/// By what its authority knows a chain's first certificate (RFC 9773, section 4.1): the key that signed it, and its serial
-/// number. None where it does not say by which key it was signed.
-pub(super) fn number(chain: &str) -> Option<CertificateIdentifier<'static>> {
+/// Returns the identifier of a chain's first certificate (RFC 9773, section 4.1): the authority key identifier and the
+/// serial number. `None` if the certificate has no authority key identifier.
+pub(super) fn certificate_id(chain: &str) -> Option<CertificateIdentifier<'static>> {
     const EXTENSIONS: u8 = 0xa3;
     let leaf = CertificateDer::from_pem_slice(chain.as_bytes()).ok()?;
     let fields = fields(&leaf)?;
@@ -54,14 +54,13 @@ pub(super) fn number(chain: &str) -> Option<CertificateIdentifier<'static>> {
     };
     let named = extensions.ok()?.into_iter().find_map(of_key)?;
     let named = yasna::parse_der(&named, |reader| reader.read_bytes()).ok()?;
-    // The first of its parts, `[0]`, where it has one.
+    // The optional first field, `[0]` (`keyIdentifier`).
     let key = parts(&named)?.into_iter().find(|part| part.first() == Some(&0x80))?;
-    let number =
-        CertificateIdentifier::new(Der::from_slice(content(&key)?), Der::from_slice(serial));
-    Some(number.into_owned())
+    let id = CertificateIdentifier::new(Der::from_slice(content(&key)?), Der::from_slice(serial));
+    Some(id.into_owned())
 }
 
-/// What is in a part of fewer than 128 bytes.
+/// Returns the content of a DER element shorter than 128 bytes.
 fn content(part: &[u8]) -> Option<&[u8]> {
     let (header, content) = part.split_at_checked(2)?;
     (usize::from(*header.get(1)?) == content.len()).then_some(content)
@@ -91,10 +90,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_certificate_says_until_when_it_holds_and_garbage_does_not() {
+    fn validity_is_parsed_and_garbage_is_rejected() {
         let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::new(["a.example".to_owned()]).unwrap();
-        // The year 2050 is where one way to write times ends and the other begins.
+        // The encoding changes from UTCTime to GeneralizedTime in 2050.
         params.not_before = rcgen::date_time_ymd(2026, 1, 31);
         params.not_after = rcgen::date_time_ymd(2051, 2, 1);
         let made = params.self_signed(&key).unwrap();
@@ -109,7 +108,7 @@ mod tests {
 
     /// The example of RFC 9773, section 4.1.
     #[test]
-    fn a_certificate_has_the_number_that_its_authority_knows() {
+    fn certificate_id_matches_the_rfc_example() {
         let key = [
             0x69, 0x88, 0x5b, 0x6b, 0x87, 0x46, 0x40, 0x41, 0xe1, 0xb3, 0x7b, 0x84, 0x7b, 0xa0,
             0xae, 0x2c, 0xde, 0x01, 0xc8, 0xd4,
@@ -124,7 +123,10 @@ mod tests {
         let made = leaf.signed_by(&KeyPair::generate().unwrap(), &issuer).unwrap();
         let text = base64::engine::general_purpose::STANDARD.encode(made.der());
         let chain = format!("-----BEGIN CERTIFICATE-----\n{text}\n-----END CERTIFICATE-----\n");
-        assert_eq!(number(&chain).unwrap().to_string(), "aYhba4dGQEHhs3uEe6CuLN4ByNQ.AIdlQyE");
-        assert_eq!(number("nothing"), None);
+        assert_eq!(
+            certificate_id(&chain).unwrap().to_string(),
+            "aYhba4dGQEHhs3uEe6CuLN4ByNQ.AIdlQyE"
+        );
+        assert_eq!(certificate_id("nothing"), None);
     }
 }

@@ -1,7 +1,8 @@
-//! Asks a certificate authority for what the core wants of it (`node::certificates`), one errand at a time.
+//! Runs the ACME actions that the core requests (`node::certificates`), one at a time.
 //!
-//! Nothing is decided here: the core says what is to be done and when, and hears as a command what came of it. That puts it
-//! on two disks and in front of every node before the next step. How the authority is spoken to is in `authority.rs`.
+//! This module makes no decisions: the core chooses each action and its timing, and receives the result as a command.
+//! The result is therefore on two disks and visible to every node before the next step. The protocol client is in
+//! `authority.rs`.
 
 mod authority;
 mod leaf;
@@ -11,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use membership::time::Millis;
-use node::io::certificates::{Certificates, Errand, News};
+use node::io::certificates::{AcmeAction, AcmeEvent, Certificates};
 use node::io::command::Command;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -19,157 +20,162 @@ use tracing::{debug, info, warn};
 
 use crate::api::backend::Backend;
 use crate::vault::Vault;
-use authority::{Authority, Fault, Finished};
+use authority::{AcmeClient, AcmeError, OrderOutcome};
 
-/// How long one errand may take. An authority looks at a name within seconds.
+/// Timeout for one action. A CA normally validates a name within seconds.
 const DEADLINE: Duration = Duration::from_secs(180);
-/// An errand that the core still wants after it was told what came of it, so long ago, is run again.
-const AGAIN: Duration = Duration::from_secs(60);
+/// An action is repeated if the core still requests it this long after its result was reported.
+const REPEAT_AFTER: Duration = Duration::from_secs(60);
 
-/// An authority that says nothing of renewals is asked again after so long.
-const ASK_AGAIN: Millis = Millis(86_400_000);
+/// Delay before polling again when a CA provides no renewal information.
+const RENEWAL_POLL_INTERVAL: Millis = Millis(86_400_000);
 
-/// Let's Encrypt's directories, which have names of their own.
-pub const KNOWN: [(&str, &str); 2] = [
+/// Short names for Let's Encrypt's directory URLs.
+pub const KNOWN_DIRECTORIES: [(&str, &str); 2] = [
     ("letsencrypt", "https://acme-v02.api.letsencrypt.org/directory"),
     ("letsencrypt-staging", "https://acme-staging-v02.api.letsencrypt.org/directory"),
 ];
 
-/// Where certificates are ordered.
+/// The CA from which certificates are ordered.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Settings {
-    /// The address of the authority's directory.
+pub struct AcmeSettings {
+    /// The CA's directory URL.
     pub directory: String,
-    /// Whom the authority may write to.
+    /// Contact address for the account.
     pub mail: Option<String>,
-    /// Whom its own certificate is signed by, as a PEM file; none: whom this host trusts.
+    /// PEM file with the roots that sign the CA's own TLS certificate; `None` uses the host's trust store.
     pub ca: Option<PathBuf>,
 }
 
-/// Runs errands for ever.
+/// Runs ACME actions until the core stops.
 pub(crate) async fn run(
-    settings: Settings,
-    mut wanted: watch::Receiver<Arc<Certificates>>,
+    settings: AcmeSettings,
+    mut desired: watch::Receiver<Arc<Certificates>>,
     vault: Arc<Vault>,
     core: Arc<dyn Backend>,
 ) {
-    let mut last: Option<Errand> = None;
+    let mut last: Option<AcmeAction> = None;
     loop {
-        let latest = wanted.borrow_and_update().clone();
-        let errand = latest.errand.clone();
-        if errand.is_none() {
-            // What comes after nothing is a new errand, also where it is the same.
+        let latest = desired.borrow_and_update().clone();
+        let action = latest.action.clone();
+        if action.is_none() {
+            // After an idle period an identical action counts as a new one.
             last = None;
         }
-        let Some(errand) = errand.filter(|errand| last.as_ref() != Some(errand)) else {
-            match timeout(AGAIN, wanted.changed()).await {
+        let Some(action) = action.filter(|action| last.as_ref() != Some(action)) else {
+            match timeout(REPEAT_AFTER, desired.changed()).await {
                 Ok(Ok(())) => {}
                 Ok(Err(_)) => return,
-                // It was not heard of, or could not be written.
+                // The result was lost or could not be stored.
                 Err(_) => last = None,
             }
             continue;
         };
-        debug!(?errand, "an errand to the certificate authority");
-        let news = match timeout(DEADLINE, carry_out(&settings, &vault, &errand, &latest)).await {
-            Ok(Ok(news)) => news,
-            Ok(Err(fault)) => failed(&errand, fault),
+        debug!(?action, "running ACME action");
+        let report = match timeout(DEADLINE, run_action(&settings, &vault, &action, &latest)).await
+        {
+            Ok(Ok(report)) => report,
+            Ok(Err(error)) => failure_report(&action, error),
             Err(_) => {
                 let why = format!("{} did not finish within {DEADLINE:?}", settings.directory);
-                failed(&errand, Fault::new(why))
+                failure_report(&action, AcmeError::new(why))
             }
         };
-        if let News::Issued { name, issued } = &news {
+        if let AcmeEvent::Issued { name, issued } = &report {
             let days = issued.until.since(issued.from).0 / 86_400_000;
-            info!(%name, days, "the authority has issued a certificate");
+            info!(%name, days, "certificate issued");
         }
-        if let Err(error) = core.command(Command::Certificate(news)).await {
-            warn!(%error, "what came of an errand to the certificate authority is not on two disks");
+        if let Err(error) = core.command(Command::Certificate(report)).await {
+            warn!(%error, "could not store the result of an ACME action on two nodes");
         }
-        last = Some(errand);
+        last = Some(action);
     }
 }
 
-fn failed(errand: &Errand, fault: Fault) -> News {
-    let (Errand::Register { directory, .. }
-    | Errand::Open { directory, .. }
-    | Errand::Finish { directory, .. }
-    | Errand::Ask { directory, .. }) = errand;
-    if let Errand::Ask { name, until, .. } = errand {
-        // Nothing is lost by it: the certificate is renewed when this node thinks best.
-        debug!(%name, why = fault.why, "the authority did not say when to renew a certificate");
-        let (name, wait) = (name.clone(), fault.wait.unwrap_or(ASK_AGAIN));
-        return News::Renewal { name, until: *until, between: None, wait };
+fn failure_report(action: &AcmeAction, error: AcmeError) -> AcmeEvent {
+    let (AcmeAction::Register { directory, .. }
+    | AcmeAction::Open { directory, .. }
+    | AcmeAction::Finish { directory, .. }
+    | AcmeAction::FetchRenewalInfo { directory, .. }) = action;
+    if let AcmeAction::FetchRenewalInfo { name, until, .. } = action {
+        // Harmless: the node falls back to its own renewal schedule.
+        debug!(%name, why = error.reason, "the CA provided no renewal window");
+        let (name, wait) = (name.clone(), error.wait.unwrap_or(RENEWAL_POLL_INTERVAL));
+        return AcmeEvent::Renewal { name, until: *until, window: None, wait };
     }
-    News::Failed {
+    AcmeEvent::Failed {
         directory: directory.clone(),
-        // Without the account nothing can be ordered: another one comes first.
-        name: errand.name().filter(|_| !fault.lost_account).map(str::to_owned),
-        why: fault.why,
-        wait: fault.wait,
+        // Nothing can be ordered without an account, so a new one is registered first.
+        name: action.name().filter(|_| !error.lost_account).map(str::to_owned),
+        why: error.reason,
+        wait: error.wait,
     }
 }
 
-async fn carry_out(
-    settings: &Settings,
+async fn run_action(
+    settings: &AcmeSettings,
     vault: &Vault,
-    errand: &Errand,
+    action: &AcmeAction,
     latest: &Certificates,
-) -> Result<News, Fault> {
-    // What the authority itself issued for the name.
-    let present = |directory: &str, name: &str| {
+) -> Result<AcmeEvent, AcmeError> {
+    // The identifier of the current certificate, if this CA issued it.
+    let current_id = |directory: &str, name: &str| {
         let issued = latest.issued.get(name).filter(|issued| issued.directory == directory);
-        issued.and_then(|issued| leaf::number(&issued.chain))
+        issued.and_then(|issued| leaf::certificate_id(&issued.chain))
     };
-    match errand {
-        Errand::Register { directory, .. } => {
+    match action {
+        AcmeAction::Register { directory, .. } => {
             let account = authority::register(settings, directory).await?;
-            let account = vault.seal(&account_name(directory), &account)?;
-            Ok(News::Registered { directory: directory.clone(), account })
+            let account = vault.encrypt(&account_name(directory), &account)?;
+            Ok(AcmeEvent::Registered { directory: directory.clone(), account })
         }
-        Errand::Open { directory, account, name, .. } => {
-            let account = vault.open(&account_name(directory), account)?;
-            let authority = Authority::connect(settings, &account).await?;
-            let seal = |key: &[u8]| vault.seal(&key_name(name), key);
-            let opened = authority.open(name, present(directory, name), seal).await;
-            let order = opened.map_err(|fault| authority.as_said(fault))?;
-            Ok(News::Opened { name: name.clone(), order })
+        AcmeAction::Open { directory, account, name, .. } => {
+            let account = vault.decrypt(&account_name(directory), account)?;
+            let client = AcmeClient::connect(settings, &account).await?;
+            let encrypt = |key: &[u8]| vault.encrypt(&key_name(name), key);
+            let opened = client.open(name, current_id(directory, name), encrypt).await;
+            let order = opened.map_err(|error| client.with_retry_after(error))?;
+            Ok(AcmeEvent::Opened { name: name.clone(), order })
         }
-        Errand::Finish { directory, account, name, order } => {
-            let account = vault.open(&account_name(directory), account)?;
-            let key = vault.open(&key_name(name), &order.key)?;
-            let authority = Authority::connect(settings, &account).await?;
-            let finished = authority.finish(name, order, &key).await;
-            let got = match finished.map_err(|fault| authority.as_said(fault))? {
-                Finished::Got(got) => got,
-                Finished::Later(wait) => {
-                    return Ok(News::Unfinished { name: name.clone(), order: order.clone(), wait });
+        AcmeAction::Finish { directory, account, name, order } => {
+            let account = vault.decrypt(&account_name(directory), account)?;
+            let key = vault.decrypt(&key_name(name), &order.key)?;
+            let client = AcmeClient::connect(settings, &account).await?;
+            let finished = client.finish(name, order, &key).await;
+            let certificate = match finished.map_err(|error| client.with_retry_after(error))? {
+                OrderOutcome::Issued(certificate) => certificate,
+                OrderOutcome::Later(wait) => {
+                    return Ok(AcmeEvent::Processing {
+                        name: name.clone(),
+                        order: order.clone(),
+                        wait,
+                    });
                 }
             };
-            let issued = node::io::certificates::Issued {
+            let issued = node::io::certificates::IssuedCertificate {
                 directory: directory.clone(),
-                chain: got.chain,
+                chain: certificate.chain,
                 key: order.key.clone(),
-                from: got.from,
-                until: got.until,
+                from: certificate.from,
+                until: certificate.until,
             };
-            Ok(News::Issued { name: name.clone(), issued })
+            Ok(AcmeEvent::Issued { name: name.clone(), issued })
         }
-        Errand::Ask { directory, name, until } => {
-            let number = present(directory, name)
-                .ok_or_else(|| Fault::new("the certificate does not say whose it is"))?;
-            let (between, wait) = authority::renewal(settings, directory, &number).await?;
-            Ok(News::Renewal { name: name.clone(), until: *until, between, wait })
+        AcmeAction::FetchRenewalInfo { directory, name, until } => {
+            let cert_id = current_id(directory, name)
+                .ok_or_else(|| AcmeError::new("the certificate has no authority key identifier"))?;
+            let (between, wait) = authority::renewal_window(settings, directory, &cert_id).await?;
+            Ok(AcmeEvent::Renewal { name: name.clone(), until: *until, window: between, wait })
         }
     }
 }
 
-/// What sealed bytes are about: with a blank in it, which no secret's name has.
+/// The name to which the encrypted account is bound. It contains a space, so it cannot collide with a secret's name.
 fn account_name(directory: &str) -> String {
     format!("the account at {directory}")
 }
 
-/// As [`account_name`], for the key of a certificate.
+/// Like [`account_name`], for a certificate's private key.
 pub(crate) fn key_name(name: &str) -> String {
     format!("the certificate's key for {name}")
 }

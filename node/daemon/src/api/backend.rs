@@ -1,8 +1,7 @@
-//! What the API needs of a node: one command entrance, cheap read views, and logs.
+//! The API's interface to a node: one entry point for commands, cheap read views, and logs.
 //!
-//! The daemon's loop implements [`Backend`]; the tests have one in memory. Reads are answered from
-//! local memory, because a waiting docker CLI asks fifteen times a second. Nothing in here may wait
-//! for a peer, an engine or a disk without a deadline of its own.
+//! The daemon implements [`Backend`]; the tests use an in-memory fake. Reads are served from local memory, because a
+//! waiting docker CLI polls fifteen times a second. Every wait for a peer, an engine or a disk needs its own deadline.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -14,11 +13,10 @@ use gossip::{CallError, Session, Stats};
 use membership::id::{ClusterId, NodeId, ServiceId, TaskId};
 use membership::member::EngineState;
 use membership::time::{Millis, Wall};
-use node::foresight::Snapshot;
 use node::io::Notice;
 use node::io::answers::{
-    AssetInfo, Availability, ConflictInfo, MemberInfo, ServiceInfo, TaskInfo, TenureInfo,
-    VolumeInfo,
+    AssetInfo, Availability, ConflictInfo, MemberInfo, ServiceInfo, TaskInfo, VolumeInfo,
+    WriterTermInfo,
 };
 use node::io::certificates::CertificateInfo;
 use node::io::command::{Command, CommandError, Maintenance, Reply};
@@ -27,35 +25,36 @@ use node::query::networks::NetworkInfo;
 use node::query::outages::Outage;
 use node::query::volumes::VolumeCatalog;
 use node::spec::files::AssetKind;
+use node::what_if::Snapshot;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::sync::{broadcast, mpsc};
 
-use crate::images::{ImageHolder, ImageThere};
-use crate::metrics::{Answered, HostLoad, Pace, ServiceHour};
+use crate::images::{ImageHolder, RemoteImage};
+use crate::metrics::{HostLoad, LoopTimings, RequestStats, ServiceHour};
 use crate::vault::Vault;
 use crate::volume_admin::VolumeAdmin;
-use crate::volumes::State as VolumeState;
+use crate::volumes::ReplicationState as VolumeState;
 
-/// Under this key the cluster's spec says that somebody has removed the ingress network. It is there as soon as a service
-/// needs it, and not shown until then: clients wait until it is gone.
+/// Key in the cluster spec that marks the ingress network as removed. The network returns as soon as a service needs
+/// it, and is hidden until then, because clients wait for it to disappear.
 pub(crate) const INGRESS_REMOVED: &str = "IngressRemoved";
 
 /// A node, as the API sees it.
 #[async_trait]
 pub trait Backend: Send + Sync + 'static {
-    /// Hands a command to the core and waits for its answer.
+    /// Sends a command to the core and waits for the reply.
     ///
     /// # Errors
-    /// The core's refusal. Implementers bound the wait and answer `Refused::NotStored` (or `Busy`) with
-    /// a text that says what is true when the time is over.
+    /// The core rejected the command. Implementations bound the wait, and on timeout return `Refused::NotStored` (or
+    /// `Busy`) with a message that describes the resulting state.
     async fn command(&self, command: Command) -> Result<Reply, CommandError>;
 
-    /// Moves this node, which has to be alone and empty, to another cluster. Once this is answered, it starts again
-    /// there.
+    /// Moves this node, which must be alone and empty, to another cluster. After replying, the node restarts as a
+    /// member of that cluster.
     ///
     /// # Errors
-    /// Why it stays; nothing was changed then.
+    /// The node cannot join; nothing was changed.
     async fn join(
         &self,
         members: Vec<String>,
@@ -63,14 +62,14 @@ pub trait Backend: Send + Sync + 'static {
         availability: Availability,
     ) -> Result<(), CommandError>;
 
-    /// Hands over what this node runs and leaves the others. Once this is answered, it starts again by itself, as a node that
-    /// nobody has used; one whose settings say where it belongs ends.
+    /// Hands over this node's tasks and leaves the cluster. After replying, the node restarts with empty state, or
+    /// exits if its settings name a cluster.
     ///
     /// # Errors
-    /// Why it stays.
+    /// The node cannot leave.
     async fn leave(&self) -> Result<(), CommandError>;
 
-    /// What must still happen before a reboot or a restart; `None` when the node is stopping.
+    /// The steps still pending before a reboot or restart; `None` when the node is stopping.
     async fn pending(&self, _maintenance: Maintenance) -> Option<Vec<String>> {
         None
     }
@@ -78,9 +77,9 @@ pub trait Backend: Send + Sync + 'static {
     async fn services(&self) -> Vec<ServiceInfo>;
 
     /// Tasks with their history, in no particular order.
-    async fn tasks(&self, which: TaskQuery) -> Vec<TaskInfo>;
+    async fn tasks(&self, query: TaskQuery) -> Vec<TaskInfo>;
 
-    /// All members, this node among them.
+    /// All members, including this node.
     async fn members(&self) -> Vec<MemberInfo>;
 
     /// All secrets, or all configs.
@@ -89,17 +88,17 @@ pub trait Backend: Send + Sync + 'static {
     /// All networks of the cluster.
     async fn networks(&self) -> Vec<NetworkInfo>;
 
-    /// Volumes that are the same on every host.
+    /// The cluster-wide volume definitions.
     async fn volumes(&self) -> Vec<VolumeInfo> {
         Vec::new()
     }
 
     /// Replicated volumes with the state that each of their hosts reports.
-    async fn following(&self) -> Vec<ReplicatedVolume> {
+    async fn replicated_volumes(&self) -> Vec<ReplicatedVolume> {
         Vec::new()
     }
 
-    /// The volumes in the cluster's records. Unlike [`Backend::following`], this asks no peer.
+    /// The volumes in the cluster's records. Unlike [`Backend::replicated_volumes`], this queries no peer.
     async fn volume_catalog(&self) -> VolumeCatalog {
         VolumeCatalog::default()
     }
@@ -109,14 +108,14 @@ pub trait Backend: Send + Sync + 'static {
         None
     }
 
-    /// What seals and opens secrets.
+    /// Encrypts and decrypts secrets.
     fn vault(&self) -> &Vault;
 
     async fn conflicts(&self) -> Vec<ConflictInfo>;
 
     async fn cluster(&self) -> ClusterInfo;
 
-    /// A copy of what foresight needs; `None` when the node is stopping.
+    /// A snapshot for what-if planning; `None` when the node is stopping.
     async fn snapshot(&self) -> Option<Snapshot>;
 
     async fn status(&self) -> StatusInfo;
@@ -131,20 +130,20 @@ pub trait Backend: Send + Sync + 'static {
         Vec::new()
     }
 
-    /// What `shoal up --token` takes on the next node. A secret: shown to whoever may use the socket.
+    /// The join token for `shoal up --token`. It is a secret, shown to any client with access to the socket.
     fn token(&self) -> String;
 
-    /// The same for one host and a quarter of an hour, at this node.
+    /// Creates a single-use join token that is valid at this node for 15 minutes.
     ///
     /// # Errors
-    /// Why there is none.
+    /// The token could not be created.
     fn ticket(&self) -> Result<String, String> {
-        Err("this node makes no tickets".to_owned())
+        Err("this node does not issue single-use join tokens".to_owned())
     }
 
-    /// The log of one task, from the runtime of the node that runs it: the local one, or a peer's over
-    /// its connection. A stream without `follow` ends by itself; with `follow` it ends when the task
-    /// has ended. Dropping it ends the call.
+    /// Streams one task's log from the runtime of the node that runs it, locally or over the peer connection. Without
+    /// `follow` the stream ends at the end of the log; with `follow`, when the task exits. Dropping the stream cancels
+    /// the call.
     ///
     /// # Errors
     /// [`LogsUnavailable`] when the stream could not be opened before the implementer's deadline. Once
@@ -174,68 +173,67 @@ pub trait Backend: Send + Sync + 'static {
         false
     }
 
-    /// News as it happens on this node's view. A reader that falls behind loses the oldest.
+    /// Subscribes to this node's notices. A lagging receiver loses the oldest ones.
     fn notices(&self) -> broadcast::Receiver<Notice>;
 
-    /// HTTP requests that this node answered for these services.
-    fn requests(&self, _services: &BTreeSet<&str>) -> BTreeMap<String, Answered> {
+    /// HTTP requests that this node served for these services.
+    fn requests(&self, _services: &BTreeSet<&str>) -> BTreeMap<String, RequestStats> {
         BTreeMap::new()
     }
 
-    /// How many connections this host has led to each service's replicas, by the service's id.
+    /// The number of connections that this host has routed to each service's replicas, by service id.
     fn connections(&self) -> BTreeMap<String, u64> {
         BTreeMap::new()
     }
 
-    /// Whether this node keeps up with its work.
-    fn pace(&self) -> Option<&Pace> {
+    /// Timing metrics that show whether this node keeps up with its work.
+    fn timings(&self) -> Option<&LoopTimings> {
         None
     }
 
-    /// What went between this node and the others.
+    /// Statistics of the traffic between this node and its peers.
     fn traffic(&self) -> Option<Stats> {
         None
     }
 
-    /// What each live member's host uses, with the last hour if that is asked for, or why it does not say.
+    /// Each live member's resource usage, optionally with the last hour, or the reason why it is unavailable.
     async fn loads(&self, _hour: bool) -> Vec<(NodeId, Result<HostLoad, String>)> {
         Vec::new()
     }
 
-    /// What a service used on each host in each minute of the last hour.
+    /// A service's usage per host and minute over the last hour.
     async fn service_hour(&self, _service: &str) -> Vec<ServiceHour> {
         Vec::new()
     }
 
-    /// How it stands with hosts that the cluster orders.
-    async fn ordered_hosts(&self) -> HostsInfo {
+    /// The state of host provisioning.
+    async fn provisioned_hosts(&self) -> HostsInfo {
         HostsInfo::default()
     }
 
-    /// What other members' engines have under an image's name.
-    async fn images_there(&self, _name: &str) -> Vec<ImageThere> {
+    /// The images that other members' engines have under this name.
+    async fn peer_images(&self, _name: &str) -> Vec<RemoteImage> {
         Vec::new()
     }
 
-    /// Whether another member has an image under this name that came from the name's registry.
+    /// Whether another member has an image under this name that it pulled from the name's registry.
     async fn was_pulled_by_a_member(&self, _name: &str) -> bool {
         false
     }
 
     /// The reachable members, this one included, that have an image in their engine or as a backup.
-    async fn image_holders(&self, _image: node::images::Content) -> Vec<ImageHolder> {
+    async fn image_holders(&self, _image: node::images::ImageDigest) -> Vec<ImageHolder> {
         Vec::new()
     }
 
-    /// The local engine's socket, where everything that is not Swarm's is passed through to; `None`
-    /// with the process runtime.
+    /// The local engine's socket, to which all non-Swarm requests are proxied; `None` with the process runtime.
     fn engine(&self) -> Option<PathBuf>;
 }
 
 /// A replicated volume. A state is `None` if its host does not respond.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplicatedVolume {
-    pub tenure: TenureInfo,
+    pub term: WriterTermInfo,
     pub writer: Option<VolumeState>,
     /// The standby copies, by host name.
     pub copies: Vec<(String, Option<VolumeState>)>,
@@ -244,7 +242,7 @@ pub struct ReplicatedVolume {
 /// The `why` of a copy that is in sync while the writer term does not record that yet.
 pub(crate) const NOT_YET_RECORDED: &str = "whole, and about to be written down";
 
-/// Which tasks: what the daemon can answer without copying all of them.
+/// Selects tasks, so that the daemon need not copy all of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TaskQuery {
     All,
@@ -257,18 +255,18 @@ pub enum TaskQuery {
 pub struct ClusterInfo {
     pub id: ClusterId,
     pub me: NodeId,
-    /// Where this node's QUIC endpoint is reached: what `shoal up --join` takes.
+    /// The address of this node's QUIC endpoint, as passed to `shoal up --join`.
     pub my_addr: String,
     pub created: Wall,
     pub updated: Wall,
     pub version: u64,
     /// Docker's cluster Spec as last stored by `POST /swarm/update`; `None` before the first one.
     pub spec: Option<Value>,
-    /// This node is alone, always was, and nobody has made or set anything on it.
-    pub untouched: bool,
+    /// This node has never had a peer, and nothing has been created or configured on it.
+    pub pristine: bool,
 }
 
-/// This node alone, for `shoal status` and the synthesized `/info`.
+/// This node's own status, for `shoal status` and the synthesized `/info`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct StatusInfo {
     pub name: String,
@@ -285,33 +283,33 @@ pub struct StatusInfo {
     pub arch: String,
     pub cpus: u64,
     pub memory_bytes: u64,
-    /// Set while this node holds its takeovers and accusations back.
-    pub holding_back: Option<HoldingBack>,
-    /// What an operator should look at, newest last.
+    /// Set while this node suspends failover and failure reports.
+    pub failover_suspension: Option<FailoverSuspension>,
+    /// Warnings for the operator, newest last.
     pub warnings: Vec<String>,
-    /// Certificates from an authority.
+    /// Certificates issued by a CA.
     pub certificates: Vec<CertificateInfo>,
 }
 
-/// The problems that only a host itself can see. Sent to peers as it is.
+/// The problems that only a host itself can see. Part of the peer wire format.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostReport {
     /// Frozen tasks as `SERVICE.SLOT`, each with the reason.
     pub frozen: Vec<(String, String)>,
-    /// A sentence for each disk that is nearly full.
+    /// One message for each disk that is nearly full.
     pub disks: Vec<String>,
-    /// The warnings of that node that last.
+    /// That node's persistent warnings.
     pub warnings: Vec<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HoldingBack {
+pub struct FailoverSuspension {
     pub reason: String,
     pub at_most: Millis,
     pub since: Wall,
 }
 
-/// Which part of a task's log. Goes over the peer connections as it is.
+/// Selects part of a task's log. Part of the peer wire format.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogOptions {
     pub stdout: bool,
@@ -321,7 +319,7 @@ pub struct LogOptions {
     pub since: Option<Wall>,
     /// Only lines written up to this time.
     pub until: Option<Wall>,
-    /// The last so many lines; `None` is all.
+    /// The number of trailing lines; `None` means all.
     pub tail: Option<u64>,
 }
 
@@ -333,10 +331,10 @@ pub enum LogSource {
     Console,
 }
 
-/// The longest payload of one [`LogFrame`], in bytes: a longer line goes on in the next frame.
+/// Maximum payload of one [`LogFrame`], in bytes. A longer line continues in the next frame.
 pub const MAX_LOG_FRAME_BYTES: usize = 64 * 1024;
 
-/// One line of a log, with its line feed; of a service with a terminal, some bytes of it.
+/// One log line including its line feed, or a chunk of raw bytes for a service with a terminal.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogFrame {
     pub source: LogSource,
@@ -348,7 +346,7 @@ pub struct LogFrame {
 
 pub type LogStream = BoxStream<'static, Result<LogFrame, LogsUnavailable>>;
 
-/// Why a task's log cannot be read (any further), in the operator's words.
+/// A task's log cannot be opened or read further. The message is meant for operators.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error("{0}")]
 pub struct LogsUnavailable(pub String);

@@ -1,7 +1,7 @@
-//! The local engine as the API knows it: where it is, which API versions it speaks, small questions.
+//! The API's client for the local engine: its socket, its API versions, and small queries.
 //!
-//! What everything else is passed through with is in `passthrough`. The engine's versions are learnt in
-//! the background and read from memory, so that an engine that hangs holds up no Swarm command.
+//! Proxying is in `passthrough`. The engine's versions are refreshed in the background and read from memory, so that a
+//! hung engine does not block Swarm commands.
 
 use std::path::PathBuf;
 use std::sync::RwLock;
@@ -18,96 +18,96 @@ use tokio_util::sync::CancellationToken;
 use crate::api::read::version::ApiVersion;
 use crate::engine_http;
 
-/// How long it may take to answer a small question of our own (`/_ping`, `/version`, `/info`).
-const ANSWER_TIME: Duration = Duration::from_secs(3);
-/// How long it may take to do something before it answers.
-const WORK_TIME: Duration = Duration::from_secs(60);
-const MAX_ANSWER_BYTES: usize = 4 * 1024 * 1024;
-/// How often its versions are read again: it may have been upgraded.
-const REFRESH_EVERY: Duration = Duration::from_secs(30);
-/// The same while it does not answer.
-const RETRY_EVERY: Duration = Duration::from_secs(1);
+/// Timeout for shoal's own small queries (`/_ping`, `/version`, `/info`).
+const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
+/// Timeout for requests that make the engine do work.
+const WORK_TIMEOUT: Duration = Duration::from_secs(60);
+const MAX_RESPONSE_BYTES: usize = 4 * 1024 * 1024;
+/// Interval for re-reading the engine's versions, since it may have been upgraded.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
+/// Retry interval while the engine does not respond.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What is known of the engine without asking it.
+/// Cached information about the engine.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Facts {
+pub(crate) struct EngineApiInfo {
     pub(crate) api_version: ApiVersion,
     pub(crate) min_version: ApiVersion,
     pub(crate) os: String,
     pub(crate) builder: Option<String>,
-    /// The last question was answered.
-    pub(crate) answers: bool,
+    /// The last refresh succeeded.
+    pub(crate) responsive: bool,
 }
 
-impl Default for Facts {
+impl Default for EngineApiInfo {
     fn default() -> Self {
         Self {
-            // Without an engine all answers are our own, in the shape of this version.
+            // Without an engine all responses are synthesized in the format of this version.
             api_version: ApiVersion { major: 1, minor: 47 },
             min_version: ApiVersion { major: 1, minor: 24 },
             os: "linux".to_owned(),
             builder: None,
-            answers: false,
+            responsive: false,
         }
     }
 }
 
-/// Why the engine gave no answer, in the operator's words.
+/// A failed engine request. The messages are meant for operators.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum EngineError {
     #[error(
-        "this node runs its services as plain processes and has no Docker engine to ask; service, node and task commands work"
+        "this node runs its services as plain processes and has no Docker engine; service, node and task commands still work"
     )]
     None,
     #[error(
-        "the Docker engine at {} does not answer ({reason}); service and node commands still work, and other nodes are not affected. Is dockerd running?", socket.display()
+        "the Docker engine at {} is not responding ({reason}); service and node commands still work, and other nodes are not affected. Is dockerd running?", socket.display()
     )]
-    Silent { socket: PathBuf, reason: String },
+    Unresponsive { socket: PathBuf, reason: String },
 }
 
 #[derive(Debug)]
 pub(crate) struct Engine {
     socket: Option<PathBuf>,
-    facts: RwLock<Facts>,
+    info: RwLock<EngineApiInfo>,
 }
 
 impl Engine {
     pub(crate) fn new(socket: Option<PathBuf>) -> Self {
-        Self { socket, facts: RwLock::new(Facts::default()) }
+        Self { socket, info: RwLock::new(EngineApiInfo::default()) }
     }
 
     pub(crate) fn exists(&self) -> bool {
         self.socket.is_some()
     }
 
-    pub(crate) fn facts(&self) -> Facts {
-        self.facts.read().map(|facts| facts.clone()).unwrap_or_default()
+    pub(crate) fn info(&self) -> EngineApiInfo {
+        self.info.read().map(|info| info.clone()).unwrap_or_default()
     }
 
-    /// Learns the versions anew. What was known stays while the engine does not answer.
+    /// Re-reads the versions. The cached values are kept while the engine does not respond.
     pub(crate) async fn refresh(&self) {
         if self.socket.is_none() {
             return;
         }
-        let learnt = self.learn().await;
-        let Ok(mut facts) = self.facts.write() else { return };
-        match learnt {
-            Ok(learnt) => *facts = learnt,
+        let fetched = self.fetch_info().await;
+        let Ok(mut info) = self.info.write() else { return };
+        match fetched {
+            Ok(fetched) => *info = fetched,
             Err(error) => {
-                if facts.answers {
-                    tracing::warn!(%error, "the engine stopped answering the API");
+                if info.responsive {
+                    tracing::warn!(%error, "the engine stopped responding to API requests");
                 }
-                facts.answers = false;
+                info.responsive = false;
             }
         }
     }
 
-    async fn learn(&self) -> Result<Facts, EngineError> {
-        let (headers, _) = self.ask(Method::GET, "/_ping", ANSWER_TIME).await?;
+    async fn fetch_info(&self) -> Result<EngineApiInfo, EngineError> {
+        let (headers, _) = self.fetch(Method::GET, "/_ping", QUERY_TIMEOUT).await?;
         let version = self.get_json("/version").await?;
         let read = |key: &str| version[key].as_str().and_then(ApiVersion::parse);
-        let known = self.facts();
-        Ok(Facts {
+        let known = self.info();
+        Ok(EngineApiInfo {
             api_version: read("ApiVersion").unwrap_or(known.api_version),
             min_version: read("MinAPIVersion").unwrap_or(known.min_version),
             os: version["Os"].as_str().unwrap_or("linux").to_owned(),
@@ -115,104 +115,113 @@ impl Engine {
                 .get("builder-version")
                 .and_then(|value| value.to_str().ok())
                 .map(str::to_owned),
-            answers: true,
+            responsive: true,
         })
     }
 
-    /// Keeps the facts fresh until told to stop.
-    pub(crate) async fn keep_fresh(&self, stop: CancellationToken) {
+    /// Refreshes the cached information until `stop` is cancelled.
+    pub(crate) async fn refresh_periodically(&self, stop: CancellationToken) {
         if self.socket.is_none() {
             return;
         }
-        let mut retry = RETRY_EVERY;
+        let mut retry = RETRY_INTERVAL;
         loop {
-            let pause = if self.facts().answers { REFRESH_EVERY } else { retry };
+            let pause = if self.info().responsive { REFRESH_INTERVAL } else { retry };
             tokio::select! {
                 () = stop.cancelled() => return,
                 () = tokio::time::sleep(pause) => {}
             }
-            if !self.facts().answers && self.ask(Method::GET, "/_ping", ANSWER_TIME).await.is_err()
+            if !self.info().responsive
+                && self.fetch(Method::GET, "/_ping", QUERY_TIMEOUT).await.is_err()
             {
-                retry = RETRY_EVERY;
+                retry = RETRY_INTERVAL;
                 continue;
             }
             self.refresh().await;
-            // To tell its version an engine starts programs. One that is too busy for that is not asked again at once.
-            retry = if self.facts().answers { RETRY_EVERY } else { (retry * 2).min(REFRESH_EVERY) };
+            // The engine spawns processes to report its version. Back off if it is too busy for that.
+            retry = if self.info().responsive {
+                RETRY_INTERVAL
+            } else {
+                (retry * 2).min(REFRESH_INTERVAL)
+            };
         }
     }
 
-    /// One small GET, parsed.
+    /// Sends a small GET and parses the JSON response.
     pub(crate) async fn get_json(&self, path: &str) -> Result<Value, EngineError> {
-        self.json(Method::GET, path, ANSWER_TIME).await
+        self.json(Method::GET, path, QUERY_TIMEOUT).await
     }
 
     /// Inspects one object; `None` if the engine does not have it.
     pub(crate) async fn find(&self, path: &str) -> Result<Option<Value>, EngineError> {
         let socket = self.socket.as_deref().ok_or(EngineError::None)?;
-        match engine_http::ask_json(socket, Method::GET, path, None).await {
+        match engine_http::request_json(socket, Method::GET, path, None).await {
             Ok((StatusCode::NOT_FOUND, _)) => Ok(None),
             Ok((status, found)) if status.is_success() => Ok(Some(found)),
-            Ok((status, _)) => Err(self.silent(format!("{path} gave {status}"))),
-            Err(reason) => Err(self.silent(reason)),
+            Ok((status, _)) => Err(self.unresponsive(format!("{path} returned {status}"))),
+            Err(reason) => Err(self.unresponsive(reason)),
         }
     }
 
-    /// One POST that asks for work and has no body, its answer parsed.
+    /// Sends a POST without a body that triggers work, and parses the JSON response.
     pub(crate) async fn post_json(&self, path: &str) -> Result<Value, EngineError> {
-        self.json(Method::POST, path, WORK_TIME).await
+        self.json(Method::POST, path, WORK_TIMEOUT).await
     }
 
-    /// One POST with a body; what it is answered does not matter.
+    /// Sends a POST with a JSON body. The body of a successful response is ignored.
     pub(crate) async fn post_body(&self, path: &str, body: &Value) -> Result<(), EngineError> {
         let exchange = async {
             let request = Request::builder()
                 .method(Method::POST)
-                .uri(self.named(path))
+                .uri(self.versioned(path))
                 .header(header::HOST, "docker")
                 .header(header::CONTENT_TYPE, "application/json")
                 .body(Body::from(body.to_string()))
-                .map_err(|error| self.silent(error.to_string()))?;
+                .map_err(|error| self.unresponsive(error.to_string()))?;
             let response = self.send(request).await?;
             let status = response.status();
-            let answer = Limited::new(response.into_body(), MAX_ANSWER_BYTES).collect().await;
-            let answer = answer.map(|answer| answer.to_bytes()).unwrap_or_default();
+            let reply = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await;
+            let reply = reply.map(|reply| reply.to_bytes()).unwrap_or_default();
             if status.is_success() {
                 return Ok(());
             }
-            Err(self.silent(format!("{path} gave {status}: {}", String::from_utf8_lossy(&answer))))
+            Err(self.unresponsive(format!(
+                "{path} returned {status}: {}",
+                String::from_utf8_lossy(&reply)
+            )))
         };
-        tokio::time::timeout(WORK_TIME, exchange)
-            .await
-            .unwrap_or_else(|_| Err(self.silent(format!("no answer within {WORK_TIME:?}"))))
+        tokio::time::timeout(WORK_TIMEOUT, exchange).await.unwrap_or_else(|_| {
+            Err(self.unresponsive(format!("no response within {WORK_TIMEOUT:?}")))
+        })
     }
 
     async fn json(
         &self,
         method: Method,
         path: &str,
-        within: Duration,
+        timeout: Duration,
     ) -> Result<Value, EngineError> {
-        let (_, body) = self.ask(method, &self.named(path), within).await?;
-        serde_json::from_slice(&body)
-            .map_err(|error| self.silent(format!("its answer to {path} is not JSON: {error}")))
+        let (_, body) = self.fetch(method, &self.versioned(path), timeout).await?;
+        serde_json::from_slice(&body).map_err(|error| {
+            self.unresponsive(format!("the response to {path} is not JSON: {error}"))
+        })
     }
 
-    /// A question of our own, in a version of the API that is known here.
-    fn named(&self, path: &str) -> String {
-        let facts = self.facts();
-        if path == "/version" || !facts.answers || facts.api_version.major != 1 {
+    /// Prefixes a path with an API version that both sides support.
+    fn versioned(&self, path: &str) -> String {
+        let info = self.info();
+        if path == "/version" || !info.responsive || info.api_version.major != 1 {
             return path.to_owned();
         }
-        let (oldest, newest) = (facts.min_version.minor, facts.api_version.minor);
+        let (oldest, newest) = (info.min_version.minor, info.api_version.minor);
         format!("/v1.{}{path}", engine_http::common_version(oldest.into(), newest.into()))
     }
 
-    async fn ask(
+    async fn fetch(
         &self,
         method: Method,
         path: &str,
-        within: Duration,
+        timeout: Duration,
     ) -> Result<(HeaderMap, Bytes), EngineError> {
         let exchange = async {
             let request = Request::builder()
@@ -220,21 +229,21 @@ impl Engine {
                 .uri(path)
                 .header(header::HOST, "docker")
                 .body(Body::empty())
-                .map_err(|error| self.silent(error.to_string()))?;
+                .map_err(|error| self.unresponsive(error.to_string()))?;
             let response = self.send(request).await?;
             if !response.status().is_success() {
-                return Err(self.silent(format!("{path} gave {}", response.status())));
+                return Err(self.unresponsive(format!("{path} returned {}", response.status())));
             }
             let (head, body) = response.into_parts();
-            let body = Limited::new(body, MAX_ANSWER_BYTES)
+            let body = Limited::new(body, MAX_RESPONSE_BYTES)
                 .collect()
                 .await
-                .map_err(|error| self.silent(error.to_string()))?;
+                .map_err(|error| self.unresponsive(error.to_string()))?;
             Ok((head.headers, body.to_bytes()))
         };
-        tokio::time::timeout(within, exchange)
+        tokio::time::timeout(timeout, exchange)
             .await
-            .unwrap_or_else(|_| Err(self.silent(format!("no answer within {within:?}"))))
+            .unwrap_or_else(|_| Err(self.unresponsive(format!("no response within {timeout:?}"))))
     }
 
     /// Sends one request; see [`engine_http::send`].
@@ -243,12 +252,12 @@ impl Engine {
         request: Request<Body>,
     ) -> Result<hyper::Response<Incoming>, EngineError> {
         let socket = self.socket.as_deref().ok_or(EngineError::None)?;
-        engine_http::send(socket, request).await.map_err(|reason| self.silent(reason))
+        engine_http::send(socket, request).await.map_err(|reason| self.unresponsive(reason))
     }
 
-    fn silent(&self, reason: String) -> EngineError {
+    fn unresponsive(&self, reason: String) -> EngineError {
         match &self.socket {
-            Some(socket) => EngineError::Silent { socket: socket.clone(), reason },
+            Some(socket) => EngineError::Unresponsive { socket: socket.clone(), reason },
             None => EngineError::None,
         }
     }

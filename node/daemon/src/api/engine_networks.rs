@@ -1,4 +1,4 @@
-//! Which networks of the local engine stand for which of the cluster.
+//! Maps the local engine's networks to the cluster networks that they back.
 
 use std::collections::HashMap;
 use std::sync::{PoisonError, RwLock};
@@ -9,57 +9,57 @@ use serde_json::Value;
 use crate::api::engine::{Engine, EngineError};
 use crate::api::read::filters::json_label;
 
-/// The most ids that are remembered; above it all are learnt anew.
-const MAX_KNOWN: usize = 4096;
+/// Maximum number of cached ids. Above it the cache is cleared and refilled.
+const MAX_CACHED: usize = 4096;
 
-/// The engine's ids, each with the cluster's where it stands for a network of the cluster. An id never comes to mean
-/// anything else, so what is known stays true.
+/// Cache from engine network ids to cluster network ids; `None` for a network that backs none. Ids are never reused, so
+/// entries never go stale.
 #[derive(Debug, Default)]
 pub(crate) struct NetworkIds(RwLock<HashMap<String, Option<String>>>);
 
-/// A network as the local engine has it.
-pub(crate) struct OnEngine {
+/// A network in the local engine.
+pub(crate) struct ListedNetwork {
     pub(crate) id: String,
     pub(crate) name: String,
-    /// The id of the cluster's network that it stands for.
-    pub(crate) stands_for: Option<String>,
+    /// The id of the cluster network that it backs.
+    pub(crate) cluster_id: Option<String>,
 }
 
-pub(crate) async fn local(engine: &Engine) -> Result<Vec<OnEngine>, EngineError> {
+pub(crate) async fn list_local(engine: &Engine) -> Result<Vec<ListedNetwork>, EngineError> {
     let listed = engine.get_json("/networks").await?;
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let read = |network: &Value| OnEngine {
+    let read = |network: &Value| ListedNetwork {
         id: text(&network["Id"]),
         name: text(&network["Name"]),
-        stands_for: json_label(network.get("Labels"), label::NETWORK).map(str::to_owned),
+        cluster_id: json_label(network.get("Labels"), label::NETWORK).map(str::to_owned),
     };
     Ok(listed.as_array().into_iter().flatten().map(read).collect())
 }
 
 impl NetworkIds {
-    fn known(&self, theirs: &str) -> Option<Option<String>> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner).get(theirs).cloned()
+    fn cached(&self, engine_id: &str) -> Option<Option<String>> {
+        self.0.read().unwrap_or_else(PoisonError::into_inner).get(engine_id).cloned()
     }
 
-    /// Learns what the engine has now.
-    pub(crate) async fn learn(&self, engine: &Engine) -> Result<(), EngineError> {
-        let there = local(engine).await?;
-        let mut known = self.0.write().unwrap_or_else(PoisonError::into_inner);
-        if known.len() > MAX_KNOWN {
-            known.clear();
+    /// Loads the engine's current networks into the cache.
+    pub(crate) async fn refresh(&self, engine: &Engine) -> Result<(), EngineError> {
+        let networks = list_local(engine).await?;
+        let mut cached = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        if cached.len() > MAX_CACHED {
+            cached.clear();
         }
-        known.extend(there.into_iter().map(|one| (one.id, one.stands_for)));
+        cached.extend(networks.into_iter().map(|network| (network.id, network.cluster_id)));
         Ok(())
     }
 
-    /// The cluster's id of the network that the engine calls `theirs`; `None` if it is none of the cluster's.
-    pub(crate) async fn ours(&self, engine: &Engine, theirs: &str) -> Option<String> {
-        if let Some(known) = self.known(theirs) {
-            return known;
+    /// The cluster id of the engine network `engine_id`; `None` if it backs no cluster network.
+    pub(crate) async fn cluster_id(&self, engine: &Engine, engine_id: &str) -> Option<String> {
+        if let Some(cached) = self.cached(engine_id) {
+            return cached;
         }
-        self.learn(engine).await.ok()?;
-        // A container may remember a network that is gone: that is not asked for again.
-        let mut known = self.0.write().unwrap_or_else(PoisonError::into_inner);
-        known.entry(theirs.to_owned()).or_default().clone()
+        self.refresh(engine).await.ok()?;
+        // A container may refer to a removed network. Cache the miss to avoid repeated queries.
+        let mut cached = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        cached.entry(engine_id.to_owned()).or_default().clone()
     }
 }

@@ -1,17 +1,16 @@
-//! Refusals in Docker's form: a status code and `{"message": "..."}`.
+//! Error responses in Docker's format: a status code and `{"message": "..."}`.
 //!
-//! The docker CLI prints the message as it is and decides by the status alone, mostly by 404. The
-//! content type must be exactly `application/json`, or the CLI prints the raw body. Every 501 holds
-//! the words "not supported": `docker inspect` goes on to the next kind of object only when it sees
-//! a 404 or those words.
+//! The docker CLI prints the message verbatim and branches only on the status, mostly on 404. The content type must be
+//! exactly `application/json`, or the CLI prints the raw body. Every 501 contains "not supported": `docker inspect`
+//! tries the next object type only after a 404 or those words.
 
 use axum::body::Body;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use node::io::command::{CommandError, Refused};
+use node::io::command::{CommandError, CommandErrorKind};
 use serde_json::json;
 
-/// One refusal.
+/// An error response.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub(crate) struct ApiError {
@@ -24,19 +23,19 @@ impl ApiError {
         Self { status, message: message.into() }
     }
 
-    pub(crate) fn bad(message: impl Into<String>) -> Self {
+    pub(crate) fn bad_request(message: impl Into<String>) -> Self {
         Self::new(StatusCode::BAD_REQUEST, message)
     }
 
-    pub(crate) fn not_found(kind: &str, wanted: &str) -> Self {
-        Self::new(StatusCode::NOT_FOUND, format!("{kind} {wanted} not found"))
+    pub(crate) fn not_found(kind: &str, reference: &str) -> Self {
+        Self::new(StatusCode::NOT_FOUND, format!("{kind} {reference} not found"))
     }
 
     pub(crate) fn no_such_page() -> Self {
         Self::new(StatusCode::NOT_FOUND, "page not found")
     }
 
-    /// `what` is not supported; `instead` says why, or what to do about it.
+    /// A 501 for the feature `what`; `instead` gives the reason or an alternative.
     pub(crate) fn unsupported(what: &str, instead: &str) -> Self {
         Self::new(
             StatusCode::NOT_IMPLEMENTED,
@@ -59,14 +58,14 @@ impl IntoResponse for ApiError {
 impl From<CommandError> for ApiError {
     fn from(error: CommandError) -> Self {
         let status = match error.kind {
-            Refused::Invalid => StatusCode::BAD_REQUEST,
-            Refused::Forbidden => StatusCode::FORBIDDEN,
-            Refused::NotFound => StatusCode::NOT_FOUND,
-            Refused::Conflict => StatusCode::CONFLICT,
+            CommandErrorKind::Invalid => StatusCode::BAD_REQUEST,
+            CommandErrorKind::Forbidden => StatusCode::FORBIDDEN,
+            CommandErrorKind::NotFound => StatusCode::NOT_FOUND,
+            CommandErrorKind::Conflict => StatusCode::CONFLICT,
             // Docker's own status for a stale version; docker-py and Terraform read the text.
-            Refused::OutOfSequence => StatusCode::INTERNAL_SERVER_ERROR,
-            Refused::NotSupported => StatusCode::NOT_IMPLEMENTED,
-            Refused::NotStored | Refused::Busy => StatusCode::SERVICE_UNAVAILABLE,
+            CommandErrorKind::OutOfSequence => StatusCode::INTERNAL_SERVER_ERROR,
+            CommandErrorKind::NotSupported => StatusCode::NOT_IMPLEMENTED,
+            CommandErrorKind::NotStored | CommandErrorKind::Busy => StatusCode::SERVICE_UNAVAILABLE,
         };
         Self::new(status, error.message)
     }

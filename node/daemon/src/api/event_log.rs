@@ -1,7 +1,7 @@
-//! Shoal's part of `docker events`: the core's notices in Docker's words, and the last few of them.
+//! Shoal's share of `docker events`: converts the core's notices to Docker events and keeps the most recent ones.
 //!
-//! A client that asks for `since` is shown what is still remembered on this node. Nothing is promised
-//! beyond that: events are news, the lists are the truth.
+//! A client that passes `since` gets the events still buffered on this node. Events are best effort; the list endpoints
+//! are authoritative.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
@@ -15,10 +15,10 @@ use tokio::sync::broadcast;
 use crate::api::backend::Backend;
 use crate::api::show::node_json;
 
-/// How many events are remembered, as dockerd does. The oldest goes first.
-const REMEMBERED: usize = 256;
-/// How many a slow reader may lag behind before it loses the oldest.
-const READ_AHEAD: usize = 256;
+/// Number of buffered events, the same as in dockerd. The oldest is dropped first.
+const HISTORY_LEN: usize = 256;
+/// Number of events that a slow reader may lag before it loses the oldest.
+const MAX_LAG: usize = 256;
 
 /// One event, ready to be sent.
 #[derive(Clone, Debug, PartialEq)]
@@ -31,37 +31,37 @@ pub(crate) struct Event {
 #[derive(Debug)]
 pub(crate) struct EventLog {
     recent: Mutex<VecDeque<Arc<Event>>>,
-    news: broadcast::Sender<Arc<Event>>,
+    sender: broadcast::Sender<Arc<Event>>,
 }
 
 impl EventLog {
     pub(crate) fn new() -> Self {
         Self {
-            recent: Mutex::new(VecDeque::with_capacity(REMEMBERED)),
-            news: broadcast::channel(READ_AHEAD).0,
+            recent: Mutex::new(VecDeque::with_capacity(HISTORY_LEN)),
+            sender: broadcast::channel(MAX_LAG).0,
         }
     }
 
-    /// What is remembered, and what comes after it: nothing is lost or doubled between the two.
+    /// Returns the buffered events and a subscription to later ones, with no gap or duplicate between them.
     pub(crate) fn replay_and_follow(&self) -> (Vec<Arc<Event>>, broadcast::Receiver<Arc<Event>>) {
         match self.recent.lock() {
-            Ok(recent) => (recent.iter().cloned().collect(), self.news.subscribe()),
-            Err(_) => (Vec::new(), self.news.subscribe()),
+            Ok(recent) => (recent.iter().cloned().collect(), self.sender.subscribe()),
+            Err(_) => (Vec::new(), self.sender.subscribe()),
         }
     }
 
     fn add(&self, event: Event) {
         let event = Arc::new(event);
         let Ok(mut recent) = self.recent.lock() else { return };
-        if recent.len() == REMEMBERED {
+        if recent.len() == HISTORY_LEN {
             recent.pop_front();
         }
         recent.push_back(Arc::clone(&event));
-        // Nobody listening is fine.
-        let _ = self.news.send(event);
+        // Having no subscribers is not an error.
+        let _ = self.sender.send(event);
     }
 
-    /// Turns notices into events until the node ends.
+    /// Converts notices to events until the node stops.
     pub(crate) async fn listen(&self, backend: &dyn Backend) {
         let mut notices = backend.notices();
         loop {
@@ -87,14 +87,14 @@ pub(crate) fn now_wall() -> Wall {
     Wall(u64::try_from(now_nanos() / 1_000_000).unwrap_or_default())
 }
 
-/// The event of a notice that has one in Docker. Tasks, conflicts and warnings have none.
+/// Converts a notice to its Docker event. Tasks, conflicts and warnings have no equivalent.
 fn event_of(notice: &Notice, at: i64) -> Option<Event> {
     let mut attributes = Map::new();
     let mut put = |key: &str, value: &str| {
         attributes.insert(key.to_owned(), json!(value));
     };
     let (kind, action, id) = match notice {
-        // Draining is no state in Docker, but what an operator set.
+        // In Docker, draining is an availability set by the operator, not a node state.
         Notice::Member { from: Some(from), to, .. }
             if node_json::state(*from) == node_json::state(*to) =>
         {
@@ -108,7 +108,7 @@ fn event_of(notice: &Notice, at: i64) -> Option<Event> {
             }
             ("node", if from.is_some() { "update" } else { "create" }, id.to_string())
         }
-        Notice::Node { id, name, what } => {
+        Notice::Node { id, name, change: what } => {
             put("name", name);
             let action = match what {
                 NodeChange::Removed => "remove",
@@ -126,19 +126,19 @@ fn event_of(notice: &Notice, at: i64) -> Option<Event> {
             };
             ("node", action, id.to_string())
         }
-        // The host is no member yet, or soon none any more: it goes by its name.
-        Notice::Host { name, what, why } => {
+        // The host is not a member yet, or soon will not be, so its name serves as the id.
+        Notice::Host { name, change: what, why } => {
             put("name", name);
             put("reason", why);
             let action = match what {
-                HostChange::Ordered => "order",
-                HostChange::Leaves => "leave",
-                HostChange::Stays => "stay",
+                HostChange::Provisioned => "order",
+                HostChange::Draining => "leave",
+                HostChange::Retained => "stay",
                 HostChange::Gone => "delete",
             };
             ("node", action, name.clone())
         }
-        Notice::Service { id, name, what } => {
+        Notice::Service { id, name, change: what } => {
             put("name", name);
             let action = match what {
                 ServiceChange::Created => "create",
@@ -159,7 +159,7 @@ fn event_of(notice: &Notice, at: i64) -> Option<Event> {
             };
             ("service", action, id.to_string())
         }
-        Notice::Asset { kind, id, name, what } => {
+        Notice::Asset { kind, id, name, change: what } => {
             put("name", name);
             let action = match what {
                 AssetChange::Created => "create",
@@ -168,7 +168,7 @@ fn event_of(notice: &Notice, at: i64) -> Option<Event> {
             };
             (kind.name(), action, id.to_string())
         }
-        Notice::Network { id, name, what } => {
+        Notice::Network { id, name, change: what } => {
             put("name", name);
             put("type", "overlay");
             let action = match what {
@@ -180,8 +180,8 @@ fn event_of(notice: &Notice, at: i64) -> Option<Event> {
         Notice::Task { .. }
         | Notice::Conflict { .. }
         | Notice::Warning { .. }
-        | Notice::Trouble { .. }
-        | Notice::HoldingBack { .. } => return None,
+        | Notice::Problems { .. }
+        | Notice::FailoverSuspended { .. } => return None,
     };
     let body = json!({
         "Type": kind,
@@ -202,11 +202,11 @@ mod tests {
     use node::io::answers::Availability;
 
     #[test]
-    fn a_scale_is_one_update_with_both_numbers() {
+    fn scaling_is_one_update_with_old_and_new_count() {
         let notice = Notice::Service {
             id: ServiceId(7),
             name: "web".to_owned(),
-            what: ServiceChange::Scaled { from: 2, to: 5 },
+            change: ServiceChange::Scaled { from: 2, to: 5 },
         };
         let event = event_of(&notice, 1_500_000_000_000_000_001).unwrap();
         assert_eq!(
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_goes_down_says_so_in_dockers_states() {
+    fn node_failure_uses_dockers_state_names() {
         let notice = Notice::Member {
             id: NodeId(1),
             name: "a".to_owned(),
@@ -236,24 +236,25 @@ mod tests {
     }
 
     #[test]
-    fn what_an_operator_sets_on_a_node_is_an_update() {
+    fn availability_change_is_a_node_update() {
         let availability = Some((Availability::Active, Availability::Drain));
         let what = NodeChange::Updated { availability, role: None };
-        let notice = Notice::Node { id: NodeId(1), name: "a".to_owned(), what };
+        let notice = Notice::Node { id: NodeId(1), name: "a".to_owned(), change: what };
         let body = event_of(&notice, 0).unwrap().body;
         assert_eq!((&body["Type"], &body["Action"]), (&json!("node"), &json!("update")));
-        let said = json!({"name": "a", "availability.old": "active", "availability.new": "drain"});
-        assert_eq!(body["Actor"]["Attributes"], said);
+        let expected =
+            json!({"name": "a", "availability.old": "active", "availability.new": "drain"});
+        assert_eq!(body["Actor"]["Attributes"], expected);
     }
 
     #[test]
-    fn only_the_last_are_remembered() {
+    fn only_the_latest_events_are_kept() {
         let log = EventLog::new();
         for at in 0..300 {
             log.add(Event { at, body: json!({}) });
         }
         let (recent, _) = log.replay_and_follow();
-        assert_eq!(recent.len(), REMEMBERED);
+        assert_eq!(recent.len(), HISTORY_LEN);
         assert_eq!(recent.first().map(|e| e.at), Some(44));
     }
 }

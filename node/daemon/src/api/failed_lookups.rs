@@ -1,12 +1,13 @@
-//! Image names that recently could not be resolved. They tell a failed lookup from `--no-resolve-image`, which sends the same spec.
+//! Image names that recently failed to resolve. They distinguish a failed lookup from `--no-resolve-image`, which sends
+//! the same spec.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 /// A client sends its update right after the lookup.
-const REMEMBERED_FOR: Duration = Duration::from_secs(30);
-const MOST_REMEMBERED: usize = 256;
+const TTL: Duration = Duration::from_secs(30);
+const MAX_ENTRIES: usize = 256;
 
 #[derive(Debug, Default)]
 pub(crate) struct FailedLookups(Mutex<VecDeque<(String, Instant)>>);
@@ -15,13 +16,13 @@ impl FailedLookups {
     pub(crate) fn add(&self, name: &str) {
         let mut failed = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         failed.push_front((name.to_owned(), Instant::now()));
-        failed.truncate(MOST_REMEMBERED);
+        failed.truncate(MAX_ENTRIES);
     }
 
     /// Each failure accounts for one request.
     pub(crate) fn take(&self, name: &str) -> bool {
         let mut failed = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        failed.retain(|(_, at)| at.elapsed() < REMEMBERED_FOR);
+        failed.retain(|(_, at)| at.elapsed() < TTL);
         let position = failed.iter().position(|(failed, _)| failed == name);
         position.and_then(|position| failed.remove(position)).is_some()
     }

@@ -1,8 +1,8 @@
-//! The Unix socket of the API: made so that Docker's group may use it, with limits that keep one bad
-//! client from disturbing the node.
+//! The API's Unix socket: accessible to the `docker` group, with limits that keep one bad client from disturbing the
+//! node.
 //!
-//! Containers that mount the socket's file keep that very one: made anew at each start, it would be dead for them. So where
-//! systemd holds it (a unit `shoal.socket`), that one is served and left where it is.
+//! A container that bind-mounts the socket keeps its inode, so recreating the socket at each start would break it. With
+//! systemd socket activation (the unit `shoal.socket`), the inherited socket is therefore served and never removed.
 
 use std::convert::Infallible;
 use std::io;
@@ -28,99 +28,99 @@ use crate::api::engine_networks::NetworkIds;
 use crate::api::event_log::EventLog;
 use crate::api::failed_lookups::FailedLookups;
 use crate::api::route::{self, Origin};
-use crate::api::state::{Api, ConnectionPermit, Shared};
+use crate::api::state::{Api, ApiState, ConnectionPermit};
 
-/// The most connections at once, taken-over ones (`exec`, `attach`) among them. One more waits a moment for another
-/// to end, and is answered with 503 and closed if none does.
+/// Maximum number of concurrent connections, including hijacked ones (`exec`, `attach`). A further connection waits
+/// briefly for a permit, and otherwise gets a 503 and is closed.
 pub const MAX_CONNECTIONS: usize = 1024;
-/// The most forwarded container requests at once, from all other nodes together.
+/// Maximum number of concurrent forwarded container requests, from all peers together.
 const MAX_SESSIONS: usize = 256;
-/// How long the next connection waits while there are as many as there may be. A thousand short requests at once are
-/// over by then.
-const FULL_TIME: Duration = Duration::from_secs(1);
-/// How long a connection may be idle, or take to send the head of a request.
-const HEAD_TIME: Duration = Duration::from_secs(60);
+/// How long a new connection waits for a permit at the limit. Enough for a burst of a thousand short requests to
+/// finish.
+const PERMIT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout for an idle connection, and for receiving a request's headers.
+const HEADER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Docker's own clients send fewer than twenty headers.
 const MAX_HEADERS: usize = 100;
-/// How long running requests may go on after the node was told to stop.
-const STOP_TIME: Duration = Duration::from_secs(1);
-/// How long somebody else's server may take to accept a probe of an existing socket.
-const PROBE_TIME: Duration = Duration::from_secs(1);
-/// The pause after a failed accept (too many open files), so that it does not spin.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// Grace period for in-flight requests at shutdown.
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(1);
+/// Connect timeout when probing an existing socket for another server.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Delay after a failed accept (such as too many open files), to avoid a busy loop.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-const FULL: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\nContent-Type: application/json\r\nContent-Length: 71\r\nConnection: close\r\n\r\n{\"message\":\"too many connections to this node: close some, or try again\"}";
+const TOO_MANY_CONNECTIONS: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\nContent-Type: application/json\r\nContent-Length: 71\r\nConnection: close\r\n\r\n{\"message\":\"too many connections to this node: close some, or try again\"}";
 
-/// Why the socket could not be made. Nothing else of the node depends on it having been tried.
+/// The API socket could not be created. The attempt has no effect on the rest of the node.
 #[derive(Debug, thiserror::Error)]
 pub enum BindError {
     #[error(
-        "another process already answers on {}: stop it, or give this node another socket with --api", .0.display()
+        "another process is already listening on {}: stop it, or choose another socket with --api", .0.display()
     )]
     InUse(PathBuf),
     #[error(
-        "{} exists and is neither a socket nor an empty folder: remove it, or give this node another socket with --api", .0.display()
+        "{} exists and is neither a socket nor an empty directory: remove it, or choose another socket with --api", .0.display()
     )]
     NotASocket(PathBuf),
     #[error(
-        "cannot {what} {}: {source}. Give this node a socket that this user may make with --api unix:///path", path.display()
+        "cannot {what} {}: {source}. Choose a socket path that this user can create with --api unix:///path", path.display()
     )]
     Io { what: &'static str, path: PathBuf, source: io::Error },
 }
 
-/// The socket, made and not served yet: a node fails early when it cannot have it.
+/// A socket that is bound but not yet served, so that a node fails early if binding fails.
 #[derive(Debug)]
 pub struct ApiSocket {
     listener: UnixListener,
     path: PathBuf,
-    /// It is systemd's, and stays when this process ends.
-    lasting: bool,
+    /// The socket belongs to systemd and outlives this process.
+    inherited: bool,
 }
 
 impl ApiSocket {
-    /// Makes the socket, mode 0660 and group `docker` where that exists, or takes it over from systemd. A socket that is
-    /// there already is removed only if nobody answers on it.
+    /// Creates the socket with mode 0660 and group `docker` (if that group exists), or inherits it from systemd. An
+    /// existing socket is removed only if no process is listening on it.
     ///
     /// # Errors
-    /// [`BindError`]; what was there before is then untouched.
+    /// Returns [`BindError`] and leaves any existing file untouched.
     pub async fn bind(path: &Path) -> Result<Self, BindError> {
         let io = |what: &'static str| {
             move |source: io::Error| BindError::Io { what, path: path.to_owned(), source }
         };
-        if let Some(held) = held_by_systemd(path) {
-            let listener = held
+        if let Some(activated) = systemd_socket(path) {
+            let listener = activated
                 .set_nonblocking(true)
-                .and_then(|()| UnixListener::from_std(held))
+                .and_then(|()| UnixListener::from_std(activated))
                 .map_err(io("take over"))?;
-            return Ok(Self { listener, path: path.to_owned(), lasting: true });
+            return Ok(Self { listener, path: path.to_owned(), inherited: true });
         }
         if let Some(parent) = path.parent() {
-            std::fs::create_dir_all(parent).map_err(io("make the directory of"))?;
+            std::fs::create_dir_all(parent).map_err(io("create the directory of"))?;
         }
         clear_stale(path).await?;
         let listener = UnixListener::bind(path).map_err(io("listen on"))?;
         std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o660))
             .map_err(io("set the mode of"))?;
         give_to_docker_group(path);
-        Ok(Self { listener, path: path.to_owned(), lasting: false })
+        Ok(Self { listener, path: path.to_owned(), inherited: false })
     }
 
-    /// Serves until `stop` is cancelled, then lets running requests end for a second. The socket goes.
+    /// Serves until `stop` is cancelled, removes the socket, and gives in-flight requests one second to finish.
     pub async fn serve(self, backend: Arc<dyn Backend>, stop: CancellationToken) {
-        self.serve_in_turn(backend, stop, Arc::default()).await;
+        self.serve_reusable(backend, stop, Arc::default()).await;
     }
 
-    /// As [`ApiSocket::serve`]; if it `stays` by the time of the end, whoever connects from then on waits for the socket
-    /// to be served again.
-    pub(crate) async fn serve_in_turn(
+    /// Like [`ApiSocket::serve`], but keeps the socket if `keep_socket` is set at shutdown. New clients then wait until
+    /// it is served again.
+    pub(crate) async fn serve_reusable(
         self,
         backend: Arc<dyn Backend>,
         stop: CancellationToken,
-        stays: Arc<AtomicBool>,
+        keep_socket: Arc<AtomicBool>,
     ) -> Self {
         let engine = Engine::new(backend.engine());
         engine.refresh().await;
-        let api: Api = Arc::new(Shared {
+        let api: Api = Arc::new(ApiState {
             backend,
             engine,
             events: EventLog::new(),
@@ -131,7 +131,7 @@ impl ApiSocket {
         let background = stop.child_token();
         tasks.spawn({
             let (api, stop) = (Arc::clone(&api), background.clone());
-            async move { api.engine.keep_fresh(stop).await }
+            async move { api.engine.refresh_periodically(stop).await }
         });
         tasks.spawn({
             let (api, stop) = (Arc::clone(&api), background.clone());
@@ -144,14 +144,14 @@ impl ApiSocket {
         });
         tasks.spawn(accept_sessions(Arc::clone(&api), tasks.clone(), stop.clone()));
         self.accept_all(&api, &tasks, &stop).await;
-        if !stays.load(Ordering::Relaxed) && !self.lasting {
-            // Gone from the file system first, so that nobody new comes while the rest ends. If the file
-            // is no longer ours to remove, nothing is lost: the next start finds nobody answering.
+        if !keep_socket.load(Ordering::Relaxed) && !self.inherited {
+            // Unlink first, so that no new client connects during shutdown. A failure is harmless: the next start
+            // removes the stale socket.
             let _ = std::fs::remove_file(&self.path);
         }
         background.cancel();
         tasks.close();
-        if tokio::time::timeout(STOP_TIME, tasks.wait()).await.is_err() {
+        if tokio::time::timeout(SHUTDOWN_GRACE, tasks.wait()).await.is_err() {
             tracing::debug!(open = tasks.len(), "closing API connections that are still busy");
         }
         self
@@ -160,8 +160,8 @@ impl ApiSocket {
     async fn accept_all(&self, api: &Api, tasks: &TaskTracker, stop: &CancellationToken) {
         let router = route::router(Arc::clone(api));
         let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
-        // Nothing ended for a while: who comes now need not wait for that again.
-        let mut stuck = false;
+        // Set after a wait for a permit timed out, so that later connections are rejected immediately.
+        let mut saturated = false;
         loop {
             let accepted = tokio::select! {
                 () = stop.cancelled() => return,
@@ -170,20 +170,20 @@ impl ApiSocket {
             let stream = match accepted {
                 Ok((stream, _)) => stream,
                 Err(error) => {
-                    tracing::warn!(%error, "cannot accept an API connection; trying again");
-                    tokio::time::sleep(ACCEPT_PAUSE).await;
+                    tracing::warn!(%error, "cannot accept an API connection; retrying");
+                    tokio::time::sleep(ACCEPT_BACKOFF).await;
                     continue;
                 }
             };
             let free = Arc::clone(&permits).acquire_owned();
-            let patience = if stuck { Duration::ZERO } else { FULL_TIME };
-            let Ok(Ok(permit)) = tokio::time::timeout(patience, free).await else {
-                stuck = true;
-                // As much as fits at once: a client that does not read gets nothing.
-                let _ = stream.try_write(FULL);
+            let wait = if saturated { Duration::ZERO } else { PERMIT_TIMEOUT };
+            let Ok(Ok(permit)) = tokio::time::timeout(wait, free).await else {
+                saturated = true;
+                // Best effort: never block on a client that does not read.
+                let _ = stream.try_write(TOO_MANY_CONNECTIONS);
                 continue;
             };
-            stuck = false;
+            saturated = false;
             let permit = ConnectionPermit(Arc::new(permit));
             let (api, router, stop) = (Arc::clone(api), router.clone(), stop.clone());
             tasks.spawn(serve_connection(stream, Origin::Socket, api, router, permit, stop));
@@ -219,12 +219,12 @@ async fn serve_connection(
         request.extensions_mut().insert(permit.clone());
         let (api, router) = (Arc::clone(&api), router.clone());
         async move {
-            Ok::<_, Infallible>(route::answer(api, router, origin, request.map(Body::new)).await)
+            Ok::<_, Infallible>(route::handle(api, router, origin, request.map(Body::new)).await)
         }
     });
     let connection = hyper::server::conn::http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(HEAD_TIME)
+        .header_read_timeout(HEADER_TIMEOUT)
         .max_headers(MAX_HEADERS)
         .serve_connection(TokioIo::new(stream), service)
         .with_upgrades();
@@ -233,21 +233,21 @@ async fn serve_connection(
         ended = connection.as_mut() => ended,
         () = stop.cancelled() => {
             connection.as_mut().graceful_shutdown();
-            tokio::time::timeout(STOP_TIME, connection).await.unwrap_or(Ok(()))
+            tokio::time::timeout(SHUTDOWN_GRACE, connection).await.unwrap_or(Ok(()))
         }
     };
     if let Err(error) = ended {
-        tracing::debug!(%error, "an API connection ended badly");
+        tracing::debug!(%error, "API connection failed");
     }
 }
 
 /// The socket at this path, if systemd handed it to this process.
-fn held_by_systemd(path: &Path) -> Option<std::os::unix::net::UnixListener> {
-    let mut held = listenfd::ListenFd::from_env();
-    for index in 0..held.len() {
-        let Ok(Some(listener)) = held.take_unix_listener(index) else { continue };
+fn systemd_socket(path: &Path) -> Option<std::os::unix::net::UnixListener> {
+    let mut fds = listenfd::ListenFd::from_env();
+    for index in 0..fds.len() {
+        let Ok(Some(listener)) = fds.take_unix_listener(index) else { continue };
         let at = listener.local_addr().ok().and_then(|at| at.as_pathname().map(Path::to_owned));
-        // `/var/run` is another name of `/run`.
+        // `/var/run` is a symlink to `/run`.
         let same = at.as_deref().is_some_and(|at| {
             at == path
                 || std::fs::canonicalize(at)
@@ -256,7 +256,7 @@ fn held_by_systemd(path: &Path) -> Option<std::os::unix::net::UnixListener> {
         if same {
             return Some(listener);
         }
-        tracing::warn!(held = ?at, api = %path.display(), "systemd holds a socket that is not the one of --api: it is not served");
+        tracing::warn!(held = ?at, api = %path.display(), "ignoring a socket from systemd that does not match --api");
     }
     None
 }
@@ -266,18 +266,18 @@ async fn clear_stale(path: &Path) -> Result<(), BindError> {
         Ok(metadata) => metadata.file_type(),
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(source) => {
-            return Err(BindError::Io { what: "look at", path: path.to_owned(), source });
+            return Err(BindError::Io { what: "stat", path: path.to_owned(), source });
         }
     };
-    // An engine that started first made the folder, for a container that mounts the socket.
+    // An engine that started first creates a directory here for a container that mounts the socket.
     if kind.is_dir() && std::fs::remove_dir(path).is_ok() {
         return Ok(());
     }
     if !kind.is_socket() {
         return Err(BindError::NotASocket(path.to_owned()));
     }
-    match tokio::time::timeout(PROBE_TIME, UnixStream::connect(path)).await {
-        // Accepted, or somebody is there and busy.
+    match tokio::time::timeout(PROBE_TIMEOUT, UnixStream::connect(path)).await {
+        // The connection was accepted, or a server is listening but busy.
         Ok(Ok(_)) | Err(_) => Err(BindError::InUse(path.to_owned())),
         Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {
             std::fs::remove_file(path).map_err(|source| BindError::Io {
@@ -287,16 +287,16 @@ async fn clear_stale(path: &Path) -> Result<(), BindError> {
             })
         }
         Ok(Err(source)) => {
-            Err(BindError::Io { what: "look who answers on", path: path.to_owned(), source })
+            Err(BindError::Io { what: "probe the existing socket", path: path.to_owned(), source })
         }
     }
 }
 
-/// As dockerd does, so that whoever may use docker may use shoal. Without the group, or without the
-/// right to give files away, the socket stays with the user who started the node.
+/// Gives the socket to the `docker` group, as dockerd does, so that docker users can use shoal. If the group is missing
+/// or `chown` is not permitted, the socket keeps its owner.
 fn give_to_docker_group(path: &Path) {
     let Ok(Some(group)) = nix::unistd::Group::from_name("docker") else { return };
     if let Err(error) = nix::unistd::chown(path, None, Some(group.gid)) {
-        tracing::debug!(%error, "the API socket was not given to the group docker");
+        tracing::debug!(%error, "cannot change the API socket's group to docker");
     }
 }

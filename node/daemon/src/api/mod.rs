@@ -1,9 +1,9 @@
-//! Docker's own HTTP API on a Unix socket: the Swarm endpoints are answered here, everything else is
-//! passed through to the local engine, byte for byte.
+//! Docker's HTTP API on a Unix socket. The Swarm endpoints are served here; all other requests are proxied to the local
+//! engine byte for byte.
 //!
-//! A request travels: [`listen`] (socket, limits) -> `route` (version prefix; ours or the engine's)
-//! -> one of the `endpoints`, or `own` where Docker has no word for it -> [`backend`], the only thing in here that knows a
-//! node. What an endpoint accepts is checked in `read`, and what it answers is made in `show`.
+//! Request flow: [`listen`] (socket, limits) -> `route` (version prefix; serve or proxy) -> a handler in `endpoints`,
+//! or in `own` for shoal's own extensions -> [`backend`], the only module that talks to a node. `read` parses and
+//! validates requests, and `show` renders responses.
 
 pub mod backend;
 pub mod listen;

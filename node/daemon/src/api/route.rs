@@ -1,5 +1,4 @@
-//! From a request to its endpoint: the version prefix comes off, what is ours is answered here, and
-//! everything else goes to the engine.
+//! Request routing: strips the version prefix, dispatches shoal's endpoints, and proxies everything else to the engine.
 
 use axum::Router;
 use axum::body::Body;
@@ -13,17 +12,17 @@ use hyper_util::service::TowerToHyperService;
 
 use crate::api::endpoints::assets::{self, configs, secrets};
 use crate::api::endpoints::containers::{self, Routed};
-use crate::api::endpoints::passthrough::{self, AsWritten};
+use crate::api::endpoints::passthrough::{self, OriginalRequestUri};
 use crate::api::endpoints::{
     attach, distribution, events, logs, network_ids, networks, nodes, prune, services, swarm,
     system, tasks, volumes,
 };
-use crate::api::engine::Facts;
+use crate::api::engine::EngineApiInfo;
 use crate::api::error::ApiError;
 use crate::api::own;
-use crate::api::own::{foresight, page};
+use crate::api::own::{dashboard, what_if};
 use crate::api::read::version;
-use crate::api::state::{Api, body_first};
+use crate::api::state::{Api, buffer_body};
 
 /// All endpoints, for requests without a version prefix.
 pub(crate) fn router(api: Api) -> Router {
@@ -84,11 +83,11 @@ pub(crate) fn router(api: Api) -> Router {
         .route("/shoal/v1/status", get(own::status))
         .route("/shoal/v1/load", get(own::load))
         .route("/shoal/v1/load/{service}", get(own::hour))
-        .route("/shoal/v1/overview", get(page::overview))
-        .route("/shoal/v1/page/{file}", get(page::file))
+        .route("/shoal/v1/overview", get(dashboard::overview))
+        .route("/shoal/v1/page/{file}", get(dashboard::file))
         .route("/shoal/v1/containers/{name}", get(containers::resolve))
         .route("/shoal/v1/token", get(own::token))
-        .route("/shoal/v1/token/rotate", post(own::change_token))
+        .route("/shoal/v1/token/rotate", post(own::rotate_token))
         .route("/shoal/v1/ticket", post(own::ticket))
         .route("/shoal/v1/leave", post(own::leave))
         .route("/shoal/v1/shutdown", post(own::maintenance::shutdown))
@@ -101,8 +100,8 @@ pub(crate) fn router(api: Api) -> Router {
         .route("/shoal/v1/conflict-copies", get(own::volumes::conflict_copies))
         .route("/shoal/v1/conflict-copies/{id}", delete(own::volumes::discard))
         .route("/shoal/v1/conflict-copies/{id}/promote", post(own::backup::promote))
-        .route("/shoal/v1/plan", post(foresight::plan))
-        .route("/shoal/v1/explain/{what}", get(foresight::explain))
+        .route("/shoal/v1/plan", post(what_if::plan))
+        .route("/shoal/v1/explain/{what}", get(what_if::explain))
         .route("/shoal/v1/members", get(own::members))
         .route("/shoal/v1/members/{id}", get(own::inspect_member))
         .route("/shoal/v1/conflicts", get(own::conflicts))
@@ -117,7 +116,7 @@ pub(crate) fn router(api: Api) -> Router {
         .merge(images)
         .merge(host)
         .merge(own)
-        .route_layer(middleware::from_fn(body_first))
+        .route_layer(middleware::from_fn(buffer_body))
         // An archive is streamed, and has no size limit.
         .route("/shoal/v1/volumes/{name}/import", post(own::backup::import))
         .fallback(passthrough::forward_or_refuse)
@@ -129,14 +128,14 @@ pub(crate) fn router(api: Api) -> Router {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Origin {
     Socket,
-    /// Another node forwards it for one of its clients.
+    /// Forwarded by another node for one of its clients.
     Peer,
 }
 
-/// Answers one request, whatever it is.
-pub(crate) async fn answer(api: Api, router: Router, origin: Origin, request: Request) -> Response {
-    let facts = api.engine.facts();
-    let mut response = match choose_host(&api, &facts, origin, request).await {
+/// Handles one request.
+pub(crate) async fn handle(api: Api, router: Router, origin: Origin, request: Request) -> Response {
+    let info = api.engine.info();
+    let mut response = match choose_host(&api, &info, origin, request).await {
         Ok(Routed::Local(request)) => match TowerToHyperService::new(router).call(request).await {
             Ok(response) => response,
             Err(never) => match never {},
@@ -144,56 +143,56 @@ pub(crate) async fn answer(api: Api, router: Router, origin: Origin, request: Re
         Ok(Routed::Remote(response)) => response,
         Err(error) => error.into_response(),
     };
-    add_headers(&facts, &mut response);
+    add_headers(&info, &mut response);
     response
 }
 
 async fn choose_host(
     api: &Api,
-    facts: &Facts,
+    info: &EngineApiInfo,
     origin: Origin,
     mut request: Request,
 ) -> Result<Routed, ApiError> {
     if origin == Origin::Socket {
-        without_version(facts, &mut request)?;
+        strip_version(info, &mut request)?;
         return containers::route(api, request).await;
     }
     // The client negotiated its version with another host's engine, which may be older or newer than this one.
-    if let Some(uri) = with_supported_version(facts, request.uri()) {
+    if let Some(uri) = with_supported_version(info, request.uri()) {
         *request.uri_mut() = uri;
     }
-    without_version(facts, &mut request)?;
+    strip_version(info, &mut request)?;
     containers::authorize(api, request).await.map(Routed::Local)
 }
 
-fn with_supported_version(facts: &Facts, uri: &Uri) -> Option<Uri> {
-    let (asked, rest) = version::split(uri.path_and_query()?.as_str());
-    let nearest = asked?.min(facts.api_version).max(facts.min_version);
+fn with_supported_version(info: &EngineApiInfo, uri: &Uri) -> Option<Uri> {
+    let (requested, rest) = version::split(uri.path_and_query()?.as_str());
+    let nearest = requested?.min(info.api_version).max(info.min_version);
     format!("/v{nearest}{rest}").parse().ok()
 }
 
-fn without_version(facts: &Facts, request: &mut Request<Body>) -> Result<(), ApiError> {
+fn strip_version(info: &EngineApiInfo, request: &mut Request<Body>) -> Result<(), ApiError> {
     let uri = request.uri().clone();
-    let (asked, path) = version::split(uri.path());
-    if let Some(asked) = asked {
-        version::check(asked, facts.min_version, facts.api_version)?;
+    let (requested, path) = version::split(uri.path());
+    if let Some(requested) = requested {
+        version::check(requested, info.min_version, info.api_version)?;
     }
     let stripped = match uri.query() {
         Some(query) => format!("{path}?{query}"),
         None => path.to_owned(),
     };
     *request.uri_mut() = Uri::try_from(stripped).map_err(|_| ApiError::no_such_page())?;
-    request.extensions_mut().insert(AsWritten(uri));
+    request.extensions_mut().insert(OriginalRequestUri(uri));
     Ok(())
 }
 
-/// Every response says which API it speaks; the engine's own answers say so already.
-fn add_headers(facts: &Facts, response: &mut Response) {
+/// Adds the API version headers that the engine's own responses already have.
+fn add_headers(info: &EngineApiInfo, response: &mut Response) {
     let headers = response.headers_mut();
-    if let Ok(value) = HeaderValue::from_str(&facts.api_version.to_string()) {
+    if let Ok(value) = HeaderValue::from_str(&info.api_version.to_string()) {
         headers.insert("Api-Version", value);
     }
-    if let Ok(value) = HeaderValue::from_str(&facts.os) {
+    if let Ok(value) = HeaderValue::from_str(&info.os) {
         headers.insert("Ostype", value);
     }
     headers.entry("Docker-Experimental").or_insert(HeaderValue::from_static("false"));
@@ -211,7 +210,7 @@ mod tests {
     #[test]
     fn a_forwarded_request_gets_the_nearest_version_that_this_engine_supports() {
         let adapted = |uri: &'static str| {
-            with_supported_version(&Facts::default(), &Uri::from_static(uri))
+            with_supported_version(&EngineApiInfo::default(), &Uri::from_static(uri))
                 .map(|it| it.to_string())
         };
         assert_eq!(adapted("/v1.52/exec/a/resize?h=1").unwrap(), "/v1.47/exec/a/resize?h=1");

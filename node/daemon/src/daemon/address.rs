@@ -1,10 +1,10 @@
-//! Follows this host's address.
+//! Detects changes of this host's IP address.
 //!
-//! The others are told one address, and all that goes between hosts goes there. A host may get another one while shoal runs:
-//! a new lease, another network. Its connections to the others go on, for QUIC moves along, so it would look well while
-//! no packet reached its containers. So the address is looked at all the time, and when it has changed the node starts
-//! anew within its process, as after `docker swarm join`: its containers run on and are adopted, who asks the API waits a
-//! moment, and the others hear of the new address as from any node that starts.
+//! A node advertises one address, and all traffic between hosts goes to it. The address may change while shoal runs,
+//! through a new DHCP lease or another network. QUIC connections migrate, so the node would look healthy while no
+//! packet reached its containers. The address is therefore polled, and after a change the node restarts in-process, as
+//! after `docker swarm join`: its containers keep running and are adopted, API clients wait briefly, and peers learn
+//! the new address as from any starting node.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -16,29 +16,33 @@ use tracing::warn;
 use super::core_loop::Request;
 use crate::settings::{Settings, advertise};
 
-/// How often the host's addresses are looked at. Another one counts when it is seen twice in a row: what configures a
-/// host takes the old one away a moment before it sets the new one.
-const LOOK: Duration = Duration::from_secs(1);
+/// Poll interval for the host's addresses. A new address must be seen twice in a row, because network configuration
+/// tools remove the old address shortly before they add the new one.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Tells the loop when the others have to be told another address; does nothing where an operator set it.
-/// `first` is what the process was started with.
-pub(super) async fn follow(settings: Settings, first: IpAddr, tell: mpsc::Sender<Request>) {
-    let told = settings.advertise.ip();
-    let mut seen = None;
-    if !settings.follows {
+/// Notifies the core loop when the advertised address must change. Does nothing if an operator set the address. `first`
+/// is the address at process start.
+pub(super) async fn watch_address(
+    settings: Settings,
+    first: IpAddr,
+    requests: mpsc::Sender<Request>,
+) {
+    let advertised = settings.advertise.ip();
+    let mut previous = None;
+    if !settings.advertise_is_auto {
         return;
     }
     loop {
-        sleep(LOOK).await;
-        let now = advertise::moved(settings.listen, first, told);
+        sleep(POLL_INTERVAL).await;
+        let now = advertise::changed_address(settings.listen, first, advertised);
         if let Some(address) = now
-            && seen == now
+            && previous == now
         {
-            warn!(%told, %address, "this host has another address: the node starts anew with it, containers go on");
-            // Without a loop nobody has to be told.
-            let _ = tell.send(Request::Address(address)).await;
+            warn!(%advertised, %address, "this host's address changed: restarting the node with the new address; containers keep running");
+            // Fails only if the loop has already stopped.
+            let _ = requests.send(Request::Address(address)).await;
             return;
         }
-        seen = now;
+        previous = now;
     }
 }

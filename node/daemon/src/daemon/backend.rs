@@ -1,4 +1,4 @@
-//! The node as its API sees it: reads and commands go to the loop and come back, logs come from the
+//! The daemon's implementation of the API backend. Reads and commands go through the core loop; logs come from the
 //! runtime or from the peer that runs the task.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,92 +14,92 @@ use membership::member::EngineState;
 use membership::time::Wall;
 use node::Node;
 use node::desired::networks::INGRESS;
-use node::foresight::Snapshot;
 use node::io::Notice;
 use node::io::answers::{
-    AssetInfo, Availability, ConflictInfo, MemberInfo, ServiceInfo, TaskInfo, TenureInfo,
-    VolumeInfo,
+    AssetInfo, Availability, ConflictInfo, MemberInfo, ServiceInfo, TaskInfo, VolumeInfo,
+    WriterTermInfo,
 };
-use node::io::command::{Command, CommandError, Maintenance, Refused, Reply};
+use node::io::command::{Command, CommandError, CommandErrorKind, Maintenance, Reply};
 use node::io::hosts::HostsInfo;
 use node::query::networks::NetworkInfo;
 use node::query::outages::Outage;
 use node::query::volumes::VolumeCatalog;
 use node::spec::files::AssetKind;
+use node::what_if::Snapshot;
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep};
 
-use super::core_loop::{Request, ToAsker, loop_is_gone};
+use super::core_loop::{ReplySender, Request, node_stopping};
 use super::host_report::Reporter;
-use super::shown::Shown;
-use super::switch::{Destination, Scout};
+use super::local_status::LocalStatus;
+use super::switch::{ClusterJoiner, Destination};
 use crate::api::backend::{
     Backend, ClusterInfo, HostReport, INGRESS_REMOVED, LogOptions, LogStream, LogsUnavailable,
     NOT_YET_RECORDED, ReplicatedVolume, StatusInfo, TaskQuery,
 };
-use crate::images::{ImageHolder, ImageThere, Images};
-use crate::metrics::{Answered, Gauges, HostLoad, Pace, ServiceHour};
-use crate::network::Said;
+use crate::images::{ImageHolder, Images, RemoteImage};
+use crate::metrics::{Gauges, HostLoad, LoopTimings, RequestStats, ServiceHour};
+use crate::network::DriverStatus;
 use crate::runtime::Runtime;
 use crate::vault::Vault;
 use crate::volume_admin::VolumeAdmin;
-use crate::volumes::{HostVolumes, State as VolumeState};
+use crate::volumes::{HostVolumes, ReplicationState as VolumeState};
 
-/// How long a command may take before its caller is told that the outcome is unknown. Longer than the
-/// core's own bounds, which answer in better words; `leave` has the longest of them.
-const COMMAND_DEADLINE: Duration = Duration::from_secs(180);
+/// Timeout after which a command's outcome is reported as unknown. It exceeds the core's own timeouts, which give more
+/// specific errors; `leave` has the longest of those.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// How long a node that is to join another cluster may take to finish what it is about: to write what it has just decided,
-/// to stop its last tasks.
-const SETTLE_TIME: Duration = Duration::from_secs(20);
-const LOOK_AGAIN: Duration = Duration::from_millis(50);
+/// How long a node that is about to join another cluster may take to become idle: to persist pending changes and stop
+/// its last tasks.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// A handle on the node of this process. Cheap to clone.
+/// A handle to this process's node. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct LocalNode {
     requests: mpsc::Sender<Request>,
     notices: broadcast::Sender<Notice>,
     runtime: Arc<dyn Runtime>,
     gossip: GossipHandle,
-    shown: Arc<Mutex<Shown>>,
+    local_status: Arc<Mutex<LocalStatus>>,
     token: Arc<str>,
     engine: Option<PathBuf>,
     vault: Arc<Vault>,
-    /// What the driver of networks says of this host.
-    networks: watch::Receiver<Said>,
-    scout: Arc<Scout>,
+    /// The network driver's latest report.
+    networks: watch::Receiver<DriverStatus>,
+    joiner: Arc<ClusterJoiner>,
     images: Option<Arc<Images>>,
     gauges: Gauges,
     pub(super) volume_admin: Option<Arc<VolumeAdmin>>,
 }
 
-/// Runs a read in the loop, between two inputs. `None` when the loop has ended.
+/// Runs a read in the core loop, between two inputs. `None` if the loop has stopped.
 pub(super) async fn read<T: Send + 'static>(
     requests: &mpsc::Sender<Request>,
     read: impl FnOnce(&Node) -> T + Send + 'static,
 ) -> Option<T> {
-    let (reply, answer) = oneshot::channel();
+    let (reply, response) = oneshot::channel();
     let read = Box::new(move |node: &Node| {
-        // A reader that has gone away wants no answer.
+        // Fails only if the caller is gone.
         let _ = reply.send(read(node));
     });
     requests.send(Request::Read(read)).await.ok()?;
-    answer.await.ok()
+    response.await.ok()
 }
 
 impl LocalNode {
-    #[expect(clippy::too_many_arguments, reason = "what a node consists of, each once")]
+    #[expect(clippy::too_many_arguments, reason = "one argument per component of the node")]
     pub(crate) fn new(
         requests: mpsc::Sender<Request>,
         notices: broadcast::Sender<Notice>,
         runtime: Arc<dyn Runtime>,
         gossip: GossipHandle,
-        shown: Arc<Mutex<Shown>>,
+        local_status: Arc<Mutex<LocalStatus>>,
         token: String,
         engine: Option<PathBuf>,
         vault: Arc<Vault>,
-        networks: watch::Receiver<Said>,
-        scout: Scout,
+        networks: watch::Receiver<DriverStatus>,
+        joiner: ClusterJoiner,
         images: Option<Arc<Images>>,
         gauges: Gauges,
     ) -> Self {
@@ -108,12 +108,12 @@ impl LocalNode {
             notices,
             runtime,
             gossip,
-            shown,
+            local_status,
             token: token.into(),
             engine,
             vault,
             networks,
-            scout: Arc::new(scout),
+            joiner: Arc::new(joiner),
             images,
             gauges,
             volume_admin: None,
@@ -121,26 +121,26 @@ impl LocalNode {
     }
 
     pub(crate) fn wall(&self) -> Wall {
-        self.scout.clocks.now().wall
+        self.joiner.clocks.now().wall
     }
 
     pub(super) fn reporter(&self) -> Reporter {
         Reporter {
             me: self.gossip.node(),
             engine: self.engine.clone(),
-            shown: Arc::clone(&self.shown),
+            local_status: Arc::clone(&self.local_status),
             networks: self.networks.clone(),
         }
     }
 
-    /// What this host uses.
+    /// This host's resource usage.
     pub(super) async fn own_load(&self, hour: bool) -> HostLoad {
-        let (gauges, now) = (self.gauges.clone(), self.scout.clocks.now().wall);
+        let (gauges, now) = (self.gauges.clone(), self.joiner.clocks.now().wall);
         let tasks = self.tasks(TaskQuery::Node(self.gossip.node())).await;
         HostLoad::read(gauges, tasks, now, hour).await
     }
 
-    /// Runs a read in the loop, between two inputs. `None` when the loop has ended.
+    /// Runs a read in the core loop, between two inputs. `None` if the loop has stopped.
     pub async fn read<T: Send + 'static>(
         &self,
         read: impl FnOnce(&Node) -> T + Send + 'static,
@@ -148,41 +148,43 @@ impl LocalNode {
         self::read(&self.requests, read).await
     }
 
-    /// Whether the node may go to another cluster, and if one is given, off it goes. That it is busy passes by itself, and
-    /// is waited for: whoever starts a node and joins it to a cluster in the next line need not know that it is writing
-    /// its first records.
-    async fn once_settled(&self, there: Option<Destination>) -> Result<(), CommandError> {
-        let until = Instant::now() + SETTLE_TIME;
+    /// Checks that the node may switch clusters, and switches if a destination is given. Retries while the node is
+    /// busy, so that a script can start a node and join right away, while the node is still writing its first records.
+    async fn switch_when_idle(&self, destination: Option<Destination>) -> Result<(), CommandError> {
+        let until = Instant::now() + IDLE_TIMEOUT;
         loop {
-            let may = match there.clone() {
-                None => self.read(Node::may_move).await,
-                Some(there) => {
-                    let (reply, answer) = oneshot::channel();
-                    let asked = self.requests.send(Request::Move(there, reply)).await;
-                    asked.map_err(|_| loop_is_gone())?;
-                    answer.await.ok()
+            let allowed = match destination.clone() {
+                None => self.read(Node::check_can_switch_cluster).await,
+                Some(destination) => {
+                    let (reply, response) = oneshot::channel();
+                    let sent = self.requests.send(Request::Move(destination, reply)).await;
+                    sent.map_err(|_| node_stopping())?;
+                    response.await.ok()
                 }
             };
-            match may.ok_or_else(loop_is_gone)? {
-                Err(error) if error.kind == Refused::Busy && Instant::now() < until => {
-                    sleep(LOOK_AGAIN).await;
+            match allowed.ok_or_else(node_stopping)? {
+                Err(error) if error.kind == CommandErrorKind::Busy && Instant::now() < until => {
+                    sleep(RETRY_INTERVAL).await;
                 }
-                answer => return answer,
+                response => return response,
             }
         }
     }
 
-    /// Has the loop carry out a command, and waits for the answer.
-    async fn order(&self, request: impl FnOnce(ToAsker) -> Request) -> Result<Reply, CommandError> {
-        let (reply, answer) = oneshot::channel();
-        self.requests.send(request(reply)).await.map_err(|_| loop_is_gone())?;
-        match tokio::time::timeout(COMMAND_DEADLINE, answer).await {
+    /// Sends a command to the core loop and waits for the reply.
+    async fn send_command(
+        &self,
+        request: impl FnOnce(ReplySender) -> Request,
+    ) -> Result<Reply, CommandError> {
+        let (reply, response) = oneshot::channel();
+        self.requests.send(request(reply)).await.map_err(|_| node_stopping())?;
+        match tokio::time::timeout(COMMAND_TIMEOUT, response).await {
             Ok(Ok(result)) => result,
-            Ok(Err(_)) => Err(loop_is_gone()),
+            Ok(Err(_)) => Err(node_stopping()),
             Err(_) => Err(CommandError::new(
-                Refused::NotStored,
+                CommandErrorKind::NotStored,
                 format!(
-                    "no answer within {COMMAND_DEADLINE:?}: the change may or may not have been made; look before you try again"
+                    "no response within {COMMAND_TIMEOUT:?}: the change may or may not have been made; check before you retry"
                 ),
             )),
         }
@@ -192,15 +194,15 @@ impl LocalNode {
 #[async_trait]
 impl Backend for LocalNode {
     async fn command(&self, command: Command) -> Result<Reply, CommandError> {
-        self.order(|reply| Request::Command(command, reply)).await
+        self.send_command(|reply| Request::Command(command, reply)).await
     }
 
     async fn leave(&self) -> Result<(), CommandError> {
-        // The token that it was started with would not let it start as another cluster.
-        if self.scout.is_bound() {
+        // With its configured token the node could not restart as a new cluster.
+        if self.joiner.is_bound() {
             return self.command(Command::Leave).await.map(drop);
         }
-        self.order(Request::LeaveAndStay).await.map(drop)
+        self.send_command(Request::LeaveAndStay).await.map(drop)
     }
 
     async fn join(
@@ -209,11 +211,11 @@ impl Backend for LocalNode {
         token: &str,
         availability: Availability,
     ) -> Result<(), CommandError> {
-        // Asked twice: now, so that nothing is tried in vain, and by the loop at the moment of leaving.
-        self.once_settled(None).await?;
-        let there = self.scout.destination(token, members, availability).await?;
-        self.scout.reach(&there).await?;
-        self.once_settled(Some(there)).await
+        // Checked twice: now, to fail early, and again by the loop at the moment of the switch.
+        self.switch_when_idle(None).await?;
+        let destination = self.joiner.destination(token, members, availability).await?;
+        self.joiner.reach(&destination).await?;
+        self.switch_when_idle(Some(destination)).await
     }
 
     async fn pending(&self, maintenance: Maintenance) -> Option<Vec<String>> {
@@ -224,8 +226,8 @@ impl Backend for LocalNode {
         self.read(Node::services).await.unwrap_or_default()
     }
 
-    async fn tasks(&self, which: TaskQuery) -> Vec<TaskInfo> {
-        self.read(move |node| match which {
+    async fn tasks(&self, query: TaskQuery) -> Vec<TaskInfo> {
+        self.read(move |node| match query {
             TaskQuery::All => node.tasks(),
             TaskQuery::Service(id) => {
                 let mut tasks = Vec::new();
@@ -259,10 +261,12 @@ impl Backend for LocalNode {
             (node.networks(), spec.is_some_and(|spec| spec[INGRESS_REMOVED] == true))
         };
         let (mut networks, removed) = self.read(read).await.unwrap_or_default();
-        networks.retain(|one| !removed || one.id != INGRESS || !one.services.is_empty());
-        let said = self.networks.borrow();
+        networks
+            .retain(|network| !removed || network.id != INGRESS || !network.services.is_empty());
+        let report = self.networks.borrow();
         for network in &mut networks {
-            network.way = said.ways.get(&network.id).copied().unwrap_or(network.way);
+            network.transport =
+                report.transports.get(&network.id).copied().unwrap_or(network.transport);
         }
         networks
     }
@@ -275,8 +279,8 @@ impl Backend for LocalNode {
         self.read(Node::conflicts).await.unwrap_or_default()
     }
 
-    async fn ordered_hosts(&self) -> HostsInfo {
-        self.read(Node::ordered_hosts).await.unwrap_or_default()
+    async fn provisioned_hosts(&self) -> HostsInfo {
+        self.read(Node::provisioned_hosts).await.unwrap_or_default()
     }
 
     async fn snapshot(&self) -> Option<Snapshot> {
@@ -291,7 +295,7 @@ impl Backend for LocalNode {
             let created = created.unwrap_or_default();
             (node.cluster_id(), node.me(), version, spec, created, node.is_untouched())
         };
-        let (id, me, version, spec, created, untouched) =
+        let (id, me, version, spec, created, pristine) =
             self.read(read).await.unwrap_or_else(|| {
                 (Default::default(), self.gossip.node(), 0, None, Wall::default(), false)
             });
@@ -303,7 +307,7 @@ impl Backend for LocalNode {
             updated: created,
             version,
             spec: spec.map(|spec| (*spec).clone()),
-            untouched,
+            pristine,
         }
     }
 
@@ -311,20 +315,21 @@ impl Backend for LocalNode {
         let me = self.gossip.node();
         let mine = self.read(move |node| node.members().into_iter().find(|m| m.id == me)).await;
         let mine = mine.flatten();
-        let wall = self.scout.clocks.now().wall;
+        let wall = self.joiner.clocks.now().wall;
         let certificates = self.read(move |node| node.certificates(wall)).await;
         let closed = self.read(|node| node.closed_routes()).await.unwrap_or_default();
         let remarks = self.read(|node| node.network_remarks()).await.unwrap_or_default();
-        let standing = self.read(|node| node.standing_warnings()).await.unwrap_or_default();
+        let standing = self.read(|node| node.active_warnings()).await.unwrap_or_default();
         let of_specs = self.read(Node::spec_warnings).await.unwrap_or_default();
-        let shown = self.shown.lock().unwrap_or_else(PoisonError::into_inner);
-        let profile = mine.as_ref().and_then(|m| m.profile.as_ref()).unwrap_or(&shown.profile);
+        let local_status = self.local_status.lock().unwrap_or_else(PoisonError::into_inner);
+        let profile =
+            mine.as_ref().and_then(|m| m.profile.as_ref()).unwrap_or(&local_status.profile);
         StatusInfo {
             name: profile.name.clone(),
             shoal_version: profile.shoal_version.clone(),
             started: profile.started,
-            data_dir: shown.settings.data_dir.clone(),
-            profile: shown.settings.profile.name().to_owned(),
+            data_dir: local_status.settings.data_dir.clone(),
+            profile: local_status.settings.profile.name().to_owned(),
             runtime: self.runtime.name().to_owned(),
             engine: mine
                 .as_ref()
@@ -335,11 +340,11 @@ impl Backend for LocalNode {
             arch: profile.arch.clone(),
             cpus: profile.capacity.cpu_milli.div_ceil(1000),
             memory_bytes: profile.capacity.memory_bytes,
-            holding_back: shown.holding_back.clone(),
-            warnings: shown
-                .trouble
+            failover_suspension: local_status.failover_suspension.clone(),
+            warnings: local_status
+                .warnings
                 .at(wall)
-                .chain(self.networks.borrow().complaints.iter().cloned())
+                .chain(self.networks.borrow().warnings.iter().cloned())
                 .chain(closed)
                 .chain(remarks)
                 .chain(standing)
@@ -357,26 +362,26 @@ impl Backend for LocalNode {
 
     async fn host_reports(&self) -> Vec<(String, HostReport)> {
         let live = self.members().await.into_iter().filter(|member| member.state.holds_claims());
-        let asked = live.map(async |member| {
+        let queries = live.map(async |member| {
             if !member.is_me {
                 return Some((
                     member.name,
-                    super::remote_logs::report(&self.gossip, member.id).await?,
+                    super::peer_rpc::report(&self.gossip, member.id).await?,
                 ));
             }
-            let clocks = self.scout.clocks;
+            let clocks = self.joiner.clocks;
             let frozen = self.read(move |node| node.tasks_without_lease(clocks.now().at)).await?;
             Some((member.name, self.reporter().report(frozen).await))
         });
-        join_all(asked).await.into_iter().flatten().collect()
+        join_all(queries).await.into_iter().flatten().collect()
     }
 
     fn token(&self) -> String {
-        self.gossip.changed_token().unwrap_or_else(|| self.token.to_string())
+        self.gossip.rotated_token().unwrap_or_else(|| self.token.to_string())
     }
 
     fn ticket(&self) -> Result<String, String> {
-        self.gossip.ticket().map(|ticket| ticket.reveal()).map_err(|error| error.to_string())
+        self.gossip.issue_ticket().map(|ticket| ticket.reveal()).map_err(|error| error.to_string())
     }
 
     async fn logs(
@@ -388,7 +393,7 @@ impl Backend for LocalNode {
         if node == self.gossip.node() {
             return Ok(self.runtime.logs(task, options));
         }
-        super::remote_logs::open(&self.gossip, node, task, options).await
+        super::peer_rpc::open(&self.gossip, node, task, options).await
     }
 
     async fn open_session(&self, node: NodeId) -> Result<Session, CallError> {
@@ -400,7 +405,7 @@ impl Backend for LocalNode {
     }
 
     fn allows_privileged(&self) -> bool {
-        self.scout.settings.allow_privileged
+        self.joiner.settings.allow_privileged
     }
 
     fn notices(&self) -> broadcast::Receiver<Notice> {
@@ -411,22 +416,22 @@ impl Backend for LocalNode {
         let me = self.gossip.node();
         let live = |member: &MemberInfo| member.state.holds_claims();
         let members = self.members().await.into_iter().filter(live).map(|member| member.id);
-        let asked = members.map(async |id| {
+        let queries = members.map(async |id| {
             if id != me {
-                return (id, super::remote_logs::load(&self.gossip, id, hour).await);
+                return (id, super::peer_rpc::load(&self.gossip, id, hour).await);
             }
             (id, Ok(self.own_load(hour).await))
         });
-        join_all(asked).await
+        join_all(queries).await
     }
 
     async fn service_hour(&self, service: &str) -> Vec<ServiceHour> {
         let me = self.gossip.node();
         let live = |member: &MemberInfo| member.state.holds_claims() && member.id != me;
         let members = self.members().await.into_iter().filter(live).map(|member| member.id);
-        let asked = members.map(|id| super::remote_logs::hour(&self.gossip, id, service));
-        // Who does not say it is left out.
-        let mut hours: Vec<ServiceHour> = join_all(asked).await.into_iter().flatten().collect();
+        let queries = members.map(|id| super::peer_rpc::hour(&self.gossip, id, service));
+        // Members that do not respond are skipped.
+        let mut hours: Vec<ServiceHour> = join_all(queries).await.into_iter().flatten().collect();
         hours.push(self.gauges.hour.of(service));
         hours
     }
@@ -439,27 +444,27 @@ impl Backend for LocalNode {
         self.volume_admin.clone()
     }
 
-    async fn following(&self) -> Vec<ReplicatedVolume> {
-        let read = self.read(|node| (node.following(), node.volume_catalog().writers));
+    async fn replicated_volumes(&self) -> Vec<ReplicatedVolume> {
+        let read = self.read(|node| (node.replicated_volumes(), node.volume_catalog().writers));
         let (views, writers) = read.await.unwrap_or_default();
         let me = self.gossip.node();
         let standbys = views.iter().flat_map(|view| view.copies.keys().copied());
         let hosts: BTreeSet<NodeId> = standbys.chain(writers.values().map(|it| it.id)).collect();
-        let asked = hosts.into_iter().map(async |host| {
+        let queries = hosts.into_iter().map(async |host| {
             if host == me {
                 return (host, Some(self.gauges.volumes.all()));
             }
-            (host, super::remote_logs::volumes(&self.gossip, host).await)
+            (host, super::peer_rpc::volumes(&self.gossip, host).await)
         });
-        let told: BTreeMap<NodeId, Option<HostVolumes>> =
-            join_all(asked).await.into_iter().collect();
+        let reports: BTreeMap<NodeId, Option<HostVolumes>> =
+            join_all(queries).await.into_iter().collect();
         // A host that has only just been chosen has nothing to report yet.
-        let reported = |host: &NodeId, view: &TenureInfo| {
-            Some(told.get(host)?.as_ref()?.0.get(&view.volume).cloned().unwrap_or_default())
+        let reported = |host: &NodeId, view: &WriterTermInfo| {
+            Some(reports.get(host)?.as_ref()?.0.get(&view.volume).cloned().unwrap_or_default())
         };
-        let state = |host: &NodeId, view: &TenureInfo| {
+        let state = |host: &NodeId, view: &WriterTermInfo| {
             let mut state: VolumeState = reported(host, view)?;
-            if !view.whole.contains(host) && state.behind_ms.take().is_some() {
+            if !view.in_sync.contains(host) && state.behind_ms.take().is_some() {
                 NOT_YET_RECORDED.clone_into(&mut state.why);
             }
             Some(state)
@@ -468,14 +473,14 @@ impl Backend for LocalNode {
             let copies = view.copies.iter().map(|(host, name)| (name.clone(), state(host, &view)));
             let copies = copies.collect();
             let writer = writers.get(&view.volume).and_then(|host| reported(&host.id, &view));
-            ReplicatedVolume { tenure: view, writer, copies }
+            ReplicatedVolume { term: view, writer, copies }
         });
         with_copies.collect()
     }
 
-    async fn images_there(&self, name: &str) -> Vec<ImageThere> {
+    async fn peer_images(&self, name: &str) -> Vec<RemoteImage> {
         match &self.images {
-            Some(images) => images.there(name).await,
+            Some(images) => images.remote_images(name).await,
             None => Vec::new(),
         }
     }
@@ -485,13 +490,13 @@ impl Backend for LocalNode {
         images.was_pulled_by_a_member(name).await
     }
 
-    async fn image_holders(&self, image: node::images::Content) -> Vec<ImageHolder> {
+    async fn image_holders(&self, image: node::images::ImageDigest) -> Vec<ImageHolder> {
         let Some(images) = &self.images else { return Vec::new() };
         let holders = images.holders(image).await.into_iter();
         holders.map(|(node, known)| ImageHolder::new(node, known, image)).collect()
     }
 
-    fn requests(&self, services: &BTreeSet<&str>) -> BTreeMap<String, Answered> {
+    fn requests(&self, services: &BTreeSet<&str>) -> BTreeMap<String, RequestStats> {
         self.gauges.requests.of(services)
     }
 
@@ -499,8 +504,8 @@ impl Backend for LocalNode {
         self.networks.borrow().connections.clone()
     }
 
-    fn pace(&self) -> Option<&Pace> {
-        Some(&self.gauges.pace)
+    fn timings(&self) -> Option<&LoopTimings> {
+        Some(&self.gauges.timings)
     }
 
     fn traffic(&self) -> Option<Stats> {

@@ -1,4 +1,4 @@
-//! Routes the peers' blob calls to the part of the daemon that answers them, by the request's first byte.
+//! Dispatches peers' blob calls to their handlers by the first byte of the request.
 
 use gossip::{BlobCall, GossipHandle};
 use tokio::sync::mpsc;
@@ -6,7 +6,7 @@ use tokio::task::JoinSet;
 
 use crate::{volume_admin, volumes};
 
-/// Calls of each kind that can wait for an answer. Further ones wait at the caller.
+/// Queue capacity per call type. Further calls wait at the caller.
 const QUEUE: usize = 64;
 
 pub(super) struct Queues {

@@ -1,14 +1,14 @@
-//! The operating system's two clocks, as the core wants them.
+//! The monotonic and wall clocks that drive the core.
 //!
-//! The one that only goes forward also counts while the machine is suspended: to the rest of the cluster a laptop that
-//! slept, or a virtual machine that was saved, has been away for that long, and the core must know it.
+//! The monotonic clock includes time spent suspended. To the rest of the cluster, a sleeping laptop or a saved virtual
+//! machine was absent for that long, and the core must know it.
 
 use std::time::{Duration, SystemTime};
 
 use files::since_boot;
 use membership::time::{Instant, Now, Wall};
 
-/// Counts from the start of the process.
+/// Clocks whose monotonic time starts at zero when they are created.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Clocks {
     origin: Duration,
@@ -25,14 +25,14 @@ impl Clocks {
         Now { at: Instant(millis(at)), wall: Wall(millis(wall)) }
     }
 
-    /// What [`files::since_boot`] shows at `at`.
+    /// The value of [`files::since_boot`] at `at`.
     pub(crate) fn since_boot(&self, at: Instant) -> Duration {
         self.origin.saturating_add(Duration::from_millis(at.0))
     }
 
-    /// When the process's clock shows `at`. Rounded up, so that a timer is never early. A timer stands still while
-    /// the machine is suspended, so ask again after each.
-    pub(crate) fn when(&self, at: Instant) -> tokio::time::Instant {
+    /// Converts `at` to a tokio deadline, rounded up so that a timer never fires early. Timers pause while the machine
+    /// is suspended, so call this again after each wake-up.
+    pub(crate) fn deadline(&self, at: Instant) -> tokio::time::Instant {
         let due = self.origin + Duration::from_millis(at.0);
         tokio::time::Instant::now() + due.saturating_sub(since_boot())
     }
@@ -52,7 +52,7 @@ mod tests {
     fn time_passes_and_a_timer_is_not_early() {
         let clocks = Clocks::start();
         let at = Instant(clocks.now().at.0 + 20);
-        let wake = clocks.when(at);
+        let wake = clocks.deadline(at);
         while tokio::time::Instant::now() < wake {
             std::thread::yield_now();
         }
@@ -69,16 +69,13 @@ mod tests {
 
     const SUSPENDED: Duration = Duration::from_secs(40_000_000);
 
-    /// A time namespace shows what a suspend does: one clock is ahead, the other is not.
+    /// A time namespace simulates a suspend: the boot clock is ahead of the monotonic clock.
     #[test]
     fn suspended_time_counts() {
         if !nix::unistd::geteuid().is_root() {
-            #[allow(
-                clippy::print_stderr,
-                reason = "a test that did not run must not look like one that did"
-            )]
+            #[allow(clippy::print_stderr, reason = "a skipped test must be visible")]
             {
-                eprintln!("SKIPPED suspended_time_counts: only root may make a time namespace");
+                eprintln!("SKIPPED suspended_time_counts: only root can create a time namespace");
             }
             return;
         }

@@ -1,54 +1,54 @@
-//! The loop: whatever happens becomes an input, whatever the core wants is done. Nothing in here
-//! decides, and nothing in here waits for a peer, an engine or a disk.
+//! The core loop: turns events into inputs for the core and executes its effects. It makes no decisions and never waits
+//! for a peer, an engine or a disk.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use gossip::{FromGossip, GossipHandle, HostAnswer};
+use gossip::{GossipEvent, GossipHandle, PortStatus};
 use membership::id::Incarnation;
 use membership::time::Wall;
 use node::Node;
 use node::io::certificates::Certificates;
-use node::io::command::{Command, CommandError, Refused, Reply};
-use node::io::hosts::{Lists, Room};
-use node::io::network::picture::Picture as NetworkPicture;
+use node::io::command::{Command, CommandError, CommandErrorKind, Reply};
+use node::io::hosts::{CapacityReport, HostLists};
+use node::io::network::config::DesiredNetworkConfig as NetworkPicture;
 use node::io::runtime::RuntimeEvent;
-use node::io::volumes::{Duties, Leases};
+use node::io::volumes::{Leases, VolumeAssignments};
 use node::io::{CommandId, Effect, Input, Measured, Notice, PersistId};
 use tokio::runtime::Handle;
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, error, info, warn};
 
-use super::Ended;
+use super::ExitReason;
 use super::clock::Clocks;
-use super::shown::Shown;
-use super::switch::{Destination, LoopEnd};
+use super::local_status::LocalStatus;
+use super::switch::{Destination, LoopExit};
 use crate::images::Images;
-use crate::metrics::{Gauges, HostLoad, Waiting};
+use crate::metrics::{Gauges, HostLoad, QueueLengths};
 use crate::runtime::{Report, Runtime};
 use crate::store::Store;
 use crate::vault::{ENTRY, Vault};
 
-/// The pause after a new incarnation could not be stored.
-const DRAW_AGAIN: Duration = Duration::from_secs(3);
+/// Retry interval after a new incarnation could not be stored.
+const INCARNATION_RETRY_INTERVAL: Duration = Duration::from_secs(3);
 
-/// Where the answer to a command goes.
-pub(crate) type ToAsker = oneshot::Sender<Result<Reply, CommandError>>;
+/// The channel for a command's reply.
+pub(crate) type ReplySender = oneshot::Sender<Result<Reply, CommandError>>;
 
-/// What the API asks of the loop.
+/// A request to the core loop.
 pub(crate) enum Request {
-    Command(Command, ToAsker),
-    /// As the command, but the process goes on, as a cluster of its own.
-    LeaveAndStay(ToAsker),
+    Command(Command, ReplySender),
+    /// Like `Command::Leave`, but the process continues as a new single-node cluster.
+    LeaveAndStay(ReplySender),
     Read(Box<dyn FnOnce(&Node) + Send>),
-    /// Something that the runtime's own reports do not say.
+    /// A runtime event from outside the runtime's own report channel.
     Runtime(RuntimeEvent),
-    /// End here and start again in another cluster, if the node may.
+    /// Stops the loop and restarts in another cluster, if the node is allowed to.
     Move(Destination, oneshot::Sender<Result<(), CommandError>>),
-    /// End here and start again with another address of this host.
+    /// Stops the loop and restarts with a new host address.
     Address(IpAddr),
 }
 
@@ -59,18 +59,18 @@ impl std::fmt::Debug for Request {
             Self::LeaveAndStay(_) => f.write_str("LeaveAndStay"),
             Self::Read(_) => f.write_str("Read"),
             Self::Runtime(event) => f.debug_tuple("Runtime").field(event).finish(),
-            Self::Move(there, _) => f.debug_tuple("Move").field(there).finish(),
+            Self::Move(destination, _) => f.debug_tuple("Move").field(destination).finish(),
             Self::Address(address) => f.debug_tuple("Address").field(address).finish(),
         }
     }
 }
 
-/// What comes back from the disk, and from other things that take a moment.
-enum Answer {
+/// The result of a disk write or another background operation.
+enum Completion {
     Persisted(PersistId, Result<(), String>),
     Incarnation(Incarnation),
     Measured(Measured),
-    Room(Room),
+    Capacity(CapacityReport),
 }
 
 pub(crate) struct CoreLoop {
@@ -80,116 +80,116 @@ pub(crate) struct CoreLoop {
     pub(crate) runtime: Arc<dyn Runtime>,
     pub(crate) images: Option<Arc<Images>>,
     pub(crate) store: Arc<Store>,
-    pub(crate) from_gossip: mpsc::Receiver<FromGossip>,
+    pub(crate) from_gossip: mpsc::Receiver<GossipEvent>,
     pub(crate) runtime_reports: mpsc::Receiver<Report>,
-    pub(crate) asked: mpsc::Receiver<Request>,
+    pub(crate) requests: mpsc::Receiver<Request>,
     pub(crate) notices: broadcast::Sender<Notice>,
-    pub(crate) shown: Arc<Mutex<Shown>>,
-    /// What this host's links, rules and names are made from.
+    pub(crate) local_status: Arc<Mutex<LocalStatus>>,
+    /// The desired network config, from which this host's links, rules and DNS names are derived.
     pub(crate) network: watch::Sender<Arc<NetworkPicture>>,
-    /// What HTTPS is served with, and what an authority is asked for.
+    /// The certificates for serving HTTPS, and the pending ACME action.
     pub(crate) certificates: watch::Sender<Arc<Certificates>>,
-    /// Which hosts shall exist, where this node sees to that.
-    pub(crate) hosts: watch::Sender<Option<Arc<Lists>>>,
-    /// What is to be done about volumes whose data follows their replicas.
-    pub(crate) volumes: watch::Sender<Arc<Duties>>,
-    /// Until when they may be written here.
+    /// The desired hosts, if this node is the provisioner.
+    pub(crate) hosts: watch::Sender<Option<Arc<HostLists>>>,
+    /// This node's assignments for replicated volumes.
+    pub(crate) volumes: watch::Sender<Arc<VolumeAssignments>>,
+    /// This node's write leases for those volumes.
     pub(crate) leases: watch::Sender<Arc<Leases>>,
     pub(crate) gauges: Gauges,
     pub(super) reporter: super::host_report::Reporter,
     pub(crate) vault: Arc<Vault>,
-    /// Where the runtime's work is done: not on this thread.
+    /// The tokio runtime for container work, which must not run on this thread.
     pub(crate) work: Handle,
     pub(crate) stop: CancellationToken,
 }
 
-/// What the loop remembers besides the core.
-struct Open {
+/// The loop's state outside the core.
+struct LoopState {
     replies: BTreeMap<CommandId, oneshot::Sender<Result<Reply, CommandError>>>,
     next_command: u64,
-    to_loop: mpsc::Sender<Answer>,
-    exit: Option<LoopEnd>,
-    /// How the loop ends when the node has left.
-    when_left: LoopEnd,
+    to_loop: mpsc::Sender<Completion>,
+    exit: Option<LoopExit>,
+    /// The loop's result once the node has left the cluster.
+    when_left: LoopExit,
 }
 
-/// Answers from the disk that wait for the loop; there are never more writes under way than this.
-const ANSWERS: usize = 64;
+/// Capacity of the completion queue. There are never more writes in flight than this.
+const COMPLETION_QUEUE: usize = 64;
 
 impl CoreLoop {
-    pub(crate) async fn run(mut self, first: Vec<Effect>) -> LoopEnd {
-        let (to_loop, mut answers) = mpsc::channel(ANSWERS);
-        let mut open = Open {
+    pub(crate) async fn run(mut self, first: Vec<Effect>) -> LoopExit {
+        let (to_loop, mut completions) = mpsc::channel(COMPLETION_QUEUE);
+        let mut state = LoopState {
             replies: BTreeMap::new(),
             next_command: 0,
             to_loop,
             exit: None,
-            when_left: LoopEnd::Ended(Ended::Left),
+            when_left: LoopExit::Exit(ExitReason::Left),
         };
         let mut store_failed = self.store.failed();
-        self.carry_out(first, &mut open);
+        self.run_effects(first, &mut state);
         loop {
-            if let Some(end) = open.exit.take() {
+            if let Some(end) = state.exit.take() {
                 return end;
             }
             let due = self.node.next_wake();
-            let wake = self.clocks.when(due);
-            self.gauges.pace.waits(Waiting {
+            let wake = self.clocks.deadline(due);
+            self.gauges.timings.set_queue_lengths(QueueLengths {
                 peers: self.from_gossip.len(),
                 engine: self.runtime_reports.len(),
-                disk: answers.len(),
-                api: self.asked.len(),
+                disk: completions.len(),
+                api: self.requests.len(),
             });
             tokio::select! {
-                () = self.stop.cancelled() => return LoopEnd::Ended(Ended::Stopped),
+                () = self.stop.cancelled() => return LoopExit::Exit(ExitReason::Stopped),
                 () = tokio::time::sleep_until(wake) => {
                     let late = self.clocks.now().at.since(due);
-                    self.gauges.pace.woke(Duration::from_millis(late.0));
-                    self.put(Input::Tick, &mut open);
+                    self.gauges.timings.record_lateness(Duration::from_millis(late.0));
+                    self.feed(Input::Tick, &mut state);
                 }
                 Some(report) = self.from_gossip.recv() => {
-                    let mut burst: Vec<Input> = self.on_gossip(report, &open).into_iter().collect();
+                    let mut burst: Vec<Input> = self.on_gossip(report, &state).into_iter().collect();
                     for _ in 1..Node::BURST {
                         let Ok(report) = self.from_gossip.try_recv() else { break };
-                        burst.extend(self.on_gossip(report, &open));
+                        burst.extend(self.on_gossip(report, &state));
                     }
                     let effects = self.node.handle_all(self.clocks.now(), burst);
-                    self.carry_out(effects, &mut open);
+                    self.run_effects(effects, &mut state);
                 }
-                Some(report) = self.runtime_reports.recv() => self.on_runtime(report, &mut open),
-                Some(answer) = answers.recv() => self.on_store(answer, &mut open),
-                Ok(()) = store_failed.changed() => self.look_at_store(&mut open),
-                Some(request) = self.asked.recv() => self.on_request(request, &mut open),
+                Some(report) = self.runtime_reports.recv() => self.on_runtime(report, &mut state),
+                Some(completion) = completions.recv() => self.on_completion(completion, &mut state),
+                Ok(()) = store_failed.changed() => self.check_store(&mut state),
+                Some(request) = self.requests.recv() => self.on_request(request, &mut state),
             }
         }
     }
 
-    fn put(&mut self, input: Input, open: &mut Open) {
+    fn feed(&mut self, input: Input, state: &mut LoopState) {
         let effects = self.node.handle(self.clocks.now(), input);
-        self.carry_out(effects, open);
+        self.run_effects(effects, state);
     }
 
-    /// What the core is to hear of it.
-    fn on_gossip(&mut self, report: FromGossip, open: &Open) -> Option<Input> {
+    /// Converts a gossip event to an input for the core, or handles it here.
+    fn on_gossip(&mut self, report: GossipEvent, state: &LoopState) -> Option<Input> {
         let input = match report {
-            FromGossip::Message { from, message } => Input::Message { from, message },
-            FromGossip::Fact(fact) => Input::Fact(fact),
-            FromGossip::Connected { peer, addr, observed, .. } => {
+            GossipEvent::Message { from, message } => Input::Message { from, message },
+            GossipEvent::Fact(fact) => Input::Fact(fact),
+            GossipEvent::Connected { peer, addr, observed, .. } => {
                 debug!(%peer, %addr, %observed, "connected");
                 Input::Connected { peer, addr }
             }
-            FromGossip::Disconnected { peer, reason: gossip::DisconnectReason::Removed } => {
+            GossipEvent::Disconnected { peer, reason: gossip::DisconnectReason::Removed } => {
                 Input::Removed { by: peer }
             }
-            FromGossip::Disconnected { peer, reason } => {
+            GossipEvent::Disconnected { peer, reason } => {
                 debug!(%peer, ?reason, "disconnected");
                 Input::Disconnected { peer }
             }
-            FromGossip::HostAnswer { target, answer } => {
-                Input::HostAnswer { target, refused: answer == HostAnswer::Refused }
+            GossipEvent::PortChecked { target, status: answer } => {
+                Input::HostProbed { target, refused: answer == PortStatus::Refused }
             }
-            FromGossip::Call { from, request, answer } => {
-                let _elsewhere = self.work.enter();
+            GossipEvent::Call { from, request, response: answer } => {
+                let _runtime_guard = self.work.enter();
                 let images = self.images.as_ref();
                 let load = |hour| {
                     let (me, now) = (self.node.me(), self.clocks.now().wall);
@@ -203,7 +203,7 @@ impl CoreLoop {
                         .report(self.node.tasks_without_lease(self.clocks.now().at))
                 };
                 let hour = &self.gauges.hour;
-                super::remote_logs::answer(
+                super::peer_rpc::serve(
                     &self.runtime,
                     images,
                     load,
@@ -216,27 +216,27 @@ impl CoreLoop {
                 );
                 return None;
             }
-            FromGossip::SeedFailed { seed, error } => {
-                let text = format!("cannot join at {seed}: {error}; it is tried on for ever");
-                self.notice(Notice::Trouble {
+            GossipEvent::SeedFailed { seed, error } => {
+                let text = format!("cannot join at {seed}: {error}; retrying indefinitely");
+                self.notice(Notice::Problems {
                     about: format!("joining at {seed}"),
                     texts: vec![text],
                 });
                 return None;
             }
-            FromGossip::SeedJoined { seed, peer } => {
+            GossipEvent::SeedJoined { seed, peer } => {
                 info!(%seed, %peer, "joined");
                 let about = format!("joining at {seed}");
-                self.notice(Notice::Trouble { about, texts: Vec::new() });
+                self.notice(Notice::Problems { about, texts: Vec::new() });
                 return None;
             }
-            FromGossip::IncarnationNeeded { reason, above } => {
+            GossipEvent::IncarnationNeeded { reason, above } => {
                 warn!(%reason, above = above.0, "gossip needs a new incarnation");
-                self.draw_incarnation(above, open);
+                self.raise_incarnation(above, state);
                 return None;
             }
-            FromGossip::Restarted { .. } => Input::Republish,
-            FromGossip::GroupFull { members, refused } => {
+            GossipEvent::Restarted { .. } => Input::Republish,
+            GossipEvent::GroupFull { members, refused } => {
                 let who = refused.map_or_else(|| "a node".to_owned(), |id| format!("node {id}"));
                 let text = format!("the cluster is full ({members} members): {who} was refused");
                 self.notice(Notice::Warning { text });
@@ -246,173 +246,175 @@ impl CoreLoop {
         Some(input)
     }
 
-    fn on_runtime(&mut self, report: Report, open: &mut Open) {
+    fn on_runtime(&mut self, report: Report, state: &mut LoopState) {
         match report {
-            Report::Done { id, result } => self.put(Input::Done { id, result }, open),
-            Report::Event(event) => self.put(Input::Runtime(event), open),
+            Report::Done { id, result } => self.feed(Input::Done { id, result }, state),
+            Report::Event(event) => self.feed(Input::Runtime(event), state),
         }
     }
 
-    fn on_store(&mut self, answer: Answer, open: &mut Open) {
-        match answer {
-            Answer::Persisted(id, result) => {
+    fn on_completion(&mut self, completion: Completion, state: &mut LoopState) {
+        match completion {
+            Completion::Persisted(id, result) => {
                 if let Err(reason) = &result {
-                    error!(%reason, "the disk did not take a change");
+                    error!(%reason, "cannot write a change to disk");
                 }
-                self.put(Input::Persisted { id, result }, open);
-                // It may have failed again since that was written.
-                self.look_at_store(open);
+                self.feed(Input::Persisted { id, result }, state);
+                // The store may have failed again since that write.
+                self.check_store(state);
             }
-            Answer::Incarnation(incarnation) => {
+            Completion::Incarnation(incarnation) => {
                 self.gossip.set_incarnation(incarnation);
-                self.put(Input::Incarnation(incarnation), open);
+                self.feed(Input::Incarnation(incarnation), state);
             }
-            Answer::Measured(measured) => self.put(Input::Measured(measured), open),
-            Answer::Room(room) => self.put(Input::Room(room), open),
+            Completion::Measured(measured) => self.feed(Input::Measured(measured), state),
+            Completion::Capacity(capacity) => self.feed(Input::Capacity(capacity), state),
         }
     }
 
-    /// Whoever asked it for something that it failed at: the core has to hear of it.
-    fn look_at_store(&mut self, open: &mut Open) {
+    /// Informs the core if the store has failed, regardless of which caller hit the failure.
+    fn check_store(&mut self, state: &mut LoopState) {
         if *self.store.failed().borrow() {
-            self.put(Input::StoreFailed, open);
+            self.feed(Input::StoreFailed, state);
         }
     }
 
-    fn on_request(&mut self, request: Request, open: &mut Open) {
+    fn on_request(&mut self, request: Request, state: &mut LoopState) {
         match request {
             Request::Read(read) => read(&self.node),
-            Request::Runtime(event) => self.put(Input::Runtime(event), open),
-            Request::Address(address) => open.exit = Some(LoopEnd::Address(address)),
-            Request::Move(there, reply) => {
-                let may = self.node.may_move();
-                if may.is_ok() {
-                    open.exit = Some(LoopEnd::Moves(there));
+            Request::Runtime(event) => self.feed(Input::Runtime(event), state),
+            Request::Address(address) => state.exit = Some(LoopExit::Address(address)),
+            Request::Move(destination, reply) => {
+                let allowed = self.node.check_can_switch_cluster();
+                if allowed.is_ok() {
+                    state.exit = Some(LoopExit::Switch(destination));
                 }
-                // Whoever asked may have gone away: it is done all the same.
-                let _ = reply.send(may);
+                // The switch proceeds even if the caller is gone.
+                let _ = reply.send(allowed);
             }
             Request::Command(command, reply) => {
                 if command == Command::Leave {
-                    open.when_left = LoopEnd::Ended(Ended::Left);
+                    state.when_left = LoopExit::Exit(ExitReason::Left);
                 }
-                self.command(command, reply, open);
+                self.command(command, reply, state);
             }
             Request::LeaveAndStay(reply) => {
-                open.when_left = LoopEnd::Alone;
-                self.command(Command::Leave, reply, open);
+                state.when_left = LoopExit::Alone;
+                self.command(Command::Leave, reply, state);
             }
         }
     }
 
-    fn command(&mut self, command: Command, reply: ToAsker, open: &mut Open) {
-        open.next_command += 1;
-        let id = CommandId(open.next_command);
-        open.replies.retain(|_, reply| !reply.is_closed());
-        open.replies.insert(id, reply);
-        self.put(Input::Command { id, command }, open);
+    fn command(&mut self, command: Command, reply: ReplySender, state: &mut LoopState) {
+        state.next_command += 1;
+        let id = CommandId(state.next_command);
+        state.replies.retain(|_, reply| !reply.is_closed());
+        state.replies.insert(id, reply);
+        self.feed(Input::Command { id, command }, state);
     }
 
-    fn draw_incarnation(&self, above: Incarnation, open: &Open) {
-        let (store, answer) = (Arc::clone(&self.store), open.to_loop.clone());
-        // The store draws above the time it is given.
+    fn raise_incarnation(&self, above: Incarnation, state: &LoopState) {
+        let (store, to_loop) = (Arc::clone(&self.store), state.to_loop.clone());
+        // The store returns an incarnation above the time that it is given.
         let wall = self.clocks.now().wall.max(Wall(above.0));
         tokio::spawn(async move {
-            // The core waits for it; a disk that is full now may not be in a moment.
+            // The core is waiting for this, and a full disk may recover, so keep retrying.
             let drawn = loop {
-                match store.draw_incarnation(wall).await {
+                match store.next_incarnation(wall).await {
                     Ok(drawn) => break drawn,
                     Err(error) => {
-                        error!(%error, "cannot save to disk, so other nodes may go on showing this node in its old state. Trying again every 3 s");
-                        tokio::time::sleep(DRAW_AGAIN).await;
+                        error!(%error, "cannot save to disk, so other nodes may keep showing this node in its old state. Retrying every 3 s");
+                        tokio::time::sleep(INCARNATION_RETRY_INTERVAL).await;
                     }
                 }
             };
-            let _ = answer.send(Answer::Incarnation(drawn)).await;
+            let _ = to_loop.send(Completion::Incarnation(drawn)).await;
         });
     }
 
-    fn carry_out(&mut self, effects: Vec<Effect>, open: &mut Open) {
+    fn run_effects(&mut self, effects: Vec<Effect>, state: &mut LoopState) {
         for effect in effects {
             match effect {
                 Effect::Send { to, message } => {
                     if let Err(error) = self.gossip.send(to, message) {
-                        debug!(%to, %error, "not sent");
+                        debug!(%to, %error, "cannot send message");
                     }
                 }
                 Effect::Publish(fact) => {
                     if let Err(error) = self.gossip.publish(fact) {
-                        warn!(%error, "a fact was not published");
+                        warn!(%error, "cannot publish a fact");
                     }
                 }
                 Effect::Persist { id, records } => {
-                    let (store, answer) = (Arc::clone(&self.store), open.to_loop.clone());
-                    let (pace, began) = (Arc::clone(&self.gauges.pace), Instant::now());
+                    let (store, to_loop) = (Arc::clone(&self.store), state.to_loop.clone());
+                    let (timings, began) = (Arc::clone(&self.gauges.timings), Instant::now());
                     tokio::spawn(async move {
                         let result = store.put(records).await.map_err(|e| e.to_string());
-                        pace.wrote(began.elapsed());
-                        let _ = answer.send(Answer::Persisted(id, result)).await;
+                        timings.record_write(began.elapsed());
+                        let _ = to_loop.send(Completion::Persisted(id, result)).await;
                     });
                 }
                 Effect::Rewrite { id, records } => {
-                    let (store, answer) = (Arc::clone(&self.store), open.to_loop.clone());
+                    let (store, to_loop) = (Arc::clone(&self.store), state.to_loop.clone());
                     tokio::spawn(async move {
-                        let result = store.renew(records).await.map_err(|e| e.to_string());
-                        let _ = answer.send(Answer::Persisted(id, result)).await;
+                        let result = store.rewrite(records).await.map_err(|e| e.to_string());
+                        let _ = to_loop.send(Completion::Persisted(id, result)).await;
                     });
                 }
                 Effect::Forget(records) => {
                     let store = Arc::clone(&self.store);
                     tokio::spawn(async move {
-                        // What stays on the disk is forgotten again after the next start.
-                        if let Err(error) = store.forget(records).await {
+                        // Tombstones left on disk are purged again after the next start.
+                        if let Err(error) = store.purge(records).await {
                             warn!(%error, "tombstones could not be deleted from the disk");
                         }
                     });
                 }
                 Effect::Peers(peers) => self.gossip.set_peers(peers),
                 Effect::Refuse(nodes) => self.gossip.set_refused(nodes.into_iter().collect()),
-                Effect::Entry(entry) => {
-                    let entry = entry.and_then(|entry| opened(&self.vault, entry));
-                    self.gossip.set_entry(entry);
+                Effect::JoinPolicy(entry) => {
+                    let entry = entry.and_then(|entry| decrypt_entry(&self.vault, entry));
+                    self.gossip.set_rotation(entry);
                 }
                 Effect::Runtime { id, action } => {
-                    let _elsewhere = self.work.enter();
+                    let _runtime_guard = self.work.enter();
                     self.runtime.act(id, action);
                 }
                 Effect::Reply { id, result } => {
-                    if let Some(reply) = open.replies.remove(&id) {
+                    if let Some(reply) = state.replies.remove(&id) {
                         let _ = reply.send(result);
                     }
                 }
-                Effect::AskHost { target } => self.gossip.ask_host(target),
-                Effect::RaiseIncarnation { above } => self.draw_incarnation(above, open),
-                // Whoever makes links and names of it looks at the latest.
-                Effect::Network(picture) => drop(self.network.send_replace(picture)),
+                Effect::ProbeHost { target } => self.gossip.check_port(target),
+                Effect::RaiseIncarnation { above } => self.raise_incarnation(above, state),
+                // The network driver and the DNS server need only the latest config.
+                Effect::Network(config) => drop(self.network.send_replace(config)),
                 Effect::Certificates(latest) => drop(self.certificates.send_replace(latest)),
-                Effect::Measure(asked) => {
-                    let (gauges, answer) = (self.gauges.clone(), open.to_loop.clone());
+                Effect::Measure(query) => {
+                    let (gauges, to_loop) = (self.gauges.clone(), state.to_loop.clone());
                     self.work.spawn(async move {
-                        let measured = gauges.read(asked).await;
-                        let _ = answer.send(Answer::Measured(measured)).await;
+                        let measured = gauges.read(query).await;
+                        let _ = to_loop.send(Completion::Measured(measured)).await;
                     });
                 }
                 Effect::Hosts(lists) => drop(self.hosts.send_replace(lists)),
-                Effect::Volumes(duties) => drop(self.volumes.send_replace(duties)),
+                Effect::Volumes(assignments) => drop(self.volumes.send_replace(assignments)),
                 Effect::Leases(leases) => drop(self.leases.send_replace(leases)),
-                Effect::LookForRoom(question) => {
-                    let (snapshot, answer) = (self.node.snapshot(), open.to_loop.clone());
+                Effect::AssessCapacity(question) => {
+                    let (snapshot, to_loop) = (self.node.snapshot(), state.to_loop.clone());
                     self.work.spawn(async move {
-                        let found = tokio::task::spawn_blocking(move || snapshot.room(&question));
-                        if let Ok(room) = found.await {
-                            let _ = answer.send(Answer::Room(room)).await;
+                        let found = tokio::task::spawn_blocking(move || {
+                            snapshot.assess_capacity(&question)
+                        });
+                        if let Ok(capacity) = found.await {
+                            let _ = to_loop.send(Completion::Capacity(capacity)).await;
                         }
                     });
                 }
                 Effect::Notice(notice) => self.notice(notice),
                 Effect::Exit => {
-                    let left = LoopEnd::Ended(Ended::Left);
-                    open.exit = Some(std::mem::replace(&mut open.when_left, left));
+                    let left = LoopExit::Exit(ExitReason::Left);
+                    state.exit = Some(std::mem::replace(&mut state.when_left, left));
                 }
             }
         }
@@ -420,54 +422,61 @@ impl CoreLoop {
 
     fn notice(&self, notice: Notice) {
         log(&notice);
-        self.shown
+        self.local_status
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
-            .take(&notice, self.clocks.now().wall);
-        // Nobody listening is no error.
+            .record(&notice, self.clocks.now().wall);
+        // Having no subscribers is not an error.
         let _ = self.notices.send(notice);
     }
 }
 
-/// Whom the connections are to let in, as the records say it.
-pub(super) fn opened(vault: &Vault, entry: node::io::Entry) -> Option<gossip::Entry> {
-    match vault.open(ENTRY, &entry.secret) {
+/// Decrypts the admission settings in the records for the gossip layer.
+pub(super) fn decrypt_entry(
+    vault: &Vault,
+    entry: node::io::JoinPolicy,
+) -> Option<gossip::TokenRotation> {
+    match vault.decrypt(ENTRY, &entry.secret) {
         Ok(secret) => {
-            let secret = gossip::EntrySecret::read(&secret)?;
-            Some(gossip::Entry { secret, members: entry.members })
+            let secret = gossip::RotationSecret::from_bytes(&secret)?;
+            Some(gossip::TokenRotation { secret, members: entry.members })
         }
         Err(error) => {
-            error!(%error, "the changed token cannot be read: new hosts cannot join here");
+            error!(%error, "cannot decrypt the rotated join token: new hosts cannot join through this node");
             None
         }
     }
 }
 
-/// One line for each change of state.
+/// Logs one line for each state change.
 fn log(notice: &Notice) {
     match notice {
         Notice::Member { id, name, from, to, reason } => {
             info!(node = %id, %name, ?from, ?to, %reason, "member");
         }
-        Notice::Node { id, name, what } => info!(node = %id, %name, ?what, "node"),
-        Notice::Service { id, name, what } => info!(service = %id, %name, ?what, "service"),
-        Notice::Asset { kind, id, name, what } => info!(%id, %name, ?what, "{}", kind.name()),
-        Notice::Network { id, name, what } => info!(network = %id, %name, ?what, "network"),
+        Notice::Node { id, name, change: what } => info!(node = %id, %name, ?what, "node"),
+        Notice::Service { id, name, change: what } => info!(service = %id, %name, ?what, "service"),
+        Notice::Asset { kind, id, name, change: what } => {
+            info!(%id, %name, ?what, "{}", kind.name())
+        }
+        Notice::Network { id, name, change: what } => info!(network = %id, %name, ?what, "network"),
         Notice::Task { service_name, slot, task, state, text, .. } => {
             info!(service = %service_name, %slot, %task, state = state.name(), %text, "task");
         }
-        Notice::Host { name, what, why } => info!(%name, ?what, %why, "host"),
+        Notice::Host { name, change: what, why } => info!(%name, ?what, %why, "host"),
         Notice::Conflict { text } | Notice::Warning { text } => warn!("{text}"),
-        Notice::Trouble { about, texts } if texts.is_empty() => info!("{about}: all is well again"),
-        Notice::Trouble { texts, .. } => texts.iter().for_each(|text| warn!("{text}")),
-        Notice::HoldingBack { on, reason, at_most } => info!(on, %reason, %at_most, "holding back"),
+        Notice::Problems { about, texts } if texts.is_empty() => info!("{about}: resolved"),
+        Notice::Problems { texts, .. } => texts.iter().for_each(|text| warn!("{text}")),
+        Notice::FailoverSuspended { on, reason, at_most } => {
+            info!(on, %reason, %at_most, "failover suspension")
+        }
     }
 }
 
-/// What a command that cannot reach the loop is answered.
-pub(crate) fn loop_is_gone() -> CommandError {
+/// The error for a command that cannot reach the loop.
+pub(crate) fn node_stopping() -> CommandError {
     CommandError::new(
-        Refused::NotStored,
-        "this node is stopping: nothing was changed; ask another node",
+        CommandErrorKind::NotStored,
+        "this node is stopping: nothing was changed; use another node",
     )
 }

@@ -1,10 +1,9 @@
-//! The thread on which the core lives, with its peers' connections and its timers.
+//! The thread that runs the core, its peer connections and its timers.
 //!
-//! A probe and its answer pass four tasks between the socket and the core. On threads that steal work from
-//! each other most of those steps wake another thread, and an idle node spent half of its processor time on
-//! that. Here they are turns of one loop. The other way round, nothing that the API or an engine takes long
-//! over (a large answer, a flood of logs) can keep a probe waiting: that runs on the threads of the caller's
-//! runtime.
+//! A probe and its reply pass through four tasks between the socket and the core. On a work-stealing runtime most of
+//! those steps wake another thread, which costs an idle node half of its CPU time. On a single thread they are
+//! iterations of one loop. Slow API or engine work (a large response, a flood of logs) runs on the caller's runtime, so
+//! it cannot delay a probe.
 
 use std::io;
 use std::thread::JoinHandle;
@@ -12,7 +11,7 @@ use std::thread::JoinHandle;
 use tokio::runtime::{Builder, Handle};
 use tokio_util::sync::CancellationToken;
 
-/// A thread with a runtime of its own. Dropping it ends the tasks there.
+/// A thread with its own tokio runtime. Dropping it cancels the tasks on it.
 #[derive(Debug)]
 pub(super) struct CoreThread {
     handle: Handle,
@@ -22,20 +21,20 @@ pub(super) struct CoreThread {
 
 impl CoreThread {
     /// # Errors
-    /// When the system gives no thread or no file descriptor for it.
+    /// The OS cannot provide a thread or a file descriptor.
     pub(super) fn start() -> io::Result<Self> {
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let (handle, stop) = (runtime.handle().clone(), CancellationToken::new());
         let stopped = stop.clone();
         let thread = std::thread::Builder::new().name("shoal-core".into()).spawn(move || {
             runtime.block_on(stopped.cancelled());
-            // A name that is being looked up may take long: it is not waited for.
+            // Do not wait for DNS lookups in progress, which can be slow.
             runtime.shutdown_background();
         })?;
         Ok(Self { handle, stop, thread: Some(thread) })
     }
 
-    /// Spawns on this thread.
+    /// The handle for spawning tasks on this thread.
     pub(super) fn handle(&self) -> &Handle {
         &self.handle
     }
@@ -45,7 +44,7 @@ impl Drop for CoreThread {
     fn drop(&mut self) {
         self.stop.cancel();
         if let Some(thread) = self.thread.take() {
-            // A panic there was reported by the task that it ended.
+            // A panic has already been reported by the affected task.
             let _ = thread.join();
         }
     }

@@ -1,45 +1,50 @@
-//! Which cluster this node belongs to: the token on its disk, the one it was given, or a new one.
+//! Determines this node's cluster from the stored token, the configured token, or a newly generated one.
 
-use gossip::trust::ticket::Given;
-use gossip::{EntrySecret, KeySigner, NodeKey, Signer, Ticket, Token, TokenError, TokenFileError};
+use gossip::trust::ticket::JoinSecrets;
+use gossip::{
+    KeySigner, NodeKey, RotationSecret, Signer, Ticket, Token, TokenError, TokenFileError,
+};
 use membership::fact::SignedFact;
 use node::Sign;
 
 use crate::settings::Settings;
 use crate::store::{Store, WriteError};
 
-/// Why it is not clear which cluster this node belongs to. Nothing was started.
+/// The node's cluster could not be determined. Nothing was started.
 #[derive(Debug, thiserror::Error)]
 pub enum EnrolError {
-    #[error("the token that was given cannot be used: {0}. `shoal token` on any member prints it")]
+    #[error("invalid join token: {0}. `shoal token` on any member prints the correct one")]
     Token(#[from] TokenError),
     #[error(transparent)]
     File(#[from] TokenFileError),
-    #[error("{}: it got no way in. {}", MEMBERS, .0.join("; "))]
+    #[error("{}: this node cannot join. {}", ALL_REJECTED, .0.join("; "))]
     Ticket(Vec<String>),
-    #[error("the store does not take the token with which this node joins: {0}")]
+    #[error("cannot store the join token: {0}")]
     Store(#[from] WriteError),
-    #[error("a ticket is shown to a member: name the one that made it with --join")]
+    #[error("a single-use join token needs --join with the address of the member that issued it")]
     NoMember,
     #[error(
-        "--join needs the cluster's token: `shoal token` on any member prints it; give it with --token-file or SHOAL_TOKEN"
+        "--join needs the cluster's token: `shoal token` on any member prints it; pass it with --token-file or SHOAL_TOKEN"
     )]
     NoToken,
     #[error(
-        "the data directory {dir} belongs to another cluster than the token that was given. To join that other cluster as a new node, use an empty --data-dir; to start this node again, leave the token out"
+        "the data directory {dir} belongs to another cluster than the given token. To join the token's cluster as a new node, use an empty --data-dir; to restart this node, omit the token"
     )]
     OtherCluster { dir: String },
 }
 
-/// What a failure of all members begins with.
-const MEMBERS: &str = "no member that was named took it";
+/// The start of the error message when every member rejects the token.
+const ALL_REJECTED: &str = "none of the given members accepted the token";
 
-/// Where the store keeps the changed token with which this node has joined, until it has the records.
+/// Store key of the rotated token with which this node joined. Needed until the node has the cluster's records.
 const ENTRY: &str = "entry";
 
-/// What a member gives for a ticket, or for a token that was changed. Tickets are good at the member that made them, so all that
-/// are named are asked.
-pub(crate) async fn by_ticket(text: &str, members: &[String]) -> Result<Given, EnrolError> {
+/// Exchanges a single-use or rotated join token for the cluster's credentials. A single-use token is valid only at the
+/// member that issued it, so all given members are tried.
+pub(crate) async fn redeem_ticket(
+    text: &str,
+    members: &[String],
+) -> Result<JoinSecrets, EnrolError> {
     let ticket: Ticket = text.parse()?;
     let mut refused = Vec::new();
     for member in members {
@@ -51,17 +56,17 @@ pub(crate) async fn by_ticket(text: &str, members: &[String]) -> Result<Given, E
     Err(if refused.is_empty() { EnrolError::NoMember } else { EnrolError::Ticket(refused) })
 }
 
-/// The token on the disk is the word; one that is given must agree with it. A node without either and
-/// without anybody to join begins a cluster. With it comes what a node needs that has joined by a changed token, and has not
-/// got the records yet.
-pub(crate) async fn token(settings: &Settings, store: &Store) -> Result<Given, EnrolError> {
+/// Returns the cluster token. The stored token is authoritative, and a configured one must match it. A node with
+/// neither, and no member to join, creates a new cluster. The second value is the entry secret, which a node that
+/// joined with a rotated token needs until it has the records.
+pub(crate) async fn token(settings: &Settings, store: &Store) -> Result<JoinSecrets, EnrolError> {
     let stored = Token::load(&settings.data_dir)?;
     let given = match settings.token.as_ref().map(|token| token.reveal()) {
-        // It was used when the node started for the first time.
-        Some(text) if Ticket::is_meant(text) && stored.is_some() => None,
-        Some(text) if Ticket::is_meant(text) => {
-            let (token, entry) = by_ticket(text, &settings.join).await?;
-            keep(store, entry.as_ref()).await?;
+        // The single-use token was consumed at the node's first start.
+        Some(text) if Ticket::has_ticket_prefix(text) && stored.is_some() => None,
+        Some(text) if Ticket::has_ticket_prefix(text) => {
+            let (token, entry) = redeem_ticket(text, &settings.join).await?;
+            store_entry_secret(store, entry.as_ref()).await?;
             Some(token)
         }
         Some(text) => Some(text.parse::<Token>()?),
@@ -83,12 +88,15 @@ pub(crate) async fn token(settings: &Settings, store: &Store) -> Result<Given, E
             token
         }
     };
-    let kept = store.meta(ENTRY).await?;
-    Ok((token, kept.as_deref().and_then(EntrySecret::read)))
+    let entry_secret = store.meta(ENTRY).await?;
+    Ok((token, entry_secret.as_deref().and_then(RotationSecret::from_bytes)))
 }
 
-/// Keeps the changed token with which the node joins; nothing where it never was changed.
-pub(crate) async fn keep(store: &Store, entry: Option<&EntrySecret>) -> Result<(), WriteError> {
+/// Stores the entry secret of the rotated token with which the node joins; empty if the token was never rotated.
+pub(crate) async fn store_entry_secret(
+    store: &Store,
+    entry: Option<&RotationSecret>,
+) -> Result<(), WriteError> {
     let bytes = entry.map(|entry| entry.bytes().to_vec()).unwrap_or_default();
     store.set_meta(ENTRY, bytes).await
 }

@@ -11,20 +11,20 @@ use nix::sys::statvfs::statvfs;
 use node::io::runtime::label;
 use serde_json::{Value, json};
 
-use super::shown::Shown;
+use super::local_status::LocalStatus;
 use crate::api::backend::HostReport;
 use crate::engine_http;
-use crate::network::Said;
+use crate::network::DriverStatus;
 use crate::volume_admin::size_text;
 
-/// Less than the time that the asking node waits, so that a slow engine does not hide the rest of the report.
+/// Shorter than the requesting node's timeout, so that a slow engine does not hide the rest of the report.
 const ENGINE_TIMEOUT: Duration = Duration::from_millis(1_500);
 const DISK_TIMEOUT: Duration = Duration::from_secs(1);
 /// A disk is reported when less than a twentieth of it is free, and less than this.
 const LOW_BYTES: u64 = 2_000_000_000;
 /// Likewise for inodes.
 const LOW_INODES: u64 = 10_000;
-/// The most entries in each list of a report.
+/// Maximum number of entries in each list of a report.
 const MAX_ENTRIES: usize = 100;
 
 impl Versioned for HostReport {
@@ -33,17 +33,17 @@ impl Versioned for HostReport {
     const LIMIT: usize = gossip::calls::MAX_FRAME_BYTES;
 }
 
-/// Makes this host's report.
+/// Builds this host's report.
 #[derive(Clone, Debug)]
 pub(super) struct Reporter {
     pub(super) me: NodeId,
     pub(super) engine: Option<PathBuf>,
-    pub(super) shown: Arc<Mutex<Shown>>,
-    pub(super) networks: tokio::sync::watch::Receiver<Said>,
+    pub(super) local_status: Arc<Mutex<LocalStatus>>,
+    pub(super) networks: tokio::sync::watch::Receiver<DriverStatus>,
 }
 
 impl Reporter {
-    /// `without_lease`: the tasks that the core knows to be frozen.
+    /// Builds the report. `without_lease` lists the tasks that the core knows to be frozen.
     pub(super) async fn report(self, without_lease: Vec<String>) -> HostReport {
         let (paused, engine_root) = tokio::join!(self.paused_tasks(), self.engine_root());
         let lease = "no majority of the members grants it the lease for its fenced volume";
@@ -51,35 +51,35 @@ impl Reporter {
         let paused = paused
             .into_iter()
             .map(|task| (task, "its container was paused with docker pause".to_owned()));
-        let data_dir = self.shown().settings.data_dir.clone();
+        let data_dir = self.local_status().settings.data_dir.clone();
         let directories = [Some(data_dir), engine_root].into_iter().flatten();
         // A hung file system must not block a runtime thread.
         let disks =
             tokio::task::spawn_blocking(|| directories.filter_map(|it| low_disk(&it)).collect());
         let disks = tokio::time::timeout(DISK_TIMEOUT, disks).await.ok().and_then(Result::ok);
         let disks = disks.unwrap_or_default();
-        let mut warnings: Vec<String> = self.shown().trouble.lasting().collect();
-        warnings.extend(self.networks.borrow().complaints.iter().cloned());
+        let mut warnings: Vec<String> = self.local_status().warnings.persistent().collect();
+        warnings.extend(self.networks.borrow().warnings.iter().cloned());
         warnings.truncate(MAX_ENTRIES);
         HostReport { frozen: fenced.chain(paused).take(MAX_ENTRIES).collect(), disks, warnings }
     }
 
-    fn shown(&self) -> MutexGuard<'_, Shown> {
-        self.shown.lock().unwrap_or_else(PoisonError::into_inner)
+    fn local_status(&self) -> MutexGuard<'_, LocalStatus> {
+        self.local_status.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn ask_engine(&self, path: &str) -> Option<Value> {
-        let asking = engine_http::ask_json(self.engine.as_deref()?, Method::GET, path, None);
-        Some(tokio::time::timeout(ENGINE_TIMEOUT, asking).await.ok()?.ok()?.1)
+    async fn query_engine(&self, path: &str) -> Option<Value> {
+        let request = engine_http::request_json(self.engine.as_deref()?, Method::GET, path, None);
+        Some(tokio::time::timeout(ENGINE_TIMEOUT, request).await.ok()?.ok()?.1)
     }
 
-    /// As `SERVICE.SLOT`.
+    /// The paused tasks, as `SERVICE.SLOT`.
     async fn paused_tasks(&self) -> Vec<String> {
         let mine = format!("{}={}", label::NODE, self.me);
         let filters = json!({ "status": ["paused"], "label": [mine] }).to_string();
         let query = serde_urlencoded::to_string([("filters", filters)]).unwrap_or_default();
         let listed =
-            self.ask_engine(&format!("/containers/json?{query}")).await.unwrap_or_default();
+            self.query_engine(&format!("/containers/json?{query}")).await.unwrap_or_default();
         let name = |container: &Value| {
             let full = container["Labels"][label::SWARM_TASK_NAME].as_str()?;
             Some(full.rsplit_once('.')?.0.to_owned())
@@ -87,14 +87,14 @@ impl Reporter {
         listed.as_array().into_iter().flatten().filter_map(name).collect()
     }
 
-    /// Cached, because the engine starts several programs to answer `/info`.
+    /// The engine's data directory. Cached, because the engine spawns several processes to serve `/info`.
     async fn engine_root(&self) -> Option<PathBuf> {
-        let known = self.shown().engine_root.clone();
+        let known = self.local_status().engine_root.clone();
         if known.is_some() {
             return known;
         }
-        let root = PathBuf::from(self.ask_engine("/info").await?["DockerRootDir"].as_str()?);
-        self.shown().engine_root = Some(root.clone());
+        let root = PathBuf::from(self.query_engine("/info").await?["DockerRootDir"].as_str()?);
+        self.local_status().engine_root = Some(root.clone());
         Some(root)
     }
 }

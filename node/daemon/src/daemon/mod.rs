@@ -1,4 +1,4 @@
-//! A running node: what is started, in which order, and how it ends.
+//! The life cycle of a node: its components, their start-up order, and shutdown.
 //!
 //! ```text
 //! settings -> key, token, store, incarnation -> runtime -> gossip -> core -> loop
@@ -6,10 +6,10 @@
 //!                                     API (reads, commands) ----------+--------+
 //! ```
 //!
-//! Gossip, core and loop share one thread ([`core_thread`]); the runtime and the API run on those of the caller.
+//! Gossip, the core and its loop share one thread ([`core_thread`]); the container runtime and the API run on the
+//! caller's threads.
 //!
-//! Ending the process (also by SIGKILL) touches no container: the next process of this node adopts
-//! what it finds.
+//! Exiting the process, even by SIGKILL, leaves all containers running. The node's next process adopts them.
 
 mod address;
 mod backend;
@@ -19,8 +19,8 @@ mod core_loop;
 mod core_thread;
 mod enrol;
 mod host_report;
-mod remote_logs;
-mod shown;
+mod local_status;
+mod peer_rpc;
 mod switch;
 
 use std::collections::BTreeSet;
@@ -30,13 +30,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use futures_util::future::BoxFuture;
-use gossip::{BlobCall, Config, GossipHandle, Pace};
+use gossip::{BlobCall, Config, GossipHandle, NetworkProfile};
 use membership::id::{CellId, NodeId};
 use membership::member::{Profile as MemberProfile, Resources};
 use membership::wire::PROTOCOL_VERSION;
+use node::io::network::config::DesiredNetworkConfig as NetworkPicture;
 use node::io::network::devices::TUNNEL_PORT;
-use node::io::network::picture::Picture as NetworkPicture;
-use node::{Node, Start};
+use node::{Node, NodeInit};
 use placement::PLACEMENT_VERSION;
 use tokio::runtime::Handle;
 use tokio::sync::{broadcast, mpsc, watch};
@@ -48,16 +48,16 @@ use zeroize::Zeroizing;
 pub use backend::LocalNode;
 pub(crate) use core_loop::Request;
 pub use enrol::EnrolError;
-pub(crate) use remote_logs::about_an_image;
+pub(crate) use peer_rpc::encode_image_request;
 
 use crate::acme;
 use crate::api::listen::{ApiSocket, BindError};
 use crate::hosts;
-use crate::images::{Cluster, Images};
+use crate::images::{CoreQueries, Images};
 use crate::metrics::{self, Gauges};
-use crate::network::http::{self, FromAuthority, Http};
+use crate::network::http::{self, AcmeCertificates, HttpIngress};
 use crate::network::names::{self, Upstream};
-use crate::network::{Identity, Place, Said, drive};
+use crate::network::{DriverOptions, DriverStatus, WireguardIdentity, drive};
 use crate::runtime::docker::DockerRuntime;
 use crate::runtime::process::{self, ProcessRuntime};
 use crate::runtime::{HostError, HostInfo, Layout, MemoryFiles, Owner, Report, Runtime};
@@ -67,23 +67,23 @@ use crate::vault::Vault;
 use crate::volume_admin::{Anchor, SharedFreezer, VolumeAdmin};
 use crate::volumes;
 use clock::Clocks;
-use switch::LoopEnd;
+use switch::LoopExit;
 
 /// The version that members publish and `shoal --version` prints.
 pub const SHOAL_VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// Requests (reads and commands) that wait for the loop. When full, askers wait with theirs.
-const REQUESTS: usize = 1024;
-/// Notices a slow reader of events may fall behind by before it loses the oldest.
-const NOTICES: usize = 1024;
+/// Capacity of the loop's request queue (reads and commands). Senders wait when it is full.
+const REQUEST_QUEUE: usize = 1024;
+/// Number of notices that a slow subscriber may lag before it loses the oldest.
+const NOTICE_QUEUE: usize = 1024;
 
-/// Where the host says whom it asks for names.
-const RESOLVERS: &str = "/etc/resolv.conf";
+/// The host's DNS resolver configuration.
+const RESOLV_CONF: &str = "/etc/resolv.conf";
 
-/// How long open connections to peers get to take in that this node stops.
-const GOODBYE: std::time::Duration = std::time::Duration::from_secs(1);
+/// Grace period for notifying connected peers that this node is stopping.
+const PEER_SHUTDOWN_GRACE: std::time::Duration = std::time::Duration::from_secs(1);
 
-/// Why a node did not start, or stopped.
+/// The reason why a node failed to start or stopped unexpectedly.
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
     #[error("cannot use the data directory {dir}: {source}")]
@@ -94,67 +94,69 @@ pub enum RunError {
     Runtime(#[from] HostError),
     #[error(transparent)]
     Store(#[from] OpenError),
-    #[error("the store in {dir} cannot be read: {source}")]
+    #[error("cannot read the store in {dir}: {source}")]
     Read { dir: PathBuf, source: WriteError },
     #[error(
-        "this node could not be given a new incarnation: {0}. Nothing was started; without one, peers would take it for its own past"
+        "cannot store a new incarnation for this node: {0}. Nothing was started, because peers would mistake the node for its previous run"
     )]
     Incarnation(WriteError),
     #[error(transparent)]
     Gossip(#[from] gossip::StartError),
-    #[error("this node's core cannot have a thread of its own: {0}. Nothing was started")]
+    #[error("cannot start the core thread: {0}. Nothing was started")]
     Thread(std::io::Error),
     #[error(transparent)]
     Api(#[from] BindError),
     #[error(transparent)]
     Http(#[from] http::StartError),
     #[error(
-        "this node is not in its old cluster any more, and could not be made ready for the other one in {dir}: {why}. Start shoal again: it is alone then, and can join"
+        "this node has left its old cluster, but {dir} could not be prepared for the new one: {why}. Restart shoal: the node will be alone and can join again"
     )]
     Move { dir: PathBuf, why: String },
     #[error(
-        "the core ended unexpectedly ({0}): a fault of shoal's own. Its containers go on running; start shoal again and it adopts them"
+        "the core exited unexpectedly ({0}): this is a bug in shoal. The containers keep running; restart shoal to adopt them"
     )]
     Core(String),
 }
 
 impl RunError {
-    /// Whether a setting is at fault, so that starting again without changing it is of no use.
+    /// Whether a setting caused the error, so that restarting without changing it is pointless.
     pub fn is_setting(&self) -> bool {
         matches!(self, Self::Enrol(error) if !matches!(error, EnrolError::File(_) | EnrolError::Ticket(_)))
     }
 }
 
-/// How a node ended.
+/// The reason for a node's normal exit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ended {
-    /// It was told to stop; its containers go on running.
+pub enum ExitReason {
+    /// The node was asked to stop; its containers keep running.
     Stopped,
-    /// It has left the cluster.
+    /// The node has left the cluster.
     Left,
 }
 
-/// Runs a node until `stop` is cancelled or it has left. `ready` is called once its API is served.
+/// Runs a node until `stop` is cancelled or the node leaves the cluster. `ready` is called once the API is being
+/// served.
 ///
 /// # Errors
-/// [`RunError`] when it could not start; nothing is left running then.
-// A future is compiled where it is polled, with all that it calls: behind a box that is here, once, and not in each program.
+/// [`RunError`] if the node could not start; nothing is left running in that case.
+// A future and all that it calls are compiled where it is polled. Boxing compiles it once here instead of in every
+// binary.
 #[inline(never)]
 pub fn run(
     settings: Settings,
     stop: CancellationToken,
     ready: Ready,
-) -> BoxFuture<'static, Result<Ended, RunError>> {
-    Box::pin(until_ended(settings, stop, ready))
+) -> BoxFuture<'static, Result<ExitReason, RunError>> {
+    Box::pin(run_until_exit(settings, stop, ready))
 }
 
 type Ready = Box<dyn FnOnce(&LocalNode) + Send>;
 
-async fn until_ended(
+async fn run_until_exit(
     mut settings: Settings,
     stop: CancellationToken,
     ready: Ready,
-) -> Result<Ended, RunError> {
+) -> Result<ExitReason, RunError> {
     settings.token_warnings.iter().for_each(|text| warn!("{text}"));
     let store = Arc::new(Store::open(&settings.data_dir)?);
     switch::replace_unused_identity(&mut settings, &store).await?;
@@ -162,37 +164,47 @@ async fn until_ended(
     let mut ready = Some(ready);
     let first_address = settings.advertise.ip();
     loop {
-        let again = ready.is_none();
+        let is_restart = ready.is_none();
         let first = |node: &LocalNode| {
             if let Some(ready) = ready.take() {
                 ready(node);
             }
         };
-        let ended =
-            one_life(&settings, first_address, &store, &mut socket, &stop, again, first).await?;
+        let ended = run_until_restart(
+            &settings,
+            first_address,
+            &store,
+            &mut socket,
+            &stop,
+            is_restart,
+            first,
+        )
+        .await?;
         match ended {
-            LoopEnd::Ended(ended) => return Ok(ended),
-            LoopEnd::Moves(there) => switch::carry_out(there, &mut settings, &store).await?,
-            LoopEnd::Alone => {
-                let there = switch::alone(&settings.data_dir)?;
-                switch::carry_out(there, &mut settings, &store).await?;
+            LoopExit::Exit(ended) => return Ok(ended),
+            LoopExit::Switch(destination) => {
+                switch::apply(destination, &mut settings, &store).await?
             }
-            LoopEnd::Address(address) => settings.advertise.set_ip(address),
+            LoopExit::Alone => {
+                let destination = switch::new_cluster(&settings.data_dir)?;
+                switch::apply(destination, &mut settings, &store).await?;
+            }
+            LoopExit::Address(address) => settings.advertise.set_ip(address),
         }
     }
 }
 
-/// From the start of a node in its cluster to its end there, or to another address of its host. `socket` is the API's: it
-/// outlives both, so that who asks meanwhile waits and finds a node.
-async fn one_life(
+/// Runs the node until it exits, switches clusters or changes its address. The API `socket` outlives such a restart, so
+/// that clients that connect in between only wait.
+async fn run_until_restart(
     settings: &Settings,
     first_address: IpAddr,
     store: &Arc<Store>,
     socket: &mut Option<ApiSocket>,
     stop: &CancellationToken,
-    again: bool,
+    is_restart: bool,
     ready: impl FnOnce(&LocalNode),
-) -> Result<LoopEnd, RunError> {
+) -> Result<LoopExit, RunError> {
     let dir = settings.data_dir.clone();
     let clocks = Clocks::start();
     let key = gossip::NodeKey::load_or_create(&dir)
@@ -203,10 +215,10 @@ async fn one_life(
     let read = |source| RunError::Read { dir: dir.clone(), source };
     let (records, damaged) = store.load_records().await.map_err(read)?;
     for record in &damaged {
-        warn!(key = ?record.key, why = %record.why, "a stored record cannot be used; a good copy from another node replaces it");
+        warn!(key = ?record.key, why = %record.why, "a stored record is unusable; it will be replaced by a valid copy from another node");
     }
     let incarnation =
-        store.draw_incarnation(clocks.now().wall).await.map_err(RunError::Incarnation)?;
+        store.next_incarnation(clocks.now().wall).await.map_err(RunError::Incarnation)?;
 
     let api = match socket.take() {
         Some(api) => api,
@@ -215,30 +227,32 @@ async fn one_life(
     let network = watch::Sender::new(Arc::default());
     let vault = Arc::new(Vault::new(&Zeroizing::new(token.secrets_key())));
     let certificates = watch::Sender::new(Arc::default());
-    let ordered = watch::Sender::new(None);
+    let desired_hosts = watch::Sender::new(None);
     let volumes = watch::Sender::new(Arc::default());
     let leases = watch::Sender::new(Arc::default());
-    let sealing = Arc::clone(&vault);
-    let authority = FromAuthority::new(certificates.subscribe(), Arc::clone(&vault));
-    let http = Http::start(&settings.http, network.subscribe(), authority).await?;
+    let core_vault = Arc::clone(&vault);
+    let acme_certificates = AcmeCertificates::new(certificates.subscribe(), Arc::clone(&vault));
+    let http = HttpIngress::start(&settings.http, network.subscribe(), acme_certificates).await?;
     let owner = Owner { cluster, node: me };
     let (runtime, runtime_reports) = start_runtime(settings, owner, Arc::clone(&vault))?;
     let host = host_info(settings, runtime.as_ref()).await;
 
     let wireguard = wireguard(settings, &key).await;
-    // From the first moment on: who knows an old token may be waiting for a member to start.
-    let kept = node::entry_of(records.iter()).and_then(|kept| core_loop::opened(&vault, kept));
-    let joining = given.map(|secret| gossip::Entry { secret, members: BTreeSet::new() });
-    let entry = kept.or(joining);
+    // Enforce the rotated token from the start: a holder of an old token may be waiting for a member to restart.
+    let stored_entry = node::join_policy_of(records.iter())
+        .and_then(|stored_entry| core_loop::decrypt_entry(&vault, stored_entry));
+    let joining = given.map(|secret| gossip::TokenRotation { secret, members: BTreeSet::new() });
+    let entry = stored_entry.or(joining);
     let signer = enrol::signer(key.clone());
-    let scout = switch::Scout {
+    let joiner = switch::ClusterJoiner {
         key: key.clone(),
         store: Arc::clone(store),
         settings: settings.clone(),
         clocks,
     };
     let seeds = switch::seeds(settings, store, &token).await;
-    let (listen, advertise, pace) = (settings.listen, settings.advertise, pace(settings.profile));
+    let (listen, advertise, gossip_timing) =
+        (settings.listen, settings.advertise, gossip_timing(settings.profile));
     let config = {
         let token = token.clone();
         move || Config {
@@ -249,41 +263,46 @@ async fn one_life(
             listen,
             advertise,
             seeds: seeds.clone(),
-            pace,
-            entry: entry.clone(),
+            profile: gossip_timing,
+            rotation: entry.clone(),
         }
     };
     let core_thread = core_thread::CoreThread::start().map_err(RunError::Thread)?;
-    let starting = core_thread.handle().spawn(switch::start_gossip(config, again));
+    let starting = core_thread.handle().spawn(switch::start_gossip(config, is_restart));
     let (gossip, from_gossip) =
         starting.await.map_err(|error| RunError::Core(error.to_string()))??;
     let profile = profile(settings, &host, runtime.name(), &gossip, &clocks);
     info!(node = %me, name = %profile.name, addr = %profile.addr, incarnation = incarnation.0, "starting");
 
-    let start = Start {
+    let start = NodeInit {
         me,
         cluster,
         cell: CellId(0),
         incarnation,
         profile: profile.clone(),
-        wireguard: wireguard.as_ref().ok().map(|identity| identity.told),
+        wireguard: wireguard.as_ref().ok().map(|identity| identity.advertised),
         settings: core_settings(settings),
         records,
         seed: rand::random(),
         now: clocks.now(),
     };
     let (node, first) = Node::new(start, signer);
-    let (requests, asked) = mpsc::channel(REQUESTS);
-    let (notices, _) = broadcast::channel(NOTICES);
-    let shown = Arc::new(Mutex::new(shown::Shown::new(settings, &profile)));
-    let (said, driving) = drive_networks(settings, me, &gossip, wireguard, &network, stop);
-    runtime.reached_at(gossip.advertised().ip());
-    // Dropped, it ends what runs.
-    let mut errands = JoinSet::new();
-    errands.spawn(address::follow(settings.clone(), first_address, requests.clone()));
-    let of_engine = !settings.labels.contains_key(crate::generic::LABEL);
-    errands.spawn(crate::plugins::follow(Arc::clone(&runtime), requests.clone(), of_engine));
-    let calls = blob_calls::dispatch(&gossip, &mut errands);
+    let (requests, request_rx) = mpsc::channel(REQUEST_QUEUE);
+    let (notices, _) = broadcast::channel(NOTICE_QUEUE);
+    let local_status = Arc::new(Mutex::new(local_status::LocalStatus::new(settings, &profile)));
+    let (network_reports, network_driver) =
+        drive_networks(settings, me, &gossip, wireguard, &network, stop);
+    runtime.set_advertised_address(gossip.advertised().ip());
+    // Dropping the set aborts its tasks.
+    let mut background = JoinSet::new();
+    background.spawn(address::watch_address(settings.clone(), first_address, requests.clone()));
+    let use_engine_resources = !settings.labels.contains_key(crate::generic::LABEL);
+    background.spawn(crate::plugins::watch_engine(
+        Arc::clone(&runtime),
+        requests.clone(),
+        use_engine_resources,
+    ));
+    let calls = blob_calls::dispatch(&gossip, &mut background);
     let images = share_images(settings, &gossip, calls.images, &requests, runtime.as_ref());
     let engine = (settings.runtime == RuntimeKind::Docker).then(|| settings.docker.clone());
     let gauges = Gauges::new(engine.clone(), http.requests());
@@ -292,26 +311,31 @@ async fn one_life(
         notices.clone(),
         Arc::clone(&runtime),
         gossip.clone(),
-        Arc::clone(&shown),
+        Arc::clone(&local_status),
         token.reveal(),
         engine,
         Arc::clone(&vault),
-        said,
-        scout,
+        network_reports,
+        joiner,
         images.clone(),
         gauges.clone(),
     );
     let (hour, core) = (Arc::clone(&gauges.hour), local.clone());
-    errands.spawn(async move { hour.follow(|| core.own_load(false)).await });
+    background.spawn(async move { hour.sample_periodically(|| core.own_load(false)).await });
     if let Some(at) = settings.metrics {
-        errands.spawn(metrics::serve(at, Arc::new(local.clone()), stop.child_token()));
+        background.spawn(metrics::serve(at, Arc::new(local.clone()), stop.child_token()));
     }
     if let Some(acme) = settings.acme.clone() {
-        errands.spawn(acme::run(acme, certificates.subscribe(), vault, Arc::new(local.clone())));
+        background.spawn(acme::run(acme, certificates.subscribe(), vault, Arc::new(local.clone())));
     }
     if let Some(hosts) = &settings.hosts {
-        let (program, api) = (hosts.program.clone(), settings.api.clone());
-        errands.spawn(hosts::run(program, api, ordered.subscribe(), Arc::new(local.clone())));
+        let (program, api) = (hosts.hook.clone(), settings.api.clone());
+        background.spawn(hosts::run(
+            program,
+            api,
+            desired_hosts.subscribe(),
+            Arc::new(local.clone()),
+        ));
     }
     let anchor = Anchor::new(settings.docker.clone(), owner);
     if settings.runtime == RuntimeKind::Docker {
@@ -319,17 +343,17 @@ async fn one_life(
         let (core, peers) = (local.clone(), gossip.clone());
         let admin = VolumeAdmin::new(core, peers, anchor.clone(), freezer.clone(), settings);
         local.volume_admin = Some(Arc::clone(&admin));
-        errands.spawn(admin.run(calls.administration));
+        background.spawn(admin.run(calls.administration));
         let (core, engine) = (Arc::new(local.clone()), settings.docker.clone());
-        let (shared, shown) = ((anchor.clone(), freezer), gauges.volumes.clone());
+        let (shared, volume_states) = ((anchor.clone(), freezer), gauges.volumes.clone());
         let (gossip, rate) = (gossip.clone(), settings.volume_rate);
-        let host = volumes::Host::new(gossip, core, engine, shared, shown, rate);
-        errands.spawn(volumes::run(host, clocks, volumes.subscribe(), calls.replication));
+        let host = volumes::JobContext::new(gossip, core, engine, shared, volume_states, rate);
+        background.spawn(volumes::run(host, clocks, volumes.subscribe(), calls.replication));
         let (engine, data) = (settings.docker.clone(), settings.data_dir.clone());
-        errands.spawn(volumes::keep_leases(leases.subscribe(), clocks, engine, data));
+        background.spawn(volumes::enforce_leases(leases.subscribe(), clocks, engine, data));
     }
     let engine = Arc::clone(&runtime);
-    let looping = core_loop::CoreLoop {
+    let main_loop = core_loop::CoreLoop {
         node,
         clocks,
         gossip: gossip.clone(),
@@ -338,41 +362,44 @@ async fn one_life(
         store: Arc::clone(store),
         from_gossip,
         runtime_reports,
-        asked,
+        requests: request_rx,
         notices,
-        shown,
+        local_status,
         network,
         certificates,
-        hosts: ordered,
+        hosts: desired_hosts,
         volumes,
         leases,
         gauges,
         reporter: local.reporter(),
-        vault: sealing,
+        vault: core_vault,
         work: Handle::current(),
         stop: stop.clone(),
     };
-    let core = core_thread.handle().spawn(looping.run(first));
+    let core = core_thread.handle().spawn(main_loop.run(first));
     let serving = stop.child_token();
-    let stays = Arc::new(AtomicBool::new(false));
+    let keep_socket = Arc::new(AtomicBool::new(false));
     let backend = Arc::new(local.clone());
-    let served = tokio::spawn(api.serve_in_turn(backend, serving.clone(), Arc::clone(&stays)));
+    let served =
+        tokio::spawn(api.serve_reusable(backend, serving.clone(), Arc::clone(&keep_socket)));
     ready(&local);
     drop(local);
     let ended = core.await.map_err(|error| RunError::Core(error.to_string()));
-    let goes_on = !matches!(ended, Ok(LoopEnd::Ended(_)) | Err(_));
-    stays.store(goes_on, Ordering::Relaxed);
+    let restarts = !matches!(ended, Ok(LoopExit::Exit(_)) | Err(_));
+    keep_socket.store(restarts, Ordering::Relaxed);
     serving.cancel();
     match served.await {
         Ok(api) => *socket = Some(api),
-        Err(error) => warn!(%error, "the API ended unexpectedly"),
+        Err(error) => warn!(%error, "the API server exited unexpectedly"),
     }
-    gossip.shutdown(GOODBYE).await;
-    http.end().await;
-    if let Some(driving) = driving {
-        let left =
-            matches!(ended, Ok(LoopEnd::Ended(Ended::Left) | LoopEnd::Moves(_) | LoopEnd::Alone));
-        driving.end(left, engine.as_ref()).await;
+    gossip.shutdown(PEER_SHUTDOWN_GRACE).await;
+    http.shutdown().await;
+    if let Some(network_driver) = network_driver {
+        let left = matches!(
+            ended,
+            Ok(LoopExit::Exit(ExitReason::Left) | LoopExit::Switch(_) | LoopExit::Alone)
+        );
+        network_driver.end(left, engine.as_ref()).await;
         if left {
             anchor.remove().await;
         }
@@ -380,7 +407,7 @@ async fn one_life(
     ended
 }
 
-/// Has images that this host's engine has given to members, and taken from them.
+/// Starts exchanging images between this host's engine and other members.
 fn share_images(
     settings: &Settings,
     gossip: &GossipHandle,
@@ -392,10 +419,12 @@ fn share_images(
         return None;
     }
     let (givers, needed, catalog) = (requests.clone(), requests.clone(), requests.clone());
-    let cluster = Cluster {
-        givers: Box::new(move || {
+    let cluster = CoreQueries {
+        sources: Box::new(move || {
             let core = givers.clone();
-            Box::pin(async move { backend::read(&core, Node::givers).await.unwrap_or_default() })
+            Box::pin(
+                async move { backend::read(&core, Node::image_peers).await.unwrap_or_default() },
+            )
         }),
         needed: Box::new(move || {
             let core = needed.clone();
@@ -412,58 +441,63 @@ fn share_images(
             Some(images)
         }
         Err(error) => {
-            warn!(%error, "images are neither given to other hosts nor taken from them: there is no folder for them in the data directory");
+            warn!(%error, "image sharing between hosts is disabled: cannot create its directory in the data directory");
             None
         }
     }
 }
 
-/// What makes networks real on this host, while it does.
-struct Driving {
+/// A handle to the running network driver.
+struct NetworkDriverHandle {
     stop: CancellationToken,
     driver: JoinHandle<()>,
 }
 
-impl Driving {
-    /// Ends it, and with `left` takes away what it made.
+impl NetworkDriverHandle {
+    /// Stops the driver and, if `left` is set, removes everything that it created.
     async fn end(self, left: bool, engine: &dyn Runtime) {
         self.stop.cancel();
-        // It makes nothing anew behind what is taken away.
+        // Wait for the driver, so that it cannot recreate what is removed below.
         let _ = self.driver.await;
         if !left {
             return;
         }
         for text in engine.leave_networks().await {
-            warn!("this node has left, and its engine keeps a network of the cluster: {text}");
+            warn!(
+                "this node has left the cluster, but its engine still has a cluster network: {text}"
+            );
         }
         if let Err(error) = crate::network::clear().await {
-            warn!(%error, "some of what this node made for networks is still on this host");
+            warn!(%error, "cannot remove all of this node's network configuration from the host");
         }
     }
 }
 
-/// What other hosts' WireGuard knows this one by; or why there is none.
-async fn wireguard(settings: &Settings, key: &gossip::NodeKey) -> Result<Identity, String> {
+/// This host's WireGuard identity, or the reason why WireGuard is unavailable.
+async fn wireguard(
+    settings: &Settings,
+    key: &gossip::NodeKey,
+) -> Result<WireguardIdentity, String> {
     if settings.runtime != RuntimeKind::Docker {
-        return Err("without Docker there are no networks".to_owned());
+        return Err("networks require the Docker runtime".to_owned());
     }
     let secret = Zeroizing::new(key.derive("wireguard"));
-    Identity::try_out(key.id(), secret).await.map_err(|error| error.to_string())
+    WireguardIdentity::probe(key.id(), secret).await.map_err(|error| error.to_string())
 }
 
-/// Starts what makes networks real on this host; gives what that says.
+/// Starts the network driver and the DNS server. Returns the driver's reports and its handle.
 fn drive_networks(
     settings: &Settings,
     me: NodeId,
     gossip: &GossipHandle,
-    wireguard: Result<Identity, String>,
-    pictures: &watch::Sender<Arc<NetworkPicture>>,
+    wireguard: Result<WireguardIdentity, String>,
+    configs: &watch::Sender<Arc<NetworkPicture>>,
     stop: &CancellationToken,
-) -> (watch::Receiver<Said>, Option<Driving>) {
-    let (saying, said) = watch::channel(Said::default());
-    let driving = (settings.runtime == RuntimeKind::Docker).then(|| {
+) -> (watch::Receiver<DriverStatus>, Option<NetworkDriverHandle>) {
+    let (report_tx, network_reports) = watch::channel(DriverStatus::default());
+    let network_driver = (settings.runtime == RuntimeKind::Docker).then(|| {
         let stop = stop.child_token();
-        let place = Place {
+        let host = DriverOptions {
             address: gossip.advertised().ip(),
             port: TUNNEL_PORT,
             engine: settings.docker.clone(),
@@ -471,13 +505,13 @@ fn drive_networks(
             gossip: Some(gossip.clone()),
             wireguard,
         };
-        let driver = tokio::spawn(drive(place, pictures.subscribe(), saying, stop.clone()));
-        let upstream = Upstream::from_file(PathBuf::from(RESOLVERS), names::PORT);
-        let serving = names::serve(pictures.subscribe(), names::PORT, upstream);
+        let driver = tokio::spawn(drive(host, configs.subscribe(), report_tx, stop.clone()));
+        let upstream = Upstream::from_file(PathBuf::from(RESOLV_CONF), names::PORT);
+        let serving = names::serve(configs.subscribe(), names::PORT, upstream);
         tokio::spawn(stop.clone().run_until_cancelled_owned(serving));
-        Driving { stop, driver }
+        NetworkDriverHandle { stop, driver }
     });
-    (said, driving)
+    (network_reports, network_driver)
 }
 
 fn start_runtime(
@@ -491,7 +525,7 @@ fn start_runtime(
             let (runtime, reports) =
                 DockerRuntime::start(&settings.docker, owner, settings.allow_privileged, files);
             if settings.offer_api {
-                runtime.offer(settings.api.clone());
+                runtime.set_api_socket(settings.api.clone());
             }
             Ok((Arc::new(runtime), reports))
         }
@@ -503,8 +537,8 @@ fn start_runtime(
     }
 }
 
-/// What the engine says of its host; while it does not answer, what the host itself says. The core is
-/// told of the engine by the runtime, so a node starts without one and takes it up when it comes.
+/// Gets the host's details from the engine, or from the OS if the engine does not respond. The runtime reports the
+/// engine's state to the core, so a node can start without an engine and use it once it appears.
 async fn host_info(settings: &Settings, runtime: &dyn Runtime) -> HostInfo {
     match runtime.host().await {
         Ok(info) => info,
@@ -534,30 +568,30 @@ fn profile(
 ) -> MemberProfile {
     let mut labels = host.labels.clone();
     labels.extend(settings.labels.clone());
-    // By it the others know who can order certificates.
+    // This label tells peers which nodes can order certificates.
     labels.remove(node::io::certificates::LABEL);
     let directory = settings.acme.as_ref().map(|acme| acme.directory.clone());
     labels.extend(directory.map(|directory| (node::io::certificates::LABEL.to_owned(), directory)));
     labels.remove(node::io::hosts::LABEL);
     let pool = settings.hosts.as_ref().map(|hosts| &hosts.pool);
-    let range = pool.map(|pool| format!("{}..{}", pool.least, pool.most));
+    let range = pool.map(|pool| format!("{}..{}", pool.min, pool.max));
     labels.extend(range.map(|range| (node::io::hosts::LABEL.to_owned(), range)));
-    // And who takes requests: what is wrong with a route matters to nobody else.
-    labels.remove(node::spec::routes::TAKES);
+    // This one tells them which nodes serve HTTP: only those need to report route problems.
+    labels.remove(node::spec::routes::PORTS_LABEL);
     let ports = [settings.http.plain, settings.http.secure].into_iter().flatten();
     let ports: Vec<String> = ports.map(|at| at.port().to_string()).collect();
     if !ports.is_empty() {
-        labels.insert(node::spec::routes::TAKES.to_owned(), ports.join(","));
+        labels.insert(node::spec::routes::PORTS_LABEL.to_owned(), ports.join(","));
     }
-    let keep = settings.reserve;
+    let reserve = settings.reserve;
     MemberProfile {
         name: settings.name.clone(),
         addr: gossip.advertised(),
         zone: settings.zone.clone(),
         labels,
         capacity: Resources {
-            cpu_milli: host.capacity.cpu_milli.saturating_sub(keep.cpu_milli),
-            memory_bytes: host.capacity.memory_bytes.saturating_sub(keep.memory_bytes),
+            cpu_milli: host.capacity.cpu_milli.saturating_sub(reserve.cpu_milli),
+            memory_bytes: host.capacity.memory_bytes.saturating_sub(reserve.memory_bytes),
         },
         os: host.os.clone(),
         arch: host.arch.clone(),
@@ -570,11 +604,11 @@ fn profile(
     }
 }
 
-fn pace(profile: Profile) -> Pace {
+fn gossip_timing(profile: Profile) -> NetworkProfile {
     match profile {
-        Profile::Local => Pace::Local,
-        Profile::Lan => Pace::Lan,
-        Profile::Wan => Pace::Wan,
+        Profile::Local => NetworkProfile::Local,
+        Profile::Lan => NetworkProfile::Lan,
+        Profile::Wan => NetworkProfile::Wan,
     }
 }
 

@@ -1,10 +1,10 @@
-//! `docker swarm join`: a node that is alone and has nothing moves to another cluster, within one process. After `docker swarm
-//! leave` it moves in the same way to one of its own.
+//! Switches a node that is alone and empty to another cluster without restarting the process (`docker swarm join`).
+//! After `docker swarm leave` the node switches to a new cluster of its own in the same way.
 //!
-//! In three steps, so that a wrong token or address costs nothing. The other cluster is reached first, from a second
-//! endpoint that has the new token. Then the loop ends, but only if the node is alone and empty at that very
-//! moment. Then the records of its old cluster are dropped, the new token takes the place of the old one, and
-//! everything starts again on the same store and the same API socket: who asks meanwhile waits a moment.
+//! The switch has three steps, so that a wrong token or address changes nothing. First, a second endpoint with the new
+//! token contacts the other cluster. Then the loop stops, but only if the node is still alone and empty. Finally the
+//! old cluster's records are dropped, the new token replaces the old one, and the node restarts on the same store and
+//! API socket. API clients wait briefly in the meantime.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -13,104 +13,106 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use gossip::{
-    Config, Entry, EntrySecret, FromGossip, Gossip, NodeKey, StartError, Ticket, Token,
-    TokenFileError,
+    Config, Gossip, GossipEvent, NodeKey, RotationSecret, StartError, Ticket, Token,
+    TokenFileError, TokenRotation,
 };
 use membership::id::CellId;
 use membership::record::Record;
 use node::io::answers::Availability;
-use node::io::command::{CommandError, Refused};
+use node::io::command::{CommandError, CommandErrorKind};
 use serde::{Deserialize, Serialize};
 use tracing::{info, warn};
 
 use super::clock::Clocks;
-use super::{Ended, RunError, enrol, pace};
+use super::{ExitReason, RunError, enrol, gossip_timing};
 use crate::settings::Settings;
 use crate::store::{Store, WriteError};
 
-/// How long a member of the other cluster may take to answer. Then nothing was changed.
-const REACH_TIME: Duration = Duration::from_secs(15);
-/// How long the second endpoint gets to say goodbye.
-const GOODBYE: Duration = Duration::from_secs(1);
-/// How long the address of the old endpoint may stay taken: API connections that end hold it for up to a second.
-const FREE_TIME: Duration = Duration::from_secs(10);
-const LOOK_AGAIN: Duration = Duration::from_millis(50);
-/// Where the store keeps the members that were joined, until others are known.
+/// Timeout for reaching a member of the other cluster. Nothing is changed on timeout.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
+/// Grace period for closing the second endpoint.
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(1);
+/// How long to wait for the old endpoint's address to become free. Closing API connections hold it for up to a second.
+const REBIND_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+/// Store key of the joined members, which serve as seeds until others are known.
 const SEEDS: &str = "seeds";
 
-/// Another cluster, and members of it.
+/// The cluster to switch to, with its seed members.
 #[derive(Clone, Debug)]
 pub(crate) struct Destination {
     token: Token,
-    /// With it, where the cluster's token has been changed.
-    entry: Option<EntrySecret>,
+    /// The entry secret, if the cluster's token has been rotated.
+    entry: Option<RotationSecret>,
     seeds: Vec<String>,
-    /// What the node has in its store when it starts there.
+    /// The node's initial records in the new cluster.
     records: Vec<Record>,
 }
 
-/// How the loop ended.
+/// The reason why the core loop stopped.
 #[derive(Debug)]
-pub(super) enum LoopEnd {
-    Ended(Ended),
-    /// The node was alone and empty, and is to start again over there.
-    Moves(Destination),
-    /// The node has left its cluster, and is to start again as one of its own.
+pub(super) enum LoopExit {
+    Exit(ExitReason),
+    /// The node was alone and empty, and restarts in another cluster.
+    Switch(Destination),
+    /// The node has left its cluster, and restarts as a new single-node cluster.
     Alone,
-    /// Its host is reached at another address: it is to start again with that.
+    /// The host's address changed, and the node restarts with the new one.
     Address(IpAddr),
 }
 
-/// The members that were joined by `docker swarm join`, as the store keeps them.
+/// The stored form of the members given to `docker swarm join`.
 #[derive(Debug, Serialize, Deserialize)]
 struct Seeds {
     v: u16,
-    /// They are of this cluster; what was kept for another one says nothing.
+    /// The cluster to which the seeds belong. Seeds of another cluster are ignored.
     cluster: String,
     seeds: Vec<String>,
 }
 
-/// What is needed to find out whether another cluster takes this node.
+/// Checks whether another cluster accepts this node.
 #[derive(Clone, Debug)]
-pub(crate) struct Scout {
+pub(crate) struct ClusterJoiner {
     pub(super) key: NodeKey,
     pub(super) store: Arc<Store>,
     pub(super) settings: Settings,
     pub(super) clocks: Clocks,
 }
 
-impl Scout {
-    /// Whether the settings say to which cluster this node belongs: it would not start in another one.
+impl ClusterJoiner {
+    /// Whether the settings pin this node to a cluster, so that it could not start in another one.
     pub(super) fn is_bound(&self) -> bool {
-        // A ticket was used when the node started for the first time.
+        // A single-use token was consumed at the node's first start.
         let token = self.settings.token.as_ref().map(|token| token.reveal());
-        token.is_some_and(|token| !Ticket::is_meant(token))
+        token.is_some_and(|token| !Ticket::has_ticket_prefix(token))
     }
 
-    /// Reads what a person gave.
+    /// Validates the arguments of a join request.
     ///
     /// # Errors
-    /// What is wrong with it; nothing was done.
+    /// An argument is invalid; nothing was changed.
     pub(super) async fn destination(
         &self,
         token: &str,
         seeds: Vec<String>,
         availability: Availability,
     ) -> Result<Destination, CommandError> {
-        let invalid = |text: String| CommandError::new(Refused::Invalid, text);
+        let invalid = |text: String| CommandError::new(CommandErrorKind::Invalid, text);
         if seeds.is_empty() {
-            return Err(invalid("no member to join: give the address of any of them".to_owned()));
+            return Err(invalid(
+                "no member to join: give the address of any cluster member".to_owned(),
+            ));
         }
         if self.settings.token.is_some() {
             return Err(invalid(
-                "this node was started with a token (--token, SHOAL_TOKEN or token_file) and would not start with it once it is in another cluster: start it without, then join"
+                "this node was started with a token (--token, SHOAL_TOKEN or token_file) and could not restart with it in another cluster: start it without the token, then join"
                     .to_owned(),
             ));
         }
-        // Last, for a ticket is good only once.
-        let (token, entry) = if Ticket::is_meant(token) {
-            let got = enrol::by_ticket(token, &seeds).await;
-            got.map_err(|error| invalid(format!("{error}. Nothing was changed")))?
+        // Do this last, because it consumes a single-use token.
+        let (token, entry) = if Ticket::has_ticket_prefix(token) {
+            let redeemed = enrol::redeem_ticket(token, &seeds).await;
+            redeemed.map_err(|error| invalid(format!("{error}. Nothing was changed")))?
         } else {
             let token = token.trim().parse().map_err(|error| {
                 invalid(format!(
@@ -119,33 +121,39 @@ impl Scout {
             })?;
             (token, None)
         };
-        let records =
-            Vec::from_iter(node::joining_as(self.key.id(), availability, self.clocks.now().wall));
+        let records = Vec::from_iter(node::initial_availability_record(
+            self.key.id(),
+            availability,
+            self.clocks.now().wall,
+        ));
         Ok(Destination { token, entry, seeds, records })
     }
 
-    /// Whether a member answers there and takes this node.
+    /// Checks that a member of the destination responds and accepts this node.
     ///
     /// # Errors
-    /// In the operator's words; nothing was changed here.
-    pub(super) async fn reach(&self, there: &Destination) -> Result<(), CommandError> {
+    /// The destination is unreachable or rejects the node; nothing was changed.
+    pub(super) async fn reach(&self, destination: &Destination) -> Result<(), CommandError> {
         let failed = |text: String| {
             let text = format!("cannot join: {text}. Nothing was changed");
-            CommandError::new(Refused::NotStored, text)
+            CommandError::new(CommandErrorKind::NotStored, text)
         };
-        let drawn = self.store.draw_incarnation(self.clocks.now().wall).await;
+        let drawn = self.store.next_incarnation(self.clocks.now().wall).await;
         let incarnation = drawn.map_err(|error| failed(error.to_string()))?;
         let config = Config {
             key: self.key.clone(),
-            token: there.token.clone(),
+            token: destination.token.clone(),
             incarnation,
             cell: CellId(0),
             listen: SocketAddr::new(self.settings.listen.ip(), 0),
-            // Where it will be: the others need not learn a second address.
+            // Advertise the final address, so that peers need not learn a second one.
             advertise: self.settings.advertise,
-            seeds: there.seeds.clone(),
-            pace: pace(self.settings.profile),
-            entry: there.entry.clone().map(|secret| Entry { secret, members: BTreeSet::new() }),
+            seeds: destination.seeds.clone(),
+            profile: gossip_timing(self.settings.profile),
+            rotation: destination
+                .entry
+                .clone()
+                .map(|secret| TokenRotation { secret, members: BTreeSet::new() }),
         };
         let started = Gossip::start(config).await;
         let (gossip, mut reports) = started.map_err(|error| failed(error.to_string()))?;
@@ -153,10 +161,10 @@ impl Scout {
         let reaching = async {
             while let Some(report) = reports.recv().await {
                 match report {
-                    FromGossip::SeedJoined { .. } | FromGossip::Connected { .. } => return true,
-                    FromGossip::SeedFailed { seed, error } => {
+                    GossipEvent::SeedJoined { .. } | GossipEvent::Connected { .. } => return true,
+                    GossipEvent::SeedFailed { seed, error } => {
                         refused.insert(seed, error.to_string());
-                        if there.seeds.iter().all(|seed| refused.contains_key(seed)) {
+                        if destination.seeds.iter().all(|seed| refused.contains_key(seed)) {
                             return false;
                         }
                     }
@@ -165,25 +173,25 @@ impl Scout {
             }
             false
         };
-        let reached = tokio::time::timeout(REACH_TIME, reaching).await.unwrap_or(false);
-        gossip.shutdown(GOODBYE).await;
+        let reached = tokio::time::timeout(CONNECT_TIMEOUT, reaching).await.unwrap_or(false);
+        gossip.shutdown(SHUTDOWN_GRACE).await;
         if reached {
             return Ok(());
         }
         let why: Vec<String> = refused.into_values().collect();
         Err(failed(if why.is_empty() {
-            format!("no member answered within {} s", REACH_TIME.as_secs())
+            format!("no member responded within {} s", CONNECT_TIMEOUT.as_secs())
         } else {
             why.join("; ")
         }))
     }
 }
 
-/// A cluster that has no member yet.
+/// Creates the destination for a new, empty cluster.
 ///
 /// # Errors
-/// There is no randomness for its token.
-pub(super) fn alone(dir: &Path) -> Result<Destination, RunError> {
+/// No randomness is available for its token.
+pub(super) fn new_cluster(dir: &Path) -> Result<Destination, RunError> {
     let failed = |error: TokenFileError| RunError::Move { dir: dir.into(), why: error.to_string() };
     Ok(Destination {
         token: Token::generate().map_err(failed)?,
@@ -193,41 +201,42 @@ pub(super) fn alone(dir: &Path) -> Result<Destination, RunError> {
     })
 }
 
-/// Drops what was of the old cluster and puts the new token in its place.
+/// Drops the old cluster's records and replaces its token with the new one.
 ///
 /// # Errors
-/// What could not be written. The old records may be gone, and they said only that this node was alone.
-pub(super) async fn carry_out(
-    there: Destination,
+/// A write failed. The old records may be lost, but they only described this node as being alone.
+pub(super) async fn apply(
+    destination: Destination,
     settings: &mut Settings,
     store: &Store,
 ) -> Result<(), RunError> {
     let dir = settings.data_dir.clone();
     let failed = |source: WriteError| RunError::Move { dir: dir.clone(), why: source.to_string() };
     let (records, _) = store.load_records().await.map_err(failed)?;
-    store.forget(records).await.map_err(failed)?;
-    store.put(there.records).await.map_err(failed)?;
-    let cluster = there.token.cluster();
-    let seeds = Seeds { v: 1, cluster: cluster.to_string(), seeds: there.seeds.clone() };
+    store.purge(records).await.map_err(failed)?;
+    store.put(destination.records).await.map_err(failed)?;
+    let cluster = destination.token.cluster();
+    let seeds = Seeds { v: 1, cluster: cluster.to_string(), seeds: destination.seeds.clone() };
     let bytes = serde_json::to_vec(&seeds)
         .map_err(|error| RunError::Move { dir: dir.clone(), why: error.to_string() })?;
     store.set_meta(SEEDS, bytes).await.map_err(failed)?;
-    enrol::keep(store, there.entry.as_ref()).await.map_err(failed)?;
-    there
+    enrol::store_entry_secret(store, destination.entry.as_ref()).await.map_err(failed)?;
+    destination
         .token
         .store(&dir)
         .map_err(|error| RunError::Move { dir: dir.clone(), why: error.to_string() })?;
-    if there.seeds.is_empty() {
-        info!(%cluster, "this node is alone now, and may join another cluster");
+    if destination.seeds.is_empty() {
+        info!(%cluster, "this node is alone now and can join another cluster");
     } else {
         info!(%cluster, "joining another cluster");
     }
-    settings.join = there.seeds;
+    settings.join = destination.seeds;
     Ok(())
 }
 
-/// Uses the ticket of the settings on a host that was cloned from an image with the package in it. The package has started shoal, so
-/// the image contains a cluster of one node, whose key all clones share. A data directory that was ever used is left alone.
+/// Redeems the configured single-use token on a host that was cloned from an image with shoal installed. Installing the
+/// package starts shoal, so the image contains a single-node cluster whose key all clones share. A data directory that
+/// was ever used is left alone.
 ///
 /// # Errors
 /// The data directory cannot be read or written.
@@ -236,7 +245,7 @@ pub(super) async fn replace_unused_identity(
     store: &Store,
 ) -> Result<(), RunError> {
     let ticket = settings.token.as_ref().map(|token| token.reveal());
-    let Some(ticket) = ticket.filter(|text| Ticket::is_meant(text)) else { return Ok(()) };
+    let Some(ticket) = ticket.filter(|text| Ticket::has_ticket_prefix(text)) else { return Ok(()) };
     let dir = settings.data_dir.clone();
     let Ok(Some(stored)) = Token::load(&dir) else { return Ok(()) };
     let me = NodeKey::load_or_create(&dir)
@@ -249,38 +258,37 @@ pub(super) async fn replace_unused_identity(
     if !damaged.is_empty() || !records.iter().all(is_own) {
         return Ok(());
     }
-    match enrol::by_ticket(ticket, &settings.join).await {
+    match enrol::redeem_ticket(ticket, &settings.join).await {
         Ok((token, entry)) if token.cluster() != stored.cluster() => {
             std::fs::remove_file(dir.join(gossip::trust::identity::KEY_FILE))
                 .map_err(|error| RunError::Move { dir, why: error.to_string() })?;
             let seeds = settings.join.clone();
-            carry_out(Destination { token, entry, seeds, records: Vec::new() }, settings, store)
-                .await
+            apply(Destination { token, entry, seeds, records: Vec::new() }, settings, store).await
         }
         Ok(_) => Ok(()),
         // This node may have used the ticket itself, and left that cluster since.
         Err(error) => {
-            warn!(%error, "the ticket in the settings was not accepted; this node keeps its identity");
+            warn!(%error, "the configured single-use join token was not accepted; this node keeps its identity");
             Ok(())
         }
     }
 }
 
-/// The members that are tried to begin with: those of the settings, and those that were joined by the API.
+/// The initial seeds: those in the settings, and those joined through the API.
 pub(super) async fn seeds(settings: &Settings, store: &Store, token: &Token) -> Vec<String> {
     let mut seeds = settings.join.clone();
-    let kept = match store.meta(SEEDS).await {
-        Ok(kept) => kept,
+    let stored = match store.meta(SEEDS).await {
+        Ok(stored) => stored,
         Err(error) => {
-            warn!(%error, "the members that were joined once cannot be read");
+            warn!(%error, "cannot read the stored seed members");
             None
         }
     };
-    let kept = kept.and_then(|bytes| serde_json::from_slice::<Seeds>(&bytes).ok());
-    for seed in kept
-        .filter(|kept| kept.cluster == token.cluster().to_string())
+    let stored = stored.and_then(|bytes| serde_json::from_slice::<Seeds>(&bytes).ok());
+    for seed in stored
+        .filter(|stored| stored.cluster == token.cluster().to_string())
         .into_iter()
-        .flat_map(|kept| kept.seeds)
+        .flat_map(|stored| stored.seeds)
     {
         if !seeds.contains(&seed) {
             seeds.push(seed);
@@ -289,21 +297,21 @@ pub(super) async fn seeds(settings: &Settings, store: &Store, token: &Token) -> 
     seeds
 }
 
-/// Starts gossip; `again` in a process whose endpoint has just ended, and whose address may not be free yet.
+/// Starts gossip. With `is_restart`, retries while the previous endpoint's address is still in use.
 ///
 /// # Errors
 /// [`StartError`].
 pub(super) async fn start_gossip(
     config: impl Fn() -> Config,
-    again: bool,
-) -> Result<(gossip::GossipHandle, tokio::sync::mpsc::Receiver<FromGossip>), StartError> {
-    let until = tokio::time::Instant::now() + FREE_TIME;
+    is_restart: bool,
+) -> Result<(gossip::GossipHandle, tokio::sync::mpsc::Receiver<GossipEvent>), StartError> {
+    let until = tokio::time::Instant::now() + REBIND_TIMEOUT;
     loop {
         match Gossip::start(config()).await {
             Err(StartError::AddressInUse { .. })
-                if again && tokio::time::Instant::now() < until =>
+                if is_restart && tokio::time::Instant::now() < until =>
             {
-                tokio::time::sleep(LOOK_AGAIN).await;
+                tokio::time::sleep(RETRY_INTERVAL).await;
             }
             other => return other,
         }

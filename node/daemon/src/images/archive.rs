@@ -1,7 +1,8 @@
-//! The files of image backups, in the data directory, where pruning the engine does not reach.
+//! On-disk storage for image backups. It lives in the data directory, so pruning the engine does not affect it.
 //!
-//! `parts/DIGEST` is a manifest, a configuration or a compressed layer; images share them. `IMAGE.json` lists an image's parts, and is
-//! written last. Layers move between here and the shelf as hard links. All functions block on the disk.
+//! `parts/DIGEST` is a manifest, a configuration or a compressed layer, shared between images. `IMAGE.json` lists an
+//! image's parts and is written last. Layers move between the archive and the layer cache as hard links. All functions
+//! do blocking IO.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -9,13 +10,13 @@ use std::io::{self, Read};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use node::images::Content;
+use node::images::ImageDigest;
 use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
 
-use super::engine::Known;
+use super::cache::LayerCache;
+use super::engine::ImageInfo;
 use super::manifest::Manifest;
-use super::shelf::Shelf;
 
 const VERSION: u16 = 1;
 
@@ -26,114 +27,119 @@ struct Index {
     os: String,
     architecture: String,
     variant: String,
-    /// Digests in hexadecimal. The first manifest stands for the image.
+    /// Hex digests. The first entry is the image's root manifest.
     manifests: Vec<String>,
     blobs: Vec<String>,
 }
 
 #[derive(Debug)]
 pub(super) struct Archive {
-    folder: PathBuf,
-    images: Mutex<BTreeMap<Content, Index>>,
+    dir: PathBuf,
+    images: Mutex<BTreeMap<ImageDigest, Index>>,
     /// Held while files are added or deleted.
-    changing: Mutex<()>,
+    write_lock: Mutex<()>,
 }
 
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn damaged(text: String) -> io::Error {
+fn corrupt(text: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, text)
 }
 
 impl Archive {
-    /// An index that cannot be read counts as a missing backup.
-    pub(super) fn open(folder: PathBuf) -> Self {
+    /// Loads the indexes. An unreadable index counts as a missing backup.
+    pub(super) fn open(dir: PathBuf) -> Self {
         let read = |entry: fs::DirEntry| {
             let image = entry.file_name().to_str()?.strip_suffix(".json")?.parse().ok()?;
             let index: Index = serde_json::from_slice(&fs::read(entry.path()).ok()?).ok()?;
             (index.v == VERSION).then_some((image, index))
         };
-        let images = fs::read_dir(&folder).into_iter().flatten().flatten().filter_map(read);
-        Self { images: Mutex::new(images.collect()), folder, changing: Mutex::default() }
+        let images = fs::read_dir(&dir).into_iter().flatten().flatten().filter_map(read);
+        Self { images: Mutex::new(images.collect()), dir, write_lock: Mutex::default() }
     }
 
-    fn part(&self, content: Content) -> PathBuf {
-        self.folder.join("parts").join(content.hex())
+    fn part_path(&self, content: ImageDigest) -> PathBuf {
+        self.dir.join("parts").join(content.hex())
     }
 
-    fn index(&self, image: Content) -> PathBuf {
-        self.folder.join(format!("{}.json", image.hex()))
+    fn index_path(&self, image: ImageDigest) -> PathBuf {
+        self.dir.join(format!("{}.json", image.hex()))
     }
 
-    pub(super) fn images(&self) -> Vec<Content> {
+    pub(super) fn images(&self) -> Vec<ImageDigest> {
         locked(&self.images).keys().copied().collect()
     }
 
-    pub(super) fn find(&self, image: Content) -> Option<Known> {
+    pub(super) fn find(&self, image: ImageDigest) -> Option<ImageInfo> {
         let Index { built, os, architecture, variant, .. } =
             locked(&self.images).get(&image)?.clone();
-        Some(Known { built, os, architecture, variant, ..Known::only(image) })
+        Some(ImageInfo { built, os, architecture, variant, ..ImageInfo::from_digest(image) })
     }
 
-    /// Stores an image that is completely on the shelf.
-    pub(super) fn store(&self, image: &Known, shelf: &Shelf) -> io::Result<()> {
-        let _changing = locked(&self.changing);
-        let stored = self.write(image, shelf);
+    /// Stores an image whose parts are all in the layer cache.
+    pub(super) fn store(&self, image: &ImageInfo, cache: &LayerCache) -> io::Result<()> {
+        let _guard = locked(&self.write_lock);
+        let stored = self.write(image, cache);
         if stored.is_err() {
             self.delete_unlisted_parts();
         }
         stored
     }
 
-    fn write(&self, image: &Known, shelf: &Shelf) -> io::Result<()> {
+    fn write(&self, image: &ImageInfo, cache: &LayerCache) -> io::Result<()> {
         let incomplete = || io::Error::other("not all layers have arrived");
-        let Known { content, built, os, architecture, variant, .. } = image.clone();
+        let ImageInfo { content, built, os, architecture, variant, .. } = image.clone();
         let mut index = Index { v: VERSION, built, os, architecture, variant, ..Index::default() };
-        let mut manifests = vec![shelf.whole(content).ok_or_else(incomplete)?];
-        fs::create_dir_all(self.folder.join("parts"))?;
+        let mut manifests = vec![cache.complete_root(content).ok_or_else(incomplete)?];
+        fs::create_dir_all(self.dir.join("parts"))?;
         while let Some(manifest) = manifests.pop() {
-            files::write_whole(&self.part(manifest.content), &manifest.bytes)?;
+            files::write_atomic(&self.part_path(manifest.content), &manifest.bytes)?;
             index.manifests.push(manifest.content.hex());
             for part in &manifest.parts {
                 if part.is_manifest {
-                    manifests.push(shelf.manifest(part.content).ok_or_else(incomplete)?);
+                    manifests.push(cache.manifest(part.content).ok_or_else(incomplete)?);
                     continue;
                 }
-                let path = self.part(part.content);
+                let path = self.part_path(part.content);
                 if self.verify(part.content).is_err() {
-                    fs::hard_link(shelf.path(part.content), &path)?;
+                    fs::hard_link(cache.path(part.content), &path)?;
                 }
                 File::open(&path)?.sync_all()?;
                 index.blobs.push(part.content.hex());
             }
         }
-        File::open(self.folder.join("parts"))?.sync_all()?;
-        files::write_whole(&self.index(content), &serde_json::to_vec(&index)?)?;
+        File::open(self.dir.join("parts"))?.sync_all()?;
+        files::write_atomic(&self.index_path(content), &serde_json::to_vec(&index)?)?;
         locked(&self.images).insert(content, index);
         Ok(())
     }
 
-    /// Puts an image on the shelf and returns its manifest. A damaged backup is deleted, so that it is made again.
-    pub(super) fn restore(&self, image: Content, shelf: &Shelf) -> io::Result<Arc<Manifest>> {
+    /// Copies an image into the layer cache and returns its manifest. A corrupt backup is deleted so that it gets
+    /// recreated.
+    pub(super) fn restore(
+        &self,
+        image: ImageDigest,
+        cache: &LayerCache,
+    ) -> io::Result<Arc<Manifest>> {
         let index = locked(&self.images).get(&image).cloned().ok_or(io::ErrorKind::NotFound)?;
-        let verified = |digest: &String| -> io::Result<Content> {
+        let verified = |digest: &String| -> io::Result<ImageDigest> {
             let content =
-                digest.parse().map_err(|_| damaged(format!("{digest:?} is no digest")))?;
+                digest.parse().map_err(|_| corrupt(format!("{digest:?} is not a digest")))?;
             self.verify(content).map(|()| content)
         };
         let restore = || {
             for blob in &index.blobs {
                 let content = verified(blob)?;
-                shelf.link(content, &self.part(content))?;
+                cache.link(content, &self.part_path(content))?;
             }
             for (position, digest) in index.manifests.iter().enumerate() {
-                let bytes = fs::read(self.part(verified(digest)?))?;
-                let manifest = Manifest::read(bytes.into()).map_err(damaged)?;
-                shelf.keep(Arc::new(manifest), (position == 0).then_some(image));
+                let bytes = fs::read(self.part_path(verified(digest)?))?;
+                let manifest = Manifest::read(bytes.into()).map_err(corrupt)?;
+                cache.insert_manifest(Arc::new(manifest), (position == 0).then_some(image));
             }
-            shelf.whole(image).ok_or_else(|| damaged("its index lacks a part".to_owned()))
+            cache.complete_root(image).ok_or_else(|| corrupt("its index lacks a part".to_owned()))
         };
         restore().inspect_err(|error| {
             if matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::NotFound) {
@@ -143,8 +149,8 @@ impl Archive {
     }
 
     /// Checks a part against its digest, and deletes it if they differ.
-    fn verify(&self, content: Content) -> io::Result<()> {
-        let mut file = File::open(self.part(content))?;
+    fn verify(&self, content: ImageDigest) -> io::Result<()> {
+        let mut file = File::open(self.part_path(content))?;
         let (mut hash, mut buffer) = (Context::new(&SHA256), vec![0; 256 * 1024]);
         while let read @ 1.. = file.read(&mut buffer)? {
             hash.update(&buffer[..read]);
@@ -152,14 +158,14 @@ impl Archive {
         if hash.finish().as_ref() == content.0 {
             return Ok(());
         }
-        fs::remove_file(self.part(content))?;
-        Err(damaged(format!("its part {content} is damaged")))
+        fs::remove_file(self.part_path(content))?;
+        Err(corrupt(format!("its part {content} is corrupt")))
     }
 
-    pub(super) fn delete(&self, image: Content) {
-        let _changing = locked(&self.changing);
+    pub(super) fn delete(&self, image: ImageDigest) {
+        let _guard = locked(&self.write_lock);
         locked(&self.images).remove(&image);
-        let _ = fs::remove_file(self.index(image));
+        let _ = fs::remove_file(self.index_path(image));
         self.delete_unlisted_parts();
     }
 
@@ -167,7 +173,7 @@ impl Archive {
         let images = locked(&self.images).clone();
         let listed = images.values().flat_map(|index| index.manifests.iter().chain(&index.blobs));
         let listed: BTreeSet<&str> = listed.map(String::as_str).collect();
-        for entry in fs::read_dir(self.folder.join("parts")).into_iter().flatten().flatten() {
+        for entry in fs::read_dir(self.dir.join("parts")).into_iter().flatten().flatten() {
             if !entry.file_name().to_str().is_some_and(|name| listed.contains(name)) {
                 let _ = fs::remove_file(entry.path());
             }
@@ -179,55 +185,55 @@ impl Archive {
 mod tests {
     use serde_json::json;
 
-    use super::super::manifest::content_of;
+    use super::super::manifest::digest_of;
     use super::*;
 
-    /// An image of its own configuration and a layer that all images share.
-    async fn shelve(shelf: &Arc<Shelf>, config: &[u8]) -> Known {
+    /// Caches an image with its own configuration and a layer shared by all test images.
+    async fn cache_image(cache: &Arc<LayerCache>, config: &[u8]) -> ImageInfo {
         for blob in [config, b"layer"] {
-            let mut arriving = shelf.begin().await.unwrap();
-            arriving.write(blob).await.unwrap();
-            arriving.finish(content_of(blob)).await.unwrap();
+            let mut writer = cache.begin().await.unwrap();
+            writer.write(blob).await.unwrap();
+            writer.finish(digest_of(blob)).await.unwrap();
         }
         let part =
-            |blob: &[u8]| json!({ "digest": content_of(blob).to_string(), "size": blob.len() });
+            |blob: &[u8]| json!({ "digest": digest_of(blob).to_string(), "size": blob.len() });
         let manifest = json!({ "config": part(config), "layers": [part(b"layer")] });
         let manifest = Manifest::read(manifest.to_string().into()).unwrap();
-        shelf.keep(Arc::new(manifest), Some(content_of(config)));
-        Known { built: "today".to_owned(), ..Known::only(content_of(config)) }
+        cache.insert_manifest(Arc::new(manifest), Some(digest_of(config)));
+        ImageInfo { built: "today".to_owned(), ..ImageInfo::from_digest(digest_of(config)) }
     }
 
     #[tokio::test]
     async fn backups_survive_a_restart_share_layers_and_are_verified() {
         let dir = tempfile::tempdir().unwrap();
         let start = || {
-            let shelf = Arc::new(Shelf::empty(dir.path().join("shelf")).unwrap());
-            (Archive::open(dir.path().join("backups")), shelf)
+            let cache = Arc::new(LayerCache::empty(dir.path().join("shelf")).unwrap());
+            (Archive::open(dir.path().join("backups")), cache)
         };
         let parts = || fs::read_dir(dir.path().join("backups/parts")).unwrap().count();
-        let (archive, shelf) = start();
-        let (old, new) = (shelve(&shelf, b"old").await, shelve(&shelf, b"new").await);
-        archive.store(&old, &shelf).unwrap();
-        archive.store(&new, &shelf).unwrap();
+        let (archive, cache) = start();
+        let (old, new) = (cache_image(&cache, b"old").await, cache_image(&cache, b"new").await);
+        archive.store(&old, &cache).unwrap();
+        archive.store(&new, &cache).unwrap();
         assert_eq!(parts(), 5);
         archive.delete(old.content);
         assert_eq!(parts(), 3);
 
-        let (archive, shelf) = start();
+        let (archive, cache) = start();
         assert_eq!(
             (archive.find(old.content), archive.find(new.content)),
             (None, Some(new.clone()))
         );
-        assert!(archive.restore(new.content, &shelf).unwrap().stands_for(new.content));
-        assert_eq!(shelf.size(content_of(b"layer")), Some(5));
+        assert!(archive.restore(new.content, &cache).unwrap().describes(new.content));
+        assert_eq!(cache.size(digest_of(b"layer")), Some(5));
 
-        fs::write(archive.part(content_of(b"layer")), "loyer").unwrap();
-        assert!(archive.restore(new.content, &shelf).is_err());
+        fs::write(archive.part_path(digest_of(b"layer")), "loyer").unwrap();
+        assert!(archive.restore(new.content, &cache).is_err());
         assert_eq!((archive.images(), parts()), (Vec::new(), 0));
     }
 
     #[test]
-    fn the_layout_of_an_index_never_changes() {
+    fn index_format_is_stable() {
         let stored = r#"{"v":1,"built":"b","os":"o","architecture":"a","variant":"","manifests":["01"],"blobs":["02"]}"#;
         let index: Index = serde_json::from_str(stored).unwrap();
         assert_eq!(serde_json::to_string(&index).unwrap(), stored);

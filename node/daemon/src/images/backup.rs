@@ -9,24 +9,25 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use node::images::Content;
+use node::images::ImageDigest;
 use node::images::backup::ImageCatalog;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 
+use super::fetch_state::FetchState;
 use super::manifest::Manifest;
-use super::trip::Trip;
-use super::{Images, NotFetched, Stock, Wanted, is_in_registry};
+use super::{Availability, FetchError, ImageQuery, Images, is_in_registry};
 
-/// How often the catalog is read from the core. Neither the engine nor members are asked while all backups are in place.
+/// Interval for reading the catalog from the core. The engine and members are not queried while all backups are in
+/// place.
 const INTERVAL: Duration = Duration::from_secs(3);
-const LONGEST_RETRY: Duration = Duration::from_secs(600);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(600);
 
 /// Why no backup was made.
-enum Skipped {
+enum SkipReason {
     InRegistry,
-    /// No reachable host has the image. It may be one that nobody has pulled yet.
+    /// No reachable host has the image, possibly because it has not been pulled yet.
     Absent,
     Failed(String),
 }
@@ -38,16 +39,16 @@ struct Retry {
 }
 
 impl Images {
-    /// Keeps this host's backups in line with the catalog, until the core stops.
-    pub(super) async fn keep_backups(self: Arc<Self>, enabled: bool) {
+    /// Reconciles this host's backups with the catalog until the core stops.
+    pub(super) async fn reconcile_backups(self: Arc<Self>, enabled: bool) {
         let mut in_registry = BTreeSet::new();
-        let mut retries: BTreeMap<Content, Retry> = BTreeMap::new();
+        let mut retries: BTreeMap<ImageDigest, Retry> = BTreeMap::new();
         let mut hosts = BTreeMap::new();
         while enabled || !self.archive.images().is_empty() {
             sleep(INTERVAL).await;
             let Some(catalog) = (self.cluster.catalog)().await else { return };
             let Some(catalog) = catalog else { continue };
-            // A host that comes back may bring a missing image.
+            // A returning host may have a missing image.
             let hosts_changed = std::mem::replace(&mut hosts, catalog.hosts.clone()) != hosts;
             retries.retain(|image, _| !hosts_changed && catalog.images.contains_key(image));
             in_registry.retain(|image| catalog.images.contains_key(image));
@@ -64,16 +65,18 @@ impl Images {
                     (false, true) => self.release(image, &catalog, enabled).await,
                     (true, false) => {
                         let name = &catalog.images[&image].name;
-                        // A task is fetching it, which also fills the shelf.
-                        if self.desk.progress(name).is_some() {
+                        // A task is fetching the image, which also fills the layer cache.
+                        if self.registry_state.progress(name).is_some() {
                             continue;
                         }
                         let result = self.back_up(image, name).await;
                         match &result {
                             Ok(()) => info!(name, "stored a backup of an image"),
-                            Err(Skipped::InRegistry) => drop(in_registry.insert(image)),
-                            Err(Skipped::Absent) => debug!(name, "no host has an image to back up"),
-                            Err(Skipped::Failed(why)) => {
+                            Err(SkipReason::InRegistry) => drop(in_registry.insert(image)),
+                            Err(SkipReason::Absent) => {
+                                debug!(name, "no host has an image to back up")
+                            }
+                            Err(SkipReason::Failed(why)) => {
                                 warn!(name, why, "cannot back up an image")
                             }
                         }
@@ -84,61 +87,71 @@ impl Images {
                 let earlier = retries.remove(&image);
                 if !is_done {
                     let delay =
-                        earlier.map_or(INTERVAL, |retry| LONGEST_RETRY.min(retry.delay * 2));
+                        earlier.map_or(INTERVAL, |retry| MAX_RETRY_DELAY.min(retry.delay * 2));
                     retries.insert(image, Retry { at: Instant::now() + delay, delay });
                 }
             }
         }
     }
 
-    async fn back_up(self: &Arc<Self>, image: Content, name: &str) -> Result<(), Skipped> {
+    async fn back_up(self: &Arc<Self>, image: ImageDigest, name: &str) -> Result<(), SkipReason> {
         let holders = self.holders(image).await;
         if holders.is_empty() {
-            return Err(Skipped::Absent);
+            return Err(SkipReason::Absent);
         }
-        // An engine with the classic store knows a pulled image by another digest than its registry does.
-        let own = holders.into_iter().find(|(_, known)| known.content == image);
-        let Some((_, known)) = own else { return Err(Skipped::InRegistry) };
+        // The classic image store identifies a pulled image by a different digest than its registry does.
+        let own = holders.into_iter().find(|(_, info)| info.content == image);
+        let Some((_, info)) = own else { return Err(SkipReason::InRegistry) };
         if is_in_registry(&self.engine.socket, name).await {
-            return Err(Skipped::InRegistry);
+            return Err(SkipReason::InRegistry);
         }
-        if self.put_on_shelf(image).await.is_err() {
-            let (root, giver) =
-                self.root(image, &mut BTreeSet::new()).await.map_err(|why| match why {
-                    NotFetched::Nobody => Skipped::Absent,
-                    NotFetched::Failed(why) => Skipped::Failed(why),
+        if self.ensure_cached(image).await.is_err() {
+            let (root, source) = self
+                .fetch_root_manifest(image, &mut BTreeSet::new())
+                .await
+                .map_err(|why| match why {
+                    FetchError::NotFound => SkipReason::Absent,
+                    FetchError::Failed(why) => SkipReason::Failed(why),
                 })?;
-            self.shelf
+            self.cache
                 .check_fits(root.size())
-                .map_err(|error| Skipped::Failed(error.to_string()))?;
-            Arc::clone(self).keep_the_rest(Trip::new(image, name, &root, &giver), root).await;
+                .map_err(|error| SkipReason::Failed(error.to_string()))?;
+            Arc::clone(self)
+                .cache_missing_layers(FetchState::new(image, name, &root, &source), root)
+                .await;
         }
         let images = Arc::clone(self);
-        let stored = spawn_blocking(move || images.archive.store(&known, &images.shelf)).await;
-        stored.unwrap_or_else(|error| Err(error.into())).map_err(|e| Skipped::Failed(e.to_string()))
+        let stored = spawn_blocking(move || images.archive.store(&info, &images.cache)).await;
+        stored
+            .unwrap_or_else(|error| Err(error.into()))
+            .map_err(|e| SkipReason::Failed(e.to_string()))
     }
 
-    /// Deletes this host's backup, unless it is still needed. Returns whether it did.
+    /// Deletes this host's backup unless it is still needed. Returns whether it was deleted.
     async fn release(
         self: &Arc<Self>,
-        image: Content,
+        image: ImageDigest,
         catalog: &ImageCatalog,
         enabled: bool,
     ) -> bool {
-        let (wanted, hosts) = (Wanted::Backup(image), catalog.backup_hosts(image));
-        let asked = hosts.iter().filter(|_| enabled).map(|host| self.ask(*host, &wanted));
-        if !join_all(asked).await.iter().all(|answer| matches!(answer, Some(Stock::Has { .. }))) {
+        let (query, hosts) = (ImageQuery::Backup(image), catalog.backup_hosts(image));
+        let queries = hosts.iter().filter(|_| enabled).map(|host| self.query(*host, &query));
+        if !join_all(queries)
+            .await
+            .iter()
+            .all(|answer| matches!(answer, Some(Availability::Has { .. })))
+        {
             return false;
         }
         let images = Arc::clone(self);
         spawn_blocking(move || images.archive.delete(image)).await.is_ok()
     }
 
-    /// Puts this host's backup of an image on the shelf, if it has a sound one.
-    pub(super) async fn restore(self: &Arc<Self>, image: Content) -> Option<Arc<Manifest>> {
+    /// Loads this host's backup of an image into the layer cache, if it has an intact backup.
+    pub(super) async fn restore(self: &Arc<Self>, image: ImageDigest) -> Option<Arc<Manifest>> {
         self.archive.find(image)?;
         let images = Arc::clone(self);
-        let restored = spawn_blocking(move || images.archive.restore(image, &images.shelf)).await;
+        let restored = spawn_blocking(move || images.archive.restore(image, &images.cache)).await;
         restored
             .ok()?
             .inspect_err(|error| warn!(%image, %error, "cannot use the backup of an image"))

@@ -1,36 +1,36 @@
-//! What is asked of this host's engine about images. Its own names are never moved, and an image loses no other name than
-//! those that shoal gave it.
+//! Image operations on the local Docker engine. Existing tags are never moved, and only tags that shoal added are
+//! removed.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bollard::errors::Error as BollardError;
 use hyper::{Method, StatusCode};
-use node::images::Content;
+use node::images::ImageDigest;
 use node::spec::registry_auth::RegistryAuth;
 use serde_json::{Value, json};
 use tokio::sync::OnceCell;
 
-use super::LASTING;
+use super::LOCAL_REGISTRY;
 use crate::engine_http;
 use crate::runtime::docker::pull;
 
-/// How long a push or a pull may take.
-const WORK_TIME: Duration = Duration::from_secs(15 * 60);
-/// How long a registry may take to say whether it has an image.
-const LOOKUP_TIME: Duration = Duration::from_secs(5);
+/// Timeout for a push or a pull.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+/// Timeout for checking whether a registry has an image.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
-pub(super) struct Engine {
+pub(super) struct ImageEngine {
     pub(super) socket: PathBuf,
-    /// Its operating system and architecture, as images name them.
+    /// The engine's operating system and architecture, in image platform notation.
     platform: OnceCell<(String, String)>,
 }
 
-/// An image, as the engine tells of it.
+/// Image metadata reported by the engine.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Known {
-    pub(super) content: Content,
+pub(crate) struct ImageInfo {
+    pub(super) content: ImageDigest,
     pub(super) names: Vec<String>,
     pub(super) built: String,
     pub(super) os: String,
@@ -38,50 +38,52 @@ pub(crate) struct Known {
     pub(super) variant: String,
 }
 
-impl Engine {
+impl ImageEngine {
     pub(super) fn new(socket: PathBuf) -> Self {
         Self { socket, platform: OnceCell::new() }
     }
 
-    async fn ask(&self, method: Method, path: &str) -> Result<(StatusCode, Value), String> {
-        engine_http::ask_json(&self.socket, method, path, None).await
+    async fn request(&self, method: Method, path: &str) -> Result<(StatusCode, Value), String> {
+        engine_http::request_json(&self.socket, method, path, None).await
     }
 
-    async fn told(&self, method: Method, path: &str) -> Result<(), String> {
-        match self.ask(method, path).await? {
+    async fn request_ok(&self, method: Method, path: &str) -> Result<(), String> {
+        match self.request(method, path).await? {
             (status, _) if status.is_success() => Ok(()),
-            (_, said) => Err(said["message"].as_str().unwrap_or("refused").to_owned()),
+            (_, body) => Err(body["message"].as_str().unwrap_or("refused").to_owned()),
         }
     }
 
-    /// Whether an image is known to be for another platform than this engine's.
-    pub(super) async fn is_foreign(&self, os: &str, architecture: &str) -> bool {
-        let ask = async || {
-            let (_, version) = self.ask(Method::GET, "/version").await.map_err(drop)?;
+    /// Returns whether the given platform is known to differ from this engine's.
+    pub(super) async fn is_foreign_platform(&self, os: &str, architecture: &str) -> bool {
+        let query_platform = async || {
+            let (_, version) = self.request(Method::GET, "/version").await.map_err(drop)?;
             let text = |key: &str| version[key].as_str().map(str::to_owned).ok_or(());
             Ok::<_, ()>((text("Os")?, text("Arch")?))
         };
-        let Ok(own) = self.platform.get_or_try_init(ask).await else { return false };
+        let Ok(own) = self.platform.get_or_try_init(query_platform).await else { return false };
         let differs = |own: &str, other: &str| !other.is_empty() && other != own;
         differs(&own.0, os) || differs(&own.1, architecture)
     }
 
-    /// The image under `name`, if it came from that name's registry.
-    pub(super) async fn inspect_pulled(&self, name: &str) -> Result<Option<Known>, String> {
+    /// Inspects the image tagged `name`, but only if it was pulled from that name's registry.
+    pub(super) async fn inspect_pulled(&self, name: &str) -> Result<Option<ImageInfo>, String> {
         match inspect(&self.socket, name).await? {
             Some(image) if was_pulled(&image, name) => self.inspect(name).await,
             _ => Ok(None),
         }
     }
 
-    /// The image by a name or a digest; `None` where the engine has none.
-    pub(super) async fn inspect(&self, name: &str) -> Result<Option<Known>, String> {
+    /// Inspects an image by name or digest. Returns `None` if the engine does not have it.
+    pub(super) async fn inspect(&self, name: &str) -> Result<Option<ImageInfo>, String> {
         let Some(found) = inspect(&self.socket, name).await? else { return Ok(None) };
         let Some(content) = found["Id"].as_str() else { return Ok(None) };
         let text = |key: &str| found[key].as_str().unwrap_or_default().to_owned();
         let names = found["RepoTags"].as_array().into_iter().flatten();
-        Ok(Some(Known {
-            content: content.parse().map_err(|_| format!("the engine calls an image {content}"))?,
+        Ok(Some(ImageInfo {
+            content: content
+                .parse()
+                .map_err(|_| format!("the engine reports an invalid image ID: {content}"))?,
             names: names.filter_map(|name| Some(name.as_str()?.to_owned())).collect(),
             built: text("Created"),
             os: text("Os"),
@@ -90,18 +92,18 @@ impl Engine {
         }))
     }
 
-    /// The image that is `content`, whatever it is called here: an engine of another kind knows it by another digest, and
-    /// then by the name that it was given on its arrival.
-    pub(super) async fn find(&self, content: Content) -> Result<Option<Known>, String> {
-        if let Some(known) = self.inspect(&content.to_string()).await? {
-            return Ok(Some(known));
+    /// Finds the image with digest `content`. An engine with a different image store uses a different ID for it, so
+    /// this falls back to the tag that shoal added when it fetched the image.
+    pub(super) async fn find(&self, content: ImageDigest) -> Result<Option<ImageInfo>, String> {
+        if let Some(info) = self.inspect(&content.to_string()).await? {
+            return Ok(Some(info));
         }
-        let filters = json!({ "reference": [format!("{LASTING}/*:{}", content.hex())] });
+        let filters = json!({ "reference": [format!("{LOCAL_REGISTRY}/*:{}", content.hex())] });
         let found = self.list(&filters).await?;
         if let Some(id) = found[0]["Id"].as_str() {
             return self.inspect(id).await;
         }
-        // What was pulled keeps the digest that its registry has for it.
+        // A pulled image keeps its registry digest.
         let pulled = format!("@{content}");
         let all = self.list(&json!({})).await?;
         let named = |image: &&Value| {
@@ -120,38 +122,43 @@ impl Engine {
         }
     }
 
-    /// The names that images have because they came from members.
-    pub(super) async fn names_by_members(&self) -> Result<Vec<String>, String> {
-        let filters = json!({ "reference": [format!("{LASTING}/*")] });
+    /// Lists the tags of images fetched from members.
+    pub(super) async fn fetched_tags(&self) -> Result<Vec<String>, String> {
+        let filters = json!({ "reference": [format!("{LOCAL_REGISTRY}/*")] });
         let found = self.list(&filters).await?;
         let names = found.as_array().into_iter().flatten();
         let names = names.filter_map(|image| image["RepoTags"].as_array()).flatten();
         let names = names.filter_map(|name| name.as_str()).map(str::to_owned);
-        Ok(names.filter(|name| name.starts_with(LASTING)).collect())
+        Ok(names.filter(|name| name.starts_with(LOCAL_REGISTRY)).collect())
     }
 
     async fn list(&self, filters: &Value) -> Result<Value, String> {
         let query = serde_urlencoded::to_string([("filters", filters.to_string())]);
         let query = query.map_err(|error| error.to_string())?;
-        Ok(self.ask(Method::GET, &format!("/images/json?{query}")).await?.1)
+        Ok(self.request(Method::GET, &format!("/images/json?{query}")).await?.1)
     }
 
-    /// Removes a name, and the image if it has no other and no container uses it.
+    /// Removes a tag, and also the image if it has no other tag and no container uses it.
     pub(super) async fn remove(&self, name: &str) -> Result<(), String> {
-        self.told(Method::DELETE, &format!("/images/{name}")).await
+        self.request_ok(Method::DELETE, &format!("/images/{name}")).await
     }
 
-    pub(super) async fn tag(&self, image: Content, name: &str, tag: &str) -> Result<(), String> {
+    pub(super) async fn tag(
+        &self,
+        image: ImageDigest,
+        name: &str,
+        tag: &str,
+    ) -> Result<(), String> {
         let query = serde_urlencoded::to_string([("repo", name), ("tag", tag)]);
         let query = query.map_err(|error| error.to_string())?;
-        self.told(Method::POST, &format!("/images/{image}/tag?{query}")).await
+        self.request_ok(Method::POST, &format!("/images/{image}/tag?{query}")).await
     }
 
-    /// Takes a name of shoal's away from an image that has others. The last name stays: with it the image would go.
+    /// Removes one of shoal's tags unless it is the image's last tag, since that would delete the image.
     pub(super) async fn untag(&self, name: &str) -> Result<(), String> {
         match self.inspect(name).await? {
-            Some(known) if known.names.len() > 1 => {
-                self.told(Method::DELETE, &format!("/images/{name}?noprune=true")).await
+            Some(info) if info.names.len() > 1 => {
+                self.request_ok(Method::DELETE, &format!("/images/{name}?noprune=true")).await
             }
             _ => Ok(()),
         }
@@ -164,7 +171,7 @@ impl Engine {
         auth: Option<&RegistryAuth>,
     ) -> Result<(), String> {
         let pushing = pull::push(&self.socket, name, tag, auth);
-        within(WORK_TIME, pushing).await
+        with_timeout(TRANSFER_TIMEOUT, pushing).await
     }
 
     pub(super) async fn pull(
@@ -174,33 +181,35 @@ impl Engine {
         auth: Option<&RegistryAuth>,
     ) -> Result<(), String> {
         let pulling = pull::pull(&self.socket, name, tag, auth);
-        within(WORK_TIME, pulling).await
+        with_timeout(TRANSFER_TIMEOUT, pulling).await
     }
 }
 
-/// What an engine tells of an image, as it writes it. Of one whose layers it had already unpacked, and so did not fetch, an
-/// engine with containerd's store says hardly more than its digest.
+/// Returns the engine's raw inspect response for an image. With the containerd store it holds little more than the
+/// digest if the engine skipped fetching layers that it had already unpacked.
 pub(crate) async fn inspect(socket: &Path, name: &str) -> Result<Option<Value>, String> {
-    if !is_name(name) {
+    if !is_valid_name(name) {
         return Ok(None);
     }
     let path = format!("/images/{name}/json");
-    let (status, found) = engine_http::ask_json(socket, Method::GET, &path, None).await?;
+    let (status, found) = engine_http::request_json(socket, Method::GET, &path, None).await?;
     Ok(status.is_success().then_some(found))
 }
 
-/// Whether the text can be an image's name, and is safe in a path.
-fn is_name(name: &str) -> bool {
+/// Returns whether `name` is a plausible image name that is safe to use in a URL path.
+fn is_valid_name(name: &str) -> bool {
     let plain = |c: char| c.is_ascii_alphanumeric() || "._-/:@".contains(c);
     !name.is_empty() && name.chars().all(plain)
 }
 
-/// Whether the image's registry has it and shows it without credentials.
+/// Returns whether the image's registry serves it without credentials.
 pub(crate) async fn is_in_registry(socket: &Path, name: &str) -> bool {
     let path = format!("/distribution/{name}/json");
-    let asked =
-        tokio::time::timeout(LOOKUP_TIME, engine_http::ask_json(socket, Method::GET, &path, None));
-    is_name(name) && matches!(asked.await, Ok(Ok((status, _))) if status.is_success())
+    let lookup = tokio::time::timeout(
+        LOOKUP_TIMEOUT,
+        engine_http::request_json(socket, Method::GET, &path, None),
+    );
+    is_valid_name(name) && matches!(lookup.await, Ok(Ok((status, _))) if status.is_success())
 }
 
 /// Whether an inspected image was pulled from, or pushed to, the repository of `name`. An engine with containerd's store lists every
@@ -211,7 +220,7 @@ pub(crate) fn was_pulled(image: &Value, name: &str) -> bool {
     digests.any(|(source, digest)| repository(source) == repository(name) && image["Id"] != digest)
 }
 
-/// A name without its tag and without the default registry.
+/// Strips the tag and the default registry from an image name.
 fn repository(name: &str) -> &str {
     let untagged = name.rsplit_once(':').filter(|(_, tag)| !tag.contains('/'));
     let name = untagged.map_or(name, |(name, _)| name);
@@ -219,7 +228,7 @@ fn repository(name: &str) -> &str {
     name.strip_prefix("library/").unwrap_or(name)
 }
 
-async fn within(
+async fn with_timeout(
     time: Duration,
     work: impl Future<Output = Result<(), BollardError>>,
 ) -> Result<(), String> {
@@ -229,7 +238,7 @@ async fn within(
             BollardError::DockerStreamError { error } => error,
             other => other.to_string(),
         }),
-        Err(_) => Err(format!("not done within {} minutes", time.as_secs() / 60)),
+        Err(_) => Err(format!("timed out after {} minutes", time.as_secs() / 60)),
     }
 }
 

@@ -1,8 +1,8 @@
-//! Getting an image from members: asked for in the order that the core gives, pulled by the engine from the registry on
-//! loopback, which asks for each layer while the engine reads it.
+//! Fetches an image from members, in the order chosen by the core. The engine pulls from the loopback registry, which
+//! streams each layer from a member as the engine reads it.
 //!
-//! Which layers are missing, and whether they are what their digests say, the engine finds out itself. A giver that dies
-//! or is cut off in the middle of a layer is followed by another at that very byte.
+//! The engine itself determines which layers are missing and verifies their digests. If a source crashes or becomes
+//! unreachable in the middle of a layer, another source resumes at the same byte offset.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -16,223 +16,234 @@ use futures_util::{Stream, StreamExt};
 use gossip::CallReader;
 use membership::id::NodeId;
 use membership::wire;
-use node::images::search::{Next, Said, Search};
-use node::images::{Content, Giver};
+use node::images::search::{FetchFailure, ImageSearch, SearchStep};
+use node::images::{ImageDigest, ImagePeer};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, info};
 
+use super::fetch_state::FetchState;
 use super::manifest::{MAX_MANIFEST_BYTES, Manifest};
+use super::protocol::{Availability, BlobHeader, BlobRequest, ImageQuery};
 use super::registry::REPOSITORY;
-use super::trip::Trip;
-use super::words::{Head, Order, Stock, Wanted};
-use super::{Images, LASTING, lasting_name};
+use super::{Images, LOCAL_REGISTRY, base_name};
 
-/// How long a member may take to say whether it has something.
-const ANSWER_TIME: Duration = Duration::from_secs(2);
-/// How long a giver may be silent before another is asked.
-const SILENCE: Duration = Duration::from_secs(10);
-/// Frames that wait for the engine.
-const FRAMES: usize = 16;
-/// How often a fetch is begun anew after members gave something wrong.
-const ATTEMPTS: usize = 3;
-/// How long a second service waits for the same image, before it looks again.
-const LOOK_AGAIN: Duration = Duration::from_millis(200);
+/// Timeout for an availability query.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a source may send nothing before another source is tried.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Number of frames buffered for the engine.
+const BUFFERED_FRAMES: usize = 16;
+/// Maximum number of fetch attempts when members send invalid data.
+const MAX_ATTEMPTS: usize = 3;
+/// Poll interval while another service's fetch of the same image is in progress.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Why no member gave an image.
+/// Why an image could not be fetched from members.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum NotFetched {
-    /// None has it.
-    Nobody,
-    /// In words for the task's message.
+pub(crate) enum FetchError {
+    /// No member has the image.
+    NotFound,
+    /// The fetch failed. The reason is shown in the task's message.
     Failed(String),
 }
 
-/// A member that gives.
-struct Opened {
-    giver: Giver,
+/// An open download from a member.
+struct Download {
+    source: ImagePeer,
     size: u64,
-    /// The giver says that this stands for what was asked for, whatever its digest is.
+    /// The source asserts that this manifest describes the requested image, although its digest differs.
     vouched: bool,
     reader: CallReader,
 }
 
-impl Opened {
-    /// The next bytes; `None` when they have ended, or come no more.
+impl Download {
+    /// Returns the next chunk, or `None` on end of stream, error or timeout.
     async fn next(&mut self) -> Option<Bytes> {
-        timeout(SILENCE, self.reader.next()).await.ok()??.ok()
+        timeout(IDLE_TIMEOUT, self.reader.next()).await.ok()??.ok()
     }
 
-    /// All of something small.
-    async fn all(mut self, limit: usize) -> Option<Bytes> {
-        let mut all = Vec::new();
+    /// Reads the complete body. Returns `None` if it exceeds `limit` or differs from the announced size.
+    async fn read_to_end(mut self, limit: usize) -> Option<Bytes> {
+        let mut body = Vec::new();
         while let Some(bytes) = self.next().await {
-            all.extend_from_slice(&bytes);
-            if all.len() > limit {
+            body.extend_from_slice(&bytes);
+            if body.len() > limit {
                 return None;
             }
         }
-        (all.len() as u64 == self.size).then(|| all.into())
+        (body.len() as u64 == self.size).then(|| body.into())
     }
 }
 
 impl Images {
-    /// Has the engine pull an image that a member has. Gives what the engine knows it by.
+    /// Makes the engine pull an image from members. Returns the image's ID in the local engine.
     ///
     /// # Errors
-    /// [`NotFetched`]; the engine has given back all room that it took.
+    /// [`FetchError`]. The engine has freed any disk space that it used.
     pub(crate) async fn fetch(
         self: &Arc<Self>,
-        image: Content,
+        image: ImageDigest,
         name: &str,
-    ) -> Result<String, NotFetched> {
-        let mut wrong = BTreeSet::new();
+    ) -> Result<String, FetchError> {
+        let mut excluded = BTreeSet::new();
         let mut backup = self.restore(image).await;
-        for _ in 0..ATTEMPTS {
+        for _ in 0..MAX_ATTEMPTS {
             let root = match backup.take() {
                 Some(root) => Ok((root, "this host's backup".to_owned())),
-                None => self.root(image, &mut wrong).await,
+                None => self.fetch_root_manifest(image, &mut excluded).await,
             };
             let root = match root {
-                // A giver whose copy was spoilt notices that when it has given it, and makes another.
-                Err(NotFetched::Nobody) if !wrong.is_empty() => {
-                    wrong.clear();
-                    self.root(image, &mut wrong).await?
+                // A source detects a corrupt copy after sending it and regenerates it, so retry.
+                Err(FetchError::NotFound) if !excluded.is_empty() => {
+                    excluded.clear();
+                    self.fetch_root_manifest(image, &mut excluded).await?
                 }
                 found => found?,
             };
-            let trip = Trip::new(image, name, &root.0, &root.1);
-            trip.distrust(wrong.iter().copied());
+            let fetch = FetchState::new(image, name, &root.0, &root.1);
+            fetch.exclude(excluded.iter().copied());
             let pulled = {
-                let _expected = loop {
-                    match self.desk.expect(&trip) {
-                        Some(expected) => break expected,
-                        None => sleep(LOOK_AGAIN).await,
+                let _guard = loop {
+                    match self.registry_state.register(&fetch) {
+                        Some(guard) => break guard,
+                        None => sleep(POLL_INTERVAL).await,
                     }
                 };
-                self.pull(&trip, name).await
+                self.pull(&fetch, name).await
             };
-            let distrusted = trip.wrong();
+            let distrusted = fetch.excluded();
             match pulled {
-                Ok(known_by) => {
-                    info!(%image, name, "an image came from {}", trip.progress());
-                    return Ok(known_by);
+                Ok(image_id) => {
+                    info!(%image, name, "fetched an image from {}", fetch.progress());
+                    return Ok(image_id);
                 }
-                // Others may give the right bytes.
-                Err(_) if distrusted.len() > wrong.len() => wrong = distrusted,
-                Err(why) => return Err(NotFetched::Failed(why)),
+                // Other members may send valid data.
+                Err(_) if distrusted.len() > excluded.len() => excluded = distrusted,
+                Err(why) => return Err(FetchError::Failed(why)),
             }
         }
-        Err(NotFetched::Failed("members gave other bytes than they were asked for".to_owned()))
+        Err(FetchError::Failed(
+            "members sent data that does not match the requested digest".to_owned(),
+        ))
     }
 
-    /// The manifest that stands for the image, and who has it.
-    pub(super) async fn root(
+    /// Fetches the image's root manifest. Also returns the name of the host that sent it.
+    pub(super) async fn fetch_root_manifest(
         &self,
-        image: Content,
-        wrong: &mut BTreeSet<NodeId>,
-    ) -> Result<(Arc<Manifest>, String), NotFetched> {
+        image: ImageDigest,
+        excluded: &mut BTreeSet<NodeId>,
+    ) -> Result<(Arc<Manifest>, String), FetchError> {
         loop {
-            let opened = self.open(&Order::Image { image }, wrong).await?;
-            let (giver, vouched) = (opened.giver.clone(), opened.vouched);
-            let bytes = opened.all(MAX_MANIFEST_BYTES).await;
+            let download = self.open_download(&BlobRequest::Image { image }, excluded).await?;
+            let (source, vouched) = (download.source.clone(), download.vouched);
+            let bytes = download.read_to_end(MAX_MANIFEST_BYTES).await;
             let manifest = bytes.and_then(|bytes| Manifest::read(bytes).ok());
-            match manifest.filter(|manifest| vouched || manifest.stands_for(image)) {
+            match manifest.filter(|manifest| vouched || manifest.describes(image)) {
                 Some(manifest) => {
                     let manifest = Arc::new(manifest);
-                    self.shelf.keep(Arc::clone(&manifest), Some(image));
-                    return Ok((manifest, giver.name));
+                    self.cache.insert_manifest(Arc::clone(&manifest), Some(image));
+                    return Ok((manifest, source.name));
                 }
                 None => {
-                    debug!(%image, giver = %giver.name, "gave no manifest of the image");
-                    wrong.insert(giver.id);
+                    debug!(%image, giver = %source.name, "member sent no valid manifest for the image");
+                    excluded.insert(source.id);
                 }
             }
         }
     }
 
-    async fn pull(self: &Arc<Self>, trip: &Arc<Trip>, name: &str) -> Result<String, String> {
-        let serving = self.serve().await?;
-        let repository = format!("127.0.0.1:{}/{REPOSITORY}", serving.port);
-        let (tag, auth) = (trip.image.hex(), self.loopback.auth());
+    async fn pull(self: &Arc<Self>, fetch: &Arc<FetchState>, name: &str) -> Result<String, String> {
+        let registry = self.start_registry().await?;
+        let repository = format!("127.0.0.1:{}/{REPOSITORY}", registry.port);
+        let (tag, auth) = (fetch.image.hex(), self.loopback.auth());
         tokio::select! {
             pulled = self.engine.pull(&repository, &tag, auth.as_ref()) => pulled?,
-            why = trip.hopeless() => return Err(why),
+            why = fetch.aborted() => return Err(why),
         }
-        let passing = format!("{repository}:{tag}");
-        let known = self.engine.inspect(&passing).await?;
-        let known = known.ok_or("the engine has pulled it, and does not have it")?;
-        // The giver's engine did not say which platform it had.
+        let temporary_tag = format!("{repository}:{tag}");
+        let info = self.engine.inspect(&temporary_tag).await?;
+        let info = info.ok_or("the image is missing from the engine after the pull")?;
+        // The source's engine may not have reported the image's platform.
         let is_vouched =
-            self.shelf.root(trip.image).is_some_and(|root| !root.stands_for(trip.image));
-        if is_vouched && self.engine.is_foreign(&known.os, &known.architecture).await {
-            self.shelf.forget(trip.image);
-            self.engine.remove(&passing).await?;
-            return Err(format!("a member sent the image for {}/{}", known.os, known.architecture));
+            self.cache.root(fetch.image).is_some_and(|root| !root.describes(fetch.image));
+        if is_vouched && self.engine.is_foreign_platform(&info.os, &info.architecture).await {
+            self.cache.forget(fetch.image);
+            self.engine.remove(&temporary_tag).await?;
+            return Err(format!("a member sent the image for {}/{}", info.os, info.architecture));
         }
-        // By this one it is found again after any restart, whatever the engine calls it.
-        let lasting = format!("{LASTING}/{}", lasting_name(name));
-        self.engine.tag(known.content, &lasting, &tag).await?;
-        self.engine.untag(&passing).await?;
-        // Engines with containerd's store know it by its manifest, the others by its configuration.
-        if let Some(root) = self.shelf.root(trip.image).filter(|root| root.content == known.content)
+        // This tag identifies the image across restarts, regardless of its local ID.
+        let local_name = format!("{LOCAL_REGISTRY}/{}", base_name(name));
+        self.engine.tag(info.content, &local_name, &tag).await?;
+        self.engine.untag(&temporary_tag).await?;
+        // The containerd store identifies an image by its manifest, the classic store by its configuration.
+        if let Some(root) = self.cache.root(fetch.image).filter(|root| root.content == info.content)
         {
-            tokio::spawn(Arc::clone(self).keep_the_rest(Arc::clone(trip), root));
+            tokio::spawn(Arc::clone(self).cache_missing_layers(Arc::clone(fetch), root));
         }
-        Ok(known.content.to_string())
+        Ok(info.content.to_string())
     }
 
-    /// An engine with containerd's store pulls no layer that it has unpacked already, and then cannot push it either. So that
-    /// this host can give the image on, those layers are taken from members as well.
-    pub(super) async fn keep_the_rest(self: Arc<Self>, trip: Arc<Trip>, root: Arc<Manifest>) {
+    /// Fetches the layers that are missing from the layer cache, so that this host can serve the image. An engine with
+    /// the containerd store skips layers that it has already unpacked, and then cannot push them either.
+    pub(super) async fn cache_missing_layers(
+        self: Arc<Self>,
+        fetch: Arc<FetchState>,
+        root: Arc<Manifest>,
+    ) {
         let mut manifests = vec![root];
         while let Some(manifest) = manifests.pop() {
             for part in &manifest.parts {
                 if part.is_manifest {
-                    let inner = match self.shelf.manifest(part.content) {
+                    let inner = match self.cache.manifest(part.content) {
                         Some(known) => Some(known),
-                        None => self.inner_manifest(&trip, part.content).await,
+                        None => self.fetch_inner_manifest(&fetch, part.content).await,
                     };
                     manifests.extend(inner);
-                } else if !self.shelf.has(part.content) {
-                    let mut layer = pin!(self.carry(Arc::clone(&trip), part.content, part.size, 0));
+                } else if !self.cache.has(part.content) {
+                    let mut layer =
+                        pin!(self.stream_layer(Arc::clone(&fetch), part.content, part.size, 0));
                     while layer.next().await.is_some_and(|bytes| bytes.is_ok()) {}
                 }
             }
         }
     }
 
-    /// A manifest that the image's own manifest names.
-    pub(super) async fn inner_manifest(&self, trip: &Trip, part: Content) -> Option<Arc<Manifest>> {
-        let order = Order::Part { image: trip.image, part, from: 0 };
-        let opened = self.open(&order, &trip.wrong()).await.ok()?;
-        let giver = opened.giver.id;
-        let bytes = opened.all(MAX_MANIFEST_BYTES).await;
+    /// Fetches a manifest referenced by the image's root manifest.
+    pub(super) async fn fetch_inner_manifest(
+        &self,
+        fetch: &FetchState,
+        part: ImageDigest,
+    ) -> Option<Arc<Manifest>> {
+        let blob_request = BlobRequest::Part { image: fetch.image, part, from: 0 };
+        let download = self.open_download(&blob_request, &fetch.excluded()).await.ok()?;
+        let source = download.source.id;
+        let bytes = download.read_to_end(MAX_MANIFEST_BYTES).await;
         let manifest = bytes.and_then(|bytes| Manifest::read(bytes).ok());
         let Some(manifest) = manifest.filter(|manifest| manifest.content == part) else {
-            trip.distrust([giver]);
+            fetch.exclude([source]);
             return None;
         };
-        trip.learn(&manifest);
+        fetch.add_parts(&manifest);
         let manifest = Arc::new(manifest);
-        self.shelf.keep(Arc::clone(&manifest), None);
+        self.cache.insert_manifest(Arc::clone(&manifest), None);
         Some(manifest)
     }
 
-    /// A layer from byte `from` on, as members give it.
-    pub(super) fn carry(
+    /// Streams a layer from members, starting at byte offset `from`.
+    pub(super) fn stream_layer(
         self: &Arc<Self>,
-        trip: Arc<Trip>,
-        part: Content,
+        fetch: Arc<FetchState>,
+        part: ImageDigest,
         size: u64,
         from: u64,
     ) -> impl Stream<Item = io::Result<Bytes>> + Send + 'static {
-        let (out, reader) = mpsc::channel(FRAMES);
+        let (out, reader) = mpsc::channel(BUFFERED_FRAMES);
         let images = Arc::clone(self);
         tokio::spawn(async move {
-            if let Err(why) = images.bring(&trip, part, size, from, &out).await {
-                // Before the engine hears of it, for the engine would try for a minute.
-                trip.give_up(why.clone());
+            if let Err(why) = images.download_layer(&fetch, part, size, from, &out).await {
+                // Abort before the engine sees the error, because it would retry for a minute.
+                fetch.abort(why.clone());
                 let _ = out.send(Err(io::Error::other(why))).await;
             }
         });
@@ -242,158 +253,176 @@ impl Images {
         })
     }
 
-    async fn bring(
+    async fn download_layer(
         &self,
-        trip: &Trip,
-        part: Content,
+        fetch: &FetchState,
+        part: ImageDigest,
         size: u64,
         from: u64,
         out: &mpsc::Sender<io::Result<Bytes>>,
     ) -> Result<(), String> {
-        // Whoever has received it gives it on; without room here it only passes through.
-        let mut kept = if from == 0 { self.shelf.begin().await.ok() } else { None };
-        let (mut at, mut givers) = (from, BTreeSet::new());
-        while at < size {
-            let order = Order::Part { image: trip.image, part, from: at };
-            let wrong = trip.wrong();
-            let opened = tokio::select! {
-                opened = self.open(&order, &wrong) => opened,
+        // Cache the layer to serve it to other members. If the cache is full, only stream it through.
+        let mut cache_writer = if from == 0 { self.cache.begin().await.ok() } else { None };
+        let (mut offset, mut sources) = (from, BTreeSet::new());
+        while offset < size {
+            let blob_request = BlobRequest::Part { image: fetch.image, part, from: offset };
+            let excluded = fetch.excluded();
+            let download = tokio::select! {
+                download = self.open_download(&blob_request, &excluded) => download,
                 () = out.closed() => return Ok(()),
             };
-            let mut opened = opened.map_err(|why| match why {
-                NotFetched::Nobody => "the hosts that had it are gone".to_owned(),
-                NotFetched::Failed(why) => why,
+            let mut download = download.map_err(|why| match why {
+                FetchError::NotFound => {
+                    "the hosts that had the image are no longer available".to_owned()
+                }
+                FetchError::Failed(why) => why,
             })?;
-            let before = at;
-            while let Some(bytes) = opened.next().await {
-                at += bytes.len() as u64;
-                if at > size {
+            let before = offset;
+            while let Some(bytes) = download.next().await {
+                offset += bytes.len() as u64;
+                if offset > size {
                     break;
                 }
-                trip.has_come(bytes.len(), &opened.giver);
-                if let Some(arriving) = &mut kept
-                    && let Err(error) = arriving.write(&bytes).await
+                fetch.record_received(bytes.len(), &download.source);
+                if let Some(writer) = &mut cache_writer
+                    && let Err(error) = writer.write(&bytes).await
                 {
-                    debug!(%error, "a layer is not kept for others");
-                    kept = None;
+                    debug!(%error, "cannot cache a layer for other hosts");
+                    cache_writer = None;
                 }
                 if out.send(Ok(bytes)).await.is_err() {
                     return Ok(());
                 }
             }
-            if at == before || at > size {
-                trip.distrust([opened.giver.id]);
+            if offset == before || offset > size {
+                fetch.exclude([download.source.id]);
             }
-            givers.insert(opened.giver.id);
+            sources.insert(download.source.id);
         }
-        if let Some(kept) = kept
-            && let Err(error) = kept.finish(part).await
+        if let Some(cache_writer) = cache_writer
+            && let Err(error) = cache_writer.finish(part).await
             && error.kind() == io::ErrorKind::InvalidData
         {
-            trip.distrust(givers);
+            fetch.exclude(sources);
             return Err(error.to_string());
         }
         Ok(())
     }
 
-    /// Finds a member that gives something now.
-    async fn open(&self, order: &Order, wrong: &BTreeSet<NodeId>) -> Result<Opened, NotFetched> {
-        let wanted = order.wanted();
-        let (Wanted::Image(content) | Wanted::Part { part: content, .. }) = wanted else {
-            return Err(NotFetched::Nobody);
+    /// Finds a member that can serve the request now, and opens the download.
+    async fn open_download(
+        &self,
+        blob_request: &BlobRequest,
+        excluded: &BTreeSet<NodeId>,
+    ) -> Result<Download, FetchError> {
+        let query = blob_request.query();
+        let (ImageQuery::Image(content) | ImageQuery::Part { part: content, .. }) = query else {
+            return Err(FetchError::NotFound);
         };
-        let mut search = Search::new(self.me, content);
+        let mut search = ImageSearch::new(self.me, content);
         let mut reasons = BTreeMap::new();
-        for giver in wrong {
-            search.on_answer(*giver, Said::Wrong);
+        for source in excluded {
+            search.on_answer(*source, FetchFailure::WrongContent);
         }
         loop {
-            let givers = (self.cluster.givers)().await;
-            let ids: Vec<NodeId> = givers.iter().map(|giver| giver.id).collect();
-            let some = match search.next(&ids) {
-                Next::Ask(some) => some,
-                Next::Wait(span) => {
+            let sources = (self.cluster.sources)().await;
+            let ids: Vec<NodeId> = sources.iter().map(|source| source.id).collect();
+            let batch = match search.next(&ids) {
+                SearchStep::Query(batch) => batch,
+                SearchStep::Wait(span) => {
                     sleep(Duration::from_millis(span.0)).await;
                     continue;
                 }
-                Next::Nobody if reasons.is_empty() => return Err(NotFetched::Nobody),
-                Next::Nobody => {
+                SearchStep::NotFound if reasons.is_empty() => return Err(FetchError::NotFound),
+                SearchStep::NotFound => {
                     let reasons: Vec<String> = reasons.into_values().collect();
-                    return Err(NotFetched::Failed(reasons.join("; ")));
+                    return Err(FetchError::Failed(reasons.join("; ")));
                 }
             };
             let answers =
-                join_all(some.iter().map(|member| self.ask_for_use(*member, &wanted))).await;
-            for (member, answer) in some.into_iter().zip(answers) {
-                let Some(giver) = givers.iter().find(|giver| giver.id == member) else { continue };
+                join_all(batch.iter().map(|member| self.query_runnable(*member, &query))).await;
+            for (member, answer) in batch.into_iter().zip(answers) {
+                let Some(source) = sources.iter().find(|source| source.id == member) else {
+                    continue;
+                };
                 let nothing = String::new;
-                let (said, why) = match answer {
-                    Some(Stock::Has { .. }) => match self.order(giver, order).await {
-                        Ok(opened) => return Ok(opened),
-                        Err(refused) => refused,
-                    },
-                    Some(Stock::Busy) => (Said::Busy, nothing()),
-                    Some(Stock::Lacks) => (Said::Lacks, nothing()),
-                    None => (Said::Silent, "does not answer".to_owned()),
+                let (outcome, why) = match answer {
+                    Some(Availability::Has { .. }) => {
+                        match self.request(source, blob_request).await {
+                            Ok(download) => return Ok(download),
+                            Err(refused) => refused,
+                        }
+                    }
+                    Some(Availability::Busy) => (FetchFailure::Busy, nothing()),
+                    Some(Availability::Lacks) => (FetchFailure::Missing, nothing()),
+                    None => (FetchFailure::Unresponsive, "not responding".to_owned()),
                 };
                 reasons.remove(&member);
                 if !why.is_empty() {
-                    reasons.insert(member, format!("{}: {why}", giver.name));
+                    reasons.insert(member, format!("{}: {why}", source.name));
                 }
-                search.on_answer(member, said);
+                search.on_answer(member, outcome);
             }
         }
     }
 
-    /// As [`Images::ask`], for an image that is to run here. A registry's digest can name one image for each platform, and a member
-    /// has only its own.
-    pub(super) async fn ask_for_use(&self, member: NodeId, wanted: &Wanted) -> Option<Stock> {
-        let stock = self.ask(member, wanted).await?;
+    /// Like [`Images::query`], but treats an image for another platform as missing. A registry digest can refer to one
+    /// image per platform, and a member has only the image for its own.
+    pub(super) async fn query_runnable(
+        &self,
+        member: NodeId,
+        query: &ImageQuery,
+    ) -> Option<Availability> {
+        let availability = self.query(member, query).await?;
         if let (
-            Wanted::Image(asked) | Wanted::Part { image: asked, .. },
-            Stock::Has { image, os, architecture, .. },
-        ) = (wanted, &stock)
-            && image != asked
-            && self.engine.is_foreign(os, architecture).await
+            ImageQuery::Image(requested) | ImageQuery::Part { image: requested, .. },
+            Availability::Has { image, os, architecture, .. },
+        ) = (query, &availability)
+            && image != requested
+            && self.engine.is_foreign_platform(os, architecture).await
         {
-            return Some(Stock::Lacks);
+            return Some(Availability::Lacks);
         }
-        Some(stock)
+        Some(availability)
     }
 
-    /// Whether a member has something; `None` where it does not say.
-    pub(super) async fn ask(&self, member: NodeId, wanted: &Wanted) -> Option<Stock> {
-        let question = crate::daemon::about_an_image(wanted)?;
-        let asking = async {
-            let mut reader = self.gossip.call(member, &question).await.ok()?;
+    /// Queries a member for an image or part. Returns `None` if it does not respond.
+    pub(super) async fn query(&self, member: NodeId, query: &ImageQuery) -> Option<Availability> {
+        let request = crate::daemon::encode_image_request(query)?;
+        let call = async {
+            let mut reader = self.gossip.call(member, &request).await.ok()?;
             match reader.next().await {
                 Some(Ok(answer)) => wire::decode(&answer).ok(),
                 Some(Err(_)) => None,
-                // One of a version that does not know the question has nothing to give.
-                None => Some(Stock::Lacks),
+                // An older version that does not support the query has nothing to serve.
+                None => Some(Availability::Lacks),
             }
         };
-        timeout(ANSWER_TIME, asking).await.ok().flatten()
+        timeout(QUERY_TIMEOUT, call).await.ok().flatten()
     }
 
-    async fn order(&self, giver: &Giver, order: &Order) -> Result<Opened, (Said, String)> {
-        let silent = |why: &str| (Said::Silent, why.to_owned());
-        let request = wire::encode(order).map_err(|error| silent(&error.to_string()))?;
-        let asked = self.gossip.call_for_blob(giver.id, &request).await;
-        let mut reader = asked.map_err(|error| silent(&error.to_string()))?;
+    async fn request(
+        &self,
+        source: &ImagePeer,
+        request: &BlobRequest,
+    ) -> Result<Download, (FetchFailure, String)> {
+        let silent = |why: &str| (FetchFailure::Unresponsive, why.to_owned());
+        let request = wire::encode(request).map_err(|error| silent(&error.to_string()))?;
+        let call = self.gossip.call_for_blob(source.id, &request).await;
+        let mut reader = call.map_err(|error| silent(&error.to_string()))?;
         let mut vouched = false;
         loop {
-            let head = timeout(SILENCE, reader.next()).await.ok().flatten();
-            let Some(Ok(head)) = head else { return Err(silent("does not answer any more")) };
+            let head = timeout(IDLE_TIMEOUT, reader.next()).await.ok().flatten();
+            let Some(Ok(head)) = head else { return Err(silent("stopped responding")) };
             match wire::decode(&head) {
-                Ok(Head::Wait) => {}
-                Ok(Head::Vouched) => vouched = true,
-                Ok(Head::Busy) => return Err((Said::Busy, String::new())),
-                Ok(Head::Lacks(why)) => return Err((Said::Lacks, why)),
-                Ok(Head::Bytes(size)) => {
-                    return Ok(Opened { giver: giver.clone(), size, vouched, reader });
+                Ok(BlobHeader::Wait) => {}
+                Ok(BlobHeader::Vouched) => vouched = true,
+                Ok(BlobHeader::Busy) => return Err((FetchFailure::Busy, String::new())),
+                Ok(BlobHeader::Lacks(why)) => return Err((FetchFailure::Missing, why)),
+                Ok(BlobHeader::Bytes(size)) => {
+                    return Ok(Download { source: source.clone(), size, vouched, reader });
                 }
-                Err(error) => return Err((Said::Wrong, error.to_string())),
+                Err(error) => return Err((FetchFailure::WrongContent, error.to_string())),
             }
         }
     }

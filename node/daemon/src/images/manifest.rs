@@ -1,20 +1,20 @@
-//! Manifests: the small JSON documents that say which parts an image is made of.
+//! Image manifests: the JSON documents that list the parts of an image.
 
 use bytes::Bytes;
-use node::images::Content;
+use node::images::ImageDigest;
 use ring::digest::{SHA256, digest};
 use serde_json::Value;
 
-/// The largest manifest that is read, in bytes, as in the registries.
+/// Maximum manifest size in bytes. Registries use the same limit.
 pub(super) const MAX_MANIFEST_BYTES: usize = 4 * 1024 * 1024;
-/// More parts than any engine can make use of.
+/// Maximum number of parts, well above the limit of any engine.
 const MAX_PARTS: usize = 512;
-const PLAIN: &str = "application/vnd.docker.distribution.manifest.v2+json";
+const DEFAULT_MEDIA_TYPE: &str = "application/vnd.docker.distribution.manifest.v2+json";
 
-/// What a manifest names: a configuration, a layer, or another manifest.
+/// An object referenced by a manifest: a configuration, a layer or another manifest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Part {
-    pub(super) content: Content,
+pub(super) struct ManifestPart {
+    pub(super) content: ImageDigest,
     pub(super) size: u64,
     pub(super) is_manifest: bool,
 }
@@ -22,23 +22,23 @@ pub(super) struct Part {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Manifest {
     pub(super) bytes: Bytes,
-    pub(super) content: Content,
+    pub(super) content: ImageDigest,
     pub(super) media_type: String,
-    /// The first is the configuration, where it has one.
-    pub(super) parts: Vec<Part>,
-    config: Option<Content>,
+    /// The configuration, if any, comes first.
+    pub(super) parts: Vec<ManifestPart>,
+    config: Option<ImageDigest>,
 }
 
-/// The digest of some bytes.
-pub(super) fn content_of(bytes: &[u8]) -> Content {
+/// Computes the SHA-256 digest of `bytes`.
+pub(super) fn digest_of(bytes: &[u8]) -> ImageDigest {
     let mut content = [0; 32];
     content.copy_from_slice(digest(&SHA256, bytes).as_ref());
-    Content(content)
+    ImageDigest(content)
 }
 
 impl Manifest {
     /// # Errors
-    /// What is wrong with it, in words.
+    /// Returns a description of why the manifest is invalid.
     pub(super) fn read(bytes: Bytes) -> Result<Self, String> {
         if bytes.len() > MAX_MANIFEST_BYTES {
             return Err(format!("the manifest has {} bytes", bytes.len()));
@@ -54,10 +54,10 @@ impl Manifest {
         let config = Some(&json["config"]).filter(|config| config.is_object());
         let described = config.into_iter().chain(layers).map(|part| (part, false));
         let described = described.chain(manifests.iter().map(|part| (part, true)));
-        let parts: Option<Vec<Part>> = described
+        let parts: Option<Vec<ManifestPart>> = described
             .map(|(part, is_manifest)| {
                 let content = part["digest"].as_str()?.parse().ok()?;
-                Some(Part { content, size: part["size"].as_u64()?, is_manifest })
+                Some(ManifestPart { content, size: part["size"].as_u64()?, is_manifest })
             })
             .collect();
         let parts = parts.ok_or("the manifest names a part without a digest or a size")?;
@@ -65,21 +65,21 @@ impl Manifest {
             return Err("the manifest names no parts".to_owned());
         }
         Ok(Self {
-            content: content_of(&bytes),
-            media_type: json["mediaType"].as_str().unwrap_or(PLAIN).to_owned(),
+            content: digest_of(&bytes),
+            media_type: json["mediaType"].as_str().unwrap_or(DEFAULT_MEDIA_TYPE).to_owned(),
             config: config.and(parts.first()).map(|part| part.content),
             parts,
             bytes,
         })
     }
 
-    /// Whether this is the manifest of the image that engines know by `image`: classic ones name an image by its
-    /// configuration, those with containerd's store by its manifest.
-    pub(super) fn stands_for(&self, image: Content) -> bool {
+    /// Returns whether this is the manifest of the image with ID `image`. The classic store identifies an image by its
+    /// configuration digest, the containerd store by its manifest digest.
+    pub(super) fn describes(&self, image: ImageDigest) -> bool {
         self.content == image || self.config == Some(image)
     }
 
-    /// Bytes of all that is not a manifest.
+    /// Returns the total size in bytes of all parts except nested manifests.
     pub(super) fn size(&self) -> u64 {
         let parts = self.parts.iter().filter(|part| !part.is_manifest);
         parts.fold(0, |sum, part| sum.saturating_add(part.size))
@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     fn part(byte: u8, size: u64) -> Value {
-        json!({ "digest": Content([byte; 32]).to_string(), "size": size })
+        json!({ "digest": ImageDigest([byte; 32]).to_string(), "size": size })
     }
 
     fn read(json: &Value) -> Result<Manifest, String> {
@@ -101,21 +101,21 @@ mod tests {
     }
 
     #[test]
-    fn an_image_is_known_by_its_configuration_and_by_its_manifest() {
+    fn image_matches_config_digest_and_manifest_digest() {
         let json = json!({ "config": part(1, 10), "layers": [part(2, 20), part(3, 30)] });
         let manifest = read(&json).unwrap();
         assert_eq!((manifest.size(), manifest.parts.len()), (60, 3));
-        assert_eq!(manifest.media_type, PLAIN);
-        assert!(manifest.stands_for(Content([1; 32])));
-        assert!(manifest.stands_for(manifest.content));
-        assert!(!manifest.stands_for(Content([2; 32])));
+        assert_eq!(manifest.media_type, DEFAULT_MEDIA_TYPE);
+        assert!(manifest.describes(ImageDigest([1; 32])));
+        assert!(manifest.describes(manifest.content));
+        assert!(!manifest.describes(ImageDigest([2; 32])));
         let index = read(&json!({ "mediaType": "x", "manifests": [part(4, 9)] })).unwrap();
-        assert!(!index.stands_for(Content([4; 32])) && index.parts[0].is_manifest);
+        assert!(!index.describes(ImageDigest([4; 32])) && index.parts[0].is_manifest);
         assert_eq!(index.media_type, "x");
     }
 
     #[test]
-    fn what_is_no_manifest_is_refused_in_words() {
+    fn invalid_manifests_are_rejected_with_a_reason() {
         for bad in [json!([]), json!({ "layers": [{ "digest": "sha256:1", "size": 1 }] })] {
             assert!(read(&bad).is_err(), "{bad}");
         }

@@ -1,25 +1,26 @@
-//! Images that were built on one host, on all that need them, without a registry.
+//! Peer-to-peer image distribution: an image built on one host reaches every host that needs it, without an external
+//! registry.
 //!
-//! The engines do the work: the one that has an image pushes it, the one that needs it pulls it, each to and from a small
-//! registry that shoal serves on its host's loopback while something travels ([`loopback`], [`registry`]). shoal carries
-//! the layers between the hosts ([`give`], [`fetch`]) and keeps them on a [`shelf`], from which every host that has received
-//! an image gives it on. Whom to ask, and when to give up, the core says ([`node::images`]).
+//! The source engine pushes the image to, and the destination engine pulls it from, a small registry that shoal runs on
+//! each host's loopback interface during a transfer ([`loopback`], [`registry`]). shoal moves the layers between hosts
+//! ([`upload`], [`fetch`]) and keeps them in a layer [`cache`], so every host that has received an image can serve it.
+//! The core decides which members to query and when to give up ([`node::images`]).
 //!
-//! What the engine then has under `cluster.shoal/...` came from a member: by that name it is found again.
+//! Images fetched from members are tagged `cluster.shoal/...`, which is how they are found later.
 
 mod archive;
 mod backup;
+mod cache;
 mod engine;
 mod fetch;
-mod give;
+mod fetch_state;
 mod loopback;
 mod manifest;
+mod protocol;
 mod pull_once;
 mod registry;
 mod removal;
-mod shelf;
-mod trip;
-mod words;
+mod upload;
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -30,214 +31,222 @@ use futures_util::future::{BoxFuture, join_all};
 use gossip::{BlobCall, GossipHandle};
 use membership::id::NodeId;
 use node::images::backup::ImageCatalog;
-use node::images::meaning::{Meaning, agreed};
-use node::images::turns::Turns;
-use node::images::{Content, Giver};
+use node::images::fanout::UploadTracker;
+use node::images::resolve::{HostImage, resolve_digest};
+use node::images::{ImageDigest, ImagePeer};
 use tokio::sync::{Mutex, Semaphore, mpsc};
 
 pub(crate) use engine::{inspect, is_in_registry, was_pulled};
-pub(crate) use fetch::NotFetched;
-pub(crate) use pull_once::Obtained;
-pub(crate) use words::{Stock, Wanted};
+pub(crate) use fetch::FetchError;
+pub(crate) use protocol::{Availability, ImageQuery};
+pub(crate) use pull_once::FetchOrPull;
 
 use self::archive::Archive;
-use self::engine::{Engine, Known};
-use self::loopback::{Loopback, Serving};
-use self::pull_once::PullsUnderWay;
-use self::registry::Desk;
-use self::shelf::Shelf;
-use crate::rate::Rate;
+use self::cache::LayerCache;
+use self::engine::{ImageEngine, ImageInfo};
+use self::loopback::{LoopbackRegistry, RegistryGuard};
+use self::pull_once::ActivePulls;
+use self::registry::RegistryState;
+use crate::rate::BandwidthLimiter;
 use crate::settings::Settings;
 
-/// The registry host in the names of images that came from members. There is none of that name.
-const LASTING: &str = "cluster.shoal";
-/// Where the shelf is, in the data directory.
-const FOLDER: &str = "images";
-const BACKUP_FOLDER: &str = "image-backups";
+/// The registry host in the tags of images fetched from members. No such host exists.
+const LOCAL_REGISTRY: &str = "cluster.shoal";
+/// The layer cache's subdirectory of the data directory.
+const CACHE_DIR: &str = "images";
+const BACKUP_DIR: &str = "image-backups";
 
-type Asked<T> = Box<dyn Fn() -> BoxFuture<'static, T> + Send + Sync>;
+type CoreQuery<T> = Box<dyn Fn() -> BoxFuture<'static, T> + Send + Sync>;
 
-/// What the core says.
-pub(crate) struct Cluster {
-    /// Who can be asked for images now.
-    pub(crate) givers: Asked<Vec<Giver>>,
-    /// What services run, or ran before their last change; `None` when the node ends.
-    pub(crate) needed: Asked<Option<BTreeSet<Content>>>,
-    /// `None` when the node ends, `Some(None)` before its initial sync.
-    pub(crate) catalog: Asked<Option<Option<ImageCatalog>>>,
+/// Queries to the core.
+pub(crate) struct CoreQueries {
+    /// The members that can currently be queried for images.
+    pub(crate) sources: CoreQuery<Vec<ImagePeer>>,
+    /// The images in services' current and previous specs; `None` when the node stops.
+    pub(crate) needed: CoreQuery<Option<BTreeSet<ImageDigest>>>,
+    /// `None` when the node stops, `Some(None)` before its initial sync.
+    pub(crate) catalog: CoreQuery<Option<Option<ImageCatalog>>>,
 }
 
 /// A member that has an image.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ImageHolder {
     pub node: NodeId,
-    /// When the image was built, as the engine writes it.
+    /// The image's creation time, as reported by the engine.
     pub built: String,
-    /// The digest that was asked for is the image's id there. On engines with the classic store, no registry uses that digest.
+    /// Whether the requested digest is the image's ID on that host. With the classic store, no registry uses that
+    /// digest.
     pub is_image_id: bool,
 }
 
 impl ImageHolder {
-    pub(crate) fn new(node: NodeId, known: Known, asked: Content) -> Self {
-        Self { node, built: known.built, is_image_id: known.content == asked }
+    pub(crate) fn new(node: NodeId, known: ImageInfo, requested: ImageDigest) -> Self {
+        Self { node, built: known.built, is_image_id: known.content == requested }
     }
 }
 
-/// What an image of another host is for the API.
+/// An image on another host, as shown by the API.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ImageThere {
-    pub meaning: Meaning,
+pub struct RemoteImage {
+    pub meaning: HostImage,
     pub os: String,
     pub architecture: String,
     pub variant: String,
 }
 
-/// All that this node does about images of members.
+/// This node's image distribution service.
 pub struct Images {
     me: NodeId,
     gossip: GossipHandle,
-    cluster: Cluster,
-    engine: Engine,
-    shelf: Arc<Shelf>,
+    cluster: CoreQueries,
+    engine: ImageEngine,
+    cache: Arc<LayerCache>,
     archive: Archive,
-    loopback: Arc<Loopback>,
-    desk: Desk,
-    /// For layers that are given.
-    places: Semaphore,
-    turns: std::sync::Mutex<Turns>,
-    pushing: Mutex<()>,
-    rate: Rate,
-    pulls: PullsUnderWay,
+    loopback: Arc<LoopbackRegistry>,
+    registry_state: RegistryState,
+    /// Limits concurrent layer uploads.
+    upload_permits: Semaphore,
+    turns: std::sync::Mutex<UploadTracker>,
+    push_lock: Mutex<()>,
+    rate: BandwidthLimiter,
+    pulls: ActivePulls,
 }
 
 impl fmt::Debug for Images {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Images").field("shelf", &self.shelf).finish_non_exhaustive()
+        f.debug_struct("Images").field("cache", &self.cache).finish_non_exhaustive()
     }
 }
 
 impl Images {
-    /// Begins to answer members, until the gossip ends.
+    /// Starts serving members, until gossip shuts down.
     ///
     /// # Errors
-    /// The shelf cannot be made in the data directory.
+    /// Fails if the layer cache cannot be created in the data directory.
     pub(crate) fn start(
         settings: &Settings,
         gossip: GossipHandle,
         calls: mpsc::Receiver<BlobCall>,
-        cluster: Cluster,
+        cluster: CoreQueries,
     ) -> io::Result<Arc<Self>> {
         let data = &settings.data_dir;
         let images = Arc::new(Self {
             me: gossip.node(),
             gossip,
             cluster,
-            engine: Engine::new(settings.docker.clone()),
-            shelf: Arc::new(Shelf::empty(data.join(FOLDER))?),
-            archive: Archive::open(data.join(BACKUP_FOLDER)),
-            loopback: Arc::new(Loopback::new()),
-            desk: Desk::default(),
-            places: Semaphore::new(give::GIVEN_AT_ONCE),
+            engine: ImageEngine::new(settings.docker.clone()),
+            cache: Arc::new(LayerCache::empty(data.join(CACHE_DIR))?),
+            archive: Archive::open(data.join(BACKUP_DIR)),
+            loopback: Arc::new(LoopbackRegistry::new()),
+            registry_state: RegistryState::default(),
+            upload_permits: Semaphore::new(upload::MAX_CONCURRENT_UPLOADS),
             turns: std::sync::Mutex::default(),
-            pushing: Mutex::default(),
-            rate: Rate::new(settings.image_rate),
-            pulls: PullsUnderWay::default(),
+            push_lock: Mutex::default(),
+            rate: BandwidthLimiter::new(settings.image_rate),
+            pulls: ActivePulls::default(),
         });
         tokio::spawn(Arc::clone(&images).serve_members(calls));
-        tokio::spawn(Arc::clone(&images).keep_backups(settings.backup_images));
+        tokio::spawn(Arc::clone(&images).reconcile_backups(settings.backup_images));
         Ok(images)
     }
 
-    /// The registry for the engine, listening for as long as what is returned lives.
-    async fn serve(self: &Arc<Self>) -> Result<Arc<Serving>, String> {
+    /// Starts the loopback registry, which listens until the returned guard is dropped.
+    async fn start_registry(self: &Arc<Self>) -> Result<Arc<RegistryGuard>, String> {
         let images = Arc::clone(self);
         let serving = self.loopback.serve(|| registry::routes(images)).await;
-        serving.map_err(|error| format!("no port on 127.0.0.1 for the engine: {error}"))
+        serving.map_err(|error| format!("cannot listen on 127.0.0.1 for the engine: {error}"))
     }
 
-    /// Has the engine pull what the members have under a name, if they agree.
+    /// Makes the engine pull the image that members have under `name`, provided they agree on its content.
     ///
     /// # Errors
-    /// As [`Images::fetch`]; in words, where they do not.
-    pub(crate) async fn fetch_by_name(self: &Arc<Self>, name: &str) -> Result<String, NotFetched> {
-        let there = self.there(name).await;
-        let meanings: Vec<Meaning> = there.into_iter().map(|one| one.meaning).collect();
-        match agreed(name, &meanings) {
+    /// Same as [`Images::fetch`]. Also fails with an explanation if the members disagree.
+    pub(crate) async fn fetch_by_name(self: &Arc<Self>, name: &str) -> Result<String, FetchError> {
+        let remote_images = self.remote_images(name).await;
+        let meanings: Vec<HostImage> =
+            remote_images.into_iter().map(|image| image.meaning).collect();
+        match resolve_digest(name, &meanings) {
             Ok(Some(content)) => self.fetch(content, name).await,
-            Ok(None) => Err(NotFetched::Nobody),
-            Err(why) => Err(NotFetched::Failed(why)),
+            Ok(None) => Err(FetchError::NotFound),
+            Err(why) => Err(FetchError::Failed(why)),
         }
     }
 
-    /// From whom an image comes and how far it is, while it is on its way to this host's engine.
+    /// Returns the source and progress of an image that is being fetched.
     pub(crate) fn progress(&self, image: &str) -> Option<String> {
-        self.desk.progress(image)
+        self.registry_state.progress(image)
     }
 
-    /// The image as a backup, or in this host's engine.
-    async fn find(&self, image: Content) -> Result<Option<Known>, String> {
+    /// Looks up an image in this host's backups, then in its engine.
+    async fn find(&self, image: ImageDigest) -> Result<Option<ImageInfo>, String> {
         match self.archive.find(image) {
             Some(known) => Ok(Some(known)),
             None => self.engine.find(image).await,
         }
     }
 
-    /// The reachable hosts that have an image, this one included.
-    pub(crate) async fn holders(&self, image: Content) -> Vec<(NodeId, Known)> {
-        let (givers, wanted) = ((self.cluster.givers)().await, Wanted::Image(image));
-        let asked = join_all(givers.iter().map(|giver| self.ask(giver.id, &wanted)));
-        let (own, answers) = tokio::join!(self.find(image), asked);
-        let others = givers.iter().zip(answers).filter_map(|(giver, answer)| {
-            let Stock::Has { image, built, os, architecture, variant } = answer? else {
+    /// Returns the reachable hosts that have an image, including this host.
+    pub(crate) async fn holders(&self, image: ImageDigest) -> Vec<(NodeId, ImageInfo)> {
+        let (sources, query) = ((self.cluster.sources)().await, ImageQuery::Image(image));
+        let queries = join_all(sources.iter().map(|source| self.query(source.id, &query)));
+        let (own, answers) = tokio::join!(self.find(image), queries);
+        let others = sources.iter().zip(answers).filter_map(|(source, answer)| {
+            let Availability::Has { image, built, os, architecture, variant } = answer? else {
                 return None;
             };
-            Some((giver.id, Known { built, os, architecture, variant, ..Known::only(image) }))
+            Some((
+                source.id,
+                ImageInfo { built, os, architecture, variant, ..ImageInfo::from_digest(image) },
+            ))
         });
         own.ok().flatten().map(|known| (self.me, known)).into_iter().chain(others).collect()
     }
 
     pub(crate) async fn was_pulled_by_a_member(&self, name: &str) -> bool {
-        let (givers, wanted) = ((self.cluster.givers)().await, Wanted::Pulled(name.to_owned()));
-        let answers = join_all(givers.iter().map(|giver| self.ask(giver.id, &wanted))).await;
-        answers.iter().any(|answer| matches!(answer, Some(Stock::Has { .. })))
+        let (sources, query) =
+            ((self.cluster.sources)().await, ImageQuery::Pulled(name.to_owned()));
+        let answers = join_all(sources.iter().map(|source| self.query(source.id, &query))).await;
+        answers.iter().any(|answer| matches!(answer, Some(Availability::Has { .. })))
     }
 
-    /// What the members have under a name.
-    pub(crate) async fn there(&self, name: &str) -> Vec<ImageThere> {
-        let givers = (self.cluster.givers)().await;
-        let wanted = Wanted::Name(name.to_owned());
-        let answers = join_all(givers.iter().map(|giver| self.ask(giver.id, &wanted))).await;
-        let known = givers.into_iter().zip(answers);
+    /// Returns the images that members have under `name`.
+    pub(crate) async fn remote_images(&self, name: &str) -> Vec<RemoteImage> {
+        let sources = (self.cluster.sources)().await;
+        let query = ImageQuery::Name(name.to_owned());
+        let answers = join_all(sources.iter().map(|source| self.query(source.id, &query))).await;
+        let known = sources.into_iter().zip(answers);
         known
-            .filter_map(|(giver, answer)| match answer? {
-                Stock::Has { image, built, os, architecture, variant } => Some(ImageThere {
-                    meaning: Meaning { host: giver.name, content: image, built },
-                    os,
-                    architecture,
-                    variant,
-                }),
-                Stock::Lacks | Stock::Busy => None,
+            .filter_map(|(source, answer)| match answer? {
+                Availability::Has { image, built, os, architecture, variant } => {
+                    Some(RemoteImage {
+                        meaning: HostImage { host: source.name, content: image, built },
+                        os,
+                        architecture,
+                        variant,
+                    })
+                }
+                Availability::Lacks | Availability::Busy => None,
             })
             .collect()
     }
 }
 
-/// The name under which an image that came from a member stays, for a service that calls it `name`.
-pub(crate) fn lasting(name: &str, content: Content) -> String {
-    format!("{LASTING}/{}:{}", lasting_name(name), content.hex())
+/// Returns the local tag for a fetched image that a service refers to as `name`.
+pub(crate) fn local_tag(name: &str, content: ImageDigest) -> String {
+    format!("{LOCAL_REGISTRY}/{}:{}", base_name(name), content.hex())
 }
 
-/// The last part of an image's name, without registry, tag and digest.
-fn lasting_name(name: &str) -> &str {
+/// Returns the last path component of an image name, without registry, tag or digest.
+fn base_name(name: &str) -> &str {
     let name = name.split('@').next().unwrap_or_default();
     let last = name.rsplit('/').next().unwrap_or_default();
     let last = last.split(':').next().unwrap_or_default();
     if last.is_empty() { "image" } else { last }
 }
 
-impl Known {
-    /// Of which only the content matters.
-    fn only(content: Content) -> Self {
+impl ImageInfo {
+    /// Creates an entry with only the digest set.
+    fn from_digest(content: ImageDigest) -> Self {
         let nothing = String::new;
         Self {
             content,
@@ -255,11 +264,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_came_from_a_member_is_called_as_the_service_calls_it() {
-        let content = Content([0xab; 32]);
+    fn local_tag_uses_the_base_name_of_the_image() {
+        let content = ImageDigest([0xab; 32]);
         let digits = "ab".repeat(32);
         for name in ["app", "app:dev", "r:5000/team/app", "r:5000/app:1@sha256:00"] {
-            assert_eq!(lasting(name, content), format!("cluster.shoal/app:{digits}"), "{name}");
+            assert_eq!(local_tag(name, content), format!("cluster.shoal/app:{digits}"), "{name}");
         }
     }
 }

@@ -1,7 +1,7 @@
-//! One host of the cluster pulls an image from its registry, and the others have it from that one.
+//! Deduplicates registry pulls: one host pulls an image, and the others fetch it from that host.
 //!
-//! A host that pulls says to those who ask that it is busy, so they wait as for any giver. Where two begin at once, the image
-//! is pulled twice, and nothing else happens.
+//! A host that is pulling responds to queries with "busy", so the others wait as they would for any source. If two
+//! hosts start at the same time, the image is simply pulled twice.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -9,45 +9,45 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use membership::id::NodeId;
-use node::images::Content;
-use node::images::search::{before_in_turn, patience};
+use node::images::ImageDigest;
+use node::images::search::{preceding_pullers, pull_delay};
 use tokio::time::{Instant, sleep};
 
-use super::{Images, NotFetched, Stock, Wanted};
+use super::{Availability, FetchError, ImageQuery, Images};
 
-/// How often a host lets others go first. When all of them are refused, it asks the registry itself.
-const TURNS: usize = 3;
-/// Whoever heard for longer than this that somebody is busy has waited for a pull, which then failed.
-const WAITED: Duration = Duration::from_millis(500);
+/// How many times a host defers to other hosts. If all their pulls fail, it pulls from the registry itself.
+const MAX_ROUNDS: usize = 3;
+/// A fetch that took longer than this was waiting for a busy member, whose pull then failed.
+const BUSY_WAIT_THRESHOLD: Duration = Duration::from_millis(500);
 
-/// What this host's engine is pulling from registries, and for how many at once.
+/// The local engine's registry pulls in progress, with a reference count per image.
 #[derive(Clone, Debug, Default)]
-pub(super) struct PullsUnderWay(Arc<Mutex<BTreeMap<Content, usize>>>);
+pub(super) struct ActivePulls(Arc<Mutex<BTreeMap<ImageDigest, usize>>>);
 
-impl PullsUnderWay {
-    fn all(&self) -> MutexGuard<'_, BTreeMap<Content, usize>> {
-        // Nothing panics while it is held.
+impl ActivePulls {
+    fn all(&self) -> MutexGuard<'_, BTreeMap<ImageDigest, usize>> {
+        // No code panics while holding this lock.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn is_under_way(&self, image: Content) -> bool {
+    pub(super) fn is_active(&self, image: ImageDigest) -> bool {
         self.all().contains_key(&image)
     }
 
-    fn begin(&self, image: Content) -> PullUnderWay {
+    fn begin(&self, image: ImageDigest) -> PullGuard {
         *self.all().entry(image).or_default() += 1;
-        PullUnderWay { all: self.clone(), image }
+        PullGuard { all: self.clone(), image }
     }
 }
 
-/// While it lives, others wait for the image that this host pulls.
+/// Makes other hosts wait for this host's pull until dropped.
 #[derive(Debug)]
-pub(crate) struct PullUnderWay {
-    all: PullsUnderWay,
-    image: Content,
+pub(crate) struct PullGuard {
+    all: ActivePulls,
+    image: ImageDigest,
 }
 
-impl Drop for PullUnderWay {
+impl Drop for PullGuard {
     fn drop(&mut self) {
         let mut all = self.all.all();
         if let Some(count) = all.get_mut(&self.image) {
@@ -59,50 +59,55 @@ impl Drop for PullUnderWay {
     }
 }
 
-/// An image that a member gave, or the turn to pull it from its registry.
+/// Either an image fetched from a member, or permission to pull it from its registry.
 #[derive(Debug)]
-pub(crate) enum Obtained {
-    /// What the engine knows it by.
+pub(crate) enum FetchOrPull {
+    /// The image's ID in the local engine.
     FromMember(String),
-    /// With the reason why no member gave it.
-    Pull(PullUnderWay, NotFetched),
+    /// This host should pull. Includes the reason why fetching from members failed.
+    Pull(PullGuard, FetchError),
 }
 
 impl Images {
-    /// Has a member's image, also one that is still being pulled there, or this host's turn to pull it.
-    pub(crate) async fn fetch_or_pull(self: &Arc<Self>, image: Content, name: &str) -> Obtained {
-        let mut why = NotFetched::Nobody;
-        for turn in 0..TURNS {
+    /// Fetches an image from a member, waiting for a pull in progress there, or else claims the registry pull for this
+    /// host.
+    pub(crate) async fn fetch_or_pull(
+        self: &Arc<Self>,
+        image: ImageDigest,
+        name: &str,
+    ) -> FetchOrPull {
+        let mut why = FetchError::NotFound;
+        for turn in 0..MAX_ROUNDS {
             let began = Instant::now();
             match self.fetch(image, name).await {
-                Ok(known_by) => return Obtained::FromMember(known_by),
+                Ok(image_id) => return FetchOrPull::FromMember(image_id),
                 Err(refused) => why = refused,
             }
-            if why != NotFetched::Nobody {
+            if why != FetchError::NotFound {
                 break;
             }
-            let givers = (self.cluster.givers)().await;
-            let members: Vec<NodeId> = givers.into_iter().map(|giver| giver.id).collect();
-            let before = before_in_turn(self.me, image, &members);
-            let waited = began.elapsed() > WAITED;
+            let sources = (self.cluster.sources)().await;
+            let members: Vec<NodeId> = sources.into_iter().map(|source| source.id).collect();
+            let before = preceding_pullers(self.me, image, &members);
+            let waited = began.elapsed() > BUSY_WAIT_THRESHOLD;
             if turn == 0 || waited {
-                sleep(Duration::from_millis(patience(before.len()).0)).await;
+                sleep(Duration::from_millis(pull_delay(before.len()).0)).await;
             }
-            // Said first and looked afterwards, so that of two who begin at once the later one sees it.
-            let under_way = self.pulls.begin(image);
-            if !self.is_coming_to(&before, image).await {
-                return Obtained::Pull(under_way, why);
+            // Announce before checking, so that the later of two concurrent hosts sees the earlier.
+            let guard = self.pulls.begin(image);
+            if !self.is_available_from(&before, image).await {
+                return FetchOrPull::Pull(guard, why);
             }
         }
-        Obtained::Pull(self.pulls.begin(image), why)
+        FetchOrPull::Pull(self.pulls.begin(image), why)
     }
 
-    /// Whether one of these members has the image by now, or is pulling it.
-    async fn is_coming_to(&self, members: &[NodeId], image: Content) -> bool {
-        let wanted = Wanted::Image(image);
+    /// Returns whether any of `members` has the image by now or is pulling it.
+    async fn is_available_from(&self, members: &[NodeId], image: ImageDigest) -> bool {
+        let query = ImageQuery::Image(image);
         let answers =
-            join_all(members.iter().map(|member| self.ask_for_use(*member, &wanted))).await;
-        answers.into_iter().flatten().any(|answer| answer != Stock::Lacks)
+            join_all(members.iter().map(|member| self.query_runnable(*member, &query))).await;
+        answers.into_iter().flatten().any(|answer| answer != Availability::Lacks)
     }
 }
 
@@ -111,12 +116,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pull_is_under_way_until_the_last_that_needs_it_is_done() {
-        let (pulls, image) = (PullsUnderWay::default(), Content([1; 32]));
+    fn pull_is_active_until_the_last_guard_is_dropped() {
+        let (pulls, image) = (ActivePulls::default(), ImageDigest([1; 32]));
         let (one, other) = (pulls.begin(image), pulls.begin(image));
         drop(one);
-        assert!(pulls.is_under_way(image) && !pulls.is_under_way(Content([2; 32])));
+        assert!(pulls.is_active(image) && !pulls.is_active(ImageDigest([2; 32])));
         drop(other);
-        assert!(!pulls.is_under_way(image));
+        assert!(!pulls.is_active(image));
     }
 }

@@ -1,7 +1,6 @@
-//! What the registry on loopback answers: the part of the registry API, version 2, that an engine needs to push one image
-//! and to pull one.
+//! Handlers of the loopback registry: the subset of the registry v2 API that an engine needs to push and pull an image.
 //!
-//! What is pushed goes onto the shelf. What is pulled comes from the shelf, or from members while it arrives.
+//! Pushes go into the layer cache. Pulls are served from the cache or streamed from members.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,77 +14,78 @@ use axum::http::{HeaderMap, HeaderName, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use futures_util::StreamExt;
-use node::images::Content;
+use node::images::ImageDigest;
 use serde::Deserialize;
 use tokio::io::{AsyncReadExt, AsyncSeekExt};
 use tokio_util::io::ReaderStream;
 
 use super::Images;
-use super::loopback::refusal;
+use super::cache::BlobWriter;
+use super::fetch_state::FetchState;
+use super::loopback::error_response;
 use super::manifest::{MAX_MANIFEST_BYTES, Manifest};
-use super::shelf::Arriving;
-use super::trip::Trip;
 
-/// The one repository of the registry: engines look in it for layers that they have pushed before.
+/// The registry's only repository. Engines check it for layers that they have pushed before.
 pub(super) const REPOSITORY: &str = "images";
 const UPLOADS: &str = "/v2/images/blobs/uploads/";
 const DIGEST: HeaderName = HeaderName::from_static("docker-content-digest");
 const READ_BYTES: usize = 256 * 1024;
 
-/// What the registry remembers between two requests.
+/// Registry state that persists between requests.
 #[derive(Debug, Default)]
-pub(super) struct Desk {
-    uploads: Mutex<BTreeMap<u64, Arriving>>,
+pub(super) struct RegistryState {
+    uploads: Mutex<BTreeMap<u64, BlobWriter>>,
     next: AtomicU64,
     /// Images that the engine is pulling.
-    trips: Mutex<BTreeMap<Content, Arc<Trip>>>,
+    fetches: Mutex<BTreeMap<ImageDigest, Arc<FetchState>>>,
 }
 
-impl Desk {
-    fn uploads(&self) -> std::sync::MutexGuard<'_, BTreeMap<u64, Arriving>> {
-        // Nothing panics while it is held.
+impl RegistryState {
+    fn uploads(&self) -> std::sync::MutexGuard<'_, BTreeMap<u64, BlobWriter>> {
+        // No code panics while holding this lock.
         self.uploads.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn trips(&self) -> std::sync::MutexGuard<'_, BTreeMap<Content, Arc<Trip>>> {
-        self.trips.lock().unwrap_or_else(PoisonError::into_inner)
+    fn fetches(&self) -> std::sync::MutexGuard<'_, BTreeMap<ImageDigest, Arc<FetchState>>> {
+        self.fetches.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Until what is returned is dropped, the engine finds the image here. `None` while it is on its way already.
-    pub(super) fn expect(&self, trip: &Arc<Trip>) -> Option<Expected<'_>> {
-        let mut trips = self.trips();
-        if trips.contains_key(&trip.image) {
+    /// Makes the image available to the engine until the guard is dropped. Returns `None` if it is already being
+    /// fetched.
+    pub(super) fn register(&self, fetch: &Arc<FetchState>) -> Option<FetchGuard<'_>> {
+        let mut fetches = self.fetches();
+        if fetches.contains_key(&fetch.image) {
             return None;
         }
-        trips.insert(trip.image, Arc::clone(trip));
-        Some(Expected { desk: self, image: trip.image })
+        fetches.insert(fetch.image, Arc::clone(fetch));
+        Some(FetchGuard { state: self, image: fetch.image })
     }
 
-    /// From whom an image comes and how far it is.
+    /// Returns the source and progress of an image fetch.
     pub(super) fn progress(&self, name: &str) -> Option<String> {
-        self.trips().values().find(|trip| trip.name == name).map(|trip| trip.progress())
+        self.fetches().values().find(|fetch| fetch.name == name).map(|fetch| fetch.progress())
     }
 
-    /// Lets go of uploads that an engine broke off.
+    /// Discards uploads that the engine abandoned.
     pub(super) fn clear_uploads(&self) {
         self.uploads().clear();
     }
 
-    fn trip_with(&self, part: Content) -> Option<Arc<Trip>> {
-        self.trips().values().find(|trip| trip.names(part)).cloned()
+    fn fetch_containing(&self, part: ImageDigest) -> Option<Arc<FetchState>> {
+        self.fetches().values().find(|fetch| fetch.has_part(part)).cloned()
     }
 }
 
-/// An image that the engine is pulling.
+/// Unregisters an image fetch when dropped.
 #[derive(Debug)]
-pub(super) struct Expected<'a> {
-    desk: &'a Desk,
-    image: Content,
+pub(super) struct FetchGuard<'a> {
+    state: &'a RegistryState,
+    image: ImageDigest,
 }
 
-impl Drop for Expected<'_> {
+impl Drop for FetchGuard<'_> {
     fn drop(&mut self) {
-        self.desk.trips().remove(&self.image);
+        self.state.fetches().remove(&self.image);
     }
 }
 
@@ -94,29 +94,32 @@ pub(super) fn routes(images: Arc<Images>) -> Router {
         .route("/v2/", get(|| async { "{}" }))
         .route("/v2/images/manifests/{reference}", get(manifest).put(put_manifest))
         .route("/v2/images/blobs/{digest}", get(blob).head(has_blob))
-        .route("/v2/images/blobs/uploads/", post(begin))
-        .route("/v2/images/blobs/uploads/{upload}", axum::routing::patch(more).put(finish))
+        .route("/v2/images/blobs/uploads/", post(begin_upload))
+        .route(
+            "/v2/images/blobs/uploads/{upload}",
+            axum::routing::patch(append_upload).put(finish_upload),
+        )
         .with_state(images)
 }
 
-fn unknown(what: &str) -> Response {
-    refusal(StatusCode::NOT_FOUND, &format!("{what}_UNKNOWN"), "not known here")
+fn unknown(kind: &str) -> Response {
+    error_response(StatusCode::NOT_FOUND, &format!("{kind}_UNKNOWN"), "not found")
 }
 
-/// Engines show the message and do not try again.
+/// Builds a `DENIED` response. Engines display the message and do not retry.
 fn denied(error: &io::Error) -> Response {
-    refusal(StatusCode::FORBIDDEN, "DENIED", &error.to_string())
+    error_response(StatusCode::FORBIDDEN, "DENIED", &error.to_string())
 }
 
-/// By digest, or by the tag that an image's own digest makes.
+/// Serves a manifest by digest or by tag. The tag is the image's hex digest.
 async fn manifest(State(images): State<Arc<Images>>, Path(reference): Path<String>) -> Response {
-    let Ok(content) = reference.parse::<Content>() else { return unknown("MANIFEST") };
+    let Ok(content) = reference.parse::<ImageDigest>() else { return unknown("MANIFEST") };
     let found = match reference.contains(':') {
-        false => images.shelf.root(content),
-        true => match images.shelf.manifest(content) {
+        false => images.cache.root(content),
+        true => match images.cache.manifest(content) {
             Some(known) => Some(known),
-            None => match images.desk.trip_with(content) {
-                Some(trip) => images.inner_manifest(&trip, content).await,
+            None => match images.registry_state.fetch_containing(content) {
+                Some(fetch) => images.fetch_inner_manifest(&fetch, content).await,
                 None => None,
             },
         },
@@ -133,22 +136,26 @@ async fn put_manifest(
     request: Request,
 ) -> Response {
     let Ok(bytes) = to_bytes(request.into_body(), MAX_MANIFEST_BYTES).await else {
-        return refusal(StatusCode::PAYLOAD_TOO_LARGE, "MANIFEST_INVALID", "it is too large");
+        return error_response(
+            StatusCode::PAYLOAD_TOO_LARGE,
+            "MANIFEST_INVALID",
+            "the manifest is too large",
+        );
     };
     let manifest = match Manifest::read(bytes) {
         Ok(manifest) => Arc::new(manifest),
-        Err(why) => return refusal(StatusCode::BAD_REQUEST, "MANIFEST_INVALID", &why),
+        Err(why) => return error_response(StatusCode::BAD_REQUEST, "MANIFEST_INVALID", &why),
     };
     let content = manifest.content.to_string();
     let image = reference.parse().ok().filter(|_| !reference.contains(':'));
-    images.shelf.keep(manifest, image);
-    let place = format!("/v2/{REPOSITORY}/manifests/{content}");
-    (StatusCode::CREATED, [(header::LOCATION, place), (DIGEST, content)]).into_response()
+    images.cache.insert_manifest(manifest, image);
+    let location = format!("/v2/{REPOSITORY}/manifests/{content}");
+    (StatusCode::CREATED, [(header::LOCATION, location), (DIGEST, content)]).into_response()
 }
 
 async fn has_blob(State(images): State<Arc<Images>>, Path(digest): Path<String>) -> Response {
-    let Ok(content) = digest.parse::<Content>() else { return unknown("BLOB") };
-    match images.shelf.read(content).await {
+    let Ok(content) = digest.parse::<ImageDigest>() else { return unknown("BLOB") };
+    match images.cache.read(content).await {
         Some((_, size)) => {
             let headers = [(header::CONTENT_LENGTH, size.to_string()), (DIGEST, digest)];
             (headers, Body::empty()).into_response()
@@ -162,9 +169,9 @@ async fn blob(
     Path(digest): Path<String>,
     headers: HeaderMap,
 ) -> Response {
-    let Ok(content) = digest.parse::<Content>() else { return unknown("BLOB") };
+    let Ok(content) = digest.parse::<ImageDigest>() else { return unknown("BLOB") };
     let from = first_byte(&headers);
-    let (size, body) = match images.shelf.read(content).await {
+    let (size, body) = match images.cache.read(content).await {
         Some((mut file, size)) => {
             if let Err(error) = file.seek(io::SeekFrom::Start(from)).await {
                 return denied(&error);
@@ -173,25 +180,27 @@ async fn blob(
             (size, Body::from_stream(ReaderStream::with_capacity(rest, READ_BYTES)))
         }
         None => {
-            let Some(trip) = images.desk.trip_with(content) else { return unknown("BLOB") };
-            let size = trip.size_of(content);
-            (size, Body::from_stream(images.carry(trip, content, size, from)))
+            let Some(fetch) = images.registry_state.fetch_containing(content) else {
+                return unknown("BLOB");
+            };
+            let size = fetch.size_of(content);
+            (size, Body::from_stream(images.stream_layer(fetch, content, size, from)))
         }
     };
-    let mut answer = body.into_response();
-    let head = answer.headers_mut();
+    let mut response = body.into_response();
+    let head = response.headers_mut();
     head.insert(header::CONTENT_LENGTH, size.saturating_sub(from).into());
     if from > 0 {
         let range = format!("bytes {from}-{}/{size}", size.saturating_sub(1));
         if let Ok(range) = range.parse() {
             head.insert(header::CONTENT_RANGE, range);
         }
-        *answer.status_mut() = StatusCode::PARTIAL_CONTENT;
+        *response.status_mut() = StatusCode::PARTIAL_CONTENT;
     }
-    answer
+    response
 }
 
-/// Of `Range: bytes=N-`, which an engine sends when it goes on with a layer.
+/// Parses `Range: bytes=N-`, which an engine sends to resume a layer.
 fn first_byte(headers: &HeaderMap) -> u64 {
     let range = headers.get(header::RANGE).and_then(|range| range.to_str().ok());
     let first = range.and_then(|range| range.strip_prefix("bytes=")?.split('-').next());
@@ -199,17 +208,18 @@ fn first_byte(headers: &HeaderMap) -> u64 {
 }
 
 #[derive(Debug, Deserialize)]
-struct Named {
+struct UploadParams {
     digest: Option<String>,
     mount: Option<String>,
 }
 
 fn stored(digest: &str) -> Response {
-    let place = format!("/v2/{REPOSITORY}/blobs/{digest}");
-    (StatusCode::CREATED, [(header::LOCATION, place), (DIGEST, digest.to_owned())]).into_response()
+    let location = format!("/v2/{REPOSITORY}/blobs/{digest}");
+    (StatusCode::CREATED, [(header::LOCATION, location), (DIGEST, digest.to_owned())])
+        .into_response()
 }
 
-fn under_way(upload: u64, size: u64) -> Response {
+fn upload_accepted(upload: u64, size: u64) -> Response {
     let headers = [
         (header::LOCATION, format!("{UPLOADS}{upload}")),
         (header::RANGE, format!("0-{}", size.saturating_sub(1))),
@@ -218,72 +228,72 @@ fn under_way(upload: u64, size: u64) -> Response {
     (StatusCode::ACCEPTED, headers).into_response()
 }
 
-async fn begin(
+async fn begin_upload(
     State(images): State<Arc<Images>>,
-    Query(named): Query<Named>,
+    Query(params): Query<UploadParams>,
     request: Request,
 ) -> Response {
-    if let Some(mount) = named.mount
-        && mount.parse().is_ok_and(|content| images.shelf.has(content))
+    if let Some(mount) = params.mount
+        && mount.parse().is_ok_and(|content| images.cache.has(content))
     {
         return stored(&mount);
     }
-    let arriving = match images.shelf.begin().await {
-        Ok(arriving) => arriving,
+    let writer = match images.cache.begin().await {
+        Ok(writer) => writer,
         Err(error) => return denied(&error),
     };
-    if let Some(digest) = named.digest {
-        return take_all(arriving, request, &digest).await;
+    if let Some(digest) = params.digest {
+        return write_and_commit(writer, request, &digest).await;
     }
-    let upload = images.desk.next.fetch_add(1, Ordering::Relaxed);
-    images.desk.uploads().insert(upload, arriving);
-    under_way(upload, 0)
+    let upload = images.registry_state.next.fetch_add(1, Ordering::Relaxed);
+    images.registry_state.uploads().insert(upload, writer);
+    upload_accepted(upload, 0)
 }
 
-async fn more(
+async fn append_upload(
     State(images): State<Arc<Images>>,
     Path(upload): Path<u64>,
     request: Request,
 ) -> Response {
-    let Some(mut arriving) = images.desk.uploads().remove(&upload) else {
+    let Some(mut writer) = images.registry_state.uploads().remove(&upload) else {
         return unknown("BLOB_UPLOAD");
     };
-    if let Err(error) = take(&mut arriving, request).await {
+    if let Err(error) = write_body(&mut writer, request).await {
         return denied(&error);
     }
-    let size = arriving.size();
-    images.desk.uploads().insert(upload, arriving);
-    under_way(upload, size)
+    let size = writer.size();
+    images.registry_state.uploads().insert(upload, writer);
+    upload_accepted(upload, size)
 }
 
-async fn finish(
+async fn finish_upload(
     State(images): State<Arc<Images>>,
     Path(upload): Path<u64>,
-    Query(named): Query<Named>,
+    Query(params): Query<UploadParams>,
     request: Request,
 ) -> Response {
-    let Some(arriving) = images.desk.uploads().remove(&upload) else {
+    let Some(writer) = images.registry_state.uploads().remove(&upload) else {
         return unknown("BLOB_UPLOAD");
     };
-    take_all(arriving, request, &named.digest.unwrap_or_default()).await
+    write_and_commit(writer, request, &params.digest.unwrap_or_default()).await
 }
 
-async fn take(arriving: &mut Arriving, request: Request) -> io::Result<()> {
+async fn write_body(writer: &mut BlobWriter, request: Request) -> io::Result<()> {
     let mut body = request.into_body().into_data_stream();
     while let Some(bytes) = body.next().await {
-        arriving.write(&bytes.map_err(io::Error::other)?).await?;
+        writer.write(&bytes.map_err(io::Error::other)?).await?;
     }
     Ok(())
 }
 
-async fn take_all(mut arriving: Arriving, request: Request, digest: &str) -> Response {
+async fn write_and_commit(mut writer: BlobWriter, request: Request, digest: &str) -> Response {
     let Ok(content) = digest.parse() else {
-        return refusal(StatusCode::BAD_REQUEST, "DIGEST_INVALID", "not a SHA-256 digest");
+        return error_response(StatusCode::BAD_REQUEST, "DIGEST_INVALID", "not a SHA-256 digest");
     };
-    if let Err(error) = take(&mut arriving, request).await {
+    if let Err(error) = write_body(&mut writer, request).await {
         return denied(&error);
     }
-    match arriving.finish(content).await {
+    match writer.finish(content).await {
         Ok(_) => stored(digest),
         Err(error) => denied(&error),
     }

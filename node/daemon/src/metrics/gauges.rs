@@ -1,4 +1,5 @@
-//! What the node asks to have measured: processor time of its tasks, and requests that came in.
+//! Takes the measurements that the core requests for autoscaling: task CPU time, memory, reported load and request
+//! counts.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -6,28 +7,28 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use futures_util::StreamExt;
 use membership::id::TaskId;
-use node::io::{Measured, ToMeasure};
+use node::io::{MeasureRequest, Measured};
 use node::spec::scale::Metric;
 
-use crate::volumes::Shown;
+use crate::volumes::SharedStatus;
 
-use super::usage::{self, Meter};
-use super::{AT_ONCE, Hour, Pace, Requests};
+use super::usage::{self, CpuCounter};
+use super::{LoopTimings, MAX_CONCURRENT_QUERIES, Requests, UsageHistory};
 
-/// Where it is read.
+/// This host's measurement sources.
 #[derive(Clone, Debug)]
 pub(crate) struct Gauges {
-    /// The engine's socket; without one tasks are processes of this host.
+    /// The engine's socket; `None` if tasks are plain processes.
     pub(crate) engine: Option<PathBuf>,
     pub(crate) requests: Arc<Requests>,
-    pub(crate) hour: Arc<Hour>,
-    pub(crate) pace: Arc<Pace>,
+    pub(crate) hour: Arc<UsageHistory>,
+    pub(crate) timings: Arc<LoopTimings>,
     meters: Arc<Mutex<Meters>>,
-    pub(crate) volumes: Shown,
+    pub(crate) volumes: SharedStatus,
 }
 
-/// What counts the processor time of containers, by their ids.
-type Meters = BTreeMap<String, Meter>;
+/// CPU time counters, by container id.
+type Meters = BTreeMap<String, CpuCounter>;
 
 impl Gauges {
     pub(crate) fn new(engine: Option<PathBuf>, requests: Arc<Requests>) -> Self {
@@ -35,26 +36,26 @@ impl Gauges {
             engine,
             requests,
             hour: Arc::default(),
-            pace: Arc::default(),
+            timings: Arc::default(),
             meters: Arc::default(),
-            volumes: Shown::default(),
+            volumes: SharedStatus::default(),
         }
     }
 
     fn meters(&self) -> MutexGuard<'_, Meters> {
-        // Nothing panics while it is held.
+        // No code panics while holding the lock.
         self.meters.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What cannot be read is left out.
-    pub(crate) async fn read(self, asked: ToMeasure) -> Measured {
-        let (host, gauges) = (asked.host, self.read_gauges(&asked).await);
-        let taken = asked.services.into_iter();
-        let taken = taken.map(|(id, name)| (id, self.requests.taken(&name))).collect();
-        // Those that are not asked for any more are closed: an open file keeps what is left of a container's group.
+    /// Takes the requested measurements, omitting any that cannot be read.
+    pub(crate) async fn read(self, query: MeasureRequest) -> Measured {
+        let (host, gauges) = (query.host, self.read_gauges(&query).await);
+        let received = query.services.into_iter();
+        let received = received.map(|(id, name)| (id, self.requests.received(&name))).collect();
+        // Close the counters that are no longer requested: an open file pins a removed container's cgroup.
         let mut before = std::mem::take(&mut *self.meters());
         let (mut used, mut open, mut unknown) = (BTreeMap::new(), Meters::new(), Vec::new());
-        for (task, container, pid) in asked.tasks {
+        for (task, container, pid) in query.tasks {
             match (&self.engine, container, pid) {
                 (Some(engine), Some(container), _) => {
                     match before.remove(&container).and_then(|meter| Some((meter.read()?, meter))) {
@@ -77,22 +78,23 @@ impl Gauges {
                 let meter = usage::meter_of(&engine, &container).await?;
                 Some((task, meter.read()?, container, meter))
             })
-            .buffered(AT_ONCE)
+            .buffered(MAX_CONCURRENT_QUERIES)
             .filter_map(std::future::ready);
         while let Some((task, time, container, meter)) = found.next().await {
             used.insert(task, time);
             open.insert(container, meter);
         }
         *self.meters() = open;
-        Measured { host, used, gauges, taken }
+        Measured { host, used, gauges, requests: received }
     }
 
-    /// Memory, and the loads that replicas report.
-    async fn read_gauges(&self, asked: &ToMeasure) -> BTreeMap<TaskId, u64> {
-        let wanted = asked.tasks.iter().cloned().filter_map(|(task, container, pid)| {
-            Some(read_gauge(self.engine.clone(), *asked.gauges.get(&task)?, task, container, pid))
+    /// Reads memory usage and the loads that replicas report.
+    async fn read_gauges(&self, query: &MeasureRequest) -> BTreeMap<TaskId, u64> {
+        let reads = query.tasks.iter().cloned().filter_map(|(task, container, pid)| {
+            Some(read_gauge(self.engine.clone(), *query.gauges.get(&task)?, task, container, pid))
         });
-        let values = futures_util::stream::iter(wanted.collect::<Vec<_>>()).buffered(AT_ONCE);
+        let values =
+            futures_util::stream::iter(reads.collect::<Vec<_>>()).buffered(MAX_CONCURRENT_QUERIES);
         values.filter_map(std::future::ready).collect().await
     }
 }

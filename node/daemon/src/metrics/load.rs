@@ -1,4 +1,5 @@
-//! What a host and its tasks use, for `shoal top`. Only counters: two looks make rates, and whoever looks keeps them.
+//! Resource usage of a host and its tasks, for `shoal top`. Only counters are reported; the client derives rates from
+//! two samples.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -10,31 +11,31 @@ use node::io::answers::TaskInfo;
 use node::slot::TaskState;
 use serde::{Deserialize, Serialize};
 
-use super::usage::{self, TICKS, Usage};
-use super::{AT_ONCE, Gauges, Minute};
+use super::usage::{self, TICKS_PER_SECOND, Usage};
+use super::{Gauges, HostSample, MAX_CONCURRENT_QUERIES};
 
 /// Tasks that failed within this time are counted.
-const LATELY: Millis = Millis::from_secs(600);
-/// The most tasks that one answer has room for.
-const MOST_TASKS: usize = 2_000;
+const FAILURE_WINDOW: Millis = Millis::from_secs(600);
+/// Maximum number of tasks in one response.
+const MAX_TASKS: usize = 2_000;
 
-/// One host.
+/// One host's usage.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct HostLoad {
-    /// When it was read, in milliseconds since the host was started.
+    /// The time of the sample, in milliseconds since the host booted.
     pub at_ms: u64,
     pub cores: u32,
-    /// Processor time that all cores have spent on anything, in microseconds.
+    /// Busy CPU time summed over all cores, in microseconds.
     pub cpu_us: u64,
     pub memory_bytes: u64,
     pub memory_total: u64,
     pub tasks: Vec<TaskLoad>,
-    /// HTTP requests that came in at this host, by service.
+    /// HTTP requests received by this host, per service.
     pub requests: Vec<RequestLoad>,
-    /// How many tasks of each service failed lately.
+    /// The number of recently failed tasks, per service.
     pub failed: BTreeMap<String, u32>,
-    /// The minutes of the last hour, where they were asked for.
-    pub hour: Vec<Minute>,
+    /// Per-minute samples of the last hour; empty unless requested.
+    pub hour: Vec<HostSample>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -49,7 +50,7 @@ pub struct TaskLoad {
 pub struct RequestLoad {
     pub service: String,
     pub taken: u64,
-    /// Answered with a status of 500 or more.
+    /// Responses with a status of 500 or higher.
     pub errors: u64,
 }
 
@@ -60,16 +61,16 @@ impl Versioned for HostLoad {
 }
 
 impl HostLoad {
-    /// `tasks`: those of this host, with the ones that ended lately.
+    /// Samples this host. `tasks` are this host's tasks, including recently finished ones.
     pub(crate) async fn read(gauges: Gauges, tasks: Vec<TaskInfo>, now: Wall, hour: bool) -> Self {
         let mut failed: BTreeMap<String, u32> = BTreeMap::new();
         for task in &tasks {
-            let fell = matches!(task.state(), TaskState::Failed | TaskState::Rejected);
-            if fell && now.since(task.status.since) <= LATELY {
+            let has_failed = matches!(task.state(), TaskState::Failed | TaskState::Rejected);
+            if has_failed && now.since(task.status.since) <= FAILURE_WINDOW {
                 *failed.entry(task.service_name.clone()).or_default() += 1;
             }
         }
-        let running = tasks.into_iter().filter(|task| !task.state().is_over()).take(MOST_TASKS);
+        let running = tasks.into_iter().filter(|task| !task.state().is_terminal()).take(MAX_TASKS);
         let engine = gauges.engine.clone();
         let tasks = futures_util::stream::iter(running)
             .map(|task| {
@@ -84,14 +85,14 @@ impl HostLoad {
                     }
                 }
             })
-            .buffered(AT_ONCE)
+            .buffered(MAX_CONCURRENT_QUERIES)
             .collect()
             .await;
         let (memory_bytes, memory_total) = memory().unwrap_or_default();
         Self {
-            at_ms: up_for().unwrap_or_default(),
+            at_ms: uptime_ms().unwrap_or_default(),
             cores: std::thread::available_parallelism().map_or(1, |n| n.get() as u32),
-            cpu_us: busy().unwrap_or_default(),
+            cpu_us: busy_cpu_us().unwrap_or_default(),
             memory_bytes,
             memory_total,
             tasks,
@@ -110,22 +111,22 @@ async fn of_task(engine: Option<&Path>, task: &TaskInfo) -> Option<Usage> {
     }
 }
 
-pub(super) fn up_for() -> Option<u64> {
+pub(super) fn uptime_ms() -> Option<u64> {
     let text = std::fs::read_to_string("/proc/uptime").ok()?;
     let seconds: f64 = text.split_whitespace().next()?.parse().ok()?;
     Some((seconds * 1_000.0) as u64)
 }
 
-/// Of all cores: user, nice, system, irq, softirq. What waits and what is idle is left out.
-pub(super) fn busy() -> Option<u64> {
+/// Busy CPU time of all cores in microseconds: user, nice, system, irq and softirq. Excludes idle and iowait.
+pub(super) fn busy_cpu_us() -> Option<u64> {
     let text = std::fs::read_to_string("/proc/stat").ok()?;
     let all: Vec<u64> =
         text.lines().next()?.split_whitespace().skip(1).map_while(|n| n.parse().ok()).collect();
-    let ticks: u64 = [0, 1, 2, 5, 6].into_iter().filter_map(|place| all.get(place)).sum();
-    Some((ticks as f64 / TICKS * 1e6) as u64)
+    let ticks: u64 = [0, 1, 2, 5, 6].into_iter().filter_map(|index| all.get(index)).sum();
+    Some((ticks as f64 / TICKS_PER_SECOND * 1e6) as u64)
 }
 
-/// In use, and all there is.
+/// Used and total memory, in bytes.
 pub(super) fn memory() -> Option<(u64, u64)> {
     let text = std::fs::read_to_string("/proc/meminfo").ok()?;
     let of = |name: &str| {
@@ -141,10 +142,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn this_host_uses_something() {
+    fn host_usage_is_readable() {
         let (used, total) = memory().unwrap();
         assert!(0 < used && used < total);
-        assert!(busy().unwrap() > 0 && up_for().unwrap() > 0);
+        assert!(busy_cpu_us().unwrap() > 0 && uptime_ms().unwrap() > 0);
         let own = usage::of_process(std::process::id()).unwrap();
         assert!(own.memory_bytes > 0);
         let load = HostLoad { cpu_us: u64::MAX, ..HostLoad::default() };

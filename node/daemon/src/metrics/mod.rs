@@ -1,17 +1,17 @@
-//! What Prometheus reads of a node: the cluster as this node sees it, what runs here and what it uses, requests, and the node's
-//! own work.
+//! Prometheus metrics of a node: its view of the cluster, local tasks and their usage, HTTP requests, and the node's
+//! own performance.
 //!
-//! Everything is read when it is asked for; between two scrapes nothing is sampled.
+//! Values are collected at scrape time; nothing is sampled for Prometheus between scrapes.
 
 mod gauges;
-mod hour;
+mod histogram;
+mod history;
 mod load;
-mod pace;
 mod reported;
 mod requests;
 mod serve;
 mod text;
-mod times;
+mod timings;
 mod usage;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,19 +25,19 @@ use node::io::answers::{MemberInfo, ServiceInfo, TaskInfo};
 
 use crate::api::backend::{Backend, StatusInfo, TaskQuery};
 pub(crate) use gauges::Gauges;
-pub(crate) use hour::Hour;
-pub use hour::{Minute, ServiceHour, ServiceMinute};
+pub(crate) use history::UsageHistory;
+pub use history::{HostSample, ServiceHour, ServiceMinute};
 pub use load::{HostLoad, RequestLoad, TaskLoad};
-pub use pace::Pace;
-pub(crate) use pace::Waiting;
-pub use requests::{Answered, Requests};
-pub(crate) use serve::{answer, serve};
+pub use requests::{RequestStats, Requests};
+pub(crate) use serve::{respond, serve};
 use text::{Kind, Page};
+pub use timings::LoopTimings;
+pub(crate) use timings::QueueLengths;
 use usage::Usage;
 
-/// Containers that the engine is asked about at once, and how long all of that may take.
-const AT_ONCE: usize = 8;
-const ENGINE_TIME: Duration = Duration::from_secs(5);
+/// Maximum number of concurrent container queries to the engine, and the timeout for all of them.
+const MAX_CONCURRENT_QUERIES: usize = 8;
+const ENGINE_TIMEOUT: Duration = Duration::from_secs(5);
 
 const STATES: [(MemberState, &str); 5] = [
     (MemberState::Alive, "alive"),
@@ -47,8 +47,8 @@ const STATES: [(MemberState, &str); 5] = [
     (MemberState::Left, "left"),
 ];
 
-/// Everything, in Prometheus' text format.
-pub(crate) async fn page(backend: &dyn Backend) -> String {
+/// Renders all metrics in the Prometheus text format.
+pub(crate) async fn render(backend: &dyn Backend) -> String {
     let cluster = backend.cluster().await;
     let (members, services, status, tasks) = tokio::join!(
         backend.members(),
@@ -57,33 +57,40 @@ pub(crate) async fn page(backend: &dyn Backend) -> String {
         backend.tasks(TaskQuery::Node(cluster.me)),
     );
     let mut page = Page::default();
-    of_cluster(&mut page, &members, &services);
-    // Without containers there are no groups to read.
+    write_cluster(&mut page, &members, &services);
+    // The process runtime has no cgroups to read.
     let used = match backend.engine() {
         Some(engine) => {
-            let running = tasks.iter().filter(|task| !task.state().is_over());
-            used(engine, running.filter_map(|task| task.status.container.clone()).collect()).await
+            let running = tasks.iter().filter(|task| !task.state().is_terminal());
+            container_usage(
+                engine,
+                running.filter_map(|task| task.status.container.clone()).collect(),
+            )
+            .await
         }
         None => BTreeMap::new(),
     };
-    of_tasks(&mut page, &tasks, &used);
+    write_tasks(&mut page, &tasks, &used);
     let names: BTreeSet<&str> = services.iter().map(|service| service.name.as_str()).collect();
-    of_requests(&mut page, &backend.requests(&names));
-    of_connections(&mut page, &backend.connections(), &services);
-    of_node(&mut page, &status);
-    if let Some(pace) = backend.pace() {
-        pace.show(&mut page);
+    write_requests(&mut page, &backend.requests(&names));
+    write_connections(&mut page, &backend.connections(), &services);
+    write_node(&mut page, &status);
+    if let Some(timings) = backend.timings() {
+        timings.render(&mut page);
     }
     if let Some(stats) = backend.traffic() {
-        of_peers(&mut page, &stats, &members);
+        write_peers(&mut page, &stats, &members);
     }
-    of_process(&mut page);
+    write_process(&mut page);
     page.finish()
 }
 
-fn of_cluster(page: &mut Page, members: &[MemberInfo], services: &[ServiceInfo]) {
-    let mut family =
-        page.family(Kind::Gauge, "shoal_members", "Members by state, as this node sees them.");
+fn write_cluster(page: &mut Page, members: &[MemberInfo], services: &[ServiceInfo]) {
+    let mut family = page.family(
+        Kind::Gauge,
+        "shoal_members",
+        "Number of members by state, as seen by this node.",
+    );
     for (state, name) in STATES {
         let count = members.iter().filter(|member| member.state == state).count();
         family.sample(&[("state", name)], count);
@@ -91,7 +98,7 @@ fn of_cluster(page: &mut Page, members: &[MemberInfo], services: &[ServiceInfo])
     let mut family = page.family(
         Kind::Gauge,
         "shoal_member_up",
-        "Whether a member is alive in the eyes of this node.",
+        "Whether this node considers the member alive (1) or not (0).",
     );
     for member in members.iter().filter(|member| member.state != MemberState::Left) {
         let up = matches!(member.state, MemberState::Alive | MemberState::Draining);
@@ -100,20 +107,23 @@ fn of_cluster(page: &mut Page, members: &[MemberInfo], services: &[ServiceInfo])
     let mut family = page.family(
         Kind::Gauge,
         "shoal_service_replicas_wanted",
-        "Replicas that a service should have, without those whose work is done.",
+        "Desired number of replicas of a service, excluding completed ones.",
     );
     for service in services {
-        family.sample(&[("service", &service.name)], due(service));
+        family.sample(&[("service", &service.name)], outstanding_replicas(service));
     }
-    let mut family =
-        page.family(Kind::Gauge, "shoal_service_replicas_ready", "Replicas that serve.");
+    let mut family = page.family(
+        Kind::Gauge,
+        "shoal_service_replicas_ready",
+        "Number of ready replicas of a service.",
+    );
     for service in services {
         family.sample(&[("service", &service.name)], service.running);
     }
     let mut family = page.family(
         Kind::Gauge,
         "shoal_service_update",
-        "1 for the state of a service's latest rolling update.",
+        "State of a service's latest rolling update, in the state label. Always 1.",
     );
     for service in services {
         if let Some(update) = &service.update_status {
@@ -122,27 +132,27 @@ fn of_cluster(page: &mut Page, members: &[MemberInfo], services: &[ServiceInfo])
     }
 }
 
-/// Of a job, what is wanted leaves out what has ended already.
-fn due(service: &ServiceInfo) -> u64 {
+/// The desired replicas minus the completed ones. For a job, `desired` already excludes them.
+fn outstanding_replicas(service: &ServiceInfo) -> u64 {
     let done = if service.job.is_some() { 0 } else { service.completed };
     service.desired.saturating_sub(done)
 }
 
-/// What containers use, by their ids. An engine that does not answer keeps nobody waiting.
-async fn used(engine: PathBuf, containers: Vec<String>) -> BTreeMap<String, Usage> {
-    let asked = futures_util::stream::iter(containers)
+/// Usage by container id. Empty if the engine does not respond in time.
+async fn container_usage(engine: PathBuf, containers: Vec<String>) -> BTreeMap<String, Usage> {
+    let queries = futures_util::stream::iter(containers)
         .map(move |container| {
             let engine = engine.clone();
             async move { Some((usage::of(&engine, &container).await?, container)) }
         })
-        .buffered(AT_ONCE)
+        .buffered(MAX_CONCURRENT_QUERIES)
         .filter_map(std::future::ready)
         .map(|(usage, container)| (container, usage))
         .collect();
-    tokio::time::timeout(ENGINE_TIME, asked).await.unwrap_or_default()
+    tokio::time::timeout(ENGINE_TIMEOUT, queries).await.unwrap_or_default()
 }
 
-fn of_tasks(page: &mut Page, tasks: &[TaskInfo], used: &BTreeMap<String, Usage>) {
+fn write_tasks(page: &mut Page, tasks: &[TaskInfo], used: &BTreeMap<String, Usage>) {
     let mut states: BTreeMap<(&str, &str), usize> = BTreeMap::new();
     for task in tasks {
         *states.entry((&task.service_name, task.state().name())).or_default() += 1;
@@ -150,7 +160,7 @@ fn of_tasks(page: &mut Page, tasks: &[TaskInfo], used: &BTreeMap<String, Usage>)
     let mut family = page.family(
         Kind::Gauge,
         "shoal_tasks",
-        "Tasks of this host, those that ended lately included.",
+        "Number of tasks on this host, including recently finished ones.",
     );
     for ((service, state), count) in states {
         family.sample(&[("service", service), ("state", state)], count);
@@ -164,7 +174,7 @@ fn of_tasks(page: &mut Page, tasks: &[TaskInfo], used: &BTreeMap<String, Usage>)
     let mut family = page.family(
         Kind::Counter,
         "shoal_task_cpu_seconds_total",
-        "Processor time that the container of a task has used.",
+        "Total CPU time used by a task's container, in seconds.",
     );
     for (task, slot, usage) in &used {
         family.sample(&[("service", &task.service_name), ("slot", slot)], usage.cpu_seconds);
@@ -172,83 +182,90 @@ fn of_tasks(page: &mut Page, tasks: &[TaskInfo], used: &BTreeMap<String, Usage>)
     let mut family = page.family(
         Kind::Gauge,
         "shoal_task_memory_bytes",
-        "Memory that the container of a task uses, without files that the kernel could give up.",
+        "Memory used by a task's container in bytes, excluding inactive page cache.",
     );
     for (task, slot, usage) in &used {
         family.sample(&[("service", &task.service_name), ("slot", slot)], usage.memory_bytes);
     }
 }
 
-fn of_requests(page: &mut Page, answered: &BTreeMap<String, Answered>) {
+fn write_requests(page: &mut Page, by_service: &BTreeMap<String, RequestStats>) {
     let mut family = page.family(
         Kind::Counter,
         "shoal_http_requests_total",
-        "HTTP requests that this node answered for a service, by the class of the status.",
+        "HTTP requests that this node served for a service, by status class.",
     );
-    for (service, one) in answered {
-        for (class, count) in one.by_class.iter().enumerate().skip(1) {
+    for (service, stats) in by_service {
+        for (class, count) in stats.by_class.iter().enumerate().skip(1) {
             family.sample(&[("service", service), ("code", &format!("{class}xx"))], count);
         }
     }
-    times::show(
+    histogram::render(
         page,
         "shoal_http_request_duration_seconds",
-        "From a request's head to the beginning of its answer.",
-        answered.iter().map(|(service, one)| (vec![("service", service.as_str())], one.times)),
+        "Time from receiving the request headers to the start of the response, in seconds.",
+        by_service
+            .iter()
+            .map(|(service, stats)| (vec![("service", service.as_str())], stats.latency)),
     );
 }
 
-fn of_connections(page: &mut Page, led: &BTreeMap<String, u64>, services: &[ServiceInfo]) {
+fn write_connections(page: &mut Page, routed: &BTreeMap<String, u64>, services: &[ServiceInfo]) {
     let mut family = page.family(
         Kind::Counter,
         "shoal_service_connections_total",
-        "Connections that this host has led to a service's replicas, from its virtual addresses and published ports.",
+        "Connections that this host has routed to a service's replicas, from its virtual IPs and published ports.",
     );
     for service in services {
-        if let Some(count) = led.get(&service.id.to_string()) {
+        if let Some(count) = routed.get(&service.id.to_string()) {
             family.sample(&[("service", &service.name)], count);
         }
     }
 }
 
-fn of_node(page: &mut Page, status: &StatusInfo) {
-    page.family(Kind::Gauge, "shoal_node_info", "What runs on this host.").sample(
-        &[
-            ("node", &status.name),
-            ("version", &status.shoal_version),
-            ("runtime", &status.runtime),
-            ("engine_version", &status.engine_version),
-        ],
-        1,
-    );
-    let well = u8::from(status.engine == EngineState::Ok);
-    page.family(Kind::Gauge, "shoal_engine_up", "Whether the container engine answers.")
-        .sample(&[], well);
+fn write_node(page: &mut Page, status: &StatusInfo) {
+    page.family(Kind::Gauge, "shoal_node_info", "Node name, runtime and versions, as labels.")
+        .sample(
+            &[
+                ("node", &status.name),
+                ("version", &status.shoal_version),
+                ("runtime", &status.runtime),
+                ("engine_version", &status.engine_version),
+            ],
+            1,
+        );
+    let up = u8::from(status.engine == EngineState::Ok);
+    page.family(Kind::Gauge, "shoal_engine_up", "Whether the container engine responds.")
+        .sample(&[], up);
     page.family(
         Kind::Gauge,
         "shoal_holding_back",
-        "1 while the node takes nothing over, because it doubts its own connection or has just started.",
+        "1 while failover is suspended, because this node may be isolated or has just started.",
     )
-    .sample(&[], u8::from(status.holding_back.is_some()));
-    if let Some(busy) = load::busy() {
+    .sample(&[], u8::from(status.failover_suspension.is_some()));
+    if let Some(busy) = load::busy_cpu_us() {
         page.family(
             Kind::Counter,
             "shoal_host_cpu_seconds_total",
-            "Processor time that all cores of this host have spent on anything.",
+            "Total busy CPU time of all cores of this host, in seconds.",
         )
         .sample(&[], busy as f64 / 1e6);
     }
     if let Some((used, total)) = load::memory() {
-        page.family(Kind::Gauge, "shoal_host_memory_used_bytes", "Memory of this host in use.")
-            .sample(&[], used);
-        page.family(Kind::Gauge, "shoal_host_memory_bytes", "Memory that this host has.")
+        page.family(
+            Kind::Gauge,
+            "shoal_host_memory_used_bytes",
+            "Used memory of this host, in bytes.",
+        )
+        .sample(&[], used);
+        page.family(Kind::Gauge, "shoal_host_memory_bytes", "Total memory of this host, in bytes.")
             .sample(&[], total);
     }
-    page.family(Kind::Gauge, "shoal_warnings", "What `shoal status` says needs looking at.")
+    page.family(Kind::Gauge, "shoal_warnings", "Number of this node's warnings in `shoal status`.")
         .sample(&[], status.warnings.len());
 }
 
-fn of_peers(page: &mut Page, stats: &Stats, members: &[MemberInfo]) {
+fn write_peers(page: &mut Page, stats: &Stats, members: &[MemberInfo]) {
     let classes = [
         ("probes", stats.datagrams),
         ("records", stats.streams),
@@ -265,18 +282,16 @@ fn of_peers(page: &mut Page, stats: &Stats, members: &[MemberInfo]) {
     };
     both_ways(
         "shoal_peer_bytes_total",
-        "Bytes between this node and the others, without what QUIC adds.",
+        "Bytes exchanged with peers, excluding QUIC overhead.",
         |traffic| [traffic.bytes_in, traffic.bytes_out],
     );
-    both_ways(
-        "shoal_peer_messages_total",
-        "Messages between this node and the others.",
-        |traffic| [traffic.messages_in, traffic.messages_out],
-    );
+    both_ways("shoal_peer_messages_total", "Messages exchanged with peers.", |traffic| {
+        [traffic.messages_in, traffic.messages_out]
+    });
     let mut family = page.family(
         Kind::Gauge,
         "shoal_peer_round_trip_seconds",
-        "How long a packet takes to a member and back.",
+        "Round-trip time to a member, in seconds.",
     );
     for connection in &stats.connections {
         let member = members.iter().find(|member| member.id == connection.peer);
@@ -300,22 +315,22 @@ fn of_peers(page: &mut Page, stats: &Stats, members: &[MemberInfo]) {
     let mut family = page.family(
         Kind::Counter,
         "shoal_peer_dropped_total",
-        "What this node did not pass on or let in, by cause.",
+        "Peer messages, packets and connections that this node dropped or rejected, by cause.",
     );
     for (cause, count) in causes {
         family.sample(&[("cause", cause)], count);
     }
 }
 
-/// The usual figures of a process, under their usual names.
-fn of_process(page: &mut Page) {
+/// The standard process metrics, under their standard names.
+fn write_process(page: &mut Page) {
     let Some(own) = usage::of_process(std::process::id()) else { return };
-    page.family(Kind::Counter, "process_cpu_seconds_total", "Processor time that shoal has used.")
+    page.family(Kind::Counter, "process_cpu_seconds_total", "Total CPU time used, in seconds.")
         .sample(&[], own.cpu_seconds);
-    page.family(Kind::Gauge, "process_resident_memory_bytes", "Memory that shoal uses.")
+    page.family(Kind::Gauge, "process_resident_memory_bytes", "Resident memory size, in bytes.")
         .sample(&[], own.memory_bytes);
     if let Ok(open) = std::fs::read_dir("/proc/self/fd") {
-        page.family(Kind::Gauge, "process_open_fds", "Files and connections that shoal has open.")
+        page.family(Kind::Gauge, "process_open_fds", "Number of open file descriptors.")
             .sample(&[], open.count());
     }
 }
@@ -330,7 +345,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn finished_work_is_not_missed() {
+    fn completed_replicas_are_not_counted_as_desired() {
         let once = ServiceInfo {
             id: ServiceId(1),
             version: 1,
@@ -348,7 +363,7 @@ mod tests {
             published: Vec::new(),
         };
         let mut page = Page::default();
-        of_cluster(&mut page, &[], &[once]);
+        write_cluster(&mut page, &[], &[once]);
         let page = page.finish();
         assert!(page.contains("shoal_service_replicas_wanted{service=\"mail\"} 0\n"), "{page}");
     }

@@ -10,13 +10,13 @@ use serde_json::Value;
 use crate::engine_http;
 
 const PREFIX: &str = "shoal.load=";
-/// Larger values count as this, so that sums over all replicas cannot overflow.
+/// Larger values are clamped to this, so that sums over all replicas cannot overflow.
 const MAX_LOAD: f64 = 1e7;
 
-/// In thousandths.
+/// The container's reported load, in thousandths.
 pub(super) async fn load_of(engine: &Path, container: &str) -> Option<u64> {
     let path = format!("/containers/{container}/json");
-    parse(&engine_http::ask_json(engine, Method::GET, &path, None).await.ok()?.1)
+    parse(&engine_http::request_json(engine, Method::GET, &path, None).await.ok()?.1)
 }
 
 fn parse(container: &Value) -> Option<u64> {

@@ -1,73 +1,73 @@
-//! Requests over HTTP that this node has passed to services, counted.
+//! Counters for the HTTP requests that this node proxies to services.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use super::RequestLoad;
-use super::times::Times;
+use super::histogram::Histogram;
 
-/// What was answered for one service.
+/// Request statistics of one service.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Answered {
-    /// Requests that came in, answered or not.
-    taken: u64,
-    /// By the first figure of the status.
+pub struct RequestStats {
+    /// Requests received, with or without a response.
+    received: u64,
+    /// Responses by the first digit of the status.
     pub(super) by_class: [u64; 6],
-    /// Until the answers began.
-    pub(super) times: Times,
+    /// Time to the start of the response.
+    pub(super) latency: Histogram,
 }
 
-/// Counts from the start of the process on.
+/// Request statistics per service, since the process started.
 #[derive(Debug, Default)]
-pub struct Requests(Mutex<BTreeMap<String, Answered>>);
+pub struct Requests(Mutex<BTreeMap<String, RequestStats>>);
 
 impl Requests {
-    fn all(&self) -> MutexGuard<'_, BTreeMap<String, Answered>> {
-        // Nothing panics while it is held.
+    fn all(&self) -> MutexGuard<'_, BTreeMap<String, RequestStats>> {
+        // No code panics while holding the lock.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn note(&self, service: &str, note: impl FnOnce(&mut Answered)) {
+    fn update(&self, service: &str, update: impl FnOnce(&mut RequestStats)) {
         let mut all = self.all();
         if !all.contains_key(service) {
-            all.insert(service.to_owned(), Answered::default());
+            all.insert(service.to_owned(), RequestStats::default());
         }
-        if let Some(one) = all.get_mut(service) {
-            note(one);
+        if let Some(stats) = all.get_mut(service) {
+            update(stats);
         }
     }
 
-    /// A request has come in.
-    pub(crate) fn came(&self, service: &str) {
-        self.note(service, |one| one.taken += 1);
+    /// Counts a received request.
+    pub(crate) fn record_request(&self, service: &str) {
+        self.update(service, |stats| stats.received += 1);
     }
 
-    /// How many have, since the start of the process.
-    pub(crate) fn taken(&self, service: &str) -> u64 {
-        self.all().get(service).map_or(0, |one| one.taken)
+    /// The number of requests received since the process started.
+    pub(crate) fn received(&self, service: &str) -> u64 {
+        self.all().get(service).map_or(0, |stats| stats.received)
     }
 
-    /// Of all services, for whoever looks at this host's load.
+    /// The counters of all services, for this host's load report.
     pub(super) fn loads(&self) -> Vec<RequestLoad> {
-        let load = |(service, one): (&String, &Answered)| RequestLoad {
+        let load = |(service, stats): (&String, &RequestStats)| RequestLoad {
             service: service.clone(),
-            taken: one.taken,
-            errors: one.by_class[5],
+            taken: stats.received,
+            errors: stats.by_class[5],
         };
         self.all().iter().map(load).collect()
     }
 
-    /// An answer has begun, so long after its request had come.
-    pub(crate) fn answered(&self, service: &str, status: u16, after: Duration) {
-        self.note(service, |one| {
-            one.by_class[usize::from(status / 100).min(5)] += 1;
-            one.times.note(after);
+    /// Records a response that started `after` its request arrived.
+    pub(crate) fn record_response(&self, service: &str, status: u16, after: Duration) {
+        self.update(service, |stats| {
+            stats.by_class[usize::from(status / 100).min(5)] += 1;
+            stats.latency.observe(after);
         });
     }
 
-    /// The counts of these services; those of others are forgotten.
-    pub(crate) fn of(&self, services: &BTreeSet<&str>) -> BTreeMap<String, Answered> {
+    /// Returns the statistics of these services and drops those of all others.
+    pub(crate) fn of(&self, services: &BTreeSet<&str>) -> BTreeMap<String, RequestStats> {
         let mut all = self.all();
         all.retain(|service, _| services.contains(service.as_str()));
         all.clone()
@@ -79,12 +79,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_are_counted_by_service_and_class() {
+    fn responses_are_counted_by_service_and_status_class() {
         let requests = Requests::default();
         for (status, ms) in [(200, 3), (204, 5), (503, 400), (301, 20_000)] {
-            requests.answered("web", status, Duration::from_millis(ms));
+            requests.record_response("web", status, Duration::from_millis(ms));
         }
-        requests.answered("gone", 200, Duration::ZERO);
+        requests.record_response("gone", 200, Duration::ZERO);
         let all = requests.of(&BTreeSet::from(["web"]));
         assert_eq!(all.len(), 1);
         assert_eq!(all["web"].by_class, [0, 0, 2, 1, 0, 1]);

@@ -1,18 +1,18 @@
-//! Prometheus' text format: families of samples, each with its kind and a sentence.
+//! Writes the Prometheus text format: metric families, each with a type and a help text.
 
 use std::fmt::{Display, Write};
 
 #[derive(Debug, Default)]
 pub(super) struct Page(String);
 
-/// The samples of one family, begun by [`Page::family`].
+/// The samples of one family, started by [`Page::family`].
 #[derive(Debug)]
 pub(super) struct Family<'p> {
     page: &'p mut String,
     name: &'static str,
 }
 
-/// What a family's numbers are.
+/// The Prometheus metric type.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Kind {
     Counter,
@@ -27,7 +27,7 @@ impl Page {
             Kind::Gauge => "gauge",
             Kind::Histogram => "histogram",
         };
-        // Writing into a string does not fail.
+        // Writing to a string cannot fail.
         let _ = write!(self.0, "# HELP {name} {help}\n# TYPE {name} {kind}\n");
         Family { page: &mut self.0, name }
     }
@@ -42,7 +42,7 @@ impl Family<'_> {
         self.part("", labels, value)
     }
 
-    /// A sample of a histogram: `_bucket`, `_sum` or `_count`.
+    /// Writes a histogram sample: `_bucket`, `_sum` or `_count`.
     pub(super) fn part(
         &mut self,
         part: &str,
@@ -51,8 +51,8 @@ impl Family<'_> {
     ) -> &mut Self {
         self.page.push_str(self.name);
         self.page.push_str(part);
-        for (place, (label, text)) in labels.iter().enumerate() {
-            self.page.push(if place == 0 { '{' } else { ',' });
+        for (index, (label, text)) in labels.iter().enumerate() {
+            self.page.push(if index == 0 { '{' } else { ',' });
             let _ = write!(self.page, "{label}=\"");
             for letter in text.chars() {
                 match letter {
@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_of_people_cannot_leave_their_place() {
+    fn label_values_are_escaped() {
         let mut page = Page::default();
         page.family(Kind::Gauge, "a", "What it is.")
             .sample(&[], 1)

@@ -1,6 +1,6 @@
-//! What containers use, read from their control groups, of version 1 or 2.
+//! Reads container resource usage from cgroups, v1 or v2.
 //!
-//! Where the groups are, the first process of a container tells, whose number the engine knows. Both are asked once.
+//! A container's cgroups are found through its init process, whose pid the engine reports. The result is cached.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -16,66 +16,70 @@ use serde_json::Value;
 
 use crate::engine_http;
 
-/// The control groups of each container that was asked for, by its id.
-static KNOWN: Mutex<BTreeMap<String, Groups>> = Mutex::new(BTreeMap::new());
-/// So many are remembered before all are asked for anew.
-const REMEMBERED: usize = 4096;
-const MAX_ANSWER_BYTES: usize = 1024 * 1024;
+/// Cached cgroup paths, by container id.
+static CGROUP_CACHE: Mutex<BTreeMap<String, Cgroups>> = Mutex::new(BTreeMap::new());
+/// The cache is cleared when it reaches this size.
+const MAX_CACHED: usize = 4096;
+const MAX_RESPONSE_BYTES: usize = 1024 * 1024;
 
-const MOUNTED: &str = "/sys/fs/cgroup";
+const CGROUP_ROOT: &str = "/sys/fs/cgroup";
 
-/// Linux counts a process's time in hundredths of a second for everybody.
-pub(super) const TICKS: f64 = 100.0;
+/// `USER_HZ`: Linux always reports process times in hundredths of a second.
+pub(super) const TICKS_PER_SECOND: f64 = 100.0;
 
-/// What a container has used and uses.
+/// A container's accumulated CPU time and current memory usage.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(super) struct Usage {
     pub(super) cpu_seconds: f64,
-    /// Without files that the kernel keeps and would give up first.
+    /// Excludes inactive page cache, which the kernel reclaims first.
     pub(super) memory_bytes: u64,
 }
 
-/// The folders of a process's control groups: where processor time is counted, and where memory is.
+/// The cgroup directories that account for a process's CPU time and memory.
 #[derive(Debug, PartialEq, Eq)]
-enum Groups {
-    One(PathBuf),
-    Two { cpu: PathBuf, memory: PathBuf },
+enum Cgroups {
+    Unified(PathBuf),
+    Legacy { cpu: PathBuf, memory: PathBuf },
 }
 
-/// Of a container; `None` when it is gone.
+/// A container's usage; `None` if it is gone.
 pub(super) async fn of(engine: &Path, container: &str) -> Option<Usage> {
-    look(engine, container, read).await
+    with_cgroups(engine, container, read).await
 }
 
-/// Where its processor time is counted, to be read every other second.
-pub(super) async fn meter_of(engine: &Path, container: &str) -> Option<Meter> {
-    look(engine, container, Meter::open).await
+/// Opens a container's CPU time counter, which is read every two seconds.
+pub(super) async fn meter_of(engine: &Path, container: &str) -> Option<CpuCounter> {
+    with_cgroups(engine, container, CpuCounter::open).await
 }
 
-async fn look<T>(engine: &Path, container: &str, read: impl Fn(&Groups) -> Option<T>) -> Option<T> {
-    let known = || KNOWN.lock().unwrap_or_else(PoisonError::into_inner);
-    if let Some(found) = known().get(container).and_then(&read) {
+async fn with_cgroups<T>(
+    engine: &Path,
+    container: &str,
+    read: impl Fn(&Cgroups) -> Option<T>,
+) -> Option<T> {
+    let cache = || CGROUP_CACHE.lock().unwrap_or_else(PoisonError::into_inner);
+    if let Some(found) = cache().get(container).and_then(&read) {
         return Some(found);
     }
-    let groups = groups_of(first_process(engine, container).await?, container)?;
+    let groups = groups_of(init_pid(engine, container).await?, container)?;
     let found = read(&groups);
-    let mut all = known();
-    if all.len() >= REMEMBERED {
+    let mut all = cache();
+    if all.len() >= MAX_CACHED {
         all.clear();
     }
     all.insert(container.to_owned(), groups);
     found
 }
 
-/// Of a process, with the time of its children that have ended.
+/// A process's usage, including the CPU time of its exited children.
 pub(super) fn of_process(pid: u32) -> Option<Usage> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // After the name, which may hold anything, in brackets; the state is the third field.
+    // Parse after the parenthesised name, which may contain any character. The state is field 3.
     let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_whitespace().collect();
     let field = |number: usize| fields.get(number - 3)?.parse::<u64>().ok();
     let ticks: u64 = (14..=17).filter_map(field).sum();
     let memory_bytes = field(24)? * page_bytes();
-    Some(Usage { cpu_seconds: ticks as f64 / TICKS, memory_bytes })
+    Some(Usage { cpu_seconds: ticks as f64 / TICKS_PER_SECOND, memory_bytes })
 }
 
 pub(super) fn page_bytes() -> u64 {
@@ -83,60 +87,61 @@ pub(super) fn page_bytes() -> u64 {
     size.ok().flatten().and_then(|size| u64::try_from(size).ok()).unwrap_or(4096)
 }
 
-/// Another process may have got the number since. The groups of a container have its id in their names, so they are nobody else's.
-fn groups_of(pid: u32, container: &str) -> Option<Groups> {
+/// Finds a container's cgroups. The pid may have been reused, so the cgroup path must contain the container's id.
+fn groups_of(pid: u32, container: &str) -> Option<Cgroups> {
     let groups = std::fs::read_to_string(format!("/proc/{pid}/cgroup")).ok()?;
     let groups = Some(groups).filter(|groups| groups.contains(container))?;
-    found(Path::new(MOUNTED), &groups, container)
+    parse_cgroups(Path::new(CGROUP_ROOT), &groups, container)
 }
 
-async fn first_process(engine: &Path, container: &str) -> Option<u32> {
+async fn init_pid(engine: &Path, container: &str) -> Option<u32> {
     let request = Request::get(format!("/containers/{container}/json")).header(HOST, "docker");
-    let answer = engine_http::ask(engine, request.body(Body::empty()).ok()?).await.ok()?;
-    let body = Limited::new(answer.into_body(), MAX_ANSWER_BYTES).collect().await.ok()?;
+    let response =
+        engine_http::send_versioned(engine, request.body(Body::empty()).ok()?).await.ok()?;
+    let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await.ok()?;
     let found: Value = serde_json::from_slice(&body.to_bytes()).ok()?;
     u32::try_from(found["State"]["Pid"].as_u64()?).ok().filter(|pid| *pid != 0)
 }
 
-fn found(mounted: &Path, groups: &str, container: &str) -> Option<Groups> {
-    let below = |folder: &str, path: &str| {
+fn parse_cgroups(mounted: &Path, groups: &str, container: &str) -> Option<Cgroups> {
+    let below = |dir: &str, path: &str| {
         let path = copies::container_group(path, |part| part.contains(container));
-        mounted.join(folder).join(path.trim_start_matches('/'))
+        mounted.join(dir).join(path.trim_start_matches('/'))
     };
-    let line = |wanted: &str| {
+    let line = |controller: &str| {
         groups.lines().find_map(|line| {
             let (_, rest) = line.split_once(':')?;
             let (names, path) = rest.split_once(':')?;
-            names.split(',').any(|name| name == wanted).then(|| below(names, path))
+            names.split(',').any(|name| name == controller).then(|| below(names, path))
         })
     };
     match (line("cpuacct"), line("memory")) {
-        (Some(cpu), Some(memory)) => Some(Groups::Two { cpu, memory }),
-        _ => line("").map(Groups::One),
+        (Some(cpu), Some(memory)) => Some(Cgroups::Legacy { cpu, memory }),
+        _ => line("").map(Cgroups::Unified),
     }
 }
 
-/// A file that counts processor time, open from one look to the next: opening it takes several times as long as reading it.
+/// A CPU time counter file. It stays open between reads, because opening takes several times as long as reading.
 #[derive(Debug)]
-pub(super) struct Meter {
+pub(super) struct CpuCounter {
     file: File,
-    /// The line that counts, and how many parts of a microsecond it counts in.
+    /// The key of the counter's line, and below it the counter's units per microsecond.
     line: Option<&'static str>,
-    parts: u64,
+    units_per_us: u64,
 }
 
-impl Meter {
-    fn open(groups: &Groups) -> Option<Self> {
-        let (file, line, parts) = match groups {
-            Groups::One(group) => (group.join("cpu.stat"), Some("usage_usec"), 1),
-            Groups::Two { cpu, .. } => (cpu.join("cpuacct.usage"), None, 1_000),
+impl CpuCounter {
+    fn open(groups: &Cgroups) -> Option<Self> {
+        let (file, line, units_per_us) = match groups {
+            Cgroups::Unified(group) => (group.join("cpu.stat"), Some("usage_usec"), 1),
+            Cgroups::Legacy { cpu, .. } => (cpu.join("cpuacct.usage"), None, 1_000),
         };
-        Some(Self { file: File::open(file).ok()?, line, parts })
+        Some(Self { file: File::open(file).ok()?, line, units_per_us })
     }
 
-    /// In microseconds; `None` when the group is gone.
+    /// CPU time in microseconds; `None` if the cgroup is gone.
     pub(super) fn read(&self) -> Option<u64> {
-        // The line that counts is among the first.
+        // The counter is near the start of the file.
         let mut start = [0; 256];
         let len = self.file.read_at(&mut start, 0).ok()?;
         let text = str::from_utf8(&start[..len]).ok()?;
@@ -144,7 +149,7 @@ impl Meter {
             Some(name) => value_of(text, name)?,
             None => text.trim().parse().ok()?,
         };
-        Some(number / self.parts)
+        Some(number / self.units_per_us)
     }
 }
 
@@ -157,20 +162,20 @@ fn value_of(text: &str, name: &str) -> Option<u64> {
     lines.find(|(key, _)| *key == name)?.1.parse().ok()
 }
 
-fn read(groups: &Groups) -> Option<Usage> {
-    let among = |path: PathBuf, name| value_of(&std::fs::read_to_string(path).ok()?, name);
+fn read(groups: &Cgroups) -> Option<Usage> {
+    let stat = |path: PathBuf, name| value_of(&std::fs::read_to_string(path).ok()?, name);
     let (used, files) = match groups {
-        Groups::One(group) => (
+        Cgroups::Unified(group) => (
             number(group.join("memory.current"))?,
-            among(group.join("memory.stat"), "inactive_file"),
+            stat(group.join("memory.stat"), "inactive_file"),
         ),
-        Groups::Two { memory, .. } => (
+        Cgroups::Legacy { memory, .. } => (
             number(memory.join("memory.usage_in_bytes"))?,
-            among(memory.join("memory.stat"), "total_inactive_file"),
+            stat(memory.join("memory.stat"), "total_inactive_file"),
         ),
     };
     let memory_bytes = used.saturating_sub(files.unwrap_or(0));
-    let cpu_seconds = Meter::open(groups)?.read()? as f64 / 1e6;
+    let cpu_seconds = CpuCounter::open(groups)?.read()? as f64 / 1e6;
     Some(Usage { cpu_seconds, memory_bytes })
 }
 
@@ -178,15 +183,15 @@ fn read(groups: &Groups) -> Option<Usage> {
 mod tests {
     use super::*;
 
-    fn write(folder: &Path, files: &[(&str, &str)]) {
-        std::fs::create_dir_all(folder).unwrap();
+    fn write(dir: &Path, files: &[(&str, &str)]) {
+        std::fs::create_dir_all(dir).unwrap();
         for (name, text) in files {
-            std::fs::write(folder.join(name), text).unwrap();
+            std::fs::write(dir.join(name), text).unwrap();
         }
     }
 
     #[test]
-    fn both_versions_of_control_groups_are_read() {
+    fn cgroup_v1_and_v2_are_read() {
         let root = tempfile::tempdir().unwrap();
         let one = root.path().join("system.slice/docker-1a.scope");
         write(
@@ -197,9 +202,15 @@ mod tests {
                 ("memory.stat", "anon 1\ninactive_file 2000\n"),
             ],
         );
-        let groups = found(root.path(), "0::/system.slice/docker-1a.scope\n", "1a").unwrap();
-        let inner = found(root.path(), "0::/system.slice/docker-1a.scope/init.scope\n", "1a");
-        assert_eq!(inner.as_ref(), Some(&groups), "a child group holds only a part");
+        let groups =
+            parse_cgroups(root.path(), "0::/system.slice/docker-1a.scope\n", "1a").unwrap();
+        let inner =
+            parse_cgroups(root.path(), "0::/system.slice/docker-1a.scope/init.scope\n", "1a");
+        assert_eq!(
+            inner.as_ref(),
+            Some(&groups),
+            "a child cgroup covers only part of the container"
+        );
         assert_eq!(read(&groups), Some(Usage { cpu_seconds: 2.5, memory_bytes: 7000 }));
 
         write(&root.path().join("cpu,cpuacct/docker/1a"), &[("cpuacct.usage", "1500000000\n")]);
@@ -208,8 +219,8 @@ mod tests {
             &[("memory.usage_in_bytes", "500\n"), ("memory.stat", "total_inactive_file 100\n")],
         );
         let lines = "5:memory:/docker/1a\n4:cpu,cpuacct:/docker/1a\n0::/docker/1a\n";
-        let groups = found(root.path(), lines, "1a").unwrap();
+        let groups = parse_cgroups(root.path(), lines, "1a").unwrap();
         assert_eq!(read(&groups), Some(Usage { cpu_seconds: 1.5, memory_bytes: 400 }));
-        assert_eq!(found(root.path(), "nothing", "1a"), None);
+        assert_eq!(parse_cgroups(root.path(), "nothing", "1a"), None);
     }
 }

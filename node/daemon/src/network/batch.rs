@@ -1,70 +1,76 @@
-//! Several packets of one tunnel as one, which the kernel takes apart again.
+//! Coalesces consecutive packets of one tunnel into a single write, which the kernel segments again.
 //!
-//! Each write to the device takes a packet all the way into a container, through bridge, rules and TCP. Packets that follow
-//! one another between the same two ends are therefore written as one large packet that says how large its parts are, as
-//! network cards deliver it (UDP segmentation offload; the header is that of virtio, section 5.1.6 of its specification).
-//! The kernel takes it apart at the tunnel, joins what is in the parts of one TCP connection, and sends that on as one.
-//! Linux 6.2 and later know it.
+//! Each write to the device takes a packet all the way into a container, through the bridge, packet rules and TCP.
+//! Consecutive packets of one flow are therefore written as one large packet with a segment size, as a network card
+//! would deliver them (UDP segmentation offload; the header is from section 5.1.6 of the virtio specification). The
+//! kernel segments it at the tunnel, merges segments of the same TCP connection, and forwards them as one. Requires
+//! Linux 6.2 or later.
 
 use std::io::IoSlice;
 
 use bytes::Bytes;
 
-/// What precedes every packet that is read from or written to the device (`struct virtio_net_hdr`).
+/// Size of the `struct virtio_net_hdr` that precedes every packet read from or written to the device.
 pub(super) const PREFIX_BYTES: usize = 10;
-/// The headers of IPv6 and UDP.
+/// Combined size of the IPv6 and UDP headers.
 const HEADERS_BYTES: usize = 48;
 const IPV6_BYTES: usize = 40;
-/// The kernel takes no more parts, and no packet is larger than 64 KiB.
-const MOST_PARTS: usize = 64;
-const MOST_BYTES: usize = 65_000;
+/// Kernel limits: at most 64 segments, and at most 64 KiB per packet.
+const MAX_SEGMENTS: usize = 64;
+const MAX_BYTES: usize = 65_000;
 
 const NEEDS_CHECKSUM: u8 = 1;
-const PARTS_ARE_UDP: u8 = 5;
+const GSO_UDP_L4: u8 = 5;
 const UDP: u8 = 17;
-/// Where the checksum stands in UDP's header.
-const CHECKSUM: u16 = 6;
+/// Offset of the checksum in the UDP header.
+const CHECKSUM_OFFSET: u16 = 6;
 
-/// How many of these packets, from the first on, can be written as one. At least one where there are any.
-pub(super) fn joinable(packets: &[Bytes]) -> usize {
+/// Returns how many leading packets can be coalesced. This is at least one unless `packets` is empty.
+pub(super) fn coalescable(packets: &[Bytes]) -> usize {
     let Some(first) = packets.first() else { return 0 };
-    let whole = |packet: &Bytes| {
-        let said =
+    let is_valid = |packet: &Bytes| {
+        let declared =
             packet.get(4..6).map(|length| usize::from(u16::from_be_bytes([length[0], length[1]])));
-        packet.len() > HEADERS_BYTES && packet[6] == UDP && said == Some(packet.len() - IPV6_BYTES)
+        packet.len() > HEADERS_BYTES
+            && packet[6] == UDP
+            && declared == Some(packet.len() - IPV6_BYTES)
     };
-    if !whole(first) {
+    if !is_valid(first) {
         return 1;
     }
-    // All but the lengths and the checksum: version, class and label; next header, hop limit, addresses and ports.
-    let alike = |packet: &Bytes| packet[..4] == first[..4] && packet[6..44] == first[6..44];
-    let (mut parts, mut bytes) = (1, first.len());
-    for packet in packets.iter().skip(1).take(MOST_PARTS - 1) {
+    // Compare all but the lengths and checksum: version, class, label, next header, hop limit, addresses and ports.
+    let same_flow = |packet: &Bytes| packet[..4] == first[..4] && packet[6..44] == first[6..44];
+    let (mut segments, mut bytes) = (1, first.len());
+    for packet in packets.iter().skip(1).take(MAX_SEGMENTS - 1) {
         bytes += packet.len().saturating_sub(HEADERS_BYTES);
-        if !whole(packet) || !alike(packet) || packet.len() > first.len() || bytes > MOST_BYTES {
+        if !is_valid(packet)
+            || !same_flow(packet)
+            || packet.len() > first.len()
+            || bytes > MAX_BYTES
+        {
             break;
         }
-        parts += 1;
-        // Only the last part may be smaller.
+        segments += 1;
+        // Only the last segment may be smaller.
         if packet.len() < first.len() {
             break;
         }
     }
-    parts
+    segments
 }
 
-/// What precedes the contents of packets that are written as one: the prefix and their common headers. Of a single
-/// packet, only the prefix.
+/// Builds the header of a coalesced write: the virtio header followed by the shared IPv6 and UDP headers. A single
+/// packet gets only the virtio header.
 pub(super) fn head(packets: &[Bytes]) -> Vec<u8> {
     let [first, _, ..] = packets else { return vec![0; PREFIX_BYTES] };
     let contents: usize = packets.iter().map(|packet| packet.len() - HEADERS_BYTES).sum();
-    // `joinable` keeps it below 64 KiB.
+    // `coalescable` keeps this below 64 KiB.
     let length = (contents + HEADERS_BYTES - IPV6_BYTES) as u16;
     let mut head = Vec::with_capacity(PREFIX_BYTES + HEADERS_BYTES);
-    head.extend([NEEDS_CHECKSUM, PARTS_ARE_UDP]);
-    // The kernel of the same machine reads these.
-    let part = (first.len() - HEADERS_BYTES) as u16;
-    for number in [HEADERS_BYTES as u16, part, IPV6_BYTES as u16, CHECKSUM] {
+    head.extend([NEEDS_CHECKSUM, GSO_UDP_L4]);
+    // Native byte order, since only the local kernel reads these.
+    let segment_size = (first.len() - HEADERS_BYTES) as u16;
+    for number in [HEADERS_BYTES as u16, segment_size, IPV6_BYTES as u16, CHECKSUM_OFFSET] {
         head.extend(number.to_ne_bytes());
     }
     head.extend(&first[..4]);
@@ -75,8 +81,8 @@ pub(super) fn head(packets: &[Bytes]) -> Vec<u8> {
     head
 }
 
-/// The part of UDP's checksum that is about addresses, length and protocol (RFC 8200, section 8.1); the rest is left to
-/// whoever needs it.
+/// Computes the UDP pseudo-header checksum over addresses, length and protocol (RFC 8200, section 8.1). The kernel
+/// completes the checksum if needed.
 fn pseudo_sum(addresses: &[u8], length: u16) -> u16 {
     let words =
         addresses.chunks_exact(2).map(|two| u32::from(u16::from_be_bytes([two[0], two[1]])));
@@ -87,8 +93,8 @@ fn pseudo_sum(addresses: &[u8], length: u16) -> u16 {
     sum as u16
 }
 
-/// The pieces of one write: the head, and of each packet what is not in it.
-pub(super) fn pieces<'a>(head: &'a [u8], packets: &'a [Bytes]) -> Vec<IoSlice<'a>> {
+/// Returns the buffers of one vectored write: the header, then the bytes of each packet that it does not cover.
+pub(super) fn io_slices<'a>(head: &'a [u8], packets: &'a [Bytes]) -> Vec<IoSlice<'a>> {
     let skipped = if packets.len() > 1 { HEADERS_BYTES } else { 0 };
     let contents = packets.iter().map(|packet| IoSlice::new(&packet[skipped..]));
     std::iter::once(IoSlice::new(head)).chain(contents).collect()
@@ -113,49 +119,49 @@ mod tests {
     }
 
     #[test]
-    fn what_follows_one_another_between_two_ends_is_joined() {
+    fn consecutive_packets_of_one_flow_are_coalesced() {
         let same = [packet(5, 900), packet(5, 900), packet(5, 300), packet(5, 900)];
-        // A shorter one is the last.
-        assert_eq!(joinable(&same), 3);
-        assert_eq!(joinable(&same[2..]), 1);
-        assert_eq!(joinable(&[packet(5, 900), packet(6, 900)]), 1);
-        assert_eq!(joinable(&[packet(5, 900), packet(5, 901)]), 1);
-        assert_eq!(joinable(&vec![packet(5, 100); 200]), MOST_PARTS);
+        // A shorter packet ends the batch.
+        assert_eq!(coalescable(&same), 3);
+        assert_eq!(coalescable(&same[2..]), 1);
+        assert_eq!(coalescable(&[packet(5, 900), packet(6, 900)]), 1);
+        assert_eq!(coalescable(&[packet(5, 900), packet(5, 901)]), 1);
+        assert_eq!(coalescable(&vec![packet(5, 100); 200]), MAX_SEGMENTS);
         let large = vec![packet(5, 1_350); 60];
-        let bytes: usize = large[..joinable(&large)].iter().map(Bytes::len).sum();
+        let bytes: usize = large[..coalescable(&large)].iter().map(Bytes::len).sum();
         assert!((60_000..70_000).contains(&bytes), "{bytes}");
-        assert_eq!(joinable(&[]), 0);
-        // What is no UDP, not whole, or longer than it says, goes alone.
+        assert_eq!(coalescable(&[]), 0);
+        // Non-UDP packets, truncated packets and packets with trailing bytes are not coalesced.
         let short = Bytes::from_static(&[0x60, 0, 0]);
-        assert_eq!(joinable(&[short.clone(), short]), 1);
+        assert_eq!(coalescable(&[short.clone(), short]), 1);
         let mut longer = packet(5, 900).to_vec();
         longer.push(0);
         let longer = Bytes::from(longer);
-        assert_eq!(joinable(&[longer.clone(), longer]), 1);
+        assert_eq!(coalescable(&[longer.clone(), longer]), 1);
     }
 
     #[test]
-    fn the_head_says_how_large_all_and_how_large_a_part_is() {
+    fn header_has_total_length_and_segment_size() {
         let packets = [packet(5, 900), packet(5, 900), packet(5, 300)];
         let head = head(&packets);
         assert_eq!(head.len(), PREFIX_BYTES + HEADERS_BYTES);
-        assert_eq!(head[..2], [NEEDS_CHECKSUM, PARTS_ARE_UDP]);
+        assert_eq!(head[..2], [NEEDS_CHECKSUM, GSO_UDP_L4]);
         assert_eq!(head[4..6], 900_u16.to_ne_bytes());
         assert_eq!(head[PREFIX_BYTES + 4..][..2], 2_108_u16.to_be_bytes());
         assert_eq!(head[PREFIX_BYTES + 44..][..2], 2_108_u16.to_be_bytes());
-        let pieces = pieces(&head, &packets);
-        assert_eq!(pieces.iter().map(|piece| piece.len()).sum::<usize>(), head.len() + 2_100);
-        // By hand: 8 * 0xfdfd + 8 * 0x1111 + 2108 + 17, carries added.
+        let io_slices = io_slices(&head, &packets);
+        assert_eq!(io_slices.iter().map(|piece| piece.len()).sum::<usize>(), head.len() + 2_100);
+        // Expected value: 8 * 0xfdfd + 8 * 0x1111 + 2108 + 17, with carries folded in.
         let sum: u32 = 8 * 0xfdfd + 8 * 0x1111 + 2_108 + 17;
         let folded = ((sum & 0xffff) + (sum >> 16)) as u16;
         assert_eq!(head[PREFIX_BYTES + 46..], folded.to_be_bytes());
     }
 
     #[test]
-    fn a_single_packet_is_written_as_it_is() {
+    fn single_packet_is_written_unchanged() {
         let one = [packet(5, 900)];
         let head = head(&one);
         assert_eq!(head, [0; PREFIX_BYTES]);
-        assert_eq!(&*pieces(&head, &one)[1], &*one[0]);
+        assert_eq!(&*io_slices(&head, &one)[1], &*one[0]);
     }
 }

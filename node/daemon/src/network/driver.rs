@@ -1,4 +1,4 @@
-//! The loop that keeps the kernel as the picture of the networks says.
+//! The loop that reconciles the kernel with the desired network config.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -12,11 +12,11 @@ use futures_util::stream::BoxStream;
 use futures_util::{FutureExt, StreamExt};
 use gossip::GossipHandle;
 use membership::id::{NetworkId, NodeId};
-use node::io::network::devices::USUAL_MTU;
-use node::io::network::picture::Picture;
-use node::network::kernel::repair::{Found, repair};
-use node::network::kernel::wanted::{Host, Wanted};
-use node::network::kernel::wireguard::Way;
+use node::io::network::config::DesiredNetworkConfig;
+use node::io::network::devices::DEFAULT_MTU;
+use node::network::kernel::desired::{DesiredKernelState, Host};
+use node::network::kernel::repair::{KernelState, repair};
+use node::network::kernel::wireguard::OverlayTransport;
 use rtnetlink::{MulticastGroup, new_multicast_connection};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -24,191 +24,197 @@ use tokio::time::{MissedTickBehavior, interval, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use super::encrypted::Encrypted;
+use super::encrypted::EncryptedDevice;
 use super::links::Kernel;
-use super::round::Driver;
+use super::reconcile::NetworkDriver;
 use super::tables::Tables;
-use super::wireguard::{Control, Identity};
-use super::{DriveError, firewall, powers, proxied};
+use super::wireguard::{WireguardControl, WireguardIdentity};
+use super::{NetworkError, firewall, preflight, proxied};
 
-/// How often everything is compared, if nothing tells of a change.
-const LOOK: Duration = Duration::from_secs(5);
-/// Devices come and go several at a time; one look for all of them.
-const SETTLE: Duration = Duration::from_millis(30);
-/// Whoever has bound this name in a network namespace has its networks. It is gone with the process.
-const TURN: &str = "shoal-networks";
+/// Interval between full reconciliations when no change is reported.
+const RECONCILE_INTERVAL: Duration = Duration::from_secs(5);
+/// Device events arrive in bursts, so they are debounced for this long.
+const DEBOUNCE: Duration = Duration::from_millis(30);
+/// Abstract socket name that serves as a lock on a network namespace's networks. It is released when the process exits.
+const LOCK_NAME: &str = "shoal-networks";
 
-/// Where a driver works.
+/// Host-specific options of the network driver.
 #[derive(Clone, Debug)]
-pub struct Place {
-    /// Where the other hosts send packets of the networks to: an address of this host.
+pub struct DriverOptions {
+    /// The local address to which other hosts send overlay traffic.
     pub address: IpAddr,
-    /// The UDP port of all hosts' tunnels.
+    /// The UDP port of the tunnels, the same on all hosts.
     pub port: u16,
     /// The engine's Unix socket.
     pub engine: PathBuf,
     pub me: NodeId,
-    /// What carries the packets of encrypted networks to the other hosts; none: they do not leave this one.
+    /// Transport for the packets of encrypted networks. If `None`, they never leave this host.
     pub gossip: Option<GossipHandle>,
-    /// What the other hosts were told of this kernel's WireGuard; or why it has none.
-    pub wireguard: Result<Identity, String>,
+    /// The WireGuard identity advertised to other hosts, or the reason why WireGuard is unavailable.
+    pub wireguard: Result<WireguardIdentity, String>,
 }
 
-/// What a driver says of its host.
+/// The status that the network driver reports for its host.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Said {
-    /// What cannot be had here, one sentence each.
-    pub complaints: Vec<String>,
-    /// How the packets of the networks that are here travel.
-    pub ways: BTreeMap<NetworkId, Way>,
-    /// How many connections were led to each service's replicas, by the service's id.
+pub struct DriverStatus {
+    /// Problems on this host, one message each.
+    pub warnings: Vec<String>,
+    /// The transport of each network on this host.
+    pub transports: BTreeMap<NetworkId, OverlayTransport>,
+    /// The number of connections forwarded to each service's replicas, by service ID.
     pub connections: BTreeMap<String, u64>,
 }
 
-impl Said {
-    fn complaint(text: String) -> Self {
-        Self { complaints: vec![text], ..Self::default() }
+impl DriverStatus {
+    fn from_warning(text: String) -> Self {
+        Self { warnings: vec![text], ..Self::default() }
     }
 }
 
-/// Keeps this host's kernel as the latest picture says, until `stop`. Does
-/// nothing before there is one, and leaves everything as it is at the end.
+/// Reconciles the kernel with the latest desired network config until `stop` is cancelled. Does nothing before the
+/// first config arrives, and leaves the kernel state in place on exit.
 pub async fn drive(
-    place: Place,
-    mut pictures: watch::Receiver<Arc<Picture>>,
-    said: watch::Sender<Said>,
+    options: DriverOptions,
+    mut configs: watch::Receiver<Arc<DesiredNetworkConfig>>,
+    status: watch::Sender<DriverStatus>,
     stop: CancellationToken,
 ) {
-    let Some(_turn) = stop.run_until_cancelled(turn(&said)).await else { return };
+    let Some(_lock) = stop.run_until_cancelled(acquire_host_lock(&status)).await else { return };
     let (mut kernel, mut changes) = match open() {
         Ok(opened) => opened,
         Err(error) => {
-            let text = format!("{error}: containers on this host are on no overlay network");
+            let text = format!("{error}: overlay networks are unavailable on this host");
             warn!("{text}");
-            said.send_replace(Said::complaint(text));
+            status.send_replace(DriverStatus::from_warning(text));
             return;
         }
     };
-    let wireguard = match place.wireguard {
+    let wireguard = match options.wireguard {
         Ok(identity) => {
-            let told = identity.told;
-            Control::open(identity).await.map(|control| (control, told)).map_err(|e| e.to_string())
+            let advertised = identity.advertised;
+            WireguardControl::open(identity)
+                .await
+                .map(|control| (control, advertised))
+                .map_err(|e| e.to_string())
         }
         Err(why) => Err(why),
     };
     let host = Host {
-        address: place.address,
-        way_mtu: USUAL_MTU,
-        port: place.port,
-        sees_bridged: powers::sees_bridged().await,
-        me: place.me,
-        encrypts: place.gossip.is_some(),
-        wireguard: wireguard.as_ref().ok().map(|(_, told)| *told),
+        address: options.address,
+        path_mtu: DEFAULT_MTU,
+        port: options.port,
+        br_netfilter: preflight::has_bridge_netfilter().await,
+        me: options.me,
+        can_encrypt: options.gossip.is_some(),
+        wireguard: wireguard.as_ref().ok().map(|(_, advertised)| *advertised),
         listening: Vec::new(),
     };
-    let missing = powers::missing(&kernel, &host, wireguard.as_ref().err()).await;
+    let missing = preflight::missing(&kernel, &host, wireguard.as_ref().err()).await;
     kernel.wireguard = wireguard.ok().map(|(control, _)| control);
-    let complaints: Vec<String> =
-        missing.iter().filter(|text| powers::matters(text, false)).cloned().collect();
-    complaints.iter().for_each(|text| warn!("{text}"));
-    said.send_replace(Said { complaints, ..Said::default() });
-    let (failing, closed) = watch::channel(Vec::new());
-    let mut passing_on = JoinSet::new();
-    passing_on.spawn(proxied::serve(pictures.clone(), failing));
-    let gossip = place.gossip.clone();
-    let encrypted = place.gossip.map(|gossip| Encrypted::new(place.me, gossip, pictures.clone()));
-    let mut driver = Driver::new(place.engine, host, kernel, gossip, encrypted, missing);
-    let mut look = interval(LOOK);
-    look.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    // An empty picture that nobody has sent says nothing of what should be taken away.
-    let mut heard = !pictures.borrow().networks.is_empty();
+    let warnings: Vec<String> =
+        missing.iter().filter(|text| preflight::is_relevant(text, false)).cloned().collect();
+    warnings.iter().for_each(|text| warn!("{text}"));
+    status.send_replace(DriverStatus { warnings, ..DriverStatus::default() });
+    let (port_errors_tx, port_errors) = watch::channel(Vec::new());
+    let mut proxy_task = JoinSet::new();
+    proxy_task.spawn(proxied::serve(configs.clone(), port_errors_tx));
+    let gossip = options.gossip.clone();
+    let encrypted =
+        options.gossip.map(|gossip| EncryptedDevice::new(options.me, gossip, configs.clone()));
+    let mut driver = NetworkDriver::new(options.engine, host, kernel, gossip, encrypted, missing);
+    let mut ticker = interval(RECONCILE_INTERVAL);
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    // The channel's initial empty config must not cause anything to be removed.
+    let mut has_config = !configs.borrow().networks.is_empty();
     loop {
         let mut all = tokio::select! {
             () = stop.cancelled() => return,
-            changed = pictures.changed() => {
+            changed = configs.changed() => {
                 if changed.is_err() {
                     return;
                 }
-                heard = true;
+                has_config = true;
                 true
             }
-            _ = look.tick() => true,
+            _ = ticker.tick() => true,
             Some(_) = changes.next() => {
-                sleep(SETTLE).await;
+                sleep(DEBOUNCE).await;
                 while changes.next().now_or_never().flatten().is_some() {}
                 false
             }
         };
-        let (picture, new) = latest(&mut pictures);
-        heard |= new;
-        // A picture that came while devices were looked at has other packet rules, too.
+        let (config, new) = latest(&mut configs);
+        has_config |= new;
+        // A config that arrived during the debounce may also change the packet rules.
         all |= new;
-        if heard {
-            driver.round(&picture, all).await;
-            said.send_if_modified(|said| {
-                let mut new = driver.said(&picture);
-                new.complaints.extend(closed.borrow().iter().cloned());
-                let changed = *said != new;
-                *said = new;
+        if has_config {
+            driver.reconcile(&config, all).await;
+            status.send_if_modified(|status| {
+                let mut new = driver.status(&config);
+                new.warnings.extend(port_errors.borrow().iter().cloned());
+                let changed = *status != new;
+                *status = new;
                 changed
             });
         }
     }
 }
 
-/// The latest picture, and whether it was not looked at before: found out in one step. Between two, a picture could come
-/// that is then taken for an old one, and nothing would be done for it until the next.
-fn latest(pictures: &mut watch::Receiver<Arc<Picture>>) -> (Arc<Picture>, bool) {
-    let picture = pictures.borrow_and_update();
-    (Arc::clone(&picture), picture.has_changed())
+/// Returns the latest config and whether it is new, in one atomic step. With two steps, a config that arrived in
+/// between would be marked as seen and not applied until the next one.
+fn latest(
+    configs: &mut watch::Receiver<Arc<DesiredNetworkConfig>>,
+) -> (Arc<DesiredNetworkConfig>, bool) {
+    let config = configs.borrow_and_update();
+    (Arc::clone(&config), config.has_changed())
 }
 
-/// Takes away everything that shoal made on this host.
+/// Removes all devices and packet rules that shoal created on this host.
 ///
 /// # Errors
-/// [`DriveError`]: the first failure; the rest was tried.
-pub async fn clear() -> Result<(), DriveError> {
+/// Returns the first [`EngineNetworkError`]. The remaining steps are still attempted.
+pub async fn clear() -> Result<(), NetworkError> {
     let mut kernel = Kernel::open()?;
     let scan = kernel.scan().await?;
-    let found = Found { links: scan.links.clone(), ..Found::default() };
+    let found = KernelState { links: scan.links.clone(), ..KernelState::default() };
     let mut first = Ok(());
-    for step in repair(&Wanted::default(), &found) {
-        first = first.and(kernel.carry_out(&step, &scan).await);
+    for step in repair(&DesiredKernelState::default(), &found) {
+        first = first.and(kernel.apply(&step, &scan).await);
     }
     let tables = Tables::default().ensure(None).await.map(drop);
     first.and(tables).and(firewall::ensure(&BTreeSet::new()).await.map(drop))
 }
 
-/// News of devices; what they say does not matter, for everything is looked at again.
-type Changes = BoxStream<'static, ()>;
+/// Link change events. Their content is ignored because all devices are rescanned.
+type LinkEvents = BoxStream<'static, ()>;
 
-fn open() -> Result<(Kernel, Changes), DriveError> {
+fn open() -> Result<(Kernel, LinkEvents), NetworkError> {
     let kernel = Kernel::open()?;
     let (connection, _, changes) =
-        new_multicast_connection(&[MulticastGroup::Link]).map_err(DriveError::Netlink)?;
+        new_multicast_connection(&[MulticastGroup::Link]).map_err(NetworkError::Netlink)?;
     tokio::spawn(connection);
     Ok((kernel, changes.map(drop).boxed()))
 }
 
-/// Waits until no other process drives the networks of this host.
-async fn turn(said: &watch::Sender<Said>) -> Option<UnixDatagram> {
-    let mut told = false;
+/// Waits until no other process manages this host's networks, and takes the lock.
+async fn acquire_host_lock(status: &watch::Sender<DriverStatus>) -> Option<UnixDatagram> {
+    let mut reported = false;
     loop {
-        let bound =
-            SocketAddr::from_abstract_name(TURN).and_then(|name| UnixDatagram::bind_addr(&name));
+        let bound = SocketAddr::from_abstract_name(LOCK_NAME)
+            .and_then(|name| UnixDatagram::bind_addr(&name));
         match bound {
             Ok(socket) => return Some(socket),
             Err(error) => {
-                if !told {
+                if !reported {
                     let text = format!(
-                        "another shoal on this host has its networks ({error}): containers of this node are on no \
-                         overlay network until that one ends"
+                        "another shoal process manages this host's networks ({error}): this node's containers have no \
+                         overlay network until that process exits"
                     );
                     info!("{text}");
-                    said.send_replace(Said::complaint(text));
-                    told = true;
+                    status.send_replace(DriverStatus::from_warning(text));
+                    reported = true;
                 }
-                sleep(LOOK).await;
+                sleep(RECONCILE_INTERVAL).await;
             }
         }
     }
@@ -218,20 +224,20 @@ async fn turn(said: &watch::Sender<Said>) -> Option<UnixDatagram> {
 mod tests {
     use super::*;
 
-    // Looked at in two steps, every fifth was.
+    // Checking and reading in two steps misses about one update in five.
     #[test]
-    fn no_picture_is_taken_for_an_old_one() {
+    fn every_config_update_is_seen_as_new() {
         for _ in 0..200 {
-            let (sender, mut pictures) = watch::channel(Arc::<Picture>::default());
+            let (sender, mut configs) = watch::channel(Arc::<DesiredNetworkConfig>::default());
             let sending = std::thread::spawn(move || {
                 sender.send_replace(Arc::default());
                 sender
             });
             let mut new = 0;
             while !sending.is_finished() {
-                new += usize::from(latest(&mut pictures).1);
+                new += usize::from(latest(&mut configs).1);
             }
-            new += usize::from(latest(&mut pictures).1);
+            new += usize::from(latest(&mut configs).1);
             assert_eq!(new, 1);
         }
     }

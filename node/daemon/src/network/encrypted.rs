@@ -1,67 +1,67 @@
-//! Keeps the device that encrypts there as long as an encrypted network is.
+//! Keeps the encrypting TUN device open while an encrypted network exists.
 //!
-//! The device goes with this process, and the kernel takes the tunnels over it down with it: while shoal is away,
-//! packets of encrypted networks stay on their host rather than leave it as they are.
+//! The device disappears when this process exits, and the kernel removes the tunnels on top of it. While shoal is down,
+//! packets of encrypted networks are therefore dropped instead of leaving the host in plaintext.
 
 use std::io;
 use std::sync::Arc;
 
 use gossip::GossipHandle;
 use membership::id::NodeId;
+use node::io::network::config::DesiredNetworkConfig;
 use node::io::network::devices::ENCRYPTED;
-use node::io::network::picture::Picture;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use super::tun::{Tun, carry};
+use super::tun::{Tun, forward};
 
 #[derive(Debug)]
-pub(super) struct Encrypted {
+pub(super) struct EncryptedDevice {
     me: NodeId,
     gossip: GossipHandle,
-    pictures: watch::Receiver<Arc<Picture>>,
-    carrying: Option<JoinHandle<io::Result<()>>>,
+    configs: watch::Receiver<Arc<DesiredNetworkConfig>>,
+    forwarder: Option<JoinHandle<io::Result<()>>>,
 }
 
-impl Encrypted {
+impl EncryptedDevice {
     pub(super) fn new(
         me: NodeId,
         gossip: GossipHandle,
-        pictures: watch::Receiver<Arc<Picture>>,
+        configs: watch::Receiver<Arc<DesiredNetworkConfig>>,
     ) -> Self {
-        Self { me, gossip, pictures, carrying: None }
+        Self { me, gossip, configs, forwarder: None }
     }
 
-    /// Makes the device if it is wanted and not there, and takes it away if it is not wanted any more.
+    /// Creates the device if it is desired and missing, and removes it if it is no longer desired.
     ///
     /// # Errors
-    /// Why it cannot be made, or why what carried its packets ended; the next call tries again.
-    pub(super) async fn ensure(&mut self, wanted: bool) -> io::Result<()> {
-        if !wanted {
-            self.end();
+    /// Fails if the device cannot be created or its forwarding task has failed. The next call retries.
+    pub(super) async fn ensure(&mut self, desired: bool) -> io::Result<()> {
+        if !desired {
+            self.stop();
             return Ok(());
         }
-        if let Some(carrying) = self.carrying.take_if(|carrying| carrying.is_finished()) {
-            carrying.await.unwrap_or_else(|error| Err(io::Error::other(error)))?;
+        if let Some(forwarder) = self.forwarder.take_if(|forwarder| forwarder.is_finished()) {
+            forwarder.await.unwrap_or_else(|error| Err(io::Error::other(error)))?;
         }
-        if self.carrying.is_none() {
+        if self.forwarder.is_none() {
             let tun = Tun::open(ENCRYPTED)?;
             let (tunnel, inbox) = self.gossip.tunnel();
-            let carrying = carry(self.me, tun, tunnel, inbox, self.pictures.clone());
-            self.carrying = Some(tokio::spawn(carrying));
+            let forwarder = forward(self.me, tun, tunnel, inbox, self.configs.clone());
+            self.forwarder = Some(tokio::spawn(forwarder));
         }
         Ok(())
     }
 
-    fn end(&mut self) {
-        if let Some(carrying) = self.carrying.take() {
-            carrying.abort();
+    fn stop(&mut self) {
+        if let Some(forwarder) = self.forwarder.take() {
+            forwarder.abort();
         }
     }
 }
 
-impl Drop for Encrypted {
+impl Drop for EncryptedDevice {
     fn drop(&mut self) {
-        self.end();
+        self.stop();
     }
 }

@@ -1,7 +1,8 @@
-//! Asks the engine which bridges it believes to have.
+//! Queries the engine for the bridges of its networks.
 //!
-//! Only when one is missing: either the engine has not made it yet, or has taken it down with its network, and then it
-//! is left to the engine; or somebody else deleted it, which the engine does not notice until its next start.
+//! This is only needed when a bridge is missing. If the engine has not created it yet or has removed it with its
+//! network, shoal leaves it alone. Otherwise it was deleted externally, which the engine does not notice until it
+//! restarts.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -12,35 +13,35 @@ use http_body_util::{BodyExt, Limited};
 use hyper::{Method, Request, StatusCode};
 use serde_json::Value;
 
-use super::DriveError;
+use super::NetworkError;
 use crate::engine_http;
 
 /// The engine's option that names a network's bridge.
 const BRIDGE_NAME: &str = "com.docker.network.bridge.name";
-const TIME: Duration = Duration::from_secs(10);
-/// The longest list of networks that is read, in bytes.
+const TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum size of the network list, in bytes.
 const MAX_LIST: usize = 16 << 20;
 
-/// The names of the bridges of the engine's networks, as far as they were given a name.
-pub(super) async fn bridges(socket: &Path) -> Result<BTreeSet<String>, DriveError> {
-    let failed = |why: String| DriveError::Engine { socket: socket.to_owned(), why };
+/// Returns the bridge names of the engine's networks that set one explicitly.
+pub(super) async fn bridges(socket: &Path) -> Result<BTreeSet<String>, NetworkError> {
+    let failed = |why: String| NetworkError::Engine { socket: socket.to_owned(), why };
     let request = Request::builder()
         .method(Method::GET)
         .uri("/networks")
         .header("host", "engine")
         .body(Body::empty())
         .map_err(|error| failed(error.to_string()))?;
-    let asking = async {
-        let response = engine_http::ask(socket, request).await?;
+    let call = async {
+        let response = engine_http::send_versioned(socket, request).await?;
         if response.status() != StatusCode::OK {
-            return Err(format!("it answers {}", response.status()));
+            return Err(format!("it responded with {}", response.status()));
         }
         let body = Limited::new(response.into_body(), MAX_LIST).collect().await;
         Ok(body.map_err(|error| error.to_string())?.to_bytes())
     };
-    let bytes = tokio::time::timeout(TIME, asking)
+    let bytes = tokio::time::timeout(TIMEOUT, call)
         .await
-        .map_err(|_| failed(format!("no answer within {} s", TIME.as_secs())))?
+        .map_err(|_| failed(format!("no response within {} s", TIMEOUT.as_secs())))?
         .map_err(failed)?;
     let networks: Vec<Value> =
         serde_json::from_slice(&bytes).map_err(|error| failed(error.to_string()))?;

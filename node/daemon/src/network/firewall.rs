@@ -1,24 +1,23 @@
-//! The one thing that cannot be done in a table of our own: the engine's firewall drops what comes from outside for a
-//! container, and what one table drops no other can bring back.
+//! Opens published ports in the engine's firewall. This cannot be done in shoal's own table: the engine drops external
+//! traffic to containers, and no table can accept a packet that another table drops.
 //!
-//! So shoal has a chain in the engine's table that accepts packets whose destination was a published port, and the
-//! answers to them. It is called from the chain that the engine leaves to its host's operator, after everything that
-//! the operator has there: who is kept out by a rule of his own stays out.
+//! shoal therefore adds a chain to the engine's table that accepts packets addressed to a published port, and their
+//! replies. The jump to it comes last in `DOCKER-USER`, so the operator's own rules still take precedence.
 
 use std::collections::BTreeSet;
 
-use super::DriveError;
+use super::NetworkError;
 use super::tool::run;
 
 const TOOL: &str = "iptables";
 const CHAIN: &str = "SHOAL";
-/// The engine's chain for rules of the host's operator; hosts without an engine's firewall have only the other one.
-const OPERATORS: &str = "DOCKER-USER";
+/// The engine's chain for operator rules. Hosts without the engine's firewall have only `FORWARD`.
+const DOCKER_USER: &str = "DOCKER-USER";
 const FORWARD: &str = "FORWARD";
 
-/// Makes the chain let packets through to these bridges, or takes it away if there are none. Says whether something
-/// had to be done.
-pub(super) async fn ensure(published: &BTreeSet<String>) -> Result<bool, DriveError> {
+/// Ensures that the chain accepts traffic to these bridges, or removes it if there are none. Returns whether anything
+/// changed.
+pub(super) async fn ensure(published: &BTreeSet<String>) -> Result<bool, NetworkError> {
     let found = list(CHAIN).await;
     if published.is_empty() {
         return match found {
@@ -26,11 +25,11 @@ pub(super) async fn ensure(published: &BTreeSet<String>) -> Result<bool, DriveEr
             Err(_) => Ok(false),
         };
     }
-    let wanted = rules(published);
+    let desired = rules(published);
     let mut changed = false;
-    if found.ok().is_none_or(|found| found != wanted) {
+    if found.ok().is_none_or(|found| found != desired) {
         let mut text = format!("*filter\n:{CHAIN} - [0:0]\n");
-        for rule in &wanted {
+        for rule in &desired {
             text.push_str(rule);
             text.push('\n');
         }
@@ -38,14 +37,14 @@ pub(super) async fn ensure(published: &BTreeSet<String>) -> Result<bool, DriveEr
         run("iptables-restore", &["-w", "10", "--noflush"], Some(&text)).await?;
         changed = true;
     }
-    Ok(called().await? || changed)
+    Ok(ensure_jump().await? || changed)
 }
 
-/// Takes the chain away and every call of it.
-pub(super) async fn remove() -> Result<(), DriveError> {
-    for from in [OPERATORS, FORWARD] {
+/// Removes the chain and every jump to it.
+pub(super) async fn remove() -> Result<(), NetworkError> {
+    for from in [DOCKER_USER, FORWARD] {
         let calls = list(from).await.unwrap_or_default();
-        for _ in calls.iter().filter(|rule| **rule == call(from)) {
+        for _ in calls.iter().filter(|rule| **rule == jump_rule(from)) {
             run(TOOL, &["-w", "10", "-D", from, "-j", CHAIN], None).await?;
         }
     }
@@ -56,25 +55,25 @@ pub(super) async fn remove() -> Result<(), DriveError> {
     Ok(())
 }
 
-/// Makes the chain be called; says whether it was not.
-async fn called() -> Result<bool, DriveError> {
-    let (from, rules) = match list(OPERATORS).await {
-        Ok(rules) => (OPERATORS, rules),
+/// Ensures that a jump to the chain exists. Returns whether it had to be added.
+async fn ensure_jump() -> Result<bool, NetworkError> {
+    let (from, rules) = match list(DOCKER_USER).await {
+        Ok(rules) => (DOCKER_USER, rules),
         Err(_) => (FORWARD, list(FORWARD).await?),
     };
-    if rules.contains(&call(from)) {
+    if rules.contains(&jump_rule(from)) {
         return Ok(false);
     }
-    // The engine ends its operator's chain with a return; what comes behind it is never looked at.
-    let place = match rules.last() {
+    // The engine ends `DOCKER-USER` with a RETURN, and rules after that are never evaluated.
+    let position = match rules.last() {
         Some(last) if *last == format!("-A {from} -j RETURN") => rules.len(),
         _ => rules.len() + 1,
     };
-    run(TOOL, &["-w", "10", "-I", from, &place.to_string(), "-j", CHAIN], None).await?;
+    run(TOOL, &["-w", "10", "-I", from, &position.to_string(), "-j", CHAIN], None).await?;
     Ok(true)
 }
 
-fn call(from: &str) -> String {
+fn jump_rule(from: &str) -> String {
     format!("-A {from} -j {CHAIN}")
 }
 
@@ -91,8 +90,8 @@ fn rules(published: &BTreeSet<String>) -> Vec<String> {
         .collect()
 }
 
-/// The rules of a chain, as `iptables` writes them; an error if there is no such chain.
-async fn list(chain: &str) -> Result<Vec<String>, DriveError> {
+/// Lists a chain's rules in `iptables -S` format. Fails if the chain does not exist.
+async fn list(chain: &str) -> Result<Vec<String>, NetworkError> {
     let text = run(TOOL, &["-w", "10", "-S", chain], None).await?;
     Ok(text.lines().filter(|line| line.starts_with("-A ")).map(str::to_owned).collect())
 }

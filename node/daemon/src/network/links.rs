@@ -1,14 +1,14 @@
-//! Devices, addresses, routes and forwarding entries of the kernel, over netlink: read, and changed step by step.
+//! Reads and modifies the kernel's devices, addresses, routes and forwarding entries over netlink.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 
 use futures_util::{StreamExt, TryStreamExt};
+use node::io::network::config::Subnet;
 use node::io::network::devices::{WIREGUARD, is_ours};
-use node::io::network::picture::Subnet;
+use node::network::kernel::desired::Tunnel;
 use node::network::kernel::repair::{Link, LinkKind, Step, mark};
-use node::network::kernel::wanted::Tunnel;
-use node::network::kernel::wireguard::FoundDevice;
+use node::network::kernel::wireguard::ObservedDevice;
 use rtnetlink::packet_core::{
     NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload,
 };
@@ -29,63 +29,63 @@ use rtnetlink::{
     Handle, LinkBridge, LinkBridgePort, LinkUnspec, LinkVxlan, RouteMessageBuilder, new_connection,
 };
 
-use super::DriveError;
-use super::wireguard::Control;
+use super::NetworkError;
+use super::wireguard::WireguardControl;
 
-/// Who made a route, as routing daemons tell theirs apart; a number that none of them uses (iproute2's rt_protos).
-pub(super) const OURS: RouteProtocol = RouteProtocol::Other(115);
-/// The table of what this host takes for its own.
+/// The routing protocol number that marks shoal's routes. No routing daemon uses it (see iproute2's rt_protos).
+pub(super) const ROUTE_PROTOCOL: RouteProtocol = RouteProtocol::Other(115);
+/// The kernel's `local` routing table.
 const LOCAL_TABLE: u32 = 255;
-/// The entry that stands for every container whose host is not known.
-const UNKNOWN: [u8; 6] = [0; 6];
+/// The all-zero MAC address. Its forwarding entry floods traffic for containers whose host is unknown.
+const FLOOD_MAC: [u8; 6] = [0; 6];
 
-/// A connection to the kernel.
+/// A netlink connection to the kernel.
 #[derive(Debug)]
 pub(super) struct Kernel {
     pub(super) handle: Handle,
-    /// Asks strictly, so that the kernel sends routes of one table and not all that a router may have.
+    /// Uses strict checking, so that the kernel dumps only the requested table instead of all routes.
     pub(super) strict: Handle,
-    /// Where this kernel has it.
-    pub(super) wireguard: Option<Control>,
+    /// `None` if the kernel lacks WireGuard.
+    pub(super) wireguard: Option<WireguardControl>,
 }
 
-/// What there is.
+/// A snapshot of the kernel's devices.
 #[derive(Debug, Default)]
-pub(super) struct Scan {
+pub(super) struct KernelScan {
     pub(super) links: BTreeMap<String, Link>,
     indexes: BTreeMap<String, u32>,
-    /// The MTU of the device that has the address, in bytes; without those of the networks themselves, whose packets are
-    /// smaller than what carries them.
-    pub(super) ways: BTreeMap<IpAddr, u32>,
-    pub(super) wireguard: FoundDevice,
+    /// The MTU in bytes of the device that has each address. Overlay devices are excluded, since their MTU is lower
+    /// than the underlay's.
+    pub(super) mtus: BTreeMap<IpAddr, u32>,
+    pub(super) wireguard: ObservedDevice,
 }
 
-impl Scan {
-    pub(super) fn index(&self, name: &str) -> Result<u32, DriveError> {
-        self.indexes.get(name).copied().ok_or_else(|| DriveError::Gone(name.to_owned()))
+impl KernelScan {
+    pub(super) fn index(&self, name: &str) -> Result<u32, NetworkError> {
+        self.indexes.get(name).copied().ok_or_else(|| NetworkError::Gone(name.to_owned()))
     }
 }
 
 impl Kernel {
-    /// Must be called where tasks can be started, and in the network namespace that is to be changed.
-    pub(super) fn open() -> Result<Self, DriveError> {
-        let (connection, handle, _) = new_connection().map_err(DriveError::Netlink)?;
+    /// Must be called within a Tokio runtime and in the target network namespace.
+    pub(super) fn open() -> Result<Self, NetworkError> {
+        let (connection, handle, _) = new_connection().map_err(NetworkError::Netlink)?;
         tokio::spawn(connection);
-        let (mut connection, strict, _) = new_connection().map_err(DriveError::Netlink)?;
+        let (mut connection, strict, _) = new_connection().map_err(NetworkError::Netlink)?;
         connection
             .socket_mut()
             .socket_mut()
             .set_netlink_get_strict_chk(true)
-            .map_err(DriveError::Netlink)?;
+            .map_err(NetworkError::Netlink)?;
         tokio::spawn(connection);
         Ok(Self { handle, strict, wireguard: None })
     }
 
-    /// All devices, with what matters of them.
-    pub(super) async fn scan(&mut self) -> Result<Scan, DriveError> {
+    /// Reads all devices and their relevant attributes.
+    pub(super) async fn scan(&mut self) -> Result<KernelScan, NetworkError> {
         let mut names = BTreeMap::new();
         let mut masters = BTreeMap::new();
-        let mut scan = Scan::default();
+        let mut scan = KernelScan::default();
         let mut links = self.handle.link().get().execute();
         while let Some(message) = links.try_next().await? {
             let index = message.header.index;
@@ -103,40 +103,40 @@ impl Kernel {
                 link.bridge = names.get(&master).cloned();
             }
         }
-        self.addresses(&names, &mut scan).await?;
-        let concerned = |link: &Link| link.alias.is_some() || link.kind != LinkKind::Other;
-        if scan.links.values().any(concerned) {
-            self.own_ranges(&names, &mut scan).await?;
-            self.ways_learned(&names, &mut scan).await?;
+        self.scan_addresses(&names, &mut scan).await?;
+        let is_relevant = |link: &Link| link.alias.is_some() || link.kind != LinkKind::Other;
+        if scan.links.values().any(is_relevant) {
+            self.scan_local_routes(&names, &mut scan).await?;
+            self.scan_fdb(&names, &mut scan).await?;
         }
         if let (Some(index), Some(control)) =
             (scan.indexes.get(WIREGUARD).copied(), &mut self.wireguard)
         {
-            // If it cannot be read, it cannot be changed either, and that is said.
-            scan.wireguard = control.found().await.unwrap_or_default();
-            scan.wireguard.routes = self.encrypted_ways(index).await?;
+            // If the device cannot be read, changing it fails too, and that error is reported.
+            scan.wireguard = control.read_device().await.unwrap_or_default();
+            scan.wireguard.routes = self.wireguard_routes(index).await?;
         }
         Ok(scan)
     }
 
-    async fn addresses(
+    async fn scan_addresses(
         &self,
         names: &BTreeMap<u32, String>,
-        scan: &mut Scan,
-    ) -> Result<(), DriveError> {
+        scan: &mut KernelScan,
+    ) -> Result<(), NetworkError> {
         let mut addresses = self.handle.address().get().execute();
         while let Some(message) = addresses.try_next().await? {
             let Some(name) = names.get(&message.header.index) else { continue };
             let Some(link) = scan.links.get_mut(name) else { continue };
             for attribute in &message.attributes {
-                // IPv6 has no `Local` where the device is no point-to-point one.
+                // IPv6 sets `Local` only on point-to-point devices.
                 let (AddressAttribute::Local(address) | AddressAttribute::Address(address)) =
                     attribute
                 else {
                     continue;
                 };
                 if !is_ours(name) {
-                    scan.ways.insert(*address, link.mtu);
+                    scan.mtus.insert(*address, link.mtu);
                 }
                 link.addresses.insert((*address, message.header.prefix_len));
             }
@@ -144,20 +144,20 @@ impl Kernel {
         Ok(())
     }
 
-    async fn own_ranges(
+    async fn scan_local_routes(
         &self,
         names: &BTreeMap<u32, String>,
-        scan: &mut Scan,
-    ) -> Result<(), DriveError> {
-        let which = RouteMessageBuilder::<Ipv4Addr>::new()
+        scan: &mut KernelScan,
+    ) -> Result<(), NetworkError> {
+        let filter = RouteMessageBuilder::<Ipv4Addr>::new()
             .table_id(LOCAL_TABLE)
-            .protocol(OURS)
+            .protocol(ROUTE_PROTOCOL)
             .scope(RouteScope::Universe)
             .kind(RouteType::Unspec)
             .build();
-        let mut routes = self.strict.route().get(which).execute();
+        let mut routes = self.strict.route().get(filter).execute();
         while let Some(route) = routes.try_next().await? {
-            if route.header.protocol != OURS || route.header.kind != RouteType::Local {
+            if route.header.protocol != ROUTE_PROTOCOL || route.header.kind != RouteType::Local {
                 continue;
             }
             let (mut first, mut from, mut device) = (None, None, None);
@@ -172,25 +172,25 @@ impl Kernel {
             let link = device.and_then(|name| scan.links.get_mut(name));
             if let (Some(link), Some(first)) = (link, first) {
                 let range = Subnet { first, prefix: route.header.destination_prefix_length };
-                link.own.insert((range, from));
+                link.local_routes.insert((range, from));
             }
         }
         Ok(())
     }
 
-    async fn ways_learned(
+    async fn scan_fdb(
         &self,
         names: &BTreeMap<u32, String>,
-        scan: &mut Scan,
-    ) -> Result<(), DriveError> {
-        for entry in self.forwarding().await? {
+        scan: &mut KernelScan,
+    ) -> Result<(), NetworkError> {
+        for entry in self.fdb_entries().await? {
             let Some(link) =
                 names.get(&entry.header.ifindex).and_then(|name| scan.links.get_mut(name))
             else {
                 continue;
             };
-            match way_of(&entry) {
-                Some((mac, peer)) if mac == UNKNOWN => {
+            match parse_fdb_entry(&entry) {
+                Some((mac, peer)) if mac == FLOOD_MAC => {
                     link.floods.insert(peer);
                 }
                 Some((_, peer)) => {
@@ -202,24 +202,24 @@ impl Kernel {
         Ok(())
     }
 
-    async fn forwarding(&self) -> Result<Vec<NeighbourMessage>, DriveError> {
+    async fn fdb_entries(&self) -> Result<Vec<NeighbourMessage>, NetworkError> {
         let entries =
             self.handle.neighbours().get().set_address_family(AddressFamily::Bridge).execute();
         Ok(entries.try_collect().await?)
     }
 
-    /// Makes a tunnel and deletes it again, to see whether this kernel can.
-    pub(super) async fn try_tunnel(&self, port: u16) -> Result<(), DriveError> {
+    /// Probes for VXLAN support by creating and deleting a tunnel.
+    pub(super) async fn probe_vxlan(&self, port: u16) -> Result<(), NetworkError> {
         const NAME: &str = "svprobe";
-        // A number that networks hardly have, for one VXLAN device at most has each.
+        // Use a VNI that networks are unlikely to have, because VNIs must be unique.
         let new = LinkVxlan::new(NAME, 0x00ff_ffff).port(port).build();
         self.remove(NAME).await?;
         self.handle.link().add(new).execute().await?;
         self.remove(NAME).await
     }
 
-    /// Deletes a device if it is there.
-    pub(super) async fn remove(&self, name: &str) -> Result<(), DriveError> {
+    /// Deletes a device if it exists.
+    pub(super) async fn remove(&self, name: &str) -> Result<(), NetworkError> {
         let mut links = self.handle.link().get().execute();
         let mut index = None;
         while let Some(message) = links.try_next().await? {
@@ -233,12 +233,16 @@ impl Kernel {
         Ok(())
     }
 
-    /// Carries out one step.
-    pub(super) async fn carry_out(&mut self, step: &Step, scan: &Scan) -> Result<(), DriveError> {
+    /// Applies one repair step.
+    pub(super) async fn apply(
+        &mut self,
+        step: &Step,
+        scan: &KernelScan,
+    ) -> Result<(), NetworkError> {
         let links = self.handle.link();
         match step {
             Step::Delete { link } => links.del(scan.index(link)?).execute().await?,
-            Step::MakeBridge { bridge, mtu } => {
+            Step::CreateBridge { bridge, mtu } => {
                 let new = LinkBridge::new(bridge).mtu(*mtu).up().build();
                 links.add(new).execute().await?;
                 let named = LinkUnspec::new_with_name(bridge).alias(mark(bridge)).build();
@@ -248,7 +252,7 @@ impl Kernel {
                 let index = scan.index(link)?;
                 self.handle.address().add(index, *address, *prefix).execute().await?;
             }
-            Step::MakeTunnel { tunnel, bridge, mtu } => {
+            Step::CreateTunnel { tunnel, bridge, mtu } => {
                 self.make_tunnel(tunnel, bridge, *mtu, scan).await?;
             }
             Step::Attach { port, bridge } => {
@@ -272,22 +276,22 @@ impl Kernel {
                 let hairpin = LinkBridgePort::new(index).hairpin(true).build();
                 links.set_port(hairpin).execute().await?;
             }
-            Step::Own { bridge, range, from } => {
-                let route = own_route(scan.index(bridge)?, *range).pref_source(*from).build();
+            Step::AddLocalRoute { bridge, range, from } => {
+                let route = local_route(scan.index(bridge)?, *range).pref_source(*from).build();
                 self.handle.route().add(route).replace().execute().await?;
             }
-            Step::Disown { bridge, range } => {
-                let route = own_route(scan.index(bridge)?, *range).build();
+            Step::RemoveLocalRoute { bridge, range } => {
+                let route = local_route(scan.index(bridge)?, *range).build();
                 self.handle.route().del(route).execute().await?;
             }
-            Step::Flood { tunnel, peer } => self.flood(scan.index(tunnel)?, *peer).await?,
-            Step::NoFlood { tunnel, peer } => {
-                let entry = way(scan.index(tunnel)?, &UNKNOWN, *peer);
+            Step::AddFloodPeer { tunnel, peer } => self.flood(scan.index(tunnel)?, *peer).await?,
+            Step::RemoveFloodPeer { tunnel, peer } => {
+                let entry = fdb_entry(scan.index(tunnel)?, &FLOOD_MAC, *peer);
                 self.handle.neighbours().del(entry).execute().await?;
             }
-            Step::Unlearn { tunnel, peer } => self.unlearn(scan.index(tunnel)?, *peer).await?,
-            Step::Switch { path, value } => switch(path, value)?,
-            Step::Wireguard(change) => self.encrypt(change, scan).await?,
+            Step::FlushLearned { tunnel, peer } => self.unlearn(scan.index(tunnel)?, *peer).await?,
+            Step::SetSysctl { path, value } => write_sysctl(path, value)?,
+            Step::Wireguard(change) => self.apply_wireguard_change(change, scan).await?,
         }
         Ok(())
     }
@@ -297,17 +301,17 @@ impl Kernel {
         tunnel: &Tunnel,
         bridge: &str,
         mtu: u32,
-        scan: &Scan,
-    ) -> Result<(), DriveError> {
+        scan: &KernelScan,
+    ) -> Result<(), NetworkError> {
         let new = LinkVxlan::new(&tunnel.name, tunnel.vni).port(tunnel.port).learning(true);
         let new = match tunnel.local {
-            // No checksum around packets that have their own (RFC 7348): few network cards work it out for both, and
-            // without them large packets are cut up by the processor.
+            // The inner packets have their own checksums (RFC 7348). Few network cards can offload both, and without
+            // offload the CPU has to segment large packets.
             IpAddr::V4(local) => new.local(local).udp_csum(false),
             IpAddr::V6(local) => new.local6(local),
         };
-        let new = match &tunnel.over {
-            // What is encrypted is vouched for as a whole.
+        let new = match &tunnel.lower_device {
+            // Encryption already authenticates the entire packet.
             Some(device) => {
                 new.dev(scan.index(device)?).udp_zero_csum6_tx(true).udp_zero_csum6_rx(true)
             }
@@ -321,9 +325,9 @@ impl Kernel {
         Ok(())
     }
 
-    async fn flood(&self, index: u32, peer: IpAddr) -> Result<(), DriveError> {
-        // rtnetlink's own request replaces or refuses; here each host is one more way of the same entry.
-        let entry = RouteNetlinkMessage::NewNeighbour(way(index, &UNKNOWN, peer));
+    async fn flood(&self, index: u32, peer: IpAddr) -> Result<(), NetworkError> {
+        // rtnetlink's own request either replaces the entry or fails. Each host must be appended to it instead.
+        let entry = RouteNetlinkMessage::NewNeighbour(fdb_entry(index, &FLOOD_MAC, peer));
         let mut request = NetlinkMessage::from(entry);
         request.header.flags = NLM_F_REQUEST | NLM_F_ACK | NLM_F_CREATE | NLM_F_APPEND;
         let mut handle = self.handle.clone();
@@ -338,36 +342,37 @@ impl Kernel {
         Ok(())
     }
 
-    async fn unlearn(&self, index: u32, peer: IpAddr) -> Result<(), DriveError> {
-        for entry in self.forwarding().await? {
+    async fn unlearn(&self, index: u32, peer: IpAddr) -> Result<(), NetworkError> {
+        for entry in self.fdb_entries().await? {
             if entry.header.ifindex == index
-                && let Some((mac, by)) = way_of(&entry)
+                && let Some((mac, by)) = parse_fdb_entry(&entry)
                 && by == peer
-                && mac != UNKNOWN
+                && mac != FLOOD_MAC
             {
-                self.handle.neighbours().del(way(index, &mac, peer)).execute().await?;
+                self.handle.neighbours().del(fdb_entry(index, &mac, peer)).execute().await?;
             }
         }
         Ok(())
     }
 }
 
-/// How large packets may be on the way that this address of the host is used for, in bytes; none where no device has
-/// the address.
+/// Returns the MTU in bytes of the device that has `address`, or `None` if no device has it.
 ///
 /// # Errors
-/// [`DriveError`] when the kernel does not answer.
-pub async fn way_mtu(address: IpAddr) -> Result<Option<u32>, DriveError> {
-    Ok(Kernel::open()?.scan().await?.ways.get(&address).copied())
+/// [`EngineNetworkError`] if the kernel cannot be queried.
+pub async fn underlay_mtu(address: IpAddr) -> Result<Option<u32>, NetworkError> {
+    Ok(Kernel::open()?.scan().await?.mtus.get(&address).copied())
 }
 
-fn switch(path: &str, value: &str) -> Result<(), DriveError> {
+fn write_sysctl(path: &str, value: &str) -> Result<(), NetworkError> {
     let path = format!("/proc/sys/{path}");
-    std::fs::write(&path, value).map_err(|source| DriveError::Switch { path, source })
+    std::fs::write(&path, value).map_err(|source| NetworkError::Sysctl { path, source })
 }
 
-/// The values of those switches that this kernel has.
-pub(super) fn switches<'a>(paths: impl Iterator<Item = &'a String>) -> BTreeMap<String, String> {
+/// Reads the given sysctls, skipping those that this kernel lacks.
+pub(super) fn read_sysctls<'a>(
+    paths: impl Iterator<Item = &'a String>,
+) -> BTreeMap<String, String> {
     paths
         .filter_map(|path| {
             let value = std::fs::read_to_string(format!("/proc/sys/{path}")).ok()?;
@@ -376,17 +381,17 @@ pub(super) fn switches<'a>(paths: impl Iterator<Item = &'a String>) -> BTreeMap<
         .collect()
 }
 
-fn own_route(device: u32, range: Subnet) -> RouteMessageBuilder<Ipv4Addr> {
+fn local_route(device: u32, range: Subnet) -> RouteMessageBuilder<Ipv4Addr> {
     RouteMessageBuilder::<Ipv4Addr>::new()
         .destination_prefix(range.first, range.prefix)
         .output_interface(device)
         .table_id(LOCAL_TABLE)
-        .protocol(OURS)
+        .protocol(ROUTE_PROTOCOL)
         .scope(RouteScope::Host)
         .kind(RouteType::Local)
 }
 
-fn way(index: u32, mac: &[u8; 6], peer: IpAddr) -> NeighbourMessage {
+fn fdb_entry(index: u32, mac: &[u8; 6], peer: IpAddr) -> NeighbourMessage {
     let mut entry = NeighbourMessage::default();
     entry.header.family = AddressFamily::Bridge;
     entry.header.ifindex = index;
@@ -403,8 +408,9 @@ fn way(index: u32, mac: &[u8; 6], peer: IpAddr) -> NeighbourMessage {
     entry
 }
 
-/// Which container, and by which host it is reached; none for entries of bridges.
-fn way_of(entry: &NeighbourMessage) -> Option<([u8; 6], IpAddr)> {
+/// Parses a forwarding entry into the container's MAC address and its host's address. Returns `None` for bridge
+/// entries.
+fn parse_fdb_entry(entry: &NeighbourMessage) -> Option<([u8; 6], IpAddr)> {
     let (mut mac, mut to) = (None, None);
     for attribute in &entry.attributes {
         match attribute {
@@ -417,7 +423,7 @@ fn way_of(entry: &NeighbourMessage) -> Option<([u8; 6], IpAddr)> {
             NeighbourAttribute::Destination(NeighbourAddress::Inet6(address)) => {
                 to = Some(IpAddr::V6(*address));
             }
-            // The entry's family is that of bridges, which does not tell an address's own.
+            // The entry's family is `AF_BRIDGE`, so infer the address family from the length.
             NeighbourAttribute::Destination(NeighbourAddress::Other(bytes)) => {
                 to = <[u8; 4]>::try_from(bytes.as_slice())
                     .map(IpAddr::from)
@@ -439,14 +445,16 @@ fn link_of(message: &LinkMessage) -> Option<(String, Link, Option<u32>)> {
             LinkAttribute::Mtu(mtu) => link.mtu = *mtu,
             LinkAttribute::Controller(index) => master = Some(*index),
             LinkAttribute::IfAlias(text) => link.alias = Some(text.clone()),
-            LinkAttribute::LinkInfo(infos) => infos.iter().for_each(|info| about(info, &mut link)),
+            LinkAttribute::LinkInfo(infos) => {
+                infos.iter().for_each(|info| apply_link_info(info, &mut link))
+            }
             _ => {}
         }
     }
     Some((name?, link, master))
 }
 
-fn about(info: &LinkInfo, link: &mut Link) {
+fn apply_link_info(info: &LinkInfo, link: &mut Link) {
     match info {
         LinkInfo::Kind(InfoKind::Bridge) => link.kind = LinkKind::Bridge,
         LinkInfo::Kind(InfoKind::Wireguard) => link.kind = LinkKind::Wireguard,

@@ -1,46 +1,49 @@
-//! What programs of this host listen on, as far as a published port is concerned.
+//! Finds local processes that listen on published ports.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{BufRead, BufReader};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use node::io::network::picture::Picture;
+use node::io::network::config::DesiredNetworkConfig;
 use node::network::kernel::withheld::Listener;
 use node::slot::Protocol;
 use tokio::task::spawn_blocking;
 
-/// Where the kernel lists sockets: of the namespace of this thread, which tests change.
-const LISTS: [(&str, Protocol); 5] = [
+/// The kernel's socket tables for this thread's network namespace, which tests change.
+const SOCKET_TABLES: [(&str, Protocol); 5] = [
     ("/proc/thread-self/net/tcp", Protocol::Tcp),
     ("/proc/thread-self/net/tcp6", Protocol::Tcp),
     ("/proc/thread-self/net/udp", Protocol::Udp),
     ("/proc/thread-self/net/udp6", Protocol::Udp),
     ("/proc/thread-self/net/sctp/eps", Protocol::Sctp),
 ];
-/// The states of a socket that listens (TCP) and of one that takes datagrams from anybody (UDP), as the kernel numbers them.
-const LISTENS: &str = "0A";
-const OPEN: &str = "07";
-const SCTP_LISTENS: &str = "10";
+/// The kernel's state codes for a listening TCP socket and an unconnected UDP socket.
+const TCP_LISTEN: &str = "0A";
+const UDP_UNCONNECTED: &str = "07";
+const SCTP_LISTEN: &str = "10";
 
-/// Remembers whose sockets there are: to find out takes a look at every process.
+/// Caches socket owners, because finding them requires scanning every process.
 #[derive(Debug, Default)]
-pub(super) struct Programs {
-    /// By the number of the socket.
+pub(super) struct SocketOwners {
+    /// Keyed by socket inode.
     known: BTreeMap<u64, Option<String>>,
 }
 
-impl Programs {
-    /// Whoever listens on a port that the picture publishes.
-    pub(super) async fn on_published(&mut self, picture: &Picture) -> Vec<Listener> {
+impl SocketOwners {
+    /// Returns the listeners on the ports that `config` publishes.
+    pub(super) async fn listeners_on_published_ports(
+        &mut self,
+        config: &DesiredNetworkConfig,
+    ) -> Vec<Listener> {
         let ports: BTreeSet<(Protocol, u16)> =
-            picture.ingress.iter().map(|ingress| (ingress.protocol, ingress.published)).collect();
+            config.ingress.iter().map(|ingress| (ingress.protocol, ingress.published)).collect();
         let mut found: Vec<(u64, Listener)> = Vec::new();
-        for (path, protocol) in LISTS.into_iter().filter(|_| !ports.is_empty()) {
-            // A host without IPv6 or SCTP has no such list.
+        for (path, protocol) in SOCKET_TABLES.into_iter().filter(|_| !ports.is_empty()) {
+            // The table is absent if the host lacks IPv6 or SCTP.
             let Ok(file) = File::open(path) else { continue };
             let lines = BufReader::new(file).lines().skip(1).map_while(Result::ok);
-            // The kernel lists what listens before the connections, of which there may be very many.
+            // The kernel lists listening sockets before connections, which can be very numerous.
             let listening = lines.map_while(|line| match protocol {
                 Protocol::Sctp => Some(read_sctp(&line)),
                 _ => read(&line, protocol).map(Vec::from_iter),
@@ -52,8 +55,8 @@ impl Programs {
         let sockets: BTreeSet<u64> = found.iter().map(|(socket, _)| *socket).collect();
         self.known.retain(|socket, _| sockets.contains(socket));
         if sockets.iter().any(|socket| !self.known.contains_key(socket)) {
-            let looked = spawn_blocking(move || owners(&sockets)).await;
-            self.known = looked.unwrap_or_default();
+            let scanned = spawn_blocking(move || owners(&sockets)).await;
+            self.known = scanned.unwrap_or_default();
         }
         let mut listeners: Vec<Listener> = found
             .into_iter()
@@ -62,33 +65,34 @@ impl Programs {
                 Listener { program, ..one }
             })
             .collect();
-        // A program may listen more than once: for both versions of IP, or with several processes.
+        // A server may listen more than once: on IPv4 and IPv6, or from several processes.
         listeners.sort();
         listeners.dedup();
         listeners
     }
 }
 
-/// One line of the kernel's list. `None` where the connections begin; `Some(None)` for what concerns nobody.
+/// Parses one line of a socket table. Returns `None` at the first TCP connection and `Some(None)` for an irrelevant
+/// line.
 fn read(line: &str, protocol: Protocol) -> Option<Option<(u64, Listener)>> {
-    let words: Vec<&str> = line.split_whitespace().collect();
-    let [_, local, _, state, _, _, _, _, _, socket, ..] = words.as_slice() else {
+    let fields: Vec<&str> = line.split_whitespace().collect();
+    let [_, local, _, state, _, _, _, _, _, socket, ..] = fields.as_slice() else {
         return Some(None);
     };
     match (protocol, *state) {
-        (Protocol::Tcp, LISTENS) | (Protocol::Udp, OPEN) => {}
+        (Protocol::Tcp, TCP_LISTEN) | (Protocol::Udp, UDP_UNCONNECTED) => {}
         (Protocol::Tcp, _) => return None,
         _ => return Some(None),
     }
-    Some(place(local).and_then(|(address, port)| {
+    Some(parse_endpoint(local).and_then(|(address, port)| {
         Some((socket.parse().ok()?, Listener { protocol, port, address, program: None }))
     }))
 }
 
-/// One line of the list for SCTP, where a socket may have several addresses.
+/// Parses one line of the SCTP table, where a socket may have several addresses.
 fn read_sctp(line: &str) -> Vec<(u64, Listener)> {
-    let words: Vec<&str> = line.split_whitespace().collect();
-    let [_, _, _, SCTP_LISTENS, _, port, _, socket, addresses @ ..] = words.as_slice() else {
+    let fields: Vec<&str> = line.split_whitespace().collect();
+    let [_, _, _, SCTP_LISTEN, _, port, _, socket, addresses @ ..] = fields.as_slice() else {
         return Vec::new();
     };
     let on = |address: &&str| {
@@ -103,8 +107,9 @@ fn read_sctp(line: &str) -> Vec<(u64, Listener)> {
     addresses.iter().filter_map(on).collect()
 }
 
-/// `0100007F:0016` is port 22 of 127.0.0.1: the address as it lies in memory. None for what no IPv4 packet reaches.
-fn place(text: &str) -> Option<(Option<Ipv4Addr>, u16)> {
+/// Parses an address in native byte order, such as `0100007F:0016` for 127.0.0.1:22. Returns `None` if IPv4 packets
+/// cannot reach it.
+fn parse_endpoint(text: &str) -> Option<(Option<Ipv4Addr>, u16)> {
     let (address, port) = text.split_once(':')?;
     let words = (0..address.len() / 8)
         .map(|n| u32::from_str_radix(address.get(n * 8..n * 8 + 8)?, 16).ok().map(u32::to_ne_bytes))
@@ -113,7 +118,7 @@ fn place(text: &str) -> Option<(Option<Ipv4Addr>, u16)> {
         [four] => Ipv4Addr::from(*four),
         [a, b, c, d] => {
             let six = Ipv6Addr::from(<[u8; 16]>::try_from([*a, *b, *c, *d].concat()).ok()?);
-            // What listens on all addresses of IPv6 mostly takes IPv4 as well.
+            // An IPv6 wildcard socket usually accepts IPv4 as well.
             if six.is_unspecified() { Ipv4Addr::UNSPECIFIED } else { six.to_ipv4_mapped()? }
         }
         _ => return None,
@@ -122,17 +127,17 @@ fn place(text: &str) -> Option<(Option<Ipv4Addr>, u16)> {
     Some((Some(address).filter(|address| !address.is_unspecified()), port))
 }
 
-/// Which programs have these sockets; the kernel has some itself, and another user's may be hidden.
+/// Finds the process that owns each socket. Kernel sockets have no owner, and other users' processes may be hidden.
 fn owners(sockets: &BTreeSet<u64>) -> BTreeMap<u64, Option<String>> {
     let mut owners: BTreeMap<u64, Option<String>> =
         sockets.iter().map(|socket| (*socket, None)).collect();
-    let wanted: BTreeMap<String, u64> =
+    let by_link_target: BTreeMap<String, u64> =
         sockets.iter().map(|socket| (format!("socket:[{socket}]"), *socket)).collect();
     for process in std::fs::read_dir("/proc").into_iter().flatten().flatten() {
         let Ok(files) = std::fs::read_dir(process.path().join("fd")) else { continue };
         for file in files.flatten() {
             let target = std::fs::read_link(file.path()).unwrap_or_default();
-            let Some(socket) = target.to_str().and_then(|target| wanted.get(target)) else {
+            let Some(socket) = target.to_str().and_then(|target| by_link_target.get(target)) else {
                 continue;
             };
             let name = std::fs::read_to_string(process.path().join("comm")).unwrap_or_default();
@@ -156,8 +161,8 @@ mod tests {
 
     #[test]
     #[cfg(target_endian = "little")]
-    fn the_kernels_words_are_understood() {
-        let of = |local: &str| read(&line(local, LISTENS), Protocol::Tcp).unwrap();
+    fn socket_table_lines_are_parsed() {
+        let of = |local: &str| read(&line(local, TCP_LISTEN), Protocol::Tcp).unwrap();
         let at = |local: &str| of(local).map(|(_, one)| (one.address, one.port));
         assert_eq!(at("00000000:0016"), Some((None, 22)));
         assert_eq!(at("3500007F:0035"), Some((Some(Ipv4Addr::new(127, 0, 0, 53)), 53)));
@@ -166,13 +171,13 @@ mod tests {
             at("0000000000000000FFFF00000100007F:0050"),
             Some((Some(Ipv4Addr::LOCALHOST), 80))
         );
-        // IPv6 alone.
+        // IPv6 only.
         assert_eq!(at("00000000000000000000000001000000:0016"), None);
         for odd in [":", "zz:1", "00000000", "0000000é:0016"] {
             assert_eq!(at(odd), None, "{odd}");
         }
         assert_eq!(of("00000000:0016").unwrap().0, 77);
-        // A connection, after which there is nothing more to read; a datagram socket of one peer, after which there is.
+        // A TCP connection ends the scan; a connected UDP socket does not.
         assert_eq!(read(&line("00000000:0016", "01"), Protocol::Tcp), None);
         assert_eq!(read(&line("00000000:0016", "01"), Protocol::Udp), Some(None));
     }
@@ -181,18 +186,19 @@ mod tests {
     async fn a_socket_of_this_process_is_found_with_its_name() {
         let socket = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let port = socket.local_addr().unwrap().port();
-        let ingress = node::io::network::picture::Ingress {
+        let ingress = node::io::network::config::Ingress {
             service: membership::id::ServiceId(1),
             protocol: Protocol::Tcp,
             published: port,
             target: 80,
             prefer_local: false,
-            on_others: false,
+            on_other_networks: false,
             proxy: None,
             backends: Vec::new(),
         };
-        let picture = Picture { ingress: vec![ingress], ..Picture::default() };
-        let found = Programs::default().on_published(&picture).await;
+        let config =
+            DesiredNetworkConfig { ingress: vec![ingress], ..DesiredNetworkConfig::default() };
+        let found = SocketOwners::default().listeners_on_published_ports(&config).await;
         let own = format!("process {}", std::process::id());
         assert_eq!(found.len(), 1, "{found:?}");
         assert!(found[0].program.as_ref().is_some_and(|program| program.ends_with(&own)));

@@ -1,28 +1,29 @@
-//! What makes the networks of the whole cluster real on this host.
+//! The network driver: implements the cluster's networks on this host.
 //!
-//! Everything here works from the core's picture of the networks and decides nothing: what the kernel should have
-//! follows from the picture, and what is to be done from comparing that with what it has
-//! ([`node::network::kernel::repair`]). The comparison is made when the picture changes, when some device does, and every few
-//! seconds, so that it makes no difference whether a network is new, was there before this process, or was damaged.
+//! This module makes no decisions. The kernel's desired state follows from the core's desired network config, and the
+//! required steps from comparing it with the actual state ([`node::network::kernel::repair`]). Reconciliation runs when
+//! the config or a device changes, and every few seconds. New, pre-existing and damaged networks are therefore all
+//! handled the same way.
 //!
-//! Nothing of it depends on this process, but for packets of encrypted networks to hosts that WireGuard does not reach:
-//! killed, it leaves all other traffic flowing, and the next one takes over what it finds. Of several nodes on one host, the first has the host's networks; the others say so and wait.
+//! Overlay traffic does not depend on this process, except for encrypted traffic to hosts that WireGuard does not
+//! reach. If the process is killed, other traffic keeps flowing and the next process adopts the existing state. If
+//! several nodes share a host, the first manages its networks, and the others report that and wait.
 
 mod batch;
+mod conntrack;
 mod driver;
 mod encrypted;
 mod engines;
 mod firewall;
-mod flows;
 pub mod http;
+mod limits;
 mod links;
 mod listening;
 pub mod names;
-mod places;
-mod powers;
+mod preflight;
 mod proxied;
+mod reconcile;
 pub(crate) mod resolvers;
-mod round;
 mod tables;
 mod tool;
 pub mod tun;
@@ -30,25 +31,25 @@ mod wireguard;
 
 use std::path::PathBuf;
 
-pub use driver::{Place, Said, clear, drive};
-pub use links::way_mtu;
-pub use wireguard::Identity;
+pub use driver::{DriverOptions, DriverStatus, clear, drive};
+pub use links::underlay_mtu;
+pub use wireguard::WireguardIdentity;
 
-/// Why something of the kernel could not be read or changed.
+/// An error while reading or changing the kernel's network state.
 #[derive(Debug, thiserror::Error)]
-pub enum DriveError {
-    #[error("the kernel cannot be asked over netlink: {0}")]
+pub enum NetworkError {
+    #[error("cannot query the kernel over netlink: {0}")]
     Netlink(std::io::Error),
     #[error("{0}")]
     Kernel(#[from] rtnetlink::Error),
     #[error("WireGuard: {0}")]
     Wireguard(String),
-    #[error("the device {0} is not there any more")]
+    #[error("the device {0} no longer exists")]
     Gone(String),
     #[error("{path} cannot be written: {source}")]
-    Switch { path: String, source: std::io::Error },
+    Sysctl { path: String, source: std::io::Error },
     #[error("'{tool} {arguments}' failed: {why}")]
     Tool { tool: &'static str, arguments: String, why: String },
-    #[error("the engine at {} does not say which networks it has: {why}", socket.display())]
+    #[error("cannot list the networks of the engine at {}: {why}", socket.display())]
     Engine { socket: PathBuf, why: String },
 }

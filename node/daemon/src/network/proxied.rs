@@ -1,9 +1,9 @@
-//! Published ports whose connections begin with a header that says who asked ([`node::spec::proxy_protocol`]).
+//! Published ports that use the PROXY protocol ([`node::spec::proxy_protocol`]).
 //!
-//! Packet rules cannot write into a connection, so these ports are taken by this process: it listens on them, gives each
-//! connection to a ready replica in turn, writes the header, and passes bytes on both ways from then on. So such a
-//! port, unlike the others, is closed while shoal is away. A connection ends with either side, and when its replica is
-//! gone: a host that crashed says nothing itself.
+//! Packet rules cannot insert a header into a connection, so this process proxies these ports. It accepts a connection,
+//! picks a ready replica round-robin, writes the header, and then copies bytes in both directions. Unlike other
+//! published ports, these are closed while shoal is down. A connection ends when either side closes it or when its
+//! replica is removed, since a crashed host does not close its connections.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use node::io::network::picture::{Ingress, Picture};
+use node::io::network::config::{DesiredNetworkConfig, Ingress};
 use node::network::eligible::eligible;
 use node::slot::Protocol;
 use node::spec::proxy_protocol::ProxyProtocol;
@@ -23,88 +23,88 @@ use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::timeout;
 
-use super::places::Places;
+use super::limits::ConnectionLimiter;
 
-/// Connections of one port that wait to be accepted.
+/// Listen backlog per port.
 const BACKLOG: i32 = 1024;
-/// How long a replica may take to accept a connection, and how many are tried.
-const CONNECT_DEADLINE: Duration = Duration::from_secs(2);
-const TRIES: usize = 3;
-/// What is held of each connection and way, in bytes.
-const HELD: usize = 16 * 1024;
-/// A port that was taken, or an accept that failed, is tried again after so long.
-const AGAIN: Duration = Duration::from_secs(5);
-const PAUSE: Duration = Duration::from_millis(200);
-/// A side that says nothing for so long is asked whether it is still there.
-const SILENCE: Duration = Duration::from_secs(60);
+/// Timeout for connecting to a replica, and the number of replicas to try.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+const MAX_ATTEMPTS: usize = 3;
+/// Buffer size per connection and direction, in bytes.
+const BUFFER_BYTES: usize = 16 * 1024;
+/// Retry delays after a failed bind and after a failed accept.
+const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(200);
+/// Idle time before TCP keepalive probes are sent.
+const KEEPALIVE_TIME: Duration = Duration::from_secs(60);
 
-/// What all ports share.
-struct Shared {
-    pictures: watch::Receiver<Arc<Picture>>,
-    /// Of all ports together.
-    places: Arc<Places>,
+/// State shared by all ports.
+struct ProxyState {
+    configs: watch::Receiver<Arc<DesiredNetworkConfig>>,
+    /// One limit across all ports.
+    limiter: Arc<ConnectionLimiter>,
     turn: AtomicUsize,
 }
 
-/// Takes the ports that the picture says, until the sender of pictures is gone. `failing` gets the ports that cannot be
-/// taken, one sentence each.
+/// Listens on the PROXY protocol ports in the desired network config until the config channel closes. Sends one message
+/// to `failing` for each port that cannot be bound.
 pub(super) async fn serve(
-    mut pictures: watch::Receiver<Arc<Picture>>,
+    mut configs: watch::Receiver<Arc<DesiredNetworkConfig>>,
     failing: watch::Sender<Vec<String>>,
 ) {
-    let shared = Arc::new(Shared {
-        pictures: pictures.clone(),
-        places: Arc::new(Places::new()),
+    let shared = Arc::new(ProxyState {
+        configs: configs.clone(),
+        limiter: Arc::new(ConnectionLimiter::new()),
         turn: AtomicUsize::new(0),
     });
-    // Dropped, it ends what listens.
+    // Dropping the set aborts the listeners.
     let mut tasks = JoinSet::new();
-    let mut taken: BTreeMap<u16, AbortHandle> = BTreeMap::new();
+    let mut listeners: BTreeMap<u16, AbortHandle> = BTreeMap::new();
     loop {
-        let picture = pictures.borrow_and_update().clone();
-        let wanted = |port: u16| proxied(&picture, port).is_some();
-        taken.retain(|port, task| {
-            let keep = wanted(*port);
+        let config = configs.borrow_and_update().clone();
+        let is_desired = |port: u16| proxied(&config, port).is_some();
+        listeners.retain(|port, task| {
+            let keep = is_desired(*port);
             if !keep {
                 task.abort();
             }
             keep
         });
         let mut failed = Vec::new();
-        for ingress in picture.ingress.iter().filter(|one| is_proxied(one)) {
+        for ingress in config.ingress.iter().filter(|one| is_proxied(one)) {
             let port = ingress.published;
-            if taken.contains_key(&port) {
+            if listeners.contains_key(&port) {
                 continue;
             }
             match listen(port) {
                 Ok(listener) => {
                     let task = tasks.spawn(accept(listener, port, Arc::clone(&shared)));
-                    taken.insert(port, task);
+                    listeners.insert(port, task);
                 }
                 Err(error) => failed.push(format!(
-                    "the published port {port}, whose connections get a PROXY header, cannot be taken on this host \
-                     ({error}): it is closed here. Free it; it is tried again every {} s",
-                    AGAIN.as_secs()
+                    "the published port {port}, which uses the PROXY protocol, cannot be bound on this host \
+                     ({error}): it is closed here. Free the port; retrying every {} s",
+                    BIND_RETRY_INTERVAL.as_secs()
                 )),
             }
         }
         while tasks.try_join_next().is_some() {}
-        let trying = !failed.is_empty();
-        failing.send_if_modified(|said| {
-            let changed = *said != failed;
+        let needs_retry = !failed.is_empty();
+        failing.send_if_modified(|errors| {
+            let changed = *errors != failed;
             if changed {
                 failed.iter().for_each(|text| tracing::warn!("{text}"));
-                *said = failed;
+                *errors = failed;
             }
             changed
         });
-        let changed = pictures.changed();
-        let there = if trying {
-            timeout(AGAIN, changed).await.unwrap_or(Ok(())).is_ok()
+        let changed = configs.changed();
+        let is_open = if needs_retry {
+            timeout(BIND_RETRY_INTERVAL, changed).await.unwrap_or(Ok(())).is_ok()
         } else {
             changed.await.is_ok()
         };
-        if !there {
+        if !is_open {
             return;
         }
     }
@@ -114,19 +114,19 @@ fn is_proxied(ingress: &Ingress) -> bool {
     ingress.proxy.is_some() && ingress.protocol == Protocol::Tcp
 }
 
-fn proxied(picture: &Picture, port: u16) -> Option<(&Ingress, ProxyProtocol)> {
-    let ingress = picture.ingress.iter().find(|one| one.published == port && is_proxied(one))?;
+fn proxied(config: &DesiredNetworkConfig, port: u16) -> Option<(&Ingress, ProxyProtocol)> {
+    let ingress = config.ingress.iter().find(|one| one.published == port && is_proxied(one))?;
     Some((ingress, ingress.proxy?))
 }
 
-/// On all addresses of the host, of both versions where it has both.
+/// Listens on all addresses, dual-stack if the host has IPv6.
 fn listen(port: u16) -> io::Result<TcpListener> {
     let open = |domain, address: SocketAddr| -> io::Result<Socket> {
         let socket = Socket::new(domain, Type::STREAM, None)?;
         if domain == Domain::IPV6 {
             socket.set_only_v6(false)?;
         }
-        // A process that was replaced leaves connections behind which are still being closed.
+        // The previous process may have left connections that are still closing.
         socket.set_reuse_address(true)?;
         socket.set_nonblocking(true)?;
         socket.bind(&address.into())?;
@@ -142,61 +142,61 @@ fn listen(port: u16) -> io::Result<TcpListener> {
     TcpListener::from_std(socket.into())
 }
 
-async fn accept(listener: TcpListener, port: u16, shared: Arc<Shared>) {
-    // They end with it.
+async fn accept(listener: TcpListener, port: u16, shared: Arc<ProxyState>) {
+    // Dropping the set aborts all connections.
     let mut connections = JoinSet::new();
     loop {
-        let Some(place) = shared.places.free().await else { return };
+        let Some(reserved) = shared.limiter.acquire().await else { return };
         let (client, from) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
-                tracing::warn!(%error, port, "cannot accept connections at the moment");
-                tokio::time::sleep(PAUSE).await;
+                tracing::warn!(%error, port, "cannot accept a connection");
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 continue;
             }
         };
         while connections.try_join_next().is_some() {}
-        let Some(seat) = shared.places.take(place, from.ip()) else {
-            tracing::debug!(%from, port, "an address has as many connections as one may have");
+        let Some(permit) = shared.limiter.assign(reserved, from.ip()) else {
+            tracing::debug!(%from, port, "client has reached the per-address connection limit");
             continue;
         };
         let shared = Arc::clone(&shared);
         connections.spawn(async move {
-            let _seat = seat;
-            pass_on(client, from, port, &shared).await;
+            let _permit = permit;
+            proxy_connection(client, from, port, &shared).await;
         });
     }
 }
 
-async fn pass_on(mut client: TcpStream, from: SocketAddr, port: u16, shared: &Shared) {
+async fn proxy_connection(mut client: TcpStream, from: SocketAddr, port: u16, shared: &ProxyState) {
     prepare(&client);
-    let Some((mut replica, at)) = reach(&client, from, port, shared).await else {
-        // As a port is refused: the client need not wait for an answer.
+    let Some((mut replica, at)) = connect_replica(&client, from, port, shared).await else {
+        // Reset the connection like a closed port, so that the client fails immediately.
         let _ = client.set_zero_linger();
         return;
     };
     let copied = tokio::select! {
-        copied = copy_bidirectional_with_sizes(&mut client, &mut replica, HELD, HELD) => copied.is_ok(),
-        () = gone(shared.pictures.clone(), port, *at.ip()) => false,
+        copied = copy_bidirectional_with_sizes(&mut client, &mut replica, BUFFER_BYTES, BUFFER_BYTES) => copied.is_ok(),
+        () = wait_until_removed(shared.configs.clone(), port, *at.ip()) => false,
     };
     if !copied {
-        // Nobody should take a part for the whole.
+        // Reset both sides so that a truncated stream is not mistaken for a complete one.
         let _ = client.set_zero_linger();
         let _ = replica.set_zero_linger();
     }
 }
 
-/// A replica that has taken the header.
-async fn reach(
+/// Connects to a replica and sends the PROXY header.
+async fn connect_replica(
     client: &TcpStream,
     from: SocketAddr,
     port: u16,
-    shared: &Shared,
+    shared: &ProxyState,
 ) -> Option<(TcpStream, SocketAddrV4)> {
-    let asked = client.local_addr().ok()?;
+    let destination = client.local_addr().ok()?;
     let (header, replicas) = {
-        let picture = shared.pictures.borrow().clone();
-        let (ingress, version) = proxied(&picture, port)?;
+        let config = shared.configs.borrow().clone();
+        let (ingress, version) = proxied(&config, port)?;
         let mut replicas: Vec<SocketAddrV4> = eligible(&ingress.backends, ingress.prefer_local)
             .iter()
             .map(|backend| SocketAddrV4::new(backend.address, ingress.target))
@@ -204,49 +204,53 @@ async fn reach(
         let turn = shared.turn.fetch_add(1, Ordering::Relaxed);
         let first = turn % replicas.len().max(1);
         replicas.rotate_left(first);
-        (version.header(from, asked), replicas)
+        (version.header(from, destination), replicas)
     };
-    for at in replicas.into_iter().take(TRIES) {
-        match timeout(CONNECT_DEADLINE, TcpStream::connect(at)).await {
+    for at in replicas.into_iter().take(MAX_ATTEMPTS) {
+        match timeout(CONNECT_TIMEOUT, TcpStream::connect(at)).await {
             Ok(Ok(mut replica)) => {
                 prepare(&replica);
                 replica.write_all(&header).await.ok()?;
                 return Some((replica, at));
             }
-            Ok(Err(error)) => tracing::debug!(%error, replica = %at, "a replica refused"),
-            Err(_) => tracing::debug!(replica = %at, "a replica did not answer"),
+            Ok(Err(error)) => tracing::debug!(%error, replica = %at, "cannot connect to a replica"),
+            Err(_) => tracing::debug!(replica = %at, "connecting to a replica timed out"),
         }
     }
     None
 }
 
-/// Waits until the replica is not in the picture any more.
-async fn gone(mut pictures: watch::Receiver<Arc<Picture>>, port: u16, replica: Ipv4Addr) {
-    let there = |picture: &Arc<Picture>| {
-        proxied(picture, port)
+/// Waits until the replica is removed from the desired network config.
+async fn wait_until_removed(
+    mut configs: watch::Receiver<Arc<DesiredNetworkConfig>>,
+    port: u16,
+    replica: Ipv4Addr,
+) {
+    let is_present = |config: &Arc<DesiredNetworkConfig>| {
+        proxied(config, port)
             .is_some_and(|(ingress, _)| ingress.backends.iter().any(|one| one.address == replica))
     };
-    // Without pictures nobody knows better.
-    if pictures.wait_for(|picture| !there(picture)).await.is_err() {
+    // Without config updates, assume that the replica still exists.
+    if configs.wait_for(|config| !is_present(config)).await.is_err() {
         std::future::pending::<()>().await;
     }
 }
 
 fn prepare(stream: &TcpStream) {
-    // What cannot be set is as the host has it.
+    // On failure the system defaults apply.
     let _ = stream.set_nodelay(true);
-    let _ = SockRef::from(stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(SILENCE));
+    let _ = SockRef::from(stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_TIME));
 }
 
 #[cfg(test)]
 mod tests {
     use membership::id::{NodeId, ServiceId, TaskId};
-    use node::io::network::picture::Backend;
+    use node::io::network::config::Backend;
     use tokio::io::AsyncReadExt;
 
     use super::*;
 
-    fn picture(published: u16, replica: SocketAddrV4, ready: bool) -> Arc<Picture> {
+    fn config(published: u16, replica: SocketAddrV4, ready: bool) -> Arc<DesiredNetworkConfig> {
         let backend = Backend {
             address: *replica.ip(),
             node: NodeId(1),
@@ -263,15 +267,15 @@ mod tests {
             published,
             target: replica.port(),
             prefer_local: false,
-            on_others: false,
+            on_other_networks: false,
             proxy: Some(ProxyProtocol::V1),
             backends: vec![backend],
         };
-        Arc::new(Picture { ingress: vec![ingress], ..Picture::default() })
+        Arc::new(DesiredNetworkConfig { ingress: vec![ingress], ..DesiredNetworkConfig::default() })
     }
 
-    async fn ask(port: u16) -> io::Result<TcpStream> {
-        // The port is taken a moment after the picture was sent.
+    async fn connect(port: u16) -> io::Result<TcpStream> {
+        // The port is bound shortly after the config is sent.
         for _ in 0..200 {
             if let Ok(stream) = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await {
                 return Ok(stream);
@@ -282,22 +286,22 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_connection_begins_with_who_asked_and_ends_with_its_replica() {
+    async fn connection_starts_with_proxy_header_and_closes_with_its_replica() {
         let replica = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let SocketAddr::V4(at) = replica.local_addr().unwrap() else { panic!("IPv4") };
         let probe = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let port = probe.local_addr().unwrap().port();
-        let (tell, pictures) = watch::channel(picture(port, at, true));
+        let (config_tx, configs) = watch::channel(config(port, at, true));
         let (failing, mut failed) = watch::channel(Vec::new());
-        let serving = tokio::spawn(serve(pictures, failing));
-        // Somebody else has the port, and then not any more.
+        let serving = tokio::spawn(serve(configs, failing));
+        // The port is in use at first, and then released.
         failed
-            .wait_for(|said| said.len() == 1 && said[0].contains("cannot be taken"))
+            .wait_for(|errors| errors.len() == 1 && errors[0].contains("cannot be bound"))
             .await
             .unwrap();
         drop(probe);
-        tell.send_replace(picture(port, at, true));
-        let mut client = ask(port).await.unwrap();
+        config_tx.send_replace(config(port, at, true));
+        let mut client = connect(port).await.unwrap();
         let (mut served, _) = replica.accept().await.unwrap();
         client.write_all(b"question").await.unwrap();
         let header = format!(
@@ -312,16 +316,16 @@ mod tests {
         client.read_exact(&mut answer).await.unwrap();
         assert_eq!(&answer, b"answer");
         assert!(failed.borrow().is_empty());
-        // Its host crashed: nobody closes the connection but the node that passes it on.
+        // The replica's host crashes, so the proxy has to close the connection.
         let elsewhere = SocketAddrV4::new(Ipv4Addr::new(127, 0, 0, 2), at.port());
-        tell.send_replace(picture(port, elsewhere, false));
+        config_tx.send_replace(config(port, elsewhere, false));
         let ended = timeout(Duration::from_secs(30), client.read(&mut answer)).await.unwrap();
         assert!(ended.is_err(), "{ended:?}");
         // Without a ready replica connections are refused.
-        let mut refused = ask(port).await.unwrap();
-        let said = timeout(Duration::from_secs(30), refused.read(&mut answer)).await.unwrap();
-        assert!(matches!(said, Err(_) | Ok(0)), "{said:?}");
-        drop(tell);
+        let mut refused = connect(port).await.unwrap();
+        let result = timeout(Duration::from_secs(30), refused.read(&mut answer)).await.unwrap();
+        assert!(matches!(result, Err(_) | Ok(0)), "{result:?}");
+        drop(config_tx);
         timeout(Duration::from_secs(30), serving).await.unwrap().unwrap();
     }
 }

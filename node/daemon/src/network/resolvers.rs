@@ -1,10 +1,10 @@
-//! The host's own name servers, and networks that make them unreachable.
+//! Detects overlay networks that make the host's own name servers unreachable.
 
 use std::net::Ipv4Addr;
 
-use node::io::network::picture::Picture;
+use node::io::network::config::DesiredNetworkConfig;
 
-/// Where hosts list their name servers. With systemd-resolved, the first file has only its local stub.
+/// Files that list the host's name servers. With systemd-resolved, the first has only the local stub.
 pub(crate) const FILES: [&str; 2] = ["/etc/resolv.conf", "/run/systemd/resolve/resolv.conf"];
 
 /// The IPv4 name servers of a `resolv.conf`, without those on the loopback network.
@@ -14,7 +14,7 @@ pub(crate) fn parse(text: &str) -> Vec<Ipv4Addr> {
     read.filter(|server| !server.is_loopback()).collect()
 }
 
-/// The name servers that this host reaches over the network.
+/// Returns the host's non-loopback name servers.
 pub(crate) fn of_host() -> Vec<Ipv4Addr> {
     let texts = FILES.iter().filter_map(|path| std::fs::read_to_string(path).ok());
     let mut servers: Vec<Ipv4Addr> = texts.flat_map(|text| parse(&text)).collect();
@@ -23,11 +23,14 @@ pub(crate) fn of_host() -> Vec<Ipv4Addr> {
     servers
 }
 
-/// A warning for each of `servers` that is in the range of one of this host's networks.
-pub(super) fn hidden(picture: &Picture, servers: &[Ipv4Addr]) -> Vec<String> {
+/// Returns a warning for each of `servers` that lies in the subnet of one of this host's networks.
+pub(super) fn shadowing_warnings(
+    config: &DesiredNetworkConfig,
+    servers: &[Ipv4Addr],
+) -> Vec<String> {
     let mut warnings = Vec::new();
-    for (id, network) in &picture.networks {
-        let remedy = if picture.ingress_network == Some(*id) {
+    for (id, network) in &config.networks {
+        let remedy = if config.ingress_network == Some(*id) {
             "Remove all published ports and routes, then run `docker network create -d overlay --ingress --subnet RANGE ingress`"
         } else {
             "Create the network again with another --subnet"

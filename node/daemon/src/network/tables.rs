@@ -1,47 +1,50 @@
-//! shoal's own tables of packet rules: loaded as a whole, and compared with what the kernel lists.
+//! shoal's nftables tables, which are loaded atomically and checked against the kernel's listing.
 //!
-//! What the kernel lists is not what was loaded, word for word: names for numbers, another order. So the listing right
-//! after loading is kept, and whoever changes the tables later changes the listing. What the kernel has counted is taken out of it,
-//! and added up.
+//! The listing differs from the loaded script in order and in the use of names for numbers. External changes are
+//! therefore detected by comparing with the listing taken right after loading. Counter values are stripped from the
+//! listing and accumulated.
 
 use std::collections::BTreeMap;
 
 use node::network::kernel::reload::in_place;
 use node::network::kernel::rules::{FAMILIES, TABLE, no_rules, service_of};
 
-use super::DriveError;
+use super::NetworkError;
 use super::tool::run;
 
-/// What was loaded last, and what the kernel then listed.
+/// The last loaded script and the listing that it produced.
 #[derive(Debug, Default)]
 pub(super) struct Tables {
     loaded: Option<(String, Vec<String>)>,
-    /// New connections by chain, as of the last look. New tables begin at nothing.
+    /// New connections per chain as of the last listing. New tables start at zero.
     counted: BTreeMap<String, u64>,
     connections: Connections,
 }
 
-/// With more services than this, those that are gone are forgotten.
-const REMEMBERED: usize = 4096;
+/// Above this number of services, the counters of removed services are dropped.
+const MAX_TRACKED_SERVICES: usize = 4096;
 
-/// How many connections this host has led to each service's replicas, by the service's id.
+/// The number of connections that this host has forwarded to each service's replicas, by service ID.
 pub(super) type Connections = BTreeMap<String, u64>;
 
-/// What had to be done.
+/// The action that [`Tables::ensure`] took.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Loaded {
-    Nothing,
-    /// Other rules were wanted than before.
+pub(super) enum LoadOutcome {
+    Unchanged,
+    /// The desired rules had changed.
     New,
-    /// Somebody had changed or deleted them.
-    Mended,
+    /// The rules had been changed or deleted externally.
+    Repaired,
 }
 
 impl Tables {
-    /// Makes the kernel have these rules.
-    pub(super) async fn ensure(&mut self, wanted: Option<&str>) -> Result<Loaded, DriveError> {
-        let Some(script) = wanted else { return self.ensure_none().await };
-        let mut done = Loaded::New;
+    /// Ensures that the kernel has these rules, or none of shoal's if `desired` is `None`.
+    pub(super) async fn ensure(
+        &mut self,
+        desired: Option<&str>,
+    ) -> Result<LoadOutcome, NetworkError> {
+        let Some(script) = desired else { return self.ensure_none().await };
+        let mut done = LoadOutcome::New;
         let mut update = None;
         if let Some((loaded, listed)) = self.loaded.take() {
             // This also collects the counters, which are lost with the old rules.
@@ -49,9 +52,9 @@ impl Tables {
             match (loaded == script, is_intact) {
                 (true, true) => {
                     self.loaded = Some((loaded, listed));
-                    return Ok(Loaded::Nothing);
+                    return Ok(LoadOutcome::Unchanged);
                 }
-                (true, false) => done = Loaded::Mended,
+                (true, false) => done = LoadOutcome::Repaired,
                 (false, true) => update = Some(in_place(&loaded, script)),
                 (false, false) => {}
             }
@@ -65,7 +68,7 @@ impl Tables {
         }
         self.counted.clear();
         self.loaded = Some((script.to_owned(), self.list(&FAMILIES).await?));
-        if self.connections.len() > REMEMBERED {
+        if self.connections.len() > MAX_TRACKED_SERVICES {
             let here = &self.counted;
             self.connections.retain(|id, _| here.keys().any(|chain| service_of(chain) == Some(id)));
         }
@@ -76,8 +79,9 @@ impl Tables {
         &self.connections
     }
 
-    /// The words of tables, and what they have counted since the last look. Sorted, for a hash map lists its elements in any order.
-    async fn list(&mut self, families: &[&str]) -> Result<Vec<String>, DriveError> {
+    /// Lists the tables as tokens and accumulates their counters. The tokens are sorted because hash maps list their
+    /// elements in arbitrary order.
+    async fn list(&mut self, families: &[&str]) -> Result<Vec<String>, NetworkError> {
         let mut listing = Listing::default();
         for family in families {
             listing.read(&run("nft", &["-n", "list", "table", family, TABLE], None).await?);
@@ -94,26 +98,26 @@ impl Tables {
         Ok(listing.words)
     }
 
-    async fn ensure_none(&mut self) -> Result<Loaded, DriveError> {
-        let there = run("nft", &["list", "tables"], None).await?;
+    async fn ensure_none(&mut self) -> Result<LoadOutcome, NetworkError> {
+        let tables = run("nft", &["list", "tables"], None).await?;
         self.loaded = None;
-        if !there.lines().any(|line| line.split(' ').next_back() == Some(TABLE)) {
-            return Ok(Loaded::Nothing);
+        if !tables.lines().any(|line| line.split(' ').next_back() == Some(TABLE)) {
+            return Ok(LoadOutcome::Unchanged);
         }
         load(&no_rules()).await?;
-        Ok(Loaded::New)
+        Ok(LoadOutcome::New)
     }
 }
 
 /// Runs a script as one transaction.
-async fn load(script: &str) -> Result<(), DriveError> {
+async fn load(script: &str) -> Result<(), NetworkError> {
     run("nft", &["-f", "-"], Some(script)).await.map(drop)
 }
 
 #[derive(Debug, Default)]
 struct Listing {
     words: Vec<String>,
-    /// Packets by chain. In these chains they are the first ones of connections.
+    /// Packets per chain. These chains see only the first packet of each connection.
     counted: BTreeMap<String, u64>,
 }
 
@@ -146,7 +150,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_counted_is_no_change_of_the_rules() {
+    fn counter_values_are_not_a_rule_change() {
         let rules = |first: u64, second: u64| {
             format!(
                 "table ip shoal {{\n\tchain v_web_sh1 {{\n\t\tcounter packets {first} bytes {first}0 dnat to 10.1.9.1\n\t}}\n\

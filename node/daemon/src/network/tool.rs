@@ -1,5 +1,4 @@
-//! Calls of the host's own tools for packet rules, `nft` and `iptables`: with a deadline, and with their own words
-//! when they refuse.
+//! Runs host tools such as `nft` and `iptables` with a timeout, and reports their stderr on failure.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -7,23 +6,23 @@ use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 
-use super::DriveError;
+use super::NetworkError;
 
-/// A large table takes a loaded host some seconds; a tool that waits for a lock for longer is taken to hang.
-const TIME: Duration = Duration::from_secs(30);
-/// What is kept of a tool's complaint: the first lines say it, the rest points into the text.
-const COMPLAINT: usize = 400;
+/// A large table can take seconds on a busy host. A tool that waits longer than this for a lock is considered hung.
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum characters kept from stderr. The first lines state the error; the rest only points into the input.
+const MAX_STDERR_CHARS: usize = 400;
 
-/// What the tool printed.
+/// Runs a tool and returns its stdout.
 ///
 /// # Errors
-/// [`DriveError::Tool`] when it is not there, fails, or takes too long.
+/// [`EngineNetworkError::Tool`] if the tool is missing, fails or times out.
 pub(super) async fn run(
     tool: &'static str,
     arguments: &[&str],
     input: Option<&str>,
-) -> Result<String, DriveError> {
-    let failed = |why: String| DriveError::Tool { tool, arguments: arguments.join(" "), why };
+) -> Result<String, NetworkError> {
+    let failed = |why: String| NetworkError::Tool { tool, arguments: arguments.join(" "), why };
     let calling = async {
         let mut child = Command::new(tool)
             .args(arguments)
@@ -33,18 +32,18 @@ pub(super) async fn run(
             .kill_on_drop(true)
             .spawn()?;
         if let (Some(mut pipe), Some(text)) = (child.stdin.take(), input) {
-            // It may end without reading on; its own words are better than "broken pipe".
+            // The tool may exit without reading its input, and its stderr is more useful than "broken pipe".
             let _ = pipe.write_all(text.as_bytes()).await;
         }
         child.wait_with_output().await
     };
-    let output = tokio::time::timeout(TIME, calling)
+    let output = tokio::time::timeout(TIMEOUT, calling)
         .await
-        .map_err(|_| failed(format!("no answer within {} s", TIME.as_secs())))?
+        .map_err(|_| failed(format!("timed out after {} s", TIMEOUT.as_secs())))?
         .map_err(|error| failed(error.to_string()))?;
     if !output.status.success() {
-        let said = String::from_utf8_lossy(&output.stderr);
-        return Err(failed(said.trim().chars().take(COMPLAINT).collect()));
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        return Err(failed(stderr.trim().chars().take(MAX_STDERR_CHARS).collect()));
     }
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }

@@ -1,9 +1,9 @@
-//! The device whose packets travel to other hosts encrypted.
+//! The TUN device that sends packets to other hosts over encrypted connections.
 //!
-//! The kernel puts the packets of encrypted networks into it, addressed to the host they are for
-//! (`node::desired::encryption`). Here each is handed to QUIC for that host, and what comes from there is given to the
-//! kernel. A member may send only under its own address and only to this host's: what says anything else is dropped,
-//! so that nobody can speak for another host, or to anything but the networks' tunnels.
+//! The kernel routes the packets of encrypted networks into the device, addressed to their destination host
+//! (`node::desired::encryption`). Each packet is sent to that host over QUIC, and received packets are written to the
+//! device. A member may send only from its own address and only to this host's. Other packets are dropped, so a member
+//! can neither spoof another host nor reach anything but the networks' tunnels.
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
@@ -19,34 +19,34 @@ use gossip::Tunnel;
 use membership::id::NodeId;
 use nix::libc;
 use node::desired::encryption;
-use node::io::network::picture::Picture;
+use node::io::network::config::DesiredNetworkConfig;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::{mpsc, watch};
 
-use super::batch::{PREFIX_BYTES, head, joinable, pieces};
+use super::batch::{PREFIX_BYTES, coalescable, head, io_slices};
 
-/// Room for one packet of the device, and more than its MTU.
+/// Buffer size for one packet, larger than the device's MTU.
 const PACKET_BYTES: usize = 2048;
-/// Packets that are read into one piece of memory.
-const PACKETS_AT_ONCE: usize = 32;
-/// Packets from other hosts that are looked at together.
-const TAKEN_AT_ONCE: usize = 256;
-/// Where IPv6 says from and to whom (RFC 8200, section 3), and how long its header is.
+/// Number of packet buffers per allocation.
+const PACKETS_PER_ALLOC: usize = 32;
+/// Maximum number of received packets processed per batch.
+const RECV_BATCH: usize = 256;
+/// Positions of the source and destination addresses in the IPv6 header (RFC 8200, section 3), and its length.
 const SOURCE: std::ops::Range<usize> = 8..24;
 const DESTINATION: std::ops::Range<usize> = 24..40;
 const HEADER_BYTES: usize = 40;
 
-/// The device, as long as it is open: the kernel removes it with the last process that has it.
+/// An open TUN device. The kernel removes it when its last descriptor is closed.
 #[derive(Debug)]
 pub struct Tun {
     file: AsyncFd<File>,
-    /// The kernel takes several packets as one.
-    joins: AtomicBool,
+    /// Whether the kernel accepts coalesced packets.
+    coalesce: AtomicBool,
 }
 
-/// What the kernel is told of a device that is to be made (`struct ifreq` of linux/if.h).
+/// The argument for creating a device (`struct ifreq` in linux/if.h).
 #[repr(C)]
-struct Request {
+struct IfReq {
     name: [u8; libc::IFNAMSIZ],
     flags: libc::c_short,
     rest: [u8; 22],
@@ -56,46 +56,45 @@ struct Request {
 const MAKE: libc::c_ulong = 0x4004_54ca;
 
 mod call {
-    nix::ioctl_write_ptr_bad!(make, super::MAKE, super::Request);
+    nix::ioctl_write_ptr_bad!(make, super::MAKE, super::IfReq);
 }
 
 impl Tun {
-    /// Makes the device. It has no address yet, and is down.
+    /// Creates the device. It is down and has no address.
     ///
     /// # Errors
-    /// Without the right to (`CAP_NET_ADMIN`), without `/dev/net/tun`, and when another process has a device of that
-    /// name.
+    /// Fails without `CAP_NET_ADMIN` or `/dev/net/tun`, or if another process has a device with this name.
     #[allow(
         unsafe_code,
-        reason = "devices are made by an ioctl, and waited for by their descriptor"
+        reason = "creating the device needs an ioctl, and polling it needs its raw descriptor"
     )]
     pub fn open(name: &str) -> io::Result<Self> {
-        let mut request = Request {
+        let mut request = IfReq {
             name: [0; libc::IFNAMSIZ],
-            // IP packets, after a header that says whether they are several.
+            // IP packets, each preceded by a virtio header for coalescing.
             flags: (libc::IFF_TUN | libc::IFF_NO_PI | libc::IFF_VNET_HDR) as libc::c_short,
             rest: [0; 22],
         };
         // The last byte stays zero.
-        let room = request.name.iter_mut().take(libc::IFNAMSIZ - 1);
-        room.zip(name.bytes()).for_each(|(to, from)| *to = from);
+        let name_bytes = request.name.iter_mut().take(libc::IFNAMSIZ - 1);
+        name_bytes.zip(name.bytes()).for_each(|(to, from)| *to = from);
         let file = OpenOptions::new()
             .read(true)
             .write(true)
             .custom_flags(libc::O_NONBLOCK | libc::O_CLOEXEC)
             .open("/dev/net/tun")?;
-        // SAFETY: the descriptor is open, and the kernel reads and writes a `struct ifreq`, which `Request` is as large
-        // as and laid out like (asserted below).
+        // SAFETY: the descriptor is open, and the kernel reads and writes a `struct ifreq`. `IfReq` has the same layout
+        // and size (asserted below).
         unsafe { call::make(file.as_raw_fd(), &raw const request) }?;
         // SAFETY: the file is owned here, stays open until it is dropped, and is never replaced.
         let file = unsafe { AsyncFd::register(file) }?;
-        Ok(Self { file, joins: AtomicBool::new(true) })
+        Ok(Self { file, coalesce: AtomicBool::new(true) })
     }
 
-    /// The next packet that the kernel has for another host, cut from `memory`.
+    /// Reads the next outbound packet into a slice split off from `memory`.
     async fn read(&self, memory: &mut BytesMut) -> io::Result<Bytes> {
         if memory.len() < PACKET_BYTES {
-            *memory = BytesMut::zeroed(PACKET_BYTES * PACKETS_AT_ONCE);
+            *memory = BytesMut::zeroed(PACKET_BYTES * PACKETS_PER_ALLOC);
         }
         loop {
             let mut ready = self.file.readable().await?;
@@ -106,29 +105,29 @@ impl Tun {
         }
     }
 
-    /// Hands packets to the kernel. What it does not take is dropped, as by any network.
+    /// Writes packets to the kernel. Rejected packets are dropped, as on any network.
     async fn write(&self, mut packets: &[Bytes]) -> io::Result<()> {
         while !packets.is_empty() {
-            let joins = self.joins.load(Ordering::Relaxed);
-            let (now, later) = packets.split_at(if joins { joinable(packets) } else { 1 });
+            let coalesce = self.coalesce.load(Ordering::Relaxed);
+            let (now, later) = packets.split_at(if coalesce { coalescable(packets) } else { 1 });
             if self.write_as_one(now).await? || now.len() == 1 {
                 packets = later;
             } else {
-                // An older kernel: one by one, then.
-                self.joins.store(false, Ordering::Relaxed);
+                // Older kernels need one write per packet.
+                self.coalesce.store(false, Ordering::Relaxed);
             }
         }
         Ok(())
     }
 
-    /// False where it is not to the kernel's liking.
+    /// Writes packets in one call. Returns `false` if the kernel rejects them with `EINVAL`.
     async fn write_as_one(&self, packets: &[Bytes]) -> io::Result<bool> {
         let head = head(packets);
         loop {
             let mut ready = self.file.writable().await?;
-            match ready.try_io(|file| file.get_ref().write_vectored(&pieces(&head, packets))) {
+            match ready.try_io(|file| file.get_ref().write_vectored(&io_slices(&head, packets))) {
                 Ok(Ok(_)) => return Ok(true),
-                // The device is down at the moment: whatever is written is lost.
+                // The device is down, so the packets are dropped.
                 Ok(Err(error)) if error.raw_os_error() == Some(libc::EIO) => return Ok(true),
                 Ok(Err(error)) if error.raw_os_error() == Some(libc::EINVAL) => return Ok(false),
                 Ok(Err(error)) => return Err(error),
@@ -138,33 +137,33 @@ impl Tun {
     }
 }
 
-const _: () = assert!(size_of::<Request>() == size_of::<libc::ifreq>());
+const _: () = assert!(size_of::<IfReq>() == size_of::<libc::ifreq>());
 
-/// Carries packets between the device and the other hosts, until the device or the node is gone.
-pub async fn carry(
+/// Forwards packets between the device and other hosts until the device fails or the node stops.
+pub async fn forward(
     me: NodeId,
     tun: Tun,
     tunnel: Tunnel,
     inbox: mpsc::Receiver<(NodeId, Bytes)>,
-    pictures: watch::Receiver<Arc<Picture>>,
+    configs: watch::Receiver<Arc<DesiredNetworkConfig>>,
 ) -> io::Result<()> {
     tokio::select! {
-        ended = outwards(&tun, &tunnel, pictures) => ended,
-        ended = inwards(me, &tun, inbox) => ended,
+        ended = forward_outbound(&tun, &tunnel, configs) => ended,
+        ended = forward_inbound(me, &tun, inbox) => ended,
     }
 }
 
-async fn outwards(
+async fn forward_outbound(
     tun: &Tun,
     tunnel: &Tunnel,
-    mut pictures: watch::Receiver<Arc<Picture>>,
+    mut configs: watch::Receiver<Arc<DesiredNetworkConfig>>,
 ) -> io::Result<()> {
-    let mut hosts = hosts(&pictures.borrow_and_update().clone());
+    let mut hosts = hosts(&configs.borrow_and_update().clone());
     let mut memory = BytesMut::new();
     loop {
         let packet = tun.read(&mut memory).await?;
-        if pictures.has_changed().unwrap_or(false) {
-            hosts = self::hosts(&pictures.borrow_and_update().clone());
+        if configs.has_changed().unwrap_or(false) {
+            hosts = self::hosts(&configs.borrow_and_update().clone());
         }
         if let Some(host) = address_in(&packet, DESTINATION).and_then(|to| hosts.get(&to)) {
             tunnel.send(*host, packet);
@@ -172,27 +171,27 @@ async fn outwards(
     }
 }
 
-async fn inwards(
+async fn forward_inbound(
     me: NodeId,
     tun: &Tun,
     mut inbox: mpsc::Receiver<(NodeId, Bytes)>,
 ) -> io::Result<()> {
     let here = encryption::address(me);
-    let mut taken = Vec::with_capacity(TAKEN_AT_ONCE);
-    while inbox.recv_many(&mut taken, TAKEN_AT_ONCE).await > 0 {
-        let proper = taken.drain(..).filter(|(from, packet)| {
+    let mut received = Vec::with_capacity(RECV_BATCH);
+    while inbox.recv_many(&mut received, RECV_BATCH).await > 0 {
+        let valid = received.drain(..).filter(|(from, packet)| {
             address_in(packet, SOURCE) == Some(encryption::address(*from))
                 && address_in(packet, DESTINATION) == Some(here)
         });
-        let packets: Vec<Bytes> = proper.map(|(_, packet)| packet).collect();
+        let packets: Vec<Bytes> = valid.map(|(_, packet)| packet).collect();
         tun.write(&packets).await?;
     }
     Ok(())
 }
 
-/// The other hosts of the encrypted networks, by their addresses on them.
-fn hosts(picture: &Picture) -> BTreeMap<Ipv6Addr, NodeId> {
-    let encrypted = picture.networks.values().filter(|network| network.encrypted);
+/// Maps the tunnel addresses of peers on encrypted networks to their node IDs.
+fn hosts(config: &DesiredNetworkConfig) -> BTreeMap<Ipv6Addr, NodeId> {
+    let encrypted = config.networks.values().filter(|network| network.encrypted);
     encrypted
         .flat_map(|network| network.peers.keys())
         .map(|peer| (encryption::address(*peer), *peer))
@@ -212,7 +211,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_whole_ipv6_headers_have_addresses() {
+    fn addresses_require_a_complete_ipv6_header() {
         let mut packet = vec![0; HEADER_BYTES];
         packet[0] = 0x60;
         packet[DESTINATION].copy_from_slice(&encryption::address(NodeId(5 << 48)).octets());

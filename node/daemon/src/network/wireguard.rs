@@ -1,8 +1,8 @@
-//! The kernel's WireGuard, over generic netlink: whether it is there, this host's key in it, and the other hosts'.
+//! Controls kernel WireGuard over generic netlink: probes for support, and configures this host's key and its peers.
 //!
-//! The private key follows from the node's own ([`gossip::NodeKey::derive`]), so there is nothing more to store, to lose
-//! or to protect, and a node that starts again is known by the same public key: the kernels go on talking, and nobody has to
-//! be told of anything. The public key is asked of the kernel, which has to work it out anyway.
+//! The private key is derived from the node key ([`gossip::NodeKey::derive`]), so there is no additional secret to
+//! store or protect. A restarted node keeps its public key, so traffic continues without reconfiguring peers. The
+//! public key is read from the kernel, which computes it anyway.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -19,10 +19,10 @@ use netlink_packet_wireguard::{
     WireguardAddressFamily, WireguardAllowedIp, WireguardAllowedIpAttr, WireguardAttribute,
     WireguardCmd, WireguardMessage, WireguardPeer, WireguardPeerAttribute, WireguardPeerFlags,
 };
+use node::io::network::config::Wireguard;
 use node::io::network::devices::{WIREGUARD, WIREGUARD_PORT};
-use node::io::network::picture::Wireguard;
 use node::network::kernel::wireguard::{
-    Change, FoundDevice, FoundPeer, KEEPALIVE, PublicKey, Remote,
+    Change, KEEPALIVE, ObservedDevice, ObservedPeer, PublicKey, Remote,
 };
 use rtnetlink::packet_core::{
     NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkDeserializable, NetlinkMessage, NetlinkPayload,
@@ -34,50 +34,50 @@ use rtnetlink::sys::SocketAddr as NetlinkAddr;
 use rtnetlink::{LinkWireguard, RouteMessageBuilder};
 use zeroize::Zeroizing;
 
-use super::DriveError;
-use super::links::{Kernel, OURS, Scan};
+use super::NetworkError;
+use super::links::{Kernel, KernelScan, ROUTE_PROTOCOL};
 
-/// The netlink protocol whose families are asked for by name (linux/netlink.h).
+/// `NETLINK_GENERIC` (linux/netlink.h).
 const GENERIC: isize = 16;
 
-/// The table of the ways to others.
+/// The kernel's `main` routing table.
 const MAIN_TABLE: u32 = 254;
-/// Of two routes for the same range, the one with less counts: those that the kernel makes with an address have 256.
-const LAST: u32 = 2000;
+/// The route metric. The lower metric wins, and the routes that the kernel adds for an address have 256.
+const ROUTE_METRIC: u32 = 2000;
 
-/// What this host is known by to other hosts' WireGuard, and the secret behind it.
+/// This host's WireGuard key pair and port.
 #[derive(Clone)]
-pub struct Identity {
+pub struct WireguardIdentity {
     secret: Zeroizing<[u8; 32]>,
-    /// What the others are told.
-    pub told: Wireguard,
+    /// The public key and port advertised to other hosts.
+    pub advertised: Wireguard,
 }
 
-impl fmt::Debug for Identity {
+impl fmt::Debug for WireguardIdentity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Identity").field("told", &self.told).finish_non_exhaustive()
+        f.debug_struct("Identity").field("advertised", &self.advertised).finish_non_exhaustive()
     }
 }
 
-impl Identity {
-    /// Makes a device with this key and deletes it again: so it is known whether the kernel can, and who this host is to
-    /// others. Must be called in the network namespace of the host.
+impl WireguardIdentity {
+    /// Creates and deletes a device with this key, to check kernel support and obtain the public key. Must be called in
+    /// the host's network namespace.
     ///
     /// # Errors
-    /// Where the kernel has no WireGuard, or this process may not make devices.
-    pub async fn try_out(me: NodeId, secret: Zeroizing<[u8; 32]>) -> Result<Self, DriveError> {
-        // Of several nodes on one host, each has a name of its own for it.
+    /// Fails if the kernel lacks WireGuard or this process may not create devices.
+    pub async fn probe(me: NodeId, secret: Zeroizing<[u8; 32]>) -> Result<Self, NetworkError> {
+        // Include the node ID, because several nodes may share a host.
         let name = format!("sw{}", me.to_string().get(..12).unwrap_or("probe"));
         let kernel = Kernel::open()?;
         kernel.remove(&name).await?;
         kernel.make_wireguard(&name, None).await?;
-        let known = Self::known(&name, &secret).await;
+        let public_key = Self::derive_public_key(&name, &secret).await;
         kernel.remove(&name).await?;
-        let told = Wireguard { public_key: known?, port: WIREGUARD_PORT };
-        Ok(Self { secret, told })
+        let advertised = Wireguard { public_key: public_key?, port: WIREGUARD_PORT };
+        Ok(Self { secret, advertised })
     }
 
-    async fn known(name: &str, secret: &[u8; 32]) -> Result<PublicKey, DriveError> {
+    async fn derive_public_key(name: &str, secret: &[u8; 32]) -> Result<PublicKey, NetworkError> {
         let mut devices = Devices::open().await?;
         let name = || WireguardAttribute::IfName(name.to_owned());
         devices.set(vec![name(), WireguardAttribute::PrivateKey(*secret)]).await?;
@@ -86,28 +86,28 @@ impl Identity {
             WireguardAttribute::PublicKey(key) => Some(*key),
             _ => None,
         });
-        key.ok_or_else(|| DriveError::Wireguard("it tells no public key".to_owned()))
+        key.ok_or_else(|| NetworkError::Wireguard("the kernel returned no public key".to_owned()))
     }
 }
 
-/// The device of encrypted networks in the kernel's WireGuard.
+/// Configures the WireGuard device for encrypted networks.
 #[derive(Debug)]
-pub(super) struct Control {
-    identity: Identity,
+pub(super) struct WireguardControl {
+    identity: WireguardIdentity,
     devices: Devices,
-    /// Where this process said that the other hosts are reached.
-    told: BTreeMap<PublicKey, SocketAddr>,
+    /// The endpoint that this process configured for each peer.
+    endpoints: BTreeMap<PublicKey, SocketAddr>,
 }
 
-impl Control {
-    pub(super) async fn open(identity: Identity) -> Result<Self, DriveError> {
-        Ok(Self { identity, devices: Devices::open().await?, told: BTreeMap::new() })
+impl WireguardControl {
+    pub(super) async fn open(identity: WireguardIdentity) -> Result<Self, NetworkError> {
+        Ok(Self { identity, devices: Devices::open().await?, endpoints: BTreeMap::new() })
     }
 
-    /// What the device is told; its routes are not looked at.
-    pub(super) async fn found(&mut self) -> Result<FoundDevice, DriveError> {
+    /// Reads the device's configuration, excluding its routes.
+    pub(super) async fn read_device(&mut self) -> Result<ObservedDevice, NetworkError> {
         let attributes = self.devices.get(name()).await?;
-        let mut found = FoundDevice::default();
+        let mut found = ObservedDevice::default();
         let (mut key, mut port) = (None, 0);
         for attribute in attributes {
             match attribute {
@@ -115,44 +115,48 @@ impl Control {
                 WireguardAttribute::ListenPort(listens) => port = listens,
                 WireguardAttribute::Peers(peers) => {
                     for (key, peer) in peers.iter().filter_map(peer_of) {
-                        let told = self.told.get(&key).copied();
+                        let endpoint = self.endpoints.get(&key).copied();
                         let known = found.peers.entry(key).or_default();
-                        // A large one comes in several pieces.
+                        // A large peer is split across several messages.
                         known.addresses.extend(peer.addresses);
-                        known.agreed = known.agreed.or(peer.agreed);
-                        known.told = told;
+                        known.handshake_age = known.handshake_age.or(peer.handshake_age);
+                        known.configured_endpoint = endpoint;
                     }
                 }
                 _ => {}
             }
         }
-        // A device made anew knows nobody, whatever the one before it was told.
-        self.told.retain(|key, _| found.peers.contains_key(key));
+        // A recreated device has lost the peers configured earlier.
+        self.endpoints.retain(|key, _| found.peers.contains_key(key));
         found.identity = key.map(|public_key| Wireguard { public_key, port });
         Ok(found)
     }
 
-    pub(super) async fn identify(&mut self, port: u16) -> Result<(), DriveError> {
+    pub(super) async fn set_identity(&mut self, port: u16) -> Result<(), NetworkError> {
         let key = WireguardAttribute::PrivateKey(*self.identity.secret);
         self.devices.set(vec![name(), key, WireguardAttribute::ListenPort(port)]).await
     }
 
-    pub(super) async fn meet(&mut self, key: PublicKey, remote: Remote) -> Result<(), DriveError> {
+    pub(super) async fn set_peer(
+        &mut self,
+        key: PublicKey,
+        remote: Remote,
+    ) -> Result<(), NetworkError> {
         let peer = vec![
             WireguardPeerAttribute::PublicKey(key),
             WireguardPeerAttribute::Flags(WireguardPeerFlags::ReplaceAllowedIps),
             WireguardPeerAttribute::Endpoint(remote.endpoint),
             WireguardPeerAttribute::PersistentKeepalive(KEEPALIVE),
-            WireguardPeerAttribute::AllowedIps(vec![only(remote.address)]),
+            WireguardPeerAttribute::AllowedIps(vec![allowed_ip(remote.address)]),
         ];
         self.devices
             .set(vec![name(), WireguardAttribute::Peers(vec![WireguardPeer(peer)])])
             .await?;
-        self.told.insert(key, remote.endpoint);
+        self.endpoints.insert(key, remote.endpoint);
         Ok(())
     }
 
-    pub(super) async fn part(&mut self, key: PublicKey) -> Result<(), DriveError> {
+    pub(super) async fn remove_peer(&mut self, key: PublicKey) -> Result<(), NetworkError> {
         let peer = vec![
             WireguardPeerAttribute::PublicKey(key),
             WireguardPeerAttribute::Flags(WireguardPeerFlags::RemoveMe),
@@ -162,21 +166,22 @@ impl Control {
 }
 
 impl Kernel {
-    /// What goes through the device by routes of ours.
-    pub(super) async fn encrypted_ways(
+    /// Returns shoal's routes through the device.
+    pub(super) async fn wireguard_routes(
         &self,
         device: u32,
-    ) -> Result<BTreeSet<(Ipv6Addr, u8)>, DriveError> {
-        let which = RouteMessageBuilder::<Ipv6Addr>::new()
+    ) -> Result<BTreeSet<(Ipv6Addr, u8)>, NetworkError> {
+        let filter = RouteMessageBuilder::<Ipv6Addr>::new()
             .table_id(MAIN_TABLE)
-            .protocol(OURS)
+            .protocol(ROUTE_PROTOCOL)
             .kind(RouteType::Unspec)
             .build();
-        let mut routes = self.strict.route().get(which).execute();
+        let mut routes = self.strict.route().get(filter).execute();
         let mut found = BTreeSet::new();
         while let Some(route) = routes.try_next().await? {
             let by = route.attributes.contains(&RouteAttribute::Oif(device));
-            for attribute in route.attributes.iter().filter(|_| by && route.header.protocol == OURS)
+            for attribute in
+                route.attributes.iter().filter(|_| by && route.header.protocol == ROUTE_PROTOCOL)
             {
                 if let RouteAttribute::Destination(RouteAddress::Inet6(to)) = attribute {
                     found.insert((*to, route.header.destination_prefix_length));
@@ -190,33 +195,39 @@ impl Kernel {
         &self,
         name: &str,
         mtu: Option<u32>,
-    ) -> Result<(), DriveError> {
+    ) -> Result<(), NetworkError> {
         let new = LinkWireguard::new(name);
         let new = mtu.into_iter().fold(new, |new, mtu| new.mtu(mtu)).build();
         Ok(self.handle.link().add(new).execute().await?)
     }
 
-    /// Carries out one change of the device.
-    pub(super) async fn encrypt(&mut self, change: &Change, scan: &Scan) -> Result<(), DriveError> {
-        let gone = || DriveError::Gone(WIREGUARD.to_owned());
+    /// Applies one change to the WireGuard device.
+    pub(super) async fn apply_wireguard_change(
+        &mut self,
+        change: &Change,
+        scan: &KernelScan,
+    ) -> Result<(), NetworkError> {
+        let gone = || NetworkError::Gone(WIREGUARD.to_owned());
         let routes = self.handle.route();
         match change {
-            Change::Make { mtu } => self.make_wireguard(WIREGUARD, Some(*mtu)).await?,
-            Change::Route { to, prefix } => {
+            Change::Create { mtu } => self.make_wireguard(WIREGUARD, Some(*mtu)).await?,
+            Change::AddRoute { to, prefix } => {
                 let route = encrypted_route(scan.index(WIREGUARD)?, *to, *prefix);
                 routes.add(route).replace().execute().await?;
             }
-            Change::NoRoute { to, prefix } => {
+            Change::RemoveRoute { to, prefix } => {
                 let route = encrypted_route(scan.index(WIREGUARD)?, *to, *prefix);
                 routes.del(route).execute().await?;
             }
-            Change::Identify { port } => {
-                self.wireguard.as_mut().ok_or_else(gone)?.identify(*port).await?;
+            Change::SetIdentity { port } => {
+                self.wireguard.as_mut().ok_or_else(gone)?.set_identity(*port).await?;
             }
-            Change::Meet { key, remote } => {
-                self.wireguard.as_mut().ok_or_else(gone)?.meet(*key, *remote).await?;
+            Change::SetPeer { key, remote } => {
+                self.wireguard.as_mut().ok_or_else(gone)?.set_peer(*key, *remote).await?;
             }
-            Change::Part { key } => self.wireguard.as_mut().ok_or_else(gone)?.part(*key).await?,
+            Change::RemovePeer { key } => {
+                self.wireguard.as_mut().ok_or_else(gone)?.remove_peer(*key).await?
+            }
         }
         Ok(())
     }
@@ -227,8 +238,8 @@ fn encrypted_route(device: u32, to: Ipv6Addr, prefix: u8) -> RouteMessage {
         .destination_prefix(to, prefix)
         .output_interface(device)
         .table_id(MAIN_TABLE)
-        .protocol(OURS)
-        .priority(LAST)
+        .protocol(ROUTE_PROTOCOL)
+        .priority(ROUTE_METRIC)
         .build()
 }
 
@@ -236,7 +247,7 @@ fn name() -> WireguardAttribute {
     WireguardAttribute::IfName(WIREGUARD.to_owned())
 }
 
-fn only(address: Ipv6Addr) -> WireguardAllowedIp {
+fn allowed_ip(address: Ipv6Addr) -> WireguardAllowedIp {
     WireguardAllowedIp(vec![
         WireguardAllowedIpAttr::Family(WireguardAddressFamily::Ipv6),
         WireguardAllowedIpAttr::IpAddr(address.into()),
@@ -244,12 +255,12 @@ fn only(address: Ipv6Addr) -> WireguardAllowedIp {
     ])
 }
 
-fn peer_of(peer: &WireguardPeer) -> Option<(PublicKey, FoundPeer)> {
-    let (mut key, mut found) = (None, FoundPeer::default());
+fn peer_of(peer: &WireguardPeer) -> Option<(PublicKey, ObservedPeer)> {
+    let (mut key, mut found) = (None, ObservedPeer::default());
     for attribute in peer.iter() {
         match attribute {
             WireguardPeerAttribute::PublicKey(public) => key = Some(*public),
-            WireguardPeerAttribute::LastHandshake(at) => found.agreed = since(at.seconds),
+            WireguardPeerAttribute::LastHandshake(at) => found.handshake_age = since(at.seconds),
             WireguardPeerAttribute::AllowedIps(allowed) => {
                 found.addresses.extend(allowed.iter().filter_map(|range| {
                     let (mut address, mut prefix) = (None, 0);
@@ -269,10 +280,10 @@ fn peer_of(peer: &WireguardPeer) -> Option<(PublicKey, FoundPeer)> {
     Some((key?, found))
 }
 
-/// How long ago a moment of the wall clock was; none: it never came.
+/// Returns the time elapsed since a Unix timestamp, or `None` if it is unset.
 fn since(seconds: i64) -> Option<Millis> {
     let at = UNIX_EPOCH + Duration::from_secs(u64::try_from(seconds).ok().filter(|s| *s > 0)?);
-    // A clock that was set back says that it is to come: then it was just now.
+    // After the clock is set back, the timestamp may be in the future. Treat that as now.
     let ago = SystemTime::now().duration_since(at).unwrap_or_default();
     Some(Millis(u64::try_from(ago.as_millis()).unwrap_or(u64::MAX)))
 }
@@ -281,27 +292,29 @@ fn since(seconds: i64) -> Option<Millis> {
 #[derive(Debug)]
 struct Devices {
     handle: ConnectionHandle<GenlMessage<WireguardMessage>>,
-    /// What the kernel calls WireGuard since it has been loaded.
+    /// The generic netlink family ID, assigned when the module is loaded.
     family: u16,
 }
 
 impl Devices {
-    async fn open() -> Result<Self, DriveError> {
-        let (connection, mut control, _) = new_connection(GENERIC).map_err(DriveError::Netlink)?;
+    async fn open() -> Result<Self, NetworkError> {
+        let (connection, mut control, _) =
+            new_connection(GENERIC).map_err(NetworkError::Netlink)?;
         tokio::spawn(connection);
-        let question = GenlCtrl {
+        let request = GenlCtrl {
             cmd: GenlCtrlCmd::GetFamily,
             nlas: vec![GenlCtrlAttrs::FamilyName("wireguard".to_owned())],
         };
-        let question = GenlMessage::from_payload(question);
-        let answers = ask(&mut control, question, NLM_F_ACK).await?;
-        let family = answers.iter().flat_map(|answer| &answer.nlas).find_map(|nla| match nla {
-            GenlCtrlAttrs::FamilyId(id) => Some(*id),
-            _ => None,
-        });
+        let request = GenlMessage::from_payload(request);
+        let responses = send_request(&mut control, request, NLM_F_ACK).await?;
         let family =
-            family.ok_or_else(|| DriveError::Wireguard("this kernel knows it not".to_owned()))?;
-        let (connection, handle, _) = new_connection(GENERIC).map_err(DriveError::Netlink)?;
+            responses.iter().flat_map(|response| &response.nlas).find_map(|nla| match nla {
+                GenlCtrlAttrs::FamilyId(id) => Some(*id),
+                _ => None,
+            });
+        let family = family
+            .ok_or_else(|| NetworkError::Wireguard("not supported by this kernel".to_owned()))?;
+        let (connection, handle, _) = new_connection(GENERIC).map_err(NetworkError::Netlink)?;
         tokio::spawn(connection);
         Ok(Self { handle, family })
     }
@@ -309,12 +322,12 @@ impl Devices {
     async fn get(
         &mut self,
         name: WireguardAttribute,
-    ) -> Result<Vec<WireguardAttribute>, DriveError> {
-        let answers = self.send(WireguardCmd::GetDevice, vec![name], NLM_F_DUMP).await?;
-        Ok(answers.into_iter().flat_map(|answer| answer.attributes).collect())
+    ) -> Result<Vec<WireguardAttribute>, NetworkError> {
+        let responses = self.send(WireguardCmd::GetDevice, vec![name], NLM_F_DUMP).await?;
+        Ok(responses.into_iter().flat_map(|response| response.attributes).collect())
     }
 
-    async fn set(&mut self, attributes: Vec<WireguardAttribute>) -> Result<(), DriveError> {
+    async fn set(&mut self, attributes: Vec<WireguardAttribute>) -> Result<(), NetworkError> {
         self.send(WireguardCmd::SetDevice, attributes, NLM_F_ACK).await.map(drop)
     }
 
@@ -323,36 +336,36 @@ impl Devices {
         cmd: WireguardCmd,
         attributes: Vec<WireguardAttribute>,
         flags: u16,
-    ) -> Result<Vec<WireguardMessage>, DriveError> {
+    ) -> Result<Vec<WireguardMessage>, NetworkError> {
         let mut message = GenlMessage::from_payload(WireguardMessage { cmd, attributes });
         message.set_resolved_family_id(self.family);
-        ask(&mut self.handle, message, flags).await
+        send_request(&mut self.handle, message, flags).await
     }
 }
 
-async fn ask<T>(
+async fn send_request<T>(
     handle: &mut ConnectionHandle<GenlMessage<T>>,
-    question: GenlMessage<T>,
+    request: GenlMessage<T>,
     flags: u16,
-) -> Result<Vec<T>, DriveError>
+) -> Result<Vec<T>, NetworkError>
 where
     T: fmt::Debug,
     GenlMessage<T>: NetlinkSerializable + NetlinkDeserializable + fmt::Debug,
 {
-    let mut message = NetlinkMessage::from(question);
+    let mut message = NetlinkMessage::from(request);
     message.header.flags = NLM_F_REQUEST | flags;
-    let failed = |why: &dyn fmt::Display| DriveError::Wireguard(why.to_string());
+    let failed = |why: &dyn fmt::Display| NetworkError::Wireguard(why.to_string());
     let mut stream =
         handle.request(message, NetlinkAddr::new(0, 0)).map_err(|error| failed(&error))?;
-    let mut answers = Vec::new();
-    while let Some(answer) = stream.next().await {
-        match answer.payload {
-            NetlinkPayload::InnerMessage(message) => answers.push(message.into_parts().1),
+    let mut responses = Vec::new();
+    while let Some(response) = stream.next().await {
+        match response.payload {
+            NetlinkPayload::InnerMessage(message) => responses.push(message.into_parts().1),
             NetlinkPayload::Error(error) if error.code.is_some() => {
                 return Err(failed(&error.to_io()));
             }
             _ => {}
         }
     }
-    Ok(answers)
+    Ok(responses)
 }

@@ -1,33 +1,32 @@
-//! How much a runtime does at once.
+//! Concurrency limits for runtime actions.
 //!
-//! An engine starts containers no faster when it is asked for more at a time, only later: measured on
-//! two cores, 4 to 8 calls at once reach its limit of some nine starts a second, and 50 at once make
-//! each take eight seconds. Stops and removals have places of their own, so that removing a large
-//! service does not keep a small one from starting; listing has one, so that a resync always gets
-//! through.
+//! More concurrent requests do not make an engine start containers faster; they only add latency. Measured on two
+//! cores, 4 to 8 concurrent calls reach its limit of about nine starts per second, and with 50 each call takes eight
+//! seconds. Stops and removals have separate limits, so that removing a large service does not delay starting a small
+//! one. Listing has its own permit, so that a resync always gets through.
 
 use std::sync::Arc;
 
 use node::io::runtime::RuntimeAction;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// How many actions may wait for a place before further ones are refused with a failed result. The
-/// core throttles itself far below this; the bound is there for the day it does not.
+/// Maximum number of pending actions. Further actions fail immediately. The core throttles itself far below this, so
+/// the bound is only a safeguard.
 pub const MAX_WAITING_ACTIONS: usize = 4096;
 
-/// Starts at once: three times the cores, and at least six. A start is mostly waiting for the kernel and
-/// for other processes; fewer at once leave a core idle now and then.
-pub fn starts_at_once() -> usize {
+/// Returns the maximum number of concurrent starts: three per CPU, and at least six. A start mostly waits for the
+/// kernel and other processes, so a lower limit would leave CPUs idle.
+pub fn max_concurrent_starts() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from).saturating_mul(3).max(6)
 }
 
-/// Stops at once. Nearly all of a stop is waiting for the container to end, which costs nothing.
-const STOPS_AT_ONCE: usize = 256;
-const LISTS_AT_ONCE: usize = 1;
+/// Maximum number of concurrent stops. A stop mostly waits for the container to exit, which is cheap.
+const MAX_CONCURRENT_STOPS: usize = 256;
+const MAX_CONCURRENT_LISTS: usize = 1;
 
-/// The places for actions under way and the places to wait for one.
+/// Semaphores for pending actions and for each kind of running action.
 #[derive(Debug)]
-pub(super) struct Admission {
+pub(super) struct ActionLimiter {
     waiting: Arc<Semaphore>,
     starts: Arc<Semaphore>,
     stops: Arc<Semaphore>,
@@ -35,54 +34,54 @@ pub(super) struct Admission {
     lists: Arc<Semaphore>,
 }
 
-impl Admission {
+impl ActionLimiter {
     pub(super) fn new() -> Self {
         Self {
             waiting: Arc::new(Semaphore::new(MAX_WAITING_ACTIONS)),
-            starts: Arc::new(Semaphore::new(starts_at_once())),
-            stops: Arc::new(Semaphore::new(STOPS_AT_ONCE)),
-            // Removing is the engine's work as starting is; half, for starts matter more.
-            removals: Semaphore::new(starts_at_once().div_ceil(2)),
-            lists: Arc::new(Semaphore::new(LISTS_AT_ONCE)),
+            starts: Arc::new(Semaphore::new(max_concurrent_starts())),
+            stops: Arc::new(Semaphore::new(MAX_CONCURRENT_STOPS)),
+            // Removals load the engine as much as starts do, but starts matter more.
+            removals: Semaphore::new(max_concurrent_starts().div_ceil(2)),
+            lists: Arc::new(Semaphore::new(MAX_CONCURRENT_LISTS)),
         }
     }
 
-    /// Takes a place in the queue, or says that there is none. Never waits.
-    pub(super) fn enter(&self) -> Option<OwnedSemaphorePermit> {
+    /// Takes a queue permit without waiting. Returns `None` if the queue is full.
+    pub(super) fn try_enqueue(&self) -> Option<OwnedSemaphorePermit> {
         self.waiting.clone().try_acquire_owned().ok()
     }
 
-    /// Waits for a place among the actions of this kind that run at once.
-    pub(super) async fn turn(&self, action: &RuntimeAction) -> Option<OwnedSemaphorePermit> {
-        let places = match action {
+    /// Waits for a permit to run an action of this kind.
+    pub(super) async fn acquire(&self, action: &RuntimeAction) -> Option<OwnedSemaphorePermit> {
+        let semaphore = match action {
             RuntimeAction::Start(_) => &self.starts,
-            // Pulls are counted where they happen.
+            // Pulls have their own limit.
             RuntimeAction::Prepare { .. } => return None,
             RuntimeAction::Stop { .. }
             | RuntimeAction::Remove { .. }
             | RuntimeAction::Refresh { .. } => &self.stops,
             RuntimeAction::List | RuntimeAction::Networks { .. } => &self.lists,
         };
-        // The semaphores are never closed; a `None` would only mean that the runtime is gone.
-        places.clone().acquire_owned().await.ok()
+        // The semaphores are never closed, so this cannot fail.
+        semaphore.clone().acquire_owned().await.ok()
     }
 
-    /// Waits again for a place among the starts, after it was given back for a while.
-    pub(super) async fn start_turn(&self) -> Option<OwnedSemaphorePermit> {
+    /// Reacquires a start permit that was released temporarily.
+    pub(super) async fn acquire_start(&self) -> Option<OwnedSemaphorePermit> {
         self.starts.clone().acquire_owned().await.ok()
     }
 
-    /// Waits for a place among the removals, at the end of a stop.
-    pub(super) async fn removal(&self) -> Option<tokio::sync::SemaphorePermit<'_>> {
+    /// Waits for a permit for the removal that follows a stop.
+    pub(super) async fn acquire_removal(&self) -> Option<tokio::sync::SemaphorePermit<'_>> {
         self.removals.acquire().await.ok()
     }
 }
 
-/// The result of an action that found no place to wait.
-pub(super) fn refused(action: &RuntimeAction) -> node::io::runtime::ActionResult {
+/// Returns the failure result for an action rejected because the queue is full.
+pub(super) fn queue_full_result(action: &RuntimeAction) -> node::io::runtime::ActionResult {
     use node::io::runtime::{ActionResult, StartFailure};
     let message = format!(
-        "{MAX_WAITING_ACTIONS} actions wait for this node's engine already: nothing was done"
+        "{MAX_WAITING_ACTIONS} actions are already queued for this node's engine: nothing was done"
     );
     match action {
         RuntimeAction::Start(_) | RuntimeAction::Prepare { .. } => {

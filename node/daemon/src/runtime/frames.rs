@@ -1,4 +1,4 @@
-//! The bounded pipe between whoever reads a log and whoever wants it.
+//! The bounded channel between a log reader and its consumer.
 
 use bytes::Bytes;
 use futures_util::stream;
@@ -6,32 +6,32 @@ use tokio::sync::mpsc;
 
 use crate::api::backend::{LogFrame, LogSource, LogStream, LogsUnavailable, MAX_LOG_FRAME_BYTES};
 
-/// How many frames are read ahead. When it is full the reading pauses.
+/// Number of frames read ahead. Reading pauses while the channel is full.
 pub const LOG_QUEUE: usize = 64;
 
-/// Where a reader puts its frames.
+/// The sending half of a log stream.
 #[derive(Debug)]
-pub(super) struct Frames(mpsc::Sender<Result<LogFrame, LogsUnavailable>>);
+pub(super) struct FrameSender(mpsc::Sender<Result<LogFrame, LogsUnavailable>>);
 
-/// A stream fed by a task, which ends with the stream.
-pub(super) fn stream<F>(read: impl FnOnce(Frames) -> F) -> LogStream
+/// Spawns `read` and returns the stream that it feeds. The task ends when the stream is dropped.
+pub(super) fn stream<F>(read: impl FnOnce(FrameSender) -> F) -> LogStream
 where
     F: Future<Output = ()> + Send + 'static,
 {
     let (sender, receiver) = mpsc::channel(LOG_QUEUE);
-    tokio::spawn(read(Frames(sender)));
+    tokio::spawn(read(FrameSender(sender)));
     Box::pin(stream::unfold(receiver, |mut receiver| async move {
         Some((receiver.recv().await?, receiver))
     }))
 }
 
-impl Frames {
-    /// False when nobody reads any more.
+impl FrameSender {
+    /// Sends a frame. Returns `false` if the stream has been dropped.
     pub(super) async fn send(&self, frame: Result<LogFrame, LogsUnavailable>) -> bool {
         self.0.send(frame).await.is_ok()
     }
 
-    /// Sends one line, in pieces if it is too long for one frame. False when nobody reads any more.
+    /// Sends one line, split if it exceeds the frame size. Returns `false` if the stream has been dropped.
     pub(super) async fn line(&self, source: LogSource, timestamp: &str, line: &Bytes) -> bool {
         for piece in line.chunks(MAX_LOG_FRAME_BYTES) {
             let frame = LogFrame { source, timestamp: timestamp.to_owned(), line: piece.to_vec() };
@@ -42,7 +42,7 @@ impl Frames {
         true
     }
 
-    /// Ends when nobody reads any more.
+    /// Waits until the stream is dropped.
     pub(super) async fn closed(&self) {
         self.0.closed().await;
     }

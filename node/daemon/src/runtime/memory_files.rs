@@ -1,16 +1,14 @@
-//! The files that tasks get from secrets and configs: on a memory file system of this host, never on
-//! a disk.
+//! Stores tasks' secret and config files on an in-memory file system, never on disk.
 //!
 //! ```text
 //! /run/shoal-files/<node id>/<task id>/secret.<id>.<digest of its path>     docker: mounted one by one
 //!                                     /run/secrets/<name>                   process: a tree of its own
-//!                                     /provided.<id>                        what a secret's driver gave
+//!                                     /provided.<id>                        value from a secret driver
 //! ```
 //!
-//! They are written before the container is created and mounted into it read-only, so they are there
-//! whatever becomes of shoal or the engine while it runs, and gone with the host's memory. Copying
-//! them into the created container instead would put them into its layer, which is on a disk. They are
-//! removed when the task has ended; what a crash left behind, the next listing removes.
+//! The files are written before the container is created and are mounted read-only. They therefore survive restarts of
+//! shoal and the engine, but not a reboot. Copying them into the container would put them in its writable layer, which
+//! is on disk. They are removed when the task exits, and the next listing removes any that a crash left behind.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -30,19 +28,19 @@ use zeroize::Zeroizing;
 use super::Owner;
 use crate::vault::{Vault, VaultError};
 
-/// Not in every kernel's headers: memory that is never swapped out.
+/// The magic number of ramfs, which is never swapped out. Some kernel headers lack it.
 const RAMFS_MAGIC: FsType = FsType(0x8584_58f6);
 
-/// How the files of one task lie in its directory.
+/// The layout of a task's files in its directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Layout {
-    /// One beside the other, to be mounted.
+    /// Side by side, to be mounted individually.
     Flat,
-    /// As they would lie in a container.
+    /// At the paths that they would have in a container.
     Tree,
 }
 
-/// Why a task cannot have its files.
+/// Why a task's files could not be written.
 #[derive(Debug, thiserror::Error)]
 pub enum FilesError {
     #[error(transparent)]
@@ -54,39 +52,39 @@ pub enum FilesError {
     )]
     NoMemory(String),
     #[error(
-        "the secret {name} comes from the plugin {plugin}, which was not asked: only nodes with Docker have plugins"
+        "the secret {name} comes from the plugin {plugin}, which was not called: only nodes with Docker have plugins"
     )]
     NotProvided { name: String, plugin: String },
     #[error("the {kind} {name} cannot be written to {path}: {source}")]
     Write { kind: &'static str, name: String, path: PathBuf, source: io::Error },
 }
 
-/// One file, where it is on the host and where it is to be in the container.
+/// A written file, with its path on the host and its target path in the container.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Placed {
+pub(super) struct PlacedFile {
     pub host: PathBuf,
     pub path: String,
 }
 
-/// The memory files of one node.
+/// The in-memory file store of one node.
 #[derive(Debug)]
 pub struct MemoryFiles {
-    /// This node's directory, or what was tried.
+    /// This node's directory, or a description of the failed candidates.
     root: Result<PathBuf, String>,
     layout: Layout,
     vault: Arc<Vault>,
 }
 
 impl MemoryFiles {
-    /// Chooses the first memory file system that this process may use: /run, the user's own, /dev/shm.
-    /// The choice is the same after each start while tasks have files.
+    /// Chooses the first usable in-memory file system: /run, the user's runtime directory, then /dev/shm. The choice is
+    /// stable across restarts while tasks have files.
     pub fn open(owner: Owner, layout: Layout, vault: Arc<Vault>) -> Self {
         let user = std::env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from);
         let per_user = [
             user.map(|dir| dir.join("shoal/files")),
             Some(PathBuf::from(format!("/dev/shm/shoal-{}", geteuid()))),
         ];
-        let candidates = below_run(Path::new("/run"), owner).into_iter().chain(per_user);
+        let candidates = run_dir_candidates(Path::new("/run"), owner).into_iter().chain(per_user);
         Self::open_in(candidates.flatten(), owner, layout, vault)
     }
 
@@ -99,9 +97,10 @@ impl MemoryFiles {
         let mut tried = Vec::new();
         for candidate in candidates {
             let dir = candidate.join(owner.node.to_string());
-            match usable(&dir, layout) {
+            match prepare_dir(&dir, layout) {
                 Ok(()) => {
-                    // Made again when a task needs it: most hosts never do. What is not empty stays.
+                    // Remove the directories if they are empty. Most hosts never need them, and they are recreated on
+                    // demand.
                     let _ = fs::remove_dir(&dir).and_then(|()| fs::remove_dir(&candidate));
                     return Self { root: Ok(dir), layout, vault };
                 }
@@ -113,27 +112,28 @@ impl MemoryFiles {
         Self { root: Err(tried), layout, vault }
     }
 
-    /// Writes what a task gets, before it starts. What is there already and the same is not touched.
+    /// Writes a task's files before it starts. Existing files with the same content are not rewritten.
     ///
     /// # Errors
-    /// [`FilesError`]; what was written so far is removed with the task.
+    /// [`FilesError`]. Files written so far are removed with the task.
     pub(super) async fn write(
         self: &Arc<Self>,
         task: TaskId,
         files: &Arc<TaskFiles>,
-    ) -> Result<Vec<Placed>, FilesError> {
+    ) -> Result<Vec<PlacedFile>, FilesError> {
         if files.files.is_empty() {
             return Ok(Vec::new());
         }
         let (this, files) = (Arc::clone(self), Arc::clone(files));
-        in_background(move || {
+        run_blocking(move || {
             let dir = this.usable_dir(task)?;
             let mut placed = Vec::new();
             for file in &files.files {
                 let content = this.content(&dir, file, &files)?;
-                let host = this.place(&dir, file);
-                put(this.layout, &dir, &host, file, &content).map_err(|e| at(file, &host, e))?;
-                placed.push(Placed { host, path: file.path.clone() });
+                let host = this.host_path(&dir, file);
+                write_if_changed(this.layout, &dir, &host, file, &content)
+                    .map_err(|e| write_error(file, &host, e))?;
+                placed.push(PlacedFile { host, path: file.path.clone() });
             }
             Ok(placed)
         })
@@ -150,11 +150,11 @@ impl MemoryFiles {
         fs::set_permissions(dir, fs::Permissions::from_mode(0o710))
     }
 
-    /// Keeps what a secret's driver gave for a task. A driver may give something else each time, so a start that is
-    /// repeated and a template that is expanded again go by this.
+    /// Stores the value that a secret driver returned for a task. A driver may return a different value each time, so
+    /// retried starts and re-expanded templates use the stored value.
     ///
     /// # Errors
-    /// [`FilesError`]; nothing is kept then.
+    /// [`FilesError`]. Nothing is stored in that case.
     pub(super) async fn provide(
         self: &Arc<Self>,
         task: TaskId,
@@ -163,41 +163,43 @@ impl MemoryFiles {
     ) -> Result<(), FilesError> {
         let this = Arc::clone(self);
         let file = TaskFile { uid: 0, gid: 0, mode: 0o600, ..file.clone() };
-        in_background(move || {
+        run_blocking(move || {
             let dir = this.usable_dir(task)?;
-            let (begun, whole) = (dir.join("providing"), provided(&dir, &file));
-            let written = put(this.layout, &dir, &begun, &file, &bytes);
-            written.and_then(|_| fs::rename(&begun, &whole)).map_err(|e| at(&file, &whole, e))
+            let (temporary, complete) = (dir.join("providing"), provided_path(&dir, &file));
+            let written = write_if_changed(this.layout, &dir, &temporary, &file, &bytes);
+            written
+                .and_then(|_| fs::rename(&temporary, &complete))
+                .map_err(|e| write_error(&file, &complete, e))
         })
         .await
     }
 
     pub(super) fn is_provided(&self, task: TaskId, file: &TaskFile) -> bool {
-        self.dir(task).is_ok_and(|dir| provided(&dir, file).is_file())
+        self.dir(task).is_ok_and(|dir| provided_path(&dir, file).is_file())
     }
 
-    /// Replaces those configs of a running task that differ, in place (a mount shows the file that it
-    /// was made of, not another one of that name). Gives the signals that were asked for.
+    /// Overwrites a running task's changed configs in place, because a bind mount follows the inode and not the name.
+    /// Returns the signals to send.
     ///
     /// # Errors
-    /// [`FilesError`]; those before it were replaced, and the next try finds the rest.
+    /// [`FilesError`]. Earlier files have been replaced, and a retry handles the rest.
     pub(super) async fn refresh(
         self: &Arc<Self>,
         task: TaskId,
         files: &Arc<TaskFiles>,
     ) -> Result<Vec<String>, FilesError> {
         let (this, files) = (Arc::clone(self), Arc::clone(files));
-        in_background(move || {
+        run_blocking(move || {
             let dir = this.dir(task)?;
             let mut signals = Vec::new();
             for file in files.files.iter().filter(|file| file.kind == AssetKind::Config) {
-                let host = this.place(&dir, file);
+                let host = this.host_path(&dir, file);
                 if !host.is_file() {
                     continue;
                 }
                 let content = this.content(&dir, file, &files)?;
-                let changed = put(this.layout, &dir, &host, file, &content);
-                let changed = changed.map_err(|e| at(file, &host, e))?;
+                let changed = write_if_changed(this.layout, &dir, &host, file, &content);
+                let changed = changed.map_err(|e| write_error(file, &host, e))?;
                 if changed
                     && let Some(signal) = &file.signal
                     && !signals.contains(signal)
@@ -210,14 +212,14 @@ impl MemoryFiles {
         .await
     }
 
-    /// Removes what a task had. Nothing to remove is fine.
+    /// Removes a task's files, if it has any.
     pub(super) async fn remove(&self, task: TaskId) {
         let Ok(dir) = self.dir(task) else { return };
         let removed = tokio::task::spawn_blocking(move || fs::remove_dir_all(&dir)).await;
         if let Ok(Err(error)) = removed
             && error.kind() != io::ErrorKind::NotFound
         {
-            tracing::warn!(%task, %error, "the files of an ended task are still in this host's memory");
+            tracing::warn!(%task, %error, "cannot remove the in-memory files of an exited task");
         }
     }
 
@@ -242,12 +244,12 @@ impl MemoryFiles {
     fn usable_dir(&self, task: TaskId) -> Result<PathBuf, FilesError> {
         let dir = self.dir(task)?;
         let root = dir.parent().unwrap_or(&dir);
-        usable(root, self.layout)
+        prepare_dir(root, self.layout)
             .map_err(|why| FilesError::NoMemory(format!("{}: {why}", root.display())))?;
         Ok(dir)
     }
 
-    fn place(&self, dir: &Path, file: &TaskFile) -> PathBuf {
+    fn host_path(&self, dir: &Path, file: &TaskFile) -> PathBuf {
         match self.layout {
             Layout::Tree => dir.join(file.path.trim_start_matches('/')),
             Layout::Flat => {
@@ -267,8 +269,8 @@ impl MemoryFiles {
         if !file.templated {
             return Ok(plain);
         }
-        let lookup = Seen { memory: self, dir, files };
-        let expanded = expand_content(&plain, &files.words, &lookup);
+        let lookup = TemplateLookup { memory: self, dir, files };
+        let expanded = expand_content(&plain, &files.context, &lookup);
         expanded.map(Zeroizing::new).map_err(|why| FilesError::Template {
             kind: file.kind.name(),
             name: file.name.clone(),
@@ -278,32 +280,32 @@ impl MemoryFiles {
 
     fn plain(&self, dir: &Path, file: &TaskFile) -> Result<Zeroizing<Vec<u8>>, FilesError> {
         if let Some(driver) = &file.driver {
-            return fs::read(provided(dir, file)).map(Zeroizing::new).map_err(|_| {
+            return fs::read(provided_path(dir, file)).map(Zeroizing::new).map_err(|_| {
                 FilesError::NotProvided { name: file.name.clone(), plugin: driver.plugin.clone() }
             });
         }
         match file.kind {
-            AssetKind::Secret => Ok(self.vault.open(&file.name, &file.content)?),
+            AssetKind::Secret => Ok(self.vault.decrypt(&file.name, &file.content)?),
             AssetKind::Config => Ok(Zeroizing::new(file.content.bytes().to_vec())),
         }
     }
 }
 
-/// What the templates in a task's files see.
-struct Seen<'a> {
+/// The values available to the templates in a task's files.
+struct TemplateLookup<'a> {
     memory: &'a MemoryFiles,
     dir: &'a Path,
     files: &'a TaskFiles,
 }
 
-impl Seen<'_> {
+impl TemplateLookup<'_> {
     fn find(&self, kind: AssetKind, target: &str) -> Option<Vec<u8>> {
         let file = self.files.files.iter().find(|f| f.kind == kind && f.target == target)?;
         self.memory.plain(self.dir, file).ok().map(|plain| plain.to_vec())
     }
 }
 
-impl Lookup for Seen<'_> {
+impl Lookup for TemplateLookup<'_> {
     fn env(&self, name: &str) -> String {
         let mut found = self.files.env.iter().rev().filter_map(|line| line.split_once('='));
         let last = found.find(|(key, _)| *key == name);
@@ -319,11 +321,11 @@ impl Lookup for Seen<'_> {
     }
 }
 
-fn provided(dir: &Path, file: &TaskFile) -> PathBuf {
+fn provided_path(dir: &Path, file: &TaskFile) -> PathBuf {
     dir.join(format!("provided.{}", file.id))
 }
 
-fn at(file: &TaskFile, host: &Path, source: io::Error) -> FilesError {
+fn write_error(file: &TaskFile, host: &Path, source: io::Error) -> FilesError {
     FilesError::Write {
         kind: file.kind.name(),
         name: file.name.clone(),
@@ -332,12 +334,12 @@ fn at(file: &TaskFile, host: &Path, source: io::Error) -> FilesError {
     }
 }
 
-async fn in_background<T: Send + 'static>(
+async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, FilesError> + Send + 'static,
 ) -> Result<T, FilesError> {
     match tokio::task::spawn_blocking(work).await {
         Ok(result) => result,
-        Err(error) => Err(FilesError::NoMemory(format!("writing ended unexpectedly: {error}"))),
+        Err(error) => Err(FilesError::NoMemory(format!("the write task failed: {error}"))),
     }
 }
 
@@ -345,7 +347,7 @@ async fn in_background<T: Send + 'static>(
 ///
 /// Tools mount `shoal/` for its socket, so files belong outside of it. They stay inside while tasks that an older version started
 /// have files there, and when shoal runs in a container that shares only that directory with the engine.
-fn below_run(run: &Path, owner: Owner) -> [Option<PathBuf>; 2] {
+fn run_dir_candidates(run: &Path, owner: Owner) -> [Option<PathBuf>; 2] {
     let (outside, inside) = (run.join("shoal-files"), run.join("shoal/files"));
     let entries = fs::read_dir(inside.join(owner.node.to_string()));
     let is_in_use = entries.is_ok_and(|mut entries| entries.next().is_some());
@@ -355,7 +357,8 @@ fn below_run(run: &Path, owner: Owner) -> [Option<PathBuf>; 2] {
     [(is_visible && !is_in_use).then_some(outside), Some(inside)]
 }
 
-/// The mode of the directories above and below a task's own. Mounts need no path; a process that runs as another user does.
+/// The mode of the directories above and below a task's own. A process running as another user needs to traverse them;
+/// mounts do not.
 fn dir_mode(layout: Layout) -> u32 {
     match layout {
         Layout::Flat => 0o700,
@@ -363,14 +366,14 @@ fn dir_mode(layout: Layout) -> u32 {
     }
 }
 
-fn usable(dir: &Path, layout: Layout) -> io::Result<()> {
+fn prepare_dir(dir: &Path, layout: Layout) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(dir_mode(layout)).create(dir)?;
     let meta = fs::symlink_metadata(dir)?;
     let parent = fs::symlink_metadata(dir.parent().unwrap_or(dir))?;
-    // Somebody else's directory in a place where everybody may make one is a trap.
-    let own = |meta: &fs::Metadata| meta.is_dir() && meta.uid() == geteuid().as_raw();
-    if !own(&meta) || !own(&parent) {
-        return Err(io::Error::other("it is not this user's own directory"));
+    // In a world-writable location, another user may have planted the directory.
+    let is_owned = |meta: &fs::Metadata| meta.is_dir() && meta.uid() == geteuid().as_raw();
+    if !is_owned(&meta) || !is_owned(&parent) {
+        return Err(io::Error::other("the directory is not owned by this user"));
     }
     let kind = statfs(dir)?.filesystem_type();
     if kind != TMPFS_MAGIC && kind != RAMFS_MAGIC {
@@ -380,8 +383,8 @@ fn usable(dir: &Path, layout: Layout) -> io::Result<()> {
     fs::set_permissions(dir, fs::Permissions::from_mode(dir_mode(layout)))
 }
 
-/// Sees that the file holds this; true if it did not before.
-fn put(
+/// Ensures that the file has this content. Returns whether it changed.
+fn write_if_changed(
     layout: Layout,
     dir: &Path,
     host: &Path,
@@ -393,37 +396,38 @@ fn put(
         DirBuilder::new().recursive(true).mode(dir_mode(layout)).create(parent)?;
     }
     if let Ok(meta) = fs::symlink_metadata(host) {
-        if same(host, &meta, content)? {
-            own(host, file)?;
+        if has_content(host, &meta, content)? {
+            set_owner_and_mode(host, file)?;
             return Ok(false);
         }
-        // Its mode may be read-only, also for its owner.
+        // The file may be read-only, even for its owner.
         fs::set_permissions(host, fs::Permissions::from_mode(0o600))?;
     }
     let mut out =
         OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(host)?;
     out.write_all(content)?;
     out.set_len(content.len() as u64)?;
-    own(host, file)?;
+    set_owner_and_mode(host, file)?;
     Ok(true)
 }
 
-fn same(host: &Path, meta: &fs::Metadata, content: &[u8]) -> io::Result<bool> {
+fn has_content(host: &Path, meta: &fs::Metadata, content: &[u8]) -> io::Result<bool> {
     if meta.len() != content.len() as u64 {
         return Ok(false);
     }
-    let mut there = Zeroizing::new(Vec::with_capacity(content.len()));
+    let mut existing = Zeroizing::new(Vec::with_capacity(content.len()));
     match File::open(host) {
-        Ok(mut file) => file.read_to_end(&mut there)?,
-        // Not readable by its owner: written by one who is not root with such a mode.
+        Ok(mut file) => file.read_to_end(&mut existing)?,
+        // A non-root shoal cannot read a file whose mode denies its owner.
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => return Ok(false),
         Err(error) => return Err(error),
     };
-    Ok(there.as_slice() == content)
+    Ok(existing.as_slice() == content)
 }
 
-/// The owner is given while only this process can read it. Who is not root keeps it himself.
-fn own(host: &Path, file: &TaskFile) -> io::Result<()> {
+/// Sets the owner first, so that the mode never exposes the file to the wrong user. Without root, the owner stays
+/// unchanged.
+fn set_owner_and_mode(host: &Path, file: &TaskFile) -> io::Result<()> {
     if geteuid().is_root() {
         chown(host, Some(Uid::from_raw(file.uid)), Some(Gid::from_raw(file.gid)))?;
     }

@@ -1,13 +1,12 @@
-//! The container runtimes: what carries out the core's [`RuntimeAction`]s and reports what it sees.
+//! Container runtimes, which execute the core's [`RuntimeAction`]s and report what they observe.
 //!
-//! There are two: [`docker`] talks to a Docker engine, [`process`] runs a service's command as plain
-//! child processes of the host. Both only do as they are told and both report over one bounded
-//! channel: the end of every action ([`Report::Done`]) and whatever changes unasked
-//! ([`Report::Event`]). Neither touches anything that does not carry this node's id *and* this
-//! cluster's id, for several nodes may share one engine and one host.
+//! There are two: [`docker`] uses a Docker engine, and [`process`] runs a service's command as child processes on the
+//! host. Neither makes decisions. Both report over one bounded channel: the result of every action ([`Report::Done`])
+//! and unsolicited changes ([`Report::Event`]). Neither touches anything that lacks this node's ID *and* this cluster's
+//! ID, because several nodes may share an engine and a host.
 //!
-//! [`Runtime::act`] never blocks and never waits: an action runs in a task of its own, behind a limit
-//! on how many run at once, and each call that it makes has a deadline.
+//! [`Runtime::act`] never blocks. Each action runs in its own Tokio task under a concurrency limit, and each call that
+//! it makes has a timeout.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -33,82 +32,82 @@ mod ownership;
 mod reports;
 mod wallclock;
 
-pub use admission::{MAX_WAITING_ACTIONS, starts_at_once};
+pub use admission::{MAX_WAITING_ACTIONS, max_concurrent_starts};
 pub use frames::LOG_QUEUE;
 pub use memory_files::{FilesError, Layout, MemoryFiles};
 
-/// How many reports wait for the loop. When it is full the runtime's tasks wait with theirs; nothing
-/// is dropped, and the engine is asked for less meanwhile.
+/// Capacity of the report channel. When it is full, the runtime's tasks wait, so nothing is dropped and the engine gets
+/// fewer requests.
 pub const REPORT_QUEUE: usize = 256;
 
-/// Whose containers these are: the two ids that each of them must carry to be touched at all.
+/// The two IDs that a container must carry for this node to manage it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Owner {
     pub cluster: ClusterId,
     pub node: NodeId,
 }
 
-/// What a runtime tells the loop.
+/// A message from a runtime to the core loop.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Report {
-    /// Goes into the core as `Input::Done`. Exactly one for each accepted action.
+    /// Passed to the core as `Input::Done`. There is exactly one per accepted action.
     Done { id: ActionId, result: ActionResult },
-    /// Goes into the core as `Input::Runtime`.
+    /// Passed to the core as `Input::Runtime`.
     Event(RuntimeEvent),
 }
 
-/// What the runtime knows of the host it works on.
+/// Information about the runtime's host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HostInfo {
-    /// All that the host has, before anything is set aside for the host itself.
+    /// The host's total resources, before subtracting its own reservation.
     pub capacity: Resources,
     pub hostname: String,
-    /// As Docker writes it: `linux`.
+    /// In Docker's notation, such as `linux`.
     pub os: String,
-    /// As Docker writes it: `x86_64`, `aarch64`.
+    /// In Docker's notation, such as `x86_64` or `aarch64`.
     pub arch: String,
     pub engine_version: String,
     /// The engine's own labels (`engine.labels.*` in constraints).
     pub labels: BTreeMap<String, String>,
 }
 
-/// Why the runtime could not say anything about its host.
+/// Why the runtime could not read its host's information.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HostError {
     #[error(
-        "the Docker engine at {engine} does not answer: {reason}. Nothing was changed; shoal goes on asking. Is dockerd running, and may this user open its socket?"
+        "the Docker engine at {engine} is not responding: {reason}. Nothing was changed; shoal keeps retrying. Is dockerd running, and may this user open its socket?"
     )]
     EngineUnavailable { engine: String, reason: String },
     #[error("cannot read {what} of this host: {reason}")]
     Host { what: &'static str, reason: String },
 }
 
-/// A container runtime. Dropping the last handle ends its tasks and touches no container.
+/// A container runtime. Dropping the last handle stops its background tasks and leaves containers running.
 #[async_trait]
 pub trait Runtime: fmt::Debug + Send + Sync {
-    /// Takes an action and returns at once. Its end comes as [`Report::Done`] with the same id.
-    /// More than [`MAX_WAITING_ACTIONS`] at a time are refused (as a failed result, not silently).
+    /// Starts an action and returns immediately. The result arrives as [`Report::Done`] with the same ID. Beyond
+    /// [`MAX_WAITING_ACTIONS`] pending actions, the result is an immediate failure.
     fn act(&self, id: ActionId, action: RuntimeAction);
 
-    /// Asks the host what it has. Answers within 15 s, or with an error.
+    /// Returns information about the host. Completes or fails within 15 s.
     async fn host(&self) -> Result<HostInfo, HostError>;
 
-    /// The output of the container that this node made for `task`, while it has not been removed. The
-    /// stream says what is wrong as its only item; dropping it ends the reading.
+    /// Streams the logs of this node's container for `task`, unless it has been removed. A failure is the stream's only
+    /// item. Dropping the stream stops the reading.
     fn logs(&self, task: TaskId, options: LogOptions) -> LogStream;
 
-    /// Where other hosts reach this one, once that is known.
-    fn reached_at(&self, _address: IpAddr) {}
+    /// Sets this host's advertised address, once it is known.
+    fn set_advertised_address(&self, _address: IpAddr) {}
 
-    /// From now on, images that are missing can be had from members.
+    /// Enables fetching missing images from members.
     fn share_images(&self, _images: Arc<Images>) {}
 
-    /// This node has left: takes down what it made for networks of the cluster and nobody uses. In words what is still
-    /// there.
+    /// Removes this node's unused cluster networks after it has left the cluster. Returns a message for each network
+    /// that remains.
     async fn leave_networks(&self) -> Vec<String> {
         Vec::new()
     }
 
-    /// "docker" or "process", as members publish it.
+    /// Returns "docker" or "process", as published to other members.
     fn name(&self) -> &'static str;
 }

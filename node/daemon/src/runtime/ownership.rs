@@ -1,31 +1,31 @@
-//! Which containers are ours, read from and written to their labels.
+//! Writes and reads the labels that identify this node's containers.
 //!
-//! A container is touched only if it carries this node's id and this cluster's id. The rest of what
-//! the core wants to know of it after a restart (slot, epoch, template, ...) is in labels, too, so
-//! that a node that lost its disk still knows what it runs.
+//! A container is managed only if it carries this node's ID and this cluster's ID. Everything else that the core needs
+//! after a restart (slot, epoch, template, ...) is also in labels, so a node that lost its disk still knows what it
+//! runs.
 
 use std::collections::BTreeMap;
 
 use membership::id::ID_CHARS;
 use membership::time::Wall;
-use node::io::runtime::{ContainerState, Found, StartTask, label};
+use node::io::runtime::{ContainerState, ObservedContainer, StartTask, label};
 use node::slot::{Epoch, PortStatus, Slot, TemplateId};
 
 use super::Owner;
 
-/// Why a container that claims to be ours is left alone.
+/// Why a container with shoal's labels is ignored.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum NotOurs {
+pub(super) enum OwnershipError {
     #[error("its label {0} is missing")]
     Missing(&'static str),
     #[error("its label {label} is '{value}', which is not {wanted}")]
-    Garbled { label: &'static str, value: String, wanted: &'static str },
+    Malformed { label: &'static str, value: String, wanted: &'static str },
     #[error("its label {0} names another owner")]
     Foreign(&'static str),
 }
 
-/// All labels for a new container: those asked for, and over them ours, so that nothing in a spec can
-/// make a container look like somebody else's.
+/// Returns the labels for a new container. shoal's labels override the requested labels, so that a spec cannot forge
+/// ownership.
 pub(super) fn labels(owner: Owner, start: &StartTask) -> BTreeMap<String, String> {
     let mut labels = start.labels.clone();
     let ours = [
@@ -46,33 +46,33 @@ pub(super) fn labels(owner: Owner, start: &StartTask) -> BTreeMap<String, String
     labels
 }
 
-/// What the labels say of a container; its state, pid and ports come from the engine.
+/// Parses a container's labels. Its state, PID and ports come from the engine.
 ///
 /// # Errors
-/// [`NotOurs`] when the container is another node's, or when its labels are not all there: then
-/// nobody can say which slot it fills, and it is left alone.
+/// [`OwnershipError`] if the container belongs to another node or its labels are incomplete. Its slot is then unknown,
+/// and it is ignored.
 pub(super) fn read(
     owner: Owner,
     container: &str,
     get: impl Fn(&str) -> Option<String>,
-) -> Result<Found, NotOurs> {
-    let required = |name: &'static str| get(name).ok_or(NotOurs::Missing(name));
+) -> Result<ObservedContainer, OwnershipError> {
+    let required = |name: &'static str| get(name).ok_or(OwnershipError::Missing(name));
     if required(label::NODE)? != owner.node.to_string() {
-        return Err(NotOurs::Foreign(label::NODE));
+        return Err(OwnershipError::Foreign(label::NODE));
     }
     if required(label::CLUSTER)? != owner.cluster.to_string() {
-        return Err(NotOurs::Foreign(label::CLUSTER));
+        return Err(OwnershipError::Foreign(label::CLUSTER));
     }
     fn parsed<T>(
         name: &'static str,
         value: String,
         wanted: &'static str,
         parse: impl Fn(&str) -> Option<T>,
-    ) -> Result<T, NotOurs> {
-        parse(&value).ok_or(NotOurs::Garbled { label: name, value, wanted })
+    ) -> Result<T, OwnershipError> {
+        parse(&value).ok_or(OwnershipError::Malformed { label: name, value, wanted })
     }
     let text = |name| required(name);
-    Ok(Found {
+    Ok(ObservedContainer {
         container: container.to_owned(),
         task: parsed(label::SWARM_TASK_ID, text(label::SWARM_TASK_ID)?, "an id", |t| {
             t.parse().ok()
@@ -99,15 +99,17 @@ pub(super) fn read(
         volumes: Vec::new(),
         pid: None,
         ports: Vec::<PortStatus>::new(),
-        pieces: get(label::RESOURCES).unwrap_or_default().to_owned(),
+        generic_resources: get(label::RESOURCES).unwrap_or_default().to_owned(),
         addresses: match get(label::ADDRESSES) {
             None => Vec::new(),
-            Some(text) => parsed(label::ADDRESSES, text, "a list of addresses", label::addresses)?,
+            Some(text) => {
+                parsed(label::ADDRESSES, text, "a list of addresses", label::parse_addresses)?
+            }
         },
     })
 }
 
-// A node id is told from a slot number by its length: one that begins with zeros is all digits, too.
+// Distinguish a node ID from a slot number by length, because an ID with leading zeros can be all digits.
 fn parse_slot(text: &str) -> Option<Slot> {
     if text.len() == ID_CHARS {
         text.parse().map(Slot::Node).ok()
@@ -143,13 +145,13 @@ mod tests {
             ports: Vec::new(),
             files: Arc::default(),
             networks: Vec::new(),
-            apart: Vec::new(),
+            local_networks: Vec::new(),
             name_servers: Vec::new(),
         }
     }
 
     #[test]
-    fn what_is_written_is_read_back_and_cannot_be_forged_by_a_spec() {
+    fn labels_round_trip_and_cannot_be_forged_by_a_spec() {
         for slot in [Slot::Index(3), Slot::Node(NodeId(u128::MAX)), Slot::Node(NodeId(5))] {
             let start = start(slot);
             let labels = labels(OWNER, &start);
@@ -163,25 +165,27 @@ mod tests {
     }
 
     #[test]
-    fn another_owner_and_garbled_labels_are_told_apart_and_left_alone() {
+    fn foreign_missing_and_malformed_labels_are_distinct_errors() {
         let labels = labels(OWNER, &start(Slot::Index(1)));
         let other = Owner { node: NodeId(9), ..OWNER };
         assert_eq!(
             read(other, "c", |n| labels.get(n).cloned()),
-            Err(NotOurs::Foreign(label::NODE))
+            Err(OwnershipError::Foreign(label::NODE))
         );
         let other = Owner { cluster: ClusterId(9), ..OWNER };
         assert_eq!(
             read(other, "c", |n| labels.get(n).cloned()),
-            Err(NotOurs::Foreign(label::CLUSTER))
+            Err(OwnershipError::Foreign(label::CLUSTER))
         );
         for broken in [label::SLOT, label::EPOCH, label::TEMPLATE, label::CREATED] {
             let without = read(OWNER, "c", |n| labels.get(n).filter(|_| n != broken).cloned());
-            assert_eq!(without, Err(NotOurs::Missing(broken)));
-            let garbled = read(OWNER, "c", |n| {
+            assert_eq!(without, Err(OwnershipError::Missing(broken)));
+            let malformed = read(OWNER, "c", |n| {
                 if n == broken { Some("no such".into()) } else { labels.get(n).cloned() }
             });
-            assert!(matches!(garbled, Err(NotOurs::Garbled { label, .. }) if label == broken));
+            assert!(
+                matches!(malformed, Err(OwnershipError::Malformed { label, .. }) if label == broken)
+            );
         }
     }
 }

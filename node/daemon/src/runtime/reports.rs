@@ -1,4 +1,4 @@
-//! The sending side of the report channel, as the runtimes hold it.
+//! The sending half of the runtime's report channel.
 
 use node::io::runtime::{ActionId, ActionResult, RuntimeEvent};
 use tokio::sync::mpsc;
@@ -14,7 +14,7 @@ impl Reports {
         (Self(sender), receiver)
     }
 
-    // A closed channel means that the loop has ended and with it the process: nobody is left to tell.
+    // Send errors are ignored: a closed channel means that the core loop has stopped and the process is exiting.
     pub(crate) async fn done(&self, id: ActionId, result: ActionResult) {
         let _ = self.0.send(Report::Done { id, result }).await;
     }

@@ -1,5 +1,5 @@
-//! Times as Docker prints them in logs: RFC 3339, UTC, always nine digits, so that the order of the
-//! texts is the order of the times.
+//! Formats timestamps as Docker does in logs: RFC 3339 in UTC, always with nine fractional digits, so that the strings
+//! sort chronologically.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -36,7 +36,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_those_of_the_calendar() {
+    fn timestamps_match_the_calendar() {
         for (ms, text) in [
             (0, "1970-01-01T00:00:00.000000000Z"),
             (951_782_399_999, "2000-02-28T23:59:59.999000000Z"),

@@ -1,4 +1,4 @@
-//! Where the other nodes reach this one, worked out without sending anything.
+//! Determines the advertise address without sending any packets.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -9,8 +9,8 @@ use super::SettingsError;
 use super::layers::Sourced;
 use super::parse::invalid;
 
-/// An address of the documentation range (RFC 5737). Connecting a UDP socket to it sends nothing; it
-/// only makes the kernel look up the route and so say which address it would send from.
+/// An address in the documentation range (RFC 5737). Connecting a UDP socket to it sends nothing, but makes the kernel
+/// look up the route and reveal the source address.
 const PROBE_V4: &str = "192.0.2.1:9";
 /// The same for IPv6 (RFC 3849).
 const PROBE_V6: &str = "[2001:db8::1]:9";
@@ -20,9 +20,9 @@ pub(super) fn advertise(
     listen: SocketAddr,
 ) -> Result<SocketAddr, SettingsError> {
     const VALID: &str =
-        "an address that the other nodes reach, with or without a port, such as '10.0.0.5'";
+        "an address that the other nodes can reach, with or without a port, such as '10.0.0.5'";
     let Some((text, from)) = value else {
-        return derived(listen, routed(listen.is_ipv6()), &interface_addresses());
+        return derived(listen, default_route_source(listen.is_ipv6()), &interface_addresses());
     };
     let bare = text.trim_start_matches('[').trim_end_matches(']');
     let parsed = text
@@ -31,17 +31,17 @@ pub(super) fn advertise(
         .or_else(|| bare.parse::<IpAddr>().ok().map(|ip| SocketAddr::new(ip, listen.port())));
     match parsed {
         Some(addr) if addr.ip().is_unspecified() || addr.ip().is_multicast() => {
-            Err(invalid("advertise", text, from, "no node can be reached there", VALID))
+            Err(invalid("advertise", text, from, "it is a wildcard or multicast address", VALID))
         }
         Some(addr) if addr.port() == 0 => {
-            Err(invalid("advertise", text, from, "port 0 is not a port", VALID))
+            Err(invalid("advertise", text, from, "port 0 is not allowed", VALID))
         }
         Some(addr) => Ok(addr),
         None => Err(invalid("advertise", text, from, "it is not an address", VALID)),
     }
 }
 
-/// The rule: a concrete `listen` address; else what the default route uses; else the only candidate.
+/// Picks a non-wildcard `listen` address, else the default route's source address, else the only candidate.
 fn derived(
     listen: SocketAddr,
     routed: Option<IpAddr>,
@@ -73,52 +73,58 @@ fn derived(
             fitting.push(last);
             let list = fitting.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
             Err(missing(format!(
-                "this host has no default route and several addresses ({list}), and only you know which of them the other nodes reach"
+                "this host has no default route and several addresses ({list}), so shoal cannot determine which one the other nodes can reach"
             )))
         }
     }
 }
 
-/// Where the other nodes reach this host now, if that is not where they were `told`; by the rule of the start.
+/// Returns the address to advertise now, if it differs from `advertised`. Uses the same rule as at start-up.
 ///
-/// An address that is still there is kept, whatever else the host gets: a second network or a tunnel of the operator's is
-/// no reason to move. And the `first` one is gone back to: it may have been away with its cable, and what was found
-/// meanwhile may be an address that nobody else reaches.
-pub(crate) fn moved(listen: SocketAddr, first: IpAddr, told: IpAddr) -> Option<IpAddr> {
+/// An address that still exists is kept when the host gains others, such as a second network or a tunnel. The `first`
+/// address is preferred once it returns: its link may have been down, and the interim address may be unreachable for
+/// peers.
+pub(crate) fn changed_address(
+    listen: SocketAddr,
+    first: IpAddr,
+    advertised: IpAddr,
+) -> Option<IpAddr> {
     let here = interface_addresses();
-    next(first, told, &here, || {
-        derived(listen, routed(listen.is_ipv6()), &here).ok().map(|address| address.ip())
+    next(first, advertised, &here, || {
+        derived(listen, default_route_source(listen.is_ipv6()), &here)
+            .ok()
+            .map(|address| address.ip())
     })
 }
 
 fn next(
     first: IpAddr,
-    told: IpAddr,
+    advertised: IpAddr,
     here: &BTreeSet<IpAddr>,
     rule: impl FnOnce() -> Option<IpAddr>,
 ) -> Option<IpAddr> {
     let next = if here.contains(&first) {
         first
-    } else if here.contains(&told) {
-        told
+    } else if here.contains(&advertised) {
+        advertised
     } else {
         rule().filter(|found| here.contains(found))?
     };
-    (next != told).then_some(next)
+    (next != advertised).then_some(next)
 }
 
-fn routed(v6: bool) -> Option<IpAddr> {
-    let ask = |bind: &str, probe: &str| -> Option<IpAddr> {
+fn default_route_source(v6: bool) -> Option<IpAddr> {
+    let source_for = |bind: &str, probe: &str| -> Option<IpAddr> {
         let socket = UdpSocket::bind(bind).ok()?;
         socket.connect(probe).ok()?;
         Some(socket.local_addr().ok()?.ip())
     };
-    let v4 = ask("0.0.0.0:0", PROBE_V4);
-    if v6 { v4.or_else(|| ask("[::]:0", PROBE_V6)) } else { v4 }
+    let v4 = source_for("0.0.0.0:0", PROBE_V4);
+    if v6 { v4.or_else(|| source_for("[::]:0", PROBE_V6)) } else { v4 }
 }
 
-/// Addresses of interfaces that are up and lead to other hosts: neither loopback, nor link-local, nor
-/// a container engine's own bridges and cables, nor what shoal made for networks.
+/// Addresses of interfaces that are up and lead to other hosts. Excludes loopback, link-local, the engine's bridges and
+/// veth pairs, and shoal's own network devices.
 fn interface_addresses() -> BTreeSet<IpAddr> {
     use nix::net::if_::InterfaceFlags;
     let Ok(interfaces) = nix::ifaddrs::getifaddrs() else { return BTreeSet::new() };
@@ -133,7 +139,7 @@ fn interface_addresses() -> BTreeSet<IpAddr> {
         })
         .filter(|ip| match ip {
             IpAddr::V4(ip) => !ip.is_link_local() && !ip.is_unspecified(),
-            // fe80::/10 means nothing to another host without a zone.
+            // Link-local addresses (fe80::/10) are unusable without a zone index.
             IpAddr::V6(ip) => ip.segments()[0] & 0xffc0 != 0xfe80 && !ip.is_unspecified(),
         })
         .collect()
@@ -157,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn the_rule_goes_from_certain_to_refusing() {
+    fn prefers_listen_then_route_then_the_only_address() {
         let any = "0.0.0.0:7946".parse().unwrap();
         let concrete = "10.1.1.1:7000".parse().unwrap();
         let route = Some("10.9.9.9".parse().unwrap());
@@ -173,13 +179,13 @@ mod tests {
     }
 
     #[test]
-    fn a_host_moves_only_when_its_address_is_gone() {
+    fn address_changes_only_if_lost_or_the_first_returns() {
         let ip = |text: &str| text.parse::<IpAddr>().unwrap();
         let (first, second, third) = (ip("10.1.1.1"), ip("10.2.2.2"), ip("10.3.3.3"));
-        let next = |told, here: &[&str], rule| next(first, told, &ips(here), || rule);
+        let next = |advertised, here: &[&str], rule| next(first, advertised, &ips(here), || rule);
         assert_eq!(next(first, &["10.1.1.1", "10.2.2.2"], Some(second)), None);
         assert_eq!(next(first, &["10.2.2.2"], Some(second)), Some(second));
-        // Between two leases, or with several addresses and no route: nothing better is known.
+        // Between two DHCP leases, or with several addresses and no route, there is no better address.
         assert_eq!(next(first, &[], None), None);
         assert_eq!(next(first, &["10.2.2.2"], Some(third)), None);
         assert_eq!(next(second, &["10.2.2.2", "10.3.3.3"], Some(third)), None);
@@ -187,16 +193,16 @@ mod tests {
     }
 
     #[test]
-    fn asking_the_kernel_does_not_fail_whatever_the_host_has() {
-        let _ = routed(true);
+    fn address_detection_works_on_any_host() {
+        let _ = default_route_source(true);
         assert!(interface_addresses().iter().all(|ip| !ip.is_loopback()));
     }
 
     #[test]
-    fn bridges_of_engines_are_no_candidates() {
+    fn container_bridges_are_not_candidates() {
         assert!(is_container_interface("docker0"));
         assert!(is_container_interface("br-0123456789ab"));
-        // One that is there from before this start, with the address of a network.
+        // A bridge left from an earlier run, which has an overlay network's address.
         assert!(is_container_interface(&devices::bridge_name(NetworkId(7))));
         assert!(!is_container_interface("br-lan"));
         assert!(!is_container_interface("eth0"));

@@ -10,7 +10,7 @@ use super::layers::Layers;
 
 const HARM: &str = "and with it join and control the cluster";
 
-/// A warning for each such place. A single-use ticket is worthless once the node has joined.
+/// Returns a warning for each such place. A single-use token is worthless once the node has joined.
 pub(super) fn warnings(layers: &Layers) -> Vec<String> {
     let token = layers.scalar("token").filter(|(text, _)| !Ticket::is_single_use(text));
     let inline = token.and_then(|(_, source)| match source {
@@ -24,7 +24,7 @@ pub(super) fn warnings(layers: &Layers) -> Vec<String> {
     inline.into_iter().chain(file).collect()
 }
 
-/// A warning if every user can read the file, which takes the permission to enter each directory above it too.
+/// Returns a warning if the file is world-readable, which also requires every parent directory to be world-searchable.
 fn readable(path: &Path) -> Option<String> {
     let allows =
         |path: &Path, bit: u32| path.metadata().is_ok_and(|it| it.permissions().mode() & bit != 0);

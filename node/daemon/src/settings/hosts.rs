@@ -1,30 +1,31 @@
-//! The settings of a program that orders hosts, which belong together.
+//! The host provisioning settings, which are validated together.
 
 use membership::time::Millis;
-use node::Pool;
+use node::HostPool;
 
 use super::layers::Layers;
 use super::{SettingsError, parse};
-use crate::hosts::Settings;
+use crate::hosts::ProvisioningSettings;
 
-/// The most hosts that can be asked for: more members than this a cluster does not take.
-const MOST: usize = 969;
-const CALM: Millis = Millis::from_secs(600);
-const CALM_BOUNDS: (Millis, Millis) = (Millis::from_secs(60), Millis::from_secs(86_400));
+/// Upper bound of `--hosts`: the maximum cluster size.
+const MAX_HOSTS: usize = 969;
+const DEFAULT_SCALE_DOWN_DELAY: Millis = Millis::from_secs(600);
+const SCALE_DOWN_DELAY_BOUNDS: (Millis, Millis) =
+    (Millis::from_secs(60), Millis::from_secs(86_400));
 
-pub(super) fn hosts(layers: &Layers) -> Result<Option<Settings>, SettingsError> {
-    const RANGE: &str = "the least and the most members, such as '3..12'";
-    const SPAN: &str = "a time from 1m to 24h, such as '10m'";
-    let only_says = parse::switch("hosts_dry_run", layers.scalar("hosts_dry_run"), false)?;
-    let program = layers.scalar("hosts_hook");
+pub(super) fn hosts(layers: &Layers) -> Result<Option<ProvisioningSettings>, SettingsError> {
+    const RANGE: &str = "the minimum and maximum number of members, such as '3..12'";
+    const SPAN: &str = "a duration from 1m to 24h, such as '10m'";
+    let dry_run = parse::boolean("hosts_dry_run", layers.scalar("hosts_dry_run"), false)?;
+    let hook = layers.scalar("hosts_hook");
     let range = layers.scalar("hosts");
-    let (program, (text, from)) = match (program, range) {
+    let (hook, (text, from)) = match (hook, range) {
         (None, None) => return Ok(None),
-        (Some(program), Some(range)) => (parse::dir("hosts_hook", Some(program))?, range),
+        (Some(hook), Some(range)) => (parse::dir("hosts_hook", Some(hook))?, range),
         (None, Some(_)) => {
             return Err(SettingsError::Missing {
                 setting: "hosts_hook",
-                why: "hosts are ordered by a program of yours".into(),
+                why: "provisioning hosts requires a hook program".into(),
                 flag: "--hosts-hook",
                 env: "SHOAL_HOSTS_HOOK",
             });
@@ -32,33 +33,45 @@ pub(super) fn hosts(layers: &Layers) -> Result<Option<Settings>, SettingsError> 
         (Some(_), None) => {
             return Err(SettingsError::Missing {
                 setting: "hosts",
-                why: "hosts cost money: say how many there may be".into(),
+                why: "provisioned hosts cost money, so their number must be limited".into(),
                 flag: "--hosts",
                 env: "SHOAL_HOSTS",
             });
         }
     };
     let number = |text: &str| text.trim().parse::<usize>().ok();
-    let found = text.split_once("..").and_then(|(least, most)| {
-        Some((number(least)?, number(most.strip_prefix('=').unwrap_or(most))?))
-    });
-    let Some((least, most)) = found.filter(|(least, most)| (1..=*most).contains(least)) else {
-        return Err(parse::invalid("hosts", text, from, "it is no range of numbers", RANGE));
+    let found = text
+        .split_once("..")
+        .and_then(|(min, max)| Some((number(min)?, number(max.strip_prefix('=').unwrap_or(max))?)));
+    let Some((min, max)) = found.filter(|(min, max)| (1..=*max).contains(min)) else {
+        return Err(parse::invalid("hosts", text, from, "it is not a valid range", RANGE));
     };
-    if most > MOST {
-        let why = format!("a cluster has {MOST} members at most");
+    if max > MAX_HOSTS {
+        let why = format!("a cluster can have at most {MAX_HOSTS} members");
         return Err(parse::invalid("hosts", text, from, why, RANGE));
     }
-    let calm = match layers.scalar("hosts_calm") {
-        None => CALM,
+    let scale_down_delay = match layers.scalar("hosts_calm") {
+        None => DEFAULT_SCALE_DOWN_DELAY,
         Some((text, from)) => {
-            let span = node::spec::scale::span(text.trim());
-            let fits = |span: &Millis| (CALM_BOUNDS.0..=CALM_BOUNDS.1).contains(span);
-            let wrong =
-                || parse::invalid("hosts_calm", text.clone(), from, "it is no such time", SPAN);
+            let span = node::spec::scale::parse_duration(text.trim());
+            let fits = |span: &Millis| {
+                (SCALE_DOWN_DELAY_BOUNDS.0..=SCALE_DOWN_DELAY_BOUNDS.1).contains(span)
+            };
+            let wrong = || {
+                parse::invalid(
+                    "hosts_calm",
+                    text.clone(),
+                    from,
+                    "it is not a duration in the allowed range",
+                    SPAN,
+                )
+            };
             span.filter(fits).ok_or_else(wrong)?
         }
     };
     let like = layers.scalar("hosts_like").map(|(name, _)| name);
-    Ok(Some(Settings { program, pool: Pool { least, most, calm, like, only_says } }))
+    Ok(Some(ProvisioningSettings {
+        hook,
+        pool: HostPool { min, max, scale_down_delay, like, dry_run },
+    }))
 }

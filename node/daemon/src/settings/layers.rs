@@ -1,4 +1,4 @@
-//! Where a setting comes from: flags over environment over file over default.
+//! The sources of settings, in order of precedence: flags, environment, file, defaults.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -8,11 +8,11 @@ use serde::{Deserialize, Deserializer};
 
 use super::{DEFAULT_CONFIG, SettingsError};
 
-/// The largest configuration file that is read.
+/// Maximum size of a configuration file.
 const MAX_FILE_BYTES: u64 = 1024 * 1024;
 
-/// One layer of settings, as text: what the command line fills in, and what the TOML file holds. A
-/// key that is not listed here is refused, for it would be a typing error with silent effect.
+/// One layer of settings as text, from the command line, the environment or the TOML file. Unknown keys are rejected,
+/// so that a typo cannot go unnoticed.
 #[derive(Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct PartialSettings {
@@ -72,7 +72,7 @@ pub struct PartialSettings {
 }
 
 impl fmt::Debug for PartialSettings {
-    // By hand, because the token must not be printed.
+    // Implemented manually, because the token must not be printed.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut out = f.debug_struct("PartialSettings");
         for name in SCALARS.iter().filter(|name| **name != "token") {
@@ -219,7 +219,7 @@ fn env_name(setting: &str) -> String {
     format!("SHOAL_{}", setting.to_ascii_uppercase())
 }
 
-/// Where a value came from, in the operator's words.
+/// The source of a value, for error messages.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Source {
     Flag(String),
@@ -239,7 +239,7 @@ impl fmt::Display for Source {
     }
 }
 
-/// A configuration file that was read.
+/// A parsed configuration file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SettingsFile {
     path: PathBuf,
@@ -247,8 +247,7 @@ pub struct SettingsFile {
 }
 
 impl SettingsFile {
-    /// Reads the file named by `--config` (or `SHOAL_CONFIG`), which must exist, or the default one
-    /// where there is one.
+    /// Reads the file named by `--config` (or `SHOAL_CONFIG`), which must exist, or else the default file if it exists.
     ///
     /// # Errors
     /// [`SettingsError::FileUnreadable`] and [`SettingsError::FileInvalid`], with line and column.
@@ -279,7 +278,7 @@ impl SettingsFile {
         let settings =
             toml::from_str(text).map_err(|error: toml::de::Error| SettingsError::FileInvalid {
                 path: path.to_owned(),
-                reason: files::with_unseen_cause(
+                reason: files::with_hidden_char_hint(
                     &error.to_string(),
                     text,
                     error.span().map(|at| at.start),
@@ -289,7 +288,7 @@ impl SettingsFile {
     }
 }
 
-/// A value and where it came from; `None` where no layer names the setting.
+/// A value and its source; `None` if no layer sets it.
 pub(super) type Sourced<T> = Option<(T, Source)>;
 
 /// The three layers, flags first.
@@ -340,10 +339,10 @@ fn flag_name(setting: &str) -> String {
     format!("--{}", if dashed == "labels" { "label" } else { &dashed })
 }
 
-/// A number, a switch or a text, as text: `reserve_cpu = 0.5` and `reserve_cpu = "0.5"` are the same.
-/// A value that people write with quotes or without.
+/// A TOML value that may be written with or without quotes: `reserve_cpu = 0.5` and `reserve_cpu = "0.5"` are
+/// equivalent.
 #[derive(Deserialize)]
-#[serde(untagged, expecting = "expected a text, a number, true or false")]
+#[serde(untagged, expecting = "expected a string, a number, true or false")]
 enum Scalar {
     Bool(bool),
     Int(i64),
@@ -370,7 +369,7 @@ fn one_or_more<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Vec<String>>
     #[derive(Deserialize)]
     #[serde(
         untagged,
-        expecting = "expected a list of texts, such as ['host-a:7946', 'host-b:7946']"
+        expecting = "expected a list of strings, such as ['host-a:7946', 'host-b:7946']"
     )]
     enum Texts {
         One(String),

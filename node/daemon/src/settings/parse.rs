@@ -1,4 +1,4 @@
-//! From text to a checked value, one function per setting.
+//! Parses and validates setting values, with one function per setting.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -14,11 +14,11 @@ use super::{
     SettingsError, Token,
 };
 
-/// The longest path of a Unix socket, in bytes: the kernel's `sun_path` holds 108 with its end.
+/// Maximum length of a Unix socket path, in bytes. The kernel's `sun_path` holds 108 including the NUL.
 const MAX_SOCKET_PATH_BYTES: usize = 107;
-/// The most addresses under `join`.
+/// Maximum number of `join` addresses.
 const MAX_JOIN: usize = 64;
-/// The longest token that is taken.
+/// Maximum token length.
 const MAX_TOKEN_BYTES: u64 = 4096;
 
 type Parsed<T> = Result<T, SettingsError>;
@@ -48,7 +48,7 @@ pub(super) fn name(value: Sourced<String>) -> Parsed<String> {
                 None => {
                     return Err(SettingsError::Missing {
                         setting: "name",
-                        why: "this host has no name to take".into(),
+                        why: "the hostname is not available".into(),
                         flag: "--name",
                         env: "SHOAL_NAME",
                     });
@@ -61,7 +61,7 @@ pub(super) fn name(value: Sourced<String>) -> Parsed<String> {
     } else if name.len() > MAX_LABEL_BYTES {
         "it is too long"
     } else if name.chars().any(|c| c.is_whitespace() || c.is_control()) {
-        "it has a space or a control character in it"
+        "it contains whitespace or a control character"
     } else {
         return Ok(name);
     };
@@ -80,13 +80,19 @@ pub(super) fn listen(value: Sourced<String>) -> Parsed<SocketAddr> {
     };
     match full.parse::<SocketAddr>() {
         Ok(addr) if addr.port() != 0 => Ok(addr),
-        Ok(_) => Err(invalid("listen", text, from, "the others could not know port 0", VALID)),
+        Ok(_) => Err(invalid(
+            "listen",
+            text,
+            from,
+            "port 0 picks a random port, which peers cannot know",
+            VALID,
+        )),
         Err(_) => Err(invalid("listen", text, from, "it is not an address with a port", VALID)),
     }
 }
 
-/// Where requests from outside are taken, if anywhere.
-pub(super) fn entrance(
+/// Parses an optional listen address for external clients.
+pub(super) fn optional_listen(
     setting: &'static str,
     value: Sourced<String>,
 ) -> Parsed<Option<SocketAddr>> {
@@ -99,14 +105,20 @@ pub(super) fn entrance(
     };
     match full.parse::<SocketAddr>() {
         Ok(addr) if addr.port() != 0 => Ok(Some(addr)),
-        Ok(_) => Err(invalid(setting, text, from, "clients could not know port 0", VALID)),
+        Ok(_) => Err(invalid(
+            setting,
+            text,
+            from,
+            "port 0 picks a random port, which clients cannot know",
+            VALID,
+        )),
         Err(_) => Err(invalid(setting, text, from, "it is not an address with a port", VALID)),
     }
 }
 
-/// Megabytes a second, as links are sold.
+/// Parses a rate in decimal megabytes per second into bytes per second.
 pub(super) fn rate(name: &'static str, value: Sourced<String>) -> Parsed<Option<u64>> {
-    const VALID: &str = "megabytes a second from 1 to 100000, such as '50'";
+    const VALID: &str = "megabytes per second from 1 to 100000, such as '50'";
     let Some((text, from)) = value else { return Ok(None) };
     match text.parse::<u64>() {
         Ok(megabytes @ 1..=100_000) => Ok(Some(megabytes * 1_000_000)),
@@ -121,15 +133,15 @@ pub(super) fn conflict_expiry(value: Sourced<String>) -> Parsed<Option<Millis>> 
         return Ok(None);
     };
     let why = match parse_age(&text) {
-        // Many programs take 0 for "never", and here it would delete every copy at once.
+        // Many tools treat 0 as "never", but here it would delete every copy at once.
         Ok(Millis::ZERO) => "it is zero",
         Ok(age) => return Ok(Some(age)),
-        Err(_) => "it is not an age",
+        Err(_) => "it is not a duration",
     };
     Err(invalid("conflict_expiry", text, from, why, VALID))
 }
 
-/// How long clients' connections are kept while nothing is under way; none: as long as is usual.
+/// Parses the idle timeout for client connections; `None` selects the default.
 pub(super) fn http_idle(value: Sourced<String>) -> Parsed<Option<Duration>> {
     const VALID: &str = "whole seconds from 1 to 86400, such as '620'";
     let Some((text, from)) = value else { return Ok(None) };
@@ -140,7 +152,7 @@ pub(super) fn http_idle(value: Sourced<String>) -> Parsed<Option<Duration>> {
     }
 }
 
-/// The folder of certificates, which HTTPS needs.
+/// Parses the certificate directory, which HTTPS requires.
 pub(super) fn certificates(
     value: Sourced<String>,
     https: Option<SocketAddr>,
@@ -152,7 +164,8 @@ pub(super) fn certificates(
         None => Ok(None),
         Some(_) => Err(SettingsError::Missing {
             setting: "certificates",
-            why: "HTTPS needs a folder with NAME.crt and NAME.key, or an authority (--acme)".into(),
+            why: "HTTPS needs a directory with NAME.crt and NAME.key, or an ACME CA (--acme)"
+                .into(),
             flag: "--certificates",
             env: "SHOAL_CERTIFICATES",
         }),
@@ -163,24 +176,24 @@ pub(super) fn join(value: Sourced<Vec<String>>) -> Parsed<Vec<String>> {
     const VALID: &str = "up to 64 hosts, such as '10.0.0.5' or 'host-a:7946'";
     let Some((mut targets, from)) = value else { return Ok(Vec::new()) };
     if targets.len() > MAX_JOIN {
-        let why = format!("there are {} addresses; one that answers is enough", targets.len());
+        let why = format!("there are {} addresses; one reachable member is enough", targets.len());
         return Err(invalid("join", targets[0].clone(), from, why, VALID));
     }
     for target in &mut targets {
-        // Members listen there unless somebody says otherwise.
+        // Use the default peer port.
         if !target.is_empty() && (!target.contains(':') || target.ends_with(']')) {
             target.push_str(":7946");
         }
         let port = target.rsplit_once(':').map(|(host, port)| (host, port.parse::<u16>()));
         let why = match port {
-            None => "there is no port in it",
+            None => "it has no port",
             Some((_, Err(_) | Ok(0))) => "its port is not a number from 1 to 65535",
-            Some(("", _)) => "there is no host in it",
+            Some(("", _)) => "it has no host",
             Some((host, _)) if host.chars().any(|c| c.is_whitespace() || c == '/') => {
                 "its host is not a name or an address"
             }
             Some((host, _)) if host.contains(':') && !host.starts_with('[') => {
-                "an IPv6 address is written in brackets, '[2001:db8::1]:7946'"
+                "an IPv6 address needs brackets, as in '[2001:db8::1]:7946'"
             }
             Some(_) => continue,
         };
@@ -190,7 +203,7 @@ pub(super) fn join(value: Sourced<Vec<String>>) -> Parsed<Vec<String>> {
 }
 
 pub(super) fn token(value: Sourced<String>, file: Sourced<String>) -> Parsed<Option<Token>> {
-    const VALID: &str = "the token that `shoal token` prints on any member, in one line";
+    const VALID: &str = "the token that `shoal token` prints on any member, on one line";
     fn rank(source: &Source) -> u8 {
         match source {
             Source::Flag(_) => 3,
@@ -215,12 +228,18 @@ pub(super) fn token(value: Sourced<String>, file: Sourced<String>) -> Parsed<Opt
         },
     };
     let text = text.trim();
-    // The value is not shown: it is a secret, or was meant to be one.
+    // Never show the value: it is, or was meant to be, a secret.
     if text.is_empty() {
         return Err(invalid("token", "(hidden)", from, "it is empty", VALID));
     }
     if text.len() as u64 > MAX_TOKEN_BYTES || text.contains(char::is_whitespace) {
-        return Err(invalid("token", "(hidden)", from, "it is not one word of one line", VALID));
+        return Err(invalid(
+            "token",
+            "(hidden)",
+            from,
+            "it contains whitespace or is too long",
+            VALID,
+        ));
     }
     Ok(Some(Token(text.to_owned())))
 }
@@ -231,7 +250,7 @@ pub(super) fn dir(setting: &'static str, value: Sourced<String>) -> Parsed<PathB
     if path.is_absolute() && !text.contains('\0') {
         return Ok(path);
     }
-    let why = "a relative path would mean another place after every start";
+    let why = "a relative path would depend on the working directory";
     Err(invalid(setting, text, from, why, "an absolute path, such as '/var/lib/shoal'"))
 }
 
@@ -245,7 +264,7 @@ pub(super) fn unix_socket(
     let path = match text.split_once("://") {
         Some(("unix", path)) => path,
         Some((scheme, _)) => {
-            let why = format!("shoal does not speak {scheme}:// here");
+            let why = format!("{scheme}:// is not supported for this setting");
             return Err(invalid(setting, text.clone(), from, why, VALID));
         }
         None => text.as_str(),
@@ -254,7 +273,7 @@ pub(super) fn unix_socket(
         return Err(invalid(setting, text.clone(), from, "its path is not absolute", VALID));
     }
     if path.len() > MAX_SOCKET_PATH_BYTES {
-        let why = format!("the kernel takes socket paths of at most {MAX_SOCKET_PATH_BYTES} bytes");
+        let why = format!("the kernel limits socket paths to {MAX_SOCKET_PATH_BYTES} bytes");
         return Err(invalid(setting, text.clone(), from, why, VALID));
     }
     Ok(PathBuf::from(path))
@@ -296,20 +315,20 @@ pub(super) fn zone(value: Sourced<String>) -> Parsed<String> {
 }
 
 pub(super) fn labels(value: Sourced<Vec<String>>) -> Parsed<BTreeMap<String, String>> {
-    const VALID: &str = "up to 64 times key=value, each part up to 256 bytes";
+    const VALID: &str = "up to 64 key=value pairs, each part up to 256 bytes";
     let Some((pairs, from)) = value else { return Ok(BTreeMap::new()) };
     let mut labels = BTreeMap::new();
     for pair in pairs {
         // Docker's own `--label key` means an empty value.
         let (key, text) = pair.split_once('=').unwrap_or((&pair, ""));
         let why = if key.is_empty() || key.contains(char::is_whitespace) {
-            "its key is empty or has a space in it"
+            "its key is empty or contains whitespace"
         } else if key.len() > MAX_LABEL_BYTES || text.len() > MAX_LABEL_BYTES {
             "it is too long"
         } else if labels.insert(key.to_owned(), text.to_owned()).is_some() {
-            "its key is there twice"
+            "its key is a duplicate"
         } else if labels.len() > MAX_LABELS {
-            "there are too many"
+            "there are too many labels"
         } else {
             continue;
         };
@@ -318,7 +337,7 @@ pub(super) fn labels(value: Sourced<Vec<String>>) -> Parsed<BTreeMap<String, Str
     Ok(labels)
 }
 
-/// Cores, as a decimal number of at most three places, in thousandths.
+/// Parses a number of cores, with at most three decimals, into millicores.
 pub(super) fn cores(value: Sourced<String>) -> Parsed<u64> {
     const VALID: &str = "a number of cores, such as '0.5' or '2'";
     let Some((text, from)) = value else { return Ok(0) };
@@ -341,7 +360,7 @@ pub(super) fn cores(value: Sourced<String>) -> Parsed<u64> {
     })
 }
 
-/// Bytes, bare or with a unit; units are powers of 1024 as in Docker's own flags.
+/// Parses a size in bytes with an optional unit. Units are powers of 1024, as in Docker's own flags.
 pub(super) fn bytes(value: Sourced<String>) -> Parsed<u64> {
     const VALID: &str = "a size such as '536870912', '512M' or '2GiB'";
     let Some((text, from)) = value else { return Ok(0) };
@@ -362,16 +381,20 @@ pub(super) fn bytes(value: Sourced<String>) -> Parsed<u64> {
         .ok_or_else(|| invalid("reserve_memory", text.clone(), from, "it is not a size", VALID))
 }
 
-pub(super) fn switch(setting: &'static str, value: Sourced<String>, default: bool) -> Parsed<bool> {
+pub(super) fn boolean(
+    setting: &'static str,
+    value: Sourced<String>,
+    default: bool,
+) -> Parsed<bool> {
     let Some((text, from)) = value else { return Ok(default) };
     match text.trim().to_ascii_lowercase().as_str() {
         "true" | "on" | "yes" | "1" => Ok(true),
         "false" | "off" | "no" | "0" => Ok(false),
-        _ => Err(invalid(setting, text, from, "it is neither on nor off", "true, false, on, off")),
+        _ => Err(invalid(setting, text, from, "it is not a boolean", "true, false, on, off")),
     }
 }
 
-/// The levels are checked here; what is before a '=' is the name of a module and may be anything.
+/// Validates the log levels. The part before a '=' is a module name and is not checked.
 pub(super) fn log(value: Sourced<String>) -> Parsed<String> {
     const VALID: &str =
         "error, warn, info, debug, trace or off, or directives such as 'info,gossip=debug'";
@@ -384,5 +407,9 @@ pub(super) fn log(value: Sourced<String>) -> Parsed<String> {
         let directive = directive.trim();
         is_level(directive.rsplit_once('=').map_or(directive, |(_, level)| level))
     });
-    if valid { Ok(text) } else { Err(invalid("log", text, from, "it names no known level", VALID)) }
+    if valid {
+        Ok(text)
+    } else {
+        Err(invalid("log", text, from, "it contains an unknown log level", VALID))
+    }
 }

@@ -19,7 +19,7 @@ fn flags() -> PartialSettings {
 }
 
 #[test]
-fn the_defaults_are_those_of_the_documentation() {
+fn defaults_match_the_documentation() {
     let settings = Settings::layered(flags(), none, None).unwrap();
     assert_eq!(settings.listen.to_string(), "127.0.0.1:7946");
     assert_eq!(settings.advertise, settings.listen);
@@ -57,7 +57,7 @@ fn flags_win_over_environment_over_file() {
 }
 
 #[test]
-fn labels_and_members_are_taken_in_each_form_that_people_write() {
+fn labels_and_join_accept_every_toml_form() {
     for text in [
         "labels = { disk = 'ssd', gpus = 2 }\njoin = 'h1:1'",
         "labels = ['disk=ssd', 'gpus=2']\njoin = ['h1:1']",
@@ -74,9 +74,9 @@ fn labels_and_members_are_taken_in_each_form_that_people_write() {
     assert!(wrong.contains("expected labels, such as"), "{wrong}");
 }
 
-/// What the package brings shows each setting as an example.
+/// The packaged configuration file lists each setting as a commented-out example.
 #[test]
-fn the_packaged_file_is_valid_once_its_examples_are_switched_on() {
+fn packaged_file_is_valid_with_examples_uncommented() {
     let text = include_str!("../../../cli/packaging/shoal.toml");
     let examples = text.lines().filter_map(|line| line.strip_prefix('#'));
     let on: Vec<&str> = examples.filter(|line| !line.starts_with(' ')).collect();
@@ -87,7 +87,7 @@ fn the_packaged_file_is_valid_once_its_examples_are_switched_on() {
 }
 
 #[test]
-fn requests_over_http_are_taken_where_it_says() {
+fn http_settings_are_parsed_and_validated() {
     let set = |text: &str| Settings::layered(flags(), |_| None, file(text));
     let text = "http = ':80'\nhttps = '[::1]:443'\ncertificates = '/c'\nhttp_idle = 620\n";
     let http = set(text).unwrap().http;
@@ -96,23 +96,23 @@ fn requests_over_http_are_taken_where_it_says() {
     assert_eq!(http.secure, Some("[::1]:443".parse().unwrap()));
     assert_eq!(http.certificates, Some("/c".into()));
     assert_eq!(set("").unwrap().http, crate::network::http::Settings::default());
-    let said = |text| set(text).unwrap_err().to_string();
-    assert!(said("https = ':443'").contains("certificates has no value"));
-    assert!(said("http = ':0'").contains("port 0"));
-    assert!(said("http = 'everywhere'").contains("http = 'everywhere'"));
-    assert!(said("certificates = 'here'").contains("relative"));
-    assert!(said("http_idle = 0").contains("out of range"));
-    assert!(said("http_idle = 'long'").contains("whole number"));
+    let error_of = |text| set(text).unwrap_err().to_string();
+    assert!(error_of("https = ':443'").contains("certificates has no value"));
+    assert!(error_of("http = ':0'").contains("port 0"));
+    assert!(error_of("http = 'everywhere'").contains("http = 'everywhere'"));
+    assert!(error_of("certificates = 'here'").contains("relative"));
+    assert!(error_of("http_idle = 0").contains("out of range"));
+    assert!(error_of("http_idle = 'long'").contains("whole number"));
 }
 
 #[test]
-fn a_host_gives_images_as_fast_as_it_says() {
+fn image_rate_is_parsed_and_validated() {
     let set = |text: &str| Settings::layered(flags(), |_| None, file(text));
     assert_eq!(set("image_rate = 50").unwrap().image_rate, Some(50_000_000));
     assert_eq!(set("").unwrap().image_rate, None);
-    let said = |text| set(text).unwrap_err().to_string();
-    assert!(said("image_rate = 0").contains("out of range"));
-    assert!(said("image_rate = '10MB'").contains("megabytes a second"));
+    let error_of = |text| set(text).unwrap_err().to_string();
+    assert!(error_of("image_rate = 0").contains("out of range"));
+    assert!(error_of("image_rate = '10MB'").contains("megabytes per second"));
 }
 
 #[test]
@@ -127,26 +127,26 @@ fn conflict_copies_expire_only_after_an_explicit_age() {
 }
 
 #[test]
-fn hosts_are_ordered_by_a_program_within_bounds() {
+fn provisioning_requires_a_hook_and_a_valid_range() {
     let set = |text: &str| Settings::layered(flags(), |_| None, file(text));
     let text = "hosts_hook = '/etc/shoal/hosts'\nhosts = '3..12'\nhosts_calm = '30m'\n";
     let hosts = set(text).unwrap().hosts.unwrap();
-    assert_eq!(hosts.program, Path::new("/etc/shoal/hosts"));
-    assert_eq!((hosts.pool.least, hosts.pool.most, hosts.pool.calm.0), (3, 12, 1_800_000));
-    assert!(hosts.pool.like.is_none() && !hosts.pool.only_says);
+    assert_eq!(hosts.hook, Path::new("/etc/shoal/hosts"));
+    assert_eq!((hosts.pool.min, hosts.pool.max, hosts.pool.scale_down_delay.0), (3, 12, 1_800_000));
+    assert!(hosts.pool.like.is_none() && !hosts.pool.dry_run);
     assert_eq!(set("").unwrap().hosts, None);
-    let said = |text: &str| set(text).unwrap_err().to_string();
-    assert!(said("hosts = '3..12'").contains("hosts_hook has no value"));
-    assert!(said("hosts_hook = '/x'").contains("hosts has no value"));
+    let error_of = |text: &str| set(text).unwrap_err().to_string();
+    assert!(error_of("hosts = '3..12'").contains("hosts_hook has no value"));
+    assert!(error_of("hosts_hook = '/x'").contains("hosts has no value"));
     for wrong in ["12..3", "0..3", "3", "3..2000", "a..b"] {
-        assert!(said(&text.replace("3..12", wrong)).contains(wrong), "{wrong}");
+        assert!(error_of(&text.replace("3..12", wrong)).contains(wrong), "{wrong}");
     }
-    assert!(said(&text.replace("30m", "5s")).contains("no such time"));
-    assert!(said(&text.replace("/etc", "etc")).contains("relative"));
+    assert!(error_of(&text.replace("30m", "5s")).contains("not a duration"));
+    assert!(error_of(&text.replace("/etc", "etc")).contains("relative"));
 }
 
 #[test]
-fn certificates_are_ordered_where_the_terms_are_agreed_to_and_http_is_taken() {
+fn acme_requires_agreed_terms_and_an_http_listener() {
     let set = |text: &str| Settings::layered(flags(), |_| None, file(text));
     let text = "http = ':80'\nhttps = ':443'\nacme = 'letsencrypt'\nacme_agree = true\nacme_mail = 'a@b'\n";
     let settings = set(text).unwrap();
@@ -157,17 +157,18 @@ fn certificates_are_ordered_where_the_terms_are_agreed_to_and_http_is_taken() {
     let own = "http = ':80'\nacme = 'https://ca.here:14000/dir'\nacme_agree = true\nacme_ca = '/ca.pem'\n";
     assert_eq!(set(own).unwrap().acme.unwrap().ca, Some("/ca.pem".into()));
     assert_eq!(set("").unwrap().acme, None);
-    let said = |text| set(text).unwrap_err().to_string();
+    let error_of = |text| set(text).unwrap_err().to_string();
     assert!(
-        said("http = ':80'\nacme = 'letsencrypt'").contains("read them, and say that you agree")
+        error_of("http = ':80'\nacme = 'letsencrypt'")
+            .contains("read them and confirm that you agree")
     );
-    assert!(said("acme = 'letsencrypt'\nacme_agree = true").contains("http has no value"));
-    assert!(said("acme = 'http://ca.here/'\nacme_agree = true").contains("no such authority"));
-    assert!(said(&text.replace("a@b", "me")).contains("no mail address"));
+    assert!(error_of("acme = 'letsencrypt'\nacme_agree = true").contains("http has no value"));
+    assert!(error_of("acme = 'http://ca.here/'\nacme_agree = true").contains("not a known CA"));
+    assert!(error_of(&text.replace("a@b", "me")).contains("not an email address"));
 }
 
 #[test]
-fn an_unknown_key_in_the_file_is_refused_with_its_place() {
+fn unknown_key_is_rejected_with_its_line_number() {
     let error =
         SettingsFile::parse(Path::new("/x.toml"), "name = 'a'\nlisten_on = ':1'\n").unwrap_err();
     let text = error.to_string();
@@ -185,7 +186,7 @@ fn a_named_file_must_exist_and_the_default_one_need_not() {
     ));
 }
 
-/// Every problem is named at once, with setting, value, source and what is valid.
+/// Every problem is reported at once, with the setting, value, source and valid values.
 #[test]
 fn all_problems_are_reported_together() {
     let flags = PartialSettings {
@@ -233,9 +234,9 @@ fn a_token_is_read_from_its_file_and_never_printed() {
     assert!(Settings::layered(missing, none, None).unwrap_err().to_string().contains("token_file"));
 }
 
-/// As Notepad and PowerShell save them, and as people write words.
+/// UTF-16 and CRLF as saved by Notepad and PowerShell, and values in any letter case.
 #[test]
-fn files_are_read_as_people_save_them() {
+fn utf16_files_and_mixed_case_values_are_accepted() {
     let dir = tempfile::tempdir().unwrap();
     let (config, token) = (dir.path().join("shoal.toml"), dir.path().join("token"));
     let utf16 = |text: &str| -> Vec<u8> {
@@ -279,7 +280,7 @@ fn sizes_and_cores_are_exact() {
 }
 
 #[test]
-fn a_member_without_a_port_has_the_usual_one() {
+fn join_address_gets_the_default_port() {
     let join = ["host-a", "10.0.0.5:8000", "[2001:db8::1]"].map(str::to_owned).to_vec();
     let flags = PartialSettings { join: Some(join), ..flags() };
     let settings = Settings::layered(flags, none, None).unwrap();
@@ -287,7 +288,7 @@ fn a_member_without_a_port_has_the_usual_one() {
 }
 
 #[test]
-fn what_must_not_be_taken_is_not() {
+fn invalid_values_are_rejected() {
     let refused = |change: fn(&mut PartialSettings)| {
         let mut flags = flags();
         change(&mut flags);

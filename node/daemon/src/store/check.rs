@@ -1,4 +1,4 @@
-//! Is this file a sound store of a format we know? Answered without writing a byte to it.
+//! Verifies that a file is an intact store in a known format, without writing to it.
 
 use std::fs::File;
 use std::io::Read;
@@ -14,7 +14,7 @@ use super::overlay::Overlay;
 /// The first bytes of every redb file (docs/design.md in redb).
 const MAGIC: [u8; 9] = [b'r', b'e', b'd', b'b', 0x1A, 0x0A, 0xA9, 0x0D, 0x0A];
 
-/// How much of the file redb may keep in memory while it is checked.
+/// redb's cache size during the check.
 const CHECK_CACHE_BYTES: usize = 2 * 1024 * 1024;
 
 /// # Errors
@@ -31,21 +31,20 @@ pub(super) fn check(path: &Path) -> Result<(), OpenError> {
         return Err(if MAGIC.starts_with(&magic) {
             damaged(path, format!("it ends after {} bytes", magic.len()))
         } else {
-            let why = "it begins with other bytes than every store does".to_owned();
+            let why = "it has the wrong magic number".to_owned();
             OpenError::NotAStore { path: path.to_owned(), why }
         });
     }
-    // A process that ended after a failed write may have left the system with a memory of what never got there.
-    files::forget_cache(&file);
+    // After a failed write by an earlier process, the page cache may hold data that never reached the disk.
+    files::drop_page_cache(&file);
     let overlay = Overlay::new(file).map_err(unreadable)?;
-    // redb promises an error for every damaged file, and a damaged file is no place to rely on a
-    // promise: in debug builds some of its own checks panic.
+    // redb should return an error for every damaged file, but some of its checks panic in debug builds.
     let verdict = catch_unwind(AssertUnwindSafe(|| verify(path, overlay)));
     verdict.unwrap_or_else(|_| Err(damaged(path, "reading it failed an internal check".into())))
 }
 
 fn verify(path: &Path, overlay: Overlay) -> Result<(), OpenError> {
-    let wrong = |e: redb::Error| match e {
+    let to_error = |e: redb::Error| match e {
         redb::Error::Io(io)
             if io.kind() != std::io::ErrorKind::InvalidData
                 && io.kind() != std::io::ErrorKind::UnexpectedEof =>
@@ -58,13 +57,13 @@ fn verify(path: &Path, overlay: Overlay) -> Result<(), OpenError> {
         .set_cache_size(CHECK_CACHE_BYTES)
         .set_check_integrity_on_open(true)
         .create_with_backend(overlay)
-        .map_err(|e| wrong(e.into()))?;
-    let transaction = database.begin_read().map_err(|e| wrong(e.into()))?;
+        .map_err(|e| to_error(e.into()))?;
+    let transaction = database.begin_read().map_err(|e| to_error(e.into()))?;
     let found = match transaction.open_table(COUNTERS) {
         Ok(counters) => {
-            counters.get(FORMAT_COUNTER).map_err(|e| wrong(e.into()))?.map(|v| v.value())
+            counters.get(FORMAT_COUNTER).map_err(|e| to_error(e.into()))?.map(|v| v.value())
         }
-        Err(TableError::Storage(error)) => return Err(wrong(error.into())),
+        Err(TableError::Storage(error)) => return Err(to_error(error.into())),
         Err(_) => None,
     };
     let path = path.to_owned();
@@ -73,7 +72,7 @@ fn verify(path: &Path, overlay: Overlay) -> Result<(), OpenError> {
         Some(found) if found > FORMAT => Err(OpenError::NewerFormat { path, found, known: FORMAT }),
         Some(found) => Err(OpenError::OlderFormat { path, found, known: FORMAT }),
         None => {
-            let why = "it is a database of some other program".to_owned();
+            let why = "it is another program's database".to_owned();
             Err(OpenError::NotAStore { path, why })
         }
     }

@@ -1,30 +1,30 @@
-//! All that a store holds, and how it is written into a new file.
+//! A store's complete contents, and writing them to a new file.
 //!
-//! A file on which a write or a sync has failed is not read again: what it shows need not be on the disk, and what
-//! is built upon it is lost with it. The core knows every record; the little that is here besides is kept in memory
-//! for that moment.
+//! A file is never read again after a failed write or sync: its apparent contents may not be on disk, and later commits
+//! would be lost with them. The core has every record in memory; the little other data is kept here so that the file
+//! can be rewritten.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use files::Draft;
+use files::AtomicFile;
 use redb::{Builder, Database, ReadableDatabase, ReadableTable};
 
 use super::format::{COUNTERS, FORMAT, FORMAT_COUNTER, INCARNATION_COUNTER, META, RECORDS, Row};
 use super::open::CACHE_BYTES;
 
-/// What is in a store besides the records that the core knows.
+/// A store's contents apart from the records that the core has.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Content {
-    /// The daemon's own values, by their names in the file.
+pub(super) struct StoreContent {
+    /// The daemon's metadata values, by their keys in the file.
     pub(super) meta: BTreeMap<String, Vec<u8>>,
-    /// The last one that was drawn.
+    /// The last allocated incarnation.
     pub(super) incarnation: Option<u64>,
-    /// Records that this shoal cannot read, by key. Another one may: they go along.
-    pub(super) unread: BTreeMap<Vec<u8>, Vec<u8>>,
+    /// Records that this version cannot read, by key. They are preserved, because another version may be able to.
+    pub(super) unreadable: BTreeMap<Vec<u8>, Vec<u8>>,
 }
 
-impl Content {
+impl StoreContent {
     pub(super) fn read(database: &Database) -> Result<Self, redb::Error> {
         let transaction = database.begin_read()?;
         let mut meta = BTreeMap::new();
@@ -34,19 +34,19 @@ impl Content {
         }
         let counters = transaction.open_table(COUNTERS)?;
         let incarnation = counters.get(INCARNATION_COUNTER)?.map(|number| number.value());
-        Ok(Self { meta, incarnation, unread: BTreeMap::new() })
+        Ok(Self { meta, incarnation, unreadable: BTreeMap::new() })
     }
 
-    /// Puts a store with this and these records in the place of the one at `path`, or of none. A power cut at any
-    /// moment leaves the one or the other.
-    pub(super) fn write_anew(&self, path: &Path, records: &[Row]) -> Result<(), redb::Error> {
-        // Records hold secrets: nobody else reads the file.
-        let draft = Draft::new(path).map_err(redb::Error::Io)?;
+    /// Atomically creates or replaces the store at `path` with this content and `records`. A power failure leaves
+    /// either the old or the new state.
+    pub(super) fn write_atomically(&self, path: &Path, records: &[Row]) -> Result<(), redb::Error> {
+        // Records contain secrets, so the file is readable only by its owner.
+        let draft = AtomicFile::new(path).map_err(redb::Error::Io)?;
         self.fill(draft.path(), records)?;
-        draft.place().map_err(redb::Error::Io)
+        draft.commit().map_err(redb::Error::Io)
     }
 
-    /// redb takes an empty file for a new database.
+    /// Writes the database into an empty file, which redb treats as a new database.
     pub(super) fn fill(&self, path: &Path, records: &[Row]) -> Result<(), redb::Error> {
         let database = Builder::new().set_cache_size(CACHE_BYTES).create(path)?;
         let transaction = database.begin_write()?;
@@ -61,7 +61,7 @@ impl Content {
                 meta.insert(name.as_str(), value.as_slice())?;
             }
             let mut table = transaction.open_table(RECORDS)?;
-            for (key, value) in &self.unread {
+            for (key, value) in &self.unreadable {
                 table.insert(key.as_slice(), value.as_slice())?;
             }
             for Row { key, value } in records {

@@ -1,4 +1,4 @@
-//! What can go wrong with the store, in words that say what is still true and what to do next.
+//! Store errors. Each message states what is still intact and what to do next.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -6,31 +6,31 @@ use std::path::{Path, PathBuf};
 use membership::wire::WireError;
 use nix::errno::Errno;
 
-/// The way out of a store that cannot be used.
+/// The recovery instructions for an unusable store.
 const JOIN_AGAIN: &str = "The other nodes hold every record: move the file aside (do not delete it yet) and start this node with --join ADDRESS of any of them";
 
-/// Why the store could not be opened. Nothing in it was changed.
+/// The store could not be opened. Its contents are unchanged.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     #[error(
-        "another shoal ({}) uses the data directory {}: nothing was changed. Stop it, or give this one a --data-dir of its own",
-        pid.map_or("its pid is not known".to_owned(), |pid| format!("pid {pid}")), dir.display()
+        "another shoal ({}) uses the data directory {}: nothing was changed. Stop it, or use a different --data-dir",
+        pid.map_or("unknown pid".to_owned(), |pid| format!("pid {pid}")), dir.display()
     )]
     InUse { dir: PathBuf, pid: Option<u32> },
     #[error(
-        "the store {} was written by a newer shoal (format {found}; this one knows {known}): nothing was changed. Start the newer shoal again, or: {JOIN_AGAIN}", path.display()
+        "the store {} was written by a newer shoal (format {found}; this version supports {known}): nothing was changed. Start the newer shoal again, or: {JOIN_AGAIN}", path.display()
     )]
     NewerFormat { path: PathBuf, found: u64, known: u64 },
     #[error(
-        "the store {} has format {found}, which this shoal (format {known}) can no longer read: nothing was changed. Start once with a shoal in between, or: {JOIN_AGAIN}", path.display()
+        "the store {} has format {found}, which this shoal (format {known}) can no longer read: nothing was changed. Run an intermediate version of shoal once, or: {JOIN_AGAIN}", path.display()
     )]
     OlderFormat { path: PathBuf, found: u64, known: u64 },
-    #[error("{} is not a store of shoal ({why}): it was not touched. {JOIN_AGAIN}", path.display())]
+    #[error("{} is not a shoal store ({why}): it was not touched. {JOIN_AGAIN}", path.display())]
     NotAStore { path: PathBuf, why: String },
     #[error("the store {} is damaged ({why}): it was not touched. {JOIN_AGAIN}", path.display())]
     Damaged { path: PathBuf, why: String },
     #[error(
-        "cannot {doing} {}: the file system is read-only. Nothing was changed. Remount it (a disk with errors is often remounted read-only by the kernel: see dmesg), or give another --data-dir", path.display()
+        "cannot {doing} {}: the file system is read-only. Nothing was changed. Remount it (a disk with errors is often remounted read-only by the kernel: see dmesg), or use another --data-dir", path.display()
     )]
     ReadOnly { path: PathBuf, doing: &'static str },
     #[error(
@@ -38,10 +38,10 @@ pub enum OpenError {
     )]
     Permission { path: PathBuf, doing: &'static str },
     #[error(
-        "cannot {doing} {}: the disk is full. What was stored before is intact. Free some space and start again", path.display()
+        "cannot {doing} {}: the disk is full. Existing data is intact. Free some space and start again", path.display()
     )]
     Full { path: PathBuf, doing: &'static str },
-    #[error("cannot {doing} {}: {reason}. Nothing that was stored before was changed", path.display())]
+    #[error("cannot {doing} {}: {reason}. Existing data is unchanged", path.display())]
     Io { path: PathBuf, doing: &'static str, reason: String },
 }
 
@@ -56,7 +56,7 @@ impl OpenError {
         }
     }
 
-    /// For errors of redb while the file is opened for writing, after it was found to be sound.
+    /// Converts a redb error from opening the file for writing, after it has passed the check.
     pub(super) fn from_redb(path: &Path, doing: &'static str, error: redb::Error) -> Self {
         match error {
             redb::Error::Io(io) => Self::from_io(path, doing, &io),
@@ -69,27 +69,27 @@ impl OpenError {
     }
 }
 
-/// Why something could not be stored (or read). What was stored before is intact, and the node goes on by
-/// itself, with a new file, as soon as the disk takes one.
+/// A write (or read) failed. Existing data is intact, and the node recovers automatically by writing a new file as soon
+/// as the disk allows.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WriteError {
     #[error(
-        "the disk with {} is full, or what lies beneath it: nothing of this was stored, everything stored before is intact. Free some space; nothing needs to be restarted", path.display()
+        "the disk with {} is full (or its backing storage is): this change was not stored, existing data is intact. Free some space; no restart is needed", path.display()
     )]
     Full { path: PathBuf },
     #[error(
-        "the file system with {} is read-only: nothing of this was stored, everything stored before is intact. The kernel remounts a disk with errors read-only: see dmesg", path.display()
+        "the file system with {} is read-only: this change was not stored, existing data is intact. The kernel remounts a disk with errors read-only: see dmesg", path.display()
     )]
     ReadOnly { path: PathBuf },
     #[error(
-        "the disk with {} failed ({reason}): this must be taken as not stored, everything stored before is intact. shoal writes all that it knows into a new file as soon as the disk takes one; use another node meanwhile, and see dmesg", path.display()
+        "the disk with {} failed ({reason}): treat this change as not stored; existing data is intact. shoal rewrites its state to a new file as soon as the disk allows; use another node meanwhile, and see dmesg", path.display()
     )]
     Disk { path: PathBuf, reason: String },
-    #[error("the store {} cannot be used ({reason}): this must be taken as not stored", path.display())]
+    #[error("the store {} cannot be used ({reason}): treat this change as not stored", path.display())]
     Unusable { path: PathBuf, reason: String },
     #[error("{what} cannot be stored: {why}. Nothing was changed")]
     TooLarge { what: String, why: String },
-    #[error("the store is closed: shoal is ending. This was not stored")]
+    #[error("the store is closed: shoal is shutting down. This change was not stored")]
     Closed,
 }
 

@@ -1,18 +1,17 @@
-//! How things look on the disk: tables, keys and values.
+//! The on-disk format: tables, keys and values.
 //!
-//! A record's key is its kind (one byte) and its id (16 bytes, big endian). Every value is led by the
-//! first 16 bytes of the SHA-256 of the rest: redb's own page checksums tell a torn page, this tells
-//! a value that is not what was written, whoever put it there. Then comes the wire encoding, with its
-//! own tag and version.
+//! A record's key is its kind (one byte) and its id (16 bytes, big endian). Each value starts with the first 16 bytes
+//! of the SHA-256 of the rest. redb's page checksums detect torn pages; this checksum detects a value that was altered
+//! in any other way. The rest is the wire encoding, with its own tag and version.
 
 use membership::record::{Key, Kind, Record};
 use membership::wire;
 use redb::TableDefinition;
 use sha2::{Digest, Sha256};
 
-use super::{Damaged, WriteError};
+use super::{DamagedRecord, WriteError};
 
-/// The format of the store as a whole. A higher one is refused.
+/// The store's format version. Higher versions are rejected.
 pub const FORMAT: u64 = 1;
 
 pub(super) const RECORDS: TableDefinition<'static, &[u8], &[u8]> = TableDefinition::new("records");
@@ -22,25 +21,25 @@ pub(super) const COUNTERS: TableDefinition<'static, &str, u64> = TableDefinition
 pub(super) const FORMAT_COUNTER: &str = "format";
 pub(super) const INCARNATION_COUNTER: &str = "incarnation";
 
-/// The largest value of the daemon's own.
+/// Maximum size of a metadata value.
 pub(super) const MAX_META_BYTES: usize = 64 * 1024;
 
 const KEY_BYTES: usize = 17;
-const SUM_BYTES: usize = 16;
+const CHECKSUM_BYTES: usize = 16;
 
-/// One row: key and value as they are on the disk.
+/// A key and value in their on-disk encoding.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Row {
     pub(super) key: Vec<u8>,
     pub(super) value: Vec<u8>,
 }
 
-/// Names of the daemon's own values do not collide with the store's.
+/// Prefixes a daemon metadata key, so that it cannot collide with the store's own keys.
 pub(super) fn meta_name(name: &str) -> String {
     format!("daemon/{name}")
 }
 
-// Written out: the numbers are on disks and never change, whatever happens to the order of the enum.
+// Explicit, because these numbers are stored on disk and must not depend on the order of the enum.
 fn kind_byte(kind: Kind) -> u8 {
     match kind {
         Kind::Service => 0,
@@ -92,35 +91,39 @@ fn parse_key(bytes: &[u8]) -> Option<Key> {
     KINDS.into_iter().find(|k| kind_byte(*k) == *kind).map(|kind| Key { kind, id })
 }
 
-fn sum(bytes: &[u8]) -> [u8; SUM_BYTES] {
-    let mut out = [0; SUM_BYTES];
-    out.copy_from_slice(&Sha256::digest(bytes)[..SUM_BYTES]);
+fn checksum(bytes: &[u8]) -> [u8; CHECKSUM_BYTES] {
+    let mut out = [0; CHECKSUM_BYTES];
+    out.copy_from_slice(&Sha256::digest(bytes)[..CHECKSUM_BYTES]);
     out
 }
 
-fn sealed(encoded: &[u8]) -> Vec<u8> {
-    let mut value = sum(encoded).to_vec();
+fn with_checksum(encoded: &[u8]) -> Vec<u8> {
+    let mut value = checksum(encoded).to_vec();
     value.extend_from_slice(encoded);
     value
 }
 
-fn unsealed(value: &[u8]) -> Result<&[u8], String> {
-    let Some((stored, encoded)) = value.split_at_checked(SUM_BYTES) else {
+fn verify_checksum(value: &[u8]) -> Result<&[u8], String> {
+    let Some((stored, encoded)) = value.split_at_checked(CHECKSUM_BYTES) else {
         return Err(format!("it has only {} bytes", value.len()));
     };
-    if stored == sum(encoded) { Ok(encoded) } else { Err("its checksum does not match".to_owned()) }
+    if stored == checksum(encoded) {
+        Ok(encoded)
+    } else {
+        Err("its checksum does not match".to_owned())
+    }
 }
 
 pub(super) fn record_row(record: &Record) -> Result<Row, WriteError> {
     let encoded = wire::encode(record)
         .map_err(|e| WriteError::unencodable(format!("the record {:?}", record.key), &e))?;
-    Ok(Row { key: key_bytes(record.key), value: sealed(&encoded) })
+    Ok(Row { key: key_bytes(record.key), value: with_checksum(&encoded) })
 }
 
-pub(super) fn read_record(key: &[u8], value: &[u8]) -> Result<Record, Damaged> {
+pub(super) fn read_record(key: &[u8], value: &[u8]) -> Result<Record, DamagedRecord> {
     let parsed = parse_key(key);
-    let damaged = |why: String| Damaged { key: parsed, why };
-    let encoded = unsealed(value).map_err(damaged)?;
+    let damaged = |why: String| DamagedRecord { key: parsed, why };
+    let encoded = verify_checksum(value).map_err(damaged)?;
     let record: Record = wire::decode(encoded).map_err(|e| damaged(e.to_string()))?;
     match parsed {
         Some(key) if key == record.key => Ok(record),
@@ -147,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn every_kind_has_a_byte_of_its_own_and_comes_back() {
+    fn every_kind_has_a_unique_byte_and_round_trips() {
         for (n, kind) in KINDS.into_iter().enumerate() {
             assert_eq!(usize::from(kind_byte(kind)), n);
             let row = record_row(&record(kind)).unwrap();
@@ -155,13 +158,13 @@ mod tests {
         }
     }
 
-    /// What is on disks today must be readable tomorrow.
+    /// Golden bytes: existing stores must stay readable.
     #[test]
-    fn the_bytes_on_the_disk_do_not_change() {
+    fn on_disk_encoding_is_stable() {
         let row = record_row(&record(Kind::Config)).unwrap();
         assert_eq!(hex(&row.key), "0900000000000000000000000000000102");
-        assert_eq!(hex(&row.value[SUM_BYTES..]), GOLDEN_RECORD);
-        assert_eq!(hex(&row.value[..SUM_BYTES]), GOLDEN_SUM);
+        assert_eq!(hex(&row.value[CHECKSUM_BYTES..]), GOLDEN_RECORD);
+        assert_eq!(hex(&row.value[..CHECKSUM_BYTES]), GOLDEN_SUM);
     }
 
     const GOLDEN_RECORD: &str = "02010009fb0201050607000104626f6479";
@@ -172,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn any_changed_bit_of_a_value_is_noticed() {
+    fn any_flipped_bit_in_a_value_is_detected() {
         let row = record_row(&record(Kind::Service)).unwrap();
         for bit in 0..row.value.len() * 8 {
             let mut value = row.value.clone();

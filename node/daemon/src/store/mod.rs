@@ -1,26 +1,24 @@
-//! What a node keeps on its disk: the records of desired state, and numbers that
-//! must never be used twice.
+//! A node's persistent state: the desired-state records, and counters whose values must never be reused.
 //!
-//! One file (redb) in the data directory, owned by one process at a time (a lock file says which) and
-//! written by one thread of its own. Writes that wait together are committed together, and each commit is
-//! on the disk (fsync) before anybody is told so.
+//! The store is one redb file in the data directory. A lock file restricts it to one process, and a dedicated thread
+//! writes it. Queued writes are committed together (group commit), and each commit is synced with fsync before it is
+//! acknowledged.
 //!
-//! A file on which a write has failed is never written or believed again. Linux tells of a failed write once and
-//! then shows what never reached the disk, so whatever is built upon such a file is lost with it. The core, which
-//! knows every record, has a new file written ([`Store::renew`]); until that is in place nothing is stored.
+//! After a failed write the file is never written or trusted again. Linux reports a failed write only once and then
+//! serves data that never reached the disk, so later commits would be lost with it. The core, which has every record,
+//! requests a new file ([`Store::rewrite`]); nothing is stored until that succeeds.
 //!
-//! A store that is damaged, is of a newer format or belongs to something else is refused and left
-//! exactly as it is: everything is checked in memory, over a read-only view of the file, before the
-//! file is opened for writing. All nodes hold all records, so the way out of a lost store is always
-//! the same: move it aside and join again.
+//! A file that is damaged, has a newer format or is not a store is rejected and left unmodified: it is checked through
+//! an in-memory overlay before it is opened for writing. Every node has all records, so recovery is always the same:
+//! move the file aside and join again.
 //!
 //! ```text
-//! check.rs    reads the file through overlay.rs, verifies every page, decides whether it may be opened
-//! content.rs  a store as a whole, written into a new file
-//! format.rs   tables, keys and values: how a record looks on the disk
-//! header.rs   takes back a commit that failed
+//! check.rs    verifies every page through overlay.rs before the file is opened for writing
+//! content.rs  writes a complete store to a new file
+//! format.rs   on-disk tables, keys and values
+//! header.rs   rolls back a failed commit
 //! open.rs     directory, lock, first creation
-//! writer.rs   the thread: group commit
+//! writer.rs   the writer thread and group commit
 //! ```
 
 use std::path::{Path, PathBuf};
@@ -45,19 +43,18 @@ mod tests;
 pub use error::{OpenError, WriteError};
 pub use format::FORMAT;
 
-/// How many writes wait for the disk. When it is full, callers wait with theirs.
+/// Capacity of the write queue. Callers wait when it is full.
 pub const WRITE_QUEUE: usize = 256;
 
-/// A record that is in the store and cannot be used. It stays where it is; a good copy from another
-/// node replaces it.
+/// A stored record that cannot be read. It stays in the store until a valid copy from another node replaces it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Damaged {
-    /// `None` when not even the key can be read.
+pub struct DamagedRecord {
+    /// `None` if the key is unreadable too.
     pub key: Option<Key>,
     pub why: String,
 }
 
-/// An open store. Cheap to share by reference; dropping it writes what was accepted, then closes.
+/// An open store. Cheap to share by reference. Dropping it flushes the queued writes and closes the file.
 #[derive(Debug)]
 pub struct Store {
     // Both are `Some` until `drop`.
@@ -68,11 +65,11 @@ pub struct Store {
 }
 
 impl Store {
-    /// Opens the store in `dir`, or makes a new one where there is none. Reads the whole file once.
-    /// Blocking: call it before the loop starts.
+    /// Opens the store in `dir`, or creates it. Reads the whole file once. This blocks, so call it before the core loop
+    /// starts.
     ///
     /// # Errors
-    /// [`OpenError`]; nothing in `dir` was changed, except that a missing directory may have been made.
+    /// [`OpenError`]; nothing in `dir` was changed, except that a missing directory may have been created.
     pub fn open(dir: &Path) -> Result<Self, OpenError> {
         let (database, path, lock) = open::open(dir)?;
         let (failing, failed) = watch::channel(false);
@@ -86,73 +83,72 @@ impl Store {
         Ok(Self { queue: Some(queue), thread: Some(thread), dir: dir.to_owned(), failed })
     }
 
-    /// Every record, and every one that cannot be read.
+    /// Loads all readable records, and lists the unreadable ones.
     ///
     /// # Errors
     /// [`WriteError`] when the file as a whole cannot be read.
-    pub async fn load_records(&self) -> Result<(Vec<Record>, Vec<Damaged>), WriteError> {
-        self.ask(|reply| writer::Request::LoadRecords { reply }).await
+    pub async fn load_records(&self) -> Result<(Vec<Record>, Vec<DamagedRecord>), WriteError> {
+        self.call(|reply| writer::Request::LoadRecords { reply }).await
     }
 
-    /// Puts records on the disk, all or none, each replacing what is there under its key. `Ok` means
-    /// that they survive a power cut.
+    /// Writes records atomically, each replacing any record under its key. `Ok` means that they survive a power
+    /// failure.
     ///
     /// # Errors
-    /// [`WriteError`] says whether the disk or a record was at fault. What was stored before is intact. After
-    /// a fault of the disk nothing is stored until [`Store::renew`] has worked.
+    /// [`WriteError`] indicates whether the disk or a record caused the failure. Existing data is intact. After a disk
+    /// failure nothing is stored until [`Store::rewrite`] succeeds.
     pub async fn put(&self, records: Vec<Record>) -> Result<(), WriteError> {
         let rows = records.iter().map(format::record_row).collect::<Result<Vec<_>, _>>()?;
         self.write(writer::Change::Records(rows)).await.map(drop)
     }
 
-    /// Puts a new file in the place of the old one, after a write of that failed: with these records, which are
-    /// all that there are, and everything else that was in it.
+    /// Replaces the file after a failed write. The new file contains `records`, which must be the complete set, and the
+    /// store's other contents.
     ///
     /// # Errors
-    /// As [`Store::put`]. What was stored before is on the disk all the same, and this can be tried again.
-    pub async fn renew(&self, records: Vec<Record>) -> Result<(), WriteError> {
+    /// Same as [`Store::put`]. Existing data stays on disk, and the call can be retried.
+    pub async fn rewrite(&self, records: Vec<Record>) -> Result<(), WriteError> {
         let rows = records.iter().map(format::record_row).collect::<Result<Vec<_>, _>>()?;
-        self.ask(|reply| writer::Request::Renew { rows, reply }).await
+        self.call(|reply| writer::Request::Rewrite { rows, reply }).await
     }
 
-    /// True from a write that failed until [`Store::renew`] has worked.
+    /// True from a failed write until [`Store::rewrite`] succeeds.
     pub fn failed(&self) -> watch::Receiver<bool> {
         self.failed.clone()
     }
 
-    /// Deletes records, each only if it is this very one that is stored under its key: forgetting what was
-    /// removed long ago must not take what was written under the same key meanwhile.
+    /// Deletes each record only if exactly that record is still stored under its key, so that purging an old tombstone
+    /// cannot delete a newer write.
     ///
     /// # Errors
-    /// As [`Store::put`].
-    pub async fn forget(&self, records: Vec<Record>) -> Result<(), WriteError> {
+    /// Same as [`Store::put`].
+    pub async fn purge(&self, records: Vec<Record>) -> Result<(), WriteError> {
         let rows = records.iter().map(format::record_row).collect::<Result<Vec<_>, _>>()?;
-        self.write(writer::Change::Forget(rows)).await.map(drop)
+        self.write(writer::Change::Purge(rows)).await.map(drop)
     }
 
-    /// A number that this node has never used as its incarnation and never will again: greater than
-    /// the last one and than the wall clock, so that a disk restored from a backup repeats none. It is
-    /// on the disk before it is returned.
+    /// Allocates an incarnation that this node has never used. It exceeds both the previous one and the wall clock, so
+    /// a disk restored from a backup repeats none. It is on disk before it is returned.
     ///
     /// # Errors
-    /// As [`Store::put`].
-    pub async fn draw_incarnation(&self, now: Wall) -> Result<Incarnation, WriteError> {
-        self.write(writer::Change::DrawIncarnation(now)).await.map(Incarnation)
+    /// Same as [`Store::put`].
+    pub async fn next_incarnation(&self, now: Wall) -> Result<Incarnation, WriteError> {
+        self.write(writer::Change::NextIncarnation(now)).await.map(Incarnation)
     }
 
-    /// A small value of the daemon's own, by name.
+    /// Reads one of the daemon's metadata values.
     ///
     /// # Errors
-    /// As [`Store::load_records`].
+    /// Same as [`Store::load_records`].
     pub async fn meta(&self, name: &str) -> Result<Option<Vec<u8>>, WriteError> {
         let name = format::meta_name(name);
-        self.ask(|reply| writer::Request::Meta { name, reply }).await
+        self.call(|reply| writer::Request::Meta { name, reply }).await
     }
 
-    /// Sets a small value of the daemon's own. At most [`format::MAX_META_BYTES`].
+    /// Sets one of the daemon's metadata values, of at most [`format::MAX_META_BYTES`].
     ///
     /// # Errors
-    /// As [`Store::put`].
+    /// Same as [`Store::put`].
     pub async fn set_meta(&self, name: &str, value: Vec<u8>) -> Result<(), WriteError> {
         if value.len() > format::MAX_META_BYTES {
             return Err(WriteError::TooLarge {
@@ -163,30 +159,30 @@ impl Store {
         self.write(writer::Change::Meta(format::meta_name(name), value)).await.map(drop)
     }
 
-    /// The directory that the store is in.
+    /// The store's directory.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
     async fn write(&self, change: writer::Change) -> Result<u64, WriteError> {
-        self.ask(|reply| writer::Request::Write { change, reply }).await
+        self.call(|reply| writer::Request::Write { change, reply }).await
     }
 
-    async fn ask<T>(
+    async fn call<T>(
         &self,
         request: impl FnOnce(oneshot::Sender<Result<T, WriteError>>) -> writer::Request,
     ) -> Result<T, WriteError> {
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         let queue = self.queue.as_ref().ok_or(WriteError::Closed)?;
         queue.send(request(reply)).await.map_err(|_| WriteError::Closed)?;
-        answer.await.unwrap_or(Err(WriteError::Closed))
+        response.await.unwrap_or(Err(WriteError::Closed))
     }
 }
 
 impl Drop for Store {
     fn drop(&mut self) {
-        // Closing the queue ends the thread after what was accepted; joining it frees the lock, so that
-        // whoever opens the store next does not find it in use.
+        // Closing the queue stops the thread after the queued writes. Joining it releases the lock, so that the store
+        // can be reopened immediately.
         drop(self.queue.take());
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();

@@ -1,11 +1,11 @@
-//! From a directory to an open store: the lock, the check, the first creation.
+//! Opens a store in a directory: takes the lock, then checks the file or creates it.
 
 use std::fs::{DirBuilder, DirEntry, File, Metadata, OpenOptions, Permissions};
 use std::io::{Read, Seek, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use files::Draft;
+use files::AtomicFile;
 use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
 use nix::unistd::geteuid;
@@ -13,30 +13,30 @@ use redb::{Builder, Database};
 
 use super::OpenError;
 use super::check::check;
-use super::content::Content;
+use super::content::StoreContent;
 
 pub(super) const STORE_FILE: &str = "store.redb";
 const LOCK_FILE: &str = "lock";
 
-/// How much of the file redb keeps in memory. All records are in memory anyway, in the core.
+/// redb's cache size. It is small because the core keeps all records in memory.
 pub(super) const CACHE_BYTES: usize = 1024 * 1024;
 
-/// The directory is ours while this lives: the kernel frees it when the process ends, however it ends.
+/// An exclusive lock on the data directory. The kernel releases it when the process exits for any reason.
 #[derive(Debug)]
 pub(super) struct Lock {
     _file: Flock<File>,
 }
 
-/// The store's file, ready for writing, and what makes it ours.
+/// Opens the store for writing. Returns the database, its path and the directory lock.
 pub(super) fn open(dir: &Path) -> Result<(Database, PathBuf, Lock), OpenError> {
     DirBuilder::new()
         .recursive(true)
         .mode(0o700)
         .create(dir)
-        .map_err(|e| OpenError::from_io(dir, "make the directory", &e))?;
+        .map_err(|e| OpenError::from_io(dir, "create the directory", &e))?;
     if let Err(error) = restrict(dir) {
         tracing::warn!(
-            "the data directory {} is open to other users: {error}. Give shoal a directory of its own, with mode 0700",
+            "the data directory {} is accessible to other users: {error}. Give shoal a directory of its own, with mode 0700",
             dir.display()
         );
     }
@@ -45,19 +45,20 @@ pub(super) fn open(dir: &Path) -> Result<(Database, PathBuf, Lock), OpenError> {
     match path.symlink_metadata() {
         Ok(_) => check(&path)?,
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => {
-            Content::default()
-                .write_anew(&path, &[])
+            StoreContent::default()
+                .write_atomically(&path, &[])
                 .map_err(|e| OpenError::from_redb(&path, "create", e))?;
         }
-        Err(e) => return Err(OpenError::from_io(&path, "look at", &e)),
+        Err(e) => return Err(OpenError::from_io(&path, "stat", &e)),
     }
-    // What a power cut left of one that was being written only takes room.
-    let _ = Draft::forget(&path);
+    // Remove any temporary file that a power failure left behind.
+    let _ = AtomicFile::remove_stale(&path);
     let database = open_checked(&path)?;
     Ok((database, path, lock))
 }
 
-/// Closes an existing directory to other users, unless they use it: `--data-dir /tmp` must not lock them out of `/tmp`.
+/// Restricts an existing directory to its owner, unless it is shared: `--data-dir /tmp` must not lock other users out
+/// of `/tmp`.
 fn restrict(dir: &Path) -> std::io::Result<()> {
     const OTHERS: u32 = 0o077;
     const STICKY: u32 = 0o1000;
@@ -75,7 +76,7 @@ fn restrict(dir: &Path) -> std::io::Result<()> {
     std::fs::set_permissions(dir, Permissions::from_mode(0o700))
 }
 
-/// Opens a file that [`check`] has found sound, or that this process has just written.
+/// Opens a file that has passed [`check`], or that this process has just written.
 pub(super) fn open_checked(path: &Path) -> Result<Database, OpenError> {
     Builder::new()
         .set_cache_size(CACHE_BYTES)

@@ -1,8 +1,7 @@
-//! A file to look at: reads come from the disk, writes stay in memory.
+//! A copy-on-write view of a file: reads come from the disk, writes stay in memory.
 //!
-//! redb repairs a file that was not closed cleanly by writing to it. That is right for a sound file
-//! and wrong for a damaged one, which must stay as it is for whoever tries to save it. So the file is
-//! first opened through this, checked to the last page, and only then opened for real.
+//! redb repairs a file that was not closed cleanly by writing to it. A damaged file must stay unmodified for recovery
+//! attempts, so the file is first opened through this overlay and fully verified, and only then opened directly.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -23,7 +22,7 @@ pub(super) struct Overlay {
 #[derive(Debug)]
 struct State {
     len: u64,
-    /// How much of the file still shows through: a file that was cut and grown again shows zeros.
+    /// The length of the underlying file that is still visible. After a truncation, a regrown region reads as zeros.
     visible: u64,
     pages: BTreeMap<u64, Box<[u8]>>,
 }
@@ -35,7 +34,7 @@ impl Overlay {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        // A panic while it was held leaves whole pages; the check fails anyway after a panic.
+        // A panic under the lock leaves only complete pages, and the check fails after a panic anyway.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -54,11 +53,11 @@ impl Overlay {
 }
 
 fn beyond_end() -> io::Error {
-    io::Error::new(io::ErrorKind::UnexpectedEof, "the file ends before that")
+    io::Error::new(io::ErrorKind::UnexpectedEof, "access beyond the end of the file")
 }
 
-/// The page that `at` is in, the place in it, and how much of `left` is in that page.
-fn place(at: u64, left: usize) -> (u64, usize, usize) {
+/// Returns the page that contains `at`, the offset in it, and how many of `left` bytes fall in that page.
+fn locate(at: u64, left: usize) -> (u64, usize, usize) {
     let within = (at % PAGE) as usize;
     (at / PAGE, within, left.min(PAGE as usize - within))
 }
@@ -75,7 +74,7 @@ impl StorageBackend for Overlay {
         }
         let mut done = 0;
         while done < out.len() {
-            let (number, within, count) = place(offset + done as u64, out.len() - done);
+            let (number, within, count) = locate(offset + done as u64, out.len() - done);
             let page = self.page(&state, number)?;
             out[done..done + count].copy_from_slice(&page[within..within + count]);
             done += count;
@@ -101,7 +100,7 @@ impl StorageBackend for Overlay {
         state.len = state.len.max(end);
         let mut done = 0;
         while done < data.len() {
-            let (number, within, count) = place(offset + done as u64, data.len() - done);
+            let (number, within, count) = locate(offset + done as u64, data.len() - done);
             let mut page = self.page(&state, number)?;
             page[within..within + count].copy_from_slice(&data[done..done + count]);
             state.pages.insert(number, page);

@@ -1,8 +1,8 @@
-//! The store's own thread: the only place that touches the file once it is open.
+//! The store's writer thread, the only code that accesses the file once it is open.
 //!
-//! Writes that wait together share one transaction and so one fsync (group commit): a hundred
-//! concurrent commands cost little more than one. When a commit fails all of its writes fail, and the file
-//! is closed for good: nothing is written until [`Request::Renew`] has put a new one in its place.
+//! Queued writes share one transaction and therefore one fsync (group commit), so a hundred concurrent commands cost
+//! little more than one. If a commit fails, all of its writes fail and the file is closed permanently: nothing is
+//! written until [`Request::Rewrite`] has replaced it.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -13,42 +13,42 @@ use redb::{Database, ReadableDatabase, ReadableTable};
 use tokio::sync::{mpsc, oneshot, watch};
 use tracing::warn;
 
-use super::content::Content;
+use super::content::StoreContent;
 use super::format::{self, COUNTERS, INCARNATION_COUNTER, META, RECORDS, Row};
 use super::header::Header;
 use super::open::{Lock, open_checked};
-use super::{Damaged, WriteError};
+use super::{DamagedRecord, WriteError};
 
-/// The most changes in one transaction. More wait for the next one.
-const GROUP: usize = 128;
-/// A transaction is closed when it has taken this much.
-const GROUP_BYTES: usize = 8 * 1024 * 1024;
+/// Maximum number of changes per transaction. Further ones wait for the next.
+const MAX_GROUP_CHANGES: usize = 128;
+/// A transaction accepts no more changes once it reaches this size.
+const MAX_GROUP_BYTES: usize = 8 * 1024 * 1024;
 
 type Reply<T> = oneshot::Sender<Result<T, WriteError>>;
 
 #[derive(Debug)]
 pub(super) enum Change {
     Records(Vec<Row>),
-    /// Deletes what is exactly so under its key.
-    Forget(Vec<Row>),
+    /// Deletes each row only if the stored value is identical.
+    Purge(Vec<Row>),
     Meta(String, Vec<u8>),
-    DrawIncarnation(Wall),
+    NextIncarnation(Wall),
 }
 
 #[derive(Debug)]
 pub(super) enum Request {
-    /// Answered with the number drawn, or 0.
+    /// Replies with the allocated incarnation, or 0 for other changes.
     Write {
         change: Change,
         reply: Reply<u64>,
     },
-    /// These are all records that there are: a new file with them takes the place of the old one.
-    Renew {
+    /// Replaces the file with a new one. `rows` is the complete set of records.
+    Rewrite {
         rows: Vec<Row>,
         reply: Reply<()>,
     },
     LoadRecords {
-        reply: Reply<(Vec<Record>, Vec<Damaged>)>,
+        reply: Reply<(Vec<Record>, Vec<DamagedRecord>)>,
     },
     Meta {
         name: String,
@@ -59,9 +59,9 @@ pub(super) enum Request {
 impl Change {
     fn bytes(&self) -> usize {
         match self {
-            Self::Records(rows) | Self::Forget(rows) => rows.iter().map(|r| r.value.len()).sum(),
+            Self::Records(rows) | Self::Purge(rows) => rows.iter().map(|r| r.value.len()).sum(),
             Self::Meta(_, value) => value.len(),
-            Self::DrawIncarnation(_) => 0,
+            Self::NextIncarnation(_) => 0,
         }
     }
 }
@@ -69,11 +69,11 @@ impl Change {
 /// An open store.
 #[derive(Debug)]
 pub(super) struct Writer {
-    /// Or why the file is closed: a write or a read of it has failed.
+    /// The database, or the read or write error that closed it.
     database: Result<Database, WriteError>,
     header: Header,
     path: PathBuf,
-    content: Content,
+    content: StoreContent,
     /// Whether the file is closed.
     failed: watch::Sender<bool>,
     _lock: Lock,
@@ -86,7 +86,7 @@ impl Writer {
         lock: Lock,
         failed: watch::Sender<bool>,
     ) -> Result<Self, redb::Error> {
-        let content = Content::read(&database)?;
+        let content = StoreContent::read(&database)?;
         let header = Header::of(&path).map_err(redb::Error::Io)?;
         Ok(Self { database: Ok(database), header, path, content, failed, _lock: lock })
     }
@@ -99,13 +99,13 @@ impl Writer {
                 Request::Write { change, reply } => {
                     let mut bytes = change.bytes();
                     let mut group = vec![(change, reply)];
-                    while group.len() < GROUP && bytes < GROUP_BYTES {
+                    while group.len() < MAX_GROUP_CHANGES && bytes < MAX_GROUP_BYTES {
                         match requests.try_recv() {
                             Ok(Request::Write { change, reply }) => {
                                 bytes += change.bytes();
                                 group.push((change, reply));
                             }
-                            // A read waits its turn, so that it sees what was written before it.
+                            // A read waits for the group, so that it sees all earlier writes.
                             Ok(other) => {
                                 next = Some(other);
                                 break;
@@ -115,7 +115,7 @@ impl Writer {
                     }
                     self.write_group(group);
                 }
-                Request::Renew { rows, reply } => drop(reply.send(self.renew(&rows))),
+                Request::Rewrite { rows, reply } => drop(reply.send(self.rewrite(&rows))),
                 Request::LoadRecords { reply } => drop(reply.send(self.load_records())),
                 Request::Meta { name, reply } => {
                     drop(reply.send(Ok(self.content.meta.get(&name).cloned())));
@@ -127,7 +127,7 @@ impl Writer {
         }
     }
 
-    /// Closes the file: nothing is written to it any more.
+    /// Closes the file, so that nothing more is written to it.
     fn close(&mut self, error: redb::Error) -> WriteError {
         let error = WriteError::from_redb(&self.path, error);
         self.database = Err(error.clone());
@@ -135,10 +135,10 @@ impl Writer {
         error
     }
 
-    fn take_back(&mut self, error: redb::Error) -> WriteError {
+    fn roll_back(&mut self, error: redb::Error) -> WriteError {
         let error = self.close(error);
         if let Err(error) = self.header.restore() {
-            warn!(%error, "a change that was refused may be there after the next start");
+            warn!(%error, "cannot roll back a failed change; it may reappear after a restart");
         }
         error
     }
@@ -146,18 +146,18 @@ impl Writer {
     fn write_group(&mut self, group: Vec<(Change, Reply<u64>)>) {
         let result = match &self.database {
             Ok(database) => match commit(database, &group) {
-                // Read from memory that the commit has just filled.
-                Ok(drawn) => self.header.note().map(|()| drawn).map_err(redb::Error::Io),
+                // This reads from the page cache that the commit has just filled.
+                Ok(allocated) => self.header.save().map(|()| allocated).map_err(redb::Error::Io),
                 Err(error) => Err(error),
             }
-            .map_err(|error| self.take_back(error)),
+            .map_err(|error| self.roll_back(error)),
             Err(closed) => Err(closed.clone()),
         };
         match result {
-            Ok(drawn) => {
-                for ((change, reply), number) in group.into_iter().zip(drawn) {
-                    self.keep(change, number);
-                    // Whoever asked may have gone; it is stored all the same.
+            Ok(allocated) => {
+                for ((change, reply), number) in group.into_iter().zip(allocated) {
+                    self.cache_change(change, number);
+                    // The change is stored even if the caller is gone.
                     let _ = reply.send(Ok(number));
                 }
             }
@@ -169,21 +169,22 @@ impl Writer {
         }
     }
 
-    /// Notes what nobody else remembers of a change that is on the disk.
-    fn keep(&mut self, change: Change, drawn: u64) {
+    /// Updates the in-memory copy of the data that the core does not have, after a committed change.
+    fn cache_change(&mut self, change: Change, allocated: u64) {
         match change {
-            Change::Records(rows) if !self.content.unread.is_empty() => {
-                rows.iter().for_each(|row| _ = self.content.unread.remove(&row.key));
+            Change::Records(rows) if !self.content.unreadable.is_empty() => {
+                rows.iter().for_each(|row| _ = self.content.unreadable.remove(&row.key));
             }
-            Change::Records(_) | Change::Forget(_) => {}
+            Change::Records(_) | Change::Purge(_) => {}
             Change::Meta(name, value) => _ = self.content.meta.insert(name, value),
-            Change::DrawIncarnation(_) => self.content.incarnation = Some(drawn),
+            Change::NextIncarnation(_) => self.content.incarnation = Some(allocated),
         }
     }
 
-    fn renew(&mut self, rows: &[Row]) -> Result<(), WriteError> {
+    fn rewrite(&mut self, rows: &[Row]) -> Result<(), WriteError> {
         let (path, content) = (&self.path, &self.content);
-        let renewed = content.write_anew(path, rows).map_err(|e| WriteError::from_redb(path, e));
+        let renewed =
+            content.write_atomically(path, rows).map_err(|e| WriteError::from_redb(path, e));
         let opened = renewed.and_then(|()| {
             let database = open_checked(path).map_err(|e| WriteError::from_open(path, e))?;
             let header = Header::of(path);
@@ -195,13 +196,13 @@ impl Writer {
         self.database.as_ref().map(drop).map_err(Clone::clone)
     }
 
-    fn load_records(&mut self) -> Result<(Vec<Record>, Vec<Damaged>), WriteError> {
+    fn load_records(&mut self) -> Result<(Vec<Record>, Vec<DamagedRecord>), WriteError> {
         let read = match &self.database {
             Ok(database) => read_records(database).map_err(|e| self.close(e)),
             Err(closed) => Err(closed.clone()),
         };
-        let (records, damaged, unread) = read?;
-        self.content.unread = unread;
+        let (records, damaged, unreadable) = read?;
+        self.content.unreadable = unreadable;
         Ok((records, damaged))
     }
 }
@@ -209,7 +210,7 @@ impl Writer {
 fn commit(database: &Database, group: &[(Change, Reply<u64>)]) -> Result<Vec<u64>, redb::Error> {
     // redb's default durability is Immediate: commit returns after fsync.
     let transaction = database.begin_write()?;
-    let mut drawn = Vec::with_capacity(group.len());
+    let mut allocated = Vec::with_capacity(group.len());
     {
         let mut records = transaction.open_table(RECORDS)?;
         let mut meta = transaction.open_table(META)?;
@@ -222,11 +223,11 @@ fn commit(database: &Database, group: &[(Change, Reply<u64>)]) -> Result<Vec<u64
                         records.insert(row.key.as_slice(), row.value.as_slice())?;
                     }
                 }
-                Change::Forget(rows) => {
+                Change::Purge(rows) => {
                     for Row { key, value } in rows {
                         let same = records
                             .get(key.as_slice())?
-                            .is_some_and(|held| held.value() == value.as_slice());
+                            .is_some_and(|stored| stored.value() == value.as_slice());
                         if same {
                             records.remove(key.as_slice())?;
                         }
@@ -235,33 +236,35 @@ fn commit(database: &Database, group: &[(Change, Reply<u64>)]) -> Result<Vec<u64
                 Change::Meta(name, value) => {
                     meta.insert(name.as_str(), value.as_slice())?;
                 }
-                Change::DrawIncarnation(now) => {
+                Change::NextIncarnation(now) => {
                     let last = counters.get(INCARNATION_COUNTER)?.map_or(0, |v| v.value());
                     number = last.saturating_add(1).max(now.0);
                     counters.insert(INCARNATION_COUNTER, number)?;
                 }
             }
-            drawn.push(number);
+            allocated.push(number);
         }
     }
     transaction.commit()?;
-    Ok(drawn)
+    Ok(allocated)
 }
 
 type Rows = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// The records, what is wrong with the others, and those others as they are.
-fn read_records(database: &Database) -> Result<(Vec<Record>, Vec<Damaged>, Rows), redb::Error> {
-    let (mut records, mut damaged, mut unread) = (Vec::new(), Vec::new(), Rows::new());
+/// Returns the readable records, the errors of the unreadable ones, and the raw rows of the latter.
+fn read_records(
+    database: &Database,
+) -> Result<(Vec<Record>, Vec<DamagedRecord>, Rows), redb::Error> {
+    let (mut records, mut damaged, mut unreadable) = (Vec::new(), Vec::new(), Rows::new());
     for row in database.begin_read()?.open_table(RECORDS)?.iter()? {
         let (key, value) = row?;
         match format::read_record(key.value(), value.value()) {
             Ok(record) => records.push(record),
-            Err(one) => {
-                damaged.push(one);
-                unread.insert(key.value().to_vec(), value.value().to_vec());
+            Err(error) => {
+                damaged.push(error);
+                unreadable.insert(key.value().to_vec(), value.value().to_vec());
             }
         }
     }
-    Ok((records, damaged, unread))
+    Ok((records, damaged, unreadable))
 }

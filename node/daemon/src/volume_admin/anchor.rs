@@ -24,7 +24,8 @@ use super::locked;
 use crate::engine_http;
 use crate::runtime::Owner;
 
-/// Its value is the node's id. The anchor does not carry [`label::NODE`], by which the runtime finds its tasks.
+/// The anchor's label, whose value is the node ID. The anchor lacks [`label::NODE`], so the runtime does not take it
+/// for a task.
 pub(super) const LABEL: &str = "shoal.anchor";
 /// Set by the engine on a volume that it had to create for an anchor's mount. Its value is the anchor's name.
 const CREATED_FOR: &str = "shoal.anchor.created";
@@ -36,25 +37,30 @@ pub(crate) struct Anchor {
     pub(super) engine: Engine,
     owner: Owner,
     /// Serialises all changes.
-    changing: Arc<tokio::sync::Mutex<()>>,
+    update_lock: Arc<tokio::sync::Mutex<()>>,
     warning: Arc<Mutex<Option<String>>>,
 }
 
 impl Anchor {
     pub(crate) fn new(socket: PathBuf, owner: Owner) -> Self {
-        Self { engine: Engine { socket }, owner, changing: Arc::default(), warning: Arc::default() }
+        Self {
+            engine: Engine { socket },
+            owner,
+            update_lock: Arc::default(),
+            warning: Arc::default(),
+        }
     }
 
-    /// Explains why volumes are not fully protected, if that is so.
+    /// Returns the reason why volumes are not fully protected, if any.
     pub(super) fn warning(&self) -> Option<String> {
         locked(&self.warning).clone()
     }
 
-    /// Makes the anchor mount exactly those of `wanted` that exist. With an empty set the anchor is removed.
-    pub(super) async fn protect(&self, wanted: &BTreeSet<String>) -> Result<(), String> {
-        let _changing = self.changing.lock().await;
-        let result = self.replace(wanted.clone()).await;
-        let warning = result.as_ref().err().filter(|_| !wanted.is_empty()).map(|error| {
+    /// Makes the anchor mount exactly the volumes in `desired` that exist. With an empty set the anchor is removed.
+    pub(super) async fn protect(&self, desired: &BTreeSet<String>) -> Result<(), String> {
+        let _guard = self.update_lock.lock().await;
+        let result = self.replace(desired.clone()).await;
+        let warning = result.as_ref().err().filter(|_| !desired.is_empty()).map(|error| {
             format!("`docker system prune --volumes` can delete volumes on this host: {error}")
         });
         let previous = std::mem::replace(&mut *locked(&self.warning), warning.clone());
@@ -67,7 +73,7 @@ impl Anchor {
     /// Releases a volume from the anchor and removes it. Succeeds if the volume does not exist.
     ///
     /// # Errors
-    /// The engine's refusal, for example because another container has the volume.
+    /// Returns the engine's error, for example if another container uses the volume.
     pub(crate) async fn remove_volume(&self, name: &str) -> Result<(), String> {
         self.without(name, self.engine.remove_volume(name)).await?
     }
@@ -79,13 +85,13 @@ impl Anchor {
         name: &str,
         action: impl Future<Output = T>,
     ) -> Result<T, String> {
-        let _changing = self.changing.lock().await;
+        let _guard = self.update_lock.lock().await;
         let users = self.engine.containers("volume", name).await?;
-        // While another container has the volume, the engine refuses to remove it anyway.
+        // While another container uses the volume, the engine refuses to remove it anyway.
         if !users.is_empty() && users.iter().all(|user| self.is_own(user)) {
             let held = users.iter().flat_map(Container::volumes).filter(|held| *held != name);
             let replaced = self.replace(held.map(str::to_owned).collect()).await;
-            // Also an anchor that does not start has taken the old one's place.
+            // The old anchor may have been replaced even if the new anchor failed to start.
             if replaced.is_err() && !self.engine.containers("volume", name).await?.is_empty() {
                 replaced?;
             }
@@ -106,33 +112,33 @@ impl Anchor {
             && value(label::CLUSTER) == Some(self.owner.cluster.to_string())
     }
 
-    async fn replace(&self, mut wanted: BTreeSet<String>) -> Result<(), String> {
+    async fn replace(&self, mut desired: BTreeSet<String>) -> Result<(), String> {
         let mut anchors = self.engine.containers("label", LABEL).await?;
         anchors.retain(|container| self.is_own(container));
-        if !wanted.is_empty() {
+        if !desired.is_empty() {
             // The engine would create a missing volume, and cannot start a container with a volume whose directory is gone.
             let mut usable = self.engine.local_volumes().await?;
             usable.retain(|volume| volume.is_plain() && !volume.lacks_directory());
             let usable: BTreeSet<String> = usable.into_iter().map(|volume| volume.name).collect();
-            wanted.retain(|name| usable.contains(name));
+            desired.retain(|name| usable.contains(name));
         }
-        if wanted.is_empty() {
+        if desired.is_empty() {
             return self.remove_all(&anchors).await;
         }
-        let wanted: BTreeSet<&str> = wanted.iter().map(String::as_str).collect();
+        let desired: BTreeSet<&str> = desired.iter().map(String::as_str).collect();
         anchors.sort_by_key(|anchor| !anchor.is_running());
         let fitting = anchors.iter().position(|anchor| {
-            anchor.volumes().collect::<BTreeSet<_>>() == wanted
+            anchor.volumes().collect::<BTreeSet<_>>() == desired
                 && !matches!(anchor.state.as_str(), "removing" | "dead")
         });
         let current = match fitting {
             Some(position) => anchors.remove(position),
-            None => self.create(&wanted).await?,
+            None => self.create(&desired).await?,
         };
         let started = if current.is_running() { Ok(()) } else { self.start(&current).await };
         for old in &anchors {
             // A running anchor with some of the volumes protects better than a stopped one with all of them.
-            let helps = old.is_running() && old.volumes().all(|name| wanted.contains(name));
+            let helps = old.is_running() && old.volumes().all(|name| desired.contains(name));
             if started.is_ok() || !helps {
                 self.remove_container(&old.id).await?;
             }
@@ -161,7 +167,7 @@ impl Anchor {
         }
         let id = created.as_ref().and_then(|created| created["Id"].as_str());
         let id = id.ok_or("the anchor's image was removed right after its import")?.to_owned();
-        // A volume that was deleted since the listing has now been created again, empty. That must not pass for the data.
+        // The engine recreates, empty, any volume deleted since the listing. That must not be mistaken for the data.
         let mut recreated = self.engine.local_volumes().await?;
         recreated.retain(|volume| volume.label(CREATED_FOR) == Some(&name) && volume.is_empty());
         if recreated.is_empty() {
@@ -210,9 +216,9 @@ impl Anchor {
                 .header(CONTENT_TYPE, "application/x-tar")
                 .body(Body::from(archive))
                 .map_err(|error| error.to_string())?;
-        let response = engine_http::ask(&self.engine.socket, request).await?;
+        let response = engine_http::send_versioned(&self.engine.socket, request).await?;
         let body = response.into_body().collect().await.map_err(|e| e.to_string())?.to_bytes();
-        // A refusal has a message; a failure after the response has begun is a line with an error.
+        // An error response has a `message`. A failure after the response has begun is a line with an `error`.
         let lines = serde_json::Deserializer::from_slice(&body).into_iter::<Value>();
         let failure = lines.map_while(Result::ok).find_map(|line| {
             line.get("error").or(line.get("message"))?.as_str().map(str::to_owned)
@@ -232,7 +238,7 @@ impl Anchor {
             let image = format!("/images/{REPOSITORY}:{TAG}");
             // The engine refuses while another node's anchor uses it.
             if let Err(error) = self.engine.call(Method::DELETE, &image, None).await {
-                debug!(%error, "the anchor's image stays");
+                debug!(%error, "cannot remove the anchor's image");
             }
         }
         Ok(())

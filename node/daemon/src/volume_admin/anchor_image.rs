@@ -13,12 +13,12 @@ const LOAD_ADDRESS: u64 = 0x40_0000;
 const ELF_HEADER_BYTES: u16 = 64;
 const PROGRAM_HEADER_BYTES: u16 = 56;
 
-/// The ELF machine number and the machine code for an architecture, as Rust names it.
+/// Returns the ELF machine number and the machine code for a Rust architecture name.
 fn machine_code(architecture: &str) -> Option<(u16, Vec<u8>)> {
     match architecture {
         // loop: mov eax, 34 (pause); syscall; jmp loop
         "x86_64" => Some((62, vec![0xb8, 34, 0, 0, 0, 0x0f, 0x05, 0xeb, 0xf7])),
-        // There is no pause system call here; ppoll without descriptors and timeout does the same.
+        // aarch64 has no pause system call. ppoll without descriptors or a timeout is equivalent.
         "aarch64" => {
             let instructions: [u32; 7] = [
                 0xd280_0000, // loop: mov x0, 0
@@ -68,8 +68,8 @@ fn executable(architecture: &str) -> Option<Vec<u8>> {
     Some(file)
 }
 
-/// The root file system, as `docker import` takes it. On an architecture without machine code here the executable is empty: the
-/// container can be created, but does not start.
+/// Builds the root file system as a tar archive for `docker import`. On an unsupported architecture the executable is
+/// empty, so the container can be created but does not start.
 pub(super) fn archive() -> io::Result<Vec<u8>> {
     let content = executable(std::env::consts::ARCH).unwrap_or_default();
     let mut header = tar::Header::new_ustar();
@@ -93,7 +93,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("image.tar");
         std::fs::write(&file, archive().unwrap()).unwrap();
-        // Another process unpacks it: a file that this one has open for writing could not be executed.
+        // Unpack in another process, because a file that this process has open for writing cannot be executed.
         let unpacked = Command::new("tar").arg("-xf").arg(&file).current_dir(&directory).status();
         assert!(unpacked.unwrap().success());
         let mut child = Command::new(directory.path().join(EXECUTABLE)).spawn().unwrap();

@@ -46,7 +46,7 @@ impl Retention {
         }
         *self = Self { saved: self.retained(), saved_at: Instant::now() };
         let (file, text) = (file.to_owned(), self.saved.0.to_string());
-        let write = move || files::write_whole(&file, text.as_bytes()).map_err(|e| e.to_string());
+        let write = move || files::write_atomic(&file, text.as_bytes()).map_err(|e| e.to_string());
         if let Err(error) = blocking(write).await {
             debug!(%error, "cannot save the age of a conflict copy");
         }
@@ -54,7 +54,7 @@ impl Retention {
 }
 
 impl VolumeAdmin {
-    /// Runs after each housekeeping pass, in a loop of its own because measuring a large copy must not delay the anchor.
+    /// Runs after each housekeeping pass. It has its own loop because measuring a large copy must not delay the anchor.
     pub(super) async fn maintain_conflict_copies(
         &self,
         mut passes: watch::Receiver<VolumeCatalog>,
@@ -109,7 +109,8 @@ impl VolumeAdmin {
     }
 
     async fn delete(&self, copy: &ConflictCopyInfo) -> Result<(), String> {
-        let volumes = self.core.read(Node::following).await.ok_or("the node is stopping")?;
+        let volumes =
+            self.core.read(Node::replicated_volumes).await.ok_or("the node is stopping")?;
         let restoring = volumes.iter().any(|it| it.volume == copy.volume && it.restoring);
         if restoring || self.is_reserved(&copy.name) {
             return Err("it may be the source of a pending promotion".to_owned());

@@ -8,7 +8,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use crate::engine_http::ask_json;
+use crate::engine_http::request_json;
 
 /// A volume as the engine lists it.
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -42,10 +42,11 @@ impl Volume {
     }
 
     pub(super) fn dirs(&self) -> copies::Dirs {
-        copies::Dirs { data: self.mountpoint.clone(), beside: self.metadata() }
+        copies::Dirs { data: self.mountpoint.clone(), meta_dir: self.metadata() }
     }
 
-    /// Whether the data directory was deleted behind the engine's back. False if shoal cannot see the engine's directory at all.
+    /// Whether the data directory was deleted without the engine's knowledge. False if shoal cannot see the engine's
+    /// directory at all.
     pub(super) fn lacks_directory(&self) -> bool {
         self.mountpoint.ancestors().nth(2).is_some_and(Path::is_dir) && !self.mountpoint.is_dir()
     }
@@ -96,32 +97,32 @@ pub(super) struct Engine {
 }
 
 impl Engine {
-    /// Returns `None` for a 404, and the engine's message for any other refusal.
+    /// Calls the engine. Returns `None` for a 404, and the engine's message for any other error.
     pub(super) async fn call(
         &self,
         method: Method,
         path: &str,
         body: Option<&Value>,
     ) -> Result<Option<Value>, String> {
-        let (status, answer) = ask_json(&self.socket, method, path, body).await?;
+        let (status, response) = request_json(&self.socket, method, path, body).await?;
         match status {
             StatusCode::NOT_FOUND => Ok(None),
-            _ if status.is_success() || status == StatusCode::NOT_MODIFIED => Ok(Some(answer)),
-            _ => Err(answer["message"]
+            _ if status.is_success() || status == StatusCode::NOT_MODIFIED => Ok(Some(response)),
+            _ => Err(response["message"]
                 .as_str()
                 .map_or_else(|| format!("the engine responded with {status}"), str::to_owned)),
         }
     }
 
-    /// Leaves volume plugins out, which may be slow to list theirs.
+    /// Lists only local volumes, because volume plugins may be slow to respond.
     pub(super) async fn local_volumes(&self) -> Result<Vec<Volume>, String> {
         self.volumes("driver", "local").await
     }
 
     pub(super) async fn volumes(&self, filter: &str, value: &str) -> Result<Vec<Volume>, String> {
         let path = format!("/volumes?{}", filters(&json!({ filter: [value] })));
-        let mut answer = self.call(Method::GET, &path, None).await?.unwrap_or_default();
-        let volumes = answer.get_mut("Volumes").ok_or("the engine does not list its volumes")?;
+        let mut response = self.call(Method::GET, &path, None).await?.unwrap_or_default();
+        let volumes = response.get_mut("Volumes").ok_or("the engine returned no volume list")?;
         Ok(parse::<Option<_>>(volumes.take())?.unwrap_or_default())
     }
 
@@ -178,7 +179,7 @@ fn volume_path(name: &str) -> Result<String, String> {
     check_name(name).map(|()| format!("/volumes/{name}"))
 }
 
-fn parse<T: DeserializeOwned>(answer: Value) -> Result<T, String> {
-    serde_json::from_value(answer)
+fn parse<T: DeserializeOwned>(response: Value) -> Result<T, String> {
+    serde_json::from_value(response)
         .map_err(|error| format!("cannot read the engine's response: {error}"))
 }

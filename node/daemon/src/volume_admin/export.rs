@@ -1,4 +1,4 @@
-//! Exports a volume of this host as a tar archive of one moment.
+//! Exports a volume on this host as a point-in-time tar archive.
 //!
 //! Data that can change is first copied to a snapshot next to it, so containers are frozen only briefly however slowly the archive
 //! is read. Idle data is read in place, and the export fails if its fingerprint has changed by the end.
@@ -20,12 +20,12 @@ use super::messages::{Failure, FailureKind, Status};
 use super::transfers::{CHUNK_BYTES, Event};
 use super::{VolumeAdmin, blocking, locked, size_text};
 use crate::api::backend::Backend;
-use crate::volumes::engine::{Engine as ReplicationEngine, Folders};
-use crate::volumes::room;
+use crate::volumes::disk_space;
+use crate::volumes::engine::{Engine as ReplicationEngine, VolumeDirs};
 
-/// How often a snapshot is started again because something changed the data without being frozen.
+/// Maximum number of snapshot attempts when the data is changed by a writer that was not frozen.
 const SNAPSHOT_ATTEMPTS: usize = 3;
-/// How often, and at which interval, a standby copy is checked until no replication round is being applied to it.
+/// Number and interval of the checks that wait for a replication round on a standby copy to finish.
 const SEAL_CHECKS: usize = 20;
 const SEAL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -39,7 +39,7 @@ struct Export {
     standby: bool,
     events: mpsc::Sender<Event>,
     /// Why the current snapshot cannot be used.
-    spoiled: Option<String>,
+    invalid_reason: Option<String>,
 }
 
 impl VolumeAdmin {
@@ -51,9 +51,10 @@ impl VolumeAdmin {
     ) -> Result<u64, Failure> {
         let is_writer = self.core.volume_catalog().await.writers.get(name).map(|it| it.is_me);
         let host = self.host_name().await;
-        let elsewhere = "`shoal volume ls` lists the standby copies that --from HOST can export";
+        let standby_hint = "`shoal volume ls` lists the standby copies that --from HOST can export";
         let Some(volume) = self.engine.volume(name).await? else {
-            let hint = if is_writer.is_some() { format!(": {elsewhere}") } else { String::new() };
+            let hint =
+                if is_writer.is_some() { format!(": {standby_hint}") } else { String::new() };
             return Err(FailureKind::NotFound.because(format!("no volume {name} on {host}{hint}")));
         };
         if !volume.is_plain() {
@@ -61,24 +62,26 @@ impl VolumeAdmin {
                 "the data of volume {name} is on a share, a device or a plugin's storage: back it up there"
             )));
         }
-        Folders { data: volume.mountpoint.clone(), beside: volume.metadata() }.seen()?;
+        VolumeDirs { data: volume.mountpoint.clone(), metadata: volume.metadata() }
+            .require_visible()?;
         let in_use = !self.engine.writers(name).await?.is_empty();
         if is_writer == Some(true) && !in_use {
-            let tenures = self.core.read(Node::following).await.unwrap_or_default();
+            let terms = self.core.read(Node::replicated_volumes).await.unwrap_or_default();
             let mark = copies::Copy::mark_of(&volume.metadata())?;
-            if tenures.iter().any(|it| it.volume == name && it.restoring)
+            if terms.iter().any(|it| it.volume == name && it.restoring)
                 || mark == Some(Mark::Filling)
                 || mark.is_none() && volume.is_empty()
             {
                 return Err(FailureKind::Conflict.because(format!(
-                    "the data of volume {name} is missing or being replaced on {host}: {elsewhere}"
+                    "the data of volume {name} is missing or being replaced on {host}: {standby_hint}"
                 )));
             }
         }
         let (standby, events) = (is_writer == Some(false), events.clone());
         let runtime = Handle::current();
-        let export = Export { admin: self, runtime, volume, host, standby, events, spoiled: None };
-        // Not one of the runtime's threads: the process would wait for a long snapshot before it exits.
+        let export =
+            Export { admin: self, runtime, volume, host, standby, events, invalid_reason: None };
+        // Use a plain thread, because the Tokio runtime would wait for a long snapshot before exiting.
         let (finished, result) = oneshot::channel();
         let thread = std::thread::Builder::new().name("export".to_owned());
         thread.spawn(move || finished.send(export.run(in_use))).map_err(|e| e.to_string())?;
@@ -87,7 +90,7 @@ impl VolumeAdmin {
         Ok(bytes)
     }
 
-    /// The start of the names of this node's snapshot directories.
+    /// Returns the name prefix of this node's snapshot directories.
     fn snapshot_prefix(&self) -> String {
         format!("shoal-export-{}-", self.transfers.me())
     }
@@ -113,7 +116,11 @@ impl VolumeAdmin {
 
 impl Export {
     fn run(mut self, in_use: bool) -> Result<u64, Failure> {
-        let before = if self.standby { self.sealed()? } else { copies::peek(&self.volume.dirs())? };
+        let before = if self.standby {
+            self.wait_until_sealed()?
+        } else {
+            copies::peek(&self.volume.dirs())?
+        };
         let snapshot =
             if in_use || self.standby { self.snapshot(before.bytes, in_use)? } else { None };
         let source = snapshot.as_ref().map_or_else(|| self.volume.dirs(), Snapshot::dirs);
@@ -124,8 +131,8 @@ impl Export {
 
         // The engine responds only after a removal in progress has finished.
         let name = &self.volume.name;
-        let (engine, wanted) = (self.admin.engine.clone(), name.clone());
-        if self.wait_for(async move { engine.volume(&wanted).await })?.is_none()
+        let (engine, volume_name) = (self.admin.engine.clone(), name.clone());
+        if self.wait_for(async move { engine.volume(&volume_name).await })?.is_none()
             || !source.data.exists()
         {
             return Err(format!("volume {name} was removed during the export").into());
@@ -143,9 +150,9 @@ impl Export {
     /// replication round arrives meanwhile.
     fn snapshot(&mut self, bytes: u64, in_use: bool) -> Result<Option<Snapshot>, Failure> {
         let admin = Arc::clone(&self.admin);
-        // One at a time, so that two do not count on the same free space.
-        let _turn = locked(&admin.snapshotting);
-        let available = room::for_a_copy(&self.volume.mountpoint);
+        // Take one snapshot at a time, so that two do not count on the same free space.
+        let _guard = locked(&admin.snapshotting);
+        let available = disk_space::available_for_copy(&self.volume.mountpoint);
         if bytes > available && !in_use {
             return Ok(None);
         }
@@ -164,7 +171,7 @@ impl Export {
             let snapshot =
                 Snapshot(self.volume.sibling(&format!("{prefix}{run:08x}-{number:08x}")));
             let result = copies::snapshot(&data, &snapshot.dirs(), self, &mut |_| {});
-            if self.spoiled.is_none() {
+            if self.invalid_reason.is_none() {
                 result?;
                 return Ok(Some(snapshot));
             }
@@ -172,12 +179,12 @@ impl Export {
                 break;
             }
         }
-        let why = self.spoiled.take().unwrap_or_default();
+        let why = self.invalid_reason.take().unwrap_or_default();
         Err(format!("cannot take a snapshot of volume {}: {why}", self.volume.name).into())
     }
 
     /// Waits until the standby copy matches its seal, which shows that it is complete, unmodified and between two rounds.
-    fn sealed(&self) -> Result<Inspection, String> {
+    fn wait_until_sealed(&self) -> Result<Inspection, String> {
         for _ in 0..SEAL_CHECKS {
             let found = copies::peek(&self.volume.dirs()).map_err(|error| error.to_string())?;
             if found.seal == Some(found.fingerprint) {
@@ -191,11 +198,11 @@ impl Export {
         ))
     }
 
-    /// The first processes of the containers that can write to the volume.
+    /// Returns the main PIDs of the containers that can write to the volume.
     fn users(&self) -> Result<Vec<u32>, String> {
         let engine = ReplicationEngine::new(self.admin.engine.socket.clone());
         let name = self.volume.name.clone();
-        self.wait_for(async move { engine.users(&name).await })
+        self.wait_for(async move { engine.writer_pids(&name).await })
     }
 
     /// Runs an engine call as a task. Unlike `Handle::block_on`, this does not panic when the runtime shuts down.
@@ -208,19 +215,20 @@ impl Export {
         result.blocking_recv().map_err(|_| cancelled().to_string())?
     }
 
-    /// Calls `read` while the volume's containers are frozen. The outer error ends the export; after the inner one the snapshot
-    /// may try again.
+    /// Calls `read` while the volume's containers are frozen. The outer error aborts the export; after the inner error
+    /// the snapshot may retry.
     fn read_frozen(
         &mut self,
-        at_most: Duration,
+        max_freeze: Duration,
         read: &mut dyn FnMut(Option<Frozen<'_>>),
     ) -> Result<Result<(), FreezeError>, String> {
         if self.events.is_closed() {
             return Err(cancelled().to_string());
         }
-        let sealed = self.standby.then(|| self.sealed()).transpose()?;
+        let sealed = self.standby.then(|| self.wait_until_sealed()).transpose()?;
         let users = self.users()?;
-        let groups: Option<Vec<PathBuf>> = users.iter().map(|pid| copies::group_of(*pid)).collect();
+        let groups: Option<Vec<PathBuf>> =
+            users.iter().map(|pid| copies::cgroup_of(*pid)).collect();
         let result = match groups {
             None if self.users()? != users => Err(FreezeError::Gone(PathBuf::new())),
             None => return Err("the control groups of its containers are not visible. If shoal runs in a container, start that with -v /sys/fs/cgroup:/sys/fs/cgroup".to_owned()),
@@ -229,27 +237,27 @@ impl Export {
                 Ok(())
             }
             Some(groups) => self.admin.freezer.with(|freezer| {
-                freezer.freeze(&groups, at_most).map(|frozen| read(Some(frozen)))
+                freezer.freeze(&groups, max_freeze).map(|frozen| read(Some(frozen)))
             })?,
         };
         if self.users()?.iter().any(|pid| !users.contains(pid)) {
-            self.spoiled = Some("its containers keep restarting".to_owned());
+            self.invalid_reason = Some("its containers keep restarting".to_owned());
         } else if sealed.is_some() && sealed != copies::peek(&self.volume.dirs()).ok() {
-            self.spoiled = Some("replication keeps changing this standby copy".to_owned());
+            self.invalid_reason = Some("replication keeps changing this standby copy".to_owned());
         }
         Ok(result)
     }
 }
 
 impl copies::Writers for Export {
-    fn frozen(
+    fn with_frozen(
         &mut self,
-        at_most: Duration,
+        max_freeze: Duration,
         read: &mut dyn FnMut(Option<Frozen<'_>>),
     ) -> Result<(), FreezeError> {
-        self.spoiled = None;
-        self.read_frozen(at_most, read).unwrap_or_else(|why| {
-            self.spoiled = Some(why.clone());
+        self.invalid_reason = None;
+        self.read_frozen(max_freeze, read).unwrap_or_else(|why| {
+            self.invalid_reason = Some(why.clone());
             // This kind of error makes the snapshot give up.
             Err(FreezeError::Guard(io::Error::other(why)))
         })
@@ -262,7 +270,7 @@ struct Snapshot(PathBuf);
 
 impl Snapshot {
     fn dirs(&self) -> Dirs {
-        Dirs { data: self.0.join("data"), beside: self.0.join("metadata") }
+        Dirs { data: self.0.join("data"), meta_dir: self.0.join("metadata") }
     }
 }
 

@@ -1,5 +1,5 @@
-//! The one freezer of a node. Replication rounds and exports share it: with two, each could thaw containers that the other
-//! believes to be frozen.
+//! The node's single cgroup freezer, shared by replication rounds and exports. With two freezers, each could thaw
+//! containers that the other relies on being frozen.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -33,7 +33,7 @@ impl SharedFreezer {
         let freezer = match slot.take() {
             Some(freezer) => freezer,
             None => {
-                // This is the running binary, also after an upgrade has replaced its file.
+                // This is the running binary, even after an upgrade has replaced its file.
                 let mut guard = Command::new("/proc/self/exe");
                 guard.arg(GUARD);
                 Freezer::start(guard, &self.list).map_err(|error| error.to_string())?

@@ -30,7 +30,7 @@ pub(super) const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 impl VolumeAdmin {
     /// Publishes the catalog of each pass to `passes`. Returns when the core has stopped.
-    pub(super) async fn keep_house(&self, passes: watch::Sender<VolumeCatalog>) {
+    pub(super) async fn run_housekeeping(&self, passes: watch::Sender<VolumeCatalog>) {
         let mut next_pass = Instant::now();
         // The shared volume definitions with which the engine is known to agree.
         let mut applied: Option<Vec<VolumeInfo>> = None;
@@ -42,7 +42,7 @@ impl VolumeAdmin {
             }
             // Before the initial sync the catalog may be incomplete. An existing anchor keeps running meanwhile.
             let catalog =
-                self.core.read(|node| (!node.is_settling()).then(|| node.volume_catalog()));
+                self.core.read(|node| (!node.is_syncing()).then(|| node.volume_catalog()));
             let Some(catalog) = catalog.await else { return };
             let Some(catalog) = catalog else { continue };
             if !woken && Instant::now() < next_pass && *passes.borrow() == catalog {
@@ -55,7 +55,7 @@ impl VolumeAdmin {
                 let removed = self.remove_stale_shared_volumes(&catalog.shared).await;
                 applied = removed.is_ok().then(|| catalog.shared.clone());
                 if let Err(error) = removed {
-                    debug!(%error, "a stale shared volume stays on this engine for now");
+                    debug!(%error, "cannot remove a stale shared volume yet");
                     delay = RETRY_DELAY;
                 }
             }
@@ -76,11 +76,11 @@ impl VolumeAdmin {
             catalog.protects(&volume.name)
                 || self.is_reserved(&volume.name)
                 // A conflict copy may have no record yet.
-                || copies::Kept::at(&volume.mountpoint, &volume.metadata()).is_listed()
+                || copies::ConflictCopyDir::at(&volume.mountpoint, &volume.metadata()).is_listed()
         };
-        let wanted = volumes.iter().filter(|_| self.protect).filter(protected);
-        let wanted: BTreeSet<String> = wanted.map(|volume| volume.name.clone()).collect();
-        let protected = self.anchor.protect(&wanted).await;
+        let desired = volumes.iter().filter(|_| self.protect).filter(protected);
+        let desired: BTreeSet<String> = desired.map(|volume| volume.name.clone()).collect();
+        let protected = self.anchor.protect(&desired).await;
         for volume in volumes.iter().filter(|volume| self.is_abandoned_import(volume)) {
             if let Err(error) = self.anchor.remove_volume(&volume.name).await {
                 debug!(volume = volume.name, %error, "cannot remove an abandoned import");
@@ -114,7 +114,7 @@ impl VolumeAdmin {
             let Ok(request) = Request::get(&path).header(HOST, "docker").body(Body::empty()) else {
                 return std::future::pending().await;
             };
-            if let Ok(response) = engine_http::ask(&self.engine.socket, request).await {
+            if let Ok(response) = engine_http::send_versioned(&self.engine.socket, request).await {
                 // Events may have been missed while there was no stream.
                 self.wake();
                 let mut events = response.into_body();
@@ -147,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_shared_volume_is_removed_only_on_an_operators_order_and_without_local_data() {
+    fn shared_volume_is_removed_only_on_request_and_without_local_data() {
         let pairs = |key: &str, value: &str| Some([(key.to_owned(), value.to_owned())].into());
         let share = Volume {
             driver: "local".to_owned(),

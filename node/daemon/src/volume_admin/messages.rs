@@ -1,7 +1,7 @@
 //! The peer messages of volume administration, sent as blob calls to members with protocol 9 or later. Append only.
 
 use membership::wire::Versioned;
-use node::io::command::{CommandError, Refused};
+use node::io::command::{CommandError, CommandErrorKind};
 use serde::{Deserialize, Serialize};
 
 pub(super) const SINCE_PROTOCOL: u16 = 9;
@@ -10,10 +10,10 @@ pub(crate) const TAG: u8 = b'X';
 /// The first byte of a response frame that carries archive bytes instead of a [`Status`].
 pub(super) const DATA_TAG: u8 = 0;
 
-/// Transfer ids are chosen by the node that was given the operator's command.
+/// A request to a peer. Transfer IDs are chosen by the node that received the operator's command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Request {
-    /// Starts an operation whose events become the transfer `id`, and responds as to `Poll`.
+    /// Starts an operation whose events become the transfer `id`. The response is the same as for `Poll`.
     Start {
         id: u64,
         operation: Operation,
@@ -102,10 +102,12 @@ impl From<copies::Error> for Failure {
 impl From<CommandError> for Failure {
     fn from(error: CommandError) -> Self {
         let kind = match error.kind {
-            Refused::Invalid | Refused::Forbidden | Refused::NotSupported => FailureKind::Invalid,
-            Refused::NotFound => FailureKind::NotFound,
-            Refused::Conflict | Refused::OutOfSequence => FailureKind::Conflict,
-            Refused::NotStored | Refused::Busy => FailureKind::Unavailable,
+            CommandErrorKind::Invalid
+            | CommandErrorKind::Forbidden
+            | CommandErrorKind::NotSupported => FailureKind::Invalid,
+            CommandErrorKind::NotFound => FailureKind::NotFound,
+            CommandErrorKind::Conflict | CommandErrorKind::OutOfSequence => FailureKind::Conflict,
+            CommandErrorKind::NotStored | CommandErrorKind::Busy => FailureKind::Unavailable,
         };
         kind.because(error.message)
     }
@@ -130,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_layouts_never_change() {
+    fn wire_format_is_stable() {
         let hex = |bytes: Vec<u8>| -> String { bytes.iter().map(|b| format!("{b:02x}")).collect() };
         let db = || "db".to_owned();
         let start = |operation| Request::Start { id: 7, operation };

@@ -88,7 +88,7 @@ impl VolumeAdmin {
         tokio::select! {
             () = self.serve(calls) => {}
             () = self.watch_engine() => {}
-            () = self.keep_house(passes) => {}
+            () = self.run_housekeeping(passes) => {}
             () = self.maintain_conflict_copies(catalogs) => {}
         }
     }
@@ -98,7 +98,7 @@ impl VolumeAdmin {
         me.map(|member| member.name).unwrap_or_default()
     }
 
-    /// Problems for `shoal status`.
+    /// Returns a warning for `shoal status`, if any.
     pub(crate) fn warning(&self) -> Option<String> {
         self.anchor.warning()
     }

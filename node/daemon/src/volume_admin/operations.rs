@@ -81,7 +81,7 @@ impl VolumeAdmin {
         }
     }
 
-    async fn respond(self: Arc<Self>, BlobCall { from, request, mut answer }: BlobCall) {
+    async fn respond(self: Arc<Self>, BlobCall { from, request, response: mut answer }: BlobCall) {
         let id = match wire::decode(&request) {
             Ok(Request::Start { id, operation }) => {
                 self.spawn(from, id, operation);
@@ -104,7 +104,7 @@ impl VolumeAdmin {
                 Ok(bytes) => Status::Done { bytes },
                 Err(failure) => Status::Failed(failure),
             };
-            // The caller may have gone.
+            // The caller may have disconnected.
             let _ = events.send(Event::Status(status)).await;
         });
     }

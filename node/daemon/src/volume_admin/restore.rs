@@ -8,7 +8,7 @@ use std::io;
 use std::time::Duration;
 
 use node::Node;
-use node::io::command::{Command, ConflictCopyChange, Refused};
+use node::io::command::{Command, CommandErrorKind, ConflictCopyChange};
 use node::io::runtime::label;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
@@ -20,8 +20,8 @@ use super::transfers::Incoming;
 use super::{VolumeAdmin, blocking, locked};
 use crate::api::backend::Backend;
 use crate::api::show::rfc3339;
-use crate::volumes::engine::Folders;
-use crate::volumes::{pipe, room};
+use crate::volumes::engine::VolumeDirs;
+use crate::volumes::{disk_space, pipe};
 
 /// The label of a staging volume. Its value is the node's id.
 const STAGING_LABEL: &str = "shoal.import";
@@ -148,7 +148,8 @@ impl VolumeAdmin {
         let time = rfc3339::from_wall(self.core.wall());
         let digits: String = time.chars().filter(char::is_ascii_digit).take(14).collect();
         loop {
-            // The suffix keeps it apart from the conflict copy of the previous data, which may be made in the same second.
+            // The suffix distinguishes it from the conflict copy of the previous data, which may be created in the same
+            // second.
             let name = format!("{volume}.kept-{digits}-{:04x}", rand::random::<u16>());
             check_name(&name).map_err(|text| FailureKind::Invalid.because(text))?;
             if self.engine.volume(&name).await?.is_none()
@@ -167,11 +168,11 @@ impl VolumeAdmin {
         staging: &Volume,
         mut archive: Incoming,
     ) -> Result<(), Failure> {
-        let folders = Folders { data: staging.mountpoint.clone(), beside: staging.metadata() };
-        let data = folders.seen()?.data;
-        let (chunks, reader) = pipe::into();
+        let dirs = VolumeDirs { data: staging.mountpoint.clone(), metadata: staging.metadata() };
+        let data = dirs.require_visible()?.data;
+        let (chunks, reader) = pipe::reader();
         let unpacking = blocking(move || {
-            let mut reader = room::WhileRoom::new(reader, &data);
+            let mut reader = disk_space::SpaceCheckedReader::new(reader, &data);
             let unpacked = copies::import(&mut reader, &data, &mut |_| {});
             // Padding may follow the end marker.
             let drained = |_| io::copy(&mut reader, &mut io::sink()).map_err(copies::Error::Stream);
@@ -204,7 +205,7 @@ impl VolumeAdmin {
         let (volume, name) = (volume.to_owned(), staging.name.clone());
         self.report(ConflictCopyChange::Imported { volume, name }).await?;
         let file = staging.sibling(COMPLETE_FILE);
-        Ok(blocking(move || files::write_whole(&file, b"").map_err(|e| e.to_string())).await?)
+        Ok(blocking(move || files::write_atomic(&file, b"").map_err(|e| e.to_string())).await?)
     }
 
     async fn request_promotion(&self, volume: &str, from: &str) -> Result<(), Failure> {
@@ -213,8 +214,9 @@ impl VolumeAdmin {
             let command = Command::PromoteVolume { name: volume.to_owned(), from: from.to_owned() };
             let Err(error) = self.core.command(command).await else { return Ok(()) };
             // The core learns a little later than the engine that the last task has stopped.
-            let passes = error.kind == Refused::Conflict && Instant::now() < deadline;
-            if !passes || !self.active_services(volume).await.is_empty() {
+            let is_transient =
+                error.kind == CommandErrorKind::Conflict && Instant::now() < deadline;
+            if !is_transient || !self.active_services(volume).await.is_empty() {
                 return Err(error.into());
             }
             sleep(POLL_INTERVAL).await;
@@ -224,9 +226,10 @@ impl VolumeAdmin {
     async fn await_promotion(&self, volume: &str, from: &str) -> Result<(), Failure> {
         let deadline = Instant::now() + PROMOTION_TIMEOUT;
         while Instant::now() < deadline {
-            let read = self.core.read(|node| (Node::following(node), node.volume_catalog()));
-            let (tenures, catalog) = read.await.unwrap_or_default();
-            if tenures.iter().any(|it| it.volume == volume && !it.restoring)
+            let read =
+                self.core.read(|node| (Node::replicated_volumes(node), node.volume_catalog()));
+            let (terms, catalog) = read.await.unwrap_or_default();
+            if terms.iter().any(|it| it.volume == volume && !it.restoring)
                 && catalog.writers.get(volume).is_some_and(|writer| writer.is_me)
                 && catalog.local_conflict_copy(from).is_none()
             {

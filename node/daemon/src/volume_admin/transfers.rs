@@ -17,11 +17,11 @@ use tokio::time::{Instant, timeout};
 
 use super::locked;
 use super::messages::{DATA_TAG, Failure, Request, Status};
-use crate::rate::Rate;
+use crate::rate::BandwidthLimiter;
 
-/// The most data in one event.
+/// Maximum data size of one event.
 pub(crate) const CHUNK_BYTES: usize = 128 * 1024;
-/// The most events in one response. A batch fits into the queue at each end, and into the stream's window.
+/// Maximum number of events in one response. A batch fits into the queue at each end, and into the stream's window.
 const BATCH: usize = 24;
 /// How long a poll waits for the first event of its batch, and for each further one.
 const FIRST_EVENT_WAIT: Duration = Duration::from_secs(2);
@@ -96,14 +96,18 @@ struct Outgoing {
 #[derive(Debug)]
 pub(super) struct Transfers {
     gossip: GossipHandle,
-    rate: Rate,
+    rate: BandwidthLimiter,
     /// By receiver and id. An entry is taken out while it is being polled.
     outgoing: Mutex<BTreeMap<(NodeId, u64), Outgoing>>,
 }
 
 impl Transfers {
     pub(super) fn new(gossip: GossipHandle, bytes_per_second: Option<u64>) -> Arc<Self> {
-        Arc::new(Self { gossip, rate: Rate::new(bytes_per_second), outgoing: Mutex::default() })
+        Arc::new(Self {
+            gossip,
+            rate: BandwidthLimiter::new(bytes_per_second),
+            outgoing: Mutex::default(),
+        })
     }
 
     pub(super) fn me(&self) -> NodeId {
@@ -139,7 +143,7 @@ impl Transfers {
                 Ok(false) => {}
                 Err(error) => {
                     let failure = format!("the transfer between two hosts failed: {error}").into();
-                    // The receiver may have gone too.
+                    // The receiver may have been dropped too.
                     let _ = events.send(Event::Status(Status::Failed(failure))).await;
                 }
             }
@@ -210,7 +214,7 @@ impl Transfers {
                 Event::Data(data) => [&[DATA_TAG], &data[..]].concat(),
                 Event::Status(status) => wire::encode(status).map_err(|e| e.to_string())?,
             };
-            self.rate.pass(frame.len()).await;
+            self.rate.acquire(frame.len()).await;
             response.send(&frame).await.map_err(|error| error.to_string())?;
             if event.is_last() {
                 open = None;
@@ -218,7 +222,7 @@ impl Transfers {
             }
             wait = NEXT_EVENT_WAIT;
         }
-        // Before the batch ends, for the next poll follows at once.
+        // Reinsert before ending the batch, because the next poll follows immediately.
         if let Some(events) = open {
             let transfer = Outgoing { events, polled: Instant::now() };
             locked(&self.outgoing).insert((receiver, id), transfer);

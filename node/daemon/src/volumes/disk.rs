@@ -5,14 +5,14 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use copies::{Dirs, Kept, Target};
+use copies::{ConflictCopyDir, Dirs, Target};
 use membership::time::Wall;
-use node::io::volumes::{Labels, Mark, Position};
+use node::io::volumes::{Labels, Position, VolumeMark};
 use node::replication::{Failure, Inspection, VolumeState};
 use tracing::{info, warn};
 
-use super::engine::Folders;
-use super::{Host, blocking, failure, locked, room};
+use super::engine::VolumeDirs;
+use super::{JobContext, blocking, disk_space, failure, locked};
 use crate::api::show::rfc3339;
 
 /// The label of a volume that was created as a copy.
@@ -21,12 +21,13 @@ const CONFLICT_LABEL: &str = "shoal.kept";
 /// Separates a volume's name from the time in the name of its conflict copy.
 const CONFLICT_INFIX: &str = ".kept-";
 
-/// The open copy of a group. It stays open from the inventory on, because each difference follows the one before.
+/// The open copy of a volume group. It stays open after the inventory, because each diff builds on the previous diff.
 type OpenTarget = Arc<tokio::sync::Mutex<Option<Target>>>;
 
 #[derive(Debug, Default)]
 pub(super) struct Disks {
-    /// By the group's first volume. The lock also makes a job wait for disk work that a cancelled job has left running.
+    /// Keyed by the group's first volume. The lock also makes a job wait for disk work that a cancelled job has left
+    /// running.
     targets: Mutex<BTreeMap<String, OpenTarget>>,
     /// The directory in which the engine keeps volumes, once it is known.
     root: Mutex<Option<PathBuf>>,
@@ -44,24 +45,24 @@ fn position_of(copies::Position { epoch, round }: copies::Position) -> Position 
     Position { epoch, round }
 }
 
-fn mark_of(mark: copies::Mark) -> Mark {
+fn mark_of(mark: copies::Mark) -> VolumeMark {
     match mark {
-        copies::Mark::Copy(position) => Mark::Copy(position_of(position)),
-        copies::Mark::Filling => Mark::Filling,
-        copies::Mark::Written { epoch } => Mark::Written { epoch },
+        copies::Mark::Copy(position) => VolumeMark::Copy(position_of(position)),
+        copies::Mark::Filling => VolumeMark::Filling,
+        copies::Mark::Written { epoch } => VolumeMark::Written { epoch },
     }
 }
 
-fn dirs_of(folders: Folders) -> Dirs {
-    Dirs { data: folders.data, beside: folders.beside }
+fn dirs_of(paths: VolumeDirs) -> Dirs {
+    Dirs { data: paths.data, meta_dir: paths.metadata }
 }
 
 pub(super) fn has_files(dirs: &Dirs) -> Result<bool, Failure> {
     Ok(std::fs::read_dir(&dirs.data).map_err(failure)?.next().is_some())
 }
 
-impl Host {
-    /// Runs `work` with the group's directories to itself.
+impl JobContext {
+    /// Runs `work` on a blocking thread, with exclusive access to the group's directories.
     pub(super) async fn on_disk<T: Send + 'static>(
         &self,
         group: &[String],
@@ -73,26 +74,26 @@ impl Host {
         blocking(move || work(&mut target)).await
     }
 
-    /// The directories of a volume. One that is missing is an error, unless there are labels to create it with.
+    /// Returns a volume's directories. A missing volume is an error, unless `labels` are given to create it with.
     async fn dirs(
         &self,
         volume: &str,
         labels: Option<BTreeMap<String, String>>,
     ) -> Result<Dirs, Failure> {
-        let folders = match (self.engine.find(volume).await?, labels) {
-            (Some(folders), None) => folders,
-            (Some(folders), Some(_)) => {
-                if is_deleted(&folders.data) {
-                    std::fs::create_dir_all(&folders.data).map_err(failure)?;
+        let paths = match (self.engine.find(volume).await?, labels) {
+            (Some(paths), None) => paths,
+            (Some(paths), Some(_)) => {
+                if is_deleted(&paths.data) {
+                    std::fs::create_dir_all(&paths.data).map_err(failure)?;
                 }
-                folders
+                paths
             }
             (None, Some(labels)) => self.engine.create(volume, &labels).await?,
             (None, None) => {
                 return Err(failure(format!("there is no volume {volume} on this host")));
             }
         };
-        Ok(dirs_of(folders.seen()?))
+        Ok(dirs_of(paths.require_visible()?))
     }
 
     pub(super) async fn group_dirs(
@@ -115,22 +116,22 @@ impl Host {
             states.push(self.inspect_volume(volumes, volume).await?);
         }
         let root = locked(&self.disks.root).clone();
-        Ok(Inspection { volumes: states, free: root.map_or(0, |root| room::free(&root)) })
+        Ok(Inspection { volumes: states, free: root.map_or(0, |root| disk_space::free(&root)) })
     }
 
     async fn inspect_volume(&self, group: &[String], volume: &str) -> Result<VolumeState, Failure> {
         let Some(found) = self.engine.inspect(volume).await? else {
             return Ok(VolumeState::default());
         };
-        let Some(folders) = found else {
+        let Some(paths) = found else {
             return Ok(VolumeState { exists: true, external: true, ..VolumeState::default() });
         };
-        *locked(&self.disks.root) = folders.data.ancestors().nth(2).map(Path::to_owned);
-        if is_deleted(&folders.data) {
+        *locked(&self.disks.root) = paths.data.ancestors().nth(2).map(Path::to_owned);
+        if is_deleted(&paths.data) {
             return Ok(VolumeState::default());
         }
-        let dirs = [dirs_of(folders.seen()?)];
-        let in_use = !self.engine.users(volume).await?.is_empty();
+        let dirs = [dirs_of(paths.require_visible()?)];
+        let in_use = !self.engine.writer_pids(volume).await?.is_empty();
         let found =
             self.on_disk(group, move |_| copies::inspect(&dirs).map_err(disk_failure)).await?;
         let state = |found: &copies::Inspection| VolumeState {
@@ -174,7 +175,7 @@ impl Host {
         self.change(group, move || copies::unmark(&dirs)).await
     }
 
-    /// Changes the directories outside of a stream, which ends the sequence of differences.
+    /// Changes the directories outside of a stream, which invalidates the sequence of diffs.
     async fn change(
         &self,
         group: &[String],
@@ -192,7 +193,7 @@ impl Host {
         group: &[String],
         volume: &str,
     ) -> Result<(), Failure> {
-        let here = self.dirs(volume, None).await?;
+        let volume_dirs = self.dirs(volume, None).await?;
         let mut seconds =
             SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         let conflict = loop {
@@ -204,9 +205,9 @@ impl Host {
             }
             seconds += 1;
         };
-        let there = self.engine.make(&conflict, CONFLICT_LABEL).await?;
-        let kept = Kept::at(&there.data, &there.beside);
-        self.change(group, move || kept.take(&here.data, &here.beside)).await?;
+        let conflict_dirs = self.engine.create_labelled(&conflict, CONFLICT_LABEL).await?;
+        let kept = ConflictCopyDir::at(&conflict_dirs.data, &conflict_dirs.metadata);
+        self.change(group, move || kept.take(&volume_dirs.data, &volume_dirs.meta_dir)).await?;
         warn!(volume, %conflict, "local data that is not part of the volume was moved to a conflict copy");
         Ok(())
     }
@@ -219,22 +220,24 @@ impl Host {
     ) -> Result<(), Failure> {
         let source = self.dirs(from, None).await?;
         for name in [volume, from] {
-            if !self.engine.users(name).await?.is_empty() {
+            if !self.engine.writer_pids(name).await?.is_empty() {
                 return Err(failure(format!("a container is writing volume {name}")));
             }
         }
-        let here = self.dirs(volume, Some([(COPY_LABEL.to_owned(), String::new())].into())).await?;
-        if has_files(&here)? {
+        let volume_dirs =
+            self.dirs(volume, Some([(COPY_LABEL.to_owned(), String::new())].into())).await?;
+        if has_files(&volume_dirs)? {
             self.keep_as_conflict(group, volume).await?;
         }
         self.change(group, move || {
-            copies::unmark(std::slice::from_ref(&here))?;
-            Kept::at(&source.data, &source.beside).restore(&here.data, &here.beside)
+            copies::unmark(std::slice::from_ref(&volume_dirs))?;
+            ConflictCopyDir::at(&source.data, &source.meta_dir)
+                .restore(&volume_dirs.data, &volume_dirs.meta_dir)
         })
         .await?;
         info!(volume, from, "the volume's content was replaced");
         if let Err(error) = self.anchor.remove_volume(from).await {
-            warn!(volume = from, %error, "an emptied volume was not removed");
+            warn!(volume = from, %error, "cannot remove an emptied volume");
         }
         Ok(())
     }
@@ -243,7 +246,7 @@ impl Host {
         self.change(volumes, || Ok(())).await?;
         for volume in volumes {
             self.anchor.remove_volume(volume).await?;
-            info!(volume, "a copy that is no longer needed was removed");
+            info!(volume, "removed a copy that is no longer needed");
         }
         Ok(())
     }
@@ -251,8 +254,9 @@ impl Host {
     pub(super) async fn find_conflicts(&self) -> Result<Vec<(String, String)>, Failure> {
         let all = self.engine.labelled(CONFLICT_LABEL).await?;
         blocking(move || {
-            let listed =
-                all.into_iter().filter(|(_, it)| Kept::at(&it.data, &it.beside).is_listed());
+            let listed = all
+                .into_iter()
+                .filter(|(_, it)| ConflictCopyDir::at(&it.data, &it.metadata).is_listed());
             let pair = |(name, _): (String, _)| {
                 Some((name.rsplit_once(CONFLICT_INFIX)?.0.to_owned(), name))
             };
@@ -263,12 +267,13 @@ impl Host {
 
     pub(super) async fn mark_dismissed(&self, conflict: &str) -> Result<(), Failure> {
         let dirs = self.dirs(conflict, None).await?;
-        blocking(move || Kept::at(&dirs.data, &dirs.beside).dismiss().map_err(failure)).await
+        blocking(move || ConflictCopyDir::at(&dirs.data, &dirs.meta_dir).dismiss().map_err(failure))
+            .await
     }
 }
 
-/// Whether a volume's directory was deleted behind the engine's back. The engine's index tells that from a directory of volumes
-/// that this process does not see.
+/// Whether a volume's directory was deleted without the engine's knowledge. The presence of the engine's `metadata.db`
+/// distinguishes this from a volume root that this process cannot see.
 fn is_deleted(data: &Path) -> bool {
     !data.exists() && data.ancestors().nth(2).is_some_and(|root| root.join("metadata.db").exists())
 }

@@ -1,14 +1,15 @@
 //! The daemon's driver of the volume replication state machine ([`node::replication`]).
 //!
-//! It passes duties, requests and job results to the [`Replicator`] and runs the jobs that come back: on the [`disk`], over the
-//! peer connections ([`transfer`]), and in the core. It decides nothing. The crate `copies` compares and changes directories.
+//! It passes assignments, requests and job results to the [`Replicator`] and runs the resulting jobs: on the [`disk`],
+//! over the peer connections ([`transfer`]), and in the core. It makes no decisions. The `copies` crate compares and
+//! changes directories.
 
 mod disk;
+pub(crate) mod disk_space;
 pub(crate) mod engine;
 mod leases;
 pub(crate) mod pipe;
-pub(crate) mod room;
-mod shown;
+mod status;
 mod transfer;
 
 use std::collections::BTreeMap;
@@ -19,7 +20,7 @@ use std::time::Duration;
 use gossip::{BlobCall, GossipHandle};
 use membership::wire;
 use node::io::command::Command;
-use node::io::volumes::{Duties, Part};
+use node::io::volumes::{VolumeAssignments, VolumeRole};
 use node::replication::{
     Action, Failure, Job, JobId, JobResult, Outcome, Replicator, Request, StreamId,
 };
@@ -33,12 +34,12 @@ use self::engine::Engine;
 use self::transfer::Stream;
 use crate::api::backend::Backend;
 use crate::daemon::clock::Clocks;
-use crate::rate::Rate;
+use crate::rate::BandwidthLimiter;
 use crate::volume_admin::{Anchor, SharedFreezer};
 
-pub(crate) use self::leases::keep_leases;
-pub(crate) use self::shown::Shown;
-pub use self::shown::{HostVolumes, State};
+pub(crate) use self::leases::enforce_leases;
+pub(crate) use self::status::SharedStatus;
+pub use self::status::{HostVolumes, ReplicationState};
 pub(crate) use node::replication::TAG;
 
 /// The hidden command of the process that thaws frozen containers if the daemon dies.
@@ -49,43 +50,43 @@ pub const KEEPER: &str = "lease-keeper";
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The resources that jobs use.
-pub(crate) struct Host {
+pub(crate) struct JobContext {
     gossip: GossipHandle,
     core: Arc<dyn Backend>,
     engine: Engine,
     anchor: Anchor,
     freezer: SharedFreezer,
     disks: Disks,
-    shown: Shown,
-    rate: Rate,
+    status: SharedStatus,
+    rate: BandwidthLimiter,
 }
 
-impl std::fmt::Debug for Host {
+impl std::fmt::Debug for JobContext {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Host").finish_non_exhaustive()
+        f.debug_struct("JobContext").finish_non_exhaustive()
     }
 }
 
-impl Host {
+impl JobContext {
     pub(crate) fn new(
         gossip: GossipHandle,
         core: Arc<dyn Backend>,
         engine: PathBuf,
         (anchor, freezer): (Anchor, SharedFreezer),
-        shown: Shown,
+        status: SharedStatus,
         bytes_per_second: Option<u64>,
     ) -> Self {
-        let (engine, rate) = (Engine::new(engine), Rate::new(bytes_per_second));
-        Self { gossip, core, engine, anchor, freezer, disks: Disks::default(), shown, rate }
+        let (engine, rate) = (Engine::new(engine), BandwidthLimiter::new(bytes_per_second));
+        Self { gossip, core, engine, anchor, freezer, disks: Disks::default(), status, rate }
     }
 
-    /// `stream` is the one that the job names.
+    /// Runs one job. `stream` is the stream that the job refers to.
     async fn run(
         &self,
         volumes: &[String],
         job: Job,
         stream: &Stream,
-        duties: DutyWatch,
+        assignments: AssignmentWatch,
     ) -> JobResult {
         let done = |()| Outcome::Done;
         match job {
@@ -117,8 +118,9 @@ impl Host {
             Job::FetchInventory { from, .. } => {
                 let name = volumes.first().cloned().unwrap_or_default();
                 let is_running = move || {
-                    let part = duties.borrow().get(&name).map(|duty| duty.part.clone());
-                    matches!(part, Some(Part::Writes { running: true, .. }))
+                    let role =
+                        assignments.borrow().get(&name).map(|assignment| assignment.role.clone());
+                    matches!(role, Some(VolumeRole::Primary { running: true, .. }))
                 };
                 self.fetch_inventory(volumes, stream, from, is_running).await.map(done)
             }
@@ -131,22 +133,22 @@ impl Host {
                 self.send_round(stream, position, last).await.map(done)
             }
             Job::Send { response, .. } => stream.send(&response).await.map(done),
-            Job::Report(news) => {
-                let reply = self.core.command(Command::Volume(news)).await;
+            Job::Report(report) => {
+                let reply = self.core.command(Command::Volume(report)).await;
                 reply.map(|reply| Outcome::from(&reply)).map_err(failure)
             }
         }
     }
 }
 
-type DutyWatch = watch::Receiver<Arc<Duties>>;
+type AssignmentWatch = watch::Receiver<Arc<VolumeAssignments>>;
 
 fn failure(error: impl std::fmt::Display) -> Failure {
     Failure::Other(error.to_string())
 }
 
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Nothing panics while a lock is held.
+    // No code panics while holding these locks.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -158,24 +160,24 @@ async fn blocking<T: Send + 'static, E: From<String> + Send + 'static>(
 }
 
 /// The open streams and the running jobs. Dropping it aborts the jobs.
-struct Driver {
-    host: Arc<Host>,
-    duties: DutyWatch,
+struct ReplicationDriver {
+    context: Arc<JobContext>,
+    assignments: AssignmentWatch,
     streams: BTreeMap<StreamId, Arc<Stream>>,
     jobs: JoinSet<Option<(JobId, JobResult)>>,
 }
 
-impl Driver {
-    fn take(&mut self, action: Action) {
+impl ReplicationDriver {
+    fn dispatch(&mut self, action: Action) {
         match action {
             Action::Start { id, volumes, job } => {
                 let stream = match job.stream() {
                     Some(stream) => Arc::clone(self.streams.entry(stream).or_default()),
                     None => Arc::default(),
                 };
-                let (host, duties) = (Arc::clone(&self.host), self.duties.clone());
+                let (context, assignments) = (Arc::clone(&self.context), self.assignments.clone());
                 self.jobs.spawn(async move {
-                    let run = Box::pin(host.run(&volumes, job, &stream, duties));
+                    let run = Box::pin(context.run(&volumes, job, &stream, assignments));
                     let result = stream.unless_closed(run).await;
                     if let Err(error) = &result {
                         debug!(?volumes, %error, "a replication job failed");
@@ -186,7 +188,7 @@ impl Driver {
             Action::Respond { stream, response } => {
                 let Some(stream) = self.streams.remove(&stream) else { return };
                 self.jobs.spawn(async move {
-                    // The other side may have gone.
+                    // The peer may have disconnected.
                     let _ = stream.send(&response).await;
                     None
                 });
@@ -200,37 +202,37 @@ impl Driver {
 
 /// Replicates volumes until the core or the peer connections end.
 pub(crate) async fn run(
-    host: Host,
+    context: JobContext,
     clocks: Clocks,
-    mut duties: DutyWatch,
+    mut assignments: AssignmentWatch,
     mut calls: mpsc::Receiver<BlobCall>,
 ) {
-    let mut replicator = Replicator::new(host.gossip.node(), clocks.now());
-    let (host, streams, jobs) = (Arc::new(host), BTreeMap::new(), JoinSet::new());
-    let mut driver = Driver { host, duties: duties.clone(), streams, jobs };
+    let mut replicator = Replicator::new(context.gossip.node(), clocks.now());
+    let (context, streams, jobs) = (Arc::new(context), BTreeMap::new(), JoinSet::new());
+    let mut driver = ReplicationDriver { context, assignments: assignments.clone(), streams, jobs };
     let mut publish = interval(PUBLISH_INTERVAL);
     publish.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    duties.mark_changed();
+    assignments.mark_changed();
     loop {
-        let wake = replicator.next_wake().map(|at| clocks.when(at));
-        let has_volumes = !duties.borrow().is_empty();
+        let wake = replicator.next_wake().map(|at| clocks.deadline(at));
+        let has_volumes = !assignments.borrow().is_empty();
         tokio::select! {
-            changed = duties.changed() => {
+            changed = assignments.changed() => {
                 if changed.is_err() {
                     return;
                 }
-                let latest = Arc::clone(&duties.borrow_and_update());
-                replicator.set_duties(clocks.now(), &latest);
-                driver.host.shown.publish(replicator.status(clocks.now().at));
+                let latest = Arc::clone(&assignments.borrow_and_update());
+                replicator.set_assignments(clocks.now(), &latest);
+                driver.context.status.publish(replicator.status(clocks.now().at));
             }
             call = calls.recv() => {
-                let Some(BlobCall { from, request, answer }) = call else { return };
+                let Some(BlobCall { from, request, response: answer }) = call else { return };
                 match wire::decode::<Request>(&request) {
                     Ok(request) => {
                         let stream = replicator.accept(clocks.now(), from, request);
-                        driver.streams.insert(stream, Arc::new(Stream::answering(answer)));
+                        driver.streams.insert(stream, Arc::new(Stream::for_response(answer)));
                     }
-                    Err(error) => debug!(%from, %error, "a request about a volume cannot be read"),
+                    Err(error) => debug!(%from, %error, "cannot decode a replication request"),
                 }
             }
             Some(ended) = driver.jobs.join_next() => {
@@ -240,9 +242,9 @@ pub(crate) async fn run(
             }
             () = sleep_until(wake.unwrap_or_else(tokio::time::Instant::now)), if wake.is_some() => replicator.tick(clocks.now()),
             _ = publish.tick(), if has_volumes => {
-                driver.host.shown.publish(replicator.status(clocks.now().at));
+                driver.context.status.publish(replicator.status(clocks.now().at));
             }
         }
-        replicator.take_actions().into_iter().for_each(|action| driver.take(action));
+        replicator.take_actions().into_iter().for_each(|action| driver.dispatch(action));
     }
 }

@@ -1,4 +1,4 @@
-//! Between the connections, which wait, and the disk, which blocks: frames in a short queue.
+//! Bounded frame queues between async peer connections and blocking disk IO.
 
 use std::io::{self, Read, Write};
 
@@ -6,25 +6,25 @@ use bytes::{Buf, Bytes, BytesMut};
 use gossip::{CallReader, CallWriter};
 use tokio::sync::mpsc;
 
-use crate::rate::Rate;
+use crate::rate::BandwidthLimiter;
 
-/// Frames that wait for the slower side.
-const WAITING: usize = 16;
+/// Queue capacity, in frames.
+const QUEUE_FRAMES: usize = 16;
 const FRAME_BYTES: usize = 128 * 1024;
 
-/// What is written here comes out of the receiver.
-pub(crate) fn out() -> (Filling, mpsc::Receiver<Bytes>) {
-    let (frames, receiver) = mpsc::channel(WAITING);
-    (Filling { frames, frame: BytesMut::new() }, receiver)
+/// Returns a blocking writer and the receiver of its frames.
+pub(crate) fn writer() -> (FrameWriter, mpsc::Receiver<Bytes>) {
+    let (frames, receiver) = mpsc::channel(QUEUE_FRAMES);
+    (FrameWriter { frames, frame: BytesMut::new() }, receiver)
 }
 
 #[derive(Debug)]
-pub(crate) struct Filling {
+pub(crate) struct FrameWriter {
     frames: mpsc::Sender<Bytes>,
     frame: BytesMut,
 }
 
-impl Write for Filling {
+impl Write for FrameWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let taken = bytes.len().min(FRAME_BYTES - self.frame.len());
         self.frame.extend_from_slice(&bytes[..taken]);
@@ -43,42 +43,46 @@ impl Write for Filling {
     }
 }
 
-/// Reads what is sent.
-pub(crate) fn into() -> (mpsc::Sender<io::Result<Bytes>>, Draining) {
-    let (frames, receiver) = mpsc::channel(WAITING);
-    (frames, Draining { frames: receiver, frame: Bytes::new() })
+/// Returns a frame sender and a blocking reader of its frames.
+pub(crate) fn reader() -> (mpsc::Sender<io::Result<Bytes>>, FrameReader) {
+    let (frames, receiver) = mpsc::channel(QUEUE_FRAMES);
+    (frames, FrameReader { frames: receiver, frame: Bytes::new() })
 }
 
 #[derive(Debug)]
-pub(crate) struct Draining {
+pub(crate) struct FrameReader {
     frames: mpsc::Receiver<io::Result<Bytes>>,
     frame: Bytes,
 }
 
-impl Read for Draining {
-    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+impl Read for FrameReader {
+    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         while self.frame.is_empty() {
             match self.frames.blocking_recv() {
                 Some(frame) => self.frame = frame?,
                 None => return Ok(0),
             }
         }
-        let read = into.len().min(self.frame.len());
-        self.frame.copy_to_slice(&mut into[..read]);
+        let read = buf.len().min(self.frame.len());
+        self.frame.copy_to_slice(&mut buf[..read]);
         Ok(read)
     }
 }
 
-/// Sends bytes in frames, without the empty one that ends them.
-pub(crate) async fn send(writer: &mut CallWriter, bytes: &[u8], rate: &Rate) -> Result<(), String> {
+/// Sends bytes as frames, without the terminating empty frame.
+pub(crate) async fn send(
+    writer: &mut CallWriter,
+    bytes: &[u8],
+    rate: &BandwidthLimiter,
+) -> Result<(), String> {
     for frame in bytes.chunks(FRAME_BYTES) {
-        rate.pass(frame.len()).await;
+        rate.acquire(frame.len()).await;
         writer.send(frame).await.map_err(|error| error.to_string())?;
     }
     Ok(())
 }
 
-/// Hands frames on up to the empty one, or to the end where there is none. Whoever reads them learns of a connection that broke.
+/// Forwards frames and connection errors to `to`. Returns whether the terminating empty frame arrived.
 pub(crate) async fn receive(reader: &mut CallReader, to: mpsc::Sender<io::Result<Bytes>>) -> bool {
     loop {
         let frame = match reader.next().await {
@@ -87,8 +91,8 @@ pub(crate) async fn receive(reader: &mut CallReader, to: mpsc::Sender<io::Result
             Some(Err(error)) => Err(io::Error::new(io::ErrorKind::ConnectionReset, error)),
             None => return false,
         };
-        let broke = frame.is_err();
-        if to.send(frame).await.is_err() || broke {
+        let failed = frame.is_err();
+        if to.send(frame).await.is_err() || failed {
             return false;
         }
     }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use copies::{Copy, Dirs, Error, FreezeError, GroupDifference, Source, Target, group_of};
+use copies::{Copy, Dirs, Error, FreezeError, GroupDifference, Source, Target, cgroup_of};
 use gossip::{CallReader, CallWriter};
 use membership::id::NodeId;
 use membership::time::Millis;
@@ -18,9 +18,9 @@ use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
 use super::disk::{disk_failure, has_files, stored};
-use super::room::{self, WhileRoom};
-use super::{Host, blocking, failure, pipe};
-use crate::rate::Rate;
+use super::disk_space::{self, SpaceCheckedReader};
+use super::{JobContext, blocking, failure, pipe};
+use crate::rate::BandwidthLimiter;
 use crate::volume_admin::SharedFreezer;
 
 const BROKEN: &str = "the connection broke";
@@ -30,21 +30,21 @@ const BROKEN: &str = "the connection broke";
 pub(super) struct Stream {
     reader: Mutex<Option<CallReader>>,
     writer: Mutex<Option<CallWriter>>,
-    sending: Mutex<Option<Sending>>,
+    sending: Mutex<Option<SenderState>>,
     closed: CancellationToken,
 }
 
-/// The sending side's knowledge of the other side's copy.
+/// The sender's view of the receiver's copy.
 #[derive(Debug)]
-struct Sending {
+struct SenderState {
     source: Source,
     group: Vec<Dirs>,
-    /// The snapshot that waits to be sent.
+    /// The snapshot that is waiting to be sent.
     round: Option<(Vec<u8>, GroupDifference)>,
 }
 
 impl Stream {
-    pub(super) fn answering(writer: CallWriter) -> Self {
+    pub(super) fn for_response(writer: CallWriter) -> Self {
         Self { writer: Mutex::new(Some(writer)), ..Self::default() }
     }
 
@@ -74,14 +74,14 @@ impl Stream {
         self.writer.lock().await.as_mut().ok_or(BROKEN)?.send(frame).await.map_err(failure)
     }
 
-    /// Sends the frames, and the empty one that ends them.
+    /// Sends the frames, followed by the terminating empty frame.
     async fn send_all(
         &self,
         mut frames: mpsc::Receiver<Bytes>,
-        rate: &Rate,
+        rate: &BandwidthLimiter,
     ) -> Result<(), Failure> {
         while let Some(frame) = frames.recv().await {
-            rate.pass(frame.len()).await;
+            rate.acquire(frame.len()).await;
             self.send_frame(&frame).await?;
         }
         self.send_frame(&[]).await
@@ -90,7 +90,7 @@ impl Stream {
     /// Runs blocking work on the sending state.
     async fn with_sending<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&mut Sending) -> Result<T, Failure> + Send + 'static,
+        work: impl FnOnce(&mut SenderState) -> Result<T, Failure> + Send + 'static,
     ) -> Result<T, Failure> {
         let mut slot = self.sending.lock().await;
         let mut sending = slot.take().ok_or(BROKEN)?;
@@ -101,7 +101,7 @@ impl Stream {
     }
 }
 
-impl Host {
+impl JobContext {
     async fn call(&self, to: NodeId, request: &Request) -> Result<CallReader, Failure> {
         let request = wire::encode(request).map_err(failure)?;
         self.gossip.call_for_blob(to, &request).await.map_err(failure)
@@ -137,19 +137,19 @@ impl Host {
         stream: &Stream,
     ) -> Result<(), Failure> {
         let group = self.group_dirs(volumes, Some(&Labels::new())).await?;
-        let (mut out, frames) = pipe::out();
+        let (mut out, frames) = pipe::writer();
         let listing = self.on_disk(volumes, move |target| {
             let target = target.insert(Target::open(&group).map_err(disk_failure)?);
             target.inventory(&mut out).map_err(disk_failure)?;
             // An unmarked volume was empty when it was inspected, and has no seal that would protect files written since.
             for dirs in &group {
-                if Copy::mark_of(&dirs.beside).map_err(failure)?.is_none() && has_files(dirs)? {
+                if Copy::mark_of(&dirs.meta_dir).map_err(failure)?.is_none() && has_files(dirs)? {
                     return Err("files have appeared in the volume".into());
                 }
             }
             out.flush().map_err(failure)
         });
-        let unlimited = Rate::new(None);
+        let unlimited = BandwidthLimiter::new(None);
         let (listed, sent) = tokio::join!(listing, stream.send_all(frames, &unlimited));
         listed.and(sent)
     }
@@ -163,16 +163,16 @@ impl Host {
     ) -> Result<(), Failure> {
         let disk = self.group_dirs(volumes, None).await?.first().map(|dirs| dirs.data.clone());
         let disk: PathBuf = disk.unwrap_or_default();
-        let (frames, mut from) = pipe::into();
-        let (shown, names) = (self.shown.clone(), volumes.to_vec());
+        let (frames, mut from) = pipe::reader();
+        let (status, names) = (self.status.clone(), volumes.to_vec());
         let applying = self.on_disk(volumes, move |slot| {
             // After a failure the stream starts again with an inventory.
             let mut target = slot.take().ok_or("the local copy has changed since its inventory")?;
-            let progress = &mut |arrived| shown.note_progress(&names, arrived);
-            let room = if reserve { room::to_grow(&disk) } else { u64::MAX };
+            let progress = &mut |arrived| status.record_progress(&names, arrived);
+            let limit = if reserve { disk_space::available_for_growth(&disk) } else { u64::MAX };
             match position {
-                Some(position) => target.round_within(room, &mut from, stored(position)),
-                None if reserve => target.fill(&mut WhileRoom::new(from, &disk), progress),
+                Some(position) => target.round_within(limit, &mut from, stored(position)),
+                None if reserve => target.fill(&mut SpaceCheckedReader::new(from, &disk), progress),
                 None => target.fill(&mut from, progress),
             }
             .map_err(disk_failure)?;
@@ -180,13 +180,14 @@ impl Host {
             Ok(())
         });
         let mut reader = stream.reader.lock().await;
-        let (whole, applied) =
+        let (complete, applied) =
             tokio::join!(pipe::receive(reader.as_mut().ok_or(BROKEN)?, frames), applying);
         applied?;
-        if whole { Ok(()) } else { Err(BROKEN.into()) }
+        if complete { Ok(()) } else { Err(BROKEN.into()) }
     }
 
-    /// `is_running`: a task is writing, so compression leaves the CPU to it.
+    /// Fetches the receiver's inventory. While `is_running` reports that a task is writing, compression is reduced to
+    /// leave it the CPU.
     pub(super) async fn fetch_inventory(
         &self,
         volumes: &[String],
@@ -197,13 +198,17 @@ impl Host {
         let group = self.group_dirs(volumes, None).await?;
         let volume = volumes.first().cloned().unwrap_or_default();
         let mut reader = self.call(from, &Request::Inventory { volume }).await?;
-        let (frames, mut inventory) = pipe::into();
+        let (frames, mut inventory) = pipe::reader();
         let reading = blocking(move || {
-            let source = Source::against(&group, &mut inventory).map_err(failure)?;
-            Ok::<_, Failure>(Sending { source: source.calm_while(is_running), group, round: None })
+            let source = Source::from_inventory(&group, &mut inventory).map_err(failure)?;
+            Ok::<_, Failure>(SenderState {
+                source: source.throttle_while(is_running),
+                group,
+                round: None,
+            })
         });
-        let (whole, sending) = tokio::join!(pipe::receive(&mut reader, frames), reading);
-        if !whole {
+        let (complete, sending) = tokio::join!(pipe::receive(&mut reader, frames), reading);
+        if !complete {
             return Err(BROKEN.into());
         }
         *stream.sending.lock().await = Some(sending?);
@@ -213,12 +218,12 @@ impl Host {
     /// Returns how many bytes differed.
     pub(super) async fn fill(&self, stream: &Stream) -> Result<u64, Failure> {
         stream.send(&Response::Fill).await?;
-        let (mut out, frames) = pipe::out();
-        let comparing = stream.with_sending(move |Sending { source, .. }| {
+        let (mut out, frames) = pipe::writer();
+        let comparing = stream.with_sending(move |SenderState { source, .. }| {
             source.stir().map_err(failure)?;
             let difference = source.difference(&mut out, None).map_err(failure)?;
             out.flush().map_err(failure)?;
-            let bytes = difference.differ;
+            let bytes = difference.changed_bytes;
             source.accept(difference);
             Ok(bytes)
         });
@@ -234,16 +239,16 @@ impl Host {
         fingerprints: Option<Vec<u64>>,
         max_freeze: Millis,
     ) -> Result<Snapshot, Failure> {
-        let mut users = Vec::new();
+        let mut pids = Vec::new();
         for volume in volumes {
-            users.extend(self.engine.users(volume).await?);
+            pids.extend(self.engine.writer_pids(volume).await?);
         }
-        users.sort_unstable();
-        users.dedup();
-        if fingerprints.is_some() && !users.is_empty() {
+        pids.sort_unstable();
+        pids.dedup();
+        if fingerprints.is_some() && !pids.is_empty() {
             return Ok(Snapshot::Disturbed);
         }
-        let Some(cgroups) = users.into_iter().map(group_of).collect::<Option<Vec<_>>>() else {
+        let Some(cgroups) = pids.into_iter().map(cgroup_of).collect::<Option<Vec<_>>>() else {
             return Ok(Snapshot::NoCgroup);
         };
         let (freezer, is_final) = (self.freezer.clone(), fingerprints.is_some());
@@ -269,9 +274,9 @@ impl Host {
         last: bool,
     ) -> Result<(), Failure> {
         let mut sending = stream.sending.lock().await;
-        let Sending { source, round, .. } = sending.as_mut().ok_or(BROKEN)?;
+        let SenderState { source, round, .. } = sending.as_mut().ok_or(BROKEN)?;
         let (bytes, difference) = round.take().ok_or("there is no snapshot to send")?;
-        debug!(?position, last, bytes = bytes.len(), stood = ?difference.stood, read = difference.read, "sent what has changed");
+        debug!(?position, last, bytes = bytes.len(), stood = ?difference.frozen_for, read = difference.read, "sending a replication round");
         source.accept(difference);
         stream.send(&Response::Round { position, last }).await?;
         let mut writer = stream.writer.lock().await;
@@ -281,7 +286,7 @@ impl Host {
     }
 }
 
-impl Sending {
+impl SenderState {
     /// Computes the difference while the cgroups are frozen.
     fn snapshot(
         &mut self,
@@ -301,7 +306,7 @@ impl Sending {
                 let until = Instant::now() + limit;
                 match freezer.freeze(cgroups, limit) {
                     Ok(frozen) => self.source.moment(frozen, &mut bytes, Some(until)),
-                    Err(FreezeError::Gone(_) | FreezeError::TooSlow(_)) => Err(Error::Thawed),
+                    Err(FreezeError::Gone(_) | FreezeError::Timeout(_)) => Err(Error::Thawed),
                     Err(error) => Err(Error::Freeze(error)),
                 }
             })?
@@ -313,11 +318,11 @@ impl Sending {
             }
             Ok(difference) => {
                 let frozen =
-                    Millis(u64::try_from(difference.stood.as_millis()).unwrap_or(u64::MAX));
+                    Millis(u64::try_from(difference.frozen_for.as_millis()).unwrap_or(u64::MAX));
                 self.round = Some((bytes, difference));
                 Ok(Snapshot::Taken { frozen })
             }
-            Err(Error::TooSlow) => Ok(Snapshot::TooLarge),
+            Err(Error::Timeout) => Ok(Snapshot::TooLarge),
             Err(Error::Thawed) => Ok(Snapshot::Disturbed),
             Err(error) => Err(failure(error)),
         }

@@ -1,4 +1,4 @@
-//! Secrets and configs, as Docker's clients ask for them.
+//! The secrets and configs endpoints, as Docker's clients use them.
 
 use daemon::api::backend::Backend;
 use node::io::command::Command;
@@ -7,18 +7,18 @@ use serde_json::json;
 use crate::server::{Server, encoded};
 
 #[tokio::test]
-async fn a_config_lives_and_its_data_is_shown() {
+async fn config_life_cycle_returns_its_data() {
     let server = Server::start().await;
-    let made = server
+    let created = server
         .post(
             "/configs/create",
             &json!({"Name": "site", "Labels": {"a": "1"}, "Data": "aGVsbG8=", "New": 7}),
         )
         .await;
-    assert_eq!(made.status, 201);
-    let id = made.json()["ID"].as_str().unwrap().to_owned();
-    for wanted in [id.as_str(), "site", &id[..9]] {
-        let shown = server.get(&format!("/configs/{wanted}")).await.json();
+    assert_eq!(created.status, 201);
+    let id = created.json()["ID"].as_str().unwrap().to_owned();
+    for reference in [id.as_str(), "site", &id[..9]] {
+        let shown = server.get(&format!("/configs/{reference}")).await.json();
         assert_eq!(shown["Spec"]["Data"], "aGVsbG8=");
         assert_eq!((&shown["Spec"]["New"], &shown["Version"]["Index"]), (&json!(7), &json!(20)));
     }
@@ -33,9 +33,9 @@ async fn a_config_lives_and_its_data_is_shown() {
         let list = server.get(&format!("/configs?filters={}", encoded(filter))).await.json();
         assert_eq!(list.as_array().unwrap().len(), found, "{filter}");
     }
-    assert_eq!(server.get("/secrets").await.json(), json!([]), "a config is no secret");
+    assert_eq!(server.get("/secrets").await.json(), json!([]), "configs are not listed as secrets");
 
-    // As `stack deploy` does: the same data again, other labels.
+    // Like `stack deploy`: the same data with different labels.
     let spec = json!({"Name": "site", "Labels": {"a": "2"}, "Data": "aGVsbG8="});
     assert_eq!(server.post(&format!("/configs/{id}/update?version=20"), &spec).await.status, 200);
     let stale = server.post(&format!("/configs/{id}/update?version=20"), &spec).await;
@@ -47,7 +47,7 @@ async fn a_config_lives_and_its_data_is_shown() {
         (400, "only updates to Labels are allowed")
     );
 
-    // In place, by shoal's own word.
+    // Replace the data in place through shoal's own endpoint.
     let path = format!("/shoal/v1/configs/{id}/data?signal=HUP");
     assert_eq!(server.post(&path, &json!({"Data": "bmV3"})).await.status, 200);
     assert_eq!(server.get("/configs/site").await.json()["Spec"]["Data"], "bmV3");
@@ -60,27 +60,30 @@ async fn a_config_lives_and_its_data_is_shown() {
 }
 
 #[tokio::test]
-async fn a_secret_is_sealed_at_the_door_and_never_shown() {
+async fn secret_is_encrypted_by_the_api_and_never_returned() {
     let server = Server::start().await;
     let body = json!({"Name": "key", "Data": "aHVudGVyMg=="});
     assert_eq!(server.post("/secrets/create", &body).await.status, 201);
     for path in ["/secrets", "/secrets/key", "/secrets?filters=%7B%22names%22%3A%5B%22key%22%5D%7D"]
     {
-        let answer = server.get(path).await;
-        let text = String::from_utf8(answer.body).unwrap();
+        let response = server.get(path).await;
+        let text = String::from_utf8(response.body).unwrap();
         assert!(text.contains("\"Name\":\"key\""), "{text}");
         assert!(!text.contains("Data") && !text.contains("aHVudGVyMg"), "{text}");
     }
     {
         let world = server.fake.world();
         let Some(Command::CreateAsset { spec, content, .. }) = world.commands.last() else {
-            panic!("a create")
+            panic!("expected a create command")
         };
         assert_eq!(*spec, json!({"Name": "key"}));
-        let sealed = content.bytes();
-        assert!(!sealed.windows(7).any(|bytes| bytes == b"hunter2"), "it left the API unsealed");
-        let opened = server.fake.vault().open("key", content).unwrap();
-        assert_eq!(opened.as_slice(), b"hunter2");
+        let encrypted = content.bytes();
+        assert!(
+            !encrypted.windows(7).any(|bytes| bytes == b"hunter2"),
+            "the secret left the API unencrypted"
+        );
+        let decrypted = server.fake.vault().decrypt("key", content).unwrap();
+        assert_eq!(decrypted.as_slice(), b"hunter2");
         assert!(!format!("{world:?}", world = world.commands).contains("hunter2"));
     }
     let same = json!({"Name": "key", "Labels": {"x": "y"}, "Data": "aHVudGVyMg=="});
@@ -92,10 +95,10 @@ async fn a_secret_is_sealed_at_the_door_and_never_shown() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_is_refused_in_dockers_words() {
+async fn invalid_assets_get_dockers_error_messages() {
     let server = Server::start().await;
     let big = "A".repeat((1000 * 1024_usize).div_ceil(3) * 4);
-    for (path, body, status, words) in [
+    for (path, body, status, expected) in [
         ("/secrets/create", json!({"Name": "a"}), 400, "larger than 0 and less than 512000 bytes"),
         ("/secrets/create", json!({"Name": "a", "Data": ""}), 400, "larger than 0"),
         ("/configs/create", json!({"Name": "a", "Data": big}), 400, "less than 1024000 bytes"),
@@ -117,13 +120,13 @@ async fn what_cannot_be_is_refused_in_dockers_words() {
             "/configs/create",
             json!({"Name": "a", "Data": "e3sgZW52", "Templating": {"Name": "golang"}}),
             400,
-            "no template",
+            "not a valid template",
         ),
         ("/configs/create", json!([]), 400, "JSON object"),
     ] {
-        let answer = server.post(path, &body).await;
-        assert_eq!(answer.status, status, "{words}");
-        assert!(answer.message().contains(words), "{words}: {}", answer.message());
+        let response = server.post(path, &body).await;
+        assert_eq!(response.status, status, "{expected}");
+        assert!(response.message().contains(expected), "{expected}: {}", response.message());
     }
     let version = server.post("/configs/none/update?version=x", &json!({})).await;
     assert!(version.message().contains("invalid config version 'x'"));

@@ -1,4 +1,4 @@
-//! The unmodified docker CLI against the API: what people type, and what it prints.
+//! Runs the unmodified docker CLI against the API and checks its output.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -8,8 +8,8 @@ use tokio::process::Command;
 
 use crate::server::Server;
 
-/// The CLI waits five seconds for a service to stay up before it calls it converged.
-const CLI_TIME: Duration = Duration::from_secs(60);
+/// Timeout per command. The CLI waits five seconds for a service to stay up before it reports convergence.
+const CLI_TIMEOUT: Duration = Duration::from_secs(60);
 
 struct Output {
     code: i32,
@@ -27,7 +27,7 @@ async fn docker(socket: &Path, args: &[&str]) -> Output {
         .env_remove("DOCKER_CONTEXT")
         .stdin(Stdio::null())
         .kill_on_drop(true);
-    let output = tokio::time::timeout(CLI_TIME, command.output())
+    let output = tokio::time::timeout(CLI_TIMEOUT, command.output())
         .await
         .unwrap_or_else(|_| panic!("docker {args:?} hangs"))
         .expect("the docker CLI is on the PATH");
@@ -38,7 +38,7 @@ async fn docker(socket: &Path, args: &[&str]) -> Output {
     }
 }
 
-/// Runs it, expects success, and gives what it printed.
+/// Runs the CLI, asserts success, and returns its stdout.
 async fn ok(socket: &Path, args: &[&str]) -> String {
     let output = docker(socket, args).await;
     assert_eq!(output.code, 0, "docker {args:?}: {} {}", output.out, output.err);
@@ -46,7 +46,7 @@ async fn ok(socket: &Path, args: &[&str]) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_life_of_a_service() {
+async fn service_life_cycle() {
     let server = Server::start().await;
     let s = server.socket.as_path();
     let created =
@@ -86,7 +86,7 @@ async fn the_life_of_a_service() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_life_of_a_job() {
+async fn job_life_cycle() {
     let server = Server::start().await;
     let s = server.socket.as_path();
     let job = ["service", "create", "--name", "job", "--mode", "replicated-job"];
@@ -97,7 +97,7 @@ async fn the_life_of_a_job() {
     assert!(ls.contains("replicated job") && ls.contains("0/2 (5/5 completed)"), "{ls}");
     let ps = ok(s, &["service", "ps", "job"]).await;
     assert_eq!(ps.lines().filter(|line| line.contains("Complete ")).count(), 5, "{ps}");
-    // It has no word for the mode of a job here, and must not stumble over it.
+    // The pretty format has no name for job modes, but must not fail on them.
     assert!(ok(s, &["service", "inspect", "--pretty", "job"]).await.contains("Service Mode:"));
 
     let iteration = ["service", "inspect", "--format", "{{.JobStatus.JobIteration.Index}}", "job"];
@@ -136,7 +136,7 @@ async fn logs_of_a_service_are_tagged_by_the_cli() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nodes_the_swarm_and_the_host() {
+async fn node_swarm_and_system_commands_work() {
     let server = Server::start().await;
     let s = server.socket.as_path();
     let ls = ok(s, &["node", "ls"]).await;
@@ -159,7 +159,7 @@ async fn nodes_the_swarm_and_the_host() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn refusals_reach_the_person_in_words() {
+async fn cli_prints_the_error_messages() {
     let server = Server::start().await;
     let s = server.socket.as_path();
     let port =
@@ -175,7 +175,7 @@ async fn refusals_reach_the_person_in_words() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn events_come_with_until() {
+async fn events_are_replayed_with_since_and_until() {
     let server = Server::start().await;
     let s = server.socket.as_path();
     ok(s, &["service", "create", "-d", "--name", "web", "busybox"]).await;

@@ -1,5 +1,5 @@
-//! A node in memory: takes commands, fills slots at once, and shows what the API reads. It decides
-//! nothing that the real core decides; it only makes the API's answers predictable.
+//! An in-memory fake node that accepts commands and fills slots immediately. It does not model the real core's
+//! decisions; it only makes the API's responses predictable.
 
 #[path = "fake_job.rs"]
 mod fake_job;
@@ -18,30 +18,30 @@ use daemon::api::backend::{
     Backend, ClusterInfo, LogFrame, LogOptions, LogSource, LogStream, LogsUnavailable,
     ReplicatedVolume, StatusInfo, TaskQuery,
 };
-use daemon::images::ImageThere;
+use daemon::images::RemoteImage;
 use daemon::vault::Vault;
 use futures_util::StreamExt;
 use membership::id::{ClusterId, NodeId, ServiceId, TaskId};
 use membership::member::{EngineState, MemberState};
 use membership::time::{Millis, Wall};
-use node::foresight::{Holding, Patience, ServiceSnapshot, Snapshot, Wants};
 use node::io::answers::{
     AssetInfo, Availability, ConflictInfo, DesiredState, JobInfo, MemberInfo, ServiceInfo,
     TaskInfo, UpdateStatus,
 };
-use node::io::command::{Command, CommandError, Refused, Reply};
+use node::io::command::{Command, CommandError, CommandErrorKind, Reply};
 use node::io::{Notice, ServiceChange};
 use node::query::networks::NetworkInfo;
 use node::query::volumes::VolumeCatalog;
 use node::slot::{Epoch, Phase, Slot, TaskState, TaskStatus, TemplateId};
 use node::spec::files::AssetKind;
 use node::spec::{Mode, ServiceSpec};
+use node::what_if::{ClaimSnapshot, DesiredService, PlanTimeouts, ServiceSnapshot, Snapshot};
 use placement::Request;
 use serde_json::Value;
 use tokio::sync::broadcast;
 
 pub(crate) use self::fake_members::member;
-use self::fake_members::pictured;
+use self::fake_members::member_snapshot;
 
 /// 2026-01-31T12:00:00Z
 pub(crate) const START: u64 = 1_769_860_800_000;
@@ -60,20 +60,20 @@ pub(crate) struct World {
     pub(crate) commands: Vec<Command>,
     /// Nodes whose logs cannot be read.
     pub(crate) unreachable: Vec<NodeId>,
-    /// New tasks find no room.
+    /// New tasks stay pending for lack of capacity.
     pub(crate) full: bool,
 }
 
-pub(crate) struct Fake {
+pub(crate) struct FakeBackend {
     world: Mutex<World>,
     notices: broadcast::Sender<Notice>,
     engine: Option<PathBuf>,
-    /// How many tasks were handed out since it was last looked at.
+    /// The number of tasks returned since the counter was last reset.
     pub(crate) tasks_copied: AtomicUsize,
     vault: Vault,
 }
 
-impl Fake {
+impl FakeBackend {
     /// Three nodes, `alpha` (this one), `beta` and `gamma`.
     pub(crate) fn new(engine: Option<PathBuf>) -> Arc<Self> {
         let members = ["alpha", "beta", "gamma"]
@@ -99,7 +99,7 @@ impl Fake {
                 updated: Wall(START),
                 version: 3,
                 spec: None,
-                untouched: false,
+                pristine: false,
             },
             commands: Vec::new(),
             unreachable: Vec::new(),
@@ -123,7 +123,7 @@ impl Fake {
     }
 }
 
-fn refuse<T>(kind: Refused, message: &str) -> Result<T, CommandError> {
+fn refuse<T>(kind: CommandErrorKind, message: &str) -> Result<T, CommandError> {
     Err(CommandError::new(kind, message))
 }
 
@@ -133,14 +133,14 @@ impl World {
         Wall(START + self.ticks)
     }
 
-    /// Ends tasks that are not wanted or not up to date and starts what is missing.
-    fn settle(&mut self, id: ServiceId) {
+    /// Stops tasks that are surplus or out of date, and starts the missing ones.
+    fn reconcile(&mut self, id: ServiceId) {
         let Some(service) = self.services.get(&id).cloned() else { return };
         let template = Arc::new(service.spec["TaskTemplate"].clone());
         if service.job.is_some() {
-            return self.do_job(&service, &template);
+            return self.complete_job(&service, &template);
         }
-        let wanted: Vec<Slot> = if service.spec["Mode"]["Global"].is_null() {
+        let desired: Vec<Slot> = if service.spec["Mode"]["Global"].is_null() {
             let replicas = service.spec["Mode"]["Replicated"]["Replicas"].as_u64().unwrap();
             (1..=u32::try_from(replicas).unwrap()).map(Slot::Index).collect()
         } else {
@@ -148,7 +148,7 @@ impl World {
         };
         let now = self.tick();
         for task in self.tasks.iter_mut().filter(|task| task.service == id) {
-            let keep = wanted.contains(&task.slot()) && task.template == template;
+            let keep = desired.contains(&task.slot()) && task.template == template;
             if !keep && task.state() == TaskState::Running {
                 task.status.state = TaskState::Shutdown;
                 task.status.since = now;
@@ -156,7 +156,7 @@ impl World {
                 task.up_to_date = false;
             }
         }
-        for slot in wanted {
+        for slot in desired {
             let filled = self.tasks.iter().any(|task| {
                 task.service == id && task.slot() == slot && task.state() == TaskState::Running
             });
@@ -178,26 +178,34 @@ impl World {
         let second = Millis(1_000);
         Snapshot {
             me: self.cluster.me,
-            members: self.members.iter().map(|member| (member.id, pictured(member))).collect(),
-            services: self.services.iter().map(|(id, s)| (*id, self.pictured(*id, s))).collect(),
+            members: self
+                .members
+                .iter()
+                .map(|member| (member.id, member_snapshot(member)))
+                .collect(),
+            services: self
+                .services
+                .iter()
+                .map(|(id, s)| (*id, self.service_snapshot(*id, s)))
+                .collect(),
             lost: 0,
-            patience: Patience {
+            timeouts: PlanTimeouts {
                 fence_after: second,
                 fence_wait: second,
                 lease_term: Millis(5_000),
-                even_after: Some(second),
-                stagger: second,
+                rebalance_after: Some(second),
+                takeover_delay: second,
             },
             caveats: Vec::new(),
         }
     }
 
-    fn pictured(&self, id: ServiceId, service: &ServiceInfo) -> ServiceSnapshot {
+    fn service_snapshot(&self, id: ServiceId, service: &ServiceInfo) -> ServiceSnapshot {
         let spec = ServiceSpec::parse(&service.spec).unwrap();
         let running = self.tasks.iter().filter(|task| {
             task.service == id && task.node.is_some() && task.state() == TaskState::Running
         });
-        let holding = |task: &TaskInfo| Holding {
+        let claim = |task: &TaskInfo| ClaimSnapshot {
             node: task.node.unwrap(),
             live: true,
             epoch: Epoch(7),
@@ -210,11 +218,11 @@ impl World {
         };
         ServiceSnapshot {
             name: service.name.clone(),
-            claims: running.map(|task| (task.slot(), vec![holding(task)])).collect(),
+            claims: running.map(|task| (task.slot(), vec![claim(task)])).collect(),
             pending: BTreeMap::new(),
             idle: None,
             count: spec.scale.map(|_| ("its replicas follow the load".to_owned(), None)),
-            wants: Some(Wants {
+            desired: Some(DesiredService {
                 request: Request {
                     service: id,
                     resources: spec.reservation,
@@ -225,12 +233,12 @@ impl World {
                 replicas: if spec.mode == Mode::Global { 0 } else { spec.replicas },
                 partition: spec.partition,
                 rolling: false,
-                left_behind: Vec::new(),
-                follows: Vec::new(),
-                sharing: node::foresight::Sharing::default(),
-                once: false,
+                local_volumes: Vec::new(),
+                replicated_volumes: Vec::new(),
+                sharing: node::what_if::VolumeSharing::default(),
+                stop_first: false,
                 finished: BTreeSet::new(),
-                job: spec.mode.is_job().then(|| self.pictured_job(id, spec.max_concurrent)),
+                job: spec.mode.is_job().then(|| self.job_snapshot(id, spec.max_concurrent)),
             }),
         }
     }
@@ -283,10 +291,10 @@ impl World {
     ) -> Result<Reply, CommandError> {
         let now = self.tick();
         let Some(service) = self.services.get_mut(&id) else {
-            return refuse(Refused::NotFound, "service not found");
+            return refuse(CommandErrorKind::NotFound, "service not found");
         };
         if service.version != version {
-            return refuse(Refused::OutOfSequence, "update out of sequence");
+            return refuse(CommandErrorKind::OutOfSequence, "update out of sequence");
         }
         service.version += 1;
         service.updated = now;
@@ -294,11 +302,11 @@ impl World {
             *job = JobInfo { iteration: job.iteration + 1, executed: now };
         }
         edit(service);
-        self.settle(id);
+        self.reconcile(id);
         Ok(Reply::Done { warnings: Vec::new() })
     }
 
-    fn obey(&mut self, command: Command) -> Result<Reply, CommandError> {
+    fn apply(&mut self, command: Command) -> Result<Reply, CommandError> {
         match command {
             Command::CreateService { spec, .. } => {
                 let now = self.tick();
@@ -322,7 +330,7 @@ impl World {
                     published: parsed.ingress_ports,
                 };
                 self.services.insert(id, view);
-                self.settle(id);
+                self.reconcile(id);
                 Ok(Reply::Created { id, warnings: Vec::new() })
             }
             Command::UpdateService { id, version, spec, .. } => {
@@ -353,7 +361,7 @@ impl World {
             Command::UpdateNode { id, version, spec } => {
                 let member = self.members.iter_mut().find(|member| member.id == id).unwrap();
                 if member.version != version {
-                    return refuse(Refused::OutOfSequence, "update out of sequence");
+                    return refuse(CommandErrorKind::OutOfSequence, "update out of sequence");
                 }
                 member.version += 1;
                 member.role = spec["Role"].as_str().unwrap().to_owned();
@@ -371,32 +379,32 @@ impl World {
             }
             Command::UpdateCluster { spec, .. } => {
                 self.cluster.spec = Some(spec);
-                self.cluster.untouched = false;
+                self.cluster.pristine = false;
                 self.cluster.version += 1;
                 Ok(Reply::Done { warnings: Vec::new() })
             }
             Command::Leave => Ok(Reply::Done { warnings: Vec::new() }),
-            Command::StartOver => {
-                self.cluster.untouched = true;
+            Command::ResetCluster => {
+                self.cluster.pristine = true;
                 Ok(Reply::Done { warnings: Vec::new() })
             }
-            other => self.obey_about_objects(other),
+            other => self.apply_object_command(other),
         }
     }
 }
 
 #[async_trait]
-impl Backend for Fake {
+impl Backend for FakeBackend {
     async fn command(&self, command: Command) -> Result<Reply, CommandError> {
         let reply = {
             let mut world = self.world();
             world.commands.push(command.clone());
-            world.obey(command.clone())?
+            world.apply(command.clone())?
         };
         if let (Command::CreateService { spec, .. }, Reply::Created { id, .. }) = (&command, &reply)
         {
             let name = spec["Name"].as_str().unwrap().to_owned();
-            self.notice(Notice::Service { id: *id, name, what: ServiceChange::Created });
+            self.notice(Notice::Service { id: *id, name, change: ServiceChange::Created });
         }
         Ok(reply)
     }
@@ -408,14 +416,14 @@ impl Backend for Fake {
         _: Availability,
     ) -> Result<(), CommandError> {
         let known = token == "SHOAL-1-other" && members == ["10.0.0.9:7946"];
-        let wrong = || CommandError::new(Refused::Invalid, "invalid join token");
+        let wrong = || CommandError::new(CommandErrorKind::Invalid, "invalid join token");
         known.then_some(()).ok_or_else(wrong)
     }
 
     async fn leave(&self) -> Result<(), CommandError> {
         let mut world = self.world();
         world.members.truncate(1);
-        world.cluster.untouched = true;
+        world.cluster.pristine = true;
         Ok(())
     }
 
@@ -423,14 +431,14 @@ impl Backend for Fake {
         self.world().services.values().cloned().collect()
     }
 
-    async fn tasks(&self, which: TaskQuery) -> Vec<TaskInfo> {
-        let wanted = |task: &&TaskInfo| match which {
+    async fn tasks(&self, query: TaskQuery) -> Vec<TaskInfo> {
+        let is_selected = |task: &&TaskInfo| match query {
             TaskQuery::All => true,
             TaskQuery::Service(id) => task.service == id,
             TaskQuery::Node(id) => task.node == Some(id),
             TaskQuery::Task(id) => task.id() == id,
         };
-        let tasks: Vec<TaskInfo> = self.world().tasks.iter().filter(wanted).cloned().collect();
+        let tasks: Vec<TaskInfo> = self.world().tasks.iter().filter(is_selected).cloned().collect();
         self.tasks_copied.fetch_add(tasks.len(), Ordering::Relaxed);
         tasks
     }
@@ -455,7 +463,7 @@ impl Backend for Fake {
         self.world().catalog.clone()
     }
 
-    async fn following(&self) -> Vec<ReplicatedVolume> {
+    async fn replicated_volumes(&self) -> Vec<ReplicatedVolume> {
         self.world().replicated.clone()
     }
 
@@ -485,7 +493,7 @@ impl Backend for Fake {
             arch: "x86_64".to_owned(),
             cpus: 4,
             memory_bytes: 8 << 30,
-            holding_back: None,
+            failover_suspension: None,
             warnings: Vec::new(),
             certificates: Vec::new(),
         }
@@ -533,8 +541,8 @@ impl Backend for Fake {
         self.notices.subscribe()
     }
 
-    async fn images_there(&self, name: &str) -> Vec<ImageThere> {
-        fake_objects::images_there(name)
+    async fn peer_images(&self, name: &str) -> Vec<RemoteImage> {
+        fake_objects::peer_images(name)
     }
 
     fn engine(&self) -> Option<PathBuf> {

@@ -7,8 +7,8 @@ use membership::id::NodeId;
 use membership::member::{EngineState, Health, MemberState, Profile, Resources};
 use membership::record::Digest;
 use membership::time::Wall;
-use node::foresight::MemberSnapshot;
 use node::io::answers::{Availability, MemberInfo};
+use node::what_if::MemberSnapshot;
 use placement::{Accepts, Closed, Host};
 
 use super::START;
@@ -56,7 +56,7 @@ pub(crate) fn member(number: u128, name: &str, state: MemberState) -> MemberInfo
     }
 }
 
-pub(super) fn pictured(member: &MemberInfo) -> MemberSnapshot {
+pub(super) fn member_snapshot(member: &MemberInfo) -> MemberSnapshot {
     let profile = member.profile.as_ref().unwrap();
     MemberSnapshot {
         name: member.name.clone(),
@@ -65,7 +65,7 @@ pub(super) fn pictured(member: &MemberInfo) -> MemberSnapshot {
         availability: member.availability,
         belongs: true,
         counted: member.state.holds_claims(),
-        settling: false,
+        syncing: false,
         host: Some(Host {
             id: member.id,
             name: member.name.clone(),

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use daemon::images::ImageThere;
+use daemon::images::RemoteImage;
 use membership::id::{AssetId, NetworkId};
-use node::images::Content;
-use node::images::meaning::Meaning;
+use node::images::ImageDigest;
+use node::images::resolve::HostImage;
 use node::io::answers::AssetInfo;
-use node::io::command::{Command, CommandError, Refused, Reply};
-use node::network::kernel::wireguard::Way;
+use node::io::command::{Command, CommandError, CommandErrorKind, Reply};
+use node::network::kernel::wireguard::OverlayTransport;
 use node::query::networks::NetworkInfo;
 use serde_json::Value;
 
@@ -25,20 +25,20 @@ impl World {
     ) -> Result<Reply, CommandError> {
         let asset = self.assets.iter_mut().find(|asset| asset.id == id).unwrap();
         if asset.version != version {
-            return refuse(Refused::OutOfSequence, "update out of sequence");
+            return refuse(CommandErrorKind::OutOfSequence, "update out of sequence");
         }
         asset.version += 1;
         edit(asset);
         Ok(Reply::Done { warnings: Vec::new() })
     }
 
-    pub(super) fn obey_about_objects(&mut self, command: Command) -> Result<Reply, CommandError> {
+    pub(super) fn apply_object_command(&mut self, command: Command) -> Result<Reply, CommandError> {
         match command {
             Command::CreateAsset { kind, spec, content } => {
                 let name = spec["Name"].as_str().unwrap().to_owned();
                 if self.assets.iter().any(|a| a.kind == kind && a.name == name) {
                     return refuse(
-                        Refused::Conflict,
+                        CommandErrorKind::Conflict,
                         &format!("{} {name} already exists", kind.name()),
                     );
                 }
@@ -73,10 +73,13 @@ impl World {
                 self.networks.retain(|network| network.id != id);
                 Ok(Reply::Done { warnings: Vec::new() })
             }
-            Command::AttachHere { .. } | Command::ConflictCopy(_) => {
+            Command::AttachStandalone { .. } | Command::ConflictCopy(_) => {
                 Ok(Reply::Done { warnings: Vec::new() })
             }
-            other => refuse(Refused::NotSupported, &format!("the fake node knows no {other:?}")),
+            other => refuse(
+                CommandErrorKind::NotSupported,
+                &format!("the fake node does not support {other:?}"),
+            ),
         }
     }
 
@@ -94,7 +97,7 @@ impl World {
             subnet: "10.9.0.0/16".parse().unwrap(),
             vni: 4097,
             encrypted: false,
-            way: Way::Plain,
+            transport: OverlayTransport::Plain,
             gateway: Some(Ipv4Addr::new(10, 9, 40, 1)),
             unusable: None,
             shadowed_by: None,
@@ -105,12 +108,12 @@ impl World {
     }
 }
 
-/// Two members that have built the same image, and each another one.
-pub(super) fn images_there(name: &str) -> Vec<ImageThere> {
-    let one = |host: &str, digit| ImageThere {
-        meaning: Meaning {
+/// The other members' images: identical on two members for one name, different for another.
+pub(super) fn peer_images(name: &str) -> Vec<RemoteImage> {
+    let image = |host: &str, digit| RemoteImage {
+        meaning: HostImage {
             host: host.to_owned(),
-            content: Content([digit; 32]),
+            content: ImageDigest([digit; 32]),
             built: "2026-01-31T12:00:00Z".to_owned(),
         },
         os: "linux".to_owned(),
@@ -118,9 +121,9 @@ pub(super) fn images_there(name: &str) -> Vec<ImageThere> {
         variant: String::new(),
     };
     match name {
-        "team/built:there" => vec![one("b", 0x22), one("c", 0x22)],
-        "built:here" => vec![one("b", 0x22)],
-        "built:twice" => vec![one("b", 0x22), one("c", 0x33)],
+        "team/built:there" => vec![image("b", 0x22), image("c", 0x22)],
+        "built:here" => vec![image("b", 0x22)],
+        "built:twice" => vec![image("b", 0x22), image("c", 0x33)],
         _ => Vec::new(),
     }
 }

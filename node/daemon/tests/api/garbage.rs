@@ -1,19 +1,19 @@
-//! Clients that send nonsense, too much, too slowly, or nothing: they are refused, and the next
-//! request of somebody else is answered.
+//! Misbehaving clients that send malformed, oversized, slow or no requests. They are rejected, and other clients are
+//! still served.
 
 use daemon::api::listen::{ApiSocket, BindError};
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 
-use crate::server::{Answer, PATIENCE, Server, raw};
+use crate::server::{HttpResponse, Server, TIMEOUT, raw};
 
 async fn still_serves(server: &Server) {
     assert_eq!(server.get("/nodes").await.status, 200);
 }
 
 #[tokio::test]
-async fn garbage_is_refused_and_disturbs_nobody() {
+async fn malformed_requests_do_not_affect_other_clients() {
     let server = Server::start().await;
     for bytes in [
         b"\0\x01\x02\xff\xfe garbage\r\n\r\n".to_vec(),
@@ -28,17 +28,17 @@ async fn garbage_is_refused_and_disturbs_nobody() {
 }
 
 #[tokio::test]
-async fn bodies_that_are_no_json_are_a_400() {
+async fn invalid_json_bodies_get_a_400() {
     let server = Server::start().await;
     for body in ["", "{", "[1]", "null", "5", "\u{0}", &"[".repeat(10_000)] {
-        let answer = server.send("POST", "/services/create", body).await;
-        assert_eq!(answer.status, 400, "{body:.20}");
-        answer.message();
+        let response = server.send("POST", "/services/create", body).await;
+        assert_eq!(response.status, 400, "{body:.20}");
+        response.message();
     }
     // Not UTF-8, and odd paths.
     let mut bytes = b"POST /services/create HTTP/1.1\r\nHost: d\r\nConnection: close\r\nContent-Length: 2\r\n\r\n".to_vec();
     bytes.extend_from_slice(&[0xff, 0xfe]);
-    assert_eq!(Answer::parse(&raw(&server.socket, bytes).await).status, 400);
+    assert_eq!(HttpResponse::parse(&raw(&server.socket, bytes).await).status, 400);
     for path in ["/services/%ff%fe", "/services/%2e%2e%2f", "/services?filters=%ff", "//", "/v1.41"]
     {
         assert!(server.get(path).await.status >= 400, "{path}");
@@ -47,7 +47,7 @@ async fn bodies_that_are_no_json_are_a_400() {
 }
 
 #[tokio::test]
-async fn a_body_without_end_is_cut_off_at_the_limit() {
+async fn endless_body_is_rejected_at_the_limit() {
     let server = Server::start().await;
     let mut stream = UnixStream::connect(&server.socket).await.unwrap();
     stream
@@ -58,10 +58,10 @@ async fn a_body_without_end_is_cut_off_at_the_limit() {
         .unwrap();
     let chunk = [b"10000\r\n".to_vec(), vec![b' '; 0x10000], b"\r\n".to_vec()].concat();
     let mut sent = 0_u64;
-    // Sends until the server has had enough; it must have long before a gigabyte.
+    // Send until the server stops reading, which must happen long before a gigabyte.
     while stream.write_all(&chunk).await.is_ok() {
         sent += 0x10000;
-        assert!(sent < 64 << 20, "the server reads on and on");
+        assert!(sent < 64 << 20, "the server does not stop reading");
         let mut peeked = [0; 12];
         if let Ok(12) = stream.try_read(&mut peeked) {
             assert_eq!(&peeked, b"HTTP/1.1 413");
@@ -72,58 +72,58 @@ async fn a_body_without_end_is_cut_off_at_the_limit() {
 }
 
 #[tokio::test]
-async fn a_gigabyte_that_is_only_announced_is_refused() {
+async fn oversized_content_length_is_rejected_early() {
     let server = Server::start().await;
     let head = b"POST /services/create HTTP/1.1\r\nHost: d\r\nContent-Length: 1073741824\r\n\r\n";
     let mut stream = UnixStream::connect(&server.socket).await.unwrap();
     stream.write_all(head).await.unwrap();
     // None of the body is sent.
     let mut start = [0; 12];
-    tokio::time::timeout(PATIENCE, stream.read_exact(&mut start))
+    tokio::time::timeout(TIMEOUT, stream.read_exact(&mut start))
         .await
-        .expect("an answer")
+        .expect("a response")
         .unwrap();
     assert_eq!(&start, b"HTTP/1.1 413");
     still_serves(&server).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_thousand_requests_at_once_are_all_answered() {
+async fn a_thousand_concurrent_requests_succeed() {
     let server = Server::start().await;
-    let one = || raw(&server.socket, b"GET /services?status=true HTTP/1.0\r\n\r\n".to_vec());
-    let answers = futures_util::future::join_all((0..1000).map(|_| one())).await;
-    for bytes in answers {
-        assert_eq!(Answer::parse(&bytes).status, 200);
+    let request = || raw(&server.socket, b"GET /services?status=true HTTP/1.0\r\n\r\n".to_vec());
+    let responses = futures_util::future::join_all((0..1000).map(|_| request())).await;
+    for bytes in responses {
+        assert_eq!(HttpResponse::parse(&bytes).status, 200);
     }
     still_serves(&server).await;
 }
 
 #[tokio::test]
-async fn an_answer_waits_for_the_body_that_it_does_not_need() {
+async fn unused_body_is_read_before_responding() {
     let server = Server::start().await;
     let mut stream = UnixStream::connect(&server.socket).await.unwrap();
     stream
         .write_all(b"POST /services/nope/update?version=1 HTTP/1.1\r\nHost: d\r\nContent-Length: 400000\r\n\r\n")
         .await
         .unwrap();
-    // A client that is still sending must not be cut off: it would never see the 404.
+    // A client that is still sending must not be disconnected, or it would never see the 404.
     for _ in 0..400 {
         stream.write_all(&[b' '; 1000]).await.unwrap();
         tokio::task::yield_now().await;
     }
     let mut start = [0; 12];
-    tokio::time::timeout(PATIENCE, stream.read_exact(&mut start)).await.unwrap().unwrap();
+    tokio::time::timeout(TIMEOUT, stream.read_exact(&mut start)).await.unwrap().unwrap();
     assert_eq!(&start, b"HTTP/1.1 404");
 }
 
 #[tokio::test]
-async fn a_client_that_says_nothing_keeps_nobody_waiting() {
+async fn idle_clients_do_not_block_others() {
     let server = Server::start().await;
-    let mut silent = Vec::new();
+    let mut idle = Vec::new();
     for _ in 0..50 {
         let mut stream = UnixStream::connect(&server.socket).await.unwrap();
         stream.write_all(b"GET /nodes HT").await.unwrap();
-        silent.push(stream);
+        idle.push(stream);
     }
     still_serves(&server).await;
 }
@@ -137,10 +137,10 @@ async fn too_many_connections_get_a_503() {
     }
     let mut bytes = Vec::new();
     let mut one_more = UnixStream::connect(&server.socket).await.unwrap();
-    tokio::time::timeout(PATIENCE, one_more.read_to_end(&mut bytes)).await.unwrap().unwrap();
-    let answer = Answer::parse(&bytes);
-    assert_eq!(answer.status, 503);
-    assert!(answer.message().contains("too many connections"));
+    tokio::time::timeout(TIMEOUT, one_more.read_to_end(&mut bytes)).await.unwrap().unwrap();
+    let response = HttpResponse::parse(&bytes);
+    assert_eq!(response.status, 503);
+    assert!(response.message().contains("too many connections"));
     drop(open);
     let freed = async {
         while raw(&server.socket, b"GET /nodes HTTP/1.0\r\n\r\n".to_vec()).await.get(9..12)
@@ -149,13 +149,13 @@ async fn too_many_connections_get_a_503() {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(PATIENCE, freed).await.expect("closed connections are free again");
+    tokio::time::timeout(TIMEOUT, freed).await.expect("closed connections release their permits");
 }
 
-/// A moment later there may be room: whoever comes while there is none is not sent away at once.
+/// A client that connects at the limit is not rejected immediately, because a permit may be released soon.
 #[tokio::test]
-async fn one_more_waits_for_another_to_end() {
-    // Anew if this machine stood still for longer than the node waits.
+async fn connection_over_the_limit_waits_for_a_permit() {
+    // Retry if this machine stalled for longer than the node waits.
     for _ in 0..5 {
         let server = Server::start().await;
         let mut open = Vec::new();
@@ -172,12 +172,12 @@ async fn one_more_waits_for_another_to_end() {
         drop(open);
         bytes.clear();
         let all = one_more.read_to_end(&mut bytes);
-        tokio::time::timeout(PATIENCE, all).await.unwrap().unwrap();
-        if Answer::parse(&bytes).status == 200 {
+        tokio::time::timeout(TIMEOUT, all).await.unwrap().unwrap();
+        if HttpResponse::parse(&bytes).status == 200 {
             return;
         }
     }
-    panic!("it was refused every time");
+    panic!("the connection was rejected in every attempt");
 }
 
 #[tokio::test]
@@ -191,15 +191,15 @@ async fn one_connection_carries_many_requests() {
 }
 
 #[tokio::test]
-async fn a_stale_socket_is_replaced_and_a_living_one_is_not() {
+async fn stale_socket_is_replaced_and_live_socket_is_not() {
     let server = Server::start().await;
     assert!(matches!(ApiSocket::bind(&server.socket).await, Err(BindError::InUse(_))));
 
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("s.sock");
     drop(std::os::unix::net::UnixListener::bind(&path).unwrap());
-    assert!(path.exists(), "left behind, as a killed process leaves it");
-    ApiSocket::bind(&path).await.expect("nobody answers on it");
+    assert!(path.exists(), "the socket is left behind, as by a killed process");
+    ApiSocket::bind(&path).await.expect("no process listens on it");
 
     let file = dir.path().join("file");
     std::fs::write(&file, "precious").unwrap();
@@ -210,7 +210,7 @@ async fn a_stale_socket_is_replaced_and_a_living_one_is_not() {
 }
 
 #[tokio::test]
-async fn the_socket_goes_with_the_node() {
+async fn socket_is_removed_on_shutdown() {
     use std::os::unix::fs::PermissionsExt;
     let server = Server::start().await;
     let mode = std::fs::metadata(&server.socket).unwrap().permissions().mode();
@@ -222,5 +222,5 @@ async fn the_socket_goes_with_the_node() {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(PATIENCE, gone).await.expect("the socket is removed");
+    tokio::time::timeout(TIMEOUT, gone).await.expect("the socket is removed");
 }

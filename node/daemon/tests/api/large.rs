@@ -1,7 +1,7 @@
-//! A large cluster: 300 services of ten replicas. A waiting client asks fifteen times a second, so what it asks about
-//! one service may not cost what the whole cluster would.
+//! A large cluster: 300 services of ten replicas. A waiting client polls fifteen times a second, so the cost of a query
+//! about one service must not grow with the cluster.
 //!
-//! `SHOAL_MEASURE=1 cargo test --release -p daemon --test api large -- --nocapture` prints how long answers take.
+//! `SHOAL_MEASURE=1 cargo test --release -p daemon --test api large -- --nocapture` prints the response times.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -41,7 +41,7 @@ fn of_service(name: &str) -> String {
 }
 
 #[tokio::test]
-async fn a_question_about_one_service_copies_its_tasks_only() {
+async fn query_for_one_service_copies_only_its_tasks() {
     let server = large().await;
     let copied = || server.fake.tasks_copied.swap(0, Ordering::Relaxed);
     copied();
@@ -59,10 +59,10 @@ async fn a_question_about_one_service_copies_its_tasks_only() {
     assert_eq!(services.as_array().unwrap().len(), SERVICES);
 }
 
-/// What `docker service ls`, `service ps` and `node ls` ask for, each many times.
+/// Times the requests of `docker service ls`, `service ps` and `node ls`.
 #[tokio::test]
-async fn measured() {
-    // Without the variable it only sees that each question is answered.
+async fn list_latency() {
+    // Without the variable, only check that each request succeeds.
     let rounds = if std::env::var_os("SHOAL_MEASURE").is_some() { 200 } else { 1 };
     let server = large().await;
     let by_stack = json!({"label": ["com.docker.stack.namespace=stack-3"]}).to_string();
@@ -86,7 +86,7 @@ async fn measured() {
     }
 }
 
-#[expect(clippy::print_stderr, reason = "asked for by SHOAL_MEASURE")]
+#[expect(clippy::print_stderr, reason = "requested by SHOAL_MEASURE")]
 fn show(command: &str, took: &[Duration]) {
     let millis = |at: usize| took[at].as_secs_f64() * 1000.0;
     eprintln!(

@@ -1,7 +1,7 @@
-//! The API as clients see it: exact status codes, bodies and headers, over a real socket, with a node
-//! in memory behind it.
+//! Tests the API from a client's side: exact status codes, bodies and headers over a real socket, backed by an
+//! in-memory node.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on panics")]
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod fake;
 mod server;
@@ -9,7 +9,6 @@ mod server;
 mod assets;
 mod distribution;
 mod engine;
-mod foresight;
 mod garbage;
 mod large;
 mod networks;
@@ -20,6 +19,7 @@ mod socket;
 mod streams;
 mod tasks;
 mod volumes;
+mod what_if;
 
 #[cfg(feature = "docker-cli")]
 mod docker_cli;

@@ -1,9 +1,9 @@
-//! Networks: made, listed beside the engine's, inspected, removed; and what services show of theirs.
+//! Networks: create, list together with the engine's, inspect and remove, and how services show theirs.
 
 use membership::id::NetworkId;
 use serde_json::{Value, json};
 
-use crate::engine::{THEIRS, fake_engine};
+use crate::engine::{BACKING_ID, fake_engine};
 use crate::server::{Server, encoded};
 
 async fn server() -> (Server, tempfile::TempDir) {
@@ -13,23 +13,23 @@ async fn server() -> (Server, tempfile::TempDir) {
 }
 
 async fn create(server: &Server, spec: &Value) -> String {
-    let answer = server.post("/v1.41/networks/create", spec).await;
-    assert_eq!(answer.status, 201, "{answer:?}");
-    assert_eq!(answer.json()["Warning"], "");
-    answer.json()["Id"].as_str().unwrap().to_owned()
+    let response = server.post("/v1.41/networks/create", spec).await;
+    assert_eq!(response.status, 201, "{response:?}");
+    assert_eq!(response.json()["Warning"], "");
+    response.json()["Id"].as_str().unwrap().to_owned()
 }
 
 #[tokio::test]
-async fn a_network_reads_back_as_docker_shows_it() {
+async fn network_matches_dockers_format() {
     let (server, _dir) = server().await;
     let spec = json!({
         "Name": "back", "Driver": "overlay", "Attachable": true, "IPAM": null,
         "Labels": {"com.docker.stack.namespace": "shop"},
     });
     let id = create(&server, &spec).await;
-    for wanted in ["back", &id, &id[..12]] {
-        let shown = server.get(&format!("/networks/{wanted}?scope=swarm")).await.json();
-        assert_eq!((&shown["Id"], &shown["Name"]), (&json!(id), &json!("back")), "{wanted}");
+    for reference in ["back", &id, &id[..12]] {
+        let shown = server.get(&format!("/networks/{reference}?scope=swarm")).await.json();
+        assert_eq!((&shown["Id"], &shown["Name"]), (&json!(id), &json!("back")), "{reference}");
         assert_eq!((&shown["Scope"], &shown["Driver"]), (&json!("swarm"), &json!("overlay")));
         assert_eq!((&shown["Attachable"], &shown["Internal"]), (&json!(true), &json!(false)));
         assert_eq!(shown["IPAM"]["Config"][0]["Subnet"], "10.9.0.0/16");
@@ -43,7 +43,7 @@ async fn a_network_reads_back_as_docker_shows_it() {
     assert_eq!(
         names,
         ["bridge", "back"],
-        "the engine's own first, what stands for ours not at all"
+        "local networks come first, and backing networks are hidden"
     );
     for (label, found) in [("shop", 2), ("none", 1)] {
         let filters = json!({"label": [format!("com.docker.stack.namespace={label}")]});
@@ -54,59 +54,67 @@ async fn a_network_reads_back_as_docker_shows_it() {
 }
 
 #[tokio::test]
-async fn a_network_has_one_id_wherever_it_is_shown() {
+async fn network_has_the_same_id_everywhere() {
     let (server, _dir) = server().await;
     let id = create(&server, &json!({"Name": "back", "Driver": "overlay"})).await;
     for path in ["/v1.41/containers/json", "/containers/a/json"] {
         let shown = server.get(path).await.json()[0]["NetworkSettings"]["Networks"].clone();
         assert_eq!(shown["back"]["NetworkID"], id);
-        assert_eq!(shown["bridge"]["NetworkID"], "b".repeat(64), "the engine's own keep theirs");
+        assert_eq!(shown["bridge"]["NetworkID"], "b".repeat(64), "local networks keep their ids");
     }
-    // What somebody has from the engine is understood, too.
-    for wanted in [THEIRS, &THEIRS[..12], &id[..24]] {
-        assert_eq!(server.get(&format!("/networks/{wanted}")).await.json()["Id"], id, "{wanted}");
+    // The engine's id is accepted too.
+    for reference in [BACKING_ID, &BACKING_ID[..12], &id[..24]] {
+        assert_eq!(
+            server.get(&format!("/networks/{reference}")).await.json()["Id"],
+            id,
+            "{reference}"
+        );
     }
     let by_id = encoded(&json!({"network": {&id: true}}).to_string());
     let listed = server.get(&format!("/containers/json?filters={by_id}")).await.json();
-    let asked = listed[0]["Asked"].as_str().unwrap().to_owned();
-    assert!(asked.contains(&encoded(r#"{"network":{"back":true}}"#)), "{asked}");
+    let forwarded = listed[0]["Asked"].as_str().unwrap().to_owned();
+    assert!(forwarded.contains(&encoded(r#"{"network":{"back":true}}"#)), "{forwarded}");
 }
 
 #[tokio::test]
-async fn a_whole_name_of_the_engines_goes_before_the_beginning_of_an_id() {
+async fn exact_local_name_takes_precedence_over_an_id_prefix() {
     let (server, _dir) = server().await;
     server.fake.world().create_network(json!({"Name": "other"}));
     let begins_with_a_name: NetworkId = "bridge1000000000000000000".parse().unwrap();
     server.fake.world().networks[0].id = begins_with_a_name;
-    assert_eq!(server.delete("/networks/bridge").await.status, 418, "it is the engine's to refuse");
+    assert_eq!(
+        server.delete("/networks/bridge").await.status,
+        418,
+        "the request goes to the engine"
+    );
     assert_eq!(server.fake.world().networks.len(), 1);
     assert_eq!(server.delete("/networks/bridge1").await.status, 204);
     assert_eq!(server.fake.world().networks.len(), 0);
 }
 
 #[tokio::test]
-async fn what_has_no_effect_is_taken_and_said() {
+async fn ineffective_options_are_accepted_with_a_warning() {
     let (server, _dir) = server().await;
     let config = json!([{"Subnet": "10.9.0.0/16", "Gateway": "10.9.0.254"}]);
     let spec = json!({"Name": "back", "Driver": "overlay", "IPAM": {"Config": config}});
-    let made = server.post("/networks/create", &spec).await;
-    assert_eq!(made.status, 201, "{made:?}");
-    assert!(made.json()["Warning"].as_str().unwrap().contains("gateway"), "{made:?}");
-    // Clients that find something else than they asked for would make it anew each time.
+    let created = server.post("/networks/create", &spec).await;
+    assert_eq!(created.status, 201, "{created:?}");
+    assert!(created.json()["Warning"].as_str().unwrap().contains("gateway"), "{created:?}");
+    // Clients that read back a different config would recreate the network every time.
     assert_eq!(server.get("/networks/back").await.json()["IPAM"]["Config"], config);
     let service = json!({"Name": "web", "TaskTemplate": {
         "ContainerSpec": {"Image": "x"}, "Networks": [{"Target": "back", "DriverOpts": {"a": "b"}}],
     }});
-    let made = server.post("/services/create", &service).await;
-    assert!(made.json()["Warnings"][0].as_str().unwrap().contains("driver-opt"), "{made:?}");
+    let created = server.post("/services/create", &service).await;
+    assert!(created.json()["Warnings"][0].as_str().unwrap().contains("driver-opt"), "{created:?}");
     let refused = json!({"Name": "six", "Driver": "overlay", "EnableIPv4": false});
     let refused = server.post("/networks/create", &refused).await;
-    let says = "IPv4 cannot be disabled in a Swarm scoped network";
-    assert_eq!((refused.status, refused.message().as_str()), (400, says));
+    let expected = "IPv4 cannot be disabled in a Swarm scoped network";
+    assert_eq!((refused.status, refused.message().as_str()), (400, expected));
 }
 
 #[tokio::test]
-async fn the_clusters_networks_are_listed_while_the_engine_is_away() {
+async fn cluster_networks_are_listed_while_the_engine_is_down() {
     let dir = tempfile::tempdir().unwrap();
     let server = Server::with_engine(Some(dir.path().join("nobody.sock"))).await;
     server.fake.world().create_network(json!({"Name": "back"}));
@@ -134,7 +142,7 @@ async fn services_are_attached_by_name_and_stored_by_id() {
 }
 
 #[tokio::test]
-async fn what_nobody_uses_is_pruned_on_the_engine_and_in_the_cluster() {
+async fn prune_removes_unused_local_and_cluster_networks() {
     let (server, _dir) = server().await;
     let label = json!({"keep": "me"});
     create(&server, &json!({"Name": "back", "Driver": "overlay", "Labels": label})).await;
@@ -145,12 +153,13 @@ async fn what_nobody_uses_is_pruned_on_the_engine_and_in_the_cluster() {
             Value::Null => String::new(),
             filters => format!("?filters={}", encoded(&filters.to_string())),
         };
-        let answer = server.post(&format!("/v1.41/networks/prune{query}"), &json!(null)).await;
-        assert_eq!(answer.status, 200, "{answer:?}");
-        answer.json()["NetworksDeleted"].clone()
+        let response = server.post(&format!("/v1.41/networks/prune{query}"), &json!(null)).await;
+        assert_eq!(response.status, 200, "{response:?}");
+        response.json()["NetworksDeleted"].clone()
     };
     assert_eq!(prune(json!({"until": ["24h"]})).await, json!(["old"]));
-    // The engine took what stands for `back` as well: that is not told, for the network is still there.
+    // The engine also pruned the network that backs `back`. That is not reported, because the cluster network still
+    // exists.
     assert_eq!(prune(json!({"label!": ["keep"]})).await, json!(["old", "spare"]));
     assert_eq!(prune(Value::Null).await, json!(["old", "back"]));
     assert_eq!(server.get("/networks/open?scope=swarm").await.status, 200);
@@ -159,10 +168,10 @@ async fn what_nobody_uses_is_pruned_on_the_engine_and_in_the_cluster() {
 }
 
 #[tokio::test]
-async fn what_has_no_meaning_is_refused() {
+async fn conflicting_or_unsupported_networks_are_rejected() {
     let (server, _dir) = server().await;
     create(&server, &json!({"Name": "back", "Driver": "overlay"})).await;
-    for (spec, status, says) in [
+    for (spec, status, expected) in [
         (json!({"Name": "bridge", "Driver": "overlay"}), 409, "bridge already exists"),
         (json!({"Name": "back", "Driver": "bridge"}), 409, "back already exists"),
         (
@@ -172,20 +181,20 @@ async fn what_has_no_meaning_is_refused() {
         ),
         (json!({"Name": "x", "Driver": "overlay", "ConfigOnly": true}), 501, "not supported"),
     ] {
-        let answer = server.post("/networks/create", &spec).await;
-        assert_eq!(answer.status, status, "{spec} {answer:?}");
-        assert!(answer.message().contains(says), "{}", answer.message());
+        let response = server.post("/networks/create", &spec).await;
+        assert_eq!(response.status, status, "{spec} {response:?}");
+        assert!(response.message().contains(expected), "{}", response.message());
     }
     let without_engine = Server::start().await;
     let spec = json!({"Name": "x", "Driver": "overlay"});
-    let answer = without_engine.post("/networks/create", &spec).await;
-    assert_eq!(answer.status, 501);
-    assert!(answer.message().contains("plain processes"), "{}", answer.message());
+    let response = without_engine.post("/networks/create", &spec).await;
+    assert_eq!(response.status, 501);
+    assert!(response.message().contains("plain processes"), "{}", response.message());
 }
 
-/// Ansible asks again until it is gone. A service that needs it has it all the same.
+/// Ansible polls until the network is gone. A service that needs it still gets it.
 #[tokio::test]
-async fn that_the_ingress_network_was_removed_is_written_down() {
+async fn ingress_removal_is_recorded() {
     let (server, _dir) = server().await;
     server
         .fake

@@ -3,10 +3,10 @@
 use membership::member::MemberState;
 use serde_json::json;
 
-use crate::server::{Answer, Server, encoded, raw};
+use crate::server::{HttpResponse, Server, encoded, raw};
 
 #[tokio::test]
-async fn a_node_reads_as_docker_shows_it() {
+async fn node_matches_dockers_format() {
     let server = Server::start().await;
     let node = server.get("/nodes/alpha").await.json();
     assert_eq!(
@@ -32,7 +32,7 @@ async fn a_node_reads_as_docker_shows_it() {
 }
 
 #[tokio::test]
-async fn filters_choose_nodes() {
+async fn filters_select_nodes() {
     let server = Server::start().await;
     let spec = json!({"Role": "worker", "Availability": "drain", "Labels": {"rack": "r1"}});
     assert_eq!(server.post("/nodes/beta/update?version=7", &spec).await.status, 200);
@@ -70,9 +70,9 @@ async fn a_node_update_echoes_its_spec_and_compares_versions() {
 async fn a_running_node_is_removed_only_by_force() {
     let server = Server::start().await;
     for path in ["/nodes/gamma", "/nodes/gamma?force=0", "/nodes/alpha?force=1"] {
-        let answer = server.delete(path).await;
-        assert_eq!(answer.status, 400);
-        assert!(answer.message().contains("is not down and can't be removed"), "{answer:?}");
+        let response = server.delete(path).await;
+        assert_eq!(response.status, 400);
+        assert!(response.message().contains("is not down and can't be removed"), "{response:?}");
     }
     server.fake.world().members[2].state = MemberState::Down;
     assert_eq!(server.get("/nodes/gamma").await.json()["Status"]["State"], "down");
@@ -83,7 +83,7 @@ async fn a_running_node_is_removed_only_by_force() {
 }
 
 #[tokio::test]
-async fn info_makes_clients_believe_in_a_swarm() {
+async fn info_reports_an_active_swarm() {
     let server = Server::start().await;
     let info = server.get("/info").await.json();
     let swarm = &info["Swarm"];
@@ -100,7 +100,7 @@ async fn info_makes_clients_believe_in_a_swarm() {
 }
 
 #[tokio::test]
-async fn ping_has_what_the_cli_negotiates_with() {
+async fn ping_has_the_version_negotiation_headers() {
     let server = Server::start().await;
     for method in ["HEAD", "GET"] {
         let ping = server.send(method, "/_ping", "").await;
@@ -122,31 +122,31 @@ async fn ping_has_what_the_cli_negotiates_with() {
 }
 
 #[tokio::test]
-async fn the_swarm_has_tokens_and_says_no_in_dockers_words() {
+async fn swarm_endpoints_return_tokens_and_dockers_errors() {
     let server = Server::start().await;
     let swarm = server.get("/swarm").await.json();
     assert_eq!(swarm["JoinTokens"]["Worker"], "SHOAL-1-secret");
     assert_eq!(swarm["JoinTokens"]["Manager"], "SHOAL-1-secret-manager");
     assert_eq!(swarm["Spec"]["Name"], "default");
     for path in ["/swarm/init", "/swarm/join"] {
-        let answer = server.post(path, &json!({})).await;
-        assert_eq!(answer.status, 503);
+        let response = server.post(path, &json!({})).await;
+        assert_eq!(response.status, 503);
         assert!(
-            answer.message().starts_with("This node is already part of a swarm."),
-            "{answer:?}"
+            response.message().starts_with("This node is already part of a swarm."),
+            "{response:?}"
         );
     }
-    // Alone, there is nothing to initialise any more: the CLI goes on to say how the next node joins.
+    // On a single node init succeeds, and the CLI then prints the join command.
     server.fake.world().members.truncate(1);
     let me = server.get("/nodes/self").await.json()["ID"].clone();
     let init = server.post("/swarm/init", &json!({"ListenAddr": "0.0.0.0:2377"})).await;
     assert_eq!((init.status, init.json()), (200, me));
-    for (asked, status) in [("ForceNewCluster", 200), ("AutoLockManagers", 501)] {
-        assert_eq!(server.post("/swarm/init", &json!({ asked: true })).await.status, status);
+    for (option, status) in [("ForceNewCluster", 200), ("AutoLockManagers", 501)] {
+        assert_eq!(server.post("/swarm/init", &json!({ option: true })).await.status, status);
     }
     assert_eq!(server.post("/swarm/init", &json!({"Availability": "pause"})).await.status, 200);
     assert_eq!(server.get("/nodes").await.json()[0]["Spec"]["Availability"], "pause");
-    // Alone it joins another cluster; people give Swarm's port or none.
+    // A single node can join another cluster. Users give Swarm's port or none.
     for (token, address, status) in [
         ("SHOAL-1-other", "10.0.0.9:2377", 200),
         ("SHOAL-1-other", "10.0.0.9", 200),
@@ -172,26 +172,26 @@ async fn the_swarm_has_tokens_and_says_no_in_dockers_words() {
         ("/swarm/update?version=3", json!({"EncryptionConfig": {"AutoLockManagers": true}})),
         ("/networks/create", json!({"Name": "x", "Driver": "overlay"})),
     ] {
-        let answer = server.post(path, &body).await;
-        assert_eq!(answer.status, 501, "{path}");
-        assert!(answer.message().contains("not supported"), "{answer:?}");
+        let response = server.post(path, &body).await;
+        assert_eq!(response.status, 501, "{path}");
+        assert!(response.message().contains("not supported"), "{response:?}");
     }
     assert_eq!(server.get("/secrets").await.json(), json!([]));
     assert_eq!(server.get("/configs").await.json(), json!([]));
     assert_eq!(server.get("/secrets/x").await.message(), "secret x not found");
     let spec = json!({"Name": "default", "Orchestration": {"TaskHistoryRetentionLimit": 2}});
     assert_eq!(server.post("/swarm/update?version=3", &spec).await.status, 200);
-    // What an update leaves out stays as it was.
-    let whole = server.get("/swarm").await.json()["Spec"].clone();
-    assert_eq!(whole["Orchestration"], spec["Orchestration"]);
-    assert_eq!(whole["CAConfig"]["NodeCertExpiry"], 7_776_000_000_000_000_u64);
+    // Fields that an update omits keep their values.
+    let before = server.get("/swarm").await.json()["Spec"].clone();
+    assert_eq!(before["Orchestration"], spec["Orchestration"]);
+    assert_eq!(before["CAConfig"]["NodeCertExpiry"], 7_776_000_000_000_000_u64);
     let part =
         json!({"Labels": {"a": "b"}, "Orchestration": null, "Raft": {"SnapshotInterval": 5}});
     assert_eq!(server.post("/swarm/update?version=4", &part).await.status, 200);
     let spec = server.get("/swarm").await.json()["Spec"].clone();
     assert_eq!(
         (&spec["Labels"], &spec["Orchestration"]),
-        (&json!({"a": "b"}), &whole["Orchestration"])
+        (&json!({"a": "b"}), &before["Orchestration"])
     );
     assert_eq!(
         (&spec["Raft"]["SnapshotInterval"], &spec["Raft"]["ElectionTick"]),
@@ -200,18 +200,18 @@ async fn the_swarm_has_tokens_and_says_no_in_dockers_words() {
 }
 
 #[tokio::test]
-async fn a_lone_node_that_nobody_has_used_is_in_no_swarm_and_takes_every_command() {
+async fn pristine_node_reports_no_swarm_but_accepts_commands() {
     let server = Server::start().await;
     server.fake.world().members.truncate(1);
-    server.fake.world().cluster.untouched = true;
+    server.fake.world().cluster.pristine = true;
     let swarm = async || server.get("/info").await.json()["Swarm"].clone();
     let new = swarm().await;
     assert_eq!((&new["LocalNodeState"], &new["NodeID"]), (&json!("inactive"), &json!("")));
     assert_eq!(new["ControlAvailable"], true, "stacks are deployed without docker swarm init");
     assert_eq!(server.get("/_ping").await.header("swarm"), Some("inactive/manager"));
-    let ask = b"GET /info HTTP/1.1\r\nHost: d\r\nUser-Agent: Docker-Client/28.2.2 (linux)\r\nConnection: close\r\n\r\n";
-    let by_cli = Answer::parse(&raw(&server.socket, ask.to_vec()).await).json();
-    assert_ne!(by_cli["Swarm"]["NodeID"], "", "it turns 'self' into an id with it");
+    let request = b"GET /info HTTP/1.1\r\nHost: d\r\nUser-Agent: Docker-Client/28.2.2 (linux)\r\nConnection: close\r\n\r\n";
+    let by_cli = HttpResponse::parse(&raw(&server.socket, request.to_vec()).await).json();
+    assert_ne!(by_cli["Swarm"]["NodeID"], "", "the CLI needs the id to resolve 'self'");
     let leave = server.post("/swarm/leave?force=1", &json!({})).await;
     assert_eq!((leave.status, leave.message().as_str()), (503, "This node is not part of a swarm"));
     assert_eq!(server.get("/swarm").await.status, 503);
@@ -227,7 +227,7 @@ async fn a_lone_node_that_nobody_has_used_is_in_no_swarm_and_takes_every_command
     assert_eq!(
         server.post("/swarm/init", &init).await.status,
         503,
-        "it has networks' ranges already"
+        "the address pools are already set"
     );
     let used = swarm().await;
     assert_eq!((&used["LocalNodeState"], &used["Nodes"]), (&json!("active"), &json!(1)));
@@ -237,7 +237,7 @@ async fn a_lone_node_that_nobody_has_used_is_in_no_swarm_and_takes_every_command
 }
 
 #[tokio::test]
-async fn who_leaves_the_others_is_a_host_in_no_swarm() {
+async fn node_reports_no_swarm_after_leaving() {
     let server = Server::start().await;
     assert_eq!(server.get("/info").await.json()["Swarm"]["LocalNodeState"], "active");
     assert_eq!(server.post("/swarm/leave?force=1", &json!({})).await.status, 200);
@@ -245,7 +245,7 @@ async fn who_leaves_the_others_is_a_host_in_no_swarm() {
 }
 
 #[tokio::test]
-async fn what_nobody_serves_is_not_found_in_dockers_form() {
+async fn unknown_routes_get_dockers_404() {
     let server = Server::start().await;
     for (method, path) in [
         ("PUT", "/services"),
@@ -253,8 +253,12 @@ async fn what_nobody_serves_is_not_found_in_dockers_form() {
         ("GET", "/shoal/v9/x"),
         ("DELETE", "/tasks"),
     ] {
-        let answer = server.send(method, path, "").await;
-        assert_eq!((answer.status, answer.message().as_str()), (404, "page not found"), "{path}");
+        let response = server.send(method, path, "").await;
+        assert_eq!(
+            (response.status, response.message().as_str()),
+            (404, "page not found"),
+            "{path}"
+        );
     }
     let containers = server.get("/containers/json").await;
     assert_eq!(containers.status, 501);

@@ -1,4 +1,4 @@
-//! What Docker has no word for: status, token, conflicts, leaving.
+//! shoal's own endpoints: status, token, conflicts and leaving.
 
 use membership::id::NodeId;
 use membership::time::Wall;
@@ -58,7 +58,7 @@ async fn leaving_is_a_command() {
 }
 
 #[tokio::test]
-async fn the_page_gets_hosts_services_and_replicas_in_few_bytes() {
+async fn dashboard_gets_a_compact_overview() {
     let server = Server::start().await;
     let web = json!({
         "Name": "web",
@@ -69,9 +69,12 @@ async fn the_page_gets_hosts_services_and_replicas_in_few_bytes() {
     let view = server.get("/shoal/v1/overview").await.json();
     assert_eq!(view["hosts"].as_array().unwrap().len(), 3);
     assert_eq!((&view["me"], &view["services"][0]["name"]), (&json!("alpha"), &json!("web")));
-    let squares = view["tasks"].as_array().unwrap();
-    assert_eq!(squares.len(), 3);
-    assert!(squares.iter().all(|square| square[1] == 0 && square[3] == "running"), "{squares:?}");
+    let replicas = view["tasks"].as_array().unwrap();
+    assert_eq!(replicas.len(), 3);
+    assert!(
+        replicas.iter().all(|replica| replica[1] == 0 && replica[3] == "running"),
+        "{replicas:?}"
+    );
 
     let page = server.get("/shoal/v1/page/index.html").await;
     assert_eq!(page.header("content-type"), Some("text/html; charset=utf-8"));

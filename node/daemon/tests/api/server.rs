@@ -1,4 +1,4 @@
-//! The API over a fake node on a socket of its own, and a client that speaks plain HTTP to it.
+//! A test server that runs the API over a fake node on its own socket, and a plain HTTP client for it.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -10,13 +10,13 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio_util::sync::CancellationToken;
 
-use crate::fake::Fake;
+use crate::fake::FakeBackend;
 
-/// Longer than anything here takes on a busy machine.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
+/// A timeout that no test should reach, even on a busy machine.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(crate) struct Server {
-    pub(crate) fake: Arc<Fake>,
+    pub(crate) fake: Arc<FakeBackend>,
     pub(crate) socket: PathBuf,
     pub(crate) stop: CancellationToken,
     _dir: tempfile::TempDir,
@@ -36,33 +36,33 @@ impl Server {
     pub(crate) async fn with_engine(engine: Option<PathBuf>) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("run/docker.sock");
-        let fake = Fake::new(engine);
+        let fake = FakeBackend::new(engine);
         let stop = CancellationToken::new();
         let api = ApiSocket::bind(&socket).await.unwrap();
         tokio::spawn(api.serve(fake.clone(), stop.clone()));
         Self { fake, socket, stop, _dir: dir }
     }
 
-    pub(crate) async fn get(&self, path: &str) -> Answer {
+    pub(crate) async fn get(&self, path: &str) -> HttpResponse {
         self.send("GET", path, "").await
     }
 
-    pub(crate) async fn post(&self, path: &str, body: &Value) -> Answer {
+    pub(crate) async fn post(&self, path: &str, body: &Value) -> HttpResponse {
         self.send("POST", path, &body.to_string()).await
     }
 
-    pub(crate) async fn delete(&self, path: &str) -> Answer {
+    pub(crate) async fn delete(&self, path: &str) -> HttpResponse {
         self.send("DELETE", path, "").await
     }
 
-    /// One request on a connection of its own, closed by the server after it.
-    pub(crate) async fn send(&self, method: &str, path: &str, body: &str) -> Answer {
+    /// Sends one request on a new connection, which the server closes after responding.
+    pub(crate) async fn send(&self, method: &str, path: &str, body: &str) -> HttpResponse {
         let head = format!(
             "{method} {path} HTTP/1.1\r\nHost: docker\r\nConnection: close\r\nContent-Length: {}\r\n\r\n",
             body.len()
         );
         let bytes = raw(&self.socket, [head.as_bytes(), body.as_bytes()].concat()).await;
-        Answer::parse(&bytes)
+        HttpResponse::parse(&bytes)
     }
 }
 
@@ -70,25 +70,26 @@ impl Server {
 pub(crate) async fn raw(socket: &Path, request: Vec<u8>) -> Vec<u8> {
     let exchange = async {
         let mut stream = UnixStream::connect(socket).await.unwrap();
-        // The server may close before it has read everything: that is what some tests are about.
+        // The server may close before it has read everything; some tests check exactly that.
         let _ = stream.write_all(&request).await;
         let mut bytes = Vec::new();
         let _ = stream.read_to_end(&mut bytes).await;
         bytes
     };
-    tokio::time::timeout(PATIENCE, exchange).await.expect("the server answers and closes")
+    tokio::time::timeout(TIMEOUT, exchange).await.expect("the server responds and closes")
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct Answer {
+pub(crate) struct HttpResponse {
     pub(crate) status: u16,
     pub(crate) head: String,
     pub(crate) body: Vec<u8>,
 }
 
-impl Answer {
+impl HttpResponse {
     pub(crate) fn parse(bytes: &[u8]) -> Self {
-        let end = bytes.windows(4).position(|w| w == b"\r\n\r\n").expect("a whole head");
+        let end =
+            bytes.windows(4).position(|w| w == b"\r\n\r\n").expect("complete response headers");
         let head = String::from_utf8(bytes[..end].to_vec()).unwrap();
         let status = head.split(' ').nth(1).unwrap().parse().unwrap();
         let rest = &bytes[end + 4..];
@@ -140,7 +141,7 @@ fn unchunk(mut rest: &[u8]) -> Vec<u8> {
     body
 }
 
-/// Url-encodes what filters need.
+/// Percent-encodes a filter value.
 pub(crate) fn encoded(text: &str) -> String {
     text.bytes()
         .map(|b| match b {

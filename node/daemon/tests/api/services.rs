@@ -1,4 +1,4 @@
-//! Services: the life of one, lookups, filters, refusals.
+//! Services: life cycle, lookups, filters and errors.
 
 use node::io::command::Command;
 use serde_json::{Value, json};
@@ -16,14 +16,14 @@ fn spec(name: &str) -> Value {
 }
 
 async fn create(server: &Server, name: &str) -> String {
-    let answer = server.post("/v1.41/services/create", &spec(name)).await;
-    assert_eq!(answer.status, 201, "{answer:?}");
-    assert_eq!(answer.json()["Warnings"], json!([]));
-    answer.json()["ID"].as_str().unwrap().to_owned()
+    let response = server.post("/v1.41/services/create", &spec(name)).await;
+    assert_eq!(response.status, 201, "{response:?}");
+    assert_eq!(response.json()["Warnings"], json!([]));
+    response.json()["ID"].as_str().unwrap().to_owned()
 }
 
 #[tokio::test]
-async fn a_service_reads_back_as_docker_shows_it() {
+async fn service_matches_dockers_format() {
     let server = Server::start().await;
     let id = create(&server, "web").await;
     let golden = json!({
@@ -70,7 +70,7 @@ async fn lookups_go_by_id_name_and_prefix() {
     let server = Server::start().await;
     let id = create(&server, "web").await;
     create(&server, "db").await;
-    // The first twelve characters are what the CLI shows and people paste.
+    // The CLI shows, and users paste, the first twelve characters.
     assert_eq!(server.get(&format!("/services/{}", &id[..12])).await.json()["ID"], id);
     let none = server.get("/services/nope").await;
     assert_eq!((none.status, none.message().as_str()), (404, "service nope not found"));
@@ -80,12 +80,12 @@ async fn lookups_go_by_id_name_and_prefix() {
         (400, "service 0 is ambiguous (2 matches found)")
     );
     for path in ["/services/nope", "/services/nope/update?version=1"] {
-        let answer = if path.ends_with('1') {
+        let response = if path.ends_with('1') {
             server.post(path, &spec("nope")).await
         } else {
             server.delete(path).await
         };
-        assert_eq!(answer.status, 404, "{path}");
+        assert_eq!(response.status, 404, "{path}");
     }
 }
 
@@ -102,13 +102,13 @@ async fn services_of_old_clients_keep_their_networks() {
     let old = server.get("/v1.43/services/web").await.json()["Spec"].clone();
     assert_eq!(old["Networks"], shown["TaskTemplate"]["Networks"]);
     assert_eq!(server.get("/v1.43/services").await.json()[0]["Spec"], old);
-    // A client that uses the new place does not get the old one.
+    // A spec that uses the new field does not get the legacy one.
     let mut newer = shown.clone();
     newer["Name"] = json!("newer");
     assert_eq!(server.post("/v1.43/services/create", &newer).await.status, 201);
     assert_eq!(server.get("/v1.43/services/newer").await.json()["Spec"].get("Networks"), None);
     assert_eq!(server.delete("/services/newer").await.status, 200);
-    // One that was stored as it came, by an earlier release, is the same after an update that says the same.
+    // A spec that an earlier release stored with the legacy field is unchanged by an equivalent update.
     let id = *server.fake.world().services.keys().next().unwrap();
     let mut stored = shown.clone();
     stored["Networks"] =
@@ -119,7 +119,7 @@ async fn services_of_old_clients_keep_their_networks() {
 }
 
 #[tokio::test]
-async fn filters_choose_services() {
+async fn filters_select_services() {
     let server = Server::start().await;
     let id = create(&server, "web").await;
     create(&server, "web2").await;
@@ -137,8 +137,8 @@ async fn filters_choose_services() {
         ),
         (String::new(), vec!["web", "web2", "db"]),
     ] {
-        let answer = server.get(&format!("/services?filters={}", encoded(&filters))).await;
-        assert_eq!(answer.names(), names, "{filters}");
+        let response = server.get(&format!("/services?filters={}", encoded(&filters))).await;
+        assert_eq!(response.names(), names, "{filters}");
     }
     let bad = server.get(&format!("/services?filters={}", encoded(r#"{"bogus":["x"]}"#))).await;
     assert_eq!((bad.status, bad.message().as_str()), (400, "invalid filter 'bogus'"));
@@ -153,9 +153,9 @@ async fn updates_compare_versions_and_roll_back() {
     changed["TaskTemplate"]["ContainerSpec"]["Image"] = json!("busybox:2");
 
     for version in ["", "?version=", "?version=NaN"] {
-        let answer = server.post(&format!("/services/web/update{version}"), &changed).await;
-        assert_eq!(answer.status, 400);
-        assert!(answer.message().starts_with("invalid service version '"), "{answer:?}");
+        let response = server.post(&format!("/services/web/update{version}"), &changed).await;
+        assert_eq!(response.status, 400);
+        assert!(response.message().starts_with("invalid service version '"), "{response:?}");
     }
     let stale = server.post("/services/web/update?version=9", &changed).await;
     assert_eq!(stale.status, 500);
@@ -173,7 +173,7 @@ async fn updates_compare_versions_and_roll_back() {
     assert_eq!(now["PreviousSpec"]["TaskTemplate"]["ContainerSpec"]["Image"], "busybox:latest");
     assert!(now.get("UpdateStatus").is_none());
 
-    // The body of a rollback is ignored, whatever it is.
+    // The body of a rollback is ignored, even if it is malformed.
     let back = server.send("POST", "/services/web/update?version=11&rollback=previous", "{").await;
     assert_eq!(back.status, 200);
     let now = server.get("/services/web").await.json();
@@ -184,30 +184,30 @@ async fn updates_compare_versions_and_roll_back() {
 }
 
 #[tokio::test]
-async fn refusals_say_what_is_wrong_and_change_nothing() {
+async fn rejected_requests_give_a_reason_and_change_nothing() {
     let server = Server::start().await;
     create(&server, "web").await;
     let mut twice = spec("web");
     twice["Name"] = json!("web");
-    let answer = server.post("/services/create", &twice).await;
-    assert_eq!(answer.status, 409);
-    assert!(answer.message().contains("service web already exists"));
+    let response = server.post("/services/create", &twice).await;
+    assert_eq!(response.status, 409);
+    assert!(response.message().contains("service web already exists"));
 
     let mut renamed = spec("other");
-    let answer = server.post("/services/web/update?version=10", &renamed).await;
-    assert_eq!(answer.status, 501);
-    assert!(answer.message().contains("renaming services is not supported"));
+    let response = server.post("/services/web/update?version=10", &renamed).await;
+    assert_eq!(response.status, 501);
+    assert!(response.message().contains("renaming services is not supported"));
     renamed["Name"] = json!("web");
     renamed["Mode"] = json!({"Global": {}});
-    let answer = server.post("/services/web/update?version=10", &renamed).await;
-    assert_eq!(answer.status, 501);
-    assert!(answer.message().contains("service mode change is not allowed"));
+    let response = server.post("/services/web/update?version=10", &renamed).await;
+    assert_eq!(response.status, 501);
+    assert!(response.message().contains("service mode change is not allowed"));
 
     let mut ingress = spec("ingress");
     ingress["EndpointSpec"] = json!({"Ports": [{"TargetPort": 80, "PublishedPort": 8080}]});
-    let answer = server.post("/services/create", &ingress).await;
-    assert_eq!(answer.status, 501);
-    assert!(answer.message().contains("mode=host,target=80,published=8080"), "{answer:?}");
+    let response = server.post("/services/create", &ingress).await;
+    assert_eq!(response.status, 501);
+    assert!(response.message().contains("mode=host,target=80,published=8080"), "{response:?}");
 
     assert_eq!(server.fake.world().commands.len(), 1, "only the first create reached the node");
 }
@@ -241,7 +241,7 @@ async fn host_ports_are_shown_in_the_endpoint() {
 }
 
 #[tokio::test]
-async fn registry_credentials_go_to_the_core_and_are_shown_to_nobody() {
+async fn registry_credentials_reach_the_core_and_are_never_returned() {
     let server = Server::start().await;
     let body = spec("web").to_string();
     // {"username":"u","password":"p"}
@@ -250,9 +250,9 @@ async fn registry_credentials_go_to_the_core_and_are_shown_to_nobody() {
         body.len()
     );
     let bytes = crate::server::raw(&server.socket, request.into_bytes()).await;
-    let answer = crate::server::Answer::parse(&bytes);
-    assert_eq!(answer.status, 201);
-    assert_eq!(answer.json()["Warnings"], json!([]));
+    let response = crate::server::HttpResponse::parse(&bytes);
+    assert_eq!(response.status, 201);
+    assert_eq!(response.json()["Warnings"], json!([]));
     let sent = match server.fake.world().commands.last() {
         Some(Command::CreateService { auth, .. }) => auth.clone().unwrap(),
         other => panic!("{other:?}"),
@@ -262,7 +262,7 @@ async fn registry_credentials_go_to_the_core_and_are_shown_to_nobody() {
 }
 
 #[tokio::test]
-async fn a_job_says_which_iteration_it_is_at_and_may_not_have_an_update_config() {
+async fn job_reports_its_iteration_and_rejects_an_update_config() {
     let server = Server::start().await;
     let spec = |update: Value| {
         json!({
@@ -275,8 +275,8 @@ async fn a_job_says_which_iteration_it_is_at_and_may_not_have_an_update_config()
     let refused = server.post("/services/create", &spec(json!({}))).await;
     assert_eq!(refused.status, 400);
     assert!(refused.message().contains("Jobs may not have an update config"), "{refused:?}");
-    let taken = server.post("/services/create", &spec(Value::Null)).await;
-    assert_eq!(taken.status, 201, "{taken:?}");
+    let accepted = server.post("/services/create", &spec(Value::Null)).await;
+    assert_eq!(accepted.status, 201, "{accepted:?}");
     let job = server.get("/services/job").await.json();
     let mode = json!({"ReplicatedJob": {"TotalCompletions": 2, "MaxConcurrent": 1}});
     assert_eq!(job["Spec"]["Mode"], mode);

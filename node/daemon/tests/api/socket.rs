@@ -1,17 +1,17 @@
-//! What may be in the place of the API's socket when a node starts.
+//! Binding the API socket when its path already exists.
 
 use daemon::api::listen::ApiSocket;
 
 #[tokio::test]
-async fn an_empty_folder_makes_room_for_the_socket_and_nothing_else_does() {
+async fn only_an_empty_directory_is_replaced_by_the_socket() {
     let dir = tempfile::tempdir().unwrap();
-    // An engine makes one for a container that mounts the socket and starts first.
+    // An engine that starts first creates a directory here for a container that mounts the socket.
     let path = dir.path().join("docker.sock");
     std::fs::create_dir(&path).unwrap();
     drop(ApiSocket::bind(&path).await.unwrap());
     let full = dir.path().join("full");
     std::fs::create_dir_all(full.join("of-something")).unwrap();
     let refused = ApiSocket::bind(&full).await.unwrap_err().to_string();
-    assert!(refused.contains("empty folder"), "{refused}");
+    assert!(refused.contains("empty directory"), "{refused}");
     assert!(full.join("of-something").exists());
 }

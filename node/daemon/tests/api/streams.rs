@@ -1,4 +1,4 @@
-//! Logs and events: framing, following, and what happens when a part cannot be had.
+//! Logs and events: framing, following, and partial failures.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 
-use crate::server::{PATIENCE, Server};
+use crate::server::{Server, TIMEOUT};
 
 async fn with_web(replicas: u64) -> Server {
     let server = Server::start().await;
@@ -24,7 +24,7 @@ async fn create(server: &Server, name: &str, replicas: u64) {
     assert_eq!(server.post("/services/create", &spec).await.status, 201);
 }
 
-/// Takes a multiplexed stream apart.
+/// Splits a multiplexed stream into frames.
 fn frames(mut bytes: &[u8]) -> Vec<(u8, String)> {
     let mut out = Vec::new();
     while bytes.len() >= 8 {
@@ -40,9 +40,9 @@ fn frames(mut bytes: &[u8]) -> Vec<(u8, String)> {
 #[tokio::test]
 async fn logs_of_all_replicas_come_in_frames() {
     let server = with_web(3).await;
-    let answer = server.get("/services/web/logs?stdout=1&stderr=1").await;
-    assert_eq!(answer.status, 200);
-    let lines = frames(&answer.body);
+    let response = server.get("/services/web/logs?stdout=1&stderr=1").await;
+    assert_eq!(response.status, 200);
+    let lines = frames(&response.body);
     assert_eq!(lines.len(), 6);
     assert_eq!(lines.iter().filter(|(stream, _)| *stream == 2).count(), 3);
     assert_eq!(frames(&server.get("/services/web/logs?stdout=1").await.body).len(), 3);
@@ -76,19 +76,19 @@ async fn details_name_node_service_and_task() {
 }
 
 #[tokio::test]
-async fn a_node_that_is_gone_ends_its_part_only() {
+async fn unreachable_node_affects_only_its_own_logs() {
     let server = with_web(6).await;
     server.fake.world().unreachable.push(NodeId(3 << 64));
     let lines = frames(&server.get("/services/web/logs?stdout=1").await.body);
     assert_eq!(lines.iter().filter(|(_, line)| line.starts_with("hello")).count(), 4);
-    let excuses = lines.iter().filter(|(_, line)| line.starts_with("error"));
-    assert_eq!(excuses.count(), 1, "one for the node, though two of its tasks are missing");
-    let (stream, excuse) = lines.iter().find(|(_, line)| line.starts_with("error")).unwrap();
+    let errors = lines.iter().filter(|(_, line)| line.starts_with("error"));
+    assert_eq!(errors.count(), 1, "one for the node, though two of its tasks are missing");
+    let (stream, error) = lines.iter().find(|(_, line)| line.starts_with("error")).unwrap();
     assert_eq!(*stream, 2);
-    assert!(excuse.contains("node gamma does not answer"), "{excuse}");
+    assert!(error.contains("node gamma does not answer"), "{error}");
 }
 
-/// Reads a streamed answer until `enough` holds of what came so far.
+/// Reads a streamed response until `enough` accepts the text received so far.
 async fn read_until(
     server: &Server,
     path: &str,
@@ -107,14 +107,14 @@ async fn read_until(
             assert!(count > 0, "ended early: {text}");
             text.push_str(&String::from_utf8_lossy(&buffer[..count]));
             if !acted {
-                // The head is there: the stream is open.
+                // The headers have arrived, so the stream is open.
                 acted = true;
                 act().await;
             }
         }
         text
     };
-    tokio::time::timeout(PATIENCE, reading).await.expect("what is awaited comes")
+    tokio::time::timeout(TIMEOUT, reading).await.expect("the expected output arrives")
 }
 
 #[tokio::test]
@@ -132,7 +132,7 @@ async fn following_picks_up_tasks_that_start_later() {
 }
 
 #[tokio::test]
-async fn events_are_told_as_they_happen_and_remembered() {
+async fn events_are_streamed_live_and_replayed() {
     let server = Server::start().await;
     let text = read_until(
         &server,
@@ -149,7 +149,7 @@ async fn events_are_told_as_they_happen_and_remembered() {
     assert_eq!(event["Actor"]["ID"], server.get("/services/web").await.json()["ID"]);
 
     let path = format!("/events?since=1&until={}", event["time"].as_i64().unwrap() + 1);
-    let past = tokio::time::timeout(PATIENCE, server.get(&path)).await.unwrap();
+    let past = tokio::time::timeout(TIMEOUT, server.get(&path)).await.unwrap();
     assert_eq!(past.status, 200);
     assert_eq!(serde_json::from_slice::<Value>(&past.body).unwrap(), event);
     let backwards = server.get("/events?since=5&until=4").await;
@@ -158,7 +158,7 @@ async fn events_are_told_as_they_happen_and_remembered() {
 }
 
 #[tokio::test]
-async fn a_client_that_goes_away_ends_its_stream() {
+async fn client_disconnect_ends_its_stream() {
     let server = with_web(1).await;
     for _ in 0..20 {
         let mut stream = UnixStream::connect(&server.socket).await.unwrap();
@@ -169,11 +169,11 @@ async fn a_client_that_goes_away_ends_its_stream() {
         let mut first = [0; 1];
         stream.read_exact(&mut first).await.unwrap();
     }
-    // Only the shared part and the server's own handle hold the node when all pumps have ended.
+    // Once all pumps have exited, only the API state and the test server hold the fake node.
     let ended = async {
         while std::sync::Arc::strong_count(&server.fake) > 2 {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, ended).await.expect("pumps end with their client");
+    tokio::time::timeout(TIMEOUT, ended).await.expect("pumps exit when their client disconnects");
 }

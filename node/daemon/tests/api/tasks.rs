@@ -3,7 +3,7 @@
 use node::slot::TaskState;
 use serde_json::{Value, json};
 
-use crate::server::{Answer, Server, encoded};
+use crate::server::{HttpResponse, Server, encoded};
 
 async fn with_two_services() -> Server {
     let server = Server::start().await;
@@ -21,7 +21,7 @@ async fn with_two_services() -> Server {
     server
 }
 
-async fn filtered(server: &Server, filters: &Value) -> Answer {
+async fn filtered(server: &Server, filters: &Value) -> HttpResponse {
     server.get(&format!("/tasks?filters={}", encoded(&filters.to_string()))).await
 }
 
@@ -30,7 +30,7 @@ async fn count(server: &Server, filters: Value) -> usize {
 }
 
 #[tokio::test]
-async fn a_task_reads_as_docker_shows_it() {
+async fn task_matches_dockers_format() {
     let server = with_two_services().await;
     let tasks = filtered(&server, &json!({"service": ["web"]})).await.json();
     let first = &tasks[0];
@@ -69,7 +69,7 @@ async fn a_task_reads_as_docker_shows_it() {
 }
 
 #[tokio::test]
-async fn a_pending_task_has_no_node_and_says_why() {
+async fn pending_task_has_a_reason_and_no_node() {
     let server = with_two_services().await;
     {
         let mut world = server.fake.world();
@@ -85,11 +85,11 @@ async fn a_pending_task_has_no_node_and_says_why() {
     assert!(pending.get("NodeID").is_none());
     assert!(pending["Status"].get("ContainerStatus").is_none());
     assert_eq!(pending["Status"]["Err"], "no suitable node (insufficient resources on 3 nodes)");
-    assert!(pending["Spec"]["ContainerSpec"].is_object(), "the CLI reads it without looking");
+    assert!(pending["Spec"]["ContainerSpec"].is_object(), "the CLI reads it without a null check");
 }
 
 #[tokio::test]
-async fn filters_choose_tasks() {
+async fn filters_select_tasks() {
     let server = with_two_services().await;
     for (filters, expected) in [
         (json!({}), 5),
@@ -113,8 +113,8 @@ async fn filters_choose_tasks() {
         (json!({"bogus": ["x"]}), 400, "invalid filter 'bogus'"),
         (json!({"desired-state": ["x"]}), 400, "invalid desired-state filter: 'x'"),
     ] {
-        let answer = filtered(&server, &filters).await;
-        assert_eq!((answer.status, answer.message().as_str()), (status, message));
+        let response = filtered(&server, &filters).await;
+        assert_eq!((response.status, response.message().as_str()), (status, message));
     }
 }
 

@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use daemon::api::backend::ReplicatedVolume;
-use daemon::volumes::State;
+use daemon::volumes::ReplicationState;
 use membership::id::NodeId;
 use membership::time::Wall;
-use node::io::answers::{ConflictInfo, TenureInfo};
+use node::io::answers::{ConflictInfo, WriterTermInfo};
 use node::io::command::{Command, ConflictCopyChange};
 use node::query::volumes::{ConflictCopyInfo, ServiceMount, VolumeHost};
 use serde_json::{Value, json};
@@ -15,30 +15,36 @@ use crate::engine::fake_engine;
 use crate::fake::START;
 use crate::server::Server;
 
-/// The fake's members: 1 is this node.
+/// A member of the fake cluster; 1 is this node.
 fn host(number: u128, reachable: bool) -> VolumeHost {
     let name = ["alpha", "beta", "gamma"][number as usize - 1].to_owned();
     VolumeHost { id: NodeId(number << 64), name, is_me: number == 1, reachable }
 }
 
-fn add_volume(server: &Server, name: &str, writer: VolumeHost, copy: Option<State>) {
-    let tenure = TenureInfo {
+fn add_volume(server: &Server, name: &str, writer: VolumeHost, copy: Option<ReplicationState>) {
+    let term = WriterTermInfo {
         volume: name.to_owned(),
         writer: writer.name.clone(),
         since: Wall(START),
         copies: BTreeMap::new(),
-        whole: BTreeSet::new(),
+        in_sync: BTreeSet::new(),
         restoring: false,
     };
-    let state = writer.reachable.then(|| State { bytes: Some(4_096), ..State::default() });
+    let state = writer
+        .reachable
+        .then(|| ReplicationState { bytes: Some(4_096), ..ReplicationState::default() });
     let copies = vec![("gamma".to_owned(), copy)];
     let mut world = server.fake.world();
-    world.replicated.push(ReplicatedVolume { tenure, writer: state, copies });
+    world.replicated.push(ReplicatedVolume { term, writer: state, copies });
     world.catalog.writers.insert(name.to_owned(), writer);
 }
 
-fn behind(behind_ms: u64) -> Option<State> {
-    Some(State { behind_ms: Some(behind_ms), verified_ms: Some(9), ..State::default() })
+fn behind(behind_ms: u64) -> Option<ReplicationState> {
+    Some(ReplicationState {
+        behind_ms: Some(behind_ms),
+        verified_ms: Some(9),
+        ..ReplicationState::default()
+    })
 }
 
 #[tokio::test]
@@ -54,16 +60,16 @@ async fn a_container_mounts_a_replicated_volume_only_on_its_writers_host() {
         json!({ "Binds": ["here:/a", "there:/b:ro"] }),
         json!({ "Mounts": [{ "Type": "volume", "Source": "there", "Target": "/b" }] }),
     ] {
-        let answer = create(config).await;
-        assert_eq!(answer.status, 409);
-        let message = answer.message();
+        let response = create(config).await;
+        assert_eq!(response.status, 409);
+        let message = response.message();
         assert!(
             message.contains("is on beta") && message.contains("volume export there"),
             "{message}"
         );
     }
     let elsewhere = json!({ "Binds": ["here:/a", "/there:/b", "plain:/there"], "Mounts": null });
-    assert_eq!(create(elsewhere).await.status, 418, "the fake engine has answered");
+    assert_eq!(create(elsewhere).await.status, 418, "the request reached the fake engine");
 }
 
 #[tokio::test]
@@ -71,7 +77,8 @@ async fn the_list_keeps_its_released_keys_and_status_names_only_unhealthy_copies
     let server = Server::start().await;
     add_volume(&server, "good", host(1, true), behind(1_200));
     add_volume(&server, "slow", host(1, true), behind(100_000));
-    let modified = State { why: "the copy was modified".to_owned(), ..State::default() };
+    let modified =
+        ReplicationState { why: "the copy was modified".to_owned(), ..ReplicationState::default() };
     add_volume(&server, "edited", host(1, true), Some(modified));
     add_volume(&server, "lost", host(2, false), None);
     let mount = ServiceMount { service: "db".into(), source: "good".into(), context: Value::Null };
@@ -87,20 +94,20 @@ async fn the_list_keeps_its_released_keys_and_status_names_only_unhealthy_copies
 
     let status = server.get("/shoal/v1/status").await.json();
     let problems: Vec<String> = serde_json::from_value(status["volume_problems"].clone()).unwrap();
-    let [slow, edited, writer, silent] = &problems[..] else { panic!("{problems:?}") };
+    let [slow, edited, writer, unresponsive] = &problems[..] else { panic!("{problems:?}") };
     assert_eq!(slow, "volume slow, standby copy on gamma: lagging, 105 s behind at most");
     assert_eq!(edited, "volume edited, standby copy on gamma: the copy was modified");
     assert!(writer.starts_with("volume lost, writer beta: unreachable, and no"), "{writer}");
-    assert_eq!(silent, "volume lost, standby copy on gamma: no response");
+    assert_eq!(unresponsive, "volume lost, standby copy on gamma: no response");
 }
 
 #[tokio::test]
 async fn an_export_from_an_unreachable_writer_offers_the_standby_copy() {
     let server = Server::start().await;
     add_volume(&server, "db", host(2, false), behind(1));
-    let answer = server.get("/shoal/v1/volumes/db/export").await;
-    assert_eq!(answer.status, 503);
-    assert!(answer.message().ends_with("export it with --from gamma"), "{}", answer.message());
+    let response = server.get("/shoal/v1/volumes/db/export").await;
+    assert_eq!(response.status, 503);
+    assert!(response.message().ends_with("export it with --from gamma"), "{}", response.message());
     assert_eq!(server.get("/shoal/v1/volumes/db/export?node=nowhere").await.status, 404);
     assert_eq!(server.get("/shoal/v1/volumes/..%2Fdb/export").await.status, 400);
     assert_eq!(server.send("POST", "/shoal/v1/volumes/a%20b/import", "tar").await.status, 400);

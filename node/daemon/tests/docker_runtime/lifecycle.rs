@@ -1,4 +1,4 @@
-//! What a container goes through.
+//! The container lifecycle.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -8,21 +8,21 @@ use daemon::runtime::Runtime;
 use futures_util::StreamExt;
 use membership::id::TaskId;
 use node::io::runtime::{
-    ActionResult, ContainerHealth, ContainerState, Found, RuntimeEvent, label,
+    ActionResult, ContainerHealth, ContainerState, ObservedContainer, RuntimeEvent, label,
 };
 use node::slot::{PortStatus, Protocol};
 use serde_json::json;
 
-use crate::bench::{BOUND, Bench, IMAGE, docker, inspect, task, task_of};
+use crate::harness::{Harness, IMAGE, TIMEOUT, docker, inspect, task, task_of};
 
 const RUNNING: ContainerState = ContainerState::Running { health: ContainerHealth::None };
 
 #[tokio::test]
 async fn a_task_starts_is_listed_stops_and_is_gone() {
-    let mut bench = Bench::new();
-    bench.event("engine", |e| matches!(e, RuntimeEvent::EngineBack { .. })).await;
+    let mut harness = Harness::new();
+    harness.event("engine", |e| matches!(e, RuntimeEvent::EngineBack { .. })).await;
     let task = task(&["sleep", "1000"]);
-    let found = bench.start(&task).await;
+    let found = harness.start(&task).await;
     assert_eq!((found.state, found.task, found.slot), (RUNNING, task.task, task.slot));
     assert_eq!(
         (found.epoch, found.template, found.created),
@@ -33,103 +33,104 @@ async fn a_task_starts_is_listed_stops_and_is_gone() {
     let labels = inspect(&found.container, "{{json .Config.Labels}}");
     for expected in [
         format!("\"{}\":\"{}\"", label::SWARM_TASK_ID, task.task),
-        format!("\"{}\":\"{}\"", label::SWARM_NODE_ID, bench.owner.node),
+        format!("\"{}\":\"{}\"", label::SWARM_NODE_ID, harness.owner.node),
         "\"team\":\"a\"".to_owned(),
     ] {
         assert!(labels.contains(&expected), "{expected} in {labels}");
     }
-    // Its pid and when it began are not worth a question at the start; a listing has them.
-    let listed = bench.list().await;
+    // The start result omits the PID and start time to save a call. A listing has them.
+    let listed = harness.list().await;
     assert!(listed[0].started.is_some());
-    let expected = Found { pid: Some(pid), started: listed[0].started, ..found.clone() };
+    let expected =
+        ObservedContainer { pid: Some(pid), started: listed[0].started, ..found.clone() };
     assert_eq!(listed, [expected]);
-    assert_eq!(bench.stop(task.task, &found.container, 0).await, ActionResult::Stopped);
-    assert_eq!(bench.containers(), Vec::<String>::new());
+    assert_eq!(harness.stop(task.task, &found.container, 0).await, ActionResult::Stopped);
+    assert_eq!(harness.containers(), Vec::<String>::new());
     let gone =
         |e: &RuntimeEvent| matches!(e, RuntimeEvent::Removed { task: t, .. } if *t == task.task);
-    bench.event("removal", gone).await;
-    assert_eq!(bench.list().await, []);
-    // A second stop finds nothing and is content.
-    assert_eq!(bench.stop(task.task, &found.container, 0).await, ActionResult::Stopped);
+    harness.event("removal", gone).await;
+    assert_eq!(harness.list().await, []);
+    // Stopping is idempotent.
+    assert_eq!(harness.stop(task.task, &found.container, 0).await, ActionResult::Stopped);
 }
 
 #[tokio::test]
-async fn the_end_of_a_container_is_reported_with_its_code() {
-    let mut bench = Bench::new();
+async fn container_exit_is_reported_with_its_code() {
+    let mut harness = Harness::new();
     let task = task(&["sh", "-c", "sleep 0.3; exit 3"]);
-    let found = bench.start(&task).await;
-    let state = bench.state(task.task, |s| matches!(s, ContainerState::Exited { .. })).await;
+    let found = harness.start(&task).await;
+    let state = harness.state(task.task, |s| matches!(s, ContainerState::Exited { .. })).await;
     assert_eq!(state, ContainerState::Exited { code: 3, out_of_memory: false });
-    let listed = bench.list().await;
+    let listed = harness.list().await;
     assert_eq!((listed[0].state, listed[0].pid), (state, None));
     let remove =
         node::io::runtime::RuntimeAction::Remove { task: task.task, container: found.container };
-    let id = bench.act(remove);
-    assert_eq!(bench.done(id).await, ActionResult::Stopped);
-    assert!(bench.containers().is_empty());
+    let id = harness.act(remove);
+    assert_eq!(harness.done(id).await, ActionResult::Stopped);
+    assert!(harness.containers().is_empty());
 }
 
 #[tokio::test]
 async fn running_out_of_memory_is_reported_as_such() {
-    let mut bench = Bench::new();
+    let mut harness = Harness::new();
     let task = task_of(json!({
         "ContainerSpec": {"Image": IMAGE, "Command": ["sh", "-c", "x=a; while true; do x=$x$x; done"]},
         "Resources": {"Limits": {"MemoryBytes": 8 * 1024 * 1024}, "SwapBytes": 0}
     }));
-    bench.start(&task).await;
-    let state = bench.state(task.task, |s| matches!(s, ContainerState::Exited { .. })).await;
+    harness.start(&task).await;
+    let state = harness.state(task.task, |s| matches!(s, ContainerState::Exited { .. })).await;
     assert_eq!(state, ContainerState::Exited { code: 137, out_of_memory: true });
 }
 
 #[tokio::test]
-async fn health_is_followed_from_starting_over_healthy_to_unhealthy() {
-    let mut bench = Bench::new();
+async fn health_is_reported_from_starting_to_unhealthy() {
+    let mut harness = Harness::new();
     let second = 1_000_000_000u64;
     let task = task_of(json!({"ContainerSpec": {
         "Image": IMAGE,
         "Command": ["sh", "-c", "touch /tmp/well; sleep 1000"],
         "Healthcheck": {"Test": ["CMD-SHELL", "test -f /tmp/well"], "Interval": second / 2, "Retries": 2}
     }}));
-    let found = bench.start(&task).await;
-    let health = |wanted| move |s| s == ContainerState::Running { health: wanted };
+    let found = harness.start(&task).await;
+    let health = |expected| move |s| s == ContainerState::Running { health: expected };
     assert!(health(ContainerHealth::Starting)(found.state), "{:?}", found.state);
-    bench.state(task.task, health(ContainerHealth::Healthy)).await;
+    harness.state(task.task, health(ContainerHealth::Healthy)).await;
     docker(&["exec", &found.container, "rm", "/tmp/well"]);
-    bench.state(task.task, health(ContainerHealth::Unhealthy)).await;
+    harness.state(task.task, health(ContainerHealth::Unhealthy)).await;
 }
 
 #[tokio::test]
-async fn what_people_do_to_a_container_is_noticed() {
-    let mut bench = Bench::new();
+async fn external_pause_and_removal_are_reported() {
+    let mut harness = Harness::new();
     let task = task(&["sleep", "1000"]);
-    let found = bench.start(&task).await;
+    let found = harness.start(&task).await;
     docker(&["pause", &found.container]);
-    bench.state(task.task, |s| s == ContainerState::Paused).await;
+    harness.state(task.task, |s| s == ContainerState::Paused).await;
     docker(&["unpause", &found.container]);
-    bench.state(task.task, |s| s == RUNNING).await;
+    harness.state(task.task, |s| s == RUNNING).await;
     docker(&["rm", "-f", &found.container]);
     let gone = |e: &RuntimeEvent| matches!(e, RuntimeEvent::Removed { container, .. } if *container == found.container);
-    bench.event("removal", gone).await;
+    harness.event("removal", gone).await;
 }
 
 #[tokio::test]
 async fn a_paused_container_can_be_stopped() {
-    let mut bench = Bench::new();
+    let mut harness = Harness::new();
     let task = task(&["sleep", "1000"]);
-    let found = bench.start(&task).await;
+    let found = harness.start(&task).await;
     docker(&["pause", &found.container]);
-    assert_eq!(bench.stop(task.task, &found.container, 100).await, ActionResult::Stopped);
-    assert!(bench.containers().is_empty());
+    assert_eq!(harness.stop(task.task, &found.container, 100).await, ActionResult::Stopped);
+    assert!(harness.containers().is_empty());
 }
 
 #[tokio::test]
-async fn the_stop_signal_of_the_spec_is_used_and_the_grace_is_given() {
-    let mut bench = Bench::new();
+async fn stop_uses_the_specs_signal_and_the_grace_period() {
+    let mut harness = Harness::new();
     let script = "trap 'echo got INT; sleep 1; echo finished; exit 0' INT; echo ready; while :; do sleep 0.1; done";
     let task = task_of(json!({"ContainerSpec": {
         "Image": IMAGE, "Command": ["sh", "-c", script], "StopSignal": "SIGINT"
     }}));
-    let found = bench.start(&task).await;
+    let found = harness.start(&task).await;
     let options = LogOptions {
         stdout: true,
         stderr: true,
@@ -138,20 +139,20 @@ async fn the_stop_signal_of_the_spec_is_used_and_the_grace_is_given() {
         until: None,
         tail: None,
     };
-    let mut lines = bench.runtime.logs(task.task, options);
+    let mut lines = harness.runtime.logs(task.task, options);
     assert_eq!(lines.next().await.unwrap().unwrap().line, b"ready\n");
-    assert_eq!(bench.stop(task.task, &found.container, 20_000).await, ActionResult::Stopped);
+    assert_eq!(harness.stop(task.task, &found.container, 20_000).await, ActionResult::Stopped);
     let rest = lines.map(|line| String::from_utf8(line.unwrap().line).unwrap()).collect::<Vec<_>>();
-    assert_eq!(tokio::time::timeout(BOUND, rest).await.unwrap(), ["got INT\n", "finished\n"]);
+    assert_eq!(tokio::time::timeout(TIMEOUT, rest).await.unwrap(), ["got INT\n", "finished\n"]);
 }
 
 #[tokio::test]
-async fn logs_are_cut_as_asked() {
-    let mut bench = Bench::new();
+async fn logs_are_filtered_by_stream_tail_and_time() {
+    let mut harness = Harness::new();
     let script = "echo one; echo two >&2; echo three; sleep 0.2; echo four";
     let task = task(&["sh", "-c", script]);
-    bench.start(&task).await;
-    bench.state(task.task, |s| matches!(s, ContainerState::Exited { .. })).await;
+    harness.start(&task).await;
+    harness.state(task.task, |s| matches!(s, ContainerState::Exited { .. })).await;
     let all = LogOptions {
         stdout: true,
         stderr: true,
@@ -161,8 +162,8 @@ async fn logs_are_cut_as_asked() {
         tail: None,
     };
     let read = async |options: LogOptions| {
-        let frames = bench.runtime.logs(task.task, options).collect::<Vec<_>>();
-        let frames = tokio::time::timeout(BOUND, frames).await.unwrap();
+        let frames = harness.runtime.logs(task.task, options).collect::<Vec<_>>();
+        let frames = tokio::time::timeout(TIMEOUT, frames).await.unwrap();
         frames.into_iter().map(Result::unwrap).collect::<Vec<_>>()
     };
     let text = |frames: &[daemon::api::backend::LogFrame]| {
@@ -186,7 +187,7 @@ async fn logs_are_cut_as_asked() {
         ["one", "three", "four"]
     );
     assert_eq!(text(&read(LogOptions { tail: Some(1), ..all.clone() }).await), ["four"]);
-    // Between the third and the fourth line lie 200 ms: the cut is finer than a second.
+    // The third and fourth lines are 200 ms apart, so this checks sub-second filtering.
     let stamp = &frames.iter().find(|f| f.line == b"four\n").unwrap().timestamp;
     let ms = date_ms(stamp) - 100;
     let later = LogOptions { since: Some(membership::time::Wall(ms)), ..all.clone() };
@@ -195,15 +196,15 @@ async fn logs_are_cut_as_asked() {
     assert_eq!(read(earlier).await.len(), 3);
 }
 
-/// Milliseconds since the epoch, by the `date` command.
+/// Converts a timestamp to Unix milliseconds with the `date` command.
 fn date_ms(stamp: &str) -> u64 {
     let out = std::process::Command::new("date").args(["-d", stamp, "+%s%3N"]).output().unwrap();
     String::from_utf8(out.stdout).unwrap().trim().parse().unwrap()
 }
 
 #[tokio::test]
-async fn logs_of_a_task_that_is_not_here_say_so() {
-    let bench = Bench::new();
+async fn logs_of_an_unknown_task_return_an_error() {
+    let harness = Harness::new();
     let all = LogOptions {
         stdout: true,
         stderr: true,
@@ -212,17 +213,17 @@ async fn logs_of_a_task_that_is_not_here_say_so() {
         until: None,
         tail: None,
     };
-    let frames = bench.runtime.logs(TaskId(5), all).collect::<Vec<_>>().await;
-    assert!(matches!(&frames[..], [Err(why)] if why.0.contains("not here any more")), "{frames:?}");
+    let frames = harness.runtime.logs(TaskId(5), all).collect::<Vec<_>>().await;
+    assert!(matches!(&frames[..], [Err(why)] if why.0.contains("no longer exists")), "{frames:?}");
 }
 
 #[tokio::test]
 async fn published_ports_are_open_and_reported() {
-    let mut bench = Bench::new();
+    let mut harness = Harness::new();
     let script = "echo hello > /tmp/index.html; httpd -f -p 80 -h /tmp";
     let mut task = task(&["sh", "-c", script]);
     task.ports = vec![PortStatus { protocol: Protocol::Tcp, target: 80, published: 0 }];
-    let found = bench.start(&task).await;
+    let found = harness.start(&task).await;
     let [ref port] = found.ports[..] else { panic!("{:?}", found.ports) };
     assert_eq!(port.target, 80);
     let fetch = || -> std::io::Result<String> {
@@ -232,22 +233,22 @@ async fn published_ports_are_open_and_reported() {
         stream.read_to_string(&mut text)?;
         Ok(text)
     };
-    // The server needs a moment after its container runs.
-    let begun = std::time::Instant::now();
+    // The server takes a moment to start listening.
+    let started = std::time::Instant::now();
     let text = loop {
         match fetch() {
             Ok(text) if !text.is_empty() => break text,
-            _ if begun.elapsed() < BOUND => tokio::task::yield_now().await,
+            _ if started.elapsed() < TIMEOUT => tokio::task::yield_now().await,
             other => panic!("{other:?}"),
         }
     };
     assert!(text.ends_with("hello\n"), "{text}");
 }
 
-/// The engine, not our own reading of the request, says what it made of it.
+/// Verifies the settings inside the container and through the engine, not from shoal's request.
 #[tokio::test]
-async fn the_engine_honours_what_the_spec_takes_away_and_gives() {
-    let mut bench = Bench::new();
+async fn engine_applies_the_specs_settings_and_restrictions() {
+    let mut harness = Harness::new();
     let task = task_of(json!({
         "ContainerSpec": {
             "Image": IMAGE, "Command": ["sleep"], "Args": ["1000"], "User": "1000:1000",
@@ -267,7 +268,7 @@ async fn the_engine_honours_what_the_spec_takes_away_and_gives() {
                       "Reservations": {"MemoryBytes": 16777216}},
         "LogDriver": {"Name": "json-file", "Options": {"max-size": "1m"}}
     }));
-    let found = bench.start(&task).await;
+    let found = harness.start(&task).await;
     let inside = |script: &str| docker(&["exec", &found.container, "sh", "-c", script]);
     assert_eq!(
         inside("id -u; id -g; id -G; echo $A; pwd; hostname"),
@@ -285,7 +286,7 @@ async fn the_engine_honours_what_the_spec_takes_away_and_gives() {
         "99 101\n33"
     );
     assert_eq!(inside("grep -c friend /etc/hosts; grep -c 9.9.9.9 /etc/resolv.conf"), "1\n1");
-    // Of all capabilities CAP_CHOWN (bit 0) is in the bounding set.
+    // Only CAP_CHOWN (bit 0) is in the bounding set.
     assert_eq!(inside("grep CapBnd /proc/1/status | cut -f2"), "0000000000000001");
     assert_eq!(inside("grep NoNewPrivs /proc/1/status | cut -f2"), "1");
     assert_eq!(
@@ -300,22 +301,22 @@ async fn the_engine_honours_what_the_spec_takes_away_and_gives() {
         "{{range .Mounts}}{{if eq .Type \"volume\"}}{{.Name}}{{end}}{{end}}",
     );
     assert!(!volume.is_empty());
-    assert_eq!(bench.stop(task.task, &found.container, 0).await, ActionResult::Stopped);
-    // The anonymous volume went with its container.
+    assert_eq!(harness.stop(task.task, &found.container, 0).await, ActionResult::Stopped);
+    // The anonymous volume was removed with its container.
     let left = docker(&["volume", "ls", "-q"]);
     assert!(!left.lines().any(|name| name == volume), "{left}");
 }
 
 #[tokio::test]
-async fn the_host_describes_itself() {
-    let bench = Bench::new();
-    let host = bench.runtime.host().await.unwrap();
+async fn host_info_matches_docker_info() {
+    let harness = Harness::new();
+    let host = harness.runtime.host().await.unwrap();
     let info = docker(&[
         "info",
         "--format",
         "{{.NCPU}} {{.MemTotal}} {{.ServerVersion}} {{.Architecture}} {{.Name}}",
     ]);
-    let told = format!(
+    let reported = format!(
         "{} {} {} {} {}",
         host.capacity.cpu_milli / 1000,
         host.capacity.memory_bytes,
@@ -323,6 +324,6 @@ async fn the_host_describes_itself() {
         host.arch,
         host.hostname
     );
-    assert_eq!(told, info);
+    assert_eq!(reported, info);
     assert_eq!(host.os, "linux");
 }

@@ -1,12 +1,11 @@
-//! The docker runtime against a real engine: the one at /var/run/docker.sock. What it did is looked
-//! at with the `docker` command, never with the code under test. Each test has a cluster id of its own
-//! and removes whatever carries it.
+//! Tests the Docker runtime against the real engine at /var/run/docker.sock. Results are verified with the `docker`
+//! command, never with the code under test. Each test has its own cluster ID and removes all containers that carry it.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
-mod bench;
+mod call_counts;
 mod faults;
-mod few_calls;
+mod harness;
 mod lifecycle;
 mod networks;
 mod refusals;

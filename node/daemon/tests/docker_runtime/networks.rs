@@ -1,4 +1,4 @@
-//! The engine's networks that stand for those of the cluster, while orders about them cross. No packet is sent on any.
+//! Engine networks under concurrent start and network actions. No packets are sent.
 
 use std::net::Ipv4Addr;
 
@@ -7,9 +7,9 @@ use membership::id::NetworkId;
 use node::io::network::engine::{EngineNetwork, TaskNetwork};
 use node::io::runtime::{ActionResult, RuntimeAction, StartTask};
 
-use crate::bench::{Bench, random, task};
+use crate::harness::{Harness, random, task};
 
-/// A task on a new network of this /24 in the range for benchmarks, 198.18.0.0/15.
+/// Builds a task on a new /24 network in the benchmarking range, 198.18.0.0/15.
 fn on_a_new_network(third: u8) -> StartTask {
     let (id, at) = (NetworkId(random()), |last| Ipv4Addr::new(198, 19, third, last));
     let network = EngineNetwork {
@@ -17,7 +17,7 @@ fn on_a_new_network(third: u8) -> StartTask {
         name: format!("test-{id}"),
         subnet: format!("{}/24", at(0)).parse().unwrap(),
         gateway: at(17),
-        plain: format!("{}/29", at(16)).parse().unwrap(),
+        standalone_range: format!("{}/29", at(16)).parse().unwrap(),
         internal: true,
         attachable: false,
         ingress: false,
@@ -31,24 +31,24 @@ fn on_a_new_network(third: u8) -> StartTask {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_start_keeps_its_network_from_older_orders_and_waits_for_its_range() {
-    let (mut bench, third) = (Bench::new(), rand::random());
+async fn start_pins_its_network_and_waits_for_its_subnet() {
+    let (mut harness, third) = (Harness::new(), rand::random());
     let first = on_a_new_network(third);
-    let start = bench.act(RuntimeAction::Start(Box::new(first.clone())));
+    let start = harness.act(RuntimeAction::Start(Box::new(first.clone())));
     for _ in 0..200 {
-        bench.act(RuntimeAction::Networks { wanted: Some(Vec::new()) });
+        harness.act(RuntimeAction::Networks { desired: Some(Vec::new()) });
     }
-    let started = bench.done(start).await;
-    // The listing comes after those orders.
-    let running = bench.list().await;
+    let started = harness.done(start).await;
+    // The listing runs after those actions.
+    let running = harness.list().await;
 
-    // Another network has the range now, and the container of the first one is about to go.
+    // A second network reuses the subnet while the first network's container is about to stop.
     let second = on_a_new_network(third);
-    let start = bench.act(RuntimeAction::Start(Box::new(second.clone())));
-    bench.stop(first.task, "", 1_000).await;
-    let next = bench.done(start).await;
-    bench.stop(second.task, "", 0).await;
-    assert_eq!(bench.runtime.leave_networks().await, Vec::<String>::new());
+    let start = harness.act(RuntimeAction::Start(Box::new(second.clone())));
+    harness.stop(first.task, "", 1_000).await;
+    let next = harness.done(start).await;
+    harness.stop(second.task, "", 0).await;
+    assert_eq!(harness.runtime.leave_networks().await, Vec::<String>::new());
     assert!(matches!(started, ActionResult::Started(_)) && running.len() == 1, "{started:?}");
     assert!(matches!(next, ActionResult::Started(_)), "{next:?}");
 }

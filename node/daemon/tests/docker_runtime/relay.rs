@@ -1,4 +1,4 @@
-//! A relay in front of the real engine: it can hang and break off, and notes what is asked.
+//! A relay in front of the real engine that can hang or disconnect, and that records requests.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -11,14 +11,14 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::watch;
 
-use crate::bench::{Bench, SOCKET, random};
+use crate::harness::{Harness, SOCKET, random};
 
-/// Passes bytes on to the engine until told to hang: then it still accepts, and nothing comes back.
+/// Forwards bytes to the engine. While hung, it still accepts connections but never responds.
 pub(crate) struct Relay {
     dir: tempfile::TempDir,
     pub(crate) hung: watch::Sender<bool>,
-    /// Requests, and what is answered to them instead of what the engine says.
-    pub(crate) instead: Arc<Mutex<BTreeMap<String, String>>>,
+    /// Canned response bodies that replace the engine's, by request line.
+    pub(crate) overrides: Arc<Mutex<BTreeMap<String, String>>>,
     /// The first line of each request, as `POST /containers/create`, without version and query.
     requests: Arc<Mutex<Vec<String>>>,
     task: Option<tokio::task::JoinHandle<()>>,
@@ -30,7 +30,7 @@ impl Relay {
         let mut relay = Self {
             dir,
             hung: watch::Sender::new(false),
-            instead: Arc::default(),
+            overrides: Arc::default(),
             requests: Arc::default(),
             task: None,
         };
@@ -46,38 +46,38 @@ impl Relay {
         let _ = std::fs::remove_file(self.socket());
         let listener = UnixListener::bind(self.socket()).unwrap();
         let (hung, requests) = (self.hung.subscribe(), self.requests.clone());
-        let instead = self.instead.clone();
+        let overrides = self.overrides.clone();
         self.task = Some(tokio::spawn(async move {
-            // Its connections end with it.
+            // Dropping the set aborts all connections.
             let mut connections = tokio::task::JoinSet::new();
             while let Ok((client, _)) = listener.accept().await {
-                let instead = instead.lock().unwrap().clone();
-                connections.spawn(relay(client, hung.clone(), requests.clone(), instead));
+                let overrides = overrides.lock().unwrap().clone();
+                connections.spawn(relay(client, hung.clone(), requests.clone(), overrides));
             }
         }));
     }
 
-    /// A runtime that works through this relay, and has found the engine.
-    pub(crate) async fn bench(&self) -> Bench {
+    /// Returns a runtime that uses this relay and has connected to the engine.
+    pub(crate) async fn harness(&self) -> Harness {
         let owner = Owner { cluster: ClusterId(random()), node: NodeId(random()) };
-        let mut bench = Bench::at(&self.socket(), owner);
-        bench.event("engine", |event| matches!(event, RuntimeEvent::EngineBack { .. })).await;
-        bench
+        let mut harness = Harness::at(&self.socket(), owner);
+        harness.event("engine", |event| matches!(event, RuntimeEvent::EngineBack { .. })).await;
+        harness
     }
 
-    /// What was asked of the engine since the last time, but for heartbeats: how often it was asked how one container
-    /// is, and everything else in order.
-    pub(crate) fn take_looks(&self) -> (usize, Vec<String>) {
+    /// Takes the requests since the last call, excluding heartbeats. Returns the number of container inspections and
+    /// all other requests in order.
+    pub(crate) fn take_requests(&self) -> (usize, Vec<String>) {
         let requests = std::mem::take(&mut *self.requests.lock().unwrap());
-        let asked = requests.into_iter().filter(|request| !request.ends_with("/_ping"));
-        let of_one = |asked: &String| {
-            asked.starts_with("GET /containers/") && asked.as_str() != "GET /containers/json"
+        let calls = requests.into_iter().filter(|request| !request.ends_with("/_ping"));
+        let is_inspection = |call: &String| {
+            call.starts_with("GET /containers/") && call.as_str() != "GET /containers/json"
         };
-        let (looks, others): (Vec<_>, _) = asked.partition(of_one);
-        (looks.len(), others)
+        let (inspections, others): (Vec<_>, _) = calls.partition(is_inspection);
+        (inspections.len(), others)
     }
 
-    /// As a killed engine: connections break, new ones are refused.
+    /// Simulates a killed engine: connections break and new ones are refused.
     pub(crate) async fn close(&mut self) {
         let task = self.task.take().unwrap();
         task.abort();
@@ -89,25 +89,25 @@ async fn relay(
     mut client: UnixStream,
     mut hung: watch::Receiver<bool>,
     requests: Arc<Mutex<Vec<String>>>,
-    instead: BTreeMap<String, String>,
+    overrides: BTreeMap<String, String>,
 ) {
-    let go_on = |hung: &mut watch::Receiver<bool>| {
+    let resumed = |hung: &mut watch::Receiver<bool>| {
         let mut hung = hung.clone();
         async move { hung.wait_for(|hung| !*hung).await.is_ok() }
     };
-    if !go_on(&mut hung).await {
+    if !resumed(&mut hung).await {
         return;
     }
     let Ok(mut engine) = UnixStream::connect(SOCKET).await else { return };
     // The runtime opens a connection for each call.
     let mut head = [0u8; 4096];
     let Ok(read) = client.read(&mut head).await else { return };
-    let asked = request(&head[..read]);
-    let instead = instead.get(&asked);
-    requests.lock().unwrap().push(asked);
-    if let Some(said) = instead {
-        let head = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n", said.len());
-        let _ = client.write_all(format!("{head}{said}").as_bytes()).await;
+    let call = request(&head[..read]);
+    let canned = overrides.get(&call);
+    requests.lock().unwrap().push(call);
+    if let Some(body) = canned {
+        let head = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n", body.len());
+        let _ = client.write_all(format!("{head}{body}").as_bytes()).await;
         return;
     }
     if engine.write_all(&head[..read]).await.is_err() {
@@ -119,11 +119,11 @@ async fn relay(
     };
     // A frozen engine's connections stay open and silent.
     if froze {
-        go_on(&mut hung).await;
+        resumed(&mut hung).await;
     }
 }
 
-/// `POST /containers/create` from the head of an HTTP request.
+/// Extracts a line such as `POST /containers/create` from an HTTP request head.
 fn request(head: &[u8]) -> String {
     let text = String::from_utf8_lossy(head);
     let mut words = text.split_whitespace();

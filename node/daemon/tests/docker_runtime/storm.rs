@@ -1,43 +1,47 @@
-//! Many at once.
+//! Many concurrent actions.
 
 use std::time::Instant;
 
 use node::io::runtime::{ActionResult, RuntimeAction};
 
-use crate::bench::{Bench, task};
+use crate::harness::{Harness, task};
 use membership::time::Millis;
 
-/// Thirty starts together, then thirty stops of containers that ignore the signal, and a start in the
-/// middle of them, which must not wait for their grace.
+/// Starts thirty containers that ignore the stop signal and stops them all at once. A start in the meantime must not
+/// wait for their grace period.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_storm_of_stops_does_not_keep_a_start_waiting() {
+async fn many_stops_do_not_delay_a_start() {
     const COUNT: usize = 30;
-    let mut bench = Bench::new();
-    // Process 1 without a handler ignores SIGTERM: each stop takes all of its grace.
+    let mut harness = Harness::new();
+    // PID 1 without a handler ignores SIGTERM, so each stop takes the full grace period.
     let tasks = (0..COUNT).map(|_| task(&["sleep", "1000"])).collect::<Vec<_>>();
-    let starts = tasks.iter().map(|t| bench.act(RuntimeAction::Start(Box::new(t.clone()))));
+    let starts = tasks.iter().map(|t| harness.act(RuntimeAction::Start(Box::new(t.clone()))));
     let starts = starts.collect::<Vec<_>>();
     let mut found = Vec::new();
     for id in starts {
-        match bench.done(id).await {
+        match harness.done(id).await {
             ActionResult::Started(one) => found.push(one),
             other => panic!("{other:?}"),
         }
     }
-    assert_eq!(bench.list().await.len(), COUNT);
+    assert_eq!(harness.list().await.len(), COUNT);
     let grace = Millis(20_000);
     let stops = found.iter().map(|f| {
         let (task, container) = (f.task, f.container.clone());
-        bench.act(RuntimeAction::Stop { task, container, grace })
+        harness.act(RuntimeAction::Stop { task, container, grace })
     });
     let stops = stops.collect::<Vec<_>>();
-    let begun = Instant::now();
-    let quick = bench.start(&task(&["sleep", "1000"])).await;
-    assert!(begun.elapsed().as_millis() < u128::from(grace.0), "waited {:?}", begun.elapsed());
+    let started = Instant::now();
+    let quick = harness.start(&task(&["sleep", "1000"])).await;
+    assert!(started.elapsed().as_millis() < u128::from(grace.0), "waited {:?}", started.elapsed());
     for id in stops {
-        assert_eq!(bench.done(id).await, ActionResult::Stopped);
+        assert_eq!(harness.done(id).await, ActionResult::Stopped);
     }
-    // Together, not one grace after the other.
-    assert!(begun.elapsed().as_millis() < 2 * u128::from(grace.0), "took {:?}", begun.elapsed());
-    assert_eq!(bench.containers(), [quick.container]);
+    // The stops run concurrently, not one grace period after another.
+    assert!(
+        started.elapsed().as_millis() < 2 * u128::from(grace.0),
+        "took {:?}",
+        started.elapsed()
+    );
+    assert_eq!(harness.containers(), [quick.container]);
 }

@@ -1,5 +1,5 @@
-//! HTTPS from outside: certificates from files and from an authority, and what replaces them.
-#![allow(clippy::unwrap_used, reason = "a test that fails says where")]
+//! HTTPS ingress: certificates from files and from an ACME CA, and their renewal.
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -7,39 +7,39 @@ use std::time::Duration;
 
 use base64::Engine;
 use bytes::Bytes;
-use daemon::network::http::{FromAuthority, Http, Settings, StartError};
+use daemon::network::http::{AcmeCertificates, HttpIngress, Settings, StartError};
 use daemon::vault::Vault;
 use http_body_util::{BodyExt, Full};
 use hyper::client::conn::http2;
 use hyper::{Request, StatusCode};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use membership::time::Wall;
-use node::io::certificates::{Certificates, Issued};
+use node::io::certificates::{Certificates, IssuedCertificate};
 use rustls::pki_types::ServerName;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
 use crate::http_routes::{
-    ANY, BOUND, Replica, at, free_port, nobody, picture, request, routed, send,
+    ANY, Replica, TIMEOUT, at, config, free_port, no_acme, request, routed, send,
 };
 
-/// A self-signed certificate for a name, in a folder.
-fn certificate(folder: &std::path::Path, file: &str, name: &str) -> Vec<u8> {
-    let made = rcgen::generate_simple_self_signed(vec![name.to_owned()]).unwrap();
-    // The key first: a folder that is read in between is not taken over.
-    let write = |kind: &str, what: &str, bytes: &[u8]| {
+/// Writes a self-signed certificate for `name` into `dir`, and returns its DER encoding.
+fn certificate(dir: &std::path::Path, file: &str, name: &str) -> Vec<u8> {
+    let generated = rcgen::generate_simple_self_signed(vec![name.to_owned()]).unwrap();
+    // Write the key first. A reload between the two writes is rejected.
+    let write = |kind: &str, label: &str, bytes: &[u8]| {
         let text = base64::engine::general_purpose::STANDARD.encode(bytes);
-        let pem = format!("-----BEGIN {what}-----\n{text}\n-----END {what}-----\n");
-        std::fs::write(folder.join(format!("{file}.{kind}")), pem).unwrap();
+        let pem = format!("-----BEGIN {label}-----\n{text}\n-----END {label}-----\n");
+        std::fs::write(dir.join(format!("{file}.{kind}")), pem).unwrap();
     };
-    write("key", "PRIVATE KEY", &made.signing_key.serialize_der());
-    write("crt", "CERTIFICATE", made.cert.der());
-    made.cert.der().to_vec()
+    write("key", "PRIVATE KEY", &generated.signing_key.serialize_der());
+    write("crt", "CERTIFICATE", generated.cert.der());
+    generated.cert.der().to_vec()
 }
 
-/// Connects with TLS and answers with the server's certificate.
-async fn shake(
+/// Opens a TLS connection that trusts only the given certificate.
+async fn tls_connect(
     addr: SocketAddr,
     name: &'static str,
     trusted: &[u8],
@@ -59,115 +59,119 @@ async fn shake(
 }
 
 #[tokio::test]
-async fn https_speaks_http2_and_follows_its_certificates() {
+async fn https_supports_http2_and_reloads_certificates() {
     let port = free_port(4).await;
     let replica = Replica::start(at(4, 1), port).await;
-    let folder = tempfile::tempdir().unwrap();
-    let (_tell, pictures) =
-        watch::channel(picture(vec![routed("web", "Host(`b.example`)", port, &[replica.address])]));
+    let dir = tempfile::tempdir().unwrap();
+    let (_config_tx, configs) =
+        watch::channel(config(vec![routed("web", "Host(`b.example`)", port, &[replica.address])]));
     let mut settings = Settings { secure: ANY, ..Settings::default() };
-    let missing = Http::start(&settings, pictures.clone(), nobody()).await.unwrap_err();
+    let missing = HttpIngress::start(&settings, configs.clone(), no_acme()).await.unwrap_err();
     assert!(matches!(missing, StartError::NoCertificates));
-    settings.certificates = Some(folder.path().to_owned());
-    let empty = Http::start(&settings, pictures.clone(), nobody()).await.unwrap_err().to_string();
+    settings.certificates = Some(dir.path().to_owned());
+    let empty =
+        HttpIngress::start(&settings, configs.clone(), no_acme()).await.unwrap_err().to_string();
     assert!(empty.contains("there is no certificate in"), "{empty}");
-    let a = certificate(folder.path(), "a", "a.example");
-    let b = certificate(folder.path(), "b", "b.example");
-    let http = Http::start(&settings, pictures, nobody()).await.unwrap();
+    let a = certificate(dir.path(), "a", "a.example");
+    let b = certificate(dir.path(), "b", "b.example");
+    let http = HttpIngress::start(&settings, configs, no_acme()).await.unwrap();
     let addr = http.secure().unwrap();
-    let stream = timeout(BOUND, shake(addr, "b.example", &b)).await.unwrap().unwrap();
+    let stream = timeout(TIMEOUT, tls_connect(addr, "b.example", &b)).await.unwrap().unwrap();
     let (mut sender, connection) =
         http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await.unwrap();
     tokio::spawn(connection);
-    let ask = Request::get("https://b.example/x").body(Full::<Bytes>::default()).unwrap();
-    let response = timeout(BOUND, sender.send_request(ask)).await.unwrap().unwrap();
+    let get = Request::get("https://b.example/x").body(Full::<Bytes>::default()).unwrap();
+    let response = timeout(TIMEOUT, sender.send_request(get)).await.unwrap().unwrap();
     assert_eq!(response.status(), StatusCode::OK);
     let body = response.into_body().collect().await.unwrap().to_bytes();
     let body = String::from_utf8(body.to_vec()).unwrap();
     assert!(body.contains("\"x-forwarded-proto\": \"https\""), "{body}");
     assert!(body.contains("\"host\": \"b.example\""), "{body}");
-    // A renewed certificate is used without a restart, and the old one no more.
-    let renewed = certificate(folder.path(), "b", "b.example");
-    let follows = async {
-        while shake(addr, "b.example", &renewed).await.is_err() {
+    // A renewed certificate replaces the old certificate without a restart.
+    let renewed = certificate(dir.path(), "b", "b.example");
+    let reloaded = async {
+        while tls_connect(addr, "b.example", &renewed).await.is_err() {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
-    timeout(BOUND, follows).await.unwrap();
-    // One that is broken changes nothing, and a good one after it is used.
-    std::fs::write(folder.path().join("b.crt"), "nothing").unwrap();
-    timeout(BOUND, shake(addr, "b.example", &renewed)).await.unwrap().unwrap();
-    let mended = certificate(folder.path(), "b", "b.example");
-    let follows = async {
-        while shake(addr, "b.example", &mended).await.is_err() {
-            timeout(BOUND, shake(addr, "a.example", &a)).await.unwrap().unwrap();
+    timeout(TIMEOUT, reloaded).await.unwrap();
+    // An invalid certificate is ignored, and the next valid certificate is used.
+    std::fs::write(dir.path().join("b.crt"), "nothing").unwrap();
+    timeout(TIMEOUT, tls_connect(addr, "b.example", &renewed)).await.unwrap().unwrap();
+    let repaired = certificate(dir.path(), "b", "b.example");
+    let reloaded = async {
+        while tls_connect(addr, "b.example", &repaired).await.is_err() {
+            timeout(TIMEOUT, tls_connect(addr, "a.example", &a)).await.unwrap().unwrap();
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
-    timeout(BOUND, follows).await.unwrap();
+    timeout(TIMEOUT, reloaded).await.unwrap();
 }
 
-/// A certificate as the core hands it out.
-fn issued(vault: &Vault, name: &str) -> (Issued, Vec<u8>) {
-    let made = rcgen::generate_simple_self_signed(vec![name.to_owned()]).unwrap();
+/// Builds a certificate as the core provides it.
+fn issued(vault: &Vault, name: &str) -> (IssuedCertificate, Vec<u8>) {
+    let generated = rcgen::generate_simple_self_signed(vec![name.to_owned()]).unwrap();
     let about = format!("the certificate's key for {name}");
-    let issued = Issued {
+    let issued = IssuedCertificate {
         directory: "https://ca.example/".to_owned(),
-        chain: made.cert.pem(),
-        key: vault.seal(&about, &made.signing_key.serialize_der()).unwrap(),
+        chain: generated.cert.pem(),
+        key: vault.encrypt(&about, &generated.signing_key.serialize_der()).unwrap(),
         from: Wall(0),
         until: Wall(1),
     };
-    (issued, made.cert.der().to_vec())
+    (issued, generated.cert.der().to_vec())
 }
 
 #[tokio::test]
-async fn an_authority_is_answered_and_what_it_issued_is_used_but_for_names_that_have_a_file() {
+async fn acme_challenges_and_certificates_are_served_and_files_take_precedence() {
     let port = free_port(5).await;
     let replica = Replica::start(at(5, 1), port).await;
-    let (_tell, pictures) =
-        watch::channel(picture(vec![routed("web", "PathPrefix(`/`)", port, &[replica.address])]));
+    let (_config_tx, configs) =
+        watch::channel(config(vec![routed("web", "PathPrefix(`/`)", port, &[replica.address])]));
     let vault = Arc::new(Vault::new(&[7; 32]));
     let mut certificates = Certificates::default();
     certificates.answers.insert("question".to_owned(), "question.answer".to_owned());
-    let (tell, latest) = watch::channel(Arc::new(certificates.clone()));
+    let (certificates_tx, latest) = watch::channel(Arc::new(certificates.clone()));
     let settings = Settings { plain: ANY, secure: ANY, acme: true, ..Settings::default() };
-    let authority = FromAuthority::new(latest, vault.clone());
-    let http = Http::start(&settings, pictures.clone(), authority.clone()).await.unwrap();
+    let acme = AcmeCertificates::new(latest, vault.clone());
+    let http = HttpIngress::start(&settings, configs.clone(), acme.clone()).await.unwrap();
     let (plain, secure) = (http.plain().unwrap(), http.secure().unwrap());
-    let ask = |token| request("GET", "a.example", token, "");
-    let (status, body) = send(plain, ask("/.well-known/acme-challenge/question")).await;
+    let get = |token| request("GET", "a.example", token, "");
+    let (status, body) = send(plain, get("/.well-known/acme-challenge/question")).await;
     assert_eq!((status, body.as_str()), (StatusCode::OK, "question.answer"));
-    // A service may see to certificates of its own.
-    let (_, body) = send(plain, ask("/.well-known/acme-challenge/another")).await;
+    // Unknown challenges are forwarded, since a service may manage its own certificates.
+    let (_, body) = send(plain, get("/.well-known/acme-challenge/another")).await;
     assert!(body.contains("GET /.well-known/acme-challenge/another"), "{body}");
 
     let (one, a) = issued(&vault, "a.example");
     certificates.issued.insert("a.example".to_owned(), one);
-    assert!(shake(secure, "a.example", &a).await.is_err(), "there is none yet");
-    tell.send(Arc::new(certificates.clone())).unwrap();
+    assert!(
+        tls_connect(secure, "a.example", &a).await.is_err(),
+        "no certificate has been issued yet"
+    );
+    certificates_tx.send(Arc::new(certificates.clone())).unwrap();
     let served = |addr, name, der: Vec<u8>| async move {
-        while shake(addr, name, &der).await.is_err() {
+        while tls_connect(addr, name, &der).await.is_err() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    timeout(BOUND, served(secure, "a.example", a.clone())).await.unwrap();
-    // One that cannot be opened does not take the place of one that can.
+    timeout(TIMEOUT, served(secure, "a.example", a.clone())).await.unwrap();
+    // A certificate whose key cannot be decrypted does not replace a working certificate.
     certificates
         .issued
         .insert("a.example".to_owned(), issued(&Vault::new(&[8; 32]), "a.example").0);
     let (other, b) = issued(&vault, "b.example");
     certificates.issued.insert("b.example".to_owned(), other);
-    tell.send(Arc::new(certificates)).unwrap();
-    timeout(BOUND, served(secure, "b.example", b.clone())).await.unwrap();
-    timeout(BOUND, shake(secure, "a.example", &a)).await.unwrap().unwrap();
+    certificates_tx.send(Arc::new(certificates)).unwrap();
+    timeout(TIMEOUT, served(secure, "b.example", b.clone())).await.unwrap();
+    timeout(TIMEOUT, tls_connect(secure, "a.example", &a)).await.unwrap().unwrap();
 
-    let folder = tempfile::tempdir().unwrap();
-    let given = certificate(folder.path(), "b", "b.example");
-    let folder = Some(folder.path().to_owned());
-    let settings = Settings { secure: ANY, certificates: folder, ..Settings::default() };
-    let http = Http::start(&settings, pictures, authority).await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let from_file = certificate(dir.path(), "b", "b.example");
+    let dir = Some(dir.path().to_owned());
+    let settings = Settings { secure: ANY, certificates: dir, ..Settings::default() };
+    let http = HttpIngress::start(&settings, configs, acme).await.unwrap();
     let secure = http.secure().unwrap();
-    timeout(BOUND, served(secure, "a.example", a)).await.unwrap();
-    timeout(BOUND, shake(secure, "b.example", &given)).await.unwrap().unwrap();
+    timeout(TIMEOUT, served(secure, "a.example", a)).await.unwrap();
+    timeout(TIMEOUT, tls_connect(secure, "b.example", &from_file)).await.unwrap().unwrap();
 }

@@ -1,4 +1,5 @@
-//! What touches the world beside the runtimes and the API: requests by routes, names, and a node that moves to another cluster.
+//! Tests of the IO drivers other than the runtimes and the API: HTTP ingress, DNS, and a node that joins another
+//! cluster.
 
 mod http_routes;
 mod https;

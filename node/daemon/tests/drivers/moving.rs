@@ -1,6 +1,6 @@
-//! Whole nodes in this process, of which one moves to the cluster of another.
+//! Runs two complete nodes in this process, one of which joins the other's cluster.
 
-#![allow(clippy::unwrap_used, reason = "a test that fails says where")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::path::Path;
 use std::time::Duration;
@@ -12,11 +12,11 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-/// Far more than anything here takes.
-const BOUND: Duration = Duration::from_secs(60);
+/// A generous timeout that is reached only on failure.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn settings(name: &str, dir: &Path) -> Settings {
-    // Free a moment ago; nobody else here asks for this very one.
+    // The port was free a moment ago, and other tests are unlikely to take it.
     let port = std::net::UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
     let text = |text: String| Some(text);
     let flags = PartialSettings {
@@ -31,7 +31,7 @@ fn settings(name: &str, dir: &Path) -> Settings {
     Settings::layered(flags, |_| None, None).unwrap()
 }
 
-/// Starts a node; `ready` is what it does as soon as somebody could ask it for something.
+/// Starts a node and calls `ready` as soon as it accepts commands.
 fn start<T: Send + 'static>(
     settings: Settings,
     stop: &CancellationToken,
@@ -48,29 +48,31 @@ fn start<T: Send + 'static>(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_can_be_joined_to_a_cluster_the_moment_it_has_started() {
+async fn node_can_join_a_cluster_right_after_starting() {
     let dir = tempfile::tempdir().unwrap();
     let stop = CancellationToken::new();
-    let there = settings("there", dir.path());
-    let address = there.advertise.to_string();
-    let (mut first, first_runs) = start(there, &stop, LocalNode::clone);
+    let first_settings = settings("there", dir.path());
+    let address = first_settings.advertise.to_string();
+    let (mut first, first_runs) = start(first_settings, &stop, LocalNode::clone);
     let first = first.recv().await.unwrap();
 
     let token = first.token();
     let (mut joining, second_runs) = start(settings("here", dir.path()), &stop, move |node| {
         let node = node.clone();
-        // It is writing its first records now.
+        // The node is still writing its first records.
         tokio::spawn(async move { node.join(vec![address], &token, Default::default()).await })
     });
     let joined = joining.recv().await.unwrap();
-    tokio::time::timeout(BOUND, joined).await.unwrap().unwrap().unwrap();
+    tokio::time::timeout(TIMEOUT, joined).await.unwrap().unwrap().unwrap();
 
     let both = async {
         while first.members().await.len() < 2 {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(BOUND, both).await.expect("it is a member over there");
+    tokio::time::timeout(TIMEOUT, both)
+        .await
+        .expect("the second node joins the first node's cluster");
     stop.cancel();
     first_runs.await.unwrap();
     second_runs.await.unwrap();

@@ -1,4 +1,4 @@
-//! A host that gets another address while its node runs; nodes of two machines, with plain processes.
+//! A host's address changes while its node is running. Uses two nodes with the process runtime in separate namespaces.
 
 use std::sync::mpsc;
 use std::thread::JoinHandle;
@@ -11,10 +11,10 @@ use tokio_util::sync::CancellationToken;
 
 use crate::sandbox::{NODE_PORT, Sandbox, eventually, inside, on_this_thread, run};
 
-/// Starts a node on a machine, told as little as an operator tells it.
+/// Starts a node on a machine with minimal settings.
 fn start(
     sandbox: &Sandbox,
-    space: &str,
+    netns: &str,
     name: &str,
     first: Option<&LocalNode>,
     stop: &CancellationToken,
@@ -32,7 +32,7 @@ fn start(
     };
     let (ready, started) = mpsc::channel();
     let stop = stop.clone();
-    let running = inside(space, move || {
+    let running = inside(netns, move || {
         let settings = Settings::layered(flags, |_| None, None).unwrap();
         let done =
             run_node(settings, stop, Box::new(move |node| ready.send(node.clone()).unwrap()));
@@ -41,7 +41,7 @@ fn start(
     (started.recv().unwrap(), running)
 }
 
-/// Where the second node is, and that it is well, as the first one says.
+/// Checks that the first node sees the second node as alive at `address`.
 fn is_at(first: &LocalNode, address: &str) -> Result<(), String> {
     let members = on_this_thread(first.members());
     let found = members.iter().find(|one| one.name == "second").ok_or("not a member yet")?;
@@ -52,14 +52,14 @@ fn is_at(first: &LocalNode, address: &str) -> Result<(), String> {
 }
 
 #[test]
-fn a_host_that_gets_another_address_is_reached_there() {
+fn host_is_reachable_after_its_address_changes() {
     let mut sandbox = Sandbox::new();
     let machines = [sandbox.machine(1), sandbox.machine(2)];
     let stop = CancellationToken::new();
     let (first, one) = start(&sandbox, &machines[0], "first", None, &stop);
     let (_, other) = start(&sandbox, &machines[1], "second", Some(&first), &stop);
     eventually("the second node joins", || is_at(&first, "192.168.77.2"));
-    // As with a new lease: the old address goes first.
+    // As with a new DHCP lease, the old address is removed first.
     run(&format!("ip -n {} addr del 192.168.77.2/24 dev eth0", machines[1]));
     run(&format!("ip -n {} addr add 192.168.77.22/24 dev eth0", machines[1]));
     eventually("the second node is found at its new address", || is_at(&first, "192.168.77.22"));

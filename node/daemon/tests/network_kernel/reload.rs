@@ -1,13 +1,13 @@
-//! Replacing the packet rules refuses no connection.
+//! Reloading the packet rules does not refuse any connection.
 
 use crate::sandbox::{eventually, name_at};
-use crate::{VIRTUAL, picture, scene};
+use crate::{VIRTUAL, config, testbed};
 
 #[test]
 fn hooked_chains_outlive_a_change_of_replicas() {
-    let scene = scene();
-    scene.eventually_whole("at first");
-    let host = &scene.hosts[0];
+    let testbed = testbed();
+    testbed.wait_for_connectivity("at first");
+    let host = &testbed.hosts[0];
     // The handle of a table or chain is new each time it is created.
     let handles = || {
         let listed = host.run("nft -a list table ip shoal");
@@ -18,9 +18,9 @@ fn hooked_chains_outlive_a_change_of_replicas() {
     };
     let before = handles();
     for (replicas, answering) in [(&[(2, 20)][..], 1), (&[], 0), (&[(1, 21), (2, 21)], 2)] {
-        host.show(picture(1, replicas));
+        host.set_config(config(1, replicas));
         eventually("the new rules", || {
-            let names = scene.answers(&scene.front[0][0], VIRTUAL, 4).unwrap_or_default();
+            let names = testbed.responders(&testbed.front[0][0], VIRTUAL, 4).unwrap_or_default();
             if names.len() == answering { Ok(()) } else { Err(names) }
         });
     }
@@ -29,18 +29,18 @@ fn hooked_chains_outlive_a_change_of_replicas() {
 
 #[test]
 fn a_first_packet_that_misses_its_translation_is_dropped_and_not_refused() {
-    let mut scene = scene();
-    scene.eventually_whole("at first");
-    let outside = scene.sandbox.machine(9);
-    // The state that a packet sees when the maps are replaced during its lookup, made permanent.
-    scene.hosts[0].stop();
-    let host = &scene.hosts[0];
+    let mut testbed = testbed();
+    testbed.wait_for_connectivity("at first");
+    let outside = testbed.sandbox.machine(9);
+    // Reproduce the state that a packet sees if the maps are replaced during its lookup.
+    testbed.hosts[0].stop();
+    let host = &testbed.hosts[0];
     for map in ["virtual", "virtual_here", "published"] {
         host.run(&format!("nft flush map ip shoal {map}"));
     }
     for (from, to) in [
-        (&scene.front[0][0], VIRTUAL),
-        (&host.space, "127.0.0.1:8080"),
+        (&testbed.front[0][0], VIRTUAL),
+        (&host.netns, "127.0.0.1:8080"),
         (&outside, "192.168.77.1:8080"),
     ] {
         let error = name_at(from, to).unwrap_err();

@@ -1,5 +1,5 @@
-//! Two hosts and some containers as network namespaces on this machine, with a driver on each host and an engine that
-//! knows which networks it has and nothing else.
+//! Simulates hosts and containers as network namespaces on this machine. Each host has a network driver and a fake
+//! engine that only lists its networks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -13,18 +13,18 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use daemon::network::{Identity, Place, Said, clear, drive};
-use gossip::{Config, Gossip, GossipHandle, NodeKey, Pace, Token};
+use daemon::network::{DriverOptions, DriverStatus, WireguardIdentity, clear, drive};
+use gossip::{Config, Gossip, GossipHandle, NetworkProfile, NodeKey, Token};
 use membership::id::{CellId, Incarnation, NodeId};
 use nix::sched::{CloneFlags, setns};
+use node::io::network::config::DesiredNetworkConfig;
 use node::io::network::devices::TUNNEL_PORT;
-use node::io::network::picture::Picture;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use zeroize::Zeroizing;
 
-/// The machine is slow at times, never this slow.
-pub(crate) const BOUND: Duration = Duration::from_secs(120);
+/// A generous timeout, even for a slow machine.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
 
 static COUNT: AtomicU32 = AtomicU32::new(0);
 
@@ -33,29 +33,29 @@ pub(crate) const PORT: u16 = 80;
 
 pub(crate) struct Sandbox {
     name: String,
-    spaces: Vec<String>,
+    namespaces: Vec<String>,
     pub(crate) dir: tempfile::TempDir,
 }
 
-/// What a host is told, and its driver.
+/// A simulated host with its config channel and driver.
 pub(crate) struct Host {
-    pub(crate) space: String,
+    pub(crate) netns: String,
     pub(crate) address: IpAddr,
-    pub(crate) pictures: watch::Sender<Arc<Picture>>,
-    pub(crate) said: watch::Receiver<Said>,
+    pub(crate) configs: watch::Sender<Arc<DesiredNetworkConfig>>,
+    pub(crate) status: watch::Receiver<DriverStatus>,
     member: Option<Member>,
-    /// Bridges that its engine believes to have.
+    /// The bridges that its fake engine lists.
     pub(crate) engine: Arc<Mutex<BTreeSet<String>>>,
     socket: PathBuf,
     driver: Option<(CancellationToken, JoinHandle<()>)>,
 }
 
-/// What a host has to know to carry packets of encrypted networks to the others.
+/// The cluster identity that a host needs to forward the traffic of encrypted networks.
 #[derive(Clone)]
 pub(crate) struct Member {
     pub(crate) key: NodeKey,
     pub(crate) token: Token,
-    pub(crate) wireguard: Result<Identity, String>,
+    pub(crate) wireguard: Result<WireguardIdentity, String>,
     pub(crate) others: BTreeMap<NodeId, SocketAddr>,
 }
 
@@ -73,8 +73,8 @@ impl Member {
             listen: here,
             advertise: here,
             seeds: self.others.values().map(ToString::to_string).collect(),
-            pace: Pace::Wan,
-            entry: None,
+            profile: NetworkProfile::Wan,
+            rotation: None,
         };
         let (handle, mut reports) = Gossip::start(config).await.unwrap();
         tokio::spawn(async move { while reports.recv().await.is_some() {} });
@@ -86,23 +86,23 @@ impl Member {
 pub(crate) fn command(line: &str) -> Result<String, String> {
     let mut words = line.split(' ');
     let output = Command::new(words.next().unwrap()).args(words).output().unwrap();
-    let said = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    if output.status.success() { Ok(said(&output.stdout)) } else { Err(said(&output.stderr)) }
+    let to_text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    if output.status.success() { Ok(to_text(&output.stdout)) } else { Err(to_text(&output.stderr)) }
 }
 
 pub(crate) fn run(line: &str) -> String {
     command(line).unwrap_or_else(|error| panic!("{line}: {error}"))
 }
 
-/// What a node finds out about its kernel before it starts.
-pub(crate) async fn try_wireguard(me: NodeId) -> Result<Identity, String> {
-    Identity::try_out(me, Zeroizing::new([7; 32])).await.map_err(|error| error.to_string())
+/// Probes for WireGuard support, as a node does at startup.
+pub(crate) async fn try_wireguard(me: NodeId) -> Result<WireguardIdentity, String> {
+    WireguardIdentity::probe(me, Zeroizing::new([7; 32])).await.map_err(|error| error.to_string())
 }
 
-/// Runs several commands of `ip` in a network namespace, as one process: where processes are slow, it counts.
-fn ip(space: &str, lines: &[String]) {
+/// Runs several `ip` commands in a network namespace. They are batched because spawning processes can be slow.
+fn ip(netns: &str, lines: &[String]) {
     let mut child = Command::new("ip")
-        .args(["-n", space, "-batch", "-"])
+        .args(["-n", netns, "-batch", "-"])
         .stdin(Stdio::piped())
         .spawn()
         .unwrap();
@@ -112,32 +112,37 @@ fn ip(space: &str, lines: &[String]) {
 
 /// Runs a closure in a network namespace.
 pub(crate) fn inside<T: Send + 'static>(
-    space: &str,
+    netns: &str,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> JoinHandle<T> {
-    let space = File::open(format!("/run/netns/{space}")).unwrap();
+    let netns = File::open(format!("/run/netns/{netns}")).unwrap();
     std::thread::spawn(move || {
-        setns(space, CloneFlags::CLONE_NEWNET).unwrap();
+        setns(netns, CloneFlags::CLONE_NEWNET).unwrap();
         work()
     })
 }
 
-/// Waits for a condition, and says what it was last.
-pub(crate) fn eventually<T: std::fmt::Debug>(what: &str, mut is: impl FnMut() -> Result<(), T>) {
-    let end = Instant::now() + BOUND;
+/// Waits for a condition, and panics with its last error on timeout.
+pub(crate) fn eventually<T: std::fmt::Debug>(
+    description: &str,
+    mut check: impl FnMut() -> Result<(), T>,
+) {
+    let end = Instant::now() + TIMEOUT;
     loop {
-        match is() {
+        match check() {
             Ok(()) => return,
-            Err(last) if Instant::now() > end => panic!("{what}: not within {BOUND:?}: {last:?}"),
+            Err(last) if Instant::now() > end => {
+                panic!("{description}: not within {TIMEOUT:?}: {last:?}")
+            }
             Err(_) => std::thread::sleep(Duration::from_millis(50)),
         }
     }
 }
 
-/// What the container that answers at an address is called, and who it says asked.
-pub(crate) fn ask(space: &str, address: &str) -> Result<(String, String), String> {
+/// Connects to an address. Returns the responding container's name and the client address that it saw.
+pub(crate) fn probe(netns: &str, address: &str) -> Result<(String, String), String> {
     let to: SocketAddr = address.parse().unwrap();
-    let asking = inside(space, move || {
+    let client = inside(netns, move || {
         let time = Duration::from_secs(3);
         let mut stream = TcpStream::connect_timeout(&to, time)?;
         stream.set_read_timeout(Some(time))?;
@@ -145,43 +150,43 @@ pub(crate) fn ask(space: &str, address: &str) -> Result<(String, String), String
         stream.read_to_string(&mut text)?;
         Ok::<_, std::io::Error>(text)
     });
-    let text = asking.join().unwrap().map_err(|error| error.to_string())?;
-    let (name, who) = text.split_once(' ').ok_or("no answer")?;
-    Ok((name.to_owned(), who.to_owned()))
+    let text = client.join().unwrap().map_err(|error| error.to_string())?;
+    let (name, client_address) = text.split_once(' ').ok_or("no response")?;
+    Ok((name.to_owned(), client_address.to_owned()))
 }
 
-pub(crate) fn name_at(space: &str, address: &str) -> Result<String, String> {
-    ask(space, address).map(|(name, _)| name)
+pub(crate) fn name_at(netns: &str, address: &str) -> Result<String, String> {
+    probe(netns, address).map(|(name, _)| name)
 }
 
 impl Sandbox {
     pub(crate) fn new() -> Self {
         let name = format!("nk{}x{}", std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
-        let mut sandbox = Self { name, spaces: Vec::new(), dir: tempfile::tempdir().unwrap() };
-        let wire = sandbox.space("w");
+        let mut sandbox = Self { name, namespaces: Vec::new(), dir: tempfile::tempdir().unwrap() };
+        let wire = sandbox.add_netns("w");
         ip(&wire, &["link add wire type bridge".to_owned(), "link set wire up".to_owned()]);
         sandbox
     }
 
-    fn space(&mut self, suffix: &str) -> String {
-        let space = format!("{}{suffix}", self.name);
-        run(&format!("ip netns add {space}"));
-        self.spaces.push(space.clone());
-        space
+    fn add_netns(&mut self, suffix: &str) -> String {
+        let netns = format!("{}{suffix}", self.name);
+        run(&format!("ip netns add {netns}"));
+        self.namespaces.push(netns.clone());
+        netns
     }
 
-    /// Where all that hosts say to each other goes by.
-    #[allow(dead_code, reason = "not every test looks there")]
+    /// Returns the namespace through which all traffic between hosts passes.
+    #[allow(dead_code, reason = "not every test binary uses it")]
     pub(crate) fn wire(&self) -> &str {
-        &self.spaces[0]
+        &self.namespaces[0]
     }
 
-    /// A machine on the wire.
+    /// Adds a machine to the shared network.
     pub(crate) fn machine(&mut self, number: u8) -> String {
-        let space = self.space(&format!("h{number}"));
-        let wire = &self.spaces[0];
+        let netns = self.add_netns(&format!("h{number}"));
+        let wire = &self.namespaces[0];
         let plug = [
-            format!("link add p{number} type veth peer name eth0 netns {space}"),
+            format!("link add p{number} type veth peer name eth0 netns {netns}"),
             format!("link set p{number} master wire up"),
         ];
         ip(wire, &plug);
@@ -190,43 +195,43 @@ impl Sandbox {
             format!("addr add 192.168.77.{number}/24 dev eth0"),
             "link set eth0 up".to_owned(),
         ];
-        ip(&space, &here);
-        space
+        ip(&netns, &here);
+        netns
     }
 
-    /// A machine with a driver and an engine.
+    /// Adds a machine with a driver and a fake engine.
     pub(crate) fn host(&mut self, number: u8) -> Host {
-        let space = self.machine(number);
-        self.host_at(space, number, None)
+        let netns = self.machine(number);
+        self.host_at(netns, number, None)
     }
 
-    /// The same on a machine that is there, as a member of a cluster.
-    pub(crate) fn host_at(&self, space: String, number: u8, member: Option<Member>) -> Host {
+    /// Starts a driver and a fake engine on an existing machine, optionally as a cluster member.
+    pub(crate) fn host_at(&self, netns: String, number: u8, member: Option<Member>) -> Host {
         let engine = Arc::new(Mutex::new(BTreeSet::new()));
         let socket = self.dir.path().join(format!("engine{number}"));
         serve_engine(UnixListener::bind(&socket).unwrap(), Arc::clone(&engine));
-        let (pictures, _) = watch::channel(Arc::default());
-        let (_, said) = watch::channel(Said::default());
+        let (configs, _) = watch::channel(Arc::default());
+        let (_, status) = watch::channel(DriverStatus::default());
         let address = IpAddr::from([192, 168, 77, number]);
         let mut host =
-            Host { space, address, pictures, said, member, engine, socket, driver: None };
+            Host { netns, address, configs, status, member, engine, socket, driver: None };
         host.start();
         host
     }
 
-    /// The engine's bridge of a network.
+    /// Creates a network's bridge, as the engine would.
     pub(crate) fn bridge(&self, host: &Host, bridge: &str, gateway: Ipv4Addr) {
-        let space = &host.space;
+        let netns = &host.netns;
         let bridged = [
             format!("link add {bridge} type bridge"),
             format!("addr add {gateway}/16 dev {bridge}"),
             format!("link set {bridge} up"),
         ];
-        ip(space, &bridged);
+        ip(netns, &bridged);
         host.engine.lock().unwrap().insert(bridge.to_owned());
     }
 
-    /// A container in a bridge that tells everybody its name and who asks.
+    /// Adds a container to a bridge. It responds to each connection with its name and the client's address.
     pub(crate) fn container(
         &mut self,
         host: &Host,
@@ -236,10 +241,10 @@ impl Sandbox {
         gateway: Ipv4Addr,
         mtu: u32,
     ) -> String {
-        let space = self.space(name);
-        let outside = &host.space;
+        let netns = self.add_netns(name);
+        let outside = &host.netns;
         let plug = [
-            format!("link add v{name} type veth peer name eth0 netns {space}"),
+            format!("link add v{name} type veth peer name eth0 netns {netns}"),
             format!("link set v{name} master {bridge} up"),
         ];
         ip(outside, &plug);
@@ -249,47 +254,47 @@ impl Sandbox {
             format!("link set eth0 mtu {mtu} up"),
             format!("route add default via {gateway}"),
         ];
-        ip(&space, &here);
+        ip(&netns, &here);
         let name = name.to_owned();
         let listener =
-            inside(&space, || TcpListener::bind(("0.0.0.0", PORT)).unwrap()).join().unwrap();
+            inside(&netns, || TcpListener::bind(("0.0.0.0", PORT)).unwrap()).join().unwrap();
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
                 let mut stream = stream;
-                if let Ok(who) = stream.peer_addr() {
-                    let _ = write!(stream, "{name} {}", who.ip());
+                if let Ok(client_address) = stream.peer_addr() {
+                    let _ = write!(stream, "{name} {}", client_address.ip());
                 }
             }
         });
-        space
+        netns
     }
 }
 
-/// What is looked at in every namespace when a test fails: what kept packets away for as long as a test waits is still there.
-const TRACES: &str = "exec 2>&1; set -x; ip -s -d link; ip -4 -o addr; ip neigh; ip -4 route show table all; \
+/// Diagnostics printed for every namespace when a test fails. A fault that outlasted the timeout is still visible then.
+const DIAGNOSTICS: &str = "exec 2>&1; set -x; ip -s -d link; ip -4 -o addr; ip neigh; ip -4 route show table all; \
                       bridge fdb | grep -v ^33:33; nstat -a | grep -v '^I[a-z]*6'; nft list ruleset";
 
 impl Drop for Sandbox {
-    #[allow(clippy::print_stderr, reason = "shown with what the failed test said")]
+    #[allow(clippy::print_stderr, reason = "shown in the output of the failed test")]
     fn drop(&mut self) {
         if std::thread::panicking() {
-            for space in &self.spaces {
-                let look = ["netns", "exec", space, "sh", "-c", TRACES];
-                if let Ok(looked) = Command::new("ip").args(look).output() {
-                    eprintln!("== {space}\n{}", String::from_utf8_lossy(&looked.stdout));
+            for netns in &self.namespaces {
+                let args = ["netns", "exec", netns, "sh", "-c", DIAGNOSTICS];
+                if let Ok(output) = Command::new("ip").args(args).output() {
+                    eprintln!("== {netns}\n{}", String::from_utf8_lossy(&output.stdout));
                 }
             }
         }
-        for space in &self.spaces {
-            let _ = command(&format!("ip netns del {space}"));
+        for netns in &self.namespaces {
+            let _ = command(&format!("ip netns del {netns}"));
         }
     }
 }
 
 impl Host {
-    /// Starts a driver; the one before must have been stopped.
+    /// Starts a driver. Any previous driver must have been stopped.
     pub(crate) fn start(&mut self) {
-        let mut place = Place {
+        let mut options = DriverOptions {
             address: self.address,
             port: TUNNEL_PORT,
             engine: self.socket.clone(),
@@ -298,20 +303,20 @@ impl Host {
             wireguard: Err(String::new()),
         };
         let stop = CancellationToken::new();
-        let (saying, said) = watch::channel(Said::default());
-        self.said = said;
-        let (pictures, stopped) = (self.pictures.subscribe(), stop.clone());
+        let (status_tx, status) = watch::channel(DriverStatus::default());
+        self.status = status;
+        let (configs, stopped) = (self.configs.subscribe(), stop.clone());
         let member = self.member.clone();
-        let running = inside(&self.space, move || {
+        let running = inside(&self.netns, move || {
             on_this_thread(async move {
                 if let Some(member) = member {
-                    place.gossip = Some(member.join(place.address).await);
-                    place.wireguard = member.wireguard;
+                    options.gossip = Some(member.join(options.address).await);
+                    options.wireguard = member.wireguard;
                 } else {
-                    place.wireguard = try_wireguard(place.me).await;
+                    options.wireguard = try_wireguard(options.me).await;
                 }
-                let gossip = place.gossip.clone();
-                drive(place, pictures, saying, stopped).await;
+                let gossip = options.gossip.clone();
+                drive(options, configs, status_tx, stopped).await;
                 if let Some(gossip) = gossip {
                     gossip.shutdown(Duration::from_secs(1)).await;
                 }
@@ -327,26 +332,26 @@ impl Host {
         }
     }
 
-    pub(crate) fn show(&self, picture: Picture) {
-        self.pictures.send_replace(Arc::new(picture));
+    pub(crate) fn set_config(&self, config: DesiredNetworkConfig) {
+        self.configs.send_replace(Arc::new(config));
     }
 
     pub(crate) fn clear(&self) {
-        inside(&self.space, || on_this_thread(clear())).join().unwrap().unwrap();
+        inside(&self.netns, || on_this_thread(clear())).join().unwrap().unwrap();
     }
 
-    /// A command on this host.
+    /// Runs a command on this host.
     pub(crate) fn run(&self, line: &str) -> String {
-        run(&format!("ip netns exec {} {line}", self.space))
+        run(&format!("ip netns exec {} {line}", self.netns))
     }
 }
 
 impl Drop for Host {
-    #[allow(clippy::print_stderr, reason = "shown with what the failed test said")]
+    #[allow(clippy::print_stderr, reason = "shown in the output of the failed test")]
     fn drop(&mut self) {
         if std::thread::panicking() {
             let ended = self.driver.as_ref().is_none_or(|(_, running)| running.is_finished());
-            eprintln!("== driver of {}: ended: {ended}, {:?}", self.space, *self.said.borrow());
+            eprintln!("== driver of {}: ended: {ended}, {:?}", self.netns, *self.status.borrow());
         }
         if let Some((stop, _)) = &self.driver {
             stop.cancel();
@@ -363,10 +368,10 @@ fn serve_engine(listener: UnixListener, bridges: Arc<Mutex<BTreeSet<String>>>) {
     std::thread::spawn(move || {
         for stream in listener.incoming().flatten() {
             let mut stream = stream;
-            let mut question = Vec::new();
+            let mut request = Vec::new();
             let mut byte = [0];
-            while !question.ends_with(b"\r\n\r\n") && stream.read(&mut byte).is_ok_and(|n| n == 1) {
-                question.push(byte[0]);
+            while !request.ends_with(b"\r\n\r\n") && stream.read(&mut byte).is_ok_and(|n| n == 1) {
+                request.push(byte[0]);
             }
             let networks: Vec<serde_json::Value> = bridges
                 .lock()

@@ -1,4 +1,4 @@
-//! A port of SCTP on every node. It is tested here because few test machines' kernels have SCTP.
+//! A published SCTP port on every node. It is tested here because few test machines' kernels support SCTP.
 
 use std::collections::BTreeSet;
 use std::io::{self, Read, Write};
@@ -6,12 +6,12 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use membership::id::{ServiceId, TaskId};
-use node::io::network::picture::{Backend, Ingress, Picture};
+use node::io::network::config::{Backend, DesiredNetworkConfig, Ingress};
 use node::slot::Protocol;
 use socket2::{Domain, Socket, Type};
 
 use crate::sandbox::{eventually, inside};
-use crate::{Scene, address, on_the_wire};
+use crate::{Testbed, address, underlay_address};
 
 const PUBLISHED: u16 = 38_412;
 const TARGET: u16 = 2_905;
@@ -20,9 +20,9 @@ fn socket() -> io::Result<Socket> {
     Socket::new(Domain::IPV4, Type::STREAM, Some(socket2::Protocol::SCTP))
 }
 
-/// Tells everybody a number.
-fn serve(space: &str, port: u16, number: u8) {
-    let listener = inside(space, socket).join().unwrap().unwrap();
+/// Starts a server that sends `number` to every client.
+fn serve(netns: &str, port: u16, number: u8) {
+    let listener = inside(netns, socket).join().unwrap().unwrap();
     listener.bind(&SocketAddr::from(([0; 4], port)).into()).unwrap();
     listener.listen(8).unwrap();
     std::thread::spawn(move || {
@@ -32,25 +32,25 @@ fn serve(space: &str, port: u16, number: u8) {
     });
 }
 
-fn ask(space: &str, host: u8) -> io::Result<u8> {
-    let (mut client, time) = (inside(space, socket).join().unwrap()?, Duration::from_secs(3));
-    client.connect_timeout(&SocketAddr::new(on_the_wire(host), PUBLISHED).into(), time)?;
+fn probe(netns: &str, host: u8) -> io::Result<u8> {
+    let (mut client, time) = (inside(netns, socket).join().unwrap()?, Duration::from_secs(3));
+    client.connect_timeout(&SocketAddr::new(underlay_address(host), PUBLISHED).into(), time)?;
     client.set_read_timeout(Some(time))?;
     let mut number = [0];
     client.read_exact(&mut number)?;
     Ok(number[0])
 }
 
-pub(crate) fn a_published_port_leads_to_replicas_on_all_hosts(scene: &mut Scene) {
-    let outside = scene.sandbox.machine(9);
-    serve(&scene.containers[0], TARGET, 1);
-    serve(&scene.containers[1], TARGET, 2);
-    // A program of the second host has the port already, and keeps it.
-    serve(&scene.hosts[1].space, PUBLISHED, 0);
-    for (me, host) in (1..).zip(&scene.hosts) {
+pub(crate) fn published_port_reaches_replicas_on_all_hosts(testbed: &mut Testbed) {
+    let outside = testbed.sandbox.machine(9);
+    serve(&testbed.containers[0], TARGET, 1);
+    serve(&testbed.containers[1], TARGET, 2);
+    // A process on the second host already listens on the port, and keeps it.
+    serve(&testbed.hosts[1].netns, PUBLISHED, 0);
+    for (me, host) in (1..).zip(&testbed.hosts) {
         let replica = |on: u8| Backend {
             address: address(on, 20),
-            node: scene.members[usize::from(on) - 1].key.id(),
+            node: testbed.members[usize::from(on) - 1].key.id(),
             local: on == me,
             task: TaskId(u128::from(on)),
             slot_name: format!("core.{on}"),
@@ -64,21 +64,21 @@ pub(crate) fn a_published_port_leads_to_replicas_on_all_hosts(scene: &mut Scene)
             published: PUBLISHED,
             target: TARGET,
             prefer_local: false,
-            on_others: false,
+            on_other_networks: false,
             proxy: None,
             backends: vec![replica(1), replica(2)],
         };
-        let before = Picture::clone(&host.pictures.borrow());
-        host.show(Picture { ingress: vec![ingress], ..before });
+        let before = DesiredNetworkConfig::clone(&host.configs.borrow());
+        host.set_config(DesiredNetworkConfig { ingress: vec![ingress], ..before });
     }
-    eventually("the second host says whose port that is", || {
-        let said = format!("{:?}", scene.hosts[1].said.borrow().complaints);
-        if said.contains(&PUBLISHED.to_string()) { Ok(()) } else { Err(said) }
+    eventually("the second host reports the port conflict", || {
+        let warnings = format!("{:?}", testbed.hosts[1].status.borrow().warnings);
+        if warnings.contains(&PUBLISHED.to_string()) { Ok(()) } else { Err(warnings) }
     });
-    for (host, wanted) in [(1, &[1, 2][..]), (2, &[0]), (3, &[1, 2])] {
-        eventually("the port is answered", || {
-            match (0..4).map(|_| ask(&outside, host)).collect::<io::Result<BTreeSet<u8>>>() {
-                Ok(numbers) if numbers.iter().eq(wanted) => Ok(()),
+    for (host, expected) in [(1, &[1, 2][..]), (2, &[0]), (3, &[1, 2])] {
+        eventually("the port responds", || {
+            match (0..4).map(|_| probe(&outside, host)).collect::<io::Result<BTreeSet<u8>>>() {
+                Ok(numbers) if numbers.iter().eq(expected) => Ok(()),
                 other => Err((host, other)),
             }
         });

@@ -1,4 +1,4 @@
-//! What goes by on the wire between the hosts, packet by packet.
+//! Captures the packets between the hosts.
 
 use std::io::Read;
 use std::sync::{Arc, Mutex};
@@ -11,36 +11,36 @@ use socket2::{Domain, Protocol, Socket, Type};
 
 use crate::sandbox::inside;
 
-/// All kinds of packets (`ETH_P_ALL`), in the order of the network.
+/// `ETH_P_ALL` in network byte order.
 const ALL: i32 = 0x0300;
-/// Where UDP says to which port, behind Ethernet and IPv4 without options.
+/// Position of the UDP destination port after the Ethernet header and an IPv4 header without options.
 const PORT: std::ops::Range<usize> = 36..38;
 const UDP: (usize, u8) = (23, 17);
-/// Where IPv6 says from whom, and what the hosts' addresses on encrypted networks begin with.
+/// Position of the IPv6 source prefix, and the prefix of the hosts' tunnel addresses.
 const IPV6_FROM: std::ops::Range<usize> = 22..28;
 const HOSTS: [u8; 6] = [0xfd, 0x73, 0x68, 0x6f, 0x61, 0x6c];
 
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Seen {
+pub(crate) struct CaptureStats {
     pub(crate) bytes: usize,
-    /// To the port of WireGuard, in bytes.
+    /// Bytes sent to the WireGuard port.
     pub(crate) wireguard: usize,
-    /// Packets between the hosts' addresses on encrypted networks, as they are before they are encrypted.
-    pub(crate) bare: usize,
-    /// Packets in which the text could be read.
+    /// Unencrypted packets from the hosts' tunnel addresses.
+    pub(crate) unencrypted: usize,
+    /// Packets that contained the plaintext marker.
     pub(crate) marked: usize,
 }
 
-pub(crate) struct Wire {
-    seen: Arc<Mutex<Seen>>,
+pub(crate) struct Capture {
+    stats: Arc<Mutex<CaptureStats>>,
 }
 
-impl Wire {
-    /// Looks at all packets in a network namespace from now on, until the process ends.
-    pub(crate) fn tap(space: &str, text: &'static [u8]) -> Self {
-        let seen = Arc::new(Mutex::new(Seen::default()));
-        let noted = Arc::clone(&seen);
-        let open = inside(space, || {
+impl Capture {
+    /// Captures all packets in a network namespace until the process exits.
+    pub(crate) fn tap(netns: &str, text: &'static [u8]) -> Self {
+        let stats = Arc::new(Mutex::new(CaptureStats::default()));
+        let shared = Arc::clone(&stats);
+        let open = inside(netns, || {
             let socket = Socket::new(Domain::PACKET, Type::RAW, Some(Protocol::from(ALL))).unwrap();
             setsockopt(&socket, RcvBufForce, &(64 << 20)).unwrap();
             socket
@@ -50,29 +50,29 @@ impl Wire {
             let mut packet = vec![0; 1 << 16];
             while let Ok(length) = socket.read(&mut packet) {
                 let packet = &packet[..length];
-                let mut seen = noted.lock().unwrap();
-                seen.bytes += length;
-                // It is sent over and over, so that the end of each packet holds it.
+                let mut stats = shared.lock().unwrap();
+                stats.bytes += length;
+                // The marker is repeated throughout the payload, so checking the end of each packet suffices.
                 let end = &packet[length.saturating_sub(3 * text.len())..];
-                seen.marked += usize::from(end.windows(text.len()).any(|part| part == text));
+                stats.marked += usize::from(end.windows(text.len()).any(|part| part == text));
                 if packet.get(UDP.0) == Some(&UDP.1) {
                     let port = packet.get(PORT).map(|port| u16::from_be_bytes([port[0], port[1]]));
                     if port == Some(WIREGUARD_PORT) {
-                        seen.wireguard += length;
+                        stats.wireguard += length;
                     }
                 }
-                seen.bare += usize::from(packet.get(IPV6_FROM) == Some(&HOSTS));
+                stats.unencrypted += usize::from(packet.get(IPV6_FROM) == Some(&HOSTS));
             }
         });
-        Self { seen }
+        Self { stats }
     }
 
-    /// What went by until now: waits until nothing more comes.
-    pub(crate) fn seen(&self) -> Seen {
-        let mut last = *self.seen.lock().unwrap();
+    /// Waits until the traffic dies down and returns the totals.
+    pub(crate) fn stats(&self) -> CaptureStats {
+        let mut last = *self.stats.lock().unwrap();
         loop {
             std::thread::sleep(Duration::from_millis(200));
-            let now = *self.seen.lock().unwrap();
+            let now = *self.stats.lock().unwrap();
             if now.bytes - last.bytes < 20_000 {
                 return now;
             }

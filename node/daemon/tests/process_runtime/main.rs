@@ -1,7 +1,7 @@
-//! The process runtime with real processes. What it did is looked at through /proc.
+//! Tests the process runtime with real processes. Results are verified through /proc.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod adoption;
-mod bench;
+mod harness;
 mod lifecycle;

@@ -1,74 +1,75 @@
-//! What a network's devices are called on every host, and how large its packets may be.
+//! Device names, ports and MTUs of overlay networks.
 //!
 //! ```text
-//! container --- bridge (sh...) --- tunnel (sv...) ~~~ the way between the hosts ~~~ the other hosts' tunnels
+//! container --- bridge (sh...) --- tunnel (sv...) ~~~ underlay network ~~~ the other hosts' tunnels
 //! ```
 //!
-//! The bridge belongs to the host's engine, which plugs containers into it; the tunnel is shoal's. Both are named by
-//! the network's id, so that they are found again by a process that knows nothing yet.
+//! The bridge belongs to the host's engine, which attaches containers to it. The tunnel belongs to shoal. Both are
+//! named after the network id, so that a restarted daemon can find them without any state.
 
 use membership::id::NetworkId;
 
-/// What the kernel takes for a device's name, in bytes.
+/// The kernel's limit on the length of a device name, in bytes.
 pub const MAX_NAME: usize = 15;
-/// How many characters of a network's id stand in a device's name: some 60 bits.
-const SHORT: usize = 12;
+/// Number of characters of the network id in a device name: about 60 bits.
+const SHORT_ID_LEN: usize = 12;
 
-/// What the names of bridges begin with.
+/// Name prefix of bridges.
 pub const BRIDGE: &str = "sh";
-/// What the names of tunnels begin with.
+/// Name prefix of tunnels.
 pub const TUNNEL: &str = "sv";
 
-/// The device whose packets shoal carries to the other hosts, encrypted.
+/// The device whose packets the daemon encrypts and forwards to other hosts.
 pub const ENCRYPTED: &str = "shoal0";
-/// The device whose packets the kernel sends to the other hosts, encrypted.
+/// The device whose packets the kernel encrypts and sends to other hosts.
 pub const WIREGUARD: &str = "shoal1";
 
-/// Where containers ask for names, on their host's own address of each network; over UDP and TCP.
-pub const NAMES_PORT: u16 = 53;
-/// The UDP port that the hosts' tunnels send to. Not 4789, VXLAN's own: Swarm and others may use that on the same host,
-/// and a port belongs to one of them.
+/// The DNS port, over UDP and TCP, on the host's own address in each network.
+pub const DNS_PORT: u16 = 53;
+/// The UDP port of the VXLAN tunnels. Not the standard 4789, which Swarm or other software on the same host may occupy.
 pub const TUNNEL_PORT: u16 = 4790;
-/// The UDP port that the hosts' kernels have WireGuard at. Not 51820, the usual one, which operators use for their own.
+/// The UDP port of WireGuard. Not the usual 51820, which operators use for their own tunnels.
 pub const WIREGUARD_PORT: u16 = 4792;
 
-/// What a tunnel puts around a packet, in bytes: Ethernet 14, VXLAN 8, UDP 8, and IPv4 20 or IPv6 40.
-const AROUND_V4: u32 = 50;
-const AROUND_V6: u32 = 70;
-/// What Ethernet carries where nothing else is known, in bytes.
-pub const USUAL_MTU: u32 = 1500;
-/// The least that IPv4 hosts must take (RFC 791, with room for a header); no way between hosts is narrower.
-const LEAST_MTU: u32 = 576;
+/// Encapsulation overhead in bytes: Ethernet 14, VXLAN 8, UDP 8, and IPv4 20 or IPv6 40.
+const OVERHEAD_V4: u32 = 50;
+const OVERHEAD_V6: u32 = 70;
+/// The Ethernet MTU, assumed when the real one is unknown.
+pub const DEFAULT_MTU: u32 = 1500;
+/// The datagram size that every IPv4 host must accept (RFC 791). No path between hosts has a smaller MTU.
+const MIN_MTU: u32 = 576;
 
 /// The engine's bridge of a network.
 pub fn bridge_name(network: NetworkId) -> String {
-    named(BRIDGE, network)
+    device_name(BRIDGE, network)
 }
 
 /// shoal's tunnel to the other hosts of a network.
 pub fn tunnel_name(network: NetworkId) -> String {
-    named(TUNNEL, network)
+    device_name(TUNNEL, network)
 }
 
-// The first characters, as Docker shortens ids: so a device is found from what `docker network ls` shows.
-fn named(prefix: &str, network: NetworkId) -> String {
+// Shortens the id as Docker does, so that a device can be matched to the output of `docker network ls`.
+fn device_name(prefix: &str, network: NetworkId) -> String {
     let id = network.to_string();
-    format!("{prefix}{}", id.get(..SHORT).unwrap_or(&id))
+    format!("{prefix}{}", id.get(..SHORT_ID_LEN).unwrap_or(&id))
 }
 
-/// Whether a device is one that shoal makes or has its engine make: its addresses are no way to this host.
+/// Whether shoal created a device, directly or through the engine. Such a device's addresses cannot be used to reach
+/// this host.
 pub fn is_ours(device: &str) -> bool {
-    let short = |id: &str| id.len() == SHORT && id.bytes().all(|b| b.is_ascii_alphanumeric());
+    let short =
+        |id: &str| id.len() == SHORT_ID_LEN && id.bytes().all(|b| b.is_ascii_alphanumeric());
     let of_network = device.strip_prefix(BRIDGE).or_else(|| device.strip_prefix(TUNNEL));
     device == ENCRYPTED || device == WIREGUARD || of_network.is_some_and(short)
 }
 
-/// How large a container's packets on a network may be, in bytes: what was asked for, but no more than fits into the
-/// packets between hosts, which are `way` bytes at most. The hosts' addresses are IPv6 if `v6`.
-pub fn mtu(way: u32, v6: bool, asked: Option<u32>) -> u32 {
-    let around = if v6 { AROUND_V6 } else { AROUND_V4 };
-    let fits = way.saturating_sub(around).max(LEAST_MTU);
-    asked.map_or(fits, |asked| asked.clamp(LEAST_MTU, fits))
+/// Returns the container MTU of a network: the requested value, capped at what fits into `path_mtu` after
+/// encapsulation. `v6` is set if the hosts' addresses are IPv6.
+pub fn mtu(path_mtu: u32, v6: bool, requested: Option<u32>) -> u32 {
+    let overhead = if v6 { OVERHEAD_V6 } else { OVERHEAD_V4 };
+    let fits = path_mtu.saturating_sub(overhead).max(MIN_MTU);
+    requested.map_or(fits, |requested| requested.clamp(MIN_MTU, fits))
 }
 
 #[cfg(test)]
@@ -89,12 +90,12 @@ mod tests {
     }
 
     #[test]
-    fn packets_are_as_large_as_the_way_allows() {
+    fn mtu_is_limited_by_the_path_mtu() {
         assert_eq!(mtu(1500, false, None), 1450);
         assert_eq!(mtu(1500, true, None), 1430);
         assert_eq!(mtu(9000, false, None), 8950);
         assert_eq!(mtu(9000, false, Some(1400)), 1400);
-        // More than fits would be lost on the way, in silence.
+        // Larger packets would be dropped silently in transit.
         assert_eq!(mtu(1500, false, Some(9000)), 1450);
         assert_eq!(mtu(0, false, Some(0)), 576);
     }

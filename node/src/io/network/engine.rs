@@ -1,5 +1,5 @@
-//! What the core asks of an engine for a network of the whole cluster: a bridge network of its own on this host, to
-//! which containers are attached. The driver of links plugs the hosts' bridges together.
+//! The engine's part of an overlay network: a bridge network on this host, to which containers are attached. The link
+//! driver connects the bridges of all hosts.
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -7,26 +7,26 @@ use std::sync::Arc;
 use membership::id::NetworkId;
 use serde_json::Value;
 
+use crate::io::network::config::Subnet;
 use crate::io::network::devices::bridge_name;
-use crate::io::network::picture::Subnet;
 
-/// The network of one host's engine that stands for a network of the whole cluster.
+/// The engine network that represents an overlay network on one host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EngineNetwork {
     pub id: NetworkId,
-    /// As operators called it; the engine's network has the same name.
+    /// The network's name, which the engine network shares.
     pub name: String,
     pub subnet: Subnet,
-    /// This host's own address on it, by which the engine's network is told from one that was made for another block.
+    /// This host's address on the network. It distinguishes the engine network from one created for another block.
     pub gateway: Ipv4Addr,
-    /// What the engine gives to containers that nobody chose an address for.
-    pub plain: Subnet,
+    /// The range from which the engine assigns addresses to standalone containers.
+    pub standalone_range: Subnet,
     pub internal: bool,
-    /// People may attach containers of their own.
+    /// Whether standalone containers may be attached.
     pub attachable: bool,
-    /// Published ports lead into it.
+    /// Whether this is the ingress network.
     pub ingress: bool,
-    /// Its packets go between the hosts by the way for encrypted ones, which has less room.
+    /// Whether traffic between hosts uses the encrypted transport, which has a smaller MTU.
     pub encrypted: bool,
     pub mtu: Option<u32>,
 }
@@ -38,26 +38,26 @@ impl EngineNetwork {
     }
 }
 
-/// A network of the whole cluster that is there in an engine.
+/// An overlay network that exists in the engine.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FoundNetwork {
+pub struct ObservedNetwork {
     pub id: NetworkId,
     pub gateway: Ipv4Addr,
-    /// Containers are attached to it, whoever started them.
+    /// Whether any container is attached, including those that shoal did not start.
     pub used: bool,
 }
 
-/// A network of the cluster that each engine makes for itself, and gives containers addresses on.
+/// An engine-local network: each engine creates it and assigns its addresses.
 #[derive(Clone, Debug, PartialEq)]
-pub struct ApartNetwork {
+pub struct EngineLocalNetwork {
     pub id: NetworkId,
-    /// As operators called it; the engine's network has the same name.
+    /// The network's name, which the engine network shares.
     pub name: String,
-    /// As the client sent it: the driver, and the name of the engine's own configuration for it.
+    /// The client's spec, with the driver and the name of the engine's config-only network.
     pub spec: Arc<Value>,
 }
 
-/// How a task is attached to one network.
+/// A task's attachment to one network.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TaskNetwork {
     pub network: EngineNetwork,

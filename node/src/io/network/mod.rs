@@ -1,5 +1,5 @@
-//! What the drivers of networks are told, and what they say.
+//! The interface between the core and the network drivers.
 
+pub mod config;
 pub mod devices;
 pub mod engine;
-pub mod picture;

@@ -11,21 +11,25 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 use std::net::IpAddr;
 
-use crate::io::network::devices::{ENCRYPTED, NAMES_PORT, WIREGUARD};
-use crate::io::network::picture::{Backend, Picture};
+use crate::io::network::config::{Backend, DesiredNetworkConfig};
+use crate::io::network::devices::{DNS_PORT, ENCRYPTED, WIREGUARD};
+use crate::network::kernel::desired::{Host, Overlay};
 use crate::network::kernel::rules::{TABLE, chain, protocol_name, set};
-use crate::network::kernel::wanted::{Host, Overlay};
 use crate::slot::Protocol;
 
 /// The bridge of the engine's default network.
 const DEFAULT_BRIDGE: &str = "docker0";
 
 /// The sets and chains that belong in the IPv4 table.
-pub(super) fn ipv4(picture: &Picture, overlays: &BTreeMap<String, Overlay>, host: &Host) -> String {
+pub(super) fn ipv4(
+    config: &DesiredNetworkConfig,
+    overlays: &BTreeMap<String, Overlay>,
+    host: &Host,
+) -> String {
     let tunnel = TunnelRules::new(overlays, host, Family::V4);
     let gateways = overlays.values().map(|overlay| overlay.gateway.to_string());
     let mut prerouting = format!(
-        "\t\tmeta l4proto {{ tcp, udp }} th dport {NAMES_PORT} ip daddr @gateways fib saddr . iif oif missing drop\n{}",
+        "\t\tmeta l4proto {{ tcp, udp }} th dport {DNS_PORT} ip daddr @gateways fib saddr . iif oif missing drop\n{}",
         tunnel.prerouting
     );
     // The engine has similar rules, but they depend on its version and on the policy of its FORWARD chain.
@@ -35,7 +39,7 @@ pub(super) fn ipv4(picture: &Picture, overlays: &BTreeMap<String, Overlay>, host
         // `route_localnet` is set on the bridge for published ports at 127.0.0.1.
         let _ = writeln!(prerouting, "\t\tip daddr 127.0.0.0/8 iifname \"{bridge}\" drop");
         let _ = writeln!(forward, "\t\toifname \"{bridge}\" iifname != \"{bridge}\" drop");
-        if picture.ingress_network == Some(overlay.network) {
+        if config.ingress_network == Some(overlay.network) {
             // Connections that another host has translated arrive here as bridged packets.
             let _ = writeln!(
                 forward,
@@ -45,7 +49,7 @@ pub(super) fn ipv4(picture: &Picture, overlays: &BTreeMap<String, Overlay>, host
     }
     [
         set("gateways", "ipv4_addr", gateways),
-        set("targets", "ipv4_addr . inet_proto . inet_service", targets(picture).into_iter()),
+        set("targets", "ipv4_addr . inet_proto . inet_service", targets(config).into_iter()),
         tunnel.declarations,
         chain("foreign", "filter hook prerouting priority -300", &prerouting),
         chain("direct", "filter hook forward priority -5", &forward),
@@ -53,7 +57,7 @@ pub(super) fn ipv4(picture: &Picture, overlays: &BTreeMap<String, Overlay>, host
     .concat()
 }
 
-/// The whole IPv6 table. Containers have no IPv6 on overlay networks, so it only protects the tunnels.
+/// The complete IPv6 table. Containers have no IPv6 on overlay networks, so it only protects the tunnels.
 pub(super) fn ipv6(overlays: &BTreeMap<String, Overlay>, host: &Host) -> String {
     let tunnel = TunnelRules::new(overlays, host, Family::V6);
     // The receiver trusts every packet that comes out of an encrypted link.
@@ -67,9 +71,9 @@ pub(super) fn ipv6(overlays: &BTreeMap<String, Overlay>, host: &Host) -> String 
 }
 
 /// The address, protocol and port of each replica that a published port or an HTTP route leads to.
-fn targets(picture: &Picture) -> BTreeSet<String> {
-    let ports = picture.ingress.iter().map(|port| (&port.backends, port.protocol, port.target));
-    let routes = picture.routes.iter().map(|it| (&it.backends, Protocol::Tcp, it.route.port));
+fn targets(config: &DesiredNetworkConfig) -> BTreeSet<String> {
+    let ports = config.ingress.iter().map(|port| (&port.backends, port.protocol, port.target));
+    let routes = config.routes.iter().map(|it| (&it.backends, Protocol::Tcp, it.route.port));
     let target = |backend: &Backend, protocol, port| {
         format!("{} . {} . {port}", backend.address, protocol_name(protocol))
     };
@@ -109,7 +113,8 @@ impl TunnelRules {
         let (ip, kind) =
             if family == Family::V4 { ("ip", "ipv4_addr") } else { ("ip6", "ipv6_addr") };
         let tunnels = || overlays.values().filter_map(|overlay| overlay.tunnel.as_ref());
-        let peers = tunnels().filter(|tunnel| tunnel.over.is_none()).flat_map(|it| &it.peers);
+        let peers =
+            tunnels().filter(|tunnel| tunnel.lower_device.is_none()).flat_map(|it| &it.peers);
         let peers: BTreeSet<&IpAddr> = peers.filter(|peer| family.has(**peer)).collect();
         let (port, own) = (format!("\t\tudp dport {}", host.port), host.address);
         let [mut prerouting, mut input, mut postrouting] = [const { String::new() }; 3];
@@ -121,7 +126,8 @@ impl TunnelRules {
                 let _ = writeln!(input, "{port} {ip} saddr != @senders drop");
             }
             if family.has(own) {
-                // A member's containers are stopped on their own host, which knows only this address of ours.
+                // Packets from a member's containers are dropped on that member's host, which knows only this address
+                // of ours.
                 let _ = writeln!(input, "{port} {ip} daddr != {own} drop");
                 // A container can forge a member's address, or get its host's by masquerading. Packets that this host
                 // merely routes between two other members pass.

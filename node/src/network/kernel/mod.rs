@@ -1,9 +1,9 @@
-//! What this host's kernel has to be made to do for its networks, and the steps from what it does now.
+//! The desired kernel network state of this host, and the steps that reconcile the actual state with it.
 
+pub mod desired;
 mod isolation;
 pub mod reload;
 pub mod repair;
 pub mod rules;
-pub mod wanted;
 pub mod wireguard;
 pub mod withheld;

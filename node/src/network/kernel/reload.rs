@@ -8,9 +8,9 @@ use std::fmt::Write;
 
 use crate::network::kernel::rules::no_rules;
 
-/// The `nft` script that turns the tables of the script `loaded` into those of the script `wanted`. The kernel's tables
-/// must be exactly those of `loaded`.
-pub fn in_place(loaded: &str, wanted: &str) -> String {
+/// Returns the `nft` script that turns the tables of the script `loaded` into those of the script `desired`. The
+/// kernel's tables must match `loaded` exactly.
+pub fn in_place(loaded: &str, desired: &str) -> String {
     let preamble = no_rules();
     // Rules refer to sets and maps, and maps refer to chains, so they are deleted in this order.
     let [mut rules, mut sets, mut chains] = [const { String::new() }; 3];
@@ -34,5 +34,5 @@ pub fn in_place(loaded: &str, wanted: &str) -> String {
             _ => Ok(()),
         };
     }
-    [&rules, &sets, &chains, wanted.strip_prefix(&preamble).unwrap_or(wanted)].concat()
+    [&rules, &sets, &chains, desired.strip_prefix(&preamble).unwrap_or(desired)].concat()
 }

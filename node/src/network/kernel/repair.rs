@@ -1,56 +1,55 @@
-//! From what the kernel has to what it should have: the steps in between.
+//! Computes the steps from the observed kernel state to the desired state.
 //!
-//! The same comparison builds a network for the first time, takes over what an earlier process left, and mends what
-//! somebody deleted. It is made from what was found alone, so a step that failed or came too early is simply planned
-//! again the next time.
+//! The same diff sets up a new network, adopts the devices of an earlier process, and restores deleted devices. It
+//! depends only on the observed state, so a step that failed or ran too early is planned again next time.
 //!
-//! Bridges belong to the engine and are left to it, but for one case: the engine has the network, and its bridge is
-//! gone. The engine would notice only at its next start, so the bridge is made again and the containers' ends are
-//! plugged back in; they are known by a mark, the alias that each got while all was well.
+//! Bridges are managed by the engine, with one exception: the engine still has the network, but its bridge is gone. The
+//! engine would notice only at its next start, so shoal recreates the bridge and reattaches the containers' veth
+//! interfaces. It recognizes them by the alias it set while they were attached.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
 
+use crate::io::network::config::Subnet;
 use crate::io::network::devices::{BRIDGE, TUNNEL, WIREGUARD};
-use crate::io::network::picture::Subnet;
-use crate::network::kernel::wanted::{Overlay, Tunnel, Wanted, within};
+use crate::network::kernel::desired::{DesiredKernelState, Overlay, Tunnel, within};
 use crate::network::kernel::wireguard;
-use crate::network::kernel::wireguard::{Change, FoundDevice};
+use crate::network::kernel::wireguard::{Change, ObservedDevice};
 
-/// What the aliases begin with that shoal gives to devices.
+/// Prefix of the aliases that shoal sets on devices.
 pub const MARK: &str = "shoal";
 
-/// What the kernel and the engine have that could be ours or concern us.
+/// The observed kernel and engine state that is relevant to shoal.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Found {
+pub struct KernelState {
     pub links: BTreeMap<String, Link>,
-    /// Of the switches that are wanted, those that this kernel has.
-    pub switches: BTreeMap<String, String>,
+    /// Current values of the desired sysctls that this kernel supports.
+    pub sysctls: BTreeMap<String, String>,
     /// Bridges that are missing although the engine has their network.
-    pub lost: BTreeSet<String>,
-    /// What the WireGuard device is told, if it is there.
-    pub wireguard: FoundDevice,
+    pub missing_bridges: BTreeSet<String>,
+    /// The configuration of the WireGuard device, if it exists.
+    pub wireguard: ObservedDevice,
 }
 
-/// A device.
+/// A network device.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Link {
     pub kind: LinkKind,
     pub up: bool,
     /// In bytes.
     pub mtu: u32,
-    /// The bridge that it is plugged into.
+    /// The bridge that the device is attached to.
     pub bridge: Option<String>,
     pub alias: Option<String>,
-    /// A bridge sends back by the same port what came in by it.
+    /// Hairpin mode: the bridge may send a frame back out of the port that it arrived on.
     pub hairpin: bool,
     pub addresses: BTreeSet<(IpAddr, u8)>,
-    /// Ranges that shoal took for this host's own, by this device, and the address that is sent from.
-    pub own: BTreeSet<(Subnet, Option<Ipv4Addr>)>,
-    /// Of a tunnel: where it sends what no entry knows a way for.
+    /// Local routes that shoal added on this device, each with its source address.
+    pub local_routes: BTreeSet<(Subnet, Option<Ipv4Addr>)>,
+    /// For a tunnel: the hosts that frames with an unknown destination are flooded to.
     pub floods: BTreeSet<IpAddr>,
-    /// Of a tunnel: the hosts that it has learned to be the way to some container.
+    /// For a tunnel: the hosts that appear in learned forwarding (FDB) entries.
     pub learned: BTreeSet<IpAddr>,
 }
 
@@ -67,13 +66,13 @@ pub enum LinkKind {
     Other,
 }
 
-/// One change of the kernel's state.
+/// A change to the kernel state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
     Delete {
         link: String,
     },
-    MakeBridge {
+    CreateBridge {
         bridge: String,
         mtu: u32,
     },
@@ -82,7 +81,7 @@ pub enum Step {
         address: IpAddr,
         prefix: u8,
     },
-    MakeTunnel {
+    CreateTunnel {
         tunnel: Tunnel,
         bridge: String,
         mtu: u32,
@@ -98,34 +97,34 @@ pub enum Step {
     Up {
         link: String,
     },
-    /// Give the port the bridge's mark, and let the bridge send back by it.
+    /// Sets the bridge's alias on the port and enables hairpin mode.
     MarkPort {
         port: String,
         bridge: String,
     },
-    Own {
+    AddLocalRoute {
         bridge: String,
         range: Subnet,
         from: Ipv4Addr,
     },
-    Disown {
+    RemoveLocalRoute {
         bridge: String,
         range: Subnet,
     },
-    Flood {
+    AddFloodPeer {
         tunnel: String,
         peer: IpAddr,
     },
-    NoFlood {
+    RemoveFloodPeer {
         tunnel: String,
         peer: IpAddr,
     },
-    /// Forget all ways by this host.
-    Unlearn {
+    /// Removes all learned forwarding entries that point to this peer.
+    FlushLearned {
         tunnel: String,
         peer: IpAddr,
     },
-    Switch {
+    SetSysctl {
         path: String,
         value: String,
     },
@@ -133,18 +132,18 @@ pub enum Step {
 }
 
 impl Step {
-    /// Whether it is part of every day's work, and no repair: containers and hosts come and go.
-    pub fn is_usual(&self) -> bool {
+    /// Whether the step is a routine result of containers and hosts coming and going, rather than a repair.
+    pub fn is_routine(&self) -> bool {
         if let Self::Wireguard(change) = self {
-            return change.is_usual();
+            return change.is_routine();
         }
         matches!(
             self,
             Self::MarkPort { .. }
-                | Self::Flood { .. }
-                | Self::NoFlood { .. }
-                | Self::Unlearn { .. }
-                | Self::Disown { .. }
+                | Self::AddFloodPeer { .. }
+                | Self::RemoveFloodPeer { .. }
+                | Self::FlushLearned { .. }
+                | Self::RemoveLocalRoute { .. }
                 | Self::Delete { .. }
         )
     }
@@ -153,70 +152,77 @@ impl Step {
 impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Delete { link } => write!(f, "delete the device {link}"),
-            Self::MakeBridge { bridge, .. } => write!(f, "make the bridge {bridge} again"),
+            Self::Delete { link } => write!(f, "delete device {link}"),
+            Self::CreateBridge { bridge, .. } => write!(f, "recreate bridge {bridge}"),
             Self::Address { link, address, .. } => {
-                write!(f, "give {link} its address {address}")
+                write!(f, "configure {link} with address {address}")
             }
-            Self::MakeTunnel { tunnel, .. } => write!(f, "make the tunnel {}", tunnel.name),
-            Self::Attach { port, bridge } => write!(f, "plug {port} into {bridge}"),
+            Self::CreateTunnel { tunnel, .. } => write!(f, "create tunnel {}", tunnel.name),
+            Self::Attach { port, bridge } => write!(f, "attach {port} to {bridge}"),
             Self::Mtu { link, mtu } => write!(f, "set the MTU of {link} to {mtu}"),
-            Self::Up { link } => write!(f, "switch {link} on"),
+            Self::Up { link } => write!(f, "bring {link} up"),
             Self::MarkPort { port, bridge } => write!(f, "mark {port} as a port of {bridge}"),
-            Self::Own { bridge, range, .. } => {
-                write!(f, "take {}/{} for this host at {bridge}", range.first, range.prefix)
+            Self::AddLocalRoute { bridge, range, .. } => {
+                write!(f, "add local route {}/{} on {bridge}", range.first, range.prefix)
             }
-            Self::Disown { bridge, range } => {
-                write!(f, "give up {}/{} at {bridge}", range.first, range.prefix)
+            Self::RemoveLocalRoute { bridge, range } => {
+                write!(f, "remove local route {}/{} from {bridge}", range.first, range.prefix)
             }
-            Self::Flood { tunnel, peer } => write!(f, "add {peer} to {tunnel}"),
-            Self::NoFlood { tunnel, peer } => write!(f, "take {peer} out of {tunnel}"),
-            Self::Unlearn { tunnel, peer } => write!(f, "forget ways by {peer} in {tunnel}"),
-            Self::Switch { path, value } => write!(f, "set {path} to {value}"),
+            Self::AddFloodPeer { tunnel, peer } => write!(f, "add {peer} to {tunnel}"),
+            Self::RemoveFloodPeer { tunnel, peer } => write!(f, "remove {peer} from {tunnel}"),
+            Self::FlushLearned { tunnel, peer } => {
+                write!(f, "flush forwarding entries for {peer} on {tunnel}")
+            }
+            Self::SetSysctl { path, value } => write!(f, "set {path} to {value}"),
             Self::Wireguard(change) => change.fmt(f),
         }
     }
 }
 
-/// What is to be done, in this order. Nothing, when all is as it should be.
-pub fn repair(wanted: &Wanted, found: &Found) -> Vec<Step> {
+/// Returns the steps to apply, in order. The list is empty if the kernel is already in the desired state.
+pub fn repair(desired: &DesiredKernelState, observed: &KernelState) -> Vec<Step> {
     let mut steps = Vec::new();
-    surplus(wanted, found, &mut steps);
-    if let Some(device) = &wanted.device
-        && let Some(link) = found.links.get(&device.name)
+    remove_surplus(desired, observed, &mut steps);
+    if let Some(device) = &desired.device
+        && let Some(link) = observed.links.get(&device.name)
     {
         if link.mtu != device.mtu {
             steps.push(Step::Mtu { link: device.name.clone(), mtu: device.mtu });
         }
-        addressed(&device.name, link, device.address, device.prefix, &mut steps);
+        ensure_address_and_up(&device.name, link, device.address, device.prefix, &mut steps);
     }
-    if let Some(device) = &wanted.wireguard {
-        wireguard::mend(device, found.links.get(WIREGUARD), &found.wireguard, &mut steps);
+    if let Some(device) = &desired.wireguard {
+        wireguard::reconcile(
+            device,
+            observed.links.get(WIREGUARD),
+            &observed.wireguard,
+            &mut steps,
+        );
     }
-    for overlay in wanted.overlays.values() {
-        match found.links.get(&overlay.bridge) {
+    for overlay in desired.overlays.values() {
+        match observed.links.get(&overlay.bridge) {
             Some(bridge) => {
-                bridged(overlay, bridge, &mut steps);
-                ports(overlay, found, &mut steps);
-                tunnelled(overlay, found, &mut steps);
+                reconcile_bridge(overlay, bridge, &mut steps);
+                reconcile_ports(overlay, observed, &mut steps);
+                reconcile_tunnel(overlay, observed, &mut steps);
             }
-            None if found.lost.contains(&overlay.bridge) => {
-                steps.push(Step::MakeBridge { bridge: overlay.bridge.clone(), mtu: overlay.mtu })
+            None if observed.missing_bridges.contains(&overlay.bridge) => {
+                steps.push(Step::CreateBridge { bridge: overlay.bridge.clone(), mtu: overlay.mtu })
             }
-            // The engine makes it, when the first container comes.
+            // The engine creates the bridge when the first container attaches.
             None => {}
         }
     }
-    for (path, value) in &wanted.switches {
-        if found.switches.get(path).is_some_and(|is| is != value) {
-            steps.push(Step::Switch { path: path.clone(), value: value.clone() });
+    for (path, value) in &desired.sysctls {
+        if observed.sysctls.get(path).is_some_and(|current| current != value) {
+            steps.push(Step::SetSysctl { path: path.clone(), value: value.clone() });
         }
     }
     steps
 }
 
-/// A device that is there gets its address and is switched on.
-pub(crate) fn addressed(
+/// Ensures that an existing device has its address and is up.
+pub(crate) fn ensure_address_and_up(
     name: &str,
     link: &Link,
     address: IpAddr,
@@ -231,48 +237,55 @@ pub(crate) fn addressed(
     }
 }
 
-/// What is ours and not wanted any more.
-fn surplus(wanted: &Wanted, found: &Found, steps: &mut Vec<Step>) {
-    let tunnels: BTreeSet<&str> = wanted
+/// Removes shoal's devices and local routes that are no longer desired.
+fn remove_surplus(desired: &DesiredKernelState, observed: &KernelState, steps: &mut Vec<Step>) {
+    let tunnels: BTreeSet<&str> = desired
         .overlays
         .values()
         .filter_map(|overlay| overlay.tunnel.as_ref().map(|tunnel| tunnel.name.as_str()))
         .collect();
-    for (name, link) in &found.links {
+    for (name, link) in &observed.links {
         let marked = link.alias.as_deref().is_some_and(|alias| alias.starts_with(MARK));
         let ours = match link.kind {
             LinkKind::Tunnel { .. } => marked && name.starts_with(TUNNEL),
             LinkKind::Bridge => marked && name.starts_with(BRIDGE),
             LinkKind::Wireguard | LinkKind::Other => false,
         };
-        let is_wanted = tunnels.contains(name.as_str()) || wanted.overlays.contains_key(name);
-        if ours && !is_wanted {
+        let is_desired = tunnels.contains(name.as_str()) || desired.overlays.contains_key(name);
+        if ours && !is_desired {
             steps.push(Step::Delete { link: name.clone() });
             continue;
         }
-        for (range, _) in &link.own {
-            let kept = wanted.overlays.get(name).is_some_and(|o| o.virtual_range == *range);
+        for (range, _) in &link.local_routes {
+            let kept = desired.overlays.get(name).is_some_and(|o| o.virtual_range == *range);
             if !kept {
-                steps.push(Step::Disown { bridge: name.clone(), range: *range });
+                steps.push(Step::RemoveLocalRoute { bridge: name.clone(), range: *range });
             }
         }
     }
-    // After the tunnels, which the kernel would take away with it.
-    let encrypting = found.links.get(WIREGUARD).filter(|link| link.kind == LinkKind::Wireguard);
-    if encrypting.is_some() && wanted.wireguard.is_none() {
+    // Delete it after the tunnels, which the kernel would otherwise remove along with it.
+    let encrypting = observed.links.get(WIREGUARD).filter(|link| link.kind == LinkKind::Wireguard);
+    if encrypting.is_some() && desired.wireguard.is_none() {
         steps.push(Step::Delete { link: WIREGUARD.to_owned() });
     }
 }
 
-fn bridged(overlay: &Overlay, link: &Link, steps: &mut Vec<Step>) {
+fn reconcile_bridge(overlay: &Overlay, link: &Link, steps: &mut Vec<Step>) {
     let bridge = || overlay.bridge.clone();
-    addressed(&overlay.bridge, link, overlay.gateway.into(), overlay.subnet.prefix, steps);
-    let own = (overlay.virtual_range, Some(overlay.gateway));
-    // No range that holds the bridge's own address or all of the subnet: that would swallow the containers'.
-    let sensible = !within(overlay.virtual_range, overlay.gateway)
+    ensure_address_and_up(
+        &overlay.bridge,
+        link,
+        overlay.gateway.into(),
+        overlay.subnet.prefix,
+        steps,
+    );
+    let local_route = (overlay.virtual_range, Some(overlay.gateway));
+    // Skip a range that contains the bridge's own address or the entire subnet: it would capture the containers'
+    // traffic.
+    let is_safe = !within(overlay.virtual_range, overlay.gateway)
         && overlay.virtual_range.prefix > overlay.subnet.prefix;
-    if sensible && !link.own.contains(&own) {
-        steps.push(Step::Own {
+    if is_safe && !link.local_routes.contains(&local_route) {
+        steps.push(Step::AddLocalRoute {
             bridge: bridge(),
             range: overlay.virtual_range,
             from: overlay.gateway,
@@ -280,15 +293,15 @@ fn bridged(overlay: &Overlay, link: &Link, steps: &mut Vec<Step>) {
     }
 }
 
-/// The mark of a bridge and its ports.
+/// The alias that identifies a bridge and its ports.
 pub fn mark(bridge: &str) -> String {
     format!("{MARK} {bridge}")
 }
 
-fn ports(overlay: &Overlay, found: &Found, steps: &mut Vec<Step>) {
+fn reconcile_ports(overlay: &Overlay, observed: &KernelState, steps: &mut Vec<Step>) {
     let mark = mark(&overlay.bridge);
     let tunnel = overlay.tunnel.as_ref().map(|tunnel| tunnel.name.as_str());
-    for (name, link) in &found.links {
+    for (name, link) in &observed.links {
         if Some(name.as_str()) == tunnel || link.kind != LinkKind::Other {
             continue;
         }
@@ -303,19 +316,20 @@ fn ports(overlay: &Overlay, found: &Found, steps: &mut Vec<Step>) {
     }
 }
 
-fn tunnelled(overlay: &Overlay, found: &Found, steps: &mut Vec<Step>) {
+fn reconcile_tunnel(overlay: &Overlay, observed: &KernelState, steps: &mut Vec<Step>) {
     let Some(tunnel) = &overlay.tunnel else { return };
     let name = || tunnel.name.clone();
-    let make = || Step::MakeTunnel {
+    let make = || Step::CreateTunnel {
         tunnel: tunnel.clone(),
         bridge: overlay.bridge.clone(),
         mtu: overlay.mtu,
     };
-    if tunnel.over.as_ref().is_some_and(|device| !found.links.contains_key(device)) {
-        // It comes with the process that carries its packets; the kernel takes the tunnel down with it.
+    if tunnel.lower_device.as_ref().is_some_and(|device| !observed.links.contains_key(device)) {
+        // The underlying device is created by the process that carries its packets. The kernel removes the tunnel along
+        // with it.
         return;
     }
-    let Some(link) = found.links.get(&tunnel.name) else {
+    let Some(link) = observed.links.get(&tunnel.name) else {
         steps.push(make());
         return;
     };
@@ -335,13 +349,13 @@ fn tunnelled(overlay: &Overlay, found: &Found, steps: &mut Vec<Step>) {
         steps.push(Step::Up { link: name() });
     }
     for peer in tunnel.peers.difference(&link.floods) {
-        steps.push(Step::Flood { tunnel: name(), peer: *peer });
+        steps.push(Step::AddFloodPeer { tunnel: name(), peer: *peer });
     }
     for peer in link.floods.difference(&tunnel.peers) {
-        steps.push(Step::NoFlood { tunnel: name(), peer: *peer });
+        steps.push(Step::RemoveFloodPeer { tunnel: name(), peer: *peer });
     }
     for peer in link.learned.difference(&tunnel.peers) {
-        steps.push(Step::Unlearn { tunnel: name(), peer: *peer });
+        steps.push(Step::FlushLearned { tunnel: name(), peer: *peer });
     }
 }
 

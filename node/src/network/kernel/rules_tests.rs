@@ -1,8 +1,8 @@
 use std::net::IpAddr;
 
 use super::*;
-use crate::io::network::picture::{Attached, Network, Plain};
-use crate::network::kernel::wanted::{Wanted, wanted};
+use crate::io::network::config::{AttachedService, Network, StandaloneEndpoint};
+use crate::network::kernel::desired::{DesiredKernelState, desired_state};
 use crate::network::kernel::withheld::Listener;
 use crate::spec::proxy_protocol::ProxyProtocol;
 use membership::id::{NetworkId, NodeId, ServiceId, TaskId};
@@ -20,14 +20,14 @@ fn backend(last: u8, local: bool, ready: bool, draining: bool) -> Backend {
     }
 }
 
-fn picture(backends: Vec<Backend>, ingress: Vec<Ingress>) -> Picture {
+fn config(backends: Vec<Backend>, ingress: Vec<Ingress>) -> DesiredNetworkConfig {
     let subnet = |third, prefix| Subnet { first: Ipv4Addr::new(10, 1, third, 0), prefix };
-    let web = Attached {
+    let web = AttachedService {
         name: "web".to_owned(),
         aliases: Vec::new(),
         address: Some(Ipv4Addr::new(10, 1, 0, 5)),
         backends,
-        ..Attached::default()
+        ..AttachedService::default()
     };
     let network = Network {
         name: "front".to_owned(),
@@ -35,32 +35,40 @@ fn picture(backends: Vec<Backend>, ingress: Vec<Ingress>) -> Picture {
         vni: 7,
         internal: false,
         encrypted: false,
-        open: false,
+        encryption_disabled: false,
         mtu: None,
         virtual_range: subnet(0, 22),
         gateway: Ipv4Addr::new(10, 1, 8, 1),
-        plain: subnet(8, 25),
+        standalone_range: subnet(8, 25),
         peers: BTreeMap::new(),
         services: BTreeMap::from([(ServiceId(3), web)]),
     };
-    Picture { networks: BTreeMap::from([(NetworkId(1), network)]), ingress, ..Picture::default() }
+    DesiredNetworkConfig {
+        networks: BTreeMap::from([(NetworkId(1), network)]),
+        ingress,
+        ..DesiredNetworkConfig::default()
+    }
 }
 
-fn of(picture: &Picture, sees_bridged: bool) -> Wanted {
-    beside(picture, sees_bridged, Vec::new())
+fn desired_for(config: &DesiredNetworkConfig, br_netfilter: bool) -> DesiredKernelState {
+    desired_with_listeners(config, br_netfilter, Vec::new())
 }
 
-fn beside(picture: &Picture, sees_bridged: bool, listening: Vec<Listener>) -> Wanted {
+fn desired_with_listeners(
+    config: &DesiredNetworkConfig,
+    br_netfilter: bool,
+    listening: Vec<Listener>,
+) -> DesiredKernelState {
     let address = IpAddr::from([192, 168, 2, 1]);
-    wanted(
-        picture,
+    desired_state(
+        config,
         &Host {
             me: NodeId(1),
             address,
-            way_mtu: 1500,
+            path_mtu: 1500,
             port: 4790,
-            sees_bridged,
-            encrypts: false,
+            br_netfilter,
+            can_encrypt: false,
             wireguard: None,
             listening,
         },
@@ -68,7 +76,7 @@ fn beside(picture: &Picture, sees_bridged: bool, listening: Vec<Listener>) -> Wa
 }
 
 fn script_of(backends: Vec<Backend>) -> String {
-    of(&picture(backends, Vec::new()), true).rules.unwrap()
+    desired_for(&config(backends, Vec::new()), true).rules.unwrap()
 }
 
 fn ingress(protocol: Protocol, published: u16, backends: Vec<Backend>) -> Ingress {
@@ -78,14 +86,14 @@ fn ingress(protocol: Protocol, published: u16, backends: Vec<Backend>) -> Ingres
         published,
         target: 80,
         prefer_local: false,
-        on_others: false,
+        on_other_networks: false,
         proxy: None,
         backends,
     }
 }
 
 #[test]
-fn ready_replicas_take_turns() {
+fn ready_replicas_are_balanced_round_robin() {
     let script = script_of(vec![
         backend(1, true, true, false),
         backend(2, false, true, false),
@@ -100,7 +108,7 @@ fn ready_replicas_take_turns() {
 }
 
 #[test]
-fn one_that_is_about_to_stop_serves_only_where_there_is_no_other() {
+fn draining_replica_is_used_only_if_no_other_is_ready() {
     let script = script_of(vec![backend(3, true, false, false), backend(4, false, true, true)]);
     assert!(script.contains("\t\tcounter dnat to 10.1.9.4\n"), "{script}");
 }
@@ -121,8 +129,8 @@ fn published_ports_lead_to_the_port_in_the_container() {
         ingress(Protocol::Tcp, 8080, Vec::new()),
         ingress(Protocol::Sctp, 8081, backends.clone()),
     ];
-    let wanted = of(&picture(backends, ports), true);
-    let script = wanted.rules.unwrap();
+    let desired = desired_for(&config(backends, ports), true);
+    let script = desired.rules.unwrap();
     let id = ServiceId(3);
     let ports = format!("tcp . 8080 : goto p_{id}_tcp_8080, udp . 8080 : goto p_{id}_udp_8080 }}");
     assert!(script.contains(&ports));
@@ -131,94 +139,99 @@ fn published_ports_lead_to_the_port_in_the_container() {
     assert!(script.contains(&format!("132 . 8081 : goto p_{id}_132_8081")), "{script}");
     // Clients of the replica on this host keep their address.
     assert!(script.contains("elements = { 10.1.9.1 }"), "{script}");
-    assert_eq!(wanted.published, BTreeSet::from(["sh000000000000".to_owned()]));
+    assert_eq!(desired.published, BTreeSet::from(["sh000000000000".to_owned()]));
     let outside =
         "ct status dnat return\n\t\toifname \"sh000000000000\" iifname != \"sh000000000000\" drop";
     assert!(script.contains(outside), "{script}");
 }
 
 #[test]
-fn replicas_of_this_host_come_first_where_that_is_asked_for() {
+fn local_replicas_are_preferred_if_requested() {
     let backends = vec![backend(1, true, true, false), backend(2, false, true, false)];
-    let mut picture = picture(backends.clone(), vec![ingress(Protocol::Tcp, 8080, backends)]);
-    for network in picture.networks.values_mut() {
+    let mut config = config(backends.clone(), vec![ingress(Protocol::Tcp, 8080, backends)]);
+    for network in config.networks.values_mut() {
         network.services.values_mut().for_each(|service| service.prefer_local = true);
     }
-    picture.ingress[0].prefer_local = true;
-    let script = of(&picture, true).rules.unwrap();
+    config.ingress[0].prefer_local = true;
+    let script = desired_for(&config, true).rules.unwrap();
     assert!(script.contains("\t\tcounter dnat to 10.1.9.1\n"), "{script}");
     assert!(script.contains("meta l4proto tcp counter dnat to 10.1.9.1:80"), "{script}");
 }
 
 #[test]
-fn datagrams_are_answered_by_the_way_they_came() {
+fn datagrams_to_multihomed_replicas_are_source_translated() {
     let backends = vec![backend(1, true, true, false), backend(2, false, true, false)];
     let mut port = ingress(Protocol::Udp, 53, backends.clone());
-    let apart = |port: &Ingress| {
-        let script = of(&picture(backends.clone(), vec![port.clone()]), true).rules.unwrap();
+    let is_multihomed = |port: &Ingress| {
+        let script =
+            desired_for(&config(backends.clone(), vec![port.clone()]), true).rules.unwrap();
         assert!(script.contains("{ udp, 132 } ip saddr != 10.1.0.0/16 ip daddr @apart_sh"));
         script
             .contains("set apart_sh000000000000 {\n\t\ttype ipv4_addr\n\t\telements = { 10.1.9.1 }")
     };
-    // A replica on this one network sees the client.
-    assert!(!apart(&port));
-    port.on_others = true;
-    assert!(apart(&port));
+    // A replica that is on no other network sees the client's address.
+    assert!(!is_multihomed(&port));
+    port.on_other_networks = true;
+    assert!(is_multihomed(&port));
 }
 
 #[test]
-fn a_port_that_shoal_takes_itself_has_no_rule() {
+fn proxied_port_has_no_dnat_rule() {
     let backends = vec![backend(1, true, true, false)];
     let mut port = ingress(Protocol::Tcp, 8080, backends.clone());
     port.proxy = Some(ProxyProtocol::V2);
-    let script = of(&picture(backends, vec![port]), true).rules.unwrap();
+    let script = desired_for(&config(backends, vec![port]), true).rules.unwrap();
     assert!(!script.contains("8080"), "{script}");
     // Other hosts' proxies connect to the replica.
     assert!(script.contains("elements = { 10.1.9.1 . tcp . 80 }"), "{script}");
 }
 
 #[test]
-fn a_container_that_joined_later_asks_the_name_server_of_its_host() {
-    let mut picture = picture(vec![backend(1, true, true, false)], Vec::new());
+fn dns_queries_of_standalone_containers_are_redirected() {
+    let mut config = config(vec![backend(1, true, true, false)], Vec::new());
     let at = |text: &str| text.parse::<Ipv4Addr>().unwrap();
-    picture.plain = vec![Plain {
+    config.standalone = vec![StandaloneEndpoint {
         network: NetworkId(1),
         address: at("10.1.8.9"),
         names: vec!["proxy".to_owned()],
-        here: vec![at("10.1.8.9"), at("172.17.0.2")],
-        asks: vec![at("192.168.2.53")],
+        local_addresses: vec![at("10.1.8.9"), at("172.17.0.2")],
+        dns_servers: vec![at("192.168.2.53")],
     }];
-    let script = of(&picture, true).rules.unwrap();
-    let asks = "10.1.8.9 . 192.168.2.53 : 10.1.8.1, 172.17.0.2 . 192.168.2.53 : 10.1.8.1";
-    assert!(script.contains(asks), "{script}");
+    let script = desired_for(&config, true).rules.unwrap();
+    let redirects = "10.1.8.9 . 192.168.2.53 : 10.1.8.1, 172.17.0.2 . 192.168.2.53 : 10.1.8.1";
+    assert!(script.contains(redirects), "{script}");
 }
 
 #[test]
-fn what_a_program_of_the_host_listens_on_has_no_rule() {
+fn port_used_by_a_host_process_is_not_redirected() {
     let backends = vec![backend(1, true, true, false)];
     let ports = [22, 8080].map(|port| ingress(Protocol::Tcp, port, backends.clone()));
-    let picture = picture(backends, ports.to_vec());
+    let config = config(backends, ports.to_vec());
     let listener =
         |port, address| Listener { protocol: Protocol::Tcp, port, address, program: None };
-    let alone = Ipv4Addr::new(192, 168, 2, 1);
-    let wanted = beside(&picture, true, vec![listener(22, None), listener(8080, Some(alone))]);
-    let script = wanted.rules.unwrap();
+    let host_address = Ipv4Addr::new(192, 168, 2, 1);
+    let desired = desired_with_listeners(
+        &config,
+        true,
+        vec![listener(22, None), listener(8080, Some(host_address))],
+    );
+    let script = desired.rules.unwrap();
     let port = format!("elements = {{ tcp . 8080 : goto p_{}_tcp_8080 }}", ServiceId(3));
     assert!(script.contains(&port), "{script}");
     assert!(script.contains("elements = { 192.168.2.1 . tcp . 8080 }"), "{script}");
-    assert_eq!(wanted.complaints.len(), 2, "{:?}", wanted.complaints);
+    assert_eq!(desired.warnings.len(), 2, "{:?}", desired.warnings);
 }
 
 #[test]
-fn where_bridged_packets_are_not_seen_neighbours_are_hidden_behind_the_host() {
-    let picture = picture(vec![backend(1, true, true, false)], Vec::new());
-    let hidden = "ct status dnat ip saddr 10.1.0.0/16 snat to 10.1.8.1";
-    assert!(of(&picture, false).rules.unwrap().contains(hidden));
-    assert!(!of(&picture, true).rules.unwrap().contains(hidden));
+fn same_subnet_clients_are_source_translated_without_br_netfilter() {
+    let config = config(vec![backend(1, true, true, false)], Vec::new());
+    let snat_rule = "ct status dnat ip saddr 10.1.0.0/16 snat to 10.1.8.1";
+    assert!(desired_for(&config, false).rules.unwrap().contains(snat_rule));
+    assert!(!desired_for(&config, true).rules.unwrap().contains(snat_rule));
 }
 
 #[test]
 fn without_networks_there_are_no_rules() {
-    assert_eq!(of(&Picture::default(), true), Wanted::default());
+    assert_eq!(desired_for(&DesiredNetworkConfig::default(), true), DesiredKernelState::default());
     assert!(no_rules().contains("delete table bridge shoal"));
 }

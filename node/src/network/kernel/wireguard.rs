@@ -1,11 +1,10 @@
-//! The kernel's own WireGuard: the better of the two ways that encrypted networks take between hosts.
+//! Kernel WireGuard, the preferred of the two transports for encrypted networks.
 //!
-//! Each host whose kernel has it tells the others its public key and port, and has one device for all networks, with the
-//! same address as the one whose packets shoal carries ([`encryption`](crate::desired::encryption)). Which of the two a packet
-//! for another host goes through is a route for that host alone: by WireGuard as long as the two kernels have agreed on
-//! keys lately, else by shoal. So nobody has to know whether the other host's kernel, or a firewall between them, lets
-//! WireGuard work: it is used where it does. What no host is reached by is dropped by the device itself, so that nothing
-//! leaves unencrypted while shoal is away.
+//! Each host with kernel WireGuard publishes its public key and port. It has one device for all networks, with the same
+//! address as the device whose packets shoal carries ([`encryption`](crate::desired::encryption)). A per-host route
+//! selects the transport: WireGuard while the two kernels have a recent handshake, otherwise shoal. WireGuard is thus
+//! used wherever it works, with no need to know whether the peer's kernel or a firewall allows it. The device drops
+//! packets that have no per-host route, so nothing leaves unencrypted while shoal is not running.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -15,31 +14,31 @@ use membership::id::NetworkId;
 use membership::time::Millis;
 
 use crate::desired::encryption;
+use crate::io::network::config::Wireguard;
+use crate::io::network::config::{DesiredNetworkConfig, Network};
 use crate::io::network::devices::WIREGUARD;
-use crate::io::network::picture::Wireguard;
-use crate::io::network::picture::{Network, Picture};
-use crate::network::kernel::repair::{Link, Step, addressed};
-use crate::network::kernel::wanted::Host;
+use crate::network::kernel::desired::Host;
+use crate::network::kernel::repair::{Link, Step, ensure_address_and_up};
 
-/// Who a kernel talks to is known by this.
+/// The key that identifies a WireGuard peer.
 pub type PublicKey = [u8; 32];
 
-/// How long keys that two kernels agreed on are good for (REJECT_AFTER_TIME of the WireGuard paper). They agree on new ones
-/// after two thirds of it, and keepalives see to it that there is always a reason to.
-const SESSION: Millis = Millis(180_000);
-/// How often a kernel says something to another one, in seconds: often enough for every NAT's and firewall's memory.
+/// Lifetime of session keys (REJECT_AFTER_TIME in the WireGuard paper). Peers rekey after two thirds of it, and
+/// keepalives ensure that they always do.
+const SESSION_LIFETIME: Millis = Millis(180_000);
+/// Keepalive interval in seconds, short enough to keep NAT and firewall state alive.
 pub const KEEPALIVE: u16 = 25;
-/// What the device takes that no other route is better for: all hosts' addresses.
-const ALL: (Ipv6Addr, u8) = (encryption::FIRST, encryption::RANGE_BITS);
-const ONE_HOST: u8 = 128;
+/// The catch-all route of the device, which covers the addresses of all hosts.
+const CATCH_ALL_ROUTE: (Ipv6Addr, u8) = (encryption::FIRST, encryption::RANGE_BITS);
+const HOST_PREFIX: u8 = 128;
 
-/// The device as it should be.
+/// The desired state of the WireGuard device.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Device {
     pub address: Ipv6Addr,
     /// In bytes.
     pub mtu: u32,
-    /// The key that the others were told, and the port.
+    /// The published public key and port.
     pub identity: Wireguard,
     pub peers: BTreeMap<PublicKey, Remote>,
 }
@@ -47,103 +46,107 @@ pub struct Device {
 /// Another host whose kernel has WireGuard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Remote {
-    /// It may send from this address and no other.
+    /// The only source address that the peer may use.
     pub address: Ipv6Addr,
-    /// Where it is reached, until it is heard from elsewhere.
+    /// The peer's initial endpoint. The kernel updates it if the peer roams.
     pub endpoint: SocketAddr,
 }
 
-/// What the kernel says of the device.
+/// The observed state of the WireGuard device.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct FoundDevice {
+pub struct ObservedDevice {
     pub identity: Option<Wireguard>,
-    pub peers: BTreeMap<PublicKey, FoundPeer>,
-    /// What goes through it by routes of shoal's.
+    pub peers: BTreeMap<PublicKey, ObservedPeer>,
+    /// Routes that shoal added on the device.
     pub routes: BTreeSet<(Ipv6Addr, u8)>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct FoundPeer {
+pub struct ObservedPeer {
     pub addresses: BTreeSet<(IpAddr, u8)>,
-    /// Where this process said that it is reached; the kernel may know better by now, and is not corrected.
-    pub told: Option<SocketAddr>,
-    /// How long ago the two kernels last agreed on keys.
-    pub agreed: Option<Millis>,
+    /// The endpoint that this process configured. The kernel may have learned a newer one, which is not overwritten.
+    pub configured_endpoint: Option<SocketAddr>,
+    /// Time since the last handshake.
+    pub handshake_age: Option<Millis>,
 }
 
-impl FoundPeer {
-    fn answers(&self) -> bool {
-        self.agreed.is_some_and(|ago| ago < SESSION)
+impl ObservedPeer {
+    fn has_session(&self) -> bool {
+        self.handshake_age.is_some_and(|ago| ago < SESSION_LIFETIME)
     }
 }
 
-/// One change of the device.
+/// A change to the WireGuard device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change {
-    Make {
+    Create {
         mtu: u32,
     },
-    /// Give it this host's key, and the port.
-    Identify {
+    /// Sets this host's key and listen port.
+    SetIdentity {
         port: u16,
     },
-    Meet {
+    SetPeer {
         key: PublicKey,
         remote: Remote,
     },
-    Part {
+    RemovePeer {
         key: PublicKey,
     },
-    Route {
+    AddRoute {
         to: Ipv6Addr,
         prefix: u8,
     },
-    NoRoute {
+    RemoveRoute {
         to: Ipv6Addr,
         prefix: u8,
     },
 }
 
 impl Change {
-    pub(crate) fn is_usual(&self) -> bool {
-        !matches!(self, Self::Make { .. } | Self::Identify { .. })
+    pub(crate) fn is_routine(&self) -> bool {
+        !matches!(self, Self::Create { .. } | Self::SetIdentity { .. })
     }
 }
 
 impl fmt::Display for Change {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Make { .. } => write!(f, "make the WireGuard device {WIREGUARD}"),
-            Self::Identify { port } => {
-                write!(f, "give {WIREGUARD} this host's key and UDP port {port}")
+            Self::Create { .. } => write!(f, "create WireGuard device {WIREGUARD}"),
+            Self::SetIdentity { port } => {
+                write!(f, "configure {WIREGUARD} with this host's key and UDP port {port}")
             }
-            Self::Meet { remote, .. } => {
-                write!(f, "tell {WIREGUARD} of {} at {}", remote.address, remote.endpoint)
+            Self::SetPeer { remote, .. } => {
+                write!(
+                    f,
+                    "configure {WIREGUARD} with peer {} at {}",
+                    remote.address, remote.endpoint
+                )
             }
-            Self::Part { .. } => write!(f, "take a host out of {WIREGUARD}"),
-            Self::Route { to, prefix } => write!(f, "send {to}/{prefix} through {WIREGUARD}"),
-            Self::NoRoute { to, prefix } => {
-                write!(f, "send {to}/{prefix} through {WIREGUARD} no more")
+            Self::RemovePeer { .. } => write!(f, "remove a peer from {WIREGUARD}"),
+            Self::AddRoute { to, prefix } => write!(f, "route {to}/{prefix} through {WIREGUARD}"),
+            Self::RemoveRoute { to, prefix } => {
+                write!(f, "remove route {to}/{prefix} from {WIREGUARD}")
             }
         }
     }
 }
 
-/// How the packets of a network travel from a host to the others.
+/// The transport that carries a network's packets from this host to the others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Way {
-    /// As they are.
+pub enum OverlayTransport {
+    /// Unencrypted.
     Plain,
-    /// Carried by shoal.
+    /// Encrypted and carried by shoal.
     Quic,
-    /// By the kernel.
+    /// Encrypted by the kernel.
     Wireguard,
-    /// To some hosts so, to some so.
+    /// WireGuard to some hosts, QUIC to the others.
     Both,
 }
 
-impl Way {
-    /// What is to be expected where there is no other host yet.
+impl OverlayTransport {
+    /// The transport to expect while the network has no other hosts.
     pub(crate) fn expected(encrypted: bool, wireguard: bool) -> Self {
         match (encrypted, wireguard) {
             (false, _) => Self::Plain,
@@ -153,17 +156,17 @@ impl Way {
     }
 }
 
-/// The device that this host should have; none without an encrypted network, or where the kernel has no WireGuard.
-pub(crate) fn device(picture: &Picture, host: &Host) -> Option<Device> {
+/// Returns the desired device, or `None` if there is no encrypted network or the kernel has no WireGuard.
+pub(crate) fn device(config: &DesiredNetworkConfig, host: &Host) -> Option<Device> {
     let identity = host.wireguard?;
-    let mut encrypted = picture.networks.values().filter(|network| network.encrypted).peekable();
+    let mut encrypted = config.networks.values().filter(|network| network.encrypted).peekable();
     encrypted.peek()?;
     let mut peers = BTreeMap::new();
     for (node, peer) in encrypted.flat_map(|network| &network.peers) {
         if let Some(wireguard) = peer.wireguard {
             let endpoint = SocketAddr::new(peer.address, wireguard.port);
             let remote = Remote { address: encryption::address(*node), endpoint };
-            // Of two that say to have one key, the later can have lied only to its own harm.
+            // If two nodes publish the same key, the first keeps it, so the second can only harm itself by lying.
             peers.entry(wireguard.public_key).or_insert(remote);
         }
     }
@@ -172,65 +175,70 @@ pub(crate) fn device(picture: &Picture, host: &Host) -> Option<Device> {
     Some(Device { address, mtu: encryption::DEVICE_MTU, identity, peers })
 }
 
-/// What is to be done about the device, in this order.
-pub(crate) fn mend(
+/// Appends the steps that bring the device to the desired state, in order.
+pub(crate) fn reconcile(
     device: &Device,
     link: Option<&Link>,
-    found: &FoundDevice,
+    observed: &ObservedDevice,
     steps: &mut Vec<Step>,
 ) {
     let Some(link) = link else {
-        steps.push(Step::Wireguard(Change::Make { mtu: device.mtu }));
+        steps.push(Step::Wireguard(Change::Create { mtu: device.mtu }));
         return;
     };
     let mut change = |change| steps.push(Step::Wireguard(change));
-    if found.identity != Some(device.identity) {
-        change(Change::Identify { port: device.identity.port });
+    if observed.identity != Some(device.identity) {
+        change(Change::SetIdentity { port: device.identity.port });
     }
-    for key in found.peers.keys().filter(|key| !device.peers.contains_key(*key)) {
-        change(Change::Part { key: *key });
+    for key in observed.peers.keys().filter(|key| !device.peers.contains_key(*key)) {
+        change(Change::RemovePeer { key: *key });
     }
     for (key, remote) in &device.peers {
-        let its_own = (IpAddr::V6(remote.address), ONE_HOST);
-        let known = found.peers.get(key).is_some_and(|peer| {
-            peer.told == Some(remote.endpoint) && peer.addresses.iter().eq([&its_own])
+        let allowed_ip = (IpAddr::V6(remote.address), HOST_PREFIX);
+        let known = observed.peers.get(key).is_some_and(|peer| {
+            peer.configured_endpoint == Some(remote.endpoint)
+                && peer.addresses.iter().eq([&allowed_ip])
         });
         if !known {
-            change(Change::Meet { key: *key, remote: *remote });
+            change(Change::SetPeer { key: *key, remote: *remote });
         }
     }
     if link.mtu != device.mtu {
         steps.push(Step::Mtu { link: WIREGUARD.to_owned(), mtu: device.mtu });
     }
-    addressed(WIREGUARD, link, device.address.into(), ONE_HOST, steps);
-    let answering = device
+    ensure_address_and_up(WIREGUARD, link, device.address.into(), HOST_PREFIX, steps);
+    let with_session = device
         .peers
         .iter()
-        .filter(|(key, _)| found.peers.get(*key).is_some_and(FoundPeer::answers))
-        .map(|(_, remote)| (remote.address, ONE_HOST));
-    let routes: BTreeSet<(Ipv6Addr, u8)> = answering.chain([ALL]).collect();
-    for (to, prefix) in found.routes.difference(&routes) {
-        steps.push(Step::Wireguard(Change::NoRoute { to: *to, prefix: *prefix }));
+        .filter(|(key, _)| observed.peers.get(*key).is_some_and(ObservedPeer::has_session))
+        .map(|(_, remote)| (remote.address, HOST_PREFIX));
+    let routes: BTreeSet<(Ipv6Addr, u8)> = with_session.chain([CATCH_ALL_ROUTE]).collect();
+    for (to, prefix) in observed.routes.difference(&routes) {
+        steps.push(Step::Wireguard(Change::RemoveRoute { to: *to, prefix: *prefix }));
     }
-    // A device that is off takes none.
-    for (to, prefix) in routes.difference(&found.routes).filter(|_| link.up) {
-        steps.push(Step::Wireguard(Change::Route { to: *to, prefix: *prefix }));
+    // Routes cannot be added while the device is down.
+    for (to, prefix) in routes.difference(&observed.routes).filter(|_| link.up) {
+        steps.push(Step::Wireguard(Change::AddRoute { to: *to, prefix: *prefix }));
     }
 }
 
-/// How the packets of each network travel, as the kernel has it now.
-pub fn ways(picture: &Picture, host: &Host, found: &FoundDevice) -> BTreeMap<NetworkId, Way> {
-    let way = |network: &Network| {
-        let by_kernel = |node| found.routes.contains(&(encryption::address(node), ONE_HOST));
-        let many = network.peers.keys().filter(|node| by_kernel(**node)).count();
-        match many {
+/// Returns the transport of each network according to the current kernel state.
+pub fn transports(
+    config: &DesiredNetworkConfig,
+    host: &Host,
+    observed: &ObservedDevice,
+) -> BTreeMap<NetworkId, OverlayTransport> {
+    let transport = |network: &Network| {
+        let by_kernel = |node| observed.routes.contains(&(encryption::address(node), HOST_PREFIX));
+        let count = network.peers.keys().filter(|node| by_kernel(**node)).count();
+        match count {
             _ if !network.encrypted || network.peers.is_empty() => {
-                Way::expected(network.encrypted, host.wireguard.is_some())
+                OverlayTransport::expected(network.encrypted, host.wireguard.is_some())
             }
-            0 => Way::Quic,
-            many if many == network.peers.len() => Way::Wireguard,
-            _ => Way::Both,
+            0 => OverlayTransport::Quic,
+            count if count == network.peers.len() => OverlayTransport::Wireguard,
+            _ => OverlayTransport::Both,
         }
     };
-    picture.networks.iter().map(|(id, network)| (*id, way(network))).collect()
+    config.networks.iter().map(|(id, network)| (*id, transport(network))).collect()
 }

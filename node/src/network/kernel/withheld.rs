@@ -1,80 +1,86 @@
-//! Which published ports a host keeps for its own programs.
+//! Determines which published ports are left to processes on the host.
 //!
-//! What a program of a host listens on stays that program's, whichever of the two came first: a published port that took
-//! the connections of ssh would lock the operator out, and nobody would see why. The service is then reached by all
-//! other hosts, and this one says what it keeps. A program may have a port on one address alone, as resolvers have 53 on
-//! 127.0.0.53; then it keeps that address, and the service has the port on the others.
+//! A port that a host process listens on stays with that process, regardless of which came first: a published port that
+//! captured ssh connections would lock the operator out with no visible cause. The service remains reachable through
+//! all other hosts, and this host reports the withheld port. A process may listen on a single address, as resolvers do
+//! on 127.0.0.53:53. It then keeps that address, and the service gets the port on the others.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
-use crate::io::network::devices::NAMES_PORT;
-use crate::io::network::picture::Picture;
+use crate::io::network::config::DesiredNetworkConfig;
+use crate::io::network::devices::DNS_PORT;
 use crate::slot::Protocol;
 
-/// A socket of this host that takes connections or datagrams.
+/// A listening TCP or bound datagram socket on this host.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Listener {
     pub protocol: Protocol,
     pub port: u16,
-    /// None: on every address of the host.
+    /// `None` means all addresses of the host.
     pub address: Option<Ipv4Addr>,
-    /// What listens there, where that is known.
+    /// The name of the listening process, if known.
     pub program: Option<String>,
 }
 
-/// Published ports that lead to no service on this host.
+/// Published ports that are not forwarded to a service on this host.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct WithheldPorts {
-    /// On all addresses, and for whom.
+    /// Ports withheld on all addresses, with the name of the process.
     everywhere: BTreeMap<(Protocol, u16), Option<String>>,
-    /// On one address.
-    pub on_one: BTreeSet<(Ipv4Addr, Protocol, u16)>,
-    /// What operators should know of it.
-    pub complaints: Vec<String>,
+    /// Ports withheld on a single address.
+    pub per_address: BTreeSet<(Ipv4Addr, Protocol, u16)>,
+    /// Warnings for operators.
+    pub warnings: Vec<String>,
 }
 
 impl WithheldPorts {
-    /// `own` are this host's addresses on the networks of the cluster: its name server answers there.
-    pub(crate) fn of(picture: &Picture, listening: &[Listener], own: &BTreeSet<Ipv4Addr>) -> Self {
-        let mut kept = Self::default();
-        // What begins with a header is listened on by shoal itself.
-        for ingress in picture.ingress.iter().filter(|ingress| ingress.proxy.is_none()) {
+    /// `own` holds this host's addresses on cluster networks, where its name server listens.
+    pub(crate) fn of(
+        config: &DesiredNetworkConfig,
+        listening: &[Listener],
+        own: &BTreeSet<Ipv4Addr>,
+    ) -> Self {
+        let mut withheld = Self::default();
+        // shoal itself listens on ports that use the PROXY protocol.
+        for ingress in config.ingress.iter().filter(|ingress| ingress.proxy.is_none()) {
             let port = (ingress.protocol, ingress.published);
-            if ingress.published == NAMES_PORT {
-                kept.on_one.extend(own.iter().map(|address| (*address, port.0, port.1)));
+            if ingress.published == DNS_PORT {
+                withheld.per_address.extend(own.iter().map(|address| (*address, port.0, port.1)));
             }
-            for one in listening.iter().filter(|one| (one.protocol, one.port) == port) {
-                match one.address {
-                    None => drop(kept.everywhere.insert(port, one.program.clone())),
+            for listener in
+                listening.iter().filter(|listener| (listener.protocol, listener.port) == port)
+            {
+                match listener.address {
+                    None => drop(withheld.everywhere.insert(port, listener.program.clone())),
                     Some(address) => {
-                        kept.on_one.insert((address, port.0, port.1));
+                        withheld.per_address.insert((address, port.0, port.1));
                         if !address.is_loopback() && !own.contains(&address) {
-                            kept.complain(port, Some(address), one.program.as_deref());
+                            withheld.warn(port, Some(address), listener.program.as_deref());
                         }
                     }
                 }
             }
         }
-        for (port, program) in kept.everywhere.clone() {
-            kept.complain(port, None, program.as_deref());
+        for (port, program) in withheld.everywhere.clone() {
+            withheld.warn(port, None, program.as_deref());
         }
-        kept
+        withheld
     }
 
-    /// Whether a port leads to no service, whatever address of the host is asked.
+    /// Whether the port is withheld on all addresses of the host.
     pub(crate) fn has(&self, protocol: Protocol, port: u16) -> bool {
         self.everywhere.contains_key(&(protocol, port))
     }
 
-    fn complain(&mut self, port: (Protocol, u16), at: Option<Ipv4Addr>, program: Option<&str>) {
+    fn warn(&mut self, port: (Protocol, u16), at: Option<Ipv4Addr>, program: Option<&str>) {
         let (protocol, port) = (port.0.name(), port.1);
         let at = at.map(|address| format!(" at {address}")).unwrap_or_default();
-        let whose = program.map_or_else(String::new, |program| format!(" ({program})"));
-        self.complaints.push(format!(
-            "the published port {port}/{protocol} is a program's of this host{at}{whose}: it keeps it, and the service is \
-             reached by way of the other hosts. Publish another port, or stop the program: then the port is the \
-             service's a few seconds later"
+        let process = program.map_or_else(String::new, |program| format!(" ({program})"));
+        self.warnings.push(format!(
+            "published port {port}/{protocol} is in use by a process on this host{at}{process}: the process keeps it, and \
+             the service is reachable through the other hosts. Publish another port, or stop the process; the \
+             service then gets the port within a few seconds"
         ));
     }
 }
@@ -84,7 +90,7 @@ mod tests {
     use membership::id::ServiceId;
 
     use super::*;
-    use crate::io::network::picture::Ingress;
+    use crate::io::network::config::Ingress;
     use crate::spec::proxy_protocol::ProxyProtocol;
 
     fn published(protocol: Protocol, port: u16) -> Ingress {
@@ -94,47 +100,48 @@ mod tests {
             published: port,
             target: 80,
             prefer_local: false,
-            on_others: false,
+            on_other_networks: false,
             proxy: None,
             backends: Vec::new(),
         }
     }
 
-    fn kept(ingress: Ingress, address: Option<&str>) -> WithheldPorts {
+    fn withheld(ingress: Ingress, address: Option<&str>) -> WithheldPorts {
         let address = address.map(|text| text.parse().unwrap());
         let program = Some("sshd".to_owned());
         let port = ingress.published;
         let listening = [Listener { protocol: Protocol::Tcp, port, address, program }];
-        let picture = Picture { ingress: vec![ingress], ..Picture::default() };
-        WithheldPorts::of(&picture, &listening, &BTreeSet::from([Ipv4Addr::new(10, 1, 8, 1)]))
+        let config =
+            DesiredNetworkConfig { ingress: vec![ingress], ..DesiredNetworkConfig::default() };
+        WithheldPorts::of(&config, &listening, &BTreeSet::from([Ipv4Addr::new(10, 1, 8, 1)]))
     }
 
     #[test]
-    fn a_program_keeps_its_port_and_that_is_said() {
-        let all = kept(published(Protocol::Tcp, 22), None);
+    fn host_process_keeps_its_port_with_a_warning() {
+        let all = withheld(published(Protocol::Tcp, 22), None);
         assert!(all.has(Protocol::Tcp, 22) && !all.has(Protocol::Udp, 22));
-        assert!(all.complaints[0].contains("22/tcp") && all.complaints[0].contains("(sshd)"));
-        let other = kept(published(Protocol::Udp, 22), None);
+        assert!(all.warnings[0].contains("22/tcp") && all.warnings[0].contains("(sshd)"));
+        let other = withheld(published(Protocol::Udp, 22), None);
         assert_eq!(other, WithheldPorts::default());
-        let itself = Ingress { proxy: Some(ProxyProtocol::V1), ..published(Protocol::Tcp, 22) };
-        assert_eq!(kept(itself, None), WithheldPorts::default());
+        let proxied = Ingress { proxy: Some(ProxyProtocol::V1), ..published(Protocol::Tcp, 22) };
+        assert_eq!(withheld(proxied, None), WithheldPorts::default());
     }
 
     #[test]
-    fn a_program_on_one_address_keeps_that_one() {
-        let one = kept(published(Protocol::Tcp, 22), Some("192.168.2.1"));
+    fn process_bound_to_one_address_keeps_only_that_address() {
+        let one = withheld(published(Protocol::Tcp, 22), Some("192.168.2.1"));
         assert!(!one.has(Protocol::Tcp, 22));
-        assert_eq!(one.on_one.len(), 1);
-        assert!(one.complaints[0].contains("at 192.168.2.1"), "{:?}", one.complaints);
-        // Nobody outside of the host would have reached that.
-        let inside = kept(published(Protocol::Tcp, 22), Some("127.0.0.53"));
-        assert_eq!((inside.on_one.len(), inside.complaints.len()), (1, 0));
+        assert_eq!(one.per_address.len(), 1);
+        assert!(one.warnings[0].contains("at 192.168.2.1"), "{:?}", one.warnings);
+        // No warning: a loopback address is unreachable from outside the host anyway.
+        let inside = withheld(published(Protocol::Tcp, 22), Some("127.0.0.53"));
+        assert_eq!((inside.per_address.len(), inside.warnings.len()), (1, 0));
     }
 
     #[test]
-    fn containers_go_on_asking_for_names_where_a_service_has_port_53() {
+    fn name_server_keeps_port_53_when_a_service_publishes_it() {
         let names = (Ipv4Addr::new(10, 1, 8, 1), Protocol::Udp, 53);
-        let kept = kept(published(Protocol::Udp, 53), None);
-        assert!(kept.on_one.contains(&names) && kept.complaints.is_empty());
+        let withheld = withheld(published(Protocol::Udp, 53), None);
+        assert!(withheld.per_address.contains(&names) && withheld.warnings.is_empty());
     }
 }

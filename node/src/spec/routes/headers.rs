@@ -1,48 +1,49 @@
-//! Headers that a middleware writes, replaces and removes, and who may ask from other sites (CORS).
+//! The `headers` middleware: sets and removes headers, and configures CORS.
 
 use super::middleware::{Options, list};
 use super::pattern::Pattern;
 
-/// What becomes of headers. An empty value: the header is removed.
+/// Header changes. An empty value removes the header.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Headers {
-    /// On the way to the replica.
+    /// Changes to request headers.
     pub request: Vec<(String, String)>,
-    /// On the way back.
+    /// Changes to response headers.
     pub response: Vec<(String, String)>,
-    /// `Strict-Transport-Security`, and whether also over HTTP.
-    pub https_only: Option<(String, bool)>,
-    pub sites: Option<Sites>,
+    /// The `Strict-Transport-Security` value, and whether to send it over plain HTTP too.
+    pub hsts: Option<(String, bool)>,
+    pub cors: Option<Cors>,
 }
 
-/// What pages of other sites may do.
+/// CORS settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Sites {
-    /// `*`: all.
+pub struct Cors {
+    /// The allowed origins. `*` allows all.
     pub origins: Vec<String>,
-    pub like: Vec<Pattern>,
+    pub origin_patterns: Vec<Pattern>,
     pub methods: String,
     pub headers: String,
-    pub shown: String,
+    pub exposed_headers: String,
     pub credentials: bool,
-    /// For how many seconds a browser may remember it.
-    pub remembered: Option<u64>,
-    /// Caches are told that the answer depends on who asks.
-    pub varies: bool,
+    /// How long a browser may cache a preflight response, in seconds.
+    pub max_age: Option<u64>,
+    /// Whether to add `Vary: Origin` to responses.
+    pub add_vary: bool,
 }
 
-impl Sites {
-    /// What a site is told that it may ask as; none: it may not.
+impl Cors {
+    /// Returns the `Access-Control-Allow-Origin` value for an origin, or `None` if it is not allowed.
     pub fn allows(&self, origin: &str) -> Option<String> {
         if self.origins.iter().any(|one| one == "*") {
             return Some("*".to_owned());
         }
         let known = self.origins.iter().any(|one| one.eq_ignore_ascii_case(origin));
-        (known || self.like.iter().any(|one| one.fits(origin))).then(|| origin.to_owned())
+        (known || self.origin_patterns.iter().any(|one| one.is_match(origin)))
+            .then(|| origin.to_owned())
     }
 }
 
-/// Options that are a header with a value of their own.
+/// Options whose value becomes the value of a header.
 const VALUES: [(&str, &str); 7] = [
     ("customframeoptionsvalue", "x-frame-options"),
     ("custombrowserxssvalue", "x-xss-protection"),
@@ -52,7 +53,7 @@ const VALUES: [(&str, &str); 7] = [
     ("permissionspolicy", "permissions-policy"),
     ("featurepolicy", "feature-policy"),
 ];
-/// Options that are a header when they are on, unless its value is given.
+/// Boolean options that set a header to a fixed value, unless another option sets it.
 const SWITCHES: [(&str, &str, &str); 3] = [
     ("framedeny", "x-frame-options", "DENY"),
     ("contenttypenosniff", "x-content-type-options", "nosniff"),
@@ -75,10 +76,10 @@ pub(super) fn read(options: &mut Options<'_>) -> Result<Headers, String> {
         }
     }
     response.extend(named(options.take_all("customresponseheaders.")));
-    Ok(Headers { request, response, https_only: https_only(options)?, sites: sites(options)? })
+    Ok(Headers { request, response, hsts: hsts(options)?, cors: cors(options)? })
 }
 
-fn https_only(options: &mut Options<'_>) -> Result<Option<(String, bool)>, String> {
+fn hsts(options: &mut Options<'_>) -> Result<Option<(String, bool)>, String> {
     let seconds = options.number("stsseconds", 0)?;
     let mut value = format!("max-age={seconds}");
     if options.is_on("stsincludesubdomains") {
@@ -87,40 +88,41 @@ fn https_only(options: &mut Options<'_>) -> Result<Option<(String, bool)>, Strin
     if options.is_on("stspreload") {
         value += "; preload";
     }
-    let everywhere = options.is_on("forcestsheader");
-    Ok((seconds > 0).then_some((value, everywhere)))
+    let force = options.is_on("forcestsheader");
+    Ok((seconds > 0).then_some((value, force)))
 }
 
-fn sites(options: &mut Options<'_>) -> Result<Option<Sites>, String> {
-    const ABOUT: &str = "accesscontrol";
-    let mut one = |option: &str| options.take(&format!("{ABOUT}{option}")).unwrap_or_default();
+fn cors(options: &mut Options<'_>) -> Result<Option<Cors>, String> {
+    const PREFIX: &str = "accesscontrol";
+    let mut one = |option: &str| options.take(&format!("{PREFIX}{option}")).unwrap_or_default();
     let joined = |value: &str| list(value).join(",");
-    let like = list(one("alloworiginlistregex"));
-    let like = like.iter().map(|text| Pattern::new(text)).collect::<Result<Vec<_>, _>>()?;
-    let sites = Sites {
+    let origin_patterns = list(one("alloworiginlistregex"));
+    let origin_patterns =
+        origin_patterns.iter().map(|text| Pattern::new(text)).collect::<Result<Vec<_>, _>>()?;
+    let cors = Cors {
         origins: list(one("alloworiginlist")),
-        like,
+        origin_patterns,
         methods: joined(one("allowmethods")),
         headers: joined(one("allowheaders")),
-        shown: joined(one("exposeheaders")),
+        exposed_headers: joined(one("exposeheaders")),
         credentials: super::middleware::is_true(one("allowcredentials")),
-        remembered: match one("maxage") {
+        max_age: match one("maxage") {
             "" => None,
             age => Some(age.parse().map_err(|_| format!("accesscontrolmaxage is '{age}'"))?),
         },
-        varies: options.is_on("addvaryheader"),
+        add_vary: options.is_on("addvaryheader"),
     };
-    Ok((sites != Sites::default()).then_some(sites))
+    Ok((cors != Cors::default()).then_some(cors))
 }
 
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
 
-    use super::super::middleware::{Middleware, defined};
+    use super::super::middleware::{Middleware, parse_all};
 
     #[test]
-    fn headers_for_safety_have_their_usual_values() {
+    fn security_headers_have_their_standard_values() {
         let settings = [
             ("headers.framedeny", "true"),
             ("headers.customframeoptionsvalue", "SAMEORIGIN"),
@@ -131,17 +133,17 @@ mod tests {
             ("headers.accesscontrolalloworiginlist", "https://a.example, https://b.example"),
         ];
         let settings = settings.map(|(key, value)| (key.to_owned(), value));
-        let found = defined(&BTreeMap::from([("h", BTreeMap::from(settings))]));
+        let found = parse_all(&BTreeMap::from([("h", BTreeMap::from(settings))]));
         let Some(Ok(Middleware::Headers(headers))) = found.get("h") else { panic!("{found:?}") };
         let response: Vec<String> =
             headers.response.iter().map(|(name, value)| format!("{name}: {value}")).collect();
         assert_eq!(response, ["x-frame-options: SAMEORIGIN", "x-content-type-options: nosniff"]);
-        assert_eq!(headers.https_only, Some(("max-age=60; preload".to_owned(), false)));
+        assert_eq!(headers.hsts, Some(("max-age=60; preload".to_owned(), false)));
         assert_eq!(headers.request, [("x-gone".to_owned(), String::new())]);
-        let sites = headers.sites.as_ref().unwrap();
-        assert_eq!(sites.allows("https://B.example").as_deref(), Some("https://B.example"));
-        assert_eq!(sites.allows("https://c.example"), None);
+        let cors = headers.cors.as_ref().unwrap();
+        assert_eq!(cors.allows("https://B.example").as_deref(), Some("https://B.example"));
+        assert_eq!(cors.allows("https://c.example"), None);
         let hosts = BTreeMap::from([("headers.allowedhosts".to_owned(), "a")]);
-        assert!(defined(&BTreeMap::from([("h", hosts)]))["h"].is_err());
+        assert!(parse_all(&BTreeMap::from([("h", hosts)]))["h"].is_err());
     }
 }

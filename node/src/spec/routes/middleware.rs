@@ -1,52 +1,52 @@
-//! What requests go through on their way to a service: Traefik's middlewares, from the labels that define them.
+//! Parses Traefik's HTTP middlewares from service labels.
 //!
 //! ```text
 //! traefik.http.middlewares.NAME.KIND.OPTION=VALUE
 //! ```
 //!
-//! | kind | does |
+//! | kind | effect |
 //! | --- | --- |
-//! | `basicauth` | lets in who has a password |
-//! | `ipallowlist`, `ipwhitelist` | lets in who has one of these addresses |
-//! | `ratelimit`, `inflightreq` | lets in so many requests of one client |
-//! | `redirectscheme`, `redirectregex` | sends the client elsewhere |
-//! | `headers` | writes, replaces and removes headers |
-//! | `stripprefix`, `stripprefixregex`, `addprefix`, `replacepath`, `replacepathregex` | gives the replica another path |
-//! | `chain` | several in a row |
-//! | `compress`, `retry`, `contenttype` | nothing here: no request is let in or kept out by them |
+//! | `basicauth` | requires a password |
+//! | `ipallowlist`, `ipwhitelist` | allows only these client addresses |
+//! | `ratelimit`, `inflightreq` | limits the requests per client |
+//! | `redirectscheme`, `redirectregex` | redirects the client |
+//! | `headers` | sets and removes headers |
+//! | `stripprefix`, `stripprefixregex`, `addprefix`, `replacepath`, `replacepathregex` | rewrites the path |
+//! | `chain` | applies several middlewares in order |
+//! | `compress`, `retry`, `contenttype` | ignored, which is safe because they do not control access |
 //!
-//! A kind or an option that is not known makes the middleware an error, and no request passes a route that names it:
-//! most middlewares are there to keep somebody out.
+//! An unknown kind or option makes the middleware invalid, and routes that use it reject all requests. Most middlewares
+//! restrict access, so they fail closed.
 
 use std::collections::BTreeMap;
 
 use super::headers::{self, Headers};
 use super::pattern::Pattern;
-use super::range::Range;
+use super::range::IpRange;
 
-/// One middleware, understood.
+/// A parsed middleware.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Middleware {
     BasicAuth(BasicAuth),
-    /// Who has one of these addresses; others are answered with `status`.
-    Allow {
-        ranges: Vec<Range>,
+    /// Allows clients in these address ranges, and responds to others with `status`.
+    IpAllowList {
+        ranges: Vec<IpRange>,
         status: u16,
     },
-    Rate(Rate),
-    /// Requests of one source that are under way at once.
-    AtOnce {
+    RateLimit(RateLimit),
+    /// Limits the concurrent requests per source.
+    InFlightLimit {
         amount: u64,
-        source: Source,
+        source: SourceCriterion,
     },
-    /// To the same address by another scheme.
-    ToScheme {
+    /// Redirects to the same URL with another scheme.
+    RedirectScheme {
         scheme: String,
         port: Option<u16>,
         permanent: bool,
     },
-    /// To what becomes of the whole address, if it fits.
-    ToAddress {
+    /// Redirects to a rewritten URL if the whole URL matches the pattern.
+    RedirectRegex {
         pattern: Pattern,
         to: String,
         permanent: bool,
@@ -61,51 +61,51 @@ pub enum Middleware {
         to: String,
     },
     Chain(Vec<String>),
-    /// One that makes no difference here.
-    Nothing,
+    /// A middleware that shoal ignores.
+    Ignored,
 }
 
-/// Who has a password.
+/// Settings for HTTP basic authentication.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BasicAuth {
-    /// Hashes as `htpasswd` writes them, by name.
+    /// Password hashes in `htpasswd` format, by user name.
     pub users: BTreeMap<String, String>,
     pub realm: String,
-    /// The header in which the replica is told who it is.
-    pub tells: Option<String>,
-    /// The replica does not see the password.
-    pub hides: bool,
+    /// The header that passes the user name to the replica.
+    pub user_header: Option<String>,
+    /// Whether to remove the credentials before forwarding the request.
+    pub remove_header: bool,
 }
 
-/// So many requests in a time, each client for itself.
+/// A per-source rate limit.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Rate {
-    /// 0: any number.
+pub struct RateLimit {
+    /// Requests per period. 0 means unlimited.
     pub average: u64,
     pub period_ms: u64,
-    /// So many may come at once.
+    /// Maximum burst size.
     pub burst: u64,
-    pub source: Source,
+    pub source: SourceCriterion,
 }
 
-/// What makes two requests come from one source.
+/// The criterion by which requests are grouped into sources.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum Source {
+pub enum SourceCriterion {
     #[default]
     Address,
     Header(String),
     Host,
 }
 
-/// Middlewares by name, or why one cannot be used.
-pub type Defined = BTreeMap<String, Result<Middleware, String>>;
+/// Middlewares by name. An invalid one is represented by its error.
+pub type MiddlewareMap = BTreeMap<String, Result<Middleware, String>>;
 
-/// What the labels of one service define.
-pub(super) fn defined(labels: &BTreeMap<&str, BTreeMap<String, &str>>) -> Defined {
+/// Parses the middlewares defined by one service's labels.
+pub(super) fn parse_all(labels: &BTreeMap<&str, BTreeMap<String, &str>>) -> MiddlewareMap {
     labels.iter().map(|(name, settings)| ((*name).to_owned(), read(settings))).collect()
 }
 
-/// A label that says yes, as Go reads it.
+/// Whether a label value is true by Go's rules.
 pub(super) fn is_true(value: &str) -> bool {
     matches!(value.to_ascii_lowercase().as_str(), "1" | "t" | "true")
 }
@@ -114,7 +114,7 @@ pub(super) fn list(value: &str) -> Vec<String> {
     value.split(',').map(|one| one.trim().to_owned()).filter(|one| !one.is_empty()).collect()
 }
 
-/// The options of a middleware that have not been looked at.
+/// The options of a middleware that have not been consumed yet.
 pub(super) struct Options<'a>(BTreeMap<&'a str, &'a str>);
 
 impl<'a> Options<'a> {
@@ -122,13 +122,14 @@ impl<'a> Options<'a> {
         self.0.remove(option)
     }
 
-    /// All that begin so, without that beginning.
-    pub(super) fn take_all(&mut self, beginning: &str) -> Vec<(&'a str, &'a str)> {
-        let found = self.0.iter().filter_map(|(option, value)| {
-            option.strip_prefix(beginning).map(|rest| (rest, *value))
-        });
+    /// Takes all options that start with `prefix`, and strips it.
+    pub(super) fn take_all(&mut self, prefix: &str) -> Vec<(&'a str, &'a str)> {
+        let found = self
+            .0
+            .iter()
+            .filter_map(|(option, value)| option.strip_prefix(prefix).map(|rest| (rest, *value)));
         let found: Vec<(&str, &str)> = found.collect();
-        self.0.retain(|option, _| !option.starts_with(beginning));
+        self.0.retain(|option, _| !option.starts_with(prefix));
         found
     }
 
@@ -136,33 +137,33 @@ impl<'a> Options<'a> {
         self.take(option).is_some_and(is_true)
     }
 
-    pub(super) fn number(&mut self, option: &str, usual: u64) -> Result<u64, String> {
-        let wrong = |value| format!("{option} is '{value}', which is not a whole number");
-        self.take(option).map_or(Ok(usual), |value| value.parse().map_err(|_| wrong(value)))
+    pub(super) fn number(&mut self, option: &str, default: u64) -> Result<u64, String> {
+        let invalid = |value| format!("{option} is '{value}', which is not a whole number");
+        self.take(option).map_or(Ok(default), |value| value.parse().map_err(|_| invalid(value)))
     }
 
-    pub(super) fn needed(&mut self, option: &str) -> Result<&'a str, String> {
+    pub(super) fn required(&mut self, option: &str) -> Result<&'a str, String> {
         self.take(option)
             .filter(|value| !value.is_empty())
             .ok_or_else(|| format!("{option} is missing"))
     }
 
     fn pattern(&mut self, option: &str) -> Result<Pattern, String> {
-        Pattern::new(self.needed(option)?).map_err(|error| format!("{option}: {error}"))
+        Pattern::new(self.required(option)?).map_err(|error| format!("{option}: {error}"))
     }
 
     fn patterns(&mut self, option: &str) -> Result<Vec<Pattern>, String> {
-        let all = list(self.needed(option)?);
+        let all = list(self.required(option)?);
         all.iter().map(|one| Pattern::new(one)).collect::<Result<_, _>>()
     }
 
-    fn source(&mut self) -> Result<Source, String> {
+    fn source(&mut self) -> Result<SourceCriterion, String> {
         let header = self.take("sourcecriterion.requestheadername");
         match (header, self.is_on("sourcecriterion.requesthost")) {
             (Some(_), true) => Err("it has two source criteria".to_owned()),
-            (Some(header), false) => Ok(Source::Header(header.to_owned())),
-            (None, true) => Ok(Source::Host),
-            (None, false) => Ok(Source::Address),
+            (Some(header), false) => Ok(SourceCriterion::Header(header.to_owned())),
+            (None, true) => Ok(SourceCriterion::Host),
+            (None, false) => Ok(SourceCriterion::Address),
         }
     }
 }
@@ -171,7 +172,7 @@ fn read(settings: &BTreeMap<String, &str>) -> Result<Middleware, String> {
     let mut kinds = settings.keys().map(|key| key.split('.').next().unwrap_or(key));
     let kind = kinds.next().unwrap_or_default().to_owned();
     if kinds.any(|other| other != kind) {
-        return Err("it is of two kinds".to_owned());
+        return Err("it has options of two kinds".to_owned());
     }
     let options = settings.iter().filter_map(|(key, value)| {
         // `compress=true` has no option.
@@ -180,7 +181,7 @@ fn read(settings: &BTreeMap<String, &str>) -> Result<Middleware, String> {
     let mut options = Options(options.collect());
     let middleware = of_kind(&kind, &mut options)?;
     match options.0.keys().find(|option| !option.is_empty()) {
-        Some(left) => Err(format!("shoal does not have {kind}.{left}")),
+        Some(unknown) => Err(format!("shoal does not support {kind}.{unknown}")),
         None => Ok(middleware),
     }
 }
@@ -189,7 +190,7 @@ fn of_kind(kind: &str, options: &mut Options<'_>) -> Result<Middleware, String> 
     Ok(match kind {
         "basicauth" => Middleware::BasicAuth(basic_auth(options)?),
         "ipallowlist" | "ipwhitelist" => allow(options)?,
-        "ratelimit" => Middleware::Rate(Rate {
+        "ratelimit" => Middleware::RateLimit(RateLimit {
             average: options.number("average", 0)?,
             period_ms: options.take("period").map_or(Ok(1_000), period_ms)?,
             burst: options.number("burst", 1)?.max(1),
@@ -197,58 +198,58 @@ fn of_kind(kind: &str, options: &mut Options<'_>) -> Result<Middleware, String> 
         }),
         "inflightreq" => {
             let amount = options.number("amount", 0)?;
-            Middleware::AtOnce { amount, source: options.source()? }
+            Middleware::InFlightLimit { amount, source: options.source()? }
         }
         "redirectscheme" => {
-            let scheme = options.needed("scheme")?.to_ascii_lowercase();
+            let scheme = options.required("scheme")?.to_ascii_lowercase();
             if !matches!(scheme.as_str(), "http" | "https") {
                 return Err(format!("scheme is '{scheme}', which is neither http nor https"));
             }
             let port = options.take("port").filter(|port| !port.is_empty());
-            let port = port.map(|port| port.parse().map_err(|_| format!("'{port}' is no port")));
+            let port = port.map(|port| port.parse().map_err(|_| format!("'{port}' is not a port")));
             let (port, permanent) = (port.transpose()?, options.is_on("permanent"));
-            Middleware::ToScheme { scheme, port, permanent }
+            Middleware::RedirectScheme { scheme, port, permanent }
         }
-        "redirectregex" => Middleware::ToAddress {
+        "redirectregex" => Middleware::RedirectRegex {
             pattern: options.pattern("regex")?,
-            to: options.needed("replacement")?.to_owned(),
+            to: options.required("replacement")?.to_owned(),
             permanent: options.is_on("permanent"),
         },
         "headers" => Middleware::Headers(Box::new(headers::read(options)?)),
         "stripprefix" => {
-            // With it the path always begins with a slash, which it does here in any case.
+            // This option forces a leading slash, which shoal always ensures.
             let _ = options.take("forceslash");
-            Middleware::StripPrefix(list(options.needed("prefixes")?))
+            Middleware::StripPrefix(list(options.required("prefixes")?))
         }
         "stripprefixregex" => Middleware::StripPattern(options.patterns("regex")?),
-        "addprefix" => Middleware::AddPrefix(path(options.needed("prefix")?)),
-        "replacepath" => Middleware::ReplacePath(path(options.needed("path")?)),
+        "addprefix" => Middleware::AddPrefix(path(options.required("prefix")?)),
+        "replacepath" => Middleware::ReplacePath(path(options.required("path")?)),
         "replacepathregex" => Middleware::ReplacePattern {
             pattern: options.pattern("regex")?,
-            to: options.needed("replacement")?.to_owned(),
+            to: options.required("replacement")?.to_owned(),
         },
-        "chain" => Middleware::Chain(list(options.needed("middlewares")?)),
+        "chain" => Middleware::Chain(list(options.required("middlewares")?)),
         "compress" | "retry" | "contenttype" => {
             options.0.clear();
-            Middleware::Nothing
+            Middleware::Ignored
         }
-        other => return Err(format!("shoal does not have middlewares of the kind '{other}'")),
+        other => return Err(format!("shoal does not support middlewares of the kind '{other}'")),
     })
 }
 
-/// A path begins with a slash.
+/// Ensures that a path starts with exactly one slash.
 fn path(text: &str) -> String {
     format!("/{}", text.trim_start_matches('/'))
 }
 
 fn basic_auth(options: &mut Options<'_>) -> Result<BasicAuth, String> {
     let mut users = BTreeMap::new();
-    for user in list(options.needed("users")?) {
+    for user in list(options.required("users")?) {
         let (name, hash) = user.split_once(':').unwrap_or((&user, ""));
         let known = ["$apr1$", "$2a$", "$2b$", "$2x$", "$2y$", "{SHA}"];
         if name.is_empty() || !known.iter().any(|kind| hash.starts_with(kind)) {
             return Err(format!(
-                "the password of user '{name}' is not a hash that htpasswd makes: in a stack file each $ of it is written \
+                "the password of user '{name}' is not a hash in htpasswd format: in a stack file, each $ must be written \
                  twice"
             ));
         }
@@ -257,32 +258,32 @@ fn basic_auth(options: &mut Options<'_>) -> Result<BasicAuth, String> {
     Ok(BasicAuth {
         users,
         realm: options.take("realm").unwrap_or("traefik").to_owned(),
-        tells: options.take("headerfield").filter(|name| !name.is_empty()).map(str::to_owned),
-        hides: options.is_on("removeheader"),
+        user_header: options.take("headerfield").filter(|name| !name.is_empty()).map(str::to_owned),
+        remove_header: options.is_on("removeheader"),
     })
 }
 
 fn allow(options: &mut Options<'_>) -> Result<Middleware, String> {
-    let ranges = list(options.needed("sourcerange")?);
-    let wrong = |text: &str| format!("sourcerange: '{text}' is neither an address nor a range");
-    let ranges = ranges.iter().map(|text| text.parse().map_err(|()| wrong(text)));
-    let ranges = ranges.collect::<Result<Vec<Range>, _>>()?;
+    let ranges = list(options.required("sourcerange")?);
+    let invalid = |text: &str| format!("sourcerange: '{text}' is neither an address nor a range");
+    let ranges = ranges.iter().map(|text| text.parse().map_err(|()| invalid(text)));
+    let ranges = ranges.collect::<Result<Vec<IpRange>, _>>()?;
     let status = options.number("rejectstatuscode", 403)?;
     let status = u16::try_from(status).ok().filter(|status| (400..600).contains(status));
-    let status = status.ok_or("rejectstatuscode is none that refuses")?;
-    Ok(Middleware::Allow { ranges, status })
+    let status = status.ok_or("rejectstatuscode must be between 400 and 599")?;
+    Ok(Middleware::IpAllowList { ranges, status })
 }
 
-/// `1m30s`, or a number of seconds.
+/// Parses a duration such as `1m30s`, or a number of seconds, into milliseconds.
 fn period_ms(text: &str) -> Result<u64, String> {
-    let wrong = || format!("period is '{text}', which is no time such as 30s or 1m");
+    let invalid = || format!("period is '{text}', which is not a duration such as 30s or 1m");
     if let Ok(seconds) = text.parse::<u64>() {
         return Ok(seconds.saturating_mul(1_000).max(1));
     }
     let (mut rest, mut total) = (text, 0_u64);
     while !rest.is_empty() {
-        let figures = rest.find(|c: char| !c.is_ascii_digit()).ok_or_else(wrong)?;
-        let (count, after) = rest.split_at(figures);
+        let digits = rest.find(|c: char| !c.is_ascii_digit()).ok_or_else(invalid)?;
+        let (count, after) = rest.split_at(digits);
         let length = after.find(|c: char| c.is_ascii_digit()).unwrap_or(after.len());
         let (unit, next) = after.split_at(length);
         let unit = match unit {
@@ -290,13 +291,13 @@ fn period_ms(text: &str) -> Result<u64, String> {
             "s" => 1_000,
             "m" => 60_000,
             "h" => 3_600_000,
-            _ => return Err(wrong()),
+            _ => return Err(invalid()),
         };
-        let count: u64 = count.parse().map_err(|_| wrong())?;
+        let count: u64 = count.parse().map_err(|_| invalid())?;
         total = total.saturating_add(count.saturating_mul(unit));
         rest = next;
     }
-    if total == 0 { Err(wrong()) } else { Ok(total) }
+    if total == 0 { Err(invalid()) } else { Ok(total) }
 }
 
 #[cfg(test)]
@@ -308,14 +309,14 @@ mod tests {
     }
 
     #[test]
-    fn who_is_let_in_is_read_whole_or_not_at_all() {
+    fn invalid_option_rejects_the_whole_middleware() {
         let hash = "test:$apr1$H6uskkkW$IgXLP6ewTrSuBkTrqE8wj/";
         let Ok(Middleware::BasicAuth(auth)) = of(&[("basicauth.users", hash)]) else { panic!() };
         assert_eq!((auth.users.len(), auth.realm.as_str()), (1, "traefik"));
-        for (settings, said) in [
+        for (settings, expected) in [
             (
                 [("basicauth.users", hash), ("basicauth.usersfile", "/x")],
-                "not have basicauth.usersfile",
+                "not support basicauth.usersfile",
             ),
             ([("basicauth.users", "a:b"), ("basicauth.realm", "x")], "'a' is not a hash"),
             ([("basicauth.users", hash), ("headers.framedeny", "true")], "two kinds"),
@@ -328,19 +329,21 @@ mod tests {
             ([("redirectregex.regex", "("), ("redirectregex.replacement", "x")], "regex: "),
         ] {
             let error = of(&settings).unwrap_err();
-            assert!(error.contains(said), "{error}");
+            assert!(error.contains(expected), "{error}");
         }
     }
 
     #[test]
-    fn what_is_not_said_is_as_in_traefik() {
-        let rate = Rate { average: 6, period_ms: 90_000, burst: 1, source: Source::Address };
-        let said = [("ratelimit.average", "6"), ("ratelimit.period", "1m30s")];
-        assert_eq!(of(&said), Ok(Middleware::Rate(rate)));
+    fn defaults_match_traefik() {
+        let rate =
+            RateLimit { average: 6, period_ms: 90_000, burst: 1, source: SourceCriterion::Address };
+        let settings = [("ratelimit.average", "6"), ("ratelimit.period", "1m30s")];
+        assert_eq!(of(&settings), Ok(Middleware::RateLimit(rate)));
         let https = ("redirectscheme.scheme", "https");
-        let to = Middleware::ToScheme { scheme: "https".to_owned(), port: None, permanent: false };
+        let to =
+            Middleware::RedirectScheme { scheme: "https".to_owned(), port: None, permanent: false };
         assert_eq!(of(&[https]), Ok(to));
-        assert_eq!(of(&[("compress", "true")]), Ok(Middleware::Nothing));
+        assert_eq!(of(&[("compress", "true")]), Ok(Middleware::Ignored));
         assert_eq!(of(&[("addprefix.prefix", "x")]), Ok(Middleware::AddPrefix("/x".to_owned())));
         assert_eq!((period_ms("5"), period_ms("250ms")), (Ok(5_000), Ok(250)));
         assert!(period_ms("0s").is_err() && period_ms("5x").is_err() && period_ms("").is_err());

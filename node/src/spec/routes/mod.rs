@@ -1,24 +1,24 @@
-//! Routes of HTTP requests to services, from the labels that services carry.
+//! Parses HTTP routes from service labels.
 //!
-//! The labels are Traefik's, where they fit, since people have them:
+//! The labels are Traefik's where possible, because existing stacks already have them:
 //!
 //! ```text
-//! traefik.http.routers.NAME.rule                      which requests (see rule.rs); without it there is no route
-//! traefik.http.routers.NAME.priority                  the greater goes first; usual, also with 0, is the length of the rule
-//! traefik.http.routers.NAME.middlewares               what requests go through first, in order (see middleware.rs)
-//! traefik.http.routers.NAME.entrypoints               web (HTTP), websecure (HTTPS), or both, which is usual
+//! traefik.http.routers.NAME.rule                      the requests to match (see rule.rs); required
+//! traefik.http.routers.NAME.priority                  higher wins; if unset or 0, the length of the rule
+//! traefik.http.routers.NAME.middlewares               the middleware chain, in order (see middleware.rs)
+//! traefik.http.routers.NAME.entrypoints               web (HTTP), websecure (HTTPS), or both (default)
 //! traefik.http.routers.NAME.tls=true                  HTTPS only
-//! traefik.http.routers.NAME.tls.certresolver=ANY      HTTPS only, with certificates from an authority for its hosts
-//! traefik.http.routers.NAME.service                   which of the services below; usual is NAME, or the only one
-//! traefik.http.services.NAME.loadbalancer.server.port the port in the container; usual is the first that is published
-//! traefik.http.services.NAME.loadbalancer.server.scheme  http (usual) or h2c
-//! traefik.enable=true                                 without it none of these labels counts
+//! traefik.http.routers.NAME.tls.certresolver=ANY      HTTPS only, with ACME certificates for its hosts
+//! traefik.http.routers.NAME.service                   one of the services below; default NAME, or the only one
+//! traefik.http.services.NAME.loadbalancer.server.port the container port; default the first published one
+//! traefik.http.services.NAME.loadbalancer.server.scheme  http (default) or h2c
+//! traefik.enable=true                                 required for any of these labels to apply
 //! ```
 //!
-//! That they have to be asked for is because a service with routes gets an address on the ingress network, as one with a
-//! published port does. A label that is not understood takes its route away and nothing else, and is said: the same service may carry
-//! labels for a Traefik that runs beside shoal, so they are no reason to refuse it. Where it is known which requests a
-//! route is for, but not what they have to go through, they are refused: the next route might let them in.
+//! Routes are opt-in because a service with routes gets an address on the ingress network, like one with a published
+//! port. An invalid label disables only its own route and produces a warning. It is no reason to reject the service,
+//! whose labels may be meant for a Traefik that runs alongside shoal. If a route's rule is valid but its middlewares or
+//! options are not, matching requests are rejected, since the next route might otherwise admit them.
 
 pub mod headers;
 pub mod middleware;
@@ -30,101 +30,101 @@ pub mod syntax;
 
 use std::collections::BTreeMap;
 
-use middleware::{Defined, is_true, list};
+use middleware::{MiddlewareMap, is_true, list};
 use rule::Rule;
 use serde_json::Value;
 use syntax::RuleError;
 
-/// What requests reach a service.
+/// An HTTP route to a service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Route {
     /// The router's name in the labels.
     pub name: String,
     pub rule: Rule,
-    /// The greater goes first.
+    /// Routes with a higher priority are matched first.
     pub priority: i64,
-    /// Taken over HTTP.
-    pub plain: bool,
-    /// Taken over HTTPS.
-    pub secure: bool,
+    /// Whether the route is served over HTTP.
+    pub http: bool,
+    /// Whether the route is served over HTTPS.
+    pub https: bool,
     /// The port in the containers.
     pub port: u16,
     /// The containers speak HTTP/2 without TLS.
     pub h2c: bool,
-    /// Its host names are to have certificates from an authority.
+    /// Whether to obtain ACME certificates for the route's host names.
     pub certificate: bool,
-    /// Middlewares by name, in the order in which requests go through them.
-    pub through: Vec<String>,
-    /// Why no request gets to a replica, although it is known which ones the route is for.
-    pub withheld: Option<String>,
-    /// The first version of shoal did not know it.
-    newer: bool,
+    /// The names of the middlewares to apply, in order.
+    pub middlewares: Vec<String>,
+    /// If set, matching requests are rejected for this reason.
+    pub blocked: Option<String>,
+    /// Whether the route uses syntax that shoal's first release did not support.
+    uses_new_syntax: bool,
 }
 
-/// Why a route does not exist although labels speak of it.
+/// A problem with the labels of a route.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RouteError {
     #[error("route '{name}': {error}")]
     Rule { name: String, error: RuleError },
-    #[error("route '{name}': the label '{label}' has the value '{value}', which is not {wanted}")]
-    Value { name: String, label: String, value: String, wanted: &'static str },
+    #[error("route '{name}': the label '{label}' has the value '{value}', which is not {expected}")]
+    Value { name: String, label: String, value: String, expected: &'static str },
     #[error(
-        "route '{name}': no port is known. Say it with the label traefik.http.services.{name}.loadbalancer.server.port"
+        "route '{name}': no port is known. Set it with the label traefik.http.services.{name}.loadbalancer.server.port"
     )]
     NoPort { name: String },
     #[error("route '{name}': the label '{label}' has no effect here")]
     NoEffect { name: String, label: String },
 }
 
-/// The label in which a member says at which ports it takes requests.
-pub const TAKES: &str = "shoal.http";
+/// The label by which a member advertises the ports on which it accepts HTTP requests.
+pub const PORTS_LABEL: &str = "shoal.http";
 
-/// The label without which the others do not count.
+/// The label that enables all other Traefik labels.
 const ENABLE: &str = "traefik.enable";
 
-/// The routes of a spec, as [`routes`].
+/// Parses the routes of a spec. See [`routes`].
 pub fn of_spec(spec: &Value, published: Option<u16>) -> (Vec<Route>, Vec<RouteError>) {
     let labels = spec.get("Labels").and_then(Value::as_object);
     let labels = labels.into_iter().flatten();
     routes(labels.filter_map(|(label, value)| Some((label.as_str(), value.as_str()?))), published)
 }
 
-/// Whether a spec asks for routes that all versions know of. Tasks are told apart by it: if two versions were of different
-/// minds, each would replace what the other started.
-pub(crate) fn are_wanted(spec: &Value) -> bool {
-    of_spec(spec, Some(80)).0.iter().any(|route| !route.newer)
+/// Whether a spec has routes that all versions understand. The result is part of the template id: if two versions
+/// disagreed, each would replace the other's tasks.
+pub(crate) fn has_baseline_routes(spec: &Value) -> bool {
+    of_spec(spec, Some(80)).0.iter().any(|route| !route.uses_new_syntax)
 }
 
-/// The middlewares that a spec defines, for its own routes and for those of others.
-pub fn middlewares_of(spec: &Value) -> Defined {
+/// Parses the middlewares that a spec defines, for its own routes and those of other services.
+pub fn middlewares_of(spec: &Value) -> MiddlewareMap {
     let labels = spec.get("Labels").and_then(Value::as_object).into_iter().flatten();
     let labels = labels.filter_map(|(label, value)| Some((label.as_str(), value.as_str()?)));
-    let sorted = Sorted::of(labels);
-    if sorted.enabled { middleware::defined(&sorted.middlewares) } else { Defined::new() }
+    let grouped = TraefikLabels::of(labels);
+    if grouped.enabled { middleware::parse_all(&grouped.middlewares) } else { MiddlewareMap::new() }
 }
 
-/// Labels by what they are about and its name, without the beginning that they share.
+/// Traefik labels grouped by object kind and name, with their common prefix removed.
 #[derive(Default)]
-struct Sorted<'a> {
+struct TraefikLabels<'a> {
     enabled: bool,
-    routers: Named<'a>,
-    services: Named<'a>,
-    middlewares: Named<'a>,
+    routers: SettingsByName<'a>,
+    services: SettingsByName<'a>,
+    middlewares: SettingsByName<'a>,
 }
 
-type Named<'a> = BTreeMap<&'a str, BTreeMap<String, &'a str>>;
+type SettingsByName<'a> = BTreeMap<&'a str, BTreeMap<String, &'a str>>;
 
-impl<'a> Sorted<'a> {
+impl<'a> TraefikLabels<'a> {
     fn of(labels: impl IntoIterator<Item = (&'a str, &'a str)>) -> Self {
-        let mut sorted = Self::default();
+        let mut grouped = Self::default();
         for (label, value) in labels {
-            sorted.enabled |= label == ENABLE && value.eq_ignore_ascii_case("true");
+            grouped.enabled |= label == ENABLE && value.eq_ignore_ascii_case("true");
             for (prefix, kind) in [
-                ("traefik.http.routers.", &mut sorted.routers),
-                ("traefik.http.services.", &mut sorted.services),
-                ("traefik.http.middlewares.", &mut sorted.middlewares),
+                ("traefik.http.routers.", &mut grouped.routers),
+                ("traefik.http.services.", &mut grouped.services),
+                ("traefik.http.middlewares.", &mut grouped.middlewares),
             ] {
-                // Letters' case does not count, or a label with a capital too many would leave a door open.
+                // Match case-insensitively, or a stray capital letter would silently disable access control.
                 let of = label.split_at_checked(prefix.len());
                 let of = of.filter(|(beginning, _)| beginning.eq_ignore_ascii_case(prefix));
                 if let Some((name, setting)) = of.and_then(|(_, rest)| rest.split_once('.')) {
@@ -132,57 +132,56 @@ impl<'a> Sorted<'a> {
                 }
             }
         }
-        sorted
+        grouped
     }
 }
 
-/// The routes that a service's labels ask for, and what is wrong with the others. `published` is the service's first
-/// published target port.
+/// Parses a service's labels into valid routes and errors. `published` is the service's first published target port.
 #[must_use]
 pub fn routes<'a>(
     labels: impl IntoIterator<Item = (&'a str, &'a str)>,
     published: Option<u16>,
 ) -> (Vec<Route>, Vec<RouteError>) {
-    let sorted = Sorted::of(labels);
+    let grouped = TraefikLabels::of(labels);
     let mut found = Vec::new();
-    let mut wrong = Vec::new();
-    for (name, settings) in sorted.routers.iter().filter(|_| sorted.enabled) {
+    let mut errors = Vec::new();
+    for (name, settings) in grouped.routers.iter().filter(|_| grouped.enabled) {
         let Some(text) = settings.get("rule") else { continue };
-        match read(name, text, settings, &sorted.services, published) {
+        match read(name, text, settings, &grouped.services, published) {
             Ok(route) => found.push(route),
-            Err(error) => wrong.push(error),
+            Err(error) => errors.push(error),
         }
-        let of = service_of(name, settings, &sorted.services);
-        let idle = of.into_iter().flatten().map(|(label, _)| label);
-        let idle = idle.filter(|label| {
+        let of = service_of(name, settings, &grouped.services);
+        let ignored = of.into_iter().flatten().map(|(label, _)| label);
+        let ignored = ignored.filter(|label| {
             !["port", "scheme"]
                 .iter()
                 .any(|known| label.strip_prefix("loadbalancer.server.") == Some(*known))
         });
         let name = (*name).to_owned();
-        wrong.extend(
-            idle.map(|label| RouteError::NoEffect { name: name.clone(), label: label.clone() }),
+        errors.extend(
+            ignored.map(|label| RouteError::NoEffect { name: name.clone(), label: label.clone() }),
         );
     }
-    (found, wrong)
+    (found, errors)
 }
 
-/// What the labels say of the service that a router leads to.
+/// Returns the labels of the Traefik service that a router forwards to.
 fn service_of<'s, 'a>(
     name: &str,
     settings: &BTreeMap<String, &str>,
-    services: &'s Named<'a>,
+    services: &'s SettingsByName<'a>,
 ) -> Option<&'s BTreeMap<String, &'a str>> {
     match settings.get("service") {
-        Some(named) => services.get(of_labels(named)),
+        Some(named) => services.get(strip_provider(named)),
         None => {
             services.get(name).or_else(|| services.values().next().filter(|_| services.len() == 1))
         }
     }
 }
 
-/// A name without the word for where it was defined, where that is in labels.
-pub(crate) fn of_labels(name: &str) -> &str {
+/// Strips the provider suffix `@docker` or `@swarm` from a name.
+pub(crate) fn strip_provider(name: &str) -> &str {
     name.strip_suffix("@docker").or_else(|| name.strip_suffix("@swarm")).unwrap_or(name)
 }
 
@@ -190,73 +189,74 @@ fn read(
     name: &str,
     text: &str,
     settings: &BTreeMap<String, &str>,
-    services: &Named<'_>,
+    services: &SettingsByName<'_>,
     published: Option<u16>,
 ) -> Result<Route, RouteError> {
-    let wrong = |label: &str, value: &str, wanted| RouteError::Value {
+    let invalid = |label: &str, value: &str, expected| RouteError::Value {
         name: name.to_owned(),
         label: label.to_owned(),
         value: value.to_owned(),
-        wanted,
+        expected,
     };
-    let (rule, newer) = Rule::parse_noting(text)
+    let (rule, uses_new_syntax) = Rule::parse_with_compat(text)
         .map_err(|error| RouteError::Rule { name: name.to_owned(), error })?;
-    let said = settings.get("priority");
-    let said = said
-        .map(|value| value.parse::<i64>().map_err(|_| wrong("priority", value, "a whole number")));
-    // As in Traefik 0 says nothing.
-    let said = said.transpose()?.filter(|priority| *priority != 0);
-    let priority = said.unwrap_or(i64::try_from(text.len()).unwrap_or(i64::MAX));
+    let explicit = settings.get("priority");
+    let explicit = explicit.map(|value| {
+        value.parse::<i64>().map_err(|_| invalid("priority", value, "a whole number"))
+    });
+    // As in Traefik, 0 selects the default.
+    let explicit = explicit.transpose()?.filter(|priority| *priority != 0);
+    let priority = explicit.unwrap_or(i64::try_from(text.len()).unwrap_or(i64::MAX));
     let entries = settings.get("entrypoints").copied().unwrap_or("web,websecure");
     let enters = |wanted: &str| entries.split(',').any(|one| one.trim() == wanted);
-    // Which one is named does not matter: there is one.
+    // The resolver's name is ignored, because there is only one.
     let certificate = settings.get("tls.certresolver").is_some_and(|named| !named.is_empty());
-    // Whatever is said of TLS says that it is wanted.
+    // Any TLS option implies TLS.
     let about_tls = certificate || settings.keys().any(|label| label.starts_with("tls."));
     let secure_only = settings.get("tls").map_or(about_tls, |value| is_true(value));
-    let (plain, secure) = (enters("web") && !secure_only, enters("websecure") || secure_only);
-    if !plain && !secure {
-        return Err(wrong("entrypoints", entries, "'web', 'websecure' or both"));
+    let (http, https) = (enters("web") && !secure_only, enters("websecure") || secure_only);
+    if !http && !https {
+        return Err(invalid("entrypoints", entries, "'web', 'websecure' or both"));
     }
     let of = service_of(name, settings, services);
-    let said = |setting: &str| of.and_then(|of| of.get(setting)).copied();
-    let port = match said("loadbalancer.server.port") {
+    let service_setting = |setting: &str| of.and_then(|of| of.get(setting)).copied();
+    let port = match service_setting("loadbalancer.server.port") {
         Some(value) => value
             .parse()
             .ok()
             .filter(|port| *port != 0)
-            .ok_or_else(|| wrong("loadbalancer.server.port", value, "a port"))?,
-        // A route that only sends clients elsewhere leads to no replica.
+            .ok_or_else(|| invalid("loadbalancer.server.port", value, "a port"))?,
+        // A redirect-only route needs no container port.
         None if is_internal(settings) => published.unwrap_or(0),
         None => published.ok_or_else(|| RouteError::NoPort { name: name.to_owned() })?,
     };
-    let h2c = match said("loadbalancer.server.scheme") {
+    let h2c = match service_setting("loadbalancer.server.scheme") {
         None | Some("http") => false,
         Some("h2c") => true,
-        Some(value) => return Err(wrong("loadbalancer.server.scheme", value, "'http' or 'h2c'")),
+        Some(value) => return Err(invalid("loadbalancer.server.scheme", value, "'http' or 'h2c'")),
     };
     Ok(Route {
         name: name.to_owned(),
         rule,
         priority,
-        plain,
-        secure,
+        http,
+        https,
         port,
         h2c,
         certificate,
-        through: settings.get("middlewares").map(|names| list(names)).unwrap_or_default(),
-        withheld: withheld(settings),
-        newer: newer || priority < 0,
+        middlewares: settings.get("middlewares").map(|names| list(names)).unwrap_or_default(),
+        blocked: blocked_reason(settings),
+        uses_new_syntax: uses_new_syntax || priority < 0,
     })
 }
 
-/// It leads to something that Traefik itself answers with.
+/// Whether the router forwards to one of Traefik's internal services.
 fn is_internal(settings: &BTreeMap<String, &str>) -> bool {
     settings.get("service").is_some_and(|service| service.ends_with("@internal"))
 }
 
-/// Why requests may not pass a router although it is known which ones it is for.
-fn withheld(settings: &BTreeMap<String, &str>) -> Option<String> {
+/// Returns the reason why requests that match a router must be rejected, if there is one.
+fn blocked_reason(settings: &BTreeMap<String, &str>) -> Option<String> {
     const KNOWN: [&str; 9] = [
         "rule",
         "rulesyntax",
@@ -272,17 +272,17 @@ fn withheld(settings: &BTreeMap<String, &str>) -> Option<String> {
         KNOWN.contains(&label)
             || ["tls.domains", "observability"].iter().any(|of| label.starts_with(of))
     };
-    // One letter too many in `middlewares`, and everybody would be let in.
+    // Fail closed: a typo in `middlewares` would otherwise admit every client.
     if let Some(other) = settings.keys().find(|label| !harmless(label)) {
-        return Some(format!("shoal does not know the label '{other}' of a router"));
+        return Some(format!("shoal does not know the router label '{other}'"));
     }
     let named = |label: &str| settings.get(label).copied().unwrap_or_default();
     let options = named("tls.options");
     if !matches!(options.split('@').next(), Some("" | "default")) {
-        // They may say that clients have to show a certificate.
-        return Some(format!("shoal does not have the TLS options '{options}'"));
+        // The options might require client certificates.
+        return Some(format!("shoal does not support the TLS options '{options}'"));
     }
-    is_internal(settings).then(|| format!("'{}' is a part of Traefik", named("service")))
+    is_internal(settings).then(|| format!("'{}' is internal to Traefik", named("service")))
 }
 
 #[cfg(test)]
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn the_usual_labels_make_a_route() {
+    fn typical_labels_define_a_route() {
         let labels = [
             ("traefik.http.routers.shop.rule", "Host(`shop.example`)"),
             ("traefik.http.services.shop.loadbalancer.server.port", "8080"),
@@ -310,14 +310,14 @@ mod tests {
         assert_eq!(wrong, [""; 0]);
         let [route] = found.as_slice() else { panic!("{found:?}") };
         assert_eq!((route.port, route.priority, route.h2c), (8080, 20, false));
-        assert!(route.plain && route.secure);
+        assert!(route.http && route.https);
     }
 
     #[test]
-    fn what_is_not_said_is_as_in_traefik() {
+    fn defaults_match_traefik() {
         let rule = ("traefik.http.routers.a.rule", "Path(`/`)");
         assert_eq!(of(&[rule], Some(80)).0[0].port, 80);
-        // The only service there is, whatever it is called.
+        // A single service is used regardless of its name.
         let other = ("traefik.http.services.b.loadbalancer.server.port", "81");
         assert_eq!(of(&[rule, other], Some(80)).0[0].port, 81);
         let third = ("traefik.http.services.c.loadbalancer.server.port", "82");
@@ -325,9 +325,9 @@ mod tests {
         let named = ("traefik.http.routers.a.service", "c");
         assert_eq!(of(&[rule, other, third, named], Some(80)).0[0].port, 82);
         let tls = of(&[rule, ("traefik.http.routers.a.tls", "true")], Some(80)).0;
-        assert_eq!((tls[0].plain, tls[0].secure), (false, true));
+        assert_eq!((tls[0].http, tls[0].https), (false, true));
         let web = of(&[rule, ("traefik.http.routers.a.entrypoints", "web")], Some(80)).0;
-        assert_eq!((web[0].plain, web[0].secure), (true, false));
+        assert_eq!((web[0].http, web[0].https), (true, false));
         assert_eq!(routes([rule], Some(80)), (Vec::new(), Vec::new()));
         assert_eq!(routes([rule, ("traefik.enable", "false")], Some(80)), (Vec::new(), Vec::new()));
     }
@@ -342,44 +342,44 @@ mod tests {
         assert_eq!((of("0"), of("-1"), of("7")), (9, -1, 7));
     }
 
-    /// Tasks are told apart by it, by nodes of all versions.
+    /// Nodes of all versions must derive the same template id.
     #[test]
     fn routes_that_only_some_versions_know_do_not_replace_tasks() {
-        let wanted = |label: &str, value: &str| {
+        let has_routes = |label: &str, value: &str| {
             let labels = serde_json::json!({
                 "traefik.enable": "true",
                 "traefik.http.routers.a.rule": "Path(`/`)",
                 label: value,
             });
-            are_wanted(&serde_json::json!({ "Labels": labels }))
+            has_baseline_routes(&serde_json::json!({ "Labels": labels }))
         };
-        assert!(wanted("unrelated", ""));
-        assert!(wanted("traefik.http.routers.a.middlewares", "auth"));
-        assert!(wanted("traefik.http.routers.a.tls.options", "strict@file"));
-        assert!(!wanted("traefik.http.routers.a.priority", "-1"));
-        assert!(!wanted("traefik.http.routers.a.rule", "HostRegexp(`.*`)"));
+        assert!(has_routes("unrelated", ""));
+        assert!(has_routes("traefik.http.routers.a.middlewares", "auth"));
+        assert!(has_routes("traefik.http.routers.a.tls.options", "strict@file"));
+        assert!(!has_routes("traefik.http.routers.a.priority", "-1"));
+        assert!(!has_routes("traefik.http.routers.a.rule", "HostRegexp(`.*`)"));
     }
 
     #[test]
-    fn a_route_that_keeps_somebody_out_does_so_or_lets_nobody_in() {
+    fn route_with_unknown_access_control_fails_closed() {
         let rule = ("traefik.http.routers.a.rule", "Path(`/`)");
         let with = |label, value| of(&[rule, (label, value)], Some(80)).0.remove(0);
         let auth = with("Traefik.HTTP.Routers.a.Middlewares", "auth@docker, limit");
-        assert_eq!((auth.through.len(), auth.withheld), (2, None));
+        assert_eq!((auth.middlewares.len(), auth.blocked), (2, None));
         for (label, value) in [
             ("traefik.http.routers.a.middleware", "auth"),
             ("traefik.http.routers.a.middlewares[0]", "auth"),
             ("traefik.http.routers.a.tls.options", "client-certificates@file"),
             ("traefik.http.routers.a.service", "api@internal"),
         ] {
-            assert!(with(label, value).withheld.is_some(), "{label}");
+            assert!(with(label, value).blocked.is_some(), "{label}");
         }
         let tls = with("traefik.http.routers.a.tls.options", "default");
-        assert_eq!((tls.plain, tls.secure, tls.withheld), (false, true, None));
+        assert_eq!((tls.http, tls.https, tls.blocked), (false, true, None));
     }
 
     #[test]
-    fn what_has_no_effect_is_said() {
+    fn ignored_labels_are_reported() {
         let labels = [
             ("traefik.http.routers.a.rule", "Path(`/`)"),
             ("traefik.http.services.a.loadbalancer.sticky.cookie", "true"),
@@ -390,9 +390,9 @@ mod tests {
     }
 
     #[test]
-    fn a_label_that_is_wrong_takes_its_route_only() {
+    fn invalid_label_disables_only_its_route() {
         let good = ("traefik.http.routers.good.rule", "Path(`/`)");
-        for (label, value, said) in [
+        for (label, value, expected) in [
             ("traefik.http.routers.bad.rule", "Hast(`x`)", "route 'bad': 'Hast' is not known"),
             ("traefik.http.routers.good2.priority", "x", ""),
             ("traefik.http.routers.good.priority", "1.5", "'priority' has the value '1.5'"),
@@ -401,11 +401,15 @@ mod tests {
             ("traefik.http.services.x.loadbalancer.server.scheme", "https", "not 'http' or 'h2c'"),
         ] {
             let (found, wrong) = of(&[good, (label, value)], Some(80));
-            assert_eq!(wrong.len(), usize::from(!said.is_empty()), "{label} {value}: {wrong:?}");
-            assert!(wrong.iter().all(|wrong| wrong.contains(said)), "{wrong:?}");
+            assert_eq!(
+                wrong.len(),
+                usize::from(!expected.is_empty()),
+                "{label} {value}: {wrong:?}"
+            );
+            assert!(wrong.iter().all(|wrong| wrong.contains(expected)), "{wrong:?}");
             assert_eq!(
                 found.len(),
-                usize::from(label.contains("bad") || said.is_empty()),
+                usize::from(label.contains("bad") || expected.is_empty()),
                 "{label}"
             );
         }

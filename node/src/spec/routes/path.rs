@@ -1,15 +1,17 @@
-//! The path of a request: one way to write it, so that no rule is passed by writing it another way.
+//! Request path normalisation, so that a rule cannot be bypassed with another spelling of the same path.
 //!
-//! `/%61dmin`, `/x/../admin` and `//admin` are `/admin`, for rules and for replicas. What only some servers take for a
-//! slash (`%2F`, a backslash) or for no part of a name (`;x`) stays as it is, since others need it so; rules about paths then
-//! hold for both readings. Where the two would lead to different folders the request is refused.
+//! `/%61dmin`, `/x/../admin` and `//admin` all become `/admin`, both for rules and for replicas. Sequences that only
+//! some servers treat as a slash (`%2F`, a backslash) or as a path parameter (`;x`) are preserved, because other
+//! servers depend on them. Path rules are then matched against both interpretations. A request is rejected if the two
+//! would resolve to different directories.
 
-/// Letters and figures that mean the same with and without percent signs (RFC 3986, section 2.3).
+/// Whether a byte means the same with and without percent-encoding (RFC 3986, section 2.3).
 fn is_unreserved(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_' | b'~')
 }
 
-/// Characters that mean something else when they are written as they are (RFC 3986, section 2.2), and the percent sign.
+/// Whether a byte is reserved (RFC 3986, section 2.2) or the percent sign, so that decoding it would change the
+/// meaning.
 fn is_reserved(byte: u8) -> bool {
     b":/?#[]@!$&'()*+,;=%".contains(&byte)
 }
@@ -17,17 +19,18 @@ fn is_reserved(byte: u8) -> bool {
 /// A request's path, normalised.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Path {
-    /// For the replica.
+    /// The path to forward to the replica.
     clean: String,
-    /// All ways to read it, the first one being `clean`.
+    /// All interpretations of the path, starting with `clean`.
     readings: Vec<String>,
 }
 
 impl Path {
-    /// None where it cannot be passed on: a broken percent sign, a zero byte, or folders that only some servers see.
+    /// Normalises a path. Returns `None` for invalid percent-encoding, a NUL byte, or dot segments that only some
+    /// servers recognise.
     pub fn of(raw: &str) -> Option<Self> {
         if !raw.starts_with('/') {
-            // `*`, of a question about the whole server.
+            // The asterisk form, as in `OPTIONS *`.
             return Some(Self { clean: raw.to_owned(), readings: vec![raw.to_owned()] });
         }
         let clean = without_dots(&unreserved_decoded(raw)?);
@@ -41,24 +44,24 @@ impl Path {
         Some(Self { clean, readings })
     }
 
-    /// As the replica gets it.
+    /// Returns the path to forward to the replica.
     pub fn as_str(&self) -> &str {
         &self.clean
     }
 
-    /// As it may be read: a rule about paths is met when one of these meets it.
+    /// Returns all interpretations of the path. A path rule matches if any of them does.
     pub fn readings(&self) -> &[String] {
         &self.readings
     }
 }
 
-/// The byte that a percent sign and two figures at `at` stand for.
+/// Decodes the percent-escape at `at`.
 fn escaped(bytes: &[u8], at: usize) -> Option<u8> {
-    let figure = |at: usize| char::from(*bytes.get(at)?).to_digit(16);
-    u8::try_from(figure(at + 1)? * 16 + figure(at + 2)?).ok()
+    let digit = |at: usize| char::from(*bytes.get(at)?).to_digit(16);
+    u8::try_from(digit(at + 1)? * 16 + digit(at + 2)?).ok()
 }
 
-/// Decodes what need not be encoded, and writes the rest in capitals.
+/// Decodes unreserved characters, and uppercases the remaining escapes.
 fn unreserved_decoded(raw: &str) -> Option<String> {
     let bytes = raw.as_bytes();
     let mut out = Vec::with_capacity(bytes.len());
@@ -79,26 +82,26 @@ fn unreserved_decoded(raw: &str) -> Option<String> {
     String::from_utf8(out).ok()
 }
 
-/// Decodes all but what would then mean something else. What is not UTF-8 stays encoded.
+/// Decodes everything except reserved characters. Returns the input unchanged if the result is not UTF-8.
 fn decoded(clean: &str) -> String {
     String::from_utf8(unescaped(clean, is_reserved)).unwrap_or_else(|_| clean.to_owned())
 }
 
-/// The bytes that a text with percent signs stands for, but for those that are to stay encoded.
-pub(super) fn unescaped(text: &str, stays: impl Fn(u8) -> bool) -> Vec<u8> {
+/// Percent-decodes `text`, except for the bytes for which `keep_encoded` returns `true`.
+pub(super) fn unescaped(text: &str, keep_encoded: impl Fn(u8) -> bool) -> Vec<u8> {
     let bytes = text.as_bytes();
     let mut out = Vec::with_capacity(bytes.len());
     let mut at = 0;
     while let Some(&byte) = bytes.get(at) {
         let plain = if byte == b'%' { escaped(bytes, at) } else { None };
-        let plain = plain.filter(|plain| !stays(*plain));
+        let plain = plain.filter(|plain| !keep_encoded(*plain));
         out.push(plain.unwrap_or(byte));
         at += if plain.is_some() { 3 } else { 1 };
     }
     out
 }
 
-/// Without `.`, `..` and empty parts (RFC 3986, section 5.2.4).
+/// Removes `.`, `..` and empty segments (RFC 3986, section 5.2.4).
 fn without_dots(path: &str) -> String {
     let mut kept: Vec<&str> = Vec::new();
     for part in path.split('/') {
@@ -108,12 +111,13 @@ fn without_dots(path: &str) -> String {
             part => kept.push(part),
         }
     }
-    let folder = ["/", "/.", "/.."].iter().any(|end| path.ends_with(end)) && !kept.is_empty();
-    format!("/{}{}", kept.join("/"), if folder { "/" } else { "" })
+    let trailing_slash =
+        ["/", "/.", "/.."].iter().any(|end| path.ends_with(end)) && !kept.is_empty();
+    format!("/{}{}", kept.join("/"), if trailing_slash { "/" } else { "" })
 }
 
-/// As servers read it that take more than a slash for a slash, and leave out what follows a semicolon. None: by them it
-/// leads to another folder.
+/// Interprets the path like a server that also accepts encoded slashes and backslashes as separators, and strips path
+/// parameters. Returns `None` if that reveals a dot segment.
 fn lenient(clean: &str) -> Option<String> {
     let slashes = clean.replace("%2F", "/").replace("%5C", "/").replace('\\', "/");
     let semicolons = slashes.replace("%3B", ";");
@@ -132,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_path_is_written_in_one_way() {
+    fn paths_are_normalised() {
         for (raw, clean) in [
             ("/%61dmin", "/admin"),
             ("/x/../admin", "/admin"),
@@ -147,14 +151,14 @@ mod tests {
         ] {
             assert_eq!(Path::of(raw).unwrap().as_str(), clean, "{raw}");
         }
-        // What no replica should have to make sense of.
+        // Malformed or ambiguous paths are rejected.
         for raw in ["/%", "/%4", "/%zz", "/a%00b", "/x%2f..%2fadmin", "/x/..;/admin", "/x\\..\\y"] {
             assert_eq!(Path::of(raw), None, "{raw}");
         }
     }
 
     #[test]
-    fn rules_see_all_that_a_server_may_read() {
+    fn rules_see_every_interpretation_of_a_path() {
         let readings = |raw: &str| Path::of(raw).unwrap().readings().to_vec();
         assert_eq!(readings("/admin"), ["/admin"]);
         assert_eq!(readings("/a%20b"), ["/a%20b", "/a b"]);
@@ -165,7 +169,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_clean_stays_so(raw in "/[a./%;2eEfF5cC\\\\ä]{0,30}") {
+        fn normalisation_is_idempotent(raw in "/[a./%;2eEfF5cC\\\\ä]{0,30}") {
             if let Some(path) = Path::of(&raw) {
                 prop_assert_eq!(Path::of(path.as_str()), Some(path.clone()));
                 let stays = |one: &String| !one.split('/').any(|part| part == "..");

@@ -1,10 +1,10 @@
-//! Regular expressions in labels, and the names in braces that Traefik 2 has instead.
+//! Regular expressions in labels, and Traefik 2's `{name:regex}` placeholders.
 
 use std::fmt;
 
 use regex_lite::Regex;
 
-/// The longest pattern, in bytes.
+/// Maximum length of a pattern, in bytes.
 const MAX_BYTES: usize = 1024;
 
 /// A regular expression, compared by its text.
@@ -13,7 +13,7 @@ pub struct Pattern(Regex);
 
 impl Pattern {
     /// # Errors
-    /// What is wrong with it, in words.
+    /// Returns a message if the pattern is too long or invalid.
     pub fn new(text: &str) -> Result<Self, String> {
         if text.len() > MAX_BYTES {
             return Err(format!("it has {} bytes, more than {MAX_BYTES}", text.len()));
@@ -21,16 +21,16 @@ impl Pattern {
         Regex::new(text).map(Self).map_err(|error| error.to_string())
     }
 
-    pub fn fits(&self, text: &str) -> bool {
+    pub fn is_match(&self, text: &str) -> bool {
         self.0.is_match(text)
     }
 
-    /// The text with `to` in place of each part that fits; `$1` in it stands for the first group. None where nothing fits.
+    /// Replaces every match with `to`, in which `$1` is the first group. Returns `None` if there is no match.
     pub fn replaced(&self, text: &str, to: &str) -> Option<String> {
-        self.fits(text).then(|| self.0.replace_all(text, to).into_owned())
+        self.is_match(text).then(|| self.0.replace_all(text, to).into_owned())
     }
 
-    /// The text without what fits at its beginning, and what that was.
+    /// Splits `text` into a non-empty matching prefix and the rest.
     pub fn split<'a>(&self, text: &'a str) -> Option<(&'a str, &'a str)> {
         let found = self.0.find(text).filter(|found| found.start() == 0 && found.end() > 0)?;
         text.split_at_checked(found.end())
@@ -57,12 +57,12 @@ impl fmt::Debug for Pattern {
     }
 }
 
-/// The regular expression for a text with names in braces (`/articles/{id:[0-9]+}`); none where it has none. `any` is what
-/// a name without an expression stands for.
+/// Converts text with placeholders (`/articles/{id:[0-9]+}`) into a regular expression, or returns `None` if it has
+/// none. `any` is the expression for a placeholder that does not specify one.
 pub(super) fn of_template(text: &str, any: &str) -> Option<String> {
     let (mut out, mut rest, mut found) = (String::new(), text, false);
     while let Some((before, after)) = rest.split_once('{') {
-        // Anything else in braces is a repetition.
+        // Braces that do not start with a letter are a repetition operator.
         if !after.starts_with(|c: char| c.is_ascii_alphabetic()) {
             return None;
         }
@@ -76,7 +76,7 @@ pub(super) fn of_template(text: &str, any: &str) -> Option<String> {
     found.then(|| out + &regex_lite::escape(rest))
 }
 
-/// Where the brace is closed that was opened before the text.
+/// Returns the position of the brace that closes one opened just before `text`.
 fn closing(text: &str) -> Option<usize> {
     let mut open = 1;
     text.char_indices().find_map(|(at, c)| {
@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_in_braces_become_expressions() {
+    fn placeholders_become_expressions() {
         let of = |text: &str| of_template(text, "[^/]+");
         assert_eq!(of("/a.b/{id:[0-9]{2}}/x").unwrap(), r"/a\.b/(?:[0-9]{2})/x");
         assert_eq!(of("{sub}.example").unwrap(), r"(?:[^/]+)\.example");

@@ -1,18 +1,18 @@
-//! Ranges of addresses that clients may have: `10.0.0.0/8`, `2001:db8::/32`, or one address.
+//! Client address ranges: `10.0.0.0/8`, `2001:db8::/32`, or a single address.
 
 use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
 
-/// Addresses that begin with the same bits.
+/// An IPv4 or IPv6 CIDR range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Range {
+pub struct IpRange {
     first: IpAddr,
-    /// Bits that they share.
+    /// Prefix length.
     prefix: u32,
 }
 
-/// The address as a number, and how many bits it has.
+/// Returns the address as an integer, and its width in bits.
 fn bits(address: IpAddr) -> (u128, u32) {
     match address {
         IpAddr::V4(address) => (u128::from(address.to_bits()), 32),
@@ -20,15 +20,15 @@ fn bits(address: IpAddr) -> (u128, u32) {
     }
 }
 
-impl Range {
+impl IpRange {
     pub fn contains(&self, address: IpAddr) -> bool {
-        let ((first, size), (other, as_large)) = (bits(self.first), bits(address.to_canonical()));
-        // All bits differ by right where none is shared: a shift by the whole width is none that a number has.
-        size == as_large && (first ^ other).checked_shr(size - self.prefix).unwrap_or(0) == 0
+        let ((first, size), (other, other_size)) = (bits(self.first), bits(address.to_canonical()));
+        // An IPv6 prefix of 0 shifts by the full width, which overflows. It matches every address.
+        size == other_size && (first ^ other).checked_shr(size - self.prefix).unwrap_or(0) == 0
     }
 }
 
-impl FromStr for Range {
+impl FromStr for IpRange {
     type Err = ();
 
     fn from_str(text: &str) -> Result<Self, ()> {
@@ -43,7 +43,7 @@ impl FromStr for Range {
     }
 }
 
-impl fmt::Display for Range {
+impl fmt::Display for IpRange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}", self.first, self.prefix)
     }
@@ -54,16 +54,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_is_in_a_range_when_it_begins_alike() {
+    fn range_contains_addresses_with_its_prefix() {
         let has = |range: &str, address: &str| {
-            range.parse::<Range>().unwrap().contains(address.parse().unwrap())
+            range.parse::<IpRange>().unwrap().contains(address.parse().unwrap())
         };
         assert!(has("10.0.0.0/8", "10.9.8.7") && !has("10.0.0.0/8", "11.0.0.0"));
         assert!(has("10.0.0.1", "::ffff:10.0.0.1") && !has("10.0.0.1", "10.0.0.2"));
         assert!(has("0.0.0.0/0", "1.2.3.4") && !has("0.0.0.0/0", "::1"));
         assert!(has("::/0", "2001:db8::1") && has("2001:db8::/32", "2001:db8:1::1"));
         for wrong in ["", "a", "10.0.0.0/33", "10.0.0.0/", "10.0.0/8", "::/129", "1.2.3.4/-1"] {
-            assert!(wrong.parse::<Range>().is_err(), "{wrong}");
+            assert!(wrong.parse::<IpRange>().is_err(), "{wrong}");
         }
     }
 }

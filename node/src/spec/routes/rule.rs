@@ -1,5 +1,4 @@
-//! Which requests a route is for: Traefik's rules, as people have them in their labels. How they are written is in
-//! `syntax.rs`.
+//! Matches requests against Traefik's routing rules. The parser is in `syntax.rs`.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -7,53 +6,52 @@ use std::net::IpAddr;
 
 use super::path::unescaped;
 use super::pattern::Pattern;
-use super::range::Range;
+use super::range::IpRange;
 use super::syntax::{self, RuleError};
 
-/// A rule, understood.
+/// A parsed routing rule.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Rule {
-    /// The request's host name, without port, is one of these; letters' case and a dot at the end do not count.
+    /// The request's host name, without port, is one of these. Case and a trailing dot are ignored.
     Host(Vec<String>),
-    /// The host name, in lower case, fits.
-    HostLike(Pattern),
+    /// The lowercase host name matches the pattern.
+    HostRegexp(Pattern),
     /// The path is one of these.
     Path(Vec<String>),
     /// The path begins with one of these.
     PathPrefix(Vec<String>),
-    PathLike(Pattern),
+    PathRegexp(Pattern),
     /// The method is one of these.
     Method(Vec<String>),
     /// A header has this value.
     Header(String, String),
-    HeaderLike(String, Pattern),
-    /// A word of the query has this value.
+    HeaderRegexp(String, Pattern),
+    /// A query parameter has this value.
     Query(String, String),
-    QueryLike(String, Pattern),
+    QueryRegexp(String, Pattern),
     /// The client's address is in one of these.
-    Client(Vec<Range>),
+    ClientIp(Vec<IpRange>),
     Not(Box<Rule>),
     All(Vec<Rule>),
     Any(Vec<Rule>),
 }
 
-/// What a rule is asked about.
+/// The parts of an HTTP request that rules match on.
 pub trait Request {
     /// The host name, without port.
     fn host(&self) -> &str;
-    /// All ways to read the path: see [`super::path`].
+    /// All interpretations of the path. See [`super::path`].
     fn paths(&self) -> &[String];
-    /// What follows the question mark.
+    /// The query string, without the question mark.
     fn query(&self) -> &str;
     fn method(&self) -> &str;
-    /// Whether one of the values of a header fits.
-    fn has_header(&self, name: &str, fits: &dyn Fn(&str) -> bool) -> bool;
+    /// Whether any value of the header satisfies the predicate.
+    fn has_header(&self, name: &str, predicate: &dyn Fn(&str) -> bool) -> bool;
     fn client(&self) -> IpAddr;
 }
 
 impl Rule {
-    /// The host names that requests may have, in lower case; not those that are only excluded, and none that cannot be a
-    /// name in DNS.
+    /// Returns the lowercase host names that the rule matches, excluding negated names and invalid DNS names.
     pub fn names(&self) -> BTreeSet<String> {
         match self {
             Self::Host(hosts) => {
@@ -65,47 +63,49 @@ impl Rule {
         }
     }
 
-    /// Reads a rule.
+    /// Parses a rule.
     ///
     /// # Errors
     /// [`RuleError`].
     pub fn parse(text: &str) -> Result<Self, RuleError> {
-        Self::parse_noting(text).map(|(rule, _)| rule)
+        Self::parse_with_compat(text).map(|(rule, _)| rule)
     }
 
-    /// As [`Self::parse`], and whether the first version of shoal did not understand the rule.
-    pub(super) fn parse_noting(text: &str) -> Result<(Self, bool), RuleError> {
+    /// Like [`Self::parse`], but also returns whether the rule uses syntax that shoal's first release did not support.
+    pub(super) fn parse_with_compat(text: &str) -> Result<(Self, bool), RuleError> {
         syntax::read(text)
     }
 
-    /// Whether the rule is about this request.
+    /// Whether the rule matches a request.
     pub fn matches(&self, request: &impl Request) -> bool {
         match self {
             Self::Host(hosts) => {
-                let asked = without_dot(request.host());
-                hosts.iter().any(|host| without_dot(host).eq_ignore_ascii_case(asked))
+                let actual = without_dot(request.host());
+                hosts.iter().any(|host| without_dot(host).eq_ignore_ascii_case(actual))
             }
-            Self::HostLike(pattern) => {
-                pattern.fits(&without_dot(request.host()).to_ascii_lowercase())
+            Self::HostRegexp(pattern) => {
+                pattern.is_match(&without_dot(request.host()).to_ascii_lowercase())
             }
-            Self::Path(paths) => request.paths().iter().any(|asked| paths.contains(asked)),
+            Self::Path(paths) => request.paths().iter().any(|actual| paths.contains(actual)),
             Self::PathPrefix(paths) => {
-                let asked = request.paths();
-                paths.iter().any(|path| asked.iter().any(|asked| asked.starts_with(path)))
+                let actual = request.paths();
+                paths.iter().any(|path| actual.iter().any(|actual| actual.starts_with(path)))
             }
-            Self::PathLike(pattern) => request.paths().iter().any(|asked| pattern.fits(asked)),
+            Self::PathRegexp(pattern) => {
+                request.paths().iter().any(|actual| pattern.is_match(actual))
+            }
             Self::Method(methods) => {
                 methods.iter().any(|method| method.eq_ignore_ascii_case(request.method()))
             }
             Self::Header(name, value) => request.has_header(name, &|found| found == value),
-            Self::HeaderLike(name, pattern) => {
-                request.has_header(name, &|found| pattern.fits(found))
+            Self::HeaderRegexp(name, pattern) => {
+                request.has_header(name, &|found| pattern.is_match(found))
             }
-            Self::Query(name, value) => asks(request.query(), name, &|found| found == value),
-            Self::QueryLike(name, pattern) => {
-                asks(request.query(), name, &|found| pattern.fits(found))
+            Self::Query(name, value) => has_param(request.query(), name, &|found| found == value),
+            Self::QueryRegexp(name, pattern) => {
+                has_param(request.query(), name, &|found| pattern.is_match(found))
             }
-            Self::Client(ranges) => ranges.iter().any(|range| range.contains(request.client())),
+            Self::ClientIp(ranges) => ranges.iter().any(|range| range.contains(request.client())),
             Self::Not(rule) => !rule.matches(request),
             Self::All(rules) => rules.iter().all(|rule| rule.matches(request)),
             Self::Any(rules) => rules.iter().any(|rule| rule.matches(request)),
@@ -113,26 +113,26 @@ impl Rule {
     }
 }
 
-/// A name is the same with and without the dot that says that it is whole.
+/// Strips the trailing dot of a fully qualified name.
 fn without_dot(host: &str) -> &str {
     host.strip_suffix('.').unwrap_or(host)
 }
 
-/// Whether a query says something of a word that fits.
-fn asks(query: &str, name: &str, fits: &dyn Fn(&str) -> bool) -> bool {
+/// Whether a query has a parameter `name` whose value satisfies the predicate.
+fn has_param(query: &str, name: &str, predicate: &dyn Fn(&str) -> bool) -> bool {
     query.split('&').any(|pair| {
-        let (word, value) = pair.split_once('=').unwrap_or((pair, ""));
-        plain(word) == name && fits(&plain(value))
+        let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
+        form_decode(key) == name && predicate(&form_decode(value))
     })
 }
 
-/// A part of a query as it was before a form encoded it.
-fn plain(text: &str) -> String {
+/// Decodes a form-encoded query component.
+fn form_decode(text: &str) -> String {
     let bytes = unescaped(&text.replace('+', " "), |_| false);
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
-/// Letters, digits and hyphens between dots, and no address.
+/// Whether `text` is a valid DNS name and not an IP address.
 fn is_dns_name(text: &str) -> bool {
     let label = |label: &str| {
         let inner = label.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-');
@@ -153,17 +153,17 @@ impl fmt::Display for Rule {
         };
         match self {
             Self::Host(hosts) => listed(f, "Host", hosts),
-            Self::HostLike(pattern) => write!(f, "HostRegexp(`{pattern}`)"),
+            Self::HostRegexp(pattern) => write!(f, "HostRegexp(`{pattern}`)"),
             Self::Path(paths) => listed(f, "Path", paths),
             Self::PathPrefix(paths) => listed(f, "PathPrefix", paths),
-            Self::PathLike(pattern) => write!(f, "PathRegexp(`{pattern}`)"),
+            Self::PathRegexp(pattern) => write!(f, "PathRegexp(`{pattern}`)"),
             Self::Method(methods) => listed(f, "Method", methods),
             Self::Header(name, value) => write!(f, "Header(`{name}`, `{value}`)"),
-            Self::HeaderLike(name, pattern) => write!(f, "HeaderRegexp(`{name}`, `{pattern}`)"),
-            Self::Query(word, value) => write!(f, "Query(`{word}`, `{value}`)"),
-            Self::QueryLike(word, pattern) => write!(f, "QueryRegexp(`{word}`, `{pattern}`)"),
-            Self::Client(ranges) => {
-                let ranges: Vec<String> = ranges.iter().map(Range::to_string).collect();
+            Self::HeaderRegexp(name, pattern) => write!(f, "HeaderRegexp(`{name}`, `{pattern}`)"),
+            Self::Query(key, value) => write!(f, "Query(`{key}`, `{value}`)"),
+            Self::QueryRegexp(key, pattern) => write!(f, "QueryRegexp(`{key}`, `{pattern}`)"),
+            Self::ClientIp(ranges) => {
+                let ranges: Vec<String> = ranges.iter().map(IpRange::to_string).collect();
                 listed(f, "ClientIP", &ranges)
             }
             Self::Not(rule) => write!(f, "!{rule}"),
@@ -195,37 +195,40 @@ mod tests {
         fn method(&self) -> &str {
             "GET"
         }
-        fn has_header(&self, name: &str, fits: &dyn Fn(&str) -> bool) -> bool {
-            name.eq_ignore_ascii_case("x-version") && fits("2")
+        fn has_header(&self, name: &str, predicate: &dyn Fn(&str) -> bool) -> bool {
+            name.eq_ignore_ascii_case("x-version") && predicate("2")
         }
         fn client(&self) -> IpAddr {
             "10.0.0.7".parse().unwrap()
         }
     }
 
-    fn says(rule: &str, host: &'static str, address: &'static str) -> bool {
+    fn is_match(rule: &str, host: &'static str, address: &'static str) -> bool {
         let (path, query) = address.split_once('?').unwrap_or((address, ""));
         Rule::parse(rule).unwrap().matches(&Get(host, Path::of(path).unwrap(), query))
     }
 
     #[test]
     fn rules_mean_what_they_mean_in_traefik() {
-        assert!(says("Host(`a.example`)", "A.Example", "/"));
-        assert!(!says("Host(`a.example`)", "b.example", "/"));
-        assert!(says("Host(`a.example`, `b.example`)", "b.example", "/"));
-        assert!(says("Host(\"a.example\") && PathPrefix(`/api`)", "a.example", "/api/1"));
-        assert!(!says("Host(`a.example`)&&PathPrefix(`/api`)", "a.example", "/other"));
-        assert!(says("Host(`a`) || Host(`b`) && Path(`/x`)", "a", "/y"), "&& binds more closely");
-        assert!(!says("(Host(`a`) || Host(`b`)) && Path(`/x`)", "a", "/y"));
-        assert!(says("!Path(`/x`) && Method(`get`)", "a", "/y"));
-        assert!(says("Headers(`X-Version`, `2`)", "a", "/"));
-        assert!(says(" ( ( Path( `/a b` , `/c` ) ) ) ", "a", "/c"));
+        assert!(is_match("Host(`a.example`)", "A.Example", "/"));
+        assert!(!is_match("Host(`a.example`)", "b.example", "/"));
+        assert!(is_match("Host(`a.example`, `b.example`)", "b.example", "/"));
+        assert!(is_match("Host(\"a.example\") && PathPrefix(`/api`)", "a.example", "/api/1"));
+        assert!(!is_match("Host(`a.example`)&&PathPrefix(`/api`)", "a.example", "/other"));
+        assert!(
+            is_match("Host(`a`) || Host(`b`) && Path(`/x`)", "a", "/y"),
+            "&& has higher precedence"
+        );
+        assert!(!is_match("(Host(`a`) || Host(`b`)) && Path(`/x`)", "a", "/y"));
+        assert!(is_match("!Path(`/x`) && Method(`get`)", "a", "/y"));
+        assert!(is_match("Headers(`X-Version`, `2`)", "a", "/"));
+        assert!(is_match(" ( ( Path( `/a b` , `/c` ) ) ) ", "a", "/c"));
     }
 
     #[test]
-    fn what_is_closed_stays_closed_however_it_is_written() {
+    fn excluded_path_cannot_be_reached_by_another_spelling() {
         let open = "Host(`a`) && !PathPrefix(`/admin`)";
-        assert!(says(open, "a", "/") && says(open, "a.", "/other"));
+        assert!(is_match(open, "a", "/") && is_match(open, "a.", "/other"));
         for path in [
             "/admin",
             "/%61dmin",
@@ -236,33 +239,36 @@ mod tests {
             "/;x/admin",
             "/%5cadmin",
         ] {
-            assert!(!says(open, "a", path), "{path}");
-            assert!(says("PathPrefix(`/admin`)", "a", path), "{path}");
+            assert!(!is_match(open, "a", path), "{path}");
+            assert!(is_match("PathPrefix(`/admin`)", "a", path), "{path}");
         }
     }
 
     #[test]
     fn expressions_mean_what_they_mean_in_traefik() {
-        assert!(says("HostRegexp(`^[a-z]+\\.example$`)", "A.Example.", "/"));
-        assert!(!says("HostRegexp(`^[a-z]+\\.example$`)", "a.b.example", "/"));
-        assert!(says("HostRegexp(`{sub:[a-z]+}.example`)", "a.example", "/"));
-        assert!(says("HostRegexp(`x`, `{sub}.example`)", "a.example", "/"));
-        assert!(!says("HostRegexp(`{sub}.example`)", "aXexample", "/"));
-        assert!(says("PathRegexp(`\\.(jpg|png)$`)", "a", "/x/y.png"));
-        assert!(says("Path(`/articles/{id:[0-9]+}`)", "a", "/articles/42"));
-        assert!(!says("Path(`/articles/{id:[0-9]+}`)", "a", "/articles/42/x"));
-        assert!(says("PathPrefix(`/x`, `/articles/{id}`)", "a", "/articles/b/c"));
-        assert!(says("HeadersRegexp(`X-Version`, `^[0-9]$`)", "a", "/"));
-        assert!(says("Query(`a`, `b c`)", "a", "/?x&a=b+c") && !says("Query(`a`)", "a", "/?a=1"));
-        assert!(says("Query(`a=1`, `b=2`)", "a", "/?b=2&a=1"));
-        assert!(!says("Query(`a=1`, `b=2`)", "a", "/?a=1"));
-        assert!(says("QueryRegexp(`a`, `^%$`)", "a", "/?a=%25"));
-        assert!(says("ClientIP(`192.168.0.0/16`, `10.0.0.0/8`)", "a", "/"));
-        assert!(!says("ClientIP(`10.0.0.8`)", "a", "/"));
+        assert!(is_match("HostRegexp(`^[a-z]+\\.example$`)", "A.Example.", "/"));
+        assert!(!is_match("HostRegexp(`^[a-z]+\\.example$`)", "a.b.example", "/"));
+        assert!(is_match("HostRegexp(`{sub:[a-z]+}.example`)", "a.example", "/"));
+        assert!(is_match("HostRegexp(`x`, `{sub}.example`)", "a.example", "/"));
+        assert!(!is_match("HostRegexp(`{sub}.example`)", "aXexample", "/"));
+        assert!(is_match("PathRegexp(`\\.(jpg|png)$`)", "a", "/x/y.png"));
+        assert!(is_match("Path(`/articles/{id:[0-9]+}`)", "a", "/articles/42"));
+        assert!(!is_match("Path(`/articles/{id:[0-9]+}`)", "a", "/articles/42/x"));
+        assert!(is_match("PathPrefix(`/x`, `/articles/{id}`)", "a", "/articles/b/c"));
+        assert!(is_match("HeadersRegexp(`X-Version`, `^[0-9]$`)", "a", "/"));
+        assert!(
+            is_match("Query(`a`, `b c`)", "a", "/?x&a=b+c")
+                && !is_match("Query(`a`)", "a", "/?a=1")
+        );
+        assert!(is_match("Query(`a=1`, `b=2`)", "a", "/?b=2&a=1"));
+        assert!(!is_match("Query(`a=1`, `b=2`)", "a", "/?a=1"));
+        assert!(is_match("QueryRegexp(`a`, `^%$`)", "a", "/?a=%25"));
+        assert!(is_match("ClientIP(`192.168.0.0/16`, `10.0.0.0/8`)", "a", "/"));
+        assert!(!is_match("ClientIP(`10.0.0.8`)", "a", "/"));
     }
 
     #[test]
-    fn the_names_of_a_rule_are_those_that_requests_may_have() {
+    fn names_lists_the_valid_matched_hosts() {
         let names = |rule: &str| Vec::from_iter(Rule::parse(rule).unwrap().names());
         assert_eq!(
             names("Host(`B.example`, `a`) && PathPrefix(`/x`) || Host(`a`)"),
@@ -274,15 +280,15 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_understood_is_said() {
+    fn syntax_errors_are_reported() {
         let error = |rule: &str| Rule::parse(rule).unwrap_err().to_string();
         assert!(error("HostSNI(`*`)").contains("'HostSNI' is not known"));
         assert!(error("PathRegexp(`(`)").contains("the expression '(' cannot be used"));
         assert!(error("ClientIP(`10.0.0.0/99`)").contains("ranges"));
-        assert_eq!(error("Host(`a`) &&"), "a matcher is missing at character 13");
-        assert_eq!(error("Host(a)"), "a text between backquotes is missing at character 6");
-        assert_eq!(error("Host(`ä`"), "')' is missing at character 9");
-        assert_eq!(error("Host(`a`) Host(`b`)"), "the end is missing at character 11");
+        assert_eq!(error("Host(`a`) &&"), "expected a matcher at character 13");
+        assert_eq!(error("Host(a)"), "expected a string in backquotes at character 6");
+        assert_eq!(error("Host(`ä`"), "expected ')' at character 9");
+        assert_eq!(error("Host(`a`) Host(`b`)"), "expected the end of the rule at character 11");
         assert_eq!(error("Header(`a`)"), "'Header' takes a name and a value");
         assert!(error(&"(".repeat(100)).contains("nested"));
         assert!(error(&"x".repeat(5000)).contains("5000 bytes"));
@@ -295,7 +301,7 @@ mod tests {
         }
 
         #[test]
-        fn a_rule_reads_as_it_is_shown(host in "[a-z.]{1,9}", path in "/[a-z/]{0,9}", not in any::<bool>()) {
+        fn rule_round_trips_through_display(host in "[a-z.]{1,9}", path in "/[a-z/]{0,9}", not in any::<bool>()) {
             let not = if not { "!" } else { "" };
             let rule = Rule::parse(&format!("{not}(Host(`{host}`) || Path(`{path}`)) && Method(`GET`)")).unwrap();
             prop_assert_eq!(Rule::parse(&rule.to_string()).unwrap(), rule);

@@ -1,4 +1,4 @@
-//! How rules are written.
+//! The parser for routing rules.
 //!
 //! ```text
 //! rule    := both ( "||" both )*
@@ -6,21 +6,21 @@
 //! one     := "!" one | "(" rule ")" | Matcher "(" `text` ( "," `text` )* ")"
 //! ```
 //!
-//! A text stands between backquotes or double quotes. Known matchers: `Host`, `Path`, `PathPrefix`, `Method`, `ClientIP`,
-//! `Header` and `Query` with a name and a value, and with regular expressions `HostRegexp`, `PathRegexp`, `HeaderRegexp`
-//! and `QueryRegexp`. Traefik 2 says `Headers`, `HeadersRegexp` and `Query(`a=b`)`, and has expressions in braces in texts
-//! for hosts and paths. A matcher that is not known makes the whole rule an error: a rule that is half understood
-//! would send requests where they do not belong.
+//! Strings are enclosed in backquotes or double quotes. The supported matchers are `Host`, `Path`, `PathPrefix`,
+//! `Method` and `ClientIP`; `Header` and `Query`, which take a name and a value; and `HostRegexp`, `PathRegexp`,
+//! `HeaderRegexp` and `QueryRegexp`. Traefik 2's `Headers`, `HeadersRegexp`, `Query` with `a=b` pairs, and placeholders
+//! in hosts and paths are accepted too. An unknown matcher invalidates the whole rule, because a partially understood
+//! rule would misroute requests.
 
 use super::pattern::{Pattern, of_template};
 use super::rule::Rule;
 
-/// How deeply a rule may be nested.
+/// Maximum nesting depth of a rule.
 const MAX_DEPTH: usize = 32;
-/// The longest rule, in bytes.
+/// Maximum length of a rule, in bytes.
 const MAX_BYTES: usize = 4096;
 
-/// Why a rule is not understood, and where.
+/// An error from parsing a rule.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RuleError {
     #[error("the rule has {0} bytes, more than {MAX_BYTES}")]
@@ -28,51 +28,51 @@ pub enum RuleError {
     #[error("the rule is nested more than {MAX_DEPTH} levels deep")]
     TooDeep,
     #[error(
-        "'{0}' is not known here: Host, Path, PathPrefix, Method, Header, Query and ClientIP are, and HostRegexp, PathRegexp, HeaderRegexp and QueryRegexp"
+        "'{0}' is not known here: the supported matchers are Host, Path, PathPrefix, Method, Header, Query, ClientIP, HostRegexp, PathRegexp, HeaderRegexp and QueryRegexp"
     )]
     UnknownMatcher(String),
     #[error("'{0}' takes {1}")]
     Arguments(String, &'static str),
     #[error("the expression '{text}' cannot be used: {error}")]
     Expression { text: String, error: String },
-    #[error("{wanted} is missing at character {at}")]
-    Expected { wanted: &'static str, at: usize },
+    #[error("expected {expected} at character {at}")]
+    Expected { expected: &'static str, at: usize },
 }
 
-/// A rule, and whether the first version of shoal did not understand it.
+/// Parses a rule. Also returns whether it uses syntax that shoal's first release did not support.
 pub(super) fn read(text: &str) -> Result<(Rule, bool), RuleError> {
     if text.len() > MAX_BYTES {
         return Err(RuleError::TooLong(text.len()));
     }
-    let mut parser = Parser { text, at: 0, newer: false };
-    let rule = parser.any(0)?;
-    parser.skip_blanks();
+    let mut parser = Parser { text, at: 0, uses_new_syntax: false };
+    let rule = parser.parse_or(0)?;
+    parser.skip_whitespace();
     if parser.at < text.len() {
-        return Err(parser.expected("the end"));
+        return Err(parser.expected("the end of the rule"));
     }
-    Ok((rule, parser.newer))
+    Ok((rule, parser.uses_new_syntax))
 }
 
 struct Parser<'a> {
     text: &'a str,
     at: usize,
-    newer: bool,
+    uses_new_syntax: bool,
 }
 
-/// What the first version knew.
-const FIRST: [&str; 6] = ["Host", "Path", "PathPrefix", "Method", "Header", "Headers"];
+/// The matchers that the first release supported.
+const BASELINE_MATCHERS: [&str; 6] = ["Host", "Path", "PathPrefix", "Method", "Header", "Headers"];
 
 impl Parser<'_> {
     fn rest(&self) -> &str {
         self.text.get(self.at..).unwrap_or_default()
     }
 
-    fn skip_blanks(&mut self) {
+    fn skip_whitespace(&mut self) {
         self.at = self.text.len() - self.rest().trim_start().len();
     }
 
     fn take(&mut self, token: &str) -> bool {
-        self.skip_blanks();
+        self.skip_whitespace();
         let found = self.rest().starts_with(token);
         if found {
             self.at += token.len();
@@ -80,39 +80,39 @@ impl Parser<'_> {
         found
     }
 
-    fn expected(&self, wanted: &'static str) -> RuleError {
+    fn expected(&self, expected: &'static str) -> RuleError {
         let at = self.text.get(..self.at).map_or(0, |before| before.chars().count()) + 1;
-        RuleError::Expected { wanted, at }
+        RuleError::Expected { expected, at }
     }
 
-    fn any(&mut self, depth: usize) -> Result<Rule, RuleError> {
-        let mut rules = vec![self.all(depth)?];
+    fn parse_or(&mut self, depth: usize) -> Result<Rule, RuleError> {
+        let mut rules = vec![self.parse_and(depth)?];
         while self.take("||") {
-            rules.push(self.all(depth)?);
+            rules.push(self.parse_and(depth)?);
         }
         Ok(one_or(rules, Rule::Any))
     }
 
-    fn all(&mut self, depth: usize) -> Result<Rule, RuleError> {
-        let mut rules = vec![self.one(depth)?];
+    fn parse_and(&mut self, depth: usize) -> Result<Rule, RuleError> {
+        let mut rules = vec![self.parse_unary(depth)?];
         while self.take("&&") {
-            rules.push(self.one(depth)?);
+            rules.push(self.parse_unary(depth)?);
         }
         Ok(one_or(rules, Rule::All))
     }
 
-    fn one(&mut self, depth: usize) -> Result<Rule, RuleError> {
+    fn parse_unary(&mut self, depth: usize) -> Result<Rule, RuleError> {
         if depth >= MAX_DEPTH {
             return Err(RuleError::TooDeep);
         }
         if self.take("!") {
-            return Ok(Rule::Not(Box::new(self.one(depth + 1)?)));
+            return Ok(Rule::Not(Box::new(self.parse_unary(depth + 1)?)));
         }
         if self.take("(") {
-            let rule = self.any(depth + 1)?;
+            let rule = self.parse_or(depth + 1)?;
             return if self.take(")") { Ok(rule) } else { Err(self.expected("')'")) };
         }
-        self.skip_blanks();
+        self.skip_whitespace();
         let rest = self.rest();
         let length = rest.find(|c: char| !c.is_ascii_alphanumeric()).unwrap_or(rest.len());
         let name = rest.get(..length).unwrap_or_default().to_owned();
@@ -120,7 +120,7 @@ impl Parser<'_> {
             return Err(self.expected("a matcher"));
         }
         self.at += length;
-        self.newer |= !FIRST.contains(&name.as_str());
+        self.uses_new_syntax |= !BASELINE_MATCHERS.contains(&name.as_str());
         let arguments = self.arguments()?;
         matcher(&name, arguments)
     }
@@ -146,7 +146,7 @@ impl Parser<'_> {
                 return Ok(argument);
             }
         }
-        Err(self.expected("a text between backquotes"))
+        Err(self.expected("a string in backquotes"))
     }
 }
 
@@ -166,41 +166,41 @@ fn matcher(name: &str, arguments: Vec<String>) -> Result<Rule, RuleError> {
             .map_err(|_| RuleError::Arguments(name.to_owned(), what))
     };
     match name {
-        "Host" => texts(arguments, Rule::Host, Rule::HostLike, "[^.]+", "$"),
-        "Path" => texts(arguments, Rule::Path, Rule::PathLike, "[^/]+", "$"),
-        "PathPrefix" => texts(arguments, Rule::PathPrefix, Rule::PathLike, "[^/]+", ""),
+        "Host" => texts(arguments, Rule::Host, Rule::HostRegexp, "[^.]+", "$"),
+        "Path" => texts(arguments, Rule::Path, Rule::PathRegexp, "[^/]+", "$"),
+        "PathPrefix" => texts(arguments, Rule::PathPrefix, Rule::PathRegexp, "[^/]+", ""),
         "HostRegexp" => each(arguments, |text| {
             let template = of_template(&text, "[^.]+").map(|template| format!("^{template}$"));
-            pattern(&template.unwrap_or(text)).map(Rule::HostLike)
+            pattern(&template.unwrap_or(text)).map(Rule::HostRegexp)
         }),
-        "PathRegexp" => each(arguments, |text| pattern(&text).map(Rule::PathLike)),
+        "PathRegexp" => each(arguments, |text| pattern(&text).map(Rule::PathRegexp)),
         "Method" => Ok(Rule::Method(arguments)),
         "Header" | "Headers" => {
             two("a name and a value").map(|[header, value]| Rule::Header(header, value))
         }
         "HeaderRegexp" | "HeadersRegexp" => {
             let [header, text] = two("a name and an expression")?;
-            Ok(Rule::HeaderLike(header, pattern(&text)?))
+            Ok(Rule::HeaderRegexp(header, pattern(&text)?))
         }
         "Query" => match arguments.as_slice() {
-            [word, value] if !word.contains('=') => Ok(Rule::Query(word.clone(), value.clone())),
+            [key, value] if !key.contains('=') => Ok(Rule::Query(key.clone(), value.clone())),
             pairs => {
                 let split = |pair: &String| {
-                    let (word, value) = pair.split_once('=').unwrap_or((pair, ""));
-                    Rule::Query(word.to_owned(), value.to_owned())
+                    let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
+                    Rule::Query(key.to_owned(), value.to_owned())
                 };
                 Ok(one_or(pairs.iter().map(split).collect(), Rule::All))
             }
         },
         "QueryRegexp" => {
-            let [word, text] = two("a word and an expression")?;
-            Ok(Rule::QueryLike(word, pattern(&text)?))
+            let [key, text] = two("a name and an expression")?;
+            Ok(Rule::QueryRegexp(key, pattern(&text)?))
         }
         "ClientIP" => {
             let ranges = arguments.iter().map(|text| text.parse()).collect::<Result<_, _>>();
             ranges
-                .map(Rule::Client)
-                .map_err(|()| RuleError::Arguments(name.to_owned(), "addresses or ranges of them"))
+                .map(Rule::ClientIp)
+                .map_err(|()| RuleError::Arguments(name.to_owned(), "addresses or address ranges"))
         }
         other => Err(RuleError::UnknownMatcher(other.to_owned())),
     }
@@ -218,7 +218,7 @@ fn each(
     Ok(one_or(rules, Rule::Any))
 }
 
-/// Texts of which some may have expressions in braces.
+/// Builds a matcher from arguments that may contain placeholders.
 fn texts(
     arguments: Vec<String>,
     plain: impl Fn(Vec<String>) -> Rule,

@@ -1,4 +1,4 @@
-//! Goes through the parts of a template and writes what they come to, within bounds on work and memory.
+//! Evaluates a parsed template, with limits on steps and memory.
 
 use serde_json::Value;
 
@@ -6,22 +6,22 @@ use super::functions::{self, MAX_BYTES, too_much_text};
 use super::item::{Item, sorted};
 use super::parse::{Branch, Keyword, Part, Template, parse};
 use super::pipe::{Binding, Pipe, Term};
-use super::{Lookup, TemplateError, wrong};
+use super::{Lookup, TemplateError, invalid};
 
-/// How many steps loops and calls may add to those of reading the text once.
+/// Number of steps allowed for loops and calls, in addition to a budget proportional to the template's length.
 const MAX_STEPS: usize = 50_000;
-/// Of branches and of templates that call each other.
+/// Maximum nesting depth of branches and template calls.
 const MAX_DEPTH: usize = 64;
-/// Each is looked for among all.
+/// Maximum number of variables. Lookup is linear.
 const MAX_VARIABLES: usize = 1_000;
 
 pub(super) fn evaluate(
     text: &[u8],
-    words: &Value,
+    context: &Value,
     lookup: Option<&dyn Lookup>,
 ) -> Result<Vec<u8>, TemplateError> {
     let template = parse(text)?;
-    let dot = Item::of(words);
+    let dot = Item::of(context);
     let mut evaluator = Evaluator {
         template: &template,
         lookup: lookup.map(|lookup| lookup as &dyn Lookup),
@@ -34,7 +34,7 @@ pub(super) fn evaluate(
     Ok(evaluator.out)
 }
 
-/// How a list of parts has ended.
+/// The control flow after evaluating a list of parts.
 #[derive(PartialEq)]
 enum Flow {
     Next,
@@ -45,7 +45,7 @@ enum Flow {
 struct Evaluator<'a> {
     template: &'a Template,
     lookup: Option<&'a dyn Lookup>,
-    /// The innermost last. `$` has the empty name.
+    /// The variables in scope, innermost last. `$` has the empty name.
     variables: Vec<(&'a str, Item<'a>)>,
     out: Vec<u8>,
     steps_left: usize,
@@ -53,10 +53,10 @@ struct Evaluator<'a> {
 }
 
 impl<'a> Evaluator<'a> {
-    /// One step, which handles so many bytes.
+    /// Charges one step and `bytes` bytes to the budget.
     fn spend(&mut self, bytes: usize) -> Result<(), TemplateError> {
         let endless =
-            || wrong(format!("the loops of the template take more than {MAX_STEPS} steps"));
+            || invalid(format!("the loops of the template take more than {MAX_STEPS} steps"));
         self.steps_left = self.steps_left.checked_sub(1).ok_or_else(endless)?;
         self.bytes_left = self.bytes_left.checked_sub(bytes).ok_or_else(too_much_text)?;
         Ok(())
@@ -69,7 +69,7 @@ impl<'a> Evaluator<'a> {
         depth: usize,
     ) -> Result<Flow, TemplateError> {
         if depth > MAX_DEPTH {
-            return Err(wrong(format!("templates call each other more than {MAX_DEPTH} deep")));
+            return Err(invalid(format!("templates call each other more than {MAX_DEPTH} deep")));
         }
         for part in parts {
             match part {
@@ -77,8 +77,8 @@ impl<'a> Evaluator<'a> {
                     self.spend(text.len())?;
                     self.out.extend_from_slice(text);
                 }
-                Part::Show(pipe) => {
-                    let shown = self.pipe(pipe, dot)?.shown()?;
+                Part::Print(pipe) => {
+                    let shown = self.pipe(pipe, dot)?.render()?;
                     self.out.extend(shown);
                 }
                 Part::Set(binding, pipe) => {
@@ -93,7 +93,9 @@ impl<'a> Evaluator<'a> {
                         return Ok(flow);
                     }
                 }
-                Part::Use(name, pipe) => self.use_template(name, pipe.as_ref(), dot, depth + 1)?,
+                Part::Invoke(name, pipe) => {
+                    self.use_template(name, pipe.as_ref(), dot, depth + 1)?
+                }
                 Part::Break => return Ok(Flow::Break),
                 Part::Continue => return Ok(Flow::Continue),
             }
@@ -114,40 +116,40 @@ impl<'a> Evaluator<'a> {
             (Keyword::With, _) if item.is_true() => self.run(&branch.then, &item, depth),
             (Keyword::Range, Item::Map(map)) if item.is_true() => {
                 let pairs = sorted(map).into_iter();
-                let turns = pairs
+                let iterations = pairs
                     .map(|(key, value)| [Item::Text(key.clone().into_bytes()), Item::of(value)]);
-                self.repeat(branch, turns, depth)
+                self.repeat(branch, iterations, depth)
             }
             (Keyword::Range, Item::Number(count @ 1..)) => {
                 self.repeat(branch, (0..*count).map(|n| [Item::Number(n), Item::Number(n)]), depth)
             }
             (Keyword::Range, Item::Text(_) | Item::Bool(_)) => {
-                Err(wrong("range takes a map or a number: range .Service.Labels"))
+                Err(invalid("range takes a map or a number: range .Service.Labels"))
             }
             _ => self.run(&branch.otherwise, dot, depth),
         }
     }
 
-    /// Each turn has a key and a value.
+    /// Runs a `range` body once for each key and value.
     fn repeat(
         &mut self,
         branch: &'a Branch,
-        turns: impl Iterator<Item = [Item<'a>; 2]>,
+        iterations: impl Iterator<Item = [Item<'a>; 2]>,
         depth: usize,
     ) -> Result<Flow, TemplateError> {
         let outer = self.variables.len();
-        for turn in turns {
+        for iteration in iterations {
             self.spend(0)?;
             self.variables.truncate(outer);
-            self.bind(&branch.binding, &turn)?;
-            if self.run(&branch.then, &turn[1], depth)? == Flow::Break {
+            self.bind(&branch.binding, &iteration)?;
+            if self.run(&branch.then, &iteration[1], depth)? == Flow::Break {
                 break;
             }
         }
         Ok(Flow::Next)
     }
 
-    /// It sees none of the variables of its caller.
+    /// Invokes a named template, which cannot see its caller's variables.
     fn use_template(
         &mut self,
         name: &str,
@@ -157,7 +159,7 @@ impl<'a> Evaluator<'a> {
     ) -> Result<(), TemplateError> {
         self.spend(name.len())?;
         let parts = self.template.defined.get(name);
-        let parts = parts.ok_or_else(|| wrong(format!("no template '{name}' is defined")))?;
+        let parts = parts.ok_or_else(|| invalid(format!("no template '{name}' is defined")))?;
         let given = pipe.map_or(Ok(Item::Text(Vec::new())), |pipe| self.pipe(pipe, dot))?;
         let callers = std::mem::replace(&mut self.variables, vec![("", given.clone())]);
         self.run(parts, &given, depth)?;
@@ -165,7 +167,7 @@ impl<'a> Evaluator<'a> {
         Ok(())
     }
 
-    /// The last name gets the last item.
+    /// Binds items to names, aligned from the right.
     fn bind(&mut self, binding: &'a Binding, items: &[Item<'a>]) -> Result<(), TemplateError> {
         for (name, item) in binding.names.iter().rev().zip(items.iter().rev()) {
             if !binding.declares {
@@ -173,7 +175,9 @@ impl<'a> Evaluator<'a> {
             } else if self.variables.len() < MAX_VARIABLES {
                 self.variables.push((name, item.clone()));
             } else {
-                return Err(wrong(format!("the template has more than {MAX_VARIABLES} variables")));
+                return Err(invalid(format!(
+                    "the template has more than {MAX_VARIABLES} variables"
+                )));
             }
         }
         Ok(())
@@ -183,7 +187,7 @@ impl<'a> Evaluator<'a> {
         let found = self.variables.iter_mut().rfind(|(known, _)| *known == name);
         found
             .map(|(_, item)| item)
-            .ok_or_else(|| wrong(format!("there is no variable ${name} here")))
+            .ok_or_else(|| invalid(format!("there is no variable ${name} here")))
     }
 
     fn pipe(&mut self, pipe: &Pipe, dot: &Item<'a>) -> Result<Item<'a>, TemplateError> {
@@ -192,10 +196,10 @@ impl<'a> Evaluator<'a> {
             last = Some(match &command[..] {
                 [Term::Call(name), terms @ ..] => self.call(name, terms, last, dot)?,
                 [term] if last.is_none() => self.term(term, dot)?,
-                _ => return Err(wrong("what is no function takes no argument")),
+                _ => return Err(invalid("only a function can take arguments")),
             });
         }
-        last.ok_or_else(|| wrong("there is nothing to show"))
+        last.ok_or_else(|| invalid("the pipeline is empty"))
     }
 
     fn term(&mut self, term: &Term, dot: &Item<'a>) -> Result<Item<'a>, TemplateError> {
@@ -222,7 +226,7 @@ impl<'a> Evaluator<'a> {
         let mut args = Vec::new();
         for term in terms {
             let arg = self.term(term, dot)?;
-            // What follows is not looked at, and so cannot fail.
+            // Short-circuit: the remaining arguments are not evaluated, so they cannot fail.
             if matches!((name, arg.is_true()), ("and", false) | ("or", true)) {
                 return Ok(arg);
             }
@@ -233,7 +237,7 @@ impl<'a> Evaluator<'a> {
             ("and" | "or", [.., last]) => last.clone(),
             ("env" | "config" | "secret", [Item::Text(key)]) => self.look_up(name, key)?,
             ("env" | "config" | "secret", _) => {
-                return Err(wrong(format!("{name} takes one name: {name} \"x\"")));
+                return Err(invalid(format!("{name} takes one name: {name} \"x\"")));
             }
             _ => functions::call(name, &args)?,
         };
@@ -243,8 +247,8 @@ impl<'a> Evaluator<'a> {
 
     fn look_up(&self, kind: &str, name: &[u8]) -> Result<Item<'a>, TemplateError> {
         let Some(lookup) = self.lookup else {
-            return Err(wrong(format!(
-                "'{kind}' is known in configs and secrets with a template driver only"
+            return Err(invalid(format!(
+                "'{kind}' is only available in configs and secrets with a template driver"
             )));
         };
         let name = String::from_utf8_lossy(name);
@@ -254,7 +258,7 @@ impl<'a> Evaluator<'a> {
             _ => lookup.secret(&name),
         };
         found.map(Item::Text).ok_or_else(|| {
-            wrong(format!("{kind} target {name} not found: the service does not get it"))
+            invalid(format!("{kind} target {name} not found: the service does not reference it"))
         })
     }
 }

@@ -1,38 +1,39 @@
-//! The functions of Go's templates that need nothing but their arguments, and Swarm's `join`.
+//! The pure built-in functions of Go templates, and Swarm's `join`.
 
 use std::iter::Peekable;
 
 use super::item::Item::{self, Bool, Map, Number, Text};
-use super::{TemplateError, wrong};
+use super::{TemplateError, invalid};
 
 const NAMES: &str = "and, or, not, eq, ne, lt, le, gt, ge, len, index, slice, join, print, printf, println, html, js, urlquery";
-/// Of one value in `printf`.
+/// Maximum field width in `printf`.
 const MAX_WIDTH: usize = 256;
-/// Of all texts that are made on the way: a loop can double one in each turn.
+/// Limit on the total size of intermediate strings. A loop can double a string in each iteration.
 pub(super) const MAX_BYTES: usize = 32 << 20;
 
 pub(super) fn too_much_text() -> TemplateError {
-    wrong(format!("the template works through more than {} MiB of text", MAX_BYTES >> 20))
+    invalid(format!("the template processes more than {} MiB of text", MAX_BYTES >> 20))
 }
 
 pub(super) fn call<'a>(name: &str, args: &[Item<'a>]) -> Result<Item<'a>, TemplateError> {
-    let unfit = || wrong(format!("{name} is called with arguments that it does not take"));
+    let bad_args = || invalid(format!("{name} is called with invalid arguments"));
     let count = |len: usize| Number(i64::try_from(len).unwrap_or(i64::MAX));
     Ok(match (name, args) {
         ("index", [Map(map), Text(key)]) => {
             map.get(String::from_utf8_lossy(key).as_ref()).map_or(Text(Vec::new()), Item::of)
         }
         ("index", [Text(text), at @ Number(_)]) => {
-            Number(i64::from(*position(at).and_then(|at| text.get(at)).ok_or_else(unfit)?))
+            Number(i64::from(*position(at).and_then(|at| text.get(at)).ok_or_else(bad_args)?))
         }
         ("index", _) => {
-            return Err(wrong("index takes a map and a name: index .Service.Labels \"x\""));
+            return Err(invalid("index takes a map and a name: index .Service.Labels \"x\""));
         }
         ("slice", [Text(text), ends @ ..]) if ends.len() <= 2 => {
-            let end =
-                |n: usize, default| ends.get(n).map_or(Some(default), position).ok_or_else(unfit);
+            let end = |n: usize, default| {
+                ends.get(n).map_or(Some(default), position).ok_or_else(bad_args)
+            };
             let part = text.get(end(0, 0)?..end(1, text.len())?);
-            Text(part.ok_or_else(|| wrong("slice reaches beyond its text"))?.to_vec())
+            Text(part.ok_or_else(|| invalid("slice index is out of range"))?.to_vec())
         }
         ("len", [Text(text)]) => count(text.len()),
         ("len", [Map(map)]) => count(map.len()),
@@ -44,8 +45,8 @@ pub(super) fn call<'a>(name: &str, args: &[Item<'a>]) -> Result<Item<'a>, Templa
                 (Text(a), Text(b)) => a.cmp(b),
                 (Number(a), Number(b)) => a.cmp(b),
                 _ => {
-                    return Err(wrong(format!(
-                        "{name} compares two texts or two numbers; .Task.Slot is a text"
+                    return Err(invalid(format!(
+                        "{name} compares two strings or two numbers; .Task.Slot is a string"
                     )));
                 }
             };
@@ -56,17 +57,17 @@ pub(super) fn call<'a>(name: &str, args: &[Item<'a>]) -> Result<Item<'a>, Templa
                 _ => order.is_ge(),
             })
         }
-        ("join", [Text(between), parts @ ..]) => Text(joined(parts, between)?),
+        ("join", [Text(separator), parts @ ..]) => Text(joined(parts, separator)?),
         ("print", _) => Text(printed(args)?),
         ("println", _) => Text([joined(args, b" ")?, vec![b'\n']].concat()),
         ("printf", [Text(format), args @ ..]) => Text(formatted(format, args)?),
-        ("html", _) => Text(escaped(&printed(args)?, for_html)),
-        ("js", _) => Text(escaped(&printed(args)?, for_script)),
-        ("urlquery", _) => Text(escaped(&printed(args)?, for_query)),
-        _ if NAMES.split(", ").any(|known| known == name) => return Err(unfit()),
+        ("html", _) => Text(escaped(&printed(args)?, escape_html)),
+        ("js", _) => Text(escaped(&printed(args)?, escape_js)),
+        ("urlquery", _) => Text(escaped(&printed(args)?, escape_query)),
+        _ if NAMES.split(", ").any(|known| known == name) => return Err(bad_args()),
         _ => {
-            return Err(wrong(format!(
-                "there is no function '{name}': known are {NAMES}, and in configs and secrets env, config, secret"
+            return Err(invalid(format!(
+                "there is no function '{name}': the available functions are {NAMES}, and in configs and secrets env, config, secret"
             )));
         }
     })
@@ -76,14 +77,14 @@ fn position(item: &Item) -> Option<usize> {
     if let Number(number) = item { usize::try_from(*number).ok() } else { None }
 }
 
-fn joined(parts: &[Item], between: &[u8]) -> Result<Vec<u8>, TemplateError> {
-    if between.len().saturating_mul(parts.len()) > MAX_BYTES {
+fn joined(parts: &[Item], separator: &[u8]) -> Result<Vec<u8>, TemplateError> {
+    if separator.len().saturating_mul(parts.len()) > MAX_BYTES {
         return Err(too_much_text());
     }
-    Ok(parts.iter().map(Item::shown).collect::<Result<Vec<_>, _>>()?.join(between))
+    Ok(parts.iter().map(Item::render).collect::<Result<Vec<_>, _>>()?.join(separator))
 }
 
-/// With a space between two arguments of which neither is a text.
+/// Implements `print`, which puts a space between two arguments if neither is a string.
 fn printed(args: &[Item]) -> Result<Vec<u8>, TemplateError> {
     let spaced = |a: &Item, b: &Item| !matches!(a, Text(_)) && !matches!(b, Text(_));
     let runs = args.chunk_by(spaced).map(|run| joined(run, b" "));
@@ -101,7 +102,7 @@ fn escaped(text: &[u8], escape: fn(u8) -> Option<String>) -> Vec<u8> {
     out
 }
 
-fn for_html(byte: u8) -> Option<String> {
+fn escape_html(byte: u8) -> Option<String> {
     Some(match byte {
         b'"' | b'\'' => format!("&#{byte};"),
         b'&' => "&amp;".to_owned(),
@@ -112,7 +113,7 @@ fn for_html(byte: u8) -> Option<String> {
     })
 }
 
-fn for_script(byte: u8) -> Option<String> {
+fn escape_js(byte: u8) -> Option<String> {
     match byte {
         b'\\' | b'\'' | b'"' => Some(format!("\\{}", char::from(byte))),
         b'<' | b'>' | b'&' | b'=' | ..b' ' => Some(format!("\\u{byte:04X}")),
@@ -120,7 +121,7 @@ fn for_script(byte: u8) -> Option<String> {
     }
 }
 
-fn for_query(byte: u8) -> Option<String> {
+fn escape_query(byte: u8) -> Option<String> {
     match byte {
         b' ' => Some("+".to_owned()),
         b'-' | b'_' | b'.' | b'~' => None,
@@ -128,7 +129,7 @@ fn for_query(byte: u8) -> Option<String> {
     }
 }
 
-fn for_quotes(byte: u8) -> Option<String> {
+fn escape_quoted(byte: u8) -> Option<String> {
     match byte {
         b'\\' | b'"' => Some(format!("\\{}", char::from(byte))),
         7..=13 => Some(format!("\\{}", char::from(b"abtnvfr"[usize::from(byte - 7)]))),
@@ -136,7 +137,7 @@ fn for_quotes(byte: u8) -> Option<String> {
     }
 }
 
-/// `printf`: each verb may have the flags `-` and `0`, a width, and for texts the most characters: `%-8.3s`.
+/// Implements `printf`. A verb may have the flags `-` and `0`, a width and, for strings, a precision: `%-8.3s`.
 fn formatted(format: &[u8], args: &[Item]) -> Result<Vec<u8>, TemplateError> {
     let mut out = Vec::new();
     let mut args = args.iter();
@@ -148,16 +149,18 @@ fn formatted(format: &[u8], args: &[Item]) -> Result<Vec<u8>, TemplateError> {
         }
         let flags =
             Vec::from_iter(std::iter::from_fn(|| bytes.next_if(|flag| b"-0".contains(flag))));
-        let least = width(&mut bytes)?;
-        let most = bytes.next_if_eq(&b'.').map(|_| width(&mut bytes)).transpose()?;
-        let arg = args.next().ok_or_else(|| wrong("printf has fewer arguments than verbs"))?;
-        let mut text = match (arg, most) {
-            (Text(text), Some(most)) => {
-                let end = characters(text).nth(most).unwrap_or(text.len());
+        let min_width = width(&mut bytes)?;
+        let precision = bytes.next_if_eq(&b'.').map(|_| width(&mut bytes)).transpose()?;
+        let arg = args.next().ok_or_else(|| invalid("printf has fewer arguments than verbs"))?;
+        let mut text = match (arg, precision) {
+            (Text(text), Some(precision)) => {
+                let end = characters(text).nth(precision).unwrap_or(text.len());
                 by_verb(bytes.next(), &Text(text[..end].to_vec()))?
             }
             (_, Some(_)) => {
-                return Err(wrong("printf cuts only texts short; for a number write %03d"));
+                return Err(invalid(
+                    "printf supports a precision only for strings; for a number write %03d",
+                ));
             }
             (_, None) => by_verb(bytes.next(), arg)?,
         };
@@ -168,17 +171,17 @@ fn formatted(format: &[u8], args: &[Item]) -> Result<Vec<u8>, TemplateError> {
         } else {
             (0, b' ')
         };
-        let missing = least.saturating_sub(characters(&text).count());
+        let missing = min_width.saturating_sub(characters(&text).count());
         text.splice(at..at, std::iter::repeat_n(filler, missing));
         out.extend(text);
     }
     match args.next() {
         None => Ok(out),
-        Some(_) => Err(wrong("printf has more arguments than verbs")),
+        Some(_) => Err(invalid("printf has more arguments than verbs")),
     }
 }
 
-/// Where each character of UTF-8 begins.
+/// Returns the byte offset of each UTF-8 character.
 fn characters(text: &[u8]) -> impl Iterator<Item = usize> {
     (0..text.len()).filter(|at| text[*at] & 0xc0 != 0x80)
 }
@@ -188,7 +191,7 @@ fn width(bytes: &mut Peekable<impl Iterator<Item = u8>>) -> Result<usize, Templa
     while let Some(digit) = bytes.next_if(u8::is_ascii_digit) {
         width = width * 10 + usize::from(digit - b'0');
         if width > MAX_WIDTH {
-            return Err(wrong(format!("printf takes widths up to {MAX_WIDTH}")));
+            return Err(invalid(format!("printf takes widths up to {MAX_WIDTH}")));
         }
     }
     Ok(width)
@@ -196,8 +199,8 @@ fn width(bytes: &mut Peekable<impl Iterator<Item = u8>>) -> Result<usize, Templa
 
 fn by_verb(verb: Option<u8>, arg: &Item) -> Result<Vec<u8>, TemplateError> {
     match (verb, arg) {
-        (Some(b's' | b'd' | b'v' | b't'), _) => arg.shown(),
-        (Some(b'q'), Text(text)) => Ok([b"\"", &escaped(text, for_quotes)[..], b"\""].concat()),
+        (Some(b's' | b'd' | b'v' | b't'), _) => arg.render(),
+        (Some(b'q'), Text(text)) => Ok([b"\"", &escaped(text, escape_quoted)[..], b"\""].concat()),
         (Some(b'x'), Text(text)) => Ok(escaped(text, |byte| Some(format!("{byte:02x}")))),
         (Some(b'x'), Number(number @ 0..)) => Ok(format!("{number:x}").into_bytes()),
         (Some(b'o'), Number(number @ 0..)) => Ok(format!("{number:o}").into_bytes()),
@@ -207,8 +210,8 @@ fn by_verb(verb: Option<u8>, arg: &Item) -> Result<Vec<u8>, TemplateError> {
             Ok(letter.unwrap_or(char::REPLACEMENT_CHARACTER).to_string().into_bytes())
         }
         (Some(b'X'), _) => Ok(by_verb(Some(b'x'), arg)?.to_ascii_uppercase()),
-        _ => Err(wrong(
-            "printf knows the verbs %s, %d, %v, %t, %x, %X, %o, %b, %c, %q of a text, and %%",
+        _ => Err(invalid(
+            "printf supports the verbs %s, %d, %v, %t, %x, %X, %o, %b, %c, %q for a string, and %%",
         )),
     }
 }

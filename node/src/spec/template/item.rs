@@ -1,10 +1,10 @@
-//! The values that a template computes with.
+//! The runtime values of template evaluation.
 
 use serde_json::{Map, Value};
 
-use super::{TemplateError, wrong};
+use super::{TemplateError, invalid};
 
-/// What a term comes to.
+/// The value of a term.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Item<'a> {
     Text(Vec<u8>),
@@ -33,7 +33,7 @@ impl<'a> Item<'a> {
         }
     }
 
-    /// About how many bytes it takes to show it.
+    /// Returns the approximate size of the rendered value, in bytes.
     pub(super) fn size(&self) -> usize {
         match self {
             Self::Text(text) => text.len(),
@@ -44,21 +44,23 @@ impl<'a> Item<'a> {
         }
     }
 
-    /// What lies at the end of these names.
+    /// Follows a path of field names.
     pub(super) fn field(&self, path: &[String]) -> Result<Self, TemplateError> {
         let mut at = self.clone();
         for (depth, name) in path.iter().enumerate() {
             let map = if let Self::Map(map) = at { Some(map) } else { None };
             at = map.and_then(|map| map.get(name)).map(Self::of).ok_or_else(|| {
                 let known = map.filter(|map| !map.is_empty()).map_or("nothing".to_owned(), names);
-                let (whole, before) = (path.join("."), path[..depth].join("."));
-                wrong(format!("{{{{.{whole}}}}}: there is no '{name}': .{before} has {known}"))
+                let (full_path, before) = (path.join("."), path[..depth].join("."));
+                invalid(format!(
+                    "{{{{.{full_path}}}}}: there is no '{name}': .{before} has {known}"
+                ))
             })?;
         }
         Ok(at)
     }
 
-    pub(super) fn shown(&self) -> Result<Vec<u8>, TemplateError> {
+    pub(super) fn render(&self) -> Result<Vec<u8>, TemplateError> {
         let text = match self {
             Self::Text(text) => return Ok(text.clone()),
             Self::Number(number) => number.to_string(),
@@ -68,8 +70,8 @@ impl<'a> Item<'a> {
                     .into_iter()
                     .map(|(key, value)| Some(format!("{key}:{}", value.as_str()?)));
                 let Some(pairs) = pairs.collect::<Option<Vec<_>>>() else {
-                    return Err(wrong(format!(
-                        "this is no text: it has the fields {}",
+                    return Err(invalid(format!(
+                        "this value cannot be printed: it has the fields {}",
                         names(map)
                     )));
                 };
@@ -80,7 +82,7 @@ impl<'a> Item<'a> {
     }
 }
 
-/// Go visits a map in the order of its keys.
+/// Returns a map's entries in key order, as Go iterates over them.
 pub(super) fn sorted(map: &Map<String, Value>) -> Vec<(&String, &Value)> {
     let mut pairs = Vec::from_iter(map);
     pairs.sort_by_key(|(key, _)| *key);

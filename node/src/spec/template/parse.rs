@@ -1,24 +1,24 @@
-//! From a template's text to its parts: plain text, actions between double braces, branches, loops and named templates, with
-//! comments and dashes that trim. The grammar is that of Go's `text/template`.
+//! Parses a template into text, actions, branches, loops and named templates, handling comments and trim markers. The
+//! grammar is that of Go's `text/template`.
 
 use std::collections::BTreeMap;
 
 use super::pipe::{Binding, MAX_DEPTH, Pipe, bound_pipe, named_pipe};
-use super::{TemplateError, wrong};
+use super::{TemplateError, invalid};
 
 pub(super) struct Template {
     pub parts: Vec<Part>,
-    /// By `define` and `block`.
+    /// The templates declared by `define` and `block`.
     pub defined: BTreeMap<String, Vec<Part>>,
 }
 
 pub(super) enum Part {
     Text(Vec<u8>),
-    Show(Pipe),
+    Print(Pipe),
     Set(Binding, Pipe),
     Branch(Branch),
-    /// A named template, and what is the dot in it.
-    Use(String, Option<Pipe>),
+    /// An invocation of a named template, with the pipeline that becomes its dot.
+    Invoke(String, Option<Pipe>),
     Break,
     Continue,
 }
@@ -38,31 +38,31 @@ pub(super) struct Branch {
     pub otherwise: Vec<Part>,
 }
 
-enum Piece<'a> {
+enum Token<'a> {
     Text(&'a [u8]),
     Action(&'a str),
 }
 
-/// What ended a list of parts.
-enum Closed<'a> {
-    NotAtAll,
-    /// With what stands behind the word.
+/// The token that terminated a list of parts.
+enum Terminator<'a> {
+    Eof,
+    /// An `else`, with the rest of its action.
     Else(&'a str),
     End,
 }
 
-/// Reads a whole template.
+/// Parses a complete template.
 pub(super) fn parse(text: &[u8]) -> Result<Template, TemplateError> {
-    let mut parser = Parser { pieces: split(text)?.into_iter(), defined: BTreeMap::new() };
+    let mut parser = Parser { tokens: split(text)?.into_iter(), defined: BTreeMap::new() };
     match parser.parts(0, false)? {
-        (parts, Closed::NotAtAll) => Ok(Template { parts, defined: parser.defined }),
-        (_, Closed::Else(_)) => Err(wrong("{{else}} stands outside of any {{if}}")),
-        (_, Closed::End) => Err(wrong("{{end}} stands outside of any {{if}}")),
+        (parts, Terminator::Eof) => Ok(Template { parts, defined: parser.defined }),
+        (_, Terminator::Else(_)) => Err(invalid("{{else}} is outside of any {{if}}")),
+        (_, Terminator::End) => Err(invalid("{{end}} is outside of any {{if}}")),
     }
 }
 
 struct Parser<'a> {
-    pieces: std::vec::IntoIter<Piece<'a>>,
+    tokens: std::vec::IntoIter<Token<'a>>,
     defined: BTreeMap<String, Vec<Part>>,
 }
 
@@ -71,23 +71,23 @@ impl<'a> Parser<'a> {
         &mut self,
         depth: usize,
         in_loop: bool,
-    ) -> Result<(Vec<Part>, Closed<'a>), TemplateError> {
+    ) -> Result<(Vec<Part>, Terminator<'a>), TemplateError> {
         if depth > MAX_DEPTH {
-            return Err(wrong(format!("more than {MAX_DEPTH} branches are nested")));
+            return Err(invalid(format!("more than {MAX_DEPTH} branches are nested")));
         }
         let mut parts = Vec::new();
-        while let Some(piece) = self.pieces.next() {
-            match piece {
-                Piece::Text([]) => {}
-                Piece::Text(text) => parts.push(Part::Text(text.to_owned())),
-                Piece::Action(action) => match first_word(action) {
-                    ("end", _) => return Ok((parts, Closed::End)),
-                    ("else", after) => return Ok((parts, Closed::Else(after))),
+        while let Some(token) = self.tokens.next() {
+            match token {
+                Token::Text([]) => {}
+                Token::Text(text) => parts.push(Part::Text(text.to_owned())),
+                Token::Action(action) => match first_word(action) {
+                    ("end", _) => return Ok((parts, Terminator::End)),
+                    ("else", after) => return Ok((parts, Terminator::Else(after))),
                     _ => parts.extend(self.action(action, depth + 1, in_loop)?),
                 },
             }
         }
-        Ok((parts, Closed::NotAtAll))
+        Ok((parts, Terminator::Eof))
     }
 
     fn action(
@@ -96,7 +96,7 @@ impl<'a> Parser<'a> {
         depth: usize,
         in_loop: bool,
     ) -> Result<Option<Part>, TemplateError> {
-        let refused = |why| Err(wrong(format!("{{{{{action}}}}}: {why}")));
+        let refused = |why| Err(invalid(format!("{{{{{action}}}}}: {why}")));
         if let Some(comment) = action.strip_prefix("/*") {
             return if comment.ends_with("*/") {
                 Ok(None)
@@ -109,7 +109,7 @@ impl<'a> Parser<'a> {
             ("with", _) => self.branch(Keyword::With, action, depth, in_loop)?,
             ("range", _) => self.branch(Keyword::Range, action, depth, in_loop)?,
             ("break" | "continue", "") if !in_loop => {
-                return refused("it stands outside of any range");
+                return refused("it is outside of any range");
             }
             ("break", "") => Part::Break,
             ("continue", "") => Part::Continue,
@@ -121,10 +121,10 @@ impl<'a> Parser<'a> {
                         return refused("it is defined twice");
                     }
                 }
-                return Ok((word != "define").then_some(Part::Use(name, given)));
+                return Ok((word != "define").then_some(Part::Invoke(name, given)));
             }
             _ => match bound_pipe(action, 1)? {
-                (binding, pipe) if binding.names.is_empty() => Part::Show(pipe),
+                (binding, pipe) if binding.names.is_empty() => Part::Print(pipe),
                 (binding, pipe) => Part::Set(binding, pipe),
             },
         }))
@@ -140,17 +140,17 @@ impl<'a> Parser<'a> {
         let (word, after) = first_word(action);
         let loops = keyword == Keyword::Range;
         let (binding, pipe) = bound_pipe(after, if loops { 2 } else { 1 })?;
-        let (then, closed) = self.parts(depth, in_loop || loops)?;
-        let otherwise = match closed {
-            Closed::NotAtAll => return Err(endless(action)),
-            Closed::End => Vec::new(),
-            Closed::Else("") => self.until_end("else", depth, in_loop)?,
+        let (then, terminator) = self.parts(depth, in_loop || loops)?;
+        let otherwise = match terminator {
+            Terminator::Eof => return Err(missing_end(action)),
+            Terminator::End => Vec::new(),
+            Terminator::Else("") => self.until_end("else", depth, in_loop)?,
             // One `end` closes the whole chain of `else if`.
-            Closed::Else(next) if !loops && first_word(next).0 == word => {
+            Terminator::Else(next) if !loops && first_word(next).0 == word => {
                 vec![self.branch(keyword, next, depth + 1, in_loop)?]
             }
-            Closed::Else(next) => {
-                return Err(wrong(format!("{{{{else {next}}}}} cannot follow {{{{{word}}}}}")));
+            Terminator::Else(next) => {
+                return Err(invalid(format!("{{{{else {next}}}}} cannot follow {{{{{word}}}}}")));
             }
         };
         Ok(Part::Branch(Branch { keyword, binding, pipe, then, otherwise }))
@@ -163,14 +163,14 @@ impl<'a> Parser<'a> {
         in_loop: bool,
     ) -> Result<Vec<Part>, TemplateError> {
         match self.parts(depth, in_loop)? {
-            (parts, Closed::End) => Ok(parts),
-            _ => Err(endless(action)),
+            (parts, Terminator::End) => Ok(parts),
+            _ => Err(missing_end(action)),
         }
     }
 }
 
-fn endless(action: &str) -> TemplateError {
-    wrong(format!("{{{{{action}}}}} has no {{{{end}}}}"))
+fn missing_end(action: &str) -> TemplateError {
+    invalid(format!("{{{{{action}}}}} has no {{{{end}}}}"))
 }
 
 fn first_word(action: &str) -> (&str, &str) {
@@ -182,9 +182,9 @@ fn find(text: &[u8], pair: &[u8; 2]) -> Option<usize> {
     text.windows(2).position(|two| two == pair)
 }
 
-/// Cuts at the braces; dashes inside them trim the text beside them.
-fn split(text: &[u8]) -> Result<Vec<Piece<'_>>, TemplateError> {
-    let mut pieces = Vec::new();
+/// Splits the input at the braces, and applies trim markers to the adjacent text.
+fn split(text: &[u8]) -> Result<Vec<Token<'_>>, TemplateError> {
+    let mut tokens = Vec::new();
     let mut rest = text;
     while let Some(open) = find(rest, b"{{") {
         let (mut before, inside) = (&rest[..open], &rest[open + 2..]);
@@ -197,18 +197,18 @@ fn split(text: &[u8]) -> Result<Vec<Piece<'_>>, TemplateError> {
         if matches!(action, [.., blank, b'-'] if blank.is_ascii_whitespace()) {
             (action, rest) = (&action[..action.len() - 1], rest.trim_ascii_start());
         }
-        pieces.push(Piece::Text(before));
+        tokens.push(Token::Text(before));
         match (std::str::from_utf8(action), action.trim_ascii()) {
-            (Ok(action), _) => pieces.push(Piece::Action(action.trim())),
+            (Ok(action), _) => tokens.push(Token::Action(action.trim())),
             (Err(_), [b'/', b'*', .., b'*', b'/']) => {}
-            (Err(_), _) => return Err(wrong("what stands between {{ and }} has to be UTF-8")),
+            (Err(_), _) => return Err(invalid("the text between {{ and }} must be UTF-8")),
         }
     }
-    pieces.push(Piece::Text(rest));
-    Ok(pieces)
+    tokens.push(Token::Text(rest));
+    Ok(tokens)
 }
 
-/// Where the closing braces are; those inside of strings and comments do not count.
+/// Returns the position of the closing braces, ignoring those inside strings and comments.
 fn action_length(inside: &[u8]) -> Result<usize, TemplateError> {
     let mut quote = None;
     let mut escaped = false;
@@ -227,5 +227,5 @@ fn action_length(inside: &[u8]) -> Result<usize, TemplateError> {
         }
     }
     let shown = String::from_utf8_lossy(&inside[..inside.len().min(40)]);
-    Err(wrong(format!("{{{{{shown}: the action does not end with }}}}")))
+    Err(invalid(format!("{{{{{shown}: the action does not end with }}}}")))
 }

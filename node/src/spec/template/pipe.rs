@@ -1,34 +1,34 @@
-//! What stands between two pairs of braces: fields, variables, calls, pipes, parentheses, strings and whole numbers.
+//! Parses the contents of an action: fields, variables, calls, pipelines, parentheses, strings and integers.
 
-use super::{TemplateError, wrong};
+use super::{TemplateError, invalid};
 
-/// How deep parentheses and branches may nest: what a client sends must not exhaust the stack.
+/// Maximum nesting depth of parentheses and branches, so that client input cannot overflow the stack.
 pub(super) const MAX_DEPTH: usize = 32;
 
-/// Commands from left to right; each gets the result of the one before as its last argument.
+/// A pipeline. Each command receives the previous command's result as its last argument.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Pipe(pub(super) Vec<Vec<Term>>);
 
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Term {
-    /// `.Task.Slot`; empty is the dot alone.
+    /// A field path such as `.Task.Slot`. An empty path is the dot itself.
     Field(Vec<String>),
     /// The name of a function.
     Call(String),
-    /// `$labels.tier`, without the dollar.
+    /// A variable such as `$labels.tier`, without the dollar sign.
     Variable(String, Vec<String>),
     Text(Vec<u8>),
     Number(i64),
     Bool(bool),
-    /// `(index .Service.Labels "x")`, with the fields behind it.
+    /// A parenthesised pipeline such as `(index .Service.Labels "x")`, and the fields that follow it.
     Group(Pipe, Vec<String>),
 }
 
-/// The variables that get what a pipe comes to: `$key, $value :=`.
+/// The variables to which a pipeline's value is assigned: `$key, $value :=`.
 #[derive(Debug, Default)]
 pub(super) struct Binding {
     pub names: Vec<String>,
-    /// `:=`, and not `=`.
+    /// Whether the operator is `:=` rather than `=`.
     pub declares: bool,
 }
 
@@ -36,8 +36,11 @@ fn is_name(name: &str) -> bool {
     name.chars().all(|c| c.is_alphanumeric() || c == '_')
 }
 
-/// A pipe with up to `most` variables before it.
-pub(super) fn bound_pipe(action: &str, most: usize) -> Result<(Binding, Pipe), TemplateError> {
+/// Parses a pipeline that is assigned to at most `max_variables` variables.
+pub(super) fn bound_pipe(
+    action: &str,
+    max_variables: usize,
+) -> Result<(Binding, Pipe), TemplateError> {
     let bound = action.split_once('=').and_then(|(before, after)| {
         let names = before.strip_suffix(':').unwrap_or(before).split(',');
         let names = names.map(|name| name.trim().strip_prefix('$').filter(|name| is_name(name)));
@@ -45,17 +48,17 @@ pub(super) fn bound_pipe(action: &str, most: usize) -> Result<(Binding, Pipe), T
         Some((Binding { names, declares: before.ends_with(':') }, after))
     });
     let (binding, rest) = bound.unwrap_or((Binding::default(), action));
-    if binding.names.len() > most {
-        return Err(wrong(format!("{{{{{action}}}}}: too many variables are set at once")));
+    if binding.names.len() > max_variables {
+        return Err(invalid(format!("{{{{{action}}}}}: too many variables are set at once")));
     }
     Ok((binding, pipe(rest)?))
 }
 
-/// The name of a template, and what it is given.
+/// Parses a template name and its optional argument.
 pub(super) fn named_pipe(action: &str) -> Result<(String, Option<Pipe>), TemplateError> {
     let mut reader = Reader { action, rest: action };
     let Some(Term::Text(name)) = reader.term(0)? else {
-        return Err(reader.wrong("the name of a template stands in quotes"));
+        return Err(reader.error("the name of a template must be quoted"));
     };
     let given = Some(reader.rest.trim()).filter(|rest| !rest.is_empty()).map(pipe).transpose()?;
     Ok((String::from_utf8_lossy(&name).into_owned(), given))
@@ -66,7 +69,7 @@ fn pipe(action: &str) -> Result<Pipe, TemplateError> {
     let pipe = reader.pipe(0)?;
     match reader.rest.trim_start() {
         "" => Ok(pipe),
-        _ => Err(reader.wrong("a closing parenthesis is too many")),
+        _ => Err(reader.error("there are too many closing parentheses")),
     }
 }
 
@@ -76,13 +79,13 @@ struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    fn wrong(&self, why: &str) -> TemplateError {
-        wrong(format!("{{{{{}}}}}: {why}", self.action))
+    fn error(&self, why: &str) -> TemplateError {
+        invalid(format!("{{{{{}}}}}: {why}", self.action))
     }
 
     fn pipe(&mut self, depth: usize) -> Result<Pipe, TemplateError> {
         if depth > MAX_DEPTH {
-            return Err(self.wrong("too many parentheses are nested"));
+            return Err(self.error("too many parentheses are nested"));
         }
         let mut commands = Vec::new();
         loop {
@@ -91,7 +94,7 @@ impl<'a> Reader<'a> {
                 terms.push(term);
             }
             if terms.is_empty() {
-                return Err(self.wrong("there is nothing to show"));
+                return Err(self.error("the pipeline is empty"));
             }
             commands.push(terms);
             match self.rest.strip_prefix('|') {
@@ -111,7 +114,7 @@ impl<'a> Reader<'a> {
                 let pipe = self.pipe(depth + 1)?;
                 match self.rest.trim_start().strip_prefix(')') {
                     Some(rest) => self.rest = rest,
-                    None => return Err(self.wrong("a closing parenthesis is missing")),
+                    None => return Err(self.error("a closing parenthesis is missing")),
                 }
                 let fields = if self.rest.starts_with('.') { self.fields()? } else { Vec::new() };
                 Ok(Some(Term::Group(pipe, fields)))
@@ -120,7 +123,7 @@ impl<'a> Reader<'a> {
             '"' => self.quoted().map(Term::Text).map(Some),
             '`' => {
                 let Some(end) = self.rest[1..].find('`') else {
-                    return Err(self.wrong("a string does not end"));
+                    return Err(self.error("a string does not end"));
                 };
                 let text = self.rest.as_bytes()[1..=end].to_vec();
                 self.rest = &self.rest[end + 2..];
@@ -136,9 +139,9 @@ impl<'a> Reader<'a> {
             }
             '0'..='9' | '-' | '+' => {
                 let word = self.word();
-                let number = whole_number(word);
+                let number = parse_integer(word);
                 let number =
-                    number.ok_or_else(|| self.wrong(&format!("'{word}' is no whole number")))?;
+                    number.ok_or_else(|| self.error(&format!("'{word}' is not an integer")))?;
                 Ok(Some(Term::Number(number)))
             }
             c if c.is_alphabetic() || c == '_' => Ok(Some(match self.word() {
@@ -146,11 +149,11 @@ impl<'a> Reader<'a> {
                 "false" => Term::Bool(false),
                 name => Term::Call(name.to_owned()),
             })),
-            other => Err(self.wrong(&format!("'{other}' was not expected"))),
+            other => Err(self.error(&format!("'{other}' was not expected"))),
         }
     }
 
-    /// Up to what ends a term.
+    /// Consumes the input up to the next term delimiter.
     fn word(&mut self) -> &'a str {
         let stop = |c: char| c.is_whitespace() || matches!(c, '|' | ')' | '(' | '"' | '`');
         let end = self.rest.find(stop).unwrap_or(self.rest.len());
@@ -170,14 +173,14 @@ impl<'a> Reader<'a> {
                 if !name.is_empty() && is_name(name) {
                     return Ok(name.to_owned());
                 }
-                Err(self.wrong(&format!(
-                    "'{word}' is no field; a label with dots or dashes is read with {{{{index .Service.Labels \"name\"}}}}"
+                Err(self.error(&format!(
+                    "'{word}' is not a valid field; a label with dots or dashes is read with {{{{index .Service.Labels \"name\"}}}}"
                 )))
             })
             .collect()
     }
 
-    /// A string with Go's escapes.
+    /// Parses a quoted string with Go's escapes.
     fn quoted(&mut self) -> Result<Vec<u8>, TemplateError> {
         let mut out = Vec::new();
         let mut rest = &self.rest[1..];
@@ -188,15 +191,14 @@ impl<'a> Reader<'a> {
                 return Ok(out);
             }
             let after = unescape(&rest[at + 1..], &mut out);
-            rest =
-                after.ok_or_else(|| self.wrong("a string has an escape that Go does not know"))?;
+            rest = after.ok_or_else(|| self.error("a string has an invalid escape sequence"))?;
         }
-        Err(self.wrong("a string does not end"))
+        Err(self.error("a string does not end"))
     }
 }
 
-/// As Go writes one: `1_000`, `0x1f`, `0b11`, and `0o644` or `0644`.
-fn whole_number(word: &str) -> Option<i64> {
+/// Parses a Go integer literal: `1_000`, `0x1f`, `0b11`, `0o644` or `0644`.
+fn parse_integer(word: &str) -> Option<i64> {
     let word = word.replace('_', "").to_ascii_lowercase();
     let (sign, number) = word.split_at(usize::from(word.starts_with(['-', '+'])));
     let prefixes = [("0x", 16), ("0b", 2), ("0o", 8), ("0", 8), ("", 10)];
@@ -207,7 +209,7 @@ fn whole_number(word: &str) -> Option<i64> {
     i64::from_str_radix(&format!("{sign}{digits}"), radix).ok().filter(|_| is_plain)
 }
 
-/// Writes what the text behind a backslash stands for, and returns the rest.
+/// Decodes the escape sequence after a backslash into `out`, and returns the remaining text.
 fn unescape<'a>(text: &'a str, out: &mut Vec<u8>) -> Option<&'a str> {
     let letter = *text.as_bytes().first()?;
     let (digits, radix) = match letter {

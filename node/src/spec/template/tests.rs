@@ -2,7 +2,7 @@ use super::*;
 use proptest::prelude::*;
 use serde_json::json;
 
-fn words() -> Value {
+fn context() -> Value {
     json!({
         "Service": {"ID": "s1", "Name": "web", "Labels": {"tier": "front", "com.example/x": "dotted"}},
         "Node": {"ID": "n1", "Hostname": "alpha", "Platform": {"OS": "linux", "Architecture": "x86_64"}},
@@ -11,7 +11,7 @@ fn words() -> Value {
 }
 
 fn of(text: &str) -> String {
-    expand(text, &words()).unwrap_or_else(|e| panic!("{text}: {e}"))
+    expand(text, &context()).unwrap_or_else(|e| panic!("{text}: {e}"))
 }
 
 struct Files;
@@ -28,8 +28,8 @@ impl Lookup for Files {
 }
 
 #[test]
-fn what_swarm_documents_is_filled_in() {
-    for (text, filled) in [
+fn expands_the_placeholders_documented_by_swarm() {
+    for (text, expected) in [
         ("plain", "plain"),
         ("{{.Service.ID}}/{{.Service.Name}}", "s1/web"),
         ("{{ .Service.Labels.tier }}", "front"),
@@ -49,14 +49,14 @@ fn what_swarm_documents_is_filled_in() {
         ("{{(index .Service.Labels \"tier\")}}", "front"),
         ("}} {", "}} {"),
     ] {
-        assert_eq!(of(text), filled, "{text}");
+        assert_eq!(of(text), expected, "{text}");
     }
 }
 
-/// On the right is what `text/template` of Go 1.27 prints.
+/// The expected values are the output of Go 1.27's `text/template`.
 #[test]
-fn loops_variables_and_functions_are_those_of_go() {
-    for (text, filled) in [
+fn loops_variables_and_functions_match_go() {
+    for (text, expected) in [
         (r#"{{join "-" .Service.Name .Task.Slot "x"}}"#, "web-3-x"),
         ("{{.Service.Labels}} {{len .Service.Labels}}", "map[com.example/x:dotted tier:front] 2"),
         (
@@ -89,26 +89,26 @@ fn loops_variables_and_functions_are_those_of_go() {
         (r#"{{"\u00e9\101\x41\t"}}"#, "éAA\t"),
         (r#"a {{- /* 5" and }} */ -}} b"#, "ab"),
     ] {
-        assert_eq!(of(text), filled, "{text}");
+        assert_eq!(of(text), expected, "{text}");
     }
 }
 
 #[test]
-fn what_cannot_be_filled_in_is_said() {
-    for (text, says) in [
+fn expansion_errors_are_reported() {
+    for (text, expected) in [
         ("{{.Task.Slto}}", "no 'Slto': .Task has ID, Name, Slot"),
         ("{{.Nothing}}", "no 'Nothing'"),
         ("{{.Service.Labels.none}}", "no 'none'"),
         ("{{.Service}}", "it has the fields ID, Name, Labels"),
         ("{{.Task.Slot", "does not end"),
-        ("{{}}", "nothing to show"),
+        ("{{}}", "pipeline is empty"),
         ("{{range .Task.ID}}{{end}}", "a map or a number"),
         ("{{if true}}{{$x := 1}}{{end}}{{$x}}", "no variable $x"),
         ("{{$x := 1}}{{block `a` .}}{{$x}}{{end}}", "no variable $x"),
         ("{{break}}", "outside of any range"),
         ("{{template `a`}}", "no template 'a'"),
-        ("{{lt .Task.Slot 4}}", ".Task.Slot is a text"),
-        ("{{slice .Task.ID 1 9}}", "beyond its text"),
+        ("{{lt .Task.Slot 4}}", ".Task.Slot is a string"),
+        ("{{slice .Task.ID 1 9}}", "out of range"),
         ("{{range 1000000000}}{{end}}", "steps"),
         ("{{$x := `a`}}{{range 99}}{{$x = print $x $x}}{{end}}", "MiB of text"),
         ("{{block `a` .}}{{template `a` .}}{{end}}", "call each other"),
@@ -123,43 +123,43 @@ fn what_cannot_be_filled_in_is_said() {
         ("{{(.Task.ID}}", "parenthesis is missing"),
         ("{{.Task.ID)}}", "too many"),
     ] {
-        let error = expand(text, &words()).unwrap_err().to_string();
-        assert!(error.contains(says), "{text}: {error}");
+        let error = expand(text, &context()).unwrap_err().to_string();
+        assert!(error.contains(expected), "{text}: {error}");
     }
 }
 
 #[test]
 fn contents_see_the_tasks_environment_and_files() {
-    let of = |text: &str| expand_content(text.as_bytes(), &words(), &Files);
+    let of = |text: &str| expand_content(text.as_bytes(), &context(), &Files);
     assert_eq!(of("{{env \"A\"}},{{env \"B\"}}").unwrap(), b"one,");
     assert_eq!(of("{{config \"site.conf\"}}").unwrap(), b"listen 80");
     assert_eq!(of("<{{secret \"key\"}}>").unwrap(), [b'<', 0xff, 0, b'>']);
     assert!(of("{{secret \"other\"}}").unwrap_err().to_string().contains("other not found"));
     assert!(check_content(b"{{ok}}").is_ok() && check_content(b"{{\xff}}").is_err());
-    let latin = expand_content(b"caf\xe9 {{- /* f\xfcr */}}={{env `A`}}\xa0", &words(), &Files);
+    let latin = expand_content(b"caf\xe9 {{- /* f\xfcr */}}={{env `A`}}\xa0", &context(), &Files);
     assert_eq!(latin.unwrap(), b"caf\xe9=one\xa0");
 }
 
 #[test]
-fn whole_numbers_are_written_as_in_go() {
+fn integer_literals_match_go() {
     let text =
         "{{0}} {{-0x1F}} {{0644}} {{0o17}} {{0b11}} {{1_000}} {{printf `%04o %b %c` 420 5 65}}";
-    assert_eq!(expand(text, &words()).unwrap(), "0 -31 420 15 3 1000 0644 101 A");
+    assert_eq!(expand(text, &context()).unwrap(), "0 -31 420 15 3 1000 0644 101 A");
     for wrong in ["{{09}}", "{{0x}}", "{{0-1}}", "{{-}}", "{{1.5}}"] {
-        assert!(expand(wrong, &words()).is_err(), "{wrong}");
+        assert!(expand(wrong, &context()).is_err(), "{wrong}");
     }
 }
 
 proptest! {
     #[test]
     fn no_text_panics(text in "([{}()|.\"`a-z -]|\\{\\{|\\}\\}|\\{\\{if |\\{\\{end\\}\\}){0,40}") {
-        let _ = expand(&text, &words());
+        let _ = expand(&text, &context());
     }
 }
 
 #[test]
 fn nesting_is_bounded() {
     for deep in ["{{if true}}".repeat(10_000), format!("{{{{{}", "(".repeat(10_000))] {
-        assert!(expand(&(deep + "}}"), &words()).is_err());
+        assert!(expand(&(deep + "}}"), &context()).is_err());
     }
 }

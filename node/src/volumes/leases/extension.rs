@@ -1,30 +1,32 @@
 //! Leases that last through an orderly restart of shoal, so that a fenced container is not frozen by an upgrade.
 //!
-//! A node that is about to exit asks for its leases to be extended, and tells the others: a writer whose majority depends on that
-//! node extends its leases too. The price is a later failover if the writer's host dies before the extension has run out.
+//! A node that is about to exit requests an extension of its leases and notifies the other members. A writer whose
+//! majority depends on that node then extends its leases too. The price is a later failover if the writer's host dies
+//! before the extension expires.
 //!
-//! A member forgets its grants when it restarts. Therefore only a volume's recorded writer gets an extension, and a new process
-//! lends the volume to nobody else until the longest extension would be over, or the writer has shown that it relies on none.
+//! A member forgets its grants when it restarts. Therefore only a volume's recorded writer gets an extension, and a new
+//! process grants the lease to no other node until the longest extension would have expired, or the writer has shown
+//! that it relies on none.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use membership::id::NodeId;
-use membership::message::{Message, Wish};
+use membership::message::{Message, VolumeLeaseRequest};
 use membership::time::{Instant, Millis};
 
-use crate::desired::tenures::Tenure;
+use crate::desired::writer_terms::WriterTerm;
 use crate::node::Node;
 
 /// The first protocol with [`Message::Extend`] and [`Message::Restarting`].
 pub(super) const SINCE_EXTENSIONS: u16 = 9;
 
 #[derive(Debug, Default)]
-pub(super) struct Extension {
-    /// Until when this node asks for its leases to last.
+pub(super) struct LeaseExtension {
+    /// The lease expiry that this node requests.
     until: Instant,
     /// When this node began to prepare its own restart.
     restart: Option<Instant>,
-    /// Members that are about to restart, and when they said so.
+    /// Members that are about to restart, and when they announced it.
     restarting: BTreeMap<NodeId, Instant>,
     /// Volumes whose writer relies on no extension that an earlier process of this node granted.
     cleared: BTreeSet<u128>,
@@ -36,19 +38,19 @@ impl Node {
         self.settings.timing.gone_grace + self.settings.lease_term * 2
     }
 
-    /// For how long a member must honour a lease on which its holder counts for `hold`.
+    /// How long a member must honour a lease that its holder relies on for `hold`.
     fn term_for(&self, hold: Millis) -> Millis {
         hold + Millis(self.settings.lease_term.0.saturating_sub(self.settings.lease_hold.0))
     }
 
     fn is_writer(&self, node: NodeId, volume: u128) -> bool {
-        Tenure::by_id(self.view.registers(), volume).is_some_and(|tenure| tenure.writer == node)
+        WriterTerm::by_id(self.view.registers(), volume).is_some_and(|term| term.writer == node)
     }
 
-    /// This process is about to exit, and another one is expected to take its place. May be called repeatedly.
+    /// Prepares for this process to exit and be replaced by another. May be called repeatedly.
     pub(crate) fn prepare_restart(&mut self, at: Instant) {
         if !self.is_preparing_restart(at) {
-            self.volumes.lending.extension.restart = Some(at);
+            self.volumes.leases.extension.restart = Some(at);
             self.extend_leases(at);
         }
         for peer in self.peers_with(SINCE_EXTENSIONS..) {
@@ -57,105 +59,113 @@ impl Node {
     }
 
     pub(super) fn is_preparing_restart(&self, at: Instant) -> bool {
-        let since = self.volumes.lending.extension.restart;
+        let since = self.volumes.leases.extension.restart;
         since.is_some_and(|since| at < since + self.settings.lease_term)
     }
 
-    /// What should still happen before this process exits for a restart.
+    /// The steps that are still pending before this process should exit for a restart.
     pub(crate) fn pending_for_restart(&self) -> Vec<String> {
-        let (lending, at) = (&self.volumes.lending, self.handled);
-        let since = lending.extension.restart.unwrap_or(at);
+        let (leases, at) = (&self.volumes.leases, self.handled);
+        let since = leases.extension.restart.unwrap_or(at);
         if at >= since + self.settings.lease_hold {
             return Vec::new();
         }
-        let is_short = |id: &u128| (at..lending.extension.until).contains(&self.lent_until(*id));
-        let own = lending.told.keys().filter(|volume| is_short(&Tenure::key(volume).id));
+        let is_short = |id: &u128| (at..leases.extension.until).contains(&self.lease_expiry(*id));
+        let own =
+            leases.last_reported.keys().filter(|volume| is_short(&WriterTerm::key(volume).id));
         let mut pending: Vec<String> =
             own.map(|volume| format!("the lease of volume {volume} is not extended yet")).collect();
-        let lends = lending.lent.values().any(|(to, until)| *to != self.me && *until > at);
-        if lends && at < since + self.settings.lease_ask {
+        let has_grants = leases.granted.values().any(|(to, until)| *to != self.me && *until > at);
+        if has_grants && at < since + self.settings.lease_renew_interval {
             pending.push("other members may need their leases extended".to_owned());
         }
         pending
     }
 
-    /// A member is about to restart. Leases that would lack a majority without it are extended.
-    pub(crate) fn member_restarts(&mut self, member: NodeId, at: Instant) {
+    /// Handles a member's restart announcement by extending the leases that would lack a majority without it.
+    pub(crate) fn on_member_restarting(&mut self, member: NodeId, at: Instant) {
         let (hold, term) = (self.longest_hold(), self.settings.lease_term);
-        let lending = &mut self.volumes.lending;
-        let restarting = &mut lending.extension.restarting;
+        let leases = &mut self.volumes.leases;
+        let restarting = &mut leases.extension.restarting;
         restarting.retain(|_, since| at < *since + hold);
         restarting.insert(member, at);
-        // The extended grant of a member that has been away since is no support that will be renewed.
+        // Do not count the extended grant of a member that is restarting, because it will not be renewed.
         let stays =
             |(id, until): &(&NodeId, &Instant)| **until > at && !restarting.contains_key(id);
         let members = self.view.members();
-        let mut grants = lending.had.values();
-        let at_risk =
-            grants.any(|had| !members.is_majority(had.iter().filter(stays).map(|(id, _)| *id)));
-        if at_risk && lending.extension.until + Millis(term.0 / 2) < at + hold {
+        let mut grants = leases.received.values();
+        let at_risk = grants
+            .any(|received| !members.is_majority(received.iter().filter(stays).map(|(id, _)| *id)));
+        if at_risk && leases.extension.until + Millis(term.0 / 2) < at + hold {
             self.extend_leases(at);
         }
     }
 
     fn extend_leases(&mut self, at: Instant) {
-        self.volumes.lending.extension.until = at + self.longest_hold();
-        self.volumes.lending.wake = Some(at);
+        self.volumes.leases.extension.until = at + self.longest_hold();
+        self.volumes.leases.wake = Some(at);
     }
 
-    /// While an extension is wanted, asks for it in place of an ordinary lease. Returns the wishes to which that does not apply.
-    pub(super) fn request_extensions(&mut self, wishes: Vec<Wish>, at: Instant) -> Vec<Wish> {
-        let until = self.volumes.lending.extension.until;
+    /// While an extension is needed, requests it instead of an ordinary lease. Returns the requests that do not
+    /// qualify.
+    pub(super) fn request_extensions(
+        &mut self,
+        requests: Vec<VolumeLeaseRequest>,
+        at: Instant,
+    ) -> Vec<VolumeLeaseRequest> {
+        let until = self.volumes.leases.extension.until;
         let hold = until.since(at);
         if hold <= self.settings.lease_hold {
-            return wishes;
+            return requests;
         }
-        let (wishes, others): (Vec<Wish>, Vec<Wish>) = wishes
+        let (requests, others): (Vec<VolumeLeaseRequest>, Vec<VolumeLeaseRequest>) = requests
             .into_iter()
-            .partition(|wish| wish.has_it && self.is_writer(self.me, wish.volume));
-        if !wishes.is_empty() {
-            let seq = self.number_request(until);
-            let own = self.extend(self.me, &wishes, hold, at);
-            self.borrowed(self.me, seq, &own);
+            .partition(|request| request.has_it && self.is_writer(self.me, request.volume));
+        if !requests.is_empty() {
+            let seq = self.register_request(until);
+            let own = self.on_extension_request(self.me, &requests, hold, at);
+            self.on_leases_granted(self.me, seq, &own);
             for peer in self.peers_with(SINCE_EXTENSIONS..) {
-                self.send(peer, Message::Extend { seq, wishes: wishes.clone(), hold });
+                self.send(peer, Message::Extend { seq, wishes: requests.clone(), hold });
             }
         }
         others
     }
 
-    /// Answers a writer that wants to count on its leases for `hold`.
-    pub(crate) fn extend(
+    /// Handles a writer's request to extend its leases by `hold`. Returns the volumes granted.
+    pub(crate) fn on_extension_request(
         &mut self,
         to: NodeId,
-        wishes: &[Wish],
+        requests: &[VolumeLeaseRequest],
         hold: Millis,
         at: Instant,
     ) -> Vec<u128> {
         if hold > self.longest_hold() {
             return Vec::new();
         }
-        let own = wishes.iter().filter(|wish| wish.has_it && self.is_writer(to, wish.volume));
-        let wishes: Vec<Wish> = own.cloned().collect();
-        self.grant(to, &wishes, self.term_for(hold), at)
+        let own =
+            requests.iter().filter(|request| request.has_it && self.is_writer(to, request.volume));
+        let requests: Vec<VolumeLeaseRequest> = own.cloned().collect();
+        self.grant(to, &requests, self.term_for(hold), at)
     }
 
-    /// A writer that renews an ordinary lease, or gives a volume back, relies on no extension.
+    /// Notes that a writer that renews an ordinary lease, or releases one, relies on no extension.
     pub(super) fn note_ordinary_request(
         &mut self,
         from: NodeId,
-        wishes: &[Wish],
-        back: &[u128],
+        requests: &[VolumeLeaseRequest],
+        released: &[u128],
         at: Instant,
     ) {
         if !self.may_have_forgotten(at) {
-            self.volumes.lending.extension.cleared.clear();
+            self.volumes.leases.extension.cleared.clear();
             return;
         }
-        let renewed = wishes.iter().filter(|wish| wish.has_it).map(|wish| wish.volume);
-        let volumes = renewed.chain(back.iter().copied());
+        let renewed =
+            requests.iter().filter(|request| request.has_it).map(|request| request.volume);
+        let volumes = renewed.chain(released.iter().copied());
         let cleared: Vec<u128> = volumes.filter(|id| self.is_writer(from, *id)).collect();
-        self.volumes.lending.extension.cleared.extend(cleared);
+        self.volumes.leases.extension.cleared.extend(cleared);
     }
 
     fn may_have_forgotten(&self, at: Instant) -> bool {
@@ -163,37 +173,48 @@ impl Node {
     }
 
     /// Whether an earlier process of this node may have extended the writer's lease beyond now.
-    pub(super) fn may_be_extended(&self, wish: &Wish, writer: NodeId, at: Instant) -> bool {
-        let lending = &self.volumes.lending;
+    pub(super) fn may_be_extended(
+        &self,
+        request: &VolumeLeaseRequest,
+        writer: NodeId,
+        at: Instant,
+    ) -> bool {
+        let leases = &self.volumes.leases;
         let is_cleared = if writer == self.me {
-            self.is_unused(wish.volume)
+            self.is_unused(request.volume)
         } else {
             let profile = self.view.members().get(writer).and_then(|known| known.profile.as_ref());
             profile.is_some_and(|profile| profile.protocol_version < SINCE_EXTENSIONS)
         };
-        let is_cleared = is_cleared || lending.extension.cleared.contains(&wish.volume);
-        self.may_have_forgotten(at) && !wish.has_it && !is_cleared
+        let is_cleared = is_cleared || leases.extension.cleared.contains(&request.volume);
+        self.may_have_forgotten(at) && !request.has_it && !is_cleared
     }
 
-    /// No container of this host needs a lease on the volume.
+    /// Whether no container on this host needs a lease on the volume.
     fn is_unused(&self, volume: u128) -> bool {
         self.tasks.has_listed()
             && !self.volumes.stale
-            && !self.volumes.lending.had.contains_key(&volume)
+            && !self.volumes.leases.received.contains_key(&volume)
     }
 
-    /// The recorded writer has lent a volume to a member that is still waiting for it. It gives the volume back once more, for
-    /// members that missed that or have restarted since.
-    pub(super) fn announce_unused(&mut self, to: NodeId, wishes: &[Wish], granted: &[u128]) {
-        let waiting = wishes.iter().filter(|wish| !wish.has_it && granted.contains(&wish.volume));
+    /// Called when the recorded writer has granted a lease to a member that is still waiting for a majority. Repeats
+    /// the writer's release, for members that missed it or have restarted since.
+    pub(super) fn announce_unused(
+        &mut self,
+        to: NodeId,
+        requests: &[VolumeLeaseRequest],
+        granted: &[u128],
+    ) {
+        let waiting =
+            requests.iter().filter(|request| !request.has_it && granted.contains(&request.volume));
         let unused =
             |id: &u128| to != self.me && self.is_unused(*id) && self.is_writer(self.me, *id);
-        let back: Vec<u128> = waiting.map(|wish| wish.volume).filter(unused).collect();
-        if back.is_empty() {
+        let released: Vec<u128> = waiting.map(|request| request.volume).filter(unused).collect();
+        if released.is_empty() {
             return;
         }
         for peer in self.peers_with(SINCE_EXTENSIONS..) {
-            self.send(peer, Message::Borrow { seq: 0, wishes: Vec::new(), back: back.clone() });
+            self.send(peer, Message::Borrow { seq: 0, wishes: Vec::new(), back: released.clone() });
         }
     }
 }

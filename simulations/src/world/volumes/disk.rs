@@ -1,12 +1,12 @@
 //! The replication jobs on a simulated disk.
 
-use node::io::volumes::{Mark, Part};
+use node::io::volumes::{VolumeMark, VolumeRole};
 use node::replication::{Failure, Inspection, Job, JobResult, Outcome, VolumeState};
 
-use super::{Sloppy, World};
+use super::{VolumeBug, World};
 use crate::links::HostIx;
-use crate::seen::{Data, Seen};
-use crate::volumes::{Entry, Kept, NOTHING, Volume};
+use crate::observation::{Observation, VolumeChange};
+use crate::volumes::{Entry, KeptCopy, NOTHING, Volume};
 
 impl World {
     pub(super) fn run_on_disk(&mut self, ix: HostIx, volumes: &[String], job: &Job) -> JobResult {
@@ -17,21 +17,22 @@ impl World {
             }
             Job::FindConflicts => return Ok(Outcome::Conflicts(self.listed_conflicts(ix))),
             Job::MarkWritten { epoch, create } => {
-                let create = create.is_some() || self.sloppy == Some(Sloppy::TrustsItsFolder);
+                let create =
+                    create.is_some() || self.volume_bug == Some(VolumeBug::TrustsItsFolder);
                 for name in volumes {
                     if create {
-                        self.hosts[ix.i()].volumes.here.entry(name.clone()).or_default();
+                        self.hosts[ix.i()].volumes.local.entry(name.clone()).or_default();
                     }
-                    self.volume(ix, name)?.set_mark(Some(Mark::Written { epoch: *epoch }));
+                    self.volume(ix, name)?.set_mark(Some(VolumeMark::Written { epoch: *epoch }));
                 }
             }
             Job::Seal { position, fingerprints } => {
                 for (name, fingerprint) in volumes.iter().zip(fingerprints) {
                     let volume = self.volume(ix, name)?;
-                    if matches!(volume.mark, Some(Mark::Filling)) {
+                    if matches!(volume.mark, Some(VolumeMark::Filling)) {
                         return Err("it is incomplete".into());
                     }
-                    volume.set_mark(Some(Mark::Copy(*position)));
+                    volume.set_mark(Some(VolumeMark::Copy(*position)));
                     (volume.own, volume.seal) = (true, Some(*fingerprint));
                 }
             }
@@ -45,11 +46,11 @@ impl World {
                     }
                     if self.hosts[ix.i()]
                         .volumes
-                        .here
+                        .local
                         .remove(name)
                         .is_some_and(|it| it.last != NOTHING)
                     {
-                        self.became(ix, name, NOTHING);
+                        self.report_replaced(ix, name, NOTHING);
                     }
                 }
             }
@@ -65,7 +66,7 @@ impl World {
     pub(super) fn volume(&mut self, ix: HostIx, name: &str) -> Result<&mut Volume, Failure> {
         self.hosts[ix.i()]
             .volumes
-            .here
+            .local
             .get_mut(name)
             .ok_or_else(|| "there is no such volume".into())
     }
@@ -73,7 +74,7 @@ impl World {
     fn inspect(&self, ix: HostIx, name: &str) -> VolumeState {
         let host = &self.hosts[ix.i()];
         let mut state =
-            host.volumes.here.get(name).map_or_else(VolumeState::default, |volume| VolumeState {
+            host.volumes.local.get(name).map_or_else(VolumeState::default, |volume| VolumeState {
                 exists: true,
                 external: false,
                 has_files: volume.last != NOTHING,
@@ -85,14 +86,19 @@ impl World {
                 in_use: self.is_used(ix, name),
                 bytes: 0,
             });
-        let duty = host.process.as_ref().and_then(|process| process.volumes.duties.get(name));
-        match (self.sloppy, duty) {
-            (Some(Sloppy::IgnoresSeals), _) => state.seal = state.seal.map(|_| state.fingerprint),
-            (Some(Sloppy::TrustsItsFolder), Some(duty)) if duty.is_writer(host.id) => {
-                let running = matches!(duty.part, Part::Writes { running: true, .. });
-                if !running && state.mark.and_then(Mark::epoch) < Some(duty.epoch) {
+        let assignment =
+            host.process.as_ref().and_then(|process| process.volumes.assignments.get(name));
+        match (self.volume_bug, assignment) {
+            (Some(VolumeBug::IgnoresSeals), _) => {
+                state.seal = state.seal.map(|_| state.fingerprint)
+            }
+            (Some(VolumeBug::TrustsItsFolder), Some(assignment))
+                if assignment.is_writer(host.id) =>
+            {
+                let running = matches!(assignment.role, VolumeRole::Primary { running: true, .. });
+                if !running && state.mark.and_then(VolumeMark::epoch) < Some(assignment.epoch) {
                     (state.exists, state.seal) = (true, None);
-                    state.mark = Some(Mark::Written { epoch: duty.epoch });
+                    state.mark = Some(VolumeMark::Written { epoch: assignment.epoch });
                 }
             }
             _ => {}
@@ -104,19 +110,19 @@ impl World {
         let fingerprint = self.writes.next_fingerprint();
         let empty = Volume { fingerprint, ..Volume::default() };
         let last = std::mem::replace(self.volume(ix, name)?, empty).last;
-        if self.sloppy == Some(Sloppy::KeepsNothing) {
-            self.became(ix, name, NOTHING);
+        if self.volume_bug == Some(VolumeBug::KeepsNothing) {
+            self.report_replaced(ix, name, NOTHING);
             return Ok(());
         }
         let conflict = format!("{name}.kept-{}", self.now.0 / 1_000);
-        let kept = Kept { of: name.to_owned(), last, listed: true };
+        let kept = KeptCopy { of: name.to_owned(), last, listed: true };
         self.hosts[ix.i()].volumes.kept.insert(conflict.clone(), kept);
-        self.trace.note(self.now, true, format_args!("{ix} keeps {name} as {conflict}: {last}"));
+        self.trace.record(self.now, true, format_args!("{ix} keeps {name} as {conflict}: {last}"));
         self.driver(ix)
             .into_iter()
             .for_each(|driver| _ = driver.conflicts.insert(conflict.clone()));
-        let what = Data::Aside { kept: conflict };
-        self.seen.push(Seen::Volume { host: ix, volume: name.to_owned(), what });
+        let what = VolumeChange::ConflictCopy { kept: conflict };
+        self.observations.push(Observation::Volume { host: ix, volume: name.to_owned(), what });
         Ok(())
     }
 
@@ -126,22 +132,22 @@ impl World {
         }
         let last =
             self.hosts[ix.i()].volumes.kept.remove(from).ok_or("there is no such volume")?.last;
-        if self.hosts[ix.i()].volumes.here.get(name).is_some_and(|volume| volume.last != NOTHING) {
+        if self.hosts[ix.i()].volumes.local.get(name).is_some_and(|volume| volume.last != NOTHING) {
             self.keep_as_conflict(ix, name)?;
         }
         let fingerprint = self.writes.next_fingerprint();
         self.hosts[ix.i()]
             .volumes
-            .here
+            .local
             .insert(name.to_owned(), Volume { last, fingerprint, ..Volume::default() });
-        let what = Data::Promoted { kept: from.to_owned() };
-        self.seen.push(Seen::Volume { host: ix, volume: name.to_owned(), what });
+        let what = VolumeChange::Promoted { kept: from.to_owned() };
+        self.observations.push(Observation::Volume { host: ix, volume: name.to_owned(), what });
         Ok(())
     }
 
     fn listed_conflicts(&self, ix: HostIx) -> Vec<(String, String)> {
         let host = &self.hosts[ix.i()];
-        let forgets = self.sloppy == Some(Sloppy::ForgetsWhatItKept);
+        let forgets = self.volume_bug == Some(VolumeBug::ForgetsWhatItKept);
         let is_new = |name: &String| {
             host.process.as_ref().is_some_and(|it| it.volumes.conflicts.contains(name))
         };
@@ -153,26 +159,26 @@ impl World {
         found.map(|(name, kept)| (kept.of.clone(), name.clone())).collect()
     }
 
-    /// Replaces a host's volume behind shoal's back, or removes it.
-    pub fn spoil_volume(&mut self, ix: HostIx, name: &str, left: Option<Volume>) {
-        let here = &mut self.hosts[ix.i()].volumes.here;
+    /// Replaces or removes a host's volume without shoal's involvement.
+    pub fn overwrite_volume(&mut self, ix: HostIx, name: &str, left: Option<Volume>) {
+        let here = &mut self.hosts[ix.i()].volumes.local;
         here.remove(name);
         here.extend(left.map(|left| (name.to_owned(), left)));
-        self.became(ix, name, left.map_or(NOTHING, |left| left.last));
+        self.report_replaced(ix, name, left.map_or(NOTHING, |left| left.last));
     }
 
     /// A new term starts from this host's volume. `planned`: another host has handed it over, and still has the right content.
     pub(super) fn note_corruption(&mut self, ix: HostIx, name: &str, planned: bool) {
         let since = self.volume(ix, name).ok().and_then(|volume| volume.corrupt_since.take());
         if let Some(since) = since.filter(|_| planned) {
-            let what = Data::StartsCorrupt { since };
-            self.seen.push(Seen::Volume { host: ix, volume: name.to_owned(), what });
+            let what = VolumeChange::StartsCorrupt { since };
+            self.observations.push(Observation::Volume { host: ix, volume: name.to_owned(), what });
         }
     }
 
     /// A volume's content was replaced by something other than a container's write.
-    pub(super) fn became(&mut self, ix: HostIx, name: &str, last: Entry) {
-        let what = Data::Became { last };
-        self.seen.push(Seen::Volume { host: ix, volume: name.to_owned(), what });
+    pub(super) fn report_replaced(&mut self, ix: HostIx, name: &str, last: Entry) {
+        let what = VolumeChange::Replaced { last };
+        self.observations.push(Observation::Volume { host: ix, volume: name.to_owned(), what });
     }
 }

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use membership::time::Instant;
 use node::io::command::{Command, CommandError, Reply};
-use node::io::volumes::{Duties, Lease, Leases, News};
+use node::io::volumes::{Lease, Leases, VolumeAssignments, VolumeReport};
 use node::io::{CommandId, Input};
 use node::replication::{Action, Failure, Job, JobId, JobResult, Outcome, Replicator, StreamId};
 
@@ -21,9 +21,9 @@ pub use self::tamper::VolumeAct;
 use self::transfer::Endpoint;
 pub use self::write::{Writer, Writes};
 use super::{Event, World};
-use crate::engine::{Boot, Mood};
+use crate::engine::{Boot, EngineState};
 use crate::links::HostIx;
-use crate::seen::{Data, Seen};
+use crate::observation::{Observation, VolumeChange};
 use crate::time::{At, Span};
 
 /// The ids of the driver's commands begin here, far above those of operators.
@@ -33,9 +33,9 @@ const POLL: Span = Span::ms(500);
 /// A call to the engine or the core fails after this time.
 const CALL_TIMEOUT: Span = Span::secs(20);
 
-/// Ways in which the driver is broken on purpose, to show that the checks catch it.
+/// Deliberate bugs in the driver, to show that the checks detect them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Sloppy {
+pub enum VolumeBug {
     /// Changes are found only once a minute.
     SendsSeldom,
     /// Data that should become a conflict copy is deleted.
@@ -64,12 +64,12 @@ pub struct Driver {
     /// Created when it is first needed, so that runs without volumes cost nothing.
     replicator: Option<Replicator>,
     started: At,
-    duties: Arc<Duties>,
+    assignments: Arc<VolumeAssignments>,
     jobs: BTreeMap<JobId, Running>,
     streams: BTreeMap<StreamId, Endpoint>,
     /// The conflict copies that this process has made.
     conflicts: BTreeSet<String>,
-    look_at: Option<At>,
+    poll_at: Option<At>,
 }
 
 #[derive(Clone, Debug)]
@@ -78,7 +78,7 @@ struct Running {
     job: Job,
     started: At,
     due: At,
-    /// Its request or command is out, and it waits for the response.
+    /// Its request or command has been sent, and it awaits the response.
     sent: bool,
 }
 
@@ -93,7 +93,7 @@ impl World {
         Some(&mut self.hosts[ix.i()].process.as_mut()?.volumes)
     }
 
-    /// Calls the host's state machine. Its actions are taken in the next look.
+    /// Calls the host's state machine. Its actions are executed in the next poll.
     fn replicate<T>(
         &mut self,
         ix: HostIx,
@@ -105,22 +105,26 @@ impl World {
         let started = host.now(started);
         let replicator = &mut host.process.as_mut()?.volumes.replicator;
         let result = call(replicator.get_or_insert_with(|| Replicator::new(id, started)), now);
-        self.plan_look(ix, self.now);
+        self.plan_volume_poll(ix, self.now);
         Some(result)
     }
 
-    pub(super) fn hand_volumes(&mut self, ix: HostIx, duties: Arc<Duties>) {
-        self.replicate(ix, |replicator, now| replicator.set_duties(now, &duties));
+    pub(super) fn set_volume_assignments(
+        &mut self,
+        ix: HostIx,
+        assignments: Arc<VolumeAssignments>,
+    ) {
+        self.replicate(ix, |replicator, now| replicator.set_assignments(now, &assignments));
         if let Some(driver) = self.driver(ix) {
-            driver.duties = duties;
+            driver.assignments = assignments;
         }
     }
 
-    pub(super) fn hand_leases(&mut self, ix: HostIx, leases: &Leases) {
+    pub(super) fn set_leases(&mut self, ix: HostIx, leases: &Leases) {
         let host = &mut self.hosts[ix.i()];
         let before = std::mem::take(&mut host.leases);
         let until = |(name, lease): (&String, &Lease)| {
-            // What a new process does not know yet is as the one before it said.
+            // Until a new process knows a lease, the previous process's deadline applies.
             let known = lease.until != Instant::default();
             let until = if known { host.moment(lease.until) } else { *before.get(name)? };
             Some((name.clone(), until))
@@ -128,26 +132,26 @@ impl World {
         host.leases = leases.iter().filter_map(until).collect();
     }
 
-    fn plan_look(&mut self, ix: HostIx, at: At) {
+    fn plan_volume_poll(&mut self, ix: HostIx, at: At) {
         let at = at.max(self.now);
         let Some(process) = self.hosts[ix.i()].process.as_mut() else { return };
-        if process.volumes.look_at.is_none_or(|planned| at < planned) {
-            process.volumes.look_at = Some(at);
+        if process.volumes.poll_at.is_none_or(|planned| at < planned) {
+            process.volumes.poll_at = Some(at);
             let boot = process.boot;
             self.queue.push(at, Event::Volumes { host: ix, boot, at });
         }
     }
 
     /// Runs the jobs and timers that are due.
-    pub(super) fn look_after_volumes(&mut self, ix: HostIx, boot: Boot, at: At) {
+    pub(super) fn poll_volumes(&mut self, ix: HostIx, boot: Boot, at: At) {
         let now = self.now;
         let process = self.hosts[ix.i()].process.as_mut().filter(|process| process.boot == boot);
-        let Some(process) = process.filter(|process| process.volumes.look_at == Some(at)) else {
+        let Some(process) = process.filter(|process| process.volumes.poll_at == Some(at)) else {
             return;
         };
         if process.frozen {
-            process.volumes.look_at = None;
-            return self.plan_look(ix, now + POLL);
+            process.volumes.poll_at = None;
+            return self.plan_volume_poll(ix, now + POLL);
         }
         self.take_actions(ix);
         let jobs = self.driver(ix).into_iter().flat_map(|driver| &driver.jobs);
@@ -164,8 +168,8 @@ impl World {
         // The machine's clock has whole milliseconds.
         let wake = wake.map(|wake| host.moment(wake).max(now + Span::ms(1)));
         let next = driver.jobs.values().map(|job| job.due).chain(wake).min();
-        self.driver(ix).into_iter().for_each(|driver| driver.look_at = None);
-        next.into_iter().for_each(|next| self.plan_look(ix, next));
+        self.driver(ix).into_iter().for_each(|driver| driver.poll_at = None);
+        next.into_iter().for_each(|next| self.plan_volume_poll(ix, next));
     }
 
     fn take_actions(&mut self, ix: HostIx) {
@@ -188,14 +192,14 @@ impl World {
     }
 
     fn duration_of(&mut self, job: &Job) -> Span {
-        let chance = &mut self.chances.volumes;
+        let rng = &mut self.rngs.volumes;
         match job {
             Job::Receive { .. } | Job::Report(_) | Job::Send { .. } => Span::ZERO,
-            Job::Fill { .. } => chance.tailed(Span::ms(200), Span::secs(12)),
+            Job::Fill { .. } => rng.long_tailed(Span::ms(200), Span::secs(12)),
             Job::SendInventory { .. } | Job::SendRound { .. } => {
-                chance.tailed(Span::ms(5), Span::ms(800))
+                rng.long_tailed(Span::ms(5), Span::ms(800))
             }
-            _ => chance.tailed(Span::ms(1), Span::ms(100)),
+            _ => rng.long_tailed(Span::ms(1), Span::ms(100)),
         }
     }
 
@@ -212,11 +216,11 @@ impl World {
         let needs_engine = running.job.is_disk_job()
             || matches!(running.job, Job::Snapshot { .. } | Job::FindConflicts);
         let result = match &running.job {
-            _ if needs_engine && self.hosts[ix.i()].engine.mood() != Mood::Answers => {
-                late.then(|| Err("the engine does not answer".into()))
+            _ if needs_engine && self.hosts[ix.i()].engine.state() != EngineState::Responsive => {
+                late.then(|| Err("the engine does not respond".into()))
             }
-            Job::Report(_) if running.sent => late.then(|| Err("the core does not answer".into())),
-            Job::Report(news) => return self.report(ix, id, news.clone()),
+            Job::Report(_) if running.sent => late.then(|| Err("the core does not respond".into())),
+            Job::Report(report) => return self.report(ix, id, report.clone()),
             job if job.stream().is_some()
                 || matches!(job, Job::Ask { .. } | Job::Notify { .. }) =>
             {
@@ -235,41 +239,53 @@ impl World {
         };
         if let Err(failure) = &result {
             let (volumes, job) = (&running.volumes, &running.job);
-            self.trace.note(self.now, false, format_args!("{ix} {volumes:?}: {job:?}: {failure}"));
+            self.trace.record(
+                self.now,
+                false,
+                format_args!("{ix} {volumes:?}: {job:?}: {failure}"),
+            );
         }
         self.replicate(ix, |replicator, now| replicator.finish(now, id, result));
     }
 
-    fn report(&mut self, ix: HostIx, id: JobId, news: News) {
+    fn report(&mut self, ix: HostIx, id: JobId, report: VolumeReport) {
         if let Some(running) = self.driver(ix).and_then(|driver| driver.jobs.get_mut(&id)) {
             running.sent = true;
         }
-        self.trace.note(self.now, true, format_args!("{ix} reports {news:?}"));
-        if let News::Ready { volumes, task, origin, .. } = &news {
+        self.trace.record(self.now, true, format_args!("{ix} reports {report:?}"));
+        if let VolumeReport::Ready { volumes, task, origin, .. } = &report {
             let others = self.hosts.iter().map(|host| host.ix).filter(|other| *other != ix);
-            let reaches = |other: &HostIx| self.talks(ix, *other) && !self.links.loses(ix, *other);
+            let reaches = |other: &HostIx| {
+                self.can_communicate(ix, *other) && !self.links.is_lossy(ix, *other)
+            };
             // An operator who takes a volume over accepts that newer data is left behind.
             let reaches: Vec<HostIx> = others.filter(reaches).collect();
             for volume in volumes {
-                self.note_corruption(ix, volume, origin.giver.is_some());
+                self.note_corruption(ix, volume, origin.source.is_some());
                 let what = match task {
-                    Some(_) => Data::Begins { lost: origin.lost, reaches: reaches.clone() },
-                    None => Data::TakenOver,
+                    Some(_) => {
+                        VolumeChange::TermBegins { lost: origin.lost, reaches: reaches.clone() }
+                    }
+                    None => VolumeChange::TakenOver,
                 };
-                self.seen.push(Seen::Volume { host: ix, volume: volume.clone(), what });
+                self.observations.push(Observation::Volume {
+                    host: ix,
+                    volume: volume.clone(),
+                    what,
+                });
             }
         }
-        let command = Command::Volume(news);
+        let command = Command::Volume(report);
         self.feed(ix, Input::Command { id: CommandId(FIRST_COMMAND + id.0), command });
     }
 
     /// Whether a command is one of this driver's reports.
-    pub(super) fn is_of_volumes(id: CommandId) -> bool {
+    pub(super) fn is_volume_report(id: CommandId) -> bool {
         (FIRST_COMMAND..FIRST_COMMAND * 2).contains(&id.0)
     }
 
     /// The core has replied to a report.
-    pub(super) fn volumes_heard(
+    pub(super) fn on_volume_reply(
         &mut self,
         ix: HostIx,
         id: CommandId,

@@ -1,14 +1,14 @@
-//! What operators and disks do to volumes behind shoal's back.
+//! Changes that operators and disks make to volumes without shoal's involvement.
 
 use node::io::command::Command;
-use node::io::volumes::{Mark, Part};
+use node::io::volumes::{VolumeMark, VolumeRole};
 use serde::{Deserialize, Serialize};
 
 use super::World;
 use crate::links::HostIx;
-use crate::seen::{Data, Seen};
+use crate::observation::{Observation, VolumeChange};
 use crate::time::Span;
-use crate::volumes::{Kept, NOTHING};
+use crate::volumes::{KeptCopy, NOTHING};
 
 /// How long writes stay in flight on a slow disk.
 const IN_FLIGHT: Span = Span::secs(8);
@@ -36,16 +36,22 @@ impl VolumeAct {
 }
 
 impl World {
-    /// Does it to the volume on one host, if that is possible. Returns the command that the host's node is to get for it.
+    /// Applies the action to the volume on one host, if possible. Returns the command, if any, to send to that host's
+    /// node.
     pub fn tamper(&mut self, ix: HostIx, name: &str, act: VolumeAct) -> Option<Command> {
         let now = self.now;
-        self.trace.note(now, true, format_args!("{ix}: {act:?} of {name}"));
+        self.trace.record(now, true, format_args!("{ix}: {act:?} of {name}"));
         let volume = name.to_owned();
-        let see = |what| Seen::Volume { host: ix, volume: name.to_owned(), what };
-        let part = self.driver(ix)?.duties.get(name)?.part.clone();
+        let see = |what| Observation::Volume { host: ix, volume: name.to_owned(), what };
+        let role = self.driver(ix)?.assignments.get(name)?.role.clone();
         // The engine may be about to start a container on it.
         let busy = self.is_used(ix, name)
-            || matches!(part, Part::Begins(_) | Part::InUse | Part::Writes { running: true, .. });
+            || matches!(
+                role,
+                VolumeRole::Promoting(_)
+                    | VolumeRole::InUse
+                    | VolumeRole::Primary { running: true, .. }
+            );
         match act {
             VolumeAct::Take => return Some(Command::TakeVolume { name: volume }),
             VolumeAct::WritesInFlight => {
@@ -53,38 +59,42 @@ impl World {
             }
             _ if busy => return None,
             VolumeAct::Prune => {
-                self.hosts[ix.i()].volumes.here.remove(name)?;
-                self.seen.push(see(Data::Deleted));
+                self.hosts[ix.i()].volumes.local.remove(name)?;
+                self.observations.push(see(VolumeChange::Deleted));
             }
             VolumeAct::Corrupt => {
                 let copy = self.volume(ix, name).ok().filter(|it| it.seal.is_some())?;
                 copy.corrupt_since =
-                    copy.corrupt_since.or(matches!(part, Part::Keeps { .. }).then_some(now));
+                    copy.corrupt_since
+                        .or(matches!(role, VolumeRole::Secondary { .. }).then_some(now));
             }
             VolumeAct::Edit => {
-                let found =
-                    *self.volume(ix, name).ok().filter(|it| it.mark != Some(Mark::Filling))?;
-                let continues = matches!(part, Part::Writes { .. }) && !self.is_being_taken(name);
+                let found = *self
+                    .volume(ix, name)
+                    .ok()
+                    .filter(|it| it.mark != Some(VolumeMark::Filling))?;
+                let continues =
+                    matches!(role, VolumeRole::Primary { .. }) && !self.is_being_taken(name);
                 if !continues {
-                    self.seen.push(see(Data::Deleted));
+                    self.observations.push(see(VolumeChange::Deleted));
                 }
                 let (entry, fingerprint) =
                     (self.writes.next_entry(), self.writes.next_fingerprint());
                 let edited = self.volume(ix, name).ok()?;
                 (edited.last, edited.fingerprint) = (entry, fingerprint);
                 let after = if continues { found.last } else { NOTHING };
-                self.seen.push(see(Data::Edited { entry, after }));
+                self.observations.push(see(VolumeChange::Edited { entry, after }));
             }
             VolumeAct::Import => {
                 let (entry, from) =
                     (self.writes.next_entry(), format!("{name}.kept-import-{}", now.0));
-                let kept = Kept { of: volume.clone(), last: entry, listed: false };
+                let kept = KeptCopy { of: volume.clone(), last: entry, listed: false };
                 self.hosts[ix.i()].volumes.kept.insert(from.clone(), kept);
-                self.seen.push(see(Data::Unpacked { entry, kept: from.clone() }));
+                self.observations.push(see(VolumeChange::Unpacked { entry, kept: from.clone() }));
                 return Some(Command::PromoteVolume { name: volume, from });
             }
         }
-        self.seen.push(Seen::Disturbed);
+        self.observations.push(Observation::Disturbed);
         None
     }
 
@@ -92,7 +102,10 @@ impl World {
     fn is_being_taken(&self, name: &str) -> bool {
         let mut processes = self.hosts.iter().filter_map(|host| host.process.as_ref());
         processes.any(|it| {
-            it.volumes.duties.get(name).is_some_and(|duty| matches!(duty.part, Part::Begins(_)))
+            it.volumes
+                .assignments
+                .get(name)
+                .is_some_and(|assignment| matches!(assignment.role, VolumeRole::Promoting(_)))
         })
     }
 }

@@ -6,12 +6,12 @@
 use std::collections::VecDeque;
 
 use membership::id::NodeId;
-use node::io::volumes::{Mark, Position};
+use node::io::volumes::{Position, VolumeMark};
 use node::replication::{
     Failure, Job, JobId, JobResult, Outcome, Request, Response, Snapshot, StreamId,
 };
 
-use super::{Running, Sloppy, World};
+use super::{Running, VolumeBug, World};
 use crate::engine::Boot;
 use crate::links::HostIx;
 use crate::time::{At, Span};
@@ -66,16 +66,16 @@ fn private_stream(job: JobId) -> StreamId {
 }
 
 impl World {
-    /// The hosts have a connection, and both can use it.
-    pub(super) fn talks(&self, a: HostIx, b: HostIx) -> bool {
+    /// Whether the hosts have a connection that both can use.
+    pub(super) fn can_communicate(&self, a: HostIx, b: HostIx) -> bool {
         self.is_connected(a, b)
             && self.links.both_ways(a, b)
             && self.hosts[a.i()].is_awake()
             && self.hosts[b.i()].is_awake()
     }
 
-    /// The host of a node, as `ix` reaches it.
-    pub(in crate::world) fn named(&self, ix: HostIx, node: NodeId) -> Option<HostIx> {
+    /// Returns the host that `ix` reaches for this node ID.
+    pub(in crate::world) fn resolve_host(&self, ix: HostIx, node: NodeId) -> Option<HostIx> {
         let host = self.reached(ix, self.host_of(node)?);
         (host != ix && self.hosts[host.i()].id == node).then_some(host)
     }
@@ -124,13 +124,13 @@ impl World {
             }
             Job::SendInventory { stream } => {
                 self.endpoint(ix, *stream)?;
-                let here = &mut self.hosts[ix.i()].volumes.here;
+                let here = &mut self.hosts[ix.i()].volumes.local;
                 let mut all: Vec<Volume> =
                     volumes.iter().map(|it| *here.entry(it.clone()).or_default()).collect();
                 if all.iter().any(|volume| volume.mark.is_none() && volume.last != NOTHING) {
                     return Err("files have appeared in the volume".into());
                 }
-                if self.sloppy == Some(Sloppy::SkipsVerification) {
+                if self.volume_bug == Some(VolumeBug::SkipsVerification) {
                     all.iter_mut().for_each(|volume| volume.corrupt_since = None);
                 }
                 self.send_frames(ix, *stream, vec![Frame::Inventory(all)])
@@ -161,8 +161,9 @@ impl World {
     }
 
     fn call(&mut self, ix: HostIx, stream: StreamId, to: NodeId, request: &Request) -> Progress {
-        let peer = self.named(ix, to).filter(|peer| self.is_connected(ix, *peer)).ok_or(BROKEN)?;
-        if !self.talks(ix, peer) {
+        let peer =
+            self.resolve_host(ix, to).filter(|peer| self.is_connected(ix, *peer)).ok_or(BROKEN)?;
+        if !self.can_communicate(ix, peer) {
             return Ok(None);
         }
         let (me, boot, peer_boot) =
@@ -212,7 +213,7 @@ impl World {
 
     fn send_frames(&mut self, ix: HostIx, stream: StreamId, frames: Vec<Frame>) -> Progress {
         let (peer, theirs) = self.peer_of(ix, stream)?;
-        if !self.talks(ix, peer) {
+        if !self.can_communicate(ix, peer) {
             return Ok(None);
         }
         self.endpoint(peer, theirs)?.inbox.extend(frames);
@@ -230,7 +231,7 @@ impl World {
                 running.due = now;
             }
         }
-        self.plan_look(ix, now);
+        self.plan_volume_poll(ix, now);
     }
 
     pub(super) fn close_stream(&mut self, ix: HostIx, stream: StreamId, last: Option<Response>) {
@@ -265,13 +266,13 @@ impl World {
         force: bool,
         expected: Option<&[u64]>,
     ) -> Result<Snapshot, Failure> {
-        let (now, sloppy) = (self.now, self.sloppy);
-        if sloppy == Some(Sloppy::WritesBeneath) && expected.is_none() {
+        let (now, bug) = (self.now, self.volume_bug);
+        if bug == Some(VolumeBug::WritesBeneath) && expected.is_none() {
             let volume = self.volume(ix, &volumes[0])?;
             volume.last = volume.last.saturating_sub(3);
         }
         let mut found = self.read(ix, volumes)?;
-        if sloppy == Some(Sloppy::TearsGroups) && expected.is_none() {
+        if bug == Some(VolumeBug::TearsGroups) && expected.is_none() {
             found.iter_mut().skip(1).for_each(|volume| volume.last = volume.last.saturating_sub(2));
         }
         let fingerprints =
@@ -281,9 +282,9 @@ impl World {
             return Ok(Snapshot::Disturbed);
         }
         let endpoint = self.endpoint(ix, stream)?;
-        let unchanged = endpoint.snapshot.as_ref().is_some_and(|(before, at)| match sloppy {
-            Some(Sloppy::NeverRests) => false,
-            Some(Sloppy::SendsSeldom) => now.since(*at) < Span::secs(60),
+        let unchanged = endpoint.snapshot.as_ref().is_some_and(|(before, at)| match bug {
+            Some(VolumeBug::NeverRests) => false,
+            Some(VolumeBug::SendsSeldom) => now.since(*at) < Span::secs(60),
             _ => fingerprints(before) == fingerprints(&found),
         });
         if unchanged && !force {
@@ -316,7 +317,7 @@ impl World {
         };
         let found = self.read(ix, volumes)?;
         let modified = |volume: &Volume| volume.seal.is_some_and(|seal| seal != volume.fingerprint);
-        if found.iter().any(modified) && self.sloppy != Some(Sloppy::IgnoresSeals) {
+        if found.iter().any(modified) && self.volume_bug != Some(VolumeBug::IgnoresSeals) {
             return Err("the copy was modified by another program".into());
         }
         let follows = match &base {
@@ -336,10 +337,10 @@ impl World {
                 .corrupt_since
                 .take_if(|_| base.as_ref().is_some_and(|it| it[index].corrupt_since.is_some()));
             (volume.last, volume.fingerprint) = (entry, fingerprint);
-            volume.set_mark(Some(position.map_or(Mark::Filling, Mark::Copy)));
+            volume.set_mark(Some(position.map_or(VolumeMark::Filling, VolumeMark::Copy)));
             (volume.seal, volume.filled) = (position.map(|_| fingerprint), Some(fingerprint));
-            self.became(ix, name, entry);
-            self.trace.note(
+            self.report_replaced(ix, name, entry);
+            self.trace.record(
                 self.now,
                 false,
                 format_args!("{ix} has {name} up to {entry} at {position:?}"),

@@ -1,4 +1,4 @@
-//! What containers write into volumes that follow them: an entry when they start, one every second, and one when they end.
+//! Containers' writes to replicated volumes: one entry at start, one every second, and one at exit.
 
 use std::collections::BTreeMap;
 
@@ -7,21 +7,21 @@ use membership::record::{Key, Kind};
 use node::spec::PARTITION_LABEL;
 use serde_json::Value;
 
-use super::{Sloppy, World};
+use super::{VolumeBug, World};
 use crate::links::HostIx;
-use crate::seen::{Data, Seen};
+use crate::observation::{Observation, VolumeChange};
 use crate::volumes::{Entry, mounted};
 
-/// What all containers of a run have written.
+/// The state of all volume writes in a run.
 #[derive(Debug, Default)]
 pub struct Writes {
     entries: Entry,
     fingerprints: u64,
-    /// Services of which no two parts may write at the same time.
+    /// Whether each service is fenced, so that two partitions must not write concurrently.
     fenced: BTreeMap<ServiceId, bool>,
-    /// Some container has such a volume.
+    /// Some container has a replicated volume.
     pub any: bool,
-    /// Nobody writes any more: what follows must come to rest.
+    /// Writes have stopped, so replication must catch up and go idle.
     pub ended: bool,
 }
 
@@ -42,7 +42,7 @@ impl Writes {
 pub type Writer = (Vec<String>, TaskId, ServiceId);
 
 impl World {
-    /// The containers of a host that write, by their names.
+    /// Returns the host's writing containers, by container ID.
     pub fn writers(&self, ix: HostIx) -> BTreeMap<String, Writer> {
         if !self.writes.any {
             return BTreeMap::new();
@@ -52,7 +52,7 @@ impl World {
         writing.map(|it| (it.id.clone(), (it.volumes.clone(), it.task, it.service))).collect()
     }
 
-    /// A container on this host has the volume.
+    /// Whether a running container on this host uses the volume.
     pub(super) fn is_used(&self, ix: HostIx, name: &str) -> bool {
         let mut containers = self.hosts[ix.i()].engine.containers();
         containers.any(|found| found.is_running() && found.volumes.iter().any(|it| it == name))
@@ -68,18 +68,18 @@ impl World {
         theirs.any(|source| sources.contains(&source))
     }
 
-    /// Something may have started or ended on a host.
+    /// Writes an entry for each container on the host that has started or exited since `before`.
     pub(crate) fn writers_changed(&mut self, ix: HostIx, before: &BTreeMap<String, Writer>) {
         let now = self.writers(ix);
         let began = now.iter().filter(|(id, _)| !before.contains_key(*id));
-        // Without power nobody gets to write what was in memory.
+        // A container that loses power cannot flush.
         let powered = self.hosts[ix.i()].powered;
         let ended = before.iter().filter(|(id, _)| powered && !now.contains_key(*id));
         let due: Vec<Writer> = began.chain(ended).map(|(_, writer)| writer.clone()).collect();
         due.iter().for_each(|writer| self.write_entries(ix, writer));
     }
 
-    /// Once a virtual second.
+    /// Writes an entry for every running writer. Called once per virtual second.
     pub fn write_volumes(&mut self) {
         if !self.writes.any || self.writes.ended {
             return;
@@ -93,7 +93,8 @@ impl World {
     /// One entry in each volume, unless the container is frozen for an expired lease.
     fn write_entries(&mut self, ix: HostIx, (volumes, task, service): &Writer) {
         let mut leases = volumes.iter().filter_map(|name| self.hosts[ix.i()].leases.get(name));
-        if !leases.any(|until| *until <= self.now) || self.sloppy == Some(Sloppy::NeverStandsStill)
+        if !leases.any(|until| *until <= self.now)
+            || self.volume_bug == Some(VolumeBug::NeverStandsStill)
         {
             let fenced = self.is_fenced(*service);
             volumes.iter().for_each(|name| self.write_entry(ix, name, *task, fenced));
@@ -103,16 +104,16 @@ impl World {
     fn write_entry(&mut self, ix: HostIx, name: &str, task: TaskId, fenced: bool) {
         let entry = self.writes.next_entry();
         let fingerprint = self.writes.next_fingerprint();
-        let volume = self.hosts[ix.i()].volumes.here.entry(name.to_owned()).or_default();
+        let volume = self.hosts[ix.i()].volumes.local.entry(name.to_owned()).or_default();
         if self.now >= volume.in_flight_until {
             volume.fingerprint = fingerprint;
         }
         let after = std::mem::replace(&mut volume.last, entry);
-        let what = Data::Wrote { task, entry, after, fenced };
-        self.seen.push(Seen::Volume { host: ix, volume: name.to_owned(), what });
+        let what = VolumeChange::Wrote { task, entry, after, fenced };
+        self.observations.push(Observation::Volume { host: ix, volume: name.to_owned(), what });
     }
 
-    /// By the label, or by what was decided when the service was made.
+    /// Whether the service is fenced, by its label or by the policy chosen at its creation.
     fn is_fenced(&mut self, service: ServiceId) -> bool {
         if let Some(known) = self.writes.fenced.get(&service) {
             return *known;
@@ -124,8 +125,8 @@ impl World {
         let mut disks = self.hosts.iter().map(|host| host.disk.content());
         let record = disks.find_map(|disk| disk.records.get(&key)?.body.clone());
         let body: Value = serde_json::from_slice(&record.unwrap_or_default()).unwrap_or_default();
-        let asked = view.spec["Labels"][PARTITION_LABEL].as_str();
-        let fenced = asked.or(body["partition"].as_str()) == Some("fenced");
+        let label = view.spec["Labels"][PARTITION_LABEL].as_str();
+        let fenced = label.or(body["partition"].as_str()) == Some("fenced");
         self.writes.fenced.insert(service, fenced);
         fenced
     }

@@ -1,11 +1,10 @@
-//! `cargo run --release -p tests --bin bench-api`: how fast a node answers when there is much to tell.
+//! `cargo run --release -p tests --bin bench-api`: API latency of a node in a cluster with many tasks.
 //!
-//! Starts a few nodes on the loopback with the built-in process runtime, fills them (300 services of ten replicas
-//! unless told otherwise, each a sleeping process), and then asks one node over and over what the docker
-//! command line asks for `service ls`, `service ps` and `node ls`, and what the page asks. Needs neither root nor Docker, and
-//! some 2 GB of memory for the processes. The last rounds are taken while other clients hold connections open, send garbage and
-//! ask for everything at once.
-#![allow(clippy::print_stdout, reason = "a program for people at a terminal")]
+//! Starts a few nodes on loopback with the built-in process runtime and creates services (by default 300, with ten
+//! sleeping processes each). It then repeatedly sends one node the requests that the docker CLI makes for `service ls`,
+//! `service ps` and `node ls`, and those of the dashboard. The last rounds run while other clients hold connections
+//! open, send garbage and flood the node with requests. Needs about 2 GB of memory, but neither root nor Docker.
+#![allow(clippy::print_stdout, reason = "command-line tool")]
 
 mod page;
 
@@ -22,39 +21,39 @@ use serde_json::{Value, json};
 use tests::{secs, wait_for};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-/// The answer that is wanted in 99 of 100 cases.
-const WANTED: Duration = Duration::from_millis(100);
-/// So many nodes are there when the services are created. The others come later: what is created goes onto all their disks, which
-/// are one.
-const FIRST: usize = 8;
-/// For a new node and one other to meet: all of them share this machine's processors.
-const MEETING: Duration = Duration::from_millis(55);
-/// For all replicas to run.
-const FILL: Duration = secs(600);
+/// Target for the 99th percentile latency.
+const TARGET_P99: Duration = Duration::from_millis(100);
+/// Number of nodes running when the services are created. The others join later, because every node writes each new
+/// service to the same physical disk.
+const INITIAL_NODES: usize = 8;
+/// Time for a new node to connect to one peer. All nodes share this machine's CPUs.
+const JOIN_DELAY: Duration = Duration::from_millis(55);
+/// Timeout for all replicas to start.
+const FILL_TIMEOUT: Duration = secs(600);
 
-/// How fast a node answers when there is much to tell
+/// Measure API latency in a cluster with many tasks
 #[derive(Parser, Debug)]
 struct Arguments {
-    /// Services
+    /// Number of services
     #[arg(long, default_value_t = 300)]
     services: usize,
-    /// Replicas of each
+    /// Replicas per service
     #[arg(long, default_value_t = 10)]
     replicas: usize,
-    /// Nodes
+    /// Number of nodes
     #[arg(long, default_value_t = 3)]
     nodes: usize,
-    /// How far apart the nodes take each other to be: `wan` lets many share few processors
+    /// Timing profile of the nodes; `wan` lets many nodes share few CPUs
     #[arg(long, default_value = "lan")]
     profile: String,
-    /// Also open the page in Debian's chromium
+    /// Also open the dashboard in Debian's chromium
     #[arg(long)]
     browser: bool,
-    /// Measure the page of a cluster that runs already, by the socket of one of its nodes. It has as many nodes, services and
-    /// replicas as these flags say
+    /// Measure the dashboard of a running cluster through a node's socket. The cluster must match --nodes, --services
+    /// and --replicas
     #[arg(long, value_name = "SOCKET")]
     page_of: Option<PathBuf>,
-    /// How often each question is asked
+    /// Number of times each request is sent
     #[arg(long, default_value_t = 500)]
     requests: usize,
     /// The shoal binary; build it with --release
@@ -62,7 +61,7 @@ struct Arguments {
     shoal: Option<PathBuf>,
 }
 
-/// A node; ended when dropped, and what it started with it.
+/// A node process. Dropping it kills the node and its tasks.
 struct Node {
     child: Child,
     socket: PathBuf,
@@ -71,7 +70,7 @@ struct Node {
 
 impl Drop for Node {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // The process may have exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
@@ -80,21 +79,21 @@ impl Drop for Node {
 impl Node {
     fn start(
         shoal: &Path,
-        folder: &Path,
+        dir: &Path,
         profile: &str,
         index: usize,
         join: Option<(SocketAddr, &str)>,
     ) -> Result<Node> {
         let name = format!("n{index}");
         let addr = free_addr()?;
-        let socket = folder.join(format!("{name}.sock"));
-        let log = std::fs::File::create(folder.join(format!("{name}.log")))?;
+        let socket = dir.join(format!("{name}.sock"));
+        let log = std::fs::File::create(dir.join(format!("{name}.log")))?;
         let mut command = Command::new(shoal);
         command
             .args(["up", "--runtime", "process", "--profile", profile, "--config", "/dev/null"])
             .args(["--name", &name, "--listen", &addr.to_string(), "--log", "warn"])
             .arg("--data-dir")
-            .arg(folder.join(&name))
+            .arg(dir.join(&name))
             .args(["--api", &format!("unix://{}", socket.display())])
             .stdin(Stdio::null())
             .stdout(Stdio::null())
@@ -104,17 +103,17 @@ impl Node {
         }
         let child = command.spawn().with_context(|| format!("starting {}", shoal.display()))?;
         let node = Node { child, socket, addr };
-        wait_for("a node's answer", secs(30), || {
+        wait_for("the node to respond", secs(30), || {
             node.cli(shoal, &["status"]).map_err(|error| format!("{error:#}"))
         })?;
         Ok(node)
     }
 
-    fn cli(&self, shoal: &Path, words: &[&str]) -> Result<String> {
+    fn cli(&self, shoal: &Path, args: &[&str]) -> Result<String> {
         let host = format!("unix://{}", self.socket.display());
-        let output = Command::new(shoal).args(["--host", &host]).args(words).output()?;
+        let output = Command::new(shoal).args(["--host", &host]).args(args).output()?;
         if !output.status.success() {
-            bail!("shoal {words:?}: {}", String::from_utf8_lossy(&output.stderr));
+            bail!("shoal {args:?}: {}", String::from_utf8_lossy(&output.stderr));
         }
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
@@ -135,40 +134,40 @@ async fn main() -> Result<()> {
     let arguments = Arguments::parse();
     let shoal = arguments.shoal.clone().or_else(tests::shoal::find_binary);
     let shoal = shoal.context("no shoal binary found: build it with cargo build --release")?;
-    let folder = tempfile::tempdir()?;
+    let dir = tempfile::tempdir()?;
     if let Some(socket) = &arguments.page_of {
-        return page::measure(&arguments, &shoal, socket, folder.path());
+        return page::measure(&arguments, &shoal, socket, dir.path());
     }
     let profile = arguments.profile.as_str();
-    let mut nodes = vec![Node::start(&shoal, folder.path(), profile, 0, None)?];
-    let (first, all) = (arguments.nodes.min(FIRST), arguments.nodes);
-    grow(&mut nodes, first, &shoal, folder.path(), profile).await?;
+    let mut nodes = vec![Node::start(&shoal, dir.path(), profile, 0, None)?];
+    let (first, all) = (arguments.nodes.min(INITIAL_NODES), arguments.nodes);
+    grow(&mut nodes, first, &shoal, dir.path(), profile).await?;
     let filled = match fill(&arguments, &nodes[0]).await {
-        Ok(()) => grow(&mut nodes, all, &shoal, folder.path(), profile).await,
+        Ok(()) => grow(&mut nodes, all, &shoal, dir.path(), profile).await,
         Err(error) => Err(error),
     };
     let measured = match filled {
-        Ok(()) => measure(&arguments, &shoal, &nodes[0], folder.path()).await,
+        Ok(()) => measure(&arguments, &shoal, &nodes[0], dir.path()).await,
         Err(error) => Err(error),
     };
-    // The nodes are asked to end what they started before they are ended themselves.
-    let emptied = empty(&arguments, &nodes[0]).await;
+    // Have the nodes stop their tasks before they are killed.
+    let emptied = remove_services(&arguments, &nodes[0]).await;
     measured.and(emptied)
 }
 
-/// Has nodes join until there are so many.
+/// Adds nodes until there are `count`.
 async fn grow(
     nodes: &mut Vec<Node>,
     count: usize,
     shoal: &Path,
-    folder: &Path,
+    dir: &Path,
     profile: &str,
 ) -> Result<()> {
     let token = nodes[0].cli(shoal, &["token"])?.trim().to_owned();
     while nodes.len() < count {
         let (index, join) = (nodes.len(), Some((nodes[0].addr, token.as_str())));
-        nodes.push(Node::start(shoal, folder, profile, index, join)?);
-        tokio::time::sleep(MEETING * u32::try_from(index)?).await;
+        nodes.push(Node::start(shoal, dir, profile, index, join)?);
+        tokio::time::sleep(JOIN_DELAY * u32::try_from(index)?).await;
     }
     Ok(())
 }
@@ -183,51 +182,63 @@ fn spec(index: usize, replicas: usize) -> Value {
 }
 
 async fn fill(arguments: &Arguments, node: &Node) -> Result<()> {
-    let begun = Instant::now();
+    let started_at = Instant::now();
     for index in 0..arguments.services {
         let body = spec(index, arguments.replicas).to_string();
-        let answer = ask(&node.socket, "POST", "/services/create", &body).await?;
-        ensure!(answer.starts_with("HTTP/1.1 201"), "creating a service: {answer}");
+        let response = request(&node.socket, "POST", "/services/create", &body).await?;
+        ensure!(response.starts_with("HTTP/1.1 201"), "creating a service: {response}");
     }
-    println!("{} services created in {:.1} s", arguments.services, begun.elapsed().as_secs_f64());
-    let wanted = arguments.services * arguments.replicas;
+    println!(
+        "{} services created in {:.1} s",
+        arguments.services,
+        started_at.elapsed().as_secs_f64()
+    );
+    let expected = arguments.services * arguments.replicas;
     loop {
         let running = running(node).await?;
-        if running == wanted {
+        if running == expected {
             break;
         }
-        ensure!(begun.elapsed() < FILL, "{running} of {wanted} run after {} s", FILL.as_secs());
+        ensure!(
+            started_at.elapsed() < FILL_TIMEOUT,
+            "{running} of {expected} run after {} s",
+            FILL_TIMEOUT.as_secs()
+        );
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
-    println!("{wanted} tasks running after {:.1} s", begun.elapsed().as_secs_f64());
+    println!("{expected} tasks running after {:.1} s", started_at.elapsed().as_secs_f64());
     Ok(())
 }
 
 async fn running(node: &Node) -> Result<usize> {
-    let services = body(&ask(&node.socket, "GET", "/services?status=true", "").await?)?;
-    let of = |one: &Value| one["ServiceStatus"]["RunningTasks"].as_u64().unwrap_or(0);
+    let services = body(&request(&node.socket, "GET", "/services?status=true", "").await?)?;
+    let of = |item: &Value| item["ServiceStatus"]["RunningTasks"].as_u64().unwrap_or(0);
     let count: u64 = services.as_array().into_iter().flatten().map(of).sum();
     Ok(usize::try_from(count)?)
 }
 
-async fn empty(arguments: &Arguments, node: &Node) -> Result<()> {
+async fn remove_services(arguments: &Arguments, node: &Node) -> Result<()> {
     for index in 0..arguments.services {
-        ask(&node.socket, "DELETE", &format!("/services/service-{index}"), "").await?;
+        request(&node.socket, "DELETE", &format!("/services/service-{index}"), "").await?;
     }
-    let begun = Instant::now();
+    let started_at = Instant::now();
     loop {
-        let tasks = body(&ask(&node.socket, "GET", "/tasks", "").await?)?;
+        let tasks = body(&request(&node.socket, "GET", "/tasks", "").await?)?;
         let left = tasks.as_array().map_or(0, Vec::len);
         if left == 0 {
             return Ok(());
         }
-        ensure!(begun.elapsed() < FILL, "{left} tasks are left after {} s", FILL.as_secs());
+        ensure!(
+            started_at.elapsed() < FILL_TIMEOUT,
+            "{left} tasks are left after {} s",
+            FILL_TIMEOUT.as_secs()
+        );
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
 }
 
-/// What the docker command line asks for each of its commands.
-fn questions() -> Vec<(&'static str, Vec<String>)> {
+/// Returns the requests that the docker CLI and the dashboard make, per command.
+fn request_sets() -> Vec<(&'static str, Vec<String>)> {
     let encoded = |filter: &str| -> String {
         let text = filter.bytes();
         text.map(|b| {
@@ -254,74 +265,79 @@ fn questions() -> Vec<(&'static str, Vec<String>)> {
         ),
         ("node ls", vec!["/nodes".to_owned(), "/info".to_owned()]),
         ("all tasks", vec!["/tasks".to_owned()]),
-        ("the page", vec!["/shoal/v1/overview".to_owned(), "/shoal/v1/load?hour=true".to_owned()]),
+        ("dashboard", vec!["/shoal/v1/overview".to_owned(), "/shoal/v1/load?hour=true".to_owned()]),
     ]
 }
 
-async fn measure(arguments: &Arguments, shoal: &Path, node: &Node, folder: &Path) -> Result<()> {
+async fn measure(arguments: &Arguments, shoal: &Path, node: &Node, dir: &Path) -> Result<()> {
     println!(
-        "\n| asked | p50, ms | p99, ms | most, ms | wanted |\n| --- | --- | --- | --- | --- |"
+        "\n| request | p50, ms | p99, ms | max, ms | target |\n| --- | --- | --- | --- | --- |"
     );
-    let mut missed = asked(arguments, node, "").await?;
-    for words in [&["service", "ls"][..], &["service", "ps", "service-17"], &["node", "ls"]] {
+    let mut missed = measure_requests(arguments, node, "").await?;
+    for args in [&["service", "ls"][..], &["service", "ps", "service-17"], &["node", "ls"]] {
         let mut times = Vec::new();
         for _ in 0..arguments.requests.div_ceil(5) {
-            let begun = Instant::now();
-            node.cli(shoal, words)?;
-            times.push(begun.elapsed());
+            let started_at = Instant::now();
+            node.cli(shoal, args)?;
+            times.push(started_at.elapsed());
         }
-        row(&format!("`shoal {}`, the whole process", words.join(" ")), &mut times, false);
+        row(&format!("`shoal {}`, the whole process", args.join(" ")), &mut times, false);
     }
     if arguments.browser {
-        page::measure(arguments, shoal, &node.socket, folder)?;
+        page::measure(arguments, shoal, &node.socket, dir)?;
     }
-    let hostile = hostile(node)?;
-    missed += asked(arguments, node, ", beside hostile clients").await?;
+    let hostile = start_hostile_clients(node)?;
+    missed += measure_requests(arguments, node, ", with hostile clients").await?;
     drop(hostile);
-    ensure!(missed == 0, "{missed} answers were too slow");
+    ensure!(missed == 0, "{missed} requests missed the latency target");
     Ok(())
 }
 
-async fn asked(arguments: &Arguments, node: &Node, note: &str) -> Result<usize> {
+async fn measure_requests(arguments: &Arguments, node: &Node, note: &str) -> Result<usize> {
     let mut missed = 0;
-    for (name, paths) in questions() {
+    for (name, paths) in request_sets() {
         let mut times = Vec::new();
         for _ in 0..arguments.requests {
-            let begun = Instant::now();
+            let started_at = Instant::now();
             for path in &paths {
-                let answer = ask(&node.socket, "GET", path, "").await?;
+                let response = request(&node.socket, "GET", path, "").await?;
                 ensure!(
-                    answer.starts_with("HTTP/1.1 200"),
+                    response.starts_with("HTTP/1.1 200"),
                     "{path}: {}",
-                    answer.lines().next().unwrap_or_default()
+                    response.lines().next().unwrap_or_default()
                 );
             }
-            times.push(begun.elapsed());
+            times.push(started_at.elapsed());
         }
-        // All tasks at once is more than any of the three asks for, and for the page all nodes are asked.
-        let judged = !matches!(name, "all tasks" | "the page");
-        missed += usize::from(!row(&format!("{name}{note}"), &mut times, judged));
+        // These have no target: none of the three commands lists all tasks, and the dashboard queries every node.
+        let has_target = !matches!(name, "all tasks" | "dashboard");
+        missed += usize::from(!row(&format!("{name}{note}"), &mut times, has_target));
     }
     Ok(missed)
 }
 
-/// Prints a row; whether it is as wanted.
-fn row(name: &str, times: &mut [Duration], judged: bool) -> bool {
+/// Prints a table row and returns whether it meets the target.
+fn row(name: &str, times: &mut [Duration], has_target: bool) -> bool {
     times.sort_unstable();
     let at = |percent: usize| times[(times.len() * percent / 100).min(times.len() - 1)];
     let ms = |time: Duration| time.as_secs_f64() * 1000.0;
-    let kept = at(99) <= WANTED;
-    let wanted = match (judged, kept) {
+    let met = at(99) <= TARGET_P99;
+    let expected = match (has_target, met) {
         (false, _) => "",
-        (true, true) => "100: kept",
+        (true, true) => "100: met",
         (true, false) => "100: missed",
     };
-    println!("| {name} | {:.1} | {:.1} | {:.1} | {wanted} |", ms(at(50)), ms(at(99)), ms(at(100)));
-    kept || !judged
+    println!(
+        "| {name} | {:.1} | {:.1} | {:.1} | {expected} |",
+        ms(at(50)),
+        ms(at(99)),
+        ms(at(100))
+    );
+    met || !has_target
 }
 
-/// Fifty connections that say nothing, fifty with half a head, and a thousand requests at once, again and again.
-fn hostile(node: &Node) -> Result<(Vec<UnixStream>, Flood)> {
+/// Opens 50 idle connections and 50 with a partial request header, and sends repeated bursts of 1,000 requests.
+fn start_hostile_clients(node: &Node) -> Result<(Vec<UnixStream>, Flood)> {
     let mut held = Vec::new();
     for index in 0..100 {
         let mut stream = UnixStream::connect(&node.socket)?;
@@ -333,8 +349,8 @@ fn hostile(node: &Node) -> Result<(Vec<UnixStream>, Flood)> {
     let socket = node.socket.clone();
     let flood = tokio::spawn(async move {
         loop {
-            let all = (0..1000).map(|_| ask(&socket, "GET", "/nodes", ""));
-            // Some may be refused; that they are all sent at once is the point.
+            let all = (0..1000).map(|_| request(&socket, "GET", "/nodes", ""));
+            // Some may be refused; only the concurrent load matters.
             futures_util::future::join_all(all).await;
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
@@ -350,8 +366,8 @@ impl Drop for Flood {
     }
 }
 
-/// One request on a connection of its own, as the command line makes them; the whole answer as text.
-async fn ask(socket: &Path, method: &str, path: &str, body: &str) -> Result<String> {
+/// Sends one request on a new connection, as the CLI does, and returns the raw response.
+async fn request(socket: &Path, method: &str, path: &str, body: &str) -> Result<String> {
     let mut stream = tokio::net::UnixStream::connect(socket).await?;
     let head = format!(
         "{method} {path} HTTP/1.1\r\nHost: shoal\r\nContent-Type: application/json\r\nContent-Length: {}\r\nConnection: close\r\n\r\n",
@@ -359,14 +375,14 @@ async fn ask(socket: &Path, method: &str, path: &str, body: &str) -> Result<Stri
     );
     stream.write_all(head.as_bytes()).await?;
     stream.write_all(body.as_bytes()).await?;
-    let mut answer = Vec::new();
-    stream.read_to_end(&mut answer).await?;
-    Ok(String::from_utf8_lossy(&answer).into_owned())
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response).await?;
+    Ok(String::from_utf8_lossy(&response).into_owned())
 }
 
-/// The JSON of an answer that is not sent in pieces.
-fn body(answer: &str) -> Result<Value> {
-    let (_, body) = answer.split_once("\r\n\r\n").context("an answer without a head")?;
+/// Parses the JSON body of an unchunked response.
+fn body(response: &str) -> Result<Value> {
+    let (_, body) = response.split_once("\r\n\r\n").context("response has no header")?;
     serde_json::from_str(body)
         .with_context(|| format!("not JSON: {}", body.chars().take(200).collect::<String>()))
 }

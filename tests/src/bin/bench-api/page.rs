@@ -1,4 +1,4 @@
-//! The page of the cluster in a real browser: how long until it shows everything, and how long each further look takes.
+//! Measures the dashboard in a real browser: the time to a complete first render, and the time of each refresh.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -10,12 +10,12 @@ use tests::secs;
 
 use super::{Arguments, row};
 
-/// So often the page is opened anew.
-const OPENED: usize = 5;
-/// So many further looks are timed.
-const LOOKS: usize = 10;
-const BOUND: Duration = secs(120);
-/// Notes for each look how long it took from its first question to the last change of the page.
+/// Number of page loads.
+const PAGE_LOADS: usize = 5;
+/// Number of timed refreshes.
+const REFRESHES: usize = 10;
+const TIMEOUT: Duration = secs(120);
+/// Records the time from each refresh's first request to its last DOM change.
 const WATCH: &str = "
     window.took = [];
     let last = 0;
@@ -30,10 +30,10 @@ pub(crate) fn measure(
     arguments: &Arguments,
     shoal: &Path,
     socket: &Path,
-    folder: &Path,
+    dir: &Path,
 ) -> Result<()> {
     let dashboard = Dashboard::open(shoal, &format!("unix://{}", socket.display()))?;
-    let browser = Browser::open(folder, 1280, 900)?;
+    let browser = Browser::open(dir, 1280, 900)?;
     let (nodes, services) = (arguments.nodes, arguments.services);
     let all = format!("{nodes} of {nodes} hosts up, {services} of {services} services whole");
     let complete = format!(
@@ -42,36 +42,36 @@ pub(crate) fn measure(
         services * arguments.replicas
     );
     let mut opened = Vec::new();
-    for _ in 0..OPENED {
-        browser.go("about:blank")?;
-        browser.go(&dashboard.address)?;
-        opened.push(when(&browser, &complete)?);
+    for _ in 0..PAGE_LOADS {
+        browser.navigate("about:blank")?;
+        browser.navigate(&dashboard.address)?;
+        opened.push(time_until(&browser, &complete)?);
     }
     browser.run(WATCH)?;
-    let enough = format!("return window.took.length >= {LOOKS} ? window.took : null");
-    let begun = Instant::now();
+    let enough = format!("return window.took.length >= {REFRESHES} ? window.took : null");
+    let start = Instant::now();
     let took = loop {
         let took = browser.run(&enough)?;
         if let Some(took) = took.as_array() {
             break took.iter().filter_map(milliseconds).collect::<Vec<Duration>>();
         }
-        ensure!(begun.elapsed() < BOUND, "the page does not look again");
+        ensure!(start.elapsed() < TIMEOUT, "the dashboard does not refresh");
         std::thread::sleep(Duration::from_millis(500));
     };
-    row("the page in a browser, from its address to all that it shows", &mut opened, false);
-    row("the same page when it looks again", &mut { took }, false);
+    row("dashboard in a browser, first complete render", &mut opened, false);
+    row("dashboard refresh", &mut { took }, false);
     Ok(())
 }
 
-/// Time since the page was asked for, as the page itself has it.
-fn when(browser: &Browser, condition: &str) -> Result<Duration> {
-    let begun = Instant::now();
+/// Waits for `condition` and returns the time since navigation, by the page's clock.
+fn time_until(browser: &Browser, condition: &str) -> Result<Duration> {
+    let start = Instant::now();
     loop {
         if let Some(at) = milliseconds(&browser.run(condition)?) {
             return Ok(at);
         }
         let seen = || browser.text("#summary").unwrap_or_default();
-        ensure!(begun.elapsed() < BOUND, "the page shows only '{}'", seen());
+        ensure!(start.elapsed() < TIMEOUT, "the page shows only '{}'", seen());
         std::thread::sleep(Duration::from_millis(10));
     }
 }

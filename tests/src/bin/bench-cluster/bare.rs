@@ -1,4 +1,4 @@
-//! No orchestrator at all: the engines' API, called as fast as it can be. The floor of every comparison.
+//! The baseline without an orchestrator: calls the engines' API as fast as possible.
 
 use std::collections::HashMap;
 
@@ -12,7 +12,7 @@ use tests::{Engine, Testbed, image, secs};
 use crate::measure::{SERVICE, System};
 
 pub(crate) struct Bare {
-    /// Calls at once to each engine.
+    /// Concurrent calls per engine.
     pub(crate) concurrency: usize,
 }
 

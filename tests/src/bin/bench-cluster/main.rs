@@ -1,9 +1,9 @@
 //! `bench-cluster`: shoal, Docker Swarm and the bare engine on the same three hosts, in one run.
 //!
-//! Absolute times are those of the machine; what counts is the ratio within one run, so the systems take
-//! turns (bare, swarm, shoal, bare, …) on freshly made, identical hosts, and medians are compared. All times
-//! are read from the engines' own events, never from what an orchestrator says of itself.
-#![allow(clippy::print_stdout, reason = "this is a command line: it speaks to a person")]
+//! Absolute times depend on the machine, so only ratios within a run are meaningful. The systems take turns (bare,
+//! swarm, shoal, bare, …) on fresh, identical hosts, and medians are compared. All times come from engine events, never
+//! from an orchestrator's own reports.
+#![allow(clippy::print_stdout, reason = "command-line tool")]
 
 mod bare;
 mod measure;
@@ -23,22 +23,22 @@ use crate::measure::{Plan, System};
 #[derive(Parser)]
 #[command(name = "bench-cluster", version)]
 struct Arguments {
-    /// How often each system is measured; medians need an odd number.
+    /// Measurements per system; use an odd number for medians.
     #[arg(long, default_value_t = 3)]
     rounds: usize,
     /// Replicas of the service.
     #[arg(long, default_value_t = 100)]
     replicas: usize,
-    /// Hosts.
+    /// Number of hosts.
     #[arg(long, default_value_t = 3)]
     hosts: usize,
-    /// Which systems, in turn [default: all; shoal only if its binary is found].
+    /// Systems to measure, in order [default: all; shoal only if its binary is found].
     #[arg(long, value_enum, value_delimiter = ',')]
-    systems: Vec<Name>,
-    /// Calls at once to each engine, for `bare`. Four to eight reach the machine's limit.
+    systems: Vec<SystemName>,
+    /// Concurrent calls per engine, for `bare`. Four to eight saturate the machine.
     #[arg(long, default_value_t = 6)]
     concurrency: usize,
-    /// Create only, crash nothing.
+    /// Only measure creation; skip the crashes.
     #[arg(long)]
     no_crash: bool,
     /// The shoal binary; build it with --release.
@@ -47,13 +47,13 @@ struct Arguments {
     /// `--profile` of shoal.
     #[arg(long, default_value = "lan")]
     profile: String,
-    /// Write every figure here as JSON.
+    /// Write all results to this file as JSON.
     #[arg(long)]
     json: Option<PathBuf>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Name {
+enum SystemName {
     Bare,
     Swarm,
     Shoal,
@@ -64,11 +64,11 @@ fn main() -> Result<()> {
     let binary = arguments.shoal.clone().or_else(tests::shoal::find_binary);
     let mut names = arguments.systems.clone();
     if names.is_empty() {
-        names = vec![Name::Bare, Name::Swarm];
+        names = vec![SystemName::Bare, SystemName::Swarm];
         match &binary {
             Some(path) => {
                 println!("shoal is {}", path.display());
-                names.push(Name::Shoal);
+                names.push(SystemName::Shoal);
             }
             None => println!("no shoal binary found: only bare and swarm are measured"),
         }
@@ -77,9 +77,11 @@ fn main() -> Result<()> {
         .iter()
         .map(|name| -> Box<dyn System> {
             match name {
-                Name::Bare => Box::new(bare::Bare { concurrency: arguments.concurrency.max(1) }),
-                Name::Swarm => Box::new(swarm::Swarm),
-                Name::Shoal => Box::new(shoal::Shoal),
+                SystemName::Bare => {
+                    Box::new(bare::Bare { concurrency: arguments.concurrency.max(1) })
+                }
+                SystemName::Swarm => Box::new(swarm::Swarm),
+                SystemName::Shoal => Box::new(shoal::Shoal),
             }
         })
         .collect();
@@ -93,10 +95,10 @@ fn main() -> Result<()> {
                 ..Options::hosts(arguments.hosts)
             };
             let mut bed = Testbed::with(options)?;
-            let figures = measure::measure(&mut bed, system.as_ref(), &plan)
+            let metrics = measure::measure(&mut bed, system.as_ref(), &plan)
                 .with_context(|| format!("round {round}, {}", system.name()))?;
-            println!("round {round}, {}: {figures}", system.name());
-            report.add(system.name(), figures);
+            println!("round {round}, {}: {metrics}", system.name());
+            report.add(system.name(), metrics);
             bed.done()?;
         }
     }

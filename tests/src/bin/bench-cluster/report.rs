@@ -1,4 +1,4 @@
-//! Medians over the rounds, and the ratios that are promised.
+//! Reports medians over the rounds and compares their ratios with the performance targets.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -6,25 +6,25 @@ use std::fmt;
 use anyhow::Result;
 use serde::Serialize;
 
-use crate::measure::{Figures, LAST_BOUND};
+use crate::measure::{LAST_TIMEOUT, Metrics};
 
-/// All figures of a run.
+/// All results of a run.
 #[derive(Debug, Serialize)]
 pub(crate) struct Report {
     replicas: usize,
     hosts: usize,
     cores: usize,
-    systems: BTreeMap<&'static str, Vec<Figures>>,
+    systems: BTreeMap<&'static str, Vec<Metrics>>,
 }
 
-/// A figure's name and how to read it.
-type Column = (&'static str, fn(&Figures) -> Option<f64>);
+/// A metric's name and accessor.
+type Column = (&'static str, fn(&Metrics) -> Option<f64>);
 
 const COLUMNS: [Column; 4] = [
-    ("create", |figures| figures.create),
-    ("crash, first", |figures| figures.crash_first),
-    ("crash, all", |figures| figures.crash_all),
-    ("one left, all", |figures| figures.last_all),
+    ("create", |metrics| metrics.create),
+    ("crash, first", |metrics| metrics.crash_first),
+    ("crash, all", |metrics| metrics.crash_all),
+    ("one left, all", |metrics| metrics.last_all),
 ];
 
 impl Report {
@@ -33,20 +33,20 @@ impl Report {
         Report { replicas, hosts, cores, systems: BTreeMap::new() }
     }
 
-    pub(crate) fn add(&mut self, system: &'static str, figures: Figures) {
-        self.systems.entry(system).or_default().push(figures);
+    pub(crate) fn add(&mut self, system: &'static str, metrics: Metrics) {
+        self.systems.entry(system).or_default().push(metrics);
     }
 
     pub(crate) fn json(&self) -> Result<Vec<u8>> {
         Ok(serde_json::to_vec_pretty(self)?)
     }
 
-    /// The median of a figure over the rounds; none when it was not reached in most of them.
-    fn median(&self, system: &str, figure: fn(&Figures) -> Option<f64>) -> Option<f64> {
+    /// Returns the median of a metric over the rounds, or `None` if most rounds have no value.
+    fn median(&self, system: &str, metric: fn(&Metrics) -> Option<f64>) -> Option<f64> {
         let rounds = self.systems.get(system)?;
-        // Not reached is worse than any time.
+        // A timeout ranks worse than any time.
         let mut values: Vec<f64> =
-            rounds.iter().map(|one| figure(one).unwrap_or(f64::INFINITY)).collect();
+            rounds.iter().map(|one| metric(one).unwrap_or(f64::INFINITY)).collect();
         values.sort_by(f64::total_cmp);
         values.get(values.len() / 2).copied().filter(|value| value.is_finite())
     }
@@ -54,18 +54,18 @@ impl Report {
     fn ratio(
         &self,
         f: &mut fmt::Formatter<'_>,
-        what: &str,
+        label: &str,
         other: &str,
-        figure: fn(&Figures) -> Option<f64>,
-        promised: f64,
+        metric: fn(&Metrics) -> Option<f64>,
+        target: f64,
     ) -> fmt::Result {
-        let (ours, theirs) = (self.median("shoal", figure), self.median(other, figure));
+        let (ours, theirs) = (self.median("shoal", metric), self.median(other, metric));
         let (Some(ours), Some(theirs)) = (ours, theirs) else { return Ok(()) };
         let ratio = ours / theirs;
-        let verdict = if ratio <= promised { "kept" } else { "MISSED" };
+        let verdict = if ratio <= target { "met" } else { "MISSED" };
         writeln!(
             f,
-            "{what}: {ratio:.2} of {other}'s time (promised: at most {promised:.2}): {verdict}"
+            "{label}: {ratio:.2} of {other}'s time (target: at most {target:.2}): {verdict}"
         )
     }
 }
@@ -82,16 +82,16 @@ impl fmt::Display for Report {
         writeln!(f)?;
         for (system, rounds) in &self.systems {
             write!(f, "{system:<8}{:>7}", rounds.len())?;
-            for (_, figure) in COLUMNS {
-                match self.median(system, figure) {
+            for (_, metric) in COLUMNS {
+                match self.median(system, metric) {
                     Some(seconds) => write!(f, "{seconds:>15.1}")?,
                     None => write!(f, "{:>15}", "-")?,
                 }
             }
             writeln!(f)?;
         }
-        let bound = LAST_BOUND.as_secs();
-        writeln!(f, "(one left: a dash is not within {bound} s, or nobody who could)")?;
+        let timeout = LAST_TIMEOUT.as_secs();
+        writeln!(f, "(one left: a dash means no recovery within {timeout} s, or no orchestrator)")?;
         self.ratio(f, "create to all running", "bare", |one| one.create, 1.05)?;
         self.ratio(f, "crash to first replacement", "swarm", |one| one.crash_first, 0.2)?;
         self.ratio(f, "crash to all running", "swarm", |one| one.crash_all, 1.0 / 3.0)?;
@@ -100,10 +100,7 @@ impl fmt::Display for Report {
             self.median("shoal", |one| one.idle_cpu_percent),
         );
         if let (Some(mb), Some(percent)) = idle {
-            writeln!(
-                f,
-                "idle node: {mb:.1} MB (promised: 30), {percent:.2}% of a core (promised: 1)"
-            )?;
+            writeln!(f, "idle node: {mb:.1} MB (target: 30), {percent:.2}% of a core (target: 1)")?;
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! shoal, through its own command line.
+//! shoal, driven through its own CLI.
 
 use anyhow::Result;
 use tests::{Testbed, image};

@@ -1,4 +1,4 @@
-//! Docker Swarm, the engine's own: every host a manager (up to three), as its documentation advises.
+//! Docker Swarm as built into the engine, with up to three managers as its documentation advises.
 
 use anyhow::Result;
 use tests::{Testbed, image};

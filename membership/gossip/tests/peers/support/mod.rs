@@ -1,25 +1,27 @@
-//! Real nodes on loopback, and waiting for what they report.
-#![allow(dead_code, reason = "each test file uses its part")]
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on shall say where")]
+//! Test helpers that run real nodes on loopback and wait for their events.
+#![allow(dead_code, reason = "each test file uses only some helpers")]
+#![allow(clippy::unwrap_used, reason = "tests should panic at the point of failure")]
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
-use gossip::{Config, Entry, FromGossip, Gossip, GossipHandle, NodeKey, Pace, Token};
+use gossip::{
+    Config, Gossip, GossipEvent, GossipHandle, NetworkProfile, NodeKey, Token, TokenRotation,
+};
 use membership::fact::{FactKey, SignedFact};
 use membership::id::{CellId, Incarnation, NodeId};
 use membership::message::Message;
 use tokio::sync::mpsc::Receiver;
 use tokio::time::timeout;
 
-/// Nothing in these tests takes longer, unless it is broken.
-pub(crate) const BOUND: Duration = Duration::from_secs(20);
+/// The timeout for every wait in these tests.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(crate) struct Node {
     pub(crate) handle: GossipHandle,
-    pub(crate) reports: Receiver<FromGossip>,
+    pub(crate) events: Receiver<GossipEvent>,
     pub(crate) dir: tempfile::TempDir,
     pub(crate) token: Token,
 }
@@ -30,15 +32,15 @@ pub(crate) struct Setup {
     pub(crate) incarnation: u64,
     pub(crate) cell: u16,
     pub(crate) listen: SocketAddr,
-    /// Where the others reach it, if not where it listens.
+    /// The advertised address, if it differs from the listen address.
     pub(crate) advertise: Option<SocketAddr>,
     pub(crate) seeds: Vec<String>,
-    pub(crate) entry: Option<Entry>,
+    pub(crate) rotation: Option<TokenRotation>,
 }
 
-/// An address of this machine for one node alone: its port stays free while it is away, and is free for TCP as well
-/// as for UDP, whatever else runs here.
-fn own_address() -> [u8; 4] {
+/// Returns a loopback address unique to one node, so that its port is free for both TCP and UDP and stays free while
+/// the node is down.
+fn unique_address() -> [u8; 4] {
     static NEXT: AtomicU16 = AtomicU16::new(1);
     let [high, low] = NEXT.fetch_add(1, Ordering::Relaxed).to_be_bytes();
     [127, 71, high, low]
@@ -50,10 +52,10 @@ pub(crate) fn setup(token: &Token) -> Setup {
         dir: tempfile::tempdir().unwrap(),
         incarnation: 1,
         cell: 0,
-        listen: SocketAddr::from((own_address(), 0)),
+        listen: SocketAddr::from((unique_address(), 0)),
         advertise: None,
         seeds: Vec::new(),
-        entry: None,
+        rotation: None,
     }
 }
 
@@ -72,14 +74,14 @@ impl Setup {
             listen: self.listen,
             advertise: self.advertise.unwrap_or_else(|| SocketAddr::new(self.listen.ip(), 0)),
             seeds: self.seeds.clone(),
-            pace: Pace::Local,
-            entry: self.entry.clone(),
+            profile: NetworkProfile::Local,
+            rotation: self.rotation.clone(),
         }
     }
 
     pub(crate) async fn start(self) -> Node {
-        let (handle, reports) = Gossip::start(self.config()).await.unwrap();
-        Node { handle, reports, dir: self.dir, token: self.token }
+        let (handle, events) = Gossip::start(self.config()).await.unwrap();
+        Node { handle, events, dir: self.dir, token: self.token }
     }
 }
 
@@ -106,26 +108,26 @@ impl Node {
         }
     }
 
-    /// The first report for which `pick` has an answer; the others are passed over.
+    /// Returns the first `Some` result of `pick`, discarding earlier events.
     pub(crate) async fn wait<T>(
         &mut self,
-        what: &str,
-        mut pick: impl FnMut(FromGossip) -> Option<T>,
+        description: &str,
+        mut pick: impl FnMut(GossipEvent) -> Option<T>,
     ) -> T {
-        let found = timeout(BOUND, async {
+        let found = timeout(TIMEOUT, async {
             loop {
-                let report = self.reports.recv().await.expect("the node runs");
-                if let Some(found) = pick(report) {
+                let event = self.events.recv().await.expect("the node is running");
+                if let Some(found) = pick(event) {
                     return found;
                 }
             }
         });
-        found.await.unwrap_or_else(|_| panic!("waited in vain for {what}"))
+        found.await.unwrap_or_else(|_| panic!("timed out waiting for {description}"))
     }
 
     pub(crate) async fn connected(&mut self, peer: NodeId) -> Incarnation {
-        self.wait("a connection", |report| match report {
-            FromGossip::Connected { peer: found, incarnation, .. } if found == peer => {
+        self.wait("a connection", |event| match event {
+            GossipEvent::Connected { peer: found, incarnation, .. } if found == peer => {
                 Some(incarnation)
             }
             _ => None,
@@ -134,8 +136,8 @@ impl Node {
     }
 
     pub(crate) async fn message(&mut self, peer: NodeId) -> Message {
-        self.wait("a message", |report| match report {
-            FromGossip::Message { from, message } if from == peer => Some(message),
+        self.wait("a message", |event| match event {
+            GossipEvent::Message { from, message } if from == peer => Some(message),
             _ => None,
         })
         .await
@@ -146,24 +148,32 @@ impl Node {
         stats.connections.iter().map(|connection| (connection.peer, connection.dialled)).collect()
     }
 
-    /// Waits until `check` holds, looking often. Reports that come meanwhile are passed over.
-    pub(crate) async fn until(&mut self, what: &str, check: impl Fn(&GossipHandle) -> bool) {
-        let reached = timeout(BOUND, async {
+    /// Polls until `check` holds, discarding events in the meantime.
+    pub(crate) async fn wait_until(
+        &mut self,
+        description: &str,
+        check: impl Fn(&GossipHandle) -> bool,
+    ) {
+        let reached = timeout(TIMEOUT, async {
             while !check(&self.handle) {
-                let _ = timeout(Duration::from_millis(5), self.reports.recv()).await;
+                let _ = timeout(Duration::from_millis(5), self.events.recv()).await;
             }
         });
-        assert!(reached.await.is_ok(), "waited in vain until {what}: {:?}", self.handle.stats());
+        assert!(
+            reached.await.is_ok(),
+            "timed out waiting until {description}: {:?}",
+            self.handle.stats()
+        );
     }
 
-    /// Ends the node without a word to its peers and returns what a restart needs.
+    /// Shuts the node down gracefully and returns its data directory for a restart.
     pub(crate) async fn stop(self) -> tempfile::TempDir {
         self.handle.shutdown(Duration::from_secs(2)).await;
         self.dir
     }
 }
 
-/// Two nodes that are connected to each other.
+/// Starts two connected nodes.
 pub(crate) async fn pair() -> (Node, Node) {
     let token = Token::generate().unwrap();
     let mut a = setup(&token).start().await;

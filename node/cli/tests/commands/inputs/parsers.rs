@@ -1,5 +1,5 @@
-//! Every parser that shoal wrote for bytes from outside, with what must hold whatever comes: nothing panics, and what was
-//! understood once is understood the same when it is written and read again.
+//! All of shoal's own parsers of untrusted input, with their invariants: no input causes a panic, and a parsed value
+//! survives a round trip.
 //!
 //! The fuzz targets in `tests/fuzz` run these same functions.
 
@@ -17,8 +17,8 @@ use membership::member::{Health, Profile};
 use membership::message::Envelope;
 use membership::record::Record;
 use membership::wire::{self, Versioned};
-use node::images::Content;
-use node::io::network::picture::{Subnet, Wireguard};
+use node::images::ImageDigest;
+use node::io::network::config::{Subnet, Wireguard};
 use node::slot::{ClaimPart, History};
 use node::spec::proxy_protocol::ProxyProtocol;
 use node::spec::routes::path::Path as AskedPath;
@@ -31,10 +31,10 @@ use simulations::scenario::Scenario;
 
 use super::samples;
 
-/// A parser: its name, itself, and what it is usually given.
+/// A parser under test and its sample inputs.
 pub struct Parser {
     pub name: &'static str,
-    /// Whether the bytes were understood.
+    /// Returns whether the input was parsed successfully.
     pub run: fn(&[u8]) -> bool,
     pub samples: fn() -> Vec<Vec<u8>>,
 }
@@ -54,7 +54,7 @@ pub const PARSERS: [Parser; 12] = [
     Parser { name: "texts", run: texts, samples: samples::texts },
 ];
 
-fn again<T: Versioned + PartialEq + std::fmt::Debug>(bytes: &[u8]) -> bool {
+fn round_trips<T: Versioned + PartialEq + std::fmt::Debug>(bytes: &[u8]) -> bool {
     let Ok(value) = wire::decode::<T>(bytes) else { return false };
     if let Ok(written) = wire::encode(&value) {
         assert_eq!(wire::decode::<T>(&written).as_ref(), Ok(&value));
@@ -63,19 +63,21 @@ fn again<T: Versioned + PartialEq + std::fmt::Debug>(bytes: &[u8]) -> bool {
 }
 
 pub fn messages(bytes: &[u8]) -> bool {
-    again::<Envelope>(bytes) || again::<Record>(bytes) || again::<SignedFact>(bytes)
+    round_trips::<Envelope>(bytes)
+        || round_trips::<Record>(bytes)
+        || round_trips::<SignedFact>(bytes)
 }
 
 pub fn facts(bytes: &[u8]) -> bool {
-    again::<ClaimPart>(bytes)
-        || again::<History>(bytes)
-        || again::<Profile>(bytes)
-        || again::<Health>(bytes)
-        || again::<EdgeReport>(bytes)
-        || again::<Blocks>(bytes)
-        || again::<Endpoints>(bytes)
-        || again::<Containers>(bytes)
-        || again::<Wireguard>(bytes)
+    round_trips::<ClaimPart>(bytes)
+        || round_trips::<History>(bytes)
+        || round_trips::<Profile>(bytes)
+        || round_trips::<Health>(bytes)
+        || round_trips::<EdgeReport>(bytes)
+        || round_trips::<Blocks>(bytes)
+        || round_trips::<Endpoints>(bytes)
+        || round_trips::<Containers>(bytes)
+        || round_trips::<Wireguard>(bytes)
 }
 
 pub fn tokens(bytes: &[u8]) -> bool {
@@ -123,13 +125,13 @@ pub fn templates(bytes: &[u8]) -> bool {
     true
 }
 
-/// A request whose every part is the rule's own text, so that patterns meet what they are made of.
-struct Asked<'a> {
+/// A request whose fields are all the rule's own text, so that patterns are matched against their own characters.
+struct RuleRequest<'a> {
     text: &'a str,
     paths: Vec<String>,
 }
 
-impl Request for Asked<'_> {
+impl Request for RuleRequest<'_> {
     fn host(&self) -> &str {
         self.text
     }
@@ -159,7 +161,7 @@ pub fn rules(bytes: &[u8]) -> bool {
     let Ok(text) = std::str::from_utf8(bytes) else { return false };
     let Ok(rule) = Rule::parse(text) else { return false };
     let paths = AskedPath::of(text).map(|path| path.readings().to_vec()).unwrap_or_default();
-    let _ = rule.matches(&Asked { text, paths });
+    let _ = rule.matches(&RuleRequest { text, paths });
     let names: BTreeSet<String> = rule.names();
     assert!(names.iter().all(|name| *name == name.to_ascii_lowercase()));
     true
@@ -170,12 +172,12 @@ pub fn specs(bytes: &[u8]) -> bool {
     let Ok(parsed) = ServiceSpec::parse(&spec) else { return false };
     let _ = (parsed.volume_warning(), scale::warning(&spec));
     if let Some(scale) = &parsed.scale {
-        assert!([0, 1, u64::MAX].iter().all(|load| scale.within(scale.needed(*load)) > 0));
+        assert!([0, 1, u64::MAX].iter().all(|load| scale.clamp_replicas(scale.needed(*load)) > 0));
     }
     true
 }
 
-/// A spec as it comes to the API. What is stored of it is stored the same when a client sends it back.
+/// Checks a spec as the API receives it. Normalization must be idempotent, because clients send stored specs back.
 pub fn requests(bytes: &[u8]) -> bool {
     let Ok(mut spec) = serde_json::from_slice::<Value>(bytes) else { return false };
     if daemon::api::service_spec(&mut spec).is_err() {
@@ -192,7 +194,7 @@ pub fn requests(bytes: &[u8]) -> bool {
 pub fn settings(bytes: &[u8]) -> bool {
     let Ok(text) = std::str::from_utf8(bytes) else { return false };
     let Ok(file) = SettingsFile::parse(Path::new("shoal.toml"), text) else { return false };
-    // With these two no file of the machine is read, and none of its addresses is looked for.
+    // These two keep the parser from reading files or detecting addresses on this machine.
     let flags = PartialSettings {
         token: Some(samples::TOKEN.to_owned()),
         advertise: Some("127.0.0.1".to_owned()),
@@ -205,14 +207,14 @@ pub fn scenarios(bytes: &[u8]) -> bool {
     std::str::from_utf8(bytes).is_ok_and(|text| Scenario::parse("own.toml", text).is_ok())
 }
 
-/// What is written for a connection says who asked, whatever addresses the two sides have.
+/// Checks that a PROXY protocol header identifies the client, for any combination of address families.
 pub fn headers(bytes: &[u8]) -> bool {
     let Some((ends, _)) = bytes.split_first_chunk::<36>() else { return false };
     let number = |at: usize| u16::from_be_bytes([ends[at], ends[at + 1]]);
     let end = |at: usize| {
         let mut all = [0; 16];
         all.copy_from_slice(&ends[at..at + 16]);
-        // Addresses of both kinds, and those that a socket for both kinds shows.
+        // IPv4, IPv6, and the IPv4-mapped addresses that a dual-stack socket reports.
         let address = match ends[at] % 3 {
             0 => IpAddr::from([all[1], all[2], all[3], all[4]]),
             1 => Ipv4Addr::new(all[1], all[2], all[3], all[4]).to_ipv6_mapped().into(),
@@ -220,42 +222,45 @@ pub fn headers(bytes: &[u8]) -> bool {
         };
         SocketAddr::new(address, number(at + 16))
     };
-    let (client, asked) = (end(0), end(18));
-    let line = String::from_utf8(ProxyProtocol::V1.header(client, asked)).unwrap_or_default();
-    assert!(line.len() <= 107, "the longest that its specification allows: {line}");
+    let (client, server) = (end(0), end(18));
+    let line = String::from_utf8(ProxyProtocol::V1.header(client, server)).unwrap_or_default();
+    assert!(line.len() <= 107, "exceeds the specification's maximum length: {line}");
     let words: Vec<&str> = line.trim_end_matches("\r\n").split(' ').collect();
-    let said = words[2].parse::<IpAddr>().map(|address| address.to_canonical());
-    assert_eq!(said, Ok(client.ip().to_canonical()));
+    let source = words[2].parse::<IpAddr>().map(|address| address.to_canonical());
+    assert_eq!(source, Ok(client.ip().to_canonical()));
     assert_eq!((words.len(), words[4].parse()), (6, Ok(client.port())));
-    let binary = ProxyProtocol::V2.header(client, asked);
+    let binary = ProxyProtocol::V2.header(client, server);
     assert_eq!(binary.len(), if words[1] == "TCP4" { 28 } else { 52 });
     assert!(
-        binary.ends_with(&[&client.port().to_be_bytes()[..], &asked.port().to_be_bytes()].concat())
+        binary
+            .ends_with(&[&client.port().to_be_bytes()[..], &server.port().to_be_bytes()].concat())
     );
     true
 }
 
-fn said_again<T: std::str::FromStr + ToString + PartialEq + std::fmt::Debug>(text: &str) -> bool {
+fn string_round_trips<T: std::str::FromStr + ToString + PartialEq + std::fmt::Debug>(
+    text: &str,
+) -> bool {
     let Ok(value) = text.parse::<T>() else { return false };
     assert_eq!(value.to_string().parse::<T>().ok(), Some(value));
     true
 }
 
-/// Short texts in specs, commands and the API.
+/// Checks the parsers of short strings in specs, commands and the API.
 pub fn words(bytes: &[u8]) -> bool {
     let Ok(text) = std::str::from_utf8(bytes) else { return false };
     Constraint::parse(text).is_ok()
         | Preference::parse(text).is_ok()
-        | said_again::<Content>(text)
-        | said_again::<Subnet>(text)
-        | said_again::<NodeId>(text)
+        | string_round_trips::<ImageDigest>(text)
+        | string_round_trips::<Subnet>(text)
+        | string_round_trips::<NodeId>(text)
 }
 
-/// What was read is text: with the line ends of one system, and the same when it is saved and read again.
+/// Checks that decoded text has normalized line endings and survives a round trip.
 pub fn texts(bytes: &[u8]) -> bool {
     let Ok(text) = files::decode(bytes) else { return false };
     assert!(!text.contains(['\r', '\0']));
-    // A mark in the middle of a text is a part of it, and at its beginning it says how it is saved.
+    // A byte order mark is content in the middle of a text, but selects the encoding at the start.
     if !text.starts_with('\u{feff}') && !text.ends_with('\u{1a}') {
         assert_eq!(files::decode(text.as_bytes()).ok(), Some(text));
     }

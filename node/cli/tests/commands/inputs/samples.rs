@@ -1,14 +1,16 @@
-//! What each parser is usually given. Many short samples and no long one: a few changed bytes then reach the values, and do not
-//! only break what stands around them.
+//! Valid sample inputs for each parser. They are many and short, so that a few mutated bytes hit values and not only
+//! the surrounding syntax.
 
 use std::net::Ipv4Addr;
 
 use membership::id::{CellId, NetworkId, NodeId, TaskId};
-use membership::message::{Envelope, Message, Wish};
+use membership::message::{Envelope, Message, VolumeLeaseRequest};
 use membership::time::Wall;
 use membership::wire;
 use node::slot::{ClaimPart, History, Slot};
-use node::view::networks::{Block, Blocks, Containers, Endpoint, EndpointPhase, Endpoints, Named};
+use node::view::networks::{
+    Block, Blocks, Containers, Endpoint, EndpointPhase, Endpoints, NamedContainer,
+};
 use serde_json::{Value, json};
 
 pub const TOKEN: &str = "SHOAL-1-0004kt6yh5gguqfu8e93hara9xtyf5l309wcar43f213wip34v-9ut92zcu";
@@ -29,7 +31,7 @@ pub fn messages() -> Vec<Vec<u8>> {
         Message::HostLoad(1500),
         Message::Borrow {
             seq: 1,
-            wishes: vec![Wish { volume: 2, epoch: 3, has_it: true }],
+            wishes: vec![VolumeLeaseRequest { volume: 2, epoch: 3, has_it: true }],
             back: vec![4],
         },
     ];
@@ -39,7 +41,7 @@ pub fn messages() -> Vec<Vec<u8>> {
 
 pub fn facts() -> Vec<Vec<u8>> {
     let address = Ipv4Addr::new(10, 0, 0, 2);
-    let named = Named { address, names: vec!["proxy".to_owned()] };
+    let named = NamedContainer { address, names: vec!["proxy".to_owned()] };
     let facts = [
         wire::encode(&ClaimPart::default()),
         wire::encode(&History::default()),

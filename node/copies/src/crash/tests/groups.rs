@@ -1,15 +1,15 @@
-//! Crashes of operations on groups, seals and conflict copies.
+//! Crash tests for groups, seals and conflict copies.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::{NEW, OLD, in_memory, kept, look, prepare, until};
+use super::{NEW, OLD, conflict_copy, in_memory, prepare, read_tree, run_until};
 use crate::{Dirs, Inspection, Mark, Target, inspect, peek, unmark};
 
 const VOLUMES: [&str; 3] = ["one", "two", "three"];
 
 fn group(dir: &Path) -> [Dirs; 3] {
-    let dirs = |home: PathBuf| Dirs { data: home.join("copy"), beside: home.join("beside") };
+    let dirs = |home: PathBuf| Dirs { data: home.join("copy"), meta_dir: home.join("beside") };
     VOLUMES.map(|name| dirs(dir.join(name)))
 }
 
@@ -28,7 +28,7 @@ fn round_and_crash() {
     Target::open(&group(&dir)).unwrap().round_within(u64::MAX, &mut &stream[..], NEW).unwrap();
 }
 
-/// Crashes a round at each of the points in turn, until it gets through. `after` is what else happens when the process has ended.
+/// Crashes a round at each of the points in turn, until it completes. `after` runs after each child process has exited.
 pub(super) fn round_until_each_point(
     disk: &Path,
     points: impl Iterator<Item = u64>,
@@ -44,28 +44,29 @@ pub(super) fn round_until_each_point(
         });
         rustix::fs::syncfs(fs::File::open(&home).unwrap()).unwrap();
         let group = group(&home);
-        let old = group.clone().map(|dirs| look(&dirs.data));
-        let ended_well = until("groups::round_and_crash", &home, point);
+        let old = group.clone().map(|dirs| read_tree(&dirs.data));
+        let finished = run_until("groups::round_and_crash", &home, point);
         after();
         for ((dirs, name), old) in group.iter().zip(VOLUMES).zip(&old) {
             let found = peek(dirs).unwrap();
             let is_old = found.mark == Some(Mark::Copy(OLD));
-            let marked = if is_old { old.clone() } else { look(&home.join(name).join("volume")) };
-            assert!(!is_intact(&found) || look(&dirs.data) == marked, "{point}");
+            let marked =
+                if is_old { old.clone() } else { read_tree(&home.join(name).join("volume")) };
+            assert!(!is_intact(&found) || read_tree(&dirs.data) == marked, "{point}");
         }
         // Each volume recovers by itself, in any order.
         let order = [0, 1, 2].map(|n| (n + point as usize) % 3);
         let found = order.map(|at| inspect(&group[at..=at]).unwrap()[0]);
         assert!(found.iter().all(|it| is_intact(it) && it.mark == found[0].mark), "{point}");
         let is_new = found[0].mark == Some(Mark::Copy(NEW));
-        assert!(is_new || !ended_well && found[0].mark == Some(Mark::Copy(OLD)), "{point}");
+        assert!(is_new || !finished && found[0].mark == Some(Mark::Copy(OLD)), "{point}");
         for ((dirs, name), old) in group.iter().zip(VOLUMES).zip(old) {
-            let expected = if is_new { look(&home.join(name).join("volume")) } else { old };
-            assert!(look(&dirs.data) == expected, "{point}");
+            let expected = if is_new { read_tree(&home.join(name).join("volume")) } else { old };
+            assert!(read_tree(&dirs.data) == expected, "{point}");
         }
         reached.push(is_new);
         fs::remove_dir_all(&home).unwrap();
-        if ended_well {
+        if finished {
             break;
         }
     }
@@ -78,16 +79,16 @@ fn a_crash_at_any_point_leaves_a_group_sealed_at_one_position() {
 }
 
 #[test]
-fn a_change_made_after_a_crash_is_not_sealed_in() {
+fn external_change_after_a_crash_breaks_the_seal() {
     for point in 0.. {
         let dir = in_memory();
         prepare(dir.path());
-        let dirs = Dirs { data: dir.path().join("copy"), beside: dir.path().join("beside") };
-        let ended_well = super::round_until(dir.path(), point);
+        let dirs = Dirs { data: dir.path().join("copy"), meta_dir: dir.path().join("beside") };
+        let finished = super::round_until(dir.path(), point);
         fs::write(dirs.data.join("foreign"), "text").unwrap();
         let found = inspect(&[dirs]).unwrap()[0];
         assert!(found.seal.is_some() && !is_intact(&found), "{point}");
-        if ended_well {
+        if finished {
             break;
         }
     }
@@ -106,7 +107,7 @@ fn a_crash_while_sealing_leaves_every_copy_sealed() {
     let dir = in_memory();
     VOLUMES.iter().for_each(|name| prepare(&dir.path().join(name)));
     for point in 0..3 {
-        assert!(!until("groups::seal_and_crash", dir.path(), point));
+        assert!(!run_until("groups::seal_and_crash", dir.path(), point));
         assert!(inspect(&group(dir.path())).unwrap().iter().all(is_intact), "{point}");
     }
 }
@@ -114,7 +115,7 @@ fn a_crash_while_sealing_leaves_every_copy_sealed() {
 #[test]
 fn restore_and_crash() {
     let Some(dir) = child_directory() else { return };
-    kept(&dir).restore(&dir.join("copy"), &dir.join("beside")).unwrap();
+    conflict_copy(&dir).restore(&dir.join("copy"), &dir.join("beside")).unwrap();
 }
 
 #[test]
@@ -123,21 +124,21 @@ fn a_conflict_copy_is_restored_after_a_crash_at_any_point() {
         let dir = in_memory();
         let home = dir.path();
         prepare(home);
-        let dirs = [Dirs { data: home.join("copy"), beside: home.join("beside") }];
-        let [Dirs { data, beside }] = &dirs;
-        let all = look(data);
+        let dirs = [Dirs { data: home.join("copy"), meta_dir: home.join("beside") }];
+        let [Dirs { data, meta_dir }] = &dirs;
+        let all = read_tree(data);
         fs::create_dir_all(home.join("kept/data")).unwrap();
-        kept(home).take(data, beside).unwrap();
+        conflict_copy(home).take(data, meta_dir).unwrap();
 
         fs::write(data.join("other"), "data").unwrap();
-        assert!(kept(home).restore(data, beside).is_err(), "it has files");
+        assert!(conflict_copy(home).restore(data, meta_dir).is_err(), "it has files");
         fs::remove_file(data.join("other")).unwrap();
         Target::open(&dirs).unwrap().begin_writing(2).unwrap();
-        assert!(kept(home).restore(data, beside).is_err(), "it has a mark");
+        assert!(conflict_copy(home).restore(data, meta_dir).is_err(), "it has a mark");
         unmark(&dirs).unwrap();
 
-        assert_eq!(until("groups::restore_and_crash", home, point), point == 2);
-        kept(home).restore(data, beside).unwrap();
-        assert!(look(data) == all && look(&home.join("kept/data")).is_empty(), "{point}");
+        assert_eq!(run_until("groups::restore_and_crash", home, point), point == 2);
+        conflict_copy(home).restore(data, meta_dir).unwrap();
+        assert!(read_tree(data) == all && read_tree(&home.join("kept/data")).is_empty(), "{point}");
     }
 }

@@ -1,5 +1,5 @@
-//! A file system of a test's own: one that is full, and one whose power is cut. Mounted in a namespace of the test's thread, so
-//! that nobody else sees it and nothing of it stays.
+//! Tests on dedicated file systems: full disks, power loss and failed syncs. Each is mounted in the test thread's own
+//! mount namespace, so it is invisible to other processes and leaves nothing behind.
 
 use std::fs::File;
 use std::os::fd::AsRawFd;
@@ -11,10 +11,10 @@ use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, unshare};
 
-use super::{NEW, OLD, keep_until_each_point, look, prepare, round_until};
+use super::{NEW, OLD, keep_until_each_point, prepare, read_tree, round_until};
 use crate::{Copy, Error, Mark, Original};
 
-/// `EXT4_IOC_SHUTDOWN` of linux/ext4.h: nothing that waits in memory reaches the disk any more.
+/// `EXT4_IOC_SHUTDOWN` from linux/ext4.h: stops all further writeback to the disk.
 mod call {
     nix::ioctl_read!(shut_down, b'X', 125, u32);
 }
@@ -26,7 +26,7 @@ fn private_mounts() {
 }
 
 #[test]
-fn a_full_disk_costs_no_state_that_was_whole() {
+fn full_disk_preserves_the_last_complete_state() {
     private_mounts();
     let dir = tempfile::tempdir().unwrap();
     let disk = dir.path().join("disk");
@@ -38,9 +38,9 @@ fn a_full_disk_costs_no_state_that_was_whole() {
     std::fs::create_dir(&volume).unwrap();
     let mut original = Original::new(&volume);
     let mut copy = Copy::open(&disk.join("copy"), &disk.join("beside")).unwrap();
-    // Bytes that no program makes smaller.
+    // Incompressible bytes.
     let mut seed = 1u64;
-    let mut chance = |len: usize| -> Vec<u8> {
+    let mut random_bytes = |len: usize| -> Vec<u8> {
         let next = || {
             seed ^= seed << 13;
             seed ^= seed >> 7;
@@ -58,19 +58,19 @@ fn a_full_disk_costs_no_state_that_was_whole() {
         }
         done
     };
-    std::fs::write(volume.join("file"), chance(500_000)).unwrap();
+    std::fs::write(volume.join("file"), random_bytes(500_000)).unwrap();
     round(&mut original, &mut copy, OLD).unwrap();
-    let old = look(&disk.join("copy"));
+    let old = read_tree(&disk.join("copy"));
 
-    // Too much for the journal: as if it had never come.
-    std::fs::write(volume.join("much"), chance(5_000_000)).unwrap();
+    // The journal does not fit, so the round has no effect.
+    std::fs::write(volume.join("much"), random_bytes(5_000_000)).unwrap();
     let full = round(&mut original, &mut copy, NEW);
     assert!(matches!(full, Err(Error::Full { .. })), "{full:?}");
-    assert!(full.unwrap_err().to_string().starts_with("no room on the disk"));
-    assert_eq!((copy.position(), look(&disk.join("copy"))), (Some(OLD), old));
+    assert!(full.unwrap_err().to_string().starts_with("not enough disk space"));
+    assert_eq!((copy.position(), read_tree(&disk.join("copy"))), (Some(OLD), old));
 
-    // Room for the journal, and not for what it says: it counts, and waits for room.
-    std::fs::write(volume.join("much"), chance(2_000_000)).unwrap();
+    // The journal fits but its contents do not, so the round is committed and waits for space.
+    std::fs::write(volume.join("much"), random_bytes(2_000_000)).unwrap();
     let full = round(&mut original, &mut copy, NEW);
     assert!(matches!(full, Err(Error::Unapplied { position: NEW, .. })), "{full:?}");
     assert_eq!(copy.position(), Some(NEW));
@@ -79,31 +79,31 @@ fn a_full_disk_costs_no_state_that_was_whole() {
     assert_eq!(Copy::mark_of(&disk.join("beside")).unwrap(), Some(Mark::Copy(NEW)));
     mount(Some("none"), &disk, None::<&str>, flags | MsFlags::MS_REMOUNT, Some("size=9m")).unwrap();
     let copy = Copy::open(&disk.join("copy"), &disk.join("beside")).unwrap();
-    assert_eq!((copy.position(), look(&disk.join("copy"))), (Some(NEW), look(&volume)));
+    assert_eq!((copy.position(), read_tree(&disk.join("copy"))), (Some(NEW), read_tree(&volume)));
     umount2(&disk, MntFlags::MNT_DETACH).unwrap();
 }
 
-/// Cuts the power of the disk that this folder is on.
-#[allow(unsafe_code, reason = "there is no other way to ask for it")]
+/// Simulates power loss on the file system that contains `disk`.
+#[allow(unsafe_code, reason = "this ioctl has no safe wrapper")]
 fn cut_power(disk: &Path) {
-    // Without writing what waits, not even the file system's journal.
-    let mut how = 2;
+    // Flush neither data nor the file system's journal.
+    let mut flags = 2;
     let disk = File::open(disk).unwrap();
     // SAFETY: the descriptor is open, and the kernel reads one number.
-    unsafe { call::shut_down(disk.as_raw_fd(), &raw mut how) }.unwrap();
+    unsafe { call::shut_down(disk.as_raw_fd(), &raw mut flags) }.unwrap();
 }
 
-/// A process that another test has just begun may have a file of this disk for a moment.
+/// Unmounts with retries: a process just forked by another test may briefly hold a file on this disk.
 fn unmount(disk: &Path) {
-    let began = Instant::now();
+    let started = Instant::now();
     while let Err(error) = umount2(disk, MntFlags::empty()) {
-        assert!(error == Errno::EBUSY && began.elapsed() < Duration::from_secs(30), "{error}");
+        assert!(error == Errno::EBUSY && started.elapsed() < Duration::from_secs(30), "{error}");
         std::thread::sleep(Duration::from_millis(1));
     }
 }
 
 #[test]
-fn a_power_cut_at_any_point_leaves_the_state_of_one_moment() {
+fn power_loss_at_any_point_leaves_a_consistent_copy() {
     private_mounts();
     let dir = tempfile::tempdir().unwrap();
     let (image, disk) = (dir.path().join("image"), dir.path().join("disk"));
@@ -121,20 +121,23 @@ fn a_power_cut_at_any_point_leaves_the_state_of_one_moment() {
         std::fs::create_dir(&home).unwrap();
         prepare(&home);
         nix::unistd::sync();
-        let (old, new) = (look(&home.join("copy")), look(&home.join("volume")));
-        let ended_well = round_until(&home, point);
+        let (old, new) = (read_tree(&home.join("copy")), read_tree(&home.join("volume")));
+        let finished = round_until(&home, point);
         let promised = Copy::mark_of(&home.join("beside")).unwrap();
         cut_power(&disk);
         unmount(&disk);
         mounted();
         let copy = Copy::open(&home.join("copy"), &home.join("beside")).unwrap();
         let position = copy.position().unwrap();
-        assert!(look(&home.join("copy")) == if position == OLD { old } else { new }, "{point}");
-        assert!(!ended_well || position == NEW && promised == Some(Mark::Copy(NEW)));
+        assert!(
+            read_tree(&home.join("copy")) == if position == OLD { old } else { new },
+            "{point}"
+        );
+        assert!(!finished || position == NEW && promised == Some(Mark::Copy(NEW)));
         reached.push(position);
         std::fs::remove_dir_all(&home).unwrap();
         unmount(&disk);
-        if ended_well {
+        if finished {
             break;
         }
     }
@@ -152,10 +155,9 @@ fn a_power_cut_at_any_point_leaves_the_state_of_one_moment() {
     unmount(&disk);
 }
 
-/// An image that promises more than there is, as a thin volume does: writes are taken, their sync fails once, and reads show
-/// them all the same.
+/// Uses an overcommitted image, like a thin volume: writes succeed, their sync fails once, and reads still return them.
 #[test]
-fn what_never_reached_the_disk_is_no_copy_and_is_not_read() {
+fn lost_writes_invalidate_the_copy_and_are_resent() {
     private_mounts();
     let dir = tempfile::tempdir().unwrap();
     let pool = dir.path().join("pool");
@@ -169,7 +171,7 @@ fn what_never_reached_the_disk_is_no_copy_and_is_not_read() {
         let status = Command::new("sh").args(["-ec", &line]).current_dir(&pool).status();
         assert!(status.unwrap().success(), "{line}");
     };
-    // What the file system itself needs is there: it is the files' space that is missing.
+    // Allocate the file system's own structures, so that only file data lacks space.
     run("mkfs.ext4 -q -F -m 0 -b 4096 -J size=4,location=15000 IMAGE; fallocate -n -l 2M IMAGE");
     run("fallocate -n -o 61440000 -l 5M IMAGE; mount -o loop,noinit_itable,commit=300 IMAGE disk");
 
@@ -183,20 +185,26 @@ fn what_never_reached_the_disk_is_no_copy_and_is_not_read() {
     assert!(matches!(copy.mark(NEW), Err(Error::File { .. } | Error::Full { .. })));
     std::fs::remove_file(&ballast).unwrap();
     while rustix::fs::syncfs(File::open(&disk).unwrap()).is_err() {}
-    assert!(matches!(copy.mark(NEW), Err(Error::Unfilled)), "the next sync knows of nothing");
+    assert!(
+        matches!(copy.mark(NEW), Err(Error::Unfilled)),
+        "the next sync does not report the lost writes"
+    );
     let marked = Copy::mark_of(&disk.join("beside")).unwrap();
     assert!(copy.position().is_none() && matches!(marked, None | Some(Mark::Filling)));
 
-    // Another host's copy has everything, and sees what is missing here.
+    // Another host has all the data, and detects what is missing here.
     std::fs::create_dir(&other).unwrap();
     std::fs::write(other.join("file"), vec![2; 4 << 20]).unwrap();
     let mut inventory = Vec::new();
     copy.inventory(&mut inventory).unwrap();
-    let whole = Original::against(&other, &mut inventory.as_slice()).unwrap();
+    let original = Original::from_inventory(&other, &mut inventory.as_slice()).unwrap();
     let mut stream = Vec::new();
-    assert!(whole.difference(&mut stream, None).unwrap().differ > 1 << 20, "it is sent again");
+    assert!(
+        original.difference(&mut stream, None).unwrap().changed_bytes > 1 << 20,
+        "it is sent again"
+    );
     copy.round(&mut stream.as_slice(), NEW).unwrap();
-    assert!(look(&data) == look(&other));
+    assert!(read_tree(&data) == read_tree(&other));
     unmount(&disk);
     umount2(&pool, MntFlags::MNT_DETACH).unwrap();
 }

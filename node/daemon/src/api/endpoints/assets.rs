@@ -1,7 +1,7 @@
-//! `/secrets` and `/configs`: list, create, inspect, label, remove; and a config's content replaced in
-//! place, for which Docker has no word.
+//! `/secrets` and `/configs`: list, create, inspect, update labels and remove. Also replaces a config's content in
+//! place, which is a shoal extension.
 //!
-//! The bytes of a secret are sealed here, before anything else sees them, and are never shown again.
+//! A secret's data is encrypted here, before any other component sees it, and is never returned.
 
 use std::sync::Arc;
 
@@ -13,14 +13,14 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use node::io::answers::AssetInfo;
 use node::io::command::{Command, Reply};
-use node::spec::files::{AssetKind, Content, SecretDriver};
-use node::spec::is_of_stack;
+use node::spec::files::{AssetKind, RedactedBytes, SecretDriver};
+use node::spec::is_from_stack;
 use node::spec::template::check_content;
 use serde_json::{Map, Value, json};
 use zeroize::{Zeroize, Zeroizing};
 
 use crate::api::error::ApiError;
-use crate::api::read::field_names::canonical;
+use crate::api::read::field_names::canonicalize;
 use crate::api::read::filters::{Params, json_label};
 use crate::api::read::lookup;
 use crate::api::show::rfc3339;
@@ -28,7 +28,7 @@ use crate::api::state::{Api, read_json};
 
 const FILTERS: &[&str] = &["id", "label", "name", "names"];
 
-/// One endpoint for each kind.
+/// Generates each handler for both secrets and configs.
 macro_rules! both {
     ($($name:ident($($arg:ident: $ty:ty),*) -> $out:ty = $of:ident;)*) => {
         pub(crate) mod secrets {
@@ -54,12 +54,12 @@ both! {
     remove(id: Path<String>) -> Result<StatusCode, ApiError> = remove_one;
 }
 
-async fn find(api: &Api, kind: AssetKind, wanted: &str) -> Result<AssetInfo, ApiError> {
+async fn find(api: &Api, kind: AssetKind, reference: &str) -> Result<AssetInfo, ApiError> {
     let assets = api.backend.assets(kind).await;
-    lookup::find_as(kind.name(), &assets, wanted).cloned()
+    lookup::find_as(kind.name(), &assets, reference).cloned()
 }
 
-fn shown(view: &AssetInfo) -> Value {
+fn to_json(view: &AssetInfo) -> Value {
     let mut spec = (*view.spec).clone();
     if let Some(map) = spec.as_object_mut() {
         if map.get("Labels").is_none_or(Value::is_null) {
@@ -89,63 +89,66 @@ async fn list_of(api: &Api, kind: AssetKind, params: Params) -> Result<Json<Vec<
             && filters.labels("label", |name| json_label(labels, name))
     });
     assets.sort_by_key(|view| view.id);
-    Ok(Json(assets.iter().map(shown).collect()))
+    Ok(Json(assets.iter().map(to_json).collect()))
 }
 
 async fn inspect_one(
     api: &Api,
     kind: AssetKind,
-    Path(wanted): Path<String>,
+    Path(reference): Path<String>,
 ) -> Result<Json<Value>, ApiError> {
-    find(api, kind, &wanted).await.map(|view| Json(shown(&view)))
+    find(api, kind, &reference).await.map(|view| Json(to_json(&view)))
 }
 
-/// A spec as it came, and its content apart from it.
-struct Given {
+/// A submitted spec, with its data split off.
+struct SubmittedAsset {
     spec: Value,
     data: Option<Zeroizing<Vec<u8>>>,
 }
 
-fn given(kind: AssetKind, body: &Bytes) -> Result<Given, ApiError> {
+fn parse_body(kind: AssetKind, body: &Bytes) -> Result<SubmittedAsset, ApiError> {
     let mut spec = read_json(body)?;
-    canonical(&mut spec);
+    canonicalize(&mut spec);
     let Some(map) = spec.as_object_mut() else {
-        return Err(ApiError::bad(format!("the {} spec must be a JSON object", kind.name())));
+        return Err(ApiError::bad_request(format!(
+            "the {} spec must be a JSON object",
+            kind.name()
+        )));
     };
     let data = match map.shift_remove("Data") {
         None | Some(Value::Null) => None,
         Some(Value::String(mut text)) => {
             let bytes = STANDARD.decode(&text).map(Zeroizing::new);
             text.zeroize();
-            Some(bytes.map_err(|_| ApiError::bad("Data is not base64"))?)
+            Some(bytes.map_err(|_| ApiError::bad_request("Data is not base64"))?)
         }
-        Some(_) => return Err(ApiError::bad("Data must be base64 in a string")),
+        Some(_) => return Err(ApiError::bad_request("Data must be base64 in a string")),
     };
     check_labels(map)?;
     let templating = spec["Templating"]["Name"].as_str().unwrap_or_default();
-    if !matches!(templating, "" | "golang") && !is_of_stack(&spec) {
-        return Err(ApiError::bad(format!(
-            "unknown template driver '{templating}': the one that there is is golang"
+    if !matches!(templating, "" | "golang") && !is_from_stack(&spec) {
+        return Err(ApiError::bad_request(format!(
+            "unknown template driver '{templating}': only golang is supported"
         )));
     }
     if let Some(driver) = SecretDriver::of(kind, &spec) {
-        if !driver.is_well_named() {
-            return Err(ApiError::bad(format!(
-                "invalid secret driver '{}': name a plugin as docker plugin ls does",
+        if !driver.has_valid_name() {
+            return Err(ApiError::bad_request(format!(
+                "invalid secret driver '{}': use a plugin name as shown by docker plugin ls",
                 driver.plugin.escape_debug()
             )));
         }
-        // Swarm takes bytes beside a driver, and gives them to no task.
-        return Ok(Given { spec, data: None });
+        // Swarm accepts data together with a driver, but never passes it to a task.
+        return Ok(SubmittedAsset { spec, data: None });
     }
-    Ok(Given { spec, data })
+    Ok(SubmittedAsset { spec, data })
 }
 
 fn check_labels(spec: &Map<String, Value>) -> Result<(), ApiError> {
     match spec.get("Labels") {
         None | Some(Value::Null) => Ok(()),
         Some(Value::Object(labels)) if labels.values().all(Value::is_string) => Ok(()),
-        Some(_) => Err(ApiError::bad("Labels must be an object of strings")),
+        Some(_) => Err(ApiError::bad_request("Labels must be an object of strings")),
     }
 }
 
@@ -154,9 +157,9 @@ async fn create_one(
     kind: AssetKind,
     body: Bytes,
 ) -> Result<(StatusCode, Json<Value>), ApiError> {
-    let Given { spec, data } = given(kind, &body)?;
+    let SubmittedAsset { spec, data } = parse_body(kind, &body)?;
     let content = match SecretDriver::of(kind, &spec) {
-        Some(_) => Content::default(),
+        Some(_) => RedactedBytes::default(),
         None => content(api, kind, &spec, &data.unwrap_or_default())?,
     };
     match api.backend.command(Command::CreateAsset { kind, spec, content }).await? {
@@ -165,25 +168,32 @@ async fn create_one(
         }
         _ => Err(ApiError::new(
             StatusCode::INTERNAL_SERVER_ERROR,
-            "the node answered a create with something else; look at the list",
+            "unexpected reply to a create request; check the list to see whether it succeeded",
         )),
     }
 }
 
-/// What is stored of the bytes.
-fn content(api: &Api, kind: AssetKind, spec: &Value, data: &[u8]) -> Result<Content, ApiError> {
+/// Validates the data and converts it to its stored form.
+fn content(
+    api: &Api,
+    kind: AssetKind,
+    spec: &Value,
+    data: &[u8],
+) -> Result<RedactedBytes, ApiError> {
     check_size(kind, data)?;
-    // Of a stack's the tasks say it that get it, and there may be none.
-    if spec["Templating"]["Name"] == "golang" && !is_of_stack(spec) {
-        check_content(data)
-            .map_err(|why| ApiError::bad(format!("the {} is no template: {why}", kind.name())))?;
+    // In a stack, an invalid template fails only the tasks that use it, and there may be none.
+    if spec["Templating"]["Name"] == "golang" && !is_from_stack(spec) {
+        check_content(data).map_err(|why| {
+            ApiError::bad_request(format!("the {} is not a valid template: {why}", kind.name()))
+        })?;
     }
     match kind {
         AssetKind::Secret => {
-            let sealed = api.backend.vault().seal(spec["Name"].as_str().unwrap_or_default(), data);
-            sealed.map_err(|error| ApiError::unavailable(error.to_string()))
+            let encrypted =
+                api.backend.vault().encrypt(spec["Name"].as_str().unwrap_or_default(), data);
+            encrypted.map_err(|error| ApiError::unavailable(error.to_string()))
         }
-        AssetKind::Config => Ok(Content::new(data)),
+        AssetKind::Config => Ok(RedactedBytes::new(data)),
     }
 }
 
@@ -191,7 +201,7 @@ fn check_size(kind: AssetKind, data: &[u8]) -> Result<(), ApiError> {
     if (1..kind.limit()).contains(&data.len()) {
         return Ok(());
     }
-    Err(ApiError::bad(format!(
+    Err(ApiError::bad_request(format!(
         "{} data must be larger than 0 and less than {} bytes",
         kind.name(),
         kind.limit()
@@ -202,26 +212,26 @@ fn check_size(kind: AssetKind, data: &[u8]) -> Result<(), ApiError> {
 async fn update_one(
     api: &Api,
     kind: AssetKind,
-    Path(wanted): Path<String>,
+    Path(reference): Path<String>,
     params: Params,
     body: Bytes,
 ) -> Result<StatusCode, ApiError> {
     let version = params.version(kind.name())?;
-    let view = find(api, kind, &wanted).await?;
-    let Given { spec, data } = given(kind, &body)?;
-    if data.is_some_and(|data| !data.is_empty() && !holds(api, &view, &data)) {
-        return Err(ApiError::bad("only updates to Labels are allowed"));
+    let view = find(api, kind, &reference).await?;
+    let SubmittedAsset { spec, data } = parse_body(kind, &body)?;
+    if data.is_some_and(|data| !data.is_empty() && !has_content(api, &view, &data)) {
+        return Err(ApiError::bad_request("only updates to Labels are allowed"));
     }
     api.backend.command(Command::UpdateAsset { kind, id: view.id, version, spec }).await?;
     Ok(StatusCode::OK)
 }
 
-fn holds(api: &Api, view: &AssetInfo, data: &[u8]) -> bool {
+fn has_content(api: &Api, view: &AssetInfo, data: &[u8]) -> bool {
     match view.kind {
         AssetKind::Config => view.content.bytes() == data,
         AssetKind::Secret => {
-            let opened = api.backend.vault().open(&view.name, &view.content);
-            opened.is_ok_and(|opened| opened.as_slice() == data)
+            let decrypted = api.backend.vault().decrypt(&view.name, &view.content);
+            decrypted.is_ok_and(|decrypted| decrypted.as_slice() == data)
         }
     }
 }
@@ -229,33 +239,35 @@ fn holds(api: &Api, view: &AssetInfo, data: &[u8]) -> bool {
 async fn remove_one(
     api: &Api,
     kind: AssetKind,
-    Path(wanted): Path<String>,
+    Path(reference): Path<String>,
 ) -> Result<StatusCode, ApiError> {
-    let view = find(api, kind, &wanted).await?;
+    let view = find(api, kind, &reference).await?;
     api.backend.command(Command::RemoveAsset { kind, id: view.id }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// `POST /shoal/v1/configs/{id}/data?signal=HUP` with `{"Data": "<base64>"}`: another content for a
-/// config. Whoever runs a task that has it as a file replaces the file and sends the signal.
+/// `POST /shoal/v1/configs/{id}/data?signal=HUP` with `{"Data": "<base64>"}`: replaces a config's content. Each node
+/// with a task that mounts the config replaces the file and sends the signal.
 pub(crate) async fn replace(
     State(api): State<Api>,
-    Path(wanted): Path<String>,
+    Path(reference): Path<String>,
     params: Params,
     body: Bytes,
 ) -> Result<Json<Value>, ApiError> {
     let kind = AssetKind::Config;
-    let view = find(&api, kind, &wanted).await?;
+    let view = find(&api, kind, &reference).await?;
     let version = match params.get("version") {
         Some(_) => params.version(kind.name())?,
         None => view.version,
     };
-    let data = given(kind, &body)?.data.unwrap_or_default();
+    let data = parse_body(kind, &body)?.data.unwrap_or_default();
     check_size(kind, &data)?;
     if view.spec["Templating"]["Name"] == "golang" {
-        check_content(&data).map_err(|why| ApiError::bad(format!("it is no template: {why}")))?;
+        check_content(&data).map_err(|why| {
+            ApiError::bad_request(format!("the config is not a valid template: {why}"))
+        })?;
     }
-    let content = Content::new(data.as_slice());
+    let content = RedactedBytes::new(data.as_slice());
     let signal = params.get("signal").filter(|signal| !signal.is_empty()).map(str::to_owned);
     let id = view.id;
     api.backend.command(Command::ReplaceConfig { id, version, content, signal }).await?;

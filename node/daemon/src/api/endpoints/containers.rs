@@ -17,11 +17,11 @@ use node::io::runtime::label;
 use serde_json::{Value, json};
 
 use crate::api::backend::TaskQuery;
-use crate::api::endpoints::passthrough::{self, AsWritten};
+use crate::api::endpoints::passthrough::{self, OriginalRequestUri};
 use crate::api::engine::EngineError;
 use crate::api::error::ApiError;
 use crate::api::read::{task_names, version};
-use crate::api::state::{Api, MAX_BODY_BYTES, read_json, whole_body};
+use crate::api::state::{Api, MAX_BODY_BYTES, read_body, read_json};
 use crate::engine_http;
 
 /// The first protocol version whose nodes accept sessions.
@@ -76,12 +76,12 @@ impl Target {
 }
 
 pub(crate) enum Routed {
-    /// The local engine answers this request.
+    /// The local engine handles this request.
     Local(Request),
     Remote(Response),
 }
 
-/// Decides which host answers a request, and forwards it if that is another one.
+/// Decides which host handles a request, and forwards it if that host is remote.
 pub(crate) async fn route(api: &Api, mut request: Request) -> Result<Routed, ApiError> {
     let Some(target) = Target::parse(request.uri().path()) else {
         return Ok(Routed::Local(request));
@@ -113,17 +113,17 @@ pub(crate) async fn route(api: &Api, mut request: Request) -> Result<Routed, Api
     Ok(Routed::Remote(response))
 }
 
-/// The node and container of the task that `wanted` refers to, unless the local engine has such a container.
-async fn locate(api: &Api, wanted: &str) -> Option<(NodeId, String)> {
-    let is_absent = match api.engine.find(&format!("/containers/{wanted}/json")).await {
+/// The node and container of the task that `reference` names, unless the local engine has such a container.
+async fn locate(api: &Api, reference: &str) -> Option<(NodeId, String)> {
+    let is_absent = match api.engine.find(&format!("/containers/{reference}/json")).await {
         Ok(Some(_)) => return None,
         Ok(None) | Err(EngineError::None) => true,
-        Err(EngineError::Silent { .. }) => false,
+        Err(EngineError::Unresponsive { .. }) => false,
     };
     let (tasks, members) = tokio::join!(api.backend.tasks(TaskQuery::All), api.backend.members());
     // A local container could be named like a slot, but not like a task's container.
-    let by_slot = || task_names::by_slot(&tasks, &members, wanted).filter(|_| is_absent);
-    let task = task_names::by_container(&tasks, wanted).or_else(by_slot)?;
+    let by_slot = || task_names::by_slot(&tasks, &members, reference).filter(|_| is_absent);
+    let task = task_names::by_container(&tasks, reference).or_else(by_slot)?;
     Some((task.node?, task.status.container.clone()?))
 }
 
@@ -136,13 +136,13 @@ fn split_exec(id: &str) -> Option<(NodeId, String)> {
 /// Replaces the path, and keeps the query and the client's version prefix.
 fn set_path(request: &mut Request, path: &str) {
     let query = request.uri().query().map(|query| format!("?{query}")).unwrap_or_default();
-    let written = request.extensions().get::<AsWritten>();
-    let version = written.and_then(|AsWritten(uri)| version::split(uri.path()).0);
+    let written = request.extensions().get::<OriginalRequestUri>();
+    let version = written.and_then(|OriginalRequestUri(uri)| version::split(uri.path()).0);
     let prefix = version.map(|version| format!("/v{version}")).unwrap_or_default();
     let uris = (format!("{path}{query}").parse(), format!("{prefix}{path}{query}").parse::<Uri>());
     if let (Ok(stripped), Ok(written)) = uris {
         *request.uri_mut() = stripped;
-        request.extensions_mut().insert(AsWritten(written));
+        request.extensions_mut().insert(OriginalRequestUri(written));
     }
 }
 
@@ -199,7 +199,7 @@ pub(crate) async fn authorize(api: &Api, request: Request) -> Result<Request, Ap
         return Ok(request);
     }
     let (mut head, body) = request.into_parts();
-    let exec = read_json(&whole_body(body).await?)?;
+    let exec = read_json(&read_body(body).await?)?;
     if asks_for_privileges(&exec) && !api.backend.allows_privileged() {
         return Err(forbidden(
             "a privileged exec from another host needs --allow-privileged on the container's node: run this command on that host",
@@ -224,7 +224,7 @@ async fn inspect(api: &Api, kind: &str, id: &str) -> Result<Value, ApiError> {
             let noun = if kind == "exec" { "exec instance" } else { "container" };
             Err(ApiError::new(StatusCode::NOT_FOUND, format!("No such {noun}: {id}")))
         }
-        Err(error @ EngineError::None) => Err(passthrough::refusal(&error)),
+        Err(error @ EngineError::None) => Err(passthrough::to_api_error(&error)),
         Err(error) => {
             let host = api.backend.status().await.name;
             Err(ApiError::unavailable(format!("on host {host}, {error}")))
@@ -235,16 +235,16 @@ async fn inspect(api: &Api, kind: &str, id: &str) -> Result<Value, ApiError> {
 /// `GET /shoal/v1/containers/{name}`: the running container of `SERVICE`, `SERVICE.SLOT` or `SERVICE.HOST`.
 pub(crate) async fn resolve(
     State(api): State<Api>,
-    Path(wanted): Path<String>,
+    Path(reference): Path<String>,
 ) -> Result<Json<Value>, ApiError> {
     let (tasks, members) = tokio::join!(api.backend.tasks(TaskQuery::All), api.backend.members());
-    let task = task_names::by_service(&tasks, &wanted)
-        .or_else(|| task_names::by_slot(&tasks, &members, &wanted))
-        .or_else(|| task_names::by_container(&tasks, &wanted));
+    let task = task_names::by_service(&tasks, &reference)
+        .or_else(|| task_names::by_slot(&tasks, &members, &reference))
+        .or_else(|| task_names::by_container(&tasks, &reference));
     let Some(task) = task.filter(|task| task_names::is_running(task)) else {
-        let service = api.service(wanted.split('.').next().unwrap_or_default()).await?;
+        let service = api.service(reference.split('.').next().unwrap_or_default()).await?;
         let message = format!(
-            "{wanted} has no running task; `shoal service ps {}` lists the service's tasks",
+            "{reference} has no running task; `shoal service ps {}` lists the service's tasks",
             service.name
         );
         return Err(ApiError::new(StatusCode::NOT_FOUND, message));
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn an_engines_own_exec_id_names_no_node() {
+    fn local_exec_id_has_no_node_prefix() {
         let exec = "e".repeat(64);
         assert_eq!(split_exec(&exec), None);
         assert_eq!(split_exec(&format!("{:032x}{exec}", 7)), Some((NodeId(7), exec)));

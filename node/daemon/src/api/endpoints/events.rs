@@ -1,7 +1,8 @@
-//! `GET /events`: the engine's events and the cluster's, one JSON object a line, as they happen.
+//! `GET /events`: streams the engine's and the cluster's events, one JSON object per line.
 //!
-//! The stream ends when the engine's part of it does, mostly because the engine is started again: a client then looks at
-//! everything anew, as it does with an engine alone. Of an engine that is away from the start on it hears once that is back.
+//! The stream ends when the engine's stream does, usually because the engine restarts. The client then resynchronises,
+//! as it would with a plain engine. If the engine is down when the stream starts, its events are included once it is
+//! back.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -19,21 +20,21 @@ use tokio::sync::{broadcast, mpsc};
 use tokio_util::sync::CancellationToken;
 
 use crate::api::endpoints::network_ids::name_networks;
-use crate::api::endpoints::passthrough::AsWritten;
+use crate::api::endpoints::passthrough::OriginalRequestUri;
 use crate::api::error::ApiError;
 use crate::api::event_log::{self, Event};
 use crate::api::read::filters::{Filters, Params};
 use crate::api::show::rfc3339;
 use crate::api::state::Api;
 
-/// How many lines wait for a slow client before the readers wait too (and then lose the oldest).
+/// Lines buffered for a slow client before the producers block (and then lose the oldest events).
 const QUEUE: usize = 64;
-/// The longest line of the engine's that is passed on; a longer one ends its part of the stream.
+/// Maximum length of an engine event line. A longer line ends the engine's stream.
 const MAX_LINE_BYTES: usize = 1024 * 1024;
-/// Between two attempts to reach an engine that is away.
-const RETRY_EVERY: Duration = Duration::from_secs(1);
-/// What every event of a network has in it.
-const OF_NETWORK: &[u8] = b"\"Type\":\"network\"";
+/// Retry interval while the engine is unreachable.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// A substring of every network event.
+const NETWORK_EVENT_MARKER: &[u8] = b"\"Type\":\"network\"";
 
 const FILTERS: &[&str] = &[
     "config",
@@ -51,8 +52,8 @@ const FILTERS: &[&str] = &[
     "type",
     "volume",
 ];
-/// Filters by an object of a kind that shoal has no events for.
-const NOT_OURS: &[&str] = &["container", "daemon", "image", "plugin", "volume"];
+/// Filters on object types for which shoal emits no events.
+const ENGINE_ONLY_FILTERS: &[&str] = &["container", "daemon", "image", "plugin", "volume"];
 
 pub(crate) async fn stream(
     State(api): State<Api>,
@@ -64,39 +65,41 @@ pub(crate) async fn stream(
         "" => Ok(None),
         text => rfc3339::parse(text)
             .map(Some)
-            .ok_or_else(|| ApiError::bad(format!("invalid value for \"{key}\": {text}"))),
+            .ok_or_else(|| ApiError::bad_request(format!("invalid value for \"{key}\": {text}"))),
     };
     let (since, until) = (time("since")?, time("until")?);
     if let (Some(since), Some(until)) = (since, until)
         && since > until
     {
-        let said = |key: &str| params.get(key).unwrap_or_default();
-        return Err(ApiError::bad(format!(
+        let param = |key: &str| params.get(key).unwrap_or_default();
+        return Err(ApiError::bad_request(format!(
             "`since` time ({}) cannot be after `until` time ({})",
-            said("since"),
-            said("until")
+            param("since"),
+            param("until")
         )));
     }
     let (sender, mut receiver) = mpsc::channel::<Bytes>(QUEUE);
-    let over = CancellationToken::new();
-    let part = ours(Arc::clone(&api), filters.clone(), since, until, sender.clone());
-    let (part, ended) = (over.clone().run_until_cancelled_owned(part), over.clone());
+    let cancel = CancellationToken::new();
+    let part =
+        stream_cluster_events(Arc::clone(&api), filters.clone(), since, until, sender.clone());
+    let (part, ended) = (cancel.clone().run_until_cancelled_owned(part), cancel.clone());
     tokio::spawn(async move {
         part.await;
-        // With an end of its own the engine's part comes to it by itself, and may still have much to tell of the past.
+        // With `until`, the engine's stream ends by itself and may still have past events to replay.
         if until.is_none() {
             ended.cancel();
         }
     });
     if api.engine.exists() {
         let (head, _) = request.into_parts();
-        let written = head.extensions.get::<AsWritten>().map(|AsWritten(uri)| uri.clone());
-        let written = written.unwrap_or_else(|| Uri::from_static("/events"));
+        let original_uri =
+            head.extensions.get::<OriginalRequestUri>().map(|OriginalRequestUri(uri)| uri.clone());
+        let original_uri = original_uri.unwrap_or_else(|| Uri::from_static("/events"));
         tokio::spawn(async move {
-            let ended = engines(&api, written, &filters, &sender, &over).await;
-            // With an end of its own the rest is on its way, too.
+            let ended = stream_engine_events(&api, original_uri, &filters, &sender, &cancel).await;
+            // With `until`, the cluster's stream ends by itself too.
             if ended && until.is_none() {
-                over.cancel();
+                cancel.cancel();
             }
         });
     }
@@ -106,20 +109,20 @@ pub(crate) async fn stream(
     Ok(([(header::CONTENT_TYPE, "application/json")], Body::from_stream(lines)).into_response())
 }
 
-async fn ours(
+async fn stream_cluster_events(
     api: Api,
     filters: Filters,
     since: Option<i64>,
     until: Option<i64>,
     out: mpsc::Sender<Bytes>,
 ) {
-    let (recent, mut news) = api.events.replay_and_follow();
-    let wanted = |event: &Event| {
+    let (recent, mut live) = api.events.replay_and_follow();
+    let is_selected = |event: &Event| {
         until.is_none_or(|until| event.at <= until) && matches(&filters, &event.body)
     };
     for event in recent {
         if since.is_some_and(|since| event.at >= since)
-            && wanted(&event)
+            && is_selected(&event)
             && out.send(line(&event.body)).await.is_err()
         {
             return;
@@ -139,8 +142,8 @@ async fn ours(
         tokio::select! {
             () = &mut end => return,
             () = out.closed() => return,
-            event = news.recv() => match event {
-                Ok(event) if wanted(&event) => {
+            event = live.recv() => match event {
+                Ok(event) if is_selected(&event) => {
                     if out.send(line(&event.body)).await.is_err() {
                         return;
                     }
@@ -170,10 +173,10 @@ fn matches(filters: &Filters, event: &Value) -> bool {
         && ["service", "node", "secret", "config"].into_iter().all(is)
         && is_of_network(filters, event)
         && filters.labels("label", |name| attributes[name].as_str())
-        && !NOT_OURS.iter().any(|key| filters.has(key))
+        && !ENGINE_ONLY_FILTERS.iter().any(|key| filters.has(key))
 }
 
-/// With a filter for a network there are events of networks only, and of that one.
+/// A network filter matches only the events of that network.
 fn is_of_network(filters: &Filters, event: &Value) -> bool {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let (id, name) = (text(&event["Actor"]["ID"]), &event["Actor"]["Attributes"]["name"]);
@@ -182,34 +185,34 @@ fn is_of_network(filters: &Filters, event: &Value) -> bool {
     })
 }
 
-/// The engine's events, a whole line at a time, so that the two never mix within one. Returns whether there were any to
-/// be had, and there are none any more.
-async fn engines(
+/// Forwards the engine's events in complete lines, so that the two sources never interleave within a line. Returns true
+/// if the engine's stream was opened and has ended.
+async fn stream_engine_events(
     api: &Api,
-    written: Uri,
+    original_uri: Uri,
     filters: &Filters,
     out: &mpsc::Sender<Bytes>,
-    over: &CancellationToken,
+    cancel: &CancellationToken,
 ) -> bool {
     let body = tokio::select! {
         () = out.closed() => return false,
-        () = over.cancelled() => return false,
-        body = follow(api, written) => body,
+        () = cancel.cancelled() => return false,
+        body = open_engine_stream(api, original_uri) => body,
     };
     let Some(body) = body else { return false };
-    // So that the last event of a network that is removed meanwhile can be told for the cluster's.
-    let _ = api.network_ids.learn(&api.engine).await;
+    // Load the id mapping now, so that the last event of a network that is removed later can still be translated.
+    let _ = api.network_ids.refresh(&api.engine).await;
     tokio::select! {
         () = out.closed() => false,
-        () = pass_on(api, body, filters, out) => true,
+        () = forward_lines(api, body, filters, out) => true,
     }
 }
 
-/// Waits for an engine that answers; `None` if it refuses.
-async fn follow(api: &Api, written: Uri) -> Option<Incoming> {
-    // It knows the cluster's networks by name only.
-    let asked = name_networks(api, &written).await.ok()?.unwrap_or(written);
-    let path = asked.path_and_query().map_or("/events", |path| path.as_str());
+/// Opens the engine's event stream, retrying until it responds. `None` if it rejects the request.
+async fn open_engine_stream(api: &Api, original_uri: Uri) -> Option<Incoming> {
+    // The engine knows cluster networks only by name.
+    let uri = name_networks(api, &original_uri).await.ok()?.unwrap_or(original_uri);
+    let path = uri.path_and_query().map_or("/events", |path| path.as_str());
     loop {
         let request = axum::http::Request::builder()
             .method(Method::GET)
@@ -219,23 +222,30 @@ async fn follow(api: &Api, written: Uri) -> Option<Incoming> {
         match api.engine.send(request.ok()?).await {
             Ok(response) if response.status().is_success() => return Some(response.into_body()),
             Ok(response) => {
-                tracing::debug!(status = %response.status(), "the engine refused to show events");
+                tracing::debug!(status = %response.status(), "the engine rejected the events request");
                 return None;
             }
-            Err(error) => tracing::debug!(%error, "events are shown without the engine's"),
+            Err(error) => {
+                tracing::debug!(%error, "engine unreachable; streaming cluster events only")
+            }
         }
-        tokio::time::sleep(RETRY_EVERY).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 
-async fn pass_on(api: &Api, mut body: Incoming, filters: &Filters, out: &mpsc::Sender<Bytes>) {
+async fn forward_lines(
+    api: &Api,
+    mut body: Incoming,
+    filters: &Filters,
+    out: &mpsc::Sender<Bytes>,
+) {
     let mut rest = BytesMut::new();
     while let Some(Ok(frame)) = body.frame().await {
         let Some(data) = frame.data_ref() else { continue };
         rest.extend_from_slice(data);
         while let Some(end) = rest.iter().position(|byte| *byte == b'\n') {
             let line = rest.split_to(end + 1).freeze();
-            if let Some(line) = in_our_words(api, line, filters).await
+            if let Some(line) = translate_event(api, line, filters).await
                 && out.send(line).await.is_err()
             {
                 return;
@@ -247,18 +257,18 @@ async fn pass_on(api: &Api, mut body: Incoming, filters: &Filters, out: &mpsc::S
     }
 }
 
-/// An event of what stands for a network of the cluster is that network's. `None` if it was not asked for.
-async fn in_our_words(api: &Api, line: Bytes, filters: &Filters) -> Option<Bytes> {
-    if !line.windows(OF_NETWORK.len()).any(|part| part == OF_NETWORK) {
+/// Rewrites an event of a backing network into an event of its cluster network. `None` if the filters exclude it.
+async fn translate_event(api: &Api, line: Bytes, filters: &Filters) -> Option<Bytes> {
+    if !line.windows(NETWORK_EVENT_MARKER.len()).any(|part| part == NETWORK_EVENT_MARKER) {
         return (!filters.has("network")).then_some(line);
     }
     let Ok(mut event) = serde_json::from_slice::<Value>(&line) else { return Some(line) };
-    let theirs = event["Actor"]["ID"].as_str().unwrap_or_default();
-    let ours = api.network_ids.ours(&api.engine, theirs).await;
-    let Some(ours) = ours else {
+    let engine_id = event["Actor"]["ID"].as_str().unwrap_or_default();
+    let cluster_id = api.network_ids.cluster_id(&api.engine, engine_id).await;
+    let Some(cluster_id) = cluster_id else {
         return is_of_network(filters, &event).then_some(line);
     };
-    event["Actor"]["ID"] = Value::from(ours);
+    event["Actor"]["ID"] = Value::from(cluster_id);
     event["Actor"]["Attributes"]["type"] = Value::from("overlay");
     is_of_network(filters, &event).then(|| self::line(&event))
 }
@@ -269,7 +279,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn filters_choose_among_our_events() {
+    fn filters_select_cluster_events() {
         let event = json!({
             "Type": "service", "Action": "update",
             "Actor": {"ID": "abc", "Attributes": {"name": "web", "replicas.new": "3"}},

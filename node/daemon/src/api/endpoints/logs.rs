@@ -1,8 +1,8 @@
-//! Logs of a service from all its hosts, or of one task: Docker's multiplexed frames, one line each.
+//! Logs of a service from all its hosts, or of one task, as Docker's multiplexed frames with one line each.
 //!
-//! Every task has a pump of its own that fills one bounded queue; lines come as they come, and there
-//! is no order between hosts. A node that cannot be reached ends its part with one line that says so,
-//! not the whole call. With `follow`, tasks that appear later are taken in.
+//! One pump per task feeds a shared bounded queue. Lines are sent in arrival order, with no ordering between hosts. An
+//! unreachable node produces one error line and does not fail the whole call. With `follow`, tasks that start later are
+//! included.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -30,19 +30,19 @@ use crate::api::read::filters::Params;
 use crate::api::show::rfc3339;
 use crate::api::state::Api;
 
-/// How many lines wait for a slow client before the pumps wait too.
+/// Lines buffered for a slow client before the pumps block.
 const QUEUE: usize = 256;
-/// How many tasks' logs are read at once when nobody follows.
-const AT_ONCE: usize = 16;
-/// The most tasks that one call follows; those beyond are left out, newest first.
+/// Maximum number of logs read concurrently without `follow`.
+const MAX_CONCURRENT_READS: usize = 16;
+/// Maximum number of tasks per call. Tasks found after the limit is reached are skipped.
 const MAX_FOLLOWED: usize = 2000;
-/// How often a follower looks for tasks that were started meanwhile.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// How long a log that is not followed may pause before it is given up.
-const IDLE_TIME: Duration = Duration::from_secs(30);
+/// Poll interval for new tasks with `follow`.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Idle timeout for a log that is read without `follow`.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Debug)]
-struct Wanted {
+struct LogRequest {
     options: LogOptions,
     timestamps: bool,
     details: bool,
@@ -56,44 +56,44 @@ enum Scope {
 
 pub(crate) async fn of_service(
     State(api): State<Api>,
-    Path(wanted): Path<String>,
+    Path(reference): Path<String>,
     params: Params,
 ) -> Result<Response, ApiError> {
-    let view = api.service(&wanted).await?;
+    let view = api.service(&reference).await?;
     let tty = view.spec["TaskTemplate"]["ContainerSpec"]["TTY"] == true;
-    answer(api, Scope::Service(view.id), tty, read(&params)?)
+    respond(api, Scope::Service(view.id), tty, parse_request(&params)?)
 }
 
 pub(crate) async fn of_task(
     State(api): State<Api>,
-    Path(wanted): Path<String>,
+    Path(reference): Path<String>,
     params: Params,
 ) -> Result<Response, ApiError> {
-    let view = tasks::find(&api, &wanted).await?;
+    let view = tasks::find(&api, &reference).await?;
     let tty = view.template["ContainerSpec"]["TTY"] == true;
-    answer(api, Scope::Task(view.id()), tty, read(&params)?)
+    respond(api, Scope::Task(view.id()), tty, parse_request(&params)?)
 }
 
-fn read(params: &Params) -> Result<Wanted, ApiError> {
+fn parse_request(params: &Params) -> Result<LogRequest, ApiError> {
     let (stdout, stderr) = (params.flag("stdout"), params.flag("stderr"));
     if !stdout && !stderr {
-        return Err(ApiError::bad("Bad parameters: you must choose at least one stream"));
+        return Err(ApiError::bad_request("Bad parameters: you must choose at least one stream"));
     }
     let time = |key: &str| match params.get(key).unwrap_or_default() {
         "" | "0" => Ok(None),
         text => match rfc3339::parse(text) {
             Some(nanos) => Ok(Some(Wall(u64::try_from(nanos / 1_000_000).unwrap_or_default()))),
-            None => Err(ApiError::bad(format!("invalid value for \"{key}\": {text}"))),
+            None => Err(ApiError::bad_request(format!("invalid value for \"{key}\": {text}"))),
         },
     };
-    Ok(Wanted {
+    Ok(LogRequest {
         options: LogOptions {
             stdout,
             stderr,
             follow: params.flag("follow"),
             since: time("since")?,
             until: time("until")?,
-            // "all", nothing, and what is not a number all mean everything, as in dockerd.
+            // As in dockerd, "all", an absent value and any non-number mean all lines.
             tail: params.get("tail").and_then(|tail| tail.parse().ok()),
         },
         timestamps: params.flag("timestamps"),
@@ -101,9 +101,9 @@ fn read(params: &Params) -> Result<Wanted, ApiError> {
     })
 }
 
-fn answer(api: Api, scope: Scope, tty: bool, wanted: Wanted) -> Result<Response, ApiError> {
+fn respond(api: Api, scope: Scope, tty: bool, request: LogRequest) -> Result<Response, ApiError> {
     let (sender, mut receiver) = mpsc::channel::<Bytes>(QUEUE);
-    tokio::spawn(collect(api, scope, Arc::new(wanted), sender));
+    tokio::spawn(collect(api, scope, Arc::new(request), sender));
     let lines = futures_util::stream::poll_fn(move |cx| {
         receiver.poll_recv(cx).map(|line| line.map(Ok::<_, Infallible>))
     });
@@ -115,12 +115,15 @@ fn answer(api: Api, scope: Scope, tty: bool, wanted: Wanted) -> Result<Response,
     Ok(([(header::CONTENT_TYPE, kind)], Body::from_stream(lines)).into_response())
 }
 
-/// Starts a pump for each task that has something to say, until the client is gone or, without
-/// `follow`, until all have ended.
-async fn collect(api: Api, scope: Scope, wanted: Arc<Wanted>, out: mpsc::Sender<Bytes>) {
-    let limit =
-        Arc::new(Semaphore::new(if wanted.options.follow { MAX_FOLLOWED } else { AT_ONCE }));
-    let excused = Arc::new(Excused::default());
+/// Starts a pump for each task that may have logs. Runs until the client disconnects or, without `follow`, until all
+/// pumps finish.
+async fn collect(api: Api, scope: Scope, request: Arc<LogRequest>, out: mpsc::Sender<Bytes>) {
+    let limit = Arc::new(Semaphore::new(if request.options.follow {
+        MAX_FOLLOWED
+    } else {
+        MAX_CONCURRENT_READS
+    }));
+    let reported = Arc::new(ReportedNodes::default());
     let mut pumps = JoinSet::new();
     let mut seen = BTreeSet::new();
     loop {
@@ -130,22 +133,22 @@ async fn collect(api: Api, scope: Scope, wanted: Arc<Wanted>, out: mpsc::Sender<
         };
         for view in api.backend.tasks(query).await {
             if may_have_logs(&view) && seen.len() < MAX_FOLLOWED && seen.insert(view.id()) {
-                let (api, wanted, out) = (Arc::clone(&api), Arc::clone(&wanted), out.clone());
-                let (limit, excused) = (Arc::clone(&limit), Arc::clone(&excused));
+                let (api, request, out) = (Arc::clone(&api), Arc::clone(&request), out.clone());
+                let (limit, reported) = (Arc::clone(&limit), Arc::clone(&reported));
                 pumps.spawn(async move {
                     // The semaphore is never closed.
                     let Ok(_permit) = limit.acquire_owned().await else { return };
-                    pump(&api, &view, &wanted, &excused, &out).await;
+                    pump(&api, &view, &request, &reported, &out).await;
                 });
             }
         }
-        if !wanted.options.follow {
+        if !request.options.follow {
             break;
         }
         while pumps.try_join_next().is_some() {}
         tokio::select! {
             () = out.closed() => return,
-            () = tokio::time::sleep(LOOK_EVERY) => {}
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
         }
     }
     while pumps.join_next().await.is_some() {}
@@ -155,11 +158,11 @@ fn may_have_logs(view: &TaskInfo) -> bool {
     view.node.is_some() && (view.status.container.is_some() || view.state() == TaskState::Running)
 }
 
-/// Nodes whose silence was excused already: one line for each is enough.
+/// Nodes for which an error line was already sent; each gets only one.
 #[derive(Debug, Default)]
-struct Excused(Mutex<BTreeSet<NodeId>>);
+struct ReportedNodes(Mutex<BTreeSet<NodeId>>);
 
-impl Excused {
+impl ReportedNodes {
     fn is_first(&self, node: NodeId) -> bool {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(node)
     }
@@ -168,22 +171,22 @@ impl Excused {
 async fn pump(
     api: &Api,
     view: &TaskInfo,
-    wanted: &Wanted,
-    excused: &Excused,
+    request: &LogRequest,
+    reported: &ReportedNodes,
     out: &mpsc::Sender<Bytes>,
 ) {
     let Some(node) = view.node else { return };
     let reading = async {
-        let mut stream = api.backend.logs(node, view.id(), wanted.options.clone()).await?;
+        let mut stream = api.backend.logs(node, view.id(), request.options.clone()).await?;
         loop {
-            let next = if wanted.options.follow {
+            let next = if request.options.follow {
                 stream.next().await
             } else {
-                tokio::time::timeout(IDLE_TIME, stream.next()).await.unwrap_or(None)
+                tokio::time::timeout(IDLE_TIMEOUT, stream.next()).await.unwrap_or(None)
             };
             match next {
                 Some(Ok(frame)) => {
-                    if out.send(encode(&frame, view, wanted)).await.is_err() {
+                    if out.send(encode(&frame, view, request)).await.is_err() {
                         return Ok(());
                     }
                 }
@@ -196,10 +199,10 @@ async fn pump(
         () = out.closed() => return,
         ended = reading => ended,
     };
-    // The log of a task that ended goes with its container: that is no news to anybody.
+    // A finished task's log is removed with its container, so that error is not reported.
     if let Err(error) = ended
-        && !view.state().is_over()
-        && excused.is_first(node)
+        && !view.state().is_terminal()
+        && reported.is_first(node)
     {
         let text = format!("error: the logs of this node's tasks are incomplete: {error}\n");
         let frame = LogFrame {
@@ -208,23 +211,23 @@ async fn pump(
             line: text.into_bytes(),
         };
         // A closed queue means that the client is gone.
-        let _ = out.send(encode(&frame, view, wanted)).await;
+        let _ = out.send(encode(&frame, view, request)).await;
     }
 }
 
 /// `[stream, 0, 0, 0, length]` and then `[timestamp ][details ]line`; a terminal's bytes as they are.
-fn encode(frame: &LogFrame, view: &TaskInfo, wanted: &Wanted) -> Bytes {
+fn encode(frame: &LogFrame, view: &TaskInfo, request: &LogRequest) -> Bytes {
     let stream = match frame.source {
         LogSource::Console => return Bytes::from(frame.line.clone()),
         LogSource::Stdout => 1,
         LogSource::Stderr => 2,
     };
     let mut payload = BytesMut::with_capacity(frame.line.len() + 160);
-    if wanted.timestamps {
+    if request.timestamps {
         payload.put_slice(frame.timestamp.as_bytes());
         payload.put_u8(b' ');
     }
-    if wanted.details {
+    if request.details {
         let node = view.node.map(|node| node.to_string()).unwrap_or_default();
         let details = format!(
             "com.docker.swarm.node.id={node},com.docker.swarm.service.id={},com.docker.swarm.task.id={} ",

@@ -1,4 +1,4 @@
-//! One file for each thing that Docker's API has a path for.
+//! Handlers for Docker's API, one file per resource.
 
 pub(super) mod assets;
 pub(super) mod attach;

@@ -1,8 +1,8 @@
-//! One id for a network, wherever it is shown.
+//! Gives each cluster network the same id in every response.
 //!
-//! What stands for a network of the cluster in the local engine has an id of the engine's own, and the engine shows that
-//! one in its containers and events. Clients look it up under `/networks`, or compare it with what they found there. So
-//! the cluster's id takes its place on the way out, and on the way in both are understood.
+//! A cluster network is backed by a network in the local engine, which has its own id. The engine shows that id in
+//! containers and events, and clients look it up under `/networks` or compare it with that list. Responses therefore
+//! carry the cluster's id instead, and requests may use either.
 
 use std::collections::BTreeSet;
 
@@ -14,60 +14,63 @@ use http_body_util::BodyExt;
 use node::query::networks::NetworkInfo;
 use serde_json::Value;
 
-use crate::api::endpoints::passthrough::{self, AsWritten};
+use crate::api::endpoints::passthrough::{self, OriginalRequestUri};
 use crate::api::engine::EngineError;
-use crate::api::engine_networks::local;
+use crate::api::engine_networks::list_local;
 use crate::api::error::ApiError;
 use crate::api::read::lookup::{self, Named};
 use crate::api::state::Api;
 
-/// How the engine writes a network's id in what it says of a container, and how long such an id is.
+/// The prefix of a network id in the engine's container JSON, and the id's length.
 const FIELD: &str = "\"NetworkID\":\"";
 const ID_BYTES: usize = 64;
 
-/// The cluster's network that is meant, if it is one: whole names and ids first, of the cluster and of the engine, then
-/// the beginnings of ids.
-pub(crate) async fn find(api: &Api, wanted: &str) -> Result<Option<NetworkInfo>, ApiError> {
+/// Resolves a reference to a cluster network, if it is one. Exact names and ids, of the cluster and then of the engine,
+/// take precedence over id prefixes.
+pub(crate) async fn find(api: &Api, reference: &str) -> Result<Option<NetworkInfo>, ApiError> {
     let networks = api.backend.networks().await;
-    if let Some(view) = lookup::whole(NetworkInfo::KIND, &networks, wanted)? {
+    if let Some(view) = lookup::find_exact(NetworkInfo::KIND, &networks, reference)? {
         return Ok(Some(view.clone()));
     }
-    if wanted.is_empty() {
+    if reference.is_empty() {
         return Ok(None);
     }
-    let begin = networks.iter().map(Named::id_text).filter(|id| id.starts_with(wanted));
-    let mut meant: BTreeSet<String> = begin.collect();
-    // Most names are no beginning of any id, and nobody has to be asked.
-    if meant.is_empty() && !wanted.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+    let by_prefix = networks.iter().map(Named::id_text).filter(|id| id.starts_with(reference));
+    let mut candidates: BTreeSet<String> = by_prefix.collect();
+    // Most names cannot be an id prefix, so the engine need not be queried.
+    if candidates.is_empty() && !reference.bytes().all(|byte| byte.is_ascii_hexdigit()) {
         return Ok(None);
     }
-    let there = match local(&api.engine).await {
-        Ok(there) => there,
+    let local_networks = match list_local(&api.engine).await {
+        Ok(local_networks) => local_networks,
         Err(EngineError::None) => Vec::new(),
-        Err(_) if meant.is_empty() => return Ok(None),
-        // A network of this host alone may have that very name.
+        Err(_) if candidates.is_empty() => return Ok(None),
+        // A network local to this host may have exactly that name.
         Err(error) => return Err(ApiError::unavailable(error.to_string())),
     };
     let of_cluster = |id: &str| networks.iter().find(|view| view.id_text() == id).cloned();
-    if let Some(whole) = there.iter().find(|one| one.id == wanted || one.name == wanted) {
-        return Ok(whole.stands_for.as_deref().and_then(of_cluster));
+    if let Some(exact) =
+        local_networks.iter().find(|network| network.id == reference || network.name == reference)
+    {
+        return Ok(exact.cluster_id.as_deref().and_then(of_cluster));
     }
-    let begun = there.into_iter().filter(|one| one.id.starts_with(wanted));
-    meant.extend(begun.map(|one| one.stands_for.unwrap_or(one.id)));
-    match meant.len() {
-        0 | 1 => Ok(meant.first().and_then(|id| of_cluster(id))),
-        several => Err(lookup::ambiguous(NetworkInfo::KIND, wanted, several)),
+    let local_by_prefix =
+        local_networks.into_iter().filter(|network| network.id.starts_with(reference));
+    candidates.extend(local_by_prefix.map(|network| network.cluster_id.unwrap_or(network.id)));
+    match candidates.len() {
+        0 | 1 => Ok(candidates.first().and_then(|id| of_cluster(id))),
+        several => Err(lookup::ambiguous(NetworkInfo::KIND, reference, several)),
     }
 }
 
-/// `GET /containers/json` and `GET /containers/{id}/json`: the engine's answer, with the cluster's ids of networks.
+/// `GET /containers/json` and `GET /containers/{id}/json`: the engine's response, with cluster network ids substituted.
 pub(crate) async fn containers(
     State(api): State<Api>,
     mut request: Request,
 ) -> Result<Response, ApiError> {
-    if let Some(AsWritten(uri)) = request.extensions_mut().remove::<AsWritten>() {
+    if let Some(OriginalRequestUri(uri)) = request.extensions_mut().remove::<OriginalRequestUri>() {
         let uri = name_networks(&api, &uri).await?.unwrap_or(uri);
-        request.extensions_mut().insert(AsWritten(uri));
+        request.extensions_mut().insert(OriginalRequestUri(uri));
     }
     let response = passthrough::forward_or_refuse(State(api.clone()), request).await;
     if !response.status().is_success() {
@@ -75,11 +78,11 @@ pub(crate) async fn containers(
     }
     let (mut head, body) = response.into_parts();
     let bytes = body.collect().await.map_err(|error| {
-        ApiError::unavailable(format!("the Docker engine's answer was cut off: {error}"))
+        ApiError::unavailable(format!("the Docker engine's response was truncated: {error}"))
     })?;
     let bytes = bytes.to_bytes();
     let changed = match std::str::from_utf8(&bytes) {
-        Ok(text) => with_our_ids(&api, text).await,
+        Ok(text) => with_cluster_ids(&api, text).await,
         Err(_) => None,
     };
     head.headers.remove(header::CONTENT_LENGTH);
@@ -87,24 +90,24 @@ pub(crate) async fn containers(
     Ok(Response::from_parts(head, changed.map_or_else(|| Body::from(bytes), Body::from)))
 }
 
-/// What the engine said, byte for byte but for the ids; `None` where there is nothing to change.
-async fn with_our_ids(api: &Api, text: &str) -> Option<String> {
+/// Replaces the network ids in the engine's response and preserves all other bytes. `None` if nothing changes.
+async fn with_cluster_ids(api: &Api, text: &str) -> Option<String> {
     let mut out = String::new();
     let mut copied = 0;
     for (at, _) in text.match_indices(FIELD) {
         let from = at + FIELD.len();
-        let Some(theirs) = text.get(from..from + ID_BYTES) else { continue };
-        if let Some(ours) = api.network_ids.ours(&api.engine, theirs).await {
+        let Some(engine_id) = text.get(from..from + ID_BYTES) else { continue };
+        if let Some(cluster_id) = api.network_ids.cluster_id(&api.engine, engine_id).await {
             out.push_str(&text[copied..from]);
-            out.push_str(&ours);
+            out.push_str(&cluster_id);
             copied = from + ID_BYTES;
         }
     }
     (copied > 0).then(|| out + &text[copied..])
 }
 
-/// The same request with names where its filter `network` has ids of the cluster's: the engine does not know those.
-/// `None` where there is nothing to change.
+/// Replaces cluster network ids in the `network` filter with names, because the engine does not know those ids. `None`
+/// if nothing changes.
 pub(crate) async fn name_networks(api: &Api, uri: &Uri) -> Result<Option<Uri>, ApiError> {
     let query = uri.query().filter(|query| query.contains("network")).unwrap_or_default();
     let Ok(mut pairs) = serde_urlencoded::from_str::<Vec<(String, String)>>(query) else {
@@ -113,20 +116,20 @@ pub(crate) async fn name_networks(api: &Api, uri: &Uri) -> Result<Option<Uri>, A
     let Some((_, text)) = pairs.iter_mut().find(|(key, _)| key == "filters") else {
         return Ok(None);
     };
-    // The engine says best what is wrong with it.
+    // Let the engine report the parse error.
     let Ok(mut filters) = serde_json::from_str::<Value>(text) else { return Ok(None) };
-    // In the shape that it has, for the engine takes no mixture.
+    // Keep the filter's shape: the engine rejects a mix of lists and maps.
     match filters.get_mut("network") {
         Some(Value::Array(list)) => {
-            for wanted in list.iter_mut() {
-                if let Some(view) = find(api, wanted.as_str().unwrap_or_default()).await? {
-                    *wanted = Value::from(view.name);
+            for reference in list.iter_mut() {
+                if let Some(view) = find(api, reference.as_str().unwrap_or_default()).await? {
+                    *reference = Value::from(view.name);
                 }
             }
         }
         Some(Value::Object(map)) => {
-            for (wanted, value) in std::mem::take(map) {
-                let name = find(api, &wanted).await?.map_or(wanted, |view| view.name);
+            for (reference, value) in std::mem::take(map) {
+                let name = find(api, &reference).await?.map_or(reference, |view| view.name);
                 map.insert(name, value);
             }
         }

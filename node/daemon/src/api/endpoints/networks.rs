@@ -1,9 +1,8 @@
-//! `/networks`: the cluster's networks beside the local engine's, as Swarm shows them.
+//! `/networks`: the cluster's networks together with the local engine's, as Swarm lists them.
 //!
-//! Whether a network of the cluster is meant or one of the engine's own, `network_ids` finds out. What stands for one of
-//! the cluster's in the local engine has the same name and is not shown beside it. Swarm also shows the engine's own `host` and
-//! `bridge` as networks of the whole cluster, so that services can be attached to them; clients look them up before
-//! they create such a service.
+//! `network_ids` decides whether a reference means a cluster network or a local one. The engine network that backs a
+//! cluster network has the same name and is hidden. Swarm also lists the engine's `host` and `bridge` as swarm-scoped
+//! networks, so that services can attach to them; clients look them up before creating such a service.
 
 use axum::Json;
 use axum::body::{Body, Bytes};
@@ -11,12 +10,12 @@ use axum::extract::{Path, Request, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use http_body_util::BodyExt;
-use node::desired::apart::{DRIVERS, is_apart};
+use node::desired::local_networks::{DRIVERS, is_engine_local};
 use node::desired::networks::INGRESS;
 use node::io::command::{Command, Reply};
 use node::io::runtime::label;
 use node::query::networks::NetworkInfo;
-use node::spec::is_of_stack;
+use node::spec::is_from_stack;
 use serde_json::{Value, json};
 
 use crate::api::backend::{INGRESS_REMOVED, TaskQuery};
@@ -24,11 +23,11 @@ use crate::api::endpoints::network_ids::find;
 use crate::api::endpoints::passthrough;
 use crate::api::engine::EngineError;
 use crate::api::error::ApiError;
-use crate::api::read::field_names::canonical;
+use crate::api::read::field_names::canonicalize;
 use crate::api::read::filters::{Filters, Params, json_label};
 use crate::api::read::lookup::{self, Named};
 use crate::api::read::no_effect;
-use crate::api::show::swarm_json::changed;
+use crate::api::show::swarm_json::updated_spec;
 use crate::api::show::{network_json, rfc3339};
 use crate::api::state::{Api, read_json};
 use crate::predefined;
@@ -55,9 +54,10 @@ pub(crate) async fn list(
 ) -> Result<Json<Vec<Value>>, ApiError> {
     let filters = params.filters(FILTERS)?;
     let query = request.uri().query().map(|query| format!("?{query}")).unwrap_or_default();
-    // The engine has none of the cluster's: who asks for those alone is answered without it.
-    let ours_alone = filters.has("scope") && filters.values("scope").all(|scope| scope == "swarm");
-    let mut shown = if ours_alone {
+    // The engine has no swarm-scoped networks, so a query for only those skips it.
+    let swarm_scope_only =
+        filters.has("scope") && filters.values("scope").all(|scope| scope == "swarm");
+    let mut response = if swarm_scope_only {
         Vec::new()
     } else {
         match api.engine.get_json(&format!("/networks{query}")).await {
@@ -66,19 +66,19 @@ pub(crate) async fn list(
             Err(error) => return Err(ApiError::unavailable(error.to_string())),
         }
     };
-    let mut by_engines_id = Vec::new();
-    shown.retain(|network| {
-        let stands_for = json_label(network.get("Labels"), label::NETWORK);
-        by_engines_id.extend(stands_for.filter(|_| filters.has("id")).map(str::to_owned));
-        stands_for.is_none()
+    let mut matched_by_engine_id = Vec::new();
+    response.retain(|network| {
+        let cluster_id = json_label(network.get("Labels"), label::NETWORK);
+        matched_by_engine_id.extend(cluster_id.filter(|_| filters.has("id")).map(str::to_owned));
+        cluster_id.is_none()
     });
     let mut networks = api.backend.networks().await;
     networks.sort_by(|a, b| (&a.name, a.id).cmp(&(&b.name, b.id)));
-    let is_meant = |view: &&NetworkInfo| {
-        matches(&filters, view) || by_engines_id.contains(&view.id.to_string())
+    let is_selected = |view: &&NetworkInfo| {
+        matches(&filters, view) || matched_by_engine_id.contains(&view.id.to_string())
     };
-    shown.extend(networks.iter().filter(is_meant).map(network_json::network));
-    Ok(Json(shown))
+    response.extend(networks.iter().filter(is_selected).map(network_json::network));
+    Ok(Json(response))
 }
 
 fn matches(filters: &Filters, view: &NetworkInfo) -> bool {
@@ -95,65 +95,65 @@ fn matches(filters: &Filters, view: &NetworkInfo) -> bool {
 
 pub(crate) async fn inspect(
     State(api): State<Api>,
-    Path(wanted): Path<String>,
+    Path(reference): Path<String>,
     params: Params,
     request: Request,
 ) -> Result<Response, ApiError> {
     let scope = params.get("scope").unwrap_or_default();
     let swarm_wide = scope == "swarm";
-    let meant = if swarm_wide {
-        // The engine's own do not count, and it need not be asked.
-        match lookup::find(&api.backend.networks().await, &wanted) {
+    let cluster_network = if swarm_wide {
+        // Local networks are excluded, so the engine need not be queried.
+        match lookup::find(&api.backend.networks().await, &reference) {
             Ok(view) => Some(view.clone()),
             Err(error) if error.status == StatusCode::NOT_FOUND => None,
             Err(error) => return Err(error),
         }
     } else {
-        find(&api, &wanted).await?
+        find(&api, &reference).await?
     };
-    if let Some(view) = meant {
+    if let Some(view) = cluster_network {
         if scope == "local" {
-            return Err(ApiError::not_found("network", &wanted));
+            return Err(ApiError::not_found("network", &reference));
         }
-        let mut shown = network_json::network(&view);
-        if let Some(containers) = containers_here(&api, &view).await {
-            shown["Containers"] = containers;
+        let mut response = network_json::network(&view);
+        if let Some(containers) = local_containers(&api, &view).await {
+            response["Containers"] = containers;
         }
         if params.flag("verbose") {
             let services = api.backend.services().await;
             let tasks = api.backend.tasks(TaskQuery::All).await;
             let services = network_json::services(&view, &services, &tasks);
             if !services.is_empty() {
-                shown["Services"] = Value::Object(services);
+                response["Services"] = Value::Object(services);
             }
         }
-        return Ok(Json(shown).into_response());
+        return Ok(Json(response).into_response());
     }
-    let by_id = !predefined::SHOWN.contains(&wanted.as_str());
-    match predefined::shown(&wanted) {
+    let by_id = !predefined::LISTED.contains(&reference.as_str());
+    match predefined::resolve_listed(&reference) {
         Some(name) if swarm_wide || by_id => {
             let created = rfc3339::from_wall(api.backend.cluster().await.created);
             Ok(Json(predefined_network(name, &created)).into_response())
         }
-        None if swarm_wide => Err(ApiError::not_found("network", &wanted)),
+        None if swarm_wide => Err(ApiError::not_found("network", &reference)),
         _ => Ok(passthrough::forward_or_refuse(State(api), request).await),
     }
 }
 
-/// What is attached to it on this host, as the engine says.
-async fn containers_here(api: &Api, view: &NetworkInfo) -> Option<Value> {
-    let there = local(api, view).await?;
-    there.get("Containers").filter(|containers| containers.is_object()).cloned()
+/// The containers attached to the network on this host, according to the engine.
+async fn local_containers(api: &Api, view: &NetworkInfo) -> Option<Value> {
+    let network = backing_network(api, view).await?;
+    network.get("Containers").filter(|containers| containers.is_object()).cloned()
 }
 
-/// What stands for it in the local engine.
-async fn local(api: &Api, view: &NetworkInfo) -> Option<Value> {
-    if view.gateway.is_none() && !view.is_apart() {
+/// The local engine's network that backs this cluster network.
+async fn backing_network(api: &Api, view: &NetworkInfo) -> Option<Value> {
+    if view.gateway.is_none() && !view.is_engine_local() {
         return None;
     }
-    let there = api.engine.get_json(&format!("/networks/{}", view.name)).await.ok()?;
-    let stands_for = json_label(there.get("Labels"), label::NETWORK);
-    (stands_for == Some(view.id.to_string().as_str())).then_some(there)
+    let network = api.engine.get_json(&format!("/networks/{}", view.name)).await.ok()?;
+    let cluster_id = json_label(network.get("Labels"), label::NETWORK);
+    (cluster_id == Some(view.id.to_string().as_str())).then_some(network)
 }
 
 fn predefined_network(name: &str, created: &str) -> Value {
@@ -179,72 +179,73 @@ fn predefined_network(name: &str, created: &str) -> Value {
 pub(crate) async fn create(State(api): State<Api>, request: Request) -> Result<Response, ApiError> {
     let (request, bytes) = with_body(request).await;
     let mut spec = read_json(&bytes)?;
-    canonical(&mut spec);
+    canonicalize(&mut spec);
     let name = spec["Name"].as_str().unwrap_or_default().to_owned();
-    let taken = || {
+    let name_conflict = || {
         let text = format!("network with name {name} already exists");
         ApiError::new(StatusCode::CONFLICT, text)
     };
     let swarm_wide =
         spec["Driver"] == "overlay" || spec["Scope"] == "swarm" || spec["Ingress"] == true;
-    if !swarm_wide && !is_of_a_stacks_plugin(&spec) {
-        let ours = api.backend.networks().await;
-        if ours.iter().any(|view| view.name == name && view.id != INGRESS) {
-            return Err(taken());
+    if !swarm_wide && !is_stack_plugin_network(&spec) {
+        let cluster_networks = api.backend.networks().await;
+        if cluster_networks.iter().any(|view| view.name == name && view.id != INGRESS) {
+            return Err(name_conflict());
         }
         return Ok(passthrough::forward_or_refuse(State(api), request).await);
     }
     if !api.engine.exists() {
         return Err(ApiError::unsupported(
             "an overlay network",
-            "this node runs its services as plain processes, which share the host's network; run nodes with Docker for networks of the whole cluster",
+            "this node runs its services as plain processes, which share the host's network; run nodes with Docker to use cluster-wide networks",
         ));
     }
     if swarm_wide {
         check_create(&spec)?;
     }
     if let Ok(Value::Array(local)) = api.engine.get_json("/networks").await {
-        let stands_for =
+        let is_backing =
             |network: &Value| json_label(network.get("Labels"), label::NETWORK).is_some();
-        if local.iter().any(|network| network["Name"] == name && !stands_for(network)) {
-            return Err(taken());
+        if local.iter().any(|network| network["Name"] == name && !is_backing(network)) {
+            return Err(name_conflict());
         }
     }
-    let mut said = no_effect::of_network(&spec);
+    let mut notes = no_effect::of_network(&spec);
     match api.backend.command(Command::CreateNetwork { spec }).await? {
         Reply::NetworkCreated { id, warnings } => {
-            said.extend(warnings);
-            let created = json!({ "Id": id.to_string(), "Warning": said.join("; ") });
+            notes.extend(warnings);
+            let created = json!({ "Id": id.to_string(), "Warning": notes.join("; ") });
             Ok((StatusCode::CREATED, Json(created)).into_response())
         }
         _ => Err(ApiError::new(
             StatusCode::INTERNAL_SERVER_ERROR,
-            "the node answered a create with something else; look with docker network ls",
+            "unexpected reply to a create request; check with docker network ls",
         )),
     }
 }
 
-/// A stack's services need a network over all hosts, and a plugin makes none without a swarm. They get an overlay network.
-fn is_of_a_stacks_plugin(spec: &Value) -> bool {
+/// Whether a stack requests a plugin driver. Its services need a cluster-wide network, which a plugin cannot create
+/// without a swarm, so they get an overlay network.
+fn is_stack_plugin_network(spec: &Value) -> bool {
     let driver = spec["Driver"].as_str().unwrap_or_default();
-    is_of_stack(spec) && !is_apart(spec) && !matches!(driver, "" | "host" | "null")
+    is_from_stack(spec) && !is_engine_local(spec) && !matches!(driver, "" | "host" | "null")
 }
 
-/// What of a network's spec has no meaning here.
+/// Rejects unsupported options in a network spec.
 fn check_create(spec: &Value) -> Result<(), ApiError> {
     if spec["EnableIPv4"] == false {
-        return Err(ApiError::bad("IPv4 cannot be disabled in a Swarm scoped network"));
+        return Err(ApiError::bad_request("IPv4 cannot be disabled in a Swarm scoped network"));
     }
     let driver = spec["Driver"].as_str().unwrap_or_default();
-    if is_apart(spec) && spec["ConfigOnly"] != true && spec["Ingress"] != true {
-        // Each engine makes it, from its own configuration where one is named.
+    if is_engine_local(spec) && spec["ConfigOnly"] != true && spec["Ingress"] != true {
+        // Each engine creates the network itself, from a local config network if one is named.
         return Ok(());
     }
     if !matches!(driver, "" | "overlay") {
         return Err(ApiError::new(
             StatusCode::NOT_FOUND,
             format!(
-                "plugin \"{driver}\" not found: networks of the whole cluster are made with -d overlay, or with {}",
+                "plugin \"{driver}\" not found: cluster-wide networks are created with -d overlay, or with {}",
                 DRIVERS.join(", ")
             ),
         ));
@@ -253,8 +254,8 @@ fn check_create(spec: &Value) -> Result<(), ApiError> {
         || !spec["ConfigFrom"]["Network"].as_str().unwrap_or_default().is_empty()
     {
         return Err(ApiError::unsupported(
-            "a network that is made from a local configuration",
-            "give its options to docker network create -d overlay",
+            "creating a network from a local configuration",
+            "pass its options to docker network create -d overlay",
         ));
     }
     Ok(())
@@ -262,19 +263,19 @@ fn check_create(spec: &Value) -> Result<(), ApiError> {
 
 pub(crate) async fn remove(
     State(api): State<Api>,
-    Path(wanted): Path<String>,
+    Path(reference): Path<String>,
     request: Request,
 ) -> Result<Response, ApiError> {
-    let Some(view) = find(&api, &wanted).await? else {
+    let Some(view) = find(&api, &reference).await? else {
         return Ok(passthrough::forward_or_refuse(State(api), request).await);
     };
-    // Containers of other hosts are not known here; on those their network stays until they have gone.
-    let containers = containers_here(&api, &view).await;
+    // Containers on other hosts are not known here. Those hosts keep the network until their containers are gone.
+    let containers = local_containers(&api, &view).await;
     let plain = containers.iter().filter_map(Value::as_object).flatten().find(|(_, endpoint)| {
         let address = endpoint["IPv4Address"].as_str().unwrap_or_default();
         let address = address.split('/').next().and_then(|text| text.parse().ok());
         let of_task = view.tasks.values().any(|(_, task)| Some(*task) == address);
-        !of_task && view.services.is_empty() && !is_of_service(endpoint)
+        !of_task && view.services.is_empty() && !is_task_endpoint(endpoint)
     });
     if let Some((_, endpoint)) = plain {
         let text = format!(
@@ -287,30 +288,30 @@ pub(crate) async fn remove(
     api.backend.command(Command::RemoveNetwork { id: view.id }).await?;
     if view.id == INGRESS {
         let cluster = api.backend.cluster().await;
-        let mut spec = changed(&cluster, &Value::Null);
+        let mut spec = updated_spec(&cluster, &Value::Null);
         spec[INGRESS_REMOVED] = json!(true);
         api.backend.command(Command::UpdateCluster { version: cluster.version, spec }).await?;
     }
     Ok(StatusCode::NO_CONTENT.into_response())
 }
 
-/// Containers of tasks are called `<service>.<slot>.<task>`; those of a service that was just removed are on their way
-/// out, and clients remove its networks without waiting.
-fn is_of_service(endpoint: &Value) -> bool {
+/// Whether the endpoint belongs to a task, whose container is named `<service>.<slot>.<task>`. Tasks of a just-removed
+/// service are still stopping, and clients remove its networks without waiting.
+fn is_task_endpoint(endpoint: &Value) -> bool {
     let name = endpoint["Name"].as_str().unwrap_or_default();
     let task = name.trim_end_matches(".stopping").rsplit('.').next().unwrap_or_default();
     task.parse::<membership::id::TaskId>().is_ok()
 }
 
-/// The request again, and its body, which `body_first` has read already.
+/// Returns the request and a copy of its body, which `buffer_body` has already read.
 pub(crate) async fn with_body(request: Request) -> (Request, Bytes) {
     let (head, body) = request.into_parts();
     let bytes = body.collect().await.map(|body| body.to_bytes()).unwrap_or_default();
-    (rebuilt(head, bytes.clone()), bytes)
+    (replace_body(head, bytes.clone()), bytes)
 }
 
-/// A request with this body instead of the one it had.
-pub(crate) fn rebuilt(head: axum::http::request::Parts, bytes: Bytes) -> Request {
+/// Rebuilds a request with a new body.
+pub(crate) fn replace_body(head: axum::http::request::Parts, bytes: Bytes) -> Request {
     let mut request = Request::from_parts(head, Body::empty());
     request.headers_mut().remove(header::TRANSFER_ENCODING);
     request.headers_mut().insert(header::CONTENT_LENGTH, bytes.len().into());
@@ -318,15 +319,15 @@ pub(crate) fn rebuilt(head: axum::http::request::Parts, bytes: Bytes) -> Request
     request
 }
 
-/// Puts the ids of networks where a spec names them, as Swarm does. Of networks that every engine has, `normalise` has
-/// done it.
+/// Replaces network names in a spec with ids, as Swarm does. `normalise` has already done so for the predefined
+/// networks.
 pub(crate) async fn resolve(api: &Api, spec: &mut Value) -> Result<(), ApiError> {
     let mut known: Option<Vec<NetworkInfo>> = None;
     for pointer in ["/Networks", "/TaskTemplate/Networks"] {
         let list = spec.pointer_mut(pointer).and_then(Value::as_array_mut);
         for network in list.into_iter().flatten() {
             let Some(Value::String(target)) = network.get_mut("Target") else { continue };
-            if predefined::named(target).is_some() {
+            if predefined::resolve(target).is_some() {
                 continue;
             }
             if known.is_none() {

@@ -1,4 +1,4 @@
-//! `/nodes`: list, inspect, set labels, role and availability, forget one that is gone.
+//! `/nodes`: list, inspect, update labels, role and availability, and remove.
 
 use axum::Json;
 use axum::body::Bytes;
@@ -10,7 +10,7 @@ use node::io::command::{Command, Reply};
 use serde_json::{Value, json};
 
 use crate::api::error::ApiError;
-use crate::api::read::field_names::canonical;
+use crate::api::read::field_names::canonicalize;
 use crate::api::read::filters::Params;
 use crate::api::show::node_json::{node, role};
 use crate::api::state::{Api, read_json};
@@ -26,7 +26,7 @@ pub(crate) async fn list(
     members.retain(|view| {
         filters.any("id", |id| view.id.to_string().starts_with(id))
             && filters.any("name", |name| view.name.starts_with(name))
-            && filters.any("role", |wanted| wanted == role(view))
+            && filters.any("role", |value| value == role(view))
             && filters.any("membership", |membership| membership == "accepted")
             && filters.labels("node.label", |name| view.labels.get(name).map(String::as_str))
             && filters.labels("label", |name| engine_label(view, name))
@@ -41,45 +41,46 @@ fn engine_label<'a>(view: &'a MemberInfo, name: &str) -> Option<&'a str> {
 
 pub(crate) async fn inspect(
     State(api): State<Api>,
-    Path(wanted): Path<String>,
+    Path(reference): Path<String>,
 ) -> Result<Json<Value>, ApiError> {
-    api.member(&wanted).await.map(|view| Json(node(&view)))
+    api.member(&reference).await.map(|view| Json(node(&view)))
 }
 
 pub(crate) async fn update(
     State(api): State<Api>,
-    Path(wanted): Path<String>,
+    Path(reference): Path<String>,
     params: Params,
     body: Bytes,
 ) -> Result<StatusCode, ApiError> {
     let version = params.version("node")?;
-    let view = api.member(&wanted).await?;
+    let view = api.member(&reference).await?;
     let mut spec = read_json(&body)?;
-    canonical(&mut spec);
+    canonicalize(&mut spec);
     check(&mut spec)?;
     let demoted = spec["Role"] == "worker" && role(&view) == "manager";
     if demoted
-        && api.backend.members().await.iter().filter(|one| role(one) == "manager").count() == 1
+        && api.backend.members().await.iter().filter(|member| role(member) == "manager").count()
+            == 1
     {
-        // Nothing would run that is constrained to managers.
-        return Err(ApiError::bad("attempting to demote the last manager of the swarm"));
+        // Services constrained to managers could no longer run.
+        return Err(ApiError::bad_request("attempting to demote the last manager of the swarm"));
     }
     api.backend.command(Command::UpdateNode { id: view.id, version, spec }).await?;
     Ok(StatusCode::OK)
 }
 
-/// The whole spec is replaced; labels may be left out.
+/// Validates a node spec, which replaces the stored one completely. Labels are optional.
 fn check(spec: &mut Value) -> Result<(), ApiError> {
     let Some(map) = spec.as_object_mut() else {
-        return Err(ApiError::bad("the node spec must be a JSON object"));
+        return Err(ApiError::bad_request("the node spec must be a JSON object"));
     };
     let text = |key: &str| map.get(key).and_then(Value::as_str).unwrap_or_default().to_owned();
     let (role, availability) = (text("Role"), text("Availability"));
     if !matches!(role.as_str(), "worker" | "manager") {
-        return Err(ApiError::bad(format!("invalid Role: {role:?}")));
+        return Err(ApiError::bad_request(format!("invalid Role: {role:?}")));
     }
     if !matches!(availability.as_str(), "active" | "pause" | "drain") {
-        return Err(ApiError::bad(format!("invalid Availability: {availability:?}")));
+        return Err(ApiError::bad_request(format!("invalid Availability: {availability:?}")));
     }
     if map.get("Labels").is_none_or(Value::is_null) {
         map.insert("Labels".to_owned(), json!({}));
@@ -87,24 +88,28 @@ fn check(spec: &mut Value) -> Result<(), ApiError> {
     let labels_ok = map.get("Labels").and_then(Value::as_object).is_some_and(|labels| {
         labels.iter().all(|(key, value)| !key.is_empty() && value.is_string())
     });
-    if labels_ok { Ok(()) } else { Err(ApiError::bad("invalid Labels: expected names with texts")) }
+    if labels_ok {
+        Ok(())
+    } else {
+        Err(ApiError::bad_request("invalid Labels: expected non-empty keys with string values"))
+    }
 }
 
 /// With `force`, a running node other than this one is removed too.
 pub(crate) async fn remove(
     State(api): State<Api>,
-    Path(wanted): Path<String>,
+    Path(reference): Path<String>,
     params: Params,
 ) -> Result<Response, ApiError> {
-    let view = api.member(&wanted).await?;
+    let view = api.member(&reference).await?;
     let force = params.flag("force") && !view.is_me;
     if view.state.holds_claims() && !force {
-        return Err(ApiError::bad(format!(
-            "node {} is not down and can't be removed: let it hand its replicas over with 'shoal leave' on it, or use --force on another node",
+        return Err(ApiError::bad_request(format!(
+            "node {} is not down and can't be removed: run 'shoal leave' on it to hand over its replicas, or use --force on another node",
             view.name
         )));
     }
-    // Docker answers without a body, and its client ignores one.
+    // Docker responds without a body, and its client ignores one.
     Ok(match api.backend.command(Command::RemoveNode { id: view.id, force }).await? {
         Reply::Done { warnings } if !warnings.is_empty() => {
             Json(json!({ "Warnings": warnings })).into_response()
@@ -118,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn node_specs_are_checked_in_dockers_words() {
+    fn invalid_node_specs_get_dockers_error_messages() {
         let mut fine = json!({"Role": "manager", "Availability": "drain"});
         assert_eq!(check(&mut fine), Ok(()));
         assert_eq!(fine["Labels"], json!({}));

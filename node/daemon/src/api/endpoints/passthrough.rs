@@ -1,6 +1,6 @@
-//! Everything that is not Swarm's goes to the local engine as it came: containers, images, volumes,
-//! exec, build. Bodies are streamed both ways without a limit, and `attach`, `exec` and BuildKit's
-//! sessions take the connection over after a `101`, with each direction closed on its own.
+//! Proxies all non-Swarm requests to the local engine unchanged: containers, images, volumes, exec, build. Bodies are
+//! streamed in both directions without a size limit. `attach`, `exec` and BuildKit sessions hijack the connection after
+//! a `101`, and each direction is closed independently.
 
 use axum::body::Body;
 use axum::extract::{Request, State};
@@ -13,30 +13,30 @@ use crate::api::engine::EngineError;
 use crate::api::error::ApiError;
 use crate::api::state::{Api, ConnectionPermit};
 
-/// The path and query as the client wrote them, before the version prefix was taken off.
+/// The path and query as the client sent them, including the version prefix.
 #[derive(Clone, Debug)]
-pub(crate) struct AsWritten(pub(crate) Uri);
+pub(crate) struct OriginalRequestUri(pub(crate) Uri);
 
-/// What belongs to us even where no endpoint of ours is: a new path under these that an engine
-/// outside a swarm cannot answer.
-const OURS: &[&str] = &["services", "tasks", "nodes", "swarm", "secrets", "configs", "shoal"];
+/// Path prefixes that are never proxied, even without a matching route: an engine outside a swarm cannot serve them.
+const RESERVED_PREFIXES: &[&str] =
+    &["services", "tasks", "nodes", "swarm", "secrets", "configs", "shoal"];
 
 /// The router's fallback.
 pub(crate) async fn forward_or_refuse(State(api): State<Api>, request: Request) -> Response {
     let first = request.uri().path().trim_start_matches('/').split('/').next().unwrap_or_default();
-    if OURS.contains(&first) {
+    if RESERVED_PREFIXES.contains(&first) {
         return ApiError::no_such_page().into_response();
     }
-    forward(&api, request).await.unwrap_or_else(|error| refusal(&error).into_response())
+    forward(&api, request).await.unwrap_or_else(|error| to_api_error(&error).into_response())
 }
 
-pub(crate) fn refusal(error: &EngineError) -> ApiError {
+pub(crate) fn to_api_error(error: &EngineError) -> ApiError {
     match error {
         EngineError::None => ApiError::new(
             StatusCode::NOT_IMPLEMENTED,
             format!("not supported by shoal with the process runtime: {error}"),
         ),
-        EngineError::Silent { .. } => ApiError::unavailable(error.to_string()),
+        EngineError::Unresponsive { .. } => ApiError::unavailable(error.to_string()),
     }
 }
 
@@ -44,12 +44,12 @@ pub(crate) async fn forward(api: &Api, request: Request) -> Result<Response, Eng
     relay(request, |request| api.engine.send(request)).await
 }
 
-/// Sends a client's request on with `send`, and joins the two connections if the response upgrades them.
+/// Forwards a client's request with `send`, and joins the two connections if the response upgrades them.
 pub(crate) async fn relay<E, F: Future<Output = Result<hyper::Response<Incoming>, E>>>(
     mut request: Request,
     send: impl FnOnce(Request) -> F,
 ) -> Result<Response, E> {
-    if let Some(AsWritten(uri)) = request.extensions_mut().remove() {
+    if let Some(OriginalRequestUri(uri)) = request.extensions_mut().remove() {
         *request.uri_mut() = origin_form(&uri);
     }
     request.headers_mut().entry(header::HOST).or_insert(HeaderValue::from_static("docker"));
@@ -66,14 +66,14 @@ pub(crate) async fn relay<E, F: Future<Output = Result<hyper::Response<Incoming>
     Ok(response.map(Body::new))
 }
 
-/// The engine's socket takes `/path?query`, not a whole URL.
+/// The engine's socket expects `/path?query`, not an absolute URL.
 fn origin_form(uri: &Uri) -> Uri {
     uri.path_and_query()
         .map(|path| Uri::from(path.clone()))
         .unwrap_or_else(|| Uri::from_static("/"))
 }
 
-/// Copies bytes both ways until both directions have ended.
+/// Copies bytes in both directions until both are closed.
 async fn tunnel(
     client: hyper::upgrade::OnUpgrade,
     engine: hyper::upgrade::OnUpgrade,
@@ -82,14 +82,14 @@ async fn tunnel(
     let (client, engine) = match tokio::try_join!(client, engine) {
         Ok(both) => both,
         Err(error) => {
-            tracing::debug!(%error, "a connection was not taken over");
+            tracing::debug!(%error, "connection upgrade failed");
             return;
         }
     };
     let (mut client, mut engine) = (TokioIo::new(client), TokioIo::new(engine));
     if let Err(error) = tokio::io::copy_bidirectional(&mut client, &mut engine).await {
-        tracing::debug!(%error, "a taken-over connection broke");
+        tracing::debug!(%error, "upgraded connection failed");
     }
-    // Counted as a connection of the API for as long as it lasts.
+    // The tunnel counts against the API's connection limit until here.
     drop(permit);
 }

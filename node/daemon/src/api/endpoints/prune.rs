@@ -1,9 +1,9 @@
-//! `POST /networks/prune`, which `docker system prune` asks for as well: the engine's own unused networks, and those of the
-//! cluster.
+//! `POST /networks/prune`, also called by `docker system prune`: removes unused engine networks and unused cluster
+//! networks.
 //!
-//! What stands for a network of the cluster in the engine is not the engine's to remove. A network that is attachable stays:
-//! a container that was attached by hand is known to its own host only, and would lose it. So does all of the cluster's when
-//! an age is asked for, which is the engine's to reckon.
+//! The engine must not remove a network that backs a cluster network. Attachable networks are kept, because a manually
+//! attached container is known only to its own host and would lose its network. With the `until` filter, which only the
+//! engine evaluates, all cluster networks are kept.
 
 use axum::Json;
 use axum::extract::{Request, State};
@@ -26,15 +26,15 @@ pub(crate) async fn networks(
     request: Request,
 ) -> Result<Json<Value>, ApiError> {
     let filters = params.filters(FILTERS)?;
-    let mut deleted = match by_engine(&api, request.uri().query()).await {
+    let mut deleted = match prune_engine_networks(&api, request.uri().query()).await {
         Ok(names) => names,
         Err(EngineError::None) => Vec::new(),
         Err(error) => return Err(ApiError::unavailable(error.to_string())),
     };
-    let ours = api.backend.networks().await;
-    deleted.retain(|name| ours.iter().all(|view| view.name != *name));
-    for view in ours.iter().filter(|view| is_unused(view, &filters)) {
-        // One that came into use meanwhile refuses, and stays.
+    let cluster_networks = api.backend.networks().await;
+    deleted.retain(|name| cluster_networks.iter().all(|view| view.name != *name));
+    for view in cluster_networks.iter().filter(|view| is_unused(view, &filters)) {
+        // The removal is rejected if the network has come into use in the meantime.
         if api.backend.command(Command::RemoveNetwork { id: view.id }).await.is_ok() {
             deleted.push(view.name.clone());
         }
@@ -54,13 +54,13 @@ fn is_unused(view: &NetworkInfo, filters: &Filters) -> bool {
         && !(filters.has("label!") && filters.labels("label!", label))
 }
 
-/// The names of the local networks that it removed.
-async fn by_engine(api: &Api, query: Option<&str>) -> Result<Vec<String>, EngineError> {
-    // With filters of the client's own the engine may take what stands for a network of the cluster along, where nothing
-    // is on it. That is made anew, as after any hand that reaches into the engine.
-    let keeps_ours = format!("filters=%7B%22label!%22:%7B%22{}%22:true%7D%7D", label::NETWORK);
-    let query = query.filter(|query| query.contains("filters=")).unwrap_or(&keeps_ours);
-    let answer = api.engine.post_json(&format!("/networks/prune?{query}")).await?;
-    let names = answer["NetworksDeleted"].as_array().into_iter().flatten();
+/// Prunes the engine's networks and returns the names of the removed ones.
+async fn prune_engine_networks(api: &Api, query: Option<&str>) -> Result<Vec<String>, EngineError> {
+    // With client-supplied filters the engine may also remove an unused backing network. It is recreated, as after any
+    // external change to the engine.
+    let exclude_backing = format!("filters=%7B%22label!%22:%7B%22{}%22:true%7D%7D", label::NETWORK);
+    let query = query.filter(|query| query.contains("filters=")).unwrap_or(&exclude_backing);
+    let response = api.engine.post_json(&format!("/networks/prune?{query}")).await?;
+    let names = response["NetworksDeleted"].as_array().into_iter().flatten();
     Ok(names.filter_map(Value::as_str).map(str::to_owned).collect())
 }

@@ -9,7 +9,7 @@ use node::io::command::{Command, Reply};
 use node::query::networks::NetworkInfo;
 use serde_json::{Value, json};
 
-use crate::api::endpoints::passthrough::AsWritten;
+use crate::api::endpoints::passthrough::OriginalRequestUri;
 use crate::api::endpoints::{distribution, networks, stale_images};
 use crate::api::error::ApiError;
 use crate::api::read::filters::{Params, json_label};
@@ -19,18 +19,18 @@ use crate::api::read::validate::validate;
 use crate::api::read::version::{self, ApiVersion};
 use crate::api::read::{no_effect, registry_auth};
 use crate::api::show::legacy_networks;
-use crate::api::show::service_json::{Show, mode_name, service};
+use crate::api::show::service_json::{RenderOptions, mode_name, service};
 use crate::api::state::{Api, read_json};
 
 const FILTERS: &[&str] = &["id", "label", "mode", "name", "runtime"];
 
 pub(crate) async fn list(
     State(api): State<Api>,
-    Extension(uri): Extension<AsWritten>,
+    Extension(uri): Extension<OriginalRequestUri>,
     params: Params,
 ) -> Result<Json<Vec<Value>>, ApiError> {
     let filters = params.filters(FILTERS)?;
-    let show = Show {
+    let show = RenderOptions {
         status: params.strict_flag("status")?,
         defaults: false,
         legacy_networks: is_old_client(&api, &uri),
@@ -51,38 +51,38 @@ pub(crate) async fn list(
 
 pub(crate) async fn inspect(
     State(api): State<Api>,
-    Path(wanted): Path<String>,
-    Extension(uri): Extension<AsWritten>,
+    Path(reference): Path<String>,
+    Extension(uri): Extension<OriginalRequestUri>,
     params: Params,
 ) -> Result<Json<Value>, ApiError> {
-    let show = Show {
+    let show = RenderOptions {
         status: false,
         defaults: params.strict_flag("insertDefaults")?,
         legacy_networks: is_old_client(&api, &uri),
     };
-    let view = api.service(&wanted).await?;
+    let view = api.service(&reference).await?;
     let networks = networks_of(&api, std::slice::from_ref(&view)).await;
     Ok(Json(service(&view, &networks, show)))
 }
 
 /// Whether the request's API version still has `Spec.Networks`.
-fn is_old_client(api: &Api, AsWritten(uri): &AsWritten) -> bool {
-    let asked = version::split(uri.path()).0.unwrap_or_else(|| api.engine.facts().api_version);
-    asked < ApiVersion { major: 1, minor: 44 }
+fn is_old_client(api: &Api, OriginalRequestUri(uri): &OriginalRequestUri) -> bool {
+    let requested = version::split(uri.path()).0.unwrap_or_else(|| api.engine.info().api_version);
+    requested < ApiVersion { major: 1, minor: 44 }
 }
 
-/// The networks that services may show addresses of: most have none.
+/// The networks needed to render the services' addresses. Most services have none, so the lookup is often skipped.
 async fn networks_of(api: &Api, services: &[ServiceInfo]) -> Vec<NetworkInfo> {
-    let has = |view: &ServiceInfo| {
+    let uses_networks = |view: &ServiceInfo| {
         let lists = [
             &view.spec["Networks"],
             &view.spec["TaskTemplate"]["Networks"],
-            // A published port is one of the ingress network.
+            // A published port implies the ingress network.
             &view.spec["EndpointSpec"]["Ports"],
         ];
         lists.iter().any(|list| list.as_array().is_some_and(|list| !list.is_empty()))
     };
-    if services.iter().any(has) { api.backend.networks().await } else { Vec::new() }
+    if services.iter().any(uses_networks) { api.backend.networks().await } else { Vec::new() }
 }
 
 pub(crate) async fn create(
@@ -90,16 +90,16 @@ pub(crate) async fn create(
     headers: HeaderMap,
     body: Bytes,
 ) -> Result<(StatusCode, Json<Value>), ApiError> {
-    let auth = registry_auth::sent(&headers)?.flatten();
+    let auth = registry_auth::from_headers(&headers)?.flatten();
     let mut spec = read_json(&body)?;
     let is_legacy = legacy_networks::is_used(&spec);
-    let mut said = normalise(&mut spec);
+    let mut notes = normalise(&mut spec);
     if let Some(map) = spec.as_object_mut()
         && map.get("Name").is_none_or(|name| name.is_null() || name == "")
     {
         map.insert("Name".to_owned(), json!(unused_name(&api).await));
     }
-    said.extend(check(&api, &mut spec).await?);
+    notes.extend(check(&api, &mut spec).await?);
     legacy_networks::mark(&mut spec, is_legacy);
     let name = spec["Name"].as_str().unwrap_or_default();
     if api.backend.services().await.iter().any(|view| view.name == name) {
@@ -112,19 +112,19 @@ pub(crate) async fn create(
     let image = image.unwrap_or_default().to_owned();
     api.failed_lookups.take(&image);
     let creating = api.backend.command(Command::CreateService { spec, auth });
-    let (reply, differs) = tokio::join!(creating, distribution::warning(&api, &image));
+    let (reply, image_warning) = tokio::join!(creating, distribution::warning(&api, &image));
     let Reply::Created { id, warnings } = reply? else {
         return Err(ApiError::new(
             StatusCode::INTERNAL_SERVER_ERROR,
-            "the node answered a create with something else; look with docker service ls",
+            "unexpected reply to a create request; check with docker service ls",
         ));
     };
-    said.extend(warnings);
-    said.extend(differs);
-    Ok((StatusCode::CREATED, Json(json!({ "ID": id.to_string(), "Warnings": said }))))
+    notes.extend(warnings);
+    notes.extend(image_warning);
+    Ok((StatusCode::CREATED, Json(json!({ "ID": id.to_string(), "Warnings": notes }))))
 }
 
-/// Whether the spec can be accepted; names of networks become ids. Says what of it will not work.
+/// Validates the spec and resolves network names to ids. Returns warnings about options that have no effect.
 async fn check(api: &Api, spec: &mut Value) -> Result<Vec<String>, ApiError> {
     validate(spec)?;
     if !api.engine.exists() {
@@ -149,69 +149,71 @@ async fn unused_name(api: &Api) -> String {
 
 pub(crate) async fn update(
     State(api): State<Api>,
-    Path(wanted): Path<String>,
+    Path(reference): Path<String>,
     params: Params,
     headers: HeaderMap,
     body: Bytes,
 ) -> Result<Json<Value>, ApiError> {
     let version = params.version("service")?;
-    let view = api.service(&wanted).await?;
-    let mut said = Vec::new();
-    // Of the image, where the update brings another one.
+    let view = api.service(&reference).await?;
+    let mut notes = Vec::new();
+    // Set only if the update changes the image or is forced.
     let mut image = String::new();
     let command = match params.get("rollback").unwrap_or_default() {
         "" | "none" => {
             let mut spec = read_json(&body)?;
             let is_legacy = legacy_networks::is_used(&spec);
-            said = normalise(&mut spec);
+            notes = normalise(&mut spec);
             keep_name(&mut spec, &view);
-            said.extend(check(&api, &mut spec).await?);
-            keep_place_of_networks(&mut spec, &view.spec);
+            notes.extend(check(&api, &mut spec).await?);
+            keep_legacy_networks(&mut spec, &view.spec);
             legacy_networks::mark(&mut spec, is_legacy);
-            keep_identity(&spec, &view)?;
-            said.extend(stale_images::keep_digest(&api.failed_lookups, &mut spec, &view.spec));
+            check_immutable_fields(&spec, &view)?;
+            notes.extend(stale_images::keep_digest(&api.failed_lookups, &mut spec, &view.spec));
             let template = &spec["TaskTemplate"];
-            let wanted = &template["ContainerSpec"]["Image"];
-            let present = &view.spec["TaskTemplate"];
-            if *wanted != present["ContainerSpec"]["Image"]
-                || template["ForceUpdate"] != present["ForceUpdate"]
+            let requested = &template["ContainerSpec"]["Image"];
+            let current = &view.spec["TaskTemplate"];
+            if *requested != current["ContainerSpec"]["Image"]
+                || template["ForceUpdate"] != current["ForceUpdate"]
             {
-                image = wanted.as_str().unwrap_or_default().to_owned();
+                image = requested.as_str().unwrap_or_default().to_owned();
             }
             let auth = registry_auth::change(&headers, params.get("registryAuthFrom"))?;
             Command::UpdateService { id: view.id, version, spec, auth }
         }
         "previous" if view.previous_spec.is_none() => {
-            return Err(ApiError::bad(format!(
+            return Err(ApiError::bad_request(format!(
                 "service {} does not have a previous spec",
                 view.id
             )));
         }
-        // The body, which holds the present spec, is ignored.
+        // The body, which holds the current spec, is ignored.
         "previous" => Command::RollbackService { id: view.id, version },
-        other => return Err(ApiError::bad(format!("unrecognized rollback option {other}"))),
+        other => {
+            return Err(ApiError::bad_request(format!("unrecognized rollback option {other}")));
+        }
     };
-    said.extend(
+    notes.extend(
         stale_images::warn_if_older(&api, stale_images::image_of(&view.spec), &image).await,
     );
     let changing = api.backend.command(command);
-    let (reply, differs) = tokio::join!(changing, distribution::warning(&api, &image));
+    let (reply, image_warning) = tokio::join!(changing, distribution::warning(&api, &image));
     let warnings = match reply? {
         Reply::Done { warnings } | Reply::Created { warnings, .. } => warnings,
         Reply::AssetCreated { .. }
         | Reply::NetworkCreated { .. }
-        | Reply::Tenure { .. }
+        | Reply::WriterTerm { .. }
         | Reply::Dismissed => Vec::new(),
     };
-    said.extend(warnings);
-    said.extend(differs);
-    // Docker's null where there is nothing to say.
-    Ok(Json(json!({ "Warnings": (!said.is_empty()).then_some(said) })))
+    notes.extend(warnings);
+    notes.extend(image_warning);
+    // Docker returns null if there are no warnings.
+    Ok(Json(json!({ "Warnings": (!notes.is_empty()).then_some(notes) })))
 }
 
-/// A service whose networks were stored in the older place keeps them there until they change: another place makes
-/// another template, and all tasks would be replaced for it.
-fn keep_place_of_networks(spec: &mut Value, stored: &Value) {
+/// Keeps unchanged networks in the legacy `Spec.Networks` field if they were stored there. Moving them would change the
+/// template and replace all tasks.
+fn keep_legacy_networks(spec: &mut Value, stored: &Value) {
     let older = &stored["Networks"];
     let in_task = |spec: &Value| spec["TaskTemplate"]["Networks"].clone();
     let kept = older.is_array() && in_task(spec) == *older && in_task(stored) != *older;
@@ -230,7 +232,7 @@ fn keep_name(spec: &mut Value, view: &ServiceInfo) {
     }
 }
 
-fn keep_identity(spec: &Value, view: &ServiceInfo) -> Result<(), ApiError> {
+fn check_immutable_fields(spec: &Value, view: &ServiceInfo) -> Result<(), ApiError> {
     let refuse = |message: &str| Err(ApiError::new(StatusCode::NOT_IMPLEMENTED, message));
     if spec["Name"].as_str() != Some(&view.name) {
         return refuse(
@@ -240,7 +242,7 @@ fn keep_identity(spec: &Value, view: &ServiceInfo) -> Result<(), ApiError> {
     if mode_name(spec) != mode_name(&view.spec) {
         return refuse(
             "service mode change is not allowed: going from one mode to another is not supported, \
-             remove the service and create it anew",
+             remove the service and create it again",
         );
     }
     Ok(())
@@ -248,9 +250,9 @@ fn keep_identity(spec: &Value, view: &ServiceInfo) -> Result<(), ApiError> {
 
 pub(crate) async fn remove(
     State(api): State<Api>,
-    Path(wanted): Path<String>,
+    Path(reference): Path<String>,
 ) -> Result<StatusCode, ApiError> {
-    let view = api.service(&wanted).await?;
+    let view = api.service(&reference).await?;
     api.backend.command(Command::RemoveService { id: view.id }).await?;
     Ok(StatusCode::OK)
 }

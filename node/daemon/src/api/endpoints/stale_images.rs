@@ -1,14 +1,15 @@
 //! Keeps an update from silently putting a service back on an older image.
 //!
-//! The docker command line resolves a tag to a digest before each update. If that fails it sends the bare tag, and each host would run
-//! whichever old image it has under that tag. If it succeeds on a host with an old build, it sends that build's digest.
+//! The docker CLI resolves a tag to a digest before each update. If that fails it sends the bare tag, and each host
+//! would run whichever old image it has under that tag. If it succeeds on a host with an old build, it sends that
+//! build's digest.
 
-use node::images::Content;
+use node::images::ImageDigest;
 use serde_json::Value;
 
 use crate::api::failed_lookups::FailedLookups;
 use crate::api::show::rfc3339;
-use crate::api::state::Shared;
+use crate::api::state::ApiState;
 
 pub(crate) fn image_of(spec: &Value) -> &str {
     spec["TaskTemplate"]["ContainerSpec"]["Image"].as_str().unwrap_or_default()
@@ -36,23 +37,23 @@ pub(super) fn keep_digest(
     ))
 }
 
-/// Warns if the tag of the image `old` now stands for an older build, `new`.
-pub(super) async fn warn_if_older(api: &Shared, old: &str, new: &str) -> Option<String> {
+/// Warns if the tag of the image `old` now resolves to an older build, `new`.
+pub(super) async fn warn_if_older(api: &ApiState, old: &str, new: &str) -> Option<String> {
     let (name, _) = new.split_once('@')?;
-    let (running, wanted) = (Content::pinned(old)?, Content::pinned(new)?);
-    if old.split_once('@')?.0 != name || running == wanted {
+    let (running, requested) = (ImageDigest::pinned(old)?, ImageDigest::pinned(new)?);
+    if old.split_once('@')?.0 != name || running == requested {
         return None;
     }
     let built = async |image| {
         let holders = api.backend.image_holders(image).await;
         holders.into_iter().find_map(|holder| Some((rfc3339::parse(&holder.built)?, holder.built)))
     };
-    let (running, wanted) = tokio::join!(built(running), built(wanted));
-    let (running, wanted) = (running?, wanted?);
-    (wanted.0 < running.0).then(|| {
+    let (running, requested) = tokio::join!(built(running), built(requested));
+    let (running, requested) = (running?, requested?);
+    (requested.0 < running.0).then(|| {
         format!(
             "{name} resolves to an older image here (built {}) than the service was running (built {}). `docker service rollback` undoes this update",
-            wanted.1, running.1
+            requested.1, running.1
         )
     })
 }

@@ -1,11 +1,11 @@
-//! `/swarm`: what is left of a swarm when there are no managers. Every node is in the cluster already.
+//! `/swarm`: the Swarm life cycle endpoints for a cluster without managers. Every node is always in a cluster.
 
 use axum::Json;
 use axum::body::Bytes;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
-use gossip::trust::token::FOR_MANAGERS;
-use node::desired::pools::{self, Pools};
+use gossip::trust::token::MANAGER_SUFFIX;
+use node::desired::pools::{self, SubnetPools};
 use node::io::answers::Availability;
 use node::io::command::Command;
 use serde_json::{Value, json};
@@ -14,64 +14,63 @@ use crate::api::error::ApiError;
 use crate::api::read::filters::Params;
 use crate::api::show::node_json;
 use crate::api::show::node_json::host_part;
-use crate::api::show::swarm_json::{self, Asks, cluster};
+use crate::api::show::swarm_json::{self, ClientKind, cluster};
 use crate::api::state::{Api, read_json};
 use crate::vault::ENTRY;
 
-/// The docker command line prints from it how others join an untouched node. To all others an answer says that the node is in
-/// a swarm: Ansible would not make one.
+/// The docker CLI uses this response to print the join command, even for a pristine node. Other clients get an error
+/// there: they take success to mean that the node is in a swarm, and Ansible would then skip `swarm init`.
 pub(crate) async fn inspect(
     State(api): State<Api>,
     headers: HeaderMap,
 ) -> Result<Json<Value>, ApiError> {
     let view = api.backend.cluster().await;
-    if view.untouched && Asks::who(&headers) == Asks::Sdk {
-        return Err(ApiError::unavailable(IN_NONE));
+    if view.pristine && ClientKind::from_headers(&headers) == ClientKind::Sdk {
+        return Err(ApiError::unavailable(NOT_IN_SWARM));
     }
     let mut out = cluster(&view);
     let token = api.backend.token();
-    // There is one kind of node, and one token; clients that rotate one of two expect them to differ.
-    let for_managers = format!("{token}{FOR_MANAGERS}");
+    // There is one node type and one token, but clients that rotate one of the two tokens expect them to differ.
+    let for_managers = format!("{token}{MANAGER_SUFFIX}");
     out["JoinTokens"] = json!({ "Worker": token, "Manager": for_managers });
     Ok(Json(out))
 }
 
-/// As a host says it that is in no swarm.
-const IN_NONE: &str = "This node is not a swarm manager. Use \"docker swarm init\" or \"docker swarm join\" to connect this node to swarm and try again.";
+/// Docker's error on a host that is not in a swarm.
+const NOT_IN_SWARM: &str = "This node is not a swarm manager. Use \"docker swarm init\" or \"docker swarm join\" to connect this node to swarm and try again.";
 
-/// docker-py looks for this status and these words.
-const ALREADY_IN: &str = "This node is already part of a swarm. Use \"docker swarm leave\" to leave this swarm and join another one.";
+/// docker-py matches this status and message.
+const ALREADY_IN_SWARM: &str = "This node is already part of a swarm. Use \"docker swarm leave\" to leave this swarm and join another one.";
 
-/// A node is a cluster from its first start on. While it is the only one, `docker swarm init` has what it asked for,
-/// and the CLI goes on to print how the next node joins. That somebody asked is written down: from then on the node says
-/// that it is in a swarm.
+/// A node forms a cluster from its first start. While it is the only member, `docker swarm init` succeeds and the CLI
+/// prints the join command. The call is recorded, and from then on the node reports that it is in a swarm.
 pub(crate) async fn init(State(api): State<Api>, body: Bytes) -> Result<Json<String>, ApiError> {
-    let wanted = read_json(&body)?;
-    if wanted["AutoLockManagers"] == true
-        || wanted["Spec"]["EncryptionConfig"]["AutoLockManagers"] == true
+    let request = read_json(&body)?;
+    if request["AutoLockManagers"] == true
+        || request["Spec"]["EncryptionConfig"]["AutoLockManagers"] == true
     {
         return Err(no_autolock());
     }
     let members = api.backend.members().await;
     let mut others = members.iter().filter(|member| !member.is_me);
-    // Any surviving node is a whole cluster: forcing a new one asks for what there is.
-    let forced = wanted["ForceNewCluster"] == true;
+    // Any surviving node is already a complete cluster, so forcing a new one changes nothing.
+    let forced = request["ForceNewCluster"] == true;
     if others.any(|other| !forced || other.state.holds_claims()) {
-        return Err(ApiError::unavailable(ALREADY_IN));
+        return Err(ApiError::unavailable(ALREADY_IN_SWARM));
     }
-    let availability = availability(&wanted)?;
-    let pools = Pools::asked(&wanted).map_err(ApiError::bad)?;
+    let availability = availability(&request)?;
+    let pools = SubnetPools::from_request(&request).map_err(ApiError::bad_request)?;
     let cluster = api.backend.cluster().await;
-    if cluster.untouched {
-        let mut spec = swarm_json::changed(&cluster, &wanted["Spec"]);
+    if cluster.pristine {
+        let mut spec = swarm_json::updated_spec(&cluster, &request["Spec"]);
         if let Some(pools) = pools {
-            let (ranges, size) = Pools::shown(Some(&pools));
+            let (ranges, size) = SubnetPools::to_api_fields(Some(&pools));
             spec[pools::KEY] = json!({ "DefaultAddrPool": ranges, "SubnetSize": size });
         }
         api.backend.command(Command::UpdateCluster { version: cluster.version, spec }).await?;
     } else if pools.is_some() {
-        // Networks have their ranges already, and nobody would see that the wish is not heard.
-        return Err(ApiError::unavailable(ALREADY_IN));
+        // Networks already have their subnets, so the pools would be silently ignored.
+        return Err(ApiError::unavailable(ALREADY_IN_SWARM));
     }
     if availability != Availability::Active {
         let me = api.member(&cluster.me.to_string()).await?;
@@ -82,43 +81,44 @@ pub(crate) async fn init(State(api): State<Api>, body: Bytes) -> Result<Json<Str
     Ok(Json(cluster.me.to_string()))
 }
 
-fn availability(wanted: &Value) -> Result<Availability, ApiError> {
-    let asked = &wanted["Availability"];
-    if asked.is_null() || asked == "" {
+fn availability(request: &Value) -> Result<Availability, ApiError> {
+    let requested = &request["Availability"];
+    if requested.is_null() || requested == "" {
         return Ok(Availability::Active);
     }
-    serde_json::from_value(asked.clone())
-        .map_err(|_| ApiError::bad(format!("invalid Availability: {asked}")))
+    serde_json::from_value(requested.clone())
+        .map_err(|_| ApiError::bad_request(format!("invalid Availability: {requested}")))
 }
 
-/// A node that is alone and has nothing moves to the cluster that it is given; any other one is in a swarm already.
+/// Moves a node that is alone and empty to the given cluster. Any other node is already in a swarm.
 pub(crate) async fn join(State(api): State<Api>, body: Bytes) -> Result<StatusCode, ApiError> {
-    let wanted = read_json(&body)?;
+    let request = read_json(&body)?;
     if api.backend.members().await.len() > 1 {
-        return Err(ApiError::unavailable(ALREADY_IN));
+        return Err(ApiError::unavailable(ALREADY_IN_SWARM));
     }
-    let text = |key: &str| wanted[key].as_str().unwrap_or_default();
+    let text = |key: &str| request[key].as_str().unwrap_or_default();
     for key in ["AdvertiseAddr", "DataPathAddr"] {
         let here = api.backend.cluster().await.my_addr;
         let same = |given: &str| [given, host_part(given)].contains(&host_part(&here));
         if !matches!(text(key), "" | "0.0.0.0") && !same(text(key)) {
-            return Err(ApiError::bad(format!(
-                "the others reach this node at {here}: to have it at {}, start shoal with --advertise {} and join again without this option",
+            return Err(ApiError::bad_request(format!(
+                "this node advertises {here}: to advertise {}, start shoal with --advertise {} and join again without this option",
                 text(key),
                 text(key)
             )));
         }
     }
-    let availability = availability(&wanted)?;
-    let addresses = wanted["RemoteAddrs"].as_array().into_iter().flatten();
-    let members = addresses.filter_map(|one| one.as_str()).filter(|one| !one.is_empty());
+    let availability = availability(&request)?;
+    let addresses = request["RemoteAddrs"].as_array().into_iter().flatten();
+    let members =
+        addresses.filter_map(|address| address.as_str()).filter(|address| !address.is_empty());
     api.backend
         .join(members.map(member_address).collect(), text("JoinToken"), availability)
         .await?;
     Ok(StatusCode::OK)
 }
 
-/// What people type after `docker swarm join` has Swarm's port, or none: members listen on another one.
+/// Replaces Swarm's port, or a missing one, with shoal's default port in a `docker swarm join` address.
 fn member_address(typed: &str) -> String {
     match typed.rsplit_once(':') {
         Some((host, "2377")) => format!("{host}:7946"),
@@ -129,17 +129,17 @@ fn member_address(typed: &str) -> String {
 
 pub(crate) async fn leave(State(api): State<Api>, params: Params) -> Result<StatusCode, ApiError> {
     let alone = api.backend.members().await.len() == 1;
-    if alone && api.backend.cluster().await.untouched {
+    if alone && api.backend.cluster().await.pristine {
         return Err(ApiError::unavailable("This node is not part of a swarm"));
     }
     if !params.flag("force") {
         return Err(ApiError::unavailable(
-            "This node would hand its replicas over to the other nodes and leave for good; on the last node the services end. Use --force, or 'shoal leave', to do it.",
+            "This node would hand its replicas over to the other nodes and leave permanently; on the last node all services stop. Use --force or 'shoal leave' to proceed.",
         ));
     }
-    // Either way the node goes on as a host that is in no swarm. Where nobody is left behind there is nothing to hand over.
+    // In both cases the node continues as a host outside any swarm. The last member has nothing to hand over.
     if alone {
-        api.backend.command(Command::StartOver).await?;
+        api.backend.command(Command::ResetCluster).await?;
     } else {
         api.backend.leave().await?;
     }
@@ -156,15 +156,15 @@ pub(crate) async fn update(
         if version != api.backend.cluster().await.version {
             return Err(ApiError::unavailable("update out of sequence"));
         }
-        // There is one token for both.
-        change_token(&api).await?;
+        // Workers and managers share one token.
+        rotate_token(&api).await?;
     }
     if params.flag("rotateManagerUnlockKey") {
         return Err(no_autolock());
     }
     let spec = read_json(&body)?;
     if !spec.is_object() {
-        return Err(ApiError::bad("the swarm spec must be a JSON object"));
+        return Err(ApiError::bad_request("the swarm spec must be a JSON object"));
     }
     if spec["EncryptionConfig"]["AutoLockManagers"] == true {
         return Err(no_autolock());
@@ -176,26 +176,27 @@ pub(crate) async fn update(
         ));
     }
     if spec["CAConfig"]["ForceRotate"].as_u64().is_some_and(|n| n > 0) {
-        return Err(ApiError::unsupported("rotating the CA", "there is none to rotate"));
+        return Err(ApiError::unsupported("rotating the CA", "nodes do not use a CA"));
     }
-    let spec = swarm_json::changed(&api.backend.cluster().await, &spec);
+    let spec = swarm_json::updated_spec(&api.backend.cluster().await, &spec);
     api.backend.command(Command::UpdateCluster { version, spec }).await?;
     Ok(StatusCode::OK)
 }
 
-/// What new hosts were given until now is worth nothing any more.
-pub(crate) async fn change_token(api: &Api) -> Result<(), ApiError> {
+/// Rotates the join token, which invalidates the previous one.
+pub(crate) async fn rotate_token(api: &Api) -> Result<(), ApiError> {
     let failed = |error: &dyn std::fmt::Display| ApiError::unavailable(error.to_string());
-    let secret = gossip::EntrySecret::generate().map_err(|error| failed(&error))?;
-    let sealed = api.backend.vault().seal(ENTRY, secret.bytes()).map_err(|error| failed(&error))?;
-    api.backend.command(Command::ChangeToken { secret: sealed }).await?;
+    let secret = gossip::RotationSecret::generate().map_err(|error| failed(&error))?;
+    let encrypted =
+        api.backend.vault().encrypt(ENTRY, secret.bytes()).map_err(|error| failed(&error))?;
+    api.backend.command(Command::ChangeToken { secret: encrypted }).await?;
     Ok(())
 }
 
 fn no_autolock() -> ApiError {
     ApiError::unsupported(
         "autolock",
-        "nothing on disk is locked with a key; encrypt the disk under --data-dir instead",
+        "the state on disk is not protected by an unlock key; encrypt the disk under --data-dir instead",
     )
 }
 
@@ -213,7 +214,7 @@ mod tests {
     use super::member_address;
 
     #[test]
-    fn the_way_to_join_names_the_port_that_members_listen_on() {
+    fn join_address_uses_the_member_port() {
         for (typed, shown) in [
             ("10.0.0.1:2377", "10.0.0.1:7946"),
             ("host", "host:7946"),

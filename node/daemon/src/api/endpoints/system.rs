@@ -1,5 +1,5 @@
-//! `/_ping`, `/version` and `/info`: the engine's own answers with the cluster's part put in, or our
-//! own where there is no engine (or it hangs: Swarm commands must not wait for it).
+//! `/_ping`, `/version` and `/info`: the engine's responses with the cluster's fields added. They are synthesized if
+//! there is no engine or it hangs, because Swarm commands must not wait for it.
 
 use axum::Json;
 use axum::extract::State;
@@ -9,13 +9,13 @@ use serde_json::{Value, json};
 
 use crate::api::backend::StatusInfo;
 use crate::api::show::rfc3339;
-use crate::api::show::swarm_json::{Asks, swarm_info};
+use crate::api::show::swarm_json::{ClientKind, swarm_info};
 use crate::api::state::Api;
 
 pub(crate) async fn ping(State(api): State<Api>) -> Response {
-    let facts = api.engine.facts();
-    let untouched = api.backend.cluster().await.untouched;
-    let swarm = if untouched { "inactive/manager" } else { "active/manager" };
+    let facts = api.engine.info();
+    let pristine = api.backend.cluster().await.pristine;
+    let swarm = if pristine { "inactive/manager" } else { "active/manager" };
     let mut response = "OK".into_response();
     let headers = response.headers_mut();
     headers.insert(
@@ -32,9 +32,9 @@ pub(crate) async fn ping(State(api): State<Api>) -> Response {
 
 pub(crate) async fn version(State(api): State<Api>) -> Json<Value> {
     let status = api.backend.status().await;
-    let mut out = match asked(&api, "/version").await {
+    let mut out = match query_engine(&api, "/version").await {
         Some(version) => version,
-        None => own_version(&api, &status),
+        None => synthesize_version(&api, &status),
     };
     let shoal = json!({ "Name": "shoal", "Version": status.shoal_version, "Details": {} });
     match out.get_mut("Components").and_then(Value::as_array_mut) {
@@ -44,23 +44,23 @@ pub(crate) async fn version(State(api): State<Api>) -> Json<Value> {
     Json(out)
 }
 
-/// The engine's answer, if there is an engine that gives one.
-async fn asked(api: &Api, path: &str) -> Option<Value> {
+/// The engine's response, if there is an engine and it responds.
+async fn query_engine(api: &Api, path: &str) -> Option<Value> {
     if !api.engine.exists() {
         return None;
     }
     match api.engine.get_json(path).await {
-        Ok(answer) if answer.is_object() => Some(answer),
+        Ok(body) if body.is_object() => Some(body),
         Ok(_) => None,
         Err(error) => {
-            tracing::debug!(%error, path, "answering without the engine");
+            tracing::debug!(%error, path, "engine unavailable; synthesizing the response");
             None
         }
     }
 }
 
-fn own_version(api: &Api, status: &StatusInfo) -> Value {
-    let facts = api.engine.facts();
+fn synthesize_version(api: &Api, status: &StatusInfo) -> Value {
+    let facts = api.engine.info();
     json!({
         "Platform": { "Name": "shoal" },
         "Version": status.shoal_version,
@@ -75,7 +75,7 @@ fn own_version(api: &Api, status: &StatusInfo) -> Value {
     })
 }
 
-/// Go's names for what the kernel calls otherwise.
+/// Maps the kernel's architecture names to Go's.
 fn go_arch(arch: &str) -> &str {
     match arch {
         "x86_64" => "amd64",
@@ -91,18 +91,18 @@ fn kernel_release() -> String {
 }
 
 pub(crate) async fn info(State(api): State<Api>, headers: HeaderMap) -> Json<Value> {
-    let mut out = match asked(&api, "/info").await {
+    let mut out = match query_engine(&api, "/info").await {
         Some(info) => info,
-        None => own_info(&api, &api.backend.status().await),
+        None => synthesize_info(&api, &api.backend.status().await),
     };
     let (cluster, members) = tokio::join!(api.backend.cluster(), api.backend.members());
-    out["Swarm"] = swarm_info(&cluster, &members, Asks::who(&headers));
+    out["Swarm"] = swarm_info(&cluster, &members, ClientKind::from_headers(&headers));
     Json(out)
 }
 
-fn own_info(api: &Api, status: &StatusInfo) -> Value {
+fn synthesize_info(api: &Api, status: &StatusInfo) -> Value {
     let warning = if api.engine.exists() {
-        "WARNING: the Docker engine does not answer; only the cluster's part is shown"
+        "WARNING: the Docker engine is not responding; only cluster information is shown"
     } else {
         "WARNING: this node runs its services as plain processes, without a Docker engine"
     };

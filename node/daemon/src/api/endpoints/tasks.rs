@@ -14,7 +14,7 @@ use crate::api::error::ApiError;
 use crate::api::read::filters::{Filters, Params, json_label};
 use crate::api::read::lookup;
 use crate::api::show::task_json::task;
-use crate::api::state::{Api, Shared};
+use crate::api::state::{Api, ApiState};
 
 const FILTERS: &[&str] =
     &["_up-to-date", "desired-state", "id", "label", "name", "node", "runtime", "service"];
@@ -26,7 +26,7 @@ pub(crate) async fn list(
     let filters = params.filters(FILTERS)?;
     for state in filters.values("desired-state") {
         if !matches!(state, "accepted" | "ready" | "running" | "complete" | "shutdown" | "remove") {
-            return Err(ApiError::bad(format!("invalid desired-state filter: '{state}'")));
+            return Err(ApiError::bad_request(format!("invalid desired-state filter: '{state}'")));
         }
     }
     let mut tasks = select(&api, &filters).await?;
@@ -35,13 +35,13 @@ pub(crate) async fn list(
     Ok(Json(tasks.iter().map(|view| task(view, &networks)).collect()))
 }
 
-/// The networks that tasks may show addresses of. Nobody asks for them where there are none: a waiting docker CLI lists
-/// tasks many times a second.
-async fn networks_of(api: &Shared, tasks: &[TaskInfo]) -> Vec<NetworkInfo> {
+/// The networks needed to render the tasks' addresses. The lookup is skipped if there are no tasks, because a waiting
+/// docker CLI lists tasks many times a second.
+async fn networks_of(api: &ApiState, tasks: &[TaskInfo]) -> Vec<NetworkInfo> {
     if tasks.is_empty() { Vec::new() } else { api.backend.networks().await }
 }
 
-async fn select(api: &Shared, filters: &Filters) -> Result<Vec<TaskInfo>, ApiError> {
+async fn select(api: &ApiState, filters: &Filters) -> Result<Vec<TaskInfo>, ApiError> {
     // Unknown services and nodes are a 404, as in Swarm: an empty list would look like "no tasks".
     let services = api.services_named(filters.values("service")).await?;
     let mut nodes: Vec<NodeId> = Vec::new();
@@ -60,7 +60,7 @@ async fn select(api: &Shared, filters: &Filters) -> Result<Vec<TaskInfo>, ApiErr
             && (nodes.is_empty() || view.node.is_some_and(|node| nodes.contains(&node)))
             && labelled.as_ref().is_none_or(|ids| ids.contains(&view.service))
             && filters.any("desired-state", |state| {
-                // Swarm's word for everything that is meant to run.
+                // The filter value `accepted` also matches `ready`.
                 state == view.desired.name()
                     || (state == "accepted" && view.desired.name() == "ready")
             })
@@ -73,7 +73,7 @@ async fn select(api: &Shared, filters: &Filters) -> Result<Vec<TaskInfo>, ApiErr
 }
 
 /// The `label` filter of tasks matches the labels of their service.
-async fn labelled_services(api: &Shared, filters: &Filters) -> Option<BTreeSet<ServiceId>> {
+async fn labelled_services(api: &ApiState, filters: &Filters) -> Option<BTreeSet<ServiceId>> {
     if !filters.has("label") {
         return None;
     }
@@ -84,24 +84,24 @@ async fn labelled_services(api: &Shared, filters: &Filters) -> Option<BTreeSet<S
     Some(with_labels.map(|service| service.id).collect())
 }
 
-/// `web.3.<task id>`, the name that containers carry.
+/// The container name, such as `web.3.<task id>`.
 fn full_name(view: &TaskInfo) -> String {
     format!("{}.{}.{}", view.service_name, view.slot(), view.id())
 }
 
-pub(crate) async fn find(api: &Shared, wanted: &str) -> Result<TaskInfo, ApiError> {
-    let tasks = match wanted.parse() {
+pub(crate) async fn find(api: &ApiState, reference: &str) -> Result<TaskInfo, ApiError> {
+    let tasks = match reference.parse() {
         Ok(id) => api.backend.tasks(TaskQuery::Task(id)).await,
         Err(_) => api.backend.tasks(TaskQuery::All).await,
     };
-    lookup::find(&tasks, wanted).cloned()
+    lookup::find(&tasks, reference).cloned()
 }
 
 pub(crate) async fn inspect(
     State(api): State<Api>,
-    Path(wanted): Path<String>,
+    Path(reference): Path<String>,
 ) -> Result<Json<Value>, ApiError> {
-    let view = find(&api, &wanted).await?;
+    let view = find(&api, &reference).await?;
     let networks = networks_of(&api, std::slice::from_ref(&view)).await;
     Ok(Json(task(&view, &networks)))
 }

@@ -1,8 +1,8 @@
-//! `/volumes`: the engine's own, but for those with the label `shoal.shared=true`, which are the same on every host, and those whose
-//! data follows a replica, which are removed with their copies.
+//! `/volumes`: proxied to the engine, with two exceptions. Volumes labelled `shoal.shared=true` are defined on every
+//! host, and replicated volumes are removed together with their copies.
 //!
-//! The definition of a shared volume is the cluster's. This host's engine is given it before it is asked about volumes, so that it shows
-//! them as it does its own. It mounts nothing before a container needs it.
+//! A shared volume's definition is stored in the cluster. It is created in the local engine before each list or inspect
+//! request, so that the engine shows it like any other volume. The engine mounts nothing until a container needs it.
 
 use axum::extract::{Path, Request, State};
 use axum::http::StatusCode;
@@ -29,12 +29,12 @@ pub(crate) async fn create(State(api): State<Api>, request: Request) -> Result<R
     Ok(passthrough::forward_or_refuse(State(api), request).await)
 }
 
-/// Lists and inspects, with what the cluster has defined.
+/// Lists or inspects volumes, including the cluster's shared ones.
 pub(crate) async fn show(State(api): State<Api>, request: Request) -> Response {
     for volume in api.backend.volumes().await {
         if let Err(error) = api.engine.post_body("/volumes/create", &volume.spec).await {
-            // It says so itself, in answer to the question.
-            tracing::debug!(name = volume.name, %error, "a shared volume is not made here");
+            // The engine's response to the forwarded request shows the client the result.
+            tracing::debug!(name = volume.name, %error, "cannot create a shared volume on this host");
         }
     }
     passthrough::forward_or_refuse(State(api), request).await
@@ -60,7 +60,7 @@ pub(crate) async fn remove(
         }
         None => forward.await,
     };
-    // This host may never have had it.
+    // The volume may never have existed on this host.
     if known && response.status() == StatusCode::NOT_FOUND {
         return Ok(StatusCode::NO_CONTENT.into_response());
     }

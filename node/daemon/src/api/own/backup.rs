@@ -26,7 +26,7 @@ use crate::volume_admin::{Failure, FailureKind, Incoming, Operation, VolumeAdmin
 /// The trailer that gives the reason for a failed export, if the client asked for it.
 const ERROR_TRAILER: &str = "shoal-error";
 /// How long the rest of a refused upload is read, so that the client gets the response instead of a broken pipe.
-const DRAIN_TIME: Duration = Duration::from_secs(10);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -66,7 +66,7 @@ pub(crate) async fn export(
     Path(volume): Path<String>,
     Query(options): Query<Options>,
 ) -> Result<Response, ApiError> {
-    check_name(&volume).map_err(ApiError::bad)?;
+    check_name(&volume).map_err(ApiError::bad_request)?;
     let host = match &options.node {
         Some(node) => api.member(node).await?,
         None => export_host(&api, &volume).await?,
@@ -90,9 +90,8 @@ async fn export_host(api: &Api, volume: &str) -> Result<MemberInfo, ApiError> {
         if writer.reachable {
             return member(api, writer.id).await;
         }
-        let volumes = api.backend.following().await;
-        let copies =
-            volumes.iter().filter(|it| it.tenure.volume == volume).flat_map(|it| &it.copies);
+        let volumes = api.backend.replicated_volumes().await;
+        let copies = volumes.iter().filter(|it| it.term.volume == volume).flat_map(|it| &it.copies);
         let hosts: Vec<String> = copies
             .filter(|(_, state)| state.is_some())
             .map(|(host, _)| format!("--from {host}"))
@@ -114,7 +113,7 @@ async fn export_host(api: &Api, volume: &str) -> Result<MemberInfo, ApiError> {
     match copies.map(|copy| &copy.host).collect::<Vec<_>>()[..] {
         [] => api.member("self").await,
         [host] => member(api, host.id).await,
-        _ => Err(ApiError::bad(format!(
+        _ => Err(ApiError::bad_request(format!(
             "several hosts have a conflict copy named {volume}: choose one with --from HOST"
         ))),
     }
@@ -141,7 +140,7 @@ fn header_text(text: &str) -> HeaderValue {
     HeaderValue::from_bytes(printable.as_bytes()).unwrap_or(HeaderValue::from_static("?"))
 }
 
-/// The body is the archive. The response comes once it has become the volume's data.
+/// The body is the archive. The response is sent once the archive has become the volume's data.
 pub(crate) async fn import(
     State(api): State<Api>,
     Path(volume): Path<String>,
@@ -158,23 +157,23 @@ pub(crate) async fn import(
     let result = imported.await;
     if result.is_err() {
         let drain = async move { while let Some(Ok(_)) = archive.next().await {} };
-        tokio::spawn(tokio::time::timeout(DRAIN_TIME, drain));
+        tokio::spawn(tokio::time::timeout(DRAIN_TIMEOUT, drain));
     }
     result
 }
 
 /// The last writer if it is reachable, or else this node.
 async fn import_host(api: &Api, volume: &str, node: Option<&str>) -> Result<MemberInfo, ApiError> {
-    check_name(volume).map_err(ApiError::bad)?;
+    check_name(volume).map_err(ApiError::bad_request)?;
     let catalog = api.backend.volume_catalog().await;
     if catalog.shared.iter().any(|shared| shared.name == volume) {
-        return Err(ApiError::bad(format!(
+        return Err(ApiError::bad_request(format!(
             "volume {volume} is shared: restore its data on the share"
         )));
     }
     if let Some(copy) = catalog.conflict_copies.iter().find(|copy| copy.name == volume) {
         let text = format!("{volume} is a conflict copy: import into {} instead", copy.volume);
-        return Err(ApiError::bad(text));
+        return Err(ApiError::bad_request(text));
     }
     match (node, catalog.writers.get(volume)) {
         (None, Some(VolumeHost { id, reachable: true, .. })) => member(api, *id).await,

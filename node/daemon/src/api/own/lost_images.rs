@@ -1,25 +1,26 @@
-//! Corrects a plan for images that only the lost hosts have. Who has an image is not part of any snapshot, so the members are asked.
+//! Corrects a plan for images that only the lost hosts have. Snapshots do not record image locations, so the members
+//! are queried.
 
 use futures_util::future::join_all;
 use membership::member::MemberState;
-use node::foresight::{Foresight, ServiceOutlook};
-use node::images::Content;
+use node::images::ImageDigest;
+use node::what_if::{ServiceForecast, WhatIfPlan};
 
 use crate::api::endpoints::stale_images::image_of;
-use crate::api::state::Shared;
+use crate::api::state::ApiState;
 use crate::images::is_in_registry;
 
-/// Turns the starts that would find no image into slots that wait.
-pub(super) async fn block_starts(api: &Shared, plan: &mut Foresight) {
+/// Turns starts that would find no image into pending slots.
+pub(super) async fn block_starts(api: &ApiState, plan: &mut WhatIfPlan) {
     let lost = plan.hosts.iter().filter(|host| host.state.1 == MemberState::Down);
     let lost: Vec<_> = lost.collect();
     if lost.is_empty() {
         return;
     }
     let services = api.backend.services().await;
-    let check = async |outlook: &mut ServiceOutlook| {
+    let check = async |outlook: &mut ServiceForecast| {
         let image = image_of(&services.iter().find(|service| service.id == outlook.id)?.spec);
-        let content = Content::pinned(image)?;
+        let content = ImageDigest::pinned(image)?;
         let holders = api.backend.image_holders(content).await;
         let name_if_lost = |node| Some(lost.iter().find(|host| host.id == node)?.name.as_str());
         let hosts: Vec<&str> =

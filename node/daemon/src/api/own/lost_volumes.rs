@@ -1,23 +1,24 @@
-//! What would be left of the volumes that lost hosts write. How old a copy is only its own host knows, so no snapshot has it.
+//! Reports which copies would remain of volumes whose writer is lost. Only a copy's own host knows its age, so
+//! snapshots lack it.
 
 use membership::member::MemberState;
-use node::foresight::Foresight;
+use node::what_if::WhatIfPlan;
 
 use super::volumes::released_state;
 use crate::api::backend::ReplicatedVolume;
 
-/// One for each volume whose writer would be down.
-pub(super) fn notes(found: &Foresight, volumes: &[ReplicatedVolume]) -> Vec<String> {
+/// Returns one note for each volume whose writer would be down.
+pub(super) fn notes(plan: &WhatIfPlan, volumes: &[ReplicatedVolume]) -> Vec<String> {
     let is_down = |name: &str| {
-        found.hosts.iter().any(|host| host.name == name && host.state.1 == MemberState::Down)
+        plan.hosts.iter().any(|host| host.name == name && host.state.1 == MemberState::Down)
     };
-    let note = |ReplicatedVolume { tenure, copies, .. }: &ReplicatedVolume| {
+    let note = |ReplicatedVolume { term: tenure, copies, .. }: &ReplicatedVolume| {
         let left = copies.iter().filter(|(host, _)| !is_down(host));
         let left: Vec<String> = left
             .map(|(host, state)| format!("its copy on {host} ({})", released_state(state.as_ref())))
             .collect();
         let left = if left.is_empty() { "no copy".to_owned() } else { left.join(" and ") };
-        format!("of volume {} there would be left {left}", tenure.volume)
+        format!("volume {} would be left with {left}", tenure.volume)
     };
-    volumes.iter().filter(|volume| is_down(&volume.tenure.writer)).map(note).collect()
+    volumes.iter().filter(|volume| is_down(&volume.term.writer)).map(note).collect()
 }

@@ -1,4 +1,5 @@
-//! Preparing a host for a reboot, or its shoal for a restart. Each route answers `{"pending": [...]}` and is polled until that is empty.
+//! Prepares a host for a reboot, or its shoal for a restart. Each route returns `{"pending": [...]}` and is polled
+//! until the list is empty.
 
 use axum::Json;
 use axum::extract::{Path, State};
@@ -8,22 +9,22 @@ use serde_json::{Value, json};
 use crate::api::error::ApiError;
 use crate::api::state::Api;
 
-/// What keeps a drained member from being safe to reboot.
+/// Lists the steps still pending before a drained member is safe to reboot.
 pub(crate) async fn drain(
     State(api): State<Api>,
-    Path(wanted): Path<String>,
+    Path(reference): Path<String>,
 ) -> Result<Json<Value>, ApiError> {
-    let member = api.member(&wanted).await?;
+    let member = api.member(&reference).await?;
     pending(&api, Maintenance::Drain(member.id)).await
 }
 
-/// This host is about to go down.
+/// Prepares for a shutdown of this host.
 pub(crate) async fn shutdown(State(api): State<Api>) -> Result<Json<Value>, ApiError> {
     api.backend.command(Command::PrepareShutdown).await?;
     pending(&api, Maintenance::Shutdown).await
 }
 
-/// This process is about to be replaced by another.
+/// Prepares for a restart of this process.
 pub(crate) async fn restart(State(api): State<Api>) -> Result<Json<Value>, ApiError> {
     api.backend.command(Command::PrepareRestart).await?;
     pending(&api, Maintenance::Restart).await

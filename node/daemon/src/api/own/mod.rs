@@ -1,15 +1,15 @@
-//! `/shoal/v1/…`: what Docker has no word for. JSON with lower-case names, on the same socket.
+//! `/shoal/v1/…`: shoal's extensions to Docker's API. JSON with lower-case keys, on the same socket.
 
 pub(super) mod backup;
-pub(super) mod foresight;
-pub(super) mod foresight_json;
+pub(super) mod dashboard;
+pub(super) mod load_factor;
 mod lost_images;
 mod lost_volumes;
 pub(super) mod maintenance;
-pub(super) mod more_load;
-pub(super) mod page;
 mod problems;
 pub(super) mod volumes;
+pub(super) mod what_if;
+pub(super) mod what_if_json;
 
 use std::collections::BTreeMap;
 
@@ -21,7 +21,7 @@ use membership::member::{EngineState, MemberState};
 use node::io::answers::{ConflictInfo, MemberInfo, ServiceInfo};
 use node::io::certificates::CertificateInfo;
 use node::io::command::Command;
-use node::io::hosts::OrderedInfo;
+use node::io::hosts::ProvisionedHostInfo;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -39,7 +39,7 @@ pub(crate) async fn status(State(api): State<Api>) -> Json<Value> {
         api.backend.members(),
         api.backend.services(),
         api.backend.conflicts(),
-        api.backend.following(),
+        api.backend.replicated_volumes(),
         api.backend.volume_catalog(),
         api.backend.outages(),
         api.backend.host_reports(),
@@ -60,64 +60,64 @@ pub(crate) async fn status(State(api): State<Api>) -> Json<Value> {
         "conflicts": conflicts.iter().map(conflict).collect::<Vec<_>>(),
         "conflict_copies": volumes::conflict_copy_summary(&catalog),
         "volume_problems": volumes::problems(&replicated, &catalog),
-        "certificates": status.certificates.iter().map(|one| certificate(one, &members)).collect::<Vec<_>>(),
+        "certificates": status.certificates.iter().map(|cert| certificate(cert, &members)).collect::<Vec<_>>(),
         "outages": problems::outages(outages, &reports),
         "warnings": problems::warnings(&status.warnings, &services, &reports),
     }))
 }
 
-/// With the last hour, minute by minute.
+/// Query of [`load`]. `hour` adds the last hour, minute by minute.
 #[derive(Debug, Default, Deserialize)]
-pub(crate) struct Asked {
+pub(crate) struct LoadQuery {
     #[serde(default)]
     hour: bool,
 }
 
-/// What hosts and their tasks use, as counters.
-pub(crate) async fn load(State(api): State<Api>, Query(asked): Query<Asked>) -> Json<Value> {
-    let (loads, members) = tokio::join!(api.backend.loads(asked.hour), api.backend.members());
+/// Resource usage of hosts and their tasks, as counters.
+pub(crate) async fn load(State(api): State<Api>, Query(query): Query<LoadQuery>) -> Json<Value> {
+    let (loads, members) = tokio::join!(api.backend.loads(query.hour), api.backend.members());
     let name = |id| members.iter().find(|member| member.id == id).map(|member| &member.name);
-    let (mut hosts, mut silent) = (Vec::new(), Vec::new());
+    let (mut hosts, mut unresponsive) = (Vec::new(), Vec::new());
     for (id, load) in &loads {
         match load {
             Ok(load) => hosts.push(json!({ "name": name(*id), "load": load })),
-            Err(why) => silent.push(json!({ "name": name(*id), "why": why })),
+            Err(why) => unresponsive.push(json!({ "name": name(*id), "why": why })),
         }
     }
-    Json(json!({ "hosts": hosts, "silent": silent }))
+    Json(json!({ "hosts": hosts, "silent": unresponsive }))
 }
 
-/// What a service used in each minute of the last hour on all hosts together, the latest last.
+/// A service's usage per minute over the last hour, summed over all hosts, oldest first.
 pub(crate) async fn hour(State(api): State<Api>, Path(service): Path<String>) -> Json<Value> {
     let hours = api.backend.service_hour(&service).await;
-    // Another service of this name may have been there before.
-    let lived = api.service(&service).await.map_or(usize::MAX, |view| {
-        let lived = event_log::now_wall().since(view.created).0.div_ceil(60_000);
-        usize::try_from(lived).unwrap_or(usize::MAX)
+    // Ignore usage by an earlier service with the same name.
+    let age_minutes = api.service(&service).await.map_or(usize::MAX, |view| {
+        let age_minutes = event_log::now_wall().since(view.created).0.div_ceil(60_000);
+        usize::try_from(age_minutes).unwrap_or(usize::MAX)
     });
-    let longest = hours.iter().map(|hour| hour.0.len().min(lived)).max().unwrap_or(0);
+    let longest = hours.iter().map(|hour| hour.0.len().min(age_minutes)).max().unwrap_or(0);
     let minute = |ago: usize| {
         let all = hours.iter().filter_map(|hour| hour.0.iter().rev().nth(ago));
         all.fold((0, 0), |sum, minute| (sum.0 + minute.cpu_us, sum.1 + minute.requests))
     };
     let minutes = (0..longest).rev().map(minute);
-    let told = |(cpu_us, requests)| json!({ "cpu_us": cpu_us, "requests": requests });
-    Json(json!({ "minutes": minutes.map(told).collect::<Vec<Value>>() }))
+    let to_json = |(cpu_us, requests)| json!({ "cpu_us": cpu_us, "requests": requests });
+    Json(json!({ "minutes": minutes.map(to_json).collect::<Vec<Value>>() }))
 }
 
-/// For Prometheus and whoever else reads its format.
+/// Metrics in the Prometheus text format.
 pub(crate) async fn metrics(State(api): State<Api>) -> Response {
-    metrics::answer(&*api.backend).await
+    metrics::respond(&*api.backend).await
 }
 
 fn certificate(view: &CertificateInfo, members: &[MemberInfo]) -> Value {
-    let orders = members.iter().find(|member| Some(member.id) == view.orders);
+    let owner = members.iter().find(|member| Some(member.id) == view.orderer);
     json!({
         "name": view.name,
         "until": view.until.map(rfc3339::from_wall),
-        "orders": orders.map(|member| &member.name),
-        "under_way": view.under_way,
-        "trouble": view.trouble,
+        "orders": owner.map(|member| &member.name),
+        "under_way": view.in_progress,
+        "trouble": view.error,
     })
 }
 
@@ -135,10 +135,10 @@ fn this_node(status: &StatusInfo, id: &str, addr: &str) -> Value {
         "engine_version": status.engine_version,
         "cpus": status.cpus,
         "memory_bytes": status.memory_bytes,
-        "holding_back": status.holding_back.as_ref().map(|holding| json!({
-            "reason": holding.reason,
-            "at_most_ms": holding.at_most.0,
-            "since": rfc3339::from_wall(holding.since),
+        "holding_back": status.failover_suspension.as_ref().map(|suspension| json!({
+            "reason": suspension.reason,
+            "at_most_ms": suspension.at_most.0,
+            "since": rfc3339::from_wall(suspension.since),
         })),
     })
 }
@@ -222,28 +222,29 @@ pub(crate) async fn members(State(api): State<Api>) -> Json<Vec<Value>> {
 
 pub(crate) async fn inspect_member(
     State(api): State<Api>,
-    Path(wanted): Path<String>,
+    Path(reference): Path<String>,
 ) -> Result<Json<Value>, ApiError> {
-    api.member(&wanted).await.map(|view| Json(member(&view)))
+    api.member(&reference).await.map(|view| Json(member(&view)))
 }
 
-/// Whoever may use the socket may run anything on the cluster; the token gives them nothing more.
+/// Returns the join token. A client with socket access can already run anything on the cluster, so the token grants it
+/// nothing more.
 pub(crate) async fn token(State(api): State<Api>) -> Json<Value> {
     let cluster = api.backend.cluster().await;
     Json(json!({ "token": api.backend.token(), "join": cluster.my_addr }))
 }
 
-/// Another one for those who join from now on.
-pub(crate) async fn change_token(State(api): State<Api>) -> Result<Json<Value>, ApiError> {
-    crate::api::endpoints::swarm::change_token(&api).await?;
+/// Rotates the join token and returns the new one.
+pub(crate) async fn rotate_token(State(api): State<Api>) -> Result<Json<Value>, ApiError> {
+    crate::api::endpoints::swarm::rotate_token(&api).await?;
     Ok(token(State(api)).await)
 }
 
-/// For one host, which never sees it anywhere else.
+/// Creates a single-use join token for one host.
 pub(crate) async fn ticket(State(api): State<Api>) -> Result<Json<Value>, ApiError> {
     let ticket = api.backend.ticket().map_err(ApiError::unavailable)?;
     let cluster = api.backend.cluster().await;
-    let minutes = gossip::trust::ticket::GOOD_FOR.as_secs() / 60;
+    let minutes = gossip::trust::ticket::TICKET_TTL.as_secs() / 60;
     Ok(Json(json!({ "ticket": ticket, "join": cluster.my_addr, "minutes": minutes })))
 }
 
@@ -262,18 +263,18 @@ fn conflict_id(view: &ConflictInfo) -> String {
     format!("{:032x}", view.id)
 }
 
-/// Hosts that the cluster orders by itself.
+/// The automatically provisioned hosts.
 pub(crate) async fn hosts(State(api): State<Api>) -> Json<Value> {
-    let (view, members) = tokio::join!(api.backend.ordered_hosts(), api.backend.members());
-    let keeper = members.iter().find(|member| Some(member.id) == view.keeper);
-    let host = |host: &OrderedInfo| {
+    let (view, members) = tokio::join!(api.backend.provisioned_hosts(), api.backend.members());
+    let provisioner = members.iter().find(|member| Some(member.id) == view.provisioner);
+    let host = |host: &ProvisionedHostInfo| {
         let since = rfc3339::from_wall(host.since);
         json!({ "name": host.name, "state": host.state, "since": since, "why": host.why })
     };
     Json(json!({
-        "keeper": keeper.map(|member| &member.name),
+        "keeper": provisioner.map(|member| &member.name),
         "range": view.range,
-        "trouble": view.trouble,
+        "trouble": view.error,
         "hosts": view.hosts.iter().map(host).collect::<Vec<_>>(),
     }))
 }
@@ -282,37 +283,37 @@ pub(crate) async fn conflicts(State(api): State<Api>) -> Json<Vec<Value>> {
     Json(api.backend.conflicts().await.iter().map(conflict).collect())
 }
 
-/// By the id, or the beginning of it.
-async fn find_conflict(api: &Api, wanted: &str) -> Result<ConflictInfo, ApiError> {
+/// Finds a conflict by id or id prefix.
+async fn find_conflict(api: &Api, reference: &str) -> Result<ConflictInfo, ApiError> {
     let mut found = api.backend.conflicts().await;
-    found.retain(|view| !wanted.is_empty() && conflict_id(view).starts_with(wanted));
+    found.retain(|view| !reference.is_empty() && conflict_id(view).starts_with(reference));
     match found.len() {
-        0 => Err(ApiError::not_found("conflict", wanted)),
+        0 => Err(ApiError::not_found("conflict", reference)),
         1 => Ok(found.remove(0)),
-        several => {
-            Err(ApiError::bad(format!("conflict {wanted} is ambiguous ({several} matches found)")))
-        }
+        several => Err(ApiError::bad_request(format!(
+            "conflict {reference} is ambiguous ({several} matches found)"
+        ))),
     }
 }
 
 pub(crate) async fn inspect_conflict(
     State(api): State<Api>,
-    Path(wanted): Path<String>,
+    Path(reference): Path<String>,
 ) -> Result<Json<Value>, ApiError> {
-    find_conflict(&api, &wanted).await.map(|view| Json(conflict(&view)))
+    find_conflict(&api, &reference).await.map(|view| Json(conflict(&view)))
 }
 
 pub(crate) async fn dismiss_conflict(
     State(api): State<Api>,
-    Path(wanted): Path<String>,
+    Path(reference): Path<String>,
 ) -> Result<StatusCode, ApiError> {
-    let view = find_conflict(&api, &wanted).await?;
+    let view = find_conflict(&api, &reference).await?;
     api.backend.command(Command::DismissConflict { id: view.id }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Asks this node to hand over and go. It is acknowledged when the leaving began; `status` on another
-/// node, or the end of this socket, shows when it is done.
+/// Tells this node to hand over its tasks and leave. The response is sent once leaving has started. Completion shows in
+/// `status` on another node, or when this socket closes.
 pub(crate) async fn leave(State(api): State<Api>) -> Result<StatusCode, ApiError> {
     api.backend.command(Command::Leave).await?;
     Ok(StatusCode::ACCEPTED)

@@ -1,4 +1,4 @@
-//! The outages and warnings of `shoal status`: this node's view, merged with what each host reports of itself.
+//! The outages and warnings of `shoal status`: this node's view, merged with each host's own report.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use crate::api::backend::HostReport;
 use crate::api::read::no_effect;
 
-/// `reports`: with the names of their hosts.
+/// Merges this node's outages with those in `reports`, which are paired with host names.
 pub(super) fn outages(mut outages: Vec<Outage>, reports: &[(String, HostReport)]) -> Vec<Value> {
     for (host, report) in reports {
         outages.extend(report.frozen.iter().map(|(task, why)| Outage {

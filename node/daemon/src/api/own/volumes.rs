@@ -12,15 +12,16 @@ use crate::api::error::ApiError;
 use crate::api::show::rfc3339;
 use crate::api::state::Api;
 use crate::volume_admin::size_text;
-use crate::volumes::State as CopyState;
+use crate::volumes::ReplicationState as CopyState;
 
-/// A replication round starts every five seconds, so a copy can lack that much more than its age says.
+/// A replication round starts every five seconds, so a copy can lag that much more than its reported age.
 const ROUND_SECONDS: u64 = 5;
 /// A copy that is further behind is reported in `shoal status`.
 const LAGGING_MS: u64 = 60_000;
 
 pub(crate) async fn list(State(api): State<Api>) -> Json<Vec<Value>> {
-    let (volumes, catalog) = tokio::join!(api.backend.following(), api.backend.volume_catalog());
+    let (volumes, catalog) =
+        tokio::join!(api.backend.replicated_volumes(), api.backend.volume_catalog());
     let copy = |(host, state): &(String, Option<CopyState>)| {
         let state = state.as_ref();
         json!({
@@ -35,11 +36,11 @@ pub(crate) async fn list(State(api): State<Api>) -> Json<Vec<Value>> {
         let copies = volume.copies.iter().filter_map(|(_, state)| state.as_ref());
         let writer = volume.writer.as_ref();
         json!({
-            "name": volume.tenure.volume,
-            "host": volume.tenure.writer,
-            "since": rfc3339::from_wall(volume.tenure.since),
+            "name": volume.term.volume,
+            "host": volume.term.writer,
+            "since": rfc3339::from_wall(volume.term.since),
             "bytes": writer.into_iter().chain(copies).find_map(|state| state.bytes),
-            "services": catalog.services_of(&volume.tenure.volume),
+            "services": catalog.services_of(&volume.term.volume),
             "problem": writer_problem(volume, &catalog),
             "copies": volume.copies.iter().map(copy).collect::<Vec<_>>(),
         })
@@ -47,7 +48,7 @@ pub(crate) async fn list(State(api): State<Api>) -> Json<Vec<Value>> {
     Json(volumes.iter().map(volume).collect())
 }
 
-/// The value of the JSON key `state`, which programs may match.
+/// The value of the JSON key `state`. Clients may match on it, so the wording is fixed.
 pub(super) fn released_state(copy: Option<&CopyState>) -> String {
     match copy {
         None => "cannot be asked".to_owned(),
@@ -61,7 +62,7 @@ pub(super) fn released_state(copy: Option<&CopyState>) -> String {
     }
 }
 
-/// The state of a standby copy, for people.
+/// The human-readable state of a standby copy.
 fn copy_status(copy: Option<&CopyState>) -> String {
     match copy {
         None => "no response".to_owned(),
@@ -76,7 +77,7 @@ fn copy_status(copy: Option<&CopyState>) -> String {
 }
 
 fn writer_problem(volume: &ReplicatedVolume, catalog: &VolumeCatalog) -> Option<String> {
-    let name = &volume.tenure.volume;
+    let name = &volume.term.volume;
     if catalog.writers.get(name).is_some_and(|host| !host.reachable) {
         let usable = |(_, state): &(String, Option<CopyState>)| {
             state.as_ref().is_some_and(|state| state.behind_ms.is_some())
@@ -96,7 +97,7 @@ fn writer_problem(volume: &ReplicatedVolume, catalog: &VolumeCatalog) -> Option<
 pub(super) fn problems(volumes: &[ReplicatedVolume], catalog: &VolumeCatalog) -> Vec<String> {
     let mut lines = Vec::new();
     for volume in volumes {
-        let (name, writer) = (&volume.tenure.volume, &volume.tenure.writer);
+        let (name, writer) = (&volume.term.volume, &volume.term.writer);
         let problem = writer_problem(volume, catalog);
         lines.extend(problem.map(|problem| format!("volume {name}, writer {writer}: {problem}")));
         for (host, state) in &volume.copies {

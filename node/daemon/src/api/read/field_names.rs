@@ -1,10 +1,10 @@
-//! Docker reads the names of JSON fields without regard to case, and clients rely on it: docker-py
-//! sends `"replicated"` where the API says `"Replicated"`. Known names are put into the API's own
-//! spelling before anything else looks at a spec; what is not known stays as it came.
+//! Canonicalizes JSON field names. Docker matches them case-insensitively and clients rely on that: docker-py sends
+//! `"replicated"` for `"Replicated"`. Known names are converted to the API's spelling before any other code reads a
+//! spec; unknown names are kept.
 
 use serde_json::{Map, Value};
 
-/// The fields that the structs of specs have (not the keys of maps such as labels).
+/// The struct fields of specs (not the keys of maps such as labels).
 const NAMES: &[&str] = &[
     "Name",
     "Labels",
@@ -129,14 +129,14 @@ const NAMES: &[&str] = &[
     "AuxiliaryAddresses",
 ];
 
-/// Fields whose keys are people's own words.
+/// Fields whose keys are user-defined.
 const MAPS: &[&str] = &["Labels", "Options", "Sysctls", "DriverOpts", "AuxiliaryAddresses"];
 
-/// Structs are at most this deep in a spec; what lies deeper is nothing of Docker's.
+/// Maximum nesting depth of Docker's spec structs. Deeper values are left alone.
 const MAX_DEPTH: usize = 16;
 
-/// Puts the names of known fields into the API's spelling, throughout.
-pub(crate) fn canonical(value: &mut Value) {
+/// Recursively converts known field names to the API's spelling.
+pub(crate) fn canonicalize(value: &mut Value) {
     walk(value, MAX_DEPTH);
 }
 
@@ -162,7 +162,7 @@ fn spelling(key: &str) -> Option<&'static str> {
     NAMES.iter().find(|name| name.eq_ignore_ascii_case(key)).copied()
 }
 
-/// Of two spellings of one field the last one counts, as in Go.
+/// If a field occurs in two spellings the last one wins, as in Go.
 fn respelled(map: Map<String, Value>) -> Map<String, Value> {
     let known = |key: String| spelling(&key).map_or(key, str::to_owned);
     map.into_iter().map(|(key, value)| (known(key), value)).collect()
@@ -174,7 +174,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn known_names_get_their_spelling_and_peoples_words_stay() {
+    fn known_fields_are_canonicalized_and_user_keys_are_kept() {
         let mut spec = json!({
             "name": "web",
             "Mode": {"replicated": {"replicas": 2}},
@@ -182,7 +182,7 @@ mod tests {
             "TaskTemplate": {"containerspec": {"image": "x", "Mounts": [{"target": "/a"}], "sysctls": {"dir": "1"}}},
             "FromTheFuture": {"image": "?"},
         });
-        canonical(&mut spec);
+        canonicalize(&mut spec);
         assert_eq!(
             spec,
             json!({
@@ -196,10 +196,10 @@ mod tests {
     }
 
     #[test]
-    fn what_is_spelt_right_is_not_touched() {
+    fn canonical_spec_is_unchanged() {
         let spec = json!({"Name": "web", "TaskTemplate": {"ContainerSpec": {"TTY": true}}, "x": [1, null]});
         let mut same = spec.clone();
-        canonical(&mut same);
+        canonicalize(&mut same);
         assert_eq!(same.to_string(), spec.to_string());
     }
 }

@@ -1,7 +1,7 @@
 //! Query parameters and Docker's `filters`, in both shapes that clients send.
 //!
 //! `{"name":{"web":true}}` comes from Go clients, `{"name":["web"]}` from docker-py and older ones.
-//! Values under one key are alternatives (labels: all must hold), different keys must all match.
+//! Values under one key are alternatives, except that all labels must match. Different keys must all match.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,7 +20,7 @@ impl<S: Sync> FromRequestParts<S> for Params {
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
         let Query(pairs) = Query::<Vec<(String, String)>>::try_from_uri(&parts.uri)
-            .map_err(|error| ApiError::bad(format!("cannot read the query: {error}")))?;
+            .map_err(|error| ApiError::bad_request(format!("cannot read the query: {error}")))?;
         let mut params = BTreeMap::new();
         for (key, value) in pairs {
             params.entry(key).or_insert(value);
@@ -34,7 +34,7 @@ impl Params {
         self.0.get(key).map(String::as_str)
     }
 
-    /// Docker's lenient boolean: anything but nothing, 0, no, false and none.
+    /// Docker's lenient boolean: true unless absent, empty, `0`, `no`, `false` or `none`.
     pub(crate) fn flag(&self, key: &str) -> bool {
         let value = self.get(key).unwrap_or_default().trim().to_ascii_lowercase();
         !matches!(value.as_str(), "" | "0" | "no" | "false" | "none")
@@ -45,7 +45,7 @@ impl Params {
         match self.get(key) {
             None | Some("" | "0" | "f" | "F" | "false" | "False" | "FALSE") => Ok(false),
             Some("1" | "t" | "T" | "true" | "True" | "TRUE") => Ok(true),
-            Some(other) => Err(ApiError::bad(format!("invalid value for {key}: {other}"))),
+            Some(other) => Err(ApiError::bad_request(format!("invalid value for {key}: {other}"))),
         }
     }
 
@@ -53,7 +53,7 @@ impl Params {
     pub(crate) fn version(&self, kind: &str) -> Result<u64, ApiError> {
         let text = self.get("version").unwrap_or_default();
         text.parse().map_err(|_| {
-            ApiError::bad(format!(
+            ApiError::bad_request(format!(
                 "invalid {kind} version '{text}': it must be the number under Version.Index"
             ))
         })
@@ -73,20 +73,21 @@ impl Filters {
         if text.trim().is_empty() {
             return Ok(Self::default());
         }
-        let wrong = || ApiError::bad("invalid filter: expected JSON like {\"name\":[\"web\"]}");
-        let value: Value = serde_json::from_str(text).map_err(|_| wrong())?;
+        let invalid =
+            || ApiError::bad_request("invalid filter: expected JSON like {\"name\":[\"web\"]}");
+        let value: Value = serde_json::from_str(text).map_err(|_| invalid())?;
         let mut filters = BTreeMap::new();
-        for (key, values) in value.as_object().ok_or_else(wrong)? {
+        for (key, values) in value.as_object().ok_or_else(invalid)? {
             if !known.contains(&key.as_str()) {
-                return Err(ApiError::bad(format!("invalid filter '{key}'")));
+                return Err(ApiError::bad_request(format!("invalid filter '{key}'")));
             }
             let values: BTreeSet<String> = match values {
                 Value::Object(map) => map.keys().cloned().collect(),
                 Value::Array(list) => list
                     .iter()
-                    .map(|item| item.as_str().map(str::to_owned).ok_or_else(wrong))
+                    .map(|item| item.as_str().map(str::to_owned).ok_or_else(invalid))
                     .collect::<Result<_, _>>()?,
-                _ => return Err(wrong()),
+                _ => return Err(invalid()),
             };
             filters.insert(key.clone(), values);
         }
@@ -101,21 +102,21 @@ impl Filters {
         self.0.get(key).into_iter().flatten().map(String::as_str)
     }
 
-    /// True when the key is not filtered by, or one of its values passes.
+    /// True if there is no filter on the key, or one of its values passes.
     pub(crate) fn any(&self, key: &str, passes: impl Fn(&str) -> bool) -> bool {
         !self.has(key) || self.values(key).any(passes)
     }
 
-    /// True when every wanted label, `key` or `key=value`, is there.
+    /// True if every requested label, `key` or `key=value`, is present.
     pub(crate) fn labels<'a>(&self, key: &str, get: impl Fn(&str) -> Option<&'a str>) -> bool {
-        self.values(key).all(|wanted| match wanted.split_once('=') {
+        self.values(key).all(|filter| match filter.split_once('=') {
             Some((name, value)) => get(name) == Some(value),
-            None => get(wanted).is_some(),
+            None => get(filter).is_some(),
         })
     }
 }
 
-/// The label lookup of a JSON object of strings.
+/// Looks up a label in a JSON object of strings.
 pub(crate) fn json_label<'a>(labels: Option<&'a Value>, name: &str) -> Option<&'a str> {
     labels?.get(name)?.as_str()
 }
@@ -127,7 +128,7 @@ mod tests {
     const KNOWN: &[&str] = &["name", "label"];
 
     #[test]
-    fn both_shapes_mean_the_same() {
+    fn map_and_list_forms_are_equivalent() {
         let go = Filters::parse(r#"{"name":{"web":true,"db":false}}"#, KNOWN).unwrap();
         let list = Filters::parse(r#"{"name":["db","web"]}"#, KNOWN).unwrap();
         assert_eq!(go, list);
@@ -136,14 +137,14 @@ mod tests {
     }
 
     #[test]
-    fn nothing_filters_nothing() {
+    fn empty_filters_match_everything() {
         for text in ["", " ", "{}", r#"{"name":[]}"#] {
             assert!(Filters::parse(text, KNOWN).unwrap().any("name", |_| false), "{text}");
         }
     }
 
     #[test]
-    fn labels_must_all_hold() {
+    fn all_label_filters_must_match() {
         let labels = serde_json::json!({"a": "1", "b": "2"});
         let matches = |text: &str| {
             Filters::parse(text, KNOWN)

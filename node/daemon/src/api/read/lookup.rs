@@ -1,21 +1,21 @@
-//! From what a person pasted to an object: full id, else exact name, else a prefix of one id.
+//! Resolves a user-supplied reference to an object: by full id, then exact name, then unique id prefix.
 
 use axum::http::StatusCode;
 use node::io::answers::{AssetInfo, MemberInfo, ServiceInfo, TaskInfo};
 
 use crate::api::error::ApiError;
 
-/// How an object of one kind is found.
+/// An object that can be looked up by id or name.
 pub(crate) trait Named {
     const KIND: &'static str;
     fn id_text(&self) -> String;
-    /// Empty when there is none to be found by.
+    /// Empty if the object has no name.
     fn name_text(&self) -> &str;
-    /// Whether its name counts: of two services with one name, the shadowed one is found by id only.
+    /// Whether lookups by name find it. Of two services with the same name, the shadowed one is found only by id.
     fn owns_name(&self) -> bool {
         true
     }
-    /// Whether it gives way to another object of the same name.
+    /// Whether another object with the same name takes precedence.
     fn yields_name(&self) -> bool {
         false
     }
@@ -42,7 +42,7 @@ impl Named for MemberInfo {
     fn name_text(&self) -> &str {
         &self.name
     }
-    /// A reinstalled host joins under its old name, which then means the new member.
+    /// A reinstalled host joins under its old name, which then refers to the new member.
     fn yields_name(&self) -> bool {
         !self.state.holds_claims()
     }
@@ -71,61 +71,61 @@ impl Named for AssetInfo {
     }
 }
 
-/// The one object that `wanted` names.
+/// Finds the single object that `reference` names.
 ///
 /// # Errors
-/// 404 when there is none, 400 when there are several.
-pub(crate) fn find<'a, T: Named>(items: &'a [T], wanted: &str) -> Result<&'a T, ApiError> {
-    find_as(T::KIND, items, wanted)
+/// 404 if none matches, 400 if several do.
+pub(crate) fn find<'a, T: Named>(items: &'a [T], reference: &str) -> Result<&'a T, ApiError> {
+    find_as(T::KIND, items, reference)
 }
 
-/// As [`find`], where one type stands for several kinds of objects.
+/// Like [`find`], for a type that represents several kinds of objects.
 pub(crate) fn find_as<'a, T: Named>(
     kind: &str,
     items: &'a [T],
-    wanted: &str,
+    reference: &str,
 ) -> Result<&'a T, ApiError> {
-    if let Some(item) = whole(kind, items, wanted)? {
+    if let Some(item) = find_exact(kind, items, reference)? {
         return Ok(item);
     }
-    let begins = |item: &&T| !wanted.is_empty() && item.id_text().starts_with(wanted);
-    let by_prefix: Vec<&T> = items.iter().filter(begins).collect();
+    let has_prefix = |item: &&T| !reference.is_empty() && item.id_text().starts_with(reference);
+    let by_prefix: Vec<&T> = items.iter().filter(has_prefix).collect();
     match by_prefix.as_slice() {
-        [] => Err(ApiError::not_found(kind, wanted)),
+        [] => Err(ApiError::not_found(kind, reference)),
         [one] => Ok(one),
-        several => Err(ambiguous(kind, wanted, several.len())),
+        several => Err(ambiguous(kind, reference, several.len())),
     }
 }
 
-/// The one whose whole id or whole name `wanted` is.
+/// Finds the object whose full id or exact name is `reference`.
 ///
 /// # Errors
 /// 400 when several have the name.
-pub(crate) fn whole<'a, T: Named>(
+pub(crate) fn find_exact<'a, T: Named>(
     kind: &str,
     items: &'a [T],
-    wanted: &str,
+    reference: &str,
 ) -> Result<Option<&'a T>, ApiError> {
-    if wanted.is_empty() {
+    if reference.is_empty() {
         return Ok(None);
     }
-    if let Some(item) = items.iter().find(|item| item.id_text() == wanted) {
+    if let Some(item) = items.iter().find(|item| item.id_text() == reference) {
         return Ok(Some(item));
     }
-    let bears = |item: &&T| item.owns_name() && item.name_text() == wanted;
-    let mut by_name: Vec<&T> = items.iter().filter(bears).collect();
+    let has_name = |item: &&T| item.owns_name() && item.name_text() == reference;
+    let mut by_name: Vec<&T> = items.iter().filter(has_name).collect();
     if !by_name.iter().all(|item| item.yields_name()) {
         by_name.retain(|item| !item.yields_name());
     }
     match by_name.as_slice() {
         [] => Ok(None),
         [one] => Ok(Some(one)),
-        several => Err(ambiguous(kind, wanted, several.len())),
+        several => Err(ambiguous(kind, reference, several.len())),
     }
 }
 
-pub(crate) fn ambiguous(kind: &str, wanted: &str, matches: usize) -> ApiError {
-    let text = format!("{kind} {wanted} is ambiguous ({matches} matches found)");
+pub(crate) fn ambiguous(kind: &str, reference: &str, matches: usize) -> ApiError {
+    let text = format!("{kind} {reference} is ambiguous ({matches} matches found)");
     ApiError::new(StatusCode::BAD_REQUEST, text)
 }
 
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_means_the_member_that_is_up() {
+    fn name_resolves_to_the_live_member() {
         let things =
             [Thing("down1", "h1", true), Thing("up2", "h1", true), Thing("down3", "h3", true)];
         assert_eq!(find(&things, "h1").map(|t| t.0), Ok("up2"));
@@ -168,8 +168,8 @@ mod tests {
             Thing("xyw4", "twin", true),
             Thing("qqq5", "web", false),
         ];
-        let found = |wanted| find(&things, wanted).map(|t| t.0);
-        assert_eq!(found("abc1"), Ok("abc1"), "an id goes before a name");
+        let found = |reference| find(&things, reference).map(|t| t.0);
+        assert_eq!(found("abc1"), Ok("abc1"), "an id takes precedence over a name");
         assert_eq!(found("web"), Ok("abc1"), "a shadowed name is not ambiguous");
         assert_eq!(found("abd"), Ok("abd2"));
         assert_eq!(found("ab").unwrap_err().message, "thing ab is ambiguous (2 matches found)");

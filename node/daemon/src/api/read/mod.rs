@@ -1,8 +1,8 @@
-//! What came in: tidied, checked, and refused with a reason. Pure functions over JSON.
+//! Parses, normalises and validates requests. Pure functions over JSON.
 
 pub(super) mod field_names;
 pub(super) mod filters;
-mod left_out;
+mod invalid_entries;
 pub(super) mod lookup;
 pub(super) mod no_effect;
 pub(super) mod normalise;
@@ -14,13 +14,14 @@ pub(super) mod validate;
 pub(super) mod validate_container;
 pub(super) mod version;
 
-/// Reads a service's spec as a create does, as far as that needs no cluster: makes it what would be stored, and gives the warnings.
+/// Normalises and validates a service spec as a create request does, except for the checks that need a cluster. Returns
+/// the warnings.
 ///
 /// # Errors
-/// What a client would be told.
+/// The error message that a client would get.
 pub fn service_spec(spec: &mut serde_json::Value) -> Result<Vec<String>, String> {
-    let mut said = normalise::normalise(spec);
+    let mut warnings = normalise::normalise(spec);
     validate::validate(spec).map_err(|error| error.message)?;
-    said.extend(no_effect::of_service(spec));
-    Ok(said)
+    warnings.extend(no_effect::of_service(spec));
+    Ok(warnings)
 }

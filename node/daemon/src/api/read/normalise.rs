@@ -1,26 +1,25 @@
-//! The few things that are added to a service's spec before it is stored.
+//! Normalises a service spec before it is stored.
 //!
-//! A spec is the operator's words: it is stored and echoed as it came, fields unknown to us included.
-//! Only what Docker itself fills in is filled in here, so that clients that read their spec back find
-//! what they would find at Docker, and so that the same stack deployed twice compares equal.
+//! A spec is stored and returned as submitted, including unknown fields. Only the defaults that Docker itself fills in
+//! are added, so that clients read back what they would from Docker, and a stack that is deployed twice compares equal.
 
 use rand::seq::IndexedRandom;
 use serde_json::{Map, Value, json};
 
-use crate::api::read::field_names::canonical;
-use crate::api::read::left_out::leave_out;
-use crate::api::read::spellings::respell;
+use crate::api::read::field_names::canonicalize;
+use crate::api::read::invalid_entries::drop_invalid;
+use crate::api::read::spellings::canonicalize_values;
 use crate::predefined;
 
-/// Makes a spec what is stored of it, and says what was taken for something else or left out. What has the wrong type is left
-/// alone: `validate` refuses it.
+/// Converts a spec to its stored form and returns warnings about replaced or dropped values. Values of the wrong type
+/// are left for `validate` to reject.
 pub(crate) fn normalise(spec: &mut Value) -> Vec<String> {
-    canonical(spec);
-    networks_of_task(spec);
-    let mut said = respell(spec);
+    canonicalize(spec);
+    move_legacy_networks(spec);
+    let mut warnings = canonicalize_values(spec);
     fill_defaults(spec);
-    said.extend(leave_out(spec));
-    said
+    warnings.extend(drop_invalid(spec));
+    warnings
 }
 
 fn fill_defaults(spec: &mut Value) {
@@ -33,11 +32,11 @@ fn fill_defaults(spec: &mut Value) {
         if !modes.iter().any(|name| has_value(mode, name)) {
             mode.insert("Replicated".to_owned(), json!({}));
         }
-        // Without a number the CLI fails with "unrecognized service mode".
+        // Without a replica count the CLI fails with "unrecognized service mode".
         if let Some(Value::Object(replicated)) = mode.get_mut("Replicated") {
             fill(replicated, "Replicas", json!(1));
         }
-        // Without these it crashes.
+        // The CLI crashes without these fields.
         if let Some(Value::Object(job)) = mode.get_mut("ReplicatedJob") {
             fill(job, "MaxConcurrent", json!(1));
             let most = job.get("MaxConcurrent").cloned().unwrap_or_default();
@@ -50,7 +49,7 @@ fn fill_defaults(spec: &mut Value) {
             fill_text(config, "Order", "stop-first");
         }
     }
-    // Stack files say nothing of it, and read it back from a Swarm.
+    // Stack files omit the mode, but Swarm returns it.
     if let Some(Value::Object(endpoint)) = spec.get_mut("EndpointSpec") {
         fill_text(endpoint, "Mode", "vip");
     }
@@ -68,27 +67,27 @@ fn fill_defaults(spec: &mut Value) {
     }
 }
 
-/// Old clients, and panels that keep to old ways, name networks beside the task's template. Newer ones look for them in
-/// it alone, and would detach the service with their next update.
-fn networks_of_task(spec: &mut Value) {
+/// Moves `Spec.Networks`, which old clients and some UIs use, into the task template. Newer clients read only the
+/// template, and their next update would otherwise detach the service.
+fn move_legacy_networks(spec: &mut Value) {
     let is_list = |value: &Value| value.as_array().is_some_and(|list| !list.is_empty());
     let template = &spec["TaskTemplate"];
     if !is_list(&spec["Networks"]) || !(template.is_null() || template.is_object()) {
         return;
     }
-    let told_twice = is_list(&template["Networks"]);
+    let in_both = is_list(&template["Networks"]);
     let networks = spec.as_object_mut().and_then(|map| map.shift_remove("Networks"));
-    if let Some(networks) = networks.filter(|_| !told_twice) {
+    if let Some(networks) = networks.filter(|_| !in_both) {
         spec["TaskTemplate"]["Networks"] = networks;
     }
 }
 
-/// Networks are named by their ids; stack files name them by name.
+/// Replaces the names of predefined networks, which stack files use, with their ids.
 fn network_ids(attached: &mut Map<String, Value>) {
     for network in attached.get_mut("Networks").and_then(Value::as_array_mut).into_iter().flatten()
     {
         if let Some(Value::String(target)) = network.get_mut("Target")
-            && let Some(name) = predefined::shown(target)
+            && let Some(name) = predefined::resolve_listed(target)
         {
             *target = predefined::id(name);
         }
@@ -105,18 +104,18 @@ fn fill(map: &mut Map<String, Value>, key: &str, value: Value) {
     }
 }
 
-/// Only over nothing, null or an empty string; another type is left for `validate` to refuse.
+/// Sets a string that is absent, null or empty. Other types are left for `validate` to reject.
 fn fill_text(map: &mut Map<String, Value>, key: &str, value: &str) {
-    if map.get(key).is_none_or(|there| there.is_null() || there == "") {
+    if map.get(key).is_none_or(|current| current.is_null() || current == "") {
         map.insert(key.to_owned(), json!(value));
     }
 }
 
-/// `nginx` becomes `nginx:latest`; what has a tag or a digest, or is an image id, stays.
+/// Turns `nginx` into `nginx:latest`. Image ids and references with a tag or digest are unchanged.
 pub(crate) fn with_tag(image: &str) -> String {
     let last = image.rsplit('/').next().unwrap_or(image);
     let is_id = image.len() == 64 && image.bytes().all(|b| b.is_ascii_hexdigit());
-    // With a blank in it it is no name, and is refused as it was written.
+    // A reference with a space is invalid. Keep it, so that the error shows it as written.
     if image.is_empty() || image.contains(' ') || last.contains(':') || image.contains('@') || is_id
     {
         image.to_owned()
@@ -135,7 +134,7 @@ const FISH: &[&str] = &[
     "smelt", "sprat",
 ];
 
-/// A name for a service that was created without one.
+/// Generates a name for a service that was created without one.
 pub(crate) fn random_name() -> String {
     let mut rng = rand::rng();
     let adjective = ADJECTIVES.choose(&mut rng).copied().unwrap_or("quick");
@@ -171,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn keeps_every_word_of_the_operator() {
+    fn preserves_all_submitted_fields() {
         let spec = json!({
             "Name": "web", "Labels": {"a": "b"}, "FromTheFuture": [1, {"x": null}],
             "Mode": {"Global": {}},
@@ -187,14 +186,14 @@ mod tests {
     }
 
     #[test]
-    fn twice_is_once() {
+    fn normalising_is_idempotent() {
         let once = normalised(json!({"Mode": {"Replicated": null}, "Labels": null}));
         assert_eq!(normalised(once.clone()), once);
         assert_eq!(once["Mode"], json!({"Replicated": {"Replicas": 1}}));
     }
 
     #[test]
-    fn an_endpoint_has_a_mode_where_there_is_one() {
+    fn endpoint_spec_gets_a_default_mode_if_present() {
         let of = |endpoint: Value| {
             normalised(json!({ "EndpointSpec": endpoint }))["EndpointSpec"].take()
         };
@@ -206,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_says_how_much_of_it_there_is() {
+    fn job_gets_default_concurrency_and_completions() {
         for (given, filled) in [
             (json!({}), (1, 1)),
             (json!({"MaxConcurrent": 3}), (3, 3)),
@@ -214,13 +213,13 @@ mod tests {
         ] {
             let job = normalised(json!({"Mode": {"ReplicatedJob": given}}));
             let (most, total) = filled;
-            let wanted = json!({"MaxConcurrent": most, "TotalCompletions": total});
-            assert_eq!(job["Mode"], json!({ "ReplicatedJob": wanted }));
+            let expected = json!({"MaxConcurrent": most, "TotalCompletions": total});
+            assert_eq!(job["Mode"], json!({ "ReplicatedJob": expected }));
         }
     }
 
     #[test]
-    fn networks_are_kept_where_newer_clients_look() {
+    fn legacy_networks_move_into_the_task_template() {
         let of = |older: Value, task: Value| {
             normalised(json!({"Networks": older, "TaskTemplate": {"Networks": task}}))
         };
@@ -234,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn the_engines_own_networks_get_their_ids() {
+    fn predefined_networks_resolve_to_ids() {
         let by = |target: &str| json!({"TaskTemplate": {"Networks": [{"Target": target}, {"Target": "x"}]}});
         let once = normalised(by("bridge"));
         assert_eq!(once["TaskTemplate"]["Networks"][0]["Target"], predefined::id("bridge"));

@@ -1,6 +1,6 @@
-//! `X-Registry-Auth`: credentials that come with a service (`docker service create --with-registry-auth`).
+//! `X-Registry-Auth`: registry credentials sent with a service (`docker service create --with-registry-auth`).
 //!
-//! They are stored with the service and used for its pulls on every host. No answer of this API shows them.
+//! They are stored with the service and used for its pulls on every host. The API never returns them.
 
 use axum::http::{HeaderMap, StatusCode};
 use base64::Engine as _;
@@ -12,18 +12,18 @@ use crate::api::error::ApiError;
 
 const HEADER: &str = "x-registry-auth";
 
-/// What the request brings: nothing, or credentials, or that there shall be none (all fields empty).
+/// Parses the header: `None` if it is absent, `Some(None)` if all fields are empty (clear the credentials).
 ///
 /// # Errors
-/// 400 when the header is not base64 of a JSON object with texts.
-pub(crate) fn sent(headers: &HeaderMap) -> Result<Option<Option<RegistryAuth>>, ApiError> {
+/// 400 if the header is not a base64-encoded JSON object of strings.
+pub(crate) fn from_headers(headers: &HeaderMap) -> Result<Option<Option<RegistryAuth>>, ApiError> {
     let Some(value) = headers.get(HEADER).filter(|value| !value.is_empty()) else {
         return Ok(None);
     };
-    // Nothing of it is repeated in the answer.
+    // The error must not echo any part of the header.
     let bad = || {
-        ApiError::bad(
-            "the header X-Registry-Auth is not base64 of a JSON object with texts: nothing was changed; docker login, then --with-registry-auth, sends a good one",
+        ApiError::bad_request(
+            "the X-Registry-Auth header is not a base64-encoded JSON object of strings: nothing was changed; run docker login, then retry with --with-registry-auth",
         )
     };
     let text = value.to_str().map_err(|_| bad())?;
@@ -49,18 +49,18 @@ pub(crate) fn sent(headers: &HeaderMap) -> Result<Option<Option<RegistryAuth>>, 
     Ok(Some(Some(auth)))
 }
 
-/// What an update does about the credentials that the service has.
+/// Determines how an update changes the service's stored credentials.
 ///
 /// # Errors
-/// As [`sent`], and 400 for a `from` that Docker does not know.
+/// Like [`from_headers`], and 400 for a `from` value that Docker does not define.
 pub(crate) fn change(headers: &HeaderMap, from: Option<&str>) -> Result<AuthChange, ApiError> {
-    if let Some(auth) = sent(headers)? {
+    if let Some(auth) = from_headers(headers)? {
         return Ok(AuthChange::Set(auth));
     }
     match from.unwrap_or_default() {
         "" | "spec" => Ok(AuthChange::Keep),
         "previous-spec" => Ok(AuthChange::FromPrevious),
-        other => Err(ApiError::bad(format!("unsupported registryAuthFrom value {other}"))),
+        other => Err(ApiError::bad_request(format!("unsupported registryAuthFrom value {other}"))),
     }
 }
 
@@ -73,23 +73,23 @@ mod tests {
     }
 
     #[test]
-    fn credentials_are_read_and_say_nothing_of_themselves() {
-        assert!(sent(&HeaderMap::new()).unwrap().is_none());
-        assert_eq!(sent(&headers("e30=")).unwrap(), Some(None));
+    fn credentials_are_parsed_and_redacted_in_debug_output() {
+        assert!(from_headers(&HeaderMap::new()).unwrap().is_none());
+        assert_eq!(from_headers(&headers("e30=")).unwrap(), Some(None));
         let json = r#"{"username":"u","password":"p?>~"}"#;
         for encoded in [URL_SAFE.encode(json), URL_SAFE_NO_PAD.encode(json), STANDARD.encode(json)]
         {
-            let auth = sent(&headers(&encoded)).unwrap().unwrap().unwrap();
+            let auth = from_headers(&headers(&encoded)).unwrap().unwrap().unwrap();
             assert_eq!(auth.reveal(), json);
             assert_eq!(format!("{auth:?}"), "RegistryAuth(hidden)");
         }
         for garbage in ["%%%", "bm90IGpzb24=", "WzFd", "eyJ1c2VybmFtZSI6MX0="] {
-            assert!(sent(&headers(garbage)).is_err(), "{garbage}");
+            assert!(from_headers(&headers(garbage)).is_err(), "{garbage}");
         }
     }
 
     #[test]
-    fn an_update_without_credentials_keeps_those_of_a_spec() {
+    fn update_without_credentials_keeps_the_stored_ones() {
         let none = HeaderMap::new();
         assert_eq!(change(&none, None).unwrap(), AuthChange::Keep);
         assert_eq!(change(&none, Some("spec")).unwrap(), AuthChange::Keep);

@@ -1,4 +1,4 @@
-//! Which task a container name or id refers to.
+//! Resolves a container name or id to a task.
 
 use std::cmp::Reverse;
 
@@ -14,11 +14,11 @@ pub(crate) fn container_name(task: &TaskInfo) -> String {
 }
 
 /// Finds a task by its container's name or id.
-pub(crate) fn by_container<'t>(tasks: &'t [TaskInfo], wanted: &str) -> Option<&'t TaskInfo> {
+pub(crate) fn by_container<'t>(tasks: &'t [TaskInfo], reference: &str) -> Option<&'t TaskInfo> {
     tasks.iter().find(|task| {
         task.status.container.as_deref().is_some_and(|id| {
-            wanted.len() >= SHORT_ID_CHARS && id.starts_with(wanted)
-                || wanted.starts_with(&task.service_name) && container_name(task) == wanted
+            reference.len() >= SHORT_ID_CHARS && id.starts_with(reference)
+                || reference.starts_with(&task.service_name) && container_name(task) == reference
         })
     })
 }
@@ -27,9 +27,9 @@ pub(crate) fn by_container<'t>(tasks: &'t [TaskInfo], wanted: &str) -> Option<&'
 pub(crate) fn by_slot<'t>(
     tasks: &'t [TaskInfo],
     members: &[MemberInfo],
-    wanted: &str,
+    reference: &str,
 ) -> Option<&'t TaskInfo> {
-    let (service, slot) = wanted.split_once('.')?;
+    let (service, slot) = reference.split_once('.')?;
     let is_on_host = |task: &TaskInfo| {
         members.iter().any(|member| member.name == slot && Some(member.id) == task.node)
     };

@@ -1,21 +1,21 @@
-//! What a spec may ask for that has no meaning here (yet): refused with 501, never dropped silently.
+//! Rejects spec features that shoal does not support with a 501, instead of dropping them silently.
 //!
-//! A field that is stored and not acted on is a promise broken where nobody looks. Each refusal holds
-//! the words "not supported" and says what to do instead.
+//! A field that is stored but ignored would fail without anyone noticing. Each error contains "not supported" and
+//! suggests an alternative.
 
 use serde_json::Value;
 
 use crate::api::error::ApiError;
 use crate::predefined;
 
-/// Finds the first thing in a spec that shoal cannot do.
+/// Rejects the first unsupported feature in a spec.
 pub(crate) fn refuse(spec: &Value) -> Result<(), ApiError> {
     let template = &spec["TaskTemplate"];
     runtime(template)?;
     mounts(&template["ContainerSpec"]["Mounts"])
 }
 
-/// What plain processes cannot have: networks of the cluster, and ports that are open on every node.
+/// Rejects features that the process runtime lacks: cluster networks and ingress ports.
 pub(crate) fn refuse_networks(spec: &Value) -> Result<(), ApiError> {
     networks(spec)?;
     ports(&spec["EndpointSpec"])
@@ -48,15 +48,15 @@ fn runtime(template: &Value) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// The host's own networks are everywhere; a process has no others.
+/// Allows only the predefined networks, which exist on every host. A process can use no others.
 fn networks(spec: &Value) -> Result<(), ApiError> {
     let lists = [&spec["Networks"], &spec["TaskTemplate"]["Networks"]];
     for network in lists.into_iter().filter_map(Value::as_array).flatten() {
         let target = network["Target"].as_str().unwrap_or_default();
-        if predefined::named(target).is_none() {
+        if predefined::resolve(target).is_none() {
             return Err(ApiError::unsupported(
                 &format!("attaching a service to the network '{target}'"),
-                "this node runs its services as plain processes, which share the host's network; leave it out, or run nodes with Docker",
+                "this node runs its services as plain processes, which share the host's network; remove the network, or run nodes with Docker",
             ));
         }
     }
@@ -65,7 +65,7 @@ fn networks(spec: &Value) -> Result<(), ApiError> {
 
 fn mounts(mounts: &Value) -> Result<(), ApiError> {
     for mount in mounts.as_array().into_iter().flatten() {
-        // Swarm refuses it as well.
+        // Swarm rejects it too.
         if mount["Type"] == "image" {
             return Err(ApiError::unsupported(
                 "a mount of type image",
@@ -84,7 +84,7 @@ fn ports(endpoint: &Value) -> Result<(), ApiError> {
             return Err(ApiError::unsupported(
                 "publishing a port in ingress mode",
                 &format!(
-                    "this node runs its services as plain processes, and nothing would answer on every node; publish it on the hosts that run a replica: --publish mode=host,target={target},published={published}"
+                    "this node runs its services as plain processes, which have no routing mesh; publish the port on the hosts that run a replica: --publish mode=host,target={target},published={published}"
                 ),
             ));
         }
@@ -98,7 +98,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn each_refusal_names_the_thing_and_a_way_out() {
+    fn errors_name_the_unsupported_feature() {
         for (spec, word) in [
             (json!({"TaskTemplate": {"Runtime": "plugin"}}), "plugin"),
             (
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn processes_have_no_networks() {
+    fn process_runtime_rejects_cluster_networks() {
         for (spec, word) in [
             (json!({"TaskTemplate": {"Networks": [{"Target": "x"}]}}), "network 'x'"),
             (json!({"Networks": [{"Target": "x"}]}), "network 'x'"),
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn what_clients_send_empty_is_not_a_wish() {
+    fn empty_fields_are_accepted() {
         let spec = json!({
             "Mode": {"Replicated": {"Replicas": 1}},
             "Networks": [{"Target": "host"}],

@@ -1,8 +1,7 @@
-//! Whether a spec can be accepted, in Docker's words where Docker has them.
+//! Validates a service spec, using Docker's error messages where they exist.
 //!
-//! Types are checked by reading the spec into bollard's models, which are generated from Docker's own
-//! API description; meaning is checked here. What is right but has no meaning in shoal is
-//! [`unsupported`]'s business.
+//! Types are checked by deserializing the spec into bollard's models, which are generated from Docker's API
+//! description. Semantics are checked here. Valid features that shoal lacks are rejected by [`unsupported`].
 
 use bollard::models::{EndpointSpec, ServiceSpec, TaskSpec, TaskSpecResources};
 use node::MAX_JOB_SLOTS;
@@ -13,20 +12,20 @@ use serde_json::Value;
 use crate::api::error::ApiError;
 use crate::api::read::{unsupported, validate_container};
 
-/// Swarm's: a service name is one component of a DNS name.
+/// Swarm's limit: a service name is one DNS label.
 const MAX_NAME_BYTES: usize = 63;
-/// A thousandth of a core, in Docker's unit.
+/// One millicore, in Docker's unit.
 const MIN_NANO_CPUS: i64 = 1_000_000;
 const MIN_MEMORY_BYTES: i64 = 4 * 1024 * 1024;
 
 /// Checks a spec that went through `normalise`.
 pub(crate) fn validate(spec: &Value) -> Result<(), ApiError> {
     if !spec.is_object() {
-        return Err(ApiError::bad("the service spec must be a JSON object"));
+        return Err(ApiError::bad_request("the service spec must be a JSON object"));
     }
     unsupported::refuse(spec)?;
-    words(spec)?;
-    let typed: ServiceSpec = serde_path(spec)?;
+    check_enums(spec)?;
+    let typed: ServiceSpec = parse_typed(spec)?;
     name(typed.name.as_deref().unwrap_or_default())?;
     partition(spec)?;
     mode(spec)?;
@@ -34,11 +33,11 @@ pub(crate) fn validate(spec: &Value) -> Result<(), ApiError> {
     match &template.container_spec {
         Some(container) => {
             validate_container::validate(container)?;
-            // The models spell it otherwise than clients do, and so do not see it.
+            // The models spell this field differently from clients, so they miss it.
             validate_container::health(&spec["TaskTemplate"]["ContainerSpec"]["Healthcheck"])?;
         }
-        // Docker's words for a template that says of no kind of task what it is.
-        None => return Err(ApiError::bad("mismatched Runtime and *Spec fields")),
+        // Docker's message for a template that specifies no task type.
+        None => return Err(ApiError::bad_request("mismatched Runtime and *Spec fields")),
     }
     resources(template.resources.as_ref())?;
     restart(&template)?;
@@ -48,37 +47,39 @@ pub(crate) fn validate(spec: &Value) -> Result<(), ApiError> {
     endpoint(typed.endpoint_spec.as_ref())
 }
 
-/// What may be one of a few words: Docker's answer to any other is better than that of the types.
-fn words(spec: &Value) -> Result<(), ApiError> {
+/// Checks the enumerated fields first, because Docker's messages for them are clearer than serde's.
+fn check_enums(spec: &Value) -> Result<(), ApiError> {
     let orders = ["", "stop-first", "start-first"];
     let actions = ["", "pause", "continue", "rollback"];
     for (kind, config) in [("update", "UpdateConfig"), ("rollback", "RollbackConfig")] {
         let text = |field: &str| spec[config][field].as_str().unwrap_or_default();
         let (order, action) = (text("Order"), text("FailureAction"));
         if !orders.contains(&order) {
-            return Err(ApiError::bad(format!("unrecognized {kind} order {order}")));
+            return Err(ApiError::bad_request(format!("unrecognized {kind} order {order}")));
         }
         if !actions.contains(&action) {
-            return Err(ApiError::bad(format!("unrecognized {kind} failure action {action}")));
+            return Err(ApiError::bad_request(format!(
+                "unrecognized {kind} failure action {action}"
+            )));
         }
     }
     let condition = spec["TaskTemplate"]["RestartPolicy"]["Condition"].as_str().unwrap_or_default();
     if ["", "none", "on-failure", "any"].contains(&condition) {
         Ok(())
     } else {
-        Err(ApiError::bad(format!("invalid RestartCondition: \"{condition}\"")))
+        Err(ApiError::bad_request(format!("invalid RestartCondition: \"{condition}\"")))
     }
 }
 
-fn serde_path(spec: &Value) -> Result<ServiceSpec, ApiError> {
+fn parse_typed(spec: &Value) -> Result<ServiceSpec, ApiError> {
     use serde::Deserialize;
     ServiceSpec::deserialize(spec)
-        .map_err(|error| ApiError::bad(format!("cannot read the service spec: {error}")))
+        .map_err(|error| ApiError::bad_request(format!("cannot read the service spec: {error}")))
 }
 
 fn name(name: &str) -> Result<(), ApiError> {
     if name.len() > MAX_NAME_BYTES {
-        return Err(ApiError::bad("name must be 63 characters or fewer"));
+        return Err(ApiError::bad_request("name must be 63 characters or fewer"));
     }
     let inside = |b: u8| b.is_ascii_alphanumeric() || b == b'-' || b == b'_';
     let ends = |b: Option<&u8>| b.is_some_and(u8::is_ascii_alphanumeric);
@@ -86,14 +87,14 @@ fn name(name: &str) -> Result<(), ApiError> {
     if ends(bytes.first()) && ends(bytes.last()) && bytes.iter().all(|b| inside(*b)) {
         Ok(())
     } else {
-        Err(ApiError::bad("name must be valid as a DNS name component"))
+        Err(ApiError::bad_request("name must be valid as a DNS name component"))
     }
 }
 
 fn partition(spec: &Value) -> Result<(), ApiError> {
     match spec["Labels"][PARTITION_LABEL].as_str() {
         None | Some("available" | "majority" | "fenced") => Ok(()),
-        Some(other) => Err(ApiError::bad(format!(
+        Some(other) => Err(ApiError::bad_request(format!(
             "invalid label {PARTITION_LABEL}='{other}': expected available, majority or fenced"
         ))),
     }
@@ -104,7 +105,7 @@ fn mode(spec: &Value) -> Result<(), ApiError> {
     let modes = ["Replicated", "Global", "ReplicatedJob", "GlobalJob"];
     let set: Vec<&str> = modes.into_iter().filter(|name| !mode[name].is_null()).collect();
     let [set] = set[..] else {
-        return Err(ApiError::bad(match set[..] {
+        return Err(ApiError::bad_request(match set[..] {
             [] => "must specify service mode: Replicated, Global, ReplicatedJob or GlobalJob",
             _ => "must specify only one service mode",
         }));
@@ -114,16 +115,16 @@ fn mode(spec: &Value) -> Result<(), ApiError> {
         "ReplicatedJob" => &[("MaxConcurrent", MAX_JOB_SLOTS), ("TotalCompletions", MAX_JOB_SLOTS)],
         _ => &[],
     };
-    for (field, most) in amounts {
+    for (field, max) in amounts {
         let value = &mode[set][field];
-        if value.as_u64().is_none_or(|amount| amount > *most) {
-            return Err(ApiError::bad(format!(
-                "invalid {field} {value}: expected a number from 0 to {most}"
+        if value.as_u64().is_none_or(|amount| amount > *max) {
+            return Err(ApiError::bad_request(format!(
+                "invalid {field} {value}: expected a number from 0 to {max}"
             )));
         }
     }
     if set.ends_with("Job") && !spec["UpdateConfig"].is_null() {
-        return Err(ApiError::bad("Jobs may not have an update config"));
+        return Err(ApiError::bad_request("Jobs may not have an update config"));
     }
     Ok(())
 }
@@ -142,14 +143,16 @@ fn amounts(nano_cpus: Option<i64>, memory: Option<i64>) -> Result<(), ApiError> 
             let (whole, rest) = (nanos / 1_000_000_000, (nanos % 1_000_000_000).abs());
             let cpus = format!("{whole}.{rest:09}");
             let cpus = cpus.trim_end_matches('0').trim_end_matches('.');
-            return Err(ApiError::bad(format!("invalid cpu value {cpus}: Must be at least 0.001")));
+            return Err(ApiError::bad_request(format!(
+                "invalid cpu value {cpus}: Must be at least 0.001"
+            )));
         }
     }
     match memory {
         None | Some(0 | MIN_MEMORY_BYTES..) => Ok(()),
-        Some(bytes) => {
-            Err(ApiError::bad(format!("invalid memory value {bytes}: Must be at least 4MiB")))
-        }
+        Some(bytes) => Err(ApiError::bad_request(format!(
+            "invalid memory value {bytes}: Must be at least 4MiB"
+        ))),
     }
 }
 
@@ -161,7 +164,7 @@ fn restart(template: &TaskSpec) -> Result<(), ApiError> {
         ("restart-max-attempts", policy.max_attempts),
     ] {
         if value.is_some_and(|v| v < 0) {
-            return Err(ApiError::bad(format!("TaskSpec: {name} cannot be negative")));
+            return Err(ApiError::bad_request(format!("TaskSpec: {name} cannot be negative")));
         }
     }
     Ok(())
@@ -170,11 +173,12 @@ fn restart(template: &TaskSpec) -> Result<(), ApiError> {
 fn placement(template: &TaskSpec) -> Result<(), ApiError> {
     let Some(placement) = &template.placement else { return Ok(()) };
     for text in placement.constraints.iter().flatten() {
-        Constraint::parse(text)
-            .map_err(|error| ApiError::bad(format!("{error} (in the constraint '{text}')")))?;
+        Constraint::parse(text).map_err(|error| {
+            ApiError::bad_request(format!("{error} (in the constraint '{text}')"))
+        })?;
     }
     if placement.max_replicas.is_some_and(|max| max < 0) {
-        return Err(ApiError::bad("invalid MaxReplicas: must not be negative"));
+        return Err(ApiError::bad_request("invalid MaxReplicas: must not be negative"));
     }
     Ok(())
 }
@@ -184,11 +188,13 @@ fn rollout(kind: &str, config: &Value) -> Result<(), ApiError> {
         [("parallelism", "Parallelism"), ("delay", "Delay"), ("monitor", "Monitor")]
     {
         if config[field].as_i64().is_some_and(|v| v < 0) {
-            return Err(ApiError::bad(format!("TaskSpec: {kind}-{name} cannot be negative")));
+            return Err(ApiError::bad_request(format!(
+                "TaskSpec: {kind}-{name} cannot be negative"
+            )));
         }
     }
     if config["MaxFailureRatio"].as_f64().is_some_and(|ratio| !(0.0..=1.0).contains(&ratio)) {
-        return Err(ApiError::bad(format!(
+        return Err(ApiError::bad_request(format!(
             "TaskSpec: {kind}-maxfailureratio cannot be less than 0 or bigger than 1"
         )));
     }
@@ -202,14 +208,14 @@ fn endpoint(endpoint: Option<&EndpointSpec>) -> Result<(), ApiError> {
         let target = port.target_port.unwrap_or_default();
         let published = port.published_port.unwrap_or_default();
         if !(1..=65_535).contains(&target) || !(0..=65_535).contains(&published) {
-            return Err(ApiError::bad(format!(
+            return Err(ApiError::bad_request(format!(
                 "invalid port: target {target} must be 1 to 65535, published {published} 0 to 65535"
             )));
         }
         let protocol = port.protocol.map(|p| p.to_string()).unwrap_or_default();
         let protocol = if protocol.is_empty() { "tcp".to_owned() } else { protocol };
         if published != 0 && !seen.insert((published, protocol)) {
-            return Err(ApiError::bad("EndpointSpec: duplicate published ports provided"));
+            return Err(ApiError::bad_request("EndpointSpec: duplicate published ports provided"));
         }
     }
     Ok(())
@@ -232,12 +238,12 @@ mod tests {
     }
 
     #[test]
-    fn a_plain_spec_is_fine() {
+    fn minimal_spec_is_valid() {
         assert_eq!(check(|_| {}), Ok(()));
     }
 
     #[test]
-    fn bad_specs_are_refused_in_dockers_words() {
+    fn invalid_specs_get_dockers_error_messages() {
         let cases: &[(&str, Value, &str)] = &[
             ("/Name", json!("-web"), "valid as a DNS name component"),
             ("/Name", json!("a".repeat(64)), "63 characters or fewer"),
@@ -307,19 +313,19 @@ mod tests {
                 "duplicate published ports",
             ),
         ];
-        for (pointer, value, words) in cases {
+        for (pointer, value, expected) in cases {
             let error = check(|spec| {
                 let (parent, key) = pointer.rsplit_once('/').unwrap();
                 spec.pointer_mut(parent).unwrap()[key] = value.clone();
             })
             .expect_err(pointer);
             assert_eq!(error.status, 400, "{pointer} {value}");
-            assert!(error.message.contains(words), "{pointer}: {}", error.message);
+            assert!(error.message.contains(expected), "{pointer}: {}", error.message);
         }
     }
 
     #[test]
-    fn no_shape_of_json_panics() {
+    fn malformed_specs_do_not_panic() {
         for spec in [json!(null), json!([1]), json!({"Mode": 3, "Labels": [], "TaskTemplate": "x"})]
         {
             assert!(validate(&spec).is_err());

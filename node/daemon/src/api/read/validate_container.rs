@@ -1,4 +1,4 @@
-//! Whether a container can be made from a spec: image, mounts, health check.
+//! Validates the container part of a spec: image, mounts and health check.
 
 use std::collections::BTreeSet;
 
@@ -10,21 +10,21 @@ use serde_json::Value;
 use crate::api::error::ApiError;
 use crate::runtime::spec::Hardware;
 
-/// Docker's: a health check may not run more often than once a millisecond.
+/// Docker's minimum for health check durations: one millisecond.
 const MIN_HEALTH_NANOS: i64 = 1_000_000;
 
 pub(crate) fn validate(container: &TaskSpecContainerSpec) -> Result<(), ApiError> {
     image(container.image.as_deref().unwrap_or_default())?;
     mounts(container.mounts.as_deref().unwrap_or_default())?;
     let labels = container.labels.clone().unwrap_or_default().into_iter().collect();
-    Hardware::of(&labels).map_err(|bad| ApiError::bad(bad.to_string()))?;
+    Hardware::of(&labels).map_err(|bad| ApiError::bad_request(bad.to_string()))?;
     Ok(())
 }
 
-/// Docker's reference grammar, as far as it tells a usable name from a typing error.
+/// Checks Docker's reference grammar closely enough to catch typos.
 fn image(image: &str) -> Result<(), ApiError> {
     if image.is_empty() {
-        return Err(ApiError::bad("ContainerSpec: image reference must be provided"));
+        return Err(ApiError::bad_request("ContainerSpec: image reference must be provided"));
     }
     let (rest, digest_ok) = match image.split_once('@') {
         Some((rest, digest)) => (
@@ -48,7 +48,7 @@ fn image(image: &str) -> Result<(), ApiError> {
     let mut path_ok = true;
     let mut first = true;
     while let Some(part) = parts.next() {
-        // The first of several components may be a registry, with capitals and a port.
+        // The first of several components may be a registry, which allows upper case and a port.
         let registry = first && parts.peek().is_some();
         first = false;
         path_ok &= !part.is_empty()
@@ -63,7 +63,9 @@ fn image(image: &str) -> Result<(), ApiError> {
     if digest_ok && tag_ok && path_ok {
         Ok(())
     } else {
-        Err(ApiError::bad(format!("ContainerSpec: \"{image}\" is not a valid repository/tag")))
+        Err(ApiError::bad_request(format!(
+            "ContainerSpec: \"{image}\" is not a valid repository/tag"
+        )))
     }
 }
 
@@ -72,7 +74,9 @@ fn mounts(mounts: &[Mount]) -> Result<(), ApiError> {
     for mount in mounts {
         let target = mount.target.as_deref().unwrap_or_default();
         if !targets.insert(target) {
-            return Err(ApiError::bad(format!("ContainerSpec: duplicate mount point: {target}")));
+            return Err(ApiError::bad_request(format!(
+                "ContainerSpec: duplicate mount point: {target}"
+            )));
         }
     }
     Ok(())
@@ -82,7 +86,7 @@ fn mounts(mounts: &[Mount]) -> Result<(), ApiError> {
 pub(crate) fn health(check: &Value) -> Result<(), ApiError> {
     let check = Option::<HealthConfig>::deserialize(check)
         .map_err(|error| {
-            ApiError::bad(format!("cannot read the service spec: Healthcheck: {error}"))
+            ApiError::bad_request(format!("cannot read the service spec: Healthcheck: {error}"))
         })?
         .unwrap_or_default();
     for (name, nanos) in [
@@ -92,13 +96,15 @@ pub(crate) fn health(check: &Value) -> Result<(), ApiError> {
         ("StartInterval", check.start_interval),
     ] {
         if nanos.is_some_and(|nanos| nanos != 0 && nanos < MIN_HEALTH_NANOS) {
-            return Err(ApiError::bad(format!(
+            return Err(ApiError::bad_request(format!(
                 "ContainerSpec: {name} in Healthcheck cannot be less than 1ms"
             )));
         }
     }
     if check.retries.is_some_and(|retries| retries < 0) {
-        return Err(ApiError::bad("ContainerSpec: Retries in Healthcheck cannot be negative"));
+        return Err(ApiError::bad_request(
+            "ContainerSpec: Retries in Healthcheck cannot be negative",
+        ));
     }
     Ok(())
 }
@@ -109,7 +115,7 @@ mod tests {
     use bollard::models::MountType;
 
     #[test]
-    fn images_are_names_and_not_sentences() {
+    fn image_references_are_validated() {
         for good in [
             "nginx",
             "nginx:1.27-alpine",
@@ -126,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn mounts_say_where_and_once() {
+    fn duplicate_mount_targets_are_rejected() {
         let mount = |typ, source: &str, target: &str| Mount {
             typ,
             source: Some(source.to_owned()),

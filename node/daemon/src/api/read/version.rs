@@ -1,7 +1,7 @@
 //! API versions in paths: `/v1.41/services`.
 //!
-//! We speak the local engine's versions, because what is not ours is answered by it. A path without
-//! a version means the newest.
+//! The API supports the same versions as the local engine, because the engine serves all proxied requests. A path
+//! without a version means the newest.
 
 use std::fmt;
 
@@ -31,25 +31,29 @@ impl ApiVersion {
 
 /// Splits `/v1.41/services` into the version and `/services`.
 pub(crate) fn split(path: &str) -> (Option<ApiVersion>, &str) {
-    let whole = (None, path);
-    let Some(rest) = path.strip_prefix("/v") else { return whole };
-    let Some((text, _)) = rest.split_once('/') else { return whole };
+    let unversioned = (None, path);
+    let Some(rest) = path.strip_prefix("/v") else { return unversioned };
+    let Some((text, _)) = rest.split_once('/') else { return unversioned };
     match ApiVersion::parse(text) {
         Some(version) => (Some(version), &path[2 + text.len()..]),
-        None => whole,
+        None => unversioned,
     }
 }
 
-/// Docker's own two refusals.
-pub(crate) fn check(asked: ApiVersion, min: ApiVersion, max: ApiVersion) -> Result<(), ApiError> {
-    if asked > max {
-        return Err(ApiError::bad(format!(
-            "client version {asked} is too new. Maximum supported API version is {max}"
+/// Rejects a version outside the supported range, with Docker's messages.
+pub(crate) fn check(
+    requested: ApiVersion,
+    min: ApiVersion,
+    max: ApiVersion,
+) -> Result<(), ApiError> {
+    if requested > max {
+        return Err(ApiError::bad_request(format!(
+            "client version {requested} is too new. Maximum supported API version is {max}"
         )));
     }
-    if asked < min {
-        return Err(ApiError::bad(format!(
-            "client version {asked} is too old. Minimum supported API version is {min}, please upgrade your client to a newer version"
+    if requested < min {
+        return Err(ApiError::bad_request(format!(
+            "client version {requested} is too old. Minimum supported API version is {min}, please upgrade your client to a newer version"
         )));
     }
     Ok(())
@@ -64,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn versions_are_taken_off_and_other_paths_are_left() {
+    fn only_valid_version_prefixes_are_stripped() {
         assert_eq!(split("/v1.41/services"), (Some(v(1, 41)), "/services"));
         assert_eq!(split("/v1.41/"), (Some(v(1, 41)), "/"));
         for path in ["/volumes", "/version", "/v1.41", "/v1/x", "/v1.x/y", "/v-1.2/x", "", "/"] {
@@ -73,8 +77,8 @@ mod tests {
     }
 
     #[test]
-    fn numbers_are_compared_as_numbers() {
-        let check = |asked| check(asked, v(1, 12), v(1, 41));
+    fn versions_compare_numerically() {
+        let check = |requested| check(requested, v(1, 12), v(1, 41));
         assert!(check(v(1, 41)).is_ok());
         assert!(check(v(1, 12)).is_ok());
         assert!(check(v(1, 9)).unwrap_err().message.contains("too old"));

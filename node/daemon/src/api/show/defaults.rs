@@ -1,19 +1,19 @@
-//! What `GET /services/{id}?insertDefaults=true` shows beside what the operator said.
+//! The defaults that `GET /services/{id}?insertDefaults=true` adds to the submitted spec.
 //!
-//! Only `docker service inspect` asks for it. Without the parameter these must be absent: clients send
-//! back what they read, and a default written down would no longer follow a change of defaults.
+//! Only `docker service inspect` requests them. They must be absent otherwise: clients send back what they read, and a
+//! stored default would no longer track changes to the defaults.
 
 use serde_json::{Map, Value, json};
 
 const SECOND: i64 = 1_000_000_000;
 
-/// Adds Swarm's defaults to a spec, where the spec is silent.
+/// Fills the unset fields of a spec with Swarm's defaults.
 pub(crate) fn insert_defaults(spec: &mut Value) {
     let Some(spec) = spec.as_object_mut() else { return };
     if let Some(Value::Object(template)) = spec.get_mut("TaskTemplate") {
         if let Some(Value::Object(container)) = template.get_mut("ContainerSpec") {
-            silent(container, "StopGracePeriod", json!(10 * SECOND));
-            silent(container, "DNSConfig", json!({}));
+            set_default(container, "StopGracePeriod", json!(10 * SECOND));
+            set_default(container, "DNSConfig", json!({}));
         }
         merge(
             template,
@@ -32,17 +32,17 @@ pub(crate) fn insert_defaults(spec: &mut Value) {
     merge(spec, "RollbackConfig", &rollout);
 }
 
-fn silent(map: &mut Map<String, Value>, key: &str, value: Value) {
+fn set_default(map: &mut Map<String, Value>, key: &str, value: Value) {
     if map.get(key).is_none_or(Value::is_null) {
         map.insert(key.to_owned(), value);
     }
 }
 
 fn merge(map: &mut Map<String, Value>, key: &str, defaults: &Value) {
-    silent(map, key, json!({}));
+    set_default(map, key, json!({}));
     if let (Some(Value::Object(inner)), Value::Object(defaults)) = (map.get_mut(key), defaults) {
         for (name, value) in defaults {
-            silent(inner, name, value.clone());
+            set_default(inner, name, value.clone());
         }
     }
 }
@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn silent_fields_get_defaults_and_spoken_ones_stay() {
+    fn only_unset_fields_get_defaults() {
         let mut spec = json!({
             "TaskTemplate": {"ContainerSpec": {"Image": "x"}, "RestartPolicy": {"Condition": "none"}},
             "UpdateConfig": {"Parallelism": 0},

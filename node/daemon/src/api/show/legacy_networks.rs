@@ -1,20 +1,21 @@
 //! `Spec.Networks`, where clients of API versions before 1.44 may list a service's networks.
 //!
-//! The list is stored in `TaskTemplate.Networks`. A marker in the stored spec records that it came in the old place, so that old
-//! clients find it there again. The marker itself is never shown.
+//! The list is stored in `TaskTemplate.Networks`. A marker in the stored spec records that it was submitted in the
+//! legacy field, so that old clients find it there again. The marker itself is never shown.
 
 use serde_json::Value;
 
 const MARKER: &str = "ShoalLegacyNetworks";
 
-/// Whether an incoming spec has its networks in the old place. If it has two different lists, the new place counts.
+/// Whether an incoming spec lists its networks in the legacy field. If the two fields differ, the new one wins.
 pub(crate) fn is_used(spec: &Value) -> bool {
     let is_list = |value: &Value| value.as_array().is_some_and(|list| !list.is_empty());
     let (old, new) = (&spec["Networks"], &spec["TaskTemplate"]["Networks"]);
     is_list(old) && (!is_list(new) || old == new)
 }
 
-/// Sets or clears the marker in a spec that is about to be stored. Specs of earlier releases have the list itself there.
+/// Sets or clears the marker in a spec that is about to be stored. Specs stored by earlier releases keep the list
+/// itself in the legacy field.
 pub(crate) fn mark(spec: &mut Value, is_used: bool) {
     let Some(fields) = spec.as_object_mut() else { return };
     fields.shift_remove(MARKER);
@@ -24,7 +25,7 @@ pub(crate) fn mark(spec: &mut Value, is_used: bool) {
 }
 
 /// A stored spec as a client sees it.
-pub(crate) fn shown(stored: &Value, is_old_client: bool) -> Value {
+pub(crate) fn for_client(stored: &Value, is_old_client: bool) -> Value {
     let mut spec = stored.clone();
     let marker = spec.as_object_mut().and_then(|fields| fields.shift_remove(MARKER));
     if marker.is_some() && is_old_client {

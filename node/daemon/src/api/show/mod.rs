@@ -1,4 +1,4 @@
-//! What goes out, in the shapes that Docker's clients expect. Pure functions.
+//! Renders responses in the formats that Docker's clients expect. Pure functions.
 
 pub(super) mod defaults;
 pub(super) mod legacy_networks;

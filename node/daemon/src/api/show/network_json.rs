@@ -1,33 +1,33 @@
-//! A network of the cluster as Docker's API shows it, and what services and tasks show of theirs.
+//! Renders cluster networks, and the network attachments of services and tasks, in Docker's format.
 
 use node::io::answers::{ServiceInfo, TaskInfo};
-use node::network::kernel::wireguard::Way;
+use node::network::kernel::wireguard::OverlayTransport;
 use node::query::networks::NetworkInfo;
 use serde_json::{Map, Value, json};
 
 use crate::api::show::rfc3339;
 
-/// The option that tells how packets travel between the hosts.
-const WAY_OPTION: &str = "shoal.network.way";
+/// The option that reports the transport between hosts.
+const TRANSPORT_OPTION: &str = "shoal.network.way";
 
-fn way(view: &NetworkInfo) -> &'static str {
-    match view.way {
-        Way::Plain => "vxlan",
-        Way::Quic => "vxlan over tun and quic",
-        Way::Wireguard => "vxlan over wireguard",
-        Way::Both => "vxlan over wireguard, to some hosts over tun and quic",
+fn transport_name(view: &NetworkInfo) -> &'static str {
+    match view.transport {
+        OverlayTransport::Plain => "vxlan",
+        OverlayTransport::Quic => "vxlan over tun and quic",
+        OverlayTransport::Wireguard => "vxlan over wireguard",
+        OverlayTransport::Both => "vxlan over wireguard, to some hosts over tun and quic",
     }
 }
 
-/// Swarm's option for the number that a network's packets have.
-pub(crate) const NUMBER: &str = "com.docker.network.driver.overlay.vxlanid_list";
+/// Swarm's option for a network's VXLAN id.
+pub(crate) const VXLAN_ID_OPTION: &str = "com.docker.network.driver.overlay.vxlanid_list";
 
-/// Echoed as asked for, also what has no effect: clients compare it with what they want, and would make the network anew
-/// each time.
+/// Echoes the requested IPAM config, including ignored fields. Clients compare it with their desired config and would
+/// otherwise recreate the network every time.
 fn address_config(view: &NetworkInfo) -> Vec<Value> {
     let subnet = view.subnet.to_string();
-    let asked = view.spec["IPAM"]["Config"].as_array().cloned().unwrap_or_default();
-    let mut configs: Vec<Value> = asked.into_iter().filter(Value::is_object).collect();
+    let requested = view.spec["IPAM"]["Config"].as_array().cloned().unwrap_or_default();
+    let mut configs: Vec<Value> = requested.into_iter().filter(Value::is_object).collect();
     let is_used = |config: &Value| {
         let text = config["Subnet"].as_str().unwrap_or_default();
         text.is_empty() || text.parse().ok() == Some(view.subnet)
@@ -47,26 +47,30 @@ fn address_config(view: &NetworkInfo) -> Vec<Value> {
 }
 
 pub(crate) fn driver(view: &NetworkInfo) -> &str {
-    if view.is_apart() { view.spec["Driver"].as_str().unwrap_or_default() } else { "overlay" }
+    if view.is_engine_local() {
+        view.spec["Driver"].as_str().unwrap_or_default()
+    } else {
+        "overlay"
+    }
 }
 
 pub(crate) fn network(view: &NetworkInfo) -> Value {
     let spec = &view.spec;
     let mut options = spec["Options"].as_object().cloned().unwrap_or_default();
-    if view.is_apart() {
-        return shown(view, &spec["IPAM"]["Config"], options);
+    if view.is_engine_local() {
+        return render(view, &spec["IPAM"]["Config"], options);
     }
-    // As with addresses: one that somebody asked for is shown, whatever packets have.
-    options.entry(NUMBER).or_insert_with(|| json!(view.vni.to_string()));
+    // As with addresses, a requested VXLAN id is echoed even if a different one is in use.
+    options.entry(VXLAN_ID_OPTION).or_insert_with(|| json!(view.vni.to_string()));
     if view.encrypted {
-        // Also where nobody asked for it: as what was asked for is shown.
+        // Shown in the same form whether or not encryption was requested explicitly.
         options.entry("encrypted").or_insert_with(|| json!(""));
     }
-    options.insert(WAY_OPTION.to_owned(), json!(way(view)));
-    shown(view, &json!(address_config(view)), options)
+    options.insert(TRANSPORT_OPTION.to_owned(), json!(transport_name(view)));
+    render(view, &json!(address_config(view)), options)
 }
 
-fn shown(view: &NetworkInfo, config: &Value, options: Map<String, Value>) -> Value {
+fn render(view: &NetworkInfo, config: &Value, options: Map<String, Value>) -> Value {
     let spec = &view.spec;
     let flag = |name: &str| spec[name].as_bool().unwrap_or(false);
     json!({
@@ -85,23 +89,23 @@ fn shown(view: &NetworkInfo, config: &Value, options: Map<String, Value>) -> Val
         "ConfigOnly": false,
         "Containers": null,
         "Options": options,
-        // As a Swarm shows it: none is null.
+        // Swarm returns null if there are no labels.
         "Labels": spec["Labels"].as_object().filter(|labels| !labels.is_empty()),
     })
 }
 
-/// `verbose=true`: who is on it.
+/// The services and tasks on a network, for `verbose=true`.
 pub(crate) fn services(
     view: &NetworkInfo,
     services: &[ServiceInfo],
     tasks: &[TaskInfo],
 ) -> Map<String, Value> {
-    let on = services.iter().filter(|service| {
+    let attached = services.iter().filter(|service| {
         let own = tasks.iter().filter(|task| task.service == service.id);
         view.services.contains_key(&service.id)
             || own.into_iter().any(|task| view.tasks.contains_key(&task.id()))
     });
-    let shown = on.map(|service| {
+    let entries = attached.map(|service| {
         let address = view.services.get(&service.id);
         let own = tasks.iter().filter(|task| task.service == service.id);
         let tasks: Vec<Value> = own
@@ -115,15 +119,15 @@ pub(crate) fn services(
                 }))
             })
             .collect();
-        let shown = json!({
+        let entry = json!({
             "VIP": address.map(ToString::to_string).unwrap_or_default(),
             "Ports": [],
             "LocalLBIndex": 0,
             "Tasks": tasks,
         });
-        (service.name.clone(), shown)
+        (service.name.clone(), entry)
     });
-    shown.collect()
+    entries.collect()
 }
 
 /// A service's `Endpoint.VirtualIPs`.

@@ -1,7 +1,7 @@
-//! A member as Docker's API shows a node.
+//! Renders a member as a Docker node.
 //!
-//! Every node is a manager: it takes any command. None is the leader. A role that an operator set is
-//! shown as set and counts for constraints, and takes nothing away from the node.
+//! Every node is a manager, in that it accepts any command, and none is the leader. A role set by an operator is
+//! reported and used for constraints, but does not restrict the node.
 
 use membership::member::MemberState;
 use node::io::answers::{Availability, MemberInfo};
@@ -29,7 +29,7 @@ pub(crate) fn node(view: &MemberInfo) -> Value {
             "Addr": view.addr,
         },
     });
-    // As set, and only where it is: a client that reads a spec and writes it back changes nothing.
+    // Include the name only if it was set, so that writing the spec back changes nothing.
     if let Some(name) = &view.given_name {
         node["Spec"]["Name"] = json!(name);
     }
@@ -44,7 +44,7 @@ fn status(view: &MemberInfo) -> Value {
     out
 }
 
-/// Docker knows ready, unknown, down and disconnected. Only `down` makes the CLI ignore tasks.
+/// Docker's states are ready, unknown, down and disconnected. Only `down` makes the CLI ignore tasks.
 pub(crate) fn state(state: MemberState) -> &'static str {
     match state {
         MemberState::Alive | MemberState::Draining => "ready",
@@ -65,7 +65,7 @@ pub(crate) fn availability(availability: Availability) -> &'static str {
     }
 }
 
-/// `10.0.0.1` of `10.0.0.1:7946`
+/// Strips the port: `10.0.0.1:7946` becomes `10.0.0.1`.
 pub(crate) fn host_part(addr: &str) -> &str {
     let host = addr.rsplit_once(':').map_or(addr, |(host, _)| host);
     host.trim_start_matches('[').trim_end_matches(']')
@@ -82,14 +82,14 @@ fn description(view: &MemberInfo) -> Value {
         });
     };
     let mut labels = profile.labels.clone();
-    // Panels go through them without looking whether there are any.
-    let plugins = plugins::shown(labels.remove(plugins::LABEL).as_ref());
+    // Management UIs iterate over the plugins without a null check.
+    let plugins = plugins::to_json(labels.remove(plugins::LABEL).as_ref());
     let mut resources = json!({
         "NanoCPUs": profile.capacity.cpu_milli.saturating_mul(1_000_000),
         "MemoryBytes": profile.capacity.memory_bytes,
     });
     if let Some(label) = labels.remove(generic::LABEL) {
-        resources["GenericResources"] = generic::shown(&label).into();
+        resources["GenericResources"] = generic::to_json(&label).into();
     }
     let mut engine = json!({ "EngineVersion": profile.engine_version, "Plugins": plugins });
     if !labels.is_empty() {
@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_host_of_an_address() {
+    fn host_part_strips_port_and_brackets() {
         for (addr, host) in
             [("10.0.0.1:7946", "10.0.0.1"), ("[fd00::1]:7946", "fd00::1"), ("", ""), ("x", "x")]
         {

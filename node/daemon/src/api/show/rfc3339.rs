@@ -1,4 +1,4 @@
-//! Times as Docker's API writes and reads them: RFC 3339 in UTC.
+//! Formats and parses timestamps for Docker's API: RFC 3339 in UTC.
 //!
 //! The days-to-date arithmetic is Howard Hinnant's ("chrono-compatible low-level date algorithms").
 
@@ -54,7 +54,7 @@ pub(crate) fn from_wall(wall: Wall) -> String {
     format!("{}.{:03}Z", to_seconds(ms / 1000), ms % 1000)
 }
 
-/// A `since` or `until`: Unix seconds with an optional fraction, or RFC 3339. In Unix nanoseconds.
+/// Parses a `since` or `until` value (Unix seconds with an optional fraction, or RFC 3339) into Unix nanoseconds.
 pub(crate) fn parse(text: &str) -> Option<i64> {
     parse_unix(text).or_else(|| parse_date(text))
 }
@@ -129,13 +129,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn writes_what_go_writes() {
+    fn formats_like_go() {
         assert_eq!(from_wall(Wall(0)), "1970-01-01T00:00:00.000Z");
         assert_eq!(from_wall(Wall(1_709_210_096_789)), "2024-02-29T12:34:56.789Z");
     }
 
     #[test]
-    fn reads_all_that_clients_send() {
+    fn parses_all_client_formats() {
         let second = 1_709_210_096 * NANOS;
         for (text, nanos) in [
             ("1709210096", second),

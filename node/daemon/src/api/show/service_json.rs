@@ -1,4 +1,4 @@
-//! A service as Docker's API shows it.
+//! Renders a service in Docker's format.
 
 use node::io::answers::{ServiceInfo, UpdateStatus};
 use node::query::networks::NetworkInfo;
@@ -9,10 +9,10 @@ use crate::api::show::defaults::insert_defaults;
 use crate::api::show::network_json::virtual_addresses;
 use crate::api::show::{legacy_networks, rfc3339};
 
-/// What a client asked to see beside the service itself.
+/// The optional parts of a service response.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Show {
-    /// `status=true`: `ServiceStatus`. docker-py insists that it is absent otherwise.
+pub(crate) struct RenderOptions {
+    /// `status=true`: include `ServiceStatus`. docker-py requires it to be absent otherwise.
     pub(crate) status: bool,
     /// `insertDefaults=true`
     pub(crate) defaults: bool,
@@ -20,8 +20,8 @@ pub(crate) struct Show {
     pub(crate) legacy_networks: bool,
 }
 
-pub(crate) fn service(view: &ServiceInfo, networks: &[NetworkInfo], show: Show) -> Value {
-    let mut spec = legacy_networks::shown(&view.spec, show.legacy_networks);
+pub(crate) fn service(view: &ServiceInfo, networks: &[NetworkInfo], show: RenderOptions) -> Value {
+    let mut spec = legacy_networks::for_client(&view.spec, show.legacy_networks);
     if show.defaults {
         insert_defaults(&mut spec);
     }
@@ -35,7 +35,7 @@ pub(crate) fn service(view: &ServiceInfo, networks: &[NetworkInfo], show: Show) 
     if let Some(previous) = &view.previous_spec {
         out.insert(
             "PreviousSpec".to_owned(),
-            legacy_networks::shown(previous, show.legacy_networks),
+            legacy_networks::for_client(previous, show.legacy_networks),
         );
     }
     if let Some(status) = &view.update_status {
@@ -63,12 +63,13 @@ pub(crate) fn service(view: &ServiceInfo, networks: &[NetworkInfo], show: Show) 
     Value::Object(out)
 }
 
-/// Empty for a service without ports, as Swarm's. Else the ports as the spec wants them, with Docker's defaults. Ports in host mode that the engine
-/// chooses stay 0 here; the real ones are in each task's `PortStatus`.
+/// Empty for a service without ports, as in Swarm. Otherwise lists the spec's ports with Docker's defaults. Host-mode
+/// ports that the engine chooses stay 0 here; the actual ones are in each task's `PortStatus`.
 fn endpoint(view: &ServiceInfo, networks: &[NetworkInfo]) -> Value {
     let spec = &view.spec["EndpointSpec"];
-    let wanted = spec["Ports"].as_array().map(Vec::as_slice).unwrap_or_default();
-    let ports: Vec<Value> = wanted.iter().map(|wanted| port(wanted, &view.published)).collect();
+    let requested = spec["Ports"].as_array().map(Vec::as_slice).unwrap_or_default();
+    let ports: Vec<Value> =
+        requested.iter().map(|requested| port(requested, &view.published)).collect();
     let addresses = virtual_addresses(view, networks);
     let mut out = Map::new();
     if ports.is_empty() && addresses.is_empty() {
@@ -85,16 +86,16 @@ fn endpoint(view: &ServiceInfo, networks: &[NetworkInfo]) -> Value {
     Value::Object(out)
 }
 
-/// `chosen`: the ports that are open on every node, those that the spec leaves open included.
-fn port(wanted: &Value, chosen: &[PortStatus]) -> Value {
-    let mut port = wanted.as_object().cloned().unwrap_or_default();
+/// Renders one port. `chosen` lists the ingress ports, including those that were assigned automatically.
+fn port(requested: &Value, chosen: &[PortStatus]) -> Value {
+    let mut port = requested.as_object().cloned().unwrap_or_default();
     for (key, default) in [("Protocol", "tcp"), ("PublishMode", "ingress")] {
         if port.get(key).and_then(Value::as_str).is_none_or(str::is_empty) {
             port.insert(key.to_owned(), json!(default));
         }
     }
-    if port["PublishMode"] == "ingress" && wanted["PublishedPort"].as_u64().unwrap_or(0) == 0 {
-        let target = wanted["TargetPort"].as_u64();
+    if port["PublishMode"] == "ingress" && requested["PublishedPort"].as_u64().unwrap_or(0) == 0 {
+        let target = requested["TargetPort"].as_u64();
         let found = chosen.iter().find(|chosen| {
             Some(u64::from(chosen.target)) == target && port["Protocol"] == chosen.protocol.name()
         });
@@ -117,7 +118,7 @@ fn update_status(status: &UpdateStatus) -> Value {
     out
 }
 
-/// What the `mode` filter and the CLI call it.
+/// The mode's name in the `mode` filter and the CLI.
 pub(crate) fn mode_name(spec: &Value) -> &'static str {
     let names =
         [("Global", "global"), ("ReplicatedJob", "replicated-job"), ("GlobalJob", "global-job")];

@@ -1,18 +1,18 @@
-//! The cluster as Docker's API shows a swarm: `/swarm` and the `Swarm` part of `/info`.
+//! Renders the cluster as a Docker swarm: `/swarm` and the `Swarm` section of `/info`.
 //!
-//! There is no raft, no dispatcher and no certificate authority. Their settings are shown as Swarm's own defaults, or as
-//! somebody set them, because clients read them without looking and compare them with what they want.
+//! There is no Raft, dispatcher or CA. Their settings are reported as Swarm's defaults, or as last set, because clients
+//! read them unconditionally and compare them with their desired values.
 
 use axum::http::HeaderMap;
 use axum::http::header::USER_AGENT;
-use node::desired::pools::{self, Pools};
+use node::desired::pools::{self, SubnetPools};
 use node::io::answers::MemberInfo;
 use serde_json::{Value, json};
 
 use crate::api::backend::{ClusterInfo, INGRESS_REMOVED};
 use crate::api::show::rfc3339;
 
-/// How many ended tasks are kept for each slot, as Swarm's default has it.
+/// Number of finished tasks kept per slot; Swarm's default.
 pub(crate) const TASK_HISTORY: u64 = 5;
 
 /// In nanoseconds.
@@ -21,12 +21,12 @@ const SECOND: u64 = 1_000_000_000;
 /// The Cluster object, without join tokens.
 pub(crate) fn cluster(view: &ClusterInfo) -> Value {
     let mut spec = spec(view);
-    let pools = Pools::of_cluster(&spec);
+    let pools = SubnetPools::of_cluster(&spec);
     if let Some(spec) = spec.as_object_mut() {
         spec.shift_remove(pools::KEY);
         spec.shift_remove(INGRESS_REMOVED);
     }
-    let (ranges, size) = Pools::shown(pools.as_ref());
+    let (ranges, size) = SubnetPools::to_api_fields(pools.as_ref());
     json!({
         "ID": view.id.to_string(),
         "Version": { "Index": view.version },
@@ -41,37 +41,38 @@ pub(crate) fn cluster(view: &ClusterInfo) -> Value {
     })
 }
 
-/// The whole spec: what is stored, over the defaults.
+/// The complete spec: the stored values merged over the defaults.
 fn spec(view: &ClusterInfo) -> Value {
     let mut spec = default_spec();
-    put_over(&mut spec, view.spec.as_ref().unwrap_or(&Value::Null));
+    merge(&mut spec, view.spec.as_ref().unwrap_or(&Value::Null));
     spec
 }
 
-/// The spec after an update that may name a part of it. As in Swarm what is zero or empty says nothing.
-pub(crate) fn changed(view: &ClusterInfo, given: &Value) -> Value {
+/// The spec after a partial update. As in Swarm, zero and empty values leave a field unchanged.
+pub(crate) fn updated_spec(view: &ClusterInfo, given: &Value) -> Value {
     let mut spec = spec(view);
-    put_over(&mut spec, given);
+    merge(&mut spec, given);
     spec
 }
 
-fn put_over(spec: &mut Value, given: &Value) {
+fn merge(spec: &mut Value, given: &Value) {
     let (Some(spec), Some(given)) = (spec.as_object_mut(), given.as_object()) else { return };
     for (key, value) in given {
-        // Of these zero is a number like any other.
-        let counts = matches!(key.as_str(), "TaskHistoryRetentionLimit" | "KeepOldSnapshots");
-        let says_nothing = match value {
+        // Zero is a meaningful value for these fields.
+        let zero_is_value =
+            matches!(key.as_str(), "TaskHistoryRetentionLimit" | "KeepOldSnapshots");
+        let is_unset = match value {
             Value::Null => true,
-            Value::Number(number) => number.as_f64() == Some(0.0) && !counts,
+            Value::Number(number) => number.as_f64() == Some(0.0) && !zero_is_value,
             Value::String(text) => text.is_empty(),
             Value::Object(map) => map.is_empty(),
             Value::Array(_) | Value::Bool(_) => false,
         };
-        if says_nothing {
+        if is_unset {
             continue;
         }
         match spec.get_mut(key) {
-            Some(there) if there.is_object() && key != "Labels" => put_over(there, value),
+            Some(current) if current.is_object() && key != "Labels" => merge(current, value),
             _ => drop(spec.insert(key.clone(), value.clone())),
         }
     }
@@ -96,16 +97,16 @@ fn default_spec() -> Value {
     })
 }
 
-/// Who asks an untouched node about its swarm. The docker command line finds there what `self` stands for; others, Ansible
-/// among them, take any id for a sign that the node is in a swarm.
+/// The kind of client that queries a pristine node's swarm state. The docker CLI needs the node id to resolve `self`.
+/// Other clients, such as Ansible, take any id to mean that the node is in a swarm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Asks {
+pub(crate) enum ClientKind {
     CommandLine,
     Sdk,
 }
 
-impl Asks {
-    pub(crate) fn who(headers: &HeaderMap) -> Self {
+impl ClientKind {
+    pub(crate) fn from_headers(headers: &HeaderMap) -> Self {
         let agent = headers.get(USER_AGENT).and_then(|agent| agent.to_str().ok());
         if agent.is_some_and(|agent| agent.starts_with("Docker-Client/")) {
             Self::CommandLine
@@ -115,18 +116,18 @@ impl Asks {
     }
 }
 
-/// What stands under `Swarm` in `/info`. `stack deploy` needs `ControlAvailable`, and `Nodes` is the
-/// number of rows of `docker node ls`. An untouched node is `inactive`, and takes every command nevertheless.
-pub(crate) fn swarm_info(view: &ClusterInfo, members: &[MemberInfo], asks: Asks) -> Value {
+/// The `Swarm` section of `/info`. `stack deploy` needs `ControlAvailable`, and `Nodes` is the number of rows in
+/// `docker node ls`. A pristine node reports `inactive`, but still accepts every command.
+pub(crate) fn swarm_info(view: &ClusterInfo, members: &[MemberInfo], client: ClientKind) -> Value {
     let managers: Vec<Value> = members
         .iter()
         .filter(|member| member.state.holds_claims())
         .map(|member| json!({ "NodeID": member.id.to_string(), "Addr": member.addr }))
         .collect();
     json!({
-        "NodeID": if view.untouched && asks == Asks::Sdk { String::new() } else { view.me.to_string() },
+        "NodeID": if view.pristine && client == ClientKind::Sdk { String::new() } else { view.me.to_string() },
         "NodeAddr": crate::api::show::node_json::host_part(&view.my_addr),
-        "LocalNodeState": if view.untouched { "inactive" } else { "active" },
+        "LocalNodeState": if view.pristine { "inactive" } else { "active" },
         "ControlAvailable": true,
         "Error": "",
         "RemoteManagers": managers,

@@ -1,4 +1,4 @@
-//! A task as Docker's API shows it.
+//! Renders a task in Docker's format.
 
 use node::io::answers::TaskInfo;
 use node::query::networks::NetworkInfo;
@@ -36,8 +36,8 @@ pub(crate) fn task(view: &TaskInfo, networks: &[NetworkInfo]) -> Value {
     Value::Object(out)
 }
 
-/// The node that runs it; for a global service also the one that is to run it, because clients make
-/// the task's name of it.
+/// The node that runs the task. For a global service this is also the node that will run it, because clients derive the
+/// task's name from it.
 fn node_of(view: &TaskInfo) -> Option<String> {
     match (view.node, view.status.slot) {
         (Some(node), _) | (None, Slot::Node(node)) => Some(node.to_string()),
@@ -45,7 +45,7 @@ fn node_of(view: &TaskInfo) -> Option<String> {
     }
 }
 
-/// `docker service ps` reads `Spec.ContainerSpec.Image` without looking whether it is there.
+/// Ensures that `ContainerSpec` exists: `docker service ps` reads `Spec.ContainerSpec.Image` without a null check.
 fn template(template: &Value) -> Value {
     let mut spec = template.clone();
     if !spec["ContainerSpec"].is_object() {
@@ -63,11 +63,11 @@ fn task_status(view: &TaskInfo) -> Value {
     out.insert("Timestamp".to_owned(), json!(rfc3339::from_wall(status.since)));
     out.insert("State".to_owned(), json!(status.state.name()));
     out.insert("Message".to_owned(), json!(status.message));
-    // The docker command line shows no message. How far an image is on its way is seen where people look for what is wrong.
-    if let Some(text) = status.error.as_deref().or(status.on_its_way()) {
+    // The docker CLI does not print `Message`, so image transfer progress goes into the error column.
+    if let Some(text) = status.error.as_deref().or(status.pull_progress()) {
         out.insert("Err".to_owned(), json!(text));
     }
-    // Also of a task that never got as far as a container; of one that no node has, nothing.
+    // Present even if the task never had a container, but absent if it has no node.
     if view.node.is_some() {
         out.insert(
             "ContainerStatus".to_owned(),

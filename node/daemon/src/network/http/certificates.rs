@@ -1,9 +1,9 @@
-//! The certificates for HTTPS: a folder of PEM files, read at start and again when one of them changes.
+//! HTTPS certificates from a directory of PEM files, loaded at startup and reloaded when a file changes.
 //!
-//! `NAME.crt` holds a certificate and those that it was signed with, `NAME.key` its private key. Which names a
-//! certificate is for stands in itself; a client that names none, or one that none is for, gets the first by file name.
-//! Renewing one is replacing its files: what is wrong with the new ones is said, and the old go on serving.
-//! Names that none of them is for are served with what an authority issued (issued.rs), if it did.
+//! `NAME.crt` holds a certificate chain and `NAME.key` its private key. A certificate is selected by the names that it
+//! contains. If none matches, a certificate issued by the CA is used (issued.rs). Failing that, or without SNI, the
+//! client gets the first certificate by file name. To renew a certificate, replace its files; if the new files are
+//! invalid, the error is logged and the old certificates stay in use.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -18,16 +18,16 @@ use rustls::server::{ClientHello, ParsedCertificate, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use zeroize::Zeroizing;
 
-use super::issued::FromAuthority;
+use super::issued::AcmeCertificates;
 
-/// How often the folder is looked at.
-const LOOK: Duration = Duration::from_secs(5);
+/// Interval for polling the directory.
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Why certificates cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum CertificateError {
-    #[error("the folder of certificates {path} cannot be read ({reason})")]
-    Folder { path: PathBuf, reason: String },
+    #[error("cannot read the certificate directory {path} ({reason})")]
+    Directory { path: PathBuf, reason: String },
     #[error("there is no certificate in {path}: put NAME.crt and NAME.key there, both PEM")]
     None { path: PathBuf },
     #[error("the certificate {path} cannot be used ({reason})")]
@@ -36,30 +36,30 @@ pub enum CertificateError {
     Tls(#[from] rustls::Error),
 }
 
-type Stamps = BTreeMap<PathBuf, (SystemTime, u64)>;
+type FileStamps = BTreeMap<PathBuf, (SystemTime, u64)>;
 
-/// The certificates of a folder, if there is one, and an authority's.
-pub(super) struct Certificates {
-    folder: Option<PathBuf>,
-    loaded: Arc<RwLock<Loaded>>,
+/// The certificates from the optional directory and from the CA.
+pub(super) struct CertificateStore {
+    dir: Option<PathBuf>,
+    loaded: Arc<RwLock<LoadedCertificates>>,
     config: Arc<rustls::ServerConfig>,
 }
 
 #[derive(Default)]
-struct Loaded {
+struct LoadedCertificates {
     keys: Vec<Arc<CertifiedKey>>,
-    stamps: Stamps,
+    stamps: FileStamps,
 }
 
-struct ByName(Arc<RwLock<Loaded>>, FromAuthority);
+struct SniResolver(Arc<RwLock<LoadedCertificates>>, AcmeCertificates);
 
-impl fmt::Debug for ByName {
+impl fmt::Debug for SniResolver {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("ByName")
+        f.write_str("SniResolver")
     }
 }
 
-impl ResolvesServerCert for ByName {
+impl ResolvesServerCert for SniResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let loaded = self.0.read().unwrap_or_else(|poisoned| poisoned.into_inner());
         let name = hello.server_name().and_then(|name| ServerName::try_from(name).ok());
@@ -68,102 +68,102 @@ impl ResolvesServerCert for ByName {
             leaf.zip(name.as_ref())
                 .is_some_and(|(leaf, name)| rustls::client::verify_server_name(&leaf, name).is_ok())
         };
-        let given = loaded.keys.iter().find(fits).cloned();
-        let issued = || self.1.of(hello.server_name()?);
-        given.or_else(issued).or_else(|| loaded.keys.first().cloned())
+        let from_file = loaded.keys.iter().find(fits).cloned();
+        let issued = || self.1.certificate_for(hello.server_name()?);
+        from_file.or_else(issued).or_else(|| loaded.keys.first().cloned())
     }
 }
 
-impl Certificates {
+impl CertificateStore {
     pub(super) fn load(
-        folder: Option<&Path>,
-        authority: FromAuthority,
+        dir: Option<&Path>,
+        acme: AcmeCertificates,
     ) -> Result<Self, CertificateError> {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let loaded = match folder {
-            None => Loaded::default(),
-            Some(folder) => {
-                let stamps = stamps(folder)?;
-                Loaded { keys: read(folder, &stamps, &provider)?, stamps }
+        let loaded = match dir {
+            None => LoadedCertificates::default(),
+            Some(dir) => {
+                let stamps = stamps(dir)?;
+                LoadedCertificates { keys: read(dir, &stamps, &provider)?, stamps }
             }
         };
         let loaded = Arc::new(RwLock::new(loaded));
         let mut config = rustls::ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()?
             .with_no_client_auth()
-            .with_cert_resolver(Arc::new(ByName(loaded.clone(), authority)));
+            .with_cert_resolver(Arc::new(SniResolver(loaded.clone(), acme)));
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-        Ok(Self { folder: folder.map(Path::to_owned), loaded, config: Arc::new(config) })
+        Ok(Self { dir: dir.map(Path::to_owned), loaded, config: Arc::new(config) })
     }
 
     pub(super) fn config(&self) -> Arc<rustls::ServerConfig> {
         self.config.clone()
     }
 
-    /// Reads the folder again if something in it changed.
+    /// Reloads the directory if any file in it has changed.
     fn refresh(&self) {
-        let Some(folder) = &self.folder else { return };
+        let Some(dir) = &self.dir else { return };
         let known = {
             let loaded = self.loaded.read().unwrap_or_else(|poisoned| poisoned.into_inner());
             loaded.stamps.clone()
         };
-        let found = match stamps(folder) {
+        let found = match stamps(dir) {
             Ok(found) if found == known => return,
             Ok(found) => found,
-            Err(error) => return tracing::warn!(%error, "the certificates in use stay"),
+            Err(error) => return tracing::warn!(%error, "keeping the current certificates"),
         };
-        let keys = read(folder, &found, self.config.crypto_provider());
+        let keys = read(dir, &found, self.config.crypto_provider());
         let mut loaded = self.loaded.write().unwrap_or_else(|poisoned| poisoned.into_inner());
-        // Also where they cannot be used, so that it is said once.
+        // Update the stamps on failure too, so that the error is logged only once.
         loaded.stamps = found;
         match keys {
             Ok(keys) => {
-                tracing::info!(count = keys.len(), "certificates for HTTPS were read anew");
+                tracing::info!(count = keys.len(), "reloaded the HTTPS certificates");
                 loaded.keys = keys;
             }
-            Err(error) => tracing::warn!(%error, "the certificates in use stay"),
+            Err(error) => tracing::warn!(%error, "keeping the current certificates"),
         }
     }
 }
 
-/// Follows changes in the folder, for ever.
-pub(super) async fn keep_fresh(certificates: Arc<Certificates>) {
+/// Polls the directory for changes. Never returns.
+pub(super) async fn watch_directory(certificates: Arc<CertificateStore>) {
     loop {
-        tokio::time::sleep(LOOK).await;
-        let one = certificates.clone();
-        let _ = tokio::task::spawn_blocking(move || one.refresh()).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let store = certificates.clone();
+        let _ = tokio::task::spawn_blocking(move || store.refresh()).await;
     }
 }
 
-/// The certificates and keys in the folder, with what tells whether one has changed.
-fn stamps(folder: &Path) -> Result<Stamps, CertificateError> {
-    let failed = |error: std::io::Error| CertificateError::Folder {
-        path: folder.to_owned(),
+/// Lists the certificate and key files with their modification time and size.
+fn stamps(dir: &Path) -> Result<FileStamps, CertificateError> {
+    let failed = |error: std::io::Error| CertificateError::Directory {
+        path: dir.to_owned(),
         reason: error.to_string(),
     };
-    let mut found = Stamps::new();
-    for entry in std::fs::read_dir(folder).map_err(failed)? {
+    let mut found = FileStamps::new();
+    for entry in std::fs::read_dir(dir).map_err(failed)? {
         let path = entry.map_err(failed)?.path();
         if path.extension().is_some_and(|kind| kind == "crt" || kind == "key") {
-            // Through links: a renewal often just points elsewhere. One that is gone again is seen the next time.
-            let Ok(about) = std::fs::metadata(&path) else { continue };
-            let modified = about.modified().unwrap_or(SystemTime::UNIX_EPOCH);
-            found.insert(path, (modified, about.len()));
+            // Follow symlinks, since renewal often just retargets them. The next poll handles a file that has vanished.
+            let Ok(metadata) = std::fs::metadata(&path) else { continue };
+            let modified = metadata.modified().unwrap_or(SystemTime::UNIX_EPOCH);
+            found.insert(path, (modified, metadata.len()));
         }
     }
     Ok(found)
 }
 
 fn read(
-    folder: &Path,
-    stamps: &Stamps,
+    dir: &Path,
+    stamps: &FileStamps,
     provider: &CryptoProvider,
 ) -> Result<Vec<Arc<CertifiedKey>>, CertificateError> {
     let certificates =
         stamps.keys().filter(|path| path.extension().is_some_and(|kind| kind == "crt"));
     let keys = certificates.map(|path| read_one(path, provider)).collect::<Result<Vec<_>, _>>()?;
     if keys.is_empty() {
-        return Err(CertificateError::None { path: folder.to_owned() });
+        return Err(CertificateError::None { path: dir.to_owned() });
     }
     Ok(keys)
 }
@@ -175,7 +175,7 @@ fn read_one(path: &Path, provider: &CryptoProvider) -> Result<Arc<CertifiedKey>,
         .collect::<Result<Vec<_>, _>>()
         .map_err(|error| bad(error.to_string()))?;
     if chain.is_empty() {
-        return Err(bad("there is no certificate in it".to_owned()));
+        return Err(bad("the file contains no certificate".to_owned()));
     }
     let key_path = path.with_extension("key");
     let bad_key = |error: String| bad(format!("its key {}: {error}", key_path.display()));

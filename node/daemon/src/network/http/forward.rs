@@ -1,8 +1,8 @@
-//! A request's way to a replica and the answer's way back.
+//! Forwards a request to a replica and returns the response.
 //!
-//! What the head becomes is in `head.rs`, what a request has to go through first in `through.rs`. One that may be repeated
-//! (idempotent, without a body) is tried at another replica when one does not answer, and where there is no other at the same
-//! one again; others are not, since nobody knows what was done of them.
+//! Headers are rewritten in `head.rs`, and middlewares run in `middleware.rs`. If a replica does not respond, a
+//! retryable request (idempotent and without a body) is retried on another replica, or on the same one if there is no
+//! other. Other requests are not retried, because they may already have taken effect.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -14,68 +14,69 @@ use hyper::header::{self, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Request, Response, StatusCode, Version};
 use hyper_util::rt::TokioIo;
-use node::io::network::picture::{Picture, Routed};
+use node::io::network::config::{DesiredNetworkConfig, ServiceRoute};
 use node::spec::routes::path::Path;
 use tokio::sync::watch;
 
 use crate::metrics::Requests;
 
-use super::answer::{Answer, Until, nothing, refusal, text};
-use super::choice::{self, Asked, Load, Place};
+use super::body::{GuardedBody, ResponseBody, empty_body, error_response, text};
 use super::head::{authority, prepare, upgrade_of, without_hop_by_hop};
-use super::issued::FromAuthority;
-use super::replicas::{Replicas, addressed};
-use super::through::{Back, Client, Gates, set_path};
-use crate::network::places::Seat;
+use super::issued::AcmeCertificates;
+use super::middleware::{ClientInfo, MiddlewareState, ResponseEdits, set_path};
+use super::replicas::{ReplicaClient, build_request};
+use super::routing::{self, LoadBalancer, ReplicaGuard, RequestView};
+use crate::network::limits::ConnectionPermit;
 
-/// How many replicas one request is tried at.
-const TRIES: usize = 3;
+/// Maximum number of attempts per request.
+const MAX_ATTEMPTS: usize = 3;
 
 pub(super) struct Forwarder {
-    pictures: watch::Receiver<Arc<Picture>>,
-    authority: FromAuthority,
-    load: Arc<Load>,
-    gates: Gates,
-    replicas: Replicas,
+    configs: watch::Receiver<Arc<DesiredNetworkConfig>>,
+    acme: AcmeCertificates,
+    balancer: Arc<LoadBalancer>,
+    middlewares: MiddlewareState,
+    replicas: ReplicaClient,
     requests: Arc<Requests>,
 }
 
 impl Forwarder {
     pub(super) fn new(
-        pictures: watch::Receiver<Arc<Picture>>,
-        authority: FromAuthority,
+        configs: watch::Receiver<Arc<DesiredNetworkConfig>>,
+        acme: AcmeCertificates,
         requests: Arc<Requests>,
     ) -> Self {
-        let (load, gates) = (Arc::default(), Gates::default());
-        let replicas = Replicas::new(pictures.clone());
-        Self { pictures, authority, load, gates, replicas, requests }
+        let (balancer, middlewares) = (Arc::default(), MiddlewareState::default());
+        let replicas = ReplicaClient::new(configs.clone());
+        Self { configs, acme, balancer, middlewares, replicas, requests }
     }
 
-    /// Answers a request, whatever becomes of it.
-    pub(super) async fn answer(
+    /// Handles a request. Failures become error responses.
+    pub(super) async fn handle(
         &self,
         request: Request<Incoming>,
         client: SocketAddr,
         secure: bool,
-    ) -> Response<Answer> {
-        let came = Instant::now();
+    ) -> Response<ResponseBody> {
+        let started = Instant::now();
         let (mut head, body) = request.into_parts();
-        if let Some(answer) = self.authority.answer(head.uri.path()) {
-            return text(StatusCode::OK, answer);
+        if let Some(key_authorization) = self.acme.challenge_response(head.uri.path()) {
+            return text(StatusCode::OK, key_authorization);
         }
         let Some(path) = Path::of(head.uri.path()) else {
-            let text = "this path does not lead to one place: write it without '..', and % with two figures";
-            return refusal(StatusCode::BAD_REQUEST, text.to_owned());
+            let text =
+                "the request path is ambiguous: remove '..' and follow each % with two hex digits";
+            return error_response(StatusCode::BAD_REQUEST, text.to_owned());
         };
-        let picture = self.pictures.borrow().clone();
+        let config = self.configs.borrow().clone();
         let authority = authority(&head);
         let host = authority.as_ref().map(|authority| authority.host().to_owned());
         let host = host.unwrap_or_default();
         let address = client.ip().to_canonical();
-        let asked = Asked { host: &host, path: &path, client: address, parts: &head };
-        let Some(routed) = choice::route(&picture, &asked, secure) else {
+        let view = RequestView { host: &host, path: &path, client: address, parts: &head };
+        let Some(routed) = routing::route(&config, &view, secure) else {
             let text = format!("no service of this cluster has a route for '{host}' and this path");
-            return refusal(StatusCode::NOT_FOUND, text);
+            return error_response(StatusCode::NOT_FOUND, text);
         };
         prepare(&mut head, authority.as_ref(), client, secure);
         if path.as_str() != head.uri.path()
@@ -84,115 +85,128 @@ impl Forwarder {
             return refused;
         }
         let authority = authority.as_ref().map_or("", |authority| authority.as_str());
-        let client = Client { address, secure, authority };
-        self.requests.came(&routed.name);
-        let mut back = Back::default();
-        let passed = match &routed.through {
-            Ok(through) => self.gates.pass(routed, through, &client, &mut head, &mut back).await,
-            Err(why) => Err(closed(routed, why)),
+        let client = ClientInfo { address, secure, authority };
+        self.requests.record_request(&routed.name);
+        let mut response_edits = ResponseEdits::default();
+        let passed = match &routed.middlewares {
+            Ok(chain) => {
+                self.middlewares.run(routed, chain, &client, &mut head, &mut response_edits).await
+            }
+            Err(why) => Err(route_disabled(routed, why)),
         };
-        let withheld = routed.route.withheld.as_deref().map(|why| closed(routed, why));
+        let withheld = routed.route.blocked.as_deref().map(|why| route_disabled(routed, why));
         let mut response = match passed.and(withheld.map_or(Ok(()), Err)) {
-            Ok(()) => self.forward(routed, head, body, &mut back).await,
+            Ok(()) => self.forward(routed, head, body, &mut response_edits).await,
             Err(response) => response,
         };
-        back.dress(response.headers_mut());
-        self.requests.answered(&routed.name, response.status().as_u16(), came.elapsed());
+        response_edits.apply(response.headers_mut());
+        self.requests.record_response(&routed.name, response.status().as_u16(), started.elapsed());
         response
     }
 
     async fn forward(
         &self,
-        routed: &Routed,
+        routed: &ServiceRoute,
         mut head: Parts,
         body: Incoming,
-        back: &mut Back,
-    ) -> Response<Answer> {
-        let again = head.method.is_idempotent() && body.is_end_stream();
+        response_edits: &mut ResponseEdits,
+    ) -> Response<ResponseBody> {
+        let retryable = head.method.is_idempotent() && body.is_end_stream();
         let upgrade = head.headers.contains_key(header::UPGRADE);
         let client_side = upgrade.then(|| head.extensions.remove::<hyper::upgrade::OnUpgrade>());
         let client_side = client_side.flatten();
         let mut body = Some(body);
-        // Those that broke off, and those that may be asked once more for want of others.
+        // Replicas that failed, and the subset that closed the connection and may be retried if there are no others.
         let (mut tried, mut closed): (Vec<Ipv4Addr>, Vec<Ipv4Addr>) = (Vec::new(), Vec::new());
-        let (mut tries, mut anew) = (if again && !upgrade { TRIES } else { 1 }, upgrade);
+        let (mut tries, mut fresh_connection) =
+            (if retryable && !upgrade { MAX_ATTEMPTS } else { 1 }, upgrade);
         while tries > 0 {
-            // Replicas come and go while one does not answer.
-            let picture = self.pictures.borrow().clone();
-            let same = |one: &&Routed| {
+            // The replicas may have changed during the previous attempt.
+            let config = self.configs.borrow().clone();
+            let same = |one: &&ServiceRoute| {
                 one.service == routed.service && one.route.name == routed.route.name
             };
-            let latest = picture.routes.iter().find(same).unwrap_or(routed);
-            let Some(place) = self.load.take(latest, &tried) else {
-                if anew || closed.is_empty() {
+            let latest = config.routes.iter().find(same).unwrap_or(routed);
+            let Some(guard) = self.balancer.pick(latest, &tried) else {
+                if fresh_connection || closed.is_empty() {
                     break;
                 }
-                anew = true;
+                fresh_connection = true;
                 tried.retain(|one| !closed.contains(one));
                 continue;
             };
             tries -= 1;
             let outgoing = match body.take() {
-                Some(body) if !again => Either::Left(body),
+                Some(body) if !retryable => Either::Left(body),
                 _ => Either::Right(Empty::new()),
             };
-            let Some(request) = addressed(&head, place.replica, outgoing, routed.route.h2c) else {
-                let text = "the request's address cannot be passed on".to_owned();
-                return refusal(StatusCode::BAD_REQUEST, text);
+            let Some(request) = build_request(&head, guard.replica, outgoing, routed.route.h2c)
+            else {
+                let text = "the request URI cannot be forwarded".to_owned();
+                return error_response(StatusCode::BAD_REQUEST, text);
             };
-            match self.replicas.ask(routed.service, place.replica, request, anew).await {
+            match self.replicas.send(routed.service, guard.replica, request, fresh_connection).await
+            {
                 Ok(response) => {
-                    let seat = head.extensions.remove::<Arc<Seat>>();
-                    return self.passed_back(routed, response, place, client_side, seat, back);
+                    let permit = head.extensions.remove::<Arc<ConnectionPermit>>();
+                    return self.relay_response(
+                        routed,
+                        response,
+                        guard,
+                        client_side,
+                        permit,
+                        response_edits,
+                    );
                 }
-                Err(silence) => {
+                Err(failure) => {
                     tracing::debug!(
                         service = routed.name,
-                        replica = %place.replica,
-                        error = silence.why,
-                        "a replica did not answer a request"
+                        replica = %guard.replica,
+                        error = failure.why,
+                        "a replica did not respond to a request"
                     );
-                    tried.push(*place.replica.ip());
-                    if silence.unreachable {
-                        self.load.pass_over(place.replica);
+                    tried.push(*guard.replica.ip());
+                    if failure.unreachable {
+                        self.balancer.mark_unreachable(guard.replica);
                     } else {
-                        closed.push(*place.replica.ip());
+                        closed.push(*guard.replica.ip());
                     }
                 }
             }
         }
         if tried.is_empty() {
-            let text = format!("service '{}' has no replica that is ready", routed.name);
-            return refusal(StatusCode::SERVICE_UNAVAILABLE, text);
+            let text = format!("service '{}' has no ready replica", routed.name);
+            return error_response(StatusCode::SERVICE_UNAVAILABLE, text);
         }
         tried.sort_unstable();
         tried.dedup();
-        let text = format!("{} of service '{}' did not answer", replicas(tried.len()), routed.name);
-        refusal(StatusCode::BAD_GATEWAY, text)
+        let text =
+            format!("{} of service '{}' did not respond", replicas(tried.len()), routed.name);
+        error_response(StatusCode::BAD_GATEWAY, text)
     }
 
-    /// A replica's answer, for the client. The replica counts as busy until the last byte is through.
-    fn passed_back(
+    /// Relays a replica's response to the client. The request counts as in flight until the last byte is sent.
+    fn relay_response(
         &self,
-        routed: &Routed,
+        routed: &ServiceRoute,
         mut response: Response<Incoming>,
-        place: Place,
+        guard: ReplicaGuard,
         client: Option<hyper::upgrade::OnUpgrade>,
-        seat: Option<Arc<Seat>>,
-        back: &mut Back,
-    ) -> Response<Answer> {
-        let gone = self.replicas.gone(routed.service, *place.replica.ip());
-        let held = (place, std::mem::take(&mut back.under_way));
+        permit: Option<Arc<ConnectionPermit>>,
+        response_edits: &mut ResponseEdits,
+    ) -> Response<ResponseBody> {
+        let gone = self.replicas.wait_until_removed(routed.service, *guard.replica.ip());
+        let guards = (guard, std::mem::take(&mut response_edits.in_flight));
         let upgrade = upgrade_of(response.headers());
         without_hop_by_hop(response.headers_mut());
         if response.status() != StatusCode::SWITCHING_PROTOCOLS {
             *response.version_mut() = Version::default();
             let end = Some(Box::pin(gone) as _);
-            return response.map(|body| Until { body, end, _held: held }.boxed());
+            return response.map(|body| GuardedBody { body, abort: end, _guard: guards }.boxed());
         }
         let (Some(client), Some(upgrade)) = (client, upgrade) else {
-            let text = "the replica switched protocols, which nobody asked it to".to_owned();
-            return refusal(StatusCode::BAD_GATEWAY, text);
+            let text = "the replica switched protocols without an upgrade request".to_owned();
+            return error_response(StatusCode::BAD_GATEWAY, text);
         };
         response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
         response.headers_mut().insert(header::UPGRADE, upgrade);
@@ -200,26 +214,26 @@ impl Forwarder {
         tokio::spawn(async move {
             if let (Ok(client), Ok(replica)) = (client.await, replica.await) {
                 let (mut client, mut replica) = (TokioIo::new(client), TokioIo::new(replica));
-                // It ends when either side does.
+                // The tunnel closes when either side does.
                 tokio::select! {
                     _ = tokio::io::copy_bidirectional(&mut client, &mut replica) => {}
                     () = gone => {}
                 }
             }
-            drop((held, seat));
+            drop((guards, permit));
         });
-        response.map(|_| nothing())
+        response.map(|_| empty_body())
     }
 }
 
-/// A route that lets nobody in says so, and to operators why.
-fn closed(routed: &Routed, why: &str) -> Response<Answer> {
+/// Builds the 503 response for a disabled route. The reason is only logged.
+fn route_disabled(routed: &ServiceRoute, why: &str) -> Response<ResponseBody> {
     let (service, route) = (&routed.name, &routed.route.name);
-    tracing::debug!(%service, %route, why, "a route passes no request on");
+    tracing::debug!(%service, %route, why, "rejected a request to a disabled route");
     let text = format!(
-        "route '{route}' of service '{service}' is not served: shoal status says why, on any node"
+        "route '{route}' of service '{service}' is disabled: run shoal status on any node for the reason"
     );
-    refusal(StatusCode::SERVICE_UNAVAILABLE, text)
+    error_response(StatusCode::SERVICE_UNAVAILABLE, text)
 }
 
 fn replicas(count: usize) -> String {

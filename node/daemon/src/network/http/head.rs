@@ -1,7 +1,7 @@
-//! The head of a request, made into one for a replica.
+//! Rewrites request headers for forwarding to a replica.
 //!
-//! What belongs to one connection only (RFC 9110, section 7.6.1) is not passed on; who asked, and how, is, in the headers
-//! that are usual for it. What the client itself wrote into those is thrown away, or anybody could pretend to be anybody.
+//! Hop-by-hop headers (RFC 9110, section 7.6.1) are removed. The client's address and scheme are added in the usual
+//! forwarding headers. Values that the client sent in those headers are discarded to prevent spoofing.
 
 use std::net::SocketAddr;
 
@@ -9,7 +9,7 @@ use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::http::uri::Authority;
 
-/// Headers that say something about one connection.
+/// Headers that apply to a single connection.
 const HOP_BY_HOP: [HeaderName; 7] = [
     header::CONNECTION,
     header::PROXY_AUTHENTICATE,
@@ -21,13 +21,13 @@ const HOP_BY_HOP: [HeaderName; 7] = [
 ];
 const HOP_BY_HOP_UNNAMED: [&str; 2] = ["keep-alive", "proxy-connection"];
 
-/// Whom the client asked for: in HTTP/2 a part of the address, before that a header.
+/// Returns the requested authority: from the URI in HTTP/2, otherwise from the `Host` header.
 pub(super) fn authority(head: &Parts) -> Option<Authority> {
-    let said = head.uri.authority().cloned();
-    said.or_else(|| head.headers.get(header::HOST)?.to_str().ok()?.parse().ok())
+    let requested = head.uri.authority().cloned();
+    requested.or_else(|| head.headers.get(header::HOST)?.to_str().ok()?.parse().ok())
 }
 
-/// Makes a client's head into one for a replica.
+/// Rewrites a client's request head for a replica.
 pub(super) fn prepare(
     head: &mut Parts,
     authority: Option<&Authority>,
@@ -37,9 +37,9 @@ pub(super) fn prepare(
     let upgrade = upgrade_of(&head.headers);
     let trailers = head.headers.get(header::TE).is_some_and(|te| te.as_bytes() == b"trailers");
     without_hop_by_hop(&mut head.headers);
-    let claims: Vec<HeaderName> =
-        head.headers.keys().filter(|name| says_who_asked(name.as_str())).cloned().collect();
-    for name in claims {
+    let spoofable: Vec<HeaderName> =
+        head.headers.keys().filter(|name| is_forwarding_header(name.as_str())).cloned().collect();
+    for name in spoofable {
         head.headers.remove(name);
     }
     let mut set = |name: &'static str, value: &str| {
@@ -65,22 +65,22 @@ pub(super) fn prepare(
     }
 }
 
-/// Many programs are shown headers with `_` for `-`, and cannot tell the two.
-fn plain(name: &str) -> String {
+/// Normalizes a header name. Many applications cannot distinguish `_` from `-` in header names.
+fn normalize(name: &str) -> String {
     name.replace('_', "-").to_ascii_lowercase()
 }
 
-fn says_who_asked(name: &str) -> bool {
-    let name = plain(name);
+fn is_forwarding_header(name: &str) -> bool {
+    let name = normalize(name);
     name.starts_with("x-forwarded-") || matches!(name.as_str(), "x-real-ip" | "forwarded")
 }
 
-/// Writes a header that the replica relies on, in place of all that look like it. An empty value takes it away.
+/// Sets a header that the replica trusts, replacing all equivalent spellings. An empty value removes the header.
 pub(super) fn set(headers: &mut HeaderMap, name: &str, value: &str) {
-    let wanted = plain(name);
-    let alike: Vec<HeaderName> =
-        headers.keys().filter(|known| plain(known.as_str()) == wanted).cloned().collect();
-    for known in alike {
+    let normalized = normalize(name);
+    let equivalent: Vec<HeaderName> =
+        headers.keys().filter(|known| normalize(known.as_str()) == normalized).cloned().collect();
+    for known in equivalent {
         headers.remove(known);
     }
     if let (Ok(name), Ok(value)) = (name.parse::<HeaderName>(), HeaderValue::from_str(value))
@@ -91,21 +91,21 @@ pub(super) fn set(headers: &mut HeaderMap, name: &str, value: &str) {
 }
 
 fn port_of(authority: Option<&Authority>, secure: bool) -> u16 {
-    let said = authority.and_then(Authority::port_u16);
-    said.unwrap_or(if secure { 443 } else { 80 })
+    let requested = authority.and_then(Authority::port_u16);
+    requested.unwrap_or(if secure { 443 } else { 80 })
 }
 
-/// What the sender wants the connection to become (a WebSocket, mostly).
+/// Returns the protocol to which the sender wants to upgrade, usually WebSocket.
 pub(super) fn upgrade_of(headers: &HeaderMap) -> Option<HeaderValue> {
-    let asks = headers.get_all(header::CONNECTION).iter().any(|value| {
+    let has_upgrade = headers.get_all(header::CONNECTION).iter().any(|value| {
         let value = value.to_str().unwrap_or_default();
         value.split(',').any(|one| one.trim().eq_ignore_ascii_case("upgrade"))
     });
-    headers.get(header::UPGRADE).filter(|_| asks).cloned()
+    headers.get(header::UPGRADE).filter(|_| has_upgrade).cloned()
 }
 
 pub(super) fn without_hop_by_hop(headers: &mut HeaderMap) {
-    // What `Connection` names is about the connection too.
+    // Headers listed in `Connection` are hop-by-hop too.
     let named: Vec<HeaderName> = headers
         .get_all(header::CONNECTION)
         .iter()
@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nobody_can_say_of_himself_who_he_is() {
+    fn clients_cannot_spoof_forwarding_headers() {
         let request = hyper::Request::get("/")
             .header("x_forwarded_for", "6.6.6.6")
             .header("X-Forwarded-Prefix", "/x")
@@ -138,8 +138,8 @@ mod tests {
         set(&mut head.headers, "X-User", "me");
         let mut names: Vec<&str> = head.headers.keys().map(HeaderName::as_str).collect();
         names.sort_unstable();
-        let told = ["x-forwarded-for", "x-forwarded-port", "x-forwarded-proto", "x-real-ip"];
-        assert_eq!(names, [&["kept"][..], &told[..], &["x-user"][..]].concat());
+        let added = ["x-forwarded-for", "x-forwarded-port", "x-forwarded-proto", "x-real-ip"];
+        assert_eq!(names, [&["kept"][..], &added[..], &["x-user"][..]].concat());
         set(&mut head.headers, "kept", "");
         assert!(!head.headers.contains_key("kept"));
     }

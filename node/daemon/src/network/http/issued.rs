@@ -1,12 +1,12 @@
-//! Certificates that an authority issued, and the answers with which it makes sure that a name leads here.
+//! Certificates issued by an ACME CA, and the responses to its HTTP-01 challenges.
 //!
-//! Both come from the core (`node::certificates`) and are the same on every node. Keys are opened here and nowhere else.
+//! Both come from the core (`node::certificates`) and are the same on every node. Private keys are decrypted only here.
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Arc, RwLock};
 
-use node::io::certificates::{Certificates, Issued};
+use node::io::certificates::{Certificates, IssuedCertificate};
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
@@ -15,67 +15,67 @@ use tokio::sync::watch;
 
 use crate::vault::Vault;
 
-/// Where the authority asks, before the token.
-const ASKED_AT: &str = "/.well-known/acme-challenge/";
+/// Path prefix of HTTP-01 challenge requests. The token follows it.
+const CHALLENGE_PREFIX: &str = "/.well-known/acme-challenge/";
 
-/// What the core knows of certificates, ready for use.
+/// The core's ACME certificates and challenge responses, ready to serve.
 #[derive(Clone)]
-pub struct FromAuthority {
+pub struct AcmeCertificates {
     latest: watch::Receiver<Arc<Certificates>>,
     vault: Arc<Vault>,
-    usable: Arc<RwLock<Usable>>,
+    usable: Arc<RwLock<KeysByName>>,
 }
 
-type Usable = BTreeMap<String, (Issued, Arc<CertifiedKey>)>;
+type KeysByName = BTreeMap<String, (IssuedCertificate, Arc<CertifiedKey>)>;
 
-impl fmt::Debug for FromAuthority {
+impl fmt::Debug for AcmeCertificates {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("FromAuthority")
+        f.write_str("AcmeCertificates")
     }
 }
 
-impl FromAuthority {
+impl AcmeCertificates {
     pub fn new(latest: watch::Receiver<Arc<Certificates>>, vault: Arc<Vault>) -> Self {
         Self { latest, vault, usable: Arc::default() }
     }
 
-    /// What a request is to be answered, if it is the authority's.
-    pub(super) fn answer(&self, path: &str) -> Option<String> {
-        let token = path.strip_prefix(ASKED_AT)?;
+    /// Returns the response body if `path` is a pending ACME challenge.
+    pub(super) fn challenge_response(&self, path: &str) -> Option<String> {
+        let token = path.strip_prefix(CHALLENGE_PREFIX)?;
         self.latest.borrow().answers.get(token).cloned()
     }
 
-    /// The certificate for a name.
-    pub(super) fn of(&self, name: &str) -> Option<Arc<CertifiedKey>> {
+    /// Returns the certificate for a host name.
+    pub(super) fn certificate_for(&self, name: &str) -> Option<Arc<CertifiedKey>> {
         let usable = self.usable.read().unwrap_or_else(|poisoned| poisoned.into_inner());
         usable.get(&name.to_ascii_lowercase()).map(|(_, key)| key.clone())
     }
 
-    /// Follows what the core hands out, for ever.
-    pub(super) async fn follow(mut self, provider: Arc<CryptoProvider>) {
+    /// Applies certificate updates from the core until the channel closes.
+    pub(super) async fn watch_updates(mut self, provider: Arc<CryptoProvider>) {
         loop {
             let latest = self.latest.borrow_and_update().clone();
-            self.take(&latest, &provider);
+            self.apply(&latest, &provider);
             if self.latest.changed().await.is_err() {
                 return;
             }
         }
     }
 
-    fn take(&self, latest: &Certificates, provider: &CryptoProvider) {
+    fn apply(&self, latest: &Certificates, provider: &CryptoProvider) {
         let known = self.usable.read().unwrap_or_else(|poisoned| poisoned.into_inner()).clone();
-        let mut usable = Usable::new();
+        let mut usable = KeysByName::new();
         for (name, issued) in &latest.issued {
             let same = known.get(name).filter(|(before, _)| before == issued).cloned();
             let entry = same.map_or_else(
-                || self.open(name, issued, provider).map(|key| (issued.clone(), key)),
+                || self.decrypt(name, issued, provider).map(|key| (issued.clone(), key)),
                 Ok,
             );
             match entry {
                 Ok(entry) => drop(usable.insert(name.clone(), entry)),
                 Err(error) => {
-                    tracing::warn!(%name, error, "a certificate from the authority cannot be used");
-                    // The one before is better than none.
+                    tracing::warn!(%name, error, "a certificate issued by the CA cannot be used");
+                    // Keep serving the previous certificate.
                     usable.extend(known.get(name).map(|entry| (name.clone(), entry.clone())));
                 }
             }
@@ -83,15 +83,15 @@ impl FromAuthority {
         *self.usable.write().unwrap_or_else(|poisoned| poisoned.into_inner()) = usable;
     }
 
-    fn open(
+    fn decrypt(
         &self,
         name: &str,
-        issued: &Issued,
+        issued: &IssuedCertificate,
         provider: &CryptoProvider,
     ) -> Result<Arc<CertifiedKey>, String> {
         let key = self
             .vault
-            .open(&crate::acme::key_name(name), &issued.key)
+            .decrypt(&crate::acme::key_name(name), &issued.key)
             .map_err(|error| error.to_string())?;
         let key = PrivatePkcs8KeyDer::from(key.to_vec()).into();
         let chain = CertificateDer::pem_slice_iter(issued.chain.as_bytes())

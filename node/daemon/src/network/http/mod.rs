@@ -1,26 +1,25 @@
-//! HTTP requests from outside, to services by host and path.
+//! HTTP ingress: a reverse proxy that routes external requests to services by host and path.
 //!
-//! Any node takes them, on the addresses that its settings name, and hands them to a replica that is ready, wherever it
-//! runs. Which requests are for whom follows from the services' labels (`node::spec::routes`) and is in the picture
-//! of the moment. HTTP itself is hyper's, TLS rustls': here are the choice of the replica, what is passed on
-//! of a request, and what is done when a replica does not answer.
+//! Every node accepts requests on its configured addresses and forwards them to a ready replica on any host. Routes
+//! come from service labels (`node::spec::routes`) and are part of the desired network config. hyper implements HTTP
+//! and rustls implements TLS. This module handles load balancing, request rewriting and retries.
 //!
 //! ```text
-//! accept (this file), as places.rs and pace.rs allow -> certificates.rs and issued.rs, for HTTPS
-//!     -> forward.rs -> choice.rs: which route and replica -> head.rs and through.rs: what is passed on -> replicas.rs
+//! accept (this file), limited by limits.rs and timeouts.rs -> certificates.rs and issued.rs, for HTTPS
+//!     -> forward.rs -> routing.rs: route and replica -> head.rs and middleware.rs: rewriting -> replicas.rs
 //! ```
 
-mod answer;
+mod body;
 mod certificates;
-mod choice;
 mod forward;
 mod head;
 mod issued;
-mod pace;
+mod middleware;
 mod passwords;
 mod rates;
 mod replicas;
-mod through;
+mod routing;
+mod timeouts;
 
 use std::convert::Infallible;
 use std::io;
@@ -34,7 +33,7 @@ use http_body_util::BodyExt;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
-use node::io::network::picture::Picture;
+use node::io::network::config::DesiredNetworkConfig;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
@@ -43,123 +42,122 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
-use super::places::{Places, Seat};
+use super::limits::{ConnectionLimiter, ConnectionPermit};
 use crate::metrics::Requests;
-use answer::Until;
+use body::GuardedBody;
 pub use certificates::CertificateError;
-use certificates::Certificates;
+use certificates::CertificateStore;
 use forward::Forwarder;
-pub use issued::FromAuthority;
-use pace::{HEAD_DEADLINE, Pace, PacedStream};
+pub use issued::AcmeCertificates;
+use timeouts::{ConnectionTimer, HEAD_TIMEOUT, TimedStream};
 
-/// How long a connection over which nothing is under way is kept, where nothing is said: as long as Traefik does.
-pub const IDLE: Duration = Duration::from_secs(180);
-/// What a client that took too long is still given, to read what it was sent.
-const FAREWELL: Duration = Duration::from_secs(2);
-/// A client that says nothing for so long is asked whether it is still there.
-const SILENCE: Duration = Duration::from_secs(60);
-/// The largest head of a request, in bytes.
-const HEAD_BYTES: usize = 64 * 1024;
-/// When accepting fails, mostly for want of file descriptors, it is tried again after so long.
-const PAUSE: Duration = Duration::from_millis(200);
+/// Default timeout for idle connections, the same as Traefik's.
+pub const IDLE_TIMEOUT: Duration = Duration::from_secs(180);
+/// Grace period in which a timed-out client can still read data already sent.
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
+/// Idle time before TCP keepalive probes are sent to a client.
+const KEEPALIVE_TIME: Duration = Duration::from_secs(60);
+/// Maximum size of a request head, in bytes.
+const MAX_HEAD_BYTES: usize = 64 * 1024;
+/// Delay after a failed accept, which usually means that file descriptors have run out.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// Where requests are taken.
+/// Settings of the HTTP ingress.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Settings {
-    /// HTTP; none: not at all.
+    /// The HTTP listen address; `None` disables HTTP.
     pub plain: Option<SocketAddr>,
-    /// HTTPS; none: not at all.
+    /// The HTTPS listen address; `None` disables HTTPS.
     pub secure: Option<SocketAddr>,
-    /// A folder of certificates: see [`certificates`](self) on what belongs there.
+    /// The certificate directory, with `NAME.crt` and `NAME.key` PEM files.
     pub certificates: Option<PathBuf>,
-    /// An authority may issue certificates: HTTPS needs no folder.
+    /// Whether ACME is enabled, in which case HTTPS needs no certificate directory.
     pub acme: bool,
-    /// How long a connection of a client is kept while nothing is under way; none: [`IDLE`].
+    /// Timeout for idle client connections. Defaults to [`IDLE_TIMEOUT`].
     pub idle: Option<Duration>,
 }
 
-/// Why no requests are taken.
+/// Why the HTTP ingress could not start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     #[error(
-        "cannot take HTTP requests at {addr} ({source}): free the address, or choose another with --http or --https"
+        "cannot listen for HTTP requests on {addr} ({source}): free the address, or choose another with --http or --https"
     )]
     Listen { addr: SocketAddr, source: io::Error },
     #[error(transparent)]
     Certificates(#[from] CertificateError),
     #[error(
-        "HTTPS needs certificates: name their folder with --certificates, or an authority with --acme"
+        "HTTPS needs certificates: specify their directory with --certificates, or a CA with --acme"
     )]
     NoCertificates,
 }
 
-/// Takes requests until it is dropped.
+/// The HTTP ingress. Serves requests until dropped.
 #[derive(Debug)]
-pub struct Http {
+pub struct HttpIngress {
     tasks: JoinSet<()>,
     plain: Option<SocketAddr>,
     secure: Option<SocketAddr>,
     requests: Arc<Requests>,
 }
 
-impl Http {
-    /// Listens, and serves by the latest picture.
+impl HttpIngress {
+    /// Starts listening, and routes requests by the latest desired network config.
     ///
     /// # Errors
-    /// [`StartError`]; nothing is listened on then.
+    /// [`StartError`]. No listener remains open in that case.
     pub async fn start(
         settings: &Settings,
-        pictures: watch::Receiver<Arc<Picture>>,
-        authority: FromAuthority,
+        configs: watch::Receiver<Arc<DesiredNetworkConfig>>,
+        acme: AcmeCertificates,
     ) -> Result<Self, StartError> {
-        let folder = settings.certificates.as_deref();
-        let certificates = match (&settings.secure, folder) {
+        let dir = settings.certificates.as_deref();
+        let certificates = match (&settings.secure, dir) {
             (None, _) => None,
             (Some(_), None) if !settings.acme => return Err(StartError::NoCertificates),
-            (Some(_), _) => Some(Arc::new(Certificates::load(folder, authority.clone())?)),
+            (Some(_), _) => Some(Arc::new(CertificateStore::load(dir, acme.clone())?)),
         };
         let (plain, secure) = (listen(settings.plain).await?, listen(settings.secure).await?);
         let requests = Arc::new(Requests::default());
-        let forwarder =
-            Arc::new(Forwarder::new(pictures, authority.clone(), Arc::clone(&requests)));
-        let places = Arc::new(Places::new());
+        let forwarder = Arc::new(Forwarder::new(configs, acme.clone(), Arc::clone(&requests)));
+        let limiter = Arc::new(ConnectionLimiter::new());
         if plain.is_some() || secure.is_some() {
-            tracing::info!(connections = places.all(), "requests over HTTP are taken");
+            tracing::info!(connections = limiter.limit(), "accepting HTTP requests");
         }
-        let idle = settings.idle.unwrap_or(IDLE);
+        let idle = settings.idle.unwrap_or(IDLE_TIMEOUT);
         let bound = |listener: &Option<TcpListener>| listener.as_ref()?.local_addr().ok();
         let (plain_at, secure_at) = (bound(&plain), bound(&secure));
         let mut http = Self { tasks: JoinSet::new(), plain: plain_at, secure: secure_at, requests };
         if let Some(listener) = plain {
-            http.tasks.spawn(accept(listener, None, forwarder.clone(), places.clone(), idle));
+            http.tasks.spawn(accept(listener, None, forwarder.clone(), limiter.clone(), idle));
         }
         if let (Some(listener), Some(certificates)) = (secure, certificates) {
             let acceptor = TlsAcceptor::from(certificates.config());
             let provider = certificates.config().crypto_provider().clone();
-            http.tasks.spawn(authority.follow(provider));
-            http.tasks.spawn(accept(listener, Some(acceptor), forwarder, places, idle));
-            http.tasks.spawn(certificates::keep_fresh(certificates));
+            http.tasks.spawn(acme.watch_updates(provider));
+            http.tasks.spawn(accept(listener, Some(acceptor), forwarder, limiter, idle));
+            http.tasks.spawn(certificates::watch_directory(certificates));
         }
         Ok(http)
     }
 
-    /// What was answered so far.
+    /// Returns the request metrics.
     pub(crate) fn requests(&self) -> Arc<Requests> {
         Arc::clone(&self.requests)
     }
 
-    /// Takes no more requests, and lets go of its addresses before it returns.
-    pub async fn end(mut self) {
+    /// Stops serving. The listeners are closed before this returns.
+    pub async fn shutdown(mut self) {
         self.tasks.shutdown().await;
     }
 
-    /// Where HTTP is taken, with the port that the system chose.
+    /// Returns the bound HTTP address, including a port assigned by the system.
     #[must_use]
     pub fn plain(&self) -> Option<SocketAddr> {
         self.plain
     }
 
-    /// Where HTTPS is taken, with the port that the system chose.
+    /// Returns the bound HTTPS address, including a port assigned by the system.
     #[must_use]
     pub fn secure(&self) -> Option<SocketAddr> {
         self.secure
@@ -180,99 +178,100 @@ async fn accept(
     listener: TcpListener,
     tls: Option<TlsAcceptor>,
     forwarder: Arc<Forwarder>,
-    places: Arc<Places>,
+    limiter: Arc<ConnectionLimiter>,
     idle: Duration,
 ) {
-    // Its connections end with it.
+    // Dropping the set aborts all connections.
     let mut connections = JoinSet::new();
     loop {
-        let Some(place) = places.free().await else { return };
+        let Some(reserved) = limiter.acquire().await else { return };
         let (stream, client) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
-                tracing::warn!(%error, "cannot accept connections for HTTP at the moment");
-                tokio::time::sleep(PAUSE).await;
+                tracing::warn!(%error, "cannot accept an HTTP connection");
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 continue;
             }
         };
         while connections.try_join_next().is_some() {}
-        let Some(seat) = places.take(place, client.ip()) else {
-            tracing::debug!(%client, "an address has as many connections as one may have");
+        let Some(permit) = limiter.assign(reserved, client.ip()) else {
+            tracing::debug!(%client, "client has reached the per-address connection limit");
             continue;
         };
-        let pace = Arc::new(Pace::new(idle, places.clone()));
-        let visit = Visit { client, seat: Arc::new(seat), pace };
-        connections.spawn(connection(stream, visit, tls.clone(), forwarder.clone()));
+        let timer = Arc::new(ConnectionTimer::new(idle, limiter.clone()));
+        let conn = ClientConnection { client, permit: Arc::new(permit), timer };
+        connections.spawn(connection(stream, conn, tls.clone(), forwarder.clone()));
     }
 }
 
-/// One connection of a client.
-struct Visit {
+/// State of one client connection.
+struct ClientConnection {
     client: SocketAddr,
-    seat: Arc<Seat>,
-    pace: Arc<Pace>,
+    permit: Arc<ConnectionPermit>,
+    timer: Arc<ConnectionTimer>,
 }
 
 async fn connection(
     stream: TcpStream,
-    visit: Visit,
+    conn: ClientConnection,
     tls: Option<TlsAcceptor>,
     forwarder: Arc<Forwarder>,
 ) {
-    // What cannot be set is as the host has it.
+    // On failure the system defaults apply.
     let _ = stream.set_nodelay(true);
-    let _ = SockRef::from(&stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(SILENCE));
-    let client = visit.client;
+    let _ =
+        SockRef::from(&stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_TIME));
+    let client = conn.client;
     match tls {
-        None => serve(stream, visit, false, forwarder).await,
-        Some(tls) => match timeout(HEAD_DEADLINE, tls.accept(stream)).await {
-            Ok(Ok(stream)) => serve(stream, visit, true, forwarder).await,
+        None => serve(stream, conn, false, forwarder).await,
+        Some(tls) => match timeout(HEAD_TIMEOUT, tls.accept(stream)).await {
+            Ok(Ok(stream)) => serve(stream, conn, true, forwarder).await,
             Ok(Err(error)) => tracing::debug!(%client, %error, "a TLS handshake failed"),
-            Err(_) => tracing::debug!(%client, "a TLS handshake took too long"),
+            Err(_) => tracing::debug!(%client, "a TLS handshake timed out"),
         },
     }
 }
 
 async fn serve(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    visit: Visit,
+    conn: ClientConnection,
     secure: bool,
     forwarder: Arc<Forwarder>,
 ) {
-    let Visit { client, seat, pace } = visit;
-    let begins = pace.clone();
+    let ClientConnection { client, permit, timer } = conn;
+    let request_timer = timer.clone();
     let service = service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
-        let (forwarder, under_way) = (forwarder.clone(), begins.begin());
-        // What the connection may become keeps its place.
-        request.extensions_mut().insert(seat.clone());
+        let (forwarder, in_flight) = (forwarder.clone(), request_timer.begin());
+        // An upgraded connection keeps its permit.
+        request.extensions_mut().insert(permit.clone());
         async move {
-            let response = forwarder.answer(request, client, secure).await;
-            let until = |body| Until { body, end: None, _held: under_way };
-            Ok::<_, Infallible>(response.map(|body| until(body).boxed()))
+            let response = forwarder.handle(request, client, secure).await;
+            let guarded = |body| GuardedBody { body, abort: None, _guard: in_flight };
+            Ok::<_, Infallible>(response.map(|body| guarded(body).boxed()))
         }
     });
     let mut server = auto::Builder::new(TokioExecutor::new());
     server
         .http1()
         .timer(TokioTimer::new())
-        // `pace` knows what is the head of a request, and what only a pause.
+        // `ConnectionTimer` enforces this, since it can distinguish a slow request head from an idle connection.
         .header_read_timeout(None)
-        .max_buf_size(HEAD_BYTES)
+        .max_buf_size(MAX_HEAD_BYTES)
         .http2()
         .timer(TokioTimer::new())
-        .max_header_list_size(HEAD_BYTES as u32)
+        .max_header_list_size(MAX_HEAD_BYTES as u32)
         .keep_alive_interval(Some(Duration::from_secs(30)));
-    let stream = TokioIo::new(PacedStream { stream, pace: pace.clone() });
+    let stream = TokioIo::new(TimedStream { stream, timer: timer.clone() });
     let mut connection = pin!(server.serve_connection_with_upgrades(stream, service));
     let ended = tokio::select! {
         ended = connection.as_mut() => ended,
-        () = pace.over() => {
+        () = timer.expired() => {
             connection.as_mut().graceful_shutdown();
-            timeout(FAREWELL, connection).await.unwrap_or(Ok(()))
+            timeout(SHUTDOWN_GRACE, connection).await.unwrap_or(Ok(()))
         }
     };
-    // A client that breaks off is no news.
+    // Client disconnects are routine.
     if let Err(error) = ended {
-        tracing::debug!(%client, error, "a connection for HTTP ended early");
+        tracing::debug!(%client, error, "an HTTP connection closed prematurely");
     }
 }

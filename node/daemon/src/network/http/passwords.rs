@@ -1,7 +1,7 @@
-//! Whether a password is the one that a hash was made from, for the kinds of hashes that `htpasswd` writes.
+//! Verifies passwords against the hash formats that `htpasswd` writes.
 //!
-//! Some take long on purpose. So they are worked out beside what else this process does, few at once, and a password that was
-//! right is remembered as a digest under a key that this process alone has.
+//! Some formats are deliberately slow, so hashing runs on blocking threads with limited concurrency. A verified
+//! password is cached as an HMAC under a per-process key.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -15,33 +15,33 @@ use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use ring::hmac;
 use tokio::sync::Semaphore;
 
-/// Hashes that are worked out at the same time.
-const AT_ONCE: usize = 2;
-/// Passwords that are remembered; with more, all are worked out anew when they come.
-const KEPT: usize = 4096;
-/// bcrypt looks at no more of a password, with the zero byte that ends it.
+/// Maximum number of hashes computed concurrently.
+const MAX_CONCURRENT: usize = 2;
+/// Maximum number of cached passwords. The cache is cleared when it is full.
+const MAX_CACHED: usize = 4096;
+/// Maximum password length that bcrypt uses, including the terminating zero byte.
 const BCRYPT_BYTES: usize = 72;
 
-pub(super) struct Passwords {
+pub(super) struct PasswordVerifier {
     key: hmac::Key,
-    free: Arc<Semaphore>,
-    right: Mutex<BTreeSet<Vec<u8>>>,
+    permits: Arc<Semaphore>,
+    verified: Mutex<BTreeSet<Vec<u8>>>,
 }
 
-impl Default for Passwords {
+impl Default for PasswordVerifier {
     fn default() -> Self {
         let key: [u8; 32] = rand::random();
         Self {
             key: hmac::Key::new(hmac::HMAC_SHA256, &key),
-            free: Arc::new(Semaphore::new(AT_ONCE)),
-            right: Mutex::default(),
+            permits: Arc::new(Semaphore::new(MAX_CONCURRENT)),
+            verified: Mutex::default(),
         }
     }
 }
 
-impl Passwords {
-    /// Whether the user has this password. For somebody who is not known it takes as long as for others.
-    pub(super) async fn fits(
+impl PasswordVerifier {
+    /// Verifies a user's password. An unknown user takes as long as a known user.
+    pub(super) async fn verify(
         &self,
         users: &BTreeMap<String, String>,
         name: &str,
@@ -51,71 +51,71 @@ impl Passwords {
         let Some(hash) = known.or_else(|| users.values().next()).cloned() else { return false };
         let text = [hash.as_bytes(), &[0], password].concat();
         let tag = hmac::sign(&self.key, &text).as_ref().to_vec();
-        // Whoever held the lock left a whole set behind.
-        let right = || self.right.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
-        if right().contains(&tag) {
+        // The set is always consistent, so poisoning is harmless.
+        let verified = || self.verified.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
+        if verified().contains(&tag) {
             return known.is_some();
         }
-        let Ok(place) = self.free.clone().acquire_owned().await else { return false };
+        let Ok(permit) = self.permits.clone().acquire_owned().await else { return false };
         let password = password.to_vec();
-        let worked_out = tokio::task::spawn_blocking(move || {
-            let _place = place;
-            is_made_from(&hash, &password)
+        let hashing = tokio::task::spawn_blocking(move || {
+            let _permit = permit;
+            matches_hash(&hash, &password)
         });
-        let fits = worked_out.await.unwrap_or(false) && known.is_some();
-        if fits {
-            let mut right = right();
-            if right.len() >= KEPT {
-                right.clear();
+        let is_valid = hashing.await.unwrap_or(false) && known.is_some();
+        if is_valid {
+            let mut verified = verified();
+            if verified.len() >= MAX_CACHED {
+                verified.clear();
             }
-            right.insert(tag);
+            verified.insert(tag);
         }
-        fits
+        is_valid
     }
 }
 
-fn is_made_from(hash: &str, password: &[u8]) -> bool {
-    let (made, wanted) = if let Some(wanted) = hash.strip_prefix("{SHA}") {
-        (STANDARD.encode(digest(&SHA1_FOR_LEGACY_USE_ONLY, password)).into_bytes(), wanted)
-    } else if let Some((salt, wanted)) =
+fn matches_hash(hash: &str, password: &[u8]) -> bool {
+    let (computed, expected) = if let Some(expected) = hash.strip_prefix("{SHA}") {
+        (STANDARD.encode(digest(&SHA1_FOR_LEGACY_USE_ONLY, password)).into_bytes(), expected)
+    } else if let Some((salt, expected)) =
         hash.strip_prefix("$apr1$").and_then(|rest| rest.split_once('$'))
     {
-        (apr1(password, salt.as_bytes()), wanted)
+        (apr1(password, salt.as_bytes()), expected)
     } else {
-        let Some((made, wanted)) = bcrypt(hash, password) else { return false };
-        return same(&made, &wanted);
+        let Some((computed, expected)) = bcrypt(hash, password) else { return false };
+        return constant_time_eq(&computed, &expected);
     };
-    same(&made, wanted.as_bytes())
+    constant_time_eq(&computed, expected.as_bytes())
 }
 
-/// Takes as long wherever they differ.
-fn same(one: &[u8], other: &[u8]) -> bool {
+/// Compares in constant time.
+fn constant_time_eq(one: &[u8], other: &[u8]) -> bool {
     let differ = one.iter().zip(other).fold(0, |differ, (one, other)| differ | (one ^ other));
     one.len() == other.len() && differ == 0
 }
 
-/// What bcrypt makes of the password, and what it should be. None: that is no such hash.
+/// Returns the computed and the expected bcrypt digest, or `None` if `hash` is not a bcrypt hash.
 fn bcrypt(hash: &str, password: &[u8]) -> Option<(Vec<u8>, Vec<u8>)> {
     let mut parts = hash.split('$').skip(2);
     let cost: u32 = parts.next()?.parse().ok().filter(|cost| *cost < 32)?;
-    let (salt, wanted) = parts.next()?.split_at_checked(22)?;
+    let (salt, expected) = parts.next()?.split_at_checked(22)?;
     let config = GeneralPurposeConfig::new()
         .with_encode_padding(false)
         .with_decode_padding_mode(base64::engine::DecodePaddingMode::RequireNone)
         .with_decode_allow_trailing_bits(true);
     let letters = GeneralPurpose::new(&alphabet::BCRYPT, config);
     let salt: [u8; 16] = letters.decode(salt).ok()?.try_into().ok()?;
-    let wanted = letters.decode(wanted).ok()?;
-    let mut ended = password.to_vec();
-    ended.push(0);
-    ended.truncate(BCRYPT_BYTES);
-    let mut made = bcrypt::bcrypt(cost, salt, &ended).to_vec();
-    // The last byte is not part of what is written.
-    made.truncate(23);
-    Some((made, wanted))
+    let expected = letters.decode(expected).ok()?;
+    let mut terminated = password.to_vec();
+    terminated.push(0);
+    terminated.truncate(BCRYPT_BYTES);
+    let mut computed = bcrypt::bcrypt(cost, salt, &terminated).to_vec();
+    // The encoded hash omits the last byte.
+    computed.truncate(23);
+    Some((computed, expected))
 }
 
-/// Apache's own way to hash with MD5, a thousand times over.
+/// Computes Apache's apr1 hash, which is 1,000 rounds of MD5.
 fn apr1(password: &[u8], salt: &[u8]) -> Vec<u8> {
     let of = |parts: &[&[u8]]| -> [u8; 16] { Md5::digest(parts.concat()).into() };
     let inner = of(&[password, salt, password]);
@@ -134,11 +134,11 @@ fn apr1(password: &[u8], salt: &[u8]) -> Vec<u8> {
         let middle: &[u8] = if round % 7 == 0 { &[] } else { password };
         last = of(&[first, salt, middle, end]);
     }
-    written(&last)
+    encode_apr1(&last)
 }
 
-/// The letters for a digest, in Apache's order.
-fn written(digest: &[u8; 16]) -> Vec<u8> {
+/// Encodes a digest with apr1's alphabet and byte order.
+fn encode_apr1(digest: &[u8; 16]) -> Vec<u8> {
     const LETTERS: &[u8; 64] = b"./0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
     const ORDER: [[usize; 3]; 5] = [[0, 6, 12], [1, 7, 13], [2, 8, 14], [3, 9, 15], [4, 10, 5]];
     let mut out = Vec::with_capacity(22);
@@ -161,34 +161,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn passwords_fit_their_hashes_and_no_others() {
+    fn only_the_correct_password_matches_a_hash() {
         for (password, hash) in [
             ("test", "$apr1$H6uskkkW$IgXLP6ewTrSuBkTrqE8wj/"),
             ("test2", "$apr1$d9hr9HBB$4HxwgUir3HP4EsggP/QNo0"),
             ("test", "{SHA}qUqP5cyxm6YcTAhz05Hph5gvu9M="),
             ("a", "$2a$06$m0CrhHm10qJ3lXRY.5zDGO3rS2KdeeWLuGmsfGlMfOxih58VYVfxe"),
         ] {
-            assert!(is_made_from(hash, password.as_bytes()), "{hash}");
-            assert!(!is_made_from(hash, b"b") && !is_made_from(hash, b""), "{hash}");
+            assert!(matches_hash(hash, password.as_bytes()), "{hash}");
+            assert!(!matches_hash(hash, b"b") && !matches_hash(hash, b""), "{hash}");
         }
         for broken in ["", "$2a$", "$2a$99$x", "$2a$06$m0Crh", "$apr1$x", "plain", "{SHA}"] {
-            assert!(!is_made_from(broken, b"plain"), "{broken}");
+            assert!(!matches_hash(broken, b"plain"), "{broken}");
         }
     }
 
     #[tokio::test]
-    async fn only_the_users_own_password_fits_also_when_it_was_right_before() {
-        let passwords = Passwords::default();
+    async fn cached_password_is_not_valid_for_other_users() {
+        let passwords = PasswordVerifier::default();
         let hash = |hash: &str| hash.to_owned();
         let users = BTreeMap::from([
             (hash("a"), hash("$apr1$H6uskkkW$IgXLP6ewTrSuBkTrqE8wj/")),
             (hash("b"), hash("$apr1$d9hr9HBB$4HxwgUir3HP4EsggP/QNo0")),
         ]);
         for _ in 0..2 {
-            assert!(passwords.fits(&users, "a", b"test").await);
-            assert!(!passwords.fits(&users, "b", b"test").await);
-            assert!(!passwords.fits(&users, "nobody", b"test").await);
+            assert!(passwords.verify(&users, "a", b"test").await);
+            assert!(!passwords.verify(&users, "b", b"test").await);
+            assert!(!passwords.verify(&users, "nobody", b"test").await);
         }
-        assert_eq!(passwords.right.lock().unwrap().len(), 1);
+        assert_eq!(passwords.verified.lock().unwrap().len(), 1);
     }
 }

@@ -1,97 +1,96 @@
-//! How many requests each source has sent lately, and has under way, for the routes that limit it. Each node counts what it
-//! takes itself.
+//! Per-source rate limits (token buckets) and in-flight limits for routes. Each node counts only the requests that it
+//! receives.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use membership::id::ServiceId;
-use node::spec::routes::middleware::Rate;
+use node::spec::routes::middleware::RateLimit;
 use tokio::time::Instant;
 
-/// Sources that are remembered. With more those go that could send as much as if they were new; and where that frees
-/// nothing, all.
-const KEPT: usize = 65_536;
+/// Maximum number of token buckets. At the limit, full buckets are dropped; if there are none, all buckets are.
+const MAX_BUCKETS: usize = 65_536;
 
-/// The service, its route, which of the route's middlewares, and the source.
-pub(super) type Whose = (ServiceId, String, usize, String);
+/// The service, the route name, the middleware's index in the route, and the source.
+pub(super) type LimitKey = (ServiceId, String, usize, String);
 
 #[derive(Default)]
-pub(super) struct Rates {
+pub(super) struct RateLimiter {
     counts: Mutex<Counts>,
 }
 
 #[derive(Default)]
 struct Counts {
-    buckets: BTreeMap<Whose, Bucket>,
-    under_way: BTreeMap<Whose, u64>,
+    buckets: BTreeMap<LimitKey, Bucket>,
+    in_flight: BTreeMap<LimitKey, u64>,
 }
 
-/// Requests that may still be sent, at a time.
+/// A token bucket, with `left` tokens as of `at`.
 struct Bucket {
     left: f64,
     at: Instant,
-    /// When it is full again.
+    /// When the bucket will be full again.
     full: Instant,
 }
 
-/// Counts a request as under way until it is dropped.
-pub(super) struct UnderWay(Arc<Rates>, Whose);
+/// Counts a request as in flight until dropped.
+pub(super) struct InFlightGuard(Arc<RateLimiter>, LimitKey);
 
-impl Rates {
+impl RateLimiter {
     fn counts(&self) -> MutexGuard<'_, Counts> {
-        // Counts are whole between any two statements.
+        // The counts are consistent after every statement, so poisoning is harmless.
         self.counts.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 
-    /// Takes a request as sent now; or says how long to wait before the next.
-    pub(super) fn take(&self, whose: Whose, rate: &Rate) -> Result<(), Duration> {
+    /// Takes a token for a request, or returns the time until the next token.
+    pub(super) fn take(&self, key: LimitKey, rate: &RateLimit) -> Result<(), Duration> {
         if rate.average == 0 {
             return Ok(());
         }
         let (now, burst) = (Instant::now(), rate.burst as f64);
-        let each = Duration::from_millis(rate.period_ms).div_f64(rate.average as f64);
-        let each = each.max(Duration::from_nanos(1));
+        let interval = Duration::from_millis(rate.period_ms).div_f64(rate.average as f64);
+        let interval = interval.max(Duration::from_nanos(1));
         let buckets = &mut self.counts().buckets;
-        if buckets.len() >= KEPT && !buckets.contains_key(&whose) {
+        if buckets.len() >= MAX_BUCKETS && !buckets.contains_key(&key) {
             buckets.retain(|_, bucket| bucket.full > now);
-            if buckets.len() >= KEPT {
+            if buckets.len() >= MAX_BUCKETS {
                 buckets.clear();
             }
         }
-        let bucket = buckets.entry(whose).or_insert(Bucket { left: burst, at: now, full: now });
-        let came = now.duration_since(bucket.at).as_secs_f64() / each.as_secs_f64();
-        let left = (bucket.left + came).min(burst);
+        let bucket = buckets.entry(key).or_insert(Bucket { left: burst, at: now, full: now });
+        let refilled = now.duration_since(bucket.at).as_secs_f64() / interval.as_secs_f64();
+        let left = (bucket.left + refilled).min(burst);
         if left < 1.0 {
-            return Err(each.mul_f64(1.0 - left));
+            return Err(interval.mul_f64(1.0 - left));
         }
         let left = left - 1.0;
-        // A time that no clock reaches is as good as one that is far away.
-        let full = Duration::try_from_secs_f64(each.as_secs_f64() * (burst - left));
+        // Cap at one year to avoid overflowing `Instant`.
+        let full = Duration::try_from_secs_f64(interval.as_secs_f64() * (burst - left));
         let full = now + full.unwrap_or(Duration::MAX).min(Duration::from_secs(31_536_000));
         *bucket = Bucket { left, at: now, full };
         Ok(())
     }
 
-    /// None: the source has as many under way as it may.
-    pub(super) fn begin(self: &Arc<Self>, whose: Whose, amount: u64) -> Option<UnderWay> {
+    /// Starts a request. Returns `None` if the source has reached its in-flight limit.
+    pub(super) fn begin(self: &Arc<Self>, key: LimitKey, amount: u64) -> Option<InFlightGuard> {
         let mut counts = self.counts();
-        let present = counts.under_way.get(&whose).copied().unwrap_or_default();
+        let present = counts.in_flight.get(&key).copied().unwrap_or_default();
         if present >= amount {
             return None;
         }
-        counts.under_way.insert(whose.clone(), present + 1);
-        Some(UnderWay(self.clone(), whose))
+        counts.in_flight.insert(key.clone(), present + 1);
+        Some(InFlightGuard(self.clone(), key))
     }
 }
 
-impl Drop for UnderWay {
+impl Drop for InFlightGuard {
     fn drop(&mut self) {
         let mut counts = self.0.counts();
-        if let Some(count) = counts.under_way.get_mut(&self.1) {
+        if let Some(count) = counts.in_flight.get_mut(&self.1) {
             *count -= 1;
             if *count == 0 {
-                counts.under_way.remove(&self.1);
+                counts.in_flight.remove(&self.1);
             }
         }
     }
@@ -99,21 +98,22 @@ impl Drop for UnderWay {
 
 #[cfg(test)]
 mod tests {
-    use node::spec::routes::middleware::Source;
+    use node::spec::routes::middleware::SourceCriterion;
 
     use super::*;
 
-    fn whose(source: &str) -> Whose {
+    fn key(source: &str) -> LimitKey {
         (ServiceId(1), "r".to_owned(), 0, source.to_owned())
     }
 
     #[tokio::test(start_paused = true)]
     async fn each_source_has_its_own_rate() {
-        let rates = Rates::default();
-        let rate = Rate { average: 2, period_ms: 1_000, burst: 3, source: Source::Address };
-        let sent = |source| (0..9).filter(|_| rates.take(whose(source), &rate).is_ok()).count();
+        let rates = RateLimiter::default();
+        let rate =
+            RateLimit { average: 2, period_ms: 1_000, burst: 3, source: SourceCriterion::Address };
+        let sent = |source| (0..9).filter(|_| rates.take(key(source), &rate).is_ok()).count();
         assert_eq!((sent("a"), sent("b")), (3, 3));
-        assert_eq!(rates.take(whose("a"), &rate), Err(Duration::from_millis(500)));
+        assert_eq!(rates.take(key("a"), &rate), Err(Duration::from_millis(500)));
         tokio::time::advance(Duration::from_millis(1_000)).await;
         assert_eq!(sent("a"), 2);
         tokio::time::advance(Duration::from_secs(60)).await;
@@ -121,13 +121,13 @@ mod tests {
     }
 
     #[test]
-    fn what_has_ended_makes_room() {
-        let rates = Arc::new(Rates::default());
-        let first = rates.begin(whose("a"), 1);
-        assert!(first.is_some() && rates.begin(whose("a"), 1).is_none());
-        assert!(rates.begin(whose("b"), 1).is_some());
+    fn finished_request_frees_in_flight_capacity() {
+        let rates = Arc::new(RateLimiter::default());
+        let first = rates.begin(key("a"), 1);
+        assert!(first.is_some() && rates.begin(key("a"), 1).is_none());
+        assert!(rates.begin(key("b"), 1).is_some());
         drop(first);
-        assert!(rates.begin(whose("a"), 1).is_some());
-        assert!(rates.counts().under_way.is_empty());
+        assert!(rates.begin(key("a"), 1).is_some());
+        assert!(rates.counts().in_flight.is_empty());
     }
 }

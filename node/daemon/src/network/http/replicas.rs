@@ -1,7 +1,7 @@
-//! Connections to replicas, and one request over one of them.
+//! The HTTP client and connection pool for requests to replicas.
 //!
-//! Those over which nothing is under way are kept for a moment. A replica may close one just when a request is sent over it:
-//! nobody knows then whether the request was read, and a second try takes a connection of its own.
+//! Idle connections are kept briefly. A replica may close one just as a request is sent. It is then unknown whether the
+//! request was read, and the retry uses a new connection.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddrV4};
@@ -20,140 +20,140 @@ use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use membership::id::ServiceId;
-use node::io::network::picture::Picture;
+use node::io::network::config::DesiredNetworkConfig;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use crate::causes::with_causes;
+use crate::error_chain::with_causes;
 
-/// How long a replica may take to accept a connection.
-const CONNECT_DEADLINE: Duration = Duration::from_secs(2);
-/// Connections to a replica that nobody uses are kept for so long: less than the servers do that close them soonest (Node.js
-/// and Uvicorn after 5 s), since a request that meets the end may not always be repeated.
-const KEPT: Duration = Duration::from_secs(4);
-/// A replica that says nothing is asked whether it is there after so long, so often, and so many times.
-const SILENCE: Duration = Duration::from_secs(15);
-const ASKED_EVERY: Duration = Duration::from_secs(5);
-const ASKED_TIMES: u32 = 3;
+/// Timeout for connecting to a replica.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Idle timeout for pooled connections. It is below the shortest common server timeout (5 s in Node.js and Uvicorn),
+/// because a request that races with the close cannot always be retried.
+const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(4);
+/// TCP keepalive settings for replica connections: idle time, probe interval and probe count.
+const KEEPALIVE_TIME: Duration = Duration::from_secs(15);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
+const KEEPALIVE_RETRIES: u32 = 3;
 
-/// What goes out: what came in, or nothing, which can be sent again.
+/// The outgoing body: either the client's body, or an empty body that can be resent.
 pub(super) type Outgoing = Either<Incoming, Empty<Bytes>>;
 
-/// Why there is no answer.
+/// Why a replica did not respond.
 #[derive(Debug)]
-pub(super) struct Silence {
-    /// It did not even take a connection.
+pub(super) struct UpstreamError {
+    /// The connection could not be established, or the replica no longer exists.
     pub(super) unreachable: bool,
     pub(super) why: String,
 }
 
-pub(super) struct Replicas {
-    pictures: watch::Receiver<Arc<Picture>>,
+pub(super) struct ReplicaClient {
+    configs: watch::Receiver<Arc<DesiredNetworkConfig>>,
     http1: Client<HttpConnector, Outgoing>,
-    /// Keeps no connection.
-    anew: Client<HttpConnector, Outgoing>,
-    /// One connection for each replica that speaks HTTP/2: it carries any number of requests.
+    /// A client without connection pooling.
+    unpooled: Client<HttpConnector, Outgoing>,
+    /// One multiplexed connection per HTTP/2 replica.
     http2: Mutex<BTreeMap<SocketAddrV4, http2::SendRequest<Outgoing>>>,
 }
 
-impl Replicas {
-    pub(super) fn new(pictures: watch::Receiver<Arc<Picture>>) -> Self {
-        let client = |kept| {
+impl ReplicaClient {
+    pub(super) fn new(configs: watch::Receiver<Arc<DesiredNetworkConfig>>) -> Self {
+        let client = |max_idle| {
             let mut connector = HttpConnector::new();
-            connector.set_connect_timeout(Some(CONNECT_DEADLINE));
+            connector.set_connect_timeout(Some(CONNECT_TIMEOUT));
             connector.set_nodelay(true);
-            connector.set_keepalive(Some(SILENCE));
-            connector.set_keepalive_interval(Some(ASKED_EVERY));
-            connector.set_keepalive_retries(Some(ASKED_TIMES));
+            connector.set_keepalive(Some(KEEPALIVE_TIME));
+            connector.set_keepalive_interval(Some(KEEPALIVE_INTERVAL));
+            connector.set_keepalive_retries(Some(KEEPALIVE_RETRIES));
             Client::builder(TokioExecutor::new())
                 .pool_timer(TokioTimer::new())
-                .pool_idle_timeout(KEPT)
-                .pool_max_idle_per_host(kept)
+                .pool_idle_timeout(POOL_IDLE_TIMEOUT)
+                .pool_max_idle_per_host(max_idle)
                 .build(connector)
         };
-        Self { pictures, http1: client(usize::MAX), anew: client(0), http2: Mutex::default() }
+        Self { configs, http1: client(usize::MAX), unpooled: client(0), http2: Mutex::default() }
     }
 
-    /// Sends a request; `anew`: over a connection that nobody has used.
-    pub(super) async fn ask(
+    /// Sends a request, over a new connection if `fresh` is set.
+    pub(super) async fn send(
         &self,
         service: ServiceId,
         replica: SocketAddrV4,
         request: Request<Outgoing>,
-        anew: bool,
-    ) -> Result<Response<Incoming>, Silence> {
-        let asked = async {
+        fresh: bool,
+    ) -> Result<Response<Incoming>, UpstreamError> {
+        let sending = async {
             if request.version() == Version::HTTP_2 {
-                let mut sender = self.http2_sender(replica, anew).await?;
-                return sender.send_request(request).await.map_err(|error| silence(&error));
+                let mut sender = self.http2_sender(replica, fresh).await?;
+                return sender.send_request(request).await.map_err(|error| upstream_error(&error));
             }
-            let client = if anew { &self.anew } else { &self.http1 };
+            let client = if fresh { &self.unpooled } else { &self.http1 };
             client.request(request).await.map_err(|error| {
                 let unreachable = error.is_connect();
-                Silence { unreachable, ..silence(&error) }
+                UpstreamError { unreachable, ..upstream_error(&error) }
             })
         };
         tokio::select! {
-            answer = asked => answer,
-            () = self.gone(service, *replica.ip()) => {
-                Err(Silence { unreachable: true, why: "its host is gone, or it ended".to_owned() })
+            answer = sending => answer,
+            () = self.wait_until_removed(service, *replica.ip()) => {
+                Err(UpstreamError { unreachable: true, why: "the replica exited or its host is down".to_owned() })
             }
         }
     }
 
-    /// Waits until a replica is no longer among those of its service. A host that crashed says nothing itself.
-    pub(super) fn gone(
+    /// Waits until a replica is removed from its service's backends. A crashed host does not close its connections.
+    pub(super) fn wait_until_removed(
         &self,
         service: ServiceId,
         replica: Ipv4Addr,
     ) -> impl Future<Output = ()> + Send + Sync + use<> {
-        let mut pictures = self.pictures.clone();
-        let is_gone = move |picture: &Arc<Picture>| {
-            let mut routes = picture.routes.iter().filter(|one| one.service == service).peekable();
-            // Of a service without routes nothing is known: what is under way goes on.
+        let mut configs = self.configs.clone();
+        let is_gone = move |config: &Arc<DesiredNetworkConfig>| {
+            let mut routes = config.routes.iter().filter(|one| one.service == service).peekable();
+            // The backends of a service without routes are unknown, so let in-flight requests continue.
             routes.peek().is_some()
                 && !routes.any(|one| one.backends.iter().any(|one| one.address == replica))
         };
         async move {
-            // Without pictures nobody knows better.
-            if pictures.wait_for(is_gone).await.is_err() {
+            // Without config updates, assume that the replica still exists.
+            if configs.wait_for(is_gone).await.is_err() {
                 std::future::pending::<()>().await;
             }
         }
     }
 
     fn senders(&self) -> MutexGuard<'_, BTreeMap<SocketAddrV4, http2::SendRequest<Outgoing>>> {
-        // Whoever held the lock left a whole map behind.
+        // The map is always consistent, so poisoning is harmless.
         self.http2.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 
     async fn http2_sender(
         &self,
         replica: SocketAddrV4,
-        anew: bool,
-    ) -> Result<http2::SendRequest<Outgoing>, Silence> {
+        fresh: bool,
+    ) -> Result<http2::SendRequest<Outgoing>, UpstreamError> {
         let known = self.senders().get(&replica).filter(|one| !one.is_closed()).cloned();
-        if let Some(known) = known.filter(|_| !anew) {
+        if let Some(known) = known.filter(|_| !fresh) {
             return Ok(known);
         }
-        let unreachable = |why: String| Silence { unreachable: true, why };
-        let stream = timeout(CONNECT_DEADLINE, TcpStream::connect(replica))
+        let unreachable = |why: String| UpstreamError { unreachable: true, why };
+        let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect(replica))
             .await
-            .map_err(|_| unreachable("it did not take the connection".to_owned()))?
+            .map_err(|_| unreachable("connection timed out".to_owned()))?
             .map_err(|error| unreachable(error.to_string()))?;
-        // What cannot be set is as the host has it.
+        // On failure the system defaults apply.
         let _ = stream.set_nodelay(true);
-        let alive = TcpKeepalive::new().with_time(SILENCE).with_interval(ASKED_EVERY);
-        let _ = SockRef::from(&stream).set_tcp_keepalive(&alive.with_retries(ASKED_TIMES));
+        let alive = TcpKeepalive::new().with_time(KEEPALIVE_TIME).with_interval(KEEPALIVE_INTERVAL);
+        let _ = SockRef::from(&stream).set_tcp_keepalive(&alive.with_retries(KEEPALIVE_RETRIES));
         let (sender, connection) = http2::Builder::new(TokioExecutor::new())
             .timer(TokioTimer::new())
             .handshake(TokioIo::new(stream))
             .await
-            .map_err(|error| silence(&error))?;
+            .map_err(|error| upstream_error(&error))?;
         tokio::spawn(async move {
-            // Those who asked hear of it themselves.
+            // Errors are reported through the individual requests.
             let _ = connection.await;
         });
         let mut senders = self.senders();
@@ -163,12 +163,12 @@ impl Replicas {
     }
 }
 
-fn silence(error: &(dyn std::error::Error + 'static)) -> Silence {
-    Silence { unreachable: false, why: with_causes(error) }
+fn upstream_error(error: &(dyn std::error::Error + 'static)) -> UpstreamError {
+    UpstreamError { unreachable: false, why: with_causes(error) }
 }
 
-/// The request as it goes to a replica. Over HTTP/2 the host that the client asked for is a part of the address.
-pub(super) fn addressed(
+/// Builds the request for a replica. With HTTP/2, the requested host moves into the URI.
+pub(super) fn build_request(
     head: &Parts,
     replica: SocketAddrV4,
     body: Outgoing,

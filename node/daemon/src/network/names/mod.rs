@@ -1,11 +1,11 @@
-//! The name server of this host's containers.
+//! The DNS server for this host's containers.
 //!
-//! It answers on this host's own address of each network, where containers are told to ask. What a name means is
-//! decided by the core (`node::network::names`), from the picture of the moment, so an answer is never older than what
-//! this node believes; answers may not be kept, for the same reason. Names of nobody here go to the host's own
-//! resolvers. A container's second name server is another host's, so that names resolve while this process is away.
+//! It listens on this host's address in each network, which containers use as their name server. The core resolves
+//! names (`node::network::names`) from the current desired network config, and responses have a TTL of zero, so they
+//! are never staler than this node's view. Other names are forwarded to the host's resolvers. A container's second name
+//! server is on another host, so names still resolve while this process is down.
 
-mod answer;
+mod handler;
 mod upstream;
 
 use std::collections::BTreeMap;
@@ -16,74 +16,79 @@ use std::time::Duration;
 
 use hickory_server::Server;
 use membership::id::NetworkId;
-use node::io::network::picture::Picture;
+use node::io::network::config::DesiredNetworkConfig;
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::sync::watch;
 
-use answer::Answers;
+use handler::DnsHandler;
 pub use upstream::Upstream;
 
-/// Where containers expect a name server.
-pub const PORT: u16 = node::io::network::devices::NAMES_PORT;
-/// A connection on which nobody asked anything for so long is closed.
-const IDLE: Duration = Duration::from_secs(10);
-/// Answers that wait for a client of one connection to read them.
-const ANSWERS_WAITING: usize = 32;
-/// A port that was taken is tried again after so long, as long as the picture wants it.
-const AGAIN: Duration = Duration::from_secs(5);
+/// The port on which containers expect a name server.
+pub const PORT: u16 = node::io::network::devices::DNS_PORT;
+/// Idle timeout for TCP connections.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Number of responses buffered per TCP connection.
+const RESPONSE_BUFFER: usize = 32;
+/// Interval between attempts to bind a port that is in use.
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Answers on the addresses that the picture says are this host's, until the sender of pictures is gone.
+/// Serves DNS on this host's addresses in the desired network config, until the config channel closes.
 ///
-/// An address that cannot be listened on is said once and tried again; the others are served.
-pub async fn serve(mut pictures: watch::Receiver<Arc<Picture>>, port: u16, upstream: Upstream) {
+/// A bind failure is logged once and retried. The other addresses are still served.
+pub async fn serve(
+    mut configs: watch::Receiver<Arc<DesiredNetworkConfig>>,
+    port: u16,
+    upstream: Upstream,
+) {
     let upstream = Arc::new(upstream);
-    let mut serving: BTreeMap<(NetworkId, Ipv4Addr), Server<Answers>> = BTreeMap::new();
+    let mut serving: BTreeMap<(NetworkId, Ipv4Addr), Server<DnsHandler>> = BTreeMap::new();
     let mut failing: BTreeMap<(NetworkId, Ipv4Addr), String> = BTreeMap::new();
     loop {
-        let picture = pictures.borrow_and_update().clone();
-        let wanted = |network: NetworkId, address: Ipv4Addr| {
-            picture.networks.get(&network).is_some_and(|one| one.gateway == address)
+        let config = configs.borrow_and_update().clone();
+        let is_desired = |network: NetworkId, address: Ipv4Addr| {
+            config.networks.get(&network).is_some_and(|one| one.gateway == address)
         };
-        // A server that is dropped lets go of its sockets.
-        serving.retain(|(network, address), _| wanted(*network, *address));
-        failing.retain(|(network, address), _| wanted(*network, *address));
-        for (&network, one) in &picture.networks {
-            let place = (network, one.gateway);
-            if serving.contains_key(&place) {
+        // Dropping a server closes its sockets.
+        serving.retain(|(network, address), _| is_desired(*network, *address));
+        failing.retain(|(network, address), _| is_desired(*network, *address));
+        for (&network, one) in &config.networks {
+            let key = (network, one.gateway);
+            if serving.contains_key(&key) {
                 continue;
             }
-            let mut server = Server::new(Answers::new(network, pictures.clone(), upstream.clone()));
+            let mut server =
+                Server::new(DnsHandler::new(network, configs.clone(), upstream.clone()));
             match listen(SocketAddrV4::new(one.gateway, port)) {
                 Ok((datagrams, connections)) => {
                     server.register_socket(datagrams);
-                    server.register_listener(connections, IDLE, ANSWERS_WAITING);
-                    serving.insert(place, server);
-                    failing.remove(&place);
+                    server.register_listener(connections, IDLE_TIMEOUT, RESPONSE_BUFFER);
+                    serving.insert(key, server);
+                    failing.remove(&key);
                 }
                 Err(error) => {
                     let error = error.to_string();
-                    if failing.get(&place) != Some(&error) {
+                    if failing.get(&key) != Some(&error) {
                         tracing::warn!(
                             network = one.name,
                             address = %one.gateway,
                             port,
                             error,
-                            "cannot answer name queries of this host's containers on this network: names of services \
-                             resolve there only by way of other hosts. Free the port; it is tried again every {} s",
-                            AGAIN.as_secs()
+                            "cannot serve DNS to this host's containers on this network: service names \
+                             resolve only through other hosts. Free the port; retrying every {} s",
+                            RETRY_INTERVAL.as_secs()
                         );
-                        failing.insert(place, error);
+                        failing.insert(key, error);
                     }
                 }
             }
         }
-        let changed = pictures.changed();
+        let changed = configs.changed();
         let changed = if failing.is_empty() {
             changed.await.is_ok()
         } else {
-            tokio::time::timeout(AGAIN, changed).await.is_ok_and(|changed| changed.is_ok())
-                || pictures.has_changed().is_ok()
+            tokio::time::timeout(RETRY_INTERVAL, changed).await.is_ok_and(|changed| changed.is_ok())
+                || configs.has_changed().is_ok()
         };
         if !changed {
             return;
@@ -91,8 +96,8 @@ pub async fn serve(mut pictures: watch::Receiver<Arc<Picture>>, port: u16, upstr
     }
 }
 
-/// The address may come later than the picture that names it, and go for a moment when a bridge is mended, so it need
-/// not be there yet.
+/// Binds with `IP_FREEBIND`, because the address may be assigned after the config arrives and may vanish briefly while
+/// a bridge is repaired.
 fn listen(address: SocketAddrV4) -> io::Result<(UdpSocket, TcpListener)> {
     let open = |kind, protocol| -> io::Result<Socket> {
         let socket = Socket::new(Domain::IPV4, kind, Some(protocol))?;
@@ -104,7 +109,7 @@ fn listen(address: SocketAddrV4) -> io::Result<(UdpSocket, TcpListener)> {
     let datagrams = open(Type::DGRAM, Protocol::UDP)?;
     datagrams.bind(&address)?;
     let connections = open(Type::STREAM, Protocol::TCP)?;
-    // A process that was replaced leaves connections behind which are still being closed.
+    // The previous process may have left connections that are still closing.
     connections.set_reuse_address(true)?;
     connections.bind(&address)?;
     connections.listen(128)?;

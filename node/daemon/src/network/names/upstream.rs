@@ -1,9 +1,8 @@
-//! Who is asked for names that no network here knows: the resolvers that a container's service names (`--dns`), or else
-//! the host's own.
+//! Forwards queries for external names to the resolvers of the container's service (`--dns`), or else to the host's.
 //!
-//! They are asked in the order in which they are written, and the first that knows whether there is such a name has the last
-//! word: people write an internal server before a public one, which would say that there is no internal name. The next
-//! is asked when one does not answer or cannot say, and who did not answer is asked last for a while.
+//! Resolvers are queried in the configured order, and the first definitive answer wins. Operators list an internal
+//! server before a public one, which would deny that internal names exist. The next resolver is tried after a timeout
+//! or failure, and an unresponsive resolver is tried last for a while.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -20,80 +19,84 @@ use hickory_server::proto::rr::{Name, RecordType};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 
-use super::answer::Found;
+use super::handler::LookupResult;
 
-/// Queries that wait for the host's resolvers at the same time; what comes beyond is told to try again.
-const AT_ONCE: usize = 256;
+/// Maximum number of concurrent upstream queries. Further queries get SERVFAIL.
+const MAX_CONCURRENT: usize = 256;
 
-/// Lists of resolvers that services name and that are kept ready; with more, all are made anew when they are asked.
-const KEPT: usize = 64;
+/// Maximum number of cached per-service resolver lists. The cache is cleared when it is full.
+const MAX_CACHED: usize = 64;
 
-/// How long all of a list may take together: containers ask elsewhere after 5 s.
-const PATIENCE: Duration = Duration::from_secs(4);
-/// A resolver that did not answer is asked after the others for so long.
-const SILENT_FOR: Duration = Duration::from_secs(30);
+/// Total timeout for all resolvers of a list. Containers try their next name server after 5 s.
+const TOTAL_TIMEOUT: Duration = Duration::from_secs(4);
+/// How long an unresponsive resolver is tried last.
+const DEMOTION_PERIOD: Duration = Duration::from_secs(30);
 
-/// Asks who the host asks, by `/etc/resolv.conf`, which is read anew when it has changed.
+/// Forwards queries to the resolvers in `/etc/resolv.conf`, and reloads the file when it changes.
 pub struct Upstream {
     path: PathBuf,
     port: u16,
-    free: Semaphore,
-    known: Mutex<Option<Known>>,
+    permits: Semaphore,
+    known: Mutex<Option<HostResolvers>>,
     named: Mutex<BTreeMap<Vec<IpAddr>, Arc<Servers>>>,
 }
 
-/// Resolvers in the order in which they are asked.
+/// Resolvers in query order.
 struct Servers {
     all: Vec<Server>,
-    /// How long each may take.
-    patience: Duration,
+    /// Timeout per resolver.
+    per_server_timeout: Duration,
 }
 
 struct Server {
     resolver: TokioResolver,
-    /// Until when it comes last.
-    silent: Mutex<Option<Instant>>,
+    /// The resolver is tried last until this time.
+    demoted_until: Mutex<Option<Instant>>,
 }
 
 impl Server {
-    fn is_silent(&self) -> bool {
-        // Whoever held the lock left a whole value behind.
-        let silent = self.silent.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
+    fn is_demoted(&self) -> bool {
+        // The value is always consistent, so poisoning is harmless.
+        let silent = self.demoted_until.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
         silent.is_some_and(|until| until > Instant::now())
     }
 
     fn record(&self, answered: bool) {
-        let until = (!answered).then(|| Instant::now() + SILENT_FOR);
-        *self.silent.lock().unwrap_or_else(|poisoned| poisoned.into_inner()) = until;
+        let until = (!answered).then(|| Instant::now() + DEMOTION_PERIOD);
+        *self.demoted_until.lock().unwrap_or_else(|poisoned| poisoned.into_inner()) = until;
     }
 }
 
 impl Servers {
-    async fn ask(&self, name: &Name, kind: RecordType) -> Found {
+    async fn resolve(&self, name: &Name, kind: RecordType) -> LookupResult {
         let (silent, others): (Vec<&Server>, Vec<&Server>) =
-            self.all.iter().partition(|server| server.is_silent());
+            self.all.iter().partition(|server| server.is_demoted());
         for server in others.into_iter().chain(silent) {
-            let asked = timeout(self.patience, server.resolver.lookup(name.clone(), kind)).await;
-            let answer = asked.unwrap_or(Err(NetError::Timeout));
+            let lookup =
+                timeout(self.per_server_timeout, server.resolver.lookup(name.clone(), kind)).await;
+            let answer = lookup.unwrap_or(Err(NetError::Timeout));
             server.record(matches!(&answer, Ok(_) | Err(NetError::Dns(_))));
             match answer {
                 Ok(found) => {
-                    return Found::elsewhere(ResponseCode::NoError, found.answers().to_vec());
+                    return LookupResult::non_authoritative(
+                        ResponseCode::NoError,
+                        found.answers().to_vec(),
+                    );
                 }
                 Err(NetError::Dns(DnsError::NoRecordsFound(none))) => {
-                    return Found::elsewhere(none.response_code, Vec::new());
+                    return LookupResult::non_authoritative(none.response_code, Vec::new());
                 }
                 Err(error) => {
-                    tracing::debug!(%error, "a resolver did not answer a container's query")
+                    tracing::debug!(%error, "a resolver did not respond to a container's query")
                 }
             }
         }
-        Found::elsewhere(ResponseCode::ServFail, Vec::new())
+        LookupResult::non_authoritative(ResponseCode::ServFail, Vec::new())
     }
 }
 
-/// The resolvers as the file named them when it was last changed.
-struct Known {
+/// The host's resolvers, cached by the file's modification time.
+struct HostResolvers {
     changed: Option<SystemTime>,
     servers: Option<Arc<Servers>>,
 }
@@ -111,58 +114,62 @@ impl Default for Upstream {
 }
 
 impl Upstream {
-    /// `path` names a file in the form of `/etc/resolv.conf`, which cannot tell a port: `port` is that of all.
+    /// Reads resolvers from a file in `resolv.conf` format. The format has no ports, so all resolvers use `port`.
     #[must_use]
     pub fn from_file(path: PathBuf, port: u16) -> Self {
-        let free = Semaphore::new(AT_ONCE);
-        Self { path, port, free, known: Mutex::new(None), named: Mutex::default() }
+        let permits = Semaphore::new(MAX_CONCURRENT);
+        Self { path, port, permits, known: Mutex::new(None), named: Mutex::default() }
     }
 
-    /// Asks `named`, or the host's resolvers where nobody is named.
-    pub(super) async fn ask(&self, mut name: Name, kind: RecordType, named: &[IpAddr]) -> Found {
-        // Containers add their own search domains; the host's are none of their business.
+    /// Queries the resolvers in `named`, or the host's resolvers if it is empty.
+    pub(super) async fn resolve(
+        &self,
+        mut name: Name,
+        kind: RecordType,
+        named: &[IpAddr],
+    ) -> LookupResult {
+        // Containers append their own search domains. The host's must not apply.
         name.set_fqdn(true);
-        let Ok(_place) = self.free.try_acquire() else {
-            return Found::elsewhere(ResponseCode::ServFail, Vec::new());
+        let Ok(_permit) = self.permits.try_acquire() else {
+            return LookupResult::non_authoritative(ResponseCode::ServFail, Vec::new());
         };
-        // Without resolvers nobody can know: not "no such name", after which a client would not ask its other server.
+        // Without resolvers, return SERVFAIL. After NXDOMAIN the client would not try its other server.
         let servers = if named.is_empty() { self.of_host() } else { self.named(named) };
         match servers {
-            Some(servers) => servers.ask(&name, kind).await,
-            None => Found::elsewhere(ResponseCode::ServFail, Vec::new()),
+            Some(servers) => servers.resolve(&name, kind).await,
+            None => LookupResult::non_authoritative(ResponseCode::ServFail, Vec::new()),
         }
     }
 
     fn named(&self, servers: &[IpAddr]) -> Option<Arc<Servers>> {
-        // Whoever held the lock left a whole map behind.
+        // The map is always consistent, so poisoning is harmless.
         let mut named = self.named.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
         if let Some(known) = named.get(servers) {
             return Some(known.clone());
         }
-        if named.len() >= KEPT {
+        if named.len() >= MAX_CACHED {
             named.clear();
         }
-        let ways = servers.iter().map(|server| NameServerConfig::udp_and_tcp(*server)).collect();
-        let config = ResolverConfig::from_parts(None, Vec::new(), ways);
-        let made = self.build(config, ResolverOpts::default());
-        let made = made
-            .inspect_err(
-                |error| tracing::warn!(%error, ?servers, "these resolvers cannot be asked"),
-            )
+        let name_servers =
+            servers.iter().map(|server| NameServerConfig::udp_and_tcp(*server)).collect();
+        let config = ResolverConfig::from_parts(None, Vec::new(), name_servers);
+        let built = self.build(config, ResolverOpts::default());
+        let built = built
+            .inspect_err(|error| tracing::warn!(%error, ?servers, "cannot use these resolvers"))
             .ok()?;
-        named.insert(servers.to_vec(), made.clone());
-        Some(made)
+        named.insert(servers.to_vec(), built.clone());
+        Some(built)
     }
 
     fn of_host(&self) -> Option<Arc<Servers>> {
         let changed = std::fs::metadata(&self.path).and_then(|file| file.modified()).ok();
-        // Whoever held the lock left a whole value behind, or none.
+        // The value is always consistent, so poisoning is harmless.
         let mut known = self.known.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
         match &*known {
             Some(known) if known.changed == changed => known.servers.clone(),
             _ => {
                 let servers = self.read();
-                *known = Some(Known { changed, servers: servers.clone() });
+                *known = Some(HostResolvers { changed, servers: servers.clone() });
                 servers
             }
         }
@@ -173,8 +180,8 @@ impl Upstream {
             tracing::warn!(
                 file = %self.path.display(),
                 %error,
-                "containers can resolve names of services only: the host's resolvers could not be read. It is tried \
-                 again when the file has changed"
+                "containers can resolve only service names: cannot read the host's resolvers. Will \
+                 retry when the file changes"
             );
         };
         let text = std::fs::read(&self.path).map_err(|error| failed(&error)).ok()?;
@@ -187,16 +194,16 @@ impl Upstream {
         self.build(config, options).map_err(|error| failed(&error)).ok()
     }
 
-    /// One resolver for each server: asked together, the quickest would have the last word.
+    /// Builds one resolver per server. A shared resolver would race the servers and use the fastest answer.
     fn build(
         &self,
         config: ResolverConfig,
         options: ResolverOpts,
     ) -> Result<Arc<Servers>, NetError> {
         let (_, _, servers) = config.into_parts();
-        let share = PATIENCE / u32::try_from(servers.len()).unwrap_or(u32::MAX).max(1);
-        let patience = options.timeout.min(share);
-        let one = |mut server: NameServerConfig| {
+        let share = TOTAL_TIMEOUT / u32::try_from(servers.len()).unwrap_or(u32::MAX).max(1);
+        let per_server_timeout = options.timeout.min(share);
+        let build_server = |mut server: NameServerConfig| {
             for connection in &mut server.connections {
                 connection.port = self.port;
             }
@@ -204,12 +211,12 @@ impl Upstream {
             let mut builder =
                 TokioResolver::builder_with_config(config, TokioRuntimeProvider::default());
             *builder.options_mut() = options.clone();
-            builder.options_mut().timeout = patience;
-            // The host's own names for itself and its neighbours are not the containers'.
+            builder.options_mut().timeout = per_server_timeout;
+            // The host's `/etc/hosts` does not apply to containers.
             builder.options_mut().use_hosts_file = ResolveHosts::Never;
-            Ok(Server { resolver: builder.build()?, silent: Mutex::default() })
+            Ok(Server { resolver: builder.build()?, demoted_until: Mutex::default() })
         };
-        let all = servers.into_iter().map(one).collect::<Result<Vec<_>, NetError>>()?;
-        Ok(Arc::new(Servers { all, patience }))
+        let all = servers.into_iter().map(build_server).collect::<Result<Vec<_>, NetError>>()?;
+        Ok(Arc::new(Servers { all, per_server_timeout }))
     }
 }

@@ -1,4 +1,4 @@
-//! From a task to the engine's create request. Pure: the same task gives the same request.
+//! Translates a task into the engine's create request. The translation is pure and deterministic.
 //!
 //! Follows swarmkit's executor (moby, `daemon/cluster/executor/container/container.go`), so that a
 //! service behaves as it did under Swarm.
@@ -15,21 +15,21 @@ use bollard::models::{
 use node::io::runtime::StartTask;
 use node::slot::PortStatus;
 
-use super::{apart, networks};
-use crate::runtime::memory_files::Placed;
+use super::{engine_local, networks};
+use crate::runtime::memory_files::PlacedFile;
 use crate::runtime::spec::{BadSpec, Device, HealthCheck, Limits, Mount, MountKind, Template};
 use crate::runtime::{Owner, ownership};
 
 const NANOS_PER_SEC: i64 = 1_000_000_000;
-/// The least memory that an engine takes as a limit or a reservation.
-const LEAST_MEMORY_BYTES: i64 = 6 * 1024 * 1024;
+/// The smallest memory limit or reservation that an engine accepts.
+const MIN_MEMORY_BYTES: i64 = 6 * 1024 * 1024;
 
 /// # Errors
 /// [`BadSpec`] names the field that cannot be honoured.
 pub(super) fn request(
     owner: Owner,
     task: &StartTask,
-    files: &[Placed],
+    files: &[PlacedFile],
 ) -> Result<ContainerCreateBody, BadSpec> {
     let template = Template::parse(&task.template_json)?;
     if template.image.is_empty() {
@@ -39,16 +39,16 @@ pub(super) fn request(
     attach(&mut host_config, task);
     host_config.mounts.get_or_insert_default().extend(files.iter().map(file_mount));
     host_config.mounts.take_if(|mounts| mounts.is_empty());
-    // With a command the arguments are its own; without one they are the entrypoint's.
-    let entrypoint = some(template.command);
+    // Without a command, the arguments go to the image's entrypoint.
+    let entrypoint = non_empty(template.command);
     Ok(ContainerCreateBody {
         image: Some(template.image),
         hostname: template.hostname,
         user: template.user,
         tty: Some(template.tty),
         open_stdin: Some(template.open_stdin),
-        env: some(template.env),
-        cmd: some(template.args),
+        env: non_empty(template.env),
+        cmd: non_empty(template.args),
         entrypoint,
         working_dir: template.dir,
         labels: Some(ownership::labels(owner, task).into_iter().collect()),
@@ -57,9 +57,10 @@ pub(super) fn request(
             .stop_grace_ns
             .map(|ns| ns.max(0).saturating_add(NANOS_PER_SEC - 1) / NANOS_PER_SEC),
         healthcheck: template.health.map(health),
-        exposed_ports: some(task.ports.iter().map(port_name).collect()),
+        exposed_ports: non_empty(task.ports.iter().map(port_name).collect()),
         host_config: Some(host_config),
-        networking_config: networks::first(&task.networks).or_else(|| apart::first(task)),
+        networking_config: networks::first_attachment(&task.networks)
+            .or_else(|| engine_local::first_attachment(task)),
         ..ContainerCreateBody::default()
     })
 }
@@ -73,24 +74,24 @@ fn host_config(template: &Template, ports: &[PortStatus]) -> Result<HostConfig, 
         nano_cpus: template.limits.nano_cpus,
         memory: memory_bytes,
         memory_reservation: memory_reservation(&template.limits),
-        // The engine counts memory and swap together; -1 is without limit.
+        // The engine's value is memory plus swap; -1 means unlimited.
         memory_swap: swap_bytes.map(|swap| match (swap, memory_bytes) {
             (-1, _) => -1,
             (swap, memory) => memory.unwrap_or(0).saturating_add(swap),
         }),
         memory_swappiness: template.limits.swappiness,
         pids_limit: template.limits.pids,
-        group_add: some(template.groups.clone()),
-        mounts: some(mounts.collect::<Result<Vec<_>, _>>()?),
+        group_add: non_empty(template.groups.clone()),
+        mounts: non_empty(mounts.collect::<Result<Vec<_>, _>>()?),
         port_bindings: port_bindings(ports),
         privileged: template.hardware.privileged.then_some(true),
-        devices: some(template.hardware.devices.iter().map(device).collect()),
+        devices: non_empty(template.hardware.devices.iter().map(device).collect()),
         readonly_rootfs: Some(template.read_only),
         init: template.init,
-        sysctls: some_map(&template.sysctls),
-        cap_add: some(template.capability_add.clone()),
-        cap_drop: some(template.capability_drop.clone()),
-        ulimits: some(
+        sysctls: non_empty_map(&template.sysctls),
+        cap_add: non_empty(template.capability_add.clone()),
+        cap_drop: non_empty(template.capability_drop.clone()),
+        ulimits: non_empty(
             template
                 .ulimits
                 .iter()
@@ -102,15 +103,15 @@ fn host_config(template: &Template, ports: &[PortStatus]) -> Result<HostConfig, 
                 .collect(),
         ),
         oom_score_adj: template.oom_score_adj,
-        security_opt: some(template.security_options.clone()),
+        security_opt: non_empty(template.security_options.clone()),
         network_mode: template.network.clone(),
-        dns: some(template.dns.nameservers.clone()),
-        dns_search: some(template.dns.search.clone()),
-        dns_options: some(template.dns.options.clone()),
-        extra_hosts: some(extra_hosts(&template.hosts)),
+        dns: non_empty(template.dns.nameservers.clone()),
+        dns_search: non_empty(template.dns.search.clone()),
+        dns_options: non_empty(template.dns.options.clone()),
+        extra_hosts: non_empty(extra_hosts(&template.hosts)),
         log_config: template.log_driver.as_ref().map(|driver| HostConfigLogConfig {
             typ: Some(driver.name.clone()),
-            config: some_map(&driver.options),
+            config: non_empty_map(&driver.options),
         }),
         // The core restarts tasks, each as a new container.
         restart_policy: Some(RestartPolicy {
@@ -121,18 +122,18 @@ fn host_config(template: &Template, ports: &[PortStatus]) -> Result<HostConfig, 
     })
 }
 
-/// Placement counts every reservation; the engine is told of those that it takes. It refuses small ones, and one above the
-/// limit.
+/// Returns the memory reservation if the engine accepts it. The engine rejects very small reservations and those above
+/// the limit. Placement counts them all.
 fn memory_reservation(limits: &Limits) -> Option<i64> {
-    let most = limits.memory_bytes.unwrap_or(i64::MAX);
-    limits.memory_reservation_bytes.filter(|bytes| (LEAST_MEMORY_BYTES..=most).contains(bytes))
+    let limit = limits.memory_bytes.unwrap_or(i64::MAX);
+    limits.memory_reservation_bytes.filter(|bytes| (MIN_MEMORY_BYTES..=limit).contains(bytes))
 }
 
-/// On a network of the cluster a container asks the nodes for names, and they ask the spec's own name servers for what
-/// they do not know: asked beside them, those would say that there is no service of that name.
+/// Sets the network and name servers. On a cluster network, containers query the nodes, which forward unknown names to
+/// the spec's name servers. If queried directly, those would return NXDOMAIN for service names.
 fn attach(host_config: &mut HostConfig, task: &StartTask) {
     let first = task.networks.first().map(|first| &first.network.name);
-    if let Some(name) = first.or(task.apart.first().map(|first| &first.name)) {
+    if let Some(name) = first.or(task.local_networks.first().map(|first| &first.name)) {
         host_config.network_mode = Some(name.clone());
     }
     if !task.name_servers.is_empty() {
@@ -148,32 +149,33 @@ fn device(device: &Device) -> DeviceMapping {
     }
 }
 
-/// Refuses a request for the host's hardware where the node does not grant it.
+/// Rejects a request for privileges or devices unless the node allows them.
 ///
 /// # Errors
-/// [`BadSpec`] says how to grant it.
+/// [`BadSpec`] explains how to allow them.
 pub(super) fn check_hardware(body: &ContainerCreateBody, allowed: bool) -> Result<(), BadSpec> {
     let host = body.host_config.as_ref();
-    let asks = host.is_some_and(|host| host.privileged == Some(true) || host.devices.is_some());
-    if !asks || allowed {
+    let is_requested =
+        host.is_some_and(|host| host.privileged == Some(true) || host.devices.is_some());
+    if !is_requested || allowed {
         return Ok(());
     }
     Err(BadSpec::new(
         "ContainerSpec.Labels",
-        "this node grants no service privileges or devices: start shoal on it with --allow-privileged true, or constrain the service to nodes that do",
+        "this node does not allow privileged services or devices: start shoal on it with --allow-privileged true, or constrain the service to nodes that do",
     ))
 }
 
-/// Where Docker's engine is found without being told, under both names of the folder.
-const USUAL_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
+/// The engine's default socket path, under both names of its directory.
+const DEFAULT_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
 
-/// Puts the socket at `api` where the container is to have that of the engine.
-pub(super) fn offer(body: &mut ContainerCreateBody, engine: &Path, api: &Path) {
+/// Replaces bind mounts of the engine's socket with the socket at `api`.
+pub(super) fn redirect_socket(body: &mut ContainerCreateBody, engine: &Path, api: &Path) {
     let host = body.host_config.as_mut().and_then(|host| host.mounts.as_mut());
     for mount in host.into_iter().flatten() {
         let source = mount.source.as_deref().unwrap_or_default();
         if mount.typ == Some(MountType::BIND)
-            && (USUAL_SOCKETS.contains(&source) || Path::new(source) == engine)
+            && (DEFAULT_SOCKETS.contains(&source) || Path::new(source) == engine)
         {
             mount.source = Some(api.to_string_lossy().into_owned());
         }
@@ -181,7 +183,7 @@ pub(super) fn offer(body: &mut ContainerCreateBody, engine: &Path, api: &Path) {
 }
 
 /// A secret or config, read-only as in Swarm.
-fn file_mount(file: &Placed) -> EngineMount {
+fn file_mount(file: &PlacedFile) -> EngineMount {
     EngineMount {
         typ: Some(MountType::BIND),
         source: Some(file.host.to_string_lossy().into_owned()),
@@ -199,7 +201,7 @@ fn extra_hosts(lines: &[Vec<String>]) -> Vec<String> {
 
 fn health(check: HealthCheck) -> HealthConfig {
     HealthConfig {
-        test: some(check.test),
+        test: non_empty(check.test),
         interval: check.interval,
         timeout: check.timeout,
         retries: check.retries,
@@ -216,7 +218,7 @@ fn port_name(port: &PortStatus) -> String {
 fn port_bindings(ports: &[PortStatus]) -> Option<HashMap<String, Option<Vec<PortBinding>>>> {
     let mut bindings = HashMap::<String, Option<Vec<PortBinding>>>::new();
     for port in ports {
-        // An empty text lets the engine choose.
+        // An empty string lets the engine choose the port.
         let host_port =
             if port.published == 0 { String::new() } else { port.published.to_string() };
         bindings
@@ -259,10 +261,10 @@ fn engine_mount(mount: &Mount) -> Result<EngineMount, String> {
             out.source = source.clone();
             let options = MountVolumeOptions {
                 no_copy: *no_copy,
-                labels: some_map(labels),
+                labels: non_empty_map(labels),
                 driver_config: driver.as_ref().map(|driver| MountVolumeOptionsDriverConfig {
                     name: Some(driver.name.clone()),
-                    options: some_map(&driver.options),
+                    options: non_empty_map(&driver.options),
                 }),
                 subpath: subpath.clone(),
             };
@@ -273,7 +275,7 @@ fn engine_mount(mount: &Mount) -> Result<EngineMount, String> {
             let options = MountTmpfsOptions {
                 size_bytes: *size_bytes,
                 mode: *mode,
-                options: some(options.clone()),
+                options: non_empty(options.clone()),
             };
             out.tmpfs_options = (options != MountTmpfsOptions::default()).then_some(options);
         }
@@ -281,12 +283,12 @@ fn engine_mount(mount: &Mount) -> Result<EngineMount, String> {
     Ok(out)
 }
 
-/// What is empty is left to the image or the engine.
-fn some<T>(list: Vec<T>) -> Option<Vec<T>> {
+/// Maps an empty list to `None`, so that the image's or the engine's default applies.
+fn non_empty<T>(list: Vec<T>) -> Option<Vec<T>> {
     (!list.is_empty()).then_some(list)
 }
 
-fn some_map(map: &BTreeMap<String, String>) -> Option<HashMap<String, String>> {
+fn non_empty_map(map: &BTreeMap<String, String>) -> Option<HashMap<String, String>> {
     (!map.is_empty()).then(|| map.clone().into_iter().collect())
 }
 

@@ -1,12 +1,11 @@
-//! Calls to the engine, each with a deadline, and whether the engine answers at all.
+//! The Docker engine client, with a timeout per call and liveness tracking.
 //!
-//! A dead engine refuses connections; a hung one accepts them and never answers. So every call ends
-//! at its deadline, and also at once when the heartbeat ([`super::watch`]) finds that the engine no
-//! longer answers: otherwise calls that will never end would hold all the places that the first calls
-//! after its recovery need.
+//! A dead engine refuses connections; a hung engine accepts them and never responds. Every call therefore has a
+//! timeout, and is also aborted as soon as the heartbeat ([`super::watch`]) marks the engine as lost. Otherwise hung
+//! calls would hold all the permits that new calls need after the engine recovers.
 //!
-//! An engine applies its newest behaviour to requests that name no version of its API. So each time that it is reached
-//! again it is asked which it has, and from then on requests name the newest that both know.
+//! An engine applies its newest behaviour to requests without an API version. The version is therefore negotiated on
+//! every reconnect, and requests use the newest version that both sides support.
 
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
@@ -16,32 +15,34 @@ use bollard::Docker;
 use bollard::errors::Error as BollardError;
 use tokio::sync::watch;
 
-use crate::causes::at_the_root;
-use crate::engine_http::{agree, agreed_version, common_version, named};
+use crate::engine_http::{
+    common_version, negotiated_version, set_negotiated_version, with_version,
+};
+use crate::error_chain::root_cause;
 
-/// A call that only reads.
-pub(super) const READ_DEADLINE: Duration = Duration::from_secs(15);
-/// A call that makes the engine work. Generous: fifty starts at once take eight seconds each on two
-/// cores, and a slow disk is slower than that.
-pub(super) const WORK_DEADLINE: Duration = Duration::from_secs(120);
-/// One heartbeat.
-pub(super) const PING_DEADLINE: Duration = Duration::from_secs(3);
+/// Timeout for read-only calls.
+pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(15);
+/// Timeout for calls that change state. It is generous: fifty concurrent starts take eight seconds each on two cores,
+/// and longer on a slow disk.
+pub(super) const WRITE_TIMEOUT: Duration = Duration::from_secs(120);
+/// Timeout for a heartbeat.
+pub(super) const PING_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// bollard's own limit, above all of ours: it only bounds the wait for the head of an answer.
+/// bollard's own timeout, set above all of ours. It only bounds the wait for the response head.
 const BOLLARD_TIMEOUT_SECS: u64 = 24 * 3600;
 
-/// Why a call gave no result.
+/// Why an engine call failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum CallError {
-    #[error("the Docker engine does not answer: {0}")]
+    #[error("the Docker engine is not responding: {0}")]
     Unavailable(String),
     #[error("the Docker engine did not {what} within {} s", deadline.as_secs())]
-    Deadline { what: &'static str, deadline: Duration },
-    /// The engine answered, and said no.
+    Timeout { what: &'static str, deadline: Duration },
+    /// The engine responded with an error.
     #[error("{message}")]
     Refused { status: u16, message: String },
-    #[error("the Docker engine's answer is not understood: {0}")]
-    NotUnderstood(String),
+    #[error("cannot parse the Docker engine's response: {0}")]
+    BadResponse(String),
 }
 
 impl CallError {
@@ -62,19 +63,19 @@ impl CallError {
                 Self::Refused { status: 500, message: error.trim().to_owned() }
             }
             error @ (BollardError::JsonDataError { .. } | BollardError::JsonSerdeError { .. }) => {
-                Self::NotUnderstood(error.to_string())
+                Self::BadResponse(error.to_string())
             }
-            other => Self::Unavailable(at_the_root(&other)),
+            other => Self::Unavailable(root_cause(&other)),
         }
     }
 }
 
-/// Whether the engine answers, as the heartbeat last found.
+/// The engine's liveness according to the latest heartbeat.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Pulse {
-    /// Not asked yet.
+pub(super) enum Liveness {
+    /// Not checked yet.
     Unknown,
-    Beating,
+    Alive,
     Lost(String),
 }
 
@@ -82,20 +83,20 @@ pub(super) enum Pulse {
 pub(super) struct Engine {
     socket: PathBuf,
     client: OnceLock<Docker>,
-    pulse: watch::Sender<Pulse>,
+    liveness: watch::Sender<Liveness>,
 }
 
 impl Engine {
     pub(super) fn new(socket: PathBuf) -> Self {
-        let pulse = watch::Sender::new(Pulse::Unknown);
-        Self { socket, client: OnceLock::new(), pulse }
+        let liveness = watch::Sender::new(Liveness::Unknown);
+        Self { socket, client: OnceLock::new(), liveness }
     }
 
     pub(super) fn socket(&self) -> &Path {
         &self.socket
     }
 
-    /// The client. It keeps no connection; making it only fails while there is no socket.
+    /// Returns the client. It holds no connection, and creating it fails only while the socket is missing.
     pub(super) fn client(&self) -> Result<Docker, CallError> {
         if let Some(client) = self.client.get() {
             return Ok(client.clone());
@@ -103,34 +104,35 @@ impl Engine {
         let path = self.socket.to_string_lossy();
         let client =
             Docker::connect_with_unix(&path, BOLLARD_TIMEOUT_SECS, bollard::API_DEFAULT_VERSION)
-                .map_err(|e| CallError::Unavailable(at_the_root(&e)))?;
+                .map_err(|e| CallError::Unavailable(root_cause(&e)))?;
         let socket = self.socket.clone();
-        let client =
-            client.with_request_modifier(move |request| named(request, agreed_version(&socket)));
+        let client = client.with_request_modifier(move |request| {
+            with_version(request, negotiated_version(&socket))
+        });
         Ok(self.client.get_or_init(|| client).clone())
     }
 
-    /// Sets what the heartbeat found; true if that is news.
-    pub(super) fn set_pulse(&self, pulse: Pulse) -> bool {
-        self.pulse.send_if_modified(|before| {
-            let news = std::mem::discriminant(before) != std::mem::discriminant(&pulse);
-            *before = pulse;
-            news
+    /// Records the heartbeat result. Returns whether the liveness changed.
+    pub(super) fn set_liveness(&self, liveness: Liveness) -> bool {
+        self.liveness.send_if_modified(|before| {
+            let changed = std::mem::discriminant(before) != std::mem::discriminant(&liveness);
+            *before = liveness;
+            changed
         })
     }
 
-    /// Ends when the engine is lost, with the reason.
+    /// Waits until the engine is lost and returns the reason.
     pub(super) async fn lost(&self) -> CallError {
-        let mut pulse = self.pulse.subscribe();
-        let lost = pulse.wait_for(|pulse| matches!(pulse, Pulse::Lost(_))).await;
+        let mut liveness = self.liveness.subscribe();
+        let lost = liveness.wait_for(|liveness| matches!(liveness, Liveness::Lost(_))).await;
         match lost.as_deref() {
-            Ok(Pulse::Lost(reason)) => CallError::Unavailable(reason.clone()),
+            Ok(Liveness::Lost(reason)) => CallError::Unavailable(reason.clone()),
             // The sender lives as long as `self`, so this does not happen.
-            _ => CallError::Unavailable("shoal is ending".to_owned()),
+            _ => CallError::Unavailable("shoal is shutting down".to_owned()),
         }
     }
 
-    /// Makes a call: until its answer, its deadline, or the loss of the engine.
+    /// Runs a call until it completes, times out or the engine is lost.
     pub(super) async fn call<T, F>(
         &self,
         what: &'static str,
@@ -144,36 +146,38 @@ impl Engine {
         tokio::select! {
             biased;
             lost = self.lost() => Err(lost),
-            answer = tokio::time::timeout(deadline, call(client)) => match answer {
-                Ok(answer) => answer.map_err(CallError::from_bollard),
-                Err(_) => Err(CallError::Deadline { what, deadline }),
+            response = tokio::time::timeout(deadline, call(client)) => match response {
+                Ok(response) => response.map_err(CallError::from_bollard),
+                Err(_) => Err(CallError::Timeout { what, deadline }),
             }
         }
     }
 
-    /// One heartbeat; asks also an engine that counts as lost.
+    /// Sends one heartbeat, even if the engine is marked as lost.
     pub(super) async fn ping(&self) -> Result<(), CallError> {
         let client = self.client()?;
-        match tokio::time::timeout(PING_DEADLINE, client.ping()).await {
-            Ok(answer) => answer.map(drop).map_err(CallError::from_bollard),
-            Err(_) => Err(CallError::Deadline { what: "answer a ping", deadline: PING_DEADLINE }),
+        match tokio::time::timeout(PING_TIMEOUT, client.ping()).await {
+            Ok(response) => response.map(drop).map_err(CallError::from_bollard),
+            Err(_) => Err(CallError::Timeout { what: "respond to a ping", deadline: PING_TIMEOUT }),
         }
     }
 
-    /// The engine's version, and from now on its API's; asks also an engine that counts as lost.
+    /// Returns the engine's version and negotiates the API version, even if the engine is marked as lost.
     pub(super) async fn version(&self) -> Result<String, CallError> {
         let client = self.client()?;
-        match tokio::time::timeout(READ_DEADLINE, client.version()).await {
-            Ok(answer) => {
-                let version = answer.map_err(CallError::from_bollard)?;
+        match tokio::time::timeout(READ_TIMEOUT, client.version()).await {
+            Ok(response) => {
+                let version = response.map_err(CallError::from_bollard)?;
                 let minor = |text: Option<String>| text?.strip_prefix("1.")?.parse::<u32>().ok();
                 if let Some(newest) = minor(version.api_version) {
                     let oldest = minor(version.min_api_version).unwrap_or(0);
-                    agree(&self.socket, common_version(oldest, newest));
+                    set_negotiated_version(&self.socket, common_version(oldest, newest));
                 }
                 Ok(version.version.unwrap_or_else(|| "unknown".to_owned()))
             }
-            Err(_) => Err(CallError::Deadline { what: "say its version", deadline: READ_DEADLINE }),
+            Err(_) => {
+                Err(CallError::Timeout { what: "report its version", deadline: READ_TIMEOUT })
+            }
         }
     }
 }

@@ -1,17 +1,18 @@
-//! Health checks that failed because shoal had frozen the container do not count.
+//! Discounts health check failures caused by shoal freezing a container.
 //!
-//! shoal freezes a container's cgroup behind the engine's back: for a replication round, an export, or while its lease is missing. A
-//! check that starts meanwhile is refused by the OCI runtime, and one that was under way may time out. The engine counts both as
-//! failures, so its verdict is compared with its log of the last checks.
+//! shoal freezes a container's cgroup without the engine's knowledge: for a replication round, for an export, or while
+//! it has no lease. The OCI runtime rejects a check that starts during the freeze, and a check in progress may time
+//! out. The engine counts both as failures, so its health status is checked against its log of recent results.
 
 use bollard::models::{ContainerInspectResponse, HealthcheckResult};
 
 /// The engine's default for `retries`.
 const DEFAULT_RETRIES: usize = 3;
-/// The exit code that the engine logs for a check that it could not run to its end.
+/// The exit code that the engine logs for a check that did not run to completion.
 const NOT_RUN: i64 = -1;
 
-/// Whether a container that the engine calls unhealthy would not be so without freezing. Only containers with volumes are frozen.
+/// Returns whether a container is reported unhealthy only because it was frozen. Only containers with volumes are
+/// frozen.
 pub(super) fn failed_by_freezing(container: &ContainerInspectResponse, has_volumes: bool) -> bool {
     let health = container.state.as_ref().and_then(|state| state.health.as_ref());
     let log = health.and_then(|health| health.log.as_deref()).unwrap_or_default();
@@ -21,17 +22,17 @@ pub(super) fn failed_by_freezing(container: &ContainerInspectResponse, has_volum
     has_volumes && is_excused(log, streak.unwrap_or(0), retries.unwrap_or(DEFAULT_RETRIES))
 }
 
-/// `log`: the last few results, oldest first. `streak`: how many checks in a row have failed.
+/// `log` holds the most recent results, oldest first. `streak` is the number of consecutive failures.
 fn is_excused(log: &[HealthcheckResult], streak: usize, retries: usize) -> bool {
     let failed = &log[log.len().saturating_sub(streak)..];
-    let says = |result: &HealthcheckResult, text: &str| {
+    let aborted_with = |result: &HealthcheckResult, text: &str| {
         result.exit_code == Some(NOT_RUN)
             && result.output.as_deref().is_some_and(|it| it.contains(text))
     };
-    let refused = failed.iter().filter(|result| says(result, "paused")).count();
-    // A check that was under way when the freeze began is the first of its streak, and looks like any other timeout.
-    let caught =
-        streak == failed.len() && failed.first().is_some_and(|it| says(it, "exceeded timeout"));
+    let refused = failed.iter().filter(|result| aborted_with(result, "paused")).count();
+    // A check in progress when the freeze began is the first of its streak, and looks like any other timeout.
+    let caught = streak == failed.len()
+        && failed.first().is_some_and(|it| aborted_with(it, "exceeded timeout"));
     let excused = refused + usize::from(caught);
     excused > 0 && failed.len() - excused < retries
 }

@@ -1,17 +1,17 @@
-//! What the engine says of its host.
+//! Reads host information from the engine.
 
 use std::collections::BTreeMap;
 
 use membership::member::Resources;
 
-use super::engine::{Engine, READ_DEADLINE};
+use super::engine::{Engine, READ_TIMEOUT};
 use crate::generic;
 use crate::plugins;
 use crate::runtime::{HostError, HostInfo};
 
 pub(super) async fn host(engine: &Engine) -> Result<HostInfo, HostError> {
     let info = engine
-        .call("describe its host", READ_DEADLINE, |docker| async move { docker.info().await })
+        .call("describe its host", READ_TIMEOUT, |docker| async move { docker.info().await })
         .await
         .map_err(|error| HostError::EngineUnavailable {
             engine: engine.socket().display().to_string(),
@@ -22,18 +22,18 @@ pub(super) async fn host(engine: &Engine) -> Result<HostInfo, HostError> {
         Some((key, value)) => (key.to_owned(), value.to_owned()),
         None => (text, String::new()),
     };
-    let has = info.plugins.unwrap_or_default();
-    // Swarm counts the overlay driver among those of every engine.
+    let installed = info.plugins.unwrap_or_default();
+    // Swarm lists the overlay driver for every engine.
     let overlay = Some(vec!["overlay".to_owned()]);
-    let told = plugins::told([
-        ("Authorization", has.authorization.unwrap_or_default()),
-        ("Log", has.log.unwrap_or_default()),
-        ("Network", has.network.into_iter().chain(overlay).flatten().collect()),
-        ("Volume", has.volume.unwrap_or_default()),
+    let plugin_list = plugins::to_label([
+        ("Authorization", installed.authorization.unwrap_or_default()),
+        ("Log", installed.log.unwrap_or_default()),
+        ("Network", installed.network.into_iter().chain(overlay).flatten().collect()),
+        ("Volume", installed.volume.unwrap_or_default()),
     ]);
     let mut labels: BTreeMap<_, _> = info.labels.into_iter().flatten().map(label).collect();
-    labels.insert(plugins::LABEL.to_owned(), told);
-    let resources = generic::told(info.generic_resources.unwrap_or_default());
+    labels.insert(plugins::LABEL.to_owned(), plugin_list);
+    let resources = generic::to_label(info.generic_resources.unwrap_or_default());
     if !resources.is_empty() {
         labels.insert(generic::LABEL.to_owned(), resources);
     }

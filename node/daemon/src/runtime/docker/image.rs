@@ -1,44 +1,43 @@
-//! Images that are not here yet.
+//! Obtains images that are missing on this host.
 //!
-//! A hundred replicas of one image that is missing are one pull, not a hundred: the first that finds
-//! it missing fetches it, the others wait for the outcome, also for a bad one. A pinned digest is
-//! never silently replaced by whatever bears the tag: it says which bytes the operator means. Members that
-//! have those bytes are asked before the registry is: what was built on one of them is in none, and what one has pulled
-//! need not be pulled by the others.
+//! Concurrent requests for one image share a single pull and its result, including a failure. A pinned digest is never
+//! silently replaced by the tag's current image, because it identifies the exact content that the operator wants.
+//! Members are queried before the registry: an image built on a member is in no registry, and an image that one member
+//! has pulled need not be pulled again.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use bollard::errors::Error as BollardError;
-use node::images::Content;
-use node::slot::{MAX_TEXT_BYTES, shortened};
+use node::images::ImageDigest;
+use node::slot::{MAX_TEXT_BYTES, truncate_middle};
 use node::spec::registry_auth::RegistryAuth;
 use serde_json::Value;
 use tokio::sync::Semaphore;
 
-use super::engine::{CallError, Engine, READ_DEADLINE};
-use super::{Shared, pull};
-use crate::images::{NotFetched, Obtained, lasting};
+use super::engine::{CallError, Engine, READ_TIMEOUT};
+use super::{RuntimeState, pull};
+use crate::images::{FetchError, FetchOrPull, local_tag};
 
-/// The longest that a pull may take.
-const PULL_DEADLINE: Duration = Duration::from_secs(15 * 60);
-/// Pulls at once: they share one link.
-const PULLS_AT_ONCE: usize = 2;
-/// For how long a failed pull speaks for those who ask next.
-const FAILURE_HOLDS: Duration = Duration::from_secs(10);
-/// How many images are remembered before those nobody waits for are forgotten.
-const REMEMBERED: usize = 64;
+/// Timeout for a pull.
+const PULL_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+/// Maximum number of concurrent pulls, which share the host's bandwidth.
+const MAX_CONCURRENT_PULLS: usize = 2;
+/// How long a failed pull is cached.
+const FAILURE_TTL: Duration = Duration::from_secs(10);
+/// Number of tracked images at which entries without waiters are dropped.
+const MAX_TRACKED: usize = 64;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum ImageError {
-    /// It is neither here nor to be had; the text begins as Docker's own does.
+    /// The image is neither local nor obtainable. The message starts like Docker's own.
     Missing(String),
     Engine(CallError),
 }
 
-/// An image and with which credentials: those who may not have it do not speak for those who may.
-type Wanted = (String, Option<String>);
+/// An image and its credentials, so that a failure with one set of credentials does not affect another.
+type PullKey = (String, Option<String>);
 
 #[derive(Debug, Default)]
 struct Pull {
@@ -46,11 +45,11 @@ struct Pull {
 }
 
 pub(super) struct Pulls {
-    images: Mutex<BTreeMap<Wanted, Arc<tokio::sync::Mutex<Pull>>>>,
-    at_once: Semaphore,
+    images: Mutex<BTreeMap<PullKey, Arc<tokio::sync::Mutex<Pull>>>>,
+    permits: Semaphore,
 }
 
-// Its keys have credentials in them.
+// The map keys contain credentials.
 impl std::fmt::Debug for Pulls {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Pulls").finish_non_exhaustive()
@@ -59,23 +58,23 @@ impl std::fmt::Debug for Pulls {
 
 impl Pulls {
     pub(super) fn new() -> Self {
-        Self { images: Mutex::new(BTreeMap::new()), at_once: Semaphore::new(PULLS_AT_ONCE) }
+        Self { images: Mutex::new(BTreeMap::new()), permits: Semaphore::new(MAX_CONCURRENT_PULLS) }
     }
 
     fn pull_of(&self, image: &str, auth: Option<&RegistryAuth>) -> Arc<tokio::sync::Mutex<Pull>> {
-        // Nothing panics while it is held.
+        // No code panics while holding this lock.
         let mut images = self.images.lock().unwrap_or_else(PoisonError::into_inner);
-        if images.len() >= REMEMBERED {
+        if images.len() >= MAX_TRACKED {
             images.retain(|_, pull| Arc::strong_count(pull) > 1);
         }
-        let wanted = (image.to_owned(), auth.map(|auth| auth.reveal().to_owned()));
-        images.entry(wanted).or_default().clone()
+        let key = (image.to_owned(), auth.map(|auth| auth.reveal().to_owned()));
+        images.entry(key).or_default().clone()
     }
 
-    /// Makes sure that `image`, which was just found missing, is here. Gives the name to create from.
+    /// Ensures that `image` is available locally. Returns the reference to create the container from.
     pub(super) async fn fetch(
         &self,
-        shared: &Shared,
+        shared: &RuntimeState,
         image: &str,
         auth: Option<&RegistryAuth>,
     ) -> Result<String, ImageError> {
@@ -87,12 +86,12 @@ impl Pulls {
             return Ok(local);
         }
         if let Some((at, message)) = &pull.failed
-            && at.elapsed() < FAILURE_HOLDS
+            && at.elapsed() < FAILURE_TTL
         {
             return Err(ImageError::Missing(message.clone()));
         }
         // The semaphore is never closed.
-        let _place = self.at_once.acquire().await;
+        let _permit = self.permits.acquire().await;
         let obtained = obtain(shared, image, auth).await;
         pull.failed = match &obtained {
             Err(ImageError::Missing(message)) => Some((Instant::now(), message.clone())),
@@ -102,21 +101,19 @@ impl Pulls {
     }
 }
 
-/// From members that have the very content that is meant, else from its registry. A name without a content means what its
-/// registry says, and where that says nothing what the members have.
+/// Fetches a pinned image from members, falling back to its registry. An unpinned name is pulled from its registry,
+/// falling back to members.
 async fn obtain(
-    shared: &Shared,
+    shared: &RuntimeState,
     image: &str,
     auth: Option<&RegistryAuth>,
 ) -> Result<String, ImageError> {
-    let (images, pinned) = (shared.images.get(), Content::pinned(image));
-    let (mut refused, mut _others_wait) = (None, None);
+    let (images, pinned) = (shared.images.get(), ImageDigest::pinned(image));
+    let (mut member_error, mut _pull_guard) = (None, None);
     if let (Some(images), Some(content)) = (images, pinned) {
         match images.fetch_or_pull(content, image).await {
-            Obtained::FromMember(known_by) => return Ok(known_by),
-            Obtained::Pull(under_way, why) => {
-                (refused, _others_wait) = (Some(why), Some(under_way))
-            }
+            FetchOrPull::FromMember(image_id) => return Ok(image_id),
+            FetchOrPull::Pull(guard, why) => (member_error, _pull_guard) = (Some(why), Some(guard)),
         }
     }
     let error = match download(&shared.engine, image, auth).await {
@@ -128,42 +125,42 @@ async fn obtain(
     };
     if let (Some(images), None) = (images, pinned) {
         match images.fetch_by_name(image).await {
-            Ok(known_by) => return Ok(known_by),
-            Err(why) => refused = Some(why),
+            Ok(image_id) => return Ok(image_id),
+            Err(why) => member_error = Some(why),
         }
     }
-    Err(ImageError::Missing(missing(image, refused, &error.to_string())))
+    Err(ImageError::Missing(missing_image_message(image, member_error, &error.to_string())))
 }
 
-/// The longest reason why no member gave an image, where there is another one beside it.
-const MEMBERS_REASON: usize = 110;
+/// Maximum length of the member fetch error when it is combined with the registry's error.
+const MAX_MEMBER_ERROR_BYTES: usize = 110;
 
-/// Why an image is not to be had, with both causes in sight: `members` where they were asked, and what its registry said.
-fn missing(image: &str, members: Option<NotFetched>, registry: &str) -> String {
+/// Builds the error for a missing image from the member fetch error, if members were queried, and the registry's error.
+fn missing_image_message(image: &str, members: Option<FetchError>, registry: &str) -> String {
     let members = match members {
-        Some(NotFetched::Nobody) => "no other host has it; its registry: ".to_owned(),
-        Some(NotFetched::Failed(why)) => {
-            format!("{}; its registry: ", shortened(&why, MEMBERS_REASON))
+        Some(FetchError::NotFound) => "no other host has it; its registry: ".to_owned(),
+        Some(FetchError::Failed(why)) => {
+            format!("{}; its registry: ", truncate_middle(&why, MAX_MEMBER_ERROR_BYTES))
         }
         None => String::new(),
     };
-    let asked = match Reference::parse(image) {
-        // The digest was added when the command was typed, and says nothing to people.
+    let requested = match Reference::parse(image) {
+        // Omit the digest. It was added automatically and does not help the reader.
         Reference { name, tag: Some(tag), .. } => format!("{name}:{tag}"),
         other => other.to_string(),
     };
-    let begins = format!("No such image: {asked} ({members}");
-    let left = MAX_TEXT_BYTES.saturating_sub(begins.len() + 1);
-    format!("{begins}{})", shortened(registry, left))
+    let prefix = format!("No such image: {requested} ({members}");
+    let left = MAX_TEXT_BYTES.saturating_sub(prefix.len() + 1);
+    format!("{prefix}{})", truncate_middle(registry, left))
 }
 
-/// The image by a name under which the engine has it, if it has it.
+/// Returns a reference under which the engine has the image, if any.
 async fn local(engine: &Engine, image: &str) -> Result<Option<String>, ImageError> {
     if inspect(engine, image).await?.is_some() {
         return Ok(Some(image.to_owned()));
     }
-    // An engine finds an image by digest only under the name it was pulled by. The tag may still lead
-    // to the very bytes that are meant, and then there is nothing to fetch.
+    // An engine finds an image by digest only under the name that it was pulled by. The tag may still point to the same
+    // content, in which case nothing needs fetching.
     let Reference { name, tag, digest: Some(digest) } = Reference::parse(image) else {
         return Ok(None);
     };
@@ -178,10 +175,10 @@ async fn local(engine: &Engine, image: &str) -> Result<Option<String>, ImageErro
             return Ok(id.map(str::to_owned));
         }
     }
-    // What was built here is known by its own digest, also when its tag has moved on to a later build. What came from a
-    // member whose engine calls it by another digest has a name with that one.
-    let Ok(content) = digest.parse::<Content>() else { return Ok(None) };
-    for name in [content.to_string(), lasting(image, content)] {
+    // A local build is found by its ID even if its tag has moved to a later build. An image from a member whose engine
+    // uses a different ID is tagged with that ID.
+    let Ok(content) = digest.parse::<ImageDigest>() else { return Ok(None) };
+    for name in [content.to_string(), local_tag(image, content)] {
         if let Some(found) = inspect(engine, &name).await? {
             return Ok(found["Id"].as_str().map(str::to_owned));
         }
@@ -191,7 +188,7 @@ async fn local(engine: &Engine, image: &str) -> Result<Option<String>, ImageErro
 
 pub(super) async fn inspect(engine: &Engine, image: &str) -> Result<Option<Value>, ImageError> {
     let inspected = engine
-        .call("look for an image", READ_DEADLINE, |_| async move {
+        .call("inspect an image", READ_TIMEOUT, |_| async move {
             let found = crate::images::inspect(engine.socket(), image).await;
             found.map_err(|reason| BollardError::IOError { err: std::io::Error::other(reason) })
         })
@@ -205,13 +202,13 @@ async fn download(
     auth: Option<&RegistryAuth>,
 ) -> Result<(), CallError> {
     let reference = Reference::parse(image);
-    // Without a tag the engine would fetch all of them; it takes a digest in the tag's place.
+    // Without a tag the engine would pull all tags. It accepts a digest in place of the tag.
     let tag = reference.digest.or(reference.tag).unwrap_or("latest");
     let pull = |_| pull::pull(engine.socket(), reference.name, tag, auth);
-    engine.call("pull an image", PULL_DEADLINE, pull).await
+    engine.call("pull an image", PULL_TIMEOUT, pull).await
 }
 
-/// An image's name taken apart.
+/// A parsed image reference.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Reference<'a> {
     name: &'a str,
@@ -250,7 +247,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_come_apart_as_docker_takes_them() {
+    fn references_are_parsed_like_docker() {
         let parsed = |image| {
             let Reference { name, tag, digest } = Reference::parse(image);
             (name, tag, digest)
@@ -265,17 +262,21 @@ mod tests {
     }
 
     #[test]
-    fn both_reasons_are_in_sight() {
+    fn error_includes_member_and_registry_causes() {
         let image = format!("team/app:dev@sha256:{}", "0".repeat(64));
         let full = "failed to register layer: Error processing tar file(exit status 1): write /noise: no space left on device";
         let registry = "Get \"https://registry-1.docker.io/v2/\": dial tcp: lookup registry-1.docker.io on 10.255.255.53:53: dial udp 10.255.255.53:53: connect: network is unreachable";
-        let said = missing(&image, Some(NotFetched::Failed(full.to_owned())), registry);
-        assert!(said.starts_with("No such image: team/app:dev (failed to register"), "{said}");
-        assert!(said.contains(": no space left on device; its registry: Get"), "{said}");
+        let message =
+            missing_image_message(&image, Some(FetchError::Failed(full.to_owned())), registry);
         assert!(
-            said.ends_with("network is unreachable)") && said.len() <= MAX_TEXT_BYTES,
-            "{said}"
+            message.starts_with("No such image: team/app:dev (failed to register"),
+            "{message}"
         );
-        assert_eq!(missing("a", None, "denied"), "No such image: a:latest (denied)");
+        assert!(message.contains(": no space left on device; its registry: Get"), "{message}");
+        assert!(
+            message.ends_with("network is unreachable)") && message.len() <= MAX_TEXT_BYTES,
+            "{message}"
+        );
+        assert_eq!(missing_image_message("a", None, "denied"), "No such image: a:latest (denied)");
     }
 }

@@ -1,8 +1,10 @@
-//! Whether a container exited by itself. Its exit code does not say: most servers exit with 0 when their engine stops them.
+//! Determines whether a container exited by itself. The exit code does not show this, because most servers exit with 0
+//! when the engine stops them.
 //!
-//! There are two kinds of evidence. The engine reports the stop signal that it sends, if shoal is there to listen. And a container
-//! that was started before the engine or the host was, did not outlive their restart. It may have finished just before, unseen; that
-//! cannot be told afterwards, and running work twice is the lesser harm.
+//! There are two kinds of evidence. First, the engine reports the stop signal that it sends, if shoal is running to
+//! receive the event. Second, a container that started before the last engine restart or host boot was stopped by it.
+//! It may have finished just before, but that cannot be determined afterwards, and running work twice is the lesser
+//! harm.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -11,48 +13,49 @@ use bollard::models::ContainerInspectResponse;
 use membership::time::Wall;
 use nix::sys::signal::Signal;
 
-use super::Shared;
-use super::engine::{CallError, READ_DEADLINE};
+use super::RuntimeState;
+use super::engine::{CallError, READ_TIMEOUT};
 use super::observe::engine_time;
 use crate::runtime::wallclock::wall_now;
 
-/// Signals that ask for a reload, and `docker kill`, which counts as a failure.
-const NO_STOP: [Signal; 4] = [Signal::SIGHUP, Signal::SIGUSR1, Signal::SIGUSR2, Signal::SIGKILL];
-/// The engine's default `StopTimeout`, and the time that killing may take after it, in seconds.
+/// Signals that are not stops: reload signals, and `docker kill`, which counts as a failure.
+const NON_STOP_SIGNALS: [Signal; 4] =
+    [Signal::SIGHUP, Signal::SIGUSR1, Signal::SIGUSR2, Signal::SIGKILL];
+/// The engine's default `StopTimeout`, and the time allowed for the kill after it, in seconds.
 const DEFAULT_TIMEOUT: i64 = 10;
 const KILL_TIME: i64 = 15;
-/// Beyond so many containers the oldest signal is forgotten.
-const REMEMBERED: usize = 4_096;
+/// Maximum number of tracked containers. The oldest entry is dropped first.
+const MAX_TRACKED: usize = 4_096;
 
 /// When the engine last sent each container a stop signal, in seconds since the epoch.
 #[derive(Debug, Default)]
-pub(super) struct Signalled(Mutex<BTreeMap<String, i64>>);
+pub(super) struct StopSignals(Mutex<BTreeMap<String, i64>>);
 
-impl Signalled {
+impl StopSignals {
     fn times(&self) -> MutexGuard<'_, BTreeMap<String, i64>> {
-        // Nothing panics while it is held.
+        // No code panics while holding this lock.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn note(&self, container: &str, signal: i32, secs: i64) {
-        if NO_STOP.iter().any(|other| *other as i32 == signal) {
+    pub(super) fn record(&self, container: &str, signal: i32, secs: i64) {
+        if NON_STOP_SIGNALS.iter().any(|other| *other as i32 == signal) {
             return;
         }
         let mut times = self.times();
         times.insert(container.to_owned(), secs);
-        if times.len() > REMEMBERED {
+        if times.len() > MAX_TRACKED {
             let oldest = times.values().min().copied();
             times.retain(|_, secs| Some(*secs) != oldest);
         }
     }
 }
 
-/// Of a container that has exited.
+/// Returns whether an exited container was stopped by the engine or by a restart.
 ///
 /// # Errors
-/// The engine does not answer. The exit is reported when it does again.
+/// Fails if the engine does not respond. The exit is reported once it does.
 pub(super) async fn was_interrupted(
-    shared: &Shared,
+    shared: &RuntimeState,
     container: &ContainerInspectResponse,
 ) -> Result<bool, CallError> {
     let Some(state) = &container.state else { return Ok(false) };
@@ -63,7 +66,8 @@ pub(super) async fn was_interrupted(
     };
     let timeout = container.config.as_ref().and_then(|config| config.stop_timeout);
     let window = timeout.unwrap_or(DEFAULT_TIMEOUT).saturating_add(KILL_TIME);
-    let signalled = container.id.as_ref().and_then(|id| shared.signalled.times().get(id).copied());
+    let signalled =
+        container.id.as_ref().and_then(|id| shared.stop_signals.times().get(id).copied());
     let finished = i64::try_from(finished.0 / 1_000).unwrap_or(i64::MAX);
     if signalled.is_some_and(|at| finished <= at.saturating_add(window)) {
         return Ok(true);
@@ -76,11 +80,11 @@ fn boot_time() -> Wall {
     Wall(wall_now().0.saturating_sub(uptime))
 }
 
-/// Whether the engine has been restarted in a way that stops containers. Its API does not say when it started, but it creates its
-/// default bridge network anew each time.
-async fn engine_restarted_since(shared: &Shared, started: Wall) -> Result<bool, CallError> {
+/// Returns whether the engine has restarted in a way that stops containers. The API does not expose its start time, but
+/// it recreates the default bridge network on every start.
+async fn engine_restarted_since(shared: &RuntimeState, started: Wall) -> Result<bool, CallError> {
     let bridge =
-        shared.engine.call("inspect the default network", READ_DEADLINE, |docker| async move {
+        shared.engine.call("inspect the default network", READ_TIMEOUT, |docker| async move {
             docker.inspect_network("bridge", None).await
         });
     let created = match bridge.await {
@@ -93,6 +97,6 @@ async fn engine_restarted_since(shared: &Shared, started: Wall) -> Result<bool, 
     }
     let info = shared
         .engine
-        .call("ask for its settings", READ_DEADLINE, |docker| async move { docker.info().await });
+        .call("report its settings", READ_TIMEOUT, |docker| async move { docker.info().await });
     Ok(info.await?.live_restore_enabled != Some(true))
 }

@@ -1,4 +1,4 @@
-//! A container's output as frames for the API.
+//! Streams a container's logs as frames for the API.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -9,13 +9,13 @@ use futures_util::StreamExt;
 use membership::id::TaskId;
 use node::io::runtime::label;
 
-use super::engine::{CallError, READ_DEADLINE};
-use super::{Shared, observe};
+use super::engine::{CallError, READ_TIMEOUT};
+use super::{RuntimeState, observe};
 use crate::api::backend::{LogOptions, LogSource, LogStream, LogsUnavailable};
-use crate::runtime::frames::{self, Frames};
+use crate::runtime::frames::{self, FrameSender};
 use crate::runtime::wallclock::rfc3339;
 
-pub(super) fn logs(shared: Arc<Shared>, task: TaskId, options: LogOptions) -> LogStream {
+pub(super) fn logs(shared: Arc<RuntimeState>, task: TaskId, options: LogOptions) -> LogStream {
     frames::stream(move |frames| async move {
         if let Err(why) = read(&shared, task, &options, &frames).await {
             frames.send(Err(why)).await;
@@ -24,19 +24,19 @@ pub(super) fn logs(shared: Arc<Shared>, task: TaskId, options: LogOptions) -> Lo
 }
 
 async fn read(
-    shared: &Shared,
+    shared: &RuntimeState,
     task: TaskId,
     options: &LogOptions,
-    frames: &Frames,
+    frames: &FrameSender,
 ) -> Result<(), LogsUnavailable> {
     let unavailable =
         |e: CallError| LogsUnavailable(format!("the logs of task {task} cannot be read: {e}"));
     let Some(container) = container_of(shared, task).await.map_err(unavailable)? else {
         return Err(LogsUnavailable(format!(
-            "the container of task {task} is not here any more: its logs went with it"
+            "the container of task {task} no longer exists: its logs were removed with it"
         )));
     };
-    // The engine counts whole seconds here; what is outside is cut off below.
+    // The engine filters by whole seconds. Lines outside the exact window are dropped below.
     let seconds = |ms: u64| i32::try_from(ms / 1000).unwrap_or(i32::MAX);
     let mut query = LogsOptionsBuilder::default()
         .follow(options.follow)
@@ -64,7 +64,7 @@ async fn read(
             },
         };
         let Some((source, timestamp, line)) = split(output) else { continue };
-        if !window.holds(&timestamp) {
+        if !window.contains(&timestamp) {
             continue;
         }
         if !frames.line(source, &timestamp, &line).await {
@@ -73,28 +73,28 @@ async fn read(
     }
 }
 
-async fn container_of(shared: &Shared, task: TaskId) -> Result<Option<String>, CallError> {
-    let mut labels = observe::ours(shared.owner);
+async fn container_of(shared: &RuntimeState, task: TaskId) -> Result<Option<String>, CallError> {
+    let mut labels = observe::owner_filter(shared.owner);
     labels.push(format!("{}={task}", label::SWARM_TASK_ID));
     let filters = HashMap::from([("label", labels)]);
     let options = ListContainersOptionsBuilder::default().all(true).filters(&filters).build();
     let found = shared
         .engine
-        .call("list containers", READ_DEADLINE, |docker| async move {
+        .call("list containers", READ_TIMEOUT, |docker| async move {
             docker.list_containers(Some(options)).await
         })
         .await?;
     Ok(found.into_iter().find_map(|summary| summary.id))
 }
 
-/// Texts of equal length, whose order is that of the times.
+/// A time range as fixed-width timestamps, which sort chronologically.
 struct Window {
     since: Option<String>,
     until: Option<String>,
 }
 
 impl Window {
-    fn holds(&self, timestamp: &str) -> bool {
+    fn contains(&self, timestamp: &str) -> bool {
         self.since.as_deref().is_none_or(|since| timestamp >= since)
             && self.until.as_deref().is_none_or(|until| timestamp <= until)
     }
@@ -107,7 +107,7 @@ fn split(output: LogOutput) -> Option<(LogSource, String, bytes::Bytes)> {
         LogOutput::Console { message } => (LogSource::Console, message),
         LogOutput::StdIn { .. } => return None,
     };
-    // Before each line the engine writes its time and a space.
+    // The engine prefixes each line with a timestamp and a space.
     let end = message.iter().take(64).position(|byte| *byte == b' ')?;
     let timestamp = std::str::from_utf8(&message[..end]).ok()?.to_owned();
     Some((source, timestamp, message.slice(end + 1..)))

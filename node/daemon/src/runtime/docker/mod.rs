@@ -1,10 +1,10 @@
-//! The runtime that matters: containers of a Docker engine on this host.
+//! The production runtime, which runs tasks as containers on the local Docker engine.
 //!
-//! An action runs in a task of its own: [`create`] turns the spec into the engine's request, [`start`]
-//! and [`stop`] make the calls, [`image`] fetches what is missing. Meanwhile one task, [`watch`],
-//! follows the engine's events and its heartbeat. Whatever is reported of a container is a fresh and
-//! complete look at it ([`observe`]), never the event itself, so reports may be repeated or skipped
-//! and the last one is right. Only what was started a moment ago is known without a look ([`started`]).
+//! Each action runs in its own Tokio task: [`create`] translates the spec into a request, [`start`] and [`stop`] make
+//! the calls, and [`image`] fetches missing images. A background task, [`watch`], follows the engine's events and
+//! heartbeat. Every report about a container is a fresh, complete inspection ([`observe`]) and never the event itself,
+//! so reports may be repeated or skipped and the latest is always correct. Only a container that was just started is
+//! reported without an inspection ([`started`]).
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -18,17 +18,17 @@ use tokio::sync::mpsc;
 
 use self::engine::Engine;
 use self::image::Pulls;
-use self::observe::{Known, Order};
-use self::started::Checks;
-use super::admission::{self, Admission};
+use self::observe::{ContainerCache, ReportOrder};
+use self::started::HealthCheckCache;
+use super::admission::{self, ActionLimiter};
 use super::reports::Reports;
 use super::{HostError, HostInfo, MemoryFiles, Owner, Report, Runtime};
 use crate::api::backend::{LogOptions, LogStream};
 use crate::images::Images;
 
-pub(crate) mod apart;
 mod create;
 mod engine;
+pub(crate) mod engine_local;
 mod health;
 mod host;
 mod image;
@@ -36,59 +36,58 @@ mod interruption;
 mod logs;
 mod networks;
 mod observe;
-mod plain;
 pub(crate) mod pull;
 mod refresh;
 mod secret_driver;
+mod standalone;
 mod start;
 mod started;
 mod stop;
 mod watch;
 
-/// What the tasks of the runtime share.
+/// State shared by the runtime's Tokio tasks.
 #[derive(Debug)]
-struct Shared {
+struct RuntimeState {
     owner: Owner,
-    /// Whether services may have privileges and devices of this host.
+    /// Whether services may run privileged or use this host's devices.
     allow_privileged: bool,
     engine: Engine,
     reports: Reports,
-    admission: Admission,
-    order: Order,
+    limiter: ActionLimiter,
+    order: ReportOrder,
     pulls: Pulls,
-    checks: Checks,
-    known: Known,
-    signalled: interruption::Signalled,
-    /// Tasks that are being started: whoever starts one says what became of it, so the engine's own
-    /// word that it started needs no look. True once the engine said something else of it: then one follows.
+    health_checks: HealthCheckCache,
+    cache: ContainerCache,
+    stop_signals: interruption::StopSignals,
+    /// Tasks that are being started. The start action reports their state, so the engine's `start` event needs no
+    /// inspection. The value is true if another event has arrived, in which case an inspection follows the start.
     starting: Mutex<BTreeMap<TaskId, bool>>,
     files: Arc<MemoryFiles>,
-    /// The socket that services get where they mount the engine's, if it is not that one.
-    offered: OnceLock<PathBuf>,
+    /// The socket that replaces the engine's socket in services' mounts, if any.
+    api_socket: OnceLock<PathBuf>,
     networks: networks::Networks,
-    plain: plain::Plain,
-    /// What members have, once there are any.
+    standalone: standalone::StandaloneWatcher,
+    /// Peer-to-peer image distribution, set once the node is in a cluster.
     images: OnceLock<Arc<Images>>,
 }
 
-impl Shared {
+impl RuntimeState {
     fn starting(&self) -> std::sync::MutexGuard<'_, BTreeMap<TaskId, bool>> {
-        // Nothing panics while it is held.
+        // No code panics while holding this lock.
         self.starting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Containers of the Docker engine behind one Unix socket.
+/// A runtime backed by the Docker engine at a Unix socket.
 #[derive(Debug)]
 pub struct DockerRuntime {
-    shared: Arc<Shared>,
+    shared: Arc<RuntimeState>,
     watch: tokio::task::JoinHandle<()>,
 }
 
 impl DockerRuntime {
-    /// Starts to watch the engine at `socket` for the containers of `owner`. The engine need not be
-    /// there yet: the first report says whether it is (`EngineBack` or `EngineLost`). Must be called
-    /// inside a tokio runtime.
+    /// Starts watching the engine at `socket` for the containers of `owner`. The engine need not be running yet: the
+    /// first report is `EngineBack` or `EngineLost`. Must be called inside a Tokio runtime.
     pub fn start(
         socket: &Path,
         owner: Owner,
@@ -96,35 +95,35 @@ impl DockerRuntime {
         files: MemoryFiles,
     ) -> (Self, mpsc::Receiver<Report>) {
         let (reports, receiver) = Reports::new();
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(RuntimeState {
             owner,
             allow_privileged,
             engine: Engine::new(socket.to_owned()),
             reports,
-            admission: Admission::new(),
-            order: Order::new(),
+            limiter: ActionLimiter::new(),
+            order: ReportOrder::new(),
             pulls: Pulls::new(),
-            checks: Checks::default(),
-            known: Known::default(),
-            signalled: interruption::Signalled::default(),
+            health_checks: HealthCheckCache::default(),
+            cache: ContainerCache::default(),
+            stop_signals: interruption::StopSignals::default(),
             files: Arc::new(files),
             starting: Mutex::default(),
-            offered: OnceLock::new(),
+            api_socket: OnceLock::new(),
             networks: networks::Networks::default(),
-            plain: plain::Plain::default(),
+            standalone: standalone::StandaloneWatcher::default(),
             images: OnceLock::new(),
         });
         let watched = shared.clone();
         let watch = tokio::spawn(async move {
-            tokio::join!(watch::run(&watched), plain::run(&watched));
+            tokio::join!(watch::run(&watched), standalone::run(&watched));
         });
         (Self { shared, watch }, receiver)
     }
 
-    /// Services that mount the engine's socket get the one at `api` from now on.
-    pub fn offer(&self, api: PathBuf) {
-        // Once: it is the same for the life of the process.
-        let _ = self.shared.offered.set(api);
+    /// Makes services that mount the engine's socket get the socket at `api` instead.
+    pub fn set_api_socket(&self, api: PathBuf) {
+        // The path does not change while the process runs.
+        let _ = self.shared.api_socket.set(api);
     }
 
     /// The engine's socket.
@@ -143,15 +142,15 @@ impl Drop for DockerRuntime {
 impl Runtime for DockerRuntime {
     fn act(&self, id: ActionId, action: RuntimeAction) {
         let shared = self.shared.clone();
-        let Some(place) = shared.admission.enter() else {
-            let result = admission::refused(&action);
+        let Some(queue_permit) = shared.limiter.try_enqueue() else {
+            let result = admission::queue_full_result(&action);
             tokio::spawn(async move { shared.reports.done(id, result).await });
             return;
         };
         tokio::spawn(async move {
-            let turn = shared.admission.turn(&action).await;
+            let permit = shared.limiter.acquire(&action).await;
             match action {
-                RuntimeAction::Start(task) => start::start(&shared, id, &task, turn).await,
+                RuntimeAction::Start(task) => start::start(&shared, id, &task, permit).await,
                 RuntimeAction::Prepare { task, template_json, registry_auth } => {
                     let auth = registry_auth.as_ref();
                     let result = start::prepare(&shared, task, &template_json, auth).await;
@@ -170,14 +169,14 @@ impl Runtime for DockerRuntime {
                     shared.reports.done(id, result).await;
                 }
                 RuntimeAction::List => observe::list(&shared, id).await,
-                RuntimeAction::Networks { wanted } => {
-                    let result = networks::bring(&shared, wanted.as_deref()).await;
-                    apart::tidy(&shared).await;
+                RuntimeAction::Networks { desired } => {
+                    let result = networks::reconcile(&shared, desired.as_deref()).await;
+                    engine_local::remove_unused(&shared).await;
                     shared.reports.done(id, result).await;
-                    shared.plain.look_again();
+                    shared.standalone.request_rescan();
                 }
             }
-            drop(place);
+            drop(queue_permit);
         });
     }
 
@@ -189,13 +188,13 @@ impl Runtime for DockerRuntime {
         logs::logs(self.shared.clone(), task, options)
     }
 
-    fn reached_at(&self, address: IpAddr) {
-        // Once: it is the same for the life of the process.
+    fn set_advertised_address(&self, address: IpAddr) {
+        // The address does not change while the process runs.
         let _ = self.shared.networks.address.set(address);
     }
 
     fn share_images(&self, images: Arc<Images>) {
-        // Once: a node that moves to another cluster has another runtime there.
+        // Set only once: a node that moves to another cluster creates a new runtime.
         let _ = self.shared.images.set(images);
     }
 
@@ -208,7 +207,7 @@ impl Runtime for DockerRuntime {
     }
 }
 
-/// What an engine that could not be asked means for a stop.
+/// Builds the result of a stop whose engine call failed.
 fn stop_failed(container: &str, error: &engine::CallError) -> ActionResult {
     let message = format!("{container} may still be running: {error}");
     ActionResult::StopFailed { message }

@@ -1,9 +1,9 @@
-//! The engine's networks that stand for networks of the cluster: made when they are needed, taken down when nothing is
-//! attached to them any more.
+//! Manages the engine networks that back cluster networks. They are created on demand and removed when nothing is
+//! attached to them.
 //!
-//! Each is a plain bridge network under the name that operators gave, with the cluster's subnet and this host's own
-//! address and block in it, so that `docker run --network NAME` and compose work as with any other. What the engine
-//! has is told from what others made by labels, as with containers; a network without them is never touched.
+//! Each is a plain bridge network with the cluster network's name and subnet, and with this host's gateway and address
+//! block, so `docker run --network NAME` and Compose work as usual. As with containers, labels mark shoal's networks,
+//! and a network without them is never touched.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, Ipv4Addr};
@@ -18,118 +18,121 @@ use bollard::models::{
 use bollard::query_parameters::{InspectNetworkOptions, ListNetworksOptionsBuilder};
 use membership::id::NetworkId;
 use node::desired::encryption;
+use node::io::network::config::Subnet;
 use node::io::network::devices;
-use node::io::network::engine::{EngineNetwork, FoundNetwork, TaskNetwork};
-use node::io::network::picture::Subnet;
+use node::io::network::engine::{EngineNetwork, ObservedNetwork, TaskNetwork};
 use node::io::runtime::{ActionResult, label};
 
-use super::Shared;
-use super::apart::APART;
-use super::engine::{CallError, READ_DEADLINE, WORK_DEADLINE};
-use super::observe::ours;
-use crate::network::way_mtu;
+use super::RuntimeState;
+use super::engine::{CallError, READ_TIMEOUT, WRITE_TIMEOUT};
+use super::engine_local::ENGINE_LOCAL_LABEL;
+use super::observe::owner_filter;
+use crate::network::underlay_mtu;
 use crate::runtime::Owner;
 
 const BRIDGE_OPTION: &str = "com.docker.network.bridge.name";
 const MTU_OPTION: &str = "com.docker.network.driver.mtu";
-/// Whether an engine's own firewall stands before a network's containers; known to engines from 28 on. With nftables it
-/// drops what comes by our published ports: what one table drops, no other brings back.
+/// Controls whether the engine's firewall protects a network's containers (Engine 28 and later). With nftables, that
+/// firewall drops traffic from shoal's published ports, and no table can accept what another drops.
 const GATEWAY_OPTION: &str = "com.docker.network.bridge.gateway_mode_ipv4";
 const UNPROTECTED: &str = "nat-unprotected";
-/// The first engine that can have its firewall in nftables.
+/// The first engine version that can use nftables for its firewall.
 const NFTABLES_SINCE: u32 = 28;
 
-/// How long a start waits for the containers of an earlier network of the same name or range to go: their grace time, mostly.
-const IN_USE_FOR: Duration = Duration::from_secs(15);
-const LOOK_EVERY: Duration = Duration::from_millis(300);
-/// How often a node that leaves looks: its last containers may just be going.
-const LEAVING_LOOKS: usize = 10;
+/// How long a start waits for containers to leave an old network with the same name or subnet. This is mostly their
+/// stop grace period.
+const IN_USE_TIMEOUT: Duration = Duration::from_secs(15);
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
+/// How many times a leaving node tries to remove its networks, since its last containers may still be stopping.
+const LEAVE_ATTEMPTS: usize = 10;
 
-/// Networks that are known to be as they should.
+/// Cached state of the engine's networks.
 #[derive(Debug, Default)]
 pub(super) struct Networks {
-    /// One at a time: two starts would both find that a network is missing.
+    /// Networks known to match their spec. The lock keeps two starts from both creating a network.
     known: tokio::sync::Mutex<BTreeMap<NetworkId, EngineNetwork>>,
-    /// Ids and gateways, once for each start that is under way there. The engine counts a container only when it runs.
-    awaited: Mutex<Vec<(NetworkId, Ipv4Addr)>>,
-    /// Where other hosts reach this one.
+    /// Network IDs and gateways, one entry per start in progress. The engine counts a container as attached only once
+    /// it runs.
+    pinned: Mutex<Vec<(NetworkId, Ipv4Addr)>>,
+    /// This host's advertised address.
     pub(super) address: OnceLock<IpAddr>,
-    /// The engine has its firewall in nftables.
+    /// Whether the engine's firewall uses nftables.
     nftables: AtomicBool,
-    /// Names of those that the engine gives addresses on. Held while one of them is made or taken down.
-    pub(super) apart: tokio::sync::Mutex<BTreeSet<String>>,
+    /// Names of the engine-local networks. Locked while such a network is created or removed.
+    pub(super) engine_local: tokio::sync::Mutex<BTreeSet<String>>,
 }
 
-/// While this lives, its networks are not taken down. An order for networks can be older than a start that it meets.
-pub(super) struct Awaited<'a> {
+/// Prevents a starting task's networks from being removed until dropped. A concurrent `Networks` action may predate the
+/// start.
+pub(super) struct NetworkPin<'a> {
     networks: &'a Networks,
     on: &'a [TaskNetwork],
 }
 
-impl Drop for Awaited<'_> {
+impl Drop for NetworkPin<'_> {
     fn drop(&mut self) {
-        let mut awaited = self.networks.awaited();
+        let mut pinned = self.networks.pinned();
         for on in self.on {
             if let Some(at) =
-                awaited.iter().position(|one| *one == (on.network.id, on.network.gateway))
+                pinned.iter().position(|one| *one == (on.network.id, on.network.gateway))
             {
-                awaited.swap_remove(at);
+                pinned.swap_remove(at);
             }
         }
     }
 }
 
-/// Why a network is not there.
+/// Why an engine network could not be set up.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum NetworkError {
+pub(super) enum EngineNetworkError {
     #[error(transparent)]
     Engine(#[from] CallError),
     #[error(
-        "a network named {0} is on this host's engine already and is none of the cluster's: shoal does not touch it. Remove it with 'docker network rm {0}' on this host, or give the cluster's network another name"
+        "a network named {0} already exists on this host's engine and does not belong to the cluster: shoal does not touch it. Remove it with 'docker network rm {0}' on this host, or give the cluster's network another name"
     )]
     NameTaken(String),
     #[error(
-        "network {0} on this host's engine is still an earlier one of that name, or for another block of addresses, and containers are attached to it: it is made anew when they have gone"
+        "network {0} on this host's engine is an older network of that name or has another address block, and containers are attached to it: it will be recreated once they are gone"
     )]
     Outdated(String),
     #[error(
-        "network {0} on this host's engine still has the range of network {1}, and containers are attached to it: it is taken down when they have gone"
+        "network {0} on this host's engine still has the range of network {1}, and containers are attached to it: it will be removed once they are gone"
     )]
     InTheWay(String, String),
     #[error(
-        "network {0} was made before this host's engine had its firewall in nftables, which keeps others from published ports here: they are open again when this host was drained for a moment ('docker node update --availability drain', then 'active')"
+        "network {0} was created before this host's engine switched its firewall to nftables, which blocks external access to published ports here: to reopen them, drain this host briefly ('docker node update --availability drain', then 'active')"
     )]
     Closed(String),
     #[error(
-        "network {0} has no part on this host: make one here with 'docker network create --config-only ... {1}', or keep the service from this host"
+        "network {0} has no config-only network on this host: create it here with 'docker network create --config-only ... {1}', or keep the service off this host"
     )]
     NoConfig(String, String),
 }
 
 impl Networks {
-    fn awaited(&self) -> MutexGuard<'_, Vec<(NetworkId, Ipv4Addr)>> {
-        // Nothing panics while it is held.
-        self.awaited.lock().unwrap_or_else(PoisonError::into_inner)
+    fn pinned(&self) -> MutexGuard<'_, Vec<(NetworkId, Ipv4Addr)>> {
+        // No code panics while holding this lock.
+        self.pinned.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A container is about to be started on these.
-    pub(super) fn keep_for<'a>(&'a self, on: &'a [TaskNetwork]) -> Awaited<'a> {
-        self.awaited().extend(on.iter().map(|on| (on.network.id, on.network.gateway)));
-        Awaited { networks: self, on }
+    /// Pins the networks on which a container is about to start.
+    pub(super) fn pin<'a>(&'a self, on: &'a [TaskNetwork]) -> NetworkPin<'a> {
+        self.pinned().extend(on.iter().map(|on| (on.network.id, on.network.gateway)));
+        NetworkPin { networks: self, on }
     }
 
-    /// Takes a network down unless a container is on it or about to be; says whether it did.
-    async fn take_down(
+    /// Removes a network unless it is in use or pinned. Returns whether it is gone.
+    async fn remove_if_unused(
         &self,
-        shared: &Shared,
+        shared: &RuntimeState,
         name: &str,
-        seen: &FoundNetwork,
+        network: &ObservedNetwork,
     ) -> Result<bool, CallError> {
-        if seen.used || self.awaited().contains(&(seen.id, seen.gateway)) {
+        if network.used || self.pinned().contains(&(network.id, network.gateway)) {
             return Ok(false);
         }
-        // Looked at now: a start may have ended since the last look.
-        let found = inspect(shared, name).await?.and_then(|there| read(shared.owner, &there));
+        // Inspect again, because a start may have completed since the last inspection.
+        let found = inspect(shared, name).await?.and_then(|existing| read(shared.owner, &existing));
         match found {
             Some(found) if found.used => Ok(false),
             Some(_) => remove(shared, name).await.map(|()| true),
@@ -137,27 +140,28 @@ impl Networks {
         }
     }
 
-    /// Nothing is known any more: the engine was away, or said that one is missing.
-    pub(super) async fn forget(&self) {
+    /// Clears the cache, after an engine outage or a report of a missing network.
+    pub(super) async fn clear_cache(&self) {
         self.known.lock().await.clear();
     }
 
-    /// Whether the engine is to leave a network's protection to our own rules.
+    /// Returns whether the engine should leave the network's filtering to shoal's packet rules.
     fn unprotected(&self, network: &EngineNetwork) -> bool {
         network.ingress && self.nftables.load(Ordering::Relaxed)
     }
 
-    /// Whether it matters here who is attached to the network of this name; true while that cannot be said, for networks
-    /// are being changed.
+    /// Returns whether attach and detach events for this network matter. Also returns true while networks are being
+    /// changed and the answer is unknown.
     pub(super) fn is_watched(&self, name: &str) -> bool {
-        let (Ok(known), Ok(apart)) = (self.known.try_lock(), self.apart.try_lock()) else {
+        let (Ok(known), Ok(engine_local)) = (self.known.try_lock(), self.engine_local.try_lock())
+        else {
             return true;
         };
         known.values().any(|network| network.attachable && network.name == name)
-            || apart.contains(name)
+            || engine_local.contains(name)
     }
 
-    /// Those that people may attach containers to, by name.
+    /// Returns the attachable networks by name.
     pub(super) async fn attachable(&self) -> BTreeMap<String, NetworkId> {
         let known = self.known.lock().await;
         let open = known.values().filter(|network| network.attachable);
@@ -165,79 +169,87 @@ impl Networks {
     }
 }
 
-/// Asks an engine that has just answered how it keeps its firewall.
-pub(super) async fn look_at_firewall(shared: &Shared, version: &str) {
+/// Detects the engine's firewall backend after a reconnect.
+pub(super) async fn detect_firewall(shared: &RuntimeState, version: &str) {
     let major = version.split('.').next().and_then(|number| number.parse::<u32>().ok());
     let mut nftables = false;
     if major.is_some_and(|major| major >= NFTABLES_SINCE) {
-        let asked = shared
+        let result = shared
             .engine
-            .call("say how it keeps its firewall", READ_DEADLINE, |docker| async move {
+            .call("report its firewall backend", READ_TIMEOUT, |docker| async move {
                 docker.info().await
             })
             .await;
-        let driver = asked.ok().and_then(|info| info.firewall_backend?.driver);
+        let driver = result.ok().and_then(|info| info.firewall_backend?.driver);
         nftables = driver.is_some_and(|driver| driver.starts_with("nftables"));
     }
     shared.networks.nftables.store(nftables, Ordering::Relaxed);
 }
 
-/// Sees that a network is there before a container is attached to it.
-pub(super) async fn ensure(shared: &Shared, wanted: &EngineNetwork) -> Result<(), NetworkError> {
-    let until = tokio::time::Instant::now() + IN_USE_FOR;
+/// Ensures that a network exists before a container is attached to it.
+pub(super) async fn ensure(
+    shared: &RuntimeState,
+    desired: &EngineNetwork,
+) -> Result<(), EngineNetworkError> {
+    let until = tokio::time::Instant::now() + IN_USE_TIMEOUT;
     loop {
         let mut known = shared.networks.known.lock().await;
-        if known.get(&wanted.id) == Some(wanted) {
+        if known.get(&desired.id) == Some(desired) {
             return Ok(());
         }
-        match make(shared, wanted, &mut known).await {
-            // A stack that is removed and deployed again has the same names; its old containers are about to go.
-            // Containers reach each other over it; said with the answer to the next order for networks.
-            Err(NetworkError::Closed(_)) => return Ok(()),
-            Err(NetworkError::Outdated(_) | NetworkError::InTheWay(..))
+        match create_if_missing(shared, desired, &mut known).await {
+            // `Closed`: containers can still reach each other, and the next `Networks` result reports the problem.
+            // `Outdated` and `InTheWay`: a redeployed stack reuses its names, and its old containers are about to exit.
+            Err(EngineNetworkError::Closed(_)) => return Ok(()),
+            Err(EngineNetworkError::Outdated(_) | EngineNetworkError::InTheWay(..))
                 if tokio::time::Instant::now() < until => {}
             Err(error) => return Err(error),
             Ok(()) => {
-                known.insert(wanted.id, wanted.clone());
+                known.insert(desired.id, desired.clone());
                 return Ok(());
             }
         }
         drop(known);
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Answers [`node::io::runtime::RuntimeAction::Networks`].
-pub(super) async fn bring(shared: &Shared, wanted: Option<&[EngineNetwork]>) -> ActionResult {
+/// Handles [`node::io::runtime::RuntimeAction::Networks`].
+pub(super) async fn reconcile(
+    shared: &RuntimeState,
+    desired: Option<&[EngineNetwork]>,
+) -> ActionResult {
     let mut known = shared.networks.known.lock().await;
     known.clear();
     let mut failed = Vec::new();
-    let found = match look_at_all(shared).await {
+    let found = match list_owned(shared).await {
         Ok(found) => found,
         Err(error) => return networks_failed(&error),
     };
-    let Some(wanted) = wanted else {
+    let Some(desired) = desired else {
         return ActionResult::Networks { found: found.into_iter().map(|f| f.0).collect(), failed };
     };
     for (network, name, _) in &found {
-        let is_wanted = wanted.iter().any(|one| one.id == network.id);
-        if !is_wanted && let Err(error) = shared.networks.take_down(shared, name, network).await {
-            failed.push(format!("the network {name} cannot be taken down: {error}"));
+        let is_desired = desired.iter().any(|one| one.id == network.id);
+        if !is_desired
+            && let Err(error) = shared.networks.remove_if_unused(shared, name, network).await
+        {
+            failed.push(format!("the network {name} cannot be removed: {error}"));
         }
     }
-    for network in wanted {
-        match make(shared, network, &mut known).await {
+    for network in desired {
+        match create_if_missing(shared, network, &mut known).await {
             Ok(()) => drop(known.insert(network.id, network.clone())),
-            Err(error @ NetworkError::Engine(CallError::Unavailable(_))) => {
+            Err(error @ EngineNetworkError::Engine(CallError::Unavailable(_))) => {
                 return networks_failed(&error);
             }
-            Err(error @ NetworkError::Closed(_)) => failed.push(error.to_string()),
+            Err(error @ EngineNetworkError::Closed(_)) => failed.push(error.to_string()),
             Err(error) => {
-                failed.push(format!("the network {} cannot be made: {error}", network.name));
+                failed.push(format!("the network {} cannot be created: {error}", network.name));
             }
         }
     }
-    match look_at_all(shared).await {
+    match list_owned(shared).await {
         Ok(found) => {
             let found = found.into_iter().map(|(network, ..)| network).collect();
             ActionResult::Networks { found, failed }
@@ -246,14 +258,14 @@ pub(super) async fn bring(shared: &Shared, wanted: Option<&[EngineNetwork]>) -> 
     }
 }
 
-/// Takes all networks down to which nothing is attached; says which are left, and why.
-pub(super) async fn leave(shared: &Shared) -> Vec<String> {
+/// Removes all unused networks. Returns a message for each network that remains.
+pub(super) async fn leave(shared: &RuntimeState) -> Vec<String> {
     let mut left = Vec::new();
-    for look in 0..LEAVING_LOOKS {
-        if look > 0 {
-            tokio::time::sleep(LOOK_EVERY).await;
+    for attempt in 0..LEAVE_ATTEMPTS {
+        if attempt > 0 {
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
-        left = match bring(shared, Some(&[])).await {
+        left = match reconcile(shared, Some(&[])).await {
             ActionResult::Networks { found, failed } => {
                 let used = found.iter().filter(|network| network.used).map(|network| {
                     let bridge = devices::bridge_name(network.id);
@@ -272,46 +284,46 @@ pub(super) async fn leave(shared: &Shared) -> Vec<String> {
 }
 
 fn networks_failed(error: &dyn std::fmt::Display) -> ActionResult {
-    let message = format!("the engine's networks cannot be brought in step: {error}");
+    let message = format!("the engine's networks cannot be reconciled: {error}");
     ActionResult::NetworksFailed { message }
 }
 
-/// Makes a network, or finds that it is there.
-async fn make(
-    shared: &Shared,
-    wanted: &EngineNetwork,
+/// Creates a network unless a matching network exists.
+async fn create_if_missing(
+    shared: &RuntimeState,
+    desired: &EngineNetwork,
     known: &mut BTreeMap<NetworkId, EngineNetwork>,
-) -> Result<(), NetworkError> {
-    if let Some(there) = inspect(shared, &wanted.name).await? {
-        let Some(found) = read(shared.owner, &there) else {
-            return Err(NetworkError::NameTaken(wanted.name.clone()));
+) -> Result<(), EngineNetworkError> {
+    if let Some(existing) = inspect(shared, &desired.name).await? {
+        let Some(found) = read(shared.owner, &existing) else {
+            return Err(EngineNetworkError::NameTaken(desired.name.clone()));
         };
-        // One that was removed and created anew has the name, too.
-        if found.id == wanted.id && fits(wanted, &there) {
-            let closed = shared.networks.unprotected(wanted) && !is_unprotected(&there);
+        // A network that was removed and recreated has the same name but a new ID.
+        if found.id == desired.id && matches_spec(desired, &existing) {
+            let closed = shared.networks.unprotected(desired) && !is_unprotected(&existing);
             if !closed {
                 return Ok(());
             }
             if found.used {
-                return Err(NetworkError::Closed(wanted.name.clone()));
+                return Err(EngineNetworkError::Closed(desired.name.clone()));
             }
         }
         if found.used {
-            return Err(NetworkError::Outdated(wanted.name.clone()));
+            return Err(EngineNetworkError::Outdated(desired.name.clone()));
         }
-        remove(shared, &wanted.name).await?;
+        remove(shared, &desired.name).await?;
     }
-    let mut request = request(shared.owner, wanted, packet_size(shared, wanted).await);
-    if shared.networks.unprotected(wanted) {
-        leave_to_us(&mut request);
+    let mut request = request(shared.owner, desired, network_mtu(shared, desired).await);
+    if shared.networks.unprotected(desired) {
+        set_unprotected(&mut request);
     }
     let create = |request: NetworkCreateRequest| {
-        shared.engine.call("make a network", WORK_DEADLINE, |docker| async move {
+        shared.engine.call("create a network", WRITE_TIMEOUT, |docker| async move {
             docker.create_network(request).await
         })
     };
     match create(request.clone()).await {
-        Err(CallError::Refused { .. }) if clear_range(shared, wanted, known).await? => {
+        Err(CallError::Refused { .. }) if clear_range(shared, desired, known).await? => {
             create(request).await
         }
         created => created,
@@ -319,18 +331,18 @@ async fn make(
     Ok(())
 }
 
-/// Takes down what this node has left in the range of a network: one that was removed, or an ingress network that has moved. Says
-/// whether there was any.
+/// Removes this node's leftover networks that overlap the desired subnet, such as a deleted network or a moved ingress
+/// network. Returns whether there were any.
 async fn clear_range(
-    shared: &Shared,
-    wanted: &EngineNetwork,
+    shared: &RuntimeState,
+    desired: &EngineNetwork,
     known: &mut BTreeMap<NetworkId, EngineNetwork>,
-) -> Result<bool, NetworkError> {
+) -> Result<bool, EngineNetworkError> {
     let mut any = false;
-    for (found, name, subnet) in look_at_all(shared).await? {
-        if subnet.is_some_and(|subnet| subnet.overlaps(wanted.subnet)) {
-            if !shared.networks.take_down(shared, &name, &found).await? {
-                return Err(NetworkError::InTheWay(name, wanted.name.clone()));
+    for (found, name, subnet) in list_owned(shared).await? {
+        if subnet.is_some_and(|subnet| subnet.overlaps(desired.subnet)) {
+            if !shared.networks.remove_if_unused(shared, &name, &found).await? {
+                return Err(EngineNetworkError::InTheWay(name, desired.name.clone()));
             }
             known.remove(&found.id);
             any = true;
@@ -339,54 +351,61 @@ async fn clear_range(
     Ok(any)
 }
 
-/// How large packets may be: what fits on the way between the hosts.
-async fn packet_size(shared: &Shared, wanted: &EngineNetwork) -> u32 {
-    if wanted.encrypted {
-        return devices::mtu(encryption::DEVICE_MTU, true, wanted.mtu);
+/// Returns the network's MTU, derived from the MTU of the underlay.
+async fn network_mtu(shared: &RuntimeState, desired: &EngineNetwork) -> u32 {
+    if desired.encrypted {
+        return devices::mtu(encryption::DEVICE_MTU, true, desired.mtu);
     }
     let address = shared.networks.address.get().copied();
-    let way = match address {
-        Some(address) => way_mtu(address).await.ok().flatten(),
+    let underlay = match address {
+        Some(address) => underlay_mtu(address).await.ok().flatten(),
         None => None,
     };
     let v6 = address.is_some_and(|address| address.is_ipv6());
-    devices::mtu(way.unwrap_or(devices::USUAL_MTU), v6, wanted.mtu)
+    devices::mtu(underlay.unwrap_or(devices::DEFAULT_MTU), v6, desired.mtu)
 }
 
-fn request(owner: Owner, wanted: &EngineNetwork, mtu: u32) -> NetworkCreateRequest {
+fn request(owner: Owner, desired: &EngineNetwork, mtu: u32) -> NetworkCreateRequest {
     NetworkCreateRequest {
-        name: wanted.name.clone(),
+        name: desired.name.clone(),
         driver: Some("bridge".to_owned()),
-        internal: Some(wanted.internal),
+        internal: Some(desired.internal),
         ipam: Some(Ipam {
             config: Some(vec![IpamConfig {
-                subnet: Some(wanted.subnet.to_string()),
-                ip_range: Some(wanted.plain.to_string()),
-                gateway: Some(wanted.gateway.to_string()),
-                // The first of the block ends with 0 on large networks: valid, and not everything believes it.
-                auxiliary_addresses: (wanted.plain.first != wanted.gateway)
-                    .then(|| HashMap::from([("first".to_owned(), wanted.plain.first.to_string())])),
+                subnet: Some(desired.subnet.to_string()),
+                ip_range: Some(desired.standalone_range.to_string()),
+                gateway: Some(desired.gateway.to_string()),
+                // Reserve the block's first address. On large networks it ends in .0, which is valid but confuses some
+                // software.
+                auxiliary_addresses: (desired.standalone_range.first != desired.gateway).then(
+                    || {
+                        HashMap::from([(
+                            "first".to_owned(),
+                            desired.standalone_range.first.to_string(),
+                        )])
+                    },
+                ),
             }]),
             ..Ipam::default()
         }),
         options: Some(HashMap::from([
-            (BRIDGE_OPTION.to_owned(), wanted.bridge()),
+            (BRIDGE_OPTION.to_owned(), desired.bridge()),
             (MTU_OPTION.to_owned(), mtu.to_string()),
         ])),
         labels: Some(HashMap::from([
             (label::NODE.to_owned(), owner.node.to_string()),
             (label::CLUSTER.to_owned(), owner.cluster.to_string()),
-            (label::NETWORK.to_owned(), wanted.id.to_string()),
+            (label::NETWORK.to_owned(), desired.id.to_string()),
         ])),
         ..NetworkCreateRequest::default()
     }
 }
 
-pub(super) async fn remove(shared: &Shared, name: &str) -> Result<(), CallError> {
+pub(super) async fn remove(shared: &RuntimeState, name: &str) -> Result<(), CallError> {
     let name = name.to_owned();
     let removed = shared
         .engine
-        .call("remove a network", WORK_DEADLINE, |docker| async move {
+        .call("remove a network", WRITE_TIMEOUT, |docker| async move {
             docker.remove_network(&name).await
         })
         .await;
@@ -397,95 +416,96 @@ pub(super) async fn remove(shared: &Shared, name: &str) -> Result<(), CallError>
 }
 
 pub(super) async fn inspect(
-    shared: &Shared,
+    shared: &RuntimeState,
     name: &str,
 ) -> Result<Option<NetworkInspect>, CallError> {
-    let wanted = name.to_owned();
+    let desired_name = name.to_owned();
     let found = shared
         .engine
-        .call("inspect a network", READ_DEADLINE, |docker| async move {
-            docker.inspect_network(&wanted, None::<InspectNetworkOptions>).await
+        .call("inspect a network", READ_TIMEOUT, |docker| async move {
+            docker.inspect_network(&desired_name, None::<InspectNetworkOptions>).await
         })
         .await;
     match found {
-        // The engine also takes the beginning of an id for a name.
+        // The engine also matches ID prefixes.
         Ok(found) => Ok(Some(found).filter(|found| found.name.as_deref() == Some(name))),
         Err(error) if error.is_missing() => Ok(None),
         Err(error) => Err(error),
     }
 }
 
-/// All networks of the cluster that this node has made, with their names and ranges.
-async fn look_at_all(
-    shared: &Shared,
-) -> Result<Vec<(FoundNetwork, String, Option<Subnet>)>, CallError> {
-    let filters = HashMap::from([("label", ours(shared.owner))]);
+/// Lists the cluster networks that this node created, with their names and subnets.
+async fn list_owned(
+    shared: &RuntimeState,
+) -> Result<Vec<(ObservedNetwork, String, Option<Subnet>)>, CallError> {
+    let filters = HashMap::from([("label", owner_filter(shared.owner))]);
     let options = ListNetworksOptionsBuilder::default().filters(&filters).build();
     let listed = shared
         .engine
-        .call("list networks", READ_DEADLINE, |docker| async move {
+        .call("list networks", READ_TIMEOUT, |docker| async move {
             docker.list_networks(Some(options)).await
         })
         .await?;
     let mut all = Vec::new();
     for name in listed.into_iter().filter_map(|network| network.name) {
-        // Only a look at one says what is attached to it.
-        let there = inspect(shared, &name).await?;
-        let found = there.as_ref().and_then(|there| read(shared.owner, there));
-        all.extend(found.map(|found| (found, name, there.as_ref().and_then(subnet))));
+        // Only an inspection shows the attached containers.
+        let existing = inspect(shared, &name).await?;
+        let found = existing.as_ref().and_then(|existing| read(shared.owner, existing));
+        all.extend(found.map(|found| (found, name, existing.as_ref().and_then(subnet))));
     }
     Ok(all)
 }
 
-/// What a network of this node's stands for; `None` for anybody else's.
-fn read(owner: Owner, there: &NetworkInspect) -> Option<FoundNetwork> {
-    let labels = there.labels.as_ref().filter(|labels| !labels.contains_key(APART))?;
+/// Parses an engine network. Returns `None` if this node does not own it.
+fn read(owner: Owner, existing: &NetworkInspect) -> Option<ObservedNetwork> {
+    let labels =
+        existing.labels.as_ref().filter(|labels| !labels.contains_key(ENGINE_LOCAL_LABEL))?;
     let is = |name: &str, value: String| labels.get(name) == Some(&value);
     let mine =
         is(label::NODE, owner.node.to_string()) && is(label::CLUSTER, owner.cluster.to_string());
-    Some(FoundNetwork {
+    Some(ObservedNetwork {
         id: labels.get(label::NETWORK).filter(|_| mine)?.parse().ok()?,
-        gateway: gateway(there)?,
-        used: there.containers.as_ref().is_some_and(|containers| !containers.is_empty()),
+        gateway: gateway(existing)?,
+        used: existing.containers.as_ref().is_some_and(|containers| !containers.is_empty()),
     })
 }
 
-/// Asks the engine to keep nothing away from a network's containers; our own rules do.
-fn leave_to_us(request: &mut NetworkCreateRequest) {
+/// Disables the engine's filtering for a network. shoal's own packet rules protect it.
+fn set_unprotected(request: &mut NetworkCreateRequest) {
     let option = (GATEWAY_OPTION.to_owned(), UNPROTECTED.to_owned());
     request.options.get_or_insert_default().extend([option]);
 }
 
-fn is_unprotected(there: &NetworkInspect) -> bool {
-    let mode = there.options.as_ref().and_then(|options| options.get(GATEWAY_OPTION));
+fn is_unprotected(existing: &NetworkInspect) -> bool {
+    let mode = existing.options.as_ref().and_then(|options| options.get(GATEWAY_OPTION));
     mode.is_some_and(|mode| mode == UNPROTECTED)
 }
 
-fn gateway(there: &NetworkInspect) -> Option<Ipv4Addr> {
-    let config = there.ipam.as_ref()?.config.as_ref()?.first()?;
+fn gateway(existing: &NetworkInspect) -> Option<Ipv4Addr> {
+    let config = existing.ipam.as_ref()?.config.as_ref()?.first()?;
     config.gateway.as_deref()?.split('/').next()?.parse().ok()
 }
 
-fn subnet(there: &NetworkInspect) -> Option<Subnet> {
-    there.ipam.as_ref()?.config.as_ref()?.first()?.subnet.as_deref()?.parse().ok()
+fn subnet(existing: &NetworkInspect) -> Option<Subnet> {
+    existing.ipam.as_ref()?.config.as_ref()?.first()?.subnet.as_deref()?.parse().ok()
 }
 
-fn fits(wanted: &EngineNetwork, there: &NetworkInspect) -> bool {
-    subnet(there) == Some(wanted.subnet)
-        && gateway(there) == Some(wanted.gateway)
-        && there.internal.unwrap_or(false) == wanted.internal
+fn matches_spec(desired: &EngineNetwork, existing: &NetworkInspect) -> bool {
+    subnet(existing) == Some(desired.subnet)
+        && gateway(existing) == Some(desired.gateway)
+        && existing.internal.unwrap_or(false) == desired.internal
 }
 
-/// How a container is attached to the first of its networks; the engine takes one when it creates a container.
-pub(super) fn first(networks: &[TaskNetwork]) -> Option<NetworkingConfig> {
+/// Returns the attachment to a task's first network. The engine accepts only one in a create request.
+pub(super) fn first_attachment(networks: &[TaskNetwork]) -> Option<NetworkingConfig> {
     let first = networks.first()?;
     let endpoints = HashMap::from([(first.network.name.clone(), endpoint(first.address))]);
     Some(NetworkingConfig { endpoints_config: Some(endpoints) })
 }
 
-/// Attaches a created container to the others of its networks.
+/// Attaches a created container to its remaining networks.
 pub(super) async fn connect_others(
-    shared: &Shared,
+    shared: &RuntimeState,
     container: &str,
     networks: &[TaskNetwork],
 ) -> Result<(), CallError> {
@@ -497,12 +517,12 @@ pub(super) async fn connect_others(
         let name = on.network.name.clone();
         let connected = shared
             .engine
-            .call("attach a container to a network", WORK_DEADLINE, |docker| async move {
+            .call("attach a container to a network", WRITE_TIMEOUT, |docker| async move {
                 docker.connect_network(&name, request).await
             })
             .await;
         match connected {
-            // An earlier attempt got that far.
+            // An earlier attempt already attached it.
             Err(CallError::Refused { message, .. })
                 if message.contains("already exists in network") => {}
             other => other?,
@@ -529,13 +549,13 @@ mod tests {
 
     const OWNER: Owner = Owner { cluster: ClusterId(7), node: NodeId(8) };
 
-    fn wanted() -> EngineNetwork {
+    fn desired() -> EngineNetwork {
         EngineNetwork {
             id: NetworkId(5),
             name: "back".to_owned(),
             subnet: "10.9.0.0/16".parse().unwrap(),
             gateway: Ipv4Addr::new(10, 9, 40, 1),
-            plain: "10.9.40.0/25".parse().unwrap(),
+            standalone_range: "10.9.40.0/25".parse().unwrap(),
             internal: true,
             attachable: false,
             ingress: false,
@@ -544,7 +564,7 @@ mod tests {
         }
     }
 
-    fn there(request: NetworkCreateRequest) -> NetworkInspect {
+    fn existing(request: NetworkCreateRequest) -> NetworkInspect {
         NetworkInspect {
             name: Some(request.name),
             ipam: request.ipam,
@@ -555,31 +575,34 @@ mod tests {
     }
 
     #[test]
-    fn an_engine_with_nftables_leaves_the_network_of_published_ports_to_us() {
+    fn ingress_network_is_unprotected_with_nftables() {
         let networks = Networks::default();
-        let ingress = EngineNetwork { ingress: true, ..wanted() };
-        assert!(!networks.unprotected(&ingress), "others do not know the option");
+        let ingress = EngineNetwork { ingress: true, ..desired() };
+        assert!(
+            !networks.unprotected(&ingress),
+            "the option is only for engines that use nftables"
+        );
         networks.nftables.store(true, Ordering::Relaxed);
-        assert!(networks.unprotected(&ingress) && !networks.unprotected(&wanted()));
+        assert!(networks.unprotected(&ingress) && !networks.unprotected(&desired()));
         let mut request = request(OWNER, &ingress, 1450);
         let made = |request: &NetworkCreateRequest| NetworkInspect {
             options: request.options.clone(),
             ..NetworkInspect::default()
         };
         assert!(!is_unprotected(&made(&request)));
-        leave_to_us(&mut request);
+        set_unprotected(&mut request);
         assert!(is_unprotected(&made(&request)));
     }
 
     #[test]
-    fn what_is_made_is_found_again_and_nobody_elses() {
-        let network = there(request(OWNER, &wanted(), 1450));
+    fn only_own_networks_are_recognized() {
+        let network = existing(request(OWNER, &desired(), 1450));
         let found = read(OWNER, &network).unwrap();
         assert_eq!((found.id, found.gateway), (NetworkId(5), Ipv4Addr::new(10, 9, 40, 1)));
-        assert!(!found.used && fits(&wanted(), &network));
+        assert!(!found.used && matches_spec(&desired(), &network));
         assert_eq!(read(Owner { node: NodeId(9), ..OWNER }, &network), None);
         assert_eq!(read(OWNER, &NetworkInspect { labels: None, ..network.clone() }), None);
-        let moved = EngineNetwork { gateway: Ipv4Addr::new(10, 9, 41, 1), ..wanted() };
-        assert!(!fits(&moved, &network));
+        let moved = EngineNetwork { gateway: Ipv4Addr::new(10, 9, 41, 1), ..desired() };
+        assert!(!matches_spec(&moved, &network));
     }
 }

@@ -1,8 +1,8 @@
-//! Looking at containers: one, when something happened to it, or all.
+//! Inspects containers, individually after an event or all at once for a resync.
 //!
-//! Reports about one container must arrive in the order in which it was looked at, or an old look
-//! would be taken for the present. So the look and its report happen under a lock ([`Order`]).
-//! Looking at all takes a while; what changed meanwhile is looked at again afterwards.
+//! Reports about a container must arrive in the order of their inspections, or stale state would overwrite newer state.
+//! Each inspection and its report therefore happen under a lock ([`ReportOrder`]). A full listing takes a while, so
+//! containers that change during it are inspected again afterwards.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -17,32 +17,32 @@ use futures_util::{StreamExt, stream};
 use membership::id::TaskId;
 use membership::time::{Millis, Wall};
 use node::io::runtime::{
-    ActionId, ActionResult, ContainerHealth, ContainerState, Found, RuntimeEvent, label,
+    ActionId, ActionResult, ContainerHealth, ContainerState, ObservedContainer, RuntimeEvent, label,
 };
 use node::slot::{PortStatus, Protocol};
 
-use super::engine::{CallError, READ_DEADLINE};
-use super::{Shared, health, interruption};
+use super::engine::{CallError, READ_TIMEOUT};
+use super::{RuntimeState, health, interruption};
 use crate::runtime::{Owner, ownership};
 
-/// Containers looked at together while listing.
-const LOOKS_AT_ONCE: usize = 8;
+/// Maximum number of concurrent inspections during a listing.
+const MAX_CONCURRENT_INSPECTS: usize = 8;
 
-/// What the name of a container ends with once its stop has begun. No task's name does: they end with
-/// the task's id.
+/// Suffix added to a container's name when its stop begins. It cannot clash with task names, which end with the task
+/// ID.
 pub(super) const STOPPING_SUFFIX: &str = ".stopping";
 
-/// Locks for the order of reports. Containers share them by hash, which only costs a little waiting.
+/// Number of ordering locks. Containers share them by hash, and a collision only causes a short wait.
 const LOCKS: usize = 64;
 
 #[derive(Debug)]
-pub(super) struct Order {
+pub(super) struct ReportOrder {
     locks: Vec<tokio::sync::Mutex<()>>,
-    /// What changed while a listing was under way; `None` while there is none.
+    /// Containers that changed during the current listing; `None` if no listing is in progress.
     touched: Mutex<Option<BTreeMap<String, TaskId>>>,
 }
 
-impl Order {
+impl ReportOrder {
     pub(super) fn new() -> Self {
         Self {
             locks: (0..LOCKS).map(|_| tokio::sync::Mutex::new(())).collect(),
@@ -50,8 +50,8 @@ impl Order {
         }
     }
 
-    /// Held from before the look at `container` until after its report.
-    pub(super) async fn hold(
+    /// Takes the lock that must be held from before inspecting `container` until after reporting it.
+    pub(super) async fn lock(
         &self,
         container: &str,
         task: TaskId,
@@ -67,36 +67,36 @@ impl Order {
     }
 
     fn touched(&self) -> std::sync::MutexGuard<'_, Option<BTreeMap<String, TaskId>>> {
-        // Nothing panics while it is held.
+        // No code panics while holding this lock.
         self.touched.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Running containers as they were last looked at. In a listing the engine says enough of a container to see
-/// that nothing changed, so that the slow resync of a hundred costs one call and not a hundred and one.
+/// The latest inspection of each running container. A listing has enough detail to show that nothing changed, so the
+/// periodic resync costs one call instead of one per container.
 #[derive(Debug, Default)]
-pub(super) struct Known(Mutex<BTreeMap<String, Seen>>);
+pub(super) struct ContainerCache(Mutex<BTreeMap<String, CachedContainer>>);
 
 #[derive(Debug)]
-struct Seen {
-    found: Found,
-    /// The engine calls it unhealthy, and that is not believed yet.
+struct CachedContainer {
+    found: ObservedContainer,
+    /// The engine reports it as unhealthy, but the failures are attributed to freezing.
     is_excused: bool,
 }
 
-impl Known {
-    fn running(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, Seen>> {
-        // Nothing panics while it is held.
+impl ContainerCache {
+    fn running(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, CachedContainer>> {
+        // No code panics while holding this lock.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn take(&self, container: &str, found: Option<&Found>, is_excused: bool) {
+    fn update(&self, container: &str, found: Option<&ObservedContainer>, is_excused: bool) {
         let running = found.filter(|found| matches!(found.state, ContainerState::Running { .. }));
         match running {
-            // Kept by the id, whatever it was looked at by.
+            // Key by ID, even if the container was inspected by name.
             Some(found) => {
-                let seen = Seen { found: found.clone(), is_excused };
-                self.running().insert(found.container.clone(), seen);
+                let cached = CachedContainer { found: found.clone(), is_excused };
+                self.running().insert(found.container.clone(), cached);
             }
             None => drop(self.running().remove(container)),
         }
@@ -105,17 +105,17 @@ impl Known {
     /// Containers that have to be polled: the engine sends no event when an unhealthy container fails another check.
     pub(super) fn excused(&self) -> Vec<(String, TaskId)> {
         let running = self.running();
-        let excused = running.iter().filter(|(_, seen)| seen.is_excused);
-        excused.map(|(id, seen)| (id.clone(), seen.found.task)).collect()
+        let excused = running.iter().filter(|(_, cached)| cached.is_excused);
+        excused.map(|(id, cached)| (id.clone(), cached.found.task)).collect()
     }
 
-    fn keep_only(&self, listed: &[ContainerSummary]) {
+    fn retain_listed(&self, listed: &[ContainerSummary]) {
         let ids: BTreeSet<&str> = listed.iter().filter_map(|one| one.id.as_deref()).collect();
         self.running().retain(|id, _| ids.contains(id.as_str()));
     }
 
-    /// What is known of a container, if the listing shows it in the same state.
-    fn still(&self, id: &str, listed: &ContainerSummary) -> Option<Found> {
+    /// Returns the cached inspection if the listing shows the container in the same state.
+    fn get_unchanged(&self, id: &str, listed: &ContainerSummary) -> Option<ObservedContainer> {
         if listed.state != Some(ContainerSummaryStateEnum::RUNNING) {
             return None;
         }
@@ -123,12 +123,12 @@ impl Known {
         let stopping = listed.names.iter().flatten().any(|name| name.ends_with(STOPPING_SUFFIX));
         let state = ContainerState::Running { health };
         let running = self.running();
-        let known = running.get(id).map(|seen| &seen.found);
+        let known = running.get(id).map(|cached| &cached.found);
         known.filter(|known| known.state == state && known.stopping == stopping).cloned()
     }
 }
 
-/// From "Up 5 minutes (healthy)".
+/// Parses the health from a status such as "Up 5 minutes (healthy)".
 fn listed_health(status: &str) -> ContainerHealth {
     match status.rsplit_once('(').map(|(_, health)| health) {
         Some("healthy)") => ContainerHealth::Healthy,
@@ -138,39 +138,42 @@ fn listed_health(status: &str) -> ContainerHealth {
     }
 }
 
-/// Looks at one container and reports it, or its absence.
-pub(super) async fn observe(shared: &Shared, container: &str, task: TaskId) {
-    let _order = shared.order.hold(container, task).await;
-    match look(shared, container).await {
+/// Inspects one container and reports its state or its removal.
+pub(super) async fn observe(shared: &RuntimeState, container: &str, task: TaskId) {
+    let _order = shared.order.lock(container, task).await;
+    match inspect(shared, container).await {
         Ok(Some(found)) => {
             if matches!(found.state, ContainerState::Exited { .. }) {
-                // It is never started again; its secrets need not wait for its removal.
+                // The container is never restarted, so its secrets can be deleted now.
                 shared.files.remove(found.task).await;
             }
             shared.reports.event(RuntimeEvent::Container(Box::new(found))).await;
         }
         Ok(None) => {}
         Err(error) if error.is_missing() => removed(shared, container, task).await,
-        // Left to the next event or the resync; if the engine is lost that is reported by itself.
-        Err(error) => tracing::debug!(container, %error, "could not look at a container"),
+        // The next event or resync retries. A lost engine is reported separately.
+        Err(error) => tracing::debug!(container, %error, "cannot inspect a container"),
     }
 }
 
-pub(super) async fn removed(shared: &Shared, container: &str, task: TaskId) {
+pub(super) async fn removed(shared: &RuntimeState, container: &str, task: TaskId) {
     let container = container.to_owned();
     shared.reports.event(RuntimeEvent::Removed { task, container }).await;
 }
 
-/// The container as it is now; `None` if it is not ours to touch.
-pub(super) async fn look(shared: &Shared, container: &str) -> Result<Option<Found>, CallError> {
+/// Inspects a container. Returns `None` if this node does not own it.
+pub(super) async fn inspect(
+    shared: &RuntimeState,
+    container: &str,
+) -> Result<Option<ObservedContainer>, CallError> {
     let name = container.to_owned();
     let inspected = shared
         .engine
-        .call("inspect a container", READ_DEADLINE, |docker| async move {
+        .call("inspect a container", READ_TIMEOUT, |docker| async move {
             docker.inspect_container(&name, None).await
         })
         .await?;
-    let mut found = found(shared.owner, inspected.clone());
+    let mut found = parse_container(shared.owner, inspected.clone());
     let mut is_excused = false;
     if let Some(found) = &mut found {
         match &mut found.state {
@@ -186,19 +189,19 @@ pub(super) async fn look(shared: &Shared, container: &str) -> Result<Option<Foun
             _ => {}
         }
     }
-    shared.known.take(container, found.as_ref(), is_excused);
+    shared.cache.update(container, found.as_ref(), is_excused);
     Ok(found)
 }
 
-/// Answers [`node::io::runtime::RuntimeAction::List`].
-pub(super) async fn list(shared: &Shared, id: ActionId) {
-    // In this order: what has files and is not being started is in the list, or is gone.
+/// Handles [`node::io::runtime::RuntimeAction::List`].
+pub(super) async fn list(shared: &RuntimeState, id: ActionId) {
+    // Collect these before listing: a task that has files and is not starting is then either listed or gone.
     let mut with_files = shared.files.tasks();
     with_files.retain(|task| !shared.starting().contains_key(task));
     *shared.order.touched() = Some(BTreeMap::new());
-    let result = match look_at_all(shared).await {
+    let result = match inspect_all(shared).await {
         Ok(found) => {
-            let ended = |f: &Found| matches!(f.state, ContainerState::Exited { .. });
+            let ended = |f: &ObservedContainer| matches!(f.state, ContainerState::Exited { .. });
             let live: BTreeSet<TaskId> =
                 found.iter().filter(|f| !ended(f)).map(|f| f.task).collect();
             for task in with_files.into_iter().filter(|task| !live.contains(task)) {
@@ -217,67 +220,70 @@ pub(super) async fn list(shared: &Shared, id: ActionId) {
     }
 }
 
-/// The filter for containers that carry both of our ids.
-pub(super) fn ours(owner: Owner) -> Vec<String> {
+/// Returns the label filter for this node's and this cluster's ID.
+pub(super) fn owner_filter(owner: Owner) -> Vec<String> {
     vec![format!("{}={}", label::NODE, owner.node), format!("{}={}", label::CLUSTER, owner.cluster)]
 }
 
-/// The container of a task, by its labels; `None` if there is none.
-pub(super) async fn of_task(shared: &Shared, task: TaskId) -> Result<Option<String>, CallError> {
-    let mut labels = ours(shared.owner);
+/// Finds a task's container by its labels.
+pub(super) async fn of_task(
+    shared: &RuntimeState,
+    task: TaskId,
+) -> Result<Option<String>, CallError> {
+    let mut labels = owner_filter(shared.owner);
     labels.push(format!("{}={task}", label::SWARM_TASK_ID));
     let filters = HashMap::from([("label", labels)]);
     let options = ListContainersOptionsBuilder::default().all(true).filters(&filters).build();
     let found = shared
         .engine
-        .call("look for a container", READ_DEADLINE, |docker| async move {
+        .call("find a container", READ_TIMEOUT, |docker| async move {
             docker.list_containers(Some(options)).await
         })
         .await?;
     Ok(found.into_iter().find_map(|summary| summary.id))
 }
 
-async fn look_at_all(shared: &Shared) -> Result<Vec<Found>, CallError> {
-    let filters = HashMap::from([("label", ours(shared.owner))]);
+async fn inspect_all(shared: &RuntimeState) -> Result<Vec<ObservedContainer>, CallError> {
+    let filters = HashMap::from([("label", owner_filter(shared.owner))]);
     let options = ListContainersOptionsBuilder::default().all(true).filters(&filters).build();
     let summaries = shared
         .engine
-        .call("list containers", READ_DEADLINE, |docker| async move {
+        .call("list containers", READ_TIMEOUT, |docker| async move {
             docker.list_containers(Some(options)).await
         })
         .await?;
-    shared.known.keep_only(&summaries);
-    let looks = stream::iter(summaries.into_iter().filter_map(|summary| {
+    shared.cache.retain_listed(&summaries);
+    let inspections = stream::iter(summaries.into_iter().filter_map(|summary| {
         let id = summary.id.clone()?;
         Some(async move {
-            match shared.known.still(&id, &summary) {
+            match shared.cache.get_unchanged(&id, &summary) {
                 Some(known) => Ok(Some(known)),
-                None => look(shared, &id).await,
+                None => inspect(shared, &id).await,
             }
         })
     }));
-    let looks = looks.buffered(LOOKS_AT_ONCE);
-    let looks = looks.collect::<Vec<_>>().await;
+    let inspections = inspections.buffered(MAX_CONCURRENT_INSPECTS);
+    let inspections = inspections.collect::<Vec<_>>().await;
     let mut all = Vec::new();
-    for look in looks {
-        match look {
+    for result in inspections {
+        match result {
             Ok(found) => all.extend(found),
             Err(error) if error.is_missing() => {}
-            // Half a list would say that the other half is gone.
+            // A partial list would imply that the other containers are gone.
             Err(error) => return Err(error),
         }
     }
     Ok(all)
 }
 
-fn found(owner: Owner, inspected: ContainerInspectResponse) -> Option<Found> {
+fn parse_container(owner: Owner, inspected: ContainerInspectResponse) -> Option<ObservedContainer> {
     let id = inspected.id?;
     let config = inspected.config.unwrap_or_default();
     let labels = config.labels.unwrap_or_default();
     let mut found = match ownership::read(owner, &id, |name| labels.get(name).cloned()) {
         Ok(found) => found,
         Err(why) => {
-            tracing::warn!(container = %id, %why, "a container is left alone");
+            tracing::warn!(container = %id, %why, "ignoring a container");
             return None;
         }
     };
@@ -297,18 +303,18 @@ fn found(owner: Owner, inspected: ContainerInspectResponse) -> Option<Found> {
             hosts.filter_map(move |host| port_status(&port, host)).collect::<Vec<_>>()
         })
         .collect();
-    // One binding for IPv4 and one for IPv6 are one port.
+    // Merge the IPv4 and IPv6 bindings of each port.
     found.ports.sort();
     found.ports.dedup();
     Some(found)
 }
 
-/// From the engine's `StopTimeout`, which is in seconds.
+/// Converts the engine's `StopTimeout`, which is in seconds.
 pub(super) fn stop_grace(timeout: Option<i64>) -> Option<Millis> {
     u64::try_from(timeout?).ok().map(|secs| Millis(1_000) * secs)
 }
 
-/// Docker's time for a container that was never started is in the year 1.
+/// Parses an engine timestamp. Returns `None` for year 1, which Docker reports for a container that never started.
 pub(super) fn engine_time(text: &str) -> Option<Wall> {
     let nanos = crate::api::show::rfc3339::parse(text)?;
     u64::try_from(nanos / 1_000_000).ok().filter(|ms| *ms > 0).map(Wall)
@@ -333,7 +339,7 @@ fn container_state(state: bollard::models::ContainerState) -> ContainerState {
     }
 }
 
-/// From `80/tcp` and the port of the host.
+/// Builds a port status from a key such as `80/tcp` and the host port.
 fn port_status(port: &str, published: u16) -> Option<PortStatus> {
     let (target, protocol) = port.split_once('/')?;
     let protocol = match protocol {
@@ -350,7 +356,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_listing_tells_health() {
+    fn health_is_parsed_from_the_listing_status() {
         let of = listed_health;
         assert_eq!(of("Up 5 minutes"), ContainerHealth::None);
         assert_eq!(of("Up 5 minutes (healthy)"), ContainerHealth::Healthy);

@@ -1,8 +1,8 @@
-//! Fetching an image, and pushing one: one request, whose answer is a stream of progress.
+//! Pulls and pushes images. Each is one request whose response is a progress stream.
 //!
-//! Asked without bollard, which encodes credentials in base64's standard alphabet. Engines decode that of
-//! RFC 4648 section 5 only, and take credentials that they cannot decode for none at all: a password that
-//! happens to need one of the two letters that differ would fail, and only that one.
+//! This bypasses bollard, which encodes credentials with the standard base64 alphabet. Engines decode only the URL-safe
+//! alphabet (RFC 4648 section 5) and silently ignore credentials that they cannot decode. Passwords whose encoding
+//! contains one of the two differing characters would fail.
 
 use std::path::Path;
 use std::time::Duration;
@@ -20,12 +20,12 @@ use serde_json::Value;
 
 use crate::engine_http;
 
-/// The longest that a pull may be silent: a registry that is not there often just never answers.
-const PULL_SILENCE: Duration = Duration::from_secs(60);
-/// The longest line of progress, and the longest refusal, that is read.
+/// Idle timeout for a transfer. An unreachable registry often just never responds.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum size of a progress line or an error body.
 const MAX_LINE_BYTES: usize = 256 * 1024;
 
-/// Fetches `name` with `tag`, which may be a digest. Has no deadline but that of silence.
+/// Pulls `name` with `tag`, which may be a digest. Only the idle timeout applies.
 pub(crate) async fn pull(
     socket: &Path,
     name: &str,
@@ -37,7 +37,7 @@ pub(crate) async fn pull(
     transfer(socket, &format!("/images/create?{query}"), auth).await
 }
 
-/// Pushes `name` with `tag` to the registry that its name says. As [`pull`].
+/// Pushes `name` with `tag` to the registry in its name. Only the idle timeout applies.
 pub(crate) async fn push(
     socket: &Path,
     name: &str,
@@ -59,36 +59,38 @@ async fn transfer(
         request = request.header("X-Registry-Auth", URL_SAFE.encode(auth.reveal()));
     }
     let request = request.body(Body::empty()).map_err(|error| failed(error.to_string()))?;
-    let answer = tokio::time::timeout(PULL_SILENCE, engine_http::ask(socket, request))
+    let response = tokio::time::timeout(IDLE_TIMEOUT, engine_http::send_versioned(socket, request))
         .await
-        .map_err(|_| silent())?
+        .map_err(|_| idle_timeout_error())?
         .map_err(|reason| BollardError::IOError { err: std::io::Error::other(reason) })?;
-    let status = answer.status();
+    let status = response.status();
     if status.is_success() {
-        follow(answer.into_body()).await
+        follow(response.into_body()).await
     } else {
-        refused(status, answer).await
+        error_from_response(status, response).await
     }
 }
 
-async fn refused(
+async fn error_from_response(
     status: hyper::StatusCode,
-    answer: hyper::Response<Incoming>,
+    response: hyper::Response<Incoming>,
 ) -> Result<(), BollardError> {
-    let body = Limited::new(answer.into_body(), MAX_LINE_BYTES).collect().await;
+    let body = Limited::new(response.into_body(), MAX_LINE_BYTES).collect().await;
     let body = body.map(|body| body.to_bytes()).unwrap_or_default();
-    let said = serde_json::from_slice::<Value>(&body).ok();
-    let said = said.and_then(|said| said["message"].as_str().map(str::to_owned));
-    let message = said.unwrap_or_else(|| String::from_utf8_lossy(&body).trim().to_owned());
+    let parsed = serde_json::from_slice::<Value>(&body).ok();
+    let parsed = parsed.and_then(|parsed| parsed["message"].as_str().map(str::to_owned));
+    let message = parsed.unwrap_or_else(|| String::from_utf8_lossy(&body).trim().to_owned());
     Err(BollardError::DockerResponseServerError { status_code: status.as_u16(), message })
 }
 
-/// Reads the progress to its end. What went wrong is in its last line; the status was fine.
+/// Reads the progress stream to its end. Errors arrive in the last line, after a successful status.
 async fn follow(mut body: Incoming) -> Result<(), BollardError> {
     let mut line = Vec::new();
     loop {
-        let frame = tokio::time::timeout(PULL_SILENCE, body.frame()).await.map_err(|_| silent())?;
-        let Some(frame) = frame else { return look_at(&line) };
+        let frame = tokio::time::timeout(IDLE_TIMEOUT, body.frame())
+            .await
+            .map_err(|_| idle_timeout_error())?;
+        let Some(frame) = frame else { return check_line(&line) };
         let frame = frame.map_err(|error| BollardError::IOError {
             err: std::io::Error::other(error.to_string()),
         })?;
@@ -97,18 +99,18 @@ async fn follow(mut body: Incoming) -> Result<(), BollardError> {
                 line.push(*byte);
                 continue;
             }
-            look_at(&line)?;
+            check_line(&line)?;
             line.clear();
         }
         if line.len() > MAX_LINE_BYTES {
-            return Err(failed("the engine's progress is not understood".to_owned()));
+            return Err(failed("cannot parse the engine's progress output".to_owned()));
         }
     }
 }
 
-fn look_at(line: &[u8]) -> Result<(), BollardError> {
+fn check_line(line: &[u8]) -> Result<(), BollardError> {
     let step = serde_json::from_slice::<Value>(line).unwrap_or_default();
-    // `error` is what older engines say; it is to go.
+    // Older engines use the deprecated `error` field.
     match step["errorDetail"]["message"].as_str().or(step["error"].as_str()) {
         Some(error) => Err(failed(error.to_owned())),
         None => Ok(()),
@@ -119,25 +121,25 @@ fn failed(error: String) -> BollardError {
     BollardError::DockerStreamError { error }
 }
 
-fn silent() -> BollardError {
-    failed(format!("the registry was silent for {} s", PULL_SILENCE.as_secs()))
+fn idle_timeout_error() -> BollardError {
+    failed(format!("the registry sent nothing for {} s", IDLE_TIMEOUT.as_secs()))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::look_at;
+    use super::check_line;
 
     #[test]
-    fn an_error_is_read_in_either_place() {
+    fn errors_are_read_from_either_field() {
         for line in [
             r#"{"errorDetail":{"message":"no such tag"},"error":"no such tag"}"#,
             r#"{"errorDetail":{"message":"no such tag"}}"#,
             r#"{"error":"no such tag"}"#,
         ] {
-            assert!(look_at(line.as_bytes()).unwrap_err().to_string().contains("no such tag"));
+            assert!(check_line(line.as_bytes()).unwrap_err().to_string().contains("no such tag"));
         }
         for line in [r#"{"status":"Pulling","errorDetail":null}"#, "", "no JSON"] {
-            assert!(look_at(line.as_bytes()).is_ok(), "{line}");
+            assert!(check_line(line.as_bytes()).is_ok(), "{line}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Configs replaced in place: the files of a running container, and the signals for it.
+//! Updates the config files of a running container in place, and sends it the configured signals.
 
 use std::sync::Arc;
 
@@ -7,27 +7,27 @@ use membership::id::TaskId;
 use node::io::runtime::{ActionResult, ContainerState};
 use node::spec::files::TaskFiles;
 
-use super::engine::WORK_DEADLINE;
-use super::{Shared, observe};
+use super::engine::WRITE_TIMEOUT;
+use super::{RuntimeState, observe};
 
-/// Answers [`node::io::runtime::RuntimeAction::Refresh`].
+/// Handles [`node::io::runtime::RuntimeAction::Refresh`].
 pub(super) async fn refresh(
-    shared: &Shared,
+    shared: &RuntimeState,
     task: TaskId,
     container: &str,
     files: &Arc<TaskFiles>,
 ) -> ActionResult {
     let failed = |message: String| ActionResult::RefreshFailed { message };
-    match observe::look(shared, container).await {
+    match observe::inspect(shared, container).await {
         Ok(Some(found)) if found.task == task => {
             if !matches!(found.state, ContainerState::Running { .. } | ContainerState::Paused) {
                 return ActionResult::Refreshed;
             }
         }
-        // Whoever started what is not there any more hears of that by itself.
+        // The container's removal is reported separately.
         Ok(_) => return ActionResult::Refreshed,
         Err(error) if error.is_missing() => return ActionResult::Refreshed,
-        Err(error) => return failed(format!("{container} cannot be looked at: {error}")),
+        Err(error) => return failed(format!("{container} cannot be inspected: {error}")),
     }
     let signals = match shared.files.refresh(task, files).await {
         Ok(signals) => signals,
@@ -38,13 +38,13 @@ pub(super) async fn refresh(
         let name = container.to_owned();
         let sent = shared
             .engine
-            .call("signal a container", WORK_DEADLINE, |docker| async move {
+            .call("signal a container", WRITE_TIMEOUT, |docker| async move {
                 docker.kill_container(&name, Some(options)).await
             })
             .await;
-        // The file is replaced: trying again would find nothing to do, and send no signal either.
+        // Only log this. The file is already replaced, so a retry would find no change and send no signal.
         if let Err(error) = sent {
-            tracing::warn!(container, signal, %error, "a config was replaced, and the signal was not sent");
+            tracing::warn!(container, signal, %error, "a config was replaced, but the signal could not be sent");
         }
     }
     ActionResult::Refreshed

@@ -1,6 +1,7 @@
-//! Asks a plugin of this host's engine for the bytes of a secret, as a manager of a Swarm does.
+//! Fetches a secret from a secret driver plugin on this host, as a Swarm manager does.
 //!
-//! The engine has no route for that. It says where the plugin listens, and the plugin is asked by Docker's plugin API.
+//! The engine has no route for this. It only reports the plugin's socket, which is then called through Docker's plugin
+//! API.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -17,39 +18,39 @@ use zeroize::Zeroizing;
 
 use crate::engine_http;
 
-/// Where plugins listen, whatever folders the engine was given.
-const SOCKETS: &str = "/run/docker/plugins";
-const ANSWER_TIME: Duration = Duration::from_secs(30);
-/// The largest secret in base64, and room to spare.
-const MAX_ANSWER_BYTES: usize = 2 * SECRET_LIMIT;
+/// The directory of plugin sockets, regardless of the engine's directory settings.
+const SOCKET_DIR: &str = "/run/docker/plugins";
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Enough for the largest secret in base64, with a margin.
+const MAX_RESPONSE_BYTES: usize = 2 * SECRET_LIMIT;
 
-/// Each goes on from "the plugin NAME". None has anything of a secret.
+/// Each message continues the phrase "the plugin NAME". No message contains secret data.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Error {
     #[error("cannot be looked up: {0}")]
     Engine(String),
-    #[error("is not on this host: docker plugin install")]
+    #[error("is not installed on this host: run docker plugin install")]
     Missing,
-    #[error("is disabled on this host: docker plugin enable")]
+    #[error("is disabled on this host: run docker plugin enable")]
     Disabled,
-    #[error("is no provider of secrets")]
+    #[error("is not a secret provider")]
     OtherKind,
-    #[error("gives no answer at {0}: {1}")]
-    NoAnswer(PathBuf, String),
-    #[error("says: {0}")]
+    #[error("did not respond at {0}: {1}")]
+    NoResponse(PathBuf, String),
+    #[error("returned an error: {0}")]
     Refused(String),
-    #[error("gives no secret of 1 to {} bytes", SECRET_LIMIT - 1)]
+    #[error("did not return a secret of 1 to {} bytes", SECRET_LIMIT - 1)]
     NoSecret,
 }
 
-/// What a plugin is told. Modes and protocols are numbers there.
-pub(super) fn question(
+/// Builds the plugin request. The plugin API encodes modes and protocols as numbers.
+pub(super) fn build_request(
     name: &str,
     driver: &SecretDriver,
     files: &TaskFiles,
     template: &Value,
 ) -> Value {
-    let (words, container) = (&files.words, &template["ContainerSpec"]);
+    let (context, container) = (&files.context, &template["ContainerSpec"]);
     let number = |value: &Value, all: &[&str]| all.iter().position(|one| value == one).unwrap_or(0);
     let ports = files.endpoint["Ports"].as_array().into_iter().flatten().map(|port| {
         json!({
@@ -68,14 +69,14 @@ pub(super) fn question(
         "SecretName": name,
         "SecretLabels": driver.labels,
         "ServiceHostname": container["Hostname"],
-        "ServiceID": words["Service"]["ID"],
-        "ServiceName": words["Service"]["Name"],
-        "ServiceLabels": words["Service"]["Labels"],
+        "ServiceID": context["Service"]["ID"],
+        "ServiceName": context["Service"]["Name"],
+        "ServiceLabels": context["Service"]["Labels"],
         "ServiceEndpointSpec": endpoint,
-        "TaskID": words["Task"]["ID"],
-        "TaskName": words["Task"]["Name"],
+        "TaskID": context["Task"]["ID"],
+        "TaskName": context["Task"]["Name"],
         "TaskImage": container["Image"],
-        "NodeID": words["Node"]["ID"],
+        "NodeID": context["Node"]["ID"],
     }))
 }
 
@@ -86,25 +87,25 @@ fn without_nulls(mut object: Value) -> Value {
     object
 }
 
-pub(super) async fn ask(
+pub(super) async fn fetch_secret(
     engine: &Path,
     driver: &SecretDriver,
-    question: &Value,
+    request: &Value,
 ) -> Result<Zeroizing<Vec<u8>>, Error> {
-    if !driver.is_well_named() {
+    if !driver.has_valid_name() {
         return Err(Error::Missing);
     }
     let path = format!("/plugins/{}/json", driver.plugin);
-    let found = engine_http::ask_json(engine, Method::GET, &path, None).await;
+    let found = engine_http::request_json(engine, Method::GET, &path, None).await;
     let socket = match found.map_err(Error::Engine)? {
         (StatusCode::OK, plugin) => socket_of(&plugin)?,
         (status, _) if status.is_client_error() => activate(&driver.plugin).await?,
-        (status, _) => return Err(Error::Engine(format!("the engine answers {status}"))),
+        (status, _) => return Err(Error::Engine(format!("the engine responded with {status}"))),
     };
-    secret_in(call(&socket, "/SecretProvider.GetSecret", question).await?)
+    decode_secret(call(&socket, "/SecretProvider.GetSecret", request).await?)
 }
 
-/// Of a plugin that the engine runs.
+/// Returns the socket of a managed plugin.
 fn socket_of(plugin: &Value) -> Result<PathBuf, Error> {
     let interface = &plugin["Config"]["Interface"];
     let mut kinds = interface["Types"].as_array().into_iter().flatten().filter_map(Value::as_str);
@@ -116,16 +117,16 @@ fn socket_of(plugin: &Value) -> Result<PathBuf, Error> {
     }
     let (id, socket) =
         plugin["Id"].as_str().zip(interface["Socket"].as_str()).ok_or(Error::Missing)?;
-    Ok(format!("{SOCKETS}/{id}/{socket}").into())
+    Ok(format!("{SOCKET_DIR}/{id}/{socket}").into())
 }
 
-/// A plugin that runs by itself is found by its name, and expects to be greeted.
+/// Finds a legacy (unmanaged) plugin by name and performs its activation handshake.
 async fn activate(name: &str) -> Result<PathBuf, Error> {
-    let places = [format!("{SOCKETS}/{name}.sock"), format!("{SOCKETS}/{name}/{name}.sock")];
+    let paths = [format!("{SOCKET_DIR}/{name}.sock"), format!("{SOCKET_DIR}/{name}/{name}.sock")];
     let socket =
-        places.into_iter().map(PathBuf::from).find(|place| place.exists()).ok_or(Error::Missing)?;
-    let answer = call(&socket, "/Plugin.Activate", &json!({})).await?;
-    let mut kinds = answer["Implements"].as_array().into_iter().flatten();
+        paths.into_iter().map(PathBuf::from).find(|path| path.exists()).ok_or(Error::Missing)?;
+    let response = call(&socket, "/Plugin.Activate", &json!({})).await?;
+    let mut kinds = response["Implements"].as_array().into_iter().flatten();
     if kinds.any(|kind| kind == "secretprovider") { Ok(socket) } else { Err(Error::OtherKind) }
 }
 
@@ -139,27 +140,28 @@ async fn call(socket: &Path, path: &str, body: &Value) -> Result<Value, Error> {
             .body(Body::from(body))
             .map_err(|error| error.to_string())?;
         let (head, body) = engine_http::send(socket, request).await?.into_parts();
-        let body = Limited::new(body, MAX_ANSWER_BYTES).collect().await;
+        let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await;
         Ok((head.status, body.map_err(|error| error.to_string())?.to_bytes()))
     };
-    let answer = tokio::time::timeout(ANSWER_TIME, exchange).await;
-    let answer = answer.unwrap_or_else(|_| Err(format!("none within {ANSWER_TIME:?}")));
-    let (status, body) = answer.map_err(|why| Error::NoAnswer(socket.to_owned(), why))?;
+    let response = tokio::time::timeout(RESPONSE_TIMEOUT, exchange).await;
+    let response =
+        response.unwrap_or_else(|_| Err(format!("timed out after {RESPONSE_TIMEOUT:?}")));
+    let (status, body) = response.map_err(|why| Error::NoResponse(socket.to_owned(), why))?;
     read(status, &body)
 }
 
-/// Plugins refuse with any status.
+/// Parses a plugin response. Plugins may return an error with any status.
 fn read(status: StatusCode, body: &[u8]) -> Result<Value, Error> {
-    let answer: Value = serde_json::from_slice(body).unwrap_or_default();
-    match answer["Err"].as_str().unwrap_or_default() {
-        "" if status == StatusCode::OK => Ok(answer),
+    let response: Value = serde_json::from_slice(body).unwrap_or_default();
+    match response["Err"].as_str().unwrap_or_default() {
+        "" if status == StatusCode::OK => Ok(response),
         "" => Err(Error::Refused(status.to_string())),
         why => Err(Error::Refused(why.to_owned())),
     }
 }
 
-fn secret_in(mut answer: Value) -> Result<Zeroizing<Vec<u8>>, Error> {
-    let Some(Value::String(text)) = answer.get_mut("Value").map(Value::take) else {
+fn decode_secret(mut response: Value) -> Result<Zeroizing<Vec<u8>>, Error> {
+    let Some(Value::String(text)) = response.get_mut("Value").map(Value::take) else {
         return Err(Error::NoSecret);
     };
     let bytes = STANDARD.decode(Zeroizing::new(text).as_bytes()).ok().map(Zeroizing::new);
@@ -171,10 +173,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_an_answer_with_bytes_and_without_an_error_is_a_secret() {
+    fn response_needs_a_value_and_no_error() {
         let refused = |why: &str| Err(Error::Refused(why.to_owned()));
         let large = json!({ "Value": STANDARD.encode(vec![0; SECRET_LIMIT]) }).to_string();
-        for (status, body, wanted) in [
+        for (status, body, expected) in [
             (200, r#"{"Value": "/wA=", "Err": "", "DoNotReuse": true}"#, Ok(vec![255, 0])),
             (200, r#"{"Value": "eA==", "Err": "sealed"}"#, refused("sealed")),
             (500, r#"{"Err": "sealed"}"#, refused("sealed")),
@@ -184,14 +186,14 @@ mod tests {
             (200, "", Err(Error::NoSecret)),
             (200, large.as_str(), Err(Error::NoSecret)),
         ] {
-            let got =
-                read(StatusCode::from_u16(status).unwrap(), body.as_bytes()).and_then(secret_in);
-            assert_eq!(got.map(|bytes| bytes.to_vec()), wanted, "{status} {body:.40}");
+            let got = read(StatusCode::from_u16(status).unwrap(), body.as_bytes())
+                .and_then(decode_secret);
+            assert_eq!(got.map(|bytes| bytes.to_vec()), expected, "{status} {body:.40}");
         }
     }
 
     #[test]
-    fn a_plugin_of_another_kind_is_told_nothing() {
+    fn plugin_of_another_type_is_rejected() {
         let interface = json!({ "Types": ["docker.volumedriver/1.0"], "Socket": "a.sock" });
         let plugin = json!({ "Id": "7f", "Enabled": true, "Config": { "Interface": interface } });
         assert_eq!(socket_of(&plugin), Err(Error::OtherKind));

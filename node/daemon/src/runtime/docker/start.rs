@@ -1,7 +1,7 @@
-//! Create and start: two calls, either of which may have been made by an earlier attempt.
+//! Creates and starts a container. An earlier attempt may already have done either step.
 //!
-//! The container's name is unique on the host, which makes it a lock: when it is taken, by this very
-//! task, an earlier attempt got that far and this one goes on from there.
+//! The container name is unique on the host and acts as a lock. If the same task already holds the name, this attempt
+//! resumes from where the earlier attempt stopped.
 
 use std::time::Duration;
 
@@ -9,48 +9,50 @@ use bollard::models::ContainerCreateBody;
 use bollard::query_parameters::{CreateContainerOptionsBuilder, RemoveContainerOptionsBuilder};
 use membership::id::TaskId;
 use node::io::runtime::{
-    ActionId, ActionResult, ContainerState, Found, RuntimeEvent, StartFailure, StartTask,
+    ActionId, ActionResult, ContainerState, ObservedContainer, RuntimeEvent, StartFailure,
+    StartTask,
 };
 use node::spec::registry_auth::RegistryAuth;
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::engine::{CallError, WORK_DEADLINE};
+use super::engine::{CallError, WRITE_TIMEOUT};
 use super::image::ImageError;
-use super::networks::{self, NetworkError};
-use super::started::Asked;
-use super::{Shared, apart, create, observe, secret_driver};
+use super::networks::{self, EngineNetworkError};
+use super::started::CreateParams;
+use super::{RuntimeState, create, engine_local, observe, secret_driver};
 use crate::runtime::FilesError;
 
-/// How often others are told how much of an image has come.
-const TELL_EVERY: Duration = Duration::from_secs(1);
+/// Interval between progress reports for an image fetch.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Why a start ended early.
-struct Failed {
+/// A failed start.
+struct StartError {
     why: StartFailure,
     message: String,
 }
 
-impl Failed {
+impl StartError {
     fn new(why: StartFailure, message: impl Into<String>) -> Self {
         Self { why, message: message.into() }
     }
 
-    /// The engine said no to `doing`, or something that nobody understands, which counts as `why`; or it did not answer.
-    fn at(doing: &str, why: StartFailure, error: CallError) -> Self {
+    /// Wraps an engine error from the step `step`. An error response or an unparsable response counts as `why`; no
+    /// response counts as `EngineUnavailable`.
+    fn from_call(step: &str, why: StartFailure, error: CallError) -> Self {
         let why = match &error {
-            CallError::Refused { .. } | CallError::NotUnderstood(_) => why,
-            CallError::Unavailable(_) | CallError::Deadline { .. } => {
+            CallError::Refused { .. } | CallError::BadResponse(_) => why,
+            CallError::Unavailable(_) | CallError::Timeout { .. } => {
                 StartFailure::EngineUnavailable
             }
         };
-        Self::new(why, format!("{doing}: {error}"))
+        Self::new(why, format!("{step}: {error}"))
     }
 }
 
-impl From<FilesError> for Failed {
+impl From<FilesError> for StartError {
     fn from(error: FilesError) -> Self {
         let why = match &error {
-            // Another host may have memory for them.
+            // Another host may be able to provide the files.
             FilesError::NoMemory(_) | FilesError::Write { .. } | FilesError::NotProvided { .. } => {
                 StartFailure::DidNotStart
             }
@@ -60,28 +62,28 @@ impl From<FilesError> for Failed {
     }
 }
 
-/// Answers [`node::io::runtime::RuntimeAction::Start`]. `turn` is this start's place among those that the
-/// engine works on; it is given back while an image is fetched.
+/// Handles [`node::io::runtime::RuntimeAction::Start`]. `permit` is this start's concurrency permit, which is released
+/// while an image is fetched.
 pub(super) async fn start(
-    shared: &Shared,
+    shared: &RuntimeState,
     id: ActionId,
     task: &StartTask,
-    turn: Option<OwnedSemaphorePermit>,
+    permit: Option<OwnedSemaphorePermit>,
 ) {
     shared.starting().insert(task.task, false);
-    let ran = run(shared, task, turn).await;
-    let result = match &ran {
-        Ok(ran) => {
-            let _order = shared.order.hold(&ran.container, task.task).await;
-            let result = match ran.known(shared, task).await {
+    let started = run(shared, task, permit).await;
+    let result = match &started {
+        Ok(started) => {
+            let _order = shared.order.lock(&started.container, task.task).await;
+            let result = match started.inferred_state(shared, task).await {
                 Some(found) => ActionResult::Started(Box::new(found)),
-                None => look(shared, &ran.container).await,
+                None => inspect_started(shared, &started.container).await,
             };
             shared.reports.done(id, result).await;
-            Some(ran.container.as_str())
+            Some(started.container.as_str())
         }
-        Err(Failed { why, message }) => {
-            // An engine that did not answer may be starting it all the same.
+        Err(StartError { why, message }) => {
+            // An engine that did not respond may still be starting the container.
             if *why != StartFailure::EngineUnavailable {
                 shared.files.remove(task.task).await;
             }
@@ -90,33 +92,37 @@ pub(super) async fn start(
             None
         }
     };
-    // What the engine said of it meanwhile may be later than what was reported.
-    let again = shared.starting().remove(&task.task).unwrap_or_default();
-    if let (Some(container), true) = (result, again) {
+    // Events received during the start may be newer than the reported state.
+    let needs_inspect = shared.starting().remove(&task.task).unwrap_or_default();
+    if let (Some(container), true) = (result, needs_inspect) {
         observe::observe(shared, container, task.task).await;
     }
 }
 
 /// A container that was started.
-struct Ran {
+struct StartedContainer {
     container: String,
-    /// What it was made from; `None` when an earlier attempt had started it already.
-    asked: Option<Asked>,
+    /// The parameters that it was created with; `None` if an earlier attempt had already started it.
+    params: Option<CreateParams>,
 }
 
-impl Ran {
-    async fn known(&self, shared: &Shared, task: &StartTask) -> Option<Found> {
-        let asked = self.asked.as_ref()?;
-        asked.container(&self.container, task, &shared.checks, &shared.engine).await
+impl StartedContainer {
+    async fn inferred_state(
+        &self,
+        shared: &RuntimeState,
+        task: &StartTask,
+    ) -> Option<ObservedContainer> {
+        let params = self.params.as_ref()?;
+        params.container(&self.container, task, &shared.health_checks, &shared.engine).await
     }
 }
 
-async fn look(shared: &Shared, container: &str) -> ActionResult {
-    match observe::look(shared, container).await {
+async fn inspect_started(shared: &RuntimeState, container: &str) -> ActionResult {
+    match observe::inspect(shared, container).await {
         Ok(Some(found)) => ActionResult::Started(Box::new(found)),
         Ok(None) => ActionResult::StartFailed {
             why: StartFailure::DidNotStart,
-            message: format!("the container {container} is not this node's any more"),
+            message: format!("the container {container} no longer belongs to this node"),
         },
         Err(error) if error.is_missing() => ActionResult::StartFailed {
             why: StartFailure::DidNotStart,
@@ -124,154 +130,168 @@ async fn look(shared: &Shared, container: &str) -> ActionResult {
         },
         Err(error) => ActionResult::StartFailed {
             why: StartFailure::EngineUnavailable,
-            message: format!("{container} was started, and cannot be looked at: {error}"),
+            message: format!("{container} was started but cannot be inspected: {error}"),
         },
     }
 }
 
-/// Gets those secrets that plugins have, once for each task.
-async fn ask_drivers(shared: &Shared, task: &StartTask) -> Result<(), Failed> {
+/// Fetches the secrets that come from driver plugins, once per task.
+async fn fetch_driver_secrets(shared: &RuntimeState, task: &StartTask) -> Result<(), StartError> {
     for file in &task.files.files {
         let Some(driver) = &file.driver else { continue };
         if shared.files.is_provided(task.task, file) {
             continue;
         }
-        let question =
-            secret_driver::question(&file.name, driver, &task.files, &task.template_json);
-        let asked = secret_driver::ask(shared.engine.socket(), driver, &question).await;
-        let bytes = asked.map_err(|error| {
+        let request =
+            secret_driver::build_request(&file.name, driver, &task.files, &task.template_json);
+        let result = secret_driver::fetch_secret(shared.engine.socket(), driver, &request).await;
+        let bytes = result.map_err(|error| {
             let why = match error {
                 secret_driver::Error::Engine(_) => StartFailure::EngineUnavailable,
                 _ => StartFailure::DidNotStart,
             };
-            Failed::new(why, format!("secret {}: the plugin {} {error}", file.name, driver.plugin))
+            StartError::new(
+                why,
+                format!("secret {}: the plugin {} {error}", file.name, driver.plugin),
+            )
         })?;
         shared.files.provide(task.task, file, bytes).await?;
     }
     Ok(())
 }
 
-/// Creates and starts; either may have been done by an earlier attempt.
+/// Creates and starts the container, skipping steps that an earlier attempt completed.
 async fn run(
-    shared: &Shared,
+    shared: &RuntimeState,
     task: &StartTask,
-    turn: Option<OwnedSemaphorePermit>,
-) -> Result<Ran, Failed> {
-    let turn = if task.files.files.iter().any(|file| file.driver.is_some()) {
-        // A plugin that is slow holds up no other start.
-        drop(turn);
-        ask_drivers(shared, task).await?;
-        shared.admission.start_turn().await
+    permit: Option<OwnedSemaphorePermit>,
+) -> Result<StartedContainer, StartError> {
+    let permit = if task.files.files.iter().any(|file| file.driver.is_some()) {
+        // Release the permit so that a slow plugin does not block other starts.
+        drop(permit);
+        fetch_driver_secrets(shared, task).await?;
+        shared.limiter.acquire_start().await
     } else {
-        turn
+        permit
     };
     let files = shared.files.write(task.task, &task.files).await?;
     let mut body = create::request(shared.owner, task, &files)
         .and_then(|body| create::check_hardware(&body, shared.allow_privileged).map(|()| body))
-        .map_err(|bad| Failed::new(StartFailure::BadSpec, bad.to_string()))?;
-    if let Some(api) = shared.offered.get() {
-        create::offer(&mut body, shared.engine.socket(), api);
+        .map_err(|bad| StartError::new(StartFailure::BadSpec, bad.to_string()))?;
+    if let Some(api) = shared.api_socket.get() {
+        create::redirect_socket(&mut body, shared.engine.socket(), api);
     }
-    let mut asked = Asked::of(&body, task);
-    let _awaited = shared.networks.keep_for(&task.networks);
+    let mut params = CreateParams::of(&body, task);
+    let _pin = shared.networks.pin(&task.networks);
     ensure_networks(shared, task).await?;
     let created = match create(shared, &task.name, body.clone()).await {
         Err(error) if is_network_missing(&error) => {
-            // Somebody removed it behind our back.
-            shared.networks.forget().await;
+            // The network was removed externally.
+            shared.networks.clear_cache().await;
             ensure_networks(shared, task).await?;
             create(shared, &task.name, body.clone()).await
         }
         created => created,
     };
-    let (container, _turn) = match created {
-        Ok(container) => (container, turn),
-        Err(error) if is_name_taken(&error) => match earlier(shared, task).await? {
-            Earlier::Created(container) => (container, turn),
-            Earlier::WentFurther(container) => return Ok(Ran { container, asked: None }),
+    let (container, _permit) = match created {
+        Ok(container) => (container, permit),
+        Err(error) if is_name_taken(&error) => match inspect_earlier_attempt(shared, task).await? {
+            EarlierAttempt::Created(container) => (container, permit),
+            EarlierAttempt::AlreadyStarted(container) => {
+                return Ok(StartedContainer { container, params: None });
+            }
         },
         Err(error) if is_image_missing(&error) => {
-            drop(turn);
+            drop(permit);
             let body = with_image(shared, task.task, body, task.registry_auth.as_ref()).await?;
-            asked = Asked::of(&body, task);
-            let turn = shared.admission.start_turn().await;
+            params = CreateParams::of(&body, task);
+            let permit = shared.limiter.acquire_start().await;
             let created = create(shared, &task.name, body).await;
-            (created.map_err(not_created)?, turn)
+            (created.map_err(not_created)?, permit)
         }
         Err(error) => return Err(not_created(error)),
     };
     let connected = networks::connect_others(shared, &container, &task.networks).await;
     let connected = match connected {
-        Ok(()) => apart::connect_others(shared, &container, task).await,
+        Ok(()) => engine_local::connect_others(shared, &container, task).await,
         failed => failed,
     };
     if let Err(error) = connected {
         if matches!(error, CallError::Refused { .. }) {
             discard(shared, &container).await;
         }
-        return Err(Failed::at("attaching container failed", StartFailure::DidNotStart, error));
+        return Err(StartError::from_call(
+            "attaching container failed",
+            StartFailure::DidNotStart,
+            error,
+        ));
     }
     let name = container.clone();
     let started = shared
         .engine
-        .call("start a container", WORK_DEADLINE, |docker| async move {
+        .call("start a container", WRITE_TIMEOUT, |docker| async move {
             docker.start_container(&name, None).await
         })
         .await;
     match started {
-        Ok(()) => Ok(Ran { container, asked: Some(asked) }),
+        Ok(()) => Ok(StartedContainer { container, params: Some(params) }),
         Err(error) => {
-            // An engine that said no leaves a container that nobody will ever start. One that did not
-            // answer may be starting it: that one is found by the next listing.
+            // After an error response the container will never start, so remove it. Without a response it may still be
+            // starting, and the next listing finds it.
             if matches!(error, CallError::Refused { .. }) {
                 discard(shared, &container).await;
             }
-            Err(Failed::at("starting container failed", StartFailure::DidNotStart, error))
+            Err(StartError::from_call(
+                "starting container failed",
+                StartFailure::DidNotStart,
+                error,
+            ))
         }
     }
 }
 
 async fn create(
-    shared: &Shared,
+    shared: &RuntimeState,
     name: &str,
     body: ContainerCreateBody,
 ) -> Result<String, CallError> {
     let options = CreateContainerOptionsBuilder::default().name(name).build();
     let created = shared
         .engine
-        .call("create a container", WORK_DEADLINE, |docker| async move {
+        .call("create a container", WRITE_TIMEOUT, |docker| async move {
             docker.create_container(Some(options), body).await
         })
         .await?;
     for warning in &created.warnings {
-        tracing::warn!(container = name, warning, "the engine warns");
+        tracing::warn!(container = name, warning, "warning from the engine");
     }
     Ok(created.id)
 }
 
-fn not_created(error: CallError) -> Failed {
-    // An engine that fails by itself (status 500) may do better next time; one that says the request
-    // is wrong will not.
+fn not_created(error: CallError) -> StartError {
+    // A server error (status 500) may be transient, but an invalid request will fail again.
     match error {
         CallError::Refused { status: ..500, message } => {
-            Failed::new(StartFailure::BadSpec, message)
+            StartError::new(StartFailure::BadSpec, message)
         }
-        error => Failed::at("creating container failed", StartFailure::DidNotStart, error),
+        error => {
+            StartError::from_call("creating container failed", StartFailure::DidNotStart, error)
+        }
     }
 }
 
-/// The networks of the cluster that the task is on.
-async fn ensure_networks(shared: &Shared, task: &StartTask) -> Result<(), Failed> {
+/// Ensures that the task's cluster networks exist on the engine.
+async fn ensure_networks(shared: &RuntimeState, task: &StartTask) -> Result<(), StartError> {
     let failed = |error| match error {
-        NetworkError::Engine(error) => {
-            Failed::at("making its network failed", StartFailure::DidNotStart, error)
+        EngineNetworkError::Engine(error) => {
+            StartError::from_call("creating its network failed", StartFailure::DidNotStart, error)
         }
-        other => Failed::new(StartFailure::DidNotStart, other.to_string()),
+        other => StartError::new(StartFailure::DidNotStart, other.to_string()),
     };
     for on in &task.networks {
         networks::ensure(shared, &on.network).await.map_err(failed)?;
     }
-    apart::ensure(shared, task).await.map_err(failed)
+    engine_local::ensure(shared, task).await.map_err(failed)
 }
 
 fn is_network_missing(error: &CallError) -> bool {
@@ -288,9 +308,9 @@ fn is_image_missing(error: &CallError) -> bool {
     error.is_missing() && (text.contains("no such image") || text.contains("manifest"))
 }
 
-/// Answers [`node::io::runtime::RuntimeAction::Prepare`]: the image is here, or it is fetched.
+/// Handles [`node::io::runtime::RuntimeAction::Prepare`] by fetching the image if it is missing.
 pub(super) async fn prepare(
-    shared: &Shared,
+    shared: &RuntimeState,
     task: TaskId,
     template_json: &serde_json::Value,
     auth: Option<&RegistryAuth>,
@@ -303,44 +323,44 @@ pub(super) async fn prepare(
     ActionResult::StartFailed { why: failed.why, message: failed.message }
 }
 
-fn not_fetched(error: ImageError) -> Failed {
+fn not_fetched(error: ImageError) -> StartError {
     match error {
-        ImageError::Missing(message) => Failed::new(StartFailure::NoSuchImage, message),
+        ImageError::Missing(message) => StartError::new(StartFailure::NoSuchImage, message),
         ImageError::Engine(error) => {
-            Failed::at("fetching the image failed", StartFailure::NoSuchImage, error)
+            StartError::from_call("fetching the image failed", StartFailure::NoSuchImage, error)
         }
     }
 }
 
-/// Has an image fetched, and says meanwhile how far it is.
+/// Fetches an image and reports the progress.
 async fn fetch(
-    shared: &Shared,
+    shared: &RuntimeState,
     task: TaskId,
     image: &str,
     auth: Option<&RegistryAuth>,
 ) -> Result<String, ImageError> {
     let mut fetching = std::pin::pin!(shared.pulls.fetch(shared, image, auth));
-    let mut told = None;
+    let mut last_reported = None;
     loop {
         tokio::select! {
             fetched = &mut fetching => return fetched,
-            () = tokio::time::sleep(TELL_EVERY) => {}
+            () = tokio::time::sleep(PROGRESS_INTERVAL) => {}
         }
         let progress = shared.images.get().and_then(|images| images.progress(image));
-        if let Some(text) = progress.clone().filter(|_| progress != told) {
+        if let Some(text) = progress.clone().filter(|_| progress != last_reported) {
             let text = format!("{} from {text}", image.split('@').next().unwrap_or(image));
             shared.reports.event(RuntimeEvent::Fetching { task, text }).await;
-            told = progress;
+            last_reported = progress;
         }
     }
 }
 
 async fn with_image(
-    shared: &Shared,
+    shared: &RuntimeState,
     task: TaskId,
     body: ContainerCreateBody,
     auth: Option<&RegistryAuth>,
-) -> Result<ContainerCreateBody, Failed> {
+) -> Result<ContainerCreateBody, StartError> {
     let image = body.image.clone().unwrap_or_default();
     match fetch(shared, task, &image, auth).await {
         Ok(image) => Ok(ContainerCreateBody { image: Some(image), ..body }),
@@ -348,43 +368,46 @@ async fn with_image(
     }
 }
 
-/// How far an earlier attempt of the same task got.
-enum Earlier {
+/// The progress of an earlier attempt of the same task.
+enum EarlierAttempt {
     Created(String),
-    WentFurther(String),
+    AlreadyStarted(String),
 }
 
-async fn earlier(shared: &Shared, task: &StartTask) -> Result<Earlier, Failed> {
+async fn inspect_earlier_attempt(
+    shared: &RuntimeState,
+    task: &StartTask,
+) -> Result<EarlierAttempt, StartError> {
     let name = &task.name;
-    match observe::look(shared, name).await {
+    match observe::inspect(shared, name).await {
         Ok(Some(found)) if found.task == task.task => Ok(match found.state {
-            ContainerState::Created => Earlier::Created(found.container),
-            _ => Earlier::WentFurther(found.container),
+            ContainerState::Created => EarlierAttempt::Created(found.container),
+            _ => EarlierAttempt::AlreadyStarted(found.container),
         }),
-        Ok(_) => Err(Failed::new(
+        Ok(_) => Err(StartError::new(
             StartFailure::DidNotStart,
             format!(
-                "a container named {name} is on this host already and is not this task's: shoal does not touch it. Remove it with 'docker rm {name}'"
+                "a container named {name} already exists on this host and does not belong to this task: shoal does not touch it. Remove it with 'docker rm {name}'"
             ),
         )),
-        Err(error) => Err(Failed::at(
-            "looking at an earlier attempt failed",
+        Err(error) => Err(StartError::from_call(
+            "inspecting an earlier attempt failed",
             StartFailure::DidNotStart,
             error,
         )),
     }
 }
 
-async fn discard(shared: &Shared, container: &str) {
+async fn discard(shared: &RuntimeState, container: &str) {
     let options = RemoveContainerOptionsBuilder::default().force(true).v(true).build();
     let name = container.to_owned();
     let removed = shared
         .engine
-        .call("remove a container", WORK_DEADLINE, |docker| async move {
+        .call("remove a container", WRITE_TIMEOUT, |docker| async move {
             docker.remove_container(&name, Some(options)).await
         })
         .await;
     if let Err(error) = removed {
-        tracing::warn!(container, %error, "a container that did not start was left behind");
+        tracing::warn!(container, %error, "cannot remove a container that failed to start");
     }
 }

@@ -1,67 +1,66 @@
-//! What a container is right after its start, without asking the engine for it.
+//! Infers the state of a container that was just started, without inspecting it.
 //!
-//! Create and start are all that the engine must be asked for, and where a hundred containers are started
-//! it has no time for more: each further question costs it what it would need for them. A container that
-//! was just started runs, and all the rest is in the order for it, with two exceptions: ports that the
-//! engine chose, which only a look can tell, and a health check that comes with the image. That an image
-//! has one is asked once and remembered until an event says that any image changed.
+//! When many containers start at once, every extra engine call slows the starts down. A container that was just started
+//! is running, and the rest of its state follows from the request, with two exceptions. Ports that the engine chose
+//! require an inspection. A health check defined by the image is looked up once per image and cached until any image
+//! event arrives.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
 use bollard::models::ContainerCreateBody;
 use membership::time::Millis;
-use node::io::runtime::{ContainerHealth, ContainerState, Found, StartTask};
+use node::io::runtime::{ContainerHealth, ContainerState, ObservedContainer, StartTask};
 
 use super::engine::Engine;
 use super::{image, observe};
 
-/// How many images are remembered before all are asked for again.
-const REMEMBERED: usize = 256;
+/// Maximum number of cached images. The cache is cleared when it is full.
+const MAX_CACHED: usize = 256;
 
-/// Which images bring a health check along.
+/// Caches which images define a health check.
 #[derive(Debug, Default)]
-pub(super) struct Checks {
+pub(super) struct HealthCheckCache {
     state: Mutex<State>,
 }
 
 #[derive(Debug, Default)]
 struct State {
     images: BTreeMap<String, bool>,
-    /// How often everything was forgotten: an answer to a question put before that is not remembered.
-    forgotten: u64,
+    /// Incremented on every invalidation, so that lookups started before it are not cached.
+    generation: u64,
 }
 
-impl Checks {
+impl HealthCheckCache {
     fn state(&self) -> std::sync::MutexGuard<'_, State> {
-        // Nothing panics while it is held.
+        // No code panics while holding this lock.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Some image is not what it was.
-    pub(super) fn forget(&self) {
+    /// Clears the cache because an image may have changed.
+    pub(super) fn invalidate(&self) {
         let mut state = self.state();
         state.images.clear();
-        state.forgotten += 1;
+        state.generation += 1;
     }
 
-    /// `None` when the engine does not say.
-    async fn of_image(&self, engine: &Engine, image: &str) -> Option<bool> {
-        let asked = {
+    /// Returns whether an image defines a health check, or `None` if that is unknown.
+    async fn image_has_check(&self, engine: &Engine, image: &str) -> Option<bool> {
+        let generation = {
             let state = self.state();
             if let Some(known) = state.images.get(image) {
                 return Some(*known);
             }
-            state.forgotten
+            state.generation
         };
         let found = image::inspect(engine, image).await.ok()??;
-        // An engine that does not know what it runs on does not know the rest of it either.
+        // If the engine does not know the image's OS, the rest of its metadata is missing too.
         found["Os"].as_str().filter(|os| !os.is_empty())?;
         let kind = &found["Config"]["Healthcheck"]["Test"][0];
         let has = kind.as_str().is_some_and(|kind| kind != NO_CHECK);
         let mut state = self.state();
-        if state.forgotten == asked {
-            if state.images.len() >= REMEMBERED {
+        if state.generation == generation {
+            if state.images.len() >= MAX_CACHED {
                 state.images.clear();
             }
             state.images.insert(image.to_owned(), has);
@@ -70,54 +69,54 @@ impl Checks {
     }
 }
 
-/// What a test says that is there to take the image's away.
+/// The test value that disables the image's health check.
 const NO_CHECK: &str = "NONE";
 
 fn is_check(test: &[String]) -> bool {
     test.first().is_some_and(|kind| kind != NO_CHECK)
 }
 
-/// What was asked for, as far as it decides what runs after a start.
+/// The parts of a create request that determine the container's state after its start.
 #[derive(Debug)]
-pub(super) struct Asked {
+pub(super) struct CreateParams {
     image: String,
     test: Option<Vec<String>>,
-    chosen_ports: bool,
+    has_dynamic_ports: bool,
     stop_grace: Option<Millis>,
 }
 
-impl Asked {
+impl CreateParams {
     pub(super) fn of(body: &ContainerCreateBody, task: &StartTask) -> Self {
         let test = body.healthcheck.as_ref().and_then(|check| check.test.clone());
         Self {
             image: body.image.clone().unwrap_or_default(),
-            // An empty one is the image's.
+            // An empty test inherits the image's.
             test: test.filter(|test| !test.is_empty()),
             stop_grace: observe::stop_grace(body.stop_timeout),
-            chosen_ports: task.ports.iter().any(|port| port.published == 0),
+            has_dynamic_ports: task.ports.iter().any(|port| port.published == 0),
         }
     }
 
-    /// The container `id` of `task`, which was started a moment ago; `None` when only a look can tell.
+    /// Returns the state of the newly started container `id`, or `None` if it has to be inspected.
     pub(super) async fn container(
         &self,
         id: &str,
         task: &StartTask,
-        checks: &Checks,
+        checks: &HealthCheckCache,
         engine: &Engine,
-    ) -> Option<Found> {
-        if self.chosen_ports {
+    ) -> Option<ObservedContainer> {
+        if self.has_dynamic_ports {
             return None;
         }
         let checked = match &self.test {
             Some(test) => is_check(test),
-            None => checks.of_image(engine, &self.image).await?,
+            None => checks.image_has_check(engine, &self.image).await?,
         };
         let health = if checked { ContainerHealth::Starting } else { ContainerHealth::None };
         let mut ports = task.ports.clone();
         ports.sort();
         ports.dedup();
-        Some(Found {
+        Some(ObservedContainer {
             container: id.to_owned(),
             task: task.task,
             service: task.service,
@@ -127,7 +126,7 @@ impl Asked {
             template: task.template,
             created: task.created,
             state: ContainerState::Running { health },
-            // A moment ago: the core has noted that itself.
+            // The core records the start time itself.
             started: None,
             stopping: false,
             interrupted: false,
@@ -135,7 +134,7 @@ impl Asked {
             volumes: Vec::new(),
             pid: None,
             ports,
-            pieces: task.pieces(),
+            generic_resources: task.generic_resources(),
             addresses: task.networks.iter().map(|on| (on.network.id, on.address)).collect(),
         })
     }

@@ -1,4 +1,4 @@
-//! Stop and remove. Both look first: what does not carry our ids is not touched, whoever asks.
+//! Stops and removes containers. Both inspect the container first and never touch one that this node does not own.
 
 use std::time::Duration;
 
@@ -7,20 +7,19 @@ use bollard::query_parameters::{
 };
 use membership::id::TaskId;
 use membership::time::Millis;
-use node::io::runtime::{ActionResult, ContainerState, Found};
+use node::io::runtime::{ActionResult, ContainerState, ObservedContainer};
 
-use super::engine::{CallError, READ_DEADLINE, WORK_DEADLINE};
+use super::engine::{CallError, READ_TIMEOUT, WRITE_TIMEOUT};
 use super::observe::STOPPING_SUFFIX;
-use super::{Shared, observe, stop_failed};
+use super::{RuntimeState, observe, stop_failed};
 
-/// How long somebody else's removal of the same container may take.
-const REMOVAL_DEADLINE: Duration = Duration::from_secs(60);
+/// How long to wait for a concurrent removal of the same container.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);
 const REMOVAL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Asks the container to stop (with its own stop signal), kills it after `grace`, removes it and the
-/// files it had.
+/// Sends the container its stop signal, kills it after `grace`, and removes it and its files.
 pub(super) async fn stop(
-    shared: &Shared,
+    shared: &RuntimeState,
     task: TaskId,
     container: &str,
     grace: Millis,
@@ -33,12 +32,12 @@ pub(super) async fn stop(
 }
 
 async fn stop_container(
-    shared: &Shared,
+    shared: &RuntimeState,
     task: TaskId,
     container: &str,
     grace: Millis,
 ) -> ActionResult {
-    // The answer to its start was lost, and with it the id: its labels say whose it is.
+    // The start's response, and thus the container ID, was lost. Find the container by its labels.
     let by_label = if container.is_empty() {
         match observe::of_task(shared, task).await {
             Ok(Some(container)) => container,
@@ -49,27 +48,27 @@ async fn stop_container(
         container.to_owned()
     };
     let container = by_label.as_str();
-    let found = match look(shared, task, container).await {
+    let found = match inspect_owned(shared, task, container).await {
         Ok(Some(found)) => found,
         Ok(None) => return ActionResult::Stopped,
         Err(failed) => return failed,
     };
-    mark(shared, &found).await;
+    mark_stopping(shared, &found).await;
     if found.state == ContainerState::Paused {
-        // A frozen process hears no signal. If this fails the removal below still kills it.
+        // A frozen process does not handle signals. If unpausing fails, the removal below still kills it.
         let name = container.to_owned();
         let thawed =
-            shared.engine.call("unpause a container", WORK_DEADLINE, |docker| async move {
+            shared.engine.call("unpause a container", WRITE_TIMEOUT, |docker| async move {
                 docker.unpause_container(&name).await
             });
         if let Err(error) = thawed.await {
-            tracing::warn!(container, %error, "a paused container could not be thawed to stop it");
+            tracing::warn!(container, %error, "a paused container could not be unpaused to stop it");
         }
     }
     if matches!(found.state, ContainerState::Running { .. } | ContainerState::Paused) {
         let secs = i32::try_from(grace.0.div_ceil(1000)).unwrap_or(i32::MAX);
         let options = StopContainerOptionsBuilder::default().t(secs).build();
-        let deadline = Duration::from_millis(grace.0).saturating_add(WORK_DEADLINE);
+        let deadline = Duration::from_millis(grace.0).saturating_add(WRITE_TIMEOUT);
         let name = container.to_owned();
         let stopped = shared
             .engine
@@ -80,9 +79,9 @@ async fn stop_container(
         match stopped {
             Ok(()) => {}
             Err(error) if error.is_missing() => return ActionResult::Stopped,
-            // The removal kills what would not stop.
+            // The removal kills the container.
             Err(error @ CallError::Refused { .. }) => {
-                tracing::warn!(container, %error, "a container would not stop and is killed");
+                tracing::warn!(container, %error, "cannot stop a container; killing it");
             }
             Err(error) => return stop_failed(container, &error),
         }
@@ -90,9 +89,9 @@ async fn stop_container(
     delete(shared, container).await
 }
 
-/// Notes on the container itself that its stop has begun: a shoal that starts meanwhile must not take it
-/// for one that serves, and labels cannot be changed. Only the name can.
-async fn mark(shared: &Shared, found: &Found) {
+/// Marks the container as stopping, so that a restarted shoal does not count it as serving. The mark goes into the name
+/// because labels are immutable.
+async fn mark_stopping(shared: &RuntimeState, found: &ObservedContainer) {
     let running = matches!(found.state, ContainerState::Running { .. } | ContainerState::Paused);
     if found.stopping || !running {
         return;
@@ -100,17 +99,17 @@ async fn mark(shared: &Shared, found: &Found) {
     let name = format!("{}.{}.{}{STOPPING_SUFFIX}", found.service_name, found.slot, found.task);
     let options = RenameContainerOptionsBuilder::default().name(&name).build();
     let container = found.container.clone();
-    let renamed = shared.engine.call("rename a container", READ_DEADLINE, |docker| async move {
+    let renamed = shared.engine.call("rename a container", READ_TIMEOUT, |docker| async move {
         docker.rename_container(&container, options).await
     });
     if let Err(error) = renamed.await {
-        tracing::debug!(container = %found.container, %error, "a container is stopped without being marked");
+        tracing::debug!(container = %found.container, %error, "cannot mark a container as stopping");
     }
 }
 
-/// Removes what a task left behind; what still runs is killed.
-pub(super) async fn remove(shared: &Shared, task: TaskId, container: &str) -> ActionResult {
-    let result = match look(shared, task, container).await {
+/// Removes a task's container and files, killing the container if it is still running.
+pub(super) async fn remove(shared: &RuntimeState, task: TaskId, container: &str) -> ActionResult {
+    let result = match inspect_owned(shared, task, container).await {
         Ok(Some(_)) => delete(shared, container).await,
         Ok(None) => ActionResult::Stopped,
         Err(failed) => failed,
@@ -121,13 +120,13 @@ pub(super) async fn remove(shared: &Shared, task: TaskId, container: &str) -> Ac
     result
 }
 
-/// The container, if it is there and this task's.
-async fn look(
-    shared: &Shared,
+/// Inspects the container. Returns `None` if it does not exist, and fails if it is not this task's.
+async fn inspect_owned(
+    shared: &RuntimeState,
     task: TaskId,
     container: &str,
-) -> Result<Option<Found>, ActionResult> {
-    match observe::look(shared, container).await {
+) -> Result<Option<ObservedContainer>, ActionResult> {
+    match observe::inspect(shared, container).await {
         Ok(Some(found)) if found.task == task => Ok(Some(found)),
         Ok(_) => Err(ActionResult::StopFailed {
             message: format!(
@@ -139,37 +138,41 @@ async fn look(
     }
 }
 
-async fn delete(shared: &Shared, container: &str) -> ActionResult {
-    let _place = shared.admission.removal().await;
-    // `v` takes anonymous volumes along and leaves named ones, as Swarm does.
+async fn delete(shared: &RuntimeState, container: &str) -> ActionResult {
+    let _permit = shared.limiter.acquire_removal().await;
+    // `v` removes anonymous volumes and keeps named volumes, as Swarm does.
     let options = RemoveContainerOptionsBuilder::default().force(true).v(true).build();
     let name = container.to_owned();
     let removed = shared
         .engine
-        .call("remove a container", WORK_DEADLINE, |docker| async move {
+        .call("remove a container", WRITE_TIMEOUT, |docker| async move {
             docker.remove_container(&name, Some(options)).await
         })
         .await;
     match removed {
         Ok(()) => ActionResult::Stopped,
         Err(error) if error.is_missing() => ActionResult::Stopped,
-        // Somebody else (an operator, an earlier attempt) is removing it.
-        Err(error) if error.is_conflict() => gone(shared, container, error).await,
+        // An operator or an earlier attempt is already removing it.
+        Err(error) if error.is_conflict() => wait_until_removed(shared, container, error).await,
         Err(error) => stop_failed(container, &error),
     }
 }
 
-async fn gone(shared: &Shared, container: &str, conflict: CallError) -> ActionResult {
+async fn wait_until_removed(
+    shared: &RuntimeState,
+    container: &str,
+    conflict: CallError,
+) -> ActionResult {
     let wait = async {
         loop {
-            match observe::look(shared, container).await {
+            match observe::inspect(shared, container).await {
                 Err(error) if error.is_missing() => return ActionResult::Stopped,
                 Err(error) => return stop_failed(container, &error),
                 Ok(_) => tokio::time::sleep(REMOVAL_INTERVAL).await,
             }
         }
     };
-    match tokio::time::timeout(REMOVAL_DEADLINE, wait).await {
+    match tokio::time::timeout(REMOVAL_TIMEOUT, wait).await {
         Ok(result) => result,
         Err(_) => stop_failed(container, &conflict),
     }

@@ -1,15 +1,15 @@
-//! Follows the engine: its events for our containers, and its heartbeat.
+//! Watches the engine's events for this node's containers, and monitors its heartbeat.
 //!
 //! ```text
-//!         ping answers            stream ends, or two heartbeats in a row are missed
-//! asking ─────────────> following ───────────────────────────────────────────────┐
-//!   ^  └─ no: EngineLost, wait, ask again                                        │
+//!         ping succeeds           stream ends, or two heartbeats in a row are missed
+//! probing ────────────> following ───────────────────────────────────────────────┐
+//!   ^  └─ no: EngineLost, wait, retry                                            │
 //!   └────────────────────────────────────────────────────────────────────────────┘
 //! ```
 //!
-//! The subscription asks for events since a moment before it, so nothing falls between the end of one
-//! stream and the begin of the next while the engine remembers; and each begin is an `EngineBack`,
-//! upon which the core lists everything. Of images and networks it is only heard that something changed.
+//! Each subscription starts slightly in the past, so no event is missed between two streams as long as the engine
+//! retains it. Each new stream also emits `EngineBack`, which makes the core list all containers. Image and network
+//! events only signal that something changed.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::time::Duration;
@@ -24,91 +24,91 @@ use membership::time::Wall;
 use node::io::runtime::{RuntimeEvent, label};
 use tokio::time::MissedTickBehavior;
 
-use super::engine::{CallError, Pulse};
-use super::{Shared, networks, observe};
+use super::engine::{CallError, Liveness};
+use super::{RuntimeState, networks, observe};
 use crate::runtime::wallclock::wall_now;
 
-/// Between two heartbeats.
+/// Interval between heartbeats.
 const HEARTBEAT: Duration = Duration::from_secs(2);
-/// Missed heartbeats after which the engine counts as lost. With the ping's own deadline of 3 s a hung
-/// engine is noticed within 10 s, mostly within 8.
-const MISSES: u32 = 2;
-/// How far back a new subscription asks.
+/// Number of consecutive missed heartbeats after which the engine counts as lost. With the ping timeout of 3 s, a hung
+/// engine is detected within 10 s, usually within 8.
+const MAX_MISSES: u32 = 2;
+/// How far into the past a new subscription starts.
 const OVERLAP_MS: u64 = 2_000;
-/// Between two attempts to reach a lost engine: doubling between these.
-const RETRY_FROM: Duration = Duration::from_millis(250);
-const RETRY_TO: Duration = Duration::from_secs(5);
-/// Containers looked at together because of events.
-const LOOKS_AT_ONCE: usize = 8;
-/// The events of containers that are asked for; each other one would be written and read for nothing.
+/// Bounds of the exponential backoff for reconnecting to the engine.
+const MIN_BACKOFF: Duration = Duration::from_millis(250);
+const MAX_BACKOFF: Duration = Duration::from_secs(5);
+/// Maximum number of concurrent inspections triggered by events.
+const MAX_CONCURRENT_INSPECTS: usize = 8;
+/// The container events to subscribe to. Others would only waste work.
 const RELEVANT: [&str; 8] =
     ["start", "kill", "die", "oom", "pause", "unpause", "destroy", "health_status"];
 
-pub(super) async fn run(shared: &Shared) {
+pub(super) async fn run(shared: &RuntimeState) {
     let mut since = wall_now();
-    let mut retry = RETRY_FROM;
+    let mut retry = MIN_BACKOFF;
     while !shared.reports.is_closed() {
-        match ask(shared).await {
+        match probe(shared).await {
             Ok(version) => {
-                retry = RETRY_FROM;
-                networks::look_at_firewall(shared, &version).await;
+                retry = MIN_BACKOFF;
+                networks::detect_firewall(shared, &version).await;
                 let subscribed = wall_now();
                 match subscribe(shared, since) {
                     Ok(events) => {
-                        shared.engine.set_pulse(Pulse::Beating);
+                        shared.engine.set_liveness(Liveness::Alive);
                         shared.reports.event(RuntimeEvent::EngineBack { version }).await;
                         if let Some(missed) = follow(shared, events).await {
-                            lost(shared, missed).await;
+                            report_lost(shared, missed).await;
                         }
                         since = subscribed.max(Wall(wall_now().0.saturating_sub(OVERLAP_MS)));
                     }
-                    Err(error) => lost(shared, error).await,
+                    Err(error) => report_lost(shared, error).await,
                 }
-                // A stream that ends at once, again and again, must not become a busy loop.
-                tokio::time::sleep(RETRY_FROM).await;
+                // Avoid a busy loop if the stream keeps ending immediately.
+                tokio::time::sleep(MIN_BACKOFF).await;
             }
             Err(error) => {
-                lost(shared, error).await;
+                report_lost(shared, error).await;
                 tokio::time::sleep(retry).await;
-                retry = (retry * 2).min(RETRY_TO);
+                retry = (retry * 2).min(MAX_BACKOFF);
             }
         }
     }
 }
 
-async fn ask(shared: &Shared) -> Result<String, CallError> {
+async fn probe(shared: &RuntimeState) -> Result<String, CallError> {
     shared.engine.ping().await?;
     shared.engine.version().await
 }
 
-async fn lost(shared: &Shared, error: CallError) {
+async fn report_lost(shared: &RuntimeState, error: CallError) {
     let reason = match error {
         CallError::Unavailable(reason) => reason,
         other => other.to_string(),
     };
-    if shared.engine.set_pulse(Pulse::Lost(reason.clone())) {
+    if shared.engine.set_liveness(Liveness::Lost(reason.clone())) {
         shared.reports.event(RuntimeEvent::EngineLost { reason }).await;
     }
 }
 
 type Events = std::pin::Pin<Box<dyn Stream<Item = Result<EventMessage, BollardError>> + Send>>;
 
-fn subscribe(shared: &Shared, since: Wall) -> Result<Events, CallError> {
+fn subscribe(shared: &RuntimeState, since: Wall) -> Result<Events, CallError> {
     let from = since.0.saturating_sub(OVERLAP_MS);
-    let ask = |filters: HashMap<&str, Vec<String>>| {
+    let open_stream = |filters: HashMap<&str, Vec<String>>| {
         let since = format!("{}.{:03}000000", from / 1000, from % 1000);
         let options = EventsOptionsBuilder::default().since(&since).filters(&filters).build();
         shared.engine.client().map(|client| client.events(Some(options)))
     };
-    let containers = ask(HashMap::from([
+    let containers = open_stream(HashMap::from([
         ("type", vec!["container".to_owned()]),
         ("event", RELEVANT.map(str::to_owned).to_vec()),
-        ("label", observe::ours(shared.owner)),
+        ("label", observe::owner_filter(shared.owner)),
     ]))?;
-    // What was asked of images while nobody listened may not be so any more.
-    shared.checks.forget();
-    let images = ask(HashMap::from([("type", vec!["image".to_owned()])]))?;
-    let attached = ask(HashMap::from([
+    // Images may have changed while there was no subscription.
+    shared.health_checks.invalidate();
+    let images = open_stream(HashMap::from([("type", vec!["image".to_owned()])]))?;
+    let attached = open_stream(HashMap::from([
         ("type", vec!["network".to_owned()]),
         ("event", ["connect", "disconnect"].map(str::to_owned).to_vec()),
     ]))?;
@@ -116,48 +116,48 @@ fn subscribe(shared: &Shared, since: Wall) -> Result<Events, CallError> {
     Ok(Box::pin(futures_util::stream::select(containers, others)))
 }
 
-/// Follows until the stream ends (`None`) or the heartbeat stops (why).
-async fn follow(shared: &Shared, mut events: Events) -> Option<CallError> {
-    let mut looks = Looks::default();
-    let mut under_way = FuturesUnordered::new();
-    // Beside the events, not between them: a slow answer must not keep anything else waiting.
+/// Handles events until the stream ends (`None`) or the heartbeat fails (the last error).
+async fn follow(shared: &RuntimeState, mut events: Events) -> Option<CallError> {
+    let mut pending = InspectQueue::default();
+    let mut in_flight = FuturesUnordered::new();
+    // Ping concurrently, so that a slow response does not delay events.
     let mut pings = FuturesUnordered::new();
     let mut heartbeat = tokio::time::interval(HEARTBEAT);
     heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut misses = 0;
     loop {
-        while under_way.len() < LOOKS_AT_ONCE {
-            let Some((container, task)) = looks.next() else { break };
-            under_way.push(async move {
+        while in_flight.len() < MAX_CONCURRENT_INSPECTS {
+            let Some((container, task)) = pending.next() else { break };
+            in_flight.push(async move {
                 observe::observe(shared, &container, task).await;
                 container
             });
         }
         tokio::select! {
             event = events.next() => match event? {
-                Ok(event) => note(shared, &mut looks, event),
+                Ok(event) => handle_event(shared, &mut pending, event),
                 Err(BollardError::JsonDataError { message, .. }) => {
-                    tracing::warn!(message, "an event of the engine is not understood");
+                    tracing::warn!(message, "cannot parse an engine event");
                     return None;
                 }
-                // The next ping tells whether the engine is gone or only this stream.
+                // The next ping shows whether the engine or only this stream has failed.
                 Err(error) => {
-                    tracing::debug!(%error, "the engine's events ended");
+                    tracing::debug!(%error, "the engine's event stream failed");
                     return None;
                 }
             },
-            Some(container) = under_way.next() => looks.done(&container),
+            Some(container) = in_flight.next() => pending.done(&container),
             _ = heartbeat.tick(), if pings.is_empty() => {
                 pings.push(shared.engine.ping());
-                for (container, task) in shared.known.excused() {
-                    looks.want(container, task);
+                for (container, task) in shared.cache.excused() {
+                    pending.push(container, task);
                 }
             }
-            Some(answer) = pings.next() => match answer {
+            Some(response) = pings.next() => match response {
                 Ok(()) => misses = 0,
                 Err(error) => {
                     misses += 1;
-                    if misses >= MISSES {
+                    if misses >= MAX_MISSES {
                         return Some(error);
                     }
                 }
@@ -166,16 +166,16 @@ async fn follow(shared: &Shared, mut events: Events) -> Option<CallError> {
     }
 }
 
-fn note(shared: &Shared, looks: &mut Looks, event: EventMessage) {
+fn handle_event(shared: &RuntimeState, pending: &mut InspectQueue, event: EventMessage) {
     if event.typ == Some(EventMessageTypeEnum::IMAGE) {
-        return shared.checks.forget();
+        return shared.health_checks.invalidate();
     }
     let (Some(action), Some(actor)) = (event.action, event.actor) else { return };
     if event.typ == Some(EventMessageTypeEnum::NETWORK) {
-        // Somebody came to a network, or left it.
+        // A container was attached to or detached from a network.
         let name = actor.attributes.as_ref().and_then(|attributes| attributes.get("name"));
         if name.is_some_and(|name| shared.networks.is_watched(name)) {
-            shared.plain.look_again();
+            shared.standalone.request_rescan();
         }
         return;
     }
@@ -191,45 +191,45 @@ fn note(shared: &Shared, looks: &mut Looks, event: EventMessage) {
     if name == "kill" {
         let signal = actor.attributes.as_ref().and_then(|attributes| attributes.get("signal"));
         if let (Some(signal), Some(secs)) = (signal.and_then(|it| it.parse().ok()), event.time) {
-            shared.signalled.note(&container, signal, secs);
+            shared.stop_signals.record(&container, signal, secs);
         }
         return;
     }
-    if let Some(again) = shared.starting().get_mut(&task) {
-        *again |= name != "start";
+    if let Some(needs_inspect) = shared.starting().get_mut(&task) {
+        *needs_inspect |= name != "start";
         return;
     }
-    looks.want(container, task);
+    pending.push(container, task);
 }
 
-/// Containers to look at: each at most once in the queue, and never twice at the same time.
+/// Containers to inspect. Each is queued at most once and never inspected concurrently with itself.
 #[derive(Debug, Default)]
-struct Looks {
+struct InspectQueue {
     queue: VecDeque<(String, TaskId)>,
     queued: BTreeSet<String>,
-    under_way: BTreeSet<String>,
+    in_flight: BTreeSet<String>,
 }
 
-impl Looks {
-    fn want(&mut self, container: String, task: TaskId) {
+impl InspectQueue {
+    fn push(&mut self, container: String, task: TaskId) {
         if self.queued.insert(container.clone()) {
             self.queue.push_back((container, task));
         }
     }
 
-    /// The next one that nobody is looking at; one under way waits until that look is over, for it
-    /// may have been too early.
+    /// Returns the next container that is not being inspected. A container with an inspection in progress stays queued,
+    /// because that inspection may predate the event.
     fn next(&mut self) -> Option<(String, TaskId)> {
         let at =
-            self.queue.iter().position(|(container, _)| !self.under_way.contains(container))?;
+            self.queue.iter().position(|(container, _)| !self.in_flight.contains(container))?;
         let next = self.queue.remove(at)?;
         self.queued.remove(&next.0);
-        self.under_way.insert(next.0.clone());
+        self.in_flight.insert(next.0.clone());
         Some(next)
     }
 
     fn done(&mut self, container: &str) {
-        self.under_way.remove(container);
+        self.in_flight.remove(container);
     }
 }
 
@@ -238,21 +238,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_burst_of_events_is_one_look_and_what_comes_during_a_look_is_one_more() {
-        let mut looks = Looks::default();
+    fn events_coalesce_and_an_event_during_an_inspection_requeues() {
+        let mut pending = InspectQueue::default();
         let (a, b) = (("a".to_owned(), TaskId(1)), ("b".to_owned(), TaskId(2)));
         for _ in 0..5 {
-            looks.want(a.0.clone(), a.1);
+            pending.push(a.0.clone(), a.1);
         }
-        looks.want(b.0.clone(), b.1);
-        assert_eq!(looks.next(), Some(a.clone()));
-        looks.want(a.0.clone(), a.1);
-        looks.want(a.0.clone(), a.1);
-        assert_eq!(looks.next(), Some(b));
-        assert_eq!(looks.next(), None, "'a' is being looked at");
-        looks.done("a");
-        assert_eq!(looks.next(), Some(a));
-        looks.done("a");
-        assert_eq!(looks.next(), None);
+        pending.push(b.0.clone(), b.1);
+        assert_eq!(pending.next(), Some(a.clone()));
+        pending.push(a.0.clone(), a.1);
+        pending.push(a.0.clone(), a.1);
+        assert_eq!(pending.next(), Some(b));
+        assert_eq!(pending.next(), None, "'a' is being inspected");
+        pending.done("a");
+        assert_eq!(pending.next(), Some(a));
+        pending.done("a");
+        assert_eq!(pending.next(), None);
     }
 }

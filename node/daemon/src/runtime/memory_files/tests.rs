@@ -1,6 +1,6 @@
 use super::*;
 use membership::id::{AssetId, ClusterId, NodeId};
-use node::spec::files::{Content, SecretDriver};
+use node::spec::files::{RedactedBytes, SecretDriver};
 use serde_json::json;
 
 fn memory(layout: Layout) -> (Arc<MemoryFiles>, tempfile::TempDir) {
@@ -11,7 +11,7 @@ fn memory(layout: Layout) -> (Arc<MemoryFiles>, tempfile::TempDir) {
     (Arc::new(MemoryFiles::open_in(candidates, owner, layout, vault)), dir)
 }
 
-fn file(kind: AssetKind, name: &str, path: &str, content: Content) -> TaskFile {
+fn file(kind: AssetKind, name: &str, path: &str, content: RedactedBytes) -> TaskFile {
     TaskFile {
         kind,
         id: AssetId(3),
@@ -29,15 +29,15 @@ fn file(kind: AssetKind, name: &str, path: &str, content: Content) -> TaskFile {
 }
 
 fn files(memory: &MemoryFiles, config: &str, templated: bool) -> Arc<TaskFiles> {
-    let sealed = memory.vault.seal("key", b"hunter2").unwrap();
-    let content = Content::new(config.as_bytes());
+    let encrypted = memory.vault.encrypt("key", b"hunter2").unwrap();
+    let content = RedactedBytes::new(config.as_bytes());
     let config = file(AssetKind::Config, "site", "/etc/site.conf", content);
     Arc::new(TaskFiles {
         files: vec![
-            file(AssetKind::Secret, "key", "/run/secrets/key", sealed),
+            file(AssetKind::Secret, "key", "/run/secrets/key", encrypted),
             TaskFile { templated, signal: Some("HUP".into()), ..config },
         ],
-        words: json!({"Task": {"Slot": "4"}}),
+        context: json!({"Task": {"Slot": "4"}}),
         env: vec!["A=1".to_owned(), "A=2".to_owned()],
         endpoint: json!(null),
     })
@@ -46,7 +46,7 @@ fn files(memory: &MemoryFiles, config: &str, templated: bool) -> Arc<TaskFiles> 
 const TASK: TaskId = TaskId(77);
 
 #[tokio::test]
-async fn files_are_written_opened_and_expanded_and_removed() {
+async fn files_are_decrypted_expanded_written_and_removed() {
     let (memory, _dir) = memory(Layout::Flat);
     let text = "{{env \"A\"}} {{secret \"key\"}} {{.Task.Slot}}";
     let placed = memory.write(TASK, &files(&memory, text, true)).await.unwrap();
@@ -63,7 +63,7 @@ async fn files_are_written_opened_and_expanded_and_removed() {
 }
 
 #[tokio::test]
-async fn only_what_differs_is_replaced_and_in_place() {
+async fn only_changed_files_are_replaced_in_place() {
     let (memory, _dir) = memory(Layout::Tree);
     let placed = memory.write(TASK, &files(&memory, "old and long", false)).await.unwrap();
     assert!(placed[1].host.ends_with("etc/site.conf"), "{placed:?}");
@@ -78,11 +78,11 @@ async fn only_what_differs_is_replaced_and_in_place() {
     assert_eq!(fs::read(&placed[1].host).unwrap(), b"new");
     assert_eq!(fs::metadata(&placed[1].host).unwrap().ino(), inode);
     fs::remove_file(&placed[1].host).unwrap();
-    assert_eq!(refresh("newer").await, [""; 0], "what a task does not have it is not given");
+    assert_eq!(refresh("newer").await, [""; 0], "a refresh does not create missing files");
 }
 
 #[tokio::test]
-async fn what_a_driver_gave_is_the_secret_for_as_long_as_the_task_lives() {
+async fn driver_secret_is_kept_for_the_lifetime_of_the_task() {
     let (memory, _dir) = memory(Layout::Flat);
     let driven = |config: &str| {
         let mut files = TaskFiles::clone(&files(&memory, config, true));
@@ -103,7 +103,7 @@ async fn what_a_driver_gave_is_the_secret_for_as_long_as_the_task_lives() {
 }
 
 #[tokio::test]
-async fn what_is_wrong_is_said_without_the_bytes() {
+async fn errors_name_the_cause_without_the_content() {
     let (memory, _dir) = memory(Layout::Flat);
     let error = memory.write(TASK, &files(&memory, "{{.None}}", true)).await.unwrap_err();
     assert!(error.to_string().contains("the config site cannot be expanded"), "{error}");
@@ -113,7 +113,7 @@ async fn what_is_wrong_is_said_without_the_bytes() {
         vault: Arc::new(Vault::new(&[2; 32])),
     });
     let error = other.write(TASK, &files(&memory, "x", false)).await.unwrap_err();
-    assert!(error.to_string().contains("secret key cannot be opened"), "{error}");
+    assert!(error.to_string().contains("secret key cannot be decrypted"), "{error}");
     let disk = tempfile::tempdir_in("/var/tmp").unwrap();
     let owner = Owner { cluster: ClusterId(1), node: NodeId(2) };
     let on_disk = MemoryFiles::open_in(
@@ -142,10 +142,10 @@ async fn the_directory_of_a_process_is_closed_to_other_users() {
 fn files_stay_beside_the_socket_only_where_they_must() {
     let run = tempfile::tempdir_in("/dev/shm").unwrap();
     let owner = Owner { cluster: ClusterId(1), node: NodeId(2) };
-    let first = || below_run(run.path(), owner).into_iter().flatten().next().unwrap();
+    let first = || run_dir_candidates(run.path(), owner).into_iter().flatten().next().unwrap();
     let (outside, inside) = (run.path().join("shoal-files"), run.path().join("shoal/files"));
     assert_eq!(first(), outside);
-    // A task that an older version started.
+    // A task started by an older version.
     let task = inside.join(owner.node.to_string()).join(TASK.to_string());
     fs::create_dir_all(&task).unwrap();
     assert_eq!(first(), inside);

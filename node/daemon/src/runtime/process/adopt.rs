@@ -1,4 +1,4 @@
-//! Taking over what an earlier shoal started on this host.
+//! Adopts the processes that a previous shoal process started on this host.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,17 +7,17 @@ use super::launch::Launch;
 use super::procfs::{boot_id, find_marked};
 use super::record::Exit;
 use super::task::Task;
-use super::{Shared, health, record};
+use super::{RuntimeState, health, record};
 use crate::runtime::ownership;
 use crate::runtime::spec::Template;
 
-/// How often an adopted process is looked at: it is no child of ours, so nobody tells us of its end.
-const LOOK_INTERVAL: Duration = Duration::from_millis(250);
-/// The code of a process whose end nobody saw.
+/// Poll interval for adopted processes. They are not children of this process, so their exit is not signalled.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The exit code of a process whose exit status was not observed.
 pub(super) const UNKNOWN_CODE: i32 = -1;
 
-/// Reads all records; blocking, and quick: a few small files per task.
-pub(super) fn adopt_all(shared: &Arc<Shared>) {
+/// Reads all task records. This blocks, but only briefly: there are a few small files per task.
+pub(super) fn adopt_all(shared: &Arc<RuntimeState>) {
     let loaded = match shared.dir.load() {
         Ok(loaded) => loaded,
         Err(error) => {
@@ -30,24 +30,24 @@ pub(super) fn adopt_all(shared: &Arc<Shared>) {
         let mut record = match record {
             Ok(record) => record,
             Err(error) => {
-                tracing::warn!(task = %id, %error, "the record of a task cannot be read: it is left alone");
+                tracing::warn!(task = %id, %error, "ignoring a task whose record cannot be read");
                 continue;
             }
         };
         let owned = ownership::read(shared.owner, "", |name| record.labels.get(name).cloned());
         if let Err(why) = owned {
-            tracing::warn!(task = %id, %why, "a task is left alone");
+            tracing::warn!(task = %id, %why, "ignoring a task");
             continue;
         }
         if record.boot != boot {
-            // Nothing survives a boot.
+            // No process survives a reboot.
             record.exit = record.exit.or(Some(Exit { code: UNKNOWN_CODE }));
         } else if record.process.is_none() && record.exit.is_none() {
             record.process = find_marked(&id.to_string());
         }
         let dir = shared.dir.of(id);
         if let Err(error) = record::save(&dir, &record) {
-            tracing::warn!(task = %id, %error, "an adopted task could not be written down");
+            tracing::warn!(task = %id, %error, "cannot save the record of an adopted task");
         }
         let mut launch = Template::parse(&record.template).and_then(|t| Launch::new(&t)).ok();
         if let Some(launch) = &mut launch {
@@ -56,21 +56,21 @@ pub(super) fn adopt_all(shared: &Arc<Shared>) {
         let task = Arc::new(Task::new(id, dir, launch, record));
         shared.tasks().insert(id, task.clone());
         if task.process().is_some() {
-            tokio::spawn(watch_stranger(shared.clone(), task.clone()));
+            tokio::spawn(watch_adopted(shared.clone(), task.clone()));
             tokio::spawn(health::run(shared.clone(), task));
         }
     }
 }
 
-async fn watch_stranger(shared: Arc<Shared>, task: Arc<Task>) {
-    let mut looks = tokio::time::interval(LOOK_INTERVAL);
+async fn watch_adopted(shared: Arc<RuntimeState>, task: Arc<Task>) {
+    let mut ticker = tokio::time::interval(POLL_INTERVAL);
     while let Some(process) = task.process() {
         tokio::select! {
-            _ = looks.tick() => {}
-            () = shared.ended.cancelled() => return,
+            _ = ticker.tick() => {}
+            () = shared.shutdown.cancelled() => return,
         }
         if !process.is_alive() {
-            task.note_exit(UNKNOWN_CODE).await;
+            task.record_exit(UNKNOWN_CODE).await;
             shared.report(&task).await;
         }
     }

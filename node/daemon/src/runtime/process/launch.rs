@@ -1,4 +1,4 @@
-//! From a spec to a process that can be started: what to run, as whom, where, with which environment.
+//! Translates a spec into a process command: arguments, user, working directory and environment.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -8,13 +8,13 @@ use nix::sys::signal::Signal;
 use nix::unistd::{Gid, Group, Uid, User};
 use tokio::process::Command;
 
-use super::procfs::MARK;
+use super::procfs::TASK_ID_VAR;
 use crate::runtime::spec::{BadSpec, Template};
 
-/// The variable that tells a task where its secrets and configs are.
-const FILES: &str = "SHOAL_FILES";
+/// The environment variable that holds the directory of a task's secrets and configs.
+const FILES_VAR: &str = "SHOAL_FILES";
 
-const ISOLATES: &str =
+const NO_ISOLATION: &str =
     "the process runtime does not isolate; leave it out, or run the service on nodes with Docker";
 
 /// Docker's defaults for health checks.
@@ -23,20 +23,20 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 const DEFAULT_START_INTERVAL: Duration = Duration::from_secs(5);
 const DEFAULT_RETRIES: u32 = 3;
 
-/// A spec, ready to be run.
+/// A validated spec, ready to run.
 #[derive(Clone, Debug)]
 pub(super) struct Launch {
     argv: Vec<String>,
     env: Vec<(String, String)>,
     dir: Option<PathBuf>,
     pub(super) user: Option<(u32, u32)>,
-    /// Where the task's secrets and configs are.
+    /// The directory of the task's secrets and configs.
     pub(super) files: Option<PathBuf>,
     pub(super) stop_signal: Signal,
     pub(super) health: Option<HealthPlan>,
 }
 
-/// A health check with its times.
+/// A health check command and its timing.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct HealthPlan {
     pub(super) argv: Vec<String>,
@@ -54,8 +54,7 @@ impl Launch {
         refuse_isolation(template)?;
         let argv = [template.command.as_slice(), template.args.as_slice()].concat();
         if argv.first().is_none_or(String::is_empty) {
-            let why =
-                "it is missing: the process runtime runs no images, so it must be told what to run";
+            let why = "it is missing: the process runtime runs no images, so it needs a command";
             return Err(BadSpec::new("ContainerSpec.Command", why));
         }
         Ok(Self {
@@ -69,12 +68,12 @@ impl Launch {
         })
     }
 
-    /// The task's own command, in `work` unless the spec says where.
+    /// Builds the task's command. It runs in `work` unless the spec sets a directory.
     pub(super) fn command(&self, task: TaskId, work: &Path) -> Command {
         self.build(&self.argv, task, work)
     }
 
-    /// The health check, run just as the task is.
+    /// Builds the health check command, with the same user and environment as the task.
     pub(super) fn health_command(&self, plan: &HealthPlan, task: TaskId, work: &Path) -> Command {
         self.build(&plan.argv, task, work)
     }
@@ -82,19 +81,20 @@ impl Launch {
     fn build(&self, argv: &[String], task: TaskId, work: &Path) -> Command {
         let mut command = Command::new(argv.first().map_or("", String::as_str));
         command.args(argv.iter().skip(1));
-        // Nothing of shoal's own environment (SHOAL_TOKEN!) is handed down, except where programs are.
+        // Inherit only PATH. shoal's environment may contain SHOAL_TOKEN.
         command.env_clear();
         command.env("PATH", std::env::var_os("PATH").unwrap_or_else(|| "/usr/bin:/bin".into()));
         command.envs(self.env.iter().map(|(name, value)| (name, value)));
-        command.env(MARK, task.to_string());
-        command.envs(self.files.iter().map(|files| (FILES, files)));
-        // The work directory is inside one that only shoal's own user may enter.
-        let elsewhere = self.user.map(|_| PathBuf::from("/"));
-        command.current_dir(self.dir.clone().or(elsewhere).unwrap_or_else(|| work.to_owned()));
+        command.env(TASK_ID_VAR, task.to_string());
+        command.envs(self.files.iter().map(|files| (FILES_VAR, files)));
+        // Other users cannot enter the default working directory.
+        let fallback_dir = self.user.map(|_| PathBuf::from("/"));
+        command.current_dir(self.dir.clone().or(fallback_dir).unwrap_or_else(|| work.to_owned()));
         if let Some((uid, gid)) = self.user {
             command.uid(uid).gid(gid);
         }
-        // A group of its own: signals for shoal's terminal do not reach it, and ours reach all of it.
+        // Use a new process group, so that terminal signals do not reach the task and shoal's signals reach all its
+        // processes.
         command.process_group(0);
         command.stdin(std::process::Stdio::null());
         command
@@ -102,8 +102,8 @@ impl Launch {
 }
 
 fn refuse_isolation(template: &Template) -> Result<(), BadSpec> {
-    let asked = [
-        ("Labels", template.hardware.is_asked_for()),
+    let requested = [
+        ("Labels", template.hardware.is_requested()),
         ("ReadOnly", template.read_only),
         ("Mounts", !template.mounts.is_empty()),
         ("CapabilityAdd", !template.capability_add.is_empty()),
@@ -116,12 +116,12 @@ fn refuse_isolation(template: &Template) -> Result<(), BadSpec> {
         ("Hosts", !template.hosts.is_empty()),
         ("DNSConfig", template.dns != Default::default()),
     ];
-    if let Some((field, _)) = asked.into_iter().find(|(_, asked)| *asked) {
-        return Err(BadSpec::new(format!("ContainerSpec.{field}"), ISOLATES));
+    if let Some((field, _)) = requested.into_iter().find(|(_, requested)| *requested) {
+        return Err(BadSpec::new(format!("ContainerSpec.{field}"), NO_ISOLATION));
     }
     match template.network.as_deref() {
         None | Some("host") => Ok(()),
-        Some(_) => Err(BadSpec::new("Networks", ISOLATES)),
+        Some(_) => Err(BadSpec::new("Networks", NO_ISOLATION)),
     }
 }
 
@@ -138,7 +138,7 @@ fn environment(template: &Template) -> Result<Vec<(String, String)>, BadSpec> {
     template.env.iter().enumerate().map(split).collect()
 }
 
-/// `user`, `uid`, `user:group` or `uid:gid`, as Docker takes them.
+/// Parses `user`, `uid`, `user:group` or `uid:gid`, as Docker does.
 fn user(text: &str) -> Result<(u32, u32), BadSpec> {
     let bad = |why: String| BadSpec::new("ContainerSpec.User", why);
     let (user, group) = match text.split_once(':') {
@@ -152,7 +152,7 @@ fn user(text: &str) -> Result<(u32, u32), BadSpec> {
         }
         Err(_) => {
             let known = User::from_name(user).ok().flatten();
-            let known = known.ok_or_else(|| bad(format!("this host knows no user '{user}'")))?;
+            let known = known.ok_or_else(|| bad(format!("this host has no user '{user}'")))?;
             (known.uid.as_raw(), known.gid.as_raw())
         }
     };
@@ -161,7 +161,7 @@ fn user(text: &str) -> Result<(u32, u32), BadSpec> {
         Some((_, Ok(gid))) => gid,
         Some((name, Err(_))) => {
             let known = Group::from_name(name).ok().flatten();
-            known.ok_or_else(|| bad(format!("this host knows no group '{name}'")))?.gid.as_raw()
+            known.ok_or_else(|| bad(format!("this host has no group '{name}'")))?.gid.as_raw()
         }
     };
     let me = (nix::unistd::geteuid(), nix::unistd::getegid());
@@ -172,18 +172,18 @@ fn user(text: &str) -> Result<(u32, u32), BadSpec> {
     }
 }
 
-/// `SIGINT`, `INT` or `2`.
+/// Parses a signal such as `SIGINT`, `INT` or `2`.
 pub(super) fn signal(text: &str) -> Result<Signal, BadSpec> {
     let by_number = text.parse::<i32>().ok().and_then(|number| Signal::try_from(number).ok());
     let name = text.to_ascii_uppercase();
     let by_name = || format!("SIG{}", name.trim_start_matches("SIG")).parse::<Signal>().ok();
-    by_number.or_else(by_name).ok_or_else(|| {
-        BadSpec::new("ContainerSpec.StopSignal", format!("this host knows no signal '{text}'"))
-    })
+    by_number
+        .or_else(by_name)
+        .ok_or_else(|| BadSpec::new("ContainerSpec.StopSignal", format!("unknown signal '{text}'")))
 }
 
 fn health_plan(check: &crate::runtime::spec::HealthCheck) -> Option<HealthPlan> {
-    // The parser has made sure that nothing else is possible and nothing is negative.
+    // The parser has already rejected other test kinds and negative values.
     let argv = match check.test.split_first()? {
         (kind, rest) if kind == "CMD" => rest.to_vec(),
         (kind, rest) if kind == "CMD-SHELL" => {
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn what_it_cannot_isolate_it_refuses() {
+    fn isolation_and_invalid_fields_are_rejected() {
         for (spec, field) in [
             (json!({"ReadOnly": true}), "ReadOnly"),
             (json!({"Mounts": [{"Target": "/x"}]}), "Mounts"),

@@ -1,23 +1,22 @@
-//! The runtime without an engine: a service's command as plain processes of this host.
+//! A runtime without an engine, which runs a service's command as plain processes on this host.
 //!
-//! It exists so that `shoal demo` and tests need no Docker, and it keeps Docker's promises where it can:
-//! a task is one process group, started once; it survives the end of shoal, also by `kill -9`, and is
-//! adopted by the next one; its output is kept in files; health checks are run. What it cannot do is
-//! isolate: a spec that asks for that (mounts, capabilities, a read-only root, a network) is refused
-//! by name. Ignored are the image, `Hostname`, `TTY`, `OpenStdin`, `Init`, the log driver and resource
-//! limits (placement counts them, nothing enforces them). What to run is `Command` followed by `Args`,
-//! or `Args` alone.
+//! It lets `shoal demo` and tests run without Docker, and follows Docker's behaviour where it can. A task is one
+//! process group that is started once. It survives shoal's exit, even by `kill -9`, and the next shoal process adopts
+//! it. Its output is stored in files, and health checks are run. There is no isolation: a spec that requests it
+//! (mounts, capabilities, a read-only root, a network) is rejected with the field's name. The image, `Hostname`, `TTY`,
+//! `OpenStdin`, `Init`, the log driver and resource limits are ignored (placement counts resources, but nothing
+//! enforces them). The command is `Command` followed by `Args`, or `Args` alone.
 //!
 //! ```text
-//! <data dir>/process/<task id>/task.json    what was started, and as which process (`record`)
+//! <data dir>/process/<task id>/task.json    the task's spec and process ID (`record`)
 //!                             /stdout.log   output, and /stdout.log.1 before it (`output`)
-//!                             /cwd/         where it runs, unless the spec says elsewhere
+//!                             /cwd/         the default working directory
 //! ```
 //!
-//! Secrets and configs lie in memory, under the directory that the task's variable `SHOAL_FILES` names, as they
-//! would lie in a container: `$SHOAL_FILES/run/secrets/key`.
+//! Secrets and configs are kept in memory under the directory in the task's `SHOAL_FILES` variable, at the paths that
+//! they would have in a container: `$SHOAL_FILES/run/secrets/key`.
 //!
-//! Under systemd the unit needs `KillMode=process`, or systemd ends the tasks together with shoal.
+//! Under systemd the unit needs `KillMode=process`, or systemd kills the tasks together with shoal.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -25,14 +24,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use async_trait::async_trait;
 use membership::id::TaskId;
-use node::io::runtime::{ActionId, ActionResult, Found, RuntimeAction, RuntimeEvent};
+use node::io::runtime::{ActionId, ActionResult, ObservedContainer, RuntimeAction, RuntimeEvent};
 use node::spec::files::TaskFiles;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use self::record::Directory;
 use self::task::Task;
-use super::admission::{self, Admission};
+use super::admission::{self, ActionLimiter};
 use super::reports::Reports;
 use super::{HostError, HostInfo, MemoryFiles, Owner, Report, Runtime};
 use crate::api::backend::{LogOptions, LogStream};
@@ -48,24 +47,24 @@ mod start;
 mod stop;
 mod task;
 
-/// What the tasks of the runtime share.
+/// State shared by the runtime's Tokio tasks.
 #[derive(Debug)]
-struct Shared {
+struct RuntimeState {
     owner: Owner,
     dir: Directory,
     files: Arc<MemoryFiles>,
     reports: Reports,
-    admission: Admission,
+    limiter: ActionLimiter,
     tasks: Mutex<BTreeMap<TaskId, Arc<Task>>>,
-    /// Held while something is looked at and reported, so that an older look never arrives later.
+    /// Held while state is read and reported, so that reports arrive in order.
     order: tokio::sync::Mutex<()>,
-    /// Ends whatever watches; the processes go on.
-    ended: CancellationToken,
+    /// Stops the watchers. The processes keep running.
+    shutdown: CancellationToken,
 }
 
-impl Shared {
+impl RuntimeState {
     fn tasks(&self) -> MutexGuard<'_, BTreeMap<TaskId, Arc<Task>>> {
-        // Nothing panics while it is held.
+        // No code panics while holding this lock.
         self.tasks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -73,7 +72,7 @@ impl Shared {
         self.tasks().get(&id).cloned()
     }
 
-    /// Reports a task as it is now.
+    /// Reports a task's current state.
     async fn report(&self, task: &Task) {
         let _order = self.order.lock().await;
         if let Some(found) = task.found(self.owner) {
@@ -81,22 +80,22 @@ impl Shared {
         }
     }
 
-    fn all(&self) -> Vec<Found> {
+    fn all(&self) -> Vec<ObservedContainer> {
         let tasks = self.tasks().values().cloned().collect::<Vec<_>>();
         tasks.iter().filter_map(|task| task.found(self.owner)).collect()
     }
 }
 
-/// Processes of this host.
+/// A runtime that runs tasks as host processes.
 #[derive(Debug)]
 pub struct ProcessRuntime {
-    shared: Arc<Shared>,
+    shared: Arc<RuntimeState>,
 }
 
-/// What this host says of itself, without any engine.
+/// Returns information about this host without using an engine.
 ///
 /// # Errors
-/// When /proc cannot be read.
+/// Fails if /proc cannot be read.
 pub fn this_host() -> Result<HostInfo, HostError> {
     procfs::host()
 }
@@ -114,19 +113,19 @@ impl ProcessRuntime {
     ) -> Result<(Self, mpsc::Receiver<Report>), HostError> {
         let path = data_dir.join("process");
         let dir = Directory::open(&path).map_err(|e| HostError::Host {
-            what: "the directory of processes",
+            what: "the process directory",
             reason: format!("{}: {e}", path.display()),
         })?;
         let (reports, receiver) = Reports::new();
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(RuntimeState {
             owner,
             dir,
             files: Arc::new(files),
             reports,
-            admission: Admission::new(),
+            limiter: ActionLimiter::new(),
             tasks: Mutex::new(BTreeMap::new()),
             order: tokio::sync::Mutex::new(()),
-            ended: CancellationToken::new(),
+            shutdown: CancellationToken::new(),
         });
         adopt::adopt_all(&shared);
         tokio::spawn(rotate::run(shared.clone()));
@@ -138,7 +137,7 @@ impl ProcessRuntime {
         Ok((Self { shared }, receiver))
     }
 
-    /// Where the tasks' records and output are.
+    /// Returns the directory of the tasks' records and output.
     pub fn dir(&self) -> PathBuf {
         self.shared.dir.path().to_owned()
     }
@@ -146,12 +145,12 @@ impl ProcessRuntime {
 
 impl Drop for ProcessRuntime {
     fn drop(&mut self) {
-        self.shared.ended.cancel();
+        self.shared.shutdown.cancel();
     }
 }
 
-/// Replaces the configs of a task that differ, and sends it the signals that were asked for.
-async fn refresh(shared: &Shared, id: TaskId, files: &Arc<TaskFiles>) -> ActionResult {
+/// Replaces a task's changed configs and sends it the configured signals.
+async fn refresh(shared: &RuntimeState, id: TaskId, files: &Arc<TaskFiles>) -> ActionResult {
     let Some(task) = shared.task(id) else { return ActionResult::Refreshed };
     match shared.files.refresh(id, files).await {
         Ok(signals) => {
@@ -159,7 +158,7 @@ async fn refresh(shared: &Shared, id: TaskId, files: &Arc<TaskFiles>) -> ActionR
                 match launch::signal(&name) {
                     Ok(signal) => task.signal(signal),
                     Err(why) => {
-                        tracing::warn!(task = %id, %why, "a config was replaced, and no signal was sent")
+                        tracing::warn!(task = %id, %why, "a config was replaced, but no signal was sent")
                     }
                 }
             }
@@ -173,16 +172,16 @@ async fn refresh(shared: &Shared, id: TaskId, files: &Arc<TaskFiles>) -> ActionR
 impl Runtime for ProcessRuntime {
     fn act(&self, id: ActionId, action: RuntimeAction) {
         let shared = self.shared.clone();
-        let Some(place) = shared.admission.enter() else {
-            let result = admission::refused(&action);
+        let Some(queue_permit) = shared.limiter.try_enqueue() else {
+            let result = admission::queue_full_result(&action);
             tokio::spawn(async move { shared.reports.done(id, result).await });
             return;
         };
         tokio::spawn(async move {
-            let _turn = shared.admission.turn(&action).await;
+            let _permit = shared.limiter.acquire(&action).await;
             match action {
                 RuntimeAction::Start(task) => start::start(&shared, id, &task).await,
-                // There is nothing to fetch: programs are on the host, or they are not.
+                // There is no image to fetch.
                 RuntimeAction::Prepare { .. } => {
                     shared.reports.done(id, ActionResult::Prepared).await;
                 }
@@ -208,7 +207,7 @@ impl Runtime for ProcessRuntime {
                     shared.reports.done(id, ActionResult::Listed(shared.all())).await;
                 }
             }
-            drop(place);
+            drop(queue_permit);
         });
     }
 

@@ -1,9 +1,8 @@
-//! Reading what a process has written.
+//! Reads a process's log files.
 //!
-//! The files hold bare bytes, no times: a line that was there before the reading began bears the time
-//! at which its file was last written to, a later one the time at which it was read. `since` and
-//! `until` therefore take or leave a file as a whole, `tail` counts each stream by itself, and the old
-//! lines of stdout come before those of stderr.
+//! The files hold raw bytes without timestamps. An existing line gets its file's modification time, and a later line
+//! the time at which it was read. `since` and `until` therefore apply to entire files, `tail` counts each stream
+//! separately, and existing stdout lines come before existing stderr lines.
 
 use std::io::{self, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
@@ -15,27 +14,27 @@ use membership::id::TaskId;
 use membership::time::Wall;
 use tokio::io::{AsyncReadExt, AsyncSeekExt};
 
-use super::Shared;
-use super::rotate::older;
+use super::RuntimeState;
+use super::rotate::rotated_path;
 use super::task::Task;
 use crate::api::backend::{LogOptions, LogSource, LogStream, LogsUnavailable, MAX_LOG_FRAME_BYTES};
-use crate::runtime::frames::{self, Frames};
+use crate::runtime::frames::{self, FrameSender};
 use crate::runtime::wallclock::{rfc3339, wall_now};
 
 pub(super) const STDOUT: &str = "stdout.log";
 pub(super) const STDERR: &str = "stderr.log";
 
-/// How often a followed file is looked at.
+/// Poll interval when following a file.
 const FOLLOW_INTERVAL: Duration = Duration::from_millis(200);
-/// How much is read at a time.
+/// Size of one read.
 const CHUNK_BYTES: usize = 16 * 1024;
 
-pub(super) fn logs(shared: &Shared, id: TaskId, options: LogOptions) -> LogStream {
+pub(super) fn logs(shared: &RuntimeState, id: TaskId, options: LogOptions) -> LogStream {
     let task = shared.task(id);
     frames::stream(move |frames| async move {
         let Some(task) = task else {
             let why =
-                format!("the process of task {id} is not here any more: its logs went with it");
+                format!("the process of task {id} no longer exists: its logs were removed with it");
             frames.send(Err(LogsUnavailable(why))).await;
             return;
         };
@@ -46,20 +45,20 @@ pub(super) fn logs(shared: &Shared, id: TaskId, options: LogOptions) -> LogStrea
     })
 }
 
-async fn read(task: &Arc<Task>, options: &LogOptions, frames: &Frames) -> io::Result<()> {
+async fn read(task: &Arc<Task>, options: &LogOptions, frames: &FrameSender) -> io::Result<()> {
     let mut streams = Vec::new();
-    for (wanted, name, source) in
+    for (enabled, name, source) in
         [(options.stdout, STDOUT, LogSource::Stdout), (options.stderr, STDERR, LogSource::Stderr)]
     {
-        if !wanted {
+        if !enabled {
             continue;
         }
         let path = task.dir.join(name);
-        let (begin, asked) = (path.clone(), options.clone());
-        let parts = tokio::task::spawn_blocking(move || parts(&begin, &asked)).await;
+        let (begin, read_options) = (path.clone(), options.clone());
+        let parts = tokio::task::spawn_blocking(move || parts(&begin, &read_options)).await;
         for part in parts.unwrap_or_else(|e| Err(io::Error::other(e)))? {
-            let mut lines = Lines::open(&part.path, source, part.from).await?;
-            if !lines.pass_on(Some(part.written), frames).await? {
+            let mut lines = LineReader::open(&part.path, source, part.from).await?;
+            if !lines.send_lines(Some(part.written), frames).await? {
                 return Ok(());
             }
             if part.path == path {
@@ -71,49 +70,49 @@ async fn read(task: &Arc<Task>, options: &LogOptions, frames: &Frames) -> io::Re
         return finish(streams, frames).await;
     }
     loop {
-        // Asked before reading: what it wrote at last is there when it has ended.
-        let over = task.process().is_none();
+        // Check before reading, so that the final output of an exited process is included.
+        let exited = task.process().is_none();
         for lines in &mut streams {
-            if !lines.pass_on(None, frames).await? {
+            if !lines.send_lines(None, frames).await? {
                 return Ok(());
             }
         }
-        if over {
+        if exited {
             return finish(streams, frames).await;
         }
         tokio::select! {
             () = tokio::time::sleep(FOLLOW_INTERVAL) => {}
-            () = task.ended() => {}
+            () = task.exited() => {}
             () = frames.closed() => return Ok(()),
         }
     }
 }
 
-/// Last lines without an end.
-async fn finish(streams: Vec<Lines>, frames: &Frames) -> io::Result<()> {
+/// Flushes unterminated last lines.
+async fn finish(streams: Vec<LineReader>, frames: &FrameSender) -> io::Result<()> {
     for mut lines in streams {
         lines.flush(frames).await;
     }
     Ok(())
 }
 
-/// A file, or the end of one, that is wanted.
+/// The part of a log file to send, from an offset to the end.
 #[derive(Debug, PartialEq)]
-struct Part {
+struct LogPart {
     path: PathBuf,
     from: u64,
     written: Wall,
 }
 
-/// What is wanted of one stream, oldest first. The present file is always among them.
-fn parts(path: &Path, options: &LogOptions) -> io::Result<Vec<Part>> {
+/// Returns the parts of one stream to send, oldest first. The current file is always included.
+fn parts(path: &Path, options: &LogOptions) -> io::Result<Vec<LogPart>> {
     let mut parts = Vec::new();
     let mut left = options.tail;
-    for path in [path.to_owned(), older(path)] {
-        let present = parts.is_empty();
+    for path in [path.to_owned(), rotated_path(path)] {
+        let is_current = parts.is_empty();
         let mut file = match std::fs::File::open(&path) {
             Ok(file) => file,
-            Err(e) if e.kind() == io::ErrorKind::NotFound && !present => continue,
+            Err(e) if e.kind() == io::ErrorKind::NotFound && !is_current => continue,
             Err(e) => return Err(e),
         };
         let meta = file.metadata()?;
@@ -127,53 +126,53 @@ fn parts(path: &Path, options: &LogOptions) -> io::Result<Vec<Part>> {
             Some(left) => last_lines(&mut file, meta.len(), left)?,
         };
         left = left.map(|left| left.saturating_sub(lines));
-        if present || from < meta.len() {
-            parts.push(Part { path, from, written });
+        if is_current || from < meta.len() {
+            parts.push(LogPart { path, from, written });
         }
     }
     parts.reverse();
     Ok(parts)
 }
 
-/// Where the last `wanted` lines begin, and how many there are. Reads backwards, a piece at a time.
-fn last_lines(file: &mut std::fs::File, len: u64, wanted: u64) -> io::Result<(u64, u64)> {
+/// Returns the offset of the last `count` lines and how many were found. Reads backwards in chunks.
+fn last_lines(file: &mut std::fs::File, len: u64, count: u64) -> io::Result<(u64, u64)> {
     let mut found = 0;
     let mut end = len;
-    let mut piece = vec![0; CHUNK_BYTES];
-    while end > 0 && wanted > 0 {
+    let mut chunk = vec![0; CHUNK_BYTES];
+    while end > 0 && count > 0 {
         let size = end.min(CHUNK_BYTES as u64);
         let start = end - size;
         // At most CHUNK_BYTES.
-        let piece = &mut piece[..size as usize];
+        let chunk = &mut chunk[..size as usize];
         file.seek(SeekFrom::Start(start))?;
-        file.read_exact(piece)?;
-        for (at, byte) in piece.iter().enumerate().rev() {
+        file.read_exact(chunk)?;
+        for (at, byte) in chunk.iter().enumerate().rev() {
             let position = start + at as u64;
-            // The line feed at the very end ends the last line; it begins none.
+            // A trailing line feed ends the last line and does not start a new one.
             if *byte == b'\n' && position + 1 < len {
                 found += 1;
-                if found == wanted {
+                if found == count {
                     return Ok((position + 1, found));
                 }
             }
         }
         end = start;
     }
-    if wanted == 0 { Ok((len, 0)) } else { Ok((0, if len > 0 { found + 1 } else { 0 })) }
+    if count == 0 { Ok((len, 0)) } else { Ok((0, if len > 0 { found + 1 } else { 0 })) }
 }
 
 /// A file being read line by line.
 #[derive(Debug)]
-struct Lines {
+struct LineReader {
     file: tokio::fs::File,
     source: LogSource,
     position: u64,
-    /// The begin of a line that has no end yet.
+    /// The start of a line that is not yet terminated.
     rest: BytesMut,
     stamp: String,
 }
 
-impl Lines {
+impl LineReader {
     async fn open(path: &Path, source: LogSource, from: u64) -> io::Result<Self> {
         let mut file = tokio::fs::File::open(path).await?;
         file.seek(SeekFrom::Start(from)).await?;
@@ -181,19 +180,23 @@ impl Lines {
         Ok(Self { file, source, position: from, rest: BytesMut::new(), stamp })
     }
 
-    /// Sends all whole lines up to the present end of the file, as written at `written` or else now.
-    /// False when nobody reads any more.
-    async fn pass_on(&mut self, written: Option<Wall>, frames: &Frames) -> io::Result<bool> {
+    /// Sends all complete lines up to the current end of the file, with the timestamp `written` or else the current
+    /// time. Returns `false` if the stream has been dropped.
+    async fn send_lines(
+        &mut self,
+        written: Option<Wall>,
+        frames: &FrameSender,
+    ) -> io::Result<bool> {
         let len = self.file.metadata().await?.len();
         if len < self.position {
-            // It was cut: the next byte is at the start.
+            // The file was truncated, so continue from its start.
             self.file.seek(SeekFrom::Start(0)).await?;
             self.position = 0;
         }
         loop {
             self.rest.reserve(CHUNK_BYTES);
-            let room = CHUNK_BYTES as u64;
-            let read = (&mut self.file).take(room).read_buf(&mut self.rest).await?;
+            let limit = CHUNK_BYTES as u64;
+            let read = (&mut self.file).take(limit).read_buf(&mut self.rest).await?;
             if read == 0 {
                 return Ok(true);
             }
@@ -205,14 +208,14 @@ impl Lines {
                     return Ok(false);
                 }
             }
-            // A line without end must not fill the memory.
+            // Bound the memory used by an unterminated line.
             if self.rest.len() >= MAX_LOG_FRAME_BYTES && !self.flush(frames).await {
                 return Ok(false);
             }
         }
     }
 
-    async fn flush(&mut self, frames: &Frames) -> bool {
+    async fn flush(&mut self, frames: &FrameSender) -> bool {
         let line: Bytes = self.rest.split().freeze();
         !line.has_remaining() || frames.line(self.source, &self.stamp, &line).await
     }
@@ -234,10 +237,10 @@ mod tests {
     }
 
     #[test]
-    fn the_last_lines_are_found_from_behind_also_over_two_files() {
+    fn tail_spans_the_rotated_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join(STDOUT);
-        std::fs::write(older(&path), "a\nb\nc\n").unwrap();
+        std::fs::write(rotated_path(&path), "a\nb\nc\n").unwrap();
         std::fs::write(&path, "d\ne\n").unwrap();
         let from = |tail: Option<u64>| {
             let parts = parts(&path, &LogOptions { tail, ..all() }).unwrap();
@@ -252,16 +255,16 @@ mod tests {
     }
 
     #[test]
-    fn lines_are_counted_across_pieces() {
+    fn lines_are_counted_across_chunks() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("x");
         let line = format!("{}\n", "y".repeat(CHUNK_BYTES / 3));
         std::fs::write(&path, line.repeat(10)).unwrap();
         let mut file = std::fs::File::open(&path).unwrap();
         let len = file.metadata().unwrap().len();
-        for wanted in 0..10 {
-            let (from, found) = last_lines(&mut file, len, wanted).unwrap();
-            assert_eq!((len - from, found), (wanted * line.len() as u64, wanted));
+        for count in 0..10 {
+            let (from, found) = last_lines(&mut file, len, count).unwrap();
+            assert_eq!((len - from, found), (count * line.len() as u64, count));
         }
         assert_eq!(last_lines(&mut file, len, 99).unwrap(), (0, 10));
     }

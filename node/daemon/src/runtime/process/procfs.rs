@@ -1,4 +1,4 @@
-//! What the kernel says of processes and of the host.
+//! Reads process and host information from /proc.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -7,10 +7,10 @@ use membership::member::Resources;
 
 use crate::runtime::{HostError, HostInfo};
 
-/// The environment variable by which a process of ours is known again.
-pub(super) const MARK: &str = "SHOAL_TASK_ID";
+/// The environment variable that identifies a task's process.
+pub(super) const TASK_ID_VAR: &str = "SHOAL_TASK_ID";
 
-/// One run of one program. A pid alone is not enough: it is used again.
+/// A process identity. The PID alone is not enough, because PIDs are reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(super) struct Process {
     pub(super) pid: u32,
@@ -24,8 +24,8 @@ struct Stat {
     start_ticks: u64,
 }
 
-/// Fields of `/proc/<pid>/stat`. The program's name stands in parentheses and may hold anything, also
-/// spaces and parentheses, so the fields are counted from the last one (proc(5)).
+/// Parses `/proc/<pid>/stat`. The command name is in parentheses and may itself contain spaces and parentheses, so
+/// fields are counted from the last closing parenthesis (proc(5)).
 fn parse_stat(text: &str) -> Option<Stat> {
     let mut fields = text.get(text.rfind(')')? + 1..)?.split_ascii_whitespace();
     let state = fields.next()?.chars().next()?;
@@ -43,12 +43,12 @@ impl Process {
         Some(Self { pid, start_ticks: stat(pid)?.start_ticks })
     }
 
-    /// Its pid was given to another process. Then nothing is left of its group either.
+    /// Returns whether the PID has been reused, which implies that its process group is empty.
     pub(super) fn is_replaced(self) -> bool {
         stat(self.pid).is_some_and(|now| now.start_ticks != self.start_ticks)
     }
 
-    /// It has not ended. A zombie has: only its parent has not asked yet.
+    /// Returns whether the process is still running. A zombie counts as exited.
     pub(super) fn is_alive(self) -> bool {
         stat(self.pid).is_some_and(|now| {
             now.start_ticks == self.start_ticks && !matches!(now.state, 'Z' | 'X' | 'x')
@@ -56,9 +56,9 @@ impl Process {
     }
 }
 
-/// A group leader that was started for this task, when the record does not say which one it was.
+/// Finds a task's process group leader by its environment, for a record without a PID.
 pub(super) fn find_marked(task: &str) -> Option<Process> {
-    let mark = format!("{MARK}={task}");
+    let mark = format!("{TASK_ID_VAR}={task}");
     let marked = |pid: u32| {
         let Ok(environ) = fs::read(format!("/proc/{pid}/environ")) else { return false };
         environ.split(|byte| *byte == 0).any(|variable| variable == mark.as_bytes())
@@ -71,7 +71,7 @@ pub(super) fn find_marked(task: &str) -> Option<Process> {
         .and_then(Process::of)
 }
 
-/// Differs after each boot: a pid and a start time from before mean nothing.
+/// Returns the boot ID. PIDs and start times from another boot are meaningless.
 pub(super) fn boot_id() -> String {
     let id = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
     id.trim().to_owned()
@@ -81,9 +81,9 @@ pub(super) fn host() -> Result<HostInfo, HostError> {
     let cores = std::thread::available_parallelism()
         .map_err(|e| HostError::Host { what: "the number of cores", reason: e.to_string() })?;
     let meminfo = fs::read_to_string("/proc/meminfo")
-        .map_err(|e| HostError::Host { what: "the size of the memory", reason: e.to_string() })?;
+        .map_err(|e| HostError::Host { what: "the memory size", reason: e.to_string() })?;
     let memory_bytes = parse_meminfo(&meminfo).ok_or_else(|| HostError::Host {
-        what: "the size of the memory",
+        what: "the memory size",
         reason: "/proc/meminfo has no MemTotal".to_owned(),
     })?;
     let hostname = nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok());
@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_program_with_an_odd_name_does_not_shift_the_fields() {
+    fn odd_command_name_does_not_shift_the_fields() {
         let text = "42 (a) R (b) S 1 42 42 0 -1 4194560 1 2 3 4 5 6 7 8 20 0 1 0 987654 1 2 3\n";
         let stat = parse_stat(text).unwrap();
         assert_eq!((stat.state, stat.group, stat.start_ticks), ('S', 42, 987_654));
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn this_very_process_is_alive_and_an_impostor_is_not() {
+    fn liveness_requires_a_matching_start_time() {
         let me = Process::of(std::process::id()).unwrap();
         assert!(me.is_alive());
         assert!(!Process { start_ticks: me.start_ticks + 1, ..me }.is_alive());

@@ -1,7 +1,7 @@
-//! What is written down of a task, so that the next shoal knows it again.
+//! The on-disk record of a task, which lets the next shoal process adopt it.
 //!
-//! The record is written before the process starts (without a pid) and again right after. A crash in
-//! between leaves a process that nobody wrote down; it is found by its environment ([`super::procfs`]).
+//! The record is written before the process starts (without a PID) and again right after. A crash in between leaves an
+//! unrecorded process, which is found by its environment ([`super::procfs`]).
 
 use std::collections::BTreeMap;
 use std::fs::DirBuilder;
@@ -16,17 +16,17 @@ use serde_json::Value;
 
 use super::procfs::Process;
 
-/// The layout of `task.json`. Another one is left alone.
+/// The format version of `task.json`. Records with another version are ignored.
 const VERSION: u32 = 1;
-/// The largest `task.json` that is read: a template is at most a record's body.
+/// Maximum size of `task.json`. A template is at most as large as a cluster record's body.
 const MAX_BYTES: u64 = 4 * 1024 * 1024;
 const FILE: &str = "task.json";
 
-/// One task, as it is in its `task.json`.
+/// The contents of a `task.json`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) struct Record {
     version: u32,
-    /// As a container would have them: whose task it is, which slot it fills, and so on.
+    /// The labels that a container would have: owner, slot and so on.
     pub(super) labels: BTreeMap<String, String>,
     pub(super) template: Value,
     pub(super) ports: Vec<PortStatus>,
@@ -34,19 +34,19 @@ pub(super) struct Record {
     /// `None` before the process was started.
     pub(super) process: Option<Process>,
     pub(super) exit: Option<Exit>,
-    /// Milliseconds since 1970 when it was started; `None` in records of earlier versions.
+    /// The start time in Unix milliseconds; `None` in records of earlier versions.
     #[serde(default)]
     pub(super) started_ms: Option<u64>,
-    /// Its stop has been begun: a shoal that starts meanwhile must not count on it.
+    /// Whether a stop has begun. A restarted shoal must not count the task as serving.
     #[serde(default)]
     pub(super) stopping: bool,
 }
 
-/// How a task ended.
+/// A task's exit status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Exit {
-    /// As a shell has it: 128 and the number of the signal for a process that was killed; -1 where
-    /// nobody knows, because the process was not a child of the shoal that saw it end.
+    /// The exit code, or 128 plus the signal number for a killed process, as in a shell. It is -1 if unknown because
+    /// the process was not a child of the shoal that saw it exit.
     pub(super) code: i32,
 }
 
@@ -89,7 +89,7 @@ impl Directory {
         self.0.join(task.to_string())
     }
 
-    /// Tasks with a directory, and what is written in it.
+    /// Reads the record of every task that has a directory.
     pub(super) fn load(&self) -> io::Result<Vec<(TaskId, io::Result<Record>)>> {
         let mut found = Vec::new();
         for entry in std::fs::read_dir(&self.0)? {
@@ -111,32 +111,34 @@ fn read(path: &Path) -> io::Result<Record> {
     let record: Record = serde_json::from_slice(&std::fs::read(path)?)?;
     if record.version != VERSION {
         let found = record.version;
-        return Err(io::Error::other(format!("its layout is {found}, this shoal knows {VERSION}")));
+        return Err(io::Error::other(format!(
+            "its format version is {found}, but this shoal supports {VERSION}"
+        )));
     }
     Ok(record)
 }
 
-/// Writes a record into the task's directory, whole or not at all, and durably.
+/// Writes a record into the task's directory, atomically and durably.
 pub(super) fn save(dir: &Path, record: &Record) -> io::Result<()> {
-    files::write_whole(&dir.join(FILE), &serde_json::to_vec(record)?)
+    files::write_atomic(&dir.join(FILE), &serde_json::to_vec(record)?)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// `tests/released` has what version 0.1.0 wrote.
+    /// `tests/released` holds files written by version 0.1.0.
     #[test]
     fn a_record_of_the_first_release_is_read() {
-        let kept = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/task.json");
-        let record = read(&kept).unwrap();
+        let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/task.json");
+        let record = read(&fixture).unwrap();
         assert_eq!(record.exit, Some(Exit { code: 0 }));
         assert_eq!(record.process, Some(Process { pid: 18661, start_ticks: 416_643 }));
         assert_eq!(record.labels["com.docker.swarm.service.name"], "once");
     }
 
     #[test]
-    fn a_record_comes_back_and_rubbish_is_an_error_for_its_task_alone() {
+    fn records_round_trip_and_corruption_affects_only_its_task() {
         let dir = tempfile::tempdir().unwrap();
         let directory = Directory::open(&dir.path().join("process")).unwrap();
         let mut record = Record::new(
@@ -162,6 +164,6 @@ mod tests {
         assert_eq!(loaded.len(), 3);
         assert_eq!(loaded[0].1.as_ref().unwrap(), &record);
         assert!(loaded[1].1.is_err());
-        assert!(loaded[2].1.as_ref().unwrap_err().to_string().contains("layout is 9"));
+        assert!(loaded[2].1.as_ref().unwrap_err().to_string().contains("version is 9"));
     }
 }

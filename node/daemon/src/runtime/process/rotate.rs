@@ -1,8 +1,8 @@
-//! Keeps the output of long-running processes small.
+//! Log rotation for long-running processes.
 //!
-//! A process writes into its file itself, so that its output survives the end of shoal; the file can
-//! therefore not be swapped under it. When it has grown large it is copied away and cut to nothing;
-//! what is written between the two is lost (copytruncate, as logrotate has it).
+//! A process writes directly to its log file, so that logging continues after shoal exits. The file therefore cannot be
+//! swapped. A large file is copied and then truncated, and output written in between is lost (like logrotate's
+//! copytruncate).
 
 use std::fs::{self, File};
 use std::io;
@@ -10,39 +10,39 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Shared, output};
+use super::{RuntimeState, output};
 
-/// A file of output is cut when it is larger than this. Of each stream at most about twice as much is
-/// kept, one old file and the present one.
+/// A log file is rotated above this size. Each stream keeps about twice this much: one rotated file and the current
+/// file.
 const MAX_BYTES: u64 = 8 * 1024 * 1024;
-/// How often the sizes are looked at.
-const LOOK_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval between size checks.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-pub(super) async fn run(shared: Arc<Shared>) {
-    let mut looks = tokio::time::interval(LOOK_INTERVAL);
+pub(super) async fn run(shared: Arc<RuntimeState>) {
+    let mut ticker = tokio::time::interval(CHECK_INTERVAL);
     loop {
         tokio::select! {
-            _ = looks.tick() => {}
-            () = shared.ended.cancelled() => return,
+            _ = ticker.tick() => {}
+            () = shared.shutdown.cancelled() => return,
         }
         let running =
             shared.tasks().values().filter(|t| t.process().is_some()).cloned().collect::<Vec<_>>();
-        let cut = tokio::task::spawn_blocking(move || {
+        let rotation = tokio::task::spawn_blocking(move || {
             for task in running {
                 for name in [output::STDOUT, output::STDERR] {
                     let path = task.dir.join(name);
                     if let Err(error) = rotate(&path, MAX_BYTES) {
-                        tracing::warn!(path = %path.display(), %error, "a log could not be cut");
+                        tracing::warn!(path = %path.display(), %error, "cannot rotate a log");
                     }
                 }
             }
         });
-        let _ = cut.await;
+        let _ = rotation.await;
     }
 }
 
-/// Where the older part of a file of output is.
-pub(super) fn older(path: &Path) -> PathBuf {
+/// Returns the path of the rotated file.
+pub(super) fn rotated_path(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(".1");
     PathBuf::from(name)
@@ -55,8 +55,8 @@ fn rotate(path: &Path, max_bytes: u64) -> io::Result<()> {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(e) => return Err(e),
     }
-    let copied = fs::copy(path, older(path));
-    // Cut also when there is no room for the copy: a full disk harms more than a lost log.
+    let copied = fs::copy(path, rotated_path(path));
+    // Truncate even if the copy failed for lack of space: a full disk is worse than a lost log.
     File::options().write(true).open(path)?.set_len(0)?;
     copied.map(drop)
 }
@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_large_file_is_moved_away_and_its_writer_goes_on_at_the_start() {
+    fn large_file_is_rotated_and_its_writer_continues_at_the_start() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("stdout.log");
         let mut writer = File::options().append(true).create(true).open(&path).unwrap();
@@ -78,7 +78,7 @@ mod tests {
         rotate(&path, 9).unwrap();
         writer.write_all(b"new").unwrap();
         assert_eq!(fs::read(&path).unwrap(), b"new");
-        assert_eq!(fs::read(older(&path)).unwrap(), b"0123456789");
+        assert_eq!(fs::read(rotated_path(&path)).unwrap(), b"0123456789");
         rotate(&dir.path().join("absent"), 1).unwrap();
     }
 }

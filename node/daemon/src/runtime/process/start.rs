@@ -1,4 +1,4 @@
-//! Starting a task, and watching over it until it ends.
+//! Starts a task's process and waits for its exit.
 
 use std::fs::{DirBuilder, File};
 use std::io;
@@ -13,14 +13,14 @@ use super::launch::Launch;
 use super::procfs::{Process, boot_id};
 use super::record::{self, Record};
 use super::task::{Task, exit_code};
-use super::{Shared, health, output};
+use super::{RuntimeState, health, output};
 use crate::runtime::MemoryFiles;
 use crate::runtime::ownership;
 use crate::runtime::spec::Template;
 use crate::runtime::wallclock::wall_now;
 
-/// Answers [`node::io::runtime::RuntimeAction::Start`].
-pub(super) async fn start(shared: &Arc<Shared>, id: ActionId, start: &StartTask) {
+/// Handles [`node::io::runtime::RuntimeAction::Start`].
+pub(super) async fn start(shared: &Arc<RuntimeState>, id: ActionId, start: &StartTask) {
     let task = match run(shared, start).await {
         Ok(task) => task,
         Err((why, message)) => {
@@ -34,14 +34,17 @@ pub(super) async fn start(shared: &Arc<Shared>, id: ActionId, start: &StartTask)
         Some(found) => ActionResult::Started(Box::new(found)),
         None => ActionResult::StartFailed {
             why: StartFailure::DidNotStart,
-            message: format!("the record of task {} is not this node's", start.task),
+            message: format!("the record of task {} does not belong to this node", start.task),
         },
     };
     shared.reports.done(id, result).await;
 }
 
-async fn run(shared: &Arc<Shared>, start: &StartTask) -> Result<Arc<Task>, (StartFailure, String)> {
-    // An earlier attempt of the same task: what it started stays, what it only wrote down is started.
+async fn run(
+    shared: &Arc<RuntimeState>,
+    start: &StartTask,
+) -> Result<Arc<Task>, (StartFailure, String)> {
+    // Reuse a process that an earlier attempt started. A task that was only recorded is started now.
     if let Some(earlier) = shared.task(start.task)
         && earlier.found(shared.owner).is_some_and(|f| f.state != ContainerState::Created)
     {
@@ -55,12 +58,12 @@ async fn run(shared: &Arc<Shared>, start: &StartTask) -> Result<Arc<Task>, (Star
     if !placed.is_empty() {
         launch.files = shared.files.dir(start.task).ok();
     }
-    let failed = |doing: &str, e: io::Error| {
-        (StartFailure::DidNotStart, format!("starting process failed: {doing}: {e}"))
+    let failed = |step: &str, e: io::Error| {
+        (StartFailure::DidNotStart, format!("starting process failed: {step}: {e}"))
     };
     if let (Some(files), Some((_, gid))) = (&launch.files, launch.user) {
         MemoryFiles::grant(files, gid)
-            .map_err(|e| failed("its user cannot be given its files", e))?;
+            .map_err(|e| failed("cannot grant its user access to its files", e))?;
     }
     let dir = shared.dir.of(start.task);
     let record = Record::new(
@@ -69,29 +72,29 @@ async fn run(shared: &Arc<Shared>, start: &StartTask) -> Result<Arc<Task>, (Star
         own_ports(start),
         boot_id(),
     );
-    let (place, first) = (dir.clone(), record.clone());
-    let prepared = tokio::task::spawn_blocking(move || prepare(&place, &first)).await;
+    let (task_dir, first) = (dir.clone(), record.clone());
+    let prepared = tokio::task::spawn_blocking(move || prepare(&task_dir, &first)).await;
     prepared
         .unwrap_or_else(|e| Err(io::Error::other(e)))
-        .map_err(|e| failed("its directory cannot be made", e))?;
+        .map_err(|e| failed("cannot create its directory", e))?;
     let task = Arc::new(Task::new(start.task, dir.clone(), Some(launch), record));
     let child = match spawn(&task) {
         Ok(child) => child,
         Err(e) => {
-            // It holds nothing but the record of what never ran.
+            // The directory holds no output, since the process never ran.
             let _ = std::fs::remove_dir_all(&dir);
             return Err(failed(&spawn_error(&template), e));
         }
     };
-    // A child that was not waited for keeps its pid, so this is it, dead or alive.
+    // An unreaped child keeps its PID, so this is the right process even if it has exited.
     let process = child.id().and_then(Process::of);
     let started = wall_now();
-    let noted = task.change(|record| {
+    let saved = task.update_record(|record| {
         record.process = process;
         record.started_ms = Some(started.0);
     });
-    if let Err(error) = noted.await {
-        tracing::warn!(task = %task.id, %error, "a process could not be written down; the next shoal finds it by its environment");
+    if let Err(error) = saved.await {
+        tracing::warn!(task = %task.id, %error, "cannot record a process; the next shoal will find it by its environment");
     }
     shared.tasks().insert(task.id, task.clone());
     tokio::spawn(watch_child(shared.clone(), task.clone(), child));
@@ -104,7 +107,7 @@ fn spawn_error(template: &Template) -> String {
     format!("'{}' cannot be run", program.map_or("", String::as_str))
 }
 
-/// Without an engine a process opens its ports itself: what it was asked to publish is what it has.
+/// Returns the task's ports. A process binds its ports itself, so each published port equals its target.
 fn own_ports(start: &StartTask) -> Vec<node::slot::PortStatus> {
     let mut ports = start.ports.clone();
     for port in &mut ports {
@@ -119,10 +122,10 @@ fn prepare(dir: &Path, record: &Record) -> io::Result<()> {
 }
 
 fn spawn(task: &Task) -> io::Result<Child> {
-    // Always there for a task that is being started.
+    // Always set for a task that is being started.
     let launch = task.launch.as_ref().ok_or_else(|| io::Error::other("nothing to run"))?;
     let log = |name: &str| -> io::Result<File> {
-        // Appending: the file may be cut while the process writes to it.
+        // Append, because rotation may truncate the file while the process writes to it.
         File::options().append(true).create(true).mode(0o600).open(task.dir.join(name))
     };
     let mut command = launch.command(task.id, &task.dir.join("cwd"));
@@ -130,12 +133,12 @@ fn spawn(task: &Task) -> io::Result<Child> {
     command.spawn()
 }
 
-async fn watch_child(shared: Arc<Shared>, task: Arc<Task>, mut child: Child) {
+async fn watch_child(shared: Arc<RuntimeState>, task: Arc<Task>, mut child: Child) {
     let status = tokio::select! {
         status = child.wait() => status,
-        // The child goes on: dropping the handle does not kill it.
-        () = shared.ended.cancelled() => return,
+        // The child keeps running: dropping the handle does not kill it.
+        () = shared.shutdown.cancelled() => return,
     };
-    task.note_exit(status.map_or(-1, exit_code)).await;
+    task.record_exit(status.map_or(-1, exit_code)).await;
     shared.report(&task).await;
 }

@@ -1,4 +1,4 @@
-//! Stopping a task and removing what is left of it.
+//! Stops a task and removes its files.
 
 use std::time::Duration;
 
@@ -7,59 +7,59 @@ use membership::time::Millis;
 use nix::sys::signal::Signal;
 use node::io::runtime::{ActionResult, RuntimeEvent};
 
-use super::Shared;
+use super::RuntimeState;
 use super::task::Task;
 
-/// How long a killed process may take to be gone: the kernel waits for its disk.
-const KILL_DEADLINE: Duration = Duration::from_secs(30);
+/// How long to wait for a killed process to exit. It may be blocked on disk IO.
+const KILL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Sends the spec's stop signal to the task's group, kills it after `grace`, removes the rest.
+/// Sends the stop signal to the task's process group, kills it after `grace`, and removes its files.
 pub(super) async fn stop(
-    shared: &Shared,
+    shared: &RuntimeState,
     id: TaskId,
     container: &str,
     grace: Millis,
 ) -> ActionResult {
     let Some(task) = shared.task(id) else { return ActionResult::Stopped };
-    // Without the answer to its start nobody knows a name for it but the task's.
+    // `container` is empty if the start's result was lost.
     if !container.is_empty() && task.container() != container {
-        return not_its_own(id, container);
+        return wrong_process(id, container);
     }
     if task.process().is_some() {
-        if let Err(error) = task.change(|record| record.stopping = true).await {
-            tracing::debug!(task = %id, %error, "a process is stopped without that being written down");
+        if let Err(error) = task.update_record(|record| record.stopping = true).await {
+            tracing::debug!(task = %id, %error, "cannot record that a process is stopping");
         }
         let signal = task.launch.as_ref().map_or(Signal::SIGTERM, |launch| launch.stop_signal);
         task.signal(signal);
-        let _ = tokio::time::timeout(Duration::from_millis(grace.0), task.ended()).await;
+        let _ = tokio::time::timeout(Duration::from_millis(grace.0), task.exited()).await;
     }
-    end(shared, &task).await
+    kill_and_remove(shared, &task).await
 }
 
-/// Removes a task that ended; one that still runs is killed.
-pub(super) async fn remove(shared: &Shared, id: TaskId, container: &str) -> ActionResult {
+/// Removes a task, killing it if it is still running.
+pub(super) async fn remove(shared: &RuntimeState, id: TaskId, container: &str) -> ActionResult {
     match shared.task(id) {
         None => ActionResult::Stopped,
-        Some(task) if task.container() != container => not_its_own(id, container),
-        Some(task) => end(shared, &task).await,
+        Some(task) if task.container() != container => wrong_process(id, container),
+        Some(task) => kill_and_remove(shared, &task).await,
     }
 }
 
-fn not_its_own(task: TaskId, container: &str) -> ActionResult {
+fn wrong_process(task: TaskId, container: &str) -> ActionResult {
     let message = format!("{container} is not the process of task {task}: it was not touched");
     ActionResult::StopFailed { message }
 }
 
-async fn end(shared: &Shared, task: &Task) -> ActionResult {
+async fn kill_and_remove(shared: &RuntimeState, task: &Task) -> ActionResult {
     if let Some(process) = task.started() {
         task.signal(Signal::SIGKILL);
-        // Also for one that has ended by itself: its end must be written down before that is removed.
-        if tokio::time::timeout(KILL_DEADLINE, task.ended()).await.is_err() {
+        // Wait even if it exited by itself, because the exit must be recorded before the record is removed.
+        if tokio::time::timeout(KILL_TIMEOUT, task.exited()).await.is_err() {
             return ActionResult::StopFailed {
                 message: format!(
-                    "process {} was killed and is still there after {} s: it hangs in the kernel, mostly on a disk or a network file system",
+                    "process {} was killed but still exists after {} s: it is stuck in the kernel, usually on a disk or a network file system",
                     process.pid,
-                    KILL_DEADLINE.as_secs()
+                    KILL_TIMEOUT.as_secs()
                 ),
             };
         }
@@ -69,7 +69,7 @@ async fn end(shared: &Shared, task: &Task) -> ActionResult {
     match removed.unwrap_or_else(|e| Err(std::io::Error::other(e))) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
             let dir = task.dir.display();
-            let message = format!("the process has ended, and {dir} cannot be removed: {error}");
+            let message = format!("the process has exited, but {dir} cannot be removed: {error}");
             return ActionResult::StopFailed { message };
         }
         _ => {}

@@ -1,4 +1,4 @@
-//! One task: its record, how it is doing, and the end of it.
+//! The state of one task: its record, its health and its exit.
 
 use std::path::PathBuf;
 use std::process::ExitStatus;
@@ -8,7 +8,7 @@ use membership::id::TaskId;
 use membership::time::Wall;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
-use node::io::runtime::{ContainerHealth, ContainerState, Found};
+use node::io::runtime::{ContainerHealth, ContainerState, ObservedContainer};
 use tokio::sync::watch;
 
 use super::adopt::UNKNOWN_CODE;
@@ -22,11 +22,10 @@ use crate::runtime::{Owner, ownership};
 pub(super) struct Task {
     pub(super) id: TaskId,
     pub(super) dir: PathBuf,
-    /// `None` for an adopted task whose spec this version cannot carry out any more: it goes on, and
-    /// is stopped with SIGTERM.
+    /// `None` for an adopted task whose spec this version cannot run. It keeps running and is stopped with SIGTERM.
     pub(super) launch: Option<Launch>,
     state: Mutex<State>,
-    ended: watch::Sender<bool>,
+    exited: watch::Sender<bool>,
     saving: tokio::sync::Mutex<()>,
 }
 
@@ -40,34 +39,34 @@ impl Task {
     pub(super) fn new(id: TaskId, dir: PathBuf, launch: Option<Launch>, record: Record) -> Self {
         let checked = launch.as_ref().is_some_and(|launch| launch.health.is_some());
         let health = if checked { ContainerHealth::Starting } else { ContainerHealth::None };
-        let ended = watch::Sender::new(record.exit.is_some());
+        let exited = watch::Sender::new(record.exit.is_some());
         let state = Mutex::new(State { record, health });
-        Self { id, dir, launch, state, ended, saving: tokio::sync::Mutex::default() }
+        Self { id, dir, launch, state, exited, saving: tokio::sync::Mutex::default() }
     }
 
-    /// The runtime's name for it.
+    /// Returns the name that stands in for a container ID.
     pub(super) fn container(&self) -> String {
         self.id.to_string()
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        // Nothing panics while it is held.
+        // No code panics while holding this lock.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The process, also after its end.
+    /// Returns the process, even if it has exited.
     pub(super) fn started(&self) -> Option<Process> {
         self.state().record.process
     }
 
-    /// The process, while it has not ended.
+    /// Returns the process unless it has exited.
     pub(super) fn process(&self) -> Option<Process> {
         let state = self.state();
         state.record.process.filter(|_| state.record.exit.is_none())
     }
 
-    /// What is to be reported; `None` if it is not ours.
-    pub(super) fn found(&self, owner: Owner) -> Option<Found> {
+    /// Returns the state to report, or `None` if this node does not own the task.
+    pub(super) fn found(&self, owner: Owner) -> Option<ObservedContainer> {
         let state = self.state();
         let labels = &state.record.labels;
         let mut found =
@@ -88,47 +87,49 @@ impl Task {
         Some(found)
     }
 
-    /// Changes the record and writes it down. The change stands also if writing fails: the task is as
-    /// it is, and only the next shoal would have to find out by itself.
-    pub(super) async fn change(&self, change: impl FnOnce(&mut Record)) -> std::io::Result<()> {
-        change(&mut self.state().record);
-        // One after the other, each with all that is known by then: an older state never gets the last word.
-        let _turn = self.saving.lock().await;
+    /// Updates and saves the record. The in-memory change remains if saving fails; only the next shoal process would
+    /// have to rediscover it.
+    pub(super) async fn update_record(
+        &self,
+        update_record: impl FnOnce(&mut Record),
+    ) -> std::io::Result<()> {
+        update_record(&mut self.state().record);
+        // Serialize saves and read the record under the lock, so that stale state is never written last.
+        let _guard = self.saving.lock().await;
         let record = self.state().record.clone();
         let dir = self.dir.clone();
         let saved = tokio::task::spawn_blocking(move || record::save(&dir, &record)).await;
         saved.unwrap_or_else(|e| Err(std::io::Error::other(e)))
     }
 
-    /// Sets its health; true if that is news and the task still runs.
+    /// Sets the health. Returns whether it changed and the task is still running.
     pub(super) fn set_health(&self, health: ContainerHealth) -> bool {
         let mut state = self.state();
-        let news = state.health != health && state.record.exit.is_none();
+        let changed = state.health != health && state.record.exit.is_none();
         state.health = health;
-        news
+        changed
     }
 
-    /// Takes note of its end, and ends what it left behind in its group, as the end of process 1 ends
-    /// a container.
-    pub(super) async fn note_exit(&self, code: i32) {
+    /// Records the exit and kills the rest of the process group, just as a container stops when its PID 1 exits.
+    pub(super) async fn record_exit(&self, code: i32) {
         if let Some(process) = self.process().filter(|process| !process.is_replaced()) {
-            // Mostly there is nobody left, which is an error to the kernel and none to us.
+            // The group is usually empty, so ignore the error.
             let _ = signal_group(process.pid, Signal::SIGKILL);
         }
-        let saved = self.change(|record| record.exit = Some(Exit { code })).await;
+        let saved = self.update_record(|record| record.exit = Some(Exit { code })).await;
         if let Err(error) = saved {
-            tracing::warn!(task = %self.id, %error, "the end of a process could not be written down");
+            tracing::warn!(task = %self.id, %error, "cannot record the exit of a process");
         }
-        self.ended.send_replace(true);
+        self.exited.send_replace(true);
     }
 
-    /// Waits until it has ended.
-    pub(super) async fn ended(&self) {
+    /// Waits until the process has exited.
+    pub(super) async fn exited(&self) {
         // The sender lives as long as `self`.
-        let _ = self.ended.subscribe().wait_for(|ended| *ended).await;
+        let _ = self.exited.subscribe().wait_for(|exited| *exited).await;
     }
 
-    /// Sends a signal to all of it, if it is still the process that was started.
+    /// Signals the process group, if the original process is still running.
     pub(super) fn signal(&self, signal: Signal) {
         if let Some(process) = self.process().filter(|process| process.is_alive())
             && let Err(error) = signal_group(process.pid, signal)
@@ -138,17 +139,17 @@ impl Task {
     }
 }
 
-/// The group has the number of its first process. The kernel gives it to no other process as long as
-/// one is in the group; when it has, see [`Process::is_replaced`].
+/// Signals a process group, whose ID is its leader's PID. The kernel does not reuse that PID while the group has
+/// members; for reuse, see [`Process::is_replaced`].
 pub(super) fn signal_group(pid: u32, signal: Signal) -> nix::Result<()> {
     match i32::try_from(pid) {
-        // 0 and 1 would mean this very group and everybody.
+        // 0 would signal shoal's own group, and 1 every process.
         Ok(pid) if pid > 1 => killpg(Pid::from_raw(pid), signal),
         _ => Err(nix::errno::Errno::ESRCH),
     }
 }
 
-/// As a shell has it.
+/// Converts an exit status to a code as a shell does.
 pub(super) fn exit_code(status: ExitStatus) -> i32 {
     use std::os::unix::process::ExitStatusExt;
     status.code().or_else(|| status.signal().map(|signal| 128 + signal)).unwrap_or(-1)

@@ -1,5 +1,5 @@
-//! What `docker run` has and a service's spec has no field for: `--privileged` and `--device`. A service asks for them
-//! by labels of its containers; a node grants them only when it was started with `--allow-privileged`.
+//! `--privileged` and `--device`, which `docker run` supports but service specs lack. A service requests them through
+//! container labels, and a node grants them only if it was started with `--allow-privileged`.
 
 use std::collections::BTreeMap;
 
@@ -7,22 +7,22 @@ use super::BadSpec;
 
 /// `true` or `false`: all capabilities and all devices of the host.
 pub(crate) const PRIVILEGED_LABEL: &str = "shoal.privileged";
-/// Devices of the host, separated by commas, each `/dev/x`, `/dev/x:/dev/y` or `/dev/x:/dev/y:rwm`.
+/// Comma-separated host devices, each `/dev/x`, `/dev/x:/dev/y` or `/dev/x:/dev/y:rwm`.
 pub(crate) const DEVICES_LABEL: &str = "shoal.devices";
 
-/// Which of the host's hardware a container may use beyond the ordinary.
+/// The extra hardware access that a container requests.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Hardware {
     pub privileged: bool,
     pub devices: Vec<Device>,
 }
 
-/// One device, as `docker run --device` has it.
+/// A device mapping, as in `docker run --device`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Device {
     pub on_host: String,
     pub in_container: String,
-    /// Some of `r`, `w` and `m` (make nodes).
+    /// Any combination of `r`, `w` and `m` (mknod).
     pub permissions: String,
 }
 
@@ -54,8 +54,8 @@ impl Hardware {
         Ok(Self { privileged, devices: devices.map(read).collect::<Result<_, _>>()? })
     }
 
-    /// Whether it asks for anything.
-    pub fn is_asked_for(&self) -> bool {
+    /// Returns whether privileges or any device are requested.
+    pub fn is_requested(&self) -> bool {
         self.privileged || !self.devices.is_empty()
     }
 }
@@ -65,11 +65,11 @@ fn device(text: &str) -> Option<Device> {
     let on_host = parts.next().filter(|path| path.starts_with('/'))?;
     let in_container = parts.next().unwrap_or(on_host);
     let permissions = parts.next().unwrap_or("rwm");
-    let fine = in_container.starts_with('/')
+    let is_valid = in_container.starts_with('/')
         && !permissions.is_empty()
         && permissions.chars().all(|c| "rwm".contains(c))
         && parts.next().is_none();
-    fine.then(|| Device {
+    is_valid.then(|| Device {
         on_host: on_host.to_owned(),
         in_container: in_container.to_owned(),
         permissions: permissions.to_owned(),
@@ -86,8 +86,8 @@ mod tests {
     }
 
     #[test]
-    fn labels_ask_for_hardware() {
-        assert!(!of(&[("team", "a")]).unwrap().is_asked_for());
+    fn labels_request_hardware() {
+        assert!(!of(&[("team", "a")]).unwrap().is_requested());
         assert!(of(&[(PRIVILEGED_LABEL, "true")]).unwrap().privileged);
         let devices = of(&[(DEVICES_LABEL, "/dev/kvm, /dev/a:/dev/b:r")]).unwrap().devices;
         let device = |on_host: &str, in_container: &str, permissions: &str| Device {
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_malformed_is_named() {
+    fn error_names_the_malformed_label() {
         for (label, value) in [
             (PRIVILEGED_LABEL, "yes"),
             (DEVICES_LABEL, "kvm"),

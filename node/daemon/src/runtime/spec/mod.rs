@@ -1,9 +1,8 @@
-//! A service's `TaskTemplate`, read into types that the runtimes carry out.
+//! A service's `TaskTemplate`, parsed into types for the runtimes.
 //!
-//! The core keeps the template as the JSON that a client sent. Only here, on the node that starts the
-//! task, is it taken apart; a field that this version cannot honour is refused by its name
-//! ([`BadSpec`]) rather than dropped, because what is dropped may be the field that keeps a container
-//! from doing harm.
+//! The core keeps the template as the JSON that the client sent. It is parsed here, on the node that starts the task. A
+//! field that this version cannot honour is rejected by name ([`BadSpec`]) instead of being ignored, because it might
+//! be a security restriction.
 
 use std::collections::BTreeMap;
 
@@ -16,8 +15,7 @@ mod tests;
 pub use hardware::{Device, Hardware};
 pub use reader::BadSpec;
 
-/// What to run and how, from `TaskTemplate`. Empty lists and `None` mean "as the image or the engine
-/// has it".
+/// A parsed `TaskTemplate`. Empty lists and `None` mean the image's or the engine's default.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Template {
     pub image: String,
@@ -50,7 +48,7 @@ pub struct Template {
     pub oom_score_adj: Option<i64>,
     /// In the engine's own syntax, such as `no-new-privileges=true`.
     pub security_options: Vec<String>,
-    /// By labels, and only where the node allows it.
+    /// Requested through labels, and granted only if the node allows it.
     pub hardware: Hardware,
     pub limits: Limits,
     pub log_driver: Option<Driver>,
@@ -58,7 +56,7 @@ pub struct Template {
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct HealthCheck {
-    /// As Docker has it: empty (as the image), `["NONE"]`, `["CMD", ...]`, `["CMD-SHELL", line]`.
+    /// In Docker's format: empty (inherit from the image), `["NONE"]`, `["CMD", ...]` or `["CMD-SHELL", line]`.
     pub test: Vec<String>,
     /// Nanoseconds, as are the other times; `None` is Docker's default.
     pub interval: Option<i64>,
@@ -128,7 +126,7 @@ pub struct Limits {
     pub memory_bytes: Option<i64>,
     pub memory_reservation_bytes: Option<i64>,
     pub pids: Option<i64>,
-    /// On top of the memory; -1 is without limit.
+    /// Swap in addition to the memory limit; -1 means unlimited.
     pub swap_bytes: Option<i64>,
     pub swappiness: Option<i64>,
 }

@@ -1,4 +1,4 @@
-//! From `TaskTemplate` JSON to [`Template`], one function per object of Docker's reference.
+//! Parses `TaskTemplate` JSON into a [`Template`], with one function per object in Docker's API reference.
 
 use base64::Engine as _;
 use serde::Deserialize;
@@ -15,11 +15,11 @@ impl Template {
     /// [`BadSpec`] names the field that is malformed, unknown or cannot be honoured.
     pub fn parse(json: &Value) -> Result<Self, BadSpec> {
         let mut task = Fields::of("", json)?;
-        // The business of the core, not of a runtime.
+        // The core handles these fields.
         task.skip(&["RestartPolicy", "Placement", "ForceUpdate"]);
         task.refuse("PluginSpec", "shoal runs containers, not plugins")?;
         task.refuse("NetworkAttachmentSpec", "shoal runs containers, not network attachments")?;
-        if let Some(runtime) = task.text("Runtime")?.filter(|name| name != "container") {
+        if let Some(runtime) = task.string("Runtime")?.filter(|name| name != "container") {
             return Err(task.bad("Runtime", format!("shoal runs containers, not '{runtime}'")));
         }
         let mut template = Self::default();
@@ -37,21 +37,21 @@ impl Template {
     }
 
     fn container(&mut self, mut spec: Fields<'_>) -> Result<(), BadSpec> {
-        // The labels themselves are among those of the task to start already.
+        // The core has already copied the labels themselves into the start request.
         self.hardware = Hardware::of(&spec.map("Labels")?)?;
-        self.image = spec.text("Image")?.unwrap_or_default();
-        self.command = spec.texts("Command")?;
-        self.args = spec.texts("Args")?;
-        self.env = spec.texts("Env")?;
-        self.dir = spec.text("Dir")?;
-        self.user = spec.text("User")?;
-        self.groups = spec.texts("Groups")?;
-        self.hostname = spec.text("Hostname")?;
+        self.image = spec.string("Image")?.unwrap_or_default();
+        self.command = spec.strings("Command")?;
+        self.args = spec.strings("Args")?;
+        self.env = spec.strings("Env")?;
+        self.dir = spec.string("Dir")?;
+        self.user = spec.string("User")?;
+        self.groups = spec.strings("Groups")?;
+        self.hostname = spec.string("Hostname")?;
         self.tty = spec.flag("TTY")?.unwrap_or(false);
         self.open_stdin = spec.flag("OpenStdin")?.unwrap_or(false);
         self.read_only = spec.flag("ReadOnly")?.unwrap_or(false);
         self.init = spec.flag("Init")?;
-        self.stop_signal = spec.text("StopSignal")?;
+        self.stop_signal = spec.string("StopSignal")?;
         self.stop_grace_ns = spec.number("StopGracePeriod")?;
         self.health = spec.object("Healthcheck")?.map(health).transpose()?;
         let mounts = spec.list("Mounts")?;
@@ -64,8 +64,8 @@ impl Template {
             self.dns = dns_config(dns)?;
         }
         self.sysctls = spec.map("Sysctls")?;
-        self.capability_add = spec.texts("CapabilityAdd")?;
-        self.capability_drop = spec.texts("CapabilityDrop")?;
+        self.capability_add = spec.strings("CapabilityAdd")?;
+        self.capability_drop = spec.strings("CapabilityDrop")?;
         let ulimits = spec.list("Ulimits")?;
         self.ulimits = ulimits
             .into_iter()
@@ -75,12 +75,12 @@ impl Template {
         if let Some(privileges) = spec.object("Privileges")? {
             self.security_options = security_options(privileges)?;
         }
-        if let Some(isolation) = spec.text("Isolation")?.filter(|name| name != "default") {
+        if let Some(isolation) = spec.string("Isolation")?.filter(|name| name != "default") {
             let why =
-                format!("'{isolation}' is for Windows containers; shoal knows only 'default'");
+                format!("'{isolation}' is for Windows containers; shoal supports only 'default'");
             return Err(spec.bad("Isolation", why));
         }
-        // The core has read them: they come as files, beside the template.
+        // The core resolves these and passes them as files.
         spec.ignore("Secrets");
         spec.ignore("Configs");
         spec.end()
@@ -89,7 +89,7 @@ impl Template {
 
 fn health(mut spec: Fields<'_>) -> Result<HealthCheck, BadSpec> {
     let check = HealthCheck {
-        test: spec.texts("Test")?,
+        test: spec.strings("Test")?,
         interval: spec.nonzero("Interval")?,
         timeout: spec.nonzero("Timeout")?,
         retries: spec.nonzero("Retries")?,
@@ -108,12 +108,12 @@ fn health(mut spec: Fields<'_>) -> Result<HealthCheck, BadSpec> {
     }
     match check.test.first().map(String::as_str) {
         None | Some("NONE") => {}
-        // Engine 20.10 crashes on a `CMD` with nothing behind it.
+        // Engine 20.10 crashes on a `CMD` without arguments.
         Some("CMD" | "CMD-SHELL") if check.test.len() > 1 => {}
         Some(_) => {
             return Err(spec.bad(
                 "Test",
-                "it is none of [], [\"NONE\"], [\"CMD\", program, ...] and [\"CMD-SHELL\", line]",
+                "it must be [], [\"NONE\"], [\"CMD\", program, ...] or [\"CMD-SHELL\", line]",
             ));
         }
     }
@@ -122,11 +122,11 @@ fn health(mut spec: Fields<'_>) -> Result<HealthCheck, BadSpec> {
 }
 
 fn mount(mut spec: Fields<'_>) -> Result<Mount, BadSpec> {
-    let target = spec.text("Target")?.ok_or_else(|| spec.bad("Target", "it is missing"))?;
-    let source = spec.text("Source")?;
+    let target = spec.string("Target")?.ok_or_else(|| spec.bad("Target", "it is missing"))?;
+    let source = spec.string("Source")?;
     let read_only = spec.flag("ReadOnly")?.unwrap_or(false);
-    spec.skip(&["Consistency"]); // Of meaning on macOS only.
-    let kind = match spec.text("Type")?.as_deref() {
+    spec.skip(&["Consistency"]); // Only relevant on macOS.
+    let kind = match spec.string("Type")?.as_deref() {
         Some("bind") => bind(&mut spec, source)?,
         // Docker's default.
         Some("volume") | None => volume(&mut spec, source)?,
@@ -139,7 +139,7 @@ fn mount(mut spec: Fields<'_>) -> Result<Mount, BadSpec> {
             return Err(spec.bad("Type", why));
         }
     };
-    // The options of another type are refused, unless they are empty, as by Docker.
+    // Like Docker, reject non-empty options of another mount type.
     spec.end()?;
     Ok(Mount { target, read_only, kind })
 }
@@ -157,9 +157,9 @@ fn bind(spec: &mut Fields<'_>, source: Option<String>) -> Result<MountKind, BadS
             read_only_force_recursive: None,
         });
     };
-    let propagation = options.text("Propagation")?;
+    let propagation = options.string("Propagation")?;
     if let Some(other) = propagation.as_ref().filter(|p| !PROPAGATIONS.contains(&p.as_str())) {
-        return Err(options.bad("Propagation", format!("'{other}' is none of {PROPAGATIONS:?}")));
+        return Err(options.bad("Propagation", format!("'{other}' is not one of {PROPAGATIONS:?}")));
     }
     let kind = MountKind::Bind {
         source,
@@ -189,7 +189,7 @@ fn volume(spec: &mut Fields<'_>, source: Option<String>) -> Result<MountKind, Ba
         no_copy: options.flag("NoCopy")?,
         labels: options.map("Labels")?,
         driver: driver(&mut options, "DriverConfig")?,
-        subpath: options.text("Subpath")?,
+        subpath: options.string("Subpath")?,
     };
     options.end()?;
     Ok(kind)
@@ -200,7 +200,7 @@ fn tmpfs(spec: &mut Fields<'_>) -> Result<MountKind, BadSpec> {
         return Ok(MountKind::Tmpfs { size_bytes: None, mode: None, options: Vec::new() });
     };
     let words = |(path, value): (String, &Value)| {
-        Vec::deserialize(value).map_err(|_| BadSpec::new(path, "it is no list of texts"))
+        Vec::deserialize(value).map_err(|_| BadSpec::new(path, "it is not a list of strings"))
     };
     let kind = MountKind::Tmpfs {
         options: options.list("Options")?.into_iter().map(words).collect::<Result<_, _>>()?,
@@ -213,15 +213,17 @@ fn tmpfs(spec: &mut Fields<'_>) -> Result<MountKind, BadSpec> {
 
 fn driver(spec: &mut Fields<'_>, name: &str) -> Result<Option<Driver>, BadSpec> {
     let Some(mut fields) = spec.object(name)? else { return Ok(None) };
-    let driver =
-        Driver { name: fields.text("Name")?.unwrap_or_default(), options: fields.map("Options")? };
+    let driver = Driver {
+        name: fields.string("Name")?.unwrap_or_default(),
+        options: fields.map("Options")?,
+    };
     fields.end()?;
     Ok((driver != Driver::default()).then_some(driver))
 }
 
 fn hosts(spec: &mut Fields<'_>) -> Result<Vec<Vec<String>>, BadSpec> {
     let path = spec.path("Hosts");
-    let lines = spec.texts("Hosts")?;
+    let lines = spec.strings("Hosts")?;
     let parsed = lines.iter().enumerate().map(|(n, line)| {
         let words = line.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
         if words.len() > 1 {
@@ -235,9 +237,9 @@ fn hosts(spec: &mut Fields<'_>) -> Result<Vec<Vec<String>>, BadSpec> {
 
 fn dns_config(mut spec: Fields<'_>) -> Result<Dns, BadSpec> {
     let dns = Dns {
-        nameservers: spec.texts("Nameservers")?,
-        search: spec.texts("Search")?,
-        options: spec.texts("Options")?,
+        nameservers: spec.strings("Nameservers")?,
+        search: spec.strings("Search")?,
+        options: spec.strings("Options")?,
     };
     spec.end()?;
     Ok(dns)
@@ -245,7 +247,7 @@ fn dns_config(mut spec: Fields<'_>) -> Result<Dns, BadSpec> {
 
 fn ulimit(mut spec: Fields<'_>) -> Result<Ulimit, BadSpec> {
     let ulimit = Ulimit {
-        name: spec.text("Name")?.ok_or_else(|| spec.bad("Name", "it is missing"))?,
+        name: spec.string("Name")?.ok_or_else(|| spec.bad("Name", "it is missing"))?,
         soft: spec.number("Soft")?.unwrap_or(0),
         hard: spec.number("Hard")?.unwrap_or(0),
     };
@@ -263,7 +265,7 @@ fn security_options(mut spec: Fields<'_>) -> Result<Vec<String>, BadSpec> {
         for (field, label) in
             [("User", "user"), ("Role", "role"), ("Type", "type"), ("Level", "level")]
         {
-            options.extend(selinux.text(field)?.map(|value| format!("label={label}:{value}")));
+            options.extend(selinux.string(field)?.map(|value| format!("label={label}:{value}")));
         }
         selinux.end()?;
     }
@@ -271,7 +273,7 @@ fn security_options(mut spec: Fields<'_>) -> Result<Vec<String>, BadSpec> {
         options.extend(seccomp_option(seccomp)?);
     }
     if let Some(mut apparmor) = spec.object("AppArmor")? {
-        match apparmor.text("Mode")?.as_deref() {
+        match apparmor.string("Mode")?.as_deref() {
             None | Some("default") => {}
             Some("disabled") => options.push("apparmor=unconfined".to_owned()),
             Some(other) => {
@@ -289,15 +291,16 @@ fn security_options(mut spec: Fields<'_>) -> Result<Vec<String>, BadSpec> {
 }
 
 fn seccomp_option(mut spec: Fields<'_>) -> Result<Option<String>, BadSpec> {
-    let mode = spec.text("Mode")?;
-    let profile = spec.text("Profile")?;
+    let mode = spec.string("Mode")?;
+    let profile = spec.string("Profile")?;
     let option = match (mode.as_deref(), profile) {
         (None | Some("default"), None) => None,
         (Some("unconfined"), None) => Some("seccomp=unconfined".to_owned()),
         (Some("custom"), Some(encoded)) => {
             let decoded = base64::engine::general_purpose::STANDARD.decode(encoded).ok();
             let profile = decoded.and_then(|bytes| String::from_utf8(bytes).ok());
-            let profile = profile.ok_or_else(|| spec.bad("Profile", "it is not text in base64"))?;
+            let profile =
+                profile.ok_or_else(|| spec.bad("Profile", "it is not base64-encoded text"))?;
             Some(format!("seccomp={profile}"))
         }
         (Some("custom"), None) => return Err(spec.bad("Profile", "it is missing")),
@@ -305,7 +308,7 @@ fn seccomp_option(mut spec: Fields<'_>) -> Result<Option<String>, BadSpec> {
             return Err(spec.bad("Profile", "a profile needs Mode 'custom'"));
         }
         (Some(other), _) => {
-            let why = format!("'{other}' is none of 'default', 'unconfined' and 'custom'");
+            let why = format!("'{other}' is not 'default', 'unconfined' or 'custom'");
             return Err(spec.bad("Mode", why));
         }
     };
@@ -319,34 +322,34 @@ fn limits(mut spec: Fields<'_>) -> Result<Limits, BadSpec> {
         swappiness: spec.number("MemorySwappiness")?,
         ..Limits::default()
     };
-    if let Some(mut at_most) = spec.object("Limits")? {
-        limits.nano_cpus = at_most.nonzero("NanoCPUs")?;
-        limits.memory_bytes = at_most.nonzero("MemoryBytes")?;
-        // -1 is how people write "no limit".
-        limits.pids = at_most.nonzero("Pids")?.filter(|pids: &i64| *pids > 0);
-        at_most.end()?;
+    if let Some(mut limit_fields) = spec.object("Limits")? {
+        limits.nano_cpus = limit_fields.nonzero("NanoCPUs")?;
+        limits.memory_bytes = limit_fields.nonzero("MemoryBytes")?;
+        // -1 means unlimited.
+        limits.pids = limit_fields.nonzero("Pids")?.filter(|pids: &i64| *pids > 0);
+        limit_fields.end()?;
     }
-    if let Some(mut at_least) = spec.object("Reservations")? {
-        // Counted by the placement; the engine has no such thing.
-        at_least.skip(&["NanoCPUs", "GenericResources"]);
-        limits.memory_reservation_bytes = at_least.nonzero("MemoryBytes")?;
-        at_least.end()?;
+    if let Some(mut reservations) = spec.object("Reservations")? {
+        // Only placement uses these. The engine has no equivalent.
+        reservations.skip(&["NanoCPUs", "GenericResources"]);
+        limits.memory_reservation_bytes = reservations.nonzero("MemoryBytes")?;
+        reservations.end()?;
     }
     spec.end()?;
     Ok(limits)
 }
 
-/// Of a host's own engine: the network that every engine has.
+/// Returns the predefined network (`host`, `none` or `bridge`) that the task uses, if any.
 fn network(task: &mut Fields<'_>) -> Result<Option<String>, BadSpec> {
     let networks = task.list("Networks")?;
     let mut mode = None;
     for (path, value) in networks {
         let mut fields = Fields::of(&path, value)?;
-        let target = fields.text("Target")?.unwrap_or_default();
-        // Host, none and bridge know no names of services; what there is of the others is in the order to start.
-        // What a driver is told of one service's place has a meaning for no driver that is used here.
+        let target = fields.string("Target")?.unwrap_or_default();
+        // Predefined networks have no aliases, and those of other networks are in the start request. No driver used
+        // here takes per-attachment options.
         fields.skip(&["Aliases", "DriverOpts"]);
-        let Some(name) = predefined::named(&target) else {
+        let Some(name) = predefined::resolve(&target) else {
             if target.parse::<membership::id::NetworkId>().is_err() {
                 return Err(fields.bad("Target", format!("there is no network '{target}'")));
             }

@@ -1,16 +1,15 @@
-//! Reads JSON of unknown origin field by field and says exactly which one is wrong.
+//! Reads untrusted JSON field by field, with errors that name the exact field.
 //!
-//! serde would do for well-formed specs, but here three things matter more than brevity: an error
-//! names the field by its full path; names are matched without regard to case, as Docker's own server
-//! does (its clients send `Healthcheck`, the reference says `HealthCheck`); and what nobody asked for
-//! is noticed. A field that this version does not know is refused unless it is empty: it might be the
-//! one that takes a right away.
+//! serde would suffice for well-formed specs, but this reader has three more requirements. Errors name the field by its
+//! full path. Names match case-insensitively, as in Docker's server (its clients send `Healthcheck`, while the
+//! reference has `HealthCheck`). Unknown fields are detected, and rejected unless they are empty, because they might be
+//! security restrictions.
 
 use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-/// A spec that cannot be carried out as it is written.
+/// A spec that cannot be run as written.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{field}: {why}")]
 pub struct BadSpec {
@@ -25,11 +24,11 @@ impl BadSpec {
     }
 }
 
-/// The fields of one object that have not been taken yet.
+/// The fields of one object that have not been consumed yet.
 #[derive(Debug)]
 pub(super) struct Fields<'a> {
     path: String,
-    /// By lower-case name, with the name as it was written.
+    /// Keyed by lower-case name. The value includes the original spelling.
     left: BTreeMap<String, (&'a str, &'a Value)>,
 }
 
@@ -54,13 +53,13 @@ impl<'a> Fields<'a> {
         BadSpec::new(self.path(name), why)
     }
 
-    /// The value of a field that is there and not `null`.
+    /// Consumes a field and returns its value, unless it is absent or `null`.
     pub(super) fn take(&mut self, name: &str) -> Option<&'a Value> {
         let (_, value) = self.left.remove(&name.to_ascii_lowercase())?;
         (!value.is_null()).then_some(value)
     }
 
-    /// For fields that mean something to others and nothing here.
+    /// Consumes fields that are irrelevant to the runtime.
     pub(super) fn skip(&mut self, names: &[&str]) {
         for name in names {
             self.left.remove(&name.to_ascii_lowercase());
@@ -70,17 +69,17 @@ impl<'a> Fields<'a> {
     fn typed<T>(
         &mut self,
         name: &str,
-        wanted: &str,
+        kind: &str,
         read: impl Fn(&'a Value) -> Option<T>,
     ) -> Result<Option<T>, BadSpec> {
         let path = self.path(name);
         let Some(value) = self.take(name) else { return Ok(None) };
-        read(value).map(Some).ok_or_else(|| BadSpec::new(path, expected(wanted, value)))
+        read(value).map(Some).ok_or_else(|| BadSpec::new(path, expected(kind, value)))
     }
 
-    /// An empty text counts as none, as in Docker.
-    pub(super) fn text(&mut self, name: &str) -> Result<Option<String>, BadSpec> {
-        let text = self.typed(name, "a text", |v| v.as_str().map(str::to_owned))?;
+    /// Reads a string. An empty string counts as unset, as in Docker.
+    pub(super) fn string(&mut self, name: &str) -> Result<Option<String>, BadSpec> {
+        let text = self.typed(name, "a string", |v| v.as_str().map(str::to_owned))?;
         Ok(text.filter(|text| !text.is_empty()))
     }
 
@@ -88,12 +87,12 @@ impl<'a> Fields<'a> {
         self.typed(name, "true or false", Value::as_bool)
     }
 
-    /// A whole number; some clients write `1.0`.
+    /// Reads an integer. Some clients write `1.0`.
     pub(super) fn number(&mut self, name: &str) -> Result<Option<i64>, BadSpec> {
-        self.typed(name, "a whole number", whole)
+        self.typed(name, "an integer", as_integer)
     }
 
-    /// As [`Fields::number`], where zero means "not set" to Docker.
+    /// Like [`Fields::number`], for fields where Docker treats zero as unset.
     pub(super) fn nonzero(&mut self, name: &str) -> Result<Option<i64>, BadSpec> {
         Ok(self.number(name)?.filter(|n| *n != 0))
     }
@@ -105,12 +104,12 @@ impl<'a> Fields<'a> {
         Ok(numbered.map(|(n, value)| (format!("{path}[{n}]"), value)).collect())
     }
 
-    pub(super) fn texts(&mut self, name: &str) -> Result<Vec<String>, BadSpec> {
+    pub(super) fn strings(&mut self, name: &str) -> Result<Vec<String>, BadSpec> {
         let read = |(path, value): (String, &Value)| {
             value
                 .as_str()
                 .map(str::to_owned)
-                .ok_or_else(|| BadSpec::new(path, expected("a text", value)))
+                .ok_or_else(|| BadSpec::new(path, expected("a string", value)))
         };
         self.list(name)?.into_iter().map(read).collect()
     }
@@ -120,7 +119,7 @@ impl<'a> Fields<'a> {
         let object = self.typed(name, "an object", Value::as_object)?;
         let read = |(key, value): (&String, &Value)| match value.as_str() {
             Some(text) => Ok((key.clone(), text.to_owned())),
-            None => Err(BadSpec::new(format!("{path}.{key}"), expected("a text", value))),
+            None => Err(BadSpec::new(format!("{path}.{key}"), expected("a string", value))),
         };
         object.into_iter().flatten().map(read).collect()
     }
@@ -130,7 +129,7 @@ impl<'a> Fields<'a> {
         self.take(name).map(|value| Self::of(&path, value)).transpose()
     }
 
-    /// Refuses a field with anything in it.
+    /// Rejects a field unless it is empty.
     pub(super) fn refuse(&mut self, name: &str, why: &str) -> Result<(), BadSpec> {
         match self.take(name) {
             Some(value) if !is_empty(value) => Err(self.bad(name, why)),
@@ -138,26 +137,26 @@ impl<'a> Fields<'a> {
         }
     }
 
-    /// Takes note of a field that is somebody else's business.
+    /// Consumes a field that is handled elsewhere.
     pub(super) fn ignore(&mut self, name: &str) {
         self.take(name);
     }
 
-    /// Refuses what is left.
+    /// Rejects any remaining non-empty field.
     pub(super) fn end(self) -> Result<(), BadSpec> {
         let unknown = self.left.values().find(|(_, value)| !is_empty(value));
         match unknown {
             None => Ok(()),
             Some((name, _)) => Err(self.bad(
                 name,
-                "this shoal does not know the field and does not run what it does not understand; leave it out, or upgrade shoal",
+                "this version of shoal does not know the field and will not run a spec that sets it; remove it, or upgrade shoal",
             )),
         }
     }
 }
 
-fn whole(value: &Value) -> Option<i64> {
-    // 2^53: beyond it a float no longer holds every whole number.
+fn as_integer(value: &Value) -> Option<i64> {
+    // 2^53: above this, an f64 cannot represent every integer.
     const EXACT: f64 = 9_007_199_254_740_992.0;
     value.as_i64().or_else(|| {
         let float = value.as_f64().filter(|f| f.fract() == 0.0 && f.abs() <= EXACT)?;
@@ -165,7 +164,7 @@ fn whole(value: &Value) -> Option<i64> {
     })
 }
 
-/// What asks for nothing: absent, `null`, or the zero of its type, which is how Go writes "not set".
+/// Returns whether a value is `null` or its type's zero value, which is how Go encodes an unset field.
 fn is_empty(value: &Value) -> bool {
     match value {
         Value::Null => true,
@@ -177,7 +176,7 @@ fn is_empty(value: &Value) -> bool {
     }
 }
 
-fn expected(wanted: &str, found: &Value) -> String {
+fn expected(kind: &str, found: &Value) -> String {
     let found = match found {
         Value::Null => "null".to_owned(),
         Value::Bool(flag) => flag.to_string(),
@@ -186,5 +185,5 @@ fn expected(wanted: &str, found: &Value) -> String {
         Value::Array(_) => "a list".to_owned(),
         Value::Object(_) => "an object".to_owned(),
     };
-    format!("{found} is not {wanted}")
+    format!("{found} is not {kind}")
 }

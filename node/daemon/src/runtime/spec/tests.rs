@@ -6,9 +6,9 @@ fn parse(container: Value) -> Result<Template, BadSpec> {
     Template::parse(&json!({ "ContainerSpec": container }))
 }
 
-/// What the docker CLI sends for a plain `docker service create nginx`.
+/// Uses the request that the Docker CLI sends for `docker service create nginx`.
 #[test]
-fn what_the_cli_sends_is_understood() {
+fn docker_cli_request_is_parsed() {
     let sent = json!({
         "ContainerSpec": {
             "Image": "nginx:latest@sha256:0000000000000000000000000000000000000000000000000000000000000000",
@@ -51,7 +51,7 @@ fn what_the_cli_sends_is_understood() {
 }
 
 #[test]
-fn names_are_matched_as_docker_does_and_floats_that_are_whole_are_numbers() {
+fn names_are_case_insensitive_and_integral_floats_are_accepted() {
     let template = parse(json!({
         "image": "x", "HealthCheck": {"test": ["CMD", "true"], "retries": 3.0}, "readonly": true
     }))
@@ -82,7 +82,7 @@ fn privileges_become_the_engines_own_options() {
 }
 
 #[test]
-fn what_is_malformed_or_cannot_be_honoured_is_refused_by_name() {
+fn malformed_and_unsupported_fields_are_rejected_by_name() {
     let refused = |container: Value, field: &str| {
         let error = parse(container.clone()).unwrap_err();
         assert_eq!(error.field, format!("ContainerSpec.{field}"), "{container}");
@@ -115,18 +115,18 @@ fn what_is_malformed_or_cannot_be_honoured_is_refused_by_name() {
     refused(json!({"Hosts": ["10.0.0.1"]}), "Hosts[0]");
     refused(json!({"Ulimits": [{"Soft": 1}]}), "Ulimits[0].Name");
     refused(json!({"Sysctls": {"a": 1}}), "Sysctls.a");
-    // A field of tomorrow's Docker.
+    // A field from a future Docker version.
     refused(json!({"Sandbox": {"Strict": true}}), "Sandbox");
 }
 
 #[test]
-fn an_unknown_field_that_asks_for_nothing_is_no_reason_to_refuse() {
+fn empty_unknown_fields_are_accepted() {
     let empty = json!({"Sandbox": {"Strict": false, "Paths": []}, "New": null, "Other": ""});
     assert!(parse(empty).is_ok());
 }
 
 #[test]
-fn what_is_not_a_container_is_refused() {
+fn non_container_templates_are_rejected() {
     let refused = |json: Value, field: &str| {
         assert_eq!(Template::parse(&json).unwrap_err().field, field, "{json}");
     };

@@ -1,5 +1,5 @@
-//! Full, read-only, forbidden, in use: real file systems, made in a mount namespace of the test's own
-//! thread. Without root they cannot be made, and the test says so instead of passing silently.
+//! Full, read-only, inaccessible and locked stores, on real file systems in a mount namespace private to the test's
+//! thread. Mounting needs root; without it a test reports that it was skipped.
 
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
@@ -11,13 +11,10 @@ pub(super) const MIB: usize = 1024 * 1024;
 /// Runs `test` with a fresh tmpfs of `mib` mebibytes that only it can see.
 pub(super) fn on_small_disk(mib: usize, test: impl FnOnce(&Path) + Send + 'static) {
     if !nix::unistd::geteuid().is_root() {
-        #[allow(
-            clippy::print_stderr,
-            reason = "a test that did not run must not look like one that did"
-        )]
+        #[allow(clippy::print_stderr, reason = "a skipped test must be visible")]
         {
             let name = std::thread::current().name().unwrap_or_default().to_owned();
-            eprintln!("SKIPPED {name}: it mounts file systems, which only root may");
+            eprintln!("SKIPPED {name}: it mounts file systems, which requires root");
         }
         return;
     }
@@ -44,13 +41,13 @@ fn remount(dir: &Path, flags: MsFlags) {
 }
 
 #[test]
-fn on_disk_that_is_full_writes_fail_in_words_and_work_again_when_there_is_room() {
+fn on_disk_full_writes_fail_and_recover_once_space_is_freed() {
     on_small_disk(8, |dir| {
         block_on(async {
             let store = Store::open(&dir.join("data")).unwrap();
             store.put(vec![record(0, b"first")]).await.unwrap();
             let ballast = dir.join("ballast");
-            // As large as it gets: the write ends where the disk does.
+            // Fill the disk: the write stops when no space is left.
             let _ = std::fs::write(&ballast, vec![1; 9 * MIB]);
             let mut acknowledged = vec![0];
             let mut failure = None;
@@ -66,16 +63,16 @@ fn on_disk_that_is_full_writes_fail_in_words_and_work_again_when_there_is_room()
             let failure = failure.expect("the disk never became full");
             assert!(matches!(failure, WriteError::Full { .. }), "{failure:?}");
             assert!(failure.to_string().contains("is full"), "{failure}");
-            // Still full: fails the same way, until everything could be written anew.
+            // Writes keep failing in the same way until the store can be rewritten.
             let again = store.put(vec![record(500, &vec![5; 200 * 1024])]).await;
             assert!(matches!(again, Err(WriteError::Full { .. })), "{again:?}");
             let body =
                 |id: &u128| if *id == 0 { b"first".to_vec() } else { vec![*id as u8; 200 * 1024] };
             let all = || acknowledged.iter().map(|id| record(*id, &body(id))).collect::<Vec<_>>();
-            let again = store.renew(all()).await;
+            let again = store.rewrite(all()).await;
             assert!(matches!(again, Err(WriteError::Full { .. })), "{again:?}");
             std::fs::remove_file(&ballast).unwrap();
-            store.renew(all()).await.unwrap();
+            store.rewrite(all()).await.unwrap();
             store.put(vec![record(1000, b"after")]).await.unwrap();
             acknowledged.push(1000);
             let ids =
@@ -89,7 +86,7 @@ fn on_disk_that_is_full_writes_fail_in_words_and_work_again_when_there_is_room()
 }
 
 #[test]
-fn on_disk_without_room_for_a_new_store_says_so_and_leaves_nothing() {
+fn on_disk_full_creation_fails_and_leaves_no_store() {
     on_small_disk(1, |dir| {
         let _ = std::fs::write(dir.join("ballast"), vec![1; 2 * MIB]);
         let error = Store::open(&dir.join("data")).unwrap_err();
@@ -100,7 +97,7 @@ fn on_disk_without_room_for_a_new_store_says_so_and_leaves_nothing() {
 }
 
 #[test]
-fn on_disk_that_is_read_only_a_store_does_not_open_and_an_open_one_says_so() {
+fn on_disk_read_only_opening_and_creation_fail() {
     on_small_disk(8, |dir| {
         block_on(async {
             filled(&dir.join("data")).await;
@@ -116,15 +113,15 @@ fn on_disk_that_is_read_only_a_store_does_not_open_and_an_open_one_says_so() {
     });
 }
 
-/// Root may open anything, so another user tries.
+/// Root can open anything, so the test switches to another user.
 #[test]
 fn on_disk_of_another_user_a_store_does_not_open() {
     on_small_disk(8, |dir| {
         block_on(filled(&dir.join("data")));
         use std::os::unix::fs::PermissionsExt;
         std::fs::set_permissions(dir, std::fs::Permissions::from_mode(0o755)).unwrap();
-        // Only this thread loses its rights (the raw call is per thread on Linux; glibc's is not), so
-        // the capability that ignores permissions is dropped by changing the file system user.
+        // Changing the file system uid drops the capability to override permissions. It affects only this thread: the
+        // raw call is per thread on Linux, unlike glibc's `setuid`.
         let nobody = nix::unistd::Uid::from_raw(65534);
         nix::unistd::setfsuid(nobody);
         let error = Store::open(&dir.join("data")).unwrap_err();
@@ -135,7 +132,7 @@ fn on_disk_of_another_user_a_store_does_not_open() {
 }
 
 #[test]
-fn a_store_in_use_names_who_uses_it() {
+fn in_use_error_names_the_owning_pid() {
     let dir = tempfile::tempdir().unwrap();
     let first = Store::open(dir.path()).unwrap();
     let error = Store::open(dir.path()).unwrap_err();
@@ -147,7 +144,7 @@ fn a_store_in_use_names_who_uses_it() {
 }
 
 #[test]
-fn secrets_on_the_disk_are_for_the_owner_alone() {
+fn store_is_accessible_only_to_its_owner() {
     use std::os::unix::fs::PermissionsExt;
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("data");

@@ -1,4 +1,4 @@
-//! What was acknowledged is there again, however the process ended.
+//! Durability: acknowledged writes survive any kind of process exit.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use super::*;
 
 #[tokio::test]
-async fn records_and_values_come_back_and_are_replaced_whole() {
+async fn records_and_metadata_persist_and_can_be_replaced() {
     let dir = tempfile::tempdir().unwrap();
     {
         let store = Store::open(dir.path()).unwrap();
@@ -21,7 +21,7 @@ async fn records_and_values_come_back_and_are_replaced_whole() {
 }
 
 #[tokio::test]
-async fn a_tombstone_is_kept_as_one() {
+async fn tombstones_persist() {
     let dir = tempfile::tempdir().unwrap();
     let gone = Record { body: None, ..record(1, b"") };
     Store::open(dir.path()).unwrap().put(vec![record(1, b"a")]).await.unwrap();
@@ -31,43 +31,43 @@ async fn a_tombstone_is_kept_as_one() {
 }
 
 #[tokio::test]
-async fn what_is_forgotten_is_gone_and_what_was_written_meanwhile_is_not() {
+async fn purge_spares_records_written_in_the_meantime() {
     let dir = tempfile::tempdir().unwrap();
     let gone = |id| Record { body: None, ..record(id, b"") };
     {
         let store = Store::open(dir.path()).unwrap();
         store.put(vec![gone(1), gone(2), record(3, b"c")]).await.unwrap();
-        // The second was written again after the core had forgotten its tombstone.
+        // Record 2 is written again after the core has purged its tombstone.
         store.put(vec![record(2, b"new")]).await.unwrap();
-        store.forget(vec![gone(1), gone(2), gone(3), gone(4)]).await.unwrap();
+        store.purge(vec![gone(1), gone(2), gone(3), gone(4)]).await.unwrap();
     }
     let store = Store::open(dir.path()).unwrap();
     assert_eq!(stored(&store).await, [(2, b"new".to_vec()), (3, b"c".to_vec())]);
 }
 
 #[tokio::test]
-async fn an_incarnation_is_never_drawn_twice() {
+async fn incarnations_are_never_reused() {
     let dir = tempfile::tempdir().unwrap();
     let backup = tempfile::tempdir().unwrap();
     let mut drawn = Vec::new();
     for wall in [5, 5, 1000, 3] {
         let store = Store::open(dir.path()).unwrap();
-        drawn.push(store.draw_incarnation(Wall(wall)).await.unwrap().0);
-        drawn.push(store.draw_incarnation(Wall(wall)).await.unwrap().0);
+        drawn.push(store.next_incarnation(Wall(wall)).await.unwrap().0);
+        drawn.push(store.next_incarnation(Wall(wall)).await.unwrap().0);
         if wall == 1000 {
             drop(store);
             std::fs::copy(file(dir.path()), file(backup.path())).unwrap();
         }
     }
     assert!(drawn.is_sorted_by(|a, b| a < b), "{drawn:?}");
-    // A restored backup does not know of the last ones; the wall clock has moved on.
+    // A restored backup lacks the latest incarnations, but the wall clock has advanced.
     let restored = Store::open(backup.path()).unwrap();
-    let again = restored.draw_incarnation(Wall(2000)).await.unwrap().0;
+    let again = restored.next_incarnation(Wall(2000)).await.unwrap().0;
     assert!(!drawn.contains(&again), "{again} in {drawn:?}");
 }
 
 #[tokio::test]
-async fn a_record_that_is_too_large_is_refused_alone() {
+async fn oversized_record_is_rejected_without_failing_the_store() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path()).unwrap();
     let huge = record(1, &vec![0; 3 * 1024 * 1024]);
@@ -76,7 +76,7 @@ async fn a_record_that_is_too_large_is_refused_alone() {
     assert_eq!(stored(&store).await, [(2, b"b".to_vec())]);
 }
 
-/// Many writers at once: each gets its own answer, and all of it is there.
+/// Each of many concurrent writers gets its own reply, and every write is stored.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_writes_are_all_stored() {
     let dir = tempfile::tempdir().unwrap();
@@ -91,21 +91,21 @@ async fn concurrent_writes_are_all_stored() {
     assert_eq!(stored(&store).await.len(), 300);
 }
 
-/// The child of [`what_was_acknowledged_survives_kill_9`]; does nothing in a plain test run.
+/// The child of [`acknowledged_writes_survive_kill_9`]; does nothing in a plain test run.
 #[tokio::test]
 async fn write_until_killed() {
     let Ok(dir) = std::env::var("SHOAL_TEST_STORE_DIR") else { return };
     let store = Store::open(Path::new(&dir)).unwrap();
     for id in 0.. {
         store.put(vec![record(id, &vec![id as u8; 2000])]).await.unwrap();
-        // Past the test harness's capture: the parent reads this.
+        // Bypass the test harness's output capture, because the parent reads this.
         use std::io::Write;
         writeln!(std::io::stdout(), "stored {id}").unwrap();
     }
 }
 
 #[tokio::test]
-async fn what_was_acknowledged_survives_kill_9() {
+async fn acknowledged_writes_survive_kill_9() {
     let dir = tempfile::tempdir().unwrap();
     for enough in [3, 40, 150] {
         let mut child = Command::new(std::env::current_exe().unwrap())
@@ -118,7 +118,7 @@ async fn what_was_acknowledged_survives_kill_9() {
         let mut lines = BufReader::new(child.stdout.take().unwrap()).lines().map_while(Result::ok);
         let number = |line: String| line.strip_prefix("stored ")?.parse::<u128>().ok();
         let reached = lines.by_ref().filter_map(number).find(|id| *id >= enough);
-        assert!(reached.is_some(), "the child ended by itself");
+        assert!(reached.is_some(), "the child exited early");
         child.kill().unwrap();
         child.wait().unwrap();
         let acknowledged = lines.filter_map(number).last().max(reached).unwrap();

@@ -35,18 +35,18 @@ fn file(dir: &Path) -> PathBuf {
     dir.join(open::STORE_FILE)
 }
 
-/// A closed store with some records in it.
+/// Creates a store with some records, closes it, and returns the records.
 async fn filled(dir: &Path) -> Vec<(u128, Vec<u8>)> {
     let store = Store::open(dir).unwrap();
     for id in 0..20 {
         store.put(vec![record(id, &vec![id as u8; 300])]).await.unwrap();
     }
-    store.draw_incarnation(Wall(7)).await.unwrap();
+    store.next_incarnation(Wall(7)).await.unwrap();
     stored(&store).await
 }
 
 #[tokio::test]
-async fn an_existing_directory_is_closed_to_other_users_unless_they_share_it() {
+async fn existing_directory_is_restricted_unless_shared() {
     use std::os::unix::fs::PermissionsExt;
     let chmod = |path: &Path, mode| {
         std::fs::set_permissions(path, PermissionsExt::from_mode(mode)).unwrap()

@@ -1,10 +1,10 @@
-//! What an earlier release has written is opened whole.
+//! Data directories written by earlier releases open without loss.
 //!
-//! The files in `tests/released` are the data directory of a node of version 0.1.0 (commit 8a4a8ba): it was alone, ran
-//! plain processes, and was told of services, a job, a removal, a secret, a config and a label of its own. Those in
-//! `tests/released-7` are of the first version that speaks protocol 7: there was another member, the token was changed, a volume
-//! is shared and a host is ordered. `tests/released-8` has a secret of a plugin, a /28 and a service with an SCTP port.
-//! None of them is ever written anew.
+//! `tests/released` is the data directory of a version 0.1.0 node (commit 8a4a8ba): a single node with the process
+//! runtime, services, a job, a removed service, a secret, a config and a node label. `tests/released-7` is from the
+//! first version with protocol 7: it has a second member, a rotated token, a shared volume and a provisioned host.
+//! `tests/released-8` has a plugin secret, a /28 network and a service with an SCTP port. These fixtures are never
+//! regenerated.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +13,7 @@ use membership::fact::SignedFact;
 use membership::member::{Profile, Resources};
 use membership::time::{Instant, Now};
 use node::spec::files::AssetKind;
-use node::{Node, Sign, Start};
+use node::{Node, NodeInit, Sign};
 
 use super::*;
 use crate::vault::Vault;
@@ -43,11 +43,11 @@ fn profile(name: &str) -> Profile {
 }
 
 #[tokio::test]
-async fn a_data_directory_of_the_first_release_is_opened_whole() {
-    let kept = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released");
+async fn data_directory_of_the_first_release_opens() {
+    let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released");
     let dir = tempfile::tempdir().unwrap();
     for name in ["store.redb", "node.key", "cluster.token"] {
-        std::fs::copy(kept.join(name), dir.path().join(name)).unwrap();
+        std::fs::copy(fixture.join(name), dir.path().join(name)).unwrap();
     }
     let me = NodeKey::load_or_create(dir.path()).unwrap().id();
     assert_eq!(me.to_string(), "c7ws4kxj0hh9xj34f7m7r8meb");
@@ -69,11 +69,11 @@ async fn a_data_directory_of_the_first_release_is_opened_whole() {
     ] {
         assert!(kinds.contains(&kind), "{kind:?} is not in {kinds:?}");
     }
-    // Its last one was drawn from the clock of that day.
-    let incarnation = store.draw_incarnation(Wall(0)).await.unwrap();
+    // The stored incarnation was derived from the wall clock when the fixture was written.
+    let incarnation = store.next_incarnation(Wall(0)).await.unwrap();
     assert!(incarnation.0 > 1_797_000_000_000, "{incarnation:?}");
 
-    let start = Start {
+    let start = NodeInit {
         me,
         cluster: token.cluster(),
         cell: CellId(0),
@@ -89,7 +89,7 @@ async fn a_data_directory_of_the_first_release_is_opened_whole() {
     let mut services = node.services();
     services.sort_by(|a, b| a.name.cmp(&b.name));
     let names: Vec<&str> = services.iter().map(|service| service.name.as_str()).collect();
-    assert_eq!(names, ["once", "web"], "what was removed stays removed");
+    assert_eq!(names, ["once", "web"], "the removed service stays removed");
     assert_eq!((services[0].completed, services[1].desired), (2, 3));
     let spec = &services[1].spec;
     assert_eq!(spec["Labels"]["team"], "a");
@@ -97,30 +97,31 @@ async fn a_data_directory_of_the_first_release_is_opened_whole() {
     assert_eq!(spec["TaskTemplate"]["ContainerSpec"]["Args"][0], "86401");
 
     let secret = &node.assets(AssetKind::Secret)[0];
-    let opened = Vault::new(&token.secrets_key()).open(&secret.name, &secret.content).unwrap();
-    assert_eq!((secret.name.as_str(), opened.as_slice()), ("password", &b"hunter2"[..]));
+    let decrypted =
+        Vault::new(&token.secrets_key()).decrypt(&secret.name, &secret.content).unwrap();
+    assert_eq!((secret.name.as_str(), decrypted.as_slice()), ("password", &b"hunter2"[..]));
     let config = &node.assets(AssetKind::Config)[0];
     assert_eq!((config.name.as_str(), config.content.bytes()), ("site", &b"listen 80"[..]));
     let members = node.members();
     assert_eq!(members[0].labels["disk"], "ssd");
 }
 
-/// A node that starts from a copy of a kept directory, with its token and its records.
-async fn started_from(folder: &str, wall: Wall) -> (Node, Token, Vec<Record>) {
-    let kept = Path::new(env!("CARGO_MANIFEST_DIR")).join(folder);
+/// Starts a node from a copy of a fixture directory. Also returns its token and records.
+async fn started_from(fixture_dir: &str, wall: Wall) -> (Node, Token, Vec<Record>) {
+    let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join(fixture_dir);
     let dir = tempfile::tempdir().unwrap();
     for name in ["store.redb", "node.key", "cluster.token"] {
-        std::fs::copy(kept.join(name), dir.path().join(name)).unwrap();
+        std::fs::copy(fixture.join(name), dir.path().join(name)).unwrap();
     }
     let token = Token::load(dir.path()).unwrap().unwrap();
     let store = Store::open(dir.path()).unwrap();
     let (records, damaged) = store.load_records().await.unwrap();
     assert_eq!(damaged, []);
-    let start = Start {
+    let start = NodeInit {
         me: NodeKey::load_or_create(dir.path()).unwrap().id(),
         cluster: token.cluster(),
         cell: CellId(0),
-        incarnation: store.draw_incarnation(Wall(0)).await.unwrap(),
+        incarnation: store.next_incarnation(Wall(0)).await.unwrap(),
         profile: profile("host-a"),
         wireguard: None,
         settings: node::Settings::local(),
@@ -132,19 +133,19 @@ async fn started_from(folder: &str, wall: Wall) -> (Node, Token, Vec<Record>) {
 }
 
 #[tokio::test]
-async fn a_data_directory_of_protocol_7_is_opened_whole() {
+async fn data_directory_of_protocol_7_opens() {
     let (node, token, records) = started_from("tests/released-7", Wall(1_797_900_000_000)).await;
-    let entry = node::entry_of(records.iter()).unwrap();
+    let entry = node::join_policy_of(records.iter()).unwrap();
     let vault = Vault::new(&token.secrets_key());
-    let secret = vault.open(crate::vault::ENTRY, &entry.secret).unwrap();
+    let secret = vault.decrypt(crate::vault::ENTRY, &entry.secret).unwrap();
     assert_eq!((secret.len(), entry.members.len()), (32, 2));
-    let (hosts, volumes) = (node.ordered_hosts().hosts, node.volumes());
+    let (hosts, volumes) = (node.provisioned_hosts().hosts, node.volumes());
     assert_eq!((hosts[0].name.as_str(), hosts[0].state), ("shoal-nsg2bdhy", "ordered"));
     assert_eq!((volumes[0].name.as_str(), &volumes[0].spec["Driver"]), ("data", &"local".into()));
 }
 
 #[tokio::test]
-async fn a_data_directory_of_protocol_8_is_opened_whole() {
+async fn data_directory_of_protocol_8_opens() {
     let (node, ..) = started_from("tests/released-8", Wall(1_798_200_000_000)).await;
     let secret = &node.assets(AssetKind::Secret)[0];
     assert_eq!(secret.spec["Driver"]["Name"], "vault");

@@ -1,29 +1,29 @@
-//! A disk whose space is promised and missing: ext4 on an image that is larger than what holds it, as on a thin
-//! volume or a pool that is full. Writes are taken, their sync fails once, and reads show them all the same.
+//! An overcommitted disk: ext4 on a sparse image larger than its backing storage, like a thin volume in a full pool.
+//! Writes are accepted, their sync fails once, and reads still return them.
 
 use std::io::Write;
 use std::process::Command;
 
-use files::Draft;
+use files::AtomicFile;
 
 use super::disk::{MIB, block_on, on_small_disk};
 use super::*;
-use crate::store::content::Content;
+use crate::store::content::StoreContent;
 
-fn tool(program: &str, words: &[&str]) {
-    let output = Command::new(program).args(words).output();
+fn tool(program: &str, args: &[&str]) {
+    let output = Command::new(program).args(args).output();
     let output = output.unwrap_or_else(|error| panic!("{program}: {error}"));
-    assert!(output.status.success(), "{program} {words:?}: {output:?}");
+    assert!(output.status.success(), "{program} {args:?}: {output:?}");
 }
 
-struct Thin {
+struct ThinDisk {
     image: PathBuf,
     ballast: PathBuf,
     at: PathBuf,
 }
 
-impl Thin {
-    /// Promises 64 MiB. What the file system itself needs is there: it is the files' space that is missing.
+impl ThinDisk {
+    /// Creates a 64 MiB file system. Its metadata and journal are preallocated, so only file data lacks backing space.
     fn make(dir: &Path) -> Self {
         let thin = Self {
             image: dir.join("image"),
@@ -38,14 +38,14 @@ impl Thin {
         tool("fallocate", &["-n", "-l", "2M", image]);
         tool("fallocate", &["-n", "-o", &journal, "-l", "5M", image]);
         std::fs::create_dir(&thin.at).unwrap();
-        // Nothing is written in the background while the image is copied.
+        // Prevent background writes while the image is copied.
         let options = "loop,noinit_itable,commit=300";
         tool("mount", &["-o", options, image, thin.at.to_str().unwrap()]);
         thin
     }
 
     fn fill(&self) {
-        // As large as it gets: the write ends where the space does.
+        // Fill the backing storage: the write stops when no space is left.
         let _ = std::fs::write(&self.ballast, vec![1; 64 * MIB]);
     }
 
@@ -53,8 +53,8 @@ impl Thin {
         std::fs::remove_file(&self.ballast).unwrap();
     }
 
-    /// The records that this host would find if its power failed now.
-    async fn after_a_power_cut(&self) -> Vec<u128> {
+    /// The ids of the records that would survive a power failure now.
+    async fn ids_after_power_failure(&self) -> Vec<u128> {
         let dir = tempfile::tempdir().unwrap();
         let (image, at) = (dir.path().join("image"), dir.path().join("mounted"));
         tool("cp", &["--sparse=always", self.image.to_str().unwrap(), image.to_str().unwrap()]);
@@ -66,21 +66,22 @@ impl Thin {
     }
 }
 
-/// What the next process would take for the disk's, were it not for [`files::forget_cache`].
-fn what_is_read_is_on_the_disk(thin: &Thin) {
+/// Shows that the page cache serves unwritten data after a failed sync, until [`files::drop_page_cache`] drops it.
+fn check_stale_cache_is_dropped(thin: &ThinDisk) {
     let path = thin.at.join("other");
     std::fs::write(&path, vec![1; MIB]).unwrap();
     std::fs::File::open(&path).unwrap().sync_all().unwrap();
     thin.fill();
     let mut file = std::fs::File::options().read(true).append(true).open(&path).unwrap();
     file.write_all(&vec![2; 4 * MIB]).unwrap();
-    assert!(file.sync_all().is_err() && file.sync_all().is_ok(), "it is told once");
-    let there = || std::fs::read(&path).map(|all| all.iter().filter(|byte| **byte == 2).count());
-    assert_eq!(there().unwrap(), 4 * MIB);
-    files::forget_cache(&file);
-    // Some kernels show zeros in its place, and others refuse to read there.
-    match there() {
-        Ok(bytes) => assert!(bytes < 4 * MIB, "it is shown, and is not on the disk"),
+    assert!(file.sync_all().is_err() && file.sync_all().is_ok(), "the error is reported only once");
+    let readable_bytes =
+        || std::fs::read(&path).map(|all| all.iter().filter(|byte| **byte == 2).count());
+    assert_eq!(readable_bytes().unwrap(), 4 * MIB);
+    files::drop_page_cache(&file);
+    // Some kernels return zeros for the lost data, others an IO error.
+    match readable_bytes() {
+        Ok(bytes) => assert!(bytes < 4 * MIB, "data that is not on disk is still readable"),
         Err(error) => assert_eq!(error.raw_os_error(), Some(nix::libc::EIO)),
     }
     thin.free();
@@ -94,7 +95,7 @@ fn large(id: u128) -> Record {
     record(id, &vec![id as u8; 200 * 1024])
 }
 
-/// Stores records until one is refused, which it must be in the end.
+/// Stores records until a write fails, which must happen eventually.
 async fn until_refused(store: &Store, acknowledged: &mut Vec<u128>) -> WriteError {
     for id in acknowledged.len() as u128.. {
         match store.put(vec![large(id)]).await {
@@ -102,14 +103,14 @@ async fn until_refused(store: &Store, acknowledged: &mut Vec<u128>) -> WriteErro
             Err(error) => return error,
         }
     }
-    unreachable!("there are ids enough")
+    unreachable!("the id range is unbounded")
 }
 
 #[test]
-fn on_disk_whose_space_is_missing_underneath_nothing_acknowledged_is_lost() {
+fn on_disk_overcommitted_no_acknowledged_write_is_lost() {
     on_small_disk(24, |dir| {
-        let thin = Thin::make(dir);
-        what_is_read_is_on_the_disk(&thin);
+        let thin = ThinDisk::make(dir);
+        check_stale_cache_is_dropped(&thin);
         let data = thin.at.join("data");
         block_on(async {
             let store = Store::open(&data).unwrap();
@@ -120,10 +121,10 @@ fn on_disk_whose_space_is_missing_underneath_nothing_acknowledged_is_lost() {
             thin.fill();
             let refused = until_refused(&store, &mut acknowledged).await;
             assert!(*store.failed().borrow(), "{refused}");
-            assert_eq!(thin.after_a_power_cut().await, acknowledged, "after the failure");
+            assert_eq!(thin.ids_after_power_failure().await, acknowledged, "after the failure");
 
-            // There is room again, and the next process knows nothing of the failure. What it finds is what the disk
-            // has, and it can build upon that.
+            // Space is available again, and the next process does not know about the failure. It must see exactly what
+            // is on disk, and be able to write on top of it.
             thin.free();
             drop(store);
             let store = Store::open(&data).unwrap();
@@ -131,24 +132,35 @@ fn on_disk_whose_space_is_missing_underneath_nothing_acknowledged_is_lost() {
             let next = acknowledged.len() as u128;
             store.put(vec![large(next)]).await.unwrap();
             acknowledged.push(next);
-            assert_eq!(thin.after_a_power_cut().await, acknowledged, "after the restart");
+            assert_eq!(thin.ids_after_power_failure().await, acknowledged, "after the restart");
 
-            // The same process goes on with a new file, and with no other.
+            // The same process can continue only with a new file.
             thin.fill();
             until_refused(&store, &mut acknowledged).await;
             let all = || acknowledged.iter().map(|id| large(*id)).collect::<Vec<_>>();
             thin.free();
-            assert!(store.put(vec![large(900)]).await.is_err(), "nothing is written anew yet");
+            assert!(
+                store.put(vec![large(900)]).await.is_err(),
+                "the store has not been rewritten yet"
+            );
             let rows: Vec<_> = all().iter().map(|r| format::record_row(r).unwrap()).collect();
-            let draft = Draft::new(&file(&data)).unwrap();
-            Content::default().fill(draft.path(), &rows).unwrap();
-            assert_eq!(thin.after_a_power_cut().await, acknowledged, "while a new file is written");
+            let draft = AtomicFile::new(&file(&data)).unwrap();
+            StoreContent::default().fill(draft.path(), &rows).unwrap();
+            assert_eq!(
+                thin.ids_after_power_failure().await,
+                acknowledged,
+                "while a new file is written"
+            );
             drop(draft);
-            store.renew(all()).await.unwrap();
-            assert_eq!(thin.after_a_power_cut().await, acknowledged, "once it is in its place");
+            store.rewrite(all()).await.unwrap();
+            assert_eq!(
+                thin.ids_after_power_failure().await,
+                acknowledged,
+                "after the new file is in place"
+            );
             store.put(vec![large(1000)]).await.unwrap();
             acknowledged.push(1000);
-            assert_eq!(thin.after_a_power_cut().await, acknowledged, "with what came later");
+            assert_eq!(thin.ids_after_power_failure().await, acknowledged, "after a later write");
             assert_eq!(store.meta("name").await.unwrap().as_deref(), Some(&b"host-a"[..]));
         });
         tool("umount", &[thin.at.to_str().unwrap()]);

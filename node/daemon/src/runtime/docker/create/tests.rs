@@ -25,7 +25,7 @@ fn task(template: Value, ports: Vec<PortStatus>) -> StartTask {
         ports,
         files: Arc::default(),
         networks: Vec::new(),
-        apart: Vec::new(),
+        local_networks: Vec::new(),
         name_servers: Vec::new(),
     }
 }
@@ -41,21 +41,21 @@ fn body(template: Value, ports: Vec<PortStatus>) -> Value {
 }
 
 #[test]
-fn hardware_is_granted_by_the_node_alone() {
+fn hardware_requires_the_nodes_permission() {
     let owner = Owner { cluster: ClusterId(6), node: NodeId(7) };
-    let asked = |labels: Value| {
+    let build = |labels: Value| {
         let template = json!({"ContainerSpec": {"Image": "app:1", "Labels": labels}});
         request(owner, &task(template, Vec::new()), &[]).unwrap()
     };
-    let plain = asked(json!({"team": "a"}));
+    let plain = build(json!({"team": "a"}));
     assert_eq!(check_hardware(&plain, false), Ok(()));
     for labels in [json!({"shoal.privileged": "true"}), json!({"shoal.devices": "/dev/kvm"})] {
-        let body = asked(labels);
+        let body = build(labels);
         assert_eq!(check_hardware(&body, true), Ok(()));
         let refused = check_hardware(&body, false).unwrap_err();
         assert!(refused.to_string().contains("--allow-privileged"), "{refused}");
     }
-    let host = asked(json!({"shoal.devices": "/dev/a:/dev/b:r", "shoal.privileged": "true"}));
+    let host = build(json!({"shoal.devices": "/dev/a:/dev/b:r", "shoal.privileged": "true"}));
     let host = host.host_config.unwrap();
     assert_eq!(host.privileged, Some(true));
     let device = &host.devices.unwrap()[0];
@@ -64,7 +64,7 @@ fn hardware_is_granted_by_the_node_alone() {
 }
 
 #[test]
-fn everything_of_a_spec_reaches_the_engine() {
+fn all_spec_fields_reach_the_engine() {
     let template = json!({
         "ContainerSpec": {
             "Image": "app:1", "Command": ["/run"], "Args": ["-x"], "Env": ["A=1"], "Dir": "/srv",
@@ -129,7 +129,7 @@ fn everything_of_a_spec_reaches_the_engine() {
 }
 
 #[test]
-fn what_a_spec_does_not_say_is_left_to_the_image() {
+fn unset_fields_use_the_image_defaults() {
     let body = body(json!({"ContainerSpec": {"Image": "x", "Args": ["serve"]}}), Vec::new());
     assert_eq!(
         body,
@@ -172,7 +172,7 @@ fn a_task_without_image_is_refused() {
 fn secrets_and_configs_are_mounted_read_only() {
     let owner = Owner { cluster: ClusterId(6), node: NodeId(7) };
     let task = task(json!({"ContainerSpec": {"Image": "a"}}), Vec::new());
-    let placed = Placed { host: "/run/shoal/x".into(), path: "/run/secrets/key".into() };
+    let placed = PlacedFile { host: "/run/shoal/x".into(), path: "/run/secrets/key".into() };
     let body = serde_json::to_value(request(owner, &task, &[placed]).unwrap()).unwrap();
     assert_eq!(
         body["HostConfig"]["Mounts"],
@@ -181,9 +181,9 @@ fn secrets_and_configs_are_mounted_read_only() {
 }
 
 #[test]
-fn only_reservations_that_an_engine_takes_reach_it() {
+fn reservations_that_the_engine_rejects_are_omitted() {
     const MIB: i64 = 1024 * 1024;
-    for (reserved, limit, told) in [
+    for (reserved, limit, expected) in [
         (5 * MIB, 0, None),
         (6 * MIB, 0, Some(6 * MIB)),
         (64 * MIB, 32 * MIB, None),
@@ -193,19 +193,23 @@ fn only_reservations_that_an_engine_takes_reach_it() {
             json!({"Reservations": {"MemoryBytes": reserved}, "Limits": {"MemoryBytes": limit}});
         let template = json!({"ContainerSpec": {"Image": "a"}, "Resources": resources});
         let body = body(template, Vec::new());
-        assert_eq!(body["HostConfig"]["MemoryReservation"].as_i64(), told, "{reserved} {limit}");
+        assert_eq!(
+            body["HostConfig"]["MemoryReservation"].as_i64(),
+            expected,
+            "{reserved} {limit}"
+        );
     }
 }
 
 #[test]
-fn who_mounts_the_engines_socket_gets_the_one_that_is_offered() {
+fn engine_socket_mounts_are_redirected_to_the_api_socket() {
     let owner = Owner { cluster: ClusterId(6), node: NodeId(7) };
     let mount = |source: &str| json!({"Type": "bind", "Source": source, "Target": source});
     let sources = ["/var/run/docker.sock", "/run/docker.sock", "/srv/engine.sock", "/var/run"];
     let mounts: Vec<Value> = sources.iter().map(|source| mount(source)).collect();
     let template = json!({"ContainerSpec": {"Image": "panel", "Mounts": mounts}});
     let mut body = request(owner, &task(template, Vec::new()), &[]).unwrap();
-    offer(&mut body, Path::new("/srv/engine.sock"), Path::new("/run/shoal/docker.sock"));
+    redirect_socket(&mut body, Path::new("/srv/engine.sock"), Path::new("/run/shoal/docker.sock"));
     let got: Vec<String> =
         body.host_config.unwrap().mounts.unwrap().into_iter().filter_map(|m| m.source).collect();
     let api = "/run/shoal/docker.sock";

@@ -1,0 +1,85 @@
+//! Admission after the cluster token has been rotated.
+//!
+//! The root secret, from which the cluster's keys are derived, never changes. Members keep it, and former members or
+//! outsiders may have it too. Rotation therefore adds a second secret, whose text form becomes the join token. New
+//! hosts exchange it for the root secret at any member, as with a [ticket](crate::trust::ticket). A peer is admitted if
+//! the records list it as a member, or if its hello proves knowledge of the rotation secret. A new host is thus
+//! admitted before its record has propagated, and a member that was offline during the rotation can still connect.
+
+use std::collections::BTreeSet;
+use std::fmt;
+
+use membership::id::NodeId;
+use ring::hmac;
+use ring::rand::{SecureRandom, SystemRandom};
+
+use crate::trust::token::{SECRET_BYTES, TokenFileError};
+
+/// The length of the proof in a hello.
+pub(crate) const PROOF_BYTES: usize = 32;
+
+/// The secret introduced by a token rotation. Redacted in `Debug` output.
+#[derive(Clone, PartialEq, Eq)]
+pub struct RotationSecret([u8; SECRET_BYTES]);
+
+impl fmt::Debug for RotationSecret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("RotationSecret(hidden)")
+    }
+}
+
+impl RotationSecret {
+    /// # Errors
+    /// [`TokenFileError::Randomness`].
+    pub fn generate() -> Result<Self, TokenFileError> {
+        let mut secret = [0; SECRET_BYTES];
+        SystemRandom::new().fill(&mut secret).map_err(|_| TokenFileError::Randomness)?;
+        Ok(Self(secret))
+    }
+
+    /// Parses the output of [`Self::bytes`].
+    pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
+        bytes.try_into().ok().map(Self)
+    }
+
+    pub fn bytes(&self) -> &[u8; SECRET_BYTES] {
+        &self.0
+    }
+
+    /// Computes a proof that `node` knows the secret, bound to this connection.
+    fn proof(&self, quic: &quinn::Connection, node: NodeId) -> Option<hmac::Tag> {
+        let mut binding = [0; 32];
+        quic.export_keying_material(&mut binding, b"shoal entry", b"").ok()?;
+        let key = hmac::Key::new(hmac::HMAC_SHA256, &self.0);
+        Some(hmac::sign(&key, &[&binding[..], &node.0.to_be_bytes()].concat()))
+    }
+
+    pub(crate) fn prove(
+        &self,
+        quic: &quinn::Connection,
+        node: NodeId,
+    ) -> Option<[u8; PROOF_BYTES]> {
+        self.proof(quic, node)?.as_ref().try_into().ok()
+    }
+
+    pub(crate) fn verify_proof(
+        &self,
+        quic: &quinn::Connection,
+        node: NodeId,
+        proof: &[u8],
+    ) -> bool {
+        let expected = self.proof(quic, node);
+        // Compare in constant time.
+        expected.is_some_and(|expected| {
+            let both = expected.as_ref().iter().zip(proof);
+            proof.len() == PROOF_BYTES && both.fold(0, |diff, (a, b)| diff | (a ^ b)) == 0
+        })
+    }
+}
+
+/// The current rotation secret, and the members that are admitted without it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TokenRotation {
+    pub secret: RotationSecret,
+    pub members: BTreeSet<NodeId>,
+}

@@ -1,0 +1,59 @@
+//! The probe schedule: round-robin while all members respond, and all at once when one does not.
+//!
+//! An idle node sends two probes per round regardless of how many members it observes, so a cluster of thirty costs
+//! each node as much as a cluster of three. Together, a member's observers still probe it twice per round. The first to
+//! miss a response requests indirect probes from all the others, which wakes them, so a crash is detected about as fast
+//! as without idling. An observer that misses this request notices by itself within [`MAX_PROBE_GAP`] rounds.
+
+use super::Timing;
+use super::edge::EdgeHistory;
+use crate::id::NodeId;
+
+/// Probes per round on an idle node.
+const IDLE_PROBES: usize = 2;
+/// Every member is probed at least once in this many rounds.
+const MAX_PROBE_GAP: usize = 5;
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct ProbeSchedule {
+    round: u64,
+    /// The last round in which all members are probed.
+    awake_until: u64,
+}
+
+impl ProbeSchedule {
+    pub(super) fn begin_round(&mut self) {
+        self.round += 1;
+    }
+
+    /// Switches to probing all members after a sign of trouble. Returns whether some were being skipped.
+    pub(super) fn wake(&mut self, observed: usize, timing: &Timing) -> bool {
+        let was_idle = self.is_idle() && observed > IDLE_PROBES;
+        self.awake_until = self.round + u64::from(timing.window);
+        was_idle
+    }
+
+    fn is_idle(&self) -> bool {
+        self.round > self.awake_until
+    }
+
+    /// Returns whether the `nth` member that `me` observes is probed in this round.
+    pub(super) fn is_due(
+        &self,
+        me: NodeId,
+        edge: &EdgeHistory,
+        nth: usize,
+        observed: usize,
+        timing: &Timing,
+    ) -> bool {
+        let every = if edge.is_silent() {
+            timing.down_probe_every.max(1)
+        } else if self.is_idle() && edge.is_healthy(timing) {
+            observed.div_ceil(IDLE_PROBES).min(MAX_PROBE_GAP) as u64
+        } else {
+            1
+        };
+        // Offset by the node's id, so that nodes that started together do not probe the same member simultaneously.
+        (u64::from(me.0 as u32) + self.round + nth as u64).is_multiple_of(every)
+    }
+}

@@ -1,0 +1,101 @@
+//! Updates a detector from its own edges, its self-suspicion and the aggregated verdicts.
+
+use super::edge::EdgeHistory;
+use super::report::{Edge, EdgeReport, MAX_REPORTED_EDGES};
+use super::{Detector, ReportAggregator, Verdict};
+use crate::id::NodeId;
+use crate::time::Instant;
+
+/// A node that is repeatedly declared down refutes at intervals of up to 2^5 times
+/// [`super::Timing::self_suspect_hold`].
+const MAX_REFUTE_DOUBLINGS: usize = 5;
+
+/// Probe rounds for which a node keeps reporting a removed member as down. By then, every reachable node knows of the
+/// removal.
+const REMOVAL_LINGER_ROUNDS: u64 = 40;
+
+impl Detector {
+    /// Updates the probe targets, self-suspicion and the published report after edges may have changed.
+    pub(super) fn update(&mut self, aggregator: &mut ReportAggregator, now: Instant) {
+        self.needs_tick = true;
+        self.apply_verdicts(aggregator, now);
+        let (mut failing, mut others) = (0, 0);
+        for id in &self.assigned {
+            if aggregator.verdicts.get(id) != Some(&Verdict::Down) {
+                others += 1;
+                failing += usize::from(self.observed.get(id).is_some_and(EdgeHistory::is_failing));
+            }
+        }
+        self.suspicion.observe(failing, others, now, &self.timing);
+        self.publish(aggregator, now);
+    }
+
+    /// Updates the published report. New accusations are withheld while this node suspects itself.
+    fn publish(&mut self, aggregator: &mut ReportAggregator, now: Instant) {
+        let suspended = self.is_failover_suspended(now);
+        let accusations = self.observed.iter().filter_map(|(id, edge)| {
+            let withheld = suspended && !self.published.edges.contains_key(id);
+            let state = edge.state().filter(|_| !withheld)?;
+            Some((*id, Edge { incarnation: edge.incarnation, state }))
+        });
+        let until = now + self.timing.probe_interval * REMOVAL_LINGER_ROUNDS;
+        self.removed.retain(|_, (_, expires)| now < *expires.get_or_insert(until));
+        let removed = self.removed.iter().map(|(id, (edge, _))| (*id, *edge));
+        let accusations = accusations.chain(removed).take(MAX_REPORTED_EDGES);
+        let report = EdgeReport { edges: accusations.collect() };
+        if report != self.published {
+            self.published = report;
+            self.is_report_new = true;
+            aggregator.set_local_report(self.me, &self.published);
+        }
+    }
+
+    /// Selects the members to probe: assigned ones, witnesses, and any whose edge is still down, since no other node
+    /// may be left to notice their recovery.
+    pub(super) fn update_targets(&mut self, aggregator: &ReportAggregator) {
+        let is_required =
+            |id: &NodeId| self.assigned.contains(id) || self.stand_in_targets.contains(id);
+        self.observed.retain(|id, edge| is_required(id) || edge.is_down());
+        for id in self.assigned.union(&self.stand_in_targets) {
+            if let Some(incarnation) = aggregator.members.get(id) {
+                let is_stand_in = !self.assigned.contains(id);
+                self.observed
+                    .entry(*id)
+                    .or_insert_with(|| EdgeHistory::new(*incarnation, is_stand_in))
+                    .set_stand_in(is_stand_in);
+            }
+        }
+    }
+
+    /// Applies the verdicts to this node: whether it is declared down, and which witnesses it must probe.
+    fn apply_verdicts(&mut self, aggregator: &mut ReportAggregator, now: Instant) {
+        aggregator.judge(now);
+        if self.applied_versions.1 != aggregator.evaluations {
+            self.applied_versions.1 = aggregator.evaluations;
+            self.is_declared_down = aggregator.declared_down.contains(&self.me);
+            let checks = aggregator.stand_in_targets.get(&self.me).cloned().unwrap_or_default();
+            if checks != self.stand_in_targets {
+                self.stand_in_targets = checks;
+                self.update_targets(aggregator);
+            }
+        }
+        // The refutation backoff may have expired.
+        self.consider_refuting(now);
+    }
+
+    /// Requests a refutation if this node is declared down: immediately the first time, then with exponential backoff.
+    /// A node that reaches few peers does not refute, since it would only flap.
+    fn consider_refuting(&mut self, now: Instant) {
+        if !self.is_declared_down {
+            self.refute = false;
+        } else if !self.refute && !self.suspicion.is_isolated() {
+            let recent = super::recent_flaps(&self.refuted, &self.timing, now);
+            let last = self.refuted.back();
+            let backoff = self.timing.self_suspect_hold * (1 << recent.min(MAX_REFUTE_DOUBLINGS));
+            if recent == 0 || last.is_none_or(|last| now >= *last + backoff) {
+                self.refute = true;
+                super::record_flap(&mut self.refuted, now);
+            }
+        }
+    }
+}

@@ -1,0 +1,159 @@
+//! Freezable cgroups, in v1 (`freezer.state`) and v2 (`cgroup.freeze`).
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+/// The standard cgroup mount point.
+pub(crate) const CGROUP_ROOT: &str = "/sys/fs/cgroup";
+
+/// A cgroup that supports freezing.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Cgroup {
+    dir: PathBuf,
+    is_version_1: bool,
+}
+
+impl Cgroup {
+    /// Returns `None` if the cgroup does not exist or cannot be frozen.
+    pub(crate) fn at(dir: &Path) -> Option<Self> {
+        let is_version_1 = dir.join("freezer.state").exists();
+        (is_version_1 || dir.join("cgroup.freeze").exists())
+            .then(|| Self { dir: dir.into(), is_version_1 })
+    }
+
+    pub(crate) fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    fn write_control(&self, file: &str, value: &str) -> io::Result<()> {
+        // Opened without `create`, so that a missing control file is not created as a regular file.
+        let mut file = std::fs::OpenOptions::new().write(true).open(self.dir.join(file))?;
+        io::Write::write_all(&mut file, value.as_bytes())
+    }
+
+    /// Requests a freeze, which takes effect asynchronously.
+    pub(crate) fn freeze(&self) -> io::Result<()> {
+        if self.is_version_1 {
+            self.write_control("freezer.state", "FROZEN")
+        } else {
+            self.write_control("cgroup.freeze", "1")
+        }
+    }
+
+    pub(crate) fn thaw(&self) -> io::Result<()> {
+        if self.is_version_1 {
+            self.write_control("freezer.state", "THAWED")
+        } else {
+            self.write_control("cgroup.freeze", "0")
+        }
+    }
+
+    /// Whether all processes in the cgroup are frozen.
+    pub(crate) fn is_frozen(&self) -> io::Result<bool> {
+        let read = |file: &str| std::fs::read_to_string(self.dir.join(file));
+        if self.is_version_1 {
+            return Ok(read("freezer.state")?.trim() == "FROZEN");
+        }
+        Ok(read("cgroup.events")?.lines().any(|line| line == "frozen 1"))
+    }
+
+    /// Whether a freeze has been requested for this cgroup, for example by `docker pause`.
+    pub(crate) fn is_freeze_requested(&self) -> io::Result<bool> {
+        let file = if self.is_version_1 { "freezer.self_freezing" } else { "cgroup.freeze" };
+        Ok(std::fs::read_to_string(self.dir.join(file))?.trim() == "1")
+    }
+}
+
+/// Returns the freezer directory of the container whose init process is `pid`, or `None` if the process is gone or in
+/// the root cgroup.
+pub fn cgroup_of(pid: u32) -> Option<PathBuf> {
+    let read = |process: &str| std::fs::read_to_string(format!("/proc/{process}/cgroup")).ok();
+    let dirs = candidate_dirs(&read(&pid.to_string())?, &read("self")?);
+    dirs.into_iter().find(|dir| Cgroup::at(dir).is_some())
+}
+
+/// Truncates a cgroup path after the first component that `is_container` accepts. systemd and Docker-in-Docker move a
+/// container's init process into a child cgroup, which holds only part of the container.
+pub fn container_group(path: &str, mut is_container: impl FnMut(&str) -> bool) -> &str {
+    let mut end = 0;
+    for part in path.split('/') {
+        end += part.len();
+        if is_container(part) {
+            return &path[..end];
+        }
+        end += 1;
+    }
+    path
+}
+
+/// The id in a component like `ID` or `docker-ID.scope`.
+pub(crate) fn container_id(part: &str) -> Option<&str> {
+    let id = part.trim_end_matches(".scope").rsplit('-').next()?;
+    (id.len() == 64 && id.bytes().all(|byte| byte.is_ascii_hexdigit())).then_some(id)
+}
+
+/// Returns the candidate cgroup directories for the contents of `/proc/PID/cgroup`. On hybrid hosts, v1 comes first.
+///
+/// `own` is the same file for this process. A host may itself be a container, whose cgroup must never be frozen.
+fn candidate_dirs(groups: &str, own: &str) -> Vec<PathBuf> {
+    let (mut first, mut second) = (Vec::new(), Vec::new());
+    for line in groups.lines() {
+        let mut parts = line.splitn(3, ':');
+        let (Some(_), Some(controllers), Some(path)) = (parts.next(), parts.next(), parts.next())
+        else {
+            continue;
+        };
+        let path = path.trim_start_matches('/');
+        // Never select the root cgroup, or a path outside the visible hierarchy.
+        if path.is_empty() || path.split('/').any(|part| part == "..") {
+            continue;
+        }
+        let path =
+            container_group(path, |part| container_id(part).is_some_and(|id| !own.contains(id)));
+        if controllers.split(',').any(|name| name == "freezer") {
+            first.push(Path::new(CGROUP_ROOT).join("freezer").join(path));
+        } else if controllers.is_empty() {
+            second.push(Path::new(CGROUP_ROOT).join(path));
+            second.push(Path::new(CGROUP_ROOT).join("unified").join(path));
+        }
+    }
+    first.extend(second);
+    first
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cgroup_is_found_in_v1_v2_and_hybrid_layouts() {
+        let both = "9:cpu,cpuacct:/docker/1a\n6:freezer:/docker/1a\n0::/system.slice/x\n";
+        assert_eq!(candidate_dirs(both, "")[0], Path::new("/sys/fs/cgroup/freezer/docker/1a"));
+        let second = "0::/system.slice/docker-1a.scope\n";
+        assert_eq!(
+            candidate_dirs(second, "")[0],
+            Path::new("/sys/fs/cgroup/system.slice/docker-1a.scope")
+        );
+        for none in ["", "6:freezer:/\n0::/\n", "0::/../../other\n", "nonsense", "0::"] {
+            assert_eq!(candidate_dirs(none, ""), Vec::<PathBuf>::new(), "{none:?}");
+        }
+    }
+
+    #[test]
+    fn the_whole_container_is_frozen_and_nothing_above_it() {
+        let [host, task, nested] = ["a", "b", "c"].map(|digit| digit.repeat(64));
+        let group =
+            |path: String, own: &str| candidate_dirs(&format!("0::{path}\n"), own).remove(0);
+        let scope = format!("system.slice/docker-{task}.scope");
+        assert_eq!(group(format!("/{scope}/init.scope"), ""), Path::new(CGROUP_ROOT).join(&scope));
+        assert_eq!(
+            group(format!("/{scope}/docker/{nested}"), ""),
+            Path::new(CGROUP_ROOT).join(&scope)
+        );
+        let own = format!("0::/docker/{host}/system.slice/shoal.service\n");
+        assert_eq!(
+            group(format!("/docker/{host}/docker/{task}/init"), &own),
+            Path::new(CGROUP_ROOT).join(format!("docker/{host}/docker/{task}"))
+        );
+    }
+}

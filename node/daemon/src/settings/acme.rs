@@ -1,0 +1,57 @@
+//! The ACME settings, which are validated together.
+
+use std::net::SocketAddr;
+
+use super::layers::Layers;
+use super::{MAX_LABEL_BYTES, SettingsError, parse};
+use crate::acme::{AcmeSettings, KNOWN_DIRECTORIES};
+
+/// Parses the ACME settings; `None` if ACME is disabled. `http` is this node's HTTP listen address.
+pub(super) fn parse_acme(
+    layers: &Layers,
+    http: Option<SocketAddr>,
+) -> Result<Option<AcmeSettings>, SettingsError> {
+    const VALID: &str =
+        "letsencrypt, letsencrypt-staging, or the https:// address of an ACME directory";
+    let agreed = parse::boolean("acme_agree", layers.scalar("acme_agree"), false)?;
+    let Some((text, from)) = layers.scalar("acme") else { return Ok(None) };
+    let known = KNOWN_DIRECTORIES.iter().find(|(name, _)| *name == text);
+    let directory = known.map_or(text.clone(), |(_, directory)| (*directory).to_owned());
+    let address = directory.parse::<hyper::Uri>().ok();
+    let secure = address.is_some_and(|uri| uri.scheme_str() == Some("https"));
+    if !secure || directory.len() > MAX_LABEL_BYTES {
+        return Err(parse::invalid(
+            "acme",
+            text,
+            from,
+            "it is not a known CA or a valid directory URL",
+            VALID,
+        ));
+    }
+    let missing =
+        |setting, why: String, flag, env| Err(SettingsError::Missing { setting, why, flag, env });
+    if !agreed {
+        let why =
+            format!("{directory} links to terms of service: read them and confirm that you agree");
+        return missing("acme_agree", why, "--acme-agree", "SHOAL_ACME_AGREE");
+    }
+    if http.is_none() {
+        let why = "the CA validates domain names over HTTP on port 80".to_owned();
+        return missing("http", why, "--http", "SHOAL_HTTP");
+    }
+    let mail = match layers.scalar("acme_mail") {
+        Some((mail, from)) if !mail.contains('@') || mail.contains(char::is_whitespace) => {
+            let valid = "an address such as 'ops@example.org'";
+            return Err(parse::invalid(
+                "acme_mail",
+                mail,
+                from,
+                "it is not an email address",
+                valid,
+            ));
+        }
+        mail => mail.map(|(mail, _)| mail),
+    };
+    let ca = layers.scalar("acme_ca").map(|ca| parse::dir("acme_ca", Some(ca))).transpose()?;
+    Ok(Some(AcmeSettings { directory, mail, ca }))
+}

@@ -1,0 +1,238 @@
+//! Writer terms: the writer of a replicated volume and the members that hold copies of it.
+//!
+//! A term is one node's period as the writer. Its record is on two disks before a task writes to the volume. Every node
+//! therefore knows where the newest data is, even after a cluster-wide power loss, and no slot is claimed by a host
+//! whose data is missing or stale.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use membership::id::NodeId;
+use membership::record::{AUTOMATIC, Digest, Key, Kind};
+use membership::registers::Registers;
+use membership::time::Wall;
+use serde::{Deserialize, Serialize};
+
+use crate::io::volumes::{History, Origin};
+
+/// The record of a writer term. It shares `Kind::Volume` with shared volume definitions and conflict copies.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WriterTerm {
+    pub v: u16,
+    pub volume: String,
+    pub writer: NodeId,
+    /// The epoch of the slot claim under which the volume is written.
+    pub epoch: u64,
+    pub since_ms: u64,
+    /// The hosts assigned to keep a standby copy.
+    pub copies: BTreeSet<NodeId>,
+    /// The standbys that have all writes of this term, except for the last few seconds.
+    #[serde(rename = "whole")]
+    pub in_sync: BTreeSet<NodeId>,
+    /// The writes of other terms that are missing from this history, by epoch.
+    #[serde(rename = "lacks", default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub gaps: BTreeMap<u64, HistoryGap>,
+    /// The epochs of the latest terms known when this term began, including its own. 0 precedes the first term. Empty
+    /// if an older release wrote the record.
+    #[serde(rename = "knows", default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub known_epochs: BTreeSet<u64>,
+    /// The sorted names of the volumes that are replicated together with this one, including it. Empty for a single volume.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub group: Vec<String>,
+    /// An operator has removed the volume, with all its copies.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub removed: bool,
+}
+
+/// A gap in a volume's history: the writes of a term after round `after` did not reach later writers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HistoryGap {
+    /// The writer of that term, which keeps the missing writes.
+    pub writer: NodeId,
+    /// `u64::MAX`: the next term continued on the same disk.
+    pub after: u64,
+}
+
+/// Maximum number of gaps, and of known epochs, in a record.
+const MAX_HISTORY: usize = 16;
+
+impl WriterTerm {
+    /// The record of `writer`'s term `epoch`: `before` itself if it is that term already, or else a new one that follows it.
+    pub(crate) fn begin(
+        before: Option<&Self>,
+        volume: &str,
+        writer: NodeId,
+        epoch: u64,
+        wall: Wall,
+    ) -> Self {
+        if let Some(same) = before.filter(|it| (it.writer, it.epoch) == (writer, epoch)) {
+            return same.clone();
+        }
+        let mut term = Self {
+            v: 1,
+            volume: volume.to_owned(),
+            writer,
+            epoch,
+            since_ms: wall.0,
+            copies: before.map(|it| &it.copies | &it.in_sync).unwrap_or_default(),
+            in_sync: before.map(|it| it.in_sync.clone()).unwrap_or_default(),
+            gaps: before.map(|it| it.gaps.clone()).unwrap_or_default(),
+            known_epochs: Self::known_after(before, epoch),
+            group: before.map(|it| it.group.clone()).unwrap_or_default(),
+            removed: false,
+        };
+        term.gaps.remove(&epoch);
+        term.copies.remove(&writer);
+        term.in_sync.remove(&writer);
+        term
+    }
+
+    /// Records which earlier data this term starts from. A host that has more keeps it as a conflict copy.
+    pub(crate) fn continue_from(&mut self, before: Option<&Self>, origin: Origin) {
+        let writer = before.map(|it| it.writer).or(origin.source).unwrap_or(self.writer);
+        let base = origin.base.unwrap_or_default();
+        let skipped: Vec<u64> = self
+            .known_epochs
+            .iter()
+            .copied()
+            .filter(|it| *it > base.epoch && *it != self.epoch)
+            .collect();
+        for epoch in skipped {
+            let writer = self.gaps.get(&epoch).map_or(writer, |gap| gap.writer);
+            self.record_gap(epoch, HistoryGap { writer, after: 0 });
+        }
+        if let Some(base) = origin.base.filter(|base| base.epoch != self.epoch) {
+            self.record_gap(base.epoch, HistoryGap { writer, after: base.round });
+        }
+        self.copies.extend(origin.source);
+        self.in_sync.extend(origin.source);
+        if origin.replaced {
+            // The previous writer stays a standby, so that the data can reach a host that the service may run on.
+            self.copies.extend(Some(writer).filter(|writer| *writer != self.writer));
+            self.in_sync.clear();
+        }
+    }
+
+    /// No standby is in sync with a group that has grown.
+    pub(crate) fn set_group(&mut self, volumes: &[String]) {
+        if volumes.iter().any(|volume| *volume != self.volume && !self.group.contains(volume)) {
+            self.in_sync.clear();
+        }
+        self.group = if volumes.len() > 1 { volumes.to_vec() } else { Vec::new() };
+    }
+
+    /// The records of this volume's group that agree with this one, sorted by name. They disagree while volumes join or leave.
+    pub(crate) fn group_records(&self, registers: &Registers) -> Vec<Self> {
+        if !self.group.contains(&self.volume) {
+            return vec![self.clone()];
+        }
+        let records = self.group.iter().filter_map(|volume| Self::read(registers, volume));
+        let key = (self.writer, self.epoch, &self.group);
+        records.filter(|other| (other.writer, other.epoch, &other.group) == key).collect()
+    }
+
+    /// The standbys that are in sync for all of these volumes.
+    pub(crate) fn in_sync_for_all(group: &[Self]) -> BTreeSet<NodeId> {
+        let all = group.iter().map(|term| term.in_sync.clone());
+        all.reduce(|one, other| &one & &other).unwrap_or_default()
+    }
+
+    pub(crate) fn history(&self) -> History {
+        let last_rounds = self.gaps.iter().map(|(epoch, gap)| (*epoch, gap.after)).collect();
+        History { last_rounds, epochs: self.known_epochs.clone() }
+    }
+
+    pub(crate) fn record_gap(&mut self, epoch: u64, gap: HistoryGap) {
+        self.gaps.insert(epoch, gap);
+        while self.gaps.len() > MAX_HISTORY {
+            self.gaps.pop_first();
+        }
+    }
+
+    /// Returns the known epochs of a term that follows `current`.
+    pub(crate) fn known_after(current: Option<&Self>, epoch: u64) -> BTreeSet<u64> {
+        let mut known = current.map(|term| term.known_epochs.clone()).unwrap_or_default();
+        known.extend([current.map_or(0, |term| term.epoch), epoch]);
+        known.into_iter().rev().take(MAX_HISTORY).collect()
+    }
+
+    pub(crate) fn key(volume: &str) -> Key {
+        Key { kind: Kind::Volume, id: Digest::of_bytes(format!("tenure {volume}").as_bytes()).0 }
+    }
+
+    pub(crate) fn read(registers: &Registers, volume: &str) -> Option<Self> {
+        Self::by_id(registers, Self::key(volume).id)
+    }
+
+    /// Reads a term by the id of its register key.
+    pub(crate) fn by_id(registers: &Registers, id: u128) -> Option<Self> {
+        let body = registers.get(&Key { kind: Kind::Volume, id })?.body.as_deref()?;
+        serde_json::from_slice::<Self>(body).ok().filter(|term| !term.removed)
+    }
+
+    /// Returns all terms, including those of removed volumes.
+    pub(crate) fn all(registers: &Registers) -> impl Iterator<Item = Self> + '_ {
+        let records = registers.live(Kind::Volume).filter_map(|(_, record)| record.body.as_deref());
+        records.filter_map(|body| serde_json::from_slice(body).ok())
+    }
+
+    /// Returns the stored form. Of two concurrent terms the later one wins, without a conflict record. The other term's
+    /// host keeps its writes and reports them.
+    pub(crate) fn stored(&self) -> Vec<u8> {
+        let mut bytes = serde_json::to_vec(self).unwrap_or_default();
+        bytes.push(AUTOMATIC);
+        bytes
+    }
+
+    /// Whether `node` has the data, except possibly for the last few seconds.
+    pub(crate) fn has_data_on(&self, node: NodeId) -> bool {
+        self.writer == node || self.in_sync.contains(&node)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::desired::conflict_copies::ConflictCopyRecord;
+    use crate::desired::volumes;
+
+    #[test]
+    fn volume_record_types_are_not_confused() {
+        let term = WriterTerm {
+            v: 1,
+            volume: "db".to_owned(),
+            writer: NodeId(1),
+            epoch: 7,
+            since_ms: 9,
+            copies: [NodeId(u128::MAX)].into(),
+            in_sync: BTreeSet::new(),
+            gaps: [(5, HistoryGap { writer: NodeId(2), after: 3 })].into(),
+            known_epochs: [0, 7].into(),
+            group: vec!["db".to_owned(), "logs".to_owned()],
+            removed: false,
+        };
+        let stored = term.stored();
+        assert_eq!(serde_json::from_slice::<WriterTerm>(&stored).unwrap(), term);
+        assert!(serde_json::from_slice::<volumes::SharedVolumeBody>(&stored).is_err());
+        assert!(serde_json::from_slice::<ConflictCopyRecord>(&stored).is_err());
+        let shared = volumes::SharedVolumeBody { v: 1, spec: serde_json::json!({ "Name": "a" }) };
+        assert!(
+            serde_json::from_slice::<WriterTerm>(&serde_json::to_vec(&shared).unwrap()).is_err()
+        );
+        assert!(term.has_data_on(NodeId(1)) && !term.has_data_on(NodeId(u128::MAX)));
+    }
+
+    #[test]
+    fn term_remembers_the_latest_preceding_epochs() {
+        let released = r#"{"v":1,"volume":"db","writer":WRITER,"epoch":10,"since_ms":9,"copies":[],"whole":[]}"#;
+        let released = released.replace("WRITER", &serde_json::to_string(&NodeId(1)).unwrap());
+        let old: WriterTerm = serde_json::from_str(&released).unwrap();
+        let next = |term: WriterTerm, epoch| WriterTerm {
+            epoch,
+            known_epochs: WriterTerm::known_after(Some(&term), epoch),
+            ..term
+        };
+        assert_eq!(next(old.clone(), 20).known_epochs, [10, 20].into());
+        assert_eq!((100..120).fold(old, next).known_epochs, (104..120).collect());
+        assert_eq!(WriterTerm::known_after(None, 10), [0, 10].into());
+    }
+}

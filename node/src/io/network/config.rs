@@ -1,0 +1,175 @@
+//! The desired network config of one host.
+//!
+//! The config is always complete, never a delta. The driver compares it with the kernel's state and repairs any
+//! difference, so a deleted bridge and a new network are handled alike. It contains only the networks on which this
+//! host has, or is about to have, containers.
+
+use membership::wire::Versioned;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr};
+
+use membership::id::{NetworkId, NodeId, ServiceId, TaskId};
+
+use crate::spec::proxy_protocol::ProxyProtocol;
+use crate::spec::routes::Route;
+use crate::spec::routes::middleware::Middleware;
+
+/// An IPv4 subnet, aligned to its size.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Subnet {
+    pub first: Ipv4Addr,
+    /// Prefix length, 0 to 32.
+    pub prefix: u8,
+}
+
+/// The complete input of this host's network driver and DNS server.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct DesiredNetworkConfig {
+    pub networks: BTreeMap<NetworkId, Network>,
+    /// The network that carries published ports and HTTP routes, if this host has it.
+    pub ingress_network: Option<NetworkId>,
+    /// Ports that are published on every node, whether it runs a replica or not.
+    pub ingress: Vec<Ingress>,
+    /// HTTP routes, which every node serves.
+    pub routes: Vec<ServiceRoute>,
+    /// Standalone containers on this host's networks, with one entry per container and network.
+    pub standalone: Vec<StandaloneEndpoint>,
+}
+
+/// One network, as this host sees it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Network {
+    pub name: String,
+    pub subnet: Subnet,
+    /// The 24-bit VXLAN network identifier, the same on all hosts.
+    pub vni: u32,
+    /// Whether containers are denied access to anything outside the network.
+    pub internal: bool,
+    /// Whether traffic between hosts is encrypted.
+    pub encrypted: bool,
+    /// Whether the operator explicitly disabled encryption.
+    pub encryption_disabled: bool,
+    /// The requested MTU. If `None`, it is derived from the path MTU between the hosts.
+    pub mtu: Option<u32>,
+    /// The part of the subnet reserved for virtual IPs. Every host treats it as local and forwards its traffic. No
+    /// container has an address in it.
+    pub virtual_range: Subnet,
+    /// This host's address on the network, which is its containers' gateway.
+    pub gateway: Ipv4Addr,
+    /// The range from which this host's engine assigns addresses to standalone containers.
+    pub standalone_range: Subnet,
+    /// The other hosts that may have containers on the network. Hosts considered down are included, because a verdict
+    /// may be wrong.
+    pub peers: BTreeMap<NodeId, Peer>,
+    pub services: BTreeMap<ServiceId, AttachedService>,
+}
+
+/// Another host on a network.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Peer {
+    /// The tunnel destination for packets to its containers.
+    pub address: IpAddr,
+    /// Its address on the network, where its DNS server also listens.
+    pub gateway: Option<Ipv4Addr>,
+    /// Its WireGuard endpoint, if its kernel supports WireGuard.
+    pub wireguard: Option<Wireguard>,
+}
+
+/// A service on a network.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct AttachedService {
+    pub name: String,
+    /// The service's DNS aliases on this network.
+    pub aliases: Vec<String>,
+    /// The virtual IP. `None` if the service uses `dnsrr`.
+    pub address: Option<Ipv4Addr>,
+    /// Replicas on live nodes, ordered by slot and node.
+    pub backends: Vec<Backend>,
+    /// New connections go to replicas on this host, as long as one is ready.
+    pub prefer_local: bool,
+    /// Upstream DNS servers for its containers. If empty, the host's are used.
+    pub resolvers: Vec<IpAddr>,
+    /// Its containers are on at least one network that is not internal.
+    pub has_egress: bool,
+}
+
+/// A standalone container on one of its networks.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StandaloneEndpoint {
+    pub network: NetworkId,
+    pub address: Ipv4Addr,
+    /// Its DNS names, starting with the container name.
+    pub names: Vec<String>,
+    /// For a container on this host: its addresses on all networks.
+    pub local_addresses: Vec<Ipv4Addr>,
+    /// For a container on this host: the upstream DNS servers that it queries directly, although this host could
+    /// answer.
+    pub dns_servers: Vec<Ipv4Addr>,
+}
+
+/// One running replica of a service on a network.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Backend {
+    pub address: Ipv4Addr,
+    pub node: NodeId,
+    /// On this host.
+    pub local: bool,
+    pub task: TaskId,
+    /// As containers are named: `web.1`, or `web.<node id>` for a global service.
+    pub slot_name: String,
+    /// The container's hostname, if the service sets one.
+    pub hostname: Option<String>,
+    /// Healthy, or without a health check: new connections may go there.
+    pub ready: bool,
+    /// Whether it is about to stop. Existing connections continue, but it gets no new ones.
+    pub draining: bool,
+}
+
+/// A port that is published on every node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Ingress {
+    pub service: ServiceId,
+    pub protocol: crate::slot::Protocol,
+    /// On the hosts.
+    pub published: u16,
+    /// In the containers.
+    pub target: u16,
+    /// New connections go to replicas on this host, as long as one is ready.
+    pub prefer_local: bool,
+    /// If set, connections start with a PROXY protocol header. shoal then proxies them itself instead of using a kernel
+    /// rule.
+    pub proxy: Option<ProxyProtocol>,
+    /// Whether the service's replicas are also on other networks.
+    pub on_other_networks: bool,
+    /// The replicas, with their addresses on the ingress network.
+    pub backends: Vec<Backend>,
+}
+
+/// An HTTP route to a service.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ServiceRoute {
+    pub service: ServiceId,
+    /// The service's name.
+    pub name: String,
+    pub route: Route,
+    /// The middleware chain, in order. If it cannot be resolved, this is the reason and all requests are rejected.
+    pub middlewares: Result<Vec<Middleware>, String>,
+    /// The replicas, addressed as in [`Ingress`].
+    pub backends: Vec<Backend>,
+}
+
+/// The value of a [`membership::fact::FactKey::Wireguard`] fact: the node's WireGuard endpoint.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Wireguard {
+    /// A Curve25519 key, derived from the node key.
+    pub public_key: [u8; 32],
+    /// UDP.
+    pub port: u16,
+}
+
+impl Versioned for Wireguard {
+    const TAG: u8 = b'w';
+    const VERSION: u8 = 1;
+    const LIMIT: usize = 64;
+}

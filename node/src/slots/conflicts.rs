@@ -1,0 +1,119 @@
+//! Resolves two claims on one slot. The node with the weaker claim releases it: immediately if its task is not ready,
+//! otherwise only once the winner's task is ready.
+
+use std::sync::Arc;
+
+use membership::id::NodeId;
+use membership::time::Instant;
+
+use crate::node::Node;
+use crate::slot::{Claim, Phase, Slot, SlotId};
+use crate::slots::context::Condition::{
+    Forbidden, InInitialSync, MissingDependencies, MustRelease, NoAddress, OthersClaim,
+};
+use crate::slots::context::{ServicePass, SlotContext};
+use crate::slots::step::Step;
+use crate::tasks::edit::SlotEdit;
+use crate::tasks::own_slot::{OwnSlot, Stage};
+use crate::view::occupancy::{serves, strongest};
+
+/// Another live member whose claim beats this node's.
+#[derive(Clone, Debug)]
+pub(super) struct Rival {
+    pub node: NodeId,
+    pub name: String,
+    pub serves: bool,
+    /// Whether its task has completed with a template other than the service's current one.
+    pub ended_outdated: bool,
+    /// If the member was recently down: the time until which its claims may be stale.
+    pub stale_until: Option<Instant>,
+}
+
+pub(super) fn resolve_conflict(cx: &SlotContext, own: &OwnSlot, rival: Option<Rival>) -> Vec<Step> {
+    // A completed job slot takes precedence over any other attempt.
+    if cx.spec.mode.is_job() && own.outcome.is_some() {
+        return Vec::new();
+    }
+    let Some(rival) = rival else {
+        let replacement_done = own.replaces.is_some() && (own.is_ready() || !cx.is(OthersClaim));
+        return Vec::from_iter(replacement_done.then_some(Step::Edit(SlotEdit::ClearReplaces)));
+    };
+    // The rival's claim may predate this node's freeze or the rival's outage. Do not stop a ready task until the claim
+    // has been refreshed.
+    if own.is_ready() && (cx.is(InInitialSync) || rival.stale_until.is_some()) {
+        return Vec::from_iter(rival.stale_until.map(Step::RecheckAt));
+    }
+    // Nothing runs on the rival, and its claim will be the weaker one once it is updated.
+    let is_current = own.run.as_ref().is_some_and(|run| run.task_spec.template == cx.spec.template);
+    if rival.ended_outdated && own.is_ready() && is_current {
+        return Vec::new();
+    }
+    let mut steps = Vec::new();
+    if own.replaces == Some(rival.node)
+        && rival.serves
+        && !is_replacement_obsolete(cx, own, rival.node)
+    {
+        // A missing address counts as a failure: retry later with backoff.
+        let queued = own.run.as_ref().is_some_and(|run| run.stage == Stage::Queued);
+        if own.failures == 0 && !(queued && cx.is(NoAddress)) {
+            return steps;
+        }
+        steps.push(Step::GiveUp { failures: own.failures });
+    }
+    // Back off even if the task was never ready, because two nodes that keep taking the slot from each other may never
+    // get that far.
+    steps.extend([Step::Yield, Step::Release(format!("its slot is owned by {}", rival.name))]);
+    steps
+}
+
+/// Whether a start-first replacement that has not started yet should be abandoned: a dependency is gone, a constraint
+/// now excludes this node, or the other node may keep the slot (for example, its drain was cancelled).
+fn is_replacement_obsolete(cx: &SlotContext, own: &OwnSlot, other: NodeId) -> bool {
+    own.runs().all(|run| run.stage == Stage::Queued)
+        && (cx.any(&[MissingDependencies, Forbidden])
+            || own.evacuates && !cx.is(MustRelease(other)))
+}
+
+impl Node {
+    pub(super) fn resolve_claim_conflicts(&mut self, pass: ServicePass) {
+        for slot_id in self.tasks.slot_ids(pass.service.id) {
+            // A companion stays on whichever host its owner stays on.
+            if pass.service.is_companion_slot(slot_id.slot) && !pass.spec.runs_once() {
+                continue;
+            }
+            let rival = self.better_claim(slot_id).map(|(node, claim)| Rival {
+                node,
+                name: self.node_name(node),
+                serves: serves(&claim),
+                ended_outdated: claim.phase == Phase::Complete
+                    && claim.task.template != pass.spec.template,
+                stale_until: self.peers.stale_until(node, pass.now.at),
+            });
+            self.decide_own(pass, slot_id, |cx, own| resolve_conflict(cx, own, rival));
+        }
+    }
+
+    /// The claims of other live members on a slot.
+    pub(super) fn other_claims(
+        &self,
+        slot_id: SlotId,
+    ) -> impl Iterator<Item = &(NodeId, Arc<Claim>)> {
+        let holders = self.view.claims().on(slot_id).iter();
+        holders.filter(|(node, _)| *node != self.me && self.view.members().holds_claims(*node))
+    }
+
+    /// Returns another live member's claim that beats this node's claim on the slot. This node's claim is taken from
+    /// its current state rather than from the view.
+    pub(crate) fn better_claim(&self, slot_id: SlotId) -> Option<(NodeId, Arc<Claim>)> {
+        let Slot::Index(index) = slot_id.slot else { return None };
+        let others = || self.other_claims(slot_id);
+        others().next()?;
+        let own_claim = self.tasks.slots().get(&slot_id).and_then(|own| own.claim(slot_id.slot));
+        let claims = others().map(|(node, claim)| (*node, claim.as_ref()));
+        let claims = claims.chain(own_claim.as_ref().map(|claim| (self.me, claim)));
+        let writer =
+            self.view.occupancy(slot_id.service).and_then(|occupancy| occupancy.writer(index));
+        let (node, _) = strongest(slot_id.service, index, claims, self.view.cluster(), writer)?;
+        others().find(|(other, _)| *other == node).cloned()
+    }
+}

@@ -1,0 +1,174 @@
+//! The inputs of a decision about one slot.
+//!
+//! A decision is a function from a [`SlotContext`] to [steps](super::step). It has no access to the node and queries
+//! the host and the cluster through [`Condition`]s. These are evaluated lazily, because some require a placement plan
+//! and most decisions return early.
+
+use membership::id::NodeId;
+use membership::member::{MemberState, Resources};
+use membership::time::{Instant, Millis, Now};
+
+use crate::desired::services::Service;
+use crate::node::Node;
+use crate::settings::Settings;
+use crate::slot::SlotId;
+use crate::slots::misplaced::is_forbidden;
+use crate::slots::step::Step;
+use crate::spec::{Partition, ServiceSpec};
+use crate::tasks::own_slot::OwnSlot;
+use crate::view::to_placement::request;
+
+/// Polling interval for a decision that waits for something without a known deadline.
+pub(super) const RECHECK_DELAY: Millis = Millis(200);
+
+/// A predicate about this node, the slot or its service.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Condition {
+    /// This node is in its initial sync.
+    InInitialSync,
+    Leaving,
+    Draining,
+    EngineUnavailable,
+    /// The service requires a majority of the members, and this node cannot reach one.
+    InMinority,
+    /// A constraint excludes this node.
+    Forbidden,
+    /// Placement would not assign a new replica of the service to this node.
+    Ineligible,
+    /// A secret, config or network of the service is unavailable on this node.
+    MissingDependencies,
+    /// No address is left for the queued attempt.
+    NoAddress,
+    /// This node has reached its limit of concurrent start-first replacements.
+    AtReplacementLimit,
+    /// This reservation does not fit next to the running and stopping tasks.
+    NoCapacity(Resources),
+    /// This reservation will not fit even after the stopping tasks are gone.
+    NoCapacityAfterStops(Resources),
+    OthersCouldRun,
+    /// Another live member also claims the slot.
+    OthersClaim,
+    /// The given node may no longer run its replicas of the service.
+    MustRelease(NodeId),
+    /// A pending stop of one of the slot's containers is being re-evaluated.
+    StopUndecided,
+    /// The slot was recovered after a restart, and some node has not reported its claims yet.
+    MayRunElsewhere,
+    /// Other nodes may know of completed slots that this node does not.
+    MayMissCompletions,
+    /// A record that this node had to reject marks the slot as completed.
+    RejectedCompletion,
+    /// The service's rollout permits replacing this slot.
+    Permitted,
+    RollingBack,
+}
+
+pub(super) struct SlotContext<'a> {
+    pub spec: &'a ServiceSpec,
+    pub settings: &'a Settings,
+    pub at: Instant,
+    pub evaluate: &'a dyn Fn(Condition) -> bool,
+}
+
+impl SlotContext<'_> {
+    pub(super) fn is(&self, condition: Condition) -> bool {
+        (self.evaluate)(condition)
+    }
+
+    pub(super) fn any(&self, conditions: &[Condition]) -> bool {
+        conditions.iter().any(|condition| self.is(*condition))
+    }
+
+    pub(super) fn lacks_capacity(&self) -> bool {
+        self.is(Condition::NoCapacity(self.spec.reservation))
+    }
+
+    pub(super) fn recheck_soon(&self) -> Step {
+        Step::RecheckAt(self.at + RECHECK_DELAY)
+    }
+}
+
+/// The reconciliation of one service in one pass.
+#[derive(Clone, Copy)]
+pub(super) struct ServicePass<'a> {
+    pub service: &'a Service,
+    pub spec: &'a ServiceSpec,
+    pub now: Now,
+}
+
+impl Node {
+    /// Runs a decision for a slot and applies its steps. Returns whether there were any.
+    pub(super) fn decide(
+        &mut self,
+        pass: ServicePass,
+        slot_id: SlotId,
+        decision: impl FnOnce(&Self, &SlotContext) -> Vec<Step>,
+    ) -> bool {
+        let evaluate = |condition| self.evaluate_condition(condition, pass, slot_id);
+        let cx = SlotContext {
+            spec: pass.spec,
+            settings: &self.settings,
+            at: pass.now.at,
+            evaluate: &evaluate,
+        };
+        let steps = decision(self, &cx);
+        let any = !steps.is_empty();
+        for step in steps {
+            self.apply_step(step, pass, slot_id);
+        }
+        any
+    }
+
+    /// Like [`Self::decide`], for a slot that this node claims. Does nothing if the claim is gone.
+    pub(super) fn decide_own(
+        &mut self,
+        pass: ServicePass,
+        slot_id: SlotId,
+        decision: impl FnOnce(&SlotContext, &OwnSlot) -> Vec<Step>,
+    ) {
+        self.decide(pass, slot_id, |node, cx| {
+            node.tasks.slots().get(&slot_id).map(|own| decision(cx, own)).unwrap_or_default()
+        });
+    }
+
+    fn evaluate_condition(&self, condition: Condition, pass: ServicePass, slot_id: SlotId) -> bool {
+        let ServicePass { service, spec, now } = pass;
+        let (members, rollout) = (self.view.members(), service.rollout.as_ref());
+        match condition {
+            Condition::InInitialSync => self.peers.in_initial_sync(),
+            Condition::Leaving => self.peers.is_leaving(),
+            Condition::Draining => members.state(self.me) == Some(MemberState::Draining),
+            Condition::EngineUnavailable => !self.tasks.engine_ok(),
+            Condition::InMinority => {
+                spec.partition != Partition::Available && !members.has_majority()
+            }
+            Condition::Forbidden => is_forbidden(&self.view, service, self.me),
+            Condition::Ineligible => {
+                placement::eligible(self.view.cluster(), &request(service.id, spec), self.me)
+                    .is_err()
+            }
+            Condition::MissingDependencies => !self.has_dependencies(service.id),
+            Condition::NoAddress => {
+                self.tasks.run(slot_id).is_some_and(|run| self.has_no_address_for(&run.task_spec))
+            }
+            Condition::AtReplacementLimit => {
+                self.replacements_in_progress() >= self.settings.max_starting
+            }
+            Condition::NoCapacity(reservation) => !self.has_capacity(slot_id, spec, reservation),
+            Condition::NoCapacityAfterStops(reservation) => {
+                !self.has_capacity_after_stops(slot_id, spec, reservation)
+            }
+            Condition::OthersCouldRun => self.others_could_run(slot_id, spec),
+            Condition::OthersClaim => self.other_claims(slot_id).next().is_some(),
+            Condition::MustRelease(node) => self.must_release(service.id, node),
+            Condition::StopUndecided => self.tasks.has_undecided_stop(slot_id),
+            Condition::MayRunElsewhere => self.may_run_elsewhere(slot_id, now),
+            Condition::MayMissCompletions => self.may_miss_completions(now.at),
+            Condition::RejectedCompletion => {
+                self.records.has_rejected_completion(slot_id, spec.template, now.at)
+            }
+            Condition::Permitted => rollout.is_some_and(|r| r.permits(spec.template, slot_id.slot)),
+            Condition::RollingBack => rollout.is_some_and(|r| r.state.is_rollback()),
+        }
+    }
+}

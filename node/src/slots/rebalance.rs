@@ -1,0 +1,209 @@
+//! Rebalancing: an underloaded node, such as one that came back empty, gradually takes replicas from overloaded nodes.
+//!
+//! It runs only after membership has been stable for a while, and only for converged services, so that failover takes
+//! priority.
+//!
+//! A replica with a replicated volume must stop before it starts elsewhere. The target therefore does not take it; its
+//! current host hands it over to a host that has the data. All nodes compute the same next move and make the moves one
+//! at a time.
+
+use std::collections::BTreeMap;
+
+use membership::id::{NodeId, ServiceId};
+use membership::member::MemberState;
+use membership::time::{Instant, Millis, Now};
+use placement::{Holder, next_pull, plan};
+
+use crate::node::Node;
+use crate::slot::{Slot, SlotId};
+use crate::slots::context::Condition::StopUndecided;
+use crate::slots::context::{ServicePass, SlotContext};
+use crate::slots::misplaced::stop_then_release;
+use crate::slots::step::Step;
+use crate::spec::Mode;
+use crate::tasks::edit::SlotEdit;
+use crate::tasks::own_slot::OwnSlot;
+use crate::view::occupancy::Occupancy;
+
+/// Maximum number of slots that one node takes over concurrently for rebalancing.
+const MAX_CONCURRENT_MOVES: usize = 2;
+/// A stateful replica is down while it moves, so it must first have run for this many times the rebalancing delay.
+const MIN_UPTIME_FACTOR: u64 = 4;
+
+/// Stops a slot that is being handed over, and releases it once it has stopped.
+pub(super) fn hand_over(own: &OwnSlot) -> Vec<Step> {
+    if own.handing_over {
+        stop_then_release(own, "hands it over to rebalance the load")
+    } else {
+        Vec::new()
+    }
+}
+
+/// Takes over the replica that placement would move here. Returns no steps if it cannot start yet because running or
+/// stopping tasks use the capacity.
+pub(super) fn pull(cx: &SlotContext, from: NodeId) -> Vec<Step> {
+    if cx.is(StopUndecided) || cx.lacks_capacity() {
+        return Vec::new();
+    }
+    vec![Step::Claim { replaces: Some(from) }, Step::Requeue]
+}
+
+/// Whether a stateful replica may be handed over now. `since` is when it became this node's next move, and `before` is
+/// the number of other nodes' moves that precede it.
+pub(super) fn is_due(
+    own: &OwnSlot,
+    since: Instant,
+    before: u64,
+    quiet: Millis,
+    at: Instant,
+) -> bool {
+    let running = own.run.as_ref().and_then(|run| run.running_since);
+    running.is_some_and(|running| {
+        at >= (running + quiet * MIN_UPTIME_FACTOR).max(since + quiet * before)
+    })
+}
+
+impl Node {
+    pub(super) fn release_handed_over(&mut self, pass: ServicePass) {
+        for slot_id in self.tasks.slot_ids(pass.service.id) {
+            let has_companions = self.has_companions_here(pass.service, slot_id);
+            self.decide_own(pass, slot_id, |cx, own| match hand_over(own) {
+                steps if has_companions && matches!(steps[..], [Step::Release(_)]) => {
+                    vec![cx.recheck_soon()]
+                }
+                steps => steps,
+            });
+        }
+    }
+
+    pub(crate) fn rebalance(&mut self, now: Now) {
+        // Nothing has changed since the last check found nothing to do.
+        if self.slots.balanced_at == Some(self.view.version())
+            && !self.slots.takeovers.has_failures()
+        {
+            return;
+        }
+        let quiet =
+            now.at.since(self.view.member_state_changed_at()) >= self.settings.rebalance_after;
+        // Ignore members that are down: their last report, often "in initial sync", never changes.
+        let all_stable = self
+            .view
+            .members()
+            .iter()
+            .filter(|(_, k)| k.state.holds_claims())
+            .all(|(_, k)| k.state != MemberState::Unstable && !k.in_initial_sync());
+        let below_limit = self.replacements_in_progress() < MAX_CONCURRENT_MOVES;
+        if !quiet
+            || !all_stable
+            || !below_limit
+            || self.peers.in_initial_sync()
+            || self.peers.is_leaving()
+        {
+            return;
+        }
+        let mut pending = self.hand_over_next(now);
+        // The target of the next move may need a standby copy first.
+        let spreading = self.view.next_spreading_move(self.me);
+        self.agenda.mark_dirty(spreading.map(|(slot_id, _)| slot_id.service));
+        let ids: Vec<ServiceId> = self.view.services().ids().collect();
+        for id in ids {
+            let Some(occupancy) = self.view.occupancy(id) else { continue };
+            let desired = &occupancy.desired;
+            let moves = desired.mode == Mode::Replicated && desired.movable && !desired.stop_first;
+            if !moves || desired.rolling || !occupancy.is_converged() {
+                continue;
+            }
+            let holders = self.holders(id, occupancy, now);
+            let next = placement::pull(self.view.cluster(), &desired.request, &holders, self.me);
+            let Some(next) = next.filter(|_| self.has_dependencies(id)) else { continue };
+            let slot_id = SlotId { service: id, slot: Slot::Index(next.slot) };
+            if let Some(service) = self.view.services().get(id).cloned()
+                && let Some(spec) = service.active()
+                && self.decide(ServicePass { service: &service, spec, now }, slot_id, |_, cx| {
+                    pull(cx, next.from)
+                })
+            {
+                return;
+            }
+            // Continue with the other services.
+            pending = true;
+        }
+        if !pending {
+            self.slots.balanced_at = Some(self.view.version());
+        }
+    }
+
+    /// Hands over a stateful replica if that is the cluster's next move. Returns `true` while a move of this node is
+    /// pending.
+    fn hand_over_next(&mut self, now: Now) -> bool {
+        // Without a majority, the target might not be allowed to start it.
+        if !self.view.members().has_majority() {
+            return false;
+        }
+        let mut before = 0;
+        for id in Vec::from_iter(self.view.services().ids()) {
+            let Some(occupancy) = self.view.occupancy(id) else { continue };
+            let desired = &occupancy.desired;
+            // Companions have no volume of their own to place: they move with their owner.
+            if desired.request.volume.is_none() || !desired.movable || desired.rolling {
+                continue;
+            }
+            if !occupancy.is_converged() {
+                // The service may be in the middle of a move.
+                before += 1;
+                continue;
+            }
+            let mut holders = self.holders(id, occupancy, now);
+            let next = next_pull(self.view.cluster(), &desired.request, &holders);
+            let Some((to, pull)) = next else { continue };
+            if pull.from != self.me {
+                before += 1;
+                continue;
+            }
+            let slot_id = SlotId { service: id, slot: Slot::Index(pull.slot) };
+            let since = match self.slots.next_handover {
+                Some((same, since)) if same == slot_id => since,
+                _ => now.at,
+            };
+            self.slots.next_handover = Some((slot_id, since));
+            let quiet = self.settings.rebalance_after;
+            let own = self.tasks.slots().get(&slot_id);
+            if !own.is_some_and(|own| is_due(own, since, before, quiet, now.at)) {
+                return true;
+            }
+            // Check that the released slot would go to the target rather than come back here.
+            let mut cluster = self.view.cluster_for_planning(id);
+            cluster.remove_load(self.me, &desired.request);
+            holders.remove(&pull.slot);
+            let planned = plan(&cluster, &desired.request, &holders, &[pull.slot]);
+            let first_candidate =
+                planned.choices.get(&pull.slot).and_then(|candidates| candidates.first());
+            if first_candidate != Some(&to) {
+                continue;
+            }
+            if !self.prepare_move(slot_id, now) {
+                return true;
+            }
+            self.tasks.edit(slot_id, SlotEdit::HandOver);
+            self.slots.next_handover = None;
+            self.agenda.mark_dirty([id]);
+            return true;
+        }
+        self.slots.next_handover = None;
+        false
+    }
+
+    fn holders(&self, id: ServiceId, occupancy: &Occupancy, now: Now) -> BTreeMap<u32, Holder> {
+        let holders = occupancy.best_holders().filter_map(|(slot, node)| {
+            let Slot::Index(index) = slot else { return None };
+            if occupancy.is_finished(index) {
+                return None;
+            }
+            // Leave a slot that failed on this node where it is; another slot may move instead.
+            let slot_id = SlotId { service: id, slot };
+            let settled = self.slots.takeovers.failures_before(slot_id, now.at).is_none();
+            Some((index, Holder { node, settled }))
+        });
+        holders.collect()
+    }
+}

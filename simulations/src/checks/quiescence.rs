@@ -1,0 +1,76 @@
+//! Quiescence: a converged cluster starts, stops, moves, writes and announces nothing. Only heartbeats and anti-entropy
+//! traffic remain.
+
+use super::{Check, Findings, GroundTruth};
+use crate::observation::{LATE_REPORTS, Observation, VolumeChange};
+use crate::time::{At, Span};
+use crate::volumes::NOTHING;
+use crate::world::format::ShortSlot;
+
+/// How long late reports may keep arriving: ten probes, plus the 30 s between two container listings.
+const LATE_REPORT_WINDOW: Span = Span::secs(45);
+
+#[derive(Debug, Default)]
+pub(super) struct Quiescence {
+    /// A service or the host pool is autoscaled, so scale-down may happen long after convergence.
+    autoscaled: bool,
+}
+
+impl Check for Quiescence {
+    fn observe(
+        &mut self,
+        at: At,
+        observation: &Observation,
+        truth: &GroundTruth,
+        findings: &mut Findings,
+    ) {
+        self.autoscaled |= matches!(
+            observation,
+            Observation::Autoscaling(_) | Observation::HostProvisioned { .. }
+        );
+        let Some(converged) = truth.converged.filter(|_| !self.autoscaled) else { return };
+        match observation {
+            // A slot that failed too often on a node is excluded from it for up to an hour, and rebalanced afterwards.
+            Observation::Start { slot_id, .. } | Observation::Stop { slot_id, .. }
+                if truth.excluded.contains(&slot_id.service) => {}
+            Observation::Start { host, slot_id, .. } => {
+                findings.push(
+                    at,
+                    "silence",
+                    format!("{host} starts {} in a converged cluster", ShortSlot(*slot_id)),
+                );
+            }
+            Observation::Stop { host, slot_id, task, .. }
+                if truth.tasks.get(task).is_some_and(|task| task.running) =>
+            {
+                findings.push(
+                    at,
+                    "silence",
+                    format!("{host} stops {} in a converged cluster", ShortSlot(*slot_id)),
+                );
+            }
+            Observation::Announced { .. } | Observation::Written { .. }
+                if !truth.excluded.is_empty() => {}
+            Observation::Announced { what: LATE_REPORTS, .. }
+                if at.since(converged) < LATE_REPORT_WINDOW => {}
+            Observation::Announced { host, what } => {
+                findings.push(
+                    at,
+                    "silence",
+                    format!("{host} announces {what} in a converged cluster"),
+                );
+            }
+            Observation::Volume { host, volume, what: VolumeChange::Replaced { last } }
+                if *last != NOTHING =>
+            {
+                let text = format!("{volume} is copied to {host} in a converged cluster");
+                findings.push(at, "silence", text);
+            }
+            Observation::Written { host, records } if !records.is_empty() => {
+                let text = format!("{host} writes {:?} in a converged cluster", records[0].name);
+                findings.push(at, "silence", text);
+            }
+            _ => {}
+        }
+    }
+}

@@ -1,0 +1,18 @@
+//! An image that no member has, and an image that a reachable member could have served.
+
+use super::*;
+
+#[test]
+fn an_image_that_a_reachable_member_has_is_found() {
+    let found = |could: Vec<HostIx>| {
+        let mut script = Script::new();
+        script.feed([Observation::NoImage {
+            host: A,
+            image: "app:dev".to_owned(),
+            sources: could,
+        }]);
+        script.violated()
+    };
+    assert!(found(vec![]).is_empty());
+    assert_eq!(found(vec![B]), ["images"]);
+}

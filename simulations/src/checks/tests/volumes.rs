@@ -1,0 +1,94 @@
+//! Volume data that is lost, mixed, or written on two hosts.
+
+use super::*;
+use crate::observation::VolumeChange;
+use crate::volumes::Entry;
+
+fn data(host: HostIx, what: VolumeChange) -> Observation {
+    Observation::Volume { host, volume: "db".to_owned(), what }
+}
+
+fn wrote(host: HostIx, entry: Entry, after: Entry) -> Observation {
+    let task = task(u128::from(host.0) + 1);
+    data(host, VolumeChange::Wrote { task, entry, after, fenced: true })
+}
+
+fn begins(host: HostIx, reaches: Vec<HostIx>) -> Observation {
+    data(host, VolumeChange::TermBegins { lost: Some(Millis(2_000)), reaches })
+}
+
+/// A has written for `secs` seconds, and B has the entries up to `upto`.
+fn copied(secs: u64, upto: Entry) -> Script {
+    let mut script = Script::new();
+    script.advance(100);
+    for entry in 1..=secs {
+        script.feed([wrote(A, entry, entry - 1)]).advance(1);
+    }
+    script.feed([data(B, VolumeChange::Replaced { last: upto })]);
+    script
+}
+
+#[test]
+fn newest_copy_is_promoted_and_loss_is_bounded() {
+    let found = |upto, reaches| copied(40, upto).feed([begins(B, reaches)]).violated();
+    assert!(found(40, vec![A]).is_empty());
+    assert_eq!(found(39, vec![A]), ["newest data"], "A has one more");
+    assert!(found(38, Vec::new()).is_empty(), "A is gone");
+    assert_eq!(found(33, Vec::new()), ["lost data"], "more than reported");
+    assert_eq!(found(20, Vec::new()), ["lost data"], "more than allowed");
+    let mut script = copied(40, 20);
+    script.checks.observe(At::ZERO + Span::secs(110), &Observation::Disturbed);
+    assert!(script.feed([begins(B, Vec::new())]).violated().is_empty(), "a fault occurred");
+}
+
+#[test]
+fn history_is_linear_and_no_entry_vanishes() {
+    let mut script = copied(5, 5);
+    script.feed([wrote(B, 6, 5), wrote(B, 7, 6)]).finish();
+    assert!(script.violated().is_empty(), "{:?}", script.checks.findings);
+    script.feed([data(B, VolumeChange::Replaced { last: 3 })]).finish();
+    assert_eq!(script.violated(), ["kept data"], "no disk has 6 and 7");
+    script.feed([wrote(B, 8, 3)]);
+    assert_eq!(script.violated(), ["kept data", "history"]);
+    let mut script = copied(5, 5);
+    script
+        .feed([wrote(B, 6, 5), data(B, VolumeChange::ConflictCopy { kept: "db.kept".to_owned() })])
+        .finish();
+    assert!(script.violated().is_empty());
+}
+
+#[test]
+fn writer_term_is_on_two_disks_before_any_write() {
+    let term_stored = |host| {
+        let tenure = Some(("db".to_owned(), NodeId(1), 7));
+        let name = (Key { kind: Kind::Volume, id: 1 }, Stamp { ms: 1, counter: 0 }, NodeId(1));
+        let stored = StoredRecord {
+            name,
+            tombstone: false,
+            keeps: None,
+            ended: Vec::new(),
+            writer_term: tenure,
+        };
+        Observation::Written { host, records: vec![stored] }
+    };
+    let found = |disks: &[HostIx], epoch, alive| {
+        let mut script = Script::new();
+        script.feed(disks.iter().map(|host| term_stored(*host)));
+        script.feed([data(A, VolumeChange::Starts { epoch, alive })]).violated()
+    };
+    assert!(found(&[A, B], 7, 3).is_empty());
+    assert_eq!(found(&[A], 7, 3), ["tenure"]);
+    assert!(found(&[A], 7, 1).is_empty(), "no other member is alive");
+    assert_eq!(found(&[A, B], 8, 3), ["tenure"], "another writer term");
+}
+
+#[test]
+fn fenced_volume_is_not_written_in_two_partitions() {
+    let found = |parts| {
+        let mut script = Script::new();
+        script.feed([Observation::Partitions(parts)]).advance(100);
+        script.feed([wrote(A, 1, 0), wrote(B, 2, 0)]).violated()
+    };
+    assert_eq!(found(vec![vec![A], vec![B, C]]), ["fenced data"]);
+    assert!(found(vec![vec![A, B], vec![C]]).is_empty(), "duplicates have their own check");
+}

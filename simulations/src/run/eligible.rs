@@ -1,0 +1,85 @@
+//! The hosts that are eligible for a service, computed with global knowledge, so that the liveness checks only require
+//! what is possible.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use membership::id::NodeId;
+use node::io::answers::MemberInfo;
+use node::spec::ServiceSpec;
+use placement::{Accepts, Host};
+
+use super::Run;
+
+/// The hosts eligible for one service.
+#[derive(Clone, Debug, Default)]
+pub(super) struct EligibleHosts {
+    pub(super) nodes: Vec<NodeId>,
+    /// The number of replicas that fit on them if nothing else runs there.
+    pub(super) capacity: u64,
+    /// All hosts are equivalent for the service, so its replicas must be balanced.
+    pub(super) uniform: bool,
+    /// Its tasks run to completion once and are not restarted.
+    pub(super) once: bool,
+}
+
+fn host(member: &MemberInfo) -> Option<Host> {
+    let profile = member.profile.as_ref()?;
+    Some(Host {
+        id: member.id,
+        name: member.name.clone(),
+        zone: profile.zone.clone(),
+        node_labels: member.labels.clone(),
+        engine_labels: profile.labels.clone(),
+        role: member.role.clone(),
+        os: profile.os.clone(),
+        arch: profile.arch.clone(),
+        ip: IpAddr::from([0, 0, 0, 0]),
+        capacity: profile.capacity,
+        accepts: Accepts::Yes,
+    })
+}
+
+/// Returns how many times `requested` fits into `available`; unlimited if `requested` is 0.
+fn times(available: u64, requested: u64) -> u64 {
+    available.checked_div(requested).unwrap_or(u64::MAX)
+}
+
+impl Run {
+    /// Returns the eligible hosts for a service spec, using the labels that the first active host knows.
+    pub(super) fn eligible(&self, spec: &str) -> EligibleHosts {
+        let parsed =
+            serde_json::from_str(spec).ok().and_then(|spec| ServiceSpec::parse(&spec).ok());
+        let active = self.world.hosts.iter().filter(|host| host.is_active());
+        let ids: BTreeSet<NodeId> = active.clone().map(|host| host.id).collect();
+        let core = active.clone().next().and_then(|host| host.process.as_ref());
+        let (Some(spec), Some(process)) = (parsed, core) else { return EligibleHosts::default() };
+        let members = process.core.members();
+        let hosts = members.iter().filter(|member| ids.contains(&member.id)).filter_map(host);
+        let eligible: Vec<Host> = hosts
+            .filter(|host| spec.constraints.iter().all(|constraint| constraint.holds(host)))
+            .collect();
+        let requested = spec.reservation;
+        let on_one = |host: &Host| {
+            let (cpu, memory) = (host.capacity.cpu_milli, host.capacity.memory_bytes);
+            let most = if spec.max_per_node == 0 { u64::MAX } else { spec.max_per_node };
+            let fits = times(cpu, requested.cpu_milli).min(times(memory, requested.memory_bytes));
+            if spec.host_ports.is_empty() { fits.min(most) } else { fits.min(1) }
+        };
+        let capacities: BTreeSet<(u64, u64)> = eligible
+            .iter()
+            .map(|host| (host.capacity.cpu_milli, host.capacity.memory_bytes))
+            .collect();
+        let plain = spec.constraints.is_empty()
+            && spec.spread.is_empty()
+            && spec.max_per_node == 0
+            && spec.replication.is_none()
+            && requested == membership::member::Resources::default();
+        EligibleHosts {
+            nodes: eligible.iter().map(|host| host.id).collect(),
+            capacity: eligible.iter().map(on_one).fold(0, u64::saturating_add),
+            once: spec.restart.can_finish(),
+            uniform: plain && capacities.len() <= 1 && eligible.len() == ids.len(),
+        }
+    }
+}

@@ -1,0 +1,97 @@
+//! Autoscaling cases that the named scenarios do not cover.
+
+use node::io::hosts::LABEL;
+use serde_json::json;
+use simulations::mutants::{Mutation, mutant};
+use simulations::node_factory;
+use simulations::operators::service;
+use simulations::run::{Run, RunSpec};
+use simulations::script::h;
+use simulations::time::{At, Span};
+use simulations::world::CoreFactory;
+
+/// Runs a service of ten replicas under a load that needs ten, for eight minutes.
+fn with_a_steady_load(maker: CoreFactory) -> (Run, u64) {
+    let mut run = Run::new(&RunSpec::plain(91, 3), maker);
+    run.until(At(10_000_000));
+    let mut web = service("web", "sim/web", 10);
+    web["Labels"] = json!({ "shoal.scale": "2..20" });
+    run.operators.create(&mut run.world, h(0), web);
+    run.world.set_load("web", 6_000);
+    run.pass(Span::secs(480));
+    let desired = run.world.autoscaling_samples()[0].desired;
+    (run, desired)
+}
+
+#[test]
+fn checker_detects_scale_down_under_load() {
+    let (run, desired) = with_a_steady_load(node_factory::real(node_factory::settings()));
+    assert_eq!(desired, 10);
+    assert_eq!(run.finish().violations, []);
+    let (run, desired) =
+        with_a_steady_load(mutant(Mutation::FeelsNoLoad, node_factory::settings()));
+    assert!(desired < 10, "{desired}");
+    let checks: Vec<_> = run.finish().violations.iter().map(|found| found.check).collect();
+    assert!(checks.contains(&"load"), "{checks:?}");
+}
+
+/// An operator scales down, and a deploy carries its own replica count.
+#[test]
+fn deploy_does_not_override_the_autoscaled_count() {
+    let (mut run, _) = with_a_steady_load(node_factory::real(node_factory::settings()));
+    let id = run.operators.services()[0];
+    run.operators.scale(&mut run.world, h(1), id, 3);
+    run.operators.update(&mut run.world, h(2), id, |spec| {
+        spec["Mode"] = json!({ "Replicated": {} });
+        spec["TaskTemplate"]["ContainerSpec"]["Env"] = json!(["V=2"]);
+    });
+    run.pass(Span::secs(30));
+    assert_eq!(run.world.autoscaling_samples()[0].desired, 10);
+    run.operators.scale(&mut run.world, h(1), id, 14);
+    run.pass(Span::secs(100));
+    assert_eq!(
+        run.world.autoscaling_samples()[0].desired,
+        14,
+        "a scale-up applies at once and is kept for a while"
+    );
+    run.pass(Span::secs(400));
+    assert_eq!(run.world.autoscaling_samples()[0].desired, 10);
+}
+
+/// Three hosts with five spares to provision, and more replicas than the three have capacity for.
+fn with_provisioning(maker: CoreFactory) -> Run {
+    let mut spec = RunSpec { spare: 5, ..RunSpec::plain(92, 8) };
+    for host in &mut spec.hosts[..3] {
+        host.labels.insert(LABEL.to_owned(), "3..6".to_owned());
+    }
+    let mut run = Run::new(&spec, maker);
+    run.until(At(10_000_000));
+    let mut web = service("web", "sim/web", 20);
+    web["TaskTemplate"]["Resources"] = json!({ "Reservations": { "NanoCPUs": 1_000_000_000 } });
+    run.operators.create(&mut run.world, h(0), web);
+    run.pass(Span::secs(400));
+    let id = run.operators.services()[0];
+    for replicas in [34, 44] {
+        run.operators.scale(&mut run.world, h(1), id, replicas);
+        run.pass(Span::secs(400));
+    }
+    run
+}
+
+#[test]
+fn checker_detects_premature_deprovisioning() {
+    let mut run = with_provisioning(node_factory::real(node_factory::settings()));
+    assert_eq!(run.ready(), 44);
+    let id = run.operators.services()[0];
+    run.operators.scale(&mut run.world, h(1), id, 10);
+    run.pass(Span::secs(2_400));
+    let powered = run.world.hosts.iter().filter(|host| host.powered).count();
+    assert_eq!(
+        (powered, run.finish().violations),
+        (3, vec![]),
+        "all provisioned hosts were removed"
+    );
+    let run = with_provisioning(mutant(Mutation::GivesHostsBackAtOnce, node_factory::settings()));
+    let checks: Vec<_> = run.finish().violations.iter().map(|found| found.check).collect();
+    assert!(checks.contains(&"hosts"), "{checks:?}");
+}

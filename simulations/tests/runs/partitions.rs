@@ -1,0 +1,178 @@
+//! Network partitions: the behaviour of each side, and convergence after healing.
+
+use node::slot::Slot;
+use serde_json::json;
+use simulations::operators::service;
+use simulations::script::{Script, h};
+
+#[test]
+fn available_service_runs_on_both_sides_and_deduplicates_after_healing() {
+    let mut script = Script::of(31, 5);
+    let web = script.create_web(10);
+    let partition = script.isolate(&[h(0), h(1)]);
+    script.wait("all replicas on both sides", 60, |script| {
+        script.slots(web, &[h(0), h(1)]).len() == 10
+            && script.slots(web, &[h(2), h(3), h(4)]).len() == 10
+    });
+    script.pass(60);
+    script.heal_partition(partition);
+    script.wait_converged(60);
+    script.pass(200);
+    script.done();
+}
+
+#[test]
+fn majority_service_fails_over_only_in_the_majority() {
+    let mut script = Script::of(32, 5);
+    let mut spec = service("db", "sim/web", 5);
+    spec["Labels"] = json!({ "shoal.partition": "majority" });
+    let db = script.create(h(0), spec);
+    script.wait_converged(30);
+    let small = [h(0), h(1)];
+    let kept = script.slots(db, &small);
+    let partition = script.isolate(&small);
+    script.wait("all replicas in the majority", 60, |script| {
+        script.slots(db, &[h(2), h(3), h(4)]).len() == 5
+    });
+    script.pass(60);
+    assert_eq!(
+        script.slots(db, &small),
+        kept,
+        "the minority keeps its replicas and takes nothing over"
+    );
+    script.heal_partition(partition);
+    script.wait_converged(60);
+    script.pass(200);
+    script.done();
+}
+
+#[test]
+fn fenced_service_stops_in_the_minority_before_the_majority_starts_it() {
+    let mut script = Script::of(33, 5);
+    let mut spec = service("db", "sim/web", 5);
+    spec["Labels"] = json!({ "shoal.partition": "fenced" });
+    let db = script.create(h(0), spec);
+    script.wait_converged(30);
+    let (small, large) = ([h(0), h(1)], [h(2), h(3), h(4)]);
+    let partition = script.isolate(&small);
+    script.wait("all replicas in the majority", 120, |script| {
+        let (here, there) = (script.slots(db, &small), script.slots(db, &large));
+        assert!(here.is_disjoint(&there), "duplicate slots: {here:?} {there:?}");
+        there.len() == 5
+    });
+    script.heal_partition(partition);
+    script.wait_converged(60);
+    script.pass(200);
+    script.done();
+}
+
+/// A process that starts in the minority does not know how long the partition has lasted.
+#[test]
+fn fenced_service_stops_in_time_despite_a_daemon_restart() {
+    let mut script = Script::of(37, 5);
+    let mut spec = service("db", "sim/web", 5);
+    spec["Labels"] = json!({ "shoal.partition": "fenced" });
+    let db = script.create(h(0), spec);
+    script.wait_converged(30);
+    let (small, large) = ([h(0), h(1)], [h(2), h(3), h(4)]);
+    // Without a partition, a restart touches no container.
+    let before = script.actions();
+    for host in small {
+        script.kill_shoal(host);
+        script.pass(10);
+        script.start_shoal(host);
+    }
+    script.pass(60);
+    assert_eq!(script.actions(), before);
+    let partition = script.isolate(&small);
+    script.pass(5);
+    small.iter().for_each(|host| script.kill_shoal(*host));
+    script.pass(22);
+    small.iter().for_each(|host| script.start_shoal(*host));
+    script.wait("all replicas in the majority", 120, |script| {
+        let (here, there) = (script.slots(db, &small), script.slots(db, &large));
+        assert!(here.is_disjoint(&there), "duplicate slots: {here:?} {there:?}");
+        there.len() == 5
+    });
+    script.heal_partition(partition);
+    script.wait_converged(60);
+    script.pass(200);
+    script.done();
+}
+
+#[test]
+fn concurrent_edits_converge_and_the_loser_is_kept_as_a_conflict() {
+    let mut script = Script::of(34, 4);
+    let web = script.create_web(4);
+    let partition = script.isolate(&[h(0), h(1)]);
+    script.pass(20);
+    let env = |value: &'static str| {
+        move |spec: &mut serde_json::Value| {
+            spec["TaskTemplate"]["ContainerSpec"]["Env"] = json!([value]);
+        }
+    };
+    script.update(h(0), web, env("SIDE=left")).expect("either side accepts commands");
+    script.pass(2);
+    script.update(h(3), web, env("SIDE=right")).expect("either side accepts commands");
+    script.scale(h(1), web, 6).expect("the count is a separate register");
+    script.pass(20);
+    script.heal_partition(partition);
+    script.wait("one spec everywhere", 30, |script| {
+        let agreed = script.run.agreed();
+        agreed.is_ok_and(|agreed| {
+            agreed.values().all(|(desired, _, spec)| *desired == 6 && spec.contains("SIDE=right"))
+        })
+    });
+    script.wait_converged(60);
+    for n in 0..4 {
+        let process = script.run.world.hosts[n].process.as_ref().expect("running");
+        let conflicts = process.core.conflicts();
+        let of_web: Vec<_> =
+            conflicts.iter().filter(|conflict| conflict.service == Some(web)).collect();
+        assert!(
+            of_web
+                .iter()
+                .any(|c| c.body.as_ref().is_some_and(|b| b.to_string().contains("SIDE=left"))),
+            "h{n}: {conflicts:?}"
+        );
+    }
+    script.pass(60);
+    script.done();
+}
+
+#[test]
+fn removal_on_one_side_applies_to_both_after_healing() {
+    let mut script = Script::of(35, 4);
+    let web = script.create_web(8);
+    let partition = script.isolate(&[h(0)]);
+    script.pass(20);
+    script.remove(h(2), web).expect("removed");
+    script.pass(20);
+    assert_eq!(script.slots(web, &[h(0)]).len(), 8, "the isolated side has not seen the removal");
+    script.heal_partition(partition);
+    script.wait("the removal", 30, |script| script.counts(web).iter().sum::<usize>() == 0);
+    script.pass(120);
+    script.done();
+}
+
+#[test]
+fn older_service_wins_a_name_created_on_both_sides() {
+    let mut script = Script::of(36, 4);
+    let partition = script.isolate(&[h(0), h(1)]);
+    script.pass(10);
+    let left = script.create(h(0), service("web", "sim/web", 2));
+    script.pass(3);
+    let right = script.create(h(3), service("web", "sim/web", 3));
+    script.pass(10);
+    script.heal_partition(partition);
+    script.wait("only the older service to run", 60, |script| {
+        script.counts(left).iter().sum::<usize>() == 2
+            && script.counts(right).iter().sum::<usize>() == 0
+    });
+    script.pass(60);
+    script.remove(h(2), left).expect("removed");
+    script.wait("the newer service to run", 60, |script| {
+        script.slots(right, &[h(0), h(1), h(2), h(3)]) == (1..=3).map(Slot::Index).collect()
+    });
+    script.done();
+}

@@ -1,0 +1,243 @@
+//! High-level test helpers: forming a cluster, creating services, and waiting for engine or node state.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+
+use crate::count::RunningContainers;
+use crate::engine::{Container, Engine, SERVICE_LABEL, block_on};
+use crate::host::{Host, Power};
+use crate::image::BUSYBOX;
+use crate::shoal;
+use crate::testbed::{Testbed, on_all};
+use crate::wait::{holds_for, secs, wait_for};
+use crate::watch::Watch;
+
+/// Timeout for members to discover each other after startup.
+const JOIN_TIMEOUT: Duration = secs(60);
+/// In clusters larger than this, hosts join in batches.
+const LARGE_CLUSTER: usize = 20;
+const JOIN_BATCH: usize = 3;
+
+impl Testbed {
+    /// Starts shoal on every host. The first host creates the cluster and the others join with its token. Waits until
+    /// every node reports all nodes as ready.
+    pub fn shoal_up_all(&mut self) -> Result<()> {
+        self.shoal_up(self.hosts().len())
+    }
+
+    /// Like [`Testbed::shoal_up_all`], on the first `hosts` hosts only. The others stay outside the cluster.
+    pub fn shoal_up(&mut self, hosts: usize) -> Result<()> {
+        self.host_mut(0).start_shoal()?;
+        let token = self.host(0).shoal(["token"])?.trim().to_string();
+        let first = format!("{}:{}", self.host(0).address(), shoal::PORT);
+        for host in self.state.hosts.iter_mut().take(hosts).skip(1) {
+            host.shoal.joins = vec![first.clone()];
+            host.shoal.token = Some(token.clone());
+        }
+        // Each new member connects to all others, and they share this machine's CPUs.
+        let at_once = if hosts > LARGE_CLUSTER { JOIN_BATCH } else { hosts.max(1) };
+        let mut joined = 1;
+        while joined < hosts {
+            let joining = joined..hosts.min(joined + at_once);
+            joined = joining.end;
+            on_all(&mut self.state.hosts[joining], Host::start_shoal)?;
+            let members: Vec<usize> = (0..joined).collect();
+            self.wait_seen(&[0, joined - 1], &members, JOIN_TIMEOUT)?;
+        }
+        self.save()?;
+        self.wait_members(&(0..hosts).collect::<Vec<_>>(), JOIN_TIMEOUT)?;
+        Ok(())
+    }
+
+    /// Forms a Docker Swarm of all hosts, with the first `managers` as managers, and waits until all are ready.
+    pub fn swarm_up_all(&self, managers: usize) -> Result<()> {
+        let first = self.host(0);
+        first.docker(["swarm", "init", "--advertise-addr", first.address()])?;
+        let manager = first.docker(["swarm", "join-token", "-q", "manager"])?;
+        let worker = first.docker(["swarm", "join-token", "-q", "worker"])?;
+        let join = format!("{}:2377", first.address());
+        for host in &self.hosts()[1..] {
+            let token = if host.index() < managers { manager.trim() } else { worker.trim() };
+            let advertise = host.address();
+            host.docker(["swarm", "join", "--advertise-addr", advertise, "--token", token, &join])?;
+        }
+        wait_for("all Swarm nodes to be ready", JOIN_TIMEOUT, || {
+            let nodes = first.engine().nodes().map_err(|error| format!("{error:#}"))?;
+            let ready = nodes.iter().filter(|node| node.ready).count();
+            if ready == self.hosts().len() { Ok(()) } else { Err(format!("{ready} nodes ready")) }
+        })?;
+        Ok(())
+    }
+
+    /// Waits until each of `members` reports exactly `members` as ready.
+    pub fn wait_members(&self, members: &[usize], timeout: Duration) -> Result<Duration> {
+        self.wait_seen(members, members, timeout)
+    }
+
+    /// Waits until each node in `by` reports exactly `members` as ready.
+    fn wait_seen(&self, by: &[usize], members: &[usize], timeout: Duration) -> Result<Duration> {
+        let mut expected: Vec<String> =
+            members.iter().map(|&item| self.host(item).name()).collect();
+        expected.sort();
+        let (_, took) = wait_for(&format!("{expected:?} to be one cluster"), timeout, || {
+            for &member in by {
+                let host = self.host(member);
+                let ready = host.ready_nodes().map_err(|error| format!("{error:#}"))?;
+                if ready != expected {
+                    return Err(format!("{} reports {ready:?} as ready", host.name()));
+                }
+            }
+            Ok(())
+        })?;
+        Ok(took)
+    }
+
+    /// Creates a service of sleeping replicas through one host, without waiting for them. The stop signal is SIGKILL,
+    /// because `sleep` ignores SIGTERM as PID 1 and graceful shutdown is not under test.
+    pub fn create(&self, host: usize, name: &str, replicas: usize, flags: &[&str]) -> Result<()> {
+        let replicas = replicas.to_string();
+        let mut args = vec!["service", "create", "--detach", "--name", name];
+        args.extend(["--replicas", &replicas, "--stop-signal", "SIGKILL"]);
+        args.extend(flags);
+        args.extend([BUSYBOX, "sleep", "1d"]);
+        self.host(host).shoal_with(&args)?;
+        Ok(())
+    }
+
+    /// Waits until the output of `shoal ARGS` on a host contains `text`, and returns the output.
+    pub fn wait_output(
+        &self,
+        host: usize,
+        args: &[&str],
+        text: &str,
+        timeout: Duration,
+    ) -> Result<String> {
+        let host = self.host(host);
+        let description =
+            format!("`shoal {}` on {} to print {text:?}", args.join(" "), host.name());
+        let check = || match host.shoal_with(args) {
+            Ok(output) if output.contains(text) => Ok(output),
+            Ok(output) => Err(output),
+            Err(error) => Err(format!("{error:#}")),
+        };
+        Ok(wait_for(&description, timeout, check)?.0)
+    }
+
+    /// Waits until at least `copies` hosts have an in-sync copy of a replicated volume, and returns those hosts.
+    pub fn wait_copied(
+        &self,
+        volume: &str,
+        copies: usize,
+        timeout: Duration,
+    ) -> Result<Vec<usize>> {
+        let observer = *self.running_hosts().first().context("no host is running")?;
+        let check = || {
+            let all =
+                self.host(observer).shoal_json(["volume", "ls"]).map_err(|e| format!("{e:#}"))?;
+            let found = all.as_array().into_iter().flatten().find(|item| item["name"] == volume);
+            let found = found.ok_or_else(|| all.to_string())?;
+            let hosts = found["copies"].as_array().map_or(&[][..], Vec::as_slice);
+            let in_sync = hosts.iter().filter(|copy| copy["behind_ms"].is_u64());
+            let names: Vec<&str> = in_sync.filter_map(|copy| copy["host"].as_str()).collect();
+            let in_sync = self.hosts().iter().filter(|host| names.contains(&host.name().as_str()));
+            let in_sync: Vec<usize> = in_sync.map(Host::index).collect();
+            if in_sync.len() >= copies { Ok(in_sync) } else { Err(found.to_string()) }
+        };
+        Ok(wait_for(&format!("{copies} in-sync copies of {volume}"), timeout, check)?.0)
+    }
+
+    /// Waits until `host` reports the node `other` in `state`, and returns the reported reason.
+    pub fn wait_state(
+        &self,
+        host: usize,
+        other: usize,
+        state: &str,
+        timeout: Duration,
+    ) -> Result<String> {
+        let (observer, named) = (self.host(host), self.host(other).name());
+        let description = format!("{} to report {named} as {state}", observer.name());
+        let check = || {
+            let members =
+                observer.shoal_json(["node", "ls"]).map_err(|error| format!("{error:#}"))?;
+            let members = members.as_array().cloned().unwrap_or_default();
+            let member = members.into_iter().find(|item| item["name"] == named.as_str());
+            let member = member.ok_or_else(|| format!("{named} is not known"))?;
+            let text = |key: &str| member[key].as_str().unwrap_or_default().to_string();
+            let engine = member["engine"]["reason"].as_str().unwrap_or_default();
+            if text("state") == state {
+                Ok(format!("{} {engine}", text("reason")))
+            } else {
+                Err(member.to_string())
+            }
+        };
+        Ok(wait_for(&description, timeout, check)?.0)
+    }
+
+    /// Returns a service's running containers, as reported by the engines of all running hosts.
+    pub fn running(&self, service: &str) -> RunningContainers {
+        self.running_on(&self.running_hosts(), service)
+    }
+
+    /// The running containers of a service on some hosts.
+    pub fn running_on(&self, hosts: &[usize], service: &str) -> RunningContainers {
+        RunningContainers::query(service, &self.engines(hosts))
+    }
+
+    /// Waits until exactly `expected` containers run across all hosts and no slot runs twice. Returns the time it took.
+    pub fn wait_running(
+        &self,
+        service: &str,
+        expected: usize,
+        timeout: Duration,
+    ) -> Result<Duration> {
+        self.wait_running_on(&self.running_hosts(), service, expected, timeout)
+    }
+
+    /// Like [`Testbed::wait_running`], for a subset of hosts such as one side of a partition.
+    pub fn wait_running_on(
+        &self,
+        hosts: &[usize],
+        service: &str,
+        expected: usize,
+        timeout: Duration,
+    ) -> Result<Duration> {
+        let description =
+            format!("{expected} containers of {service} on {hosts:?}, each slot once");
+        let check = || self.running_on(hosts, service).is_exactly(expected);
+        let (_, took) = wait_for(&description, timeout, check)?;
+        Ok(took)
+    }
+
+    /// Checks that exactly these containers of the service keep running for `duration`.
+    pub fn assert_stable(
+        &self,
+        service: &str,
+        containers: &BTreeSet<String>,
+        duration: Duration,
+    ) -> Result<()> {
+        holds_for(&format!("the containers of {service}"), duration, || {
+            let count = self.running(service);
+            if count.ids() == *containers { Ok(()) } else { Err(count.to_string()) }
+        })
+    }
+
+    /// Returns all containers of a service on one host, including exited ones.
+    pub fn containers(&self, host: usize, service: &str) -> Result<Vec<Container>> {
+        let label = format!("{SERVICE_LABEL}={service}");
+        block_on(self.host(host).engine().containers(&label, true))
+            .with_context(|| self.host(host).name())
+    }
+
+    /// Starts recording the container events of all running hosts.
+    pub fn watch(&self) -> Watch {
+        Watch::start(self.engines(&self.running_hosts()))
+    }
+
+    /// The engines of some hosts, leaving out those that are off or frozen.
+    pub fn engines(&self, hosts: &[usize]) -> Vec<(usize, Engine)> {
+        let on = |index: &&usize| self.host(**index).power() == Power::On;
+        hosts.iter().filter(on).map(|&index| (index, self.host(index).engine())).collect()
+    }
+}
