@@ -369,6 +369,12 @@ impl Engine {
                 if let Some(container) = self.find_container(*task, container) {
                     self.remove(&container, rng, out);
                 }
+                // Create and start are separate calls. An abandoned create may still be executed, but an abandoned
+                // start needs the container, which is now gone.
+                for job in self.jobs.values_mut().filter(|job| job.answered) {
+                    job.create_only |=
+                        matches!(&job.action, RuntimeAction::Start(it) if it.task == *task);
+                }
                 ActionResult::Stopped
             }
             RuntimeAction::Refresh { task, container, files } => {
