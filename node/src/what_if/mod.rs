@@ -11,6 +11,7 @@ pub mod explanation;
 pub mod forecast;
 mod groups;
 pub mod jobs;
+mod layout;
 mod report;
 
 #[cfg(test)]
