@@ -10,6 +10,7 @@
 use serde::{Deserialize, Serialize};
 use serde_bytes::Bytes;
 
+use crate::feature::Feature;
 use crate::id::{CellId, Incarnation, NetworkId, NodeId, ServiceId};
 use crate::record::{Key, Kind};
 use crate::wire;
@@ -66,7 +67,7 @@ impl FactKey {
             | Self::History { .. } => 1,
             Self::Blocks { .. } | Self::Endpoints { .. } => 3,
             Self::Wireguard => 4,
-            Self::Containers { .. } => 5,
+            Self::Containers { .. } => Feature::StandaloneContainers.since(),
         }
     }
 }

@@ -8,11 +8,12 @@
 //!   turns many observers' probes into one verdict ([`detector`]);
 //! - **records**: the desired state as last-writer-wins registers with visible conflicts ([`record`], [`registers`]),
 //!   timestamped by a hybrid logical clock ([`clock`]) and synchronised by hash-tree anti-entropy ([`sync`]);
-//! - **messages**: the peer protocol ([`message`]) and its encoding ([`wire`]).
+//! - **messages**: the peer protocol ([`message`]), its encoding ([`wire`]) and its versions ([`feature`]).
 
 pub mod clock;
 pub mod detector;
 pub mod fact;
+pub mod feature;
 pub mod id;
 pub mod member;
 pub mod message;

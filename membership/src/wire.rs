@@ -12,6 +12,9 @@ use serde::de::DeserializeOwned;
 /// The peer protocol version, exchanged in every handshake. The cluster uses the lowest version among its members.
 pub const PROTOCOL_VERSION: u16 = 10;
 
+/// The oldest peer protocol version that this build accepts in a handshake.
+pub const MIN_PROTOCOL_VERSION: u16 = 4;
+
 /// Maximum encoded size of any value, in bytes. [`Versioned::LIMIT`] can only lower it.
 pub const MAX_ENCODED_BYTES: usize = 4 * 1024 * 1024;
 

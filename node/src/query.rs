@@ -386,10 +386,12 @@ impl Node {
         let name =
             named.or(in_body).or(asset).unwrap_or_else(|| format!("{:?}", conflict.key.kind));
         let winner = self.view.registers().get(&conflict.key).map(|r| self.node_name(r.writer));
-        let what = match (conflict.key.kind, loser.is_tombstone()) {
-            (_, true) => "the removal",
-            (Kind::Scale, false) => "the replica count",
-            _ => "the edit",
+        let what = if loser.is_tombstone() {
+            "the removal"
+        } else if conflict.key.kind == Kind::Scale {
+            "the replica count"
+        } else {
+            "the edit"
         };
         let text = format!(
             "CONFLICT {name}: {what} made on {} was superseded by one made on {} at the same time; it is kept until it is dismissed",

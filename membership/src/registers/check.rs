@@ -56,7 +56,20 @@ impl Record {
         let Some(body) = &self.body else { return Ok(()) };
         let limit = match self.key.kind {
             Kind::Conflict => MAX_BODY_BYTES + CONFLICT_EXTRA_BYTES,
-            _ => MAX_BODY_BYTES,
+            Kind::Service
+            | Kind::Scale
+            | Kind::Rollout
+            | Kind::NodeSettings
+            | Kind::Admission
+            | Kind::Cluster
+            | Kind::Network
+            | Kind::Secret
+            | Kind::Config
+            | Kind::Volume
+            | Kind::Completions
+            | Kind::Certificate
+            | Kind::Hosts
+            | Kind::Entry => MAX_BODY_BYTES,
         };
         if body.len() > limit {
             return Err(Refusal::BodyTooLarge { writer, bytes: body.len(), limit });

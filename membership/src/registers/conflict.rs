@@ -42,7 +42,13 @@ pub(super) fn detect(winner: &Record, loser: &Record, loser_digest: Digest) -> O
         Kind::Scale | Kind::Volume => {
             loser.body.as_ref().and_then(|body| body.last()) != Some(&AUTOMATIC)
         }
-        _ => true,
+        Kind::Service
+        | Kind::NodeSettings
+        | Kind::Admission
+        | Kind::Cluster
+        | Kind::Network
+        | Kind::Secret
+        | Kind::Config => true,
     };
     let concurrent = !winner.ancestors.contains(&loser_digest);
     if !is_reportable || !concurrent || winner.body == loser.body {

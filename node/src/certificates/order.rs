@@ -28,8 +28,6 @@ use crate::io::{Effect, Notice};
 use crate::node::Node;
 use crate::records::queue::{Batch, Origin, RecordName, name_of};
 
-/// Older members cannot read certificate records.
-const SINCE_PROTOCOL: u16 = 4;
 /// Interval for resending a challenge response to members that have not confirmed it. After `CONFIRM_TIMEOUT` the order
 /// proceeds without them, since the CA may contact another node.
 const RESEND_INTERVAL: Millis = Millis(500);
@@ -145,10 +143,7 @@ impl Node {
 
     fn next_acme_action(&mut self, now: Now) -> Option<AcmeAction> {
         let directory = self.peers.profile().labels.get(LABEL)?.clone();
-        if self.peers.in_initial_sync()
-            || self.peers.is_leaving()
-            || !self.all_support_certificates()
-        {
+        if self.peers.in_initial_sync() || self.peers.is_leaving() {
             return None;
         }
         let stable_at = self.view.member_state_changed_at() + self.settings.takeover_delay * 2;
@@ -173,13 +168,6 @@ impl Node {
             self.wake_for_certificates(now.at + next.since(now.wall).min(MAX_SLEEP));
         }
         due.action
-    }
-
-    fn all_support_certificates(&self) -> bool {
-        let mut profiles = self.view.members().iter().filter(|(_, known)| known.is_member());
-        profiles.all(|(_, known)| {
-            known.profile.as_ref().is_none_or(|profile| profile.protocol_version >= SINCE_PROTOCOL)
-        })
     }
 
     /// Sends the challenge responses of this node's orders to every live member until each has confirmed them.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use membership::feature::Feature;
 use membership::id::AssetId;
 use membership::record::{Kind, MAX_BODY_BYTES};
 use membership::time::Now;
@@ -21,8 +22,6 @@ use crate::spec::files::{AssetKind, RedactedBytes, SecretDriver};
 
 /// Maximum length of a signal name.
 const MAX_SIGNAL_BYTES: usize = 16;
-/// Older members cannot fetch a secret from a plugin.
-const DRIVERS_SINCE_PROTOCOL: u16 = 8;
 
 impl Node {
     pub(crate) fn create_asset(
@@ -35,7 +34,7 @@ impl Node {
         let name = spec.get("Name").and_then(Value::as_str).unwrap_or_default();
         assets::check_name(name).map_err(|why| refused(CommandErrorKind::Invalid, why))?;
         match SecretDriver::of(kind, spec) {
-            Some(_) => self.require_protocol(DRIVERS_SINCE_PROTOCOL, "a secret with a driver")?,
+            Some(_) => self.require_feature(Feature::SecretDrivers, "a secret with a driver")?,
             None => check_size(kind, content)?,
         }
         if self.view.assets().named(kind, name).is_some() {

@@ -1,11 +1,12 @@
 //! The replica count of an autoscaled service when an operator creates, updates or rolls it back.
 
+use membership::feature::Feature;
 use serde_json::Value;
 
 use crate::io::command::CommandError;
 use crate::node::Node;
 use crate::spec::ServiceSpec;
-use crate::spec::scale::{Metric, SCALE_LABEL, SINCE_METRICS};
+use crate::spec::scale::{Metric, SCALE_LABEL};
 
 impl Node {
     /// Sets the replica count to store, and returns a warning if there is one. An update can raise the autoscaler's
@@ -30,11 +31,14 @@ impl Node {
             }));
         };
         if range.metric != Metric::Cpu {
-            self.require_protocol(SINCE_METRICS, "autoscaling by a metric other than CPU")?;
+            self.require_feature(
+                Feature::ScalingMetrics,
+                "autoscaling by a metric other than CPU",
+            )?;
         }
         if requested == 0 {
             return self
-                .require_protocol(SINCE_METRICS, "stopping an autoscaled service")
+                .require_feature(Feature::ScalingMetrics, "stopping an autoscaled service")
                 .map(|()| None);
         }
         parsed.replicas = range.clamp_replicas(requested.max(current));

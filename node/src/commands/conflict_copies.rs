@@ -1,5 +1,6 @@
 //! Commands that maintain the records of conflict copies: an operator's removal, and the reports of the host that has the data.
 
+use membership::feature::Feature;
 use membership::record::Key;
 use membership::time::Now;
 
@@ -8,9 +9,6 @@ use crate::io::command::{
     CommandError, CommandErrorKind, ConflictCopyChange, Outcome, done, refused,
 };
 use crate::node::Node;
-
-/// Hosts with an older protocol do not act on a [`Discard`] record.
-const DISCARD_SINCE_PROTOCOL: u16 = 9;
 
 /// New record bodies; `None` deletes the record.
 type Writes = Vec<(Key, Option<Vec<u8>>)>;
@@ -55,8 +53,11 @@ impl Node {
             // A host that is no longer a member will never report the deletion.
             return self.forget_conflict_copy(id);
         };
-        let protocol = host.profile.as_ref().map(|profile| profile.protocol_version);
-        if protocol.is_some_and(|protocol| protocol < DISCARD_SINCE_PROTOCOL) {
+        if host
+            .profile
+            .as_ref()
+            .is_some_and(|profile| !profile.supports(Feature::ConflictCopyDiscard))
+        {
             let text = format!(
                 "{} runs an older shoal: upgrade it, or run `docker volume rm {}` there and dismiss the conflict",
                 host.name(),

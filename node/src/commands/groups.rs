@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use membership::clock::Stamp;
+use membership::feature::Feature;
 use membership::id::ServiceId;
 use serde_json::Value;
 
@@ -11,10 +12,6 @@ use crate::io::command::{CommandError, CommandErrorKind, refused};
 use crate::node::Node;
 use crate::spec::networks::EndpointAllocation;
 use crate::spec::{PARTITION_LABEL, Partition, ServiceSpec};
-use crate::volumes::SINCE_PROTOCOL;
-
-/// Older members replicate one volume per service, and treat every service as the only user of its volume.
-const GROUPS_SINCE_PROTOCOL: u16 = 9;
 
 /// The result of accepting the volumes of a spec.
 #[derive(Default)]
@@ -59,11 +56,11 @@ impl Node {
         };
         let volumes = follows.names.join(", ");
         if parsed.replication.is_some() {
-            self.require_protocol(SINCE_PROTOCOL, &format!("replication of volume {volumes}"))?;
+            self.require_feature(Feature::Volumes, &format!("replication of volume {volumes}"))?;
         }
         if let Some(feature) = group_feature(new).filter(|_| old.and_then(group_feature).is_none())
         {
-            self.require_protocol(GROUPS_SINCE_PROTOCOL, &format!("{feature} ({volumes})"))?;
+            self.require_feature(Feature::VolumeGroups, &format!("{feature} ({volumes})"))?;
         }
         if parsed.update.start_first || parsed.rollback.start_first {
             accepted.warnings.push(format!(
@@ -136,7 +133,7 @@ impl Node {
     }
 }
 
-/// A use of replicated volumes that needs [`GROUPS_SINCE_PROTOCOL`] on all members.
+/// A use of replicated volumes that needs [`Feature::VolumeGroups`] on all members.
 fn group_feature(service: &Service) -> Option<&'static str> {
     let declared = service.declared.as_deref().filter(|_| !service.groups.is_empty())?;
     let groups = || service.groups.values();

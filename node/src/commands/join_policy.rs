@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 
+use membership::feature::Feature;
 use membership::id::NodeId;
 use membership::record::{Key, Kind, Record};
 use membership::time::Now;
@@ -16,8 +17,6 @@ use crate::node::Node;
 use crate::spec::files::RedactedBytes;
 use crate::view::members::{Admission, AdmissionBody};
 
-/// Older members cannot read the record.
-const SINCE_PROTOCOL: u16 = 7;
 const KEY: Key = Key { kind: Kind::Entry, id: 0 };
 
 /// The body of a `Kind::Entry` record.
@@ -53,7 +52,7 @@ pub fn join_policy_of<'r>(records: impl Iterator<Item = &'r Record> + Clone) -> 
 impl Node {
     /// Rotates the join token. Existing members are not affected.
     pub(crate) fn change_token(&mut self, secret: &RedactedBytes, now: Now) -> Outcome {
-        let old = self.view.members().older_than(SINCE_PROTOCOL);
+        let old = self.view.members().lacking(Feature::TokenRotation);
         if !old.is_empty() {
             let text = format!(
                 "the token cannot be changed while members run an older shoal that does not support token rotation: upgrade {}. Nothing was changed",

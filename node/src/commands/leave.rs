@@ -103,7 +103,13 @@ impl Node {
             | Kind::Entry => false,
             // The built-in ingress network is stored with the first service that publishes a port.
             Kind::Network => key.id != INGRESS.0,
-            _ => true,
+            Kind::Service
+            | Kind::Scale
+            | Kind::Rollout
+            | Kind::Cluster
+            | Kind::Secret
+            | Kind::Config
+            | Kind::Volume => true,
         })
     }
 

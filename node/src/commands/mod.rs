@@ -18,6 +18,7 @@ pub(crate) mod volumes;
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use membership::feature::Feature;
 use membership::id::{NodeId, ServiceId};
 use membership::member::MemberState;
 use membership::record::{Key, Kind, Record};
@@ -295,13 +296,13 @@ impl Node {
     }
 
     /// Rejects a feature that members with an older protocol version would store but could not act on.
-    fn require_protocol(&self, protocol: u16, feature: &str) -> Result<(), CommandError> {
-        let old = self.view.members().older_than(protocol);
+    fn require_feature(&self, feature: Feature, description: &str) -> Result<(), CommandError> {
+        let old = self.view.members().lacking(feature);
         if old.is_empty() {
             return Ok(());
         }
         let text = format!(
-            "{feature} is not supported by members that run an older shoal: upgrade {}. Nothing was changed",
+            "{description} is not supported by members that run an older shoal: upgrade {}. Nothing was changed",
             old.join(", ")
         );
         Err(refused(CommandErrorKind::Conflict, text))

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use membership::feature::Feature;
 use membership::id::{NetworkId, ServiceId};
 use membership::record::{Kind, Record};
 use membership::time::Now;
@@ -24,12 +25,8 @@ use crate::spec::networks::EndpointAllocation;
 const MAX_SPEC_BYTES: usize = 64 * 1024;
 /// Maximum length of a network name, in bytes.
 const MAX_NAME_BYTES: usize = 63;
-/// Older members cannot read a network with four-address blocks, or a service with an SCTP ingress port.
-const TINY_SINCE_PROTOCOL: u16 = 8;
-const SCTP_SINCE_PROTOCOL: u16 = 8;
 /// Older members cannot read a service that is attached to more networks than this.
 const LEGACY_MAX_NETWORKS: usize = 12;
-const MANY_NETWORKS_SINCE_PROTOCOL: u16 = 8;
 
 impl Node {
     pub(crate) fn create_network(&mut self, spec: Value, now: Now) -> Outcome {
@@ -66,7 +63,7 @@ impl Node {
                 .push(format!("it is an overlay network (the plugin '{driver}' needs a manager)"));
         }
         if BlockLayout::of(subnet).is_some_and(BlockLayout::is_tiny) {
-            self.require_protocol(TINY_SINCE_PROTOCOL, "a subnet that is smaller than a /26")?;
+            self.require_feature(Feature::TinySubnets, "a subnet that is smaller than a /26")?;
         }
         let created = self.stamp(now);
         let encrypted = encryption::auto_enable(encryption::requested(&spec), self.member_ips());
@@ -180,11 +177,11 @@ impl Node {
         before: &EndpointAllocation,
     ) -> Result<EndpointAllocation, CommandError> {
         if spec.ingress_ports.iter().any(|port| port.protocol == Protocol::Sctp) {
-            self.require_protocol(SCTP_SINCE_PROTOCOL, "an SCTP ingress port")?;
+            self.require_feature(Feature::SctpIngress, "an SCTP ingress port")?;
         }
         if spec.networks.len() > LEGACY_MAX_NETWORKS {
             let what = format!("a service on more than {LEGACY_MAX_NETWORKS} networks");
-            self.require_protocol(MANY_NETWORKS_SINCE_PROTOCOL, &what)?;
+            self.require_feature(Feature::ManyNetworks, &what)?;
         }
         self.view.refresh_attached();
         let mut addresses = BTreeMap::new();

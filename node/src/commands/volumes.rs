@@ -1,5 +1,6 @@
 //! Commands that define and remove cluster-wide shared volumes.
 
+use membership::feature::Feature;
 use membership::time::Now;
 use serde_json::Value;
 
@@ -8,7 +9,6 @@ use crate::desired::writer_terms::WriterTerm;
 use crate::io::answers::VolumeInfo;
 use crate::io::command::{CommandErrorKind, Outcome, done, refused};
 use crate::node::Node;
-use crate::volumes::SINCE_PROTOCOL;
 
 impl Node {
     pub(crate) fn create_volume(&mut self, spec: Value, now: Now) -> Outcome {
@@ -17,7 +17,7 @@ impl Node {
             let text = "a shared volume needs a name, which identifies it on every host";
             return Err(refused(CommandErrorKind::Invalid, text));
         }
-        let old = self.view.members().older_than(SINCE_PROTOCOL);
+        let old = self.view.members().lacking(Feature::Volumes);
         if !old.is_empty() {
             let text = format!(
                 "no volume can be shared while members run an older shoal, which would start tasks with an empty volume: upgrade {}. Nothing was created",

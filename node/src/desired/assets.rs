@@ -30,7 +30,19 @@ pub(crate) fn asset_of(key: &Key) -> Option<(AssetKind, AssetId)> {
     let kind = match key.kind {
         Kind::Secret => AssetKind::Secret,
         Kind::Config => AssetKind::Config,
-        _ => return None,
+        Kind::Service
+        | Kind::Scale
+        | Kind::Rollout
+        | Kind::NodeSettings
+        | Kind::Admission
+        | Kind::Conflict
+        | Kind::Cluster
+        | Kind::Network
+        | Kind::Volume
+        | Kind::Completions
+        | Kind::Certificate
+        | Kind::Hosts
+        | Kind::Entry => return None,
     };
     Some((kind, AssetId(key.id)))
 }

@@ -14,6 +14,7 @@ mod stored;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use membership::feature::Feature;
 use membership::id::{NodeId, ServiceId, TaskId};
 use membership::member::MemberState;
 use membership::message::Message;
@@ -36,8 +37,6 @@ use crate::view::members::{Admission, MemberEntry};
 use policy::{PoolStatus, ProvisionDecision, ProvisionPolicy};
 use stored::{HostStage, HostsRecord, KEY};
 
-/// Older members cannot read the record.
-const SINCE_PROTOCOL: u16 = 7;
 /// The id that is hashed to choose the provisioner.
 const PROVISIONER_SEED: ServiceId = ServiceId(0x686f_7374_7320_6b65_6570_6572);
 /// How often the provisioner evaluates the policy. Hosts report their CPU usage every `REPORT_INTERVAL`.
@@ -104,7 +103,7 @@ impl Node {
             return;
         }
         self.provisioning.members_changed_at = Some(self.view.member_state_changed_at());
-        let all_support = self.view.members().older_than(SINCE_PROTOCOL).is_empty();
+        let all_support = self.view.members().lacking(Feature::HostProvisioning).is_empty();
         let provisioner = self.provisioner().filter(|_| all_support);
         let Some(provisioner) = provisioner else {
             self.emit_host_lists(None);

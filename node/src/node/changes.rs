@@ -135,7 +135,7 @@ impl Node {
                 Kind::Hosts => self.hosts_changed(),
                 Kind::Entry => self.emit_join_policy(),
                 Kind::Volume => self.volumes_changed(),
-                _ => {
+                Kind::Secret | Kind::Config | Kind::Certificate => {
                     if let Some((kind, id)) = asset_of(key) {
                         self.asset_changed(kind, id);
                     }

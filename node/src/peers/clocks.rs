@@ -12,7 +12,6 @@
 use std::collections::BTreeMap;
 
 use membership::id::NodeId;
-use membership::member::Profile;
 use membership::message::Message;
 use membership::time::{Millis, Now, Wall};
 
@@ -24,8 +23,6 @@ use crate::node::Node;
 const MAX_SKEW_MS: i128 = 10_000;
 /// A wall clock that jumped this much between two inputs was set. Peers are notified immediately.
 const JUMP_MS: i128 = 1_000;
-/// The first protocol version with [`Message::Time`].
-const SINCE_PROTOCOL: u16 = 2;
 
 /// The members' wall clocks, as offsets from this host's monotonic clock in milliseconds.
 #[derive(Clone, Debug, Default)]
@@ -104,9 +101,9 @@ impl Node {
     }
 
     pub(crate) fn send_time(&mut self, to: NodeId, wants_reply: bool, now: Now) {
+        // A peer is sent the time only once its profile is known.
         let profile = self.view.members().get(to).and_then(|member| member.profile.as_ref());
-        let supports_time = |profile: &Profile| profile.protocol_version >= SINCE_PROTOCOL;
-        if profile.is_some_and(supports_time) {
+        if profile.is_some() {
             self.send(to, Message::Time { wall: now.wall, asks: wants_reply });
         }
     }

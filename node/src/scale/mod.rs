@@ -11,6 +11,7 @@ mod policy;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use membership::feature::Feature;
 use membership::id::{NodeId, ServiceId, TaskId};
 use membership::message::{Activity, Message, Reading};
 use membership::record::{Key, Kind};
@@ -22,11 +23,9 @@ use crate::io::{Effect, MeasureRequest, Measured};
 use crate::node::Node;
 use crate::slot::{Phase, Slot, SlotId};
 use crate::spec::ServiceSpec;
-use crate::spec::scale::{AutoscaleSpec, Metric, SINCE_METRICS};
+use crate::spec::scale::{AutoscaleSpec, Metric};
 pub use policy::{LoadSample, SAMPLE_INTERVAL, ScalingDecision, ScalingPolicy};
 
-/// The first protocol version with load readings.
-const SINCE_PROTOCOL: u16 = 6;
 /// The default warm-up time: the load of a replica that became ready more recently is ignored.
 const DEFAULT_WARMUP: Millis = Millis(30_000);
 /// Without a health check, a replica that stays above its CPU target counts as still starting, for this long at most.
@@ -147,7 +146,7 @@ impl Node {
         let mut by_coordinator: BTreeMap<NodeId, Vec<Reading>> = BTreeMap::new();
         for reading in readings.into_values() {
             if let Some(coordinator) =
-                self.view.members().coordinator(reading.service, SINCE_PROTOCOL)
+                self.view.members().coordinator(reading.service, Some(Feature::Autoscaling))
             {
                 by_coordinator.entry(coordinator).or_default().push(reading);
             }
@@ -210,13 +209,15 @@ impl Node {
         // The tasks are ordered by service.
         for replicas in activity.chunk_by(|one, next| one.service == next.service) {
             let members = self.view.members();
-            let Some(coordinator) = members.coordinator(replicas[0].service, SINCE_PROTOCOL) else {
+            let Some(coordinator) =
+                members.coordinator(replicas[0].service, Some(Feature::Autoscaling))
+            else {
                 continue;
             };
             let profile = members.get(coordinator).and_then(|member| member.profile.as_ref());
             if coordinator == self.me {
                 self.on_activity(replicas, now);
-            } else if profile.is_some_and(|profile| profile.protocol_version >= SINCE_METRICS) {
+            } else if profile.is_some_and(|profile| profile.supports(Feature::ScalingMetrics)) {
                 for part in replicas.chunks(PER_MESSAGE) {
                     self.send(coordinator, Message::Activity(part.to_vec()));
                 }
@@ -244,7 +245,7 @@ impl Node {
     /// Writes a new replica count if this node is the service's coordinator and the load requires it.
     fn autoscale(&mut self, id: ServiceId, now: Now) {
         if self.peers.in_initial_sync()
-            || self.view.members().coordinator(id, SINCE_PROTOCOL) != Some(self.me)
+            || self.view.members().coordinator(id, Some(Feature::Autoscaling)) != Some(self.me)
         {
             self.scaling.node_readings.remove(&id);
             self.scaling.policies.remove(&id);

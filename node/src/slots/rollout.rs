@@ -209,7 +209,7 @@ impl Node {
         if !current.map_or(occupancy.has_outdated(), Rollout::is_running) {
             return None;
         }
-        if self.view.members().coordinator(service.id, 1) != Some(self.me)
+        if self.view.members().coordinator(service.id, None) != Some(self.me)
             || self.peers.in_initial_sync()
         {
             return None;

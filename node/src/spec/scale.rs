@@ -16,9 +16,6 @@ const PER_REPLICA_LABEL: &str = "shoal.scale.per-replica";
 pub(super) const LABELS: [&str; 6] =
     [SCALE_LABEL, TARGET_LABEL, DELAY_LABEL, WARMUP_LABEL, METRIC_LABEL, PER_REPLICA_LABEL];
 
-/// The first protocol with the activity of replicas, with metrics other than CPU, and in which a count of 0 suspends scaling.
-pub(crate) const SINCE_METRICS: u16 = 10;
-
 const MAX_WARMUP: Millis = Millis::from_secs(3_600);
 const MAX_PER_REPLICA: u64 = 1_000_000;
 

@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 
 use membership::clock::Stamp;
 use membership::detector::Verdict;
+use membership::feature::Feature;
 use membership::id::{CellId, Incarnation, NodeId, ServiceId};
 use membership::member::{EngineState, Health, MemberState, Profile};
 use membership::record::{Key, Kind, Record};
@@ -265,10 +266,14 @@ impl Members {
             .map(|(id, _)| id)
     }
 
-    /// The coordinator of a service, chosen from the available members that support this protocol version.
-    pub(crate) fn coordinator(&self, service: ServiceId, protocol: u16) -> Option<NodeId> {
+    /// The coordinator of a service, chosen from the available members that support the required feature.
+    pub(crate) fn coordinator(
+        &self,
+        service: ServiceId,
+        required: Option<Feature>,
+    ) -> Option<NodeId> {
         let eligible = self.iter().filter(|(_, k)| {
-            let supports = |p: &Profile| p.protocol_version >= protocol;
+            let supports = |p: &Profile| required.is_none_or(|feature| p.supports(feature));
             k.is_member()
                 && k.profile.as_ref().is_some_and(supports)
                 && !k.in_initial_sync()
@@ -277,11 +282,11 @@ impl Members {
         placement::coordinator_for(service, eligible.map(|(id, _)| id))
     }
 
-    /// The names of the members with an older protocol version.
-    pub(crate) fn older_than(&self, protocol: u16) -> Vec<String> {
+    /// The names of the members whose protocol version lacks a feature.
+    pub(crate) fn lacking(&self, feature: Feature) -> Vec<String> {
         let old = self.all.values().filter(|member| {
             let profile = member.profile.as_ref();
-            member.is_member() && profile.is_some_and(|p| p.protocol_version < protocol)
+            member.is_member() && profile.is_some_and(|p| !p.supports(feature))
         });
         old.map(MemberEntry::name).collect()
     }

@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeBounds;
 use std::sync::Arc;
 
+use membership::feature::Feature;
 use membership::id::{NodeId, TaskId};
 use membership::message::{Message, VolumeLeaseRequest};
 use membership::time::{Instant, Millis, Now};
@@ -24,8 +25,7 @@ use crate::io::volumes::{Lease, Leases};
 use crate::node::Node;
 use crate::slot::SlotId;
 use crate::spec::{Partition, ServiceSpec};
-use crate::volumes::SINCE_PROTOCOL;
-use crate::volumes::leases::extension::{LeaseExtension, SINCE_EXTENSIONS};
+use crate::volumes::leases::extension::LeaseExtension;
 
 /// A node that is waiting for a lease requests it this many times as often as the holder.
 const WAITING_RATE_FACTOR: u64 = 4;
@@ -198,7 +198,7 @@ impl Node {
         self.volumes.leases.wake = (!requests.is_empty()).then(|| at + pause);
         self.volumes.leases.requests.retain(|_, until| *until > at);
         let seq = self.register_request(at + self.settings.lease_hold);
-        for peer in self.peers_with(SINCE_PROTOCOL..SINCE_EXTENSIONS) {
+        for peer in self.peers_with(Feature::Volumes.since()..Feature::LeaseExtensions.since()) {
             let (requests, released) = (requests.clone(), released.to_vec());
             self.send(peer, Message::Borrow { seq, wishes: requests, back: released });
         }
@@ -208,7 +208,7 @@ impl Node {
         if requests.is_empty() && released.is_empty() {
             return;
         }
-        for peer in self.peers_with(SINCE_EXTENSIONS..) {
+        for peer in self.peers_with(Feature::LeaseExtensions.since()..) {
             let (requests, released) = (requests.clone(), released.to_vec());
             self.send(peer, Message::Borrow { seq, wishes: requests, back: released });
         }

@@ -41,9 +41,6 @@ const ASSERT_INTERVAL: Millis = Millis(2_000);
 const VERIFICATION_TIMEOUT: Millis = Millis(3_600_000);
 /// A planned move that is not requested again within this time counts as cancelled.
 const MOVE_EXPIRY: Millis = Millis(20_000);
-/// The first protocol version with replicated volumes. Older members would start a task with an empty volume of that
-/// name.
-pub(crate) const SINCE_PROTOCOL: u16 = 7;
 
 /// State that is rebuilt after a restart.
 #[derive(Debug, Default)]

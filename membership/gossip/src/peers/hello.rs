@@ -11,11 +11,12 @@
 use std::net::{IpAddr, SocketAddr};
 
 use membership::id::{CellId, ClusterId, Incarnation};
+use membership::wire::{MIN_PROTOCOL_VERSION, PROTOCOL_VERSION};
 
 use crate::trust::rotation::PROOF_BYTES;
 
 /// The lowest and highest protocol versions that this build supports.
-pub const PROTOCOL_VERSIONS: (u16, u16) = (1, membership::wire::PROTOCOL_VERSION);
+pub const PROTOCOL_VERSIONS: (u16, u16) = (MIN_PROTOCOL_VERSION, PROTOCOL_VERSION);
 
 /// Maximum hello size, with headroom for later versions.
 pub(crate) const MAX_HELLO_BYTES: usize = 512;

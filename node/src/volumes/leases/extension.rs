@@ -10,15 +10,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use membership::feature::Feature;
 use membership::id::NodeId;
 use membership::message::{Message, VolumeLeaseRequest};
 use membership::time::{Instant, Millis};
 
 use crate::desired::writer_terms::WriterTerm;
 use crate::node::Node;
-
-/// The first protocol with [`Message::Extend`] and [`Message::Restarting`].
-pub(super) const SINCE_EXTENSIONS: u16 = 9;
 
 #[derive(Debug, Default)]
 pub(super) struct LeaseExtension {
@@ -53,7 +51,7 @@ impl Node {
             self.volumes.leases.extension.restart = Some(at);
             self.extend_leases(at);
         }
-        for peer in self.peers_with(SINCE_EXTENSIONS..) {
+        for peer in self.peers_with(Feature::LeaseExtensions.since()..) {
             self.send(peer, Message::Restarting);
         }
     }
@@ -125,7 +123,7 @@ impl Node {
             let seq = self.register_request(until);
             let own = self.on_extension_request(self.me, &requests, hold, at);
             self.on_leases_granted(self.me, seq, &own);
-            for peer in self.peers_with(SINCE_EXTENSIONS..) {
+            for peer in self.peers_with(Feature::LeaseExtensions.since()..) {
                 self.send(peer, Message::Extend { seq, wishes: requests.clone(), hold });
             }
         }
@@ -184,7 +182,7 @@ impl Node {
             self.is_unused(request.volume)
         } else {
             let profile = self.view.members().get(writer).and_then(|known| known.profile.as_ref());
-            profile.is_some_and(|profile| profile.protocol_version < SINCE_EXTENSIONS)
+            profile.is_some_and(|profile| !profile.supports(Feature::LeaseExtensions))
         };
         let is_cleared = is_cleared || leases.extension.cleared.contains(&request.volume);
         self.may_have_forgotten(at) && !request.has_it && !is_cleared
@@ -213,7 +211,7 @@ impl Node {
         if released.is_empty() {
             return;
         }
-        for peer in self.peers_with(SINCE_EXTENSIONS..) {
+        for peer in self.peers_with(Feature::LeaseExtensions.since()..) {
             self.send(peer, Message::Borrow { seq: 0, wishes: Vec::new(), back: released.clone() });
         }
     }

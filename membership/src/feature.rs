@@ -1,0 +1,68 @@
+//! The features that depend on the peer protocol version.
+//!
+//! Members of different versions run side by side during a rolling upgrade. A node checks a member's version here
+//! before it sends a message, or writes a record, that an older member would not understand.
+
+use crate::member::Profile;
+
+/// A feature that some supported protocol versions lack. Everything else is available from
+/// [`MIN_PROTOCOL_VERSION`](crate::wire::MIN_PROTOCOL_VERSION) on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Feature {
+    /// Facts that name the standalone containers on a network.
+    StandaloneContainers,
+    /// Load readings, and coordination of an autoscaled service.
+    Autoscaling,
+    /// Shared and replicated volumes, and their leases. An older member would start a task with an empty volume.
+    Volumes,
+    /// Host provisioning and host load reports. Older members cannot read the record.
+    HostProvisioning,
+    /// Rotation of the join token. Older members cannot read the record.
+    TokenRotation,
+    /// Secrets whose value comes from a driver. Older members cannot fetch a secret from a plugin.
+    SecretDrivers,
+    /// Subnets smaller than a /26. Older members cannot read a network with four-address blocks.
+    TinySubnets,
+    /// SCTP ingress ports. Older members cannot read a service with such a port.
+    SctpIngress,
+    /// Services on more than 12 networks.
+    ManyNetworks,
+    /// Replicated volumes that are shared by services, mounted in groups, or combined with start-first updates.
+    /// Older members replicate one volume per service, and treat every service as the only user of its volume.
+    VolumeGroups,
+    /// Lease extensions that bridge a restart.
+    LeaseExtensions,
+    /// Deletion of a conflict copy at the request of another host. Older members ignore the request.
+    ConflictCopyDiscard,
+    /// Operations on a volume at the request of another host.
+    RemoteVolumeAdmin,
+    /// Autoscaling by metrics other than CPU, per-replica activity, and stopping an autoscaled service.
+    ScalingMetrics,
+    /// Container API requests that are forwarded to the container's host.
+    RemoteContainers,
+}
+
+impl Feature {
+    /// Returns the first protocol version with this feature.
+    pub const fn since(self) -> u16 {
+        match self {
+            Self::StandaloneContainers => 5,
+            Self::Autoscaling => 6,
+            Self::Volumes | Self::HostProvisioning | Self::TokenRotation => 7,
+            Self::SecretDrivers | Self::TinySubnets | Self::SctpIngress | Self::ManyNetworks => 8,
+            Self::VolumeGroups
+            | Self::LeaseExtensions
+            | Self::ConflictCopyDiscard
+            | Self::RemoteVolumeAdmin => 9,
+            Self::ScalingMetrics | Self::RemoteContainers => 10,
+        }
+    }
+}
+
+impl Profile {
+    /// Whether the member's protocol version has this feature.
+    pub fn supports(&self, feature: Feature) -> bool {
+        self.protocol_version >= feature.since()
+    }
+}
