@@ -10,8 +10,9 @@
 //! | module | responsibility |
 //! | --- | --- |
 //! | [`replication`] | volume replication protocol, a separate state machine beside the node |
-//! | `node` | input dispatch and timers |
-//! | [`what_if`], [`query`] | what-if plans; read-only queries |
+//! | [`query`] | read-only queries |
+//! | `node` | input dispatch, timers and the wiring of the components |
+//! | [`what_if`] | what-if plans |
 //! | `commands` | validation and execution of operator commands |
 //! | [`hosts`] | host provisioning and deprovisioning |
 //! | `slots` | claiming, replacing and releasing slots |
@@ -23,6 +24,7 @@
 //! | `records` | persisting and replicating records |
 //! | `peers` | peer tracking and messaging |
 //! | `tasks` | lifecycle of the tasks on this host |
+//! | `env` | identity, settings, view and outbox, which are passed to the components above |
 //! | [`view`] | this node's view of the cluster |
 //! | [`desired`] | desired state, decoded from records |
 //! | `agenda` | queue of services to reconcile |
@@ -34,6 +36,7 @@ pub(crate) mod agenda;
 pub mod certificates;
 pub(crate) mod commands;
 pub mod desired;
+mod env;
 pub mod hosts;
 pub mod images;
 pub mod io;

@@ -1,8 +1,9 @@
 //! The sans-IO state machine of a node and its single entry point.
 //!
 //! [`Node::handle`] applies one input and then, if any service is dirty, runs one pass: it plans each dirty service
-//! from scratch, starts queued tasks and publishes the changes. Each module keeps its state in a type with private
-//! fields. Events that affect several modules are dispatched from here.
+//! from scratch, starts queued tasks and publishes the changes. Each component keeps its state in a type with
+//! private fields, and receives the lower components that it needs as arguments. This module owns the components,
+//! connects them and dispatches the events that affect several of them.
 
 mod changes;
 pub mod cohort;
@@ -20,8 +21,10 @@ use rand_chacha::ChaCha8Rng;
 
 use crate::agenda::Agenda;
 use crate::certificates::CertificateState;
-use crate::commands::CommandState;
+use crate::commands::drafter::Drafter;
+use crate::commands::{CommandState, Executor};
 use crate::desired::services::Service;
+use crate::env::Env;
 use crate::hosts::ProvisionerState;
 use crate::io::network::config::Wireguard;
 use crate::io::runtime::ActionResult;
@@ -31,13 +34,14 @@ use crate::peers::state::Peers;
 use crate::records::Records;
 use crate::scale::Scaling;
 use crate::settings::Settings;
-use crate::slots::Slots;
+use crate::slots::jobs::{drop_old_completions, jobs_with_pending_completions};
 use crate::slots::misplaced::is_forbidden;
+use crate::slots::{Reconciler, Slots};
 use crate::tasks::Tasks;
 use crate::tasks::start::NodeContext;
 use crate::view::View;
 use crate::view::facts::Sign;
-use crate::volumes::Volumes;
+use crate::volumes::{VolumeReconciler, Volumes};
 
 /// The parameters for creating a node. State that survives a restart comes from disk: the key behind `me`, the records,
 /// and an incarnation that was never used before.
@@ -60,22 +64,10 @@ pub struct NodeInit {
 /// The state machine of one node.
 #[derive(Debug)]
 pub struct Node {
-    pub(crate) me: NodeId,
-    pub(crate) cluster_id: ClusterId,
-    pub(crate) cell: CellId,
-    pub(crate) settings: Settings,
-    pub(crate) started: Now,
-    /// When the latest input was handled.
-    pub(crate) handled: Instant,
-    /// Unique to each process, unlike the node id, which a cloned host shares.
-    pub(crate) run_id: u64,
-    pub(crate) rng: ChaCha8Rng,
-    /// This node's view of the cluster.
-    pub(crate) view: Box<View>,
+    pub(crate) env: Env,
     pub(crate) tasks: Tasks,
     pub(crate) peers: Peers,
-    pub(crate) records: Records,
-    pub(crate) agenda: Agenda,
+    pub(crate) store: Records,
     pub(crate) slots: Slots,
     pub(crate) commands: CommandState,
     pub(crate) networking: Networking,
@@ -83,7 +75,6 @@ pub struct Node {
     pub(crate) scaling: Scaling,
     pub(crate) provisioning: ProvisionerState,
     pub(crate) volumes: Volumes,
-    pub(crate) out: Vec<Effect>,
     timers: Timers,
 }
 
@@ -126,27 +117,31 @@ impl Node {
             os: start.profile.os.clone(),
             arch: start.profile.arch.clone(),
         };
-        Self {
+        let env = Env {
             me: start.me,
             cluster_id: start.cluster,
             cell: start.cell,
+            settings: start.settings,
             started: now,
+            handled: now.at,
             run_id: start.seed,
             rng: ChaCha8Rng::seed_from_u64(start.seed),
-            handled: now.at,
-            peers: Peers::new(&start, signer),
-            records: Records::new(view.registers(), now.at),
             view,
             agenda: Agenda::default(),
+            out: Vec::new(),
+        };
+        Self {
+            peers: Peers::new(&env, start.incarnation, start.profile, start.wireguard, signer),
+            store: Records::new(env.view.registers(), now.at),
             slots: Slots::default(),
             commands: CommandState::default(),
-            tasks: Tasks::new(start.settings.clone(), starter),
+            tasks: Tasks::new(env.settings.clone(), starter),
             timers: Timers {
                 next_tick: now.at,
                 last_pass: now.at,
                 sync: now.at,
-                resync: now.at + start.settings.resync,
-                rebalance: now.at + start.settings.rebalance_after,
+                resync: now.at + env.settings.resync,
+                rebalance: now.at + env.settings.rebalance_after,
                 housekeeping: now.at + HOUSEKEEPING,
             },
             networking: Networking::default(),
@@ -154,26 +149,25 @@ impl Node {
             scaling: Scaling::at_start(),
             provisioning: ProvisionerState::default(),
             volumes: Volumes::at_start(),
-            settings: start.settings,
-            out: Vec::new(),
+            env,
         }
     }
 
     /// Runs the startup work and returns the initial effects.
     pub(crate) fn begin(&mut self) -> Vec<Effect> {
-        let now = self.started;
-        self.check_for_missed_executions(now);
+        let now = self.env.started;
+        self.store.check_for_missed_executions(&self.env.view, now);
         self.tasks.list(now.at);
         self.tasks.declare(declared(&self.peers.profile().labels));
-        self.retention_changed();
+        self.tasks.retention_changed(&self.env);
         self.members_changed(now);
-        self.view.refresh(now.at);
+        self.env.view.refresh(now.at);
         self.mark_changed_services();
         self.pass(now);
-        if !self.view.is_shared() {
+        if !self.env.view.is_shared() {
             self.timers.next_tick = self.compute_next_wake();
         }
-        std::mem::take(&mut self.out)
+        std::mem::take(&mut self.env.out)
     }
 
     /// Handles one input and returns the resulting effects.
@@ -184,9 +178,9 @@ impl Node {
     /// Like [`Node::handle`], but applies a batch of inputs before acting on any of them.
     pub fn handle_all(&mut self, now: Now, inputs: impl IntoIterator<Item = Input>) -> Vec<Effect> {
         self.detect_stall(now);
-        self.check_clock_jump(now);
+        self.peers.check_clock_jump(&mut self.env, now);
         // A shared view changes without an input to this node.
-        let mut needs_work = now.at >= self.timers.next_tick || self.view.is_shared();
+        let mut needs_work = now.at >= self.timers.next_tick || self.env.view.is_shared();
         let was_probing = self.peers.is_probing();
         for input in inputs {
             needs_work |= self.apply_input(input, now);
@@ -194,14 +188,14 @@ impl Node {
         if needs_work {
             self.work(now);
             // Keep the view consistent for readers between two inputs.
-            self.view.refresh(now.at);
+            self.env.view.refresh(now.at);
             self.mark_changed_services();
             self.tasks.update_deadline_cache();
         }
         if needs_work || was_probing && !self.peers.is_probing() {
             self.timers.next_tick = self.compute_next_wake();
         }
-        std::mem::take(&mut self.out)
+        std::mem::take(&mut self.env.out)
     }
 
     /// Applies an input. Returns `false` if it needs no work beyond the reply already sent. That holds for nearly all
@@ -209,40 +203,47 @@ impl Node {
     fn apply_input(&mut self, input: Input, now: Now) -> bool {
         match input {
             Input::Message { from, message } => return self.on_message(from, message, now),
-            Input::Fact(fact) => return self.on_fact(fact, None, now),
+            Input::Fact(fact) => return self.peers.on_fact(&mut self.env, fact, None, now),
             Input::Tick => {}
             Input::Connected { peer, addr } => self.on_connected(peer, addr, now),
             Input::Disconnected { peer } => self.peers.set_connected(peer, false),
             Input::Removed { by } => self.on_removed(by, now),
-            Input::HostProbed { target, refused } => self.on_host_answer(target, refused, now),
+            Input::HostProbed { target, refused } => {
+                self.peers.on_host_answer(&mut self.env, target, refused, now)
+            }
             Input::Runtime(event) => self.on_runtime(event, now),
             Input::Done { id, result } => {
                 let listed = matches!(result, ActionResult::Listed(_));
-                match &result {
+                let networks = match &result {
                     ActionResult::Networks { found, failed } => {
-                        self.on_networks_result(Ok((found.clone(), failed.clone())), now);
+                        Some(Ok((found.clone(), failed.clone())))
                     }
-                    ActionResult::NetworksFailed { message } => {
-                        self.on_networks_result(Err(message.clone()), now);
-                    }
-                    _ => {}
+                    ActionResult::NetworksFailed { message } => Some(Err(message.clone())),
+                    _ => None,
+                };
+                if let Some(networks) = networks {
+                    self.networking.on_networks_result(&mut self.env, &self.tasks, networks, now);
                 }
-                self.tasks.on_action_result(id, result, self.view.services(), now);
+                self.tasks.on_action_result(id, result, self.env.view.services(), now);
                 if listed {
                     self.peers.engine_listed();
                 }
             }
             Input::Persisted { id, result } => self.on_persisted(id, result, now),
-            Input::StoreFailed => self.records.mark_store_failed(now.at),
-            Input::Command { id, command } => self.on_command(id, command),
+            Input::StoreFailed => self.store.mark_store_failed(now.at),
+            Input::Command { id, command } => self.commands.on_command(&mut self.env, id, command),
             Input::Incarnation(incarnation) => {
-                self.on_incarnation(incarnation, now);
+                self.peers.on_incarnation(&mut self.env, incarnation, now);
                 self.members_changed(now);
             }
-            Input::Measured(measured) if measured.host => self.host_measured(&measured, now),
-            Input::Measured(measured) => self.measured(&measured, now),
-            Input::Capacity(room) => self.on_capacity_report(room),
-            Input::Republish => self.republish(),
+            Input::Measured(measured) if measured.host => {
+                self.provisioning.host_measured(&mut self.env, &measured, now)
+            }
+            Input::Measured(measured) => {
+                self.scaling.measured(&mut self.env, &self.tasks, &measured, now)
+            }
+            Input::Capacity(report) => self.provisioning.on_capacity_report(report),
+            Input::Republish => self.peers.republish(&mut self.env),
         }
         true
     }
@@ -253,9 +254,9 @@ impl Node {
     }
 
     fn compute_next_wake(&self) -> Instant {
-        let pass_due = self.timers.last_pass + self.settings.pass_interval;
+        let pass_due = self.timers.last_pass + self.env.settings.pass_interval;
         let dirty =
-            (self.agenda.needs_pass() || !self.tasks.changed().is_empty()).then_some(pass_due);
+            (self.env.agenda.needs_pass() || !self.tasks.changed().is_empty()).then_some(pass_due);
         let periodic = [
             self.peers.next_wake(),
             self.timers.sync,
@@ -265,11 +266,11 @@ impl Node {
         periodic
             .into_iter()
             .chain(dirty)
-            .chain(self.view.aggregator().next_evaluation())
+            .chain(self.env.view.aggregator().next_evaluation())
             .chain(self.tasks.next_wake())
-            .chain(self.records.next_wake())
-            .chain(self.agenda.next_wake())
-            .chain(self.view.next_fact_expiry())
+            .chain(self.store.next_wake())
+            .chain(self.env.agenda.next_wake())
+            .chain(self.env.view.next_fact_expiry())
             .chain(self.commands.next_wake())
             .chain(self.networking.next_wake())
             .chain(self.issuing.next_wake())
@@ -283,58 +284,58 @@ impl Node {
 
     /// Runs all work that is due or was triggered by the inputs.
     fn work(&mut self, now: Now) {
-        if self.view.has_member_list_changed() {
+        if self.env.view.has_member_list_changed() {
             self.members_changed(now);
         }
-        if self.view.take_all_dirty() {
-            self.mark_all_dirty();
+        if self.env.view.take_all_dirty() {
+            self.tasks.mark_all_dirty(&mut self.env);
         }
-        self.probe(now);
+        self.peers.probe(&mut self.env, now);
         self.apply_member_verdicts(now);
-        self.supersede_impostor(now);
+        self.peers.supersede_impostor(&mut self.env, now);
         self.advance_writes(now);
         self.run_periodic(now);
-        if self.peers.advance_initial_sync(self.me, self.view.members(), now.at) {
+        if self.peers.advance_initial_sync(self.env.me, self.env.view.members(), now.at) {
             self.on_initial_sync_done(now);
         }
-        self.agenda.advance(now.at);
-        self.report_failover_suspension(now);
-        self.tasks.expire_starts(self.view.services(), now);
+        self.env.agenda.advance(now.at);
+        self.peers.report_failover_suspension(&mut self.env, &self.tasks, now);
+        self.tasks.expire_starts(self.env.view.services(), now);
         self.tasks.issue_stops(now.at);
         let delays: Vec<ServiceId> = self.tasks.due_services(now.at);
-        self.agenda.mark_dirty(delays);
-        self.refund_attempts(now.at);
-        self.advance_leave(now);
-        self.advance_shutdown(now);
-        self.advance_scaling(now);
-        self.advance_hosts(now);
-        self.view.refresh(now.at);
+        self.env.agenda.mark_dirty(delays);
+        self.tasks.refund_attempts(&self.env.view, now.at);
+        self.executor().advance_leave(now);
+        self.executor().advance_shutdown(now);
+        self.scaling.advance(&mut self.env, &self.tasks, &self.peers, &mut self.store, now);
+        self.provisioning.advance(&mut self.env, &self.tasks, &self.peers, &mut self.store, now);
+        self.env.view.refresh(now.at);
         self.mark_changed_services();
-        self.advance_networks(now);
-        let pass_due = self.timers.last_pass + self.settings.pass_interval;
-        let has_dirty = self.agenda.needs_pass() || !self.tasks.changed().is_empty();
+        self.networking.advance(&mut self.env, &mut self.tasks, &mut self.peers, now);
+        let pass_due = self.timers.last_pass + self.env.settings.pass_interval;
+        let has_dirty = self.env.agenda.needs_pass() || !self.tasks.changed().is_empty();
         if has_dirty && now.at >= pass_due {
             self.pass(now);
             // A newly claimed slot may need a network.
-            self.advance_networks(now);
+            self.networking.advance(&mut self.env, &mut self.tasks, &mut self.peers, now);
         }
-        self.emit_network_config(now);
-        self.advance_certificates(now);
-        self.advance_leases(now);
-        self.advance_volumes();
-        self.flush_tasks();
+        self.networking.emit_config(&mut self.env, now);
+        self.issuing.advance(&mut self.env, &self.peers, &mut self.store, now);
+        self.volume_reconciler().advance_leases(now);
+        self.volumes.advance(&mut self.env, &self.tasks);
+        self.tasks.flush(&mut self.env);
     }
 
     /// Marks the services affected by changes in the view as dirty.
     fn mark_changed_services(&mut self) {
-        if self.view.is_shared() {
+        if self.env.view.is_shared() {
             // The owner of a shared view notifies each node of the changes that affect it.
             return;
         }
-        for id in self.view.take_updated_services() {
-            self.view.review_plan(id);
+        for id in self.env.view.take_updated_services() {
+            self.env.view.review_plan(id);
             if self.is_relevant(id) {
-                self.agenda.mark_dirty([id]);
+                self.env.agenda.mark_dirty([id]);
             }
         }
     }
@@ -342,61 +343,102 @@ impl Node {
     /// Whether this node must reconcile a service: it owns some of its slots, other slots need a node, or the service
     /// is gone and its state must be dropped.
     fn is_relevant(&self, id: ServiceId) -> bool {
-        self.view.is_unconverged(id)
+        self.env.view.is_unconverged(id)
             || self.tasks.owns_any(id)
-            || self.view.services().get(id).is_none()
+            || self.env.view.services().get(id).is_none()
     }
 
     /// Runs one reconciliation pass.
     fn pass(&mut self, now: Now) {
         self.timers.last_pass = now.at;
-        self.agenda.mark_dirty(self.tasks.changed().iter().copied());
-        for id in self.agenda.take_dirty() {
-            if let Some(reason) = self.reconcile(id, now) {
-                self.roll_back(id, &reason, now);
+        self.env.agenda.mark_dirty(self.tasks.changed().iter().copied());
+        for id in self.env.agenda.take_dirty() {
+            if let Some(reason) = self.reconciler().reconcile(id, now) {
+                self.drafter().roll_back(id, &reason, now);
             }
         }
-        let mut waiting = self.jobs_with_pending_completions(now);
-        waiting.extend(self.services_awaiting_second_disk());
-        let mut allocator = self.address_allocator();
-        let (view, me) = (&self.view, self.me);
+        let mut waiting =
+            jobs_with_pending_completions(&mut self.env, &self.tasks, &self.store, now);
+        waiting.extend(self.store.services_awaiting_second_disk(&self.env));
+        let mut allocator = self.networking.address_allocator(&self.env, &self.peers);
+        let (view, me) = (&self.env.view, self.env.me);
         // A node label may have been removed since the task was queued.
         let may_start =
             |service: &&Service| !waiting.contains(&service.id) && !is_forbidden(view, service, me);
         let service = |id| view.services().get(id).filter(may_start).cloned();
-        self.tasks.start_queued(now, self.view.assets(), &mut allocator, service);
-        self.publish_changes();
-        self.flush_tasks();
+        self.tasks.start_queued(now, self.env.view.assets(), &mut allocator, service);
+        self.peers.publish_changes(&mut self.env, &mut self.tasks);
+        self.tasks.flush(&mut self.env);
     }
 
     fn run_periodic(&mut self, now: Now) {
-        self.view.expire_earlier_facts(now.at);
+        self.env.view.expire_earlier_facts(now.at);
         if now.at >= self.timers.sync {
-            self.timers.sync = now.at + self.settings.sync_interval;
-            self.start_sync(now);
-            self.publish_health(now);
+            self.timers.sync = now.at + self.env.settings.sync_interval;
+            self.peers.start_sync(&mut self.env, now);
+            self.peers.publish_health(&mut self.env, &self.tasks, now);
         }
         if now.at >= self.timers.resync {
-            self.timers.resync = now.at + self.settings.resync;
+            self.timers.resync = now.at + self.env.settings.resync;
             self.tasks.list(now.at);
-            self.schedule_networks_request(now.at);
-            self.mark_all_dirty();
+            self.networking.schedule_networks_request(now.at);
+            self.tasks.mark_all_dirty(&mut self.env);
         }
         if now.at >= self.timers.housekeeping {
             self.timers.housekeeping = now.at + HOUSEKEEPING;
-            self.drop_old_completions(now);
-            self.forget_removed();
-            self.forget_tombstones(now);
+            drop_old_completions(&self.env, &self.peers, &mut self.store, now);
+            self.peers.forget_removed(&mut self.env);
+            self.store.forget_tombstones(&mut self.env, &self.peers, now);
             self.peers.forget_returns(now.at);
             self.tasks.forget_gone(now.at);
-            self.ensure_admitted(now);
-            self.restore_removals(now);
-            self.retire_predecessors(now);
+            self.store.ensure_admitted(&mut self.env, &self.peers, now);
+            self.store.restore_removals(&mut self.env, &self.peers, now);
+            self.drafter().retire_predecessors(now);
         }
-        let every = self.settings.rebalance_every;
+        let every = self.env.settings.rebalance_every;
         if every > Millis::ZERO && now.at >= self.timers.rebalance {
             self.timers.rebalance = now.at + every;
-            self.rebalance(now);
+            self.reconciler().rebalance(now);
+        }
+    }
+
+    fn drafter(&mut self) -> Drafter<'_> {
+        Drafter { env: &mut self.env, peers: &self.peers, store: &mut self.store }
+    }
+
+    fn volume_reconciler(&mut self) -> VolumeReconciler<'_> {
+        VolumeReconciler {
+            env: &mut self.env,
+            tasks: &mut self.tasks,
+            peers: &self.peers,
+            store: &mut self.store,
+            volumes: &mut self.volumes,
+        }
+    }
+
+    fn reconciler(&mut self) -> Reconciler<'_> {
+        Reconciler {
+            env: &mut self.env,
+            tasks: &mut self.tasks,
+            peers: &self.peers,
+            store: &mut self.store,
+            networking: &self.networking,
+            volumes: &mut self.volumes,
+            slots: &mut self.slots,
+        }
+    }
+
+    fn executor(&mut self) -> Executor<'_> {
+        Executor {
+            env: &mut self.env,
+            tasks: &mut self.tasks,
+            peers: &mut self.peers,
+            store: &mut self.store,
+            issuing: &mut self.issuing,
+            networking: &mut self.networking,
+            volumes: &mut self.volumes,
+            provisioning: &mut self.provisioning,
+            commands: &mut self.commands,
         }
     }
 }

@@ -1,5 +1,6 @@
 //! Read-only queries: copies of the node's state in Docker's terms, made on demand.
 
+mod components;
 mod images;
 pub mod networks;
 pub mod outages;
@@ -22,21 +23,22 @@ use crate::desired::services::{Service, ServiceBody, without_secrets};
 use crate::io::answers::{ConflictInfo, DesiredState, JobInfo, MemberInfo, ServiceInfo, TaskInfo};
 use crate::node::Node;
 use crate::slot::{Claim, Phase, Slot, SlotId, TaskState, TaskStatus};
+use crate::slots::takeover::pending_reasons;
 use crate::spec::Mode;
 use crate::view::members::{MemberEntry, node_version};
 use crate::view::occupancy::is_desired;
 
 impl Node {
     pub fn me(&self) -> NodeId {
-        self.me
+        self.env.me
     }
 
     pub fn cluster_id(&self) -> ClusterId {
-        self.cluster_id
+        self.env.cluster_id
     }
 
     pub fn cell(&self) -> CellId {
-        self.cell
+        self.env.cell
     }
 
     pub fn is_syncing(&self) -> bool {
@@ -45,20 +47,20 @@ impl Node {
 
     /// Returns the numbers of (alive, all) members, as the `majority` policy counts them.
     pub fn quorum(&self) -> (usize, usize) {
-        self.view.members().quorum()
+        self.env.view.members().quorum()
     }
 
     /// The digest of this node's desired state: equal on nodes that hold the same records.
     pub fn root(&self) -> Digest {
-        self.view.registers().root()
+        self.env.view.registers().root()
     }
 
     pub fn services(&self) -> Vec<ServiceInfo> {
-        self.view.services().iter().map(|service| self.service_view(service)).collect()
+        self.env.view.services().iter().map(|service| self.service_view(service)).collect()
     }
 
     pub fn service(&self, id: ServiceId) -> Option<ServiceInfo> {
-        self.view.services().get(id).map(|service| self.service_view(service))
+        self.env.view.services().get(id).map(|service| self.service_view(service))
     }
 
     fn service_view(&self, service: &Service) -> ServiceInfo {
@@ -90,10 +92,10 @@ impl Node {
     /// Returns the numbers of running replicas, completed slots and desired slots.
     fn count(&self, service: &Service) -> (u64, u64, u64) {
         let (mut running, mut completed, mut claimed) = (0, 0, 0);
-        for (slot, holders) in self.view.claims().slots(service.id) {
+        for (slot, holders) in self.env.view.claims().slots(service.id) {
             let is_desired = service.active().is_some_and(|spec| is_desired(spec, slot));
             let live =
-                || holders.iter().filter(|(node, _)| self.view.members().holds_claims(*node));
+                || holders.iter().filter(|(node, _)| self.env.view.members().holds_claims(*node));
             if is_desired && live().next().is_some() {
                 claimed += 1;
                 running += live().filter(|(_, c)| c.phase == Phase::Ready).count() as u64;
@@ -103,8 +105,8 @@ impl Node {
         // Add the completed slots that no live node claims any more, from the records.
         let is_claimed = |slot: &Slot| {
             let mut holders =
-                self.view.claims().on(SlotId { service: service.id, slot: *slot }).iter();
-            holders.any(|(node, _)| self.view.members().holds_claims(*node))
+                self.env.view.claims().on(SlotId { service: service.id, slot: *slot }).iter();
+            holders.any(|(node, _)| self.env.view.members().holds_claims(*node))
         };
         completed += service.finished.done.slots().filter(|slot| !is_claimed(slot)).count() as u64;
         let desired = match service.spec.as_ref() {
@@ -120,8 +122,9 @@ impl Node {
         let Some(spec) = service.active() else { return (0, 0, 0) };
         let mut done: BTreeSet<Slot> = job.ended.done.slots().collect();
         let (mut running, mut open) = (0, 0);
-        for (slot, holders) in self.view.claims().slots(service.id) {
-            let live = holders.iter().filter(|(node, _)| self.view.members().holds_claims(*node));
+        for (slot, holders) in self.env.view.claims().slots(service.id) {
+            let live =
+                holders.iter().filter(|(node, _)| self.env.view.members().holds_claims(*node));
             for (_, claim) in live.filter(|(_, claim)| claim.task.template == spec.template) {
                 let ended = claim.phase == Phase::Complete;
                 running += u64::from(claim.phase == Phase::Ready);
@@ -141,20 +144,24 @@ impl Node {
     /// Lists all tasks known to this node: claimed, pending and finished.
     pub fn tasks(&self) -> Vec<TaskInfo> {
         let mut tasks = Vec::new();
-        let removed =
-            self.view.claims().services().filter(|id| self.view.services().get(*id).is_none());
-        for id in self.view.services().ids().chain(removed) {
+        let removed = self
+            .env
+            .view
+            .claims()
+            .services()
+            .filter(|id| self.env.view.services().get(*id).is_none());
+        for id in self.env.view.services().ids().chain(removed) {
             self.tasks_of(id, &mut tasks);
         }
         tasks
     }
 
     pub fn tasks_of(&self, id: ServiceId, tasks: &mut Vec<TaskInfo>) {
-        let service = self.view.services().get(id);
+        let service = self.env.view.services().get(id);
         let first = tasks.len();
-        for (_, holders) in self.view.claims().slots(id) {
+        for (_, holders) in self.env.view.claims().slots(id) {
             for (node, claim) in holders.iter().filter(|(_, claim)| !claim.is_lingering()) {
-                let live = self.view.members().holds_claims(*node);
+                let live = self.env.view.members().holds_claims(*node);
                 let desired = match service {
                     Some(service) if live => desired_of(service, claim),
                     _ => DesiredState::Shutdown,
@@ -165,8 +172,9 @@ impl Node {
         self.add_pending_tasks(id, service, tasks);
         self.add_recorded_tasks(id, service, first, tasks);
         self.add_placeholder_tasks(id, service, first, tasks);
-        let mine = self.tasks.history().get(&id).into_iter().flatten().map(|t| (self.me, t));
+        let mine = self.tasks.history().get(&id).into_iter().flatten().map(|t| (self.env.me, t));
         let others = self
+            .env
             .view
             .histories()
             .range((id, NodeId(0))..=(id, NodeId(u128::MAX)))
@@ -264,11 +272,13 @@ impl Node {
             if service.ended().contains(slot_id.slot) {
                 continue;
             }
-            let held = self.view.claims().on(slot_id);
-            if held.iter().any(|(node, _)| self.view.members().holds_claims(*node)) {
+            let held = self.env.view.claims().on(slot_id);
+            if held.iter().any(|(node, _)| self.env.view.members().holds_claims(*node)) {
                 continue;
             }
-            let reasons = reasons.get_or_insert_with(|| self.pending_reasons(service));
+            let reasons = reasons.get_or_insert_with(|| {
+                pending_reasons(&self.env, &self.peers, &self.store, service)
+            });
             let status = TaskStatus {
                 error: reasons.get(&index).cloned(),
                 ..placeholder_task(service, slot_id)
@@ -302,37 +312,37 @@ impl Node {
 
     /// Returns the slots that failed on this node and are temporarily left to other nodes.
     pub fn avoided_slots(&self) -> BTreeSet<SlotId> {
-        self.slots.backed_off(self.handled)
+        self.slots.backed_off(self.env.handled)
     }
 
     /// Warnings about volumes and members that last for as long as their cause does.
     pub fn active_warnings(&self) -> Vec<String> {
-        self.view.persistent_warnings()
+        self.env.view.persistent_warnings()
     }
 
     /// Lists all members except removed ones.
     pub fn members(&self) -> Vec<MemberInfo> {
-        let all = self.view.members().iter();
+        let all = self.env.view.members().iter();
         // Hide the old entry of a reinstalled host.
         let is_replaced = |old: &MemberEntry| {
-            let mut others = self.view.members().iter().map(|(_, known)| known);
+            let mut others = self.env.view.members().iter().map(|(_, known)| known);
             !old.is_member()
                 && others
                     .any(|it| it.is_member() && it.addr() == old.addr() && it.name() == old.name())
         };
-        let visible =
-            all.filter(|(id, known)| *id == self.me || !known.is_removed() && !is_replaced(known));
+        let visible = all
+            .filter(|(id, known)| *id == self.env.me || !known.is_removed() && !is_replaced(known));
         visible.map(|(id, known)| self.member_view(id, known)).collect()
     }
 
     fn member_view(&self, id: NodeId, known: &MemberEntry) -> MemberInfo {
-        let replicas = self.view.claims().replicas_of(id);
+        let replicas = self.env.view.claims().replicas_of(id);
         let since = known.admission.as_ref().map_or(0, |a| a.since_ms);
         // A node knows its own name before it has published its profile.
-        let own = (id == self.me).then(|| self.peers.profile().name.clone());
+        let own = (id == self.env.me).then(|| self.peers.profile().name.clone());
         MemberInfo {
             id,
-            is_me: id == self.me,
+            is_me: id == self.env.me,
             state: known.state,
             reason: known.reason.clone(),
             since: known.since_wall,
@@ -353,8 +363,8 @@ impl Node {
 
     /// Lists the undismissed losing edits and the conflict copies.
     pub fn conflicts(&self) -> Vec<ConflictInfo> {
-        let edits = self.view.open_conflicts().into_iter().map(|c| self.conflict_view(&c));
-        let copies = conflict_copies::with_discarded(self.view.registers());
+        let edits = self.env.view.open_conflicts().into_iter().map(|c| self.conflict_view(&c));
+        let copies = conflict_copies::with_discarded(self.env.view.registers());
         let copies = copies.filter(|(_, _, discarded)| !discarded);
         edits.chain(copies.map(|(id, copy, _)| self.conflict_copy_view(id, &copy))).collect()
     }
@@ -363,7 +373,7 @@ impl Node {
         let text = format!(
             "VOLUME {0}: a conflict copy on {1}, with data of volume {2} that no other host has. Inspect it with `shoal volume export {0} | tar -tv`, make it the current data with `shoal volume promote {0}`, or delete it with `shoal volume rm {0}`",
             copy.name,
-            self.node_name(copy.host),
+            self.env.view.node_name(copy.host),
             copy.volume,
         );
         let when = Wall(copy.since_ms);
@@ -377,15 +387,17 @@ impl Node {
         let body = loser.body.as_deref().and_then(|b| serde_json::from_slice::<Value>(b).ok());
         let body = body.map(without_secrets);
         let named =
-            service.and_then(|id| self.view.services().get(id)).map(|s| s.name().to_owned());
+            service.and_then(|id| self.env.view.services().get(id)).map(|s| s.name().to_owned());
         let in_body =
             loser.body.as_deref().and_then(|b| serde_json::from_slice::<ServiceBody>(b).ok());
         let in_body = in_body.and_then(|b| b.spec.get("Name")?.as_str().map(str::to_owned));
-        let asset = asset_of(&conflict.key).and_then(|(kind, id)| self.view.assets().get(kind, id));
+        let asset =
+            asset_of(&conflict.key).and_then(|(kind, id)| self.env.view.assets().get(kind, id));
         let asset = asset.map(|asset| format!("{} {}", asset.kind.name(), asset.name()));
         let name =
             named.or(in_body).or(asset).unwrap_or_else(|| format!("{:?}", conflict.key.kind));
-        let winner = self.view.registers().get(&conflict.key).map(|r| self.node_name(r.writer));
+        let winner =
+            self.env.view.registers().get(&conflict.key).map(|r| self.env.view.node_name(r.writer));
         let what = if loser.is_tombstone() {
             "the removal"
         } else if conflict.key.kind == Kind::Scale {
@@ -395,7 +407,7 @@ impl Node {
         };
         let text = format!(
             "CONFLICT {name}: {what} made on {} was superseded by one made on {} at the same time; it is kept until it is dismissed",
-            self.node_name(loser.writer),
+            self.env.view.node_name(loser.writer),
             winner.unwrap_or_else(|| "another node".to_owned()),
         );
         ConflictInfo {

@@ -12,7 +12,7 @@
 //! [`AcmeEvent`](crate::io::certificates::AcmeEvent).
 
 mod due;
-mod order;
+pub(crate) mod order;
 mod stored;
 
 pub(crate) use order::CertificateState;

@@ -19,14 +19,17 @@ use crate::certificates::due::{CaHints, RenewalWindow, backoff, due};
 use crate::certificates::stored::{
     AcmeFailure, CertificateBody, CertificateRecords, account_key, certificate_key, order_key,
 };
+use crate::env::Env;
 use crate::io::certificates::{
     AcmeAction, AcmeEvent, AcmeOrder, CertificateInfo, Certificates, LABEL,
 };
 use crate::io::command::CommandErrorKind;
 use crate::io::command::{Outcome, done, refused};
 use crate::io::{Effect, Notice};
-use crate::node::Node;
+use crate::peers::state::Peers;
+use crate::records::Records;
 use crate::records::queue::{Batch, Origin, RecordName, name_of};
+use crate::view::View;
 
 /// Interval for resending a challenge response to members that have not confirmed it. After `CONFIRM_TIMEOUT` the order
 /// proceeds without them, since the CA may contact another node.
@@ -91,96 +94,79 @@ impl CertificateState {
     pub(crate) fn next_wake(&self) -> Option<Instant> {
         self.wake
     }
-}
 
-impl Node {
     /// Reconciles served certificates, challenge responses and orders with the requested names.
-    pub(crate) fn advance_certificates(&mut self, now: Now) {
-        let is_due = self.issuing.wake.is_some_and(|at| at <= now.at);
-        if self.view.is_shared() || !(self.issuing.stale || is_due) {
+    pub(crate) fn advance(&mut self, env: &mut Env, peers: &Peers, store: &mut Records, now: Now) {
+        let is_due = self.wake.is_some_and(|at| at <= now.at);
+        if env.view.is_shared() || !(self.stale || is_due) {
             return;
         }
-        self.issuing.stale = self.peers.in_initial_sync();
-        self.issuing.wake = None;
-        self.issuing.stored = CertificateRecords::read(self.view.registers());
-        let action = self.next_acme_action(now);
-        let stored = &self.issuing.stored;
+        self.stale = peers.in_initial_sync();
+        self.wake = None;
+        self.stored = CertificateRecords::read(env.view.registers());
+        let action = self.next_acme_action(env, peers, store, now);
+        let stored = &self.stored;
         let orders = stored.orders.values().filter_map(|progress| progress.value.as_ref());
         // The CA does not always issue a challenge.
         let orders = orders.filter(|order| !order.token.is_empty());
         let answers = orders.map(|order| (order.token.clone(), order.answer.clone()));
         let certificates =
             Certificates { issued: stored.issued.clone(), answers: answers.collect(), action };
-        if certificates != *self.issuing.last_emitted {
-            self.issuing.last_emitted = Arc::new(certificates);
-            self.out.push(Effect::Certificates(Arc::clone(&self.issuing.last_emitted)));
+        if certificates != *self.last_emitted {
+            self.last_emitted = Arc::new(certificates);
+            env.out.push(Effect::Certificates(Arc::clone(&self.last_emitted)));
         }
     }
 
-    fn wake_for_certificates(&mut self, at: Instant) {
-        self.issuing.wake = Some(self.issuing.wake.map_or(at, |wake| wake.min(at)));
+    fn wake_at(&mut self, at: Instant) {
+        self.wake = Some(self.wake.map_or(at, |wake| wake.min(at)));
     }
 
-    /// Returns the names for which routes request a certificate.
-    fn requested_certificate_names(&self) -> BTreeSet<String> {
-        let routed =
-            self.view.attached().routed.iter().filter_map(|id| self.view.services().get(*id));
-        let routes = routed.filter_map(|service| service.active()).flat_map(|spec| &spec.routes);
-        routes.filter(|route| route.certificate).flat_map(|route| route.rule.names()).collect()
-    }
-
-    /// Returns the member responsible for a register, or `None` if no member can order certificates.
-    fn orderer(&self, key: Key) -> Option<NodeId> {
-        let capable = self.view.members().iter().filter(|(_, known)| {
-            let profile = known.profile.as_ref();
-            known.is_member()
-                && matches!(known.state, MemberState::Alive | MemberState::Draining)
-                && profile.is_some_and(|profile| profile.labels.contains_key(LABEL))
-        });
-        // Any id can be hashed, and a register's id is unique.
-        placement::coordinator_for(ServiceId(key.id), capable.map(|(id, _)| id))
-    }
-
-    fn next_acme_action(&mut self, now: Now) -> Option<AcmeAction> {
-        let directory = self.peers.profile().labels.get(LABEL)?.clone();
-        if self.peers.in_initial_sync() || self.peers.is_leaving() {
+    fn next_acme_action(
+        &mut self,
+        env: &mut Env,
+        peers: &Peers,
+        store: &mut Records,
+        now: Now,
+    ) -> Option<AcmeAction> {
+        let directory = peers.profile().labels.get(LABEL)?.clone();
+        if peers.in_initial_sync() || peers.is_leaving() {
             return None;
         }
-        let stable_at = self.view.member_state_changed_at() + self.settings.takeover_delay * 2;
+        let stable_at = env.view.member_state_changed_at() + env.settings.takeover_delay * 2;
         if now.at < stable_at {
-            self.wake_for_certificates(stable_at);
+            self.wake_at(stable_at);
             return None;
         }
-        let requested = self.requested_certificate_names();
+        let requested = requested_certificate_names(&env.view);
         let mine: BTreeSet<&str> = requested
             .iter()
-            .filter(|name| self.orderer(order_key(name)) == Some(self.me))
+            .filter(|name| orderer(&env.view, order_key(name)) == Some(env.me))
             .map(String::as_str)
             .collect();
-        self.drop_unrequested_certificates(&requested, now);
-        self.push_challenges(&mine, now);
+        self.drop_unrequested_certificates(env, peers, store, &requested, now);
+        self.push_challenges(env, &mine, now);
         let registers =
-            !requested.is_empty() && self.orderer(account_key(&directory)) == Some(self.me);
-        let ready = |name: &str, _: &AcmeOrder| self.is_challenge_replicated(name, now.at);
-        let CertificateState { stored, hints, .. } = &self.issuing;
-        let due = due(stored, &directory, &mine, registers, hints, now.wall, ready);
+            !requested.is_empty() && orderer(&env.view, account_key(&directory)) == Some(env.me);
+        let ready = |name: &str, _: &AcmeOrder| self.is_challenge_replicated(env, name, now.at);
+        let due = due(&self.stored, &directory, &mine, registers, &self.hints, now.wall, ready);
         if let Some(next) = due.next {
-            self.wake_for_certificates(now.at + next.since(now.wall).min(MAX_SLEEP));
+            self.wake_at(now.at + next.since(now.wall).min(MAX_SLEEP));
         }
         due.action
     }
 
     /// Sends the challenge responses of this node's orders to every live member until each has confirmed them.
-    fn push_challenges(&mut self, mine: &BTreeSet<&str>, now: Now) {
-        let others: Vec<NodeId> = self.view.members().other_live(self.me).collect();
+    fn push_challenges(&mut self, env: &mut Env, mine: &BTreeSet<&str>, now: Now) {
+        let others: Vec<NodeId> = env.view.members().other_live(env.me).collect();
         let begun = |name: &str| {
-            let progress = self.issuing.stored.orders.get(name)?;
+            let progress = self.stored.orders.get(name)?;
             progress.value.as_ref()?;
-            self.view.registers().get(&order_key(name)).cloned()
+            env.view.registers().get(&order_key(name)).cloned()
         };
         let records: BTreeMap<String, Record> =
             mine.iter().filter_map(|name| Some(((*name).to_owned(), begun(name)?))).collect();
-        self.issuing.pushes.retain(|name, _| records.contains_key(name));
+        self.pushes.retain(|name, _| records.contains_key(name));
         for (name, record) in records {
             let fresh = || ChallengePush {
                 record: name_of(&record),
@@ -188,7 +174,7 @@ impl Node {
                 since: now.at,
                 resend_at: now.at,
             };
-            let push = self.issuing.pushes.entry(name).or_insert_with(fresh);
+            let push = self.pushes.entry(name).or_insert_with(fresh);
             if push.record != name_of(&record) {
                 *push = fresh();
             }
@@ -202,47 +188,63 @@ impl Node {
                 push.resend_at = now.at + RESEND_INTERVAL;
             }
             let retry_at = push.resend_at;
-            self.wake_for_certificates(retry_at);
+            self.wake_at(retry_at);
             for peer in missing.into_iter().filter(|_| resend) {
                 let records = vec![record.clone()];
-                self.send(peer, Message::Records { records, confirm: true });
+                env.send(peer, Message::Records { records, confirm: true });
             }
         }
     }
 
-    fn is_challenge_replicated(&self, name: &str, at: Instant) -> bool {
-        self.issuing.pushes.get(name).is_some_and(|push| {
-            let mut others = self.view.members().other_live(self.me);
+    fn is_challenge_replicated(&self, env: &Env, name: &str, at: Instant) -> bool {
+        self.pushes.get(name).is_some_and(|push| {
+            let mut others = env.view.members().other_live(env.me);
             others.all(|id| push.confirmed.contains(&id)) || at.since(push.since) >= CONFIRM_TIMEOUT
         })
     }
 
     /// Deletes the orders, stored errors and expired certificates of names that are no longer requested.
-    fn drop_unrequested_certificates(&mut self, requested: &BTreeSet<String>, now: Now) {
-        let stored = &self.issuing.stored;
+    fn drop_unrequested_certificates(
+        &mut self,
+        env: &Env,
+        peers: &Peers,
+        store: &mut Records,
+        requested: &BTreeSet<String>,
+        now: Now,
+    ) {
+        let stored = &self.stored;
         let orders = stored.orders.keys().map(|name| (name, order_key(name)));
         let expired = stored.issued.iter().filter(|(_, issued)| issued.until <= now.wall);
         let expired = expired.map(|(name, _)| (name, certificate_key(name)));
         let unused = orders.chain(expired).filter(|(name, _)| !requested.contains(*name));
-        let mine = unused.filter(|(name, _)| self.orderer(order_key(name)) == Some(self.me));
+        let mine = unused.filter(|(name, _)| orderer(&env.view, order_key(name)) == Some(env.me));
         let keys: Vec<Key> = mine.map(|(_, key)| key).collect();
-        if !keys.is_empty() && self.records.busy() {
+        if !keys.is_empty() && store.busy() {
             // A write in progress may affect these keys.
-            self.wake_for_certificates(now.at + RESEND_INTERVAL);
+            self.wake_at(now.at + RESEND_INTERVAL);
             return;
         }
         for key in keys {
-            if let Ok(Some(record)) = self.draft(key.kind, key.id, None, now) {
-                self.records.push(Batch { records: vec![record], origin: Origin::Own });
+            if let Ok(Some(record)) = store.draft(env, peers, key.kind, key.id, None, now) {
+                store.push(Batch { records: vec![record], origin: Origin::Own });
             }
         }
     }
 
     /// Converts the result of an ACME action into records.
-    pub(crate) fn on_acme_event(&mut self, event: AcmeEvent, now: Now) -> Outcome {
-        let stored = CertificateRecords::read(self.view.registers());
+    pub(crate) fn on_acme_event(
+        &mut self,
+        env: &mut Env,
+        peers: &Peers,
+        store: &mut Records,
+        event: AcmeEvent,
+        now: Now,
+    ) -> Outcome {
+        let stored = CertificateRecords::read(env.view.registers());
         let mut records = Vec::new();
-        let Some(event) = self.take_renewal_times(event, now) else { return Ok((records, done())) };
+        let Some(event) = self.take_renewal_times(&env.view, peers, event, now) else {
+            return Ok((records, done()));
+        };
         let body = match event {
             AcmeEvent::Processing { .. } | AcmeEvent::Renewal { .. } => {
                 return Ok((records, done()));
@@ -262,7 +264,7 @@ impl Node {
             AcmeEvent::Issued { name, issued } => {
                 let order = order_key(&name);
                 if stored.orders.contains_key(&name) {
-                    records.extend(self.draft(order.kind, order.id, None, now)?);
+                    records.extend(store.draft(env, peers, order.kind, order.id, None, now)?);
                 }
                 let key = issued.key.bytes().to_vec();
                 let (directory, chain) = (issued.directory, issued.chain);
@@ -279,7 +281,7 @@ impl Node {
                     None => stored.accounts.get(&directory).map_or(0, |account| account.tries()),
                 };
                 let tries = tries.saturating_add(1);
-                let retry_at = Wall(now.wall.0 + backoff(tries, wait, self.rng.random()).0);
+                let retry_at = Wall(now.wall.0 + backoff(tries, wait, env.rng.random()).0);
                 let failure = Some(AcmeFailure { tries, error: why, retry_at });
                 match name {
                     Some(name) => CertificateBody::Order { name, order: None, failure },
@@ -290,23 +292,28 @@ impl Node {
         let bytes =
             wire::encode(&body).map_err(|e| refused(CommandErrorKind::Invalid, e.to_string()))?;
         let key = body.key();
-        records.extend(self.draft(key.kind, key.id, Some(bytes), now)?);
+        records.extend(store.draft(env, peers, key.kind, key.id, Some(bytes), now)?);
         if let Some(text) = failure_warning(&body, &stored, now.wall) {
-            self.out.push(Effect::Notice(Notice::Warning { text }));
+            env.out.push(Effect::Notice(Notice::Warning { text }));
         }
         Ok((records, done()))
     }
 
     /// Consumes the CA's timing hints, which are local to this node, and returns any other event. An order that has
     /// timed out is returned as a failure.
-    fn take_renewal_times(&mut self, event: AcmeEvent, now: Now) -> Option<AcmeEvent> {
+    fn take_renewal_times(
+        &mut self,
+        view: &View,
+        peers: &Peers,
+        event: AcmeEvent,
+        now: Now,
+    ) -> Option<AcmeEvent> {
         match event {
             AcmeEvent::Processing { name, order, wait } => {
-                let record = self.view.registers().get(&order_key(&name));
+                let record = view.registers().get(&order_key(&name));
                 let since = record.map_or(now.wall, |record| Wall(record.stamp.ms));
                 if now.wall.since(since) >= ORDER_TIMEOUT {
-                    let directory =
-                        self.peers.profile().labels.get(LABEL).cloned().unwrap_or_default();
+                    let directory = peers.profile().labels.get(LABEL).cloned().unwrap_or_default();
                     let why = "the CA did not complete the order within a day".to_owned();
                     return Some(AcmeEvent::Failed {
                         directory,
@@ -316,51 +323,69 @@ impl Node {
                     });
                 }
                 let retry_at = Wall(now.wall.0.saturating_add(wait.0));
-                self.issuing.hints.unfinished.insert(name, (order.url, retry_at));
+                self.hints.unfinished.insert(name, (order.url, retry_at));
             }
             AcmeEvent::Renewal { name, until, window: between, wait } => {
                 let wait = wait.clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
                 let retry_at = Wall(now.wall.0.saturating_add(wait.0));
-                self.issuing
-                    .hints
+                self.hints
                     .renewals
                     .insert(name, RenewalWindow { until, window: between, retry_at });
             }
             other => return Some(other),
         }
         // Drop the hints for names that are no longer requested.
-        let requested = self.requested_certificate_names();
-        self.issuing.hints.unfinished.retain(|name, _| requested.contains(name));
-        self.issuing.hints.renewals.retain(|name, _| requested.contains(name));
-        self.issuing.stale = true;
+        let requested = requested_certificate_names(view);
+        self.hints.unfinished.retain(|name, _| requested.contains(name));
+        self.hints.renewals.retain(|name, _| requested.contains(name));
+        self.stale = true;
         None
     }
+}
 
-    /// Returns the status of every name that has or requests a certificate.
-    pub fn certificates(&self, wall: Wall) -> Vec<CertificateInfo> {
-        let stored = CertificateRecords::read(self.view.registers());
-        // If no member can order, the labels are meant for a Traefik that runs alongside shoal.
-        let requested = self.requested_certificate_names().into_iter();
-        let mut names: BTreeSet<String> =
-            requested.filter(|name| self.orderer(order_key(name)).is_some()).collect();
-        let account = stored.accounts.values().find(|account| account.value.is_none());
-        let account = account.and_then(|account| account.failure.as_ref());
-        names.extend(stored.issued.keys().cloned());
-        let view = |name: String| {
-            let order = stored.orders.get(&name);
-            let until = stored.issued.get(&name).map(|issued| issued.until);
-            let failure = order.and_then(|order| order.failure.as_ref());
-            let failure = failure.or(account.filter(|_| until.is_none()));
-            CertificateInfo {
-                until,
-                orderer: self.orderer(order_key(&name)),
-                in_progress: order.is_some_and(|order| order.value.is_some()),
-                error: failure.map(|failure| describe_failure(&name, failure, until, wall)),
-                name,
-            }
-        };
-        names.into_iter().map(view).collect()
-    }
+/// Returns the names for which routes request a certificate.
+fn requested_certificate_names(view: &View) -> BTreeSet<String> {
+    let routed = view.attached().routed.iter().filter_map(|id| view.services().get(*id));
+    let routes = routed.filter_map(|service| service.active()).flat_map(|spec| &spec.routes);
+    routes.filter(|route| route.certificate).flat_map(|route| route.rule.names()).collect()
+}
+
+/// Returns the member responsible for a register, or `None` if no member can order certificates.
+fn orderer(view: &View, key: Key) -> Option<NodeId> {
+    let capable = view.members().iter().filter(|(_, known)| {
+        let profile = known.profile.as_ref();
+        known.is_member()
+            && matches!(known.state, MemberState::Alive | MemberState::Draining)
+            && profile.is_some_and(|profile| profile.labels.contains_key(LABEL))
+    });
+    // Any id can be hashed, and a register's id is unique.
+    placement::coordinator_for(ServiceId(key.id), capable.map(|(id, _)| id))
+}
+
+/// Returns the status of every name that has or requests a certificate.
+pub(crate) fn list_certificates(view: &View, wall: Wall) -> Vec<CertificateInfo> {
+    let stored = CertificateRecords::read(view.registers());
+    // If no member can order, the labels are meant for a Traefik that runs alongside shoal.
+    let requested = requested_certificate_names(view).into_iter();
+    let mut names: BTreeSet<String> =
+        requested.filter(|name| orderer(view, order_key(name)).is_some()).collect();
+    let account = stored.accounts.values().find(|account| account.value.is_none());
+    let account = account.and_then(|account| account.failure.as_ref());
+    names.extend(stored.issued.keys().cloned());
+    let info = |name: String| {
+        let order = stored.orders.get(&name);
+        let until = stored.issued.get(&name).map(|issued| issued.until);
+        let failure = order.and_then(|order| order.failure.as_ref());
+        let failure = failure.or(account.filter(|_| until.is_none()));
+        CertificateInfo {
+            until,
+            orderer: orderer(view, order_key(&name)),
+            in_progress: order.is_some_and(|order| order.value.is_some()),
+            error: failure.map(|failure| describe_failure(&name, failure, until, wall)),
+            name,
+        }
+    };
+    names.into_iter().map(info).collect()
 }
 
 fn failure_warning(

@@ -10,20 +10,21 @@ use membership::wire;
 use rand::RngExt;
 use serde_json::Value;
 
+use crate::commands::drafter::Drafter;
+use crate::commands::require_feature;
 use crate::desired::assets;
 use crate::desired::assets::{
     Asset, AssetBody, ENCRYPTION_OVERHEAD, MAX_SPEC_BYTES, changed_fields, users,
 };
-use crate::io::answers::AssetInfo;
 use crate::io::command::{CommandError, CommandErrorKind, Reply};
 use crate::io::command::{Outcome, done, refused};
-use crate::node::Node;
 use crate::spec::files::{AssetKind, RedactedBytes, SecretDriver};
+use crate::view::View;
 
 /// Maximum length of a signal name.
 const MAX_SIGNAL_BYTES: usize = 16;
 
-impl Node {
+impl Drafter<'_> {
     pub(crate) fn create_asset(
         &mut self,
         kind: AssetKind,
@@ -34,16 +35,18 @@ impl Node {
         let name = spec.get("Name").and_then(Value::as_str).unwrap_or_default();
         assets::check_name(name).map_err(|why| refused(CommandErrorKind::Invalid, why))?;
         match SecretDriver::of(kind, spec) {
-            Some(_) => self.require_feature(Feature::SecretDrivers, "a secret with a driver")?,
+            Some(_) => {
+                require_feature(&self.env.view, Feature::SecretDrivers, "a secret with a driver")?
+            }
             None => check_size(kind, content)?,
         }
-        if self.view.assets().named(kind, name).is_some() {
+        if self.env.view.assets().named(kind, name).is_some() {
             let text = format!("{} {name} already exists", kind.name());
             return Err(refused(CommandErrorKind::Conflict, text));
         }
-        let id = AssetId(self.rng.random());
+        let id = AssetId(self.env.rng.random());
         let body = AssetBody {
-            created: self.stamp(now),
+            created: self.store.stamp(self.env, self.peers, now),
             spec: spec_text(spec)?,
             edition: 0,
             signal: None,
@@ -62,7 +65,7 @@ impl Node {
         spec: &Value,
         now: Now,
     ) -> Outcome {
-        let asset = self.asset_at(kind, id, version)?;
+        let asset = asset_at(&self.env.view, kind, id, version)?;
         if !changed_fields(&asset.spec, spec).is_empty() {
             return Err(refused(CommandErrorKind::Invalid, "only updates to Labels are allowed"));
         }
@@ -80,7 +83,7 @@ impl Node {
         signal: Option<String>,
         now: Now,
     ) -> Outcome {
-        let asset = self.asset_at(AssetKind::Config, id, version)?;
+        let asset = asset_at(&self.env.view, AssetKind::Config, id, version)?;
         check_size(AssetKind::Config, content)?;
         if let Some(signal) = &signal {
             let plain = signal.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '+' | '-'));
@@ -104,14 +107,14 @@ impl Node {
     }
 
     pub(crate) fn remove_asset(&mut self, kind: AssetKind, id: AssetId, now: Now) -> Outcome {
-        let Some(asset) = self.view.assets().get(kind, id) else {
+        let Some(asset) = self.env.view.assets().get(kind, id) else {
             return Err(refused(
                 CommandErrorKind::NotFound,
                 format!("{} {id} not found", kind.name()),
             ));
         };
         let names: BTreeSet<&str> =
-            users(self.view.services(), kind, id).map(|(_, name)| name).collect();
+            users(self.env.view.services(), kind, id).map(|(_, name)| name).collect();
         if !names.is_empty() {
             let services = if names.len() == 1 { "service" } else { "services" };
             let text = format!(
@@ -125,21 +128,21 @@ impl Node {
         let record = self.draft(kind.record(), id.0, None, now)?;
         Ok((record.into_iter().collect(), done()))
     }
+}
 
-    fn asset_at(&self, kind: AssetKind, id: AssetId, version: u64) -> Result<Asset, CommandError> {
-        let asset = self.view.assets().get(kind, id).ok_or_else(|| {
-            refused(CommandErrorKind::NotFound, format!("{} {id} not found", kind.name()))
-        })?;
-        if asset.version() != version {
-            return Err(refused(CommandErrorKind::OutOfSequence, "update out of sequence"));
-        }
-        Ok(asset.clone())
+fn asset_at(
+    view: &View,
+    kind: AssetKind,
+    id: AssetId,
+    version: u64,
+) -> Result<Asset, CommandError> {
+    let asset = view.assets().get(kind, id).ok_or_else(|| {
+        refused(CommandErrorKind::NotFound, format!("{} {id} not found", kind.name()))
+    })?;
+    if asset.version() != version {
+        return Err(refused(CommandErrorKind::OutOfSequence, "update out of sequence"));
     }
-
-    /// Lists all secrets or all configs.
-    pub fn assets(&self, kind: AssetKind) -> Vec<AssetInfo> {
-        self.view.assets().of_kind(kind).map(Asset::view).collect()
-    }
+    Ok(asset.clone())
 }
 
 fn check_size(kind: AssetKind, content: &RedactedBytes) -> Result<(), CommandError> {

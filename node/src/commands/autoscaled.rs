@@ -3,53 +3,48 @@
 use membership::feature::Feature;
 use serde_json::Value;
 
+use crate::commands::require_feature;
 use crate::io::command::CommandError;
-use crate::node::Node;
 use crate::spec::ServiceSpec;
 use crate::spec::scale::{Metric, SCALE_LABEL};
+use crate::view::View;
 
-impl Node {
-    /// Sets the replica count to store, and returns a warning if there is one. An update can raise the autoscaler's
-    /// count or stop the service with 0. It cannot otherwise lower the count, or every deploy would undo the
-    /// autoscaler's work.
-    ///
-    /// # Errors
-    /// Fails if an older member would ignore the metric or restart a stopped service.
-    pub(super) fn accept_count(
-        &self,
-        parsed: &mut ServiceSpec,
-        old: Option<&ServiceSpec>,
-        spec: &Value,
-    ) -> Result<Option<String>, CommandError> {
-        let (requested, current) = (parsed.replicas, old.map_or(0, |old| old.replicas));
-        let Some(range) = parsed.scale else {
-            return Ok(old.and_then(|old| old.scale).map(|range| {
-                format!(
-                    "service '{}' is no longer autoscaled and has {requested} replicas: the new spec lacks the label {SCALE_LABEL}={}..{}",
-                    parsed.name, range.min, range.max
-                )
-            }));
-        };
-        if range.metric != Metric::Cpu {
-            self.require_feature(
-                Feature::ScalingMetrics,
-                "autoscaling by a metric other than CPU",
-            )?;
-        }
-        if requested == 0 {
-            return self
-                .require_feature(Feature::ScalingMetrics, "stopping an autoscaled service")
-                .map(|()| None);
-        }
-        parsed.replicas = range.clamp_replicas(requested.max(current));
-        let is_explicit = spec["Mode"]["Replicated"]["Replicas"].is_u64();
-        Ok((is_explicit && old.is_some() && requested < parsed.replicas && requested != current).then(|| {
+/// Sets the replica count to store, and returns a warning if there is one. An update can raise the autoscaler's
+/// count or stop the service with 0. It cannot otherwise lower the count, or every deploy would undo the
+/// autoscaler's work.
+///
+/// # Errors
+/// Fails if an older member would ignore the metric or restart a stopped service.
+pub(super) fn accept_count(
+    view: &View,
+    parsed: &mut ServiceSpec,
+    old: Option<&ServiceSpec>,
+    spec: &Value,
+) -> Result<Option<String>, CommandError> {
+    let (requested, current) = (parsed.replicas, old.map_or(0, |old| old.replicas));
+    let Some(range) = parsed.scale else {
+        return Ok(old.and_then(|old| old.scale).map(|range| {
             format!(
-                "service '{}' is autoscaled, and keeps {} replicas until its load allows fewer. To have fewer now, lower the maximum ({}); to stop it, scale it to 0",
-                parsed.name, parsed.replicas, range.max
+                "service '{}' is no longer autoscaled and has {requested} replicas: the new spec lacks the label {SCALE_LABEL}={}..{}",
+                parsed.name, range.min, range.max
             )
-        }))
+        }));
+    };
+    if range.metric != Metric::Cpu {
+        require_feature(view, Feature::ScalingMetrics, "autoscaling by a metric other than CPU")?;
     }
+    if requested == 0 {
+        return require_feature(view, Feature::ScalingMetrics, "stopping an autoscaled service")
+            .map(|()| None);
+    }
+    parsed.replicas = range.clamp_replicas(requested.max(current));
+    let is_explicit = spec["Mode"]["Replicated"]["Replicas"].is_u64();
+    Ok((is_explicit && old.is_some() && requested < parsed.replicas && requested != current).then(|| {
+        format!(
+            "service '{}' is autoscaled, and keeps {} replicas until its load allows fewer. To have fewer now, lower the maximum ({}); to stop it, scale it to 0",
+            parsed.name, parsed.replicas, range.max
+        )
+    }))
 }
 
 /// A rollback does not stop an autoscaled service, although its previous spec may date from a time when it was stopped.

@@ -7,11 +7,12 @@ use membership::feature::Feature;
 use membership::id::ServiceId;
 use serde_json::Value;
 
+use crate::commands::require_feature;
 use crate::desired::services::{BODY_VERSION, Service, ServiceBody, Services};
 use crate::io::command::{CommandError, CommandErrorKind, refused};
-use crate::node::Node;
 use crate::spec::networks::EndpointAllocation;
 use crate::spec::{PARTITION_LABEL, Partition, ServiceSpec};
+use crate::view::View;
 
 /// The result of accepting the volumes of a spec.
 #[derive(Default)]
@@ -21,116 +22,112 @@ pub(super) struct Accepted {
     pub warnings: Vec<String>,
 }
 
-impl Node {
-    /// # Errors
-    /// Fails if the volumes cannot be replicated as specified, or if a member is too old to replicate them.
-    pub(super) fn accept_volumes(
-        &self,
-        id: ServiceId,
-        parsed: &ServiceSpec,
-        spec: &Value,
-    ) -> Result<Accepted, CommandError> {
-        let old = self.view.services().get(id);
-        let stored = old.and_then(|old| old.body.partition.clone());
-        let mut accepted = Accepted { partition: stored, warnings: Vec::new() };
-        if parsed.local_volumes.is_empty() {
-            return Ok(accepted);
-        }
-        if let Err(error) = parsed.check_mount_options(&spec["TaskTemplate"]) {
-            // A service that an older release accepted can still be scaled.
-            let same =
-                |old: &ServiceSpec| old.template == parsed.template && old.replication.is_some();
-            if !old.and_then(|old| old.declared.as_deref()).is_some_and(same) {
-                return Err(error.into());
-            }
-            accepted.warnings.push(error.to_string());
-        }
-        let after = self.services_with(id, parsed, spec, accepted.partition.clone());
-        let Some(new) = after.get(id) else { return Ok(accepted) };
-        check_global_mounts(self.view.services(), &after)?;
-        if old.is_none() {
-            accepted.warnings.extend(new.active().and_then(ServiceSpec::volume_warning));
-        }
-        let Some(follows) = new.active().and_then(|spec| spec.replication.as_ref()) else {
-            return Ok(accepted);
-        };
-        let volumes = follows.names.join(", ");
-        if parsed.replication.is_some() {
-            self.require_feature(Feature::Volumes, &format!("replication of volume {volumes}"))?;
-        }
-        if let Some(feature) = group_feature(new).filter(|_| old.and_then(group_feature).is_none())
-        {
-            self.require_feature(Feature::VolumeGroups, &format!("{feature} ({volumes})"))?;
-        }
-        if parsed.update.start_first || parsed.rollback.start_first {
-            accepted.warnings.push(format!(
-                "the order start-first is applied as stop-first: otherwise two tasks would use replicated volume {volumes} at the same time"
-            ));
-        }
-        let known = old.map(|old| partners(self.view.services(), old)).unwrap_or_default();
-        let partners = partners(&after, new);
-        if !partners.is_subset(&known) {
-            accepted.warnings.push(format!(
-                "replicated volume {volumes} is shared with {}: these services run on one host and move together",
-                Vec::from_iter(partners).join(", ")
-            ));
-        }
-        if accepted.partition.is_none() && spec["Labels"].get(PARTITION_LABEL).is_none() {
-            self.decide_partition(new, &volumes, &mut accepted);
-        }
-        Ok(accepted)
+/// # Errors
+/// Fails if the volumes cannot be replicated as specified, or if a member is too old to replicate them.
+pub(super) fn accept_volumes(
+    view: &View,
+    id: ServiceId,
+    parsed: &ServiceSpec,
+    spec: &Value,
+) -> Result<Accepted, CommandError> {
+    let old = view.services().get(id);
+    let stored = old.and_then(|old| old.body.partition.clone());
+    let mut accepted = Accepted { partition: stored, warnings: Vec::new() };
+    if parsed.local_volumes.is_empty() {
+        return Ok(accepted);
     }
+    if let Err(error) = parsed.check_mount_options(&spec["TaskTemplate"]) {
+        // A service that an older release accepted can still be scaled.
+        let same = |old: &ServiceSpec| old.template == parsed.template && old.replication.is_some();
+        if !old.and_then(|old| old.declared.as_deref()).is_some_and(same) {
+            return Err(error.into());
+        }
+        accepted.warnings.push(error.to_string());
+    }
+    let after = services_with(view, id, parsed, spec, accepted.partition.clone());
+    let Some(new) = after.get(id) else { return Ok(accepted) };
+    check_global_mounts(view.services(), &after)?;
+    if old.is_none() {
+        accepted.warnings.extend(new.active().and_then(ServiceSpec::volume_warning));
+    }
+    let Some(follows) = new.active().and_then(|spec| spec.replication.as_ref()) else {
+        return Ok(accepted);
+    };
+    let volumes = follows.names.join(", ");
+    if parsed.replication.is_some() {
+        require_feature(view, Feature::Volumes, &format!("replication of volume {volumes}"))?;
+    }
+    if let Some(feature) = group_feature(new).filter(|_| old.and_then(group_feature).is_none()) {
+        require_feature(view, Feature::VolumeGroups, &format!("{feature} ({volumes})"))?;
+    }
+    if parsed.update.start_first || parsed.rollback.start_first {
+        accepted.warnings.push(format!(
+            "the order start-first is applied as stop-first: otherwise two tasks would use replicated volume {volumes} at the same time"
+        ));
+    }
+    let known = old.map(|old| partners(view.services(), old)).unwrap_or_default();
+    let partners = partners(&after, new);
+    if !partners.is_subset(&known) {
+        accepted.warnings.push(format!(
+            "replicated volume {volumes} is shared with {}: these services run on one host and move together",
+            Vec::from_iter(partners).join(", ")
+        ));
+    }
+    if accepted.partition.is_none() && spec["Labels"].get(PARTITION_LABEL).is_none() {
+        decide_partition(view, new, &volumes, &mut accepted);
+    }
+    Ok(accepted)
+}
 
-    fn services_with(
-        &self,
-        id: ServiceId,
-        parsed: &ServiceSpec,
-        spec: &Value,
-        partition: Option<String>,
-    ) -> Services {
-        let services = self.view.services();
-        let newest = Stamp { ms: u64::MAX, counter: 0 };
-        let created = services.get(id).map_or(newest, |old| old.created);
-        let body = ServiceBody {
-            v: BODY_VERSION,
-            created_ms: created.ms,
-            created_counter: created.counter,
-            spec: spec.clone(),
-            previous: None,
-            registry_auth: None,
-            previous_registry_auth: None,
-            chosen: EndpointAllocation::default(),
-            job: None,
-            partition,
-        };
-        services.with_draft(id, body, parsed.replicas, self.view.registers())
-    }
+fn services_with(
+    view: &View,
+    id: ServiceId,
+    parsed: &ServiceSpec,
+    spec: &Value,
+    partition: Option<String>,
+) -> Services {
+    let services = view.services();
+    let newest = Stamp { ms: u64::MAX, counter: 0 };
+    let created = services.get(id).map_or(newest, |old| old.created);
+    let body = ServiceBody {
+        v: BODY_VERSION,
+        created_ms: created.ms,
+        created_counter: created.counter,
+        spec: spec.clone(),
+        previous: None,
+        registry_auth: None,
+        previous_registry_auth: None,
+        chosen: EndpointAllocation::default(),
+        job: None,
+        partition,
+    };
+    services.with_draft(id, body, parsed.replicas, view.registers())
+}
 
-    /// A service that joins a group inherits its policy, which then outlasts the other services. Otherwise the cluster's size decides.
-    fn decide_partition(&self, new: &Service, volumes: &str, accepted: &mut Accepted) {
-        let Some(spec) = new.active() else { return };
-        let members = new.groups.values().flat_map(|group| &group.services);
-        let others = members.filter(|id| **id != new.id);
-        let mut others = others.filter_map(|id| self.view.services().get(*id));
-        let policy = if others.any(|other| other.groups.values().any(|group| group.copies > 0)) {
-            spec.partition
-        } else if spec.replication.as_ref().is_none_or(|follows| follows.copies == 0) {
-            return;
-        } else if self.view.members().count() >= 3 {
-            Partition::Fenced
-        } else {
-            accepted.warnings.push(format!(
-                "with fewer than three hosts, both sides of a network partition keep writing volume {volumes}: both states are kept, and you choose. With three, label {PARTITION_LABEL}=fenced allows only one writer"
-            ));
-            Partition::Available
-        };
-        let name = match policy {
-            Partition::Available => "available",
-            Partition::Majority => "majority",
-            Partition::Fenced => "fenced",
-        };
-        accepted.partition = Some(name.to_owned());
-    }
+/// A service that joins a group inherits its policy, which then outlasts the other services. Otherwise the cluster's size decides.
+fn decide_partition(view: &View, new: &Service, volumes: &str, accepted: &mut Accepted) {
+    let Some(spec) = new.active() else { return };
+    let members = new.groups.values().flat_map(|group| &group.services);
+    let others = members.filter(|id| **id != new.id);
+    let mut others = others.filter_map(|id| view.services().get(*id));
+    let policy = if others.any(|other| other.groups.values().any(|group| group.copies > 0)) {
+        spec.partition
+    } else if spec.replication.as_ref().is_none_or(|follows| follows.copies == 0) {
+        return;
+    } else if view.members().count() >= 3 {
+        Partition::Fenced
+    } else {
+        accepted.warnings.push(format!(
+            "with fewer than three hosts, both sides of a network partition keep writing volume {volumes}: both states are kept, and you choose. With three, label {PARTITION_LABEL}=fenced allows only one writer"
+        ));
+        Partition::Available
+    };
+    let name = match policy {
+        Partition::Available => "available",
+        Partition::Majority => "majority",
+        Partition::Fenced => "fenced",
+    };
+    accepted.partition = Some(name.to_owned());
 }
 
 /// A use of replicated volumes that needs [`Feature::VolumeGroups`] on all members.

@@ -11,9 +11,12 @@ use membership::record::{Key, Kind, Record};
 use membership::time::Now;
 use serde::{Deserialize, Serialize};
 
+use crate::commands::CommandState;
+use crate::commands::drafter::Drafter;
+use crate::env::Env;
 use crate::io::command::{CommandErrorKind, Outcome, done, refused};
 use crate::io::{Effect, JoinPolicy};
-use crate::node::Node;
+use crate::records::json_body;
 use crate::spec::files::RedactedBytes;
 use crate::view::members::{Admission, AdmissionBody};
 
@@ -49,10 +52,27 @@ pub fn join_policy_of<'r>(records: impl Iterator<Item = &'r Record> + Clone) -> 
     Some(JoinPolicy { secret: RedactedBytes::new(body.secret), members })
 }
 
-impl Node {
+impl CommandState {
+    /// Sends the join policy to the driver if the token has been rotated and the policy has changed.
+    pub(crate) fn emit_join_policy(&mut self, env: &mut Env) {
+        let registers = env.view.registers();
+        if env.view.is_shared() || registers.get(&KEY).is_none() {
+            return;
+        }
+        let relevant = registers.live(Kind::Entry).chain(registers.live(Kind::Admission));
+        let records: Vec<&Record> = relevant.map(|(_, record)| record).collect();
+        let entry = join_policy_of(records.into_iter());
+        if entry != self.join_policy {
+            self.join_policy.clone_from(&entry);
+            env.out.push(Effect::JoinPolicy(entry));
+        }
+    }
+}
+
+impl Drafter<'_> {
     /// Rotates the join token. Existing members are not affected.
     pub(crate) fn change_token(&mut self, secret: &RedactedBytes, now: Now) -> Outcome {
-        let old = self.view.members().lacking(Feature::TokenRotation);
+        let old = self.env.view.members().lacking(Feature::TokenRotation);
         if !old.is_empty() {
             let text = format!(
                 "the token cannot be changed while members run an older shoal that does not support token rotation: upgrade {}. Nothing was changed",
@@ -61,22 +81,7 @@ impl Node {
             return Err(refused(CommandErrorKind::Conflict, text));
         }
         let body = JoinTokenBody { v: 1, secret: secret.bytes().to_vec(), since_ms: now.wall.0 };
-        let record = self.draft(KEY.kind, KEY.id, Self::body(&body)?, now)?;
+        let record = self.draft(KEY.kind, KEY.id, json_body(&body)?, now)?;
         Ok((record.into_iter().collect(), done()))
-    }
-
-    /// Sends the join policy to the driver if the token has been rotated and the policy has changed.
-    pub(crate) fn emit_join_policy(&mut self) {
-        let registers = self.view.registers();
-        if self.view.is_shared() || registers.get(&KEY).is_none() {
-            return;
-        }
-        let relevant = registers.live(Kind::Entry).chain(registers.live(Kind::Admission));
-        let records: Vec<&Record> = relevant.map(|(_, record)| record).collect();
-        let entry = join_policy_of(records.into_iter());
-        if entry != self.commands.join_policy {
-            self.commands.join_policy.clone_from(&entry);
-            self.out.push(Effect::JoinPolicy(entry));
-        }
     }
 }

@@ -8,12 +8,17 @@ use membership::message::Message;
 use membership::record::{Key, Kind};
 use membership::time::{Instant, Millis, Now};
 
-use crate::commands::{Outcome, done, refused};
+use crate::commands::Executor;
+use crate::commands::drafter::Drafter;
 use crate::desired::networks::INGRESS;
-use crate::io::command::{CommandError, CommandErrorKind, Reply};
+use crate::env::Env;
+use crate::io::command::{CommandError, CommandErrorKind, Outcome, Reply, done, refused};
 use crate::io::{CommandId, Effect};
-use crate::node::Node;
+use crate::peers::state::Peers;
+use crate::records::Records;
 use crate::records::queue::{Batch, Origin};
+use crate::tasks::Tasks;
+use crate::view::View;
 use crate::view::members::Admission;
 
 /// How often a leaving node checks whether it is drained.
@@ -34,113 +39,29 @@ pub(crate) struct PendingLeave {
     exit_by: Option<Instant>,
 }
 
-impl Node {
+impl Executor<'_> {
     pub(crate) fn begin_leave(&mut self, id: CommandId, now: Now) {
         if self.peers.is_leaving() {
             let error =
                 CommandError::new(CommandErrorKind::Conflict, "this node is already leaving");
-            self.out.push(Effect::Reply { id, result: Err(error) });
+            self.env.out.push(Effect::Reply { id, result: Err(error) });
             return;
         }
-        let replicas = self.occupied().count();
-        if replicas > 0 && self.view.members().other_live(self.me).next().is_none() {
+        let replicas = self.tasks.occupied(&self.env.view).count();
+        if replicas > 0 && self.env.view.members().other_live(self.env.me).next().is_none() {
             let error = CommandError::new(CommandErrorKind::Invalid, last_node_error(replicas));
-            self.out.push(Effect::Reply { id, result: Err(error) });
+            self.env.out.push(Effect::Reply { id, result: Err(error) });
             return;
         }
         self.peers.set_leaving(true);
         self.commands.leave = Some(PendingLeave {
             command: id,
-            deadline: now.at + self.settings.leave_timeout,
+            deadline: now.at + self.env.settings.leave_timeout,
             poll_at: now.at,
             exit_by: None,
         });
-        self.publish_health(now);
-        self.mark_all_dirty();
-    }
-
-    /// Checks that this node can abandon its cluster and join another without losing anything: the cluster must have no
-    /// other members and no user-created objects.
-    ///
-    /// # Errors
-    /// Fails if there are other members, objects or tasks, or if a write or leave is in progress.
-    pub fn check_can_switch_cluster(&self) -> Result<(), CommandError> {
-        let refuse = |kind, text: &str| Err(CommandError::new(kind, text));
-        if self.view.members().iter().any(|(id, known)| id != self.me && known.is_member()) {
-            let text = "this node is in a cluster with other nodes: leave it first, with docker swarm leave --force";
-            return refuse(CommandErrorKind::Conflict, text);
-        }
-        let mut user_keys = self.user_record_keys().filter(|key| key.kind != Kind::Cluster);
-        if user_keys.next().is_some() {
-            let text = "this node has services, networks, secrets or configs, which would be lost: remove them first";
-            return refuse(CommandErrorKind::Conflict, text);
-        }
-        if self.peers.is_leaving() || self.records.busy() {
-            return refuse(
-                CommandErrorKind::Busy,
-                "this node is writing a change or leaving: try again",
-            );
-        }
-        if !self.tasks.slots().is_empty() || !self.tasks.stopping().is_empty() {
-            return refuse(
-                CommandErrorKind::Busy,
-                "tasks on this node are still stopping: try again in a moment",
-            );
-        }
-        Ok(())
-    }
-
-    /// Returns the keys of user-created records, excluding those that nodes write themselves.
-    fn user_record_keys(&self) -> impl Iterator<Item = Key> {
-        let live = self.view.registers().iter().filter(|record| !record.is_tombstone());
-        live.map(|record| record.key).filter(|key| match key.kind {
-            Kind::Admission
-            | Kind::NodeSettings
-            | Kind::Conflict
-            | Kind::Completions
-            | Kind::Certificate
-            | Kind::Hosts
-            | Kind::Entry => false,
-            // The built-in ingress network is stored with the first service that publishes a port.
-            Kind::Network => key.id != INGRESS.0,
-            Kind::Service
-            | Kind::Scale
-            | Kind::Rollout
-            | Kind::Cluster
-            | Kind::Secret
-            | Kind::Config
-            | Kind::Volume => true,
-        })
-    }
-
-    /// Whether this node is unused: it has always been the only member and has no user-created records. Docker clients
-    /// see such a node as not being part of a swarm.
-    pub fn is_untouched(&self) -> bool {
-        self.view.members().iter().all(|(id, _)| id == self.me)
-            && self.user_record_keys().next().is_none()
-    }
-
-    /// Implements `docker swarm leave` for a node that has always been the only member. Deletes all user-created
-    /// objects, which stops their tasks and returns the node to its unused state.
-    ///
-    /// # Errors
-    /// Fails if the cluster has other members.
-    pub(crate) fn reset_cluster(&mut self, now: Now) -> Outcome {
-        if self.view.members().iter().any(|(id, _)| id != self.me) {
-            return Err(refused(
-                CommandErrorKind::Conflict,
-                "this node is not the only member: nothing was changed",
-            ));
-        }
-        let mut records = Vec::new();
-        let settings = Key { kind: Kind::NodeSettings, id: self.me.0 };
-        let node_settings = self.view.registers().get(&settings).filter(|one| !one.is_tombstone());
-        for key in
-            self.user_record_keys().chain(node_settings.map(|_| settings)).collect::<Vec<_>>()
-        {
-            records.extend(self.draft(key.kind, key.id, None, now)?);
-        }
-        Ok((records, done()))
+        self.peers.publish_health(self.env, self.tasks, now);
+        self.tasks.mark_all_dirty(self.env);
     }
 
     pub(crate) fn advance_leave(&mut self, now: Now) {
@@ -151,7 +72,9 @@ impl Node {
         leave.poll_at = now.at + POLL_INTERVAL;
         let (command, deadline, exit_by) = (leave.command, leave.deadline, leave.exit_by);
         match exit_by {
-            Some(at) if now.at >= at || !self.records.busy() => self.finish_leave(command),
+            Some(at) if now.at >= at || !self.store.busy() => {
+                finish_leave(self.env, self.peers, command)
+            }
             Some(_) => {}
             None if self.tasks.slots().is_empty() && self.tasks.stopping().is_empty() => {
                 self.record_departure(now);
@@ -162,21 +85,14 @@ impl Node {
     }
 
     fn record_departure(&mut self, now: Now) {
-        if let Some(record) = self.write_admission(self.me, Admission::Left, now) {
-            self.records.push(Batch { records: vec![record], origin: Origin::Own });
+        if let Some(record) =
+            self.store.write_admission(self.env, self.peers, self.env.me, Admission::Left, now)
+        {
+            self.store.push(Batch { records: vec![record], origin: Origin::Own });
         }
         if let Some(leave) = &mut self.commands.leave {
             leave.exit_by = Some(now.at + POLL_INTERVAL * 10);
         }
-    }
-
-    fn finish_leave(&mut self, command: CommandId) {
-        for peer in self.peers.connected().clone() {
-            self.send(peer, Message::Leaving);
-        }
-        let reply = Reply::Done { warnings: Vec::new() };
-        self.out.push(Effect::Reply { id: command, result: Ok(reply) });
-        self.out.push(Effect::Exit);
     }
 
     fn abort_leave(&mut self, command: CommandId, now: Now) {
@@ -185,11 +101,110 @@ impl Node {
         let remaining = self.tasks.slots().len();
         let text = format!(
             "{remaining} replicas could not be handed over within {}: this node remains a member and keeps running them; `shoal service ps` shows why no other node takes them",
-            self.settings.leave_timeout
+            self.env.settings.leave_timeout
         );
         let error = CommandError::new(CommandErrorKind::NotStored, text);
-        self.out.push(Effect::Reply { id: command, result: Err(error) });
-        self.publish_health(now);
-        self.mark_all_dirty();
+        self.env.out.push(Effect::Reply { id: command, result: Err(error) });
+        self.peers.publish_health(self.env, self.tasks, now);
+        self.tasks.mark_all_dirty(self.env);
     }
+}
+
+impl Drafter<'_> {
+    /// Implements `docker swarm leave` for a node that has always been the only member. Deletes all user-created
+    /// objects, which stops their tasks and returns the node to its unused state.
+    ///
+    /// # Errors
+    /// Fails if the cluster has other members.
+    pub(crate) fn reset_cluster(&mut self, now: Now) -> Outcome {
+        if self.env.view.members().iter().any(|(id, _)| id != self.env.me) {
+            return Err(refused(
+                CommandErrorKind::Conflict,
+                "this node is not the only member: nothing was changed",
+            ));
+        }
+        let mut records = Vec::new();
+        let settings = Key { kind: Kind::NodeSettings, id: self.env.me.0 };
+        let node_settings =
+            self.env.view.registers().get(&settings).filter(|one| !one.is_tombstone());
+        for key in user_record_keys(&self.env.view)
+            .chain(node_settings.map(|_| settings))
+            .collect::<Vec<_>>()
+        {
+            records.extend(self.draft(key.kind, key.id, None, now)?);
+        }
+        Ok((records, done()))
+    }
+}
+
+/// Checks that this node can abandon its cluster and join another without losing anything: the cluster must have no
+/// other members and no user-created objects.
+pub(crate) fn check_can_switch_cluster(
+    env: &Env,
+    tasks: &Tasks,
+    peers: &Peers,
+    store: &Records,
+) -> Result<(), CommandError> {
+    let refuse = |kind, text: &str| Err(CommandError::new(kind, text));
+    if env.view.members().iter().any(|(id, known)| id != env.me && known.is_member()) {
+        let text = "this node is in a cluster with other nodes: leave it first, with docker swarm leave --force";
+        return refuse(CommandErrorKind::Conflict, text);
+    }
+    let mut user_keys = user_record_keys(&env.view).filter(|key| key.kind != Kind::Cluster);
+    if user_keys.next().is_some() {
+        let text = "this node has services, networks, secrets or configs, which would be lost: remove them first";
+        return refuse(CommandErrorKind::Conflict, text);
+    }
+    if peers.is_leaving() || store.busy() {
+        return refuse(
+            CommandErrorKind::Busy,
+            "this node is writing a change or leaving: try again",
+        );
+    }
+    if !tasks.slots().is_empty() || !tasks.stopping().is_empty() {
+        return refuse(
+            CommandErrorKind::Busy,
+            "tasks on this node are still stopping: try again in a moment",
+        );
+    }
+    Ok(())
+}
+
+/// Returns the keys of user-created records, excluding those that nodes write themselves.
+fn user_record_keys(view: &View) -> impl Iterator<Item = Key> {
+    let live = view.registers().iter().filter(|record| !record.is_tombstone());
+    live.map(|record| record.key).filter(|key| match key.kind {
+        Kind::Admission
+        | Kind::NodeSettings
+        | Kind::Conflict
+        | Kind::Completions
+        | Kind::Certificate
+        | Kind::Hosts
+        | Kind::Entry => false,
+        // The built-in ingress network is stored with the first service that publishes a port.
+        Kind::Network => key.id != INGRESS.0,
+        Kind::Service
+        | Kind::Scale
+        | Kind::Rollout
+        | Kind::Cluster
+        | Kind::Secret
+        | Kind::Config
+        | Kind::Volume => true,
+    })
+}
+
+/// Whether this node is unused: it has always been the only member and has no user-created records. Docker clients
+/// see such a node as not being part of a swarm.
+pub(crate) fn is_untouched(env: &Env) -> bool {
+    env.view.members().iter().all(|(id, _)| id == env.me)
+        && user_record_keys(&env.view).next().is_none()
+}
+
+fn finish_leave(env: &mut Env, peers: &Peers, command: CommandId) {
+    for peer in peers.connected().clone() {
+        env.send(peer, Message::Leaving);
+    }
+    let reply = Reply::Done { warnings: Vec::new() };
+    env.out.push(Effect::Reply { id: command, result: Ok(reply) });
+    env.out.push(Effect::Exit);
 }

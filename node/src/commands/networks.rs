@@ -10,16 +10,21 @@ use membership::time::Now;
 use rand::RngExt;
 use serde_json::Value;
 
+use crate::commands::drafter::Drafter;
+use crate::commands::ranges::{choose_subnet, range_for_ingress};
+use crate::commands::require_feature;
 use crate::desired::encryption;
 use crate::desired::local_networks::is_engine_local;
 use crate::desired::networks::{INGRESS, NetworkBody};
 use crate::desired::subnet::BlockLayout;
+use crate::env::Env;
 use crate::io::command::{CommandError, CommandErrorKind, Reply};
 use crate::io::command::{Outcome, done, refused};
-use crate::node::Node;
+use crate::network::networking::Networking;
 use crate::slot::Protocol;
 use crate::spec::ServiceSpec;
 use crate::spec::networks::EndpointAllocation;
+use crate::view::View;
 
 /// Maximum size of a network spec as JSON, in bytes.
 const MAX_SPEC_BYTES: usize = 64 * 1024;
@@ -28,45 +33,51 @@ const MAX_NAME_BYTES: usize = 63;
 /// Older members cannot read a service that is attached to more networks than this.
 const LEGACY_MAX_NETWORKS: usize = 12;
 
-impl Node {
+impl Drafter<'_> {
     pub(crate) fn create_network(&mut self, spec: Value, now: Now) -> Outcome {
         let invalid = |text: String| refused(CommandErrorKind::Invalid, text);
         let name = spec.get("Name").and_then(Value::as_str).unwrap_or_default();
         check_name(name).map_err(invalid)?;
         let ingress = spec.get("Ingress").and_then(Value::as_bool).unwrap_or(false);
-        let named = self.view.networks().named(name);
+        let named = self.env.view.networks().named(name);
         let named = named.is_some_and(|known| !(ingress && known.id == INGRESS));
-        if named || self.view.networks().engine_local().values().any(|local| local.name == name) {
+        if named || self.env.view.networks().engine_local().values().any(|local| local.name == name)
+        {
             return Err(refused(
                 CommandErrorKind::Conflict,
                 format!("network with name {name} already exists"),
             ));
         }
         if ingress {
-            self.check_ingress_is_free()?;
+            check_ingress_is_free(&self.env.view)?;
         }
         if spec.to_string().len() > MAX_SPEC_BYTES {
             return Err(invalid(format!("the network spec exceeds {MAX_SPEC_BYTES} bytes")));
         }
-        let id = NetworkId(self.rng.random());
+        let id = NetworkId(self.env.rng.random());
         if is_engine_local(&spec) {
-            let body = NetworkBody::engine_local(self.stamp(now), spec);
+            let body = NetworkBody::engine_local(self.store.stamp(self.env, self.peers, now), spec);
             let bytes = serde_json::to_vec(&body).map_err(|e| invalid(e.to_string()))?;
             let record = self.draft(Kind::Network, id.0, Some(bytes), now)?;
             let warnings = Vec::new();
             return Ok((record.into_iter().collect(), Reply::NetworkCreated { id, warnings }));
         }
-        self.view.refresh_attached();
-        let (subnet, mut warnings) = self.choose_subnet(id, &spec)?;
+        self.env.view.refresh_attached();
+        let (subnet, mut warnings) = choose_subnet(self.env, id, &spec)?;
         if let Some(driver) = spec["Driver"].as_str().filter(|it| !matches!(*it, "" | "overlay")) {
             warnings
                 .push(format!("it is an overlay network (the plugin '{driver}' needs a manager)"));
         }
         if BlockLayout::of(subnet).is_some_and(BlockLayout::is_tiny) {
-            self.require_feature(Feature::TinySubnets, "a subnet that is smaller than a /26")?;
+            require_feature(
+                &self.env.view,
+                Feature::TinySubnets,
+                "a subnet that is smaller than a /26",
+            )?;
         }
-        let created = self.stamp(now);
-        let encrypted = encryption::auto_enable(encryption::requested(&spec), self.member_ips());
+        let created = self.store.stamp(self.env, self.peers, now);
+        let encrypted =
+            encryption::auto_enable(encryption::requested(&spec), member_ips(&self.env.view));
         let body =
             NetworkBody::new(created, spec, subnet, encrypted).with_remarks(warnings.clone());
         let bytes = serde_json::to_vec(&body).map_err(|e| invalid(e.to_string()))?;
@@ -78,12 +89,6 @@ impl Node {
         Ok((records, Reply::NetworkCreated { id, warnings }))
     }
 
-    /// Returns the known IP addresses of the members.
-    pub(super) fn member_ips(&self) -> impl Iterator<Item = IpAddr> {
-        let members = self.view.members().iter().filter(|(_, known)| known.is_member());
-        members.filter_map(|(_, known)| Some(known.addr()?.ip()))
-    }
-
     /// Fixes the subnet and encryption of the built-in ingress network when the first service uses it. The network
     /// exists implicitly, and its record is written together with that service.
     pub(crate) fn decide_ingress(
@@ -91,14 +96,14 @@ impl Node {
         spec: &ServiceSpec,
         now: Now,
     ) -> Result<Option<Record>, CommandError> {
-        let (subnet, encrypted) = self.view.networks().builtin_ingress();
-        let is_first = spec.uses_routing_mesh() && !self.view.attached().uses_routing_mesh();
-        let own = self.view.networks().ingress().is_some_and(|one| one.id == INGRESS);
+        let (subnet, encrypted) = self.env.view.networks().builtin_ingress();
+        let is_first = spec.uses_routing_mesh() && !self.env.view.attached().uses_routing_mesh();
+        let own = self.env.view.networks().ingress().is_some_and(|one| one.id == INGRESS);
         if !is_first || !own {
             return Ok(None);
         }
-        let range = self.range_for_ingress(subnet);
-        let encrypts = encrypted || encryption::auto_enable(None, self.member_ips());
+        let range = range_for_ingress(self.env, subnet);
+        let encrypts = encrypted || encryption::auto_enable(None, member_ips(&self.env.view));
         if (range, encrypts) == (subnet, encrypted) {
             return Ok(None);
         }
@@ -107,30 +112,12 @@ impl Node {
         self.draft(Kind::Network, INGRESS.0, Some(bytes), now)
     }
 
-    fn check_ingress_is_free(&self) -> Result<(), CommandError> {
-        if self.view.networks().ingress().is_some_and(|network| network.id != INGRESS) {
-            let text = "ingress network is already present: remove it first";
-            return Err(refused(CommandErrorKind::Conflict, text));
-        }
-        match self.view.attached().published.values().next() {
-            Some(service) => {
-                let name = self.view.services().get(*service).map(|s| s.name().to_owned());
-                let text = format!(
-                    "the ingress network is in use by service {}, which publishes a port: remove its ports first",
-                    name.unwrap_or_default()
-                );
-                Err(refused(CommandErrorKind::Invalid, text))
-            }
-            None => Ok(()),
-        }
-    }
-
     pub(crate) fn remove_network(&mut self, id: NetworkId, now: Now) -> Outcome {
-        self.view.refresh_attached();
-        let Some(name) = self.view.networks().name_of(id).map(str::to_owned) else {
+        self.env.view.refresh_attached();
+        let Some(name) = self.env.view.networks().name_of(id).map(str::to_owned) else {
             return Err(refused(CommandErrorKind::NotFound, format!("network {id} not found")));
         };
-        let on = self.view.attached().by_network.get(&id).into_iter().flatten().next();
+        let on = self.env.view.attached().by_network.get(&id).into_iter().flatten().next();
         if let Some(service) = on {
             let text = format!("network {name} is in use by service {service}");
             return Err(refused(CommandErrorKind::Invalid, text));
@@ -138,110 +125,134 @@ impl Node {
         if id == INGRESS {
             // The built-in network cannot be deleted. Report success, because Swarm users remove it before creating
             // their own.
-            self.check_ingress_is_free()?;
+            check_ingress_is_free(&self.env.view)?;
             return Ok((Vec::new(), done()));
         }
         let record = self.draft(Kind::Network, id.0, None, now)?;
         Ok((record.into_iter().collect(), done()))
     }
+}
 
-    /// Prepares a network for attaching a standalone container on this node.
-    pub(crate) fn attach_here(&mut self, id: NetworkId, now: Now) -> Outcome {
-        let (network, local) =
-            (self.view.networks().get(id), self.view.networks().engine_local().get(&id));
-        let spec = network.map(|network| &network.spec).or(local.map(|local| &local.spec));
-        let (Some(spec), Some(name)) = (spec, self.view.networks().name_of(id)) else {
-            return Err(refused(CommandErrorKind::NotFound, format!("network {id} not found")));
-        };
-        if let Some(why) = network.and_then(|network| network.unusable.as_ref()) {
+/// Returns the known IP addresses of the members.
+pub(super) fn member_ips(view: &View) -> impl Iterator<Item = IpAddr> {
+    let members = view.members().iter().filter(|(_, known)| known.is_member());
+    members.filter_map(|(_, known)| Some(known.addr()?.ip()))
+}
+
+fn check_ingress_is_free(view: &View) -> Result<(), CommandError> {
+    if view.networks().ingress().is_some_and(|network| network.id != INGRESS) {
+        let text = "ingress network is already present: remove it first";
+        return Err(refused(CommandErrorKind::Conflict, text));
+    }
+    match view.attached().published.values().next() {
+        Some(service) => {
+            let name = view.services().get(*service).map(|s| s.name().to_owned());
+            let text = format!(
+                "the ingress network is in use by service {}, which publishes a port: remove its ports first",
+                name.unwrap_or_default()
+            );
+            Err(refused(CommandErrorKind::Invalid, text))
+        }
+        None => Ok(()),
+    }
+}
+
+/// Prepares a network for attaching a standalone container on this node.
+pub(crate) fn attach_here(
+    view: &View,
+    networking: &mut Networking,
+    id: NetworkId,
+    now: Now,
+) -> Outcome {
+    let (network, local) = (view.networks().get(id), view.networks().engine_local().get(&id));
+    let spec = network.map(|network| &network.spec).or(local.map(|local| &local.spec));
+    let (Some(spec), Some(name)) = (spec, view.networks().name_of(id)) else {
+        return Err(refused(CommandErrorKind::NotFound, format!("network {id} not found")));
+    };
+    if let Some(why) = network.and_then(|network| network.unusable.as_ref()) {
+        return Err(refused(CommandErrorKind::Invalid, why.clone()));
+    }
+    if spec.get("Attachable") != Some(&Value::Bool(true)) {
+        let text =
+            format!("Could not attach to network {name}: network {name} not manually attachable");
+        return Err(refused(CommandErrorKind::Forbidden, text));
+    }
+    if local.is_none() {
+        networking.announce_network(id, now.at);
+    }
+    Ok((Vec::new(), done()))
+}
+
+/// Checks that a spec's networks and ports are available, and allocates the addresses and ports that it leaves
+/// unspecified.
+pub(crate) fn allocate_endpoint(
+    env: &mut Env,
+    id: ServiceId,
+    spec: &mut ServiceSpec,
+    before: &EndpointAllocation,
+) -> Result<EndpointAllocation, CommandError> {
+    if spec.ingress_ports.iter().any(|port| port.protocol == Protocol::Sctp) {
+        require_feature(&env.view, Feature::SctpIngress, "an SCTP ingress port")?;
+    }
+    if spec.networks.len() > LEGACY_MAX_NETWORKS {
+        let what = format!("a service on more than {LEGACY_MAX_NETWORKS} networks");
+        require_feature(&env.view, Feature::ManyNetworks, &what)?;
+    }
+    env.view.refresh_attached();
+    let mut addresses = BTreeMap::new();
+    let local = env.view.networks().engine_local();
+    for attachment in spec.networks.iter().filter(|one| !local.contains_key(&one.network)) {
+        let network = env.view.networks().get(attachment.network).ok_or_else(|| {
+            refused(CommandErrorKind::NotFound, format!("network {} not found", attachment.network))
+        })?;
+        if let Some(why) = &network.unusable {
             return Err(refused(CommandErrorKind::Invalid, why.clone()));
         }
-        if spec.get("Attachable") != Some(&Value::Bool(true)) {
-            let text = format!(
-                "Could not attach to network {name}: network {name} not manually attachable"
-            );
-            return Err(refused(CommandErrorKind::Forbidden, text));
+        let current = env.view.attached().address(network.id, id);
+        let chosen = before.address(network.id).or(current);
+        let chosen = chosen.or_else(|| env.view.attached().free_address(network, id));
+        if let Some(address) = chosen.filter(|_| !spec.dnsrr) {
+            addresses.insert(network.id.to_string(), address);
         }
-        if local.is_none() {
-            self.announce_network(id, now.at);
-        }
-        Ok((Vec::new(), done()))
     }
+    let mut chosen = EndpointAllocation { addresses, ports: before.ports.clone() };
+    chosen.fill(&mut spec.ingress_ports);
+    check_ports(&env.view, id, spec)?;
+    let others = env.view.attached().published.iter().filter(|(_, service)| **service != id);
+    let taken: BTreeSet<(Protocol, u16)> = others.map(|(port, _)| *port).collect();
+    chosen
+        .allocate(&mut spec.ingress_ports, taken)
+        .map_err(|text| refused(CommandErrorKind::Invalid, text))?;
+    Ok(chosen)
+}
 
-    /// Checks that a spec's networks and ports are available, and allocates the addresses and ports that it leaves
-    /// unspecified.
-    pub(crate) fn allocate_endpoint(
-        &mut self,
-        id: ServiceId,
-        spec: &mut ServiceSpec,
-        before: &EndpointAllocation,
-    ) -> Result<EndpointAllocation, CommandError> {
-        if spec.ingress_ports.iter().any(|port| port.protocol == Protocol::Sctp) {
-            self.require_feature(Feature::SctpIngress, "an SCTP ingress port")?;
-        }
-        if spec.networks.len() > LEGACY_MAX_NETWORKS {
-            let what = format!("a service on more than {LEGACY_MAX_NETWORKS} networks");
-            self.require_feature(Feature::ManyNetworks, &what)?;
-        }
-        self.view.refresh_attached();
-        let mut addresses = BTreeMap::new();
-        let local = self.view.networks().engine_local();
-        for attachment in spec.networks.iter().filter(|one| !local.contains_key(&one.network)) {
-            let network = self.view.networks().get(attachment.network).ok_or_else(|| {
-                refused(
-                    CommandErrorKind::NotFound,
-                    format!("network {} not found", attachment.network),
-                )
-            })?;
-            if let Some(why) = &network.unusable {
-                return Err(refused(CommandErrorKind::Invalid, why.clone()));
-            }
-            let current = self.view.attached().address(network.id, id);
-            let chosen = before.address(network.id).or(current);
-            let chosen = chosen.or_else(|| self.view.attached().free_address(network, id));
-            if let Some(address) = chosen.filter(|_| !spec.dnsrr) {
-                addresses.insert(network.id.to_string(), address);
-            }
-        }
-        let mut chosen = EndpointAllocation { addresses, ports: before.ports.clone() };
-        chosen.fill(&mut spec.ingress_ports);
-        self.check_ports(id, spec)?;
-        let others = self.view.attached().published.iter().filter(|(_, service)| **service != id);
-        let taken: BTreeSet<(Protocol, u16)> = others.map(|(port, _)| *port).collect();
-        chosen
-            .allocate(&mut spec.ingress_ports, taken)
-            .map_err(|text| refused(CommandErrorKind::Invalid, text))?;
-        Ok(chosen)
-    }
-
-    /// Checks for port conflicts. The error uses Swarm's wording.
-    fn check_ports(&self, id: ServiceId, spec: &ServiceSpec) -> Result<(), CommandError> {
-        let others = || self.view.services().iter().filter(|other| other.id != id);
-        for other in others() {
-            let Some(theirs) = other.active() else { continue };
-            let clash = |ours: &[crate::slot::PortStatus], theirs: &[crate::slot::PortStatus]| {
-                let open = ours.iter().filter(|port| port.published != 0);
-                let same = |p: &&crate::slot::PortStatus| {
-                    theirs.iter().any(|t| (t.protocol, t.published) == (p.protocol, p.published))
-                };
-                open.into_iter().find(same).map(|port| port.published)
+/// Checks for port conflicts. The error uses Swarm's wording.
+fn check_ports(view: &View, id: ServiceId, spec: &ServiceSpec) -> Result<(), CommandError> {
+    let others = || view.services().iter().filter(|other| other.id != id);
+    for other in others() {
+        let Some(theirs) = other.active() else { continue };
+        let clash = |ours: &[crate::slot::PortStatus], theirs: &[crate::slot::PortStatus]| {
+            let open = ours.iter().filter(|port| port.published != 0);
+            let same = |p: &&crate::slot::PortStatus| {
+                theirs.iter().any(|t| (t.protocol, t.published) == (p.protocol, p.published))
             };
-            let ingress = clash(&spec.ingress_ports, &theirs.ingress_ports)
-                .or_else(|| clash(&spec.host_ports, &theirs.ingress_ports))
-                .map(|port| (port, "an ingress port"));
-            let host = clash(&spec.ingress_ports, &theirs.host_ports)
-                .map(|port| (port, "a host-published port"));
-            if let Some((port, what)) = ingress.or(host) {
-                let text = format!(
-                    "port '{port}' is already in use by service '{}' ({}) as {what}",
-                    other.name(),
-                    other.id
-                );
-                return Err(refused(CommandErrorKind::Invalid, text));
-            }
+            open.into_iter().find(same).map(|port| port.published)
+        };
+        let ingress = clash(&spec.ingress_ports, &theirs.ingress_ports)
+            .or_else(|| clash(&spec.host_ports, &theirs.ingress_ports))
+            .map(|port| (port, "an ingress port"));
+        let host = clash(&spec.ingress_ports, &theirs.host_ports)
+            .map(|port| (port, "a host-published port"));
+        if let Some((port, what)) = ingress.or(host) {
+            let text = format!(
+                "port '{port}' is already in use by service '{}' ({}) as {what}",
+                other.name(),
+                other.id
+            );
+            return Err(refused(CommandErrorKind::Invalid, text));
         }
-        Ok(())
     }
+    Ok(())
 }
 
 fn check_name(name: &str) -> Result<(), String> {

@@ -4,34 +4,39 @@
 use membership::member::MemberState;
 use membership::time::Now;
 
+use crate::commands::drafter::Drafter;
 use crate::desired::writer_terms::WriterTerm;
 use crate::io::{Effect, Notice};
-use crate::node::Node;
 use crate::records::queue::{Batch, Origin};
 use crate::view::members::Admission;
 
-impl Node {
+impl Drafter<'_> {
     /// Retires down members that had this node's name and address. They are marked as left rather than removed, so that
     /// the old node can rejoin if its disk is restored.
     pub(crate) fn retire_predecessors(&mut self, now: Now) {
-        if self.peers.in_initial_sync() || self.peers.is_leaving() || self.records.busy() {
+        if self.peers.in_initial_sync() || self.peers.is_leaving() || self.store.busy() {
             return;
         }
         let profile = self.peers.profile();
-        let same_host = self.view.members().iter().filter(|(id, known)| {
+        let same_host = self.env.view.members().iter().filter(|(id, known)| {
             let is_same = known.name() == profile.name && known.addr() == Some(profile.addr);
-            *id != self.me && known.is_member() && known.state == MemberState::Down && is_same
+            *id != self.env.me && known.is_member() && known.state == MemberState::Down && is_same
         });
         // Keep the entry of a volume's recorded writer: it shows operators where the newest data was.
-        let wrote_last =
-            |id| WriterTerm::all(self.view.registers()).any(|it| !it.removed && it.writer == id);
+        let wrote_last = |id| {
+            WriterTerm::all(self.env.view.registers()).any(|it| !it.removed && it.writer == id)
+        };
         let old: Vec<_> = same_host.map(|(id, _)| id).filter(|id| !wrote_last(*id)).collect();
         for id in old {
-            let Some(record) = self.write_admission(id, Admission::Left, now) else { continue };
-            self.records.push(Batch { records: vec![record], origin: Origin::Own });
+            let Some(record) =
+                self.store.write_admission(self.env, self.peers, id, Admission::Left, now)
+            else {
+                continue;
+            };
+            self.store.push(Batch { records: vec![record], origin: Origin::Own });
             let text =
                 format!("this host was a member before, as node {id}: that entry is retired");
-            self.out.push(Effect::Notice(Notice::Warning { text }));
+            self.env.out.push(Effect::Notice(Notice::Warning { text }));
         }
     }
 }

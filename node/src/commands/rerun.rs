@@ -4,15 +4,14 @@ use membership::record::{Kind, Record};
 use membership::time::Now;
 use membership::wire;
 
-use crate::commands::refused;
+use crate::commands::drafter::Drafter;
 use crate::desired::completions::{self, Completions};
 use crate::desired::services::Service;
-use crate::io::command::{CommandError, CommandErrorKind};
-use crate::node::Node;
+use crate::io::command::{CommandError, CommandErrorKind, refused};
 use crate::spec::ServiceSpec;
 use crate::view::occupancy::is_desired;
 
-impl Node {
+impl Drafter<'_> {
     /// Clears the completions recorded under the new spec's template for slots that must run again: either another
     /// template was in use in between, or a lower replica count had removed the slots.
     ///
@@ -29,7 +28,7 @@ impl Node {
         };
         let same = old.template == parsed.template && old.restart.can_finish();
         let written =
-            self.view.registers().live_within(Kind::Completions, completions::ids(service.id));
+            self.env.view.registers().live_within(Kind::Completions, completions::ids(service.id));
         let mut changed = Vec::new();
         for record in written {
             let Some(before) = Completions::read(record) else { continue };

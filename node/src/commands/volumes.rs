@@ -4,20 +4,20 @@ use membership::feature::Feature;
 use membership::time::Now;
 use serde_json::Value;
 
+use crate::commands::drafter::Drafter;
 use crate::desired::volumes::{self, SharedVolumeBody};
 use crate::desired::writer_terms::WriterTerm;
-use crate::io::answers::VolumeInfo;
 use crate::io::command::{CommandErrorKind, Outcome, done, refused};
-use crate::node::Node;
+use crate::records::json_body;
 
-impl Node {
+impl Drafter<'_> {
     pub(crate) fn create_volume(&mut self, spec: Value, now: Now) -> Outcome {
         let name = spec["Name"].as_str().unwrap_or_default().to_owned();
         if name.is_empty() {
             let text = "a shared volume needs a name, which identifies it on every host";
             return Err(refused(CommandErrorKind::Invalid, text));
         }
-        let old = self.view.members().lacking(Feature::Volumes);
+        let old = self.env.view.members().lacking(Feature::Volumes);
         if !old.is_empty() {
             let text = format!(
                 "no volume can be shared while members run an older shoal, which would start tasks with an empty volume: upgrade {}. Nothing was created",
@@ -25,7 +25,7 @@ impl Node {
             );
             return Err(refused(CommandErrorKind::Conflict, text));
         }
-        match volumes::read(self.view.registers(), &name) {
+        match volumes::read(self.env.view.registers(), &name) {
             Some(existing) if existing == spec => return Ok((Vec::new(), done())),
             Some(_) => {
                 let text = format!(
@@ -37,14 +37,14 @@ impl Node {
         }
         let key = volumes::key(&name);
         let record =
-            self.draft(key.kind, key.id, Self::body(&SharedVolumeBody { v: 1, spec })?, now)?;
+            self.draft(key.kind, key.id, json_body(&SharedVolumeBody { v: 1, spec })?, now)?;
         Ok((record.into_iter().collect(), done()))
     }
 
     pub(crate) fn remove_volume(&mut self, name: &str, now: Now) -> Outcome {
         let key = volumes::key(name);
-        let term = WriterTerm::read(self.view.registers(), name);
-        if volumes::read(self.view.registers(), name).is_none() && term.is_none() {
+        let term = WriterTerm::read(self.env.view.registers(), name);
+        if volumes::read(self.env.view.registers(), name).is_none() && term.is_none() {
             return Err(refused(CommandErrorKind::NotFound, format!("get {name}: no such volume")));
         }
         let mounts = |service: &&crate::desired::services::Service| {
@@ -52,7 +52,7 @@ impl Node {
                 || service.groups.contains_key(name)
         };
         let users: Vec<&str> =
-            self.view.services().iter().filter(mounts).map(|service| service.name()).collect();
+            self.env.view.services().iter().filter(mounts).map(|service| service.name()).collect();
         if !users.is_empty() {
             let text = format!("remove {name}: volume is in use by services: {}", users.join(", "));
             return Err(refused(CommandErrorKind::Conflict, text));
@@ -66,10 +66,5 @@ impl Node {
         };
         let record = self.draft(key.kind, key.id, body, now)?;
         Ok((record.into_iter().collect(), done()))
-    }
-
-    /// Lists the shared volumes.
-    pub fn volumes(&self) -> Vec<VolumeInfo> {
-        volumes::all(self.view.registers())
     }
 }

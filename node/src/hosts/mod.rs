@@ -22,6 +22,7 @@ use membership::record::{Key, Kind, Record};
 use membership::time::{Instant, Millis, Now, Wall};
 use rand::RngExt;
 
+use crate::env::Env;
 use crate::io::answers::Availability;
 use crate::io::command::{Outcome, done};
 use crate::io::hosts::{
@@ -29,10 +30,13 @@ use crate::io::hosts::{
     ProvisionedHostInfo,
 };
 use crate::io::{Effect, HostChange, MeasureRequest, Measured, Notice};
-use crate::node::Node;
+use crate::peers::state::Peers;
+use crate::records::Records;
 use crate::records::queue::{Batch, Origin};
 use crate::settings::HostPool;
 use crate::slot::Phase;
+use crate::tasks::Tasks;
+use crate::view::View;
 use crate::view::members::{Admission, MemberEntry};
 use policy::{PoolStatus, ProvisionDecision, ProvisionPolicy};
 use stored::{HostStage, HostsRecord, KEY};
@@ -79,125 +83,110 @@ impl ProvisionerState {
     pub(crate) fn next_wake(&self) -> Option<Instant> {
         self.wake
     }
-}
 
-impl Node {
-    /// Returns the member that provisions hosts.
-    fn provisioner(&self) -> Option<NodeId> {
-        let capable = self.view.members().iter().filter(|(_, known)| {
-            let profile = known.profile.as_ref();
-            known.is_member()
-                && known.state == MemberState::Alive
-                && !known.in_initial_sync()
-                && profile.is_some_and(|profile| profile.labels.contains_key(LABEL))
-        });
-        placement::coordinator_for(PROVISIONER_SEED, capable.map(|(id, _)| id))
-    }
-
-    pub(crate) fn advance_hosts(&mut self, now: Now) {
-        let changed =
-            self.provisioning.members_changed_at != Some(self.view.member_state_changed_at());
-        if self.view.is_shared()
-            || !(changed || self.provisioning.wake.is_some_and(|at| now.at >= at))
-        {
+    pub(crate) fn advance(
+        &mut self,
+        env: &mut Env,
+        tasks: &Tasks,
+        peers: &Peers,
+        store: &mut Records,
+        now: Now,
+    ) {
+        let changed = self.members_changed_at != Some(env.view.member_state_changed_at());
+        if env.view.is_shared() || !(changed || self.wake.is_some_and(|at| now.at >= at)) {
             return;
         }
-        self.provisioning.members_changed_at = Some(self.view.member_state_changed_at());
-        let all_support = self.view.members().lacking(Feature::HostProvisioning).is_empty();
-        let provisioner = self.provisioner().filter(|_| all_support);
+        self.members_changed_at = Some(env.view.member_state_changed_at());
+        let all_support = env.view.members().lacking(Feature::HostProvisioning).is_empty();
+        let provisioner = provisioner(&env.view).filter(|_| all_support);
         let Some(provisioner) = provisioner else {
-            self.emit_host_lists(None);
+            self.emit_host_lists(env, None);
             // Keep polling: a capable member may still be in its initial sync, or others may need an upgrade.
             let capable = |known: &MemberEntry| {
                 let profile = known.profile.as_ref();
                 known.is_member() && profile.is_some_and(|p| p.labels.contains_key(LABEL))
             };
-            let any = self.view.members().iter().any(|(_, known)| capable(known));
-            self.provisioning.wake = any.then(|| now.at + EVALUATE_INTERVAL);
+            let any = env.view.members().iter().any(|(_, known)| capable(known));
+            self.wake = any.then(|| now.at + EVALUATE_INTERVAL);
             return;
         };
-        let every = if provisioner == self.me { EVALUATE_INTERVAL } else { REPORT_INTERVAL };
-        self.provisioning.wake = Some(now.at + every);
-        if now.at >= self.provisioning.report_at {
-            self.provisioning.report_at = now.at + REPORT_INTERVAL;
-            self.measure_host();
+        let every = if provisioner == env.me { EVALUATE_INTERVAL } else { REPORT_INTERVAL };
+        self.wake = Some(now.at + every);
+        if now.at >= self.report_at {
+            self.report_at = now.at + REPORT_INTERVAL;
+            measure_host(env, tasks);
         }
-        match self
+        match env
             .settings
             .pool
             .clone()
-            .filter(|_| provisioner == self.me && !self.peers.in_initial_sync())
+            .filter(|_| provisioner == env.me && !peers.in_initial_sync())
         {
-            Some(pool) => self.reconcile_hosts(&pool, now),
+            Some(pool) => self.reconcile_hosts(env, peers, store, &pool, now),
             None => {
-                (self.provisioning.policy, self.provisioning.capacity_report) = Default::default();
-                self.emit_host_lists(None);
+                (self.policy, self.capacity_report) = Default::default();
+                self.emit_host_lists(env, None);
             }
         }
     }
 
-    fn emit_host_lists(&mut self, lists: Option<HostLists>) {
-        if lists.as_ref() != self.provisioning.last_emitted.as_deref() {
-            self.provisioning.last_emitted = lists.map(Arc::new);
-            self.out.push(Effect::Hosts(self.provisioning.last_emitted.clone()));
+    fn emit_host_lists(&mut self, env: &mut Env, lists: Option<HostLists>) {
+        if lists.as_ref() != self.last_emitted.as_deref() {
+            self.last_emitted = lists.map(Arc::new);
+            env.out.push(Effect::Hosts(self.last_emitted.clone()));
         }
     }
 
-    fn reconcile_hosts(&mut self, pool: &HostPool, now: Now) {
-        let mut body = HostsRecord::read(self.view.registers());
+    fn reconcile_hosts(
+        &mut self,
+        env: &mut Env,
+        peers: &Peers,
+        store: &mut Records,
+        pool: &HostPool,
+        now: Now,
+    ) {
+        let mut body = HostsRecord::read(env.view.registers());
         // Pass the hook only state that is already stored, not the decisions made below.
-        self.emit_host_lists(Some(body.lists()).filter(|_| !pool.dry_run));
-        if !self.view.members().has_majority() || self.records.busy() || self.peers.is_leaving() {
+        self.emit_host_lists(env, Some(body.lists()).filter(|_| !pool.dry_run));
+        if !env.view.members().has_majority() || store.busy() || peers.is_leaving() {
             return;
         }
         let before = body.clone();
-        let mut records = self.advance_host_stages(&mut body, now);
-        let status = self.pool_status(&body, now);
-        if let Some(decision) = self.provisioning.policy.evaluate(pool, &status, now.at) {
+        let mut records = self.advance_host_stages(env, peers, store, &mut body, now);
+        let status = self.pool_status(&env.view, &body, now);
+        if let Some(decision) = self.policy.evaluate(pool, &status, now.at) {
             // Invalidate any query in flight, since it predates this decision.
-            self.provisioning.query_number += 1;
-            self.provisioning.capacity_report = CapacityReport::default();
+            self.query_number += 1;
+            self.capacity_report = CapacityReport::default();
             if pool.dry_run {
-                self.log_dry_run(&decision);
+                self.log_dry_run(env, &decision);
             } else {
-                records.extend(self.apply_provision_decision(decision, &mut body, now));
+                records
+                    .extend(apply_provision_decision(env, peers, store, decision, &mut body, now));
             }
         } else {
-            self.query_capacity(pool, &body, &status, now);
+            self.query_capacity(env, pool, &body, &status, now);
         }
         if body != before {
-            records.extend(self.hosts_record(&body, now));
+            records.extend(hosts_record(env, peers, store, &body, now));
         }
         if !records.is_empty() {
-            self.records.push(Batch { records, origin: Origin::Own });
+            store.push(Batch { records, origin: Origin::Own });
         }
-    }
-
-    fn hosts_record(&mut self, body: &HostsRecord, now: Now) -> Option<Record> {
-        let bytes = serde_json::to_vec(&HostsRecord { v: 1, ..body.clone() }).ok()?;
-        self.draft(KEY.kind, KEY.id, Some(bytes), now).ok().flatten()
-    }
-
-    /// Returns the member with this name, preferring a current member to one that has left.
-    fn member_named(&self, name: &str) -> Option<(NodeId, &MemberEntry)> {
-        let named = self.view.members().iter().filter(|(_, known)| known.name() == name);
-        named.max_by_key(|(id, known)| (known.is_member(), known.state == MemberState::Alive, *id))
-    }
-
-    /// Whether the host has no tasks other than completed ones.
-    fn is_host_drained(&self, id: NodeId) -> bool {
-        let mut slot_ids = self.view.claims().slots_of(id);
-        !slot_ids.any(|slot_id| {
-            let mut holders = self.view.claims().on(slot_id).iter();
-            holders.any(|(node, claim)| *node == id && claim.phase != Phase::Complete)
-        })
     }
 
     /// Advances each provisioned host to the stage that matches its membership state.
-    fn advance_host_stages(&mut self, body: &mut HostsRecord, now: Now) -> Vec<Record> {
+    fn advance_host_stages(
+        &mut self,
+        env: &Env,
+        peers: &Peers,
+        store: &mut Records,
+        body: &mut HostsRecord,
+        now: Now,
+    ) -> Vec<Record> {
         let mut records = Vec::new();
         for (name, entry) in body.hosts.clone() {
-            let found = self.member_named(&name);
+            let found = member_named(&env.view, &name);
             let age = now.wall.since(Wall(entry.since_ms));
             let state = found.map(|(id, known)| {
                 let down = known.state == MemberState::Down;
@@ -224,21 +213,27 @@ impl Node {
                     );
                     continue;
                 }
-                (HostStage::Leaving, Some((id, ..))) if self.is_host_drained(id) => {
+                (HostStage::Leaving, Some((id, ..))) if is_host_drained(&env.view, id) => {
                     "it runs no tasks"
                 }
                 (HostStage::Desired | HostStage::Leaving, _) => continue,
                 (HostStage::Gone, state) => {
-                    let deleted = self.provisioning.last_call.gone.contains(&name);
+                    let deleted = self.last_call.gone.contains(&name);
                     match state {
                         // Remove the deleted host, or it would count towards the quorum size forever.
                         Some((id, true, true, ..)) if deleted => {
-                            records.extend(self.write_admission(id, Admission::Removed, now));
+                            records.extend(store.write_admission(
+                                env,
+                                peers,
+                                id,
+                                Admission::Removed,
+                                now,
+                            ));
                         }
                         None | Some((_, false, ..)) if deleted => drop(body.hosts.remove(&name)),
                         // The host joined after it was abandoned. Drain it so that nothing depends on it.
                         Some((id, true, false, _, Availability::Active)) => {
-                            records.extend(self.set_availability(id, "drain", now));
+                            records.extend(set_availability(env, peers, store, id, "drain", now));
                         }
                         _ => {}
                     }
@@ -250,19 +245,7 @@ impl Node {
         records
     }
 
-    /// Drafts the equivalent of `docker node update --availability`.
-    fn set_availability(&mut self, id: NodeId, to: &str, now: Now) -> Option<Record> {
-        let key = Key { kind: Kind::NodeSettings, id: id.0 };
-        let body = self.view.registers().get(&key).and_then(|record| record.body.as_deref());
-        let mut spec = body
-            .and_then(|body| serde_json::from_slice::<serde_json::Value>(body).ok())
-            .filter(serde_json::Value::is_object)
-            .unwrap_or_else(|| serde_json::json!({ "Role": "manager" }));
-        spec["Availability"] = to.into();
-        self.draft(key.kind, key.id, serde_json::to_vec(&spec).ok(), now).ok().flatten()
-    }
-
-    fn pool_status(&mut self, body: &HostsRecord, now: Now) -> PoolStatus {
+    fn pool_status(&self, view: &View, body: &HostsRecord, now: Now) -> PoolStatus {
         let leaves = |known: &MemberEntry| {
             let entry = body.hosts.get(&known.name());
             entry.is_some_and(|entry| entry.stage != HostStage::Desired)
@@ -270,13 +253,13 @@ impl Node {
         let long_down = |known: &MemberEntry| {
             known.state == MemberState::Down && now.at.since(known.since) >= ABANDON_AFTER
         };
-        let belong = self.view.members().iter().filter(|(_, known)| known.is_member());
+        let belong = view.members().iter().filter(|(_, known)| known.is_member());
         let existing: Vec<(NodeId, &MemberEntry)> =
             belong.filter(|(_, known)| !leaves(known) && !long_down(known)).collect();
         let desired = body.hosts.iter().filter(|(_, entry)| entry.stage == HostStage::Desired);
-        let incoming = desired.filter(|(name, _)| self.member_named(name).is_none()).count();
+        let incoming = desired.filter(|(name, _)| member_named(view, name).is_none()).count();
         let all_alive = existing.iter().all(|(_, known)| known.state == MemberState::Alive);
-        let reported_usage = &self.provisioning.reported_usage;
+        let reported_usage = &self.reported_usage;
         let fresh = |id: &NodeId| {
             let (at, used) = reported_usage.get(id)?;
             (now.at.since(*at) <= REPORT_TTL).then_some(*used)
@@ -291,36 +274,37 @@ impl Node {
         PoolStatus {
             existing: existing.len(),
             incoming,
-            capacity: self.provisioning.capacity_report,
+            capacity: self.capacity_report,
             used: (reports.len() * 2 > existing.len()).then_some((used, total_cpu)),
             stable: all_alive
                 && body.hosts.values().all(|entry| entry.stage == HostStage::Desired)
-                && now.at.since(self.view.member_state_changed_at()) >= STABLE_FOR,
+                && now.at.since(view.member_state_changed_at()) >= STABLE_FOR,
         }
     }
 
     fn query_capacity(
         &mut self,
+        env: &mut Env,
         pool: &HostPool,
         body: &HostsRecord,
         status: &PoolStatus,
         now: Now,
     ) {
-        self.provisioning.query_number += 1;
-        let like = pool.like.as_ref().and_then(|name| self.member_named(name));
+        self.query_number += 1;
+        let like = pool.like.as_ref().and_then(|name| member_named(&env.view, name));
         // Newest hosts first. The provisioner never removes itself.
         let mut joined: Vec<(u64, NodeId)> = Vec::new();
         if status.stable && status.existing > pool.min {
             let desired = body.hosts.iter().filter(|(_, entry)| entry.stage == HostStage::Desired);
             joined.extend(desired.filter_map(|(name, entry)| {
-                let (id, known) = self.member_named(name)?;
-                let goes = known.settings.availability == Availability::Active && id != self.me;
+                let (id, known) = member_named(&env.view, name)?;
+                let goes = known.settings.availability == Availability::Active && id != env.me;
                 goes.then_some((now.wall.0.saturating_sub(entry.since_ms), id))
             }));
             joined.sort_unstable();
         }
-        self.out.push(Effect::AssessCapacity(CapacityQuery {
-            number: self.provisioning.query_number,
+        env.out.push(Effect::AssessCapacity(CapacityQuery {
+            number: self.query_number,
             incoming: status.incoming,
             max_hosts: pool.max.saturating_sub(status.existing + status.incoming),
             like: like.map(|(id, _)| id),
@@ -330,50 +314,12 @@ impl Node {
 
     /// Accepts a capacity report if it answers the latest query.
     pub(crate) fn on_capacity_report(&mut self, capacity_report: CapacityReport) {
-        if capacity_report.number == self.provisioning.query_number {
-            self.provisioning.capacity_report = capacity_report;
+        if capacity_report.number == self.query_number {
+            self.capacity_report = capacity_report;
         }
     }
 
-    fn apply_provision_decision(
-        &mut self,
-        decision: ProvisionDecision,
-        body: &mut HostsRecord,
-        now: Now,
-    ) -> Vec<Record> {
-        match decision {
-            ProvisionDecision::Provision { mut hosts, why } => {
-                let mut records = Vec::new();
-                // Reactivate leaving hosts before provisioning new ones.
-                let leaving =
-                    body.hosts.iter().filter(|(_, entry)| entry.stage == HostStage::Leaving);
-                let leaving: Vec<String> = leaving.map(|(name, _)| name.clone()).collect();
-                for name in leaving.into_iter().take(hosts) {
-                    let Some((id, _)) = self.member_named(&name) else { continue };
-                    records.extend(self.set_availability(id, "active", now));
-                    body.set(&name, HostStage::Desired, why.clone(), now.wall);
-                    hosts -= 1;
-                }
-                for _ in 0..hosts {
-                    body.set(&self.new_host_name(), HostStage::Desired, why.clone(), now.wall);
-                }
-                records
-            }
-            ProvisionDecision::Deprovision { host, why } => {
-                let Some(known) = self.view.members().get(host) else { return Vec::new() };
-                body.set(&known.name(), HostStage::Leaving, why, now.wall);
-                self.set_availability(host, "drain", now).into_iter().collect()
-            }
-        }
-    }
-
-    fn new_host_name(&mut self) -> String {
-        const LETTERS: &[u8] = b"abcdefghijkmnpqrstuvwxyz23456789";
-        let letters = (0..8).map(|_| char::from(LETTERS[self.rng.random_range(0..LETTERS.len())]));
-        PREFIX.chars().chain(letters).collect()
-    }
-
-    fn log_dry_run(&mut self, decision: &ProvisionDecision) {
+    fn log_dry_run(&mut self, env: &mut Env, decision: &ProvisionDecision) {
         let text = match decision {
             ProvisionDecision::Provision { hosts: 1, why } => {
                 format!("one more host would be provisioned: {why}")
@@ -382,32 +328,17 @@ impl Node {
                 format!("{hosts} more hosts would be provisioned: {why}")
             }
             ProvisionDecision::Deprovision { host, why } => {
-                format!("{} would be deprovisioned: {why}", self.node_name(*host))
+                format!("{} would be deprovisioned: {why}", env.view.node_name(*host))
             }
         };
-        if self.provisioning.last_dry_run.as_ref() != Some(&text) {
-            self.provisioning.last_dry_run = Some(text.clone());
-            self.out.push(Effect::Notice(Notice::Warning { text }));
+        if self.last_dry_run.as_ref() != Some(&text) {
+            self.last_dry_run = Some(text.clone());
+            env.out.push(Effect::Notice(Notice::Warning { text }));
         }
     }
 
-    /// Requests a CPU measurement of the local replicas.
-    fn measure_host(&mut self) {
-        let runs = self.tasks.slots().values().filter_map(|held| held.run.as_ref());
-        let ready = runs.filter(|run| run.is_ready());
-        let task = |run: &crate::tasks::own_slot::TaskRun| {
-            (run.id(), run.status.container.clone(), run.status.pid)
-        };
-        let tasks = ready.map(task).collect();
-        self.out.push(Effect::Measure(MeasureRequest {
-            host: true,
-            tasks,
-            ..MeasureRequest::default()
-        }));
-    }
-
-    pub(crate) fn host_measured(&mut self, measured: &Measured, now: Now) {
-        let before = std::mem::take(&mut self.provisioning.used);
+    pub(crate) fn host_measured(&mut self, env: &mut Env, measured: &Measured, now: Now) {
+        let before = std::mem::take(&mut self.used);
         let mut sum = 0;
         for (task, total) in &measured.used {
             let grown = before
@@ -415,37 +346,43 @@ impl Node {
                 .and_then(|(at, before)| crate::scale::rate(*before, *total, now.at.since(*at)));
             // Convert microseconds per second to millicores.
             sum += grown.unwrap_or(0) / 1_000;
-            self.provisioning.used.insert(*task, (now.at, *total));
+            self.used.insert(*task, (now.at, *total));
         }
-        match self.provisioner() {
-            Some(provisioner) if provisioner == self.me => self.on_host_load(self.me, sum, now),
-            Some(provisioner) => self.send(provisioner, Message::HostLoad(sum)),
+        match provisioner(&env.view) {
+            Some(provisioner) if provisioner == env.me => self.on_host_load(env.me, sum, now),
+            Some(provisioner) => env.send(provisioner, Message::HostLoad(sum)),
             None => {}
         }
     }
 
     pub(crate) fn on_host_load(&mut self, host: NodeId, milli: u64, now: Now) {
-        self.provisioning.reported_usage.retain(|_, (at, _)| now.at.since(*at) <= REPORT_TTL);
-        self.provisioning.reported_usage.insert(host, (now.at, milli));
+        self.reported_usage.retain(|_, (at, _)| now.at.since(*at) <= REPORT_TTL);
+        self.reported_usage.insert(host, (now.at, milli));
     }
 
     /// Handles the result of a call to the provisioning hook.
-    pub(crate) fn on_hook_result(&mut self, result: ProvisionResult, now: Now) -> Outcome {
-        let mut body = HostsRecord::read(self.view.registers());
+    pub(crate) fn on_hook_result(
+        &mut self,
+        env: &Env,
+        peers: &Peers,
+        store: &mut Records,
+        result: ProvisionResult,
+        now: Now,
+    ) -> Outcome {
+        let mut body = HostsRecord::read(env.view.registers());
         if result.error.is_none() {
-            self.provisioning.last_call = result.lists;
+            self.last_call = result.lists;
         }
         if body.error == result.error {
             return Ok((Vec::new(), done()));
         }
         body.error = result.error;
-        Ok((self.hosts_record(&body, now).into_iter().collect(), done()))
+        Ok((hosts_record(env, peers, store, &body, now).into_iter().collect(), done()))
     }
 
     /// Emits notices for changes to the record. Every node does this for its own clients.
-    pub(crate) fn hosts_changed(&mut self) {
-        let (before, after) =
-            (&self.provisioning.last_notified, HostsRecord::read(self.view.registers()));
+    pub(crate) fn hosts_changed(&mut self, env: &mut Env) {
+        let (before, after) = (&self.last_notified, HostsRecord::read(env.view.registers()));
         let mut notices = Vec::new();
         for (name, entry) in &after.hosts {
             let old = before.hosts.get(name).map(|entry| entry.stage);
@@ -463,28 +400,139 @@ impl Node {
             let texts = after.error.iter().map(describe).collect();
             notices.push(Notice::Problems { about: "the host provisioning hook".into(), texts });
         }
-        self.provisioning.last_notified = after;
-        self.out.extend(notices.into_iter().map(Effect::Notice));
+        self.last_notified = after;
+        env.out.extend(notices.into_iter().map(Effect::Notice));
     }
+}
 
-    /// Returns the provisioning status, for operators.
-    pub fn provisioned_hosts(&self) -> HostsInfo {
-        let body = HostsRecord::read(self.view.registers());
-        let provisioner = self.provisioner();
-        let known = provisioner.and_then(|id| self.view.members().get(id));
-        let label = known.and_then(|known| known.profile.as_ref()?.labels.get(LABEL).cloned());
-        let view = |(name, entry): (&String, &stored::HostEntry)| ProvisionedHostInfo {
-            name: name.clone(),
-            state: match entry.stage {
-                HostStage::Desired if self.member_named(name).is_some() => "here",
-                HostStage::Desired => "ordered",
-                HostStage::Leaving => "leaving",
-                HostStage::Gone => "gone",
-            },
-            since: Wall(entry.since_ms),
-            why: entry.why.clone(),
-        };
-        let hosts = body.hosts.iter().map(view).collect();
-        HostsInfo { provisioner, range: label, hosts, error: body.error }
+/// Returns the member that provisions hosts.
+fn provisioner(view: &View) -> Option<NodeId> {
+    let capable = view.members().iter().filter(|(_, known)| {
+        let profile = known.profile.as_ref();
+        known.is_member()
+            && known.state == MemberState::Alive
+            && !known.in_initial_sync()
+            && profile.is_some_and(|profile| profile.labels.contains_key(LABEL))
+    });
+    placement::coordinator_for(PROVISIONER_SEED, capable.map(|(id, _)| id))
+}
+
+fn hosts_record(
+    env: &Env,
+    peers: &Peers,
+    store: &mut Records,
+    body: &HostsRecord,
+    now: Now,
+) -> Option<Record> {
+    let bytes = serde_json::to_vec(&HostsRecord { v: 1, ..body.clone() }).ok()?;
+    store.draft(env, peers, KEY.kind, KEY.id, Some(bytes), now).ok().flatten()
+}
+
+/// Returns the member with this name, preferring a current member to one that has left.
+fn member_named<'a>(view: &'a View, name: &str) -> Option<(NodeId, &'a MemberEntry)> {
+    let named = view.members().iter().filter(|(_, known)| known.name() == name);
+    named.max_by_key(|(id, known)| (known.is_member(), known.state == MemberState::Alive, *id))
+}
+
+/// Whether the host has no tasks other than completed ones.
+fn is_host_drained(view: &View, id: NodeId) -> bool {
+    let mut slot_ids = view.claims().slots_of(id);
+    !slot_ids.any(|slot_id| {
+        let mut holders = view.claims().on(slot_id).iter();
+        holders.any(|(node, claim)| *node == id && claim.phase != Phase::Complete)
+    })
+}
+
+/// Drafts the equivalent of `docker node update --availability`.
+fn set_availability(
+    env: &Env,
+    peers: &Peers,
+    store: &mut Records,
+    id: NodeId,
+    to: &str,
+    now: Now,
+) -> Option<Record> {
+    let key = Key { kind: Kind::NodeSettings, id: id.0 };
+    let body = env.view.registers().get(&key).and_then(|record| record.body.as_deref());
+    let mut spec = body
+        .and_then(|body| serde_json::from_slice::<serde_json::Value>(body).ok())
+        .filter(serde_json::Value::is_object)
+        .unwrap_or_else(|| serde_json::json!({ "Role": "manager" }));
+    spec["Availability"] = to.into();
+    store.draft(env, peers, key.kind, key.id, serde_json::to_vec(&spec).ok(), now).ok().flatten()
+}
+
+fn apply_provision_decision(
+    env: &mut Env,
+    peers: &Peers,
+    store: &mut Records,
+    decision: ProvisionDecision,
+    body: &mut HostsRecord,
+    now: Now,
+) -> Vec<Record> {
+    match decision {
+        ProvisionDecision::Provision { mut hosts, why } => {
+            let mut records = Vec::new();
+            // Reactivate leaving hosts before provisioning new ones.
+            let leaving = body.hosts.iter().filter(|(_, entry)| entry.stage == HostStage::Leaving);
+            let leaving: Vec<String> = leaving.map(|(name, _)| name.clone()).collect();
+            for name in leaving.into_iter().take(hosts) {
+                let Some((id, _)) = member_named(&env.view, &name) else { continue };
+                records.extend(set_availability(env, peers, store, id, "active", now));
+                body.set(&name, HostStage::Desired, why.clone(), now.wall);
+                hosts -= 1;
+            }
+            for _ in 0..hosts {
+                body.set(&new_host_name(env), HostStage::Desired, why.clone(), now.wall);
+            }
+            records
+        }
+        ProvisionDecision::Deprovision { host, why } => {
+            let Some(known) = env.view.members().get(host) else { return Vec::new() };
+            body.set(&known.name(), HostStage::Leaving, why, now.wall);
+            set_availability(env, peers, store, host, "drain", now).into_iter().collect()
+        }
     }
+}
+
+fn new_host_name(env: &mut Env) -> String {
+    const LETTERS: &[u8] = b"abcdefghijkmnpqrstuvwxyz23456789";
+    let letters = (0..8).map(|_| char::from(LETTERS[env.rng.random_range(0..LETTERS.len())]));
+    PREFIX.chars().chain(letters).collect()
+}
+
+/// Requests a CPU measurement of the local replicas.
+fn measure_host(env: &mut Env, own_tasks: &Tasks) {
+    let runs = own_tasks.slots().values().filter_map(|held| held.run.as_ref());
+    let ready = runs.filter(|run| run.is_ready());
+    let task = |run: &crate::tasks::own_slot::TaskRun| {
+        (run.id(), run.status.container.clone(), run.status.pid)
+    };
+    let measured = ready.map(task).collect();
+    env.out.push(Effect::Measure(MeasureRequest {
+        host: true,
+        tasks: measured,
+        ..MeasureRequest::default()
+    }));
+}
+
+/// Returns the provisioning status, for operators.
+pub(crate) fn provisioned_hosts(view: &View) -> HostsInfo {
+    let body = HostsRecord::read(view.registers());
+    let provisioner = provisioner(view);
+    let known = provisioner.and_then(|id| view.members().get(id));
+    let label = known.and_then(|known| known.profile.as_ref()?.labels.get(LABEL).cloned());
+    let info = |(name, entry): (&String, &stored::HostEntry)| ProvisionedHostInfo {
+        name: name.clone(),
+        state: match entry.stage {
+            HostStage::Desired if member_named(view, name).is_some() => "here",
+            HostStage::Desired => "ordered",
+            HostStage::Leaving => "leaving",
+            HostStage::Gone => "gone",
+        },
+        since: Wall(entry.since_ms),
+        why: entry.why.clone(),
+    };
+    let hosts = body.hosts.iter().map(info).collect();
+    HostsInfo { provisioner, range: label, hosts, error: body.error }
 }

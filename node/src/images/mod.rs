@@ -9,14 +9,11 @@ pub mod fanout;
 pub mod resolve;
 pub mod search;
 
-use std::collections::BTreeSet;
 use std::fmt;
 use std::str::FromStr;
 
 use membership::id::NodeId;
 use serde::{Deserialize, Serialize};
-
-use crate::node::Node;
 
 const ALGORITHM: &str = "sha256:";
 
@@ -79,34 +76,6 @@ impl FromStr for ImageDigest {
 pub struct ImagePeer {
     pub id: NodeId,
     pub name: String,
-}
-
-impl Node {
-    /// Returns the members that can currently be asked for images.
-    pub fn image_peers(&self) -> Vec<ImagePeer> {
-        let members = self.view.members().iter();
-        members
-            .filter(|(id, known)| {
-                let engine = known.profile.as_ref().is_some_and(|p| p.runtime == "docker");
-                *id != self.me && engine && known.is_member() && known.state.holds_claims()
-            })
-            .map(|(id, known)| ImagePeer { id, name: known.name() })
-            .collect()
-    }
-
-    /// Returns the images of all services' current and previous specs.
-    pub fn needed_images(&self) -> BTreeSet<ImageDigest> {
-        let services = self.view.services().iter();
-        let specs = services.flat_map(|service| {
-            std::iter::once(&*service.api_spec).chain(service.body.previous.as_ref())
-        });
-        let images = specs.filter_map(|spec| {
-            spec.pointer("/TaskTemplate/ContainerSpec/Image")?
-                .as_str()
-                .and_then(ImageDigest::pinned)
-        });
-        images.collect()
-    }
 }
 
 #[cfg(test)]

@@ -19,10 +19,10 @@
 
 pub(crate) mod addresses;
 mod blocks;
-mod build;
+pub(crate) mod build;
 pub mod eligible;
 pub mod kernel;
 pub mod names;
 pub(crate) mod networking;
 mod plain;
-mod routed;
+pub(crate) mod routed;

@@ -18,14 +18,16 @@ use membership::time::{Instant, Millis, Now};
 use membership::wire;
 
 use crate::desired::networks::Network;
+use crate::env::Env;
 use crate::io::network::config::DesiredNetworkConfig;
 use crate::io::network::engine::{EngineNetwork, ObservedNetwork};
 use crate::io::runtime::{RuntimeAction, StandaloneContainer};
 use crate::io::{Effect, Notice};
 use crate::network::blocks::{OwnBlock, PeerBlocks, choose, is_lost};
-use crate::node::Node;
-use crate::tasks::PendingAction;
+use crate::peers::state::Peers;
 use crate::tasks::own_slot::OwnSlot;
+use crate::tasks::{PendingAction, Tasks};
+use crate::view::View;
 use crate::view::networks::{Block, Blocks};
 
 /// How long a network is kept for an announced standalone container that may not exist yet.
@@ -82,104 +84,115 @@ impl Networking {
     pub(crate) fn next_wake(&self) -> Option<Instant> {
         self.wake
     }
-}
 
-impl Node {
     /// Whether there is any network state to reconcile.
-    fn has_networks(&self) -> bool {
+    fn has_networks(&self, view: &View, peers: &Peers) -> bool {
         // The engine's networks are listed at least once, and until none are left: networks outlive this process, and
         // their last container may exit after its service and the network itself were removed.
-        let left = self.networking.engine_networks.as_ref().is_none_or(|found| !found.is_empty());
+        let left = self.engine_networks.as_ref().is_none_or(|found| !found.is_empty());
         // Some runtimes do not support networks.
-        self.peers.profile().has_networks()
+        peers.profile().has_networks()
             && (left
-                || !self.view.attached().is_empty()
-                || self.view.networks().iter().nth(1).is_some()
-                || !self.networking.own_blocks.is_empty())
+                || !view.attached().is_empty()
+                || view.networks().iter().nth(1).is_some()
+                || !self.own_blocks.is_empty())
     }
 
     /// Reconciles this node's blocks and the engine's networks with the required networks.
-    pub(crate) fn advance_networks(&mut self, now: Now) {
-        self.view.refresh_attached();
-        if !self.has_networks() {
+    pub(crate) fn advance(
+        &mut self,
+        env: &mut Env,
+        tasks: &mut Tasks,
+        peers: &mut Peers,
+        now: Now,
+    ) {
+        env.view.refresh_attached();
+        if !self.has_networks(&env.view, peers) {
             // Clear the timer: an expired deadline would wake this node forever.
-            self.networking.wake = None;
+            self.wake = None;
             return;
         }
-        let due = self.networking.wake.is_some_and(|at| at <= now.at);
-        let changed = self.view.take_network_changed();
-        if !due && !changed && !self.networking.stale && !self.tasks.is_dirty() {
+        let due = self.wake.is_some_and(|at| at <= now.at);
+        let changed = env.view.take_network_changed();
+        if !due && !changed && !self.stale && !tasks.is_dirty() {
             return;
         }
-        self.networking.stale = true;
-        self.networking.wake = None;
-        self.track_addresses(now.at);
-        if self.networking.engine_networks.is_none() {
-            self.send_networks_request(None, now.at);
+        self.stale = true;
+        self.wake = None;
+        self.track_addresses(env, tasks, now.at);
+        if self.engine_networks.is_none() {
+            self.send_networks_request(tasks, None, now.at);
             return;
         }
-        if self.peers.in_initial_sync() {
+        if peers.in_initial_sync() {
             return;
         }
-        let needed = self.needed_networks(now.at);
+        let needed = self.needed_networks(&env.view, tasks, now.at);
         let mut keep = needed.clone();
-        let found = self.networking.engine_networks.iter().flatten();
+        let found = self.engine_networks.iter().flatten();
         keep.extend(found.filter(|(_, found)| found.used).map(|(id, _)| *id));
-        self.drop_networks(&keep);
+        self.drop_networks(env, peers, &keep);
         for id in &keep {
-            self.reconcile_blocks(*id, now);
+            self.reconcile_blocks(env, tasks, peers, *id, now);
         }
-        self.request_networks(&needed, now.at);
+        self.request_networks(&env.view, tasks, &needed, now.at);
     }
 
     /// Returns all networks that are required on this host.
-    fn needed_networks(&mut self, at: Instant) -> BTreeSet<NetworkId> {
-        self.networking.announced.retain(|_, until| *until > at);
-        let mut needed: BTreeSet<NetworkId> = self.networking.announced.keys().copied().collect();
-        self.wake_at(self.networking.announced.values().copied().min());
-        if self.view.attached().uses_routing_mesh() {
-            needed.extend(self.view.networks().ingress().map(|network| network.id));
+    fn needed_networks(&mut self, view: &View, tasks: &Tasks, at: Instant) -> BTreeSet<NetworkId> {
+        self.announced.retain(|_, until| *until > at);
+        let mut needed: BTreeSet<NetworkId> = self.announced.keys().copied().collect();
+        self.wake_at(self.announced.values().copied().min());
+        if view.attached().uses_routing_mesh() {
+            needed.extend(view.networks().ingress().map(|network| network.id));
         }
-        for (slot_id, own_slot) in self.tasks.slots().iter() {
-            let service = self.view.services().get(slot_id.service);
+        for (slot_id, own_slot) in tasks.slots().iter() {
+            let service = view.services().get(slot_id.service);
             let spec = service.and_then(|service| service.active());
             needed.extend(spec.iter().flat_map(|spec| &spec.networks).map(|a| a.network));
             needed.extend(own_slot.runs().flat_map(|run| &run.addresses).map(|(id, _)| *id));
         }
-        let leaving = self.tasks.stopping().values().flat_map(|leaving| &leaving.addresses);
+        let leaving = tasks.stopping().values().flat_map(|leaving| &leaving.addresses);
         needed.extend(leaving.map(|(id, _)| *id));
-        needed.retain(|id| self.view.networks().get(*id).is_some_and(|n| n.unusable.is_none()));
+        needed.retain(|id| view.networks().get(*id).is_some_and(|n| n.unusable.is_none()));
         needed
     }
 
     fn wake_at(&mut self, at: Option<Instant>) {
-        let all = [self.networking.wake, at];
-        self.networking.wake = all.into_iter().flatten().min();
+        let all = [self.wake, at];
+        self.wake = all.into_iter().flatten().min();
     }
 
-    fn drop_networks(&mut self, keep: &BTreeSet<NetworkId>) {
+    fn drop_networks(&mut self, env: &mut Env, peers: &mut Peers, keep: &BTreeSet<NetworkId>) {
         let gone: Vec<NetworkId> =
-            self.networking.own_blocks.keys().filter(|id| !keep.contains(id)).copied().collect();
-        self.networking.exhausted.retain(|id, _| keep.contains(id));
+            self.own_blocks.keys().filter(|id| !keep.contains(id)).copied().collect();
+        self.exhausted.retain(|id, _| keep.contains(id));
         for id in gone {
-            self.networking.own_blocks.remove(&id);
-            self.networking.lost.retain(|(of, _)| *of != id);
-            self.networking.recreating.remove(&id);
-            self.publish_blocks(id);
+            self.own_blocks.remove(&id);
+            self.lost.retain(|(of, _)| *of != id);
+            self.recreating.remove(&id);
+            self.publish_blocks(env, peers, id);
         }
     }
 
     /// Chooses, confirms and releases the blocks of one network.
-    fn reconcile_blocks(&mut self, id: NetworkId, now: Now) {
-        let Some(network) = self.view.networks().get(id).cloned() else { return };
-        let mut own = self.networking.own_blocks.get(&id).cloned().unwrap_or_default();
+    fn reconcile_blocks(
+        &mut self,
+        env: &mut Env,
+        tasks: &Tasks,
+        peers: &mut Peers,
+        id: NetworkId,
+        now: Now,
+    ) {
+        let Some(network) = env.view.networks().get(id).cloned() else { return };
+        let mut own = self.own_blocks.get(&id).cloned().unwrap_or_default();
         let before = own.clone();
         if own.is_empty() {
-            own.extend(self.recover_engine_block(&network, now));
+            own.extend(self.recover_engine_block(env, &network, now));
         }
-        self.recover_task_blocks(&network, &mut own, now);
-        self.release_lost_blocks(&network, &mut own);
-        let confirm_delay = self.settings.takeover_delay.0 / 2;
+        self.recover_task_blocks(env, &network, &mut own, now);
+        self.release_lost_blocks(env, &network, &mut own);
+        let confirm_delay = env.settings.takeover_delay.0 / 2;
         let mut confirm_at = None;
         for block in own.iter_mut().filter(|block| !block.is_confirmed()) {
             let at = block.chosen_at + Millis(confirm_delay);
@@ -191,10 +204,10 @@ impl Node {
         }
         self.wake_at(confirm_at);
         if own.is_empty() || self.needs_another_block(&network, &own) {
-            match self.choose_block(&network, &own) {
+            match choose_block(env, &network, &own) {
                 Some(index) => {
                     own.push(OwnBlock { index, chosen_at: now.at, since: None });
-                    self.networking.exhausted.remove(&id);
+                    self.exhausted.remove(&id);
                     self.wake_at(Some(now.at + Millis(confirm_delay)));
                 }
                 None => {
@@ -202,32 +215,26 @@ impl Node {
                         "network {} has no more addresses for this node: all blocks of {} are taken; create a network with a larger --subnet",
                         network.name, network.subnet
                     );
-                    if self.networking.exhausted.insert(id, reason).is_none() {
-                        self.mark_network_users_dirty(id);
+                    if self.exhausted.insert(id, reason).is_none() {
+                        mark_network_users_dirty(env, tasks, id);
                     }
                 }
             }
         } else {
-            self.networking.exhausted.remove(&id);
+            self.exhausted.remove(&id);
         }
         if own != before {
-            self.networking.own_blocks.insert(id, own);
-            self.publish_blocks(id);
+            self.own_blocks.insert(id, own);
+            self.publish_blocks(env, peers, id);
             // Retry tasks that wait for an address, and replace tasks whose address was lost.
-            self.mark_network_users_dirty(id);
+            mark_network_users_dirty(env, tasks, id);
         }
-    }
-
-    fn mark_network_users_dirty(&mut self, network: NetworkId) {
-        let on = self.view.attached().by_network.get(&network);
-        let on = on.into_iter().flatten().filter(|service| self.tasks.owns_any(**service));
-        self.agenda.mark_dirty(on.copied());
     }
 
     /// Recovers the block for which an earlier process created the engine's network.
-    fn recover_engine_block(&self, network: &Network, now: Now) -> Option<OwnBlock> {
-        let found = self.networking.engine_networks.as_ref()?.get(&network.id)?;
-        if self.networking.recreating.contains(&network.id) {
+    fn recover_engine_block(&self, env: &Env, network: &Network, now: Now) -> Option<OwnBlock> {
+        let found = self.engine_networks.as_ref()?.get(&network.id)?;
+        if self.recreating.contains(&network.id) {
             return None;
         }
         let index = network.layout.block_of(found.gateway)?;
@@ -235,49 +242,54 @@ impl Node {
         fits.then_some(OwnBlock {
             index,
             chosen_at: now.at,
-            since: Some(self.started.wall.min(now.wall)),
+            since: Some(env.started.wall.min(now.wall)),
         })
     }
 
     /// Recovers the blocks in which tasks of an earlier process have addresses.
-    fn recover_task_blocks(&mut self, network: &Network, own: &mut Vec<OwnBlock>, now: Now) {
+    fn recover_task_blocks(
+        &mut self,
+        env: &Env,
+        network: &Network,
+        own: &mut Vec<OwnBlock>,
+        now: Now,
+    ) {
         if own.is_empty() {
             return;
         }
-        let addresses =
-            self.networking.taken.range(all_of(network.id)).map(|(_, address)| *address);
+        let addresses = self.taken.range(all_of(network.id)).map(|(_, address)| *address);
         let blocks: BTreeSet<u32> = addresses
             .filter_map(|address| network.layout.block_of(address))
             .filter(|index| network.layout.block(*index).is_some())
             .collect();
-        self.networking.lost.retain(|(id, index)| *id != network.id || blocks.contains(index));
+        self.lost.retain(|(id, index)| *id != network.id || blocks.contains(index));
         for index in blocks {
             // Do not recover a block that was lost to a node with higher priority.
-            if self.networking.lost.contains(&(network.id, index)) {
+            if self.lost.contains(&(network.id, index)) {
                 continue;
             }
             let known = own.iter().any(|block| block.index == index);
-            if !known && !self.networking.recreating.contains(&network.id) {
-                let since = Some(self.started.wall.min(now.wall));
+            if !known && !self.recreating.contains(&network.id) {
+                let since = Some(env.started.wall.min(now.wall));
                 let block = OwnBlock { index, chosen_at: now.at, since };
-                if !is_lost(self.me, &block, &self.blocks_of_others(network.id)) {
+                if !is_lost(env.me, &block, &blocks_of_others(env, network.id)) {
                     own.push(block);
                 }
             }
         }
     }
 
-    fn release_lost_blocks(&mut self, network: &Network, own: &mut Vec<OwnBlock>) {
-        let others = self.blocks_of_others(network.id);
+    fn release_lost_blocks(&mut self, env: &mut Env, network: &Network, own: &mut Vec<OwnBlock>) {
+        let others = blocks_of_others(env, network.id);
         let lost: Vec<OwnBlock> =
-            own.iter().filter(|block| is_lost(self.me, block, &others)).copied().collect();
+            own.iter().filter(|block| is_lost(env.me, block, &others)).copied().collect();
         for block in lost {
             let was_first = own.first().is_some_and(|first| first.index == block.index);
             own.retain(|one| one.index != block.index);
             if !block.is_confirmed() {
                 continue;
             }
-            self.networking.lost.insert((network.id, block.index));
+            self.lost.insert((network.id, block.index));
             let text = format!(
                 "network {}: the addresses of {} are also used by another node, which allocated them earlier: this node allocates new addresses and replaces the affected containers",
                 network.name,
@@ -287,11 +299,11 @@ impl Node {
                     .map(|block| block.to_string())
                     .unwrap_or_default()
             );
-            self.out.push(Effect::Notice(Notice::Warning { text }));
+            env.out.push(Effect::Notice(Notice::Warning { text }));
             if was_first {
                 // The first block holds the gateway, so the engine's network and all its containers must be recreated.
                 own.clear();
-                self.networking.recreating.insert(network.id);
+                self.recreating.insert(network.id);
                 return;
             }
         }
@@ -312,73 +324,39 @@ impl Node {
 
     pub(crate) fn is_free(&self, network: NetworkId, address: Ipv4Addr) -> bool {
         let key = (network, address);
-        !self.networking.taken.contains(&key) && !self.networking.cooling.contains_key(&key)
+        !self.taken.contains(&key) && !self.cooling.contains_key(&key)
     }
 
-    fn choose_block(&self, network: &Network, own: &[OwnBlock]) -> Option<u32> {
-        let members: BTreeSet<NodeId> = self
-            .view
-            .members()
-            .iter()
-            .filter(|(id, known)| known.is_member() || *id == self.me)
-            .map(|(id, _)| id)
-            .collect();
-        let others = self.blocks_of_others(network.id);
-        choose(network.layout, network.id, self.me, own, &others, &members)
-    }
-
-    fn blocks_of_others(&self, network: NetworkId) -> Vec<PeerBlocks<'_>> {
-        let blocks_by_node = self.view.blocks().get(&network).into_iter().flatten();
-        blocks_by_node
-            .filter(|(node, _)| **node != self.me)
-            .filter(|(node, _)| self.view.members().get(**node).is_some_and(|k| k.is_member()))
-            .map(|(node, blocks)| PeerBlocks {
-                node: *node,
-                blocks,
-                alive: self.view.members().holds_claims(*node),
-            })
-            .collect()
-    }
-
-    fn publish_blocks(&mut self, id: NetworkId) {
-        let blocks: Vec<Block> = self
-            .networking
-            .own_blocks
-            .get(&id)
-            .into_iter()
-            .flatten()
-            .map(OwnBlock::published)
-            .collect();
+    fn publish_blocks(&self, env: &mut Env, peers: &mut Peers, id: NetworkId) {
+        let blocks: Vec<Block> =
+            self.own_blocks.get(&id).into_iter().flatten().map(OwnBlock::published).collect();
         let value = if blocks.is_empty() { None } else { wire::encode(&Blocks { blocks }).ok() };
-        self.publish_bytes(FactKey::Blocks { network: id }, value);
+        peers.publish_bytes(env, FactKey::Blocks { network: id }, value);
     }
 
     /// Updates the set of addresses in use and starts the cooldown of released addresses.
-    fn track_addresses(&mut self, at: Instant) {
-        let in_use =
-            self.tasks.slots().values().flat_map(OwnSlot::runs).flat_map(|run| &run.addresses);
-        let leaving = self.tasks.stopping().values().flat_map(|leaving| &leaving.addresses);
+    fn track_addresses(&mut self, env: &mut Env, tasks: &Tasks, at: Instant) {
+        let in_use = tasks.slots().values().flat_map(OwnSlot::runs).flat_map(|run| &run.addresses);
+        let leaving = tasks.stopping().values().flat_map(|leaving| &leaving.addresses);
         let taken: BTreeSet<(NetworkId, Ipv4Addr)> = in_use.chain(leaving).copied().collect();
-        let networking = &mut self.networking;
-        let cooling = networking.cooling.len();
-        networking.cooling.retain(|_, until| *until > at);
-        let cooldown_ended = networking.cooling.len() < cooling;
-        for released in networking.taken.difference(&taken) {
-            networking.cooling.insert(*released, at + ADDRESS_COOLDOWN);
+        let cooling = self.cooling.len();
+        self.cooling.retain(|_, until| *until > at);
+        let cooldown_ended = self.cooling.len() < cooling;
+        for released in self.taken.difference(&taken) {
+            self.cooling.insert(*released, at + ADDRESS_COOLDOWN);
         }
-        networking.taken = taken;
+        self.taken = taken;
         if cooldown_ended {
             // A task may be waiting for an address.
-            self.mark_all_dirty();
+            tasks.mark_all_dirty(env);
         }
-        self.wake_at(self.networking.cooling.values().copied().min());
+        self.wake_at(self.cooling.values().copied().min());
     }
 
     /// The desired engine network, or `None` until its first block is confirmed.
-    pub(crate) fn engine_network(&self, id: NetworkId) -> Option<EngineNetwork> {
-        let network = self.view.networks().get(id)?;
-        let first =
-            self.networking.own_blocks.get(&id)?.first().filter(|block| block.is_confirmed())?;
+    pub(crate) fn engine_network(&self, view: &View, id: NetworkId) -> Option<EngineNetwork> {
+        let network = view.networks().get(id)?;
+        let first = self.own_blocks.get(&id)?.first().filter(|block| block.is_confirmed())?;
         Some(EngineNetwork {
             id,
             name: network.name.clone(),
@@ -393,103 +371,146 @@ impl Node {
         })
     }
 
-    fn request_networks(&mut self, needed: &BTreeSet<NetworkId>, at: Instant) {
-        let recreating = &self.networking.recreating;
+    fn request_networks(
+        &mut self,
+        view: &View,
+        tasks: &mut Tasks,
+        needed: &BTreeSet<NetworkId>,
+        at: Instant,
+    ) {
+        let recreating = &self.recreating;
         let desired = needed.iter().filter(|id| !recreating.contains(id));
         let desired: Vec<EngineNetwork> =
-            desired.filter_map(|id| self.engine_network(*id)).collect();
-        if self.networking.requested.as_ref() != Some(&desired) {
-            self.send_networks_request(Some(desired), at);
-        } else if !self.networking.recreating.is_empty() {
+            desired.filter_map(|id| self.engine_network(view, *id)).collect();
+        if self.requested.as_ref() != Some(&desired) {
+            self.send_networks_request(tasks, Some(desired), at);
+        } else if !self.recreating.is_empty() {
             // Retry until no container is attached to it.
             self.schedule_networks_request(at + RETRY_DELAY);
-        } else if !self.networking.request_in_flight {
+        } else if !self.request_in_flight {
             self.retry_leftover_networks(needed, at);
         }
     }
 
     /// Retries, with backoff, the removal of unneeded networks that still had containers attached.
     fn retry_leftover_networks(&mut self, needed: &BTreeSet<NetworkId>, at: Instant) {
-        let networking = &mut self.networking;
-        let found = networking.engine_networks.iter().flatten().map(|(id, _)| *id);
+        let found = self.engine_networks.iter().flatten().map(|(id, _)| *id);
         let leftover: BTreeSet<NetworkId> = found.filter(|id| !needed.contains(id)).collect();
-        let same = leftover == networking.leftover;
-        networking.backoff = match networking.backoff {
+        let same = leftover == self.leftover;
+        self.backoff = match self.backoff {
             Millis(waited) if same => {
                 Millis(waited.saturating_mul(2)).clamp(RETRY_DELAY, MAX_RETRY_DELAY)
             }
             _ => RETRY_DELAY,
         };
-        networking.leftover = leftover;
-        if !networking.leftover.is_empty() {
-            let again = at + networking.backoff;
+        self.leftover = leftover;
+        if !self.leftover.is_empty() {
+            let again = at + self.backoff;
             self.schedule_networks_request(again);
         }
     }
 
-    fn send_networks_request(&mut self, desired: Option<Vec<EngineNetwork>>, at: Instant) {
-        if self.networking.request_in_flight || !self.tasks.engine_ok() {
+    fn send_networks_request(
+        &mut self,
+        tasks: &mut Tasks,
+        desired: Option<Vec<EngineNetwork>>,
+        at: Instant,
+    ) {
+        if self.request_in_flight || !tasks.engine_ok() {
             return;
         }
-        if at < self.networking.next_request_at {
-            self.wake_at(Some(self.networking.next_request_at));
+        if at < self.next_request_at {
+            self.wake_at(Some(self.next_request_at));
             return;
         }
-        self.networking.request_in_flight = true;
-        self.networking.requested.clone_from(&desired);
-        self.tasks.send_action(PendingAction::Networks, RuntimeAction::Networks { desired });
+        self.request_in_flight = true;
+        self.requested.clone_from(&desired);
+        tasks.send_action(PendingAction::Networks, RuntimeAction::Networks { desired });
     }
 
     /// Handles the engine's response to a networks request.
     pub(crate) fn on_networks_result(
         &mut self,
+        env: &mut Env,
+        tasks: &Tasks,
         result: Result<(Vec<ObservedNetwork>, Vec<String>), String>,
         now: Now,
     ) {
-        self.networking.request_in_flight = false;
-        self.networking.stale = true;
-        self.networking.wake = Some(now.at);
+        self.request_in_flight = false;
+        self.stale = true;
+        self.wake = Some(now.at);
         match result {
             Ok((found, failed)) => {
                 let found: BTreeMap<NetworkId, ObservedNetwork> =
                     found.into_iter().map(|found| (found.id, found)).collect();
-                self.networking.recreating.retain(|id| found.contains_key(id));
-                self.networking.engine_networks = Some(found);
+                self.recreating.retain(|id| found.contains_key(id));
+                self.engine_networks = Some(found);
                 // Failures are retried on each start and each resync, but reported only once.
-                self.report_network_errors(failed);
+                self.report_network_errors(env, failed);
             }
             Err(text) => {
-                self.report_network_errors(vec![text]);
+                self.report_network_errors(env, vec![text]);
                 self.schedule_networks_request(now.at + RETRY_DELAY);
             }
         }
-        self.mark_all_dirty();
+        tasks.mark_all_dirty(env);
     }
 
     /// Reports the engine's current network errors if they changed.
-    fn report_network_errors(&mut self, texts: Vec<String>) {
-        if self.networking.failed != texts {
-            self.networking.failed.clone_from(&texts);
+    fn report_network_errors(&mut self, env: &mut Env, texts: Vec<String>) {
+        if self.failed != texts {
+            self.failed.clone_from(&texts);
             let about = "networks of the container engine".to_owned();
-            self.out.push(Effect::Notice(Notice::Problems { about, texts }));
+            env.out.push(Effect::Notice(Notice::Problems { about, texts }));
         }
     }
 
     /// Schedules another networks request, because the engine's state may have changed externally.
     pub(crate) fn schedule_networks_request(&mut self, at: Instant) {
-        self.networking.next_request_at = at;
-        if self.networking.requested.take().is_some() || self.networking.engine_networks.is_none() {
-            self.networking.stale = true;
+        self.next_request_at = at;
+        if self.requested.take().is_some() || self.engine_networks.is_none() {
+            self.stale = true;
             self.wake_at(Some(at));
         }
     }
 
     /// Notes that a standalone container is about to be attached to the network.
     pub(crate) fn announce_network(&mut self, id: NetworkId, at: Instant) {
-        self.networking.announced.insert(id, at + ATTACH_TIMEOUT);
-        self.networking.stale = true;
-        self.networking.wake = Some(at);
+        self.announced.insert(id, at + ATTACH_TIMEOUT);
+        self.stale = true;
+        self.wake = Some(at);
     }
+}
+
+fn mark_network_users_dirty(env: &mut Env, tasks: &Tasks, network: NetworkId) {
+    let on = env.view.attached().by_network.get(&network);
+    let on = on.into_iter().flatten().filter(|service| tasks.owns_any(**service));
+    env.agenda.mark_dirty(on.copied());
+}
+
+fn choose_block(env: &Env, network: &Network, own: &[OwnBlock]) -> Option<u32> {
+    let members: BTreeSet<NodeId> = env
+        .view
+        .members()
+        .iter()
+        .filter(|(id, known)| known.is_member() || *id == env.me)
+        .map(|(id, _)| id)
+        .collect();
+    let others = blocks_of_others(env, network.id);
+    choose(network.layout, network.id, env.me, own, &others, &members)
+}
+
+fn blocks_of_others(env: &Env, network: NetworkId) -> Vec<PeerBlocks<'_>> {
+    let blocks_by_node = env.view.blocks().get(&network).into_iter().flatten();
+    blocks_by_node
+        .filter(|(node, _)| **node != env.me)
+        .filter(|(node, _)| env.view.members().get(**node).is_some_and(|k| k.is_member()))
+        .map(|(node, blocks)| PeerBlocks {
+            node: *node,
+            blocks,
+            alive: env.view.members().holds_claims(*node),
+        })
+        .collect()
 }
 
 fn all_of(network: NetworkId) -> std::ops::RangeInclusive<(NetworkId, Ipv4Addr)> {

@@ -10,35 +10,40 @@ use membership::id::{NetworkId, NodeId};
 use membership::time::Now;
 use membership::wire;
 
+use crate::env::Env;
 use crate::io::network::config::{Network, StandaloneEndpoint};
 use crate::io::runtime::StandaloneContainer;
 use crate::io::{Effect, Notice};
-use crate::node::Node;
+use crate::network::build::may_serve;
+use crate::network::networking::Networking;
+use crate::peers::state::Peers;
 use crate::view::networks::{Containers, NamedContainer};
 
-impl Node {
+impl Networking {
     /// Handles the engine's complete list of standalone containers.
     pub(crate) fn on_standalone_containers(
         &mut self,
+        env: &mut Env,
+        peers: &mut Peers,
         containers: Vec<StandaloneContainer>,
         now: Now,
     ) {
-        if containers == self.networking.plain {
+        if containers == self.plain {
             return;
         }
-        let before = std::mem::replace(&mut self.networking.plain, containers);
-        let all = before.iter().chain(&self.networking.plain);
+        let before = std::mem::replace(&mut self.plain, containers);
+        let all = before.iter().chain(&self.plain);
         let networks: BTreeSet<NetworkId> = all
             .flat_map(|container| container.networks.iter().map(|(network, ..)| *network))
             .collect();
         for network in networks {
-            self.publish_containers(network);
+            self.publish_containers(env, peers, network);
         }
-        self.networking.stale = true;
-        self.networking.wake = Some(now.at);
+        self.stale = true;
+        self.wake = Some(now.at);
     }
 
-    fn publish_containers(&mut self, network: NetworkId) {
+    fn publish_containers(&self, env: &mut Env, peers: &mut Peers, network: NetworkId) {
         let mut containers: Vec<NamedContainer> = self
             .local_standalone_containers(network)
             .map(|container| NamedContainer { address: container.address, names: container.names })
@@ -58,9 +63,9 @@ impl Node {
                 "this host has {all} standalone containers on one network, but a node can publish only {} of them: the names of the rest resolve on this host only",
                 containers.len()
             );
-            self.out.push(Effect::Notice(Notice::Warning { text }));
+            env.out.push(Effect::Notice(Notice::Warning { text }));
         }
-        self.publish_bytes(FactKey::Containers { network }, value);
+        peers.publish_bytes(env, FactKey::Containers { network }, value);
     }
 
     /// This host's standalone containers on a network.
@@ -68,7 +73,7 @@ impl Node {
         &self,
         network: NetworkId,
     ) -> impl Iterator<Item = StandaloneEndpoint> {
-        self.networking.plain.iter().flat_map(move |container| {
+        self.plain.iter().flat_map(move |container| {
             let on = container.networks.iter().filter(move |(on, ..)| *on == network);
             on.map(|(network, address, aliases)| StandaloneEndpoint {
                 network: *network,
@@ -82,15 +87,16 @@ impl Node {
 
     pub(crate) fn config_for_containers(
         &self,
+        env: &Env,
         networks: &BTreeMap<NetworkId, Network>,
     ) -> Vec<StandaloneEndpoint> {
         let mut all = Vec::new();
         for network in networks.keys().copied() {
             all.extend(self.local_standalone_containers(network));
             let published =
-                self.view.containers().range((network, NodeId(0))..=(network, NodeId(u128::MAX)));
+                env.view.containers().range((network, NodeId(0))..=(network, NodeId(u128::MAX)));
             let others =
-                published.filter(|((_, node), _)| *node != self.me && self.may_serve(*node));
+                published.filter(|((_, node), _)| *node != env.me && may_serve(env, *node));
             all.extend(others.flat_map(|(_, containers)| containers).map(|container| {
                 StandaloneEndpoint {
                     network,

@@ -7,188 +7,186 @@ use membership::id::{NetworkId, ServiceId};
 use serde_json::Value;
 
 use crate::desired::services::Service;
+use crate::env::Env;
 use crate::io::network::config::ServiceRoute;
-use crate::node::Node;
+use crate::network::build::backends;
 use crate::spec::routes::middleware::{Middleware, MiddlewareMap};
 use crate::spec::routes::{self, PORTS_LABEL, Route};
 use crate::spec::{ServiceSpec, first_port};
+use crate::view::View;
 
 /// Limits on the number of middlewares per route and on the nesting depth of chains.
 const MAX_MIDDLEWARES: usize = 64;
 const MAX_DEPTH: usize = 8;
 
-impl Node {
-    pub(super) fn config_for_routes(&self, ingress: NetworkId) -> Vec<ServiceRoute> {
-        self.routed_services()
-            .flat_map(|(service, spec)| {
-                let backends = self.backends(ingress, service);
-                spec.routes.iter().map(move |route| ServiceRoute {
-                    service: service.id,
-                    name: service.name().to_owned(),
-                    route: route.clone(),
-                    middlewares: self.route_middlewares(service.id, &spec.middlewares, route),
-                    backends: backends.clone(),
-                })
+pub(super) fn config_for_routes(env: &Env, ingress: NetworkId) -> Vec<ServiceRoute> {
+    routed_services(&env.view)
+        .flat_map(|(service, spec)| {
+            let backends = backends(env, ingress, service);
+            spec.routes.iter().map(move |route| ServiceRoute {
+                service: service.id,
+                name: service.name().to_owned(),
+                route: route.clone(),
+                middlewares: route_middlewares(&env.view, service.id, &spec.middlewares, route),
+                backends: backends.clone(),
             })
-            .collect()
-    }
-
-    fn routed_services(&self) -> impl Iterator<Item = (&Service, &ServiceSpec)> {
-        let services = self.view.attached().routed.iter();
-        let services = services.filter_map(|id| self.view.services().get(*id));
-        services.filter_map(|service| Some((service, service.active()?)))
-    }
-
-    /// Returns the middlewares of a route, with chains flattened.
-    fn route_middlewares(
-        &self,
-        service: ServiceId,
-        own: &MiddlewareMap,
-        route: &Route,
-    ) -> Result<Vec<Middleware>, String> {
-        let mut found = Vec::new();
-        self.expand_middlewares(service, own, &route.middlewares, 0, &mut found)?;
-        Ok(found)
-    }
-
-    fn expand_middlewares(
-        &self,
-        service: ServiceId,
-        own: &MiddlewareMap,
-        names: &[String],
-        depth: usize,
-        found: &mut Vec<Middleware>,
-    ) -> Result<(), String> {
-        for name in names {
-            if depth > MAX_DEPTH || found.len() >= MAX_MIDDLEWARES {
-                return Err(format!(
-                    "the middleware '{name}' exceeds the limit on middlewares or is part of a cycle"
-                ));
-            }
-            match self.middleware(service, own, name)? {
-                Middleware::Chain(names) => {
-                    self.expand_middlewares(service, own, &names, depth + 1, found)?;
-                }
-                Middleware::Ignored => {}
-                other => found.push(other),
-            }
-        }
-        Ok(())
-    }
-
-    /// Looks up a middleware in the service's own labels, or else in other services, whose definitions must agree.
-    fn middleware(
-        &self,
-        service: ServiceId,
-        own: &MiddlewareMap,
-        named: &str,
-    ) -> Result<Middleware, String> {
-        let name = routes::strip_provider(named);
-        let defining = self.view.attached().with_middlewares.iter().filter(|id| **id != service);
-        let defining = defining.filter_map(|id| self.view.services().get(*id)?.active());
-        let mut others = defining.filter_map(|spec| spec.middlewares.get(name));
-        let defined = match (own.get(name), others.next()) {
-            (Some(own), _) => own,
-            (None, Some(other)) if others.all(|one| one == other) => other,
-            (None, Some(_)) => {
-                return Err(format!(
-                    "several services have conflicting definitions of the middleware '{name}'"
-                ));
-            }
-            (None, None) if name.contains('@') => {
-                return Err(format!(
-                    "the middleware '{name}' is defined outside of labels, which shoal does not support"
-                ));
-            }
-            (None, None) => {
-                return Err(format!("no service's labels define the middleware '{name}'"));
-            }
-        };
-        defined.clone().map_err(|error| format!("the middleware '{name}' cannot be used: {error}"))
-    }
-
-    /// Returns the reason, if any, why a route forwards no requests to replicas.
-    fn route_closed_reason(
-        &self,
-        service: ServiceId,
-        spec: &ServiceSpec,
-        route: &Route,
-    ) -> Option<String> {
-        let middlewares = self.route_middlewares(service, &spec.middlewares, route);
-        // A redirecting route does not need to forward requests.
-        let redirects = middlewares.as_ref().is_ok_and(|through| through.iter().any(is_redirect));
-        let reason = middlewares.err().or_else(|| route.blocked.clone().filter(|_| !redirects))?;
-        Some(format!(
-            "route '{}' of service '{}' responds with 503 and forwards no requests: {reason}",
-            route.name, spec.name
-        ))
-    }
-
-    fn has_http_ingress(&self) -> bool {
-        self.view.members().iter().any(|(_, member)| {
-            let profile = member.profile.as_ref();
-            member.is_member() && profile.is_some_and(|one| one.labels.contains_key(PORTS_LABEL))
-        })
-    }
-
-    /// Warnings about the routes of a spec. Empty if no node accepts HTTP requests, because the labels may then be
-    /// meant for Traefik.
-    pub(crate) fn route_warnings(
-        &self,
-        service: ServiceId,
-        spec: &Value,
-        parsed: &ServiceSpec,
-    ) -> Vec<String> {
-        if !self.has_http_ingress() {
-            return Vec::new();
-        }
-        let closed = parsed
-            .routes
-            .iter()
-            .filter_map(|route| self.route_closed_reason(service, parsed, route));
-        let before = self.view.services().get(service).and_then(Service::active);
-        let unreached = before.is_some_and(|before| {
-            parsed.template == before.template
-                && parsed.uses_routing_mesh()
-                && !before.uses_routing_mesh()
-        });
-        let unreached = unreached.then(|| {
-            format!(
-                "the current replicas of service '{0}' have no address on the ingress network: docker service update --force \
-                 {0} gives them one",
-                parsed.name
-            )
-        });
-        self.route_errors(spec).into_iter().chain(closed).chain(unreached).collect()
-    }
-
-    /// Errors in the route labels of a spec. Empty if no node accepts HTTP requests.
-    pub(crate) fn route_errors(&self, spec: &Value) -> Vec<String> {
-        let has_routers = |labels: &Value| {
-            let mut names = labels.as_object().into_iter().flat_map(|labels| labels.keys());
-            names.any(|name| name.starts_with("traefik.http.routers."))
-        };
-        let (_, wrong) = routes::of_spec(spec, first_port(spec));
-        let mut errors: Vec<String> = wrong.iter().map(ToString::to_string).collect();
-        if has_routers(&spec["TaskTemplate"]["ContainerSpec"]["Labels"])
-            && !has_routers(&spec["Labels"])
-        {
-            errors.push("the container's traefik.* labels define no route: they belong on the service (deploy.labels, or --label)".to_owned());
-        }
-        if errors.is_empty() || self.has_http_ingress() { errors } else { Vec::new() }
-    }
-
-    /// Messages for operators about routes that reject all requests.
-    pub fn closed_routes(&self) -> Vec<String> {
-        if !self.has_http_ingress() {
-            return Vec::new();
-        }
-        let all = self.routed_services();
-        all.flat_map(|(service, spec)| {
-            spec.routes.iter().filter_map(|route| self.route_closed_reason(service.id, spec, route))
         })
         .collect()
+}
+
+fn routed_services(view: &View) -> impl Iterator<Item = (&Service, &ServiceSpec)> {
+    let services = view.attached().routed.iter();
+    let services = services.filter_map(|id| view.services().get(*id));
+    services.filter_map(|service| Some((service, service.active()?)))
+}
+
+/// Returns the middlewares of a route, with chains flattened.
+fn route_middlewares(
+    view: &View,
+    service: ServiceId,
+    own: &MiddlewareMap,
+    route: &Route,
+) -> Result<Vec<Middleware>, String> {
+    let mut found = Vec::new();
+    expand_middlewares(view, service, own, &route.middlewares, 0, &mut found)?;
+    Ok(found)
+}
+
+fn expand_middlewares(
+    view: &View,
+    service: ServiceId,
+    own: &MiddlewareMap,
+    names: &[String],
+    depth: usize,
+    found: &mut Vec<Middleware>,
+) -> Result<(), String> {
+    for name in names {
+        if depth > MAX_DEPTH || found.len() >= MAX_MIDDLEWARES {
+            return Err(format!(
+                "the middleware '{name}' exceeds the limit on middlewares or is part of a cycle"
+            ));
+        }
+        match middleware(view, service, own, name)? {
+            Middleware::Chain(names) => {
+                expand_middlewares(view, service, own, &names, depth + 1, found)?;
+            }
+            Middleware::Ignored => {}
+            other => found.push(other),
+        }
     }
+    Ok(())
+}
+
+/// Looks up a middleware in the service's own labels, or else in other services, whose definitions must agree.
+fn middleware(
+    view: &View,
+    service: ServiceId,
+    own: &MiddlewareMap,
+    named: &str,
+) -> Result<Middleware, String> {
+    let name = routes::strip_provider(named);
+    let defining = view.attached().with_middlewares.iter().filter(|id| **id != service);
+    let defining = defining.filter_map(|id| view.services().get(*id)?.active());
+    let mut others = defining.filter_map(|spec| spec.middlewares.get(name));
+    let defined = match (own.get(name), others.next()) {
+        (Some(own), _) => own,
+        (None, Some(other)) if others.all(|one| one == other) => other,
+        (None, Some(_)) => {
+            return Err(format!(
+                "several services have conflicting definitions of the middleware '{name}'"
+            ));
+        }
+        (None, None) if name.contains('@') => {
+            return Err(format!(
+                "the middleware '{name}' is defined outside of labels, which shoal does not support"
+            ));
+        }
+        (None, None) => {
+            return Err(format!("no service's labels define the middleware '{name}'"));
+        }
+    };
+    defined.clone().map_err(|error| format!("the middleware '{name}' cannot be used: {error}"))
+}
+
+/// Returns the reason, if any, why a route forwards no requests to replicas.
+fn route_closed_reason(
+    view: &View,
+    service: ServiceId,
+    spec: &ServiceSpec,
+    route: &Route,
+) -> Option<String> {
+    let middlewares = route_middlewares(view, service, &spec.middlewares, route);
+    // A redirecting route does not need to forward requests.
+    let redirects = middlewares.as_ref().is_ok_and(|through| through.iter().any(is_redirect));
+    let reason = middlewares.err().or_else(|| route.blocked.clone().filter(|_| !redirects))?;
+    Some(format!(
+        "route '{}' of service '{}' responds with 503 and forwards no requests: {reason}",
+        route.name, spec.name
+    ))
+}
+
+fn has_http_ingress(view: &View) -> bool {
+    view.members().iter().any(|(_, member)| {
+        let profile = member.profile.as_ref();
+        member.is_member() && profile.is_some_and(|one| one.labels.contains_key(PORTS_LABEL))
+    })
+}
+
+/// Warnings about the routes of a spec. Empty if no node accepts HTTP requests, because the labels may then be
+/// meant for Traefik.
+pub(crate) fn route_warnings(
+    view: &View,
+    service: ServiceId,
+    spec: &Value,
+    parsed: &ServiceSpec,
+) -> Vec<String> {
+    if !has_http_ingress(view) {
+        return Vec::new();
+    }
+    let closed =
+        parsed.routes.iter().filter_map(|route| route_closed_reason(view, service, parsed, route));
+    let before = view.services().get(service).and_then(Service::active);
+    let unreached = before.is_some_and(|before| {
+        parsed.template == before.template
+            && parsed.uses_routing_mesh()
+            && !before.uses_routing_mesh()
+    });
+    let unreached = unreached.then(|| {
+        format!(
+            "the current replicas of service '{0}' have no address on the ingress network: docker service update --force \
+             {0} gives them one",
+            parsed.name
+        )
+    });
+    route_errors(view, spec).into_iter().chain(closed).chain(unreached).collect()
+}
+
+/// Errors in the route labels of a spec. Empty if no node accepts HTTP requests.
+pub(crate) fn route_errors(view: &View, spec: &Value) -> Vec<String> {
+    let has_routers = |labels: &Value| {
+        let mut names = labels.as_object().into_iter().flat_map(|labels| labels.keys());
+        names.any(|name| name.starts_with("traefik.http.routers."))
+    };
+    let (_, wrong) = routes::of_spec(spec, first_port(spec));
+    let mut errors: Vec<String> = wrong.iter().map(ToString::to_string).collect();
+    if has_routers(&spec["TaskTemplate"]["ContainerSpec"]["Labels"])
+        && !has_routers(&spec["Labels"])
+    {
+        errors.push("the container's traefik.* labels define no route: they belong on the service (deploy.labels, or --label)".to_owned());
+    }
+    if errors.is_empty() || has_http_ingress(view) { errors } else { Vec::new() }
+}
+
+/// Messages for operators about routes that reject all requests.
+pub(crate) fn closed_routes(view: &View) -> Vec<String> {
+    if !has_http_ingress(view) {
+        return Vec::new();
+    }
+    let all = routed_services(view);
+    all.flat_map(|(service, spec)| {
+        spec.routes.iter().filter_map(|route| route_closed_reason(view, service.id, spec, route))
+    })
+    .collect()
 }
 
 fn is_redirect(middleware: &Middleware) -> bool {

@@ -19,7 +19,7 @@ use crate::view::removals;
 
 impl Node {
     pub(super) fn advance_writes(&mut self, now: Now) {
-        self.resend_unconfirmed(now);
+        self.store.resend_unconfirmed(&mut self.env, &self.peers, now);
         self.write_next(now);
         self.expire_unconfirmed(now);
     }
@@ -27,18 +27,18 @@ impl Node {
     /// Issues the next disk write. If there is nothing to write, executes the queued commands.
     fn write_next(&mut self, now: Now) {
         loop {
-            match self.records.next_write(self.view.registers(), now.at) {
+            match self.store.next_write(self.env.view.registers(), now.at) {
                 Some((id, Write::Upsert(records))) if records.is_empty() => {
                     self.on_persisted(id, Ok(()), now)
                 }
                 Some((id, Write::Upsert(records))) => {
-                    return self.out.push(Effect::Persist { id, records });
+                    return self.env.out.push(Effect::Persist { id, records });
                 }
                 Some((id, Write::Rewrite(records))) => {
-                    return self.out.push(Effect::Rewrite { id, records });
+                    return self.env.out.push(Effect::Rewrite { id, records });
                 }
                 None => {
-                    if self.records.busy() || !self.execute_next(now) {
+                    if self.store.busy() || !self.executor().execute_next(now) {
                         return;
                     }
                 }
@@ -47,13 +47,13 @@ impl Node {
     }
 
     pub(super) fn on_persisted(&mut self, id: PersistId, result: Result<(), String>, now: Now) {
-        for batch in self.on_write_finished(id, result, now) {
+        for batch in self.store.on_write_finished(&mut self.env, id, result, now) {
             self.merge_batch(batch, now);
         }
     }
 
     pub(super) fn expire_unconfirmed(&mut self, now: Now) {
-        let durable = self.resolve_unconfirmed(now);
+        let durable = self.store.resolve_unconfirmed(&mut self.env, now);
         self.acknowledge(durable);
     }
 
@@ -62,7 +62,7 @@ impl Node {
         let mut conflicts = Vec::new();
         let revives = batch.records.iter().any(|record| self.revives(record));
         for record in &batch.records {
-            let merge = self.view.merge(record.clone());
+            let merge = self.env.view.merge(record.clone());
             // The conflict record is already on disk: it was written together with the record that caused it.
             if let Some(conflict) = merge.conflict {
                 self.report_conflict(&conflict);
@@ -79,17 +79,17 @@ impl Node {
             self.restart_initial_sync(now);
         }
         if !conflicts.is_empty() {
-            self.push_records(&conflicts, false, None);
+            self.peers.push_records(&mut self.env, &conflicts, false, None);
         }
-        self.forward_batch(batch, !changed.is_empty(), now);
+        self.store.forward_batch(&mut self.env, &self.peers, batch, !changed.is_empty(), now);
     }
 
     pub(super) fn acknowledge(&mut self, durable: Vec<Unconfirmed>) {
         for waiting in durable {
             if let Reply::WriterTerm { volumes, epoch, task } = &waiting.reply {
-                self.on_term_confirmed(volumes, *epoch, *task);
+                self.volumes.on_term_confirmed(&mut self.env, &self.tasks, volumes, *epoch, *task);
             }
-            self.out.push(Effect::Reply { id: waiting.id, result: Ok(waiting.reply) });
+            self.env.out.push(Effect::Reply { id: waiting.id, result: Ok(waiting.reply) });
         }
     }
 
@@ -98,13 +98,13 @@ impl Node {
         let gone = |old: &Record| old.is_tombstone() && old.order() < record.order();
         record.key.kind == Kind::Service
             && !record.is_tombstone()
-            && self.view.registers().get(&record.key).is_some_and(gone)
+            && self.env.view.registers().get(&record.key).is_some_and(gone)
     }
 
     fn report_conflict(&mut self, conflict: &Record) {
         let shown = self.conflicts().into_iter().find(|c| c.id == conflict.key.id);
         if let Some(shown) = shown {
-            self.out.push(Effect::Notice(Notice::Conflict { text: shown.text }));
+            self.env.out.push(Effect::Notice(Notice::Conflict { text: shown.text }));
         }
     }
 
@@ -131,9 +131,9 @@ impl Node {
                 // Handled below, after the services, which may have changed in the same batch.
                 Kind::Completions => {}
                 Kind::Network => self.network_changed(key),
-                Kind::Cluster => self.retention_changed(),
-                Kind::Hosts => self.hosts_changed(),
-                Kind::Entry => self.emit_join_policy(),
+                Kind::Cluster => self.tasks.retention_changed(&self.env),
+                Kind::Hosts => self.provisioning.hosts_changed(&mut self.env),
+                Kind::Entry => self.commands.emit_join_policy(&mut self.env),
                 Kind::Volume => self.volumes_changed(),
                 Kind::Secret | Kind::Config | Kind::Certificate => {
                     if let Some((kind, id)) = asset_of(key) {
@@ -146,17 +146,18 @@ impl Node {
             self.service_changed(id, kind);
         }
         for key in keys.iter().filter(|key| key.kind == Kind::Completions) {
-            if self.view.completions_changed(key) {
-                self.missed_an_execution(now);
+            if self.env.view.completions_changed(key) {
+                self.store.missed_an_execution(&mut self.env, &self.peers, now);
             }
         }
-        if members || has_conflicts && !removals::overwritten(self.view.registers()).is_empty() {
+        if members || has_conflicts && !removals::overwritten(self.env.view.registers()).is_empty()
+        {
             let before = self.node_settings_for(keys);
-            self.view.read_members(now);
+            self.env.view.read_members(now);
             self.report_node_changes(before);
             self.members_changed(now);
-            self.mark_all_dirty();
-            self.publish_health(now);
+            self.tasks.mark_all_dirty(&mut self.env);
+            self.peers.publish_health(&mut self.env, &self.tasks, now);
         }
     }
 
@@ -164,7 +165,7 @@ impl Node {
     fn node_settings_for(&self, keys: &[Key]) -> Vec<(NodeId, NodeSettings, bool)> {
         let is_relevant = |key: &&Key| matches!(key.kind, Kind::NodeSettings | Kind::Admission);
         let settings_of = |key: &Key| {
-            let member = self.view.members().get(NodeId(key.id))?;
+            let member = self.env.view.members().get(NodeId(key.id))?;
             Some((NodeId(key.id), member.settings.clone(), member.is_removed()))
         };
         keys.iter().filter(is_relevant).filter_map(settings_of).collect()
@@ -172,7 +173,7 @@ impl Node {
 
     fn report_node_changes(&mut self, before: Vec<(NodeId, NodeSettings, bool)>) {
         for (id, old, was_removed) in before {
-            let Some(member) = self.view.members().get(id) else { continue };
+            let Some(member) = self.env.view.members().get(id) else { continue };
             let new = &member.settings;
             let change = if member.is_removed() && !was_removed {
                 NodeChange::Removed
@@ -185,15 +186,15 @@ impl Node {
             } else {
                 continue;
             };
-            let name = self.node_name(id);
-            self.out.push(Effect::Notice(Notice::Node { id, name, change }));
+            let name = self.env.view.node_name(id);
+            self.env.out.push(Effect::Notice(Notice::Node { id, name, change }));
         }
     }
 
     fn service_changed(&mut self, id: ServiceId, kind: Kind) {
-        let before = self.view.services().get(id).cloned();
-        self.view.services_changed(&[id]);
-        let after = self.view.services().get(id);
+        let before = self.env.view.services().get(id).cloned();
+        self.env.view.services_changed(&[id]);
+        let after = self.env.view.services().get(id);
         let change = match (&before, after) {
             (None, Some(_)) => ServiceChange::Created,
             (Some(_), None) => ServiceChange::Removed,
@@ -216,13 +217,13 @@ impl Node {
             }
         };
         let name = after.or(before.as_ref()).map(|s| s.name().to_owned()).unwrap_or_default();
-        self.out.push(Effect::Notice(Notice::Service { id, name, change }));
+        self.env.out.push(Effect::Notice(Notice::Service { id, name, change }));
     }
 
     /// Handles a changed secret or config: emits a notice and marks the services that use it as dirty.
     fn asset_changed(&mut self, kind: AssetKind, id: AssetId) {
-        let before = self.view.read_asset(kind, id);
-        let after = self.view.assets().get(kind, id);
+        let before = self.env.view.read_asset(kind, id);
+        let after = self.env.view.assets().get(kind, id);
         let change = match (&before, after) {
             (None, Some(_)) => AssetChange::Created,
             (Some(_), Some(_)) => AssetChange::Updated,
@@ -230,27 +231,28 @@ impl Node {
             (None, None) => return,
         };
         let name = after.or(before.as_ref()).map(|a| a.name().to_owned()).unwrap_or_default();
-        self.out.push(Effect::Notice(Notice::Asset { kind, id, name, change }));
-        let ids: Vec<ServiceId> = users(self.view.services(), kind, id).map(|(id, _)| id).collect();
-        self.agenda.mark_dirty(ids);
+        self.env.out.push(Effect::Notice(Notice::Asset { kind, id, name, change }));
+        let ids: Vec<ServiceId> =
+            users(self.env.view.services(), kind, id).map(|(id, _)| id).collect();
+        self.env.agenda.mark_dirty(ids);
         self.slots.note_change();
     }
 
     /// Handles a changed network: emits a notice and marks the attached services as dirty.
     fn network_changed(&mut self, key: &Key) {
         let id = NetworkId(key.id);
-        let before = self.view.networks().name_of(id).map(str::to_owned);
-        self.view.read_network(key);
-        let after = self.view.networks().name_of(id).map(str::to_owned);
+        let before = self.env.view.networks().name_of(id).map(str::to_owned);
+        self.env.view.read_network(key);
+        let after = self.env.view.networks().name_of(id).map(str::to_owned);
         let change = match (&before, &after) {
             (None, Some(_)) => NetworkChange::Created,
             (Some(_), None) => NetworkChange::Removed,
             _ => return,
         };
         let name = after.or(before).unwrap_or_default();
-        self.out.push(Effect::Notice(Notice::Network { id, name, change }));
-        let on = self.view.attached().by_network.get(&id).into_iter().flatten().copied();
-        self.agenda.mark_dirty(on);
+        self.env.out.push(Effect::Notice(Notice::Network { id, name, change }));
+        let on = self.env.view.attached().by_network.get(&id).into_iter().flatten().copied();
+        self.env.agenda.mark_dirty(on);
         self.slots.note_change();
     }
 
@@ -261,7 +263,7 @@ impl Node {
             volumes::mounted(&service.api_spec["TaskTemplate"]).next().is_some()
         };
         let users: Vec<_> =
-            self.view.services().iter().filter(mounts).map(|service| service.id).collect();
-        self.view.services_changed(&users);
+            self.env.view.services().iter().filter(mounts).map(|service| service.id).collect();
+        self.env.view.services_changed(&users);
     }
 }

@@ -187,18 +187,13 @@ impl Node {
 
     /// Marks services as dirty, so that the node reconciles them when it handles its next input.
     pub fn mark_services_dirty(&mut self, services: impl IntoIterator<Item = ServiceId>) {
-        self.agenda.mark_dirty(services);
-    }
-
-    /// The number of slots that this node owns.
-    pub fn owned_slot_count(&self) -> usize {
-        self.tasks.slots().len()
+        self.env.agenda.mark_dirty(services);
     }
 
     fn in_cohort<T>(&mut self, cohort: &mut Cohort, f: impl FnOnce(&mut Self) -> T) -> T {
-        std::mem::swap(&mut self.view, &mut cohort.view);
+        std::mem::swap(&mut self.env.view, &mut cohort.view);
         let result = f(self);
-        std::mem::swap(&mut self.view, &mut cohort.view);
+        std::mem::swap(&mut self.env.view, &mut cohort.view);
         result
     }
 }

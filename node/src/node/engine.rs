@@ -15,33 +15,40 @@ impl Node {
     pub(super) fn on_runtime(&mut self, event: RuntimeEvent, now: Now) {
         match event {
             RuntimeEvent::Container(found) => {
-                self.tasks.on_container(&found, self.view.services(), now)
+                self.tasks.on_container(&found, self.env.view.services(), now)
             }
             RuntimeEvent::Removed { task, .. } => {
-                self.tasks.on_container_removed(task, self.view.services(), now)
+                self.tasks.on_container_removed(task, self.env.view.services(), now)
             }
-            RuntimeEvent::Standalone(containers) => self.on_standalone_containers(containers, now),
+            RuntimeEvent::Standalone(containers) => self.networking.on_standalone_containers(
+                &mut self.env,
+                &mut self.peers,
+                containers,
+                now,
+            ),
             RuntimeEvent::EngineLost { reason } => {
                 if self.tasks.engine_lost(&reason, now) {
                     let text = format!(
                         "the container engine is not responding: {reason}; no new tasks start on this node, and after {} its replicas are started elsewhere",
-                        self.settings.engine_grace
+                        self.env.settings.engine_grace
                     );
                     let about = ENGINE.to_owned();
-                    self.out.push(Effect::Notice(Notice::Problems { about, texts: vec![text] }));
+                    self.env
+                        .out
+                        .push(Effect::Notice(Notice::Problems { about, texts: vec![text] }));
                 }
-                self.publish_health(now);
+                self.peers.publish_health(&mut self.env, &self.tasks, now);
             }
             RuntimeEvent::EngineBack { version } => {
                 let about = ENGINE.to_owned();
-                self.out.push(Effect::Notice(Notice::Problems { about, texts: Vec::new() }));
-                self.schedule_networks_request(now.at);
+                self.env.out.push(Effect::Notice(Notice::Problems { about, texts: Vec::new() }));
+                self.networking.schedule_networks_request(now.at);
                 self.tasks.on_engine_available(now.at);
                 self.peers.set_engine_version(version);
-                self.publish_profile(now);
+                self.peers.publish_profile(&mut self.env, now);
                 self.members_changed(now);
-                self.publish_health(now);
-                self.mark_all_dirty();
+                self.peers.publish_health(&mut self.env, &self.tasks, now);
+                self.tasks.mark_all_dirty(&mut self.env);
             }
             RuntimeEvent::Plugins(value) => self.publish_engine_label(PLUGINS, &value, now),
             RuntimeEvent::Resources(value) => {
@@ -55,9 +62,9 @@ impl Node {
     /// Publishes the engine's current plugins or resources as a profile label.
     fn publish_engine_label(&mut self, label: &str, value: &str, now: Now) {
         if self.peers.set_label(label, value) {
-            self.publish_profile(now);
+            self.peers.publish_profile(&mut self.env, now);
             self.members_changed(now);
-            self.mark_all_dirty();
+            self.tasks.mark_all_dirty(&mut self.env);
         }
     }
 }

@@ -16,35 +16,37 @@ impl Node {
     /// their view of it.
     pub(super) fn detect_stall(&mut self, now: Now) {
         // Measure from the requested tick, because a node with no members to probe sleeps for a long time.
-        let gap = now.at.since(self.handled);
-        let late = now.at.since(self.timers.next_tick.max(self.handled));
-        self.handled = now.at;
-        if late < self.settings.timing.loop_late {
+        let gap = now.at.since(self.env.handled);
+        let late = now.at.since(self.timers.next_tick.max(self.env.handled));
+        self.env.handled = now.at;
+        if late < self.env.settings.timing.loop_late {
             return;
         }
         self.peers.on_stall(late, now.at);
-        if late >= self.settings.timing.freeze {
+        if late >= self.env.settings.timing.freeze {
             let text = format!(
                 "this node was frozen for {gap}; it syncs with its peers before taking over any replicas"
             );
-            self.out.push(Effect::Notice(Notice::Warning { text }));
+            self.env.out.push(Effect::Notice(Notice::Warning { text }));
             self.restart_initial_sync(now);
         }
     }
 
     /// Applies changes of member states.
     pub(super) fn apply_member_verdicts(&mut self, now: Now) {
-        let Some(changes) = self.view.update_member_states(now) else { return };
+        let Some(changes) = self.env.view.update_member_states(now) else { return };
         if !changes.is_empty() {
             self.issuing.note_change();
-            self.start_catch_up(now);
+            self.store.start_catch_up(&mut self.env, &self.peers, now);
         }
         for change in changes {
-            if change.from == MemberState::Down && change.to.holds_claims() && change.id != self.me
+            if change.from == MemberState::Down
+                && change.to.holds_claims()
+                && change.id != self.env.me
             {
-                self.on_member_returned(change.id, now);
+                self.peers.on_member_returned(&mut self.env, change.id, now);
             }
-            self.out.push(Effect::Notice(Notice::Member {
+            self.env.out.push(Effect::Notice(Notice::Member {
                 id: change.id,
                 name: change.name,
                 from: Some(change.from),
@@ -53,40 +55,40 @@ impl Node {
             }));
         }
         // A change in capacity affects pending slots and all global services.
-        self.mark_all_dirty();
+        self.tasks.mark_all_dirty(&mut self.env);
         self.expire_unconfirmed(now);
     }
 
     /// Updates all state derived from members, their addresses and their settings.
     pub(super) fn members_changed(&mut self, now: Now) {
-        if self.view.is_shared() {
+        if self.env.view.is_shared() {
             return;
         }
         self.issuing.note_change();
-        self.update_peer_lists();
-        self.emit_join_policy();
+        self.peers.update_peer_lists(&mut self.env);
+        self.commands.emit_join_policy(&mut self.env);
         self.apply_member_verdicts(now);
-        if self.view.members().get(self.me).is_some_and(MemberEntry::is_learner) {
-            self.ensure_admitted(now);
+        if self.env.view.members().get(self.env.me).is_some_and(MemberEntry::is_learner) {
+            self.store.ensure_admitted(&mut self.env, &self.peers, now);
         }
     }
 
     /// Completes the initial sync: publishes the new state and reconciles all services.
     pub(super) fn on_initial_sync_done(&mut self, now: Now) {
-        self.start_catch_up(now);
-        self.publish_profile(now);
+        self.store.start_catch_up(&mut self.env, &self.peers, now);
+        self.peers.publish_profile(&mut self.env, now);
         self.members_changed(now);
-        self.publish_health(now);
-        self.ensure_admitted(now);
-        self.mark_all_dirty();
+        self.peers.publish_health(&mut self.env, &self.tasks, now);
+        self.store.ensure_admitted(&mut self.env, &self.peers, now);
+        self.tasks.mark_all_dirty(&mut self.env);
     }
 
     pub(super) fn on_connected(&mut self, peer: NodeId, addr: SocketAddr, now: Now) {
         self.peers.set_connected(peer, true);
-        if self.view.set_peer_addr(peer, addr, now) {
+        if self.env.view.set_peer_addr(peer, addr, now) {
             self.members_changed(now);
         }
-        self.start_peer_sync(peer);
+        self.peers.start_peer_sync(&mut self.env, peer);
     }
 
     /// Records this node's own removal. It would otherwise mistake the silence of the other nodes for their failure,
@@ -95,22 +97,24 @@ impl Node {
         self.peers.set_connected(by, false);
         // A partitioned host may have removed all the others. Its verdict must not stop the rest of the cluster.
         if !matches!(
-            self.view.members().state(by),
+            self.env.view.members().state(by),
             Some(MemberState::Alive | MemberState::Draining)
         ) {
             return;
         }
-        if let Some(record) = self.write_admission(self.me, Admission::Removed, now) {
-            self.records.push(Batch { records: vec![record], origin: Origin::Own });
+        if let Some(record) =
+            self.store.write_admission(&self.env, &self.peers, self.env.me, Admission::Removed, now)
+        {
+            self.store.push(Batch { records: vec![record], origin: Origin::Own });
         }
     }
 
     /// Repeats the initial sync with the peers and the engine, because this node's view may be stale.
     pub(super) fn restart_initial_sync(&mut self, now: Now) {
-        self.resync_with_peers(now);
-        self.start_catch_up(now);
-        self.check_for_missed_executions(now);
+        self.peers.resync_with_peers(&mut self.env, now);
+        self.store.start_catch_up(&mut self.env, &self.peers, now);
+        self.store.check_for_missed_executions(&self.env.view, now);
         self.tasks.relist(now.at);
-        self.publish_health(now);
+        self.peers.publish_health(&mut self.env, &self.tasks, now);
     }
 }

@@ -15,8 +15,10 @@ use membership::id::NodeId;
 use membership::message::Message;
 use membership::time::{Millis, Now, Wall};
 
+use crate::env::Env;
 use crate::io::{Effect, Notice};
-use crate::node::Node;
+use crate::peers::state::Peers;
+use crate::view::View;
 
 /// A wall clock this far ahead of the median is ignored. It is a third of [`membership::clock::MAX_AHEAD`], so that a
 /// clock this far ahead and one this far behind still accept each other's stamps.
@@ -84,58 +86,65 @@ impl Clocks {
     }
 }
 
-impl Node {
+impl Peers {
     /// The wall time used to generate and validate stamps.
-    pub(crate) fn wall(&self, now: Now) -> Wall {
-        self.peers.clocks.wall(now, self.view.members().other_live(self.me))
+    pub(crate) fn wall(&self, env: &Env, now: Now) -> Wall {
+        self.clocks.wall(now, env.view.members().other_live(env.me))
     }
 
     /// Detects a jump of this host's clock and sends the new time to the connected peers.
-    pub(crate) fn check_clock_jump(&mut self, now: Now) {
-        if self.peers.clocks.detect_jump(now) {
-            for peer in self.peers.connected.clone() {
-                self.send_time(peer, false, now);
+    pub(crate) fn check_clock_jump(&mut self, env: &mut Env, now: Now) {
+        if self.clocks.detect_jump(now) {
+            for peer in self.connected.clone() {
+                send_time(env, peer, false, now);
             }
-            self.report_clock_skew(now);
+            self.report_clock_skew(env, now);
         }
     }
 
-    pub(crate) fn send_time(&mut self, to: NodeId, wants_reply: bool, now: Now) {
-        // A peer is sent the time only once its profile is known.
-        let profile = self.view.members().get(to).and_then(|member| member.profile.as_ref());
-        if profile.is_some() {
-            self.send(to, Message::Time { wall: now.wall, asks: wants_reply });
-        }
-    }
-
-    pub(crate) fn on_time(&mut self, from: NodeId, wall: Wall, wants_reply: bool, now: Now) {
+    pub(crate) fn on_time(
+        &mut self,
+        env: &mut Env,
+        from: NodeId,
+        wall: Wall,
+        wants_reply: bool,
+        now: Now,
+    ) {
         if wants_reply {
-            self.send_time(from, false, now);
+            send_time(env, from, false, now);
         }
-        self.peers.clocks.on_time(from, wall, now);
-        self.report_clock_skew(now);
+        self.clocks.on_time(from, wall, now);
+        self.report_clock_skew(env, now);
     }
 
     /// Drops the clocks of nodes that are no longer members.
-    pub(crate) fn forget_clocks(&mut self) {
-        let members = self.view.members();
+    pub(crate) fn forget_clocks(&mut self, view: &View) {
+        let members = view.members();
         let belongs =
             |id: NodeId| members.get(id).is_some_and(crate::view::members::MemberEntry::is_member);
-        self.peers.clocks.others.retain(|id, _| belongs(*id));
+        self.clocks.others.retain(|id, _| belongs(*id));
     }
 
-    fn report_clock_skew(&mut self, now: Now) {
-        let ahead = self.peers.clocks.ahead(now, self.view.members().other_live(self.me));
-        let texts = match (self.peers.clocks.reported_skew, ahead) {
+    fn report_clock_skew(&mut self, env: &mut Env, now: Now) {
+        let ahead = self.clocks.ahead(now, env.view.members().other_live(env.me));
+        let texts = match (self.clocks.reported_skew, ahead) {
             (None, Some(by)) => vec![format!(
                 "this host's clock is {by} ahead of the cluster's median. Changes use the median until you correct the clock: check NTP"
             )],
             (Some(_), None) => Vec::new(),
             _ => return,
         };
-        self.peers.clocks.reported_skew = ahead;
+        self.clocks.reported_skew = ahead;
         let about = "this host's clock".to_owned();
-        self.out.push(Effect::Notice(Notice::Problems { about, texts }));
+        env.out.push(Effect::Notice(Notice::Problems { about, texts }));
+    }
+}
+
+pub(crate) fn send_time(env: &mut Env, to: NodeId, wants_reply: bool, now: Now) {
+    // A peer is sent the time only once its profile is known.
+    let profile = env.view.members().get(to).and_then(|member| member.profile.as_ref());
+    if profile.is_some() {
+        env.send(to, Message::Time { wall: now.wall, asks: wants_reply });
     }
 }
 

@@ -7,69 +7,74 @@ use membership::fact::{FactKey, SignedFact};
 use membership::id::ServiceId;
 use membership::wire;
 
-use crate::node::Node;
+use crate::env::Env;
 use crate::peers::publish::part_of;
+use crate::peers::state::Peers;
+use crate::tasks::Tasks;
 use crate::view::networks::{Endpoint, EndpointPhase, Endpoints};
 
-impl Node {
-    /// The endpoints of a service's local tasks, including tasks that are stopping.
-    fn local_endpoints(&self, service: ServiceId) -> Vec<Endpoint> {
-        let own =
-            self.tasks.slot_ids(service).into_iter().filter_map(|slot_id| {
-                self.tasks.slots().get(&slot_id).map(|own| (slot_id.slot, own))
-            });
-        let own = own.flat_map(|(slot, own)| own.runs().map(move |run| (slot, run)));
-        let runs = own.filter(|(_, run)| !run.addresses.is_empty()).map(|(slot, run)| Endpoint {
-            task: run.id(),
-            slot,
-            phase: if run.is_ready() { EndpointPhase::Ready } else { EndpointPhase::Starting },
-            addresses: run.addresses.clone(),
-        });
-        let stopping = self.tasks.stopping().values().filter(|l| l.slot_id.service == service);
-        let stopping = stopping.filter(|l| !l.addresses.is_empty()).map(|stopping| Endpoint {
-            task: stopping.status.id,
-            slot: stopping.slot_id.slot,
-            phase: EndpointPhase::Draining,
-            addresses: stopping.addresses.clone(),
-        });
-        runs.chain(stopping).collect()
-    }
-
-    pub(crate) fn publish_endpoints(&mut self, service: ServiceId, facts: &mut Vec<SignedFact>) {
+impl Peers {
+    pub(crate) fn publish_endpoints(
+        &mut self,
+        env: &mut Env,
+        tasks: &Tasks,
+        service: ServiceId,
+        facts: &mut Vec<SignedFact>,
+    ) {
         let mut parts: BTreeMap<u16, Vec<Endpoint>> = BTreeMap::new();
-        for endpoint in self.local_endpoints(service) {
+        for endpoint in local_endpoints(tasks, service) {
             parts.entry(part_of(endpoint.slot)).or_default().push(endpoint);
         }
         spill(&mut parts);
         let before: BTreeSet<u16> = self
-            .peers
             .endpoint_parts
             .range((service, 0)..=(service, u16::MAX))
             .map(|((_, part), _)| *part)
             .collect();
         for part in before.into_iter().filter(|part| !parts.contains_key(part)) {
-            self.peers.endpoint_parts.remove(&(service, part));
-            self.apply_own_endpoints(service, part, Vec::new());
-            facts.extend(self.peers.facts.publish(FactKey::Endpoints { service, part }, None));
+            self.endpoint_parts.remove(&(service, part));
+            apply_own_endpoints(env, service, part, Vec::new());
+            facts.extend(self.facts.publish(FactKey::Endpoints { service, part }, None));
         }
         for (part, endpoints) in parts {
             let Ok(bytes) = wire::encode(&Endpoints { endpoints: endpoints.clone() }) else {
                 continue;
             };
-            if self.peers.endpoint_parts.get(&(service, part)) != Some(&bytes) {
-                self.peers.endpoint_parts.insert((service, part), bytes.clone());
-                self.apply_own_endpoints(service, part, endpoints);
-                facts.extend(
-                    self.peers.facts.publish(FactKey::Endpoints { service, part }, Some(bytes)),
-                );
+            if self.endpoint_parts.get(&(service, part)) != Some(&bytes) {
+                self.endpoint_parts.insert((service, part), bytes.clone());
+                apply_own_endpoints(env, service, part, endpoints);
+                facts.extend(self.facts.publish(FactKey::Endpoints { service, part }, Some(bytes)));
             }
         }
     }
+}
 
-    fn apply_own_endpoints(&mut self, service: ServiceId, part: u16, endpoints: Vec<Endpoint>) {
-        if !self.view.is_shared() {
-            self.view.set_endpoints(self.me, service, part, endpoints);
-        }
+/// The endpoints of a service's local tasks, including tasks that are stopping.
+fn local_endpoints(tasks: &Tasks, service: ServiceId) -> Vec<Endpoint> {
+    let own = tasks
+        .slot_ids(service)
+        .into_iter()
+        .filter_map(|slot_id| tasks.slots().get(&slot_id).map(|own| (slot_id.slot, own)));
+    let own = own.flat_map(|(slot, own)| own.runs().map(move |run| (slot, run)));
+    let runs = own.filter(|(_, run)| !run.addresses.is_empty()).map(|(slot, run)| Endpoint {
+        task: run.id(),
+        slot,
+        phase: if run.is_ready() { EndpointPhase::Ready } else { EndpointPhase::Starting },
+        addresses: run.addresses.clone(),
+    });
+    let stopping = tasks.stopping().values().filter(|l| l.slot_id.service == service);
+    let stopping = stopping.filter(|l| !l.addresses.is_empty()).map(|stopping| Endpoint {
+        task: stopping.status.id,
+        slot: stopping.slot_id.slot,
+        phase: EndpointPhase::Draining,
+        addresses: stopping.addresses.clone(),
+    });
+    runs.chain(stopping).collect()
+}
+
+fn apply_own_endpoints(env: &mut Env, service: ServiceId, part: u16, endpoints: Vec<Endpoint>) {
+    if !env.view.is_shared() {
+        env.view.set_endpoints(env.me, service, part, endpoints);
     }
 }
 

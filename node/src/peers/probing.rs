@@ -9,90 +9,75 @@ use membership::id::{Incarnation, NodeId};
 use membership::message::Message;
 use membership::time::{Millis, Now};
 
+use crate::env::Env;
 use crate::io::{Effect, Notice};
-use crate::node::Node;
+use crate::peers::state::Peers;
+use crate::tasks::Tasks;
 use crate::view::losses::{THROTTLE_WINDOW, throttle_reason};
 
-impl Node {
+impl Peers {
     /// Emits a notice, with the reason, when failover is suspended or resumes.
-    pub(crate) fn report_failover_suspension(&mut self, now: Now) {
-        let suspension = if self.peers.is_failover_suspended(now.at) {
-            let at_most = self.settings.timing.self_suspect_hold;
+    pub(crate) fn report_failover_suspension(&mut self, env: &mut Env, tasks: &Tasks, now: Now) {
+        let suspension = if self.is_failover_suspended(now.at) {
+            let at_most = env.settings.timing.self_suspect_hold;
             Some(("most peers are unreachable, so this node may be isolated".to_owned(), at_most))
-        } else if self.peers.in_initial_sync() {
+        } else if self.in_initial_sync() {
             let reason = "it is syncing with its peers before taking over any replicas";
-            Some((reason.to_owned(), self.settings.initial_sync_timeout))
-        } else if self.view.losses().any(now.at) {
-            let members = self.view.members().count();
-            let spread = self.view.losses().throttle(members, now.at);
+            Some((reason.to_owned(), env.settings.initial_sync_timeout))
+        } else if env.view.losses().any(now.at) {
+            let members = env.view.members().count();
+            let spread = env.view.losses().throttle(members, now.at);
             spread.map(|spread| (throttle_reason(members, spread), THROTTLE_WINDOW))
         } else {
             None
         };
         let reason = suspension.as_ref().map(|(reason, _)| reason);
-        if reason == self.peers.suspension_reason.as_ref() {
+        if reason == self.suspension_reason.as_ref() {
             return;
         }
-        let before = std::mem::replace(&mut self.peers.suspension_reason, reason.cloned());
+        let before = std::mem::replace(&mut self.suspension_reason, reason.cloned());
         let on = suspension.is_some();
         let (reason, at_most) =
             suspension.unwrap_or_else(|| (before.unwrap_or_default(), Millis::ZERO));
-        self.out.push(Effect::Notice(Notice::FailoverSuspended { on, reason, at_most }));
-        self.mark_all_dirty();
+        env.out.push(Effect::Notice(Notice::FailoverSuspended { on, reason, at_most }));
+        tasks.mark_all_dirty(env);
     }
 
-    pub(crate) fn probe(&mut self, now: Now) {
-        let actions = self.peers.detector.tick(self.view.aggregator_mut(), now.at, &mut self.rng);
+    pub(crate) fn probe(&mut self, env: &mut Env, now: Now) {
+        let actions = self.detector.tick(env.view.aggregator_mut(), now.at, &mut env.rng);
         for action in actions {
-            self.probe_action(action);
+            probe_action(env, action);
         }
-        if let Some(report) = self.peers.detector.take_changed_report() {
-            self.publish_report(&report);
+        if let Some(report) = self.detector.take_changed_report() {
+            self.publish_report(env, &report);
         }
-        if self.peers.detector.refute_needed() {
-            self.raise_incarnation(self.peers.facts.incarnation());
+        if self.detector.refute_needed() {
+            self.raise_incarnation(env, self.facts.incarnation());
         }
     }
 
     /// Requests an incarnation higher than `above`. Only one request is in flight at a time, because each costs a disk
     /// write.
-    pub(crate) fn raise_incarnation(&mut self, above: Incarnation) {
-        if !std::mem::replace(&mut self.peers.raising, true) {
-            self.out.push(Effect::RaiseIncarnation { above });
+    pub(crate) fn raise_incarnation(&mut self, env: &mut Env, above: Incarnation) {
+        if !std::mem::replace(&mut self.raising, true) {
+            env.out.push(Effect::RaiseIncarnation { above });
         }
     }
 
-    pub(crate) fn probe_action(&mut self, action: ProbeAction) {
-        let (to, message) = match action {
-            ProbeAction::Ping { to, seq } => (to, Message::Ping { seq }),
-            ProbeAction::PingFor { helper, seq, target } => {
-                (helper, Message::PingFor { seq, target })
-            }
-            ProbeAction::IndirectAck { to, seq, target } => {
-                (to, Message::IndirectAck { seq, target })
-            }
-            ProbeAction::AskHost { target } => {
-                self.out.push(Effect::ProbeHost { target });
-                return;
-            }
-        };
-        self.out.push(Effect::Send { to, message });
-    }
-
     /// Updates the sets of members to probe, to stay connected to and to refuse.
-    pub(crate) fn update_peer_lists(&mut self) {
-        self.view.update_aggregator_members();
-        self.peers.detector.follow(self.view.aggregator_mut());
-        self.forget_clocks();
-        let peers: BTreeMap<NodeId, SocketAddr> = self
+    pub(crate) fn update_peer_lists(&mut self, env: &mut Env) {
+        env.view.update_aggregator_members();
+        self.detector.follow(env.view.aggregator_mut());
+        self.forget_clocks(&env.view);
+        let peers: BTreeMap<NodeId, SocketAddr> = env
             .view
             .members()
             .iter()
-            .filter(|(id, k)| *id != self.me && k.is_member())
+            .filter(|(id, k)| *id != env.me && k.is_member())
             .filter_map(|(id, k)| Some((id, k.addr()?)))
             .collect();
-        self.out.push(Effect::Peers(peers));
-        let refused: Vec<NodeId> = self
+        env.out.push(Effect::Peers(peers));
+        let refused: Vec<NodeId> = env
             .view
             .members()
             .iter()
@@ -103,18 +88,37 @@ impl Node {
             })
             .map(|(id, _)| id)
             .collect();
-        self.out.push(Effect::Refuse(refused));
+        env.out.push(Effect::Refuse(refused));
     }
 
     /// Handles a member that is back from down. Its earlier facts are treated as stale until it has had time to resend
     /// them.
-    pub(crate) fn on_member_returned(&mut self, id: NodeId, now: Now) {
-        self.peers.returned.insert(id, now.at + self.settings.initial_sync_timeout);
-        self.request_facts(id);
+    pub(crate) fn on_member_returned(&mut self, env: &mut Env, id: NodeId, now: Now) {
+        self.returned.insert(id, now.at + env.settings.initial_sync_timeout);
+        self.request_facts(env, id);
     }
 
     /// Handles the result of probing the host of an unresponsive member.
-    pub(crate) fn on_host_answer(&mut self, target: NodeId, refused: bool, now: Now) {
-        self.peers.detector.on_host_answer(self.view.aggregator_mut(), target, refused, now.at);
+    pub(crate) fn on_host_answer(
+        &mut self,
+        env: &mut Env,
+        target: NodeId,
+        refused: bool,
+        now: Now,
+    ) {
+        self.detector.on_host_answer(env.view.aggregator_mut(), target, refused, now.at);
     }
+}
+
+pub(crate) fn probe_action(env: &mut Env, action: ProbeAction) {
+    let (to, message) = match action {
+        ProbeAction::Ping { to, seq } => (to, Message::Ping { seq }),
+        ProbeAction::PingFor { helper, seq, target } => (helper, Message::PingFor { seq, target }),
+        ProbeAction::IndirectAck { to, seq, target } => (to, Message::IndirectAck { seq, target }),
+        ProbeAction::AskHost { target } => {
+            env.out.push(Effect::ProbeHost { target });
+            return;
+        }
+    };
+    env.out.push(Effect::Send { to, message });
 }

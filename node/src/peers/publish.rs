@@ -9,9 +9,13 @@ use membership::member::Health;
 use membership::time::Now;
 use membership::wire::{self, Versioned};
 
+use crate::env::Env;
 use crate::io::{Effect, Notice};
-use crate::node::Node;
+use crate::peers::state::Peers;
 use crate::slot::{Claim, ClaimPart, History, Slot};
+use crate::tasks::Tasks;
+use crate::tasks::accessors::reserved_by;
+use crate::view::View;
 
 /// The number of a service's slots per part: small enough for a part to fit in a fact, and large enough that a hundred
 /// replicas need only a few facts.
@@ -19,60 +23,65 @@ const SLOTS_PER_PART: u32 = 24;
 /// The length in bytes that messages are truncated to if a part is too large.
 const TRIMMED_TEXT: usize = 40;
 
-impl Node {
-    fn publish<T: Versioned>(&mut self, key: FactKey, value: &T) -> Option<SignedFact> {
+impl Peers {
+    fn publish<T: Versioned>(
+        &mut self,
+        env: &mut Env,
+        key: FactKey,
+        value: &T,
+    ) -> Option<SignedFact> {
         match wire::encode(value) {
-            Ok(bytes) => self.peers.facts.publish(key, Some(bytes)),
+            Ok(bytes) => self.facts.publish(key, Some(bytes)),
             Err(error) => {
                 let text = format!(
                     "this node's fact {key:?} could not be published: {error}; peers keep its previous value"
                 );
-                self.out.push(Effect::Notice(Notice::Warning { text }));
+                env.out.push(Effect::Notice(Notice::Warning { text }));
                 None
             }
         }
     }
 
-    pub(crate) fn publish_profile(&mut self, now: Now) {
-        let profile = self.peers.profile.clone();
-        self.view.apply_own_profile(&profile, self.peers.facts.incarnation(), now);
-        let wireguard = self.peers.wireguard;
+    pub(crate) fn publish_profile(&mut self, env: &mut Env, now: Now) {
+        let profile = self.profile.clone();
+        env.view.apply_own_profile(&profile, self.facts.incarnation(), now);
+        let wireguard = self.wireguard;
         let facts = [
-            self.publish(FactKey::Profile, &profile),
-            wireguard.and_then(|wireguard| self.publish(FactKey::Wireguard, &wireguard)),
+            self.publish(env, FactKey::Profile, &profile),
+            wireguard.and_then(|wireguard| self.publish(env, FactKey::Wireguard, &wireguard)),
         ];
-        self.push_facts(facts.into_iter().flatten().collect());
+        self.push_facts(env, facts.into_iter().flatten().collect());
     }
 
-    pub(crate) fn publish_health(&mut self, now: Now) {
-        let health = self.health();
-        self.view.apply_own_health(&health, now);
-        let fact = self.publish(FactKey::Health, &health);
-        self.push_facts(fact.into_iter().collect());
+    pub(crate) fn publish_health(&mut self, env: &mut Env, tasks: &Tasks, now: Now) {
+        let health = self.health(&env.view, tasks);
+        env.view.apply_own_health(&health, now);
+        let fact = self.publish(env, FactKey::Health, &health);
+        self.push_facts(env, fact.into_iter().collect());
     }
 
-    pub(crate) fn publish_report(&mut self, report: &EdgeReport) {
-        let fact = self.publish(FactKey::Edges, report);
-        self.push_facts(fact.into_iter().collect());
+    pub(crate) fn publish_report(&mut self, env: &mut Env, report: &EdgeReport) {
+        let fact = self.publish(env, FactKey::Edges, report);
+        self.push_facts(env, fact.into_iter().collect());
     }
 
     /// Publishes the changes to this node's claims, endpoints and task history.
-    pub(crate) fn publish_changes(&mut self) {
-        let changed = self.tasks.take_changed();
+    pub(crate) fn publish_changes(&mut self, env: &mut Env, tasks: &mut Tasks) {
+        let changed = tasks.take_changed();
         let mut facts = Vec::new();
         for service in changed {
-            let claims = self.tasks.claims(service);
-            if !self.view.is_shared() {
-                self.view.set_claims(self.me, service, &claims);
+            let claims = tasks.claims(service);
+            if !env.view.is_shared() {
+                env.view.set_claims(env.me, service, &claims);
             }
             self.publish_claims(service, claims, &mut facts);
-            self.publish_endpoints(service, &mut facts);
-            let ended = self.tasks.history().get(&service).cloned().unwrap_or_default();
+            self.publish_endpoints(env, tasks, service, &mut facts);
+            let ended = tasks.history().get(&service).cloned().unwrap_or_default();
             if let Some(fact) = self.publish_history(service, ended) {
                 facts.push(fact);
             }
         }
-        self.push_facts(facts);
+        self.push_facts(env, facts);
     }
 
     fn publish_claims(
@@ -86,22 +95,19 @@ impl Node {
             parts.entry(part_of(slot)).or_default().push(claim);
         }
         let before: BTreeSet<u16> = self
-            .peers
             .parts
             .range((service, 0)..=(service, u16::MAX))
             .map(|((_, part), _)| *part)
             .collect();
         for part in before.iter().filter(|part| !parts.contains_key(part)) {
-            self.peers.parts.remove(&(service, *part));
-            facts.extend(self.peers.facts.publish(FactKey::Claims { service, part: *part }, None));
+            self.parts.remove(&(service, *part));
+            facts.extend(self.facts.publish(FactKey::Claims { service, part: *part }, None));
         }
         for (part, claims) in parts {
             let Some(bytes) = encode_part(claims) else { continue };
-            if self.peers.parts.get(&(service, part)) != Some(&bytes) {
-                self.peers.parts.insert((service, part), bytes.clone());
-                facts.extend(
-                    self.peers.facts.publish(FactKey::Claims { service, part }, Some(bytes)),
-                );
+            if self.parts.get(&(service, part)) != Some(&bytes) {
+                self.parts.insert((service, part), bytes.clone());
+                facts.extend(self.facts.publish(FactKey::Claims { service, part }, Some(bytes)));
             }
         }
     }
@@ -114,54 +120,54 @@ impl Node {
         let key = FactKey::History { service };
         loop {
             if ended.is_empty() {
-                return self.peers.facts.publish(key, None);
+                return self.facts.publish(key, None);
             }
             // Drop the oldest entries until the history fits.
             match wire::encode(&History { ended: ended.clone() }) {
                 Ok(bytes) if bytes.len() <= MAX_FACT_BYTES => {
-                    return self.peers.facts.publish(key, Some(bytes));
+                    return self.facts.publish(key, Some(bytes));
                 }
                 _ => ended.truncate(ended.len() * 3 / 4),
             }
         }
     }
 
-    pub(crate) fn on_incarnation(&mut self, incarnation: Incarnation, now: Now) {
-        self.peers.raising = false;
-        self.peers.facts.raise(incarnation);
-        self.republish();
-        self.publish_profile(now);
+    pub(crate) fn on_incarnation(&mut self, env: &mut Env, incarnation: Incarnation, now: Now) {
+        self.raising = false;
+        self.facts.raise(incarnation);
+        self.republish(env);
+        self.publish_profile(env, now);
     }
 
-    fn health(&self) -> Health {
+    fn health(&self, view: &View, tasks: &Tasks) -> Health {
         Health {
-            engine: self.tasks.engine().clone(),
-            leaving: self.peers.is_leaving(),
-            settling: self.peers.in_initial_sync(),
-            reserved: self.reserved_by(self.occupied()),
-            root: self.view.registers().root(),
+            engine: tasks.engine().clone(),
+            leaving: self.is_leaving(),
+            settling: self.in_initial_sync(),
+            reserved: reserved_by(view, tasks.occupied(view)),
+            root: view.registers().root(),
         }
     }
 
-    pub(crate) fn forget_removed(&mut self) {
+    pub(crate) fn forget_removed(&mut self, env: &mut Env) {
         // The owner of a shared view does this once for all nodes.
-        if !self.view.is_shared() {
-            for removed in self.view.forget_removed() {
-                self.peers.facts.forget(removed);
+        if !env.view.is_shared() {
+            for removed in env.view.forget_removed() {
+                self.facts.forget(removed);
             }
         }
     }
 
     /// Republishes all of this node's facts.
-    pub(crate) fn republish(&mut self) {
-        let facts = self.peers.facts.republish();
-        self.push_facts(facts);
+    pub(crate) fn republish(&mut self, env: &mut Env) {
+        let facts = self.facts.republish();
+        self.push_facts(env, facts);
     }
 
     /// Publishes a fact that another module has encoded, or retracts it if `value` is `None`.
-    pub(crate) fn publish_bytes(&mut self, key: FactKey, value: Option<Vec<u8>>) {
-        let fact = self.peers.facts.publish(key, value);
-        self.push_facts(fact.into_iter().collect());
+    pub(crate) fn publish_bytes(&mut self, env: &mut Env, key: FactKey, value: Option<Vec<u8>>) {
+        let fact = self.facts.publish(key, value);
+        self.push_facts(env, fact.into_iter().collect());
     }
 }
 

@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use membership::detector::Detector;
-use membership::id::{NodeId, ServiceId};
+use membership::id::{Incarnation, NodeId, ServiceId};
 use membership::member::Profile;
 use membership::time::{Instant, Millis};
 
+use crate::env::Env;
 use crate::io::network::config::Wireguard;
-use crate::node::NodeInit;
 use crate::peers::clocks::Clocks;
 use crate::peers::impostor::Impostor;
 use crate::peers::initial_sync::InitialSync;
@@ -41,19 +41,25 @@ pub(crate) struct Peers {
 }
 
 impl Peers {
-    pub(crate) fn new(start: &NodeInit, signer: Box<dyn Sign>) -> Self {
-        let now = start.now;
+    pub(crate) fn new(
+        env: &Env,
+        incarnation: Incarnation,
+        profile: Profile,
+        wireguard: Option<Wireguard>,
+        signer: Box<dyn Sign>,
+    ) -> Self {
+        let now = env.started;
         Self {
-            detector: Detector::new(start.me, start.settings.timing),
-            facts: PublishedFacts::new(start.me, start.cell, start.incarnation, signer),
-            initial_sync: InitialSync::at_start(now.at, start.settings.initial_sync_timeout),
+            detector: Detector::new(env.me, env.settings.timing),
+            facts: PublishedFacts::new(env.me, env.cell, incarnation, signer),
+            initial_sync: InitialSync::at_start(now.at, env.settings.initial_sync_timeout),
             returned: BTreeMap::new(),
             raising: false,
             impostor: Impostor::default(),
             suspension_reason: None,
             connected: BTreeSet::new(),
-            profile: start.profile.clone(),
-            wireguard: start.wireguard,
+            profile,
+            wireguard,
             clocks: Clocks::new(now),
             parts: BTreeMap::new(),
             endpoint_parts: BTreeMap::new(),

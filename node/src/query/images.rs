@@ -2,14 +2,42 @@
 
 use serde_json::Value;
 
+use std::collections::BTreeSet;
+
 use membership::member::MemberState;
 
 use crate::desired::writer_terms::WriterTerm;
-use crate::images::ImageDigest;
 use crate::images::backup::ImageCatalog;
+use crate::images::{ImageDigest, ImagePeer};
 use crate::node::Node;
 
 impl Node {
+    /// Returns the members that can currently be asked for images.
+    pub fn image_peers(&self) -> Vec<ImagePeer> {
+        let members = self.env.view.members().iter();
+        members
+            .filter(|(id, known)| {
+                let engine = known.profile.as_ref().is_some_and(|p| p.runtime == "docker");
+                *id != self.env.me && engine && known.is_member() && known.state.holds_claims()
+            })
+            .map(|(id, known)| ImagePeer { id, name: known.name() })
+            .collect()
+    }
+
+    /// Returns the images of all services' current and previous specs.
+    pub fn needed_images(&self) -> BTreeSet<ImageDigest> {
+        let services = self.env.view.services().iter();
+        let specs = services.flat_map(|service| {
+            std::iter::once(&*service.api_spec).chain(service.body.previous.as_ref())
+        });
+        let images = specs.filter_map(|spec| {
+            spec.pointer("/TaskTemplate/ContainerSpec/Image")?
+                .as_str()
+                .and_then(ImageDigest::pinned)
+        });
+        images.collect()
+    }
+
     /// `None` before the initial sync, when services may be missing from it.
     pub fn image_catalog(&self) -> Option<ImageCatalog> {
         if self.peers.in_initial_sync() {
@@ -21,9 +49,9 @@ impl Node {
             Some((ImageDigest::pinned(name)?, name.to_owned()))
         };
         let terms: Vec<WriterTerm> =
-            WriterTerm::all(self.view.registers()).filter(|term| !term.removed).collect();
+            WriterTerm::all(self.env.view.registers()).filter(|term| !term.removed).collect();
         let mounts = if terms.is_empty() { Vec::new() } else { self.service_mounts() };
-        for service in self.view.services().iter() {
+        for service in self.env.view.services().iter() {
             if let Some((content, name)) = service.body.previous.as_ref().and_then(pinned) {
                 catalog.images.entry(content).or_default().name = name;
             }
@@ -35,8 +63,8 @@ impl Node {
                 image.standbys.extend(mounted.flat_map(|term| &term.copies));
             }
         }
-        let hosts = self.image_peers().into_iter().map(|peer| peer.id).chain([self.me]);
-        let is_draining = |id| self.view.members().state(id) == Some(MemberState::Draining);
+        let hosts = self.image_peers().into_iter().map(|peer| peer.id).chain([self.env.me]);
+        let is_draining = |id| self.env.view.members().state(id) == Some(MemberState::Draining);
         catalog.hosts = hosts.map(|id| (id, is_draining(id))).collect();
         Some(catalog)
     }

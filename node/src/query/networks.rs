@@ -11,6 +11,7 @@ use serde_json::Value;
 use crate::desired::local_networks::{LocalNetwork, is_engine_local};
 use crate::desired::networks::Network;
 use crate::io::network::config::Subnet;
+use crate::network::build::endpoints_of;
 use crate::network::kernel::wireguard::OverlayTransport;
 use crate::node::Node;
 
@@ -73,8 +74,9 @@ impl NetworkInfo {
 impl Node {
     /// All networks of the cluster.
     pub fn networks(&self) -> Vec<NetworkInfo> {
-        let ours = self.view.networks().iter().map(|network| self.network_view(network));
-        ours.chain(self.view.networks().engine_local().values().map(engine_local_view)).collect()
+        let ours = self.env.view.networks().iter().map(|network| self.network_view(network));
+        ours.chain(self.env.view.networks().engine_local().values().map(engine_local_view))
+            .collect()
     }
 
     /// Describes how stack networks deviate from their specs. `docker stack deploy` does not print network warnings.
@@ -83,19 +85,26 @@ impl Node {
             let describe = |remark| format!("network {}: {remark}", network.name);
             network.remarks.iter().map(describe).collect::<Vec<_>>()
         };
-        self.view.networks().iter().flat_map(of).collect()
+        self.env.view.networks().iter().flat_map(of).collect()
     }
 
     fn network_view(&self, network: &Network) -> NetworkInfo {
         // Replicas with HTTP routes are on the ingress network too, but that is an implementation detail. Hide these
         // addresses, because clients such as Traefik would pick an arbitrary one of a task's addresses.
         let is_shown = |service: &&ServiceId| {
-            let spec = self.view.services().get(**service).and_then(|service| service.active());
+            let spec = self.env.view.services().get(**service).and_then(|service| service.active());
             !network.flag("Ingress") || spec.is_some_and(|spec| !spec.ingress_ports.is_empty())
         };
-        let on =
-            self.view.attached().by_network.get(&network.id).into_iter().flatten().filter(is_shown);
-        let endpoints = on.flat_map(|service| self.endpoints_of(*service));
+        let on = self
+            .env
+            .view
+            .attached()
+            .by_network
+            .get(&network.id)
+            .into_iter()
+            .flatten()
+            .filter(is_shown);
+        let endpoints = on.flat_map(|service| endpoints_of(&self.env.view, *service));
         let tasks = endpoints.filter_map(|(node, endpoint)| {
             let on = endpoint.addresses.iter().find(|(id, _)| *id == network.id)?;
             Some((endpoint.task, (node, on.1)))
@@ -114,13 +123,16 @@ impl Node {
                 network.encrypted,
                 self.peers.wireguard().is_some(),
             ),
-            gateway: self.engine_network(network.id).map(|network| network.gateway),
+            gateway: self
+                .networking
+                .engine_network(&self.env.view, network.id)
+                .map(|network| network.gateway),
             unusable: network.unusable.clone(),
             shadowed_by: network.shadowed_by,
             services: if network.flag("Ingress") {
-                self.view.attached().ingress_vips.clone()
+                self.env.view.attached().ingress_vips.clone()
             } else {
-                self.view.attached().virtual_ips.get(&network.id).cloned().unwrap_or_default()
+                self.env.view.attached().virtual_ips.get(&network.id).cloned().unwrap_or_default()
             },
             tasks: tasks.collect(),
         }

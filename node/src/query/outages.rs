@@ -54,7 +54,7 @@ impl Node {
     /// The outages that follow from this node's view, most urgent first.
     pub fn outages(&self, now: Wall) -> Vec<Outage> {
         let mut outages = self.host_outages(now);
-        for service in self.view.services().iter() {
+        for service in self.env.view.services().iter() {
             let Some(spec) = service.active() else { continue };
             let name = service.name();
             let found = match &service.job {
@@ -98,7 +98,7 @@ impl Node {
         let (running, ended, desired) = self.count(service);
         let abandoned = self.abandoned_slots(service, spec);
         let expected = desired.saturating_sub(ended.saturating_sub(abandoned));
-        let failures = self.repeated_failures(service.id, spec, now);
+        let failures = self.tasks.repeated_failures(&self.env.view, service.id, spec, now);
         if running >= expected && failures.is_none() || expected == 0 {
             return None;
         }
@@ -131,12 +131,12 @@ impl Node {
     /// Counts the slots whose last task failed and whose restart policy allows no other.
     fn abandoned_slots(&self, service: &Service, spec: &ServiceSpec) -> u64 {
         let is_abandoned = |slot: &Slot| {
-            let claims = self.view.claims().on(SlotId { service: service.id, slot: *slot });
+            let claims = self.env.view.claims().on(SlotId { service: service.id, slot: *slot });
             let mut live =
-                claims.iter().filter(|(node, _)| self.view.members().holds_claims(*node));
+                claims.iter().filter(|(node, _)| self.env.view.members().holds_claims(*node));
             live.any(|(_, claim)| claim.phase == Phase::Complete && has_failed(claim.task.state))
         };
-        let claimed = self.view.claims().slots(service.id).map(|(slot, _)| slot);
+        let claimed = self.env.view.claims().slots(service.id).map(|(slot, _)| slot);
         claimed.filter(|slot| is_desired(spec, *slot)).filter(is_abandoned).count() as u64
     }
 
@@ -153,7 +153,7 @@ impl Node {
     fn cause(&self, task: &TaskInfo) -> String {
         let why = task.status.error.as_ref().unwrap_or(&task.status.message);
         match task.node {
-            Some(node) => format!("; on {}: {why}", self.node_name(node)),
+            Some(node) => format!("; on {}: {why}", self.env.view.node_name(node)),
             None => format!("; {why}"),
         }
     }

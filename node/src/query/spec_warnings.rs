@@ -5,23 +5,24 @@ use std::collections::BTreeSet;
 
 use crate::desired::services::Service;
 use crate::desired::volumes;
+use crate::network::routed::route_errors;
 use crate::node::Node;
 use crate::spec::volumes::{COPIES, is_writable, volume_mounts};
 use crate::spec::{labels, scale};
 
 impl Node {
     pub fn spec_warnings(&self) -> Vec<String> {
-        let mut services: Vec<&Service> = self.view.services().iter().collect();
+        let mut services: Vec<&Service> = self.env.view.services().iter().collect();
         services.sort_by_key(|service| service.name());
         let mut warnings = Vec::new();
         for service in &services {
             let spec = &service.api_spec;
             let found = labels::warnings(spec).into_iter().chain(scale::warning(spec));
-            let found = found.chain(self.route_errors(spec));
+            let found = found.chain(route_errors(&self.env.view, spec));
             warnings.extend(found.map(|text| format!("service {}: {text}", service.name())));
         }
         let exposed: Vec<String> = services.iter().filter_map(|it| self.local_data(it)).collect();
-        if !exposed.is_empty() && self.view.members().count() > 1 {
+        if !exposed.is_empty() && self.env.view.members().count() > 1 {
             warnings.push(format!(
                 "these services find empty volumes if they move to another host: {}. Give each volume the label {COPIES}=1 in the stack file or --mount, or {COPIES}=0 to accept that",
                 exposed.join(", ")
@@ -44,7 +45,7 @@ impl Node {
             is_writable(task, name)
                 && !labelled.contains(name)
                 && service.api_spec["Labels"].get(format!("{COPIES}.{name}")).is_none()
-                && volumes::read(self.view.registers(), name).is_none()
+                && volumes::read(self.env.view.registers(), name).is_none()
         });
         (!names.is_empty()).then(|| format!("{} ({})", service.name(), names.join(", ")))
     }

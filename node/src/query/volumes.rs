@@ -108,7 +108,7 @@ impl VolumeCatalog {
 
 impl Node {
     pub fn volume_catalog(&self) -> VolumeCatalog {
-        let registers = self.view.registers();
+        let registers = self.env.view.registers();
         let terms = WriterTerm::all(registers).filter(|term| !term.removed);
         let copy = |(id, copy, discarded): (u128, ConflictCopyRecord, bool)| {
             let measured = Measurements::read(registers, id);
@@ -136,23 +136,23 @@ impl Node {
     /// Whether an operator has removed the definition of a shared volume. A definition that this node merely lacks, for example
     /// before its initial sync, does not count.
     pub fn shared_volume_was_removed(&self, name: &str) -> bool {
-        self.view.registers().get(&volumes::key(name)).is_some_and(Record::is_tombstone)
+        self.env.view.registers().get(&volumes::key(name)).is_some_and(Record::is_tombstone)
     }
 
     fn volume_host(&self, id: NodeId) -> VolumeHost {
-        let is_me = id == self.me;
-        let reachable = is_me || self.view.members().holds_claims(id);
-        VolumeHost { id, name: self.node_name(id), is_me, reachable }
+        let is_me = id == self.env.me;
+        let reachable = is_me || self.env.view.members().holds_claims(id);
+        VolumeHost { id, name: self.env.view.node_name(id), is_me, reachable }
     }
 
     pub(super) fn service_mounts(&self) -> Vec<ServiceMount> {
         let mut mounts = Vec::new();
-        for service in self.view.services().iter() {
+        for service in self.env.view.services().iter() {
             for source in volumes::mounted(&service.task_template) {
                 let context = source.contains("{{").then(|| {
                     json!({
                         "Service": { "ID": service.id.to_string(), "Name": service.name(), "Labels": service.api_spec["Labels"] },
-                        "Node": { "ID": self.me.to_string(), "Hostname": self.node_name(self.me) },
+                        "Node": { "ID": self.env.me.to_string(), "Hostname": self.env.view.node_name(self.env.me) },
                     })
                 });
                 mounts.push(ServiceMount {

@@ -8,8 +8,11 @@ use membership::sync;
 use membership::time::{Instant, Millis, Now};
 
 use crate::desired::completions::recorded_completions;
-use crate::node::Node;
+use crate::env::Env;
+use crate::peers::state::Peers;
+use crate::records::Records;
 use crate::slot::{SlotId, TemplateId};
+use crate::view::View;
 
 /// A job proceeds after this long even if the members' records still differ, because in a busy cluster they may rarely
 /// be equal.
@@ -64,81 +67,86 @@ impl RejectedCompletions {
     }
 }
 
-impl Node {
+impl Records {
     /// Starts catching up on records that may have been missed, after a membership change, a partition or a stall of
     /// this node.
-    pub(crate) fn start_catch_up(&mut self, now: Now) {
-        self.records.catch_up = self.records.catch_up.restart(now.at);
-        if self.has_jobs() {
-            self.request_records();
+    pub(crate) fn start_catch_up(&mut self, env: &mut Env, peers: &Peers, now: Now) {
+        self.catch_up = self.catch_up.restart(now.at);
+        if has_jobs(&env.view) {
+            request_records(env, peers);
         }
     }
 
     /// Handles a record for a job execution later than the latest one known here. Its writer has the service record
     /// that this node is missing.
-    pub(crate) fn missed_an_execution(&mut self, now: Now) {
-        self.start_catch_up(now);
-        self.records.catch_up.behind = Some(now.at);
-    }
-
-    fn has_jobs(&self) -> bool {
-        self.view.services().iter().any(|service| service.job.is_some())
-    }
-
-    fn request_records(&mut self) {
-        let root = sync::start(self.view.registers());
-        for peer in self.push_targets(None) {
-            self.send(peer, membership::message::Message::Sync(root.clone()));
-        }
+    pub(crate) fn missed_an_execution(&mut self, env: &mut Env, peers: &Peers, now: Now) {
+        self.start_catch_up(env, peers, now);
+        self.catch_up.behind = Some(now.at);
     }
 
     /// Whether peers may know of completed slots that this node does not.
-    pub(crate) fn may_miss_completions(&self, at: Instant) -> bool {
-        if self.records.catch_up.ended_at.is_some() {
+    pub(crate) fn may_miss_completions(&self, env: &Env, at: Instant) -> bool {
+        if self.catch_up.ended_at.is_some() {
             return false;
         }
-        let elapsed = at.since(self.records.catch_up.since);
-        let own_root = self.view.registers().root();
+        let elapsed = at.since(self.catch_up.since);
+        let own_root = env.view.registers().root();
         let differs = |k: &crate::view::members::MemberEntry| {
             k.health.as_ref().is_none_or(|h| h.root != own_root)
         };
-        let mut others = self
+        let mut others = env
             .view
             .members()
             .iter()
-            .filter(|(id, k)| *id != self.me && k.state.holds_claims())
+            .filter(|(id, k)| *id != env.me && k.state.holds_claims())
             .peekable();
         let alone = others.peek().is_none();
         let differ = others.any(|(_, k)| differs(k));
         let behind = self.is_behind(at);
-        elapsed < self.settings.initial_sync_timeout
+        elapsed < env.settings.initial_sync_timeout
             || (differ && elapsed < MAX_CATCH_UP)
-            || (behind && (differ || alone) && self.view.misses_an_execution())
+            || (behind && (differ || alone) && env.view.misses_an_execution())
     }
 
     /// Whether the record of a job's next execution may be missing on this node.
     pub(crate) fn is_behind(&self, at: Instant) -> bool {
-        self.records.catch_up.behind.is_some_and(|since| at.since(since) < MAX_BEHIND)
+        self.catch_up.behind.is_some_and(|since| at.since(since) < MAX_BEHIND)
     }
 
     /// Whether this node's completions are up to date. While they are not, it periodically syncs records with its
     /// peers.
-    pub(crate) fn ensure_completions_current(&mut self, now: Now) -> bool {
-        if !self.may_miss_completions(now.at) {
-            self.records.catch_up.ended_at.get_or_insert(now.at);
+    pub(crate) fn ensure_completions_current(
+        &mut self,
+        env: &mut Env,
+        peers: &Peers,
+        now: Now,
+    ) -> bool {
+        if !self.may_miss_completions(env, now.at) {
+            self.catch_up.ended_at.get_or_insert(now.at);
             return true;
         }
-        if now.at.since(self.records.catch_up.requested_at) >= self.settings.sync_interval {
-            self.records.catch_up.requested_at = now.at;
-            self.request_records();
+        if now.at.since(self.catch_up.requested_at) >= env.settings.sync_interval {
+            self.catch_up.requested_at = now.at;
+            request_records(env, peers);
         }
         false
     }
 
     /// Checks whether the stored completions belong to a later execution than their service record.
-    pub(crate) fn check_for_missed_executions(&mut self, now: Now) {
-        if self.view.misses_an_execution() {
-            self.records.catch_up.behind = Some(now.at);
+    pub(crate) fn check_for_missed_executions(&mut self, view: &View, now: Now) {
+        if view.misses_an_execution() {
+            self.catch_up.behind = Some(now.at);
         }
+    }
+}
+
+fn has_jobs(view: &View) -> bool {
+    view.services().iter().any(|service| service.job.is_some())
+}
+
+fn request_records(env: &mut Env, peers: &Peers) {
+    let root = sync::start(env.view.registers());
+    for peer in peers.push_targets(env, None) {
+        env.send(peer, membership::message::Message::Sync(root.clone()));
     }
 }

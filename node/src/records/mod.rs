@@ -18,9 +18,11 @@ use membership::registers::Registers;
 use membership::time::{Instant, Now, Wall};
 use serde::Serialize;
 
+use crate::env::Env;
 use crate::io::command::{CommandError, CommandErrorKind, refused};
 use crate::io::{Effect, Notice, PersistId};
-use crate::node::Node;
+use crate::peers::forwards_updates;
+use crate::peers::state::Peers;
 use crate::records::catch_up::{CatchUp, RejectedCompletions};
 use crate::records::future::{FutureRecords, future_time};
 use crate::records::queue::{
@@ -120,45 +122,60 @@ impl Records {
     pub(crate) fn next_wake(&self) -> Option<Instant> {
         self.writes.next_wake()
     }
-}
 
-impl Node {
     /// Drafts a record that supersedes the current one under the key. Returns `None` if the body is unchanged.
     ///
     /// # Errors
     /// Fails, with the reason, if peers would reject the record.
     pub(crate) fn draft(
         &mut self,
+        env: &Env,
+        peers: &Peers,
         kind: Kind,
         id: u128,
         body: Option<Vec<u8>>,
         now: Now,
     ) -> Result<Option<Record>, CommandError> {
-        let (key, wall, registers) = (Key { kind, id }, self.wall(now), self.view.registers());
+        let (key, wall, registers) = (Key { kind, id }, peers.wall(env, now), env.view.registers());
         let future = registers.get(&key).and_then(|present| future_time(present.stamp, wall));
         // A register that a wrong clock has stamped must stay writable, without advancing this node's clock.
         let mut detached = Clock::default();
-        let clock = if future.is_some() { &mut detached } else { &mut self.records.clock };
-        let drafted = registers.draft(key, body, self.me, clock, future.unwrap_or(wall));
+        let clock = if future.is_some() { &mut detached } else { &mut self.clock };
+        let drafted = registers.draft(key, body, env.me, clock, future.unwrap_or(wall));
         drafted.map_err(|e| CommandError::new(CommandErrorKind::Invalid, e.to_string()))
     }
 
     /// Queues a record that this node originates, such as a rollout step or an admission.
-    pub(crate) fn write_own<T: Serialize>(&mut self, kind: Kind, id: u128, body: &T, now: Now) {
+    pub(crate) fn write_own<T: Serialize>(
+        &mut self,
+        env: &mut Env,
+        peers: &Peers,
+        kind: Kind,
+        id: u128,
+        body: &T,
+        now: Now,
+    ) {
         let Ok(bytes) = serde_json::to_vec(body) else { return };
-        self.write_own_bytes(Key { kind, id }, bytes, now);
+        self.write_own_bytes(env, peers, Key { kind, id }, bytes, now);
     }
 
     /// Like [`Self::write_own`], for a body that is already encoded.
-    pub(crate) fn write_own_bytes(&mut self, key: Key, bytes: Vec<u8>, now: Now) {
-        match self.draft(key.kind, key.id, Some(bytes), now) {
+    pub(crate) fn write_own_bytes(
+        &mut self,
+        env: &mut Env,
+        peers: &Peers,
+        key: Key,
+        bytes: Vec<u8>,
+        now: Now,
+    ) {
+        match self.draft(env, peers, key.kind, key.id, Some(bytes), now) {
             Ok(Some(record)) => {
-                self.records.writes.push(Batch { records: vec![record], origin: Origin::Own });
+                self.writes.push(Batch { records: vec![record], origin: Origin::Own });
             }
             Ok(None) => {}
             Err(error) => {
                 let text = format!("an internal change by this node could not be written: {error}");
-                self.out.push(Effect::Notice(Notice::Warning { text }));
+                env.out.push(Effect::Notice(Notice::Warning { text }));
             }
         }
     }
@@ -166,13 +183,14 @@ impl Node {
     /// Handles a finished write. Returns the batches that are now on disk.
     pub(crate) fn on_write_finished(
         &mut self,
+        env: &mut Env,
         id: PersistId,
         result: Result<(), String>,
         now: Now,
     ) -> Vec<Batch> {
-        let was_failed = self.records.writes.is_failed();
-        let ended = self.records.writes.finished(id, result.is_ok(), now.at);
-        let texts = match (&result, self.records.writes.is_failed()) {
+        let was_failed = self.writes.is_failed();
+        let ended = self.writes.finished(id, result.is_ok(), now.at);
+        let texts = match (&result, self.writes.is_failed()) {
             (Err(reason), true) if !was_failed => Some(vec![format!(
                 "a disk write failed: this node accepts no changes until its store has been rewritten; other nodes still do. {reason}"
             )]),
@@ -180,65 +198,65 @@ impl Node {
             _ => None,
         };
         let about = "this node's disk".to_owned();
-        self.out.extend(texts.map(|texts| Effect::Notice(Notice::Problems { about, texts })));
+        env.out.extend(texts.map(|texts| Effect::Notice(Notice::Problems { about, texts })));
         let Err(reason) = result else { return ended };
         for batch in ended {
-            self.refuse_batch(batch, &reason, now.at);
+            self.refuse_batch(env, batch, &reason, now.at);
         }
         Vec::new()
     }
 
-    fn refuse_batch(&mut self, batch: Batch, reason: &str, at: Instant) {
+    fn refuse_batch(&mut self, env: &mut Env, batch: Batch, reason: &str, at: Instant) {
         let text = format!(
             "nothing was changed: this node could not write the change to its disk: {reason}"
         );
         match batch.origin {
             Origin::Command { id, .. } => {
                 let error = CommandError::new(CommandErrorKind::NotStored, text);
-                self.out.push(Effect::Reply { id, result: Err(error) });
+                env.out.push(Effect::Reply { id, result: Err(error) });
             }
-            Origin::Own => self.out.push(Effect::Notice(Notice::Warning { text })),
+            Origin::Own => env.out.push(Effect::Notice(Notice::Warning { text })),
             Origin::Peer { .. } => {
-                self.out.push(Effect::Notice(Notice::Warning { text }));
-                batch.records.iter().for_each(|record| self.records.rejected.note(record, at));
-                self.records.unstored.note(batch.records, at);
+                env.out.push(Effect::Notice(Notice::Warning { text }));
+                batch.records.iter().for_each(|record| self.rejected.note(record, at));
+                self.unstored.note(batch.records, at);
             }
         }
     }
 
     /// Fails the commands that timed out waiting for a second disk. If no other member is alive, returns all waiting
     /// commands as durable instead.
-    pub(crate) fn resolve_unconfirmed(&mut self, now: Now) -> Vec<Unconfirmed> {
-        if self.records.writes.unconfirmed.is_empty() {
+    pub(crate) fn resolve_unconfirmed(&mut self, env: &mut Env, now: Now) -> Vec<Unconfirmed> {
+        if self.writes.unconfirmed.is_empty() {
             return Vec::new();
         }
-        if self.view.members().other_live(self.me).next().is_none() {
-            let durable = self.records.writes.take_where(|_| true);
-            self.records.solo.note(&durable);
+        if env.view.members().other_live(env.me).next().is_none() {
+            let durable = self.writes.take_where(|_| true);
+            self.solo.note(&durable);
             return durable;
         }
-        for late in self.records.writes.take_where(|u| u.deadline <= now.at) {
+        for late in self.writes.take_where(|u| u.deadline <= now.at) {
             let text = format!(
                 "saved on this node only: no second node confirmed it within {}. It is copied when another node can be reached; until then it is lost if this disk fails",
-                self.settings.store_deadline
+                env.settings.store_deadline
             );
             let error = CommandError::new(CommandErrorKind::NotStored, text);
-            self.out.push(Effect::Reply { id: late.id, result: Err(error) });
+            env.out.push(Effect::Reply { id: late.id, result: Err(error) });
         }
         Vec::new()
     }
 
-    pub(crate) fn resend_unconfirmed(&mut self, now: Now) {
-        self.resend_single_disk_records(now.at);
+    pub(crate) fn resend_unconfirmed(&mut self, env: &mut Env, peers: &Peers, now: Now) {
+        self.resend_single_disk_records(env, peers, now.at);
         let mut offers = Vec::new();
-        for waiting in &mut self.records.writes.unconfirmed {
+        for waiting in &mut self.writes.unconfirmed {
             if waiting.resend_at <= now.at {
                 waiting.resend_at = now.at + RESEND_INTERVAL;
                 offers.push(waiting.records.clone());
             }
         }
         for records in offers {
-            self.push_records(&records, true, None);
+            peers.push_records(env, &records, true, None);
         }
     }
 
@@ -246,48 +264,48 @@ impl Node {
     ///
     /// A live member is assumed to have the records it last reported. Nothing is known about a down or unstable member
     /// since it was last alive. Members that have left or were removed are not waited for.
-    pub(crate) fn forget_tombstones(&mut self, now: Now) {
-        if self.view.is_shared() {
+    pub(crate) fn forget_tombstones(&mut self, env: &mut Env, peers: &Peers, now: Now) {
+        if env.view.is_shared() {
             return;
         }
-        self.view.expire(now.wall);
-        let others = self.view.members().iter().filter(|(id, k)| *id != self.me && k.is_member());
+        env.view.expire(now.wall);
+        let others = env.view.members().iter().filter(|(id, k)| *id != env.me && k.is_member());
         let mut roots = Vec::new();
         for (id, known) in others {
             let is_alive = matches!(known.state, MemberState::Alive | MemberState::Draining);
             if is_alive {
-                self.records.last_alive.insert(id, now.wall);
+                self.last_alive.insert(id, now.wall);
             }
             // Gossip about a member that this process never reached may be arbitrarily old.
-            let at = self.records.last_alive.get(&id).copied().unwrap_or_default();
+            let at = self.last_alive.get(&id).copied().unwrap_or_default();
             roots.push((known.health.as_ref().map(|h| h.root).unwrap_or_default(), at));
         }
-        if self.view.registers().expired_tombstones() == 0
-            || self.peers.in_initial_sync()
-            || self.records.writes.busy()
+        if env.view.registers().expired_tombstones() == 0
+            || peers.in_initial_sync()
+            || self.writes.busy()
         {
             return;
         }
-        let forgotten = self.view.collect_garbage(now.wall, roots);
+        let forgotten = env.view.collect_garbage(now.wall, roots);
         if !forgotten.is_empty() {
-            self.out.push(Effect::Forget(forgotten));
+            env.out.push(Effect::Forget(forgotten));
         }
     }
 
     /// Writes this node's admission if it is missing or has a different name or address.
-    pub(crate) fn ensure_admitted(&mut self, now: Now) {
-        if self.peers.in_initial_sync() || self.peers.is_leaving() || self.records.writes.busy() {
+    pub(crate) fn ensure_admitted(&mut self, env: &mut Env, peers: &Peers, now: Now) {
+        if peers.in_initial_sync() || peers.is_leaving() || self.writes.busy() {
             return;
         }
-        let known = self.view.members().get(self.me).and_then(|k| k.admission.clone());
-        let members = self.view.members();
-        let is_voter = members.get(self.me).is_some_and(MemberEntry::is_voter);
-        let learner = !is_voter && !members.may_become_voter(self.me);
+        let known = env.view.members().get(env.me).and_then(|k| k.admission.clone());
+        let members = env.view.members();
+        let is_voter = members.get(env.me).is_some_and(MemberEntry::is_voter);
+        let learner = !is_voter && !members.may_become_voter(env.me);
         let same = known.as_ref().is_some_and(|a| {
             a.state == Admission::Admitted
                 && a.learner == learner
-                && a.name == self.peers.profile().name
-                && a.addr == self.peers.profile().addr
+                && a.name == peers.profile().name
+                && a.addr == peers.profile().addr
         });
         if same || known.as_ref().is_some_and(|a| a.state == Admission::Removed) {
             return;
@@ -295,75 +313,84 @@ impl Node {
         let body = AdmissionBody {
             v: 1,
             state: Admission::Admitted,
-            name: self.peers.profile().name.clone(),
-            addr: self.peers.profile().addr,
+            name: peers.profile().name.clone(),
+            addr: peers.profile().addr,
             since_ms: known.map_or(now.wall.0, |a| a.since_ms),
             learner,
         };
-        self.write_own(Kind::Admission, self.me.0, &body, now);
+        self.write_own(env, peers, Kind::Admission, env.me.0, &body, now);
     }
 
     /// Rewrites overwritten removals for members of older versions, which consider only the winning record. All nodes
     /// write the same body, so these writes do not conflict.
-    pub(crate) fn restore_removals(&mut self, now: Now) {
-        if self.records.writes.busy() {
+    pub(crate) fn restore_removals(&mut self, env: &mut Env, peers: &Peers, now: Now) {
+        if self.writes.busy() {
             return;
         }
         let overwritten: BTreeMap<_, _> =
-            removals::overwritten(self.view.registers()).into_iter().collect();
+            removals::overwritten(env.view.registers()).into_iter().collect();
         for (id, removal) in overwritten {
-            self.write_own(Kind::Admission, id.0, &removal, now);
+            self.write_own(env, peers, Kind::Admission, id.0, &removal, now);
         }
     }
 
     /// Marks a member as having left, or as removed. A removal is never overwritten.
     pub(crate) fn write_admission(
         &mut self,
+        env: &Env,
+        peers: &Peers,
         id: NodeId,
         state: Admission,
         now: Now,
     ) -> Option<Record> {
-        let known = self.view.members().get(id).filter(|known| !known.is_removed())?;
+        let known = env.view.members().get(id).filter(|known| !known.is_removed())?;
         let body = AdmissionBody {
             v: 1,
             state,
             name: known.name(),
-            addr: known.addr().unwrap_or(self.peers.profile().addr),
+            addr: known.addr().unwrap_or(peers.profile().addr),
             since_ms: now.wall.0,
             learner: false,
         };
         let bytes = serde_json::to_vec(&body).ok()?;
-        self.draft(Kind::Admission, id.0, Some(bytes), now).ok().flatten()
+        self.draft(env, peers, Kind::Admission, id.0, Some(bytes), now).ok().flatten()
     }
 
     /// Forwards a merged batch to peers. `changed` is whether it changed any register on this node.
-    pub(crate) fn forward_batch(&mut self, batch: Batch, changed: bool, now: Now) {
+    pub(crate) fn forward_batch(
+        &mut self,
+        env: &mut Env,
+        peers: &Peers,
+        batch: Batch,
+        changed: bool,
+        now: Now,
+    ) {
         match batch.origin {
-            Origin::Own => self.push_records(&batch.records, false, None),
+            Origin::Own => peers.push_records(env, &batch.records, false, None),
             Origin::Peer { from, confirm } => {
                 if confirm {
                     // A record may have been superseded in the meantime.
-                    let is_stored = |record: &&Record| self.view.registers().can_confirm(record);
+                    let is_stored = |record: &&Record| env.view.registers().can_confirm(record);
                     let names = batch.records.iter().filter(is_stored).map(name_of).collect();
-                    self.send(from, Message::Stored(names));
+                    env.send(from, Message::Stored(names));
                 }
-                if self.forwards_updates() && changed {
-                    self.push_records(&batch.records, false, Some(from));
+                if forwards_updates(&env.view) && changed {
+                    peers.push_records(env, &batch.records, false, Some(from));
                 }
             }
             Origin::Command { id, reply } => {
-                self.push_records(&batch.records, true, None);
+                peers.push_records(env, &batch.records, true, None);
                 let waiting = Unconfirmed {
                     id,
                     reply,
                     missing: batch.records.iter().map(name_of).collect(),
                     records: batch.records,
-                    deadline: now.at + self.settings.store_deadline,
+                    deadline: now.at + env.settings.store_deadline,
                     resend_at: now.at + RESEND_INTERVAL,
                 };
                 // Reply only after the member states are updated for this batch of inputs: a member that was down may
                 // be alive again and must then store the records.
-                self.records.writes.unconfirmed.push(waiting);
+                self.writes.unconfirmed.push(waiting);
             }
         }
     }
@@ -371,75 +398,79 @@ impl Node {
     /// Validates records from a peer and queues them to be stored, merged and forwarded.
     pub(crate) fn on_records(
         &mut self,
+        env: &mut Env,
+        peers: &Peers,
         from: NodeId,
         records: Vec<Record>,
         confirm: bool,
         now: Now,
     ) {
         // A removed member may have sent these before its connection was closed.
-        if self.view.is_removed_member(from) {
+        if env.view.is_removed_member(from) {
             return;
         }
         let mut new = Vec::new();
         let mut known = Vec::new();
-        let wall = self.wall(now);
+        let wall = peers.wall(env, now);
         for record in records {
-            let present = self.view.registers().get(&record.key);
-            let verdict = self.records.future.validation_time(&record, present, wall, now.at);
+            let present = env.view.registers().get(&record.key);
+            let verdict = self.future.validation_time(&record, present, wall, now.at);
             let checked = record.check(verdict.unwrap_or(wall));
             if checked.is_ok() {
                 // A stamp from the future does not advance the clock.
-                let _ = self.records.clock.observe(record.stamp, wall);
+                let _ = self.clock.observe(record.stamp, wall);
             }
             match checked {
                 Err(reason) => {
-                    self.records.rejected.note(&record, now.at);
+                    self.rejected.note(&record, now.at);
                     // The record may mark a job's slot as completed. Do not request it again right away, because it
                     // would be rejected again.
-                    self.records.catch_up = self.records.catch_up.restart(now.at);
+                    self.catch_up = self.catch_up.restart(now.at);
                     let text = format!("a record that node {from} sent was refused: {reason}");
-                    self.out.push(Effect::Notice(Notice::Warning { text }));
+                    env.out.push(Effect::Notice(Notice::Warning { text }));
                 }
-                Ok(()) if self.view.registers().would_change(&record) => new.push(record),
-                Ok(()) if self.view.registers().can_confirm(&record) => {
-                    known.push(name_of(&record))
-                }
+                Ok(()) if env.view.registers().would_change(&record) => new.push(record),
+                Ok(()) if env.view.registers().can_confirm(&record) => known.push(name_of(&record)),
                 Ok(()) => {}
             }
         }
         if confirm && !known.is_empty() {
-            self.send(from, Message::Stored(known));
+            env.send(from, Message::Stored(known));
         }
         if !new.is_empty() {
             // If the queue is full the batch is dropped. The sender or anti-entropy delivers it again.
-            let _ = self
-                .records
-                .writes
-                .push(Batch { records: new, origin: Origin::Peer { from, confirm } });
+            let _ =
+                self.writes.push(Batch { records: new, origin: Origin::Peer { from, confirm } });
         }
     }
 
     /// Returns a stamp later than all stamps that this node has seen.
-    pub(crate) fn stamp(&mut self, now: Now) -> Stamp {
-        let wall = self.wall(now);
-        self.records.clock.tick(wall)
+    pub(crate) fn stamp(&mut self, env: &Env, peers: &Peers, now: Now) -> Stamp {
+        let wall = peers.wall(env, now);
+        self.clock.tick(wall)
     }
 
     /// Like [`Self::stamp`], and also later than `other`.
-    pub(crate) fn stamp_after(&mut self, other: Stamp, now: Now) -> Stamp {
-        let wall = self.wall(now);
-        self.records.clock.tick_after(other, wall)
+    pub(crate) fn stamp_after(
+        &mut self,
+        env: &Env,
+        peers: &Peers,
+        other: Stamp,
+        now: Now,
+    ) -> Stamp {
+        let wall = peers.wall(env, now);
+        self.clock.tick_after(other, wall)
     }
 
     /// Returns a number greater than all that this node has generated, including in earlier processes.
-    pub(crate) fn next_monotonic_number(&mut self, now: Now) -> u64 {
-        let wall = self.wall(now);
-        self.records.clock.next_epoch(wall)
+    pub(crate) fn next_monotonic_number(&mut self, env: &Env, peers: &Peers, now: Now) -> u64 {
+        let wall = peers.wall(env, now);
+        self.clock.next_epoch(wall)
     }
+}
 
-    pub(crate) fn body<T: Serialize>(value: &T) -> Result<Option<Vec<u8>>, CommandError> {
-        serde_json::to_vec(value)
-            .map(Some)
-            .map_err(|e| refused(CommandErrorKind::Invalid, e.to_string()))
-    }
+pub(crate) fn json_body<T: Serialize>(value: &T) -> Result<Option<Vec<u8>>, CommandError> {
+    serde_json::to_vec(value)
+        .map(Some)
+        .map_err(|e| refused(CommandErrorKind::Invalid, e.to_string()))
 }

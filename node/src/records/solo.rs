@@ -8,8 +8,10 @@ use membership::record::Record;
 use membership::time::Instant;
 
 use crate::desired::writer_terms::WriterTerm;
+use crate::env::Env;
 use crate::io::command::Reply;
-use crate::node::Node;
+use crate::peers::state::Peers;
+use crate::records::Records;
 use crate::records::queue::{RESEND_INTERVAL, RecordName, Unconfirmed, name_of};
 
 #[derive(Debug, Default)]
@@ -32,31 +34,30 @@ impl SingleDiskRecords {
     }
 }
 
-impl Node {
+impl Records {
     /// The services that must not start tasks, because a member is alive but none has confirmed their record yet.
-    pub(crate) fn services_awaiting_second_disk(&self) -> Vec<ServiceId> {
-        let solo = &self.records.solo.records;
-        if solo.is_empty() || self.view.members().other_live(self.me).next().is_none() {
+    pub(crate) fn services_awaiting_second_disk(&self, env: &Env) -> Vec<ServiceId> {
+        let solo = &self.solo.records;
+        if solo.is_empty() || env.view.members().other_live(env.me).next().is_none() {
             return Vec::new();
         }
         let is_solo =
             |term: &WriterTerm| solo.iter().any(|it| it.key == WriterTerm::key(&term.volume));
-        let waiting =
-            self.view.services().iter().filter(|it| it.writer_terms.values().any(is_solo));
+        let waiting = env.view.services().iter().filter(|it| it.writer_terms.values().any(is_solo));
         waiting.map(|service| service.id).collect()
     }
 
     /// Resends the current version of each unconfirmed record until a member confirms it.
-    pub(super) fn resend_single_disk_records(&mut self, at: Instant) {
-        let solo = &mut self.records.solo;
+    pub(super) fn resend_single_disk_records(&mut self, env: &mut Env, peers: &Peers, at: Instant) {
+        let solo = &mut self.solo;
         let is_due = !solo.records.is_empty() && solo.resend_at <= at;
-        if !is_due || self.view.members().other_live(self.me).next().is_none() {
+        if !is_due || env.view.members().other_live(env.me).next().is_none() {
             return;
         }
         solo.resend_at = at + RESEND_INTERVAL;
-        let present = solo.records.iter().filter_map(|it| self.view.registers().get(&it.key));
+        let present = solo.records.iter().filter_map(|it| env.view.registers().get(&it.key));
         let records: Vec<Record> = present.cloned().collect();
         solo.records.clone_from(&records);
-        self.push_records(&records, true, None);
+        peers.push_records(env, &records, true, None);
     }
 }

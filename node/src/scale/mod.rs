@@ -19,11 +19,15 @@ use membership::time::{Instant, Millis, Now, Wall};
 
 use crate::desired::rollout::Rollout;
 use crate::desired::services::{ScaleBody, Service};
+use crate::env::Env;
 use crate::io::{Effect, MeasureRequest, Measured};
-use crate::node::Node;
+use crate::peers::state::Peers;
+use crate::records::Records;
 use crate::slot::{Phase, Slot, SlotId};
 use crate::spec::ServiceSpec;
 use crate::spec::scale::{AutoscaleSpec, Metric};
+use crate::tasks::Tasks;
+use crate::view::View;
 pub use policy::{LoadSample, SAMPLE_INTERVAL, ScalingDecision, ScalingPolicy};
 
 /// The default warm-up time: the load of a replica that became ready more recently is ignored.
@@ -73,53 +77,58 @@ impl Scaling {
     pub(crate) fn next_wake(&self) -> Option<Instant> {
         self.wake
     }
-}
 
-impl Node {
-    pub(crate) fn advance_scaling(&mut self, now: Now) {
-        if self.view.is_shared() {
+    pub(crate) fn advance(
+        &mut self,
+        env: &mut Env,
+        tasks: &Tasks,
+        peers: &Peers,
+        store: &mut Records,
+        now: Now,
+    ) {
+        if env.view.is_shared() {
             return;
         }
-        if std::mem::take(&mut self.scaling.stale) {
+        if std::mem::take(&mut self.stale) {
             let is_autoscaled = |s: &&Service| s.active().is_some_and(|spec| spec.scale.is_some());
-            let all = self.view.services().iter().filter(is_autoscaled).map(|service| service.id);
-            self.scaling.services = all.collect();
-            if self.scaling.services.is_empty() {
-                self.scaling = Scaling::default();
+            let all = env.view.services().iter().filter(is_autoscaled).map(|service| service.id);
+            self.services = all.collect();
+            if self.services.is_empty() {
+                *self = Self::default();
             } else {
-                self.scaling.wake.get_or_insert(now.at);
+                self.wake.get_or_insert(now.at);
             }
         }
-        if self.scaling.wake.is_none_or(|wake| now.at < wake) {
+        if self.wake.is_none_or(|wake| now.at < wake) {
             return;
         }
-        self.scaling.wake = Some(now.at + SAMPLE_INTERVAL);
-        self.measure(now);
-        for id in self.scaling.services.clone() {
-            self.autoscale(id, now);
+        self.wake = Some(now.at + SAMPLE_INTERVAL);
+        self.measure(env, tasks, now);
+        for id in self.services.clone() {
+            self.autoscale(env, tasks, peers, store, id, now);
         }
     }
 
     /// Requests a measurement of the local replicas' load and of the requests received by this node.
-    fn measure(&mut self, now: Now) {
+    fn measure(&mut self, env: &mut Env, tasks: &Tasks, now: Now) {
         let mut request = MeasureRequest::default();
         let mut ready = BTreeMap::new();
-        for (slot_id, own_slot) in self.tasks.slots().iter() {
-            if !self.scaling.services.contains(&slot_id.service) {
+        for (slot_id, own_slot) in tasks.slots().iter() {
+            if !self.services.contains(&slot_id.service) {
                 continue;
             }
             let Some(run) = own_slot.run.as_ref().filter(|run| run.is_ready()) else { continue };
-            let since = self.scaling.ready.get(&run.id()).copied().unwrap_or(now.at);
+            let since = self.ready.get(&run.id()).copied().unwrap_or(now.at);
             ready.insert(run.id(), since);
             let (container, pid) = (run.status.container.clone(), run.status.pid);
             request.tasks.push((run.id(), container, pid));
-            let scale = self.view.services().get(slot_id.service).and_then(|it| it.active()?.scale);
+            let scale = env.view.services().get(slot_id.service).and_then(|it| it.active()?.scale);
             let metric = scale.map(|scale| scale.metric).filter(|metric| *metric != Metric::Cpu);
             request.gauges.extend(metric.map(|metric| (run.id(), metric)));
         }
-        self.scaling.ready = ready;
-        for id in &self.scaling.services {
-            let service = self.view.services().get(*id);
+        self.ready = ready;
+        for id in &self.services {
+            let service = env.view.services().get(*id);
             let by_requests = |spec: &ServiceSpec| {
                 !spec.routes.is_empty() && spec.scale.is_some_and(|it| it.metric == Metric::Cpu)
             };
@@ -127,58 +136,58 @@ impl Node {
             request.services.extend(routed.map(|service| (*id, service.name().to_owned())));
         }
         if !request.tasks.is_empty() || !request.services.is_empty() {
-            self.out.push(Effect::Measure(request));
+            env.out.push(Effect::Measure(request));
         }
     }
 
     /// Converts local measurements to readings and sends them to the coordinators.
-    pub(crate) fn measured(&mut self, measured: &Measured, now: Now) {
-        let (mut readings, activity) = self.read_replicas(measured, now);
-        self.send_activity(activity, now);
-        let scaling = &mut self.scaling;
+    pub(crate) fn measured(&mut self, env: &mut Env, tasks: &Tasks, measured: &Measured, now: Now) {
+        let (mut readings, activity) = self.read_replicas(&env.view, tasks, measured, now);
+        self.send_activity(env, activity, now);
         for (id, total) in &measured.requests {
-            let before = scaling.request_totals.insert(*id, (now.at, *total));
+            let before = self.request_totals.insert(*id, (now.at, *total));
             let rate = before.and_then(|(at, before)| rate(before, *total, now.at.since(at)));
             let reading = readings.entry(*id).or_insert_with(|| empty_reading(*id));
             reading.requests = Some(rate.unwrap_or(0).saturating_mul(1_000));
         }
-        scaling.request_totals.retain(|id, _| scaling.services.contains(id));
+        self.request_totals.retain(|id, _| self.services.contains(id));
         let mut by_coordinator: BTreeMap<NodeId, Vec<Reading>> = BTreeMap::new();
         for reading in readings.into_values() {
             if let Some(coordinator) =
-                self.view.members().coordinator(reading.service, Some(Feature::Autoscaling))
+                env.view.members().coordinator(reading.service, Some(Feature::Autoscaling))
             {
                 by_coordinator.entry(coordinator).or_default().push(reading);
             }
         }
         for (coordinator, readings) in by_coordinator {
-            if coordinator == self.me {
-                self.on_readings(self.me, readings, now);
+            if coordinator == env.me {
+                self.on_readings(env.me, readings, now);
                 continue;
             }
             for part in readings.chunks(PER_MESSAGE) {
-                self.send(coordinator, Message::Load(part.to_vec()));
+                env.send(coordinator, Message::Load(part.to_vec()));
             }
         }
     }
 
     fn read_replicas(
         &mut self,
+        view: &View,
+        tasks: &Tasks,
         measured: &Measured,
         now: Now,
     ) -> (BTreeMap<ServiceId, Reading>, Vec<Activity>) {
         let (mut readings, mut activity) = (BTreeMap::new(), Vec::new());
-        let scaling = &mut self.scaling;
-        for (slot_id, own_slot) in self.tasks.slots().iter() {
+        for (slot_id, own_slot) in tasks.slots().iter() {
             let Some(run) = own_slot.run.as_ref().filter(|run| run.is_ready()) else { continue };
-            let Some(since) = scaling.ready.get(&run.id()) else { continue };
-            let Some(service) = self.view.services().get(slot_id.service) else { continue };
+            let Some(since) = self.ready.get(&run.id()) else { continue };
+            let Some(service) = view.services().get(slot_id.service) else { continue };
             let Some(scale) = service.active().and_then(|spec| spec.scale) else { continue };
             let reading =
                 readings.entry(slot_id.service).or_insert_with(|| empty_reading(slot_id.service));
             reading.ready += 1;
             let cpu = measured.used.get(&run.id()).and_then(|total| {
-                let (at, before) = scaling.used.insert(run.id(), (now.at, *total))?;
+                let (at, before) = self.used.insert(run.id(), (now.at, *total))?;
                 // Convert CPU microseconds per second to millicores.
                 Some(rate(before, *total, now.at.since(at))? / 1_000)
             });
@@ -193,41 +202,41 @@ impl Node {
             let is_starting =
                 is_still_starting(service, &scale, load, now.wall.since(run.status.since));
             if now.at.since(*since) >= scale.warmup.unwrap_or(DEFAULT_WARMUP) && !is_starting {
-                scaling.warm.insert(run.id());
+                self.warm.insert(run.id());
             }
-            if scaling.warm.contains(&run.id()) {
+            if self.warm.contains(&run.id()) {
                 reading.warm += 1;
                 reading.used += load;
             }
         }
-        scaling.used.retain(|task, _| scaling.ready.contains_key(task));
-        scaling.warm.retain(|task| scaling.ready.contains_key(task));
+        self.used.retain(|task, _| self.ready.contains_key(task));
+        self.warm.retain(|task| self.ready.contains_key(task));
         (readings, activity)
     }
 
-    fn send_activity(&mut self, activity: Vec<Activity>, now: Now) {
+    fn send_activity(&mut self, env: &mut Env, activity: Vec<Activity>, now: Now) {
         // The tasks are ordered by service.
         for replicas in activity.chunk_by(|one, next| one.service == next.service) {
-            let members = self.view.members();
+            let members = env.view.members();
             let Some(coordinator) =
                 members.coordinator(replicas[0].service, Some(Feature::Autoscaling))
             else {
                 continue;
             };
             let profile = members.get(coordinator).and_then(|member| member.profile.as_ref());
-            if coordinator == self.me {
+            if coordinator == env.me {
                 self.on_activity(replicas, now);
             } else if profile.is_some_and(|profile| profile.supports(Feature::ScalingMetrics)) {
                 for part in replicas.chunks(PER_MESSAGE) {
-                    self.send(coordinator, Message::Activity(part.to_vec()));
+                    env.send(coordinator, Message::Activity(part.to_vec()));
                 }
             }
         }
     }
 
     pub(crate) fn on_activity(&mut self, activity: &[Activity], now: Now) {
-        for replica in activity.iter().filter(|it| self.scaling.services.contains(&it.service)) {
-            let slots = self.scaling.activity.entry(replica.service).or_default();
+        for replica in activity.iter().filter(|it| self.services.contains(&it.service)) {
+            let slots = self.activity.entry(replica.service).or_default();
             slots.insert(replica.slot, (now.at, replica.level));
         }
     }
@@ -235,32 +244,40 @@ impl Node {
     pub(crate) fn on_readings(&mut self, from: NodeId, readings: Vec<Reading>, now: Now) {
         for reading in readings {
             // Ignore services that this node does not know yet.
-            if self.scaling.services.contains(&reading.service) {
-                let node_readings = self.scaling.node_readings.entry(reading.service).or_default();
+            if self.services.contains(&reading.service) {
+                let node_readings = self.node_readings.entry(reading.service).or_default();
                 node_readings.insert(from, (now.at, reading));
             }
         }
     }
 
     /// Writes a new replica count if this node is the service's coordinator and the load requires it.
-    fn autoscale(&mut self, id: ServiceId, now: Now) {
-        if self.peers.in_initial_sync()
-            || self.view.members().coordinator(id, Some(Feature::Autoscaling)) != Some(self.me)
+    fn autoscale(
+        &mut self,
+        env: &mut Env,
+        tasks: &Tasks,
+        peers: &Peers,
+        store: &mut Records,
+        id: ServiceId,
+        now: Now,
+    ) {
+        if peers.in_initial_sync()
+            || env.view.members().coordinator(id, Some(Feature::Autoscaling)) != Some(env.me)
         {
-            self.scaling.node_readings.remove(&id);
-            self.scaling.policies.remove(&id);
-            self.scaling.activity.remove(&id);
+            self.node_readings.remove(&id);
+            self.policies.remove(&id);
+            self.activity.remove(&id);
             return;
         }
-        let Some(service) = self.view.services().get(id) else { return };
+        let Some(service) = env.view.services().get(id) else { return };
         let Some(spec) = service.active() else { return };
         let Some(scale) = spec.scale else { return };
-        let ready = self.ready_replicas(id);
-        let failing = self.repeated_failures(id, spec, now.wall).is_some();
-        let activity = self.scaling.activity.entry(id).or_default();
+        let ready = ready_replicas(&env.view, id);
+        let failing = tasks.repeated_failures(&env.view, id, spec, now.wall).is_some();
+        let activity = self.activity.entry(id).or_default();
         activity.retain(|slot, (at, _)| *slot <= spec.replicas && now.at.since(*at) <= READING_TTL);
         let levels = activity.iter().map(|(slot, (_, level))| (*slot, *level)).collect();
-        let node_readings = self.scaling.node_readings.entry(id).or_default();
+        let node_readings = self.node_readings.entry(id).or_default();
         node_readings.retain(|_, (at, _)| now.at.since(*at) <= READING_TTL);
         let readings = || node_readings.values().map(|(_, reading)| reading);
         let reported: u32 = readings().map(|reading| reading.ready).sum();
@@ -282,60 +299,59 @@ impl Node {
             failing,
             busy_slot: busy::highest_busy_slot(&levels),
             requests: requests.reduce(u64::saturating_add),
-            stable: self.view.members().has_majority()
-                && now.at.since(self.view.member_state_changed_at())
+            stable: env.view.members().has_majority()
+                && now.at.since(env.view.member_state_changed_at())
                     >= MEMBER_CHANGE_DELAY.min(scale.scale_down_delay)
                 && !service.rollout.as_ref().is_some_and(Rollout::is_running),
         };
-        let policy = self.scaling.policies.entry(id).or_default();
+        let policy = self.policies.entry(id).or_default();
         let before = policy.clone();
         let Some(decision) = policy.evaluate(&scale, load, now.at) else { return };
-        if self.records.busy() {
+        if store.busy() {
             // Roll the policy back, and decide again once the pending writes are applied.
-            self.scaling.policies.insert(id, before);
+            self.policies.insert(id, before);
             return;
         }
         let body = ScaleBody::automatic(decision.count, decision.reason);
-        self.write_own_bytes(Key { kind: Kind::Scale, id: id.0 }, body, now);
+        store.write_own_bytes(env, peers, Key { kind: Kind::Scale, id: id.0 }, body, now);
     }
+}
 
-    /// Explains a service's replica count to operators, with the time it was set. `None` if the service is not
-    /// autoscaled.
-    pub(crate) fn explain_replica_count(
-        &self,
-        service: &Service,
-        spec: &ServiceSpec,
-    ) -> Option<(String, Option<Wall>)> {
-        let range = spec.scale?;
-        if spec.replicas == 0 {
-            return Some((
-                "it is stopped: autoscaling resumes when it is scaled above 0".to_owned(),
-                None,
-            ));
-        }
-        let (chosen, since) = match &service.scaled {
-            Some((reason, since)) => (format!("because {reason}"), Some(*since)),
-            None => ("as set by the last command".to_owned(), None),
-        };
-        let text = format!(
-            "it autoscales between {} and {} replicas: {} now, {chosen}; it scales down after {} of lower load",
-            range.min,
-            range.max,
-            spec.replicas,
-            policy::minutes(range.scale_down_delay)
-        );
-        Some((text, since))
+/// Explains a service's replica count to operators, with the time it was set. `None` if the service is not
+/// autoscaled.
+pub(crate) fn explain_replica_count(
+    service: &Service,
+    spec: &ServiceSpec,
+) -> Option<(String, Option<Wall>)> {
+    let range = spec.scale?;
+    if spec.replicas == 0 {
+        return Some((
+            "it is stopped: autoscaling resumes when it is scaled above 0".to_owned(),
+            None,
+        ));
     }
+    let (chosen, since) = match &service.scaled {
+        Some((reason, since)) => (format!("because {reason}"), Some(*since)),
+        None => ("as set by the last command".to_owned(), None),
+    };
+    let text = format!(
+        "it autoscales between {} and {} replicas: {} now, {chosen}; it scales down after {} of lower load",
+        range.min,
+        range.max,
+        spec.replicas,
+        policy::minutes(range.scale_down_delay)
+    );
+    Some((text, since))
+}
 
-    /// The number of replicas that their nodes report as ready.
-    fn ready_replicas(&self, id: ServiceId) -> u32 {
-        let Some(occupancy) = self.view.occupancy(id) else { return 0 };
-        let serves = |(slot, node): &(Slot, NodeId)| {
-            let holders = self.view.claims().on(SlotId { service: id, slot: *slot });
-            holders.iter().any(|(holder, claim)| holder == node && claim.phase == Phase::Ready)
-        };
-        u32::try_from(occupancy.best_holders().filter(serves).count()).unwrap_or(u32::MAX)
-    }
+/// The number of replicas that their nodes report as ready.
+fn ready_replicas(view: &View, id: ServiceId) -> u32 {
+    let Some(occupancy) = view.occupancy(id) else { return 0 };
+    let serves = |(slot, node): &(Slot, NodeId)| {
+        let holders = view.claims().on(SlotId { service: id, slot: *slot });
+        holders.iter().any(|(holder, claim)| holder == node && claim.phase == Phase::Ready)
+    };
+    u32::try_from(occupancy.best_holders().filter(serves).count()).unwrap_or(u32::MAX)
 }
 
 /// Whether a replica's load may still be startup work. Always `false` if it has a health check or a warm-up label.

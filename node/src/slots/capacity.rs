@@ -6,80 +6,88 @@ use membership::member::Resources;
 use placement::generic::{Stock, declared};
 
 use crate::desired::services::Service;
-use crate::node::Node;
+use crate::peers::state::Peers;
 use crate::slot::SlotId;
 use crate::spec::ServiceSpec;
+use crate::tasks::Tasks;
+use crate::tasks::accessors::reserved_by;
+use crate::view::View;
 
-impl Node {
-    /// Whether the slot fits next to this node's exact load. That includes recent claims that the view may not show
-    /// yet, and tasks that are still stopping.
-    pub(crate) fn has_capacity(
-        &self,
-        slot_id: SlotId,
-        spec: &ServiceSpec,
-        reservation: Resources,
-    ) -> bool {
-        let stopping = self.tasks.stopping().values().map(|task| task.slot_id);
-        let others = self.occupied().chain(stopping);
-        self.fits_beside(
-            others.filter(|other| *other != slot_id).collect(),
-            slot_id,
-            spec,
-            reservation,
-        )
-    }
+/// Whether the slot fits next to this node's exact load. That includes recent claims that the view may not show
+/// yet, and tasks that are still stopping.
+pub(crate) fn has_capacity(
+    view: &View,
+    tasks: &Tasks,
+    peers: &Peers,
+    slot_id: SlotId,
+    spec: &ServiceSpec,
+    reservation: Resources,
+) -> bool {
+    let stopping = tasks.stopping().values().map(|task| task.slot_id);
+    let others = tasks.occupied(view).chain(stopping);
+    fits_beside(
+        view,
+        peers,
+        others.filter(|other| *other != slot_id).collect(),
+        slot_id,
+        spec,
+        reservation,
+    )
+}
 
-    /// Like [`Self::has_capacity`], but ignores stopping tasks.
-    pub(crate) fn has_capacity_after_stops(
-        &self,
-        slot_id: SlotId,
-        spec: &ServiceSpec,
-        reservation: Resources,
-    ) -> bool {
-        let others = self.occupied().filter(|other| *other != slot_id);
-        self.fits_beside(others.collect(), slot_id, spec, reservation)
-    }
+/// Like [`has_capacity`], but ignores stopping tasks.
+pub(crate) fn has_capacity_after_stops(
+    view: &View,
+    tasks: &Tasks,
+    peers: &Peers,
+    slot_id: SlotId,
+    spec: &ServiceSpec,
+    reservation: Resources,
+) -> bool {
+    let others = tasks.occupied(view).filter(|other| *other != slot_id);
+    fits_beside(view, peers, others.collect(), slot_id, spec, reservation)
+}
 
-    fn fits_beside(
-        &self,
-        others: BTreeSet<SlotId>,
-        slot_id: SlotId,
-        spec: &ServiceSpec,
-        reservation: Resources,
-    ) -> bool {
-        let reserved = self.reserved_by(others.iter().copied());
-        let capacity = self.peers.profile().capacity;
-        let fits = |capacity: u64, reserved: u64, reservation: u64| {
-            capacity == 0 || reservation == 0 || reserved.saturating_add(reservation) <= capacity
+fn fits_beside(
+    view: &View,
+    peers: &Peers,
+    others: BTreeSet<SlotId>,
+    slot_id: SlotId,
+    spec: &ServiceSpec,
+    reservation: Resources,
+) -> bool {
+    let reserved = reserved_by(view, others.iter().copied());
+    let capacity = peers.profile().capacity;
+    let fits = |capacity: u64, reserved: u64, reservation: u64| {
+        capacity == 0 || reservation == 0 || reserved.saturating_add(reservation) <= capacity
+    };
+    let ports = |spec: &ServiceSpec| -> Vec<_> {
+        let published = spec.host_ports.iter().filter(|port| port.published != 0);
+        published.map(|port| (port.protocol, port.published)).collect()
+    };
+    let requested = ports(spec);
+    let port_taken = !requested.is_empty()
+        && others.iter().any(|other| {
+            let service = view.services().get(other.service);
+            let taken = service.and_then(Service::active).map(ports).unwrap_or_default();
+            taken.iter().any(|port| requested.contains(port))
+        });
+    let max_per_node = usize::try_from(spec.max_per_node).unwrap_or(usize::MAX);
+    let same = others.iter().filter(|other| other.service == slot_id.service).count();
+    let at_limit = max_per_node > 0 && same >= max_per_node;
+    fits(capacity.cpu_milli, reserved.cpu_milli, reservation.cpu_milli)
+        && fits(capacity.memory_bytes, reserved.memory_bytes, reservation.memory_bytes)
+        && !port_taken
+        && !at_limit
+        && has_generic(view, peers, &others, spec)
+}
+
+fn has_generic(view: &View, peers: &Peers, others: &BTreeSet<SlotId>, spec: &ServiceSpec) -> bool {
+    spec.generic.iter().all(|(kind, requested)| {
+        let reserves = |other: &SlotId| {
+            view.services().get(other.service)?.active()?.generic.get(kind).copied()
         };
-        let ports = |spec: &ServiceSpec| -> Vec<_> {
-            let published = spec.host_ports.iter().filter(|port| port.published != 0);
-            published.map(|port| (port.protocol, port.published)).collect()
-        };
-        let requested = ports(spec);
-        let port_taken = !requested.is_empty()
-            && others.iter().any(|other| {
-                let service = self.view.services().get(other.service);
-                let taken = service.and_then(Service::active).map(ports).unwrap_or_default();
-                taken.iter().any(|port| requested.contains(port))
-            });
-        let max_per_node = usize::try_from(spec.max_per_node).unwrap_or(usize::MAX);
-        let same = others.iter().filter(|other| other.service == slot_id.service).count();
-        let at_limit = max_per_node > 0 && same >= max_per_node;
-        fits(capacity.cpu_milli, reserved.cpu_milli, reservation.cpu_milli)
-            && fits(capacity.memory_bytes, reserved.memory_bytes, reservation.memory_bytes)
-            && !port_taken
-            && !at_limit
-            && self.has_generic(&others, spec)
-    }
-
-    fn has_generic(&self, others: &BTreeSet<SlotId>, spec: &ServiceSpec) -> bool {
-        spec.generic.iter().all(|(kind, requested)| {
-            let reserves = |other: &SlotId| {
-                self.view.services().get(other.service)?.active()?.generic.get(kind).copied()
-            };
-            let all = others.iter().filter_map(reserves).fold(*requested, u64::saturating_add);
-            all <= Stock::of(declared(&self.peers.profile().labels), kind).count()
-        })
-    }
+        let all = others.iter().filter_map(reserves).fold(*requested, u64::saturating_add);
+        all <= Stock::of(declared(&peers.profile().labels), kind).count()
+    })
 }

@@ -6,13 +6,15 @@ use std::sync::Arc;
 use membership::id::NodeId;
 use membership::time::Instant;
 
-use crate::node::Node;
+use crate::env::Env;
 use crate::slot::{Claim, Phase, Slot, SlotId};
+use crate::slots::Reconciler;
 use crate::slots::context::Condition::{
     Forbidden, InInitialSync, MissingDependencies, MustRelease, NoAddress, OthersClaim,
 };
 use crate::slots::context::{ServicePass, SlotContext};
 use crate::slots::step::Step;
+use crate::tasks::Tasks;
 use crate::tasks::edit::SlotEdit;
 use crate::tasks::own_slot::{OwnSlot, Stage};
 use crate::view::occupancy::{serves, strongest};
@@ -74,16 +76,16 @@ fn is_replacement_obsolete(cx: &SlotContext, own: &OwnSlot, other: NodeId) -> bo
             || own.evacuates && !cx.is(MustRelease(other)))
 }
 
-impl Node {
+impl Reconciler<'_> {
     pub(super) fn resolve_claim_conflicts(&mut self, pass: ServicePass) {
         for slot_id in self.tasks.slot_ids(pass.service.id) {
             // A companion stays on whichever host its owner stays on.
             if pass.service.is_companion_slot(slot_id.slot) && !pass.spec.runs_once() {
                 continue;
             }
-            let rival = self.better_claim(slot_id).map(|(node, claim)| Rival {
+            let rival = better_claim(self.env, self.tasks, slot_id).map(|(node, claim)| Rival {
                 node,
-                name: self.node_name(node),
+                name: self.env.view.node_name(node),
                 serves: serves(&claim),
                 ended_outdated: claim.phase == Phase::Complete
                     && claim.task.template != pass.spec.template,
@@ -92,28 +94,31 @@ impl Node {
             self.decide_own(pass, slot_id, |cx, own| resolve_conflict(cx, own, rival));
         }
     }
+}
 
-    /// The claims of other live members on a slot.
-    pub(super) fn other_claims(
-        &self,
-        slot_id: SlotId,
-    ) -> impl Iterator<Item = &(NodeId, Arc<Claim>)> {
-        let holders = self.view.claims().on(slot_id).iter();
-        holders.filter(|(node, _)| *node != self.me && self.view.members().holds_claims(*node))
-    }
+/// The claims of other live members on a slot.
+pub(super) fn other_claims(
+    env: &Env,
+    slot_id: SlotId,
+) -> impl Iterator<Item = &(NodeId, Arc<Claim>)> {
+    let holders = env.view.claims().on(slot_id).iter();
+    holders.filter(|(node, _)| *node != env.me && env.view.members().holds_claims(*node))
+}
 
-    /// Returns another live member's claim that beats this node's claim on the slot. This node's claim is taken from
-    /// its current state rather than from the view.
-    pub(crate) fn better_claim(&self, slot_id: SlotId) -> Option<(NodeId, Arc<Claim>)> {
-        let Slot::Index(index) = slot_id.slot else { return None };
-        let others = || self.other_claims(slot_id);
-        others().next()?;
-        let own_claim = self.tasks.slots().get(&slot_id).and_then(|own| own.claim(slot_id.slot));
-        let claims = others().map(|(node, claim)| (*node, claim.as_ref()));
-        let claims = claims.chain(own_claim.as_ref().map(|claim| (self.me, claim)));
-        let writer =
-            self.view.occupancy(slot_id.service).and_then(|occupancy| occupancy.writer(index));
-        let (node, _) = strongest(slot_id.service, index, claims, self.view.cluster(), writer)?;
-        others().find(|(other, _)| *other == node).cloned()
-    }
+/// Returns another live member's claim that beats this node's claim on the slot. This node's claim is taken from
+/// its current state rather than from the view.
+pub(crate) fn better_claim(
+    env: &Env,
+    tasks: &Tasks,
+    slot_id: SlotId,
+) -> Option<(NodeId, Arc<Claim>)> {
+    let Slot::Index(index) = slot_id.slot else { return None };
+    let others = || other_claims(env, slot_id);
+    others().next()?;
+    let own_claim = tasks.slots().get(&slot_id).and_then(|own| own.claim(slot_id.slot));
+    let claims = others().map(|(node, claim)| (*node, claim.as_ref()));
+    let claims = claims.chain(own_claim.as_ref().map(|claim| (env.me, claim)));
+    let writer = env.view.occupancy(slot_id.service).and_then(|occupancy| occupancy.writer(index));
+    let (node, _) = strongest(slot_id.service, index, claims, env.view.cluster(), writer)?;
+    others().find(|(other, _)| *other == node).cloned()
 }

@@ -9,11 +9,15 @@ use membership::member::{MemberState, Resources};
 use membership::time::{Instant, Millis, Now};
 
 use crate::desired::services::Service;
-use crate::node::Node;
 use crate::settings::Settings;
 use crate::slot::SlotId;
+use crate::slots::Reconciler;
+use crate::slots::capacity::{has_capacity, has_capacity_after_stops};
+use crate::slots::conflicts::other_claims;
 use crate::slots::misplaced::is_forbidden;
+use crate::slots::reconcile::{may_run_elsewhere, others_could_run};
 use crate::slots::step::Step;
+use crate::slots::takeover::{has_dependencies, must_release, replacements_in_progress};
 use crate::spec::{Partition, ServiceSpec};
 use crate::tasks::own_slot::OwnSlot;
 use crate::view::to_placement::request;
@@ -96,7 +100,7 @@ pub(super) struct ServicePass<'a> {
     pub now: Now,
 }
 
-impl Node {
+impl Reconciler<'_> {
     /// Runs a decision for a slot and applies its steps. Returns whether there were any.
     pub(super) fn decide(
         &mut self,
@@ -107,7 +111,7 @@ impl Node {
         let evaluate = |condition| self.evaluate_condition(condition, pass, slot_id);
         let cx = SlotContext {
             spec: pass.spec,
-            settings: &self.settings,
+            settings: &self.env.settings,
             at: pass.now.at,
             evaluate: &evaluate,
         };
@@ -126,46 +130,58 @@ impl Node {
         slot_id: SlotId,
         decision: impl FnOnce(&SlotContext, &OwnSlot) -> Vec<Step>,
     ) {
-        self.decide(pass, slot_id, |node, cx| {
-            node.tasks.slots().get(&slot_id).map(|own| decision(cx, own)).unwrap_or_default()
+        self.decide(pass, slot_id, |reconciler, cx| {
+            reconciler.tasks.slots().get(&slot_id).map(|own| decision(cx, own)).unwrap_or_default()
         });
     }
 
     fn evaluate_condition(&self, condition: Condition, pass: ServicePass, slot_id: SlotId) -> bool {
         let ServicePass { service, spec, now } = pass;
-        let (members, rollout) = (self.view.members(), service.rollout.as_ref());
+        let (members, rollout) = (self.env.view.members(), service.rollout.as_ref());
         match condition {
             Condition::InInitialSync => self.peers.in_initial_sync(),
             Condition::Leaving => self.peers.is_leaving(),
-            Condition::Draining => members.state(self.me) == Some(MemberState::Draining),
+            Condition::Draining => members.state(self.env.me) == Some(MemberState::Draining),
             Condition::EngineUnavailable => !self.tasks.engine_ok(),
             Condition::InMinority => {
                 spec.partition != Partition::Available && !members.has_majority()
             }
-            Condition::Forbidden => is_forbidden(&self.view, service, self.me),
-            Condition::Ineligible => {
-                placement::eligible(self.view.cluster(), &request(service.id, spec), self.me)
-                    .is_err()
+            Condition::Forbidden => is_forbidden(&self.env.view, service, self.env.me),
+            Condition::Ineligible => placement::eligible(
+                self.env.view.cluster(),
+                &request(service.id, spec),
+                self.env.me,
+            )
+            .is_err(),
+            Condition::MissingDependencies => {
+                !has_dependencies(&self.env.view, self.peers, service.id)
             }
-            Condition::MissingDependencies => !self.has_dependencies(service.id),
-            Condition::NoAddress => {
-                self.tasks.run(slot_id).is_some_and(|run| self.has_no_address_for(&run.task_spec))
-            }
+            Condition::NoAddress => self
+                .tasks
+                .run(slot_id)
+                .is_some_and(|run| self.networking.has_no_address_for(self.env, &run.task_spec)),
             Condition::AtReplacementLimit => {
-                self.replacements_in_progress() >= self.settings.max_starting
+                replacements_in_progress(self.tasks) >= self.env.settings.max_starting
             }
-            Condition::NoCapacity(reservation) => !self.has_capacity(slot_id, spec, reservation),
-            Condition::NoCapacityAfterStops(reservation) => {
-                !self.has_capacity_after_stops(slot_id, spec, reservation)
+            Condition::NoCapacity(reservation) => {
+                !has_capacity(&self.env.view, self.tasks, self.peers, slot_id, spec, reservation)
             }
-            Condition::OthersCouldRun => self.others_could_run(slot_id, spec),
-            Condition::OthersClaim => self.other_claims(slot_id).next().is_some(),
-            Condition::MustRelease(node) => self.must_release(service.id, node),
+            Condition::NoCapacityAfterStops(reservation) => !has_capacity_after_stops(
+                &self.env.view,
+                self.tasks,
+                self.peers,
+                slot_id,
+                spec,
+                reservation,
+            ),
+            Condition::OthersCouldRun => others_could_run(self.env, slot_id, spec),
+            Condition::OthersClaim => other_claims(self.env, slot_id).next().is_some(),
+            Condition::MustRelease(node) => must_release(&self.env.view, service.id, node),
             Condition::StopUndecided => self.tasks.has_undecided_stop(slot_id),
-            Condition::MayRunElsewhere => self.may_run_elsewhere(slot_id, now),
-            Condition::MayMissCompletions => self.may_miss_completions(now.at),
+            Condition::MayRunElsewhere => may_run_elsewhere(self.env, self.tasks, slot_id, now),
+            Condition::MayMissCompletions => self.store.may_miss_completions(self.env, now.at),
             Condition::RejectedCompletion => {
-                self.records.has_rejected_completion(slot_id, spec.template, now.at)
+                self.store.has_rejected_completion(slot_id, spec.template, now.at)
             }
             Condition::Permitted => rollout.is_some_and(|r| r.permits(spec.template, slot_id.slot)),
             Condition::RollingBack => rollout.is_some_and(|r| r.state.is_rollback()),

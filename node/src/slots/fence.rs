@@ -2,7 +2,7 @@
 
 use membership::time::{Instant, Millis};
 
-use crate::node::Node;
+use crate::slots::Reconciler;
 use crate::slots::context::{ServicePass, SlotContext};
 use crate::slots::step::Step;
 use crate::spec::Partition;
@@ -34,12 +34,12 @@ pub(super) fn fence(cx: &SlotContext, minority: Minority) -> Vec<Step> {
     ))]
 }
 
-impl Node {
-    pub(super) fn fence(&mut self, pass: ServicePass) {
-        let Some(since) = self.view.minority_since() else { return };
+impl Reconciler<'_> {
+    pub(super) fn apply_fencing(&mut self, pass: ServicePass) {
+        let Some(since) = self.env.view.minority_since() else { return };
         let Some(slot_id) = self.tasks.slot_ids(pass.service.id).first().copied() else { return };
-        let (alive, all) = self.view.members().quorum();
-        let minority = Minority { since, had_majority: self.view.had_majority(), alive, all };
+        let (alive, all) = self.env.view.members().quorum();
+        let minority = Minority { since, had_majority: self.env.view.had_majority(), alive, all };
         self.decide(pass, slot_id, |_, cx| fence(cx, minority));
     }
 }

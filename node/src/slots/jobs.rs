@@ -23,17 +23,23 @@ use crate::desired::completions;
 use crate::desired::completions::{CompletionWriter, Completions, EndedTask, key};
 use crate::desired::job::Job;
 use crate::desired::services::Service;
+use crate::env::Env;
 use crate::io::{Effect, Notice};
-use crate::node::Node;
+use crate::peers::state::Peers;
+use crate::records::Records;
 use crate::records::queue::{Batch, Origin};
 use crate::slot::{Phase, Slot, SlotId, TaskState, TemplateId};
+use crate::slots::Reconciler;
 use crate::slots::context::{Condition, RECHECK_DELAY, ServicePass, SlotContext};
 use crate::slots::misplaced::stop_then_release;
+use crate::slots::once::completes_service_slot;
 use crate::slots::step::Step;
 use crate::slots::takeover::take_global;
 use crate::spec::{Mode, ServiceSpec};
+use crate::tasks::Tasks;
 use crate::tasks::edit::SlotEdit;
 use crate::tasks::own_slot::OwnSlot;
+use crate::view::View;
 use crate::view::to_placement::request;
 
 /// How long the claim on a completed slot is kept after the completion is recorded, so that the record reaches every
@@ -80,37 +86,17 @@ pub(super) fn review(
     refusal.map(|reason| stop_then_release(own, &reason.to_string())).unwrap_or_default()
 }
 
-impl Node {
-    /// The jobs and one-shot services with slots on this node for which a completion record is waiting for the disk.
-    /// Their tasks must not start until the record is applied.
-    pub(crate) fn jobs_with_pending_completions(&mut self, now: Now) -> BTreeSet<ServiceId> {
-        if !self.records.busy() {
-            return BTreeSet::new();
-        }
-        let owned: BTreeSet<ServiceId> =
-            self.tasks.slots().keys().map(|slot_id| slot_id.service).collect();
-        let ends = |id: &ServiceId| {
-            self.view.services().get(*id).is_some_and(Service::records_completions)
-        };
-        let jobs = owned.into_iter().filter(ends);
-        let pending: BTreeSet<ServiceId> = jobs
-            .filter(|id| self.records.has_pending(Kind::Completions, &completions::ids(*id)))
-            .collect();
-        for id in &pending {
-            self.agenda.at(*id, now.at + RECHECK_DELAY);
-        }
-        pending
-    }
-
+impl Reconciler<'_> {
     pub(super) fn reconcile_job(&mut self, pass: ServicePass) {
         let ServicePass { service, spec, now } = pass;
         let Some(job) = service.job.clone() else { return };
         self.record_completions(service, spec, Vec::new(), now);
         for slot_id in self.tasks.slot_ids(service.id) {
-            let refusal = misplaced(self.view.cluster(), &request(service.id, spec), self.me);
+            let refusal =
+                misplaced(self.env.view.cluster(), &request(service.id, spec), self.env.me);
             self.decide_own(pass, slot_id, |cx, own| review(cx, own, slot_id.slot, &job, refusal));
         }
-        self.remove_earlier_containers(service.id, spec.template);
+        remove_earlier_containers(self.tasks, service.id, spec.template);
         match spec.mode {
             Mode::ReplicatedJob => {
                 self.resolve_claim_conflicts(pass);
@@ -125,35 +111,16 @@ impl Node {
     /// Claims this node's slot of a global job, which runs on every eligible node that was a member when the job was
     /// executed.
     fn claim_global_job_slot(&mut self, pass: ServicePass, job: &Job) {
-        let slot_id = SlotId { service: pass.service.id, slot: Slot::Node(self.me) };
+        let slot_id = SlotId { service: pass.service.id, slot: Slot::Node(self.env.me) };
         if self.tasks.slots().contains_key(&slot_id) || !job.is_due(slot_id.slot) {
             return;
         }
         let admitted =
-            self.view.members().get(self.me).and_then(|member| member.admission.as_ref());
+            self.env.view.members().get(self.env.me).and_then(|member| member.admission.as_ref());
         if admitted.is_none_or(|admission| admission.since_ms > job.executed.0) {
             return;
         }
         self.decide(pass, slot_id, |_, cx| take_global(cx));
-    }
-
-    /// Returns the completion of a slot according to another node's claim, even if that node is gone.
-    pub(crate) fn claimed_completion(
-        &self,
-        slot_id: SlotId,
-        spec: &ServiceSpec,
-    ) -> Option<EndedTask> {
-        let ended = |task: &crate::slot::TaskStatus| {
-            let done = task.state == TaskState::Complete;
-            let is_final =
-                if spec.mode.is_job() { done } else { spec.restart.is_final(task.state) };
-            task.template == spec.template && is_final
-        };
-        let claims = self.view.claims().on(slot_id).iter();
-        claims
-            .filter(|(node, _)| *node != self.me)
-            .find(|(_, claim)| claim.phase == Phase::Complete && ended(&claim.task))
-            .map(|(node, claim)| EndedTask { node: *node, status: claim.task.clone() })
     }
 
     /// Records the completions on this node and those seen in other nodes' claims.
@@ -167,21 +134,24 @@ impl Node {
         let is_job = service.job.is_some();
         let local = self.tasks.slot_ids(service.id).into_iter().filter_map(|slot_id| {
             let outcome = self.tasks.slots().get(&slot_id)?.outcome.as_ref()?;
-            let counts = is_job || self.completes_service_slot(slot_id, outcome, spec, now);
+            let counts = is_job
+                || completes_service_slot(
+                    self.env, self.tasks, self.peers, slot_id, outcome, spec, now,
+                );
             (outcome.template == spec.template && counts)
-                .then(|| EndedTask { node: self.me, status: outcome.clone() })
+                .then(|| EndedTask { node: self.env.me, status: outcome.clone() })
         });
         ended.extend(local);
         ended.retain(|task| !service.ended().contains(task.status.slot));
         if ended.is_empty() {
             return;
         }
-        if self.records.busy() {
-            self.agenda.at(service.id, now.at + self.settings.pass_interval);
+        if self.store.busy() {
+            self.env.agenda.at(service.id, now.at + self.env.settings.pass_interval);
             return;
         }
-        let registers = self.view.registers();
-        let writer = CompletionWriter { node: self.me, run_id: self.run_id };
+        let registers = self.env.view.registers();
+        let writer = CompletionWriter { node: self.env.me, run_id: self.env.run_id };
         // A one-shot service has no executions, so it uses a single record for the template that ran last.
         let key_template = if is_job { spec.template } else { TemplateId::default() };
         let key = key(service.id, writer, key_template);
@@ -190,15 +160,15 @@ impl Node {
         ended.into_iter().for_each(|task| body.add(task));
         match wire::encode(&body) {
             Ok(bytes) => {
-                self.write_own_bytes(key, bytes, now);
+                self.store.write_own_bytes(self.env, self.peers, key, bytes, now);
                 if is_job {
                     let expired = Completions::obsolete_keys(
-                        self.view.registers(),
+                        self.env.view.registers(),
                         service.id,
-                        self.me,
+                        self.env.me,
                         spec.template,
                     );
-                    self.delete_records(expired, now);
+                    delete_records(self.env, self.peers, self.store, expired, now);
                 }
             }
             Err(error) => {
@@ -206,68 +176,109 @@ impl Node {
                     "the completed tasks of service {} on this node cannot be recorded: {error}; they may run again if this node is lost",
                     service.name()
                 );
-                self.out.push(Effect::Notice(Notice::Warning { text }));
+                self.env.out.push(Effect::Notice(Notice::Warning { text }));
             }
         }
         // Retry in case the disk write fails.
-        self.agenda.at(service.id, now.at + RECHECK_DELAY * 5);
+        self.env.agenda.at(service.id, now.at + RECHECK_DELAY * 5);
     }
+}
 
-    /// Removes the retained containers of earlier executions in slots that this node no longer owns.
-    fn remove_earlier_containers(&mut self, service: ServiceId, template: TemplateId) {
-        for slot_id in self.tasks.retained_slot_ids(service) {
-            let earlier =
-                self.tasks.retained().get(&slot_id).is_some_and(|kept| kept.template != template);
-            if earlier && !self.tasks.slots().contains_key(&slot_id) {
-                self.tasks.remove_retained(slot_id);
-            }
+/// The jobs and one-shot services with slots on this node for which a completion record is waiting for the disk.
+/// Their tasks must not start until the record is applied.
+pub(crate) fn jobs_with_pending_completions(
+    env: &mut Env,
+    tasks: &Tasks,
+    store: &Records,
+    now: Now,
+) -> BTreeSet<ServiceId> {
+    if !store.busy() {
+        return BTreeSet::new();
+    }
+    let owned: BTreeSet<ServiceId> = tasks.slots().keys().map(|slot_id| slot_id.service).collect();
+    let ends =
+        |id: &ServiceId| env.view.services().get(*id).is_some_and(Service::records_completions);
+    let jobs = owned.into_iter().filter(ends);
+    let pending: BTreeSet<ServiceId> =
+        jobs.filter(|id| store.has_pending(Kind::Completions, &completions::ids(*id))).collect();
+    for id in &pending {
+        env.agenda.at(*id, now.at + RECHECK_DELAY);
+    }
+    pending
+}
+
+/// Returns the completion of a slot according to another node's claim, even if that node is gone.
+pub(crate) fn claimed_completion(
+    env: &Env,
+    slot_id: SlotId,
+    spec: &ServiceSpec,
+) -> Option<EndedTask> {
+    let ended = |task: &crate::slot::TaskStatus| {
+        let done = task.state == TaskState::Complete;
+        let is_final = if spec.mode.is_job() { done } else { spec.restart.is_final(task.state) };
+        task.template == spec.template && is_final
+    };
+    let claims = env.view.claims().on(slot_id).iter();
+    claims
+        .filter(|(node, _)| *node != env.me)
+        .find(|(_, claim)| claim.phase == Phase::Complete && ended(&claim.task))
+        .map(|(node, claim)| EndedTask { node: *node, status: claim.task.clone() })
+}
+
+/// Removes the retained containers of earlier executions in slots that this node no longer owns.
+fn remove_earlier_containers(tasks: &mut Tasks, service: ServiceId, template: TemplateId) {
+    for slot_id in tasks.retained_slot_ids(service) {
+        let earlier = tasks.retained().get(&slot_id).is_some_and(|kept| kept.template != template);
+        if earlier && !tasks.slots().contains_key(&slot_id) {
+            tasks.remove_retained(slot_id);
         }
     }
+}
 
-    /// Deletes the completion records of old executions and removed services. Runs only while all members are alive and
-    /// have the same records, so that no edit that revives the service is still in transit. Only the member with the
-    /// lowest id does this, because each deletion makes the records differ again.
-    pub(crate) fn drop_old_completions(&mut self, now: Now) {
-        let busy = self.records.busy() || self.is_behind(now.at);
-        if self.view.is_shared() || self.peers.in_initial_sync() || busy {
+/// Deletes the completion records of old executions and removed services. Runs only while all members are alive and
+/// have the same records, so that no edit that revives the service is still in transit. Only the member with the
+/// lowest id does this, because each deletion makes the records differ again.
+pub(crate) fn drop_old_completions(env: &Env, peers: &Peers, store: &mut Records, now: Now) {
+    let busy = store.busy() || store.is_behind(now.at);
+    if env.view.is_shared() || peers.in_initial_sync() || busy {
+        return;
+    }
+    let own_root = env.view.registers().root();
+    for (id, member) in env.view.members().iter().filter(|(_, k)| k.is_member()) {
+        let reached = matches!(member.state, MemberState::Alive | MemberState::Draining);
+        let agrees = reached && member.health.as_ref().is_some_and(|h| h.root == own_root);
+        if id != env.me && (id < env.me || !agrees) {
             return;
         }
-        let own_root = self.view.registers().root();
-        for (id, member) in self.view.members().iter().filter(|(_, k)| k.is_member()) {
-            let reached = matches!(member.state, MemberState::Alive | MemberState::Draining);
-            let agrees = reached && member.health.as_ref().is_some_and(|h| h.root == own_root);
-            if id != self.me && (id < self.me || !agrees) {
-                return;
-            }
-        }
-        let written = self.view.registers().live(Kind::Completions);
-        let old: Vec<Key> = written
-            .filter_map(|(_, record)| Some((record.key, Completions::read(record)?)))
-            .filter(|(_, body)| self.is_completion_obsolete(body))
-            .map(|(key, _)| key)
-            .take(MAX_DROP_BATCH)
-            .collect();
-        self.delete_records(old, now);
     }
+    let written = env.view.registers().live(Kind::Completions);
+    let old: Vec<Key> = written
+        .filter_map(|(_, record)| Some((record.key, Completions::read(record)?)))
+        .filter(|(_, body)| is_completion_obsolete(&env.view, body))
+        .map(|(key, _)| key)
+        .take(MAX_DROP_BATCH)
+        .collect();
+    delete_records(env, peers, store, old, now);
+}
 
-    fn delete_records(&mut self, keys: Vec<Key>, now: Now) {
-        let drafts =
-            keys.into_iter().filter_map(|key| self.draft(key.kind, key.id, None, now).ok()?);
-        let records: Vec<_> = drafts.collect();
-        if !records.is_empty() {
-            self.records.push(Batch { records, origin: Origin::Own });
-        }
+fn delete_records(env: &Env, peers: &Peers, store: &mut Records, keys: Vec<Key>, now: Now) {
+    let drafts = keys
+        .into_iter()
+        .filter_map(|key| store.draft(env, peers, key.kind, key.id, None, now).ok()?);
+    let records: Vec<_> = drafts.collect();
+    if !records.is_empty() {
+        store.push(Batch { records, origin: Origin::Own });
     }
+}
 
-    fn is_completion_obsolete(&self, body: &Completions) -> bool {
-        if let Some(service) = self.view.services().get(body.service) {
-            return service.spec.as_ref().is_ok_and(|spec| match spec.mode.is_job() {
-                true => body.is_obsolete(spec.template),
-                false => body.template != spec.template,
-            });
-        }
-        // If the register is empty, the service record may not have arrived yet.
-        let key = Key { kind: Kind::Service, id: body.service.0 };
-        self.view.registers().get(&key).is_some_and(membership::record::Record::is_tombstone)
+fn is_completion_obsolete(view: &View, body: &Completions) -> bool {
+    if let Some(service) = view.services().get(body.service) {
+        return service.spec.as_ref().is_ok_and(|spec| match spec.mode.is_job() {
+            true => body.is_obsolete(spec.template),
+            false => body.template != spec.template,
+        });
     }
+    // If the register is empty, the service record may not have arrived yet.
+    let key = Key { kind: Kind::Service, id: body.service.0 };
+    view.registers().get(&key).is_some_and(membership::record::Record::is_tombstone)
 }

@@ -7,8 +7,10 @@
 use membership::id::ServiceId;
 use membership::time::{Millis, Now};
 
-use crate::node::Node;
+use crate::env::Env;
+use crate::records::Records;
 use crate::slot::{Claim, Phase, Slot, SlotId, TaskState, TaskStatus};
+use crate::tasks::Tasks;
 use crate::tasks::own_slot::LingeringClaim;
 use crate::view::occupancy::is_desired;
 
@@ -35,54 +37,59 @@ pub(super) fn linger(claim: Claim, alone: bool, now: Now) -> Option<LingeringCla
     Some(LingeringClaim { claim, until: now.at + MAX_LINGER })
 }
 
-impl Node {
-    /// Releases a slot that no node should run, leaving a lingering claim.
-    pub(super) fn release_removed_slot(
-        &mut self,
-        slot_id: SlotId,
-        now: Now,
-        reason: &str,
-        grace: Millis,
-    ) {
-        let claim = self.tasks.slots().get(&slot_id).and_then(|own| own.claim(slot_id.slot));
-        self.tasks.release(slot_id, now, reason, grace);
-        let alone = self.view.members().other_live(self.me).next().is_none();
-        if let Some(lingering) = claim.and_then(|claim| linger(claim, alone, now)) {
-            self.tasks.set_lingering(slot_id, Some(lingering));
-            self.agenda.at(slot_id.service, now.at + CHECK_INTERVAL);
-        }
+/// Releases a slot that no node should run, leaving a lingering claim.
+pub(super) fn release_removed_slot(
+    env: &mut Env,
+    tasks: &mut Tasks,
+    slot_id: SlotId,
+    now: Now,
+    reason: &str,
+    grace: Millis,
+) {
+    let claim = tasks.slots().get(&slot_id).and_then(|own| own.claim(slot_id.slot));
+    tasks.release(slot_id, now, reason, grace);
+    let alone = env.view.members().other_live(env.me).next().is_none();
+    if let Some(lingering) = claim.and_then(|claim| linger(claim, alone, now)) {
+        tasks.set_lingering(slot_id, Some(lingering));
+        env.agenda.at(slot_id.service, now.at + CHECK_INTERVAL);
     }
+}
 
-    /// Drops lingering claims once the other nodes have the record, the slot is desired again, or the time limit has
-    /// passed.
-    pub(crate) fn expire_lingering_claims(&mut self, id: ServiceId, now: Now) {
-        let slot_ids = self.tasks.lingering_slots(id);
-        if slot_ids.is_empty() {
-            return;
-        }
-        let spec = self.view.services().get(id).and_then(|service| service.active());
-        let desired: Vec<bool> = slot_ids
-            .iter()
-            .map(|slot_id| spec.is_some_and(|spec| is_desired(spec, slot_id.slot)))
-            .collect();
-        let replicated = !self.records.busy() && self.all_have_the_same_records();
-        for (slot_id, desired) in slot_ids.into_iter().zip(desired) {
-            let expired = |lingering: &LingeringClaim| lingering.until <= now.at;
-            if replicated || desired || self.tasks.lingering().get(&slot_id).is_some_and(expired) {
-                self.tasks.set_lingering(slot_id, None);
-            } else {
-                self.agenda.at(id, now.at + CHECK_INTERVAL);
-            }
+/// Drops lingering claims once the other nodes have the record, the slot is desired again, or the time limit has
+/// passed.
+pub(crate) fn expire_lingering_claims(
+    env: &mut Env,
+    tasks: &mut Tasks,
+    store: &Records,
+    id: ServiceId,
+    now: Now,
+) {
+    let slot_ids = tasks.lingering_slots(id);
+    if slot_ids.is_empty() {
+        return;
+    }
+    let spec = env.view.services().get(id).and_then(|service| service.active());
+    let desired: Vec<bool> = slot_ids
+        .iter()
+        .map(|slot_id| spec.is_some_and(|spec| is_desired(spec, slot_id.slot)))
+        .collect();
+    let replicated = !store.busy() && all_have_the_same_records(env);
+    for (slot_id, desired) in slot_ids.into_iter().zip(desired) {
+        let expired = |lingering: &LingeringClaim| lingering.until <= now.at;
+        if replicated || desired || tasks.lingering().get(&slot_id).is_some_and(expired) {
+            tasks.set_lingering(slot_id, None);
+        } else {
+            env.agenda.at(id, now.at + CHECK_INTERVAL);
         }
     }
+}
 
-    /// Whether every live member reports the same root digest as this node.
-    fn all_have_the_same_records(&self) -> bool {
-        let own_root = self.view.registers().root();
-        let mut others = self.view.members().other_live(self.me);
-        others.all(|id| {
-            let health = self.view.members().get(id).and_then(|member| member.health.as_ref());
-            health.is_some_and(|health| health.root == own_root)
-        })
-    }
+/// Whether every live member reports the same root digest as this node.
+fn all_have_the_same_records(env: &Env) -> bool {
+    let own_root = env.view.registers().root();
+    let mut others = env.view.members().other_live(env.me);
+    others.all(|id| {
+        let health = env.view.members().get(id).and_then(|member| member.health.as_ref());
+        health.is_some_and(|health| health.root == own_root)
+    })
 }

@@ -12,11 +12,13 @@ use membership::time::Instant;
 use placement::{Refusal, misplaced, plan_orphans};
 
 use crate::desired::services::Service;
-use crate::node::Node;
+use crate::env::Env;
 use crate::slot::{Slot, SlotId};
 use crate::slots::companions::depart;
 use crate::slots::context::{RECHECK_DELAY, ServicePass, SlotContext};
+use crate::slots::reconcile::others_could_run;
 use crate::slots::step::Step;
+use crate::slots::{Reconciler, Slots};
 use crate::spec::{Mode, ServiceSpec};
 use crate::tasks::own_slot::{NO_HOST, OwnSlot};
 use crate::view::View;
@@ -72,12 +74,32 @@ pub(super) fn release_unplaceable(
     }
 }
 
-impl Node {
+impl Slots {
+    /// Whether this node is excluded only by service updates made after its labels were set.
+    fn is_exempt_from_constraints(&mut self, env: &Env, service: &Service) -> bool {
+        let Some(member) = env.view.members().get(env.me) else { return false };
+        let labelled = member.settings.stamp;
+        if self.exempt.get(&service.id) == Some(&labelled) {
+            return true;
+        }
+        let allowed = |spec: &ServiceSpec| {
+            misplaced(env.view.cluster(), &request(service.id, spec), env.me).is_none()
+        };
+        let before = service.previous().and_then(|spec| ServiceSpec::parse(&spec).ok());
+        let exempt = labelled < service.stamp && before.as_ref().is_some_and(allowed);
+        if exempt {
+            self.exempt.insert(service.id, labelled);
+        }
+        exempt
+    }
+}
+
+impl Reconciler<'_> {
     pub(super) fn release_misplaced(&mut self, pass: ServicePass) {
         let ServicePass { service, spec, now } = pass;
-        let Some(occupancy) = self.view.occupancy(service.id) else { return };
+        let Some(occupancy) = self.env.view.occupancy(service.id) else { return };
         let request = occupancy.desired.request.clone();
-        let Some(refusal) = misplaced(self.view.cluster(), &request, self.me) else {
+        let Some(refusal) = misplaced(self.env.view.cluster(), &request, self.env.me) else {
             if self.slots.exempt.remove(&service.id).is_some() {
                 for slot_id in self.tasks.slot_ids(service.id) {
                     self.apply_step(Step::Remark(NO_HOST, false), pass, slot_id);
@@ -99,69 +121,28 @@ impl Node {
             return;
         }
         // Wait for all members' claims before concluding that none can take the slots.
-        let unheard = self.view.members().unheard(self.me, now.at).next().is_some();
+        let unheard = self.env.view.members().unheard(self.env.me, now.at).next().is_some();
         if matches!(refusal, Refusal::Closed(_)) || self.peers.in_initial_sync() || unheard {
             return;
         }
         let open: Vec<OpenSlot> = occupancy.open().collect();
-        let is_own = |open: &&OpenSlot| open.replaces == Some(self.me);
+        let is_own = |open: &&OpenSlot| open.replaces == Some(self.env.me);
         if !open.iter().any(|open| is_own(&open)) {
             return;
         }
         let slots: Vec<u32> = open.iter().map(|open| open.index).collect();
-        let plan = plan_orphans(self.view.cluster(), &request, occupancy.roster(), &slots);
+        let plan = plan_orphans(self.env.view.cluster(), &request, occupancy.roster(), &slots);
         let stuck =
             open.iter().filter(is_own).filter(|open| plan.pending.contains_key(&open.index));
         let stuck: Vec<OpenSlot> = stuck.copied().collect();
         for open in stuck {
-            let due = open.since + self.settings.takeover_delay * LABEL_GRACE_DELAYS;
+            let due = open.since + self.env.settings.takeover_delay * LABEL_GRACE_DELAYS;
             let slot_id = SlotId { service: service.id, slot: Slot::Index(open.index) };
-            let exempt = now.at >= due && self.is_exempt_from_constraints(service);
+            let exempt = now.at >= due && self.slots.is_exempt_from_constraints(self.env, service);
             self.decide(pass, slot_id, |_, cx| {
                 vec![release_unplaceable(cx, &refusal, due, exempt)]
             });
         }
-    }
-
-    /// Whether this node is excluded only by service updates made after its labels were set.
-    fn is_exempt_from_constraints(&mut self, service: &Service) -> bool {
-        let Some(member) = self.view.members().get(self.me) else { return false };
-        let labelled = member.settings.stamp;
-        if self.slots.exempt.get(&service.id) == Some(&labelled) {
-            return true;
-        }
-        let allowed = |spec: &ServiceSpec| {
-            misplaced(self.view.cluster(), &request(service.id, spec), self.me).is_none()
-        };
-        let before = service.previous().and_then(|spec| ServiceSpec::parse(&spec).ok());
-        let exempt = labelled < service.stamp && before.as_ref().is_some_and(allowed);
-        if exempt {
-            self.slots.exempt.insert(service.id, labelled);
-        }
-        exempt
-    }
-
-    /// Returns a warning for an update whose constraints no node satisfies.
-    pub(crate) fn unsatisfiable_constraints_warning(
-        &self,
-        id: ServiceId,
-        old: Option<&ServiceSpec>,
-        new: &ServiceSpec,
-    ) -> Option<String> {
-        let constraints_changed = old.is_some_and(|old| old.constraints != new.constraints);
-        let is_replicated =
-            new.replication.is_some() || old.is_some_and(|old| old.replication.is_some());
-        if !constraints_changed || new.mode != Mode::Replicated || new.runs_once() || is_replicated
-        {
-            return None;
-        }
-        let (cluster, request) = (self.view.cluster(), request(id, new));
-        let fits = |id| {
-            let refusal = misplaced(cluster, &request, id);
-            refusal.is_none_or(|refusal| matches!(refusal, Refusal::Closed(_)))
-        };
-        (!cluster.hosts().any(|host| fits(host.id)))
-            .then(|| "no node satisfies the constraints: running tasks stay where they are, and no new tasks are started".to_owned())
     }
 
     /// Moves misplaced slots with replicated volumes. The task must stop before its successor starts, since both write
@@ -169,12 +150,12 @@ impl Node {
     /// none can.
     fn release_misplaced_stateful(&mut self, pass: ServicePass, refusal: &Refusal) {
         let ServicePass { service, spec, now } = pass;
-        let Some(occupancy) = self.view.occupancy(service.id) else { return };
+        let Some(occupancy) = self.env.view.occupancy(service.id) else { return };
         let request = occupancy.desired.request.clone();
-        let cluster = self.view.cluster();
-        let fits = |id| id != self.me && misplaced(cluster, &request, id).is_none();
+        let cluster = self.env.view.cluster();
+        let fits = |id| id != self.env.me && misplaced(cluster, &request, id).is_none();
         // A host that is down may come back; a host that has left will not.
-        let belongs = |id| self.view.members().get(id).is_some_and(|member| member.is_member());
+        let belongs = |id| self.env.view.members().get(id).is_some_and(|member| member.is_member());
         let some_fit = cluster.hosts().any(|host| fits(host.id) && belongs(host.id));
         let copies = spec.replication.as_ref().is_some_and(|replication| replication.copies > 0);
         let waits = matches!(refusal, Refusal::Closed(_)) || copies && some_fit;
@@ -187,8 +168,8 @@ impl Node {
                 }
                 continue;
             }
-            let stays = waits && !self.others_could_run(slot_id, spec);
-            let stays = stays || !self.prepare_move(slot_id, now);
+            let stays = waits && !others_could_run(self.env, slot_id, spec);
+            let stays = stays || !self.volumes.prepare_move(self.env, self.tasks, slot_id, now);
             let is_shared = service.group_of(slot_id.slot).is_some_and(|group| group.is_shared);
             self.decide_own(pass, slot_id, |_, own| match stays {
                 true => vec![Step::RecheckAt(now.at + RECHECK_DELAY * 5)],
@@ -197,4 +178,26 @@ impl Node {
             });
         }
     }
+}
+
+/// Returns a warning for an update whose constraints no node satisfies.
+pub(crate) fn unsatisfiable_constraints_warning(
+    view: &View,
+    id: ServiceId,
+    old: Option<&ServiceSpec>,
+    new: &ServiceSpec,
+) -> Option<String> {
+    let constraints_changed = old.is_some_and(|old| old.constraints != new.constraints);
+    let is_replicated =
+        new.replication.is_some() || old.is_some_and(|old| old.replication.is_some());
+    if !constraints_changed || new.mode != Mode::Replicated || new.runs_once() || is_replicated {
+        return None;
+    }
+    let (cluster, request) = (view.cluster(), request(id, new));
+    let fits = |id| {
+        let refusal = misplaced(cluster, &request, id);
+        refusal.is_none_or(|refusal| matches!(refusal, Refusal::Closed(_)))
+    };
+    (!cluster.hosts().any(|host| fits(host.id)))
+        .then(|| "no node satisfies the constraints: running tasks stay where they are, and no new tasks are started".to_owned())
 }

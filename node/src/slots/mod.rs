@@ -10,16 +10,16 @@ mod companions;
 mod conflicts;
 mod context;
 mod fence;
-mod jobs;
+pub(crate) mod jobs;
 mod lingering;
 pub(crate) mod misplaced;
 mod once;
 mod rebalance;
-mod reconcile;
+pub(crate) mod reconcile;
 mod replace;
 mod rollout;
 mod step;
-mod takeover;
+pub(crate) mod takeover;
 #[cfg(test)]
 mod tests;
 
@@ -29,8 +29,14 @@ use membership::clock::Stamp;
 use membership::id::ServiceId;
 use membership::time::Instant;
 
+use crate::env::Env;
+use crate::network::networking::Networking;
+use crate::peers::state::Peers;
+use crate::records::Records;
 use crate::slot::SlotId;
 use crate::slots::backoff::TakeoverBackoff;
+use crate::tasks::Tasks;
+use crate::volumes::{VolumeReconciler, Volumes};
 
 /// State kept between passes. Losing it only costs time.
 #[derive(Debug, Default)]
@@ -54,5 +60,28 @@ impl Slots {
     /// The slots that failed here and are left to other nodes for a while.
     pub(crate) fn backed_off(&self, at: Instant) -> BTreeSet<SlotId> {
         self.takeovers.backed_off(at)
+    }
+}
+
+/// The slot state with the lower components that a reconciliation pass reads and drives.
+pub(crate) struct Reconciler<'a> {
+    pub env: &'a mut Env,
+    pub tasks: &'a mut Tasks,
+    pub peers: &'a Peers,
+    pub store: &'a mut Records,
+    pub networking: &'a Networking,
+    pub volumes: &'a mut Volumes,
+    pub slots: &'a mut Slots,
+}
+
+impl Reconciler<'_> {
+    fn volume_reconciler(&mut self) -> VolumeReconciler<'_> {
+        VolumeReconciler {
+            env: self.env,
+            tasks: self.tasks,
+            peers: self.peers,
+            store: self.store,
+            volumes: self.volumes,
+        }
     }
 }

@@ -8,11 +8,16 @@
 
 use membership::time::Now;
 
-use crate::node::Node;
+use crate::env::Env;
+use crate::peers::state::Peers;
 use crate::slot::{Slot, SlotId, TaskStatus};
+use crate::slots::Reconciler;
+use crate::slots::conflicts::better_claim;
 use crate::slots::context::{Condition, ServicePass, SlotContext};
+use crate::slots::reconcile::may_run_elsewhere;
 use crate::slots::step::Step;
 use crate::spec::{MAX_JOB_SLOTS, ServiceSpec};
+use crate::tasks::Tasks;
 use crate::tasks::own_slot::OwnSlot;
 
 /// Handles a slot whose current template is recorded as completed. A local task of an earlier template must not be
@@ -29,7 +34,7 @@ pub(super) fn release_completed(cx: &SlotContext, own: &OwnSlot) -> Vec<Step> {
     }
 }
 
-impl Node {
+impl Reconciler<'_> {
     /// Records local completions and releases slots that have completed elsewhere.
     pub(super) fn review_completions(&mut self, pass: ServicePass) {
         let ServicePass { service, spec, now } = pass;
@@ -43,21 +48,23 @@ impl Node {
             }
         }
     }
+}
 
-    /// Whether the exit of a local task completes its slot. It does not if another node has a better claim: a task
-    /// found exited after a power loss may have been taken over since.
-    pub(crate) fn completes_service_slot(
-        &self,
-        slot_id: SlotId,
-        outcome: &TaskStatus,
-        spec: &ServiceSpec,
-        now: Now,
-    ) -> bool {
-        let fits = !matches!(slot_id.slot, Slot::Index(index) if u64::from(index) >= MAX_JOB_SLOTS);
-        spec.restart.is_final(outcome.state)
-            && fits
-            && !self.peers.in_initial_sync()
-            && !self.may_run_elsewhere(slot_id, now)
-            && self.better_claim(slot_id).is_none()
-    }
+/// Whether the exit of a local task completes its slot. It does not if another node has a better claim: a task
+/// found exited after a power loss may have been taken over since.
+pub(crate) fn completes_service_slot(
+    env: &Env,
+    tasks: &Tasks,
+    peers: &Peers,
+    slot_id: SlotId,
+    outcome: &TaskStatus,
+    spec: &ServiceSpec,
+    now: Now,
+) -> bool {
+    let fits = !matches!(slot_id.slot, Slot::Index(index) if u64::from(index) >= MAX_JOB_SLOTS);
+    spec.restart.is_final(outcome.state)
+        && fits
+        && !peers.in_initial_sync()
+        && !may_run_elsewhere(env, tasks, slot_id, now)
+        && better_claim(env, tasks, slot_id).is_none()
 }

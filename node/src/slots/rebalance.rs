@@ -14,12 +14,14 @@ use membership::member::MemberState;
 use membership::time::{Instant, Millis, Now};
 use placement::{Holder, next_pull, plan};
 
-use crate::node::Node;
 use crate::slot::{Slot, SlotId};
+use crate::slots::companions::has_companions_here;
 use crate::slots::context::Condition::StopUndecided;
 use crate::slots::context::{ServicePass, SlotContext};
 use crate::slots::misplaced::stop_then_release;
 use crate::slots::step::Step;
+use crate::slots::takeover::{has_dependencies, replacements_in_progress};
+use crate::slots::{Reconciler, Slots};
 use crate::spec::Mode;
 use crate::tasks::edit::SlotEdit;
 use crate::tasks::own_slot::OwnSlot;
@@ -63,10 +65,27 @@ pub(super) fn is_due(
     })
 }
 
-impl Node {
+impl Slots {
+    fn holders(&self, id: ServiceId, occupancy: &Occupancy, now: Now) -> BTreeMap<u32, Holder> {
+        let holders = occupancy.best_holders().filter_map(|(slot, node)| {
+            let Slot::Index(index) = slot else { return None };
+            if occupancy.is_finished(index) {
+                return None;
+            }
+            // Leave a slot that failed on this node where it is; another slot may move instead.
+            let slot_id = SlotId { service: id, slot };
+            let settled = self.takeovers.failures_before(slot_id, now.at).is_none();
+            Some((index, Holder { node, settled }))
+        });
+        holders.collect()
+    }
+}
+
+impl Reconciler<'_> {
     pub(super) fn release_handed_over(&mut self, pass: ServicePass) {
         for slot_id in self.tasks.slot_ids(pass.service.id) {
-            let has_companions = self.has_companions_here(pass.service, slot_id);
+            let has_companions =
+                has_companions_here(&self.env.view, self.tasks, pass.service, slot_id);
             self.decide_own(pass, slot_id, |cx, own| match hand_over(own) {
                 steps if has_companions && matches!(steps[..], [Step::Release(_)]) => {
                     vec![cx.recheck_soon()]
@@ -78,21 +97,22 @@ impl Node {
 
     pub(crate) fn rebalance(&mut self, now: Now) {
         // Nothing has changed since the last check found nothing to do.
-        if self.slots.balanced_at == Some(self.view.version())
+        if self.slots.balanced_at == Some(self.env.view.version())
             && !self.slots.takeovers.has_failures()
         {
             return;
         }
-        let quiet =
-            now.at.since(self.view.member_state_changed_at()) >= self.settings.rebalance_after;
+        let quiet = now.at.since(self.env.view.member_state_changed_at())
+            >= self.env.settings.rebalance_after;
         // Ignore members that are down: their last report, often "in initial sync", never changes.
         let all_stable = self
+            .env
             .view
             .members()
             .iter()
             .filter(|(_, k)| k.state.holds_claims())
             .all(|(_, k)| k.state != MemberState::Unstable && !k.in_initial_sync());
-        let below_limit = self.replacements_in_progress() < MAX_CONCURRENT_MOVES;
+        let below_limit = replacements_in_progress(self.tasks) < MAX_CONCURRENT_MOVES;
         if !quiet
             || !all_stable
             || !below_limit
@@ -103,21 +123,25 @@ impl Node {
         }
         let mut pending = self.hand_over_next(now);
         // The target of the next move may need a standby copy first.
-        let spreading = self.view.next_spreading_move(self.me);
-        self.agenda.mark_dirty(spreading.map(|(slot_id, _)| slot_id.service));
-        let ids: Vec<ServiceId> = self.view.services().ids().collect();
+        let spreading = self.env.view.next_spreading_move(self.env.me);
+        self.env.agenda.mark_dirty(spreading.map(|(slot_id, _)| slot_id.service));
+        let ids: Vec<ServiceId> = self.env.view.services().ids().collect();
         for id in ids {
-            let Some(occupancy) = self.view.occupancy(id) else { continue };
+            let Some(occupancy) = self.env.view.occupancy(id) else { continue };
             let desired = &occupancy.desired;
             let moves = desired.mode == Mode::Replicated && desired.movable && !desired.stop_first;
             if !moves || desired.rolling || !occupancy.is_converged() {
                 continue;
             }
-            let holders = self.holders(id, occupancy, now);
-            let next = placement::pull(self.view.cluster(), &desired.request, &holders, self.me);
-            let Some(next) = next.filter(|_| self.has_dependencies(id)) else { continue };
+            let holders = self.slots.holders(id, occupancy, now);
+            let next =
+                placement::pull(self.env.view.cluster(), &desired.request, &holders, self.env.me);
+            let Some(next) = next.filter(|_| has_dependencies(&self.env.view, self.peers, id))
+            else {
+                continue;
+            };
             let slot_id = SlotId { service: id, slot: Slot::Index(next.slot) };
-            if let Some(service) = self.view.services().get(id).cloned()
+            if let Some(service) = self.env.view.services().get(id).cloned()
                 && let Some(spec) = service.active()
                 && self.decide(ServicePass { service: &service, spec, now }, slot_id, |_, cx| {
                     pull(cx, next.from)
@@ -129,7 +153,7 @@ impl Node {
             pending = true;
         }
         if !pending {
-            self.slots.balanced_at = Some(self.view.version());
+            self.slots.balanced_at = Some(self.env.view.version());
         }
     }
 
@@ -137,12 +161,12 @@ impl Node {
     /// pending.
     fn hand_over_next(&mut self, now: Now) -> bool {
         // Without a majority, the target might not be allowed to start it.
-        if !self.view.members().has_majority() {
+        if !self.env.view.members().has_majority() {
             return false;
         }
         let mut before = 0;
-        for id in Vec::from_iter(self.view.services().ids()) {
-            let Some(occupancy) = self.view.occupancy(id) else { continue };
+        for id in Vec::from_iter(self.env.view.services().ids()) {
+            let Some(occupancy) = self.env.view.occupancy(id) else { continue };
             let desired = &occupancy.desired;
             // Companions have no volume of their own to place: they move with their owner.
             if desired.request.volume.is_none() || !desired.movable || desired.rolling {
@@ -153,10 +177,10 @@ impl Node {
                 before += 1;
                 continue;
             }
-            let mut holders = self.holders(id, occupancy, now);
-            let next = next_pull(self.view.cluster(), &desired.request, &holders);
+            let mut holders = self.slots.holders(id, occupancy, now);
+            let next = next_pull(self.env.view.cluster(), &desired.request, &holders);
             let Some((to, pull)) = next else { continue };
-            if pull.from != self.me {
+            if pull.from != self.env.me {
                 before += 1;
                 continue;
             }
@@ -166,14 +190,14 @@ impl Node {
                 _ => now.at,
             };
             self.slots.next_handover = Some((slot_id, since));
-            let quiet = self.settings.rebalance_after;
+            let quiet = self.env.settings.rebalance_after;
             let own = self.tasks.slots().get(&slot_id);
             if !own.is_some_and(|own| is_due(own, since, before, quiet, now.at)) {
                 return true;
             }
             // Check that the released slot would go to the target rather than come back here.
-            let mut cluster = self.view.cluster_for_planning(id);
-            cluster.remove_load(self.me, &desired.request);
+            let mut cluster = self.env.view.cluster_for_planning(id);
+            cluster.remove_load(self.env.me, &desired.request);
             holders.remove(&pull.slot);
             let planned = plan(&cluster, &desired.request, &holders, &[pull.slot]);
             let first_candidate =
@@ -181,29 +205,15 @@ impl Node {
             if first_candidate != Some(&to) {
                 continue;
             }
-            if !self.prepare_move(slot_id, now) {
+            if !self.volumes.prepare_move(self.env, self.tasks, slot_id, now) {
                 return true;
             }
             self.tasks.edit(slot_id, SlotEdit::HandOver);
             self.slots.next_handover = None;
-            self.agenda.mark_dirty([id]);
+            self.env.agenda.mark_dirty([id]);
             return true;
         }
         self.slots.next_handover = None;
         false
-    }
-
-    fn holders(&self, id: ServiceId, occupancy: &Occupancy, now: Now) -> BTreeMap<u32, Holder> {
-        let holders = occupancy.best_holders().filter_map(|(slot, node)| {
-            let Slot::Index(index) = slot else { return None };
-            if occupancy.is_finished(index) {
-                return None;
-            }
-            // Leave a slot that failed on this node where it is; another slot may move instead.
-            let slot_id = SlotId { service: id, slot };
-            let settled = self.slots.takeovers.failures_before(slot_id, now.at).is_none();
-            Some((index, Holder { node, settled }))
-        });
-        holders.collect()
     }
 }

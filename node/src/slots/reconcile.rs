@@ -10,43 +10,65 @@ use membership::id::ServiceId;
 use membership::time::{Millis, Now};
 use placement::{misplaced, plan};
 
-use crate::node::Node;
+use crate::env::Env;
 use crate::slot::{Slot, SlotId};
 use crate::slots::attempt::{attempt, reopen};
+use crate::slots::companions::gate_companions;
 use crate::slots::context::ServicePass;
+use crate::slots::lingering::{expire_lingering_claims, release_removed_slot};
 use crate::slots::misplaced::release_misplaced_global;
 use crate::slots::replace::replace;
 use crate::slots::step::Step;
 use crate::slots::takeover::take_global;
+use crate::slots::{Reconciler, Slots};
 use crate::spec::{Mode, ServiceSpec};
+use crate::tasks::Tasks;
+use crate::view::View;
 use crate::view::occupancy::is_desired;
 use crate::view::to_placement::request;
 
-impl Node {
+impl Slots {
+    fn forget(&mut self, env: &mut Env, tasks: &mut Tasks, id: ServiceId) {
+        self.takeovers.forget_service(id);
+        self.rollouts.remove(&id);
+        self.exempt.remove(&id);
+        env.view.forget_claims(id);
+        env.agenda.forget(id);
+        tasks.forget_history(id);
+    }
+}
+
+impl Reconciler<'_> {
     /// Reconciles a service. Returns the reason if it must be rolled back, which the caller does as a command.
     pub(crate) fn reconcile(&mut self, id: ServiceId, now: Now) -> Option<String> {
         // An exited task may have been the last writer of a volume, even if its service is gone.
         self.volumes.note_change();
-        let Some(service) = self.view.services().get(id).cloned() else {
-            self.release_removed_service(id, now, "its service was removed");
-            self.forget(id);
-            self.expire_lingering_claims(id, now);
+        let Some(service) = self.env.view.services().get(id).cloned() else {
+            release_removed_service(self.env, self.tasks, id, now, "its service was removed");
+            self.slots.forget(self.env, self.tasks, id);
+            expire_lingering_claims(self.env, self.tasks, self.store, id, now);
             return None;
         };
         if service.shadowed_by.is_some() {
-            self.release_removed_service(id, now, "an older service has its name");
-            self.expire_lingering_claims(id, now);
+            release_removed_service(self.env, self.tasks, id, now, "an older service has its name");
+            expire_lingering_claims(self.env, self.tasks, self.store, id, now);
             return None;
         }
-        if self.view.is_removed_member(self.me) {
-            self.release_all(id, now, "this node was removed from the cluster");
+        if self.env.view.is_removed_member(self.env.me) {
+            release_all(
+                &self.env.view,
+                self.tasks,
+                id,
+                now,
+                "this node was removed from the cluster",
+            );
             return None;
         }
         // An unreadable spec was probably written by a newer shoal. Leave the running tasks alone.
         let spec = service.spec.clone().ok()?;
-        self.expire_lingering_claims(id, now);
+        expire_lingering_claims(self.env, self.tasks, self.store, id, now);
         let pass = ServicePass { service: &service, spec: &spec, now };
-        self.fence(pass);
+        self.apply_fencing(pass);
         match spec.mode {
             Mode::Replicated => self.reconcile_replicated(pass),
             Mode::Global => self.reconcile_global(pass),
@@ -55,56 +77,22 @@ impl Node {
         for slot_id in self.tasks.slot_ids(id) {
             self.ensure_running(pass, slot_id);
         }
-        self.gate_companions(pass);
+        gate_companions(self.env, self.tasks, self.volumes, pass);
         if !service.is_companion() {
-            self.reconcile_volumes(&service, &spec, now);
+            self.volume_reconciler().reconcile_volumes(&service, &spec, now);
         }
-        self.refresh_files(&service, &spec, now);
+        self.tasks.refresh_files(self.env, &service, &spec, now);
         // Job tasks are never rolled out: a change starts a new execution.
         if spec.mode.is_job() { None } else { self.coordinate_rollout(&service, &spec, now) }
-    }
-
-    /// Releases all slots of a service that no node should run.
-    fn release_removed_service(&mut self, id: ServiceId, now: Now, reason: &str) {
-        let grace = self.grace(id);
-        for slot_id in self.tasks.slot_ids(id) {
-            self.release_removed_slot(slot_id, now, reason, grace);
-        }
-        self.release_all(id, now, reason);
-    }
-
-    pub(super) fn release_all(&mut self, id: ServiceId, now: Now, reason: &str) {
-        let grace = self.grace(id);
-        for slot_id in self.tasks.slot_ids(id) {
-            self.tasks.release(slot_id, now, reason, grace);
-        }
-        for slot_id in self.tasks.retained_slot_ids(id) {
-            self.tasks.remove_retained(slot_id);
-        }
-    }
-
-    fn forget(&mut self, id: ServiceId) {
-        self.slots.takeovers.forget_service(id);
-        self.slots.rollouts.remove(&id);
-        self.slots.exempt.remove(&id);
-        self.view.forget_claims(id);
-        self.agenda.forget(id);
-        self.tasks.forget_history(id);
-    }
-
-    fn grace(&self, id: ServiceId) -> Millis {
-        self.view
-            .services()
-            .get(id)
-            .and_then(|s| s.spec.as_ref().ok())
-            .map_or(Millis(10_000), |spec| spec.stop_grace)
     }
 
     fn reconcile_replicated(&mut self, pass: ServicePass) {
         let ServicePass { service, spec, now } = pass;
         for slot_id in self.tasks.slot_ids(service.id) {
             if !is_desired(spec, slot_id.slot) {
-                self.release_removed_slot(
+                release_removed_slot(
+                    self.env,
+                    self.tasks,
                     slot_id,
                     now,
                     "no longer needed: scaled down",
@@ -122,13 +110,13 @@ impl Node {
 
     fn reconcile_global(&mut self, pass: ServicePass) {
         let id = pass.service.id;
-        let own_id = SlotId { service: id, slot: Slot::Node(self.me) };
+        let own_id = SlotId { service: id, slot: Slot::Node(self.env.me) };
         for slot_id in self.tasks.slot_ids(id).into_iter().filter(|slot_id| *slot_id != own_id) {
             self.apply_step(Step::Release("no longer needed".into()), pass, slot_id);
         }
         self.review_completions(pass);
         if self.tasks.slots().contains_key(&own_id) {
-            let refusal = misplaced(self.view.cluster(), &request(id, pass.spec), self.me);
+            let refusal = misplaced(self.env.view.cluster(), &request(id, pass.spec), self.env.me);
             self.decide_own(pass, own_id, |cx, own| release_misplaced_global(cx, own, refusal));
         } else if !pass.service.finished.contains(own_id.slot) {
             self.decide(pass, own_id, |_, cx| take_global(cx));
@@ -139,33 +127,67 @@ impl Node {
     fn ensure_running(&mut self, pass: ServicePass, slot_id: SlotId) {
         self.tasks.mark_dirty();
         self.decide_own(pass, slot_id, reopen);
-        let conflict =
-            self.tasks.run(slot_id).and_then(|run| self.address_conflict(&run.addresses));
+        let conflict = self
+            .tasks
+            .run(slot_id)
+            .and_then(|run| self.networking.address_conflict(&self.env.view, &run.addresses));
         self.decide_own(pass, slot_id, |cx, own| match &own.run {
             _ if own.outcome.is_some() => Vec::new(),
             Some(run) => replace(cx, own, run, conflict),
             None => attempt(cx, own),
         });
     }
+}
 
-    /// Whether a slot whose container was exited or stopping when this process found it may have been taken over, by a
-    /// node that has not reported its claims yet. Apparent orphans are handled likewise in [`Node::take_open_slots`].
-    pub(crate) fn may_run_elsewhere(&self, slot_id: SlotId, now: Now) -> bool {
-        let recovered = self.tasks.slots().get(&slot_id).is_some_and(|own| own.recovered);
-        let shared = matches!(slot_id.slot, Slot::Index(_));
-        recovered && shared && self.view.members().unheard(self.me, now.at).next().is_some()
+/// Releases all slots of a service that no node should run.
+fn release_removed_service(
+    env: &mut Env,
+    tasks: &mut Tasks,
+    id: ServiceId,
+    now: Now,
+    reason: &str,
+) {
+    let grace = grace(&env.view, id);
+    for slot_id in tasks.slot_ids(id) {
+        release_removed_slot(env, tasks, slot_id, now, reason, grace);
     }
+    release_all(&env.view, tasks, id, now, reason);
+}
 
-    /// Whether a node other than this one could take the slot.
-    pub(crate) fn others_could_run(&self, slot_id: SlotId, spec: &ServiceSpec) -> bool {
-        let Slot::Index(index) = slot_id.slot else { return false };
-        let occupancy = self.view.occupancy(slot_id.service);
-        let mut request = occupancy.map_or_else(
-            || request(slot_id.service, spec),
-            |occupancy| occupancy.desired.request.clone(),
-        );
-        request.passed_over.insert((index, self.me));
-        let others = plan(self.view.cluster(), &request, &BTreeMap::new(), &[index]);
-        !others.choices.is_empty()
+pub(super) fn release_all(view: &View, tasks: &mut Tasks, id: ServiceId, now: Now, reason: &str) {
+    let grace = grace(view, id);
+    for slot_id in tasks.slot_ids(id) {
+        tasks.release(slot_id, now, reason, grace);
     }
+    for slot_id in tasks.retained_slot_ids(id) {
+        tasks.remove_retained(slot_id);
+    }
+}
+
+fn grace(view: &View, id: ServiceId) -> Millis {
+    view.services()
+        .get(id)
+        .and_then(|s| s.spec.as_ref().ok())
+        .map_or(Millis(10_000), |spec| spec.stop_grace)
+}
+
+/// Whether a slot whose container was exited or stopping when this process found it may have been taken over, by a
+/// node that has not reported its claims yet. Apparent orphans are handled likewise in [`Reconciler::take_open_slots`].
+pub(crate) fn may_run_elsewhere(env: &Env, tasks: &Tasks, slot_id: SlotId, now: Now) -> bool {
+    let recovered = tasks.slots().get(&slot_id).is_some_and(|own| own.recovered);
+    let shared = matches!(slot_id.slot, Slot::Index(_));
+    recovered && shared && env.view.members().unheard(env.me, now.at).next().is_some()
+}
+
+/// Whether a node other than this one could take the slot.
+pub(crate) fn others_could_run(env: &Env, slot_id: SlotId, spec: &ServiceSpec) -> bool {
+    let Slot::Index(index) = slot_id.slot else { return false };
+    let occupancy = env.view.occupancy(slot_id.service);
+    let mut request = occupancy.map_or_else(
+        || request(slot_id.service, spec),
+        |occupancy| occupancy.desired.request.clone(),
+    );
+    request.passed_over.insert((index, env.me));
+    let others = plan(env.view.cluster(), &request, &BTreeMap::new(), &[index]);
+    !others.choices.is_empty()
 }

@@ -15,9 +15,11 @@ use membership::time::{Instant, Millis, Now};
 
 use crate::desired::rollout::{Rollout, RolloutState};
 use crate::desired::services::Service;
-use crate::node::Node;
+use crate::env::Env;
 use crate::slot::{Claim, Phase, Slot, SlotId, TaskState, TaskStatus};
+use crate::slots::Reconciler;
 use crate::spec::{FailureAction, ServiceSpec, UpdateConfig};
+use crate::tasks::Tasks;
 
 /// The coordinator's in-memory state for a rollout. Losing it only costs time.
 #[derive(Clone, Debug, Default)]
@@ -195,7 +197,7 @@ fn finish(
     RolloutAction::Write(done)
 }
 
-impl Node {
+impl Reconciler<'_> {
     /// Advances the service's rollout if this node is its coordinator. Returns the reason if it must be rolled back.
     pub(crate) fn coordinate_rollout(
         &mut self,
@@ -204,12 +206,12 @@ impl Node {
         now: Now,
     ) -> Option<String> {
         // Choosing the coordinator iterates over all members, so first check that there is something to decide.
-        let occupancy = self.view.occupancy(service.id)?;
+        let occupancy = self.env.view.occupancy(service.id)?;
         let current = service.rollout.as_ref().filter(|r| r.template == spec.template.0);
         if !current.map_or(occupancy.has_outdated(), Rollout::is_running) {
             return None;
         }
-        if self.view.members().coordinator(service.id, None) != Some(self.me)
+        if self.env.view.members().coordinator(service.id, None) != Some(self.env.me)
             || self.peers.in_initial_sync()
         {
             return None;
@@ -217,47 +219,57 @@ impl Node {
         let best: BTreeMap<Slot, (NodeId, &Claim)> = occupancy
             .best_holders()
             .filter_map(|(slot, node)| {
-                let holders = self.view.claims().on(SlotId { service: service.id, slot });
+                let holders = self.env.view.claims().on(SlotId { service: service.id, slot });
                 let (_, claim) = holders.iter().find(|(holder, _)| *holder == node)?;
                 Some((slot, (node, claim.as_ref())))
             })
             .collect();
         let mut timer = self.slots.rollouts.remove(&service.id).unwrap_or_default();
         let rollout = service.rollout.as_ref();
-        let ended = |slot, node| self.latest_failed_task(rollout?, service.id, slot, node).cloned();
+        let ended = |slot, node| {
+            latest_failed_task(self.env, self.tasks, rollout?, service.id, slot, node).cloned()
+        };
         let step = next_action(spec, rollout, &best, ended, &mut timer, now);
         self.slots.rollouts.insert(service.id, timer);
         match step {
             RolloutAction::Wait(None) => {}
-            RolloutAction::Wait(Some(at)) => self.agenda.at(service.id, at),
-            _ if self.records.busy() => {
-                self.agenda.at(service.id, now.at + self.settings.pass_interval)
+            RolloutAction::Wait(Some(at)) => self.env.agenda.at(service.id, at),
+            _ if self.store.busy() => {
+                self.env.agenda.at(service.id, now.at + self.env.settings.pass_interval)
             }
             RolloutAction::Write(rollout) => {
                 let rollout = Rollout { noop_update: service.noop_update, ..rollout };
-                self.write_own(Kind::Rollout, service.id.0, &rollout, now);
+                self.store.write_own(
+                    self.env,
+                    self.peers,
+                    Kind::Rollout,
+                    service.id.0,
+                    &rollout,
+                    now,
+                );
             }
             RolloutAction::RollBack(reason) => return Some(reason),
         }
         None
     }
+}
 
-    /// The latest task of a rollout that failed in a slot on a node, according to that node's task history.
-    fn latest_failed_task(
-        &self,
-        rollout: &Rollout,
-        service: ServiceId,
-        slot: Slot,
-        node: NodeId,
-    ) -> Option<&TaskStatus> {
-        let reported = if node == self.me {
-            self.tasks.history().get(&service)
-        } else {
-            self.view.histories().get(&(service, node))
-        };
-        let failed = |t: &TaskStatus| matches!(t.state, TaskState::Failed | TaskState::Rejected);
-        reported?.iter().find(|t| t.slot == slot && failed(t) && rollout.has_created(t))
-    }
+/// The latest task of a rollout that failed in a slot on a node, according to that node's task history.
+fn latest_failed_task<'a>(
+    env: &'a Env,
+    tasks: &'a Tasks,
+    rollout: &Rollout,
+    service: ServiceId,
+    slot: Slot,
+    node: NodeId,
+) -> Option<&'a TaskStatus> {
+    let reported = if node == env.me {
+        tasks.history().get(&service)
+    } else {
+        env.view.histories().get(&(service, node))
+    };
+    let failed = |t: &TaskStatus| matches!(t.state, TaskState::Failed | TaskState::Rejected);
+    reported?.iter().find(|t| t.slot == slot && failed(t) && rollout.has_created(t))
 }
 
 #[cfg(test)]

@@ -3,9 +3,11 @@
 use membership::id::NodeId;
 use membership::time::{Instant, Millis, Now};
 
-use crate::node::Node;
 use crate::slot::{Epoch, SlotId};
+use crate::slots::Reconciler;
 use crate::slots::context::ServicePass;
+use crate::slots::reconcile::release_all;
+use crate::slots::takeover::must_release;
 use crate::tasks::edit::SlotEdit;
 
 /// An action on a slot. Strings are reasons that are shown in the task's status.
@@ -50,48 +52,51 @@ pub(super) enum Step {
     RecheckAt(Instant),
 }
 
-impl Node {
+impl Reconciler<'_> {
     pub(super) fn apply_step(&mut self, step: Step, pass: ServicePass, slot_id: SlotId) {
         let (service, grace, now) = (pass.service, pass.spec.stop_grace, pass.now);
         match step {
             Step::Claim { replaces } => self.claim(slot_id, replaces, now),
             Step::AwaitCompetingClaims => {
-                if self.view.members().other_live(self.me).next().is_some() {
-                    let at = now.at + Millis(self.settings.takeover_delay.0 / 2);
+                if self.env.view.members().other_live(self.env.me).next().is_some() {
+                    let at = now.at + Millis(self.env.settings.takeover_delay.0 / 2);
                     self.tasks.edit(slot_id, SlotEdit::AwaitClaimsUntil(at));
-                    self.agenda.at(service.id, at);
+                    self.env.agenda.at(service.id, at);
                 }
             }
-            Step::Attempt => self.tasks.attempt(slot_id, service, now, &mut self.rng, false),
-            Step::AttemptNext => self.tasks.attempt(slot_id, service, now, &mut self.rng, true),
+            Step::Attempt => self.tasks.attempt(slot_id, service, now, &mut self.env.rng, false),
+            Step::AttemptNext => self.tasks.attempt(slot_id, service, now, &mut self.env.rng, true),
             Step::Prepare => self.tasks.prepare(slot_id, service, now),
             Step::Edit(edit) => self.tasks.edit(slot_id, edit),
             Step::Remark(text, enabled) => self.tasks.remark(slot_id, text, enabled),
             Step::Stop(reason) => self.tasks.stop(slot_id, now, &reason, grace),
             Step::StopNext(reason) => self.tasks.stop_next(slot_id, now, &reason, grace),
             Step::Release(reason) => self.tasks.release(slot_id, now, &reason, grace),
-            Step::ReleaseAll(reason) => self.release_all(service.id, now, &reason),
+            Step::ReleaseAll(reason) => {
+                release_all(&self.env.view, self.tasks, service.id, now, &reason)
+            }
             Step::Retire => self.tasks.retire(slot_id),
             Step::GiveUp { failures } => {
-                self.slots.takeovers.give_up(slot_id, failures, &self.settings, now.at)
+                self.slots.takeovers.give_up(slot_id, failures, &self.env.settings, now.at)
             }
             Step::Yield => self.slots.takeovers.record_yield(slot_id, now.at),
             Step::SyncCompletions => {
-                self.ensure_completions_current(now);
+                self.store.ensure_completions_current(self.env, self.peers, now);
             }
-            Step::Requeue => self.agenda.mark_dirty([service.id]),
-            Step::RecheckAt(at) => self.agenda.at(service.id, at),
+            Step::Requeue => self.env.agenda.mark_dirty([service.id]),
+            Step::RecheckAt(at) => self.env.agenda.at(service.id, at),
         }
     }
 
     fn claim(&mut self, slot_id: SlotId, replaces: Option<NodeId>, now: Now) {
-        let number = self.next_monotonic_number(now);
+        let number = self.store.next_monotonic_number(self.env, self.peers, now);
         // The last writer term of a replication group may have been another slot's.
         let group =
-            self.view.services().get(slot_id.service).and_then(|it| it.group_of(slot_id.slot));
+            self.env.view.services().get(slot_id.service).and_then(|it| it.group_of(slot_id.slot));
         let term = group.and_then(|group| group.term()).map_or(0, |term| term.epoch);
-        let epoch = Epoch(number.max(self.view.claims().highest(slot_id).0.max(term) + 1));
-        let evacuates = replaces.is_some_and(|node| self.must_release(slot_id.service, node));
+        let epoch = Epoch(number.max(self.env.view.claims().highest(slot_id).0.max(term) + 1));
+        let evacuates =
+            replaces.is_some_and(|node| must_release(&self.env.view, slot_id.service, node));
         self.tasks.claim(slot_id, epoch, now.at, replaces);
         self.tasks.edit(slot_id, SlotEdit::Evacuates(evacuates));
         // Ignore earlier failures when replacing a live replica, or we would give up before the first attempt.

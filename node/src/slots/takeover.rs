@@ -12,16 +12,23 @@ use membership::time::Instant;
 use placement::{misplaced, plan_orphans};
 
 use crate::desired::services::Service;
-use crate::node::Node;
+use crate::env::Env;
+use crate::peers::state::Peers;
+use crate::records::Records;
 use crate::slot::{Epoch, Slot, SlotId};
+use crate::slots::companions::{companion_pending_reason, may_claim_companion};
 use crate::slots::context::Condition::{
     AtReplacementLimit, InInitialSync, InMinority, Ineligible, Leaving, MayMissCompletions,
     MissingDependencies, StopUndecided,
 };
 use crate::slots::context::{RECHECK_DELAY, ServicePass, SlotContext};
+use crate::slots::jobs::claimed_completion;
 use crate::slots::step::Step;
+use crate::slots::{Reconciler, Slots};
 use crate::spec::files::FileReference;
 use crate::spec::{Partition, ServiceSpec};
+use crate::tasks::Tasks;
+use crate::view::View;
 use crate::view::losses::throttle_reason;
 use crate::view::occupancy::OpenSlot;
 use crate::view::plans::SlotCandidates;
@@ -59,49 +66,80 @@ pub(super) fn take_global(cx: &SlotContext) -> Vec<Step> {
     steps
 }
 
-impl Node {
+impl Slots {
+    /// When this node may claim the slot, given its rank and the number of candidates.
+    fn takeover_time(
+        &self,
+        env: &Env,
+        store: &Records,
+        pass: ServicePass,
+        slot_id: SlotId,
+        (rank, candidates): (usize, usize),
+        slot: OpenSlot,
+    ) -> Instant {
+        let (spec, at) = (pass.spec, pass.now.at);
+        let given_up = self.takeovers.failures_before(slot_id, at).is_some();
+        let rank = if given_up { rank + candidates } else { rank };
+        let opens = env.view.opens_at(slot_id, spec, slot, env.settings.fence_wait, at);
+        let caught_up = store.caught_up_at().filter(|_| spec.runs_once()).unwrap_or_default();
+        opens.max(caught_up) + env.settings.takeover_delay * rank as u64
+    }
+}
+
+impl Reconciler<'_> {
     /// Claims the open slots for which this node is a candidate and its takeover delay has passed.
     pub(super) fn take_open_slots(&mut self, pass: ServicePass) {
         let ServicePass { service, spec, now } = pass;
         let id = service.id;
-        let Some(occupancy) = self.view.occupancy(id) else { return };
+        let Some(occupancy) = self.env.view.occupancy(id) else { return };
         let open: Vec<OpenSlot> = occupancy.open().collect();
         if open.is_empty() {
             return;
         }
-        let unknown = spec.runs_once() && !self.ensure_completions_current(now);
+        let unknown =
+            spec.runs_once() && !self.store.ensure_completions_current(self.env, self.peers, now);
         if unknown
-            || self.has_pending_service_write(id)
-            || self.may_take_over(service, spec, now.at).is_err()
+            || has_pending_service_write(self.store, id)
+            || may_take_over(self.env, self.peers, service, spec, now.at).is_err()
         {
-            self.agenda.at(id, now.at + RECHECK_DELAY);
+            self.env.agenda.at(id, now.at + RECHECK_DELAY);
             return;
         }
-        let own_share = self.view.plan_share(id, self.me, now.at);
+        let own_share = self.env.view.plan_share(id, self.env.me, now.at);
         let mut ended = Vec::new();
         for slot in open {
             let slot_id = SlotId { service: id, slot: Slot::Index(slot.index) };
             if let Some(end) = service
                 .records_completions()
-                .then(|| self.claimed_completion(slot_id, spec))
+                .then(|| claimed_completion(self.env, slot_id, spec))
                 .flatten()
             {
                 ended.push(end);
                 continue;
             }
-            if self.records.has_rejected_completion(slot_id, spec.template, now.at)
-                || self.records.has_unstored_removal(slot_id, self.view.registers(), now.at)
+            if self.store.has_rejected_completion(slot_id, spec.template, now.at)
+                || self.store.has_unstored_removal(slot_id, self.env.view.registers(), now.at)
             {
-                self.agenda.at(id, now.at + RECHECK_DELAY);
+                self.env.agenda.at(id, now.at + RECHECK_DELAY);
                 continue;
             }
             // Already claimed by this node, but not in the view yet.
             if self.tasks.slots().contains_key(&slot_id) {
                 continue;
             }
-            let Some(choices) = self.candidates(service, slot.index, &own_share) else { continue };
-            let Some(rank) = choices.iter().position(|node| *node == self.me) else { continue };
-            let due = self.takeover_time(slot_id, spec, (rank, choices.len()), slot, now.at);
+            let Some(choices) = candidates(self.env, self.tasks, service, slot.index, &own_share)
+            else {
+                continue;
+            };
+            let Some(rank) = choices.iter().position(|node| *node == self.env.me) else { continue };
+            let due = self.slots.takeover_time(
+                self.env,
+                self.store,
+                pass,
+                slot_id,
+                (rank, choices.len()),
+                slot,
+            );
             let backoff_until =
                 slot.replaces.and_then(|_| self.slots.takeovers.may_replace_at(slot_id));
             let due = backoff_until.map_or(due, |may| due.max(may));
@@ -111,162 +149,151 @@ impl Node {
             self.record_completions(service, spec, ended, now);
         }
     }
+}
 
-    /// The candidates of an open slot in rank order, if this node is among them. `planned` is this node's share of the plan.
-    fn candidates(
-        &self,
-        service: &Service,
-        index: u32,
-        planned: &SlotCandidates,
-    ) -> Option<Vec<NodeId>> {
-        let slot = Slot::Index(index);
-        if service.is_companion_slot(slot) {
-            return self.may_claim_companion(service, index).then(|| vec![self.me]);
-        }
-        let mut choices = planned.get(&index)?.clone();
-        // A new owner goes to its running companions, so that they need not restart.
-        let group = service.group_of(slot).filter(|group| group.is_shared);
-        if let Some(host) = group.and_then(|group| self.view.host_of_companions(group)) {
-            choices.sort_by_key(|node| *node != host);
-        }
-        Some(choices)
+/// The candidates of an open slot in rank order, if this node is among them. `planned` is this node's share of the plan.
+fn candidates(
+    env: &Env,
+    tasks: &Tasks,
+    service: &Service,
+    index: u32,
+    planned: &SlotCandidates,
+) -> Option<Vec<NodeId>> {
+    let slot = Slot::Index(index);
+    if service.is_companion_slot(slot) {
+        return may_claim_companion(env, tasks, service, index).then(|| vec![env.me]);
     }
-
-    /// Whether a record of the service is waiting for the disk. It may remove the slots, which would explain why they
-    /// have no owner.
-    fn has_pending_service_write(&self, id: ServiceId) -> bool {
-        let is_pending = |kind| self.records.has_pending(kind, &(id.0..=id.0));
-        is_pending(Kind::Service) || is_pending(Kind::Scale)
+    let mut choices = planned.get(&index)?.clone();
+    // A new owner goes to its running companions, so that they need not restart.
+    let group = service.group_of(slot).filter(|group| group.is_shared);
+    if let Some(host) = group.and_then(|group| env.view.host_of_companions(group)) {
+        choices.sort_by_key(|node| *node != host);
     }
+    Some(choices)
+}
 
-    /// When this node may claim the slot, given its rank and the number of candidates.
-    fn takeover_time(
-        &self,
-        slot_id: SlotId,
-        spec: &ServiceSpec,
-        (rank, candidates): (usize, usize),
-        slot: OpenSlot,
-        at: Instant,
-    ) -> Instant {
-        let given_up = self.slots.takeovers.failures_before(slot_id, at).is_some();
-        let rank = if given_up { rank + candidates } else { rank };
-        let opens = self.view.opens_at(slot_id, spec, slot, self.settings.fence_wait, at);
-        let caught_up =
-            self.records.caught_up_at().filter(|_| spec.runs_once()).unwrap_or_default();
-        opens.max(caught_up) + self.settings.takeover_delay * rank as u64
+/// Whether a record of the service is waiting for the disk. It may remove the slots, which would explain why they
+/// have no owner.
+fn has_pending_service_write(store: &Records, id: ServiceId) -> bool {
+    let is_pending = |kind| store.has_pending(kind, &(id.0..=id.0));
+    is_pending(Kind::Service) || is_pending(Kind::Scale)
+}
+
+/// Whether a new task of the service could start here. It cannot if the runtime does not support networks, or if a
+/// secret, config or network is gone, which can happen after edits on both sides of a partition. Replicas elsewhere
+/// then keep running: a replacement would only wait, and block other replacements meanwhile.
+pub(crate) fn has_dependencies(view: &View, peers: &Peers, id: ServiceId) -> bool {
+    let service = view.services().get(id);
+    let Some((service, spec)) = service.and_then(|s| Some((s, s.active()?))) else {
+        return false;
+    };
+    let files = FileReference::all(&service.task_template).unwrap_or_default();
+    let on_networks = !spec.networks.is_empty() || spec.uses_routing_mesh();
+    let networks = view.networks();
+    let usable = |id| {
+        networks.get(id).is_some_and(|found| found.unusable.is_none())
+            || networks.engine_local().contains_key(&id)
+    };
+    files.iter().all(|file| view.assets().get(file.kind, file.id).is_some())
+        && spec.networks.iter().all(|attachment| usable(attachment.network))
+        && (!on_networks || peers.profile().has_networks())
+}
+
+pub(crate) fn replacements_in_progress(tasks: &Tasks) -> usize {
+    tasks.slots().values().filter(|h| h.replaces.is_some() && !h.is_ready()).count()
+}
+
+/// Whether `node` may no longer run its replicas of the service.
+pub(crate) fn must_release(view: &View, service: ServiceId, node: NodeId) -> bool {
+    let occupancy = view.occupancy(service);
+    occupancy.is_some_and(|occupancy| {
+        misplaced(view.cluster(), &occupancy.desired.request, node).is_some()
+    })
+}
+
+/// Checks whether this node may start slots that other nodes may be running. The error is the reason why not.
+fn may_take_over(
+    env: &Env,
+    peers: &Peers,
+    service: &Service,
+    spec: &ServiceSpec,
+    at: Instant,
+) -> Result<(), String> {
+    if peers.in_initial_sync() {
+        return Err("this node has just started and is still syncing with its peers".to_owned());
     }
-
-    /// Whether a new task of the service could start here. It cannot if the runtime does not support networks, or if a
-    /// secret, config or network is gone, which can happen after edits on both sides of a partition. Replicas elsewhere
-    /// then keep running: a replacement would only wait, and block other replacements meanwhile.
-    pub(crate) fn has_dependencies(&self, id: ServiceId) -> bool {
-        let service = self.view.services().get(id);
-        let Some((service, spec)) = service.and_then(|s| Some((s, s.active()?))) else {
-            return false;
-        };
-        let files = FileReference::all(&service.task_template).unwrap_or_default();
-        let on_networks = !spec.networks.is_empty() || spec.uses_routing_mesh();
-        let networks = self.view.networks();
-        let usable = |id| {
-            networks.get(id).is_some_and(|found| found.unusable.is_none())
-                || networks.engine_local().contains_key(&id)
-        };
-        files.iter().all(|file| self.view.assets().get(file.kind, file.id).is_some())
-            && spec.networks.iter().all(|attachment| usable(attachment.network))
-            && (!on_networks || self.peers.profile().has_networks())
+    if peers.is_leaving() {
+        return Err("this node is leaving".to_owned());
     }
-
-    pub(crate) fn replacements_in_progress(&self) -> usize {
-        self.tasks.slots().values().filter(|h| h.replaces.is_some() && !h.is_ready()).count()
-    }
-
-    /// Whether `node` may no longer run its replicas of the service.
-    pub(crate) fn must_release(&self, service: ServiceId, node: NodeId) -> bool {
-        let occupancy = self.view.occupancy(service);
-        occupancy.is_some_and(|occupancy| {
-            misplaced(self.view.cluster(), &occupancy.desired.request, node).is_some()
-        })
-    }
-
-    /// Checks whether this node may start slots that other nodes may be running. The error is the reason why not.
-    fn may_take_over(
-        &self,
-        service: &Service,
-        spec: &ServiceSpec,
-        at: Instant,
-    ) -> Result<(), String> {
-        if self.peers.in_initial_sync() {
-            return Err("this node has just started and is still syncing with its peers".to_owned());
-        }
-        if self.peers.is_leaving() {
-            return Err("this node is leaving".to_owned());
-        }
-        if self.peers.is_failover_suspended(at) {
-            return Err(
-                "most peers are unreachable; failover is briefly suspended in case this node is isolated".to_owned()
-            );
-        }
-        let older = service.created.ms <= self.started.wall.0;
-        if let Some(unheard) = self.view.members().unheard(self.me, at).next().filter(|_| older) {
-            let name = self.node_name(unheard);
-            return Err(format!("waiting for {name} to report its tasks"));
-        }
-        if spec.partition != Partition::Available && !self.view.members().has_majority() {
-            let (alive, all) = self.view.members().quorum();
-            return Err(format!(
-                "no majority: {alive} of {all} members are reachable from this node, and this service requires more than half"
-            ));
-        }
-        Ok(())
-    }
-
-    /// The reasons why slots of a service are pending, for operators. Covers only the slots for which this node knows a
-    /// reason.
-    pub(crate) fn pending_reasons(&self, service: &Service) -> BTreeMap<u32, String> {
-        let single = |text: String| BTreeMap::from([(1, text)]);
-        if let Some(other) = service.shadowed_by {
-            return single(format!(
-                "its name is taken by service {other}, which was created first on the other side of a network partition: remove one of the two, or create this one again under another name"
-            ));
-        }
-        let spec = match &service.spec {
-            Ok(spec) => spec,
-            Err(reason) => return single(format!("this node cannot read its spec: {reason}")),
-        };
-        let Some(occupancy) = self.view.occupancy(service.id) else { return BTreeMap::new() };
-        let open: Vec<u32> =
-            occupancy.open().filter(|o| o.replaces.is_none()).map(|o| o.index).collect();
-        if open.is_empty() {
-            return BTreeMap::new();
-        }
-        let syncing = "checking with the other nodes which tasks of this service have completed";
-        let caught_up = !spec.runs_once() || !self.may_miss_completions(self.handled);
-        let allowed = self.may_take_over(service, spec, self.handled);
-        if let Err(reason) =
-            allowed.and_then(|()| caught_up.then_some(()).ok_or_else(|| syncing.to_owned()))
-        {
-            return open.into_iter().map(|index| (index, reason.clone())).collect();
-        }
-        let all: Vec<u32> = occupancy.open().map(|o| o.index).collect();
-        let request = &occupancy.desired.request;
-        let plan = plan_orphans(self.view.cluster(), request, occupancy.roster(), &all);
-        let mut reasons: BTreeMap<u32, String> =
-            plan.pending.iter().map(|(index, reason)| (*index, reason.to_string())).collect();
-        let companions =
-            open.iter().filter(|index| service.is_companion_slot(Slot::Index(**index)));
-        reasons.extend(
-            companions.filter_map(|at| Some((*at, self.companion_pending_reason(service, *at)?))),
+    if peers.is_failover_suspended(at) {
+        return Err(
+            "most peers are unreachable; failover is briefly suspended in case this node is isolated".to_owned()
         );
-        let members = self.view.members().count();
-        if let Some(spread) = self.view.losses().throttle(members, self.handled) {
-            let was_claimed = |index: &u32| {
-                let slot_id = SlotId { service: service.id, slot: Slot::Index(*index) };
-                self.view.claims().highest(slot_id) > Epoch(0)
-            };
-            for index in open.into_iter().filter(was_claimed) {
-                reasons.entry(index).or_insert_with(|| throttle_reason(members, spread));
-            }
-        }
-        reasons
     }
+    let older = service.created.ms <= env.started.wall.0;
+    if let Some(unheard) = env.view.members().unheard(env.me, at).next().filter(|_| older) {
+        let name = env.view.node_name(unheard);
+        return Err(format!("waiting for {name} to report its tasks"));
+    }
+    if spec.partition != Partition::Available && !env.view.members().has_majority() {
+        let (alive, all) = env.view.members().quorum();
+        return Err(format!(
+            "no majority: {alive} of {all} members are reachable from this node, and this service requires more than half"
+        ));
+    }
+    Ok(())
+}
+
+/// The reasons why slots of a service are pending, for operators. Covers only the slots for which this node knows a
+/// reason.
+pub(crate) fn pending_reasons(
+    env: &Env,
+    peers: &Peers,
+    store: &Records,
+    service: &Service,
+) -> BTreeMap<u32, String> {
+    let single = |text: String| BTreeMap::from([(1, text)]);
+    if let Some(other) = service.shadowed_by {
+        return single(format!(
+            "its name is taken by service {other}, which was created first on the other side of a network partition: remove one of the two, or create this one again under another name"
+        ));
+    }
+    let spec = match &service.spec {
+        Ok(spec) => spec,
+        Err(reason) => return single(format!("this node cannot read its spec: {reason}")),
+    };
+    let Some(occupancy) = env.view.occupancy(service.id) else { return BTreeMap::new() };
+    let open: Vec<u32> =
+        occupancy.open().filter(|o| o.replaces.is_none()).map(|o| o.index).collect();
+    if open.is_empty() {
+        return BTreeMap::new();
+    }
+    let syncing = "checking with the other nodes which tasks of this service have completed";
+    let caught_up = !spec.runs_once() || !store.may_miss_completions(env, env.handled);
+    let allowed = may_take_over(env, peers, service, spec, env.handled);
+    if let Err(reason) =
+        allowed.and_then(|()| caught_up.then_some(()).ok_or_else(|| syncing.to_owned()))
+    {
+        return open.into_iter().map(|index| (index, reason.clone())).collect();
+    }
+    let all: Vec<u32> = occupancy.open().map(|o| o.index).collect();
+    let request = &occupancy.desired.request;
+    let plan = plan_orphans(env.view.cluster(), request, occupancy.roster(), &all);
+    let mut reasons: BTreeMap<u32, String> =
+        plan.pending.iter().map(|(index, reason)| (*index, reason.to_string())).collect();
+    let companions = open.iter().filter(|index| service.is_companion_slot(Slot::Index(**index)));
+    reasons.extend(
+        companions.filter_map(|at| Some((*at, companion_pending_reason(&env.view, service, *at)?))),
+    );
+    let members = env.view.members().count();
+    if let Some(spread) = env.view.losses().throttle(members, env.handled) {
+        let was_claimed = |index: &u32| {
+            let slot_id = SlotId { service: service.id, slot: Slot::Index(*index) };
+            env.view.claims().highest(slot_id) > Epoch(0)
+        };
+        for index in open.into_iter().filter(was_claimed) {
+            reasons.entry(index).or_insert_with(|| throttle_reason(members, spread));
+        }
+    }
+    reasons
 }

@@ -6,11 +6,12 @@ use membership::id::{NodeId, ServiceId, TaskId};
 use membership::member::{EngineState, Resources};
 
 use crate::desired::services::Service;
+use crate::env::Env;
 use crate::io::{Effect, Notice};
-use crate::node::Node;
 use crate::slot::{Claim, Slot, SlotId, TaskStatus};
 use crate::tasks::Tasks;
 use crate::tasks::own_slot::{LingeringClaim, OwnSlot, RetainedContainer, StoppingTask};
+use crate::view::View;
 
 impl Tasks {
     /// The slots that this node claims.
@@ -98,27 +99,24 @@ impl Tasks {
     pub(crate) fn is_stopping(&self, slot_id: SlotId) -> bool {
         self.stopping.values().any(|stopping| stopping.slot_id == slot_id)
     }
-}
 
-impl Node {
     /// Marks all services relevant to this node as dirty, after a change that may affect any of them.
-    pub(crate) fn mark_all_dirty(&mut self) {
-        if !self.view.is_shared() {
-            self.agenda.mark_dirty(self.view.unconverged());
+    pub(crate) fn mark_all_dirty(&self, env: &mut Env) {
+        if !env.view.is_shared() {
+            env.agenda.mark_dirty(env.view.unconverged());
         }
-        self.agenda.mark_dirty(self.tasks.slots.keys().map(|slot_id| slot_id.service));
+        env.agenda.mark_dirty(self.slots.keys().map(|slot_id| slot_id.service));
     }
 
-    pub(crate) fn flush_tasks(&mut self) {
-        for (id, action) in std::mem::take(&mut self.tasks.out) {
-            self.out.push(Effect::Runtime { id, action });
+    pub(crate) fn flush(&mut self, env: &mut Env) {
+        for (id, action) in std::mem::take(&mut self.out) {
+            env.out.push(Effect::Runtime { id, action });
         }
-        for change in std::mem::take(&mut self.tasks.changes) {
+        for change in std::mem::take(&mut self.changes) {
             let id = change.slot_id.service;
-            let named = self.view.services().get(id).map(|s| s.name().to_owned());
-            let service_name =
-                named.or_else(|| self.tasks.names.get(&id).cloned()).unwrap_or_default();
-            self.out.push(Effect::Notice(Notice::Task {
+            let named = env.view.services().get(id).map(|s| s.name().to_owned());
+            let service_name = named.or_else(|| self.names.get(&id).cloned()).unwrap_or_default();
+            env.out.push(Effect::Notice(Notice::Task {
                 service: change.slot_id.service,
                 service_name,
                 slot: change.slot_id.slot,
@@ -130,30 +128,29 @@ impl Node {
     }
 
     /// The owned slots that use capacity. Permanently completed slots use none.
-    pub(crate) fn occupied(&self) -> impl Iterator<Item = SlotId> + '_ {
+    pub(crate) fn occupied<'a>(&'a self, view: &'a View) -> impl Iterator<Item = SlotId> + 'a {
         let ended = |slot_id: &SlotId, own: &OwnSlot| {
             own.outcome.as_ref().is_some_and(|end| {
-                let spec = self.view.services().get(slot_id.service).and_then(Service::active);
+                let spec = view.services().get(slot_id.service).and_then(Service::active);
                 spec.is_some_and(|s| s.mode.is_job() || s.restart.is_final(end.state))
             })
         };
-        self.tasks
-            .slots
+        self.slots
             .iter()
             .filter(move |(slot_id, own)| !ended(slot_id, own))
             .map(|(slot_id, _)| *slot_id)
     }
+}
 
-    pub(crate) fn reserved_by(&self, slot_ids: impl Iterator<Item = SlotId>) -> Resources {
-        let mut sum = Resources::default();
-        for slot_id in slot_ids {
-            let spec = self.view.services().get(slot_id.service).and_then(|s| s.spec.as_ref().ok());
-            let reservation = spec.map(|s| s.reservation).unwrap_or_default();
-            sum.cpu_milli = sum.cpu_milli.saturating_add(reservation.cpu_milli);
-            sum.memory_bytes = sum.memory_bytes.saturating_add(reservation.memory_bytes);
-        }
-        sum
+pub(crate) fn reserved_by(view: &View, slot_ids: impl Iterator<Item = SlotId>) -> Resources {
+    let mut sum = Resources::default();
+    for slot_id in slot_ids {
+        let spec = view.services().get(slot_id.service).and_then(|s| s.spec.as_ref().ok());
+        let reservation = spec.map(|s| s.reservation).unwrap_or_default();
+        sum.cpu_milli = sum.cpu_milli.saturating_add(reservation.cpu_milli);
+        sum.memory_bytes = sum.memory_bytes.saturating_add(reservation.memory_bytes);
     }
+    sum
 }
 
 fn first_slot_id(service: ServiceId) -> SlotId {

@@ -6,9 +6,10 @@
 use membership::time::{Instant, Millis};
 
 use crate::desired::services::Service;
-use crate::node::Node;
 use crate::slot::{Phase, Slot, SlotId};
 use crate::spec::RestartCondition;
+use crate::tasks::Tasks;
+use crate::view::View;
 use crate::view::occupancy::is_desired;
 
 const STACK_LABEL: &str = "com.docker.stack.namespace";
@@ -19,18 +20,18 @@ fn stack_of(service: &Service) -> Option<&str> {
     service.api_spec["Labels"][STACK_LABEL].as_str()
 }
 
-impl Node {
+impl Tasks {
     /// Refunds the restart attempts that were just spent while a database was waiting.
-    pub(crate) fn refund_attempts(&mut self, at: Instant) {
-        for slot_id in std::mem::take(&mut self.tasks.charged) {
-            let Some(service) = self.view.services().get(slot_id.service) else { continue };
+    pub(crate) fn refund_attempts(&mut self, view: &View, at: Instant) {
+        for slot_id in std::mem::take(&mut self.charged) {
+            let Some(service) = view.services().get(slot_id.service) else { continue };
             let condition = service.active().map(|spec| spec.restart.condition);
             if condition.is_none_or(|it| it == RestartCondition::Never)
-                || !self.has_waiting_database(service)
+                || !has_waiting_database(view, service)
             {
                 continue;
             }
-            if let Some(own) = self.tasks.slots.get_mut(&slot_id) {
+            if let Some(own) = self.slots.get_mut(&slot_id) {
                 own.failed_at.pop();
                 own.failures = own.failures.saturating_sub(1);
                 own.outcome = None;
@@ -38,23 +39,23 @@ impl Node {
             }
         }
     }
+}
 
-    fn has_waiting_database(&self, service: &Service) -> bool {
-        let Some(stack) = stack_of(service) else { return false };
-        let others = self.view.services().iter().filter(|other| other.id != service.id);
-        others.filter(|other| stack_of(other) == Some(stack)).any(|other| {
-            let Some(spec) = other.active() else { return false };
-            let slots = other.writer_terms.keys().map(|index| Slot::Index(*index));
-            let mut desired =
-                slots.filter(|slot| is_desired(spec, *slot) && !other.finished.contains(*slot));
-            desired.any(|slot| self.is_waiting(SlotId { service: other.id, slot }))
-        })
-    }
+fn has_waiting_database(view: &View, service: &Service) -> bool {
+    let Some(stack) = stack_of(service) else { return false };
+    let others = view.services().iter().filter(|other| other.id != service.id);
+    others.filter(|other| stack_of(other) == Some(stack)).any(|other| {
+        let Some(spec) = other.active() else { return false };
+        let slots = other.writer_terms.keys().map(|index| Slot::Index(*index));
+        let mut desired =
+            slots.filter(|slot| is_desired(spec, *slot) && !other.finished.contains(*slot));
+        desired.any(|slot| is_waiting(view, SlotId { service: other.id, slot }))
+    })
+}
 
-    /// Whether no live member runs the slot and none has seen it fail.
-    fn is_waiting(&self, slot_id: SlotId) -> bool {
-        let claims = self.view.claims().on(slot_id).iter();
-        let mut live = claims.filter(|(node, _)| self.view.members().holds_claims(*node));
-        live.all(|(_, claim)| claim.phase == Phase::Starting && claim.failures == 0)
-    }
+/// Whether no live member runs the slot and none has seen it fail.
+fn is_waiting(view: &View, slot_id: SlotId) -> bool {
+    let claims = view.claims().on(slot_id).iter();
+    let mut live = claims.filter(|(node, _)| view.members().holds_claims(*node));
+    live.all(|(_, claim)| claim.phase == Phase::Starting && claim.failures == 0)
 }

@@ -12,10 +12,11 @@ use membership::registers::Registers;
 use membership::time::{Millis, Wall};
 use serde_json::Value;
 
-use crate::node::Node;
+use crate::env::Env;
 use crate::slot::{Slot, TaskState, TaskStatus};
 use crate::spec::ServiceSpec;
 use crate::tasks::Tasks;
+use crate::view::View;
 
 /// Maximum number of ended tasks per service and node, so that the history fits in one fact.
 const HISTORY_PER_SERVICE: usize = 40;
@@ -28,37 +29,6 @@ fn limit(registers: &Registers) -> Option<usize> {
     let spec: Value = serde_json::from_slice(body).ok()?;
     let configured = spec["Orchestration"]["TaskHistoryRetentionLimit"].as_i64()?;
     Some(usize::try_from(configured).unwrap_or(usize::MAX))
-}
-
-impl Node {
-    /// The number of a service's tasks that failed recently, if that amounts to a crash loop: at least two, and at
-    /// least half the number of replicas. Tasks of earlier specs do not count.
-    pub(crate) fn repeated_failures(
-        &self,
-        id: ServiceId,
-        spec: &ServiceSpec,
-        now: Wall,
-    ) -> Option<usize> {
-        let others = self.view.histories().range((id, NodeId(0))..=(id, NodeId(u128::MAX)));
-        let ended = others.flat_map(|(_, ended)| ended.iter());
-        let ended = ended.chain(self.tasks.history().get(&id).into_iter().flatten());
-        let failed = ended.filter(|task| {
-            matches!(task.state, TaskState::Failed | TaskState::Rejected)
-                && task.template == spec.template
-                && now.since(task.since) <= CRASH_LOOP_WINDOW
-        });
-        let count = failed.map(|task| task.id).collect::<BTreeSet<_>>().len();
-        let slots = || self.view.claims().slots(id).count();
-        (count >= 2 && count * 2 >= slots()).then_some(count)
-    }
-
-    /// Applies the history limit from the cluster settings.
-    pub(crate) fn retention_changed(&mut self) {
-        let limit = limit(self.view.registers()).unwrap_or(self.settings.history);
-        if limit != self.tasks.retention {
-            self.tasks.set_retention(limit);
-        }
-    }
 }
 
 impl Tasks {
@@ -82,6 +52,36 @@ impl Tasks {
             if list.len() != before {
                 self.changed.insert(*service);
             }
+        }
+    }
+
+    /// The number of a service's tasks that failed recently, if that amounts to a crash loop: at least two, and at
+    /// least half the number of replicas. Tasks of earlier specs do not count.
+    pub(crate) fn repeated_failures(
+        &self,
+        view: &View,
+        id: ServiceId,
+        spec: &ServiceSpec,
+        now: Wall,
+    ) -> Option<usize> {
+        let others = view.histories().range((id, NodeId(0))..=(id, NodeId(u128::MAX)));
+        let ended = others.flat_map(|(_, ended)| ended.iter());
+        let ended = ended.chain(self.history().get(&id).into_iter().flatten());
+        let failed = ended.filter(|task| {
+            matches!(task.state, TaskState::Failed | TaskState::Rejected)
+                && task.template == spec.template
+                && now.since(task.since) <= CRASH_LOOP_WINDOW
+        });
+        let count = failed.map(|task| task.id).collect::<BTreeSet<_>>().len();
+        let slots = || view.claims().slots(id).count();
+        (count >= 2 && count * 2 >= slots()).then_some(count)
+    }
+
+    /// Applies the history limit from the cluster settings.
+    pub(crate) fn retention_changed(&mut self, env: &Env) {
+        let limit = limit(env.view.registers()).unwrap_or(env.settings.history);
+        if limit != self.retention {
+            self.set_retention(limit);
         }
     }
 }

@@ -5,7 +5,7 @@
 //! attempt and is never restarted: when it ends, a new task fills the slot after a delay that grows with each
 //! consecutive failure.
 
-mod accessors;
+pub(crate) mod accessors;
 pub(crate) mod addresses;
 pub(crate) mod adopt;
 pub(crate) mod containers;

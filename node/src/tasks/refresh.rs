@@ -10,8 +10,8 @@ use membership::time::{Millis, Now};
 use serde_json::Value;
 
 use crate::desired::services::Service;
+use crate::env::Env;
 use crate::io::runtime::RuntimeAction;
-use crate::node::Node;
 use crate::slot::{SlotId, TemplateId};
 use crate::spec::files::TaskFiles;
 use crate::spec::{ServiceSpec, template_id};
@@ -25,77 +25,6 @@ const RETRY_DELAY: Millis = Millis(5_000);
 
 /// The template that a task was started with, as far as the records still have it.
 type StartedTemplate = (TemplateId, Arc<Value>);
-
-impl Node {
-    /// Brings the files of this service's running tasks up to date.
-    pub(crate) fn refresh_files(&mut self, service: &Service, spec: &ServiceSpec, now: Now) {
-        self.refresh_tasks_of(service, &(spec.template, service.task_template.clone()), now);
-        // During a running or paused update, tasks of the previous template are refreshed too. Older tasks stay
-        // unchanged until they are replaced, because their template is no longer known.
-        let slot_ids = self.tasks.slot_ids(service.id);
-        let others = slot_ids.iter().filter_map(|slot_id| self.tasks.slots.get(slot_id));
-        if others.flat_map(|own| own.runs()).any(|run| run.status.template != spec.template)
-            && let Some(previous) = previous_template(service)
-        {
-            self.refresh_tasks_of(service, &previous, now);
-        }
-    }
-
-    fn refresh_tasks_of(&mut self, service: &Service, started: &StartedTemplate, now: Now) {
-        let (id, template) = started;
-        let desired = config_digests(template, self.view.assets());
-        if desired.is_empty() {
-            return;
-        }
-        for slot_id in self.tasks.slot_ids(service.id) {
-            let Some(own) = self.tasks.slots.get(&slot_id) else { continue };
-            let behind: Vec<TaskId> = own
-                .runs()
-                .filter(|run| matches!(run.stage, Stage::AwaitingHealth | Stage::Ready))
-                .filter(|run| run.status.template == *id)
-                .filter(|run| run.config_digests.as_ref() != Some(&desired))
-                .map(TaskRun::id)
-                .collect();
-            for task in behind {
-                self.refresh_task(slot_id, task, service, template, &desired, now);
-            }
-        }
-    }
-
-    fn refresh_task(
-        &mut self,
-        slot_id: SlotId,
-        task: TaskId,
-        service: &Service,
-        template: &Value,
-        desired: &ConfigDigests,
-        now: Now,
-    ) {
-        let busy =
-            |d: &PendingAction| matches!(d, PendingAction::Refresh { task: t, .. } if *t == task);
-        if self.tasks.in_flight.values().any(busy) || !self.tasks.engine_ok() {
-            return;
-        }
-        let Some(run) = self.tasks.run_mut(slot_id, task) else { return };
-        if now.at < run.refresh_at {
-            let at = run.refresh_at;
-            self.agenda.at(service.id, at);
-            return;
-        }
-        let container = run.status.container.clone().unwrap_or_default();
-        let Ok(files) = TaskFiles::gather(template, self.view.assets()) else {
-            return;
-        };
-        let Ok(filled) =
-            expanded_template(&self.tasks.local_node, service, slot_id, task, template)
-        else {
-            return;
-        };
-        let files = Arc::new(TaskFiles { files, ..filled.files });
-        let pending = PendingAction::Refresh { slot_id, task, digests: desired.clone() };
-        self.tasks.send_action(pending, RuntimeAction::Refresh { task, container, files });
-    }
-}
 
 /// The previous template. `None` for jobs, whose running tasks always have the current one.
 fn previous_template(service: &Service) -> Option<StartedTemplate> {
@@ -126,5 +55,85 @@ impl Tasks {
         }
         // The config may have changed again in the meantime.
         self.changed.insert(slot_id.service);
+    }
+
+    /// Brings the files of this service's running tasks up to date.
+    pub(crate) fn refresh_files(
+        &mut self,
+        env: &mut Env,
+        service: &Service,
+        spec: &ServiceSpec,
+        now: Now,
+    ) {
+        self.refresh_tasks_of(env, service, &(spec.template, service.task_template.clone()), now);
+        // During a running or paused update, tasks of the previous template are refreshed too. Older tasks stay
+        // unchanged until they are replaced, because their template is no longer known.
+        let slot_ids = self.slot_ids(service.id);
+        let others = slot_ids.iter().filter_map(|slot_id| self.slots.get(slot_id));
+        if others.flat_map(|own| own.runs()).any(|run| run.status.template != spec.template)
+            && let Some(previous) = previous_template(service)
+        {
+            self.refresh_tasks_of(env, service, &previous, now);
+        }
+    }
+
+    fn refresh_tasks_of(
+        &mut self,
+        env: &mut Env,
+        service: &Service,
+        started: &StartedTemplate,
+        now: Now,
+    ) {
+        let (id, template) = started;
+        let desired = config_digests(template, env.view.assets());
+        if desired.is_empty() {
+            return;
+        }
+        for slot_id in self.slot_ids(service.id) {
+            let Some(own) = self.slots.get(&slot_id) else { continue };
+            let behind: Vec<TaskId> = own
+                .runs()
+                .filter(|run| matches!(run.stage, Stage::AwaitingHealth | Stage::Ready))
+                .filter(|run| run.status.template == *id)
+                .filter(|run| run.config_digests.as_ref() != Some(&desired))
+                .map(TaskRun::id)
+                .collect();
+            for task in behind {
+                self.refresh_task(env, (slot_id, task), service, template, &desired, now);
+            }
+        }
+    }
+
+    fn refresh_task(
+        &mut self,
+        env: &mut Env,
+        (slot_id, task): (SlotId, TaskId),
+        service: &Service,
+        template: &Value,
+        desired: &ConfigDigests,
+        now: Now,
+    ) {
+        let busy =
+            |d: &PendingAction| matches!(d, PendingAction::Refresh { task: t, .. } if *t == task);
+        if self.in_flight.values().any(busy) || !self.engine_ok() {
+            return;
+        }
+        let Some(run) = self.run_mut(slot_id, task) else { return };
+        if now.at < run.refresh_at {
+            let at = run.refresh_at;
+            env.agenda.at(service.id, at);
+            return;
+        }
+        let container = run.status.container.clone().unwrap_or_default();
+        let Ok(files) = TaskFiles::gather(template, env.view.assets()) else {
+            return;
+        };
+        let Ok(filled) = expanded_template(&self.local_node, service, slot_id, task, template)
+        else {
+            return;
+        };
+        let files = Arc::new(TaskFiles { files, ..filled.files });
+        let pending = PendingAction::Refresh { slot_id, task, digests: desired.clone() };
+        self.send_action(pending, RuntimeAction::Refresh { task, container, files });
     }
 }

@@ -22,6 +22,12 @@ use crate::view::members::Members;
 use crate::view::networks::{Block, Endpoint, NamedContainer};
 
 impl View {
+    pub(crate) fn node_name(&self, id: NodeId) -> String {
+        let name =
+            self.members().get(id).map(crate::view::members::MemberEntry::name).unwrap_or_default();
+        if name.is_empty() { id.to_string() } else { name }
+    }
+
     pub(crate) fn registers(&self) -> &Registers {
         &self.registers
     }

@@ -9,59 +9,58 @@ use serde_json::Value;
 
 use super::{may_mount, names};
 use crate::desired::writer_terms::WriterTerm;
+use crate::env::Env;
 use crate::io::Effect;
 use crate::io::volumes::{
     GroupVolume, History, Labels, PromotionRequest, VolumeAssignment, VolumeAssignments, VolumeRole,
 };
-use crate::node::Node;
 use crate::slot::SlotId;
+use crate::tasks::Tasks;
+use crate::view::View;
+use crate::volumes::copies::likely_former_standbys;
+use crate::volumes::{Volumes, holds_best_claim};
 
 /// A new process does not know the volumes of removed services. For this long, it assumes that their stopping tasks may
 /// mount any volume.
 const UNKNOWN_MOUNTS: Millis = Millis(120_000);
 
-impl Node {
+impl Volumes {
     /// Sends the assignments to the replication state machine if they have changed.
-    pub(crate) fn advance_volumes(&mut self) {
-        let changed_at = Some(self.view.member_state_changed_at());
-        let stale =
-            std::mem::take(&mut self.volumes.stale) || self.volumes.derived_for != changed_at;
-        if !stale || self.view.is_shared() {
+    pub(crate) fn advance(&mut self, env: &mut Env, tasks: &Tasks) {
+        let changed_at = Some(env.view.member_state_changed_at());
+        let stale = std::mem::take(&mut self.stale) || self.derived_for != changed_at;
+        if !stale || env.view.is_shared() {
             return;
         }
-        if self.volumes.derived_for != changed_at {
+        if self.derived_for != changed_at {
             // A standby may have left permanently, and a new member may be able to keep a copy.
-            let own = self.tasks.slots().keys().map(|slot_id| slot_id.service);
+            let own = tasks.slots().keys().map(|slot_id| slot_id.service);
             let written = own.filter(|id| {
-                self.view
-                    .services()
-                    .get(*id)
-                    .is_some_and(|service| !service.writer_terms.is_empty())
+                env.view.services().get(*id).is_some_and(|service| !service.writer_terms.is_empty())
             });
-            self.agenda.mark_dirty(written);
+            env.agenda.mark_dirty(written);
         }
-        self.volumes.derived_for = changed_at;
-        let tasks = &self.tasks;
+        self.derived_for = changed_at;
         let is_local =
             |slot_id: &SlotId| tasks.slots().contains_key(slot_id) || tasks.is_stopping(*slot_id);
-        self.volumes.mounted.retain(|slot_id, _| is_local(slot_id));
-        self.volumes.moves.retain(|slot_id, it| is_local(slot_id) && it.is_active(self.handled));
-        self.cancel_outdated_takeovers();
-        let assignments = self.volume_assignments();
+        self.mounted.retain(|slot_id, _| is_local(slot_id));
+        self.moves.retain(|slot_id, it| is_local(slot_id) && it.is_active(env.handled));
+        self.cancel_outdated_takeovers(env, tasks);
+        let assignments = self.volume_assignments(env, tasks);
         let is_idle = |assignment: &VolumeAssignment| {
             matches!(assignment.role, VolumeRole::Primary { running: false, .. })
         };
-        self.volumes.flushed.retain(|volume, _| assignments.get(volume).is_some_and(is_idle));
-        if assignments != *self.volumes.assignments {
-            self.volumes.assignments = Arc::new(assignments);
-            self.out.push(Effect::Volumes(Arc::clone(&self.volumes.assignments)));
+        self.flushed.retain(|volume, _| assignments.get(volume).is_some_and(is_idle));
+        if assignments != *self.assignments {
+            self.assignments = Arc::new(assignments);
+            env.out.push(Effect::Volumes(Arc::clone(&self.assignments)));
         }
     }
 
-    fn volume_assignments(&self) -> VolumeAssignments {
+    fn volume_assignments(&self, env: &Env, tasks: &Tasks) -> VolumeAssignments {
         let mut assignments = VolumeAssignments::new();
-        let written = self.written_volumes();
-        for term in WriterTerm::all(self.view.registers()) {
+        let written = self.written_volumes(&env.view, tasks);
+        for term in WriterTerm::all(env.view.registers()) {
             if term.removed {
                 let assignment = VolumeAssignment {
                     removed: Some(term.epoch),
@@ -70,13 +69,14 @@ impl Node {
                 assignments.insert(term.volume, assignment);
                 continue;
             }
-            let group = term.group_records(self.view.registers());
+            let group = term.group_records(env.view.registers());
             if group.first().is_some_and(|first| first.volume == term.volume) {
-                assignments.insert(term.volume, self.recorded_assignment(&group, &written));
+                assignments.insert(term.volume, self.recorded_assignment(env, &group, &written));
             }
         }
-        let for_tasks = self.tasks.slots().keys().flat_map(|slot_id| self.promotions_for(*slot_id));
-        for (volume, promotion) in for_tasks.chain(self.takeovers()) {
+        let for_tasks =
+            tasks.slots().keys().flat_map(|slot_id| self.promotions_for(env, tasks, *slot_id));
+        for (volume, promotion) in for_tasks.chain(self.takeovers(env)) {
             let role = VolumeRole::Promoting(promotion);
             let assignment = match assignments.remove(&volume) {
                 Some(recorded) => VolumeAssignment { role, ..recorded },
@@ -90,18 +90,19 @@ impl Node {
     /// `group` is not empty, and its records agree on the writer and the term.
     fn recorded_assignment(
         &self,
+        env: &Env,
         group: &[WriterTerm],
         written: &BTreeSet<String>,
     ) -> VolumeAssignment {
         let (first, in_sync) = (&group[0], WriterTerm::in_sync_for_all(group));
         let running = group.iter().any(|term| written.contains(&term.volume));
         let copied = in_sync.iter().any(|member| *member != first.writer);
-        let role = if first.writer == self.me {
-            let moving = self.volumes.moves.values().any(|it| it.volume == first.volume);
+        let role = if first.writer == env.me {
+            let moving = self.moves.values().any(|it| it.volume == first.volume);
             VolumeRole::Primary { copies: first.copies.clone(), in_sync, running, moving }
         } else if running {
             VolumeRole::InUse
-        } else if first.copies.contains(&self.me) {
+        } else if first.copies.contains(&env.me) {
             VolumeRole::Secondary { writer: first.writer }
         } else {
             VolumeRole::Idle { redundant: copied || first.copies.is_empty() }
@@ -113,114 +114,122 @@ impl Node {
     }
 
     /// The volumes that a container on this host mounts, or may mount at any moment.
-    pub(super) fn written_volumes(&self) -> BTreeSet<String> {
-        let running = self.tasks.slots().iter().filter(|(_, own)| {
+    pub(super) fn written_volumes(&self, view: &View, tasks: &Tasks) -> BTreeSet<String> {
+        let running = tasks.slots().iter().filter(|(_, own)| {
             own.waits_for.is_some()
                 || own.runs().any(|run| !run.is_unstarted())
                 || !own.awaits_volume
         });
-        let stopping = self.tasks.stopping().values().map(|task| task.slot_id);
+        let stopping = tasks.stopping().values().map(|task| task.slot_id);
         let slot_ids = running.map(|(slot_id, _)| *slot_id).chain(stopping);
-        let volumes = |slot_id: SlotId| match self.view.services().get(slot_id.service) {
+        let volumes = |slot_id: SlotId| match view.services().get(slot_id.service) {
             Some(service) => service.volumes_of(slot_id.slot),
-            None => self.volumes.mounted.get(&slot_id).cloned().unwrap_or_default(),
+            None => self.mounted.get(&slot_id).cloned().unwrap_or_default(),
         };
         slot_ids.flat_map(volumes).collect()
     }
 
     /// Whether a task of a removed service that may mount the volume is still stopping here.
-    pub(super) fn is_used_by_removed_service(&self, volume: &str) -> bool {
-        let unknown = self.handled < self.started.at + UNKNOWN_MOUNTS;
-        self.tasks.stopping().values().any(|task| {
-            let mounted = self.volumes.mounted.get(&task.slot_id);
-            self.view.services().get(task.slot_id.service).is_none()
+    pub(super) fn is_used_by_removed_service(
+        &self,
+        env: &Env,
+        tasks: &Tasks,
+        volume: &str,
+    ) -> bool {
+        let unknown = env.handled < env.started.at + UNKNOWN_MOUNTS;
+        tasks.stopping().values().any(|task| {
+            let mounted = self.mounted.get(&task.slot_id);
+            env.view.services().get(task.slot_id.service).is_none()
                 && mounted.map_or(unknown, |volumes| volumes.iter().any(|it| it == volume))
         })
     }
 
     /// The promotions that a slot's task needs, by the first volume of each recorded group. Volumes with different histories are
     /// fetched separately.
-    fn promotions_for(&self, slot_id: SlotId) -> BTreeMap<String, PromotionRequest> {
+    fn promotions_for(
+        &self,
+        env: &Env,
+        tasks: &Tasks,
+        slot_id: SlotId,
+    ) -> BTreeMap<String, PromotionRequest> {
         let mut promotions = BTreeMap::new();
-        let service = self.view.services().get(slot_id.service);
+        let service = env.view.services().get(slot_id.service);
         let Some(service) = service.filter(|it| !it.is_companion_slot(slot_id.slot)) else {
             return promotions;
         };
-        let (Some(spec), Some(own)) = (service.active(), self.tasks.slots().get(&slot_id)) else {
+        let (Some(spec), Some(own)) = (service.active(), tasks.slots().get(&slot_id)) else {
             return promotions;
         };
-        let stopping = own.waits_for.is_some() || self.tasks.is_stopping(slot_id);
+        let stopping = own.waits_for.is_some() || tasks.is_stopping(slot_id);
         let Some(run) = own.run.as_ref().filter(|_| !stopping) else { return promotions };
         let (epoch, task) = (own.epoch.0, run.id());
         for volume in service.volumes_of(slot_id.slot) {
-            let record = WriterTerm::read(self.view.registers(), &volume);
+            let record = WriterTerm::read(env.view.registers(), &volume);
             let needed = if run.is_unstarted() {
-                self.volumes.confirmed_terms.get(&volume) != Some(&(epoch, task))
+                self.confirmed_terms.get(&volume) != Some(&(epoch, task))
             } else {
                 // A volume that has joined the group of a running task, for a companion or for the next task.
-                let is_mine = |it: &WriterTerm| (it.writer, it.epoch) == (self.me, epoch);
+                let is_mine = |it: &WriterTerm| (it.writer, it.epoch) == (env.me, epoch);
                 !record.as_ref().is_some_and(is_mine)
                     && !may_mount(run, &volume)
-                    && self.holds_best_claim(slot_id)
+                    && holds_best_claim(env, slot_id)
             };
             // With the lease, nothing newer can be written elsewhere.
             if !needed
-                || !self.may_write(&volume, spec, self.handled)
+                || !self.may_write(&env.view, &volume, spec, env.handled)
                 || record.as_ref().is_some_and(|record| record.epoch > epoch)
-                || self.is_used_by_removed_service(&volume)
+                || self.is_used_by_removed_service(env, tasks, &volume)
             {
                 continue;
             }
-            let group =
-                record.map(|it| it.group_records(self.view.registers())).unwrap_or_default();
+            let group = record.map(|it| it.group_records(env.view.registers())).unwrap_or_default();
             let labels = mount_labels(&service.task_template, &volume);
             let promotion = PromotionRequest {
                 task: Some(task),
                 labels,
-                ..self.promotion_params(&group, Some(slot_id), epoch)
+                ..promotion_params(env, &group, Some(slot_id), epoch)
             };
             promotions.insert(names(&group).into_iter().next().unwrap_or(volume), promotion);
         }
         promotions
     }
+}
 
-    /// Builds the parameters of a promotion. `group` is empty for a volume without a record, in which case any member
-    /// may have data.
-    pub(super) fn promotion_params(
-        &self,
-        group: &[WriterTerm],
-        slot_id: Option<SlotId>,
-        epoch: u64,
-    ) -> PromotionRequest {
-        let members = self.view.members();
-        let last = group.first().map(|term| term.writer);
-        let reached = |id: &NodeId| *id != self.me && members.holds_claims(*id);
-        let mut ask: BTreeSet<NodeId> =
-            group.iter().flat_map(|it| &it.copies | &it.in_sync).collect();
-        let is_down = |id: &NodeId| {
-            *id != self.me && !reached(id) && members.get(*id).is_some_and(|it| it.is_member())
-        };
-        let suspects = ask.iter().copied().chain(last).filter(is_down).collect();
-        match slot_id.filter(|_| last.is_some()) {
-            Some(slot_id) => ask.extend(self.likely_former_standbys(slot_id, &ask)),
-            None => ask.extend(members.other_live(self.me)),
-        }
-        let has_engine = |id: &NodeId| {
-            let profile = members.get(*id).and_then(|member| member.profile.as_ref());
-            profile.is_some_and(|profile| profile.runtime == "docker")
-        };
-        ask.retain(|id| reached(id) && has_engine(id));
-        let reached = last.as_ref().is_some_and(reached);
-        PromotionRequest {
-            epoch,
-            task: None,
-            last,
-            writer_alive: reached,
-            peers: ask,
-            suspects,
-            takeover: None,
-            labels: Labels::new(),
-        }
+/// Builds the parameters of a promotion. `group` is empty for a volume without a record, in which case any member
+/// may have data.
+pub(super) fn promotion_params(
+    env: &Env,
+    group: &[WriterTerm],
+    slot_id: Option<SlotId>,
+    epoch: u64,
+) -> PromotionRequest {
+    let members = env.view.members();
+    let last = group.first().map(|term| term.writer);
+    let reached = |id: &NodeId| *id != env.me && members.holds_claims(*id);
+    let mut ask: BTreeSet<NodeId> = group.iter().flat_map(|it| &it.copies | &it.in_sync).collect();
+    let is_down = |id: &NodeId| {
+        *id != env.me && !reached(id) && members.get(*id).is_some_and(|it| it.is_member())
+    };
+    let suspects = ask.iter().copied().chain(last).filter(is_down).collect();
+    match slot_id.filter(|_| last.is_some()) {
+        Some(slot_id) => ask.extend(likely_former_standbys(env, slot_id, &ask)),
+        None => ask.extend(members.other_live(env.me)),
+    }
+    let has_engine = |id: &NodeId| {
+        let profile = members.get(*id).and_then(|member| member.profile.as_ref());
+        profile.is_some_and(|profile| profile.runtime == "docker")
+    };
+    ask.retain(|id| reached(id) && has_engine(id));
+    let reached = last.as_ref().is_some_and(reached);
+    PromotionRequest {
+        epoch,
+        task: None,
+        last,
+        writer_alive: reached,
+        peers: ask,
+        suspects,
+        takeover: None,
+        labels: Labels::new(),
     }
 }
 

@@ -13,11 +13,13 @@ use placement::{Cluster, misplaced, race};
 use crate::desired::groups::ReplicationGroup;
 use crate::desired::services::Service;
 use crate::desired::writer_terms::WriterTerm;
-use crate::node::Node;
+use crate::env::Env;
 use crate::slot::{Slot, SlotId};
 use crate::spec::ServiceSpec;
+use crate::view::View;
 use crate::view::affinity::suits;
 use crate::view::to_placement::{request, weight_of};
+use crate::volumes::Volumes;
 
 /// How long a standby may be down before another member gets a full new copy.
 const STANDBY_DOWN_GRACE: Millis = Millis(600_000);
@@ -26,34 +28,22 @@ const MAX_POLLED_MEMBERS: usize = 15;
 /// A member whose disk was full is considered again after this long.
 const DISK_FULL_RETRY: Millis = Millis(3_600_000);
 
-impl Node {
+impl Volumes {
     /// Whether this node holds the leases that tasks of `spec` need to write the group.
-    pub(crate) fn is_leased(&self, group: &ReplicationGroup, spec: &ServiceSpec, now: Now) -> bool {
-        group.volumes.iter().all(|volume| self.may_write(volume, spec, now.at))
-    }
-
-    /// Reachable members outside `known` that may have been standbys. A recent standby still has its copy, which may be
-    /// newer than those of the current ones. Former standbys are not recorded, but the hash ranks the likely ones
-    /// first.
-    pub(super) fn likely_former_standbys(
+    pub(crate) fn is_leased(
         &self,
-        slot_id: SlotId,
-        known: &BTreeSet<NodeId>,
-    ) -> Vec<NodeId> {
-        let Slot::Index(index) = slot_id.slot else { return Vec::new() };
-        let cluster = self.view.cluster();
-        let others = cluster.hosts().map(|host| host.id).filter(|id| {
-            *id != self.me && !known.contains(id) && self.view.members().holds_claims(*id)
-        });
-        let mut others: Vec<NodeId> = others.collect();
-        others.sort_by_key(|id| race(slot_id.service, index, *id, weight_of(cluster, *id)));
-        others.truncate(MAX_POLLED_MEMBERS);
-        others
+        view: &View,
+        group: &ReplicationGroup,
+        spec: &ServiceSpec,
+        now: Now,
+    ) -> bool {
+        group.volumes.iter().all(|volume| self.may_write(view, volume, spec, now.at))
     }
 
     /// Chooses the standby hosts for the volumes that this node writes.
     pub(super) fn choose_standbys(
         &mut self,
+        env: &mut Env,
         slot_id: SlotId,
         service: &Service,
         spec: &ServiceSpec,
@@ -63,80 +53,98 @@ impl Node {
         let (Some(replication), Slot::Index(index)) = (&spec.replication, slot_id.slot) else {
             return BTreeSet::new();
         };
-        self.volumes.full.retain(|_, since| now.at < *since + DISK_FULL_RETRY);
+        self.full.retain(|_, since| now.at < *since + DISK_FULL_RETRY);
         let request = request(service.id, spec);
-        let cluster = self.view.cluster();
+        let cluster = env.view.cluster();
         let open: BTreeSet<NodeId> = cluster
             .hosts()
             .map(|host| host.id)
-            .filter(|id| *id != self.me && misplaced(cluster, &request, *id).is_none())
+            .filter(|id| *id != env.me && misplaced(cluster, &request, *id).is_none())
             // `misplaced` does not reject a host that is down.
-            .filter(|id| self.view.members().holds_claims(*id))
+            .filter(|id| env.view.members().holds_claims(*id))
             .collect();
         let away: BTreeMap<NodeId, _> = term
             .copies
             .iter()
-            .filter_map(|id| Some((*id, self.view.members().get(*id)?)))
+            .filter_map(|id| Some((*id, env.view.members().get(*id)?)))
             .filter(|(_, member)| member.is_member() && member.state == MemberState::Down)
             .map(|(id, member)| (id, member.since + STANDBY_DOWN_GRACE))
             .filter(|(_, until)| now.at < *until)
             .collect();
-        let full = self.volumes.full.keys().filter(|(volume, _)| *volume == term.volume);
+        let full = self.full.keys().filter(|(volume, _)| *volume == term.volume);
         let full = full.map(|(_, id)| *id).collect();
         let order = |id: NodeId| race(service.id, index, id, weight_of(cluster, id));
         let group = service.group_of(slot_id.slot);
-        let companions = group.map(|it| self.view.companion_requests(it)).unwrap_or_default();
+        let companions = group.map(|it| env.view.companion_requests(it)).unwrap_or_default();
         let unsuited = |id: NodeId| companions.iter().filter(|it| !suits(cluster, it, id)).count();
-        let is_drained =
-            |id: &NodeId| self.view.members().state(*id) == Some(MemberState::Draining);
+        let is_drained = |id: &NodeId| env.view.members().state(*id) == Some(MemberState::Draining);
         let candidates = StandbyCandidates {
             drained: term.copies.iter().copied().filter(is_drained).collect(),
             unsuited: cluster.hosts().map(|host| (host.id, unsuited(host.id))).collect(),
-            standbys: self.standbys_beside(slot_id),
-            target: self.rebalancing_target(slot_id, now),
+            standbys: standbys_beside(env, slot_id),
+            target: rebalancing_target(env, slot_id, now),
             open,
             full,
             away: away.keys().copied().collect(),
-            writer: self.me,
+            writer: env.me,
             term,
         };
         let chosen = choose(replication.copies as usize, &candidates, cluster, order);
-        let full = self.volumes.full.values().map(|since| *since + DISK_FULL_RETRY);
+        let full = self.full.values().map(|since| *since + DISK_FULL_RETRY);
         if let Some(until) = away.into_values().chain(full).min() {
-            self.agenda.at(service.id, until);
+            env.agenda.at(service.id, until);
         }
         chosen
     }
+}
 
-    /// For each host, the other groups that have a standby copy there: those written on this host, and all.
-    fn standbys_beside(&self, slot_id: SlotId) -> BTreeMap<NodeId, (usize, usize)> {
-        let mut counts: BTreeMap<NodeId, (usize, usize)> = BTreeMap::new();
-        for service in self.view.services().iter() {
-            let owned = service.writer_terms.iter().filter(|(index, _)| {
-                let slot = Slot::Index(**index);
-                !service.is_companion_slot(slot) && slot_id != SlotId { service: service.id, slot }
-            });
-            for (_, term) in owned {
-                for host in &term.copies {
-                    let (of_this_host, all) = counts.entry(*host).or_default();
-                    *of_this_host += usize::from(term.writer == self.me);
-                    *all += 1;
-                }
+/// Reachable members outside `known` that may have been standbys. A recent standby still has its copy, which may be
+/// newer than those of the current ones. Former standbys are not recorded, but the hash ranks the likely ones
+/// first.
+pub(super) fn likely_former_standbys(
+    env: &Env,
+    slot_id: SlotId,
+    known: &BTreeSet<NodeId>,
+) -> Vec<NodeId> {
+    let Slot::Index(index) = slot_id.slot else { return Vec::new() };
+    let cluster = env.view.cluster();
+    let others = cluster
+        .hosts()
+        .map(|host| host.id)
+        .filter(|id| *id != env.me && !known.contains(id) && env.view.members().holds_claims(*id));
+    let mut others: Vec<NodeId> = others.collect();
+    others.sort_by_key(|id| race(slot_id.service, index, *id, weight_of(cluster, *id)));
+    others.truncate(MAX_POLLED_MEMBERS);
+    others
+}
+
+/// For each host, the other groups that have a standby copy there: those written on this host, and all.
+fn standbys_beside(env: &Env, slot_id: SlotId) -> BTreeMap<NodeId, (usize, usize)> {
+    let mut counts: BTreeMap<NodeId, (usize, usize)> = BTreeMap::new();
+    for service in env.view.services().iter() {
+        let owned = service.writer_terms.iter().filter(|(index, _)| {
+            let slot = Slot::Index(**index);
+            !service.is_companion_slot(slot) && slot_id != SlotId { service: service.id, slot }
+        });
+        for (_, term) in owned {
+            for host in &term.copies {
+                let (of_this_host, all) = counts.entry(*host).or_default();
+                *of_this_host += usize::from(term.writer == env.me);
+                *all += 1;
             }
         }
-        counts
     }
+    counts
+}
 
-    /// The host that rebalancing will move this slot to once it has a standby copy.
-    fn rebalancing_target(&self, slot_id: SlotId, now: Now) -> Option<NodeId> {
-        let is_quiet =
-            now.at.since(self.view.member_state_changed_at()) >= self.settings.rebalance_after;
-        if !is_quiet || self.settings.rebalance_every == Millis::ZERO {
-            return None;
-        }
-        let next = self.view.next_spreading_move(self.me);
-        next.filter(|(moved, _)| *moved == slot_id).map(|(_, to)| to)
+/// The host that rebalancing will move this slot to once it has a standby copy.
+fn rebalancing_target(env: &Env, slot_id: SlotId, now: Now) -> Option<NodeId> {
+    let is_quiet = now.at.since(env.view.member_state_changed_at()) >= env.settings.rebalance_after;
+    if !is_quiet || env.settings.rebalance_every == Millis::ZERO {
+        return None;
     }
+    let next = env.view.next_spreading_move(env.me);
+    next.filter(|(moved, _)| *moved == slot_id).map(|(_, to)| to)
 }
 
 struct StandbyCandidates<'t> {
@@ -150,9 +158,9 @@ struct StandbyCandidates<'t> {
     drained: BTreeSet<NodeId>,
     /// For each host, the number of companions whose constraints it does not satisfy.
     unsuited: BTreeMap<NodeId, usize>,
-    /// See [`Node::standbys_beside`].
+    /// See [`standbys_beside`].
     standbys: BTreeMap<NodeId, (usize, usize)>,
-    /// See [`Node::rebalancing_target`].
+    /// See [`rebalancing_target`].
     target: Option<NodeId>,
     writer: NodeId,
     term: &'t WriterTerm,

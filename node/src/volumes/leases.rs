@@ -20,12 +20,16 @@ use membership::message::{Message, VolumeLeaseRequest};
 use membership::time::{Instant, Millis, Now};
 
 use crate::desired::writer_terms::WriterTerm;
+use crate::env::Env;
 use crate::io::Effect;
 use crate::io::volumes::{Lease, Leases};
-use crate::node::Node;
+use crate::peers::state::Peers;
 use crate::slot::SlotId;
 use crate::spec::{Partition, ServiceSpec};
+use crate::tasks::Tasks;
+use crate::view::View;
 use crate::volumes::leases::extension::LeaseExtension;
+use crate::volumes::{VolumeReconciler, Volumes};
 
 /// A node that is waiting for a lease requests it this many times as often as the holder.
 const WAITING_RATE_FACTOR: u64 = 4;
@@ -57,216 +61,120 @@ struct VolumeUse {
     is_claimed: bool,
 }
 
-impl Node {
-    /// Handles a member's request to acquire or release leases. Returns the volumes granted.
-    pub(crate) fn on_lease_request(
-        &mut self,
+impl Volumes {
+    fn may_grant(
+        &self,
+        env: &Env,
+        tasks: &Tasks,
         to: NodeId,
-        requests: &[VolumeLeaseRequest],
-        released: &[u128],
+        request: &VolumeLeaseRequest,
         at: Instant,
-    ) -> Vec<u128> {
-        let is_released = |id: &u128, node: &NodeId| *node == to && released.contains(id);
-        self.volumes.leases.granted.retain(|id, (node, _)| !is_released(id, node));
-        self.note_ordinary_request(to, requests, released, at);
-        self.grant(to, requests, self.settings.lease_term, at)
-    }
-
-    /// Grants the requested leases that may be granted. A grant is never shortened.
-    fn grant(
-        &mut self,
-        to: NodeId,
-        requests: &[VolumeLeaseRequest],
-        term: Millis,
-        at: Instant,
-    ) -> Vec<u128> {
-        self.volumes.leases.granted.retain(|_, (_, until)| *until > at);
-        let volumes = requests.iter().filter(|request| self.may_grant(to, request, at));
-        let volumes: Vec<u128> = volumes.map(|request| request.volume).collect();
-        for volume in &volumes {
-            let (_, until) = self.volumes.leases.granted.entry(*volume).or_insert((to, at));
-            *until = (at + term).max(*until);
-        }
-        self.announce_unused(to, requests, &volumes);
-        volumes
-    }
-
-    fn may_grant(&self, to: NodeId, request: &VolumeLeaseRequest, at: Instant) -> bool {
-        if let Some((node, _)) = self.volumes.leases.granted.get(&request.volume)
+    ) -> bool {
+        if let Some((node, _)) = self.leases.granted.get(&request.volume)
             && *node != to
         {
             return false;
         }
         // An earlier process of this node may have granted the lease to another node, unless the requester holds it.
-        let is_new = at < self.started.at + self.settings.lease_term;
-        if is_new && !request.has_it && self.view.members().count() > 1 {
+        let is_new = at < env.started.at + env.settings.lease_term;
+        if is_new && !request.has_it && env.view.members().count() > 1 {
             return false;
         }
         // A formerly partitioned node that has missed a later writer term must not get the lease, even briefly.
-        let writer_term = WriterTerm::by_id(self.view.registers(), request.volume);
+        let writer_term = WriterTerm::by_id(env.view.registers(), request.volume);
         writer_term.is_none_or(|writer_term| {
             writer_term.writer == to
                 || writer_term.epoch <= request.epoch
-                    && !self.may_be_extended(request, writer_term.writer, at)
+                    && !self.may_be_extended(env, tasks, request, writer_term.writer, at)
         })
     }
 
     /// Records the leases that a member has granted to this node.
-    pub(crate) fn on_leases_granted(&mut self, from: NodeId, seq: u64, volumes: &[u128]) {
-        let Some(until) = self.volumes.leases.requests.get(&seq).copied() else { return };
+    pub(crate) fn on_leases_granted(
+        &mut self,
+        env: &Env,
+        from: NodeId,
+        seq: u64,
+        volumes: &[u128],
+    ) {
+        let Some(until) = self.leases.requests.get(&seq).copied() else { return };
         for volume in volumes {
-            let before = self.lease_expiry(*volume);
-            if let Some(received) = self.volumes.leases.received.get_mut(volume) {
+            let before = self.lease_expiry(&env.view, *volume);
+            if let Some(received) = self.leases.received.get_mut(volume) {
                 let expiry = received.entry(from).or_default();
                 *expiry = until.max(*expiry);
                 // Of all grants for one request, only the one that completes the majority changes the lease.
-                let is_expired = from == self.me && before <= self.handled;
-                self.volumes.stale |= is_expired || self.lease_expiry(*volume) != before;
+                let is_expired = from == env.me && before <= env.handled;
+                self.stale |= is_expired || self.lease_expiry(&env.view, *volume) != before;
             }
         }
     }
 
     /// The expiry of this node's lease. No other node writes the volume until then.
-    fn lease_expiry(&self, volume: u128) -> Instant {
-        let Some(received) = self.volumes.leases.received.get(&volume) else {
+    fn lease_expiry(&self, view: &View, volume: u128) -> Instant {
+        let Some(received) = self.leases.received.get(&volume) else {
             return Instant::default();
         };
         let mut ends: Vec<Instant> = received.values().copied().collect();
         ends.sort_unstable();
         let has_majority = |end: &Instant| {
             let grants = received.iter().filter(|(_, until)| *until >= end);
-            self.view.members().is_majority(grants.map(|(member, _)| *member))
+            view.members().is_majority(grants.map(|(member, _)| *member))
         };
         ends[..ends.partition_point(has_majority)].last().copied().unwrap_or_default()
     }
 
     /// Whether a local task may start writing the volume.
-    pub(super) fn may_write(&self, volume: &str, spec: &ServiceSpec, at: Instant) -> bool {
-        spec.partition != Partition::Fenced || self.lease_expiry(WriterTerm::key(volume).id) > at
-    }
-
-    /// Requests and renews leases, and sends their expiry times to the driver.
-    pub(crate) fn advance_leases(&mut self, now: Now) {
-        let is_due = self.volumes.leases.wake.is_some_and(|wake| wake <= now.at);
-        if self.view.is_shared() || !self.volumes.stale && !is_due {
-            return;
-        }
-        // The lease keeper thaws all containers that are not listed, so send nothing until all containers are known.
-        if !self.tasks.has_listed() {
-            self.volumes.leases.wake = None;
-            return;
-        }
-        let uses = self.volume_uses();
-        let fenced = uses.iter().filter(|(_, used)| used.is_fenced);
-        let desired: BTreeMap<u128, u64> =
-            fenced.map(|(volume, used)| (WriterTerm::key(volume).id, used.epoch)).collect();
-        let received = &mut self.volumes.leases.received;
-        let released: Vec<u128> =
-            received.keys().copied().filter(|id| !desired.contains_key(id)).collect();
-        received.retain(|id, _| desired.contains_key(id));
-        let is_new = desired.keys().any(|id| !received.contains_key(id));
-        desired.keys().for_each(|id| _ = received.entry(*id).or_default());
-        if is_due || is_new || !released.is_empty() {
-            self.request_leases(&desired, &released, now.at);
-        }
-        let lease = |(volume, used): (String, VolumeUse)| {
-            let until = if used.is_fenced {
-                self.lease_expiry(WriterTerm::key(&volume).id)
-            } else {
-                Instant(u64::MAX)
-            };
-            (volume, Lease { until, containers: used.containers, stopping: !used.is_claimed })
-        };
-        let leases: Leases = uses.into_iter().map(lease).collect();
-        if leases != *self.volumes.leases.last_reported {
-            self.volumes.leases.last_reported = Arc::new(leases);
-            self.out.push(Effect::Leases(Arc::clone(&self.volumes.leases.last_reported)));
-        }
-    }
-
-    fn request_leases(&mut self, desired: &BTreeMap<u128, u64>, released: &[u128], at: Instant) {
-        let request = |(volume, epoch): (&u128, &u64)| VolumeLeaseRequest {
-            volume: *volume,
-            epoch: *epoch,
-            has_it: self.lease_expiry(*volume) > at,
-        };
-        let requests: Vec<VolumeLeaseRequest> = desired.iter().map(request).collect();
-        let every = self.settings.lease_renew_interval;
-        let waits = requests.iter().any(|request| !request.has_it);
-        let is_eager = waits || self.is_preparing_restart(at);
-        let pause = if is_eager { Millis(every.0 / WAITING_RATE_FACTOR) } else { every };
-        self.volumes.leases.wake = (!requests.is_empty()).then(|| at + pause);
-        self.volumes.leases.requests.retain(|_, until| *until > at);
-        let seq = self.register_request(at + self.settings.lease_hold);
-        for peer in self.peers_with(Feature::Volumes.since()..Feature::LeaseExtensions.since()) {
-            let (requests, released) = (requests.clone(), released.to_vec());
-            self.send(peer, Message::Borrow { seq, wishes: requests, back: released });
-        }
-        let requests = self.request_extensions(requests, at);
-        let own = self.on_lease_request(self.me, &requests, released, at);
-        self.on_leases_granted(self.me, seq, &own);
-        if requests.is_empty() && released.is_empty() {
-            return;
-        }
-        for peer in self.peers_with(Feature::LeaseExtensions.since()..) {
-            let (requests, released) = (requests.clone(), released.to_vec());
-            self.send(peer, Message::Borrow { seq, wishes: requests, back: released });
-        }
+    pub(super) fn may_write(
+        &self,
+        view: &View,
+        volume: &str,
+        spec: &ServiceSpec,
+        at: Instant,
+    ) -> bool {
+        spec.partition != Partition::Fenced
+            || self.lease_expiry(view, WriterTerm::key(volume).id) > at
     }
 
     /// Registers a request whose grants are valid until `until`, and returns its sequence number.
     fn register_request(&mut self, until: Instant) -> u64 {
-        let leases = &mut self.volumes.leases;
+        let leases = &mut self.leases;
         leases.last_seq += 1;
         leases.requests.insert(leases.last_seq, until);
         leases.last_seq
     }
 
-    /// The connected members whose protocol version is in the range.
-    fn peers_with(&self, protocols: impl RangeBounds<u16>) -> Vec<NodeId> {
-        let speaks = |peer: &&NodeId| {
-            let profile =
-                self.view.members().get(**peer).and_then(|member| member.profile.as_ref());
-            profile.is_some_and(|profile| protocols.contains(&profile.protocol_version))
-        };
-        self.peers.connected().iter().filter(speaks).copied().collect()
-    }
-
-    /// The replicated volumes that the slot's service currently mounts, and whether they are fenced.
-    fn named_volumes(&self, slot_id: SlotId) -> BTreeMap<String, bool> {
-        let Some(service) = self.view.services().get(slot_id.service) else {
-            return BTreeMap::new();
-        };
-        let is_fenced = service.active().is_some_and(|spec| spec.partition == Partition::Fenced);
-        service.volumes_of(slot_id.slot).into_iter().map(|volume| (volume, is_fenced)).collect()
-    }
-
     /// The local tasks that are frozen because a lease has expired, as `SERVICE.SLOT`.
-    pub fn tasks_without_lease(&self, at: Instant) -> Vec<String> {
-        let expired = self.volumes.leases.last_reported.values().filter(|lease| lease.until <= at);
+    pub(crate) fn tasks_without_lease(
+        &self,
+        view: &View,
+        tasks: &Tasks,
+        at: Instant,
+    ) -> Vec<String> {
+        let expired = self.leases.last_reported.values().filter(|lease| lease.until <= at);
         let frozen: BTreeSet<&String> = expired.flat_map(|lease| &lease.containers).collect();
-        let slots = self.tasks.slots().iter().filter(|(_, own)| {
+        let slots = tasks.slots().iter().filter(|(_, own)| {
             own.runs()
                 .any(|run| run.status.container.as_ref().is_some_and(|it| frozen.contains(it)))
         });
         let name = |slot_id: &SlotId| {
-            Some(format!("{}.{}", self.view.services().get(slot_id.service)?.name(), slot_id.slot))
+            Some(format!("{}.{}", view.services().get(slot_id.service)?.name(), slot_id.slot))
         };
         slots.filter_map(|(slot_id, _)| name(slot_id)).collect()
     }
 
     /// Whether a container that is being stopped has a replicated volume.
     pub(crate) fn has_replicated_volume(&self, task: TaskId) -> bool {
-        self.volumes.leases.mounts.contains_key(&task)
+        self.leases.mounts.contains_key(&task)
     }
 
-    fn volume_uses(&mut self) -> BTreeMap<String, VolumeUse> {
-        let mut before = std::mem::take(&mut self.volumes.leases.mounts);
+    fn volume_uses(&mut self, env: &Env, tasks: &Tasks) -> BTreeMap<String, VolumeUse> {
+        let mut before = std::mem::take(&mut self.leases.mounts);
         let mut mounts = BTreeMap::new();
         let mut uses: BTreeMap<String, VolumeUse> = BTreeMap::new();
-        for (slot_id, own) in self.tasks.slots() {
-            let named = self.named_volumes(*slot_id);
-            let service = self.view.services().get(slot_id.service);
+        for (slot_id, own) in tasks.slots() {
+            let named = named_volumes(&env.view, *slot_id);
+            let service = env.view.services().get(slot_id.service);
             let current = service.and_then(|service| service.active()).map(|spec| spec.template);
             let mut all = named.clone();
             for run in own.runs() {
@@ -286,18 +194,18 @@ impl Node {
             }
         }
         // A container that is being stopped may still write.
-        for (task, stopping) in self.tasks.stopping() {
-            let writer_term = |volume: &str| WriterTerm::read(self.view.registers(), volume);
+        for (task, stopping) in tasks.stopping() {
+            let writer_term = |volume: &str| WriterTerm::read(env.view.registers(), volume);
             // It is unknown whether a leftover container of a removed service was fenced, so assume that it was.
             let found = stopping.volumes.iter().filter(|volume| writer_term(volume).is_some());
             let found =
-                found.filter(|_| self.view.services().get(stopping.slot_id.service).is_none());
+                found.filter(|_| env.view.services().get(stopping.slot_id.service).is_none());
             let mut volumes: BTreeMap<String, bool> = found.map(|it| (it.clone(), true)).collect();
             volumes.extend(before.remove(task).unwrap_or_default());
-            volumes.extend(self.named_volumes(stopping.slot_id));
+            volumes.extend(named_volumes(&env.view, stopping.slot_id));
             for (volume, is_fenced) in &volumes {
                 let epoch =
-                    writer_term(volume).filter(|it| it.writer == self.me).map_or(0, |it| it.epoch);
+                    writer_term(volume).filter(|it| it.writer == env.me).map_or(0, |it| it.epoch);
                 let entry = uses.entry(volume.clone()).or_default();
                 entry.is_fenced |= is_fenced;
                 entry.epoch = entry.epoch.max(epoch);
@@ -306,7 +214,135 @@ impl Node {
             mounts.insert(*task, volumes);
         }
         mounts.retain(|_, volumes| !volumes.is_empty());
-        self.volumes.leases.mounts = mounts;
+        self.leases.mounts = mounts;
         uses
     }
+}
+
+impl VolumeReconciler<'_> {
+    /// Handles a member's request to acquire or release leases. Returns the volumes granted.
+    pub(crate) fn on_lease_request(
+        &mut self,
+        to: NodeId,
+        requests: &[VolumeLeaseRequest],
+        released: &[u128],
+        at: Instant,
+    ) -> Vec<u128> {
+        let is_released = |id: &u128, node: &NodeId| *node == to && released.contains(id);
+        self.volumes.leases.granted.retain(|id, (node, _)| !is_released(id, node));
+        self.volumes.note_ordinary_request(self.env, to, requests, released, at);
+        self.grant(to, requests, self.env.settings.lease_term, at)
+    }
+
+    /// Grants the requested leases that may be granted. A grant is never shortened.
+    fn grant(
+        &mut self,
+        to: NodeId,
+        requests: &[VolumeLeaseRequest],
+        term: Millis,
+        at: Instant,
+    ) -> Vec<u128> {
+        self.volumes.leases.granted.retain(|_, (_, until)| *until > at);
+        let volumes = requests
+            .iter()
+            .filter(|request| self.volumes.may_grant(self.env, self.tasks, to, request, at));
+        let volumes: Vec<u128> = volumes.map(|request| request.volume).collect();
+        for volume in &volumes {
+            let (_, until) = self.volumes.leases.granted.entry(*volume).or_insert((to, at));
+            *until = (at + term).max(*until);
+        }
+        self.announce_unused(to, requests, &volumes);
+        volumes
+    }
+
+    /// Requests and renews leases, and sends their expiry times to the driver.
+    pub(crate) fn advance_leases(&mut self, now: Now) {
+        let is_due = self.volumes.leases.wake.is_some_and(|wake| wake <= now.at);
+        if self.env.view.is_shared() || !self.volumes.stale && !is_due {
+            return;
+        }
+        // The lease keeper thaws all containers that are not listed, so send nothing until all containers are known.
+        if !self.tasks.has_listed() {
+            self.volumes.leases.wake = None;
+            return;
+        }
+        let uses = self.volumes.volume_uses(self.env, self.tasks);
+        let fenced = uses.iter().filter(|(_, used)| used.is_fenced);
+        let desired: BTreeMap<u128, u64> =
+            fenced.map(|(volume, used)| (WriterTerm::key(volume).id, used.epoch)).collect();
+        let received = &mut self.volumes.leases.received;
+        let released: Vec<u128> =
+            received.keys().copied().filter(|id| !desired.contains_key(id)).collect();
+        received.retain(|id, _| desired.contains_key(id));
+        let is_new = desired.keys().any(|id| !received.contains_key(id));
+        desired.keys().for_each(|id| _ = received.entry(*id).or_default());
+        if is_due || is_new || !released.is_empty() {
+            self.request_leases(&desired, &released, now.at);
+        }
+        let lease = |(volume, used): (String, VolumeUse)| {
+            let until = if used.is_fenced {
+                self.volumes.lease_expiry(&self.env.view, WriterTerm::key(&volume).id)
+            } else {
+                Instant(u64::MAX)
+            };
+            (volume, Lease { until, containers: used.containers, stopping: !used.is_claimed })
+        };
+        let leases: Leases = uses.into_iter().map(lease).collect();
+        if leases != *self.volumes.leases.last_reported {
+            self.volumes.leases.last_reported = Arc::new(leases);
+            self.env.out.push(Effect::Leases(Arc::clone(&self.volumes.leases.last_reported)));
+        }
+    }
+
+    fn request_leases(&mut self, desired: &BTreeMap<u128, u64>, released: &[u128], at: Instant) {
+        let request = |(volume, epoch): (&u128, &u64)| VolumeLeaseRequest {
+            volume: *volume,
+            epoch: *epoch,
+            has_it: self.volumes.lease_expiry(&self.env.view, *volume) > at,
+        };
+        let requests: Vec<VolumeLeaseRequest> = desired.iter().map(request).collect();
+        let every = self.env.settings.lease_renew_interval;
+        let waits = requests.iter().any(|request| !request.has_it);
+        let is_eager = waits || self.volumes.is_preparing_restart(self.env, at);
+        let pause = if is_eager { Millis(every.0 / WAITING_RATE_FACTOR) } else { every };
+        self.volumes.leases.wake = (!requests.is_empty()).then(|| at + pause);
+        self.volumes.leases.requests.retain(|_, until| *until > at);
+        let seq = self.volumes.register_request(at + self.env.settings.lease_hold);
+        for peer in peers_with(
+            &self.env.view,
+            self.peers,
+            Feature::Volumes.since()..Feature::LeaseExtensions.since(),
+        ) {
+            let (requests, released) = (requests.clone(), released.to_vec());
+            self.env.send(peer, Message::Borrow { seq, wishes: requests, back: released });
+        }
+        let requests = self.request_extensions(requests, at);
+        let own = self.on_lease_request(self.env.me, &requests, released, at);
+        self.volumes.on_leases_granted(self.env, self.env.me, seq, &own);
+        if requests.is_empty() && released.is_empty() {
+            return;
+        }
+        for peer in peers_with(&self.env.view, self.peers, Feature::LeaseExtensions.since()..) {
+            let (requests, released) = (requests.clone(), released.to_vec());
+            self.env.send(peer, Message::Borrow { seq, wishes: requests, back: released });
+        }
+    }
+}
+
+/// The connected members whose protocol version is in the range.
+fn peers_with(view: &View, peers: &Peers, protocols: impl RangeBounds<u16>) -> Vec<NodeId> {
+    let speaks = |peer: &&NodeId| {
+        let profile = view.members().get(**peer).and_then(|member| member.profile.as_ref());
+        profile.is_some_and(|profile| protocols.contains(&profile.protocol_version))
+    };
+    peers.connected().iter().filter(speaks).copied().collect()
+}
+
+/// The replicated volumes that the slot's service currently mounts, and whether they are fenced.
+fn named_volumes(view: &View, slot_id: SlotId) -> BTreeMap<String, bool> {
+    let Some(service) = view.services().get(slot_id.service) else {
+        return BTreeMap::new();
+    };
+    let is_fenced = service.active().is_some_and(|spec| spec.partition == Partition::Fenced);
+    service.volumes_of(slot_id.slot).into_iter().map(|volume| (volume, is_fenced)).collect()
 }

@@ -23,15 +23,20 @@ use membership::time::{Instant, Millis, Now, Wall};
 use crate::desired::services::Service;
 use crate::desired::volumes::mounted;
 use crate::desired::writer_terms::{HistoryGap, WriterTerm};
+use crate::env::Env;
 use crate::io::answers::WriterTermInfo;
 use crate::io::volumes::VolumeAssignments;
-use crate::node::Node;
+use crate::peers::state::Peers;
+use crate::records::Records;
 use crate::records::queue::{Batch, Origin};
 use crate::slot::{Epoch, SlotId};
 use crate::spec::{Partition, ServiceSpec};
+use crate::tasks::Tasks;
 use crate::tasks::edit::SlotEdit;
 use crate::tasks::own_slot::TaskRun;
+use crate::view::View;
 use crate::volumes::leases::LeaseState;
+use crate::volumes::reports::{draft_terms, warn_of_volume};
 
 pub(crate) use self::reports::report_keys;
 
@@ -98,6 +103,103 @@ impl Volumes {
     pub(crate) fn next_wake(&self) -> Option<Instant> {
         self.leases.wake
     }
+
+    /// Forgets confirmed terms that are already superseded: a member also confirms a record that has lost against a
+    /// later one. Returns whether a record of one of the volumes is still waiting for the disk.
+    fn forget_superseded_terms(&mut self, env: &Env, store: &Records, volumes: &[String]) -> bool {
+        for volume in volumes {
+            let term =
+                WriterTerm::read(env.view.registers(), volume).map(|it| (it.writer, it.epoch));
+            if self
+                .confirmed_terms
+                .get(volume)
+                .is_some_and(|(epoch, _)| term != Some((env.me, *epoch)))
+            {
+                self.confirmed_terms.remove(volume);
+            }
+        }
+        let mut keys = volumes.iter().map(|volume| WriterTerm::key(volume));
+        keys.any(|key| store.has_pending(key.kind, &(key.id..=key.id)))
+    }
+
+    /// Whether companions may use the volume on this host: the owner's slot here is the recorded writer, and is not leaving.
+    pub(crate) fn is_volume_open(&self, env: &Env, tasks: &Tasks, volume: &str) -> bool {
+        let term = WriterTerm::read(env.view.registers(), volume);
+        let Some(term) = term.filter(|term| term.writer == env.me) else { return false };
+        let Some(slot_id) = slot_of_term(&env.view, tasks, volume, term.epoch) else {
+            return false;
+        };
+        let Some(own) = tasks.slots().get(&slot_id) else { return false };
+        let spec = env.view.services().get(slot_id.service).and_then(Service::active);
+        let leased = spec.is_some_and(|spec| self.may_write(&env.view, volume, spec, env.handled));
+        let begun = self.confirmed_terms.get(volume).is_some_and(|(epoch, _)| *epoch == term.epoch);
+        let usable =
+            (begun || own.is_taken()) && !self.is_used_by_removed_service(env, tasks, volume);
+        leased && usable && !own.handing_over
+    }
+
+    /// Whether the slot's task may be stopped for a planned move. The content of the standby copies is verified first,
+    /// so that this does not add to the downtime. The caller must repeat the call at least every few seconds.
+    pub(crate) fn prepare_move(
+        &mut self,
+        env: &mut Env,
+        tasks: &Tasks,
+        slot_id: SlotId,
+        now: Now,
+    ) -> bool {
+        let own = tasks.slots().get(&slot_id).filter(|own| own.is_taken());
+        let service = env.view.services().get(slot_id.service);
+        let volumes = service.map(|service| service.volumes_of(slot_id.slot)).unwrap_or_default();
+        let group =
+            volumes.first().map(|volume| recorded_group(&env.view, volume)).unwrap_or_default();
+        let writes =
+            |it: &&WriterTerm| it.writer == env.me && own.is_some() && !it.in_sync.is_empty();
+        let Some(first) = group.first().filter(writes) else { return true };
+        let (volume, at) = (first.volume.clone(), now.at);
+        let new =
+            PlannedMove { volume: volume.clone(), since: at, requested_at: at, verified: false };
+        let planned = self.moves.entry(slot_id).or_insert(new);
+        (planned.volume, planned.requested_at) = (volume, at);
+        self.stale = true;
+        // Recheck at expiry, so that a cancelled move is dropped.
+        env.agenda.at(slot_id.service, at + MOVE_EXPIRY);
+        planned.verified || at >= planned.since + VERIFICATION_TIMEOUT
+    }
+
+    /// The standbys that have everything written on this host. Empty while a container may be writing.
+    pub(crate) fn standbys_with_final_changes(
+        &self,
+        view: &View,
+        tasks: &Tasks,
+        volume: &str,
+    ) -> BTreeSet<NodeId> {
+        let first = names(&recorded_group(view, volume)).into_iter().next();
+        let flushed = first.and_then(|first| self.flushed.get(&first));
+        flushed
+            .filter(|_| !self.written_volumes(view, tasks).contains(volume))
+            .cloned()
+            .unwrap_or_default()
+    }
+
+    /// Lists the replicated volumes.
+    pub(crate) fn replicated_volumes(&self, view: &View) -> Vec<WriterTermInfo> {
+        let is_restoring = |term: &WriterTerm| {
+            let mut group = term.group.iter().chain([&term.volume]);
+            group.any(|volume| self.takeovers.contains_key(volume))
+        };
+        let info = |term: WriterTerm| WriterTermInfo {
+            writer: view.node_name(term.writer),
+            since: Wall(term.since_ms),
+            copies: term.copies.iter().map(|id| (*id, view.node_name(*id))).collect(),
+            restoring: is_restoring(&term),
+            in_sync: term.in_sync,
+            volume: term.volume,
+        };
+        let existing = WriterTerm::all(view.registers()).filter(|term| !term.removed);
+        let mut all: Vec<WriterTermInfo> = existing.map(info).collect();
+        all.sort_by(|one, other| one.volume.cmp(&other.volume));
+        all
+    }
 }
 
 fn names(group: &[WriterTerm]) -> Vec<String> {
@@ -116,7 +218,16 @@ fn may_mount(run: &TaskRun, volume: &str) -> bool {
     mounted(&run.task_spec.template_json).any(|source| may_expand_to(source, volume))
 }
 
-impl Node {
+/// The volume state with the lower components that recording a writer term needs.
+pub(crate) struct VolumeReconciler<'a> {
+    pub env: &'a mut Env,
+    pub tasks: &'a mut Tasks,
+    pub peers: &'a Peers,
+    pub store: &'a mut Records,
+    pub volumes: &'a mut Volumes,
+}
+
+impl VolumeReconciler<'_> {
     /// Blocks tasks whose data is not here yet, and maintains the records of the volumes that running tasks write.
     pub(crate) fn reconcile_volumes(&mut self, service: &Service, spec: &ServiceSpec, now: Now) {
         if spec.replication.is_none() {
@@ -130,9 +241,10 @@ impl Node {
                 continue;
             }
             self.follow_later_term(slot_id, spec, &volumes, now);
-            let write_pending = self.forget_superseded_terms(&volumes);
+            let write_pending =
+                self.volumes.forget_superseded_terms(self.env, self.store, &volumes);
             if write_pending {
-                self.agenda.at(service.id, now.at + Millis(100));
+                self.env.agenda.at(service.id, now.at + Millis(100));
             }
             let stopping = self.tasks.is_stopping(slot_id);
             let Some(own) = self.tasks.slots().get(&slot_id) else { continue };
@@ -153,41 +265,18 @@ impl Node {
             let remark = lost.find(|(of, _)| *of == epoch).map(|(_, text)| text.clone());
             self.tasks.edit(slot_id, SlotEdit::Volume { pending, remark });
             let busy = volumes.iter().find(|volume| {
-                !self.may_write(volume, spec, now.at) || self.is_used_by_removed_service(volume)
+                !self.volumes.may_write(&self.env.view, volume, spec, now.at)
+                    || self.volumes.is_used_by_removed_service(self.env, self.tasks, volume)
             });
             if let Some((task, volume)) = waiting.zip(busy) {
                 let reason =
                     format!("until it is certain that no other task writes volume {volume}");
                 self.tasks.wait_for(slot_id, task, "waiting for its data", &reason, now);
             }
-            if writes && self.holds_best_claim(slot_id) {
+            if writes && holds_best_claim(self.env, slot_id) {
                 self.maintain_writer_term(slot_id, service, spec, &volumes, now);
             }
         }
-    }
-
-    /// Forgets confirmed terms that are already superseded: a member also confirms a record that has lost against a
-    /// later one. Returns whether a record of one of the volumes is still waiting for the disk.
-    fn forget_superseded_terms(&mut self, volumes: &[String]) -> bool {
-        for volume in volumes {
-            let term =
-                WriterTerm::read(self.view.registers(), volume).map(|it| (it.writer, it.epoch));
-            if self
-                .volumes
-                .confirmed_terms
-                .get(volume)
-                .is_some_and(|(epoch, _)| term != Some((self.me, *epoch)))
-            {
-                self.volumes.confirmed_terms.remove(volume);
-            }
-        }
-        let mut keys = volumes.iter().map(|volume| WriterTerm::key(volume));
-        keys.any(|key| self.records.has_pending(key.kind, &(key.id..=key.id)))
-    }
-
-    fn holds_best_claim(&self, slot_id: SlotId) -> bool {
-        let occupancy = self.view.occupancy(slot_id.service);
-        occupancy.and_then(|occupancy| occupancy.best(slot_id.slot)) == Some(self.me)
     }
 
     /// Handles a recorded term that is later than this slot's claim and has no matching claim: an operator took the
@@ -200,16 +289,18 @@ impl Node {
         now: Now,
     ) {
         let records =
-            volumes.iter().filter_map(|volume| WriterTerm::read(self.view.registers(), volume));
+            volumes.iter().filter_map(|volume| WriterTerm::read(self.env.view.registers(), volume));
         let Some(latest) = records.max_by_key(|term| term.epoch) else { return };
         let Some(own) = self.tasks.slots().get(&slot_id) else { return };
-        if latest.epoch <= own.epoch.0 || !self.holds_best_claim(slot_id) {
+        if latest.epoch <= own.epoch.0 || !holds_best_claim(self.env, slot_id) {
             return;
         }
         if !own.is_taken() {
-            let epoch = Epoch(self.next_monotonic_number(now).max(latest.epoch + 1));
+            let epoch = Epoch(
+                self.store.next_monotonic_number(self.env, self.peers, now).max(latest.epoch + 1),
+            );
             self.tasks.claim(slot_id, epoch, now.at, None);
-        } else if spec.partition == Partition::Fenced && latest.writer != self.me {
+        } else if spec.partition == Partition::Fenced && latest.writer != self.env.me {
             // No member will grant the lease again, so the task would stay frozen.
             self.tasks.stop(
                 slot_id,
@@ -234,17 +325,17 @@ impl Node {
         let (epoch, Some(run)) = (own.epoch.0, own.run.as_ref()) else { return };
         let (mut before, mut group, mut asserts) = (Vec::new(), Vec::new(), false);
         for volume in volumes {
-            let record = WriterTerm::read(self.view.registers(), volume);
+            let record = WriterTerm::read(self.env.view.registers(), volume);
             let is_mine =
-                record.as_ref().is_some_and(|it| (it.writer, it.epoch) == (self.me, epoch));
+                record.as_ref().is_some_and(|it| (it.writer, it.epoch) == (self.env.me, epoch));
             // A volume that the task does not mount joins the group by a promotion.
             if !is_mine && !may_mount(run, volume) {
                 continue;
             }
-            let mut term = WriterTerm::begin(record.as_ref(), volume, self.me, epoch, now.wall);
+            let mut term = WriterTerm::begin(record.as_ref(), volume, self.env.me, epoch, now.wall);
             match record.as_ref().filter(|_| !is_mine) {
-                Some(own) if own.writer == self.me => {
-                    term.record_gap(own.epoch, HistoryGap { writer: self.me, after: u64::MAX });
+                Some(own) if own.writer == self.env.me => {
+                    term.record_gap(own.epoch, HistoryGap { writer: self.env.me, after: u64::MAX });
                 }
                 Some(other) => {
                     term.record_gap(other.epoch, HistoryGap { writer: other.writer, after: 0 });
@@ -259,16 +350,18 @@ impl Node {
         }
         let Some(mut first) = group.first().cloned() else { return };
         // A partitioned host cannot know whether another host has started writing.
-        let leased = group.iter().all(|term| self.may_write(&term.volume, spec, now.at));
+        let leased = group
+            .iter()
+            .all(|term| self.volumes.may_write(&self.env.view, &term.volume, spec, now.at));
         // The other writer asserts its term too, until each has received the other's claim.
         let asserted = self.volumes.asserted.get(&first.volume);
         let too_soon = asserts && asserted.is_some_and(|at| now.at < *at + ASSERT_INTERVAL);
-        if self.peers.in_initial_sync() || self.records.busy() || !leased || too_soon {
-            self.agenda.at(slot_id.service, now.at + Millis(1_000));
+        if self.peers.in_initial_sync() || self.store.busy() || !leased || too_soon {
+            self.env.agenda.at(slot_id.service, now.at + Millis(1_000));
             return;
         }
         first.in_sync = WriterTerm::in_sync_for_all(&group);
-        let copies = self.choose_standbys(slot_id, service, spec, &first, now);
+        let copies = self.volumes.choose_standbys(self.env, slot_id, service, spec, &first, now);
         for term in &mut group {
             (term.in_sync, term.copies) = (&first.in_sync & &copies, copies.clone());
         }
@@ -278,96 +371,44 @@ impl Node {
         if asserts {
             self.volumes.asserted.insert(first.volume, now.at);
         }
-        match self.draft_terms(&group, now) {
-            Ok(records) => self.records.push(Batch { records, origin: Origin::Own }),
-            Err(error) => {
-                self.warn_of_volume(format!("the writer of a volume was not recorded: {error}"))
-            }
+        match draft_terms(self.env, self.peers, self.store, &group, now) {
+            Ok(records) => self.store.push(Batch { records, origin: Origin::Own }),
+            Err(error) => warn_of_volume(
+                self.env,
+                format!("the writer of a volume was not recorded: {error}"),
+            ),
         }
     }
+}
 
-    /// The records of the volumes that are replicated together with this one; empty if it has no record.
-    fn recorded_group(&self, volume: &str) -> Vec<WriterTerm> {
-        let record = WriterTerm::read(self.view.registers(), volume);
-        record.map(|term| term.group_records(self.view.registers())).unwrap_or_default()
-    }
+fn holds_best_claim(env: &Env, slot_id: SlotId) -> bool {
+    let occupancy = env.view.occupancy(slot_id.service);
+    occupancy.and_then(|occupancy| occupancy.best(slot_id.slot)) == Some(env.me)
+}
 
-    /// This node's slots whose replication group has the volume.
-    fn own_slots_using<'a>(&'a self, volume: &'a str) -> impl Iterator<Item = SlotId> + 'a {
-        self.tasks.slots().keys().copied().filter(move |slot_id| {
-            let service = self.view.services().get(slot_id.service);
-            service.is_some_and(|it| it.volumes_of(slot_id.slot).iter().any(|name| name == volume))
-        })
-    }
+/// The records of the volumes that are replicated together with this one; empty if it has no record.
+fn recorded_group(view: &View, volume: &str) -> Vec<WriterTerm> {
+    let record = WriterTerm::read(view.registers(), volume);
+    record.map(|term| term.group_records(view.registers())).unwrap_or_default()
+}
 
-    /// This node's slot that owns the volume under this epoch.
-    fn slot_of_term(&self, volume: &str, epoch: u64) -> Option<SlotId> {
-        self.own_slots_using(volume).find(|slot_id| {
-            let service = self.view.services().get(slot_id.service);
-            self.tasks.slots().get(slot_id).is_some_and(|own| own.epoch.0 == epoch)
-                && service.is_some_and(|service| !service.is_companion_slot(slot_id.slot))
-        })
-    }
+/// This node's slots whose replication group has the volume.
+fn own_slots_using<'a>(
+    view: &'a View,
+    tasks: &'a Tasks,
+    volume: &'a str,
+) -> impl Iterator<Item = SlotId> + 'a {
+    tasks.slots().keys().copied().filter(move |slot_id| {
+        let service = view.services().get(slot_id.service);
+        service.is_some_and(|it| it.volumes_of(slot_id.slot).iter().any(|name| name == volume))
+    })
+}
 
-    /// Whether companions may use the volume on this host: the owner's slot here is the recorded writer, and is not leaving.
-    pub(crate) fn is_volume_open(&self, volume: &str) -> bool {
-        let term = WriterTerm::read(self.view.registers(), volume);
-        let Some(term) = term.filter(|term| term.writer == self.me) else { return false };
-        let Some(slot_id) = self.slot_of_term(volume, term.epoch) else { return false };
-        let Some(own) = self.tasks.slots().get(&slot_id) else { return false };
-        let spec = self.view.services().get(slot_id.service).and_then(Service::active);
-        let leased = spec.is_some_and(|spec| self.may_write(volume, spec, self.handled));
-        let begun =
-            self.volumes.confirmed_terms.get(volume).is_some_and(|(epoch, _)| *epoch == term.epoch);
-        let usable = (begun || own.is_taken()) && !self.is_used_by_removed_service(volume);
-        leased && usable && !own.handing_over
-    }
-
-    /// Whether the slot's task may be stopped for a planned move. The content of the standby copies is verified first,
-    /// so that this does not add to the downtime. The caller must repeat the call at least every few seconds.
-    pub(crate) fn prepare_move(&mut self, slot_id: SlotId, now: Now) -> bool {
-        let own = self.tasks.slots().get(&slot_id).filter(|own| own.is_taken());
-        let service = self.view.services().get(slot_id.service);
-        let volumes = service.map(|service| service.volumes_of(slot_id.slot)).unwrap_or_default();
-        let group = volumes.first().map(|volume| self.recorded_group(volume)).unwrap_or_default();
-        let writes =
-            |it: &&WriterTerm| it.writer == self.me && own.is_some() && !it.in_sync.is_empty();
-        let Some(first) = group.first().filter(writes) else { return true };
-        let (volume, at) = (first.volume.clone(), now.at);
-        let new =
-            PlannedMove { volume: volume.clone(), since: at, requested_at: at, verified: false };
-        let planned = self.volumes.moves.entry(slot_id).or_insert(new);
-        (planned.volume, planned.requested_at) = (volume, at);
-        self.volumes.stale = true;
-        // Recheck at expiry, so that a cancelled move is dropped.
-        self.agenda.at(slot_id.service, at + MOVE_EXPIRY);
-        planned.verified || at >= planned.since + VERIFICATION_TIMEOUT
-    }
-
-    /// The standbys that have everything written on this host. Empty while a container may be writing.
-    pub(crate) fn standbys_with_final_changes(&self, volume: &str) -> BTreeSet<NodeId> {
-        let first = names(&self.recorded_group(volume)).into_iter().next();
-        let flushed = first.and_then(|first| self.volumes.flushed.get(&first));
-        flushed.filter(|_| !self.written_volumes().contains(volume)).cloned().unwrap_or_default()
-    }
-
-    /// Lists the replicated volumes.
-    pub fn replicated_volumes(&self) -> Vec<WriterTermInfo> {
-        let is_restoring = |term: &WriterTerm| {
-            let mut group = term.group.iter().chain([&term.volume]);
-            group.any(|volume| self.volumes.takeovers.contains_key(volume))
-        };
-        let view = |term: WriterTerm| WriterTermInfo {
-            writer: self.node_name(term.writer),
-            since: Wall(term.since_ms),
-            copies: term.copies.iter().map(|id| (*id, self.node_name(*id))).collect(),
-            restoring: is_restoring(&term),
-            in_sync: term.in_sync,
-            volume: term.volume,
-        };
-        let existing = WriterTerm::all(self.view.registers()).filter(|term| !term.removed);
-        let mut all: Vec<WriterTermInfo> = existing.map(view).collect();
-        all.sort_by(|one, other| one.volume.cmp(&other.volume));
-        all
-    }
+/// This node's slot that owns the volume under this epoch.
+fn slot_of_term(view: &View, tasks: &Tasks, volume: &str, epoch: u64) -> Option<SlotId> {
+    own_slots_using(view, tasks, volume).find(|slot_id| {
+        let service = view.services().get(slot_id.service);
+        tasks.slots().get(slot_id).is_some_and(|own| own.epoch.0 == epoch)
+            && service.is_some_and(|service| !service.is_companion_slot(slot_id.slot))
+    })
 }

@@ -9,13 +9,37 @@ use membership::time::Now;
 use super::names;
 use crate::desired::conflict_copies::ConflictCopyRecord;
 use crate::desired::writer_terms::WriterTerm;
+use crate::env::Env;
 use crate::io::command::{CommandError, CommandErrorKind, Outcome, Reply, done, refused};
 use crate::io::volumes::{Origin, Takeover, VolumeReport};
 use crate::io::{Effect, Notice};
-use crate::node::Node;
+use crate::peers::state::Peers;
+use crate::records::{Records, json_body};
 use crate::slot::short_text;
+use crate::tasks::Tasks;
+use crate::volumes::takeover::lacks_majority_for;
+use crate::volumes::{VolumeReconciler, Volumes, own_slots_using, recorded_group, slot_of_term};
 
-impl Node {
+impl Volumes {
+    /// Handles a term that is now on two disks, which allows the task to start.
+    pub(crate) fn on_term_confirmed(
+        &mut self,
+        env: &mut Env,
+        tasks: &Tasks,
+        volumes: &[String],
+        epoch: u64,
+        task: Option<TaskId>,
+    ) {
+        for volume in volumes {
+            self.confirmed_terms.extend(task.map(|task| (volume.clone(), (epoch, task))));
+            let users: BTreeSet<_> =
+                own_slots_using(&env.view, tasks, volume).map(|slot_id| slot_id.service).collect();
+            env.agenda.mark_dirty(users);
+        }
+    }
+}
+
+impl VolumeReconciler<'_> {
     pub(crate) fn on_volume_report(&mut self, report: VolumeReport, now: Now) -> Outcome {
         let mut records = Vec::new();
         match report {
@@ -23,26 +47,29 @@ impl Node {
                 return self.begin_term(&volumes, (epoch, after), task, origin, now);
             }
             VolumeReport::Waiting { volume, epoch, why: reason } => {
-                if let Some(slot_id) = self.slot_of_term(&volume, epoch)
+                if let Some(slot_id) = slot_of_term(&self.env.view, self.tasks, &volume, epoch)
                     && let Some(run) = self.tasks.run(slot_id).filter(|run| run.is_unstarted())
                 {
                     self.tasks.wait_for(slot_id, run.id(), "waiting for its data", &reason, now);
                 }
             }
             VolumeReport::Copied { volume, epoch, to } => {
-                let slot_id = self.slot_of_term(&volume, epoch);
-                let spec =
-                    slot_id.and_then(|slot_id| self.view.services().get(slot_id.service)?.active());
+                let slot_id = slot_of_term(&self.env.view, self.tasks, &volume, epoch);
+                let spec = slot_id
+                    .and_then(|slot_id| self.env.view.services().get(slot_id.service)?.active());
                 // Without a slot there is no lease to show that the term is still current.
-                let may_be_stale = self.peers.in_initial_sync() || self.lacks_majority_for(&volume);
-                if spec.map_or(may_be_stale, |spec| !self.may_write(&volume, spec, now.at)) {
+                let may_be_stale =
+                    self.peers.in_initial_sync() || lacks_majority_for(&self.env.view, &volume);
+                if spec.map_or(may_be_stale, |spec| {
+                    !self.volumes.may_write(&self.env.view, &volume, spec, now.at)
+                }) {
                     let text = format!("this node does not hold the lease of volume {volume}");
                     return Err(refused(CommandErrorKind::Conflict, text));
                 }
-                let mut group = self.recorded_group(&volume);
-                group.retain(|term| term.writer == self.me && term.epoch == epoch);
+                let mut group = recorded_group(&self.env.view, &volume);
+                group.retain(|term| term.writer == self.env.me && term.epoch == epoch);
                 group.iter_mut().for_each(|term| term.in_sync = &to & &term.copies);
-                records = self.draft_terms(&group, now)?;
+                records = draft_terms(self.env, self.peers, self.store, &group, now)?;
             }
             VolumeReport::Flushed { volume, to, .. } => {
                 self.volumes.flushed.insert(volume, to);
@@ -53,59 +80,50 @@ impl Node {
                     self.volumes.moves.iter_mut().filter(|it| it.1.volume == volume)
                 {
                     planned.verified = true;
-                    self.agenda.mark_dirty([slot_id.service]);
+                    self.env.agenda.mark_dirty([slot_id.service]);
                 }
             }
             VolumeReport::Full { volume, member } => {
                 self.volumes.full.insert((volume.clone(), member), now.at);
-                let term = WriterTerm::read(self.view.registers(), &volume);
-                let slot_id = term.and_then(|it| self.slot_of_term(&volume, it.epoch));
-                self.agenda.mark_dirty(slot_id.map(|slot_id| slot_id.service));
+                let term = WriterTerm::read(self.env.view.registers(), &volume);
+                let slot_id =
+                    term.and_then(|it| slot_of_term(&self.env.view, self.tasks, &volume, it.epoch));
+                self.env.agenda.mark_dirty(slot_id.map(|slot_id| slot_id.service));
             }
             VolumeReport::ConflictCopy { volume, kept } => {
-                let key = ConflictCopyRecord::key(self.me, &kept);
-                if let Some(record) = self.view.registers().get(&key) {
+                let key = ConflictCopyRecord::key(self.env.me, &kept);
+                if let Some(record) = self.env.view.registers().get(&key) {
                     let reply = if record.is_tombstone() { Reply::Dismissed } else { done() };
                     return Ok((records, reply));
                 }
                 let text = format!(
                     "volume {volume} had data on {} that no other host has: it is kept there as the conflict copy {kept} (shoal conflicts ls)",
-                    self.node_name(self.me)
+                    self.env.view.node_name(self.env.me)
                 );
-                self.out.push(Effect::Notice(Notice::Conflict { text }));
+                self.env.out.push(Effect::Notice(Notice::Conflict { text }));
                 let conflict_copy = ConflictCopyRecord {
                     v: 1,
                     volume,
                     name: kept,
-                    host: self.me,
+                    host: self.env.me,
                     since_ms: now.wall.0,
                 };
-                records.extend(self.draft(key.kind, key.id, Self::body(&conflict_copy)?, now)?);
+                records.extend(self.store.draft(
+                    self.env,
+                    self.peers,
+                    key.kind,
+                    key.id,
+                    json_body(&conflict_copy)?,
+                    now,
+                )?);
             }
             VolumeReport::RestoreFailed { volume, why: reason } => {
                 self.volumes.takeovers.remove(&volume);
                 self.volumes.stale = true;
-                self.warn_of_volume(format!("volume {volume} was not restored: {reason}"));
+                warn_of_volume(self.env, format!("volume {volume} was not restored: {reason}"));
             }
         }
         Ok((records, done()))
-    }
-
-    pub(super) fn warn_of_volume(&mut self, text: String) {
-        self.out.push(Effect::Notice(Notice::Warning { text }));
-    }
-
-    pub(super) fn draft_terms(
-        &mut self,
-        terms: &[WriterTerm],
-        now: Now,
-    ) -> Result<Vec<Record>, CommandError> {
-        let mut records = Vec::new();
-        for term in terms {
-            let key = WriterTerm::key(&term.volume);
-            records.extend(self.draft(key.kind, key.id, Some(term.stored()), now)?);
-        }
-        Ok(records)
     }
 
     /// Records this node as the writer of volumes whose data is here.
@@ -118,10 +136,12 @@ impl Node {
         now: Now,
     ) -> Outcome {
         let first = volumes.first().cloned().unwrap_or_default();
-        let recorded = self.recorded_group(&first);
+        let recorded = recorded_group(&self.env.view, &first);
         let takeover = self.volumes.takeovers.get(&first).filter(|it| it.epoch == epoch);
         let takeover = takeover.map(|pending| pending.takeover.clone());
-        let slot_id = volumes.iter().find_map(|volume| self.slot_of_term(volume, epoch));
+        let slot_id = volumes
+            .iter()
+            .find_map(|volume| slot_of_term(&self.env.view, self.tasks, volume, epoch));
         let slot_id = slot_id.filter(|slot_id| {
             task.is_some() && self.tasks.run(*slot_id).map(|run| run.id()) == task
         });
@@ -131,29 +151,31 @@ impl Node {
             let text = format!("this node is no longer to become the writer of volume {first}");
             return Err(refused(CommandErrorKind::Conflict, text));
         }
-        let service = slot_id
-            .and_then(|slot_id| Some((self.view.services().get(slot_id.service)?, slot_id.slot)));
+        let service = slot_id.and_then(|slot_id| {
+            Some((self.env.view.services().get(slot_id.service)?, slot_id.slot))
+        });
         let used =
             service.map_or_else(|| volumes.to_vec(), |(service, slot)| service.volumes_of(slot));
         let unused: Vec<String> = volumes.iter().filter(|it| !used.contains(it)).cloned().collect();
         let term = |volume: &String| {
             let before = recorded.iter().find(|term| term.volume == *volume);
-            let mut term = WriterTerm::begin(before, volume, self.me, epoch, now.wall);
+            let mut term = WriterTerm::begin(before, volume, self.env.me, epoch, now.wall);
             term.continue_from(before, origin);
             term.set_group(if used.contains(volume) { &used } else { &unused });
             term
         };
         let terms: Vec<WriterTerm> = volumes.iter().map(term).collect();
-        let mut records = self.draft_terms(&terms, now)?;
+        let mut records = draft_terms(self.env, self.peers, self.store, &terms, now)?;
         if let Some(Takeover::Restore { from, .. }) = takeover {
-            let key = ConflictCopyRecord::key(self.me, &from);
-            if self.view.registers().get(&key).is_some_and(|record| !record.is_tombstone()) {
-                records.extend(self.draft(key.kind, key.id, None, now)?);
+            let key = ConflictCopyRecord::key(self.env.me, &from);
+            if self.env.view.registers().get(&key).is_some_and(|record| !record.is_tombstone()) {
+                records
+                    .extend(self.store.draft(self.env, self.peers, key.kind, key.id, None, now)?);
             }
         }
         if let (Some(span), Some(before)) = (origin.lost, recorded.first()) {
-            let writer = self.node_name(before.writer);
-            let text = if self.view.members().holds_claims(before.writer) {
+            let writer = self.env.view.node_name(before.writer);
+            let text = if self.env.view.members().holds_claims(before.writer) {
                 format!(
                     "volume {first} was missing or outdated on {writer}: it continues from a copy that lacks up to {span}"
                 )
@@ -161,25 +183,29 @@ impl Node {
                 format!("volume {first} continues as it was up to {span} before {writer} was lost")
             };
             self.volumes.lost.insert(first, (epoch, short_text(&text)));
-            self.warn_of_volume(text);
+            warn_of_volume(self.env, text);
         }
         Ok((records, Reply::WriterTerm { volumes: volumes.to_vec(), epoch, task }))
     }
+}
 
-    /// Handles a term that is now on two disks, which allows the task to start.
-    pub(crate) fn on_term_confirmed(
-        &mut self,
-        volumes: &[String],
-        epoch: u64,
-        task: Option<TaskId>,
-    ) {
-        for volume in volumes {
-            self.volumes.confirmed_terms.extend(task.map(|task| (volume.clone(), (epoch, task))));
-            let users: BTreeSet<_> =
-                self.own_slots_using(volume).map(|slot_id| slot_id.service).collect();
-            self.agenda.mark_dirty(users);
-        }
+pub(super) fn warn_of_volume(env: &mut Env, text: String) {
+    env.out.push(Effect::Notice(Notice::Warning { text }));
+}
+
+pub(super) fn draft_terms(
+    env: &Env,
+    peers: &Peers,
+    store: &mut Records,
+    terms: &[WriterTerm],
+    now: Now,
+) -> Result<Vec<Record>, CommandError> {
+    let mut records = Vec::new();
+    for term in terms {
+        let key = WriterTerm::key(&term.volume);
+        records.extend(store.draft(env, peers, key.kind, key.id, Some(term.stored()), now)?);
     }
+    Ok(records)
 }
 
 /// The registers that a report may write.

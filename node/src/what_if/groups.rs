@@ -10,8 +10,8 @@ use placement::{
 
 use crate::desired::groups::ReplicationGroup;
 use crate::desired::services::Service;
-use crate::node::Node;
 use crate::slot::{Slot, SlotId};
+use crate::view::View;
 use crate::view::affinity::{companion_wait_reason, prefer, require, suits};
 use crate::what_if::{DesiredService, Snapshot};
 
@@ -42,22 +42,20 @@ pub enum GroupRole {
     },
 }
 
-impl Node {
-    pub(super) fn snapshot_sharing(&self, service: &Service) -> VolumeSharing {
-        let role = |index: u32, group: &ReplicationGroup| {
-            if service.is_companion_slot(Slot::Index(index)) {
-                let (volume, owner) = (group.name(), group.owner);
-                return Some(GroupRole::Companion { volume, owner, writer: group.writer() });
-            }
-            let companions = self.view.companions_of(group).map(|(service, _)| service.id);
-            group.is_shared.then(|| GroupRole::Owner { companions: companions.collect() })
-        };
-        let slots = service.grouped_slots();
-        let roles: BTreeMap<u32, GroupRole> =
-            slots.filter_map(|(index, group)| Some((index, role(index, group)?))).collect();
-        let moves = self.view.occupancy(service.id).is_some_and(|it| it.desired.movable);
-        VolumeSharing { is_pinned: !roles.is_empty() && !moves, roles }
-    }
+pub(super) fn snapshot_sharing(view: &View, service: &Service) -> VolumeSharing {
+    let role = |index: u32, group: &ReplicationGroup| {
+        if service.is_companion_slot(Slot::Index(index)) {
+            let (volume, owner) = (group.name(), group.owner);
+            return Some(GroupRole::Companion { volume, owner, writer: group.writer() });
+        }
+        let companions = view.companions_of(group).map(|(service, _)| service.id);
+        group.is_shared.then(|| GroupRole::Owner { companions: companions.collect() })
+    };
+    let slots = service.grouped_slots();
+    let roles: BTreeMap<u32, GroupRole> =
+        slots.filter_map(|(index, group)| Some((index, role(index, group)?))).collect();
+    let moves = view.occupancy(service.id).is_some_and(|it| it.desired.movable);
+    VolumeSharing { is_pinned: !roles.is_empty() && !moves, roles }
 }
 
 /// The host that holds a slot in a planned state.

@@ -9,9 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use membership::id::NodeId;
 
 use crate::desired::job::Job;
-use crate::node::Node;
 use crate::slot::{Phase, Slot};
 use crate::spec::{Mode, ServiceSpec};
+use crate::view::View;
 use crate::what_if::{DesiredService, ServiceSnapshot, Snapshot};
 
 use crate::what_if::explanation::SlotOutcome;
@@ -33,43 +33,40 @@ pub struct JobSnapshot {
     pub is_rerun: bool,
 }
 
-impl Node {
-    pub(super) fn snapshot_job(
-        &self,
-        job: &Job,
-        spec: &ServiceSpec,
-        service: &ServiceSnapshot,
-    ) -> JobSnapshot {
-        let mut done: BTreeSet<Slot> = job.ended.done.slots().collect();
-        // Include completions that a claim reports but that are not recorded yet.
-        done.extend(service.claims.iter().filter_map(|(slot, claims)| {
-            claims.iter().any(|claim| claim.phase == Phase::Complete).then_some(*slot)
-        }));
-        let failed: BTreeSet<Slot> = job.ended.failed.slots().collect();
-        done.retain(|slot| !failed.contains(slot));
-        let was_member = |node: &NodeId| {
-            let admission =
-                self.view.members().get(*node).and_then(|known| known.admission.as_ref());
-            admission.is_some_and(|admission| admission.since_ms <= job.executed.0)
-        };
-        let mut due: BTreeSet<Slot> = if spec.mode == Mode::GlobalJob {
-            let members = self.view.members().iter().map(|(id, _)| id);
-            members.filter(was_member).map(Slot::Node).collect()
-        } else {
-            job.due.iter().copied().map(Slot::Index).collect()
-        };
-        due.retain(|slot| !done.contains(slot) && !failed.contains(slot));
-        let end = |task: &crate::desired::completions::EndedTask| {
-            (task.status.slot, (task.node, task.status.error.clone()))
-        };
-        JobSnapshot {
-            due,
-            done,
-            failed,
-            results: job.ended.tasks.iter().map(end).collect(),
-            max_concurrent: spec.max_concurrent,
-            is_rerun: false,
-        }
+pub(super) fn snapshot_job(
+    view: &View,
+    job: &Job,
+    spec: &ServiceSpec,
+    service: &ServiceSnapshot,
+) -> JobSnapshot {
+    let mut done: BTreeSet<Slot> = job.ended.done.slots().collect();
+    // Include completions that a claim reports but that are not recorded yet.
+    done.extend(service.claims.iter().filter_map(|(slot, claims)| {
+        claims.iter().any(|claim| claim.phase == Phase::Complete).then_some(*slot)
+    }));
+    let failed: BTreeSet<Slot> = job.ended.failed.slots().collect();
+    done.retain(|slot| !failed.contains(slot));
+    let was_member = |node: &NodeId| {
+        let admission = view.members().get(*node).and_then(|known| known.admission.as_ref());
+        admission.is_some_and(|admission| admission.since_ms <= job.executed.0)
+    };
+    let mut due: BTreeSet<Slot> = if spec.mode == Mode::GlobalJob {
+        let members = view.members().iter().map(|(id, _)| id);
+        members.filter(was_member).map(Slot::Node).collect()
+    } else {
+        job.due.iter().copied().map(Slot::Index).collect()
+    };
+    due.retain(|slot| !done.contains(slot) && !failed.contains(slot));
+    let end = |task: &crate::desired::completions::EndedTask| {
+        (task.status.slot, (task.node, task.status.error.clone()))
+    };
+    JobSnapshot {
+        due,
+        done,
+        failed,
+        results: job.ended.tasks.iter().map(end).collect(),
+        max_concurrent: spec.max_concurrent,
+        is_rerun: false,
     }
 }
 

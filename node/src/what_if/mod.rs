@@ -1,9 +1,9 @@
 //! What-if plans and placement explanations, computed without changing the cluster.
 //!
-//! [`Node::snapshot`] copies this node's view of members, services and claims. That is fast enough not to stall the
-//! core loop, and the rest is computed from the copy on any thread. Planning uses the same rules as reconciliation, so
-//! the result is what every node would plan if the change happened now. [`changes`] defines the hypothetical changes,
-//! [`forecast`] their consequences, and [`explanation`] explains the placement of a slot.
+//! [`crate::Node::snapshot`] copies this node's view of members, services and claims. That is fast enough not to stall
+//! the core loop, and the rest is computed from the copy on any thread. Planning uses the same rules as reconciliation,
+//! so the result is what every node would plan if the change happened now. [`changes`] defines the hypothetical
+//! changes, [`forecast`] their consequences, and [`explanation`] explains the placement of a slot.
 
 mod capacity;
 pub mod changes;
@@ -36,12 +36,19 @@ use placement::{Cluster, Holder, Host, Request, race};
 
 use crate::desired::rollout::Rollout;
 use crate::desired::services::Service;
+use crate::env::Env;
 use crate::io::answers::Availability;
-use crate::node::Node;
+use crate::peers::state::Peers;
+use crate::records::Records;
+use crate::scale::explain_replica_count;
 use crate::slot::{Claim, Epoch, Phase, Slot};
+use crate::slots::takeover::pending_reasons;
 use crate::spec::{Mode, Partition, ServiceSpec};
+use crate::view::View;
 use crate::view::claims::strength;
 use crate::view::to_placement::{host, weight_of};
+use crate::what_if::groups::snapshot_sharing;
+use crate::what_if::jobs::snapshot_job;
 
 /// A point-in-time copy of one node's view.
 #[derive(Clone, Debug)]
@@ -145,142 +152,140 @@ impl ClaimSnapshot {
     }
 }
 
-impl Node {
-    /// Copies the state needed for what-if plans. Takes time linear in the number of claims.
-    pub fn snapshot(&self) -> Snapshot {
-        let members: BTreeMap<NodeId, MemberSnapshot> = self
-            .view
-            .members()
-            .iter()
-            .map(|(id, known)| {
-                let counted = id == self.me || known.profile.is_some();
-                let member = MemberSnapshot {
-                    name: known.settings.name.clone().unwrap_or_else(|| known.name()),
-                    state: known.state,
-                    reason: known.reason.clone(),
-                    availability: known.settings.availability,
-                    belongs: known.is_member(),
-                    counted: counted && known.is_member() && known.state.holds_claims(),
-                    syncing: known.in_initial_sync(),
-                    host: host(id, known),
-                };
-                (id, member)
-            })
-            .collect();
-        let mut snapshot = Snapshot {
-            me: self.me,
-            members,
-            services: BTreeMap::new(),
-            lost: self.view.losses().recent_count(self.handled),
-            timeouts: PlanTimeouts {
-                fence_after: self.settings.fence_after,
-                fence_wait: self.settings.fence_wait,
-                lease_term: self.settings.lease_term,
-                rebalance_after: (self.settings.rebalance_every > Millis::ZERO)
-                    .then_some(self.settings.rebalance_after),
-                takeover_delay: self.settings.takeover_delay,
-            },
-            caveats: self.caveats(),
-        };
-        let cluster = snapshot.empty_cluster();
-        snapshot.services = self
-            .view
-            .services()
-            .iter()
-            .map(|service| (service.id, self.snapshot_service(service, &cluster)))
-            .collect();
-        snapshot
-    }
+/// Copies the state needed for what-if plans. Takes time linear in the number of claims.
+pub(crate) fn snapshot(env: &Env, peers: &Peers, store: &Records) -> Snapshot {
+    let members: BTreeMap<NodeId, MemberSnapshot> = env
+        .view
+        .members()
+        .iter()
+        .map(|(id, known)| {
+            let counted = id == env.me || known.profile.is_some();
+            let member = MemberSnapshot {
+                name: known.settings.name.clone().unwrap_or_else(|| known.name()),
+                state: known.state,
+                reason: known.reason.clone(),
+                availability: known.settings.availability,
+                belongs: known.is_member(),
+                counted: counted && known.is_member() && known.state.holds_claims(),
+                syncing: known.in_initial_sync(),
+                host: host(id, known),
+            };
+            (id, member)
+        })
+        .collect();
+    let mut snapshot = Snapshot {
+        me: env.me,
+        members,
+        services: BTreeMap::new(),
+        lost: env.view.losses().recent_count(env.handled),
+        timeouts: PlanTimeouts {
+            fence_after: env.settings.fence_after,
+            fence_wait: env.settings.fence_wait,
+            lease_term: env.settings.lease_term,
+            rebalance_after: (env.settings.rebalance_every > Millis::ZERO)
+                .then_some(env.settings.rebalance_after),
+            takeover_delay: env.settings.takeover_delay,
+        },
+        caveats: caveats(env, peers),
+    };
+    let cluster = snapshot.empty_cluster();
+    snapshot.services = env
+        .view
+        .services()
+        .iter()
+        .map(|service| (service.id, snapshot_service(env, peers, store, service, &cluster)))
+        .collect();
+    snapshot
+}
 
-    fn snapshot_service(&self, service: &Service, cluster: &Cluster) -> ServiceSnapshot {
-        let spec = service.active();
-        let desired = spec.map(|spec| DesiredService {
-            request: self.view.request_near_data(service, spec),
-            mode: spec.mode,
-            replicas: spec.replicas,
-            partition: spec.partition,
-            rolling: service.rollout.as_ref().is_some_and(Rollout::is_running),
-            stop_first: spec.runs_once() || spec.replication.is_some(),
-            local_volumes: spec.local_volumes.clone(),
-            replicated_volumes: spec
-                .replication
-                .as_ref()
-                .filter(|follows| follows.copies > 0)
-                .map(|follows| follows.names.clone())
-                .unwrap_or_default(),
-            sharing: self.snapshot_sharing(service),
-            finished: self.finished_slots(service, spec),
-            job: None,
+fn snapshot_service(
+    env: &Env,
+    peers: &Peers,
+    store: &Records,
+    service: &Service,
+    cluster: &Cluster,
+) -> ServiceSnapshot {
+    let spec = service.active();
+    let desired = spec.map(|spec| DesiredService {
+        request: env.view.request_near_data(service, spec),
+        mode: spec.mode,
+        replicas: spec.replicas,
+        partition: spec.partition,
+        rolling: service.rollout.as_ref().is_some_and(Rollout::is_running),
+        stop_first: spec.runs_once() || spec.replication.is_some(),
+        local_volumes: spec.local_volumes.clone(),
+        replicated_volumes: spec
+            .replication
+            .as_ref()
+            .filter(|follows| follows.copies > 0)
+            .map(|follows| follows.names.clone())
+            .unwrap_or_default(),
+        sharing: snapshot_sharing(&env.view, service),
+        finished: finished_slots(&env.view, service, spec),
+        job: None,
+    });
+    let idle = match (&service.spec, service.shadowed_by) {
+        (Err(reason), _) => Some(format!("this node cannot read its spec: {reason}")),
+        (Ok(_), Some(other)) => {
+            Some(format!("an older service has the same name ({other}): it runs nothing"))
+        }
+        (Ok(_), None) => None,
+    };
+    let claims = env.view.claims().slots(service.id).map(|(slot, holders)| {
+        let mut all: Vec<(NodeId, &Claim)> = holders.iter().map(|(n, c)| (*n, &**c)).collect();
+        let live = |node: NodeId| env.view.members().holds_claims(node);
+        let index = if let Slot::Index(index) = slot { index } else { 0 };
+        let best = all.iter().filter(|(node, _)| live(*node)).max_by_key(|(node, claim)| {
+            strength(claim, *node, race(service.id, index, *node, weight_of(cluster, *node)))
         });
-        let idle = match (&service.spec, service.shadowed_by) {
-            (Err(reason), _) => Some(format!("this node cannot read its spec: {reason}")),
-            (Ok(_), Some(other)) => {
-                Some(format!("an older service has the same name ({other}): it runs nothing"))
-            }
-            (Ok(_), None) => None,
-        };
-        let claims = self.view.claims().slots(service.id).map(|(slot, holders)| {
-            let mut all: Vec<(NodeId, &Claim)> = holders.iter().map(|(n, c)| (*n, &**c)).collect();
-            let live = |node: NodeId| self.view.members().holds_claims(node);
-            let index = if let Slot::Index(index) = slot { index } else { 0 };
-            let best = all.iter().filter(|(node, _)| live(*node)).max_by_key(|(node, claim)| {
-                strength(claim, *node, race(service.id, index, *node, weight_of(cluster, *node)))
-            });
-            let best = best.map(|(node, _)| *node);
-            all.sort_by_key(|(node, _)| (Reverse(Some(*node) == best), !live(*node), *node));
-            let to_snapshot =
-                |(node, claim): (NodeId, &Claim)| claim_snapshot(node, live(node), claim);
-            (slot, all.into_iter().map(to_snapshot).collect())
-        });
-        let mut snapshot = ServiceSnapshot {
-            name: service.name().to_owned(),
-            desired,
-            idle,
-            claims: claims.collect(),
-            pending: self
-                .pending_reasons(service)
-                .into_iter()
-                .map(|(index, text)| (Slot::Index(index), text))
-                .collect(),
-            count: spec.and_then(|spec| self.explain_replica_count(service, spec)),
-        };
-        let job = service.job.as_ref().zip(spec);
-        let job = job.map(|(job, spec)| self.snapshot_job(job, spec, &snapshot));
-        if let Some(desired) = &mut snapshot.desired {
-            desired.job = job;
-        }
-        snapshot
+        let best = best.map(|(node, _)| *node);
+        all.sort_by_key(|(node, _)| (Reverse(Some(*node) == best), !live(*node), *node));
+        let to_snapshot = |(node, claim): (NodeId, &Claim)| claim_snapshot(node, live(node), claim);
+        (slot, all.into_iter().map(to_snapshot).collect())
+    });
+    let mut snapshot = ServiceSnapshot {
+        name: service.name().to_owned(),
+        desired,
+        idle,
+        claims: claims.collect(),
+        pending: pending_reasons(env, peers, store, service)
+            .into_iter()
+            .map(|(index, text)| (Slot::Index(index), text))
+            .collect(),
+        count: spec.and_then(|spec| explain_replica_count(service, spec)),
+    };
+    let job = service.job.as_ref().zip(spec);
+    let job = job.map(|(job, spec)| snapshot_job(&env.view, job, spec, &snapshot));
+    if let Some(desired) = &mut snapshot.desired {
+        desired.job = job;
     }
+    snapshot
+}
 
-    /// Returns the finished slots, according to the records and the claims of live nodes.
-    fn finished_slots(&self, service: &Service, spec: &ServiceSpec) -> BTreeSet<Slot> {
-        if spec.mode.is_job() || !spec.restart.can_finish() {
-            return BTreeSet::new();
-        }
-        let standing = self.view.occupancy(service.id);
-        let numbered = (1..=spec.replicas)
-            .filter(|index| standing.is_some_and(|standing| standing.is_finished(*index)));
-        let on_nodes = service.finished.done.slots().chain(service.finished.failed.slots());
-        numbered
-            .map(Slot::Index)
-            .chain(on_nodes.filter(|slot| matches!(slot, Slot::Node(_))))
-            .collect()
+/// Returns the finished slots, according to the records and the claims of live nodes.
+fn finished_slots(view: &View, service: &Service, spec: &ServiceSpec) -> BTreeSet<Slot> {
+    if spec.mode.is_job() || !spec.restart.can_finish() {
+        return BTreeSet::new();
     }
+    let standing = view.occupancy(service.id);
+    let numbered = (1..=spec.replicas)
+        .filter(|index| standing.is_some_and(|standing| standing.is_finished(*index)));
+    let on_nodes = service.finished.done.slots().chain(service.finished.failed.slots());
+    numbered.map(Slot::Index).chain(on_nodes.filter(|slot| matches!(slot, Slot::Node(_)))).collect()
+}
 
-    fn caveats(&self) -> Vec<String> {
-        let mut caveats = Vec::new();
-        if self.peers.in_initial_sync() {
-            caveats
-                .push("this node has just started and is still syncing with its peers".to_owned());
-        }
-        if self.peers.is_failover_suspended(self.handled) {
-            caveats.push("failover is suspended because this node may be isolated".to_owned());
-        }
-        for node in self.view.members().unheard(self.me, self.handled) {
-            caveats.push(format!("the tasks on {} are not known yet", self.node_name(node)));
-        }
-        caveats
+fn caveats(env: &Env, peers: &Peers) -> Vec<String> {
+    let mut caveats = Vec::new();
+    if peers.in_initial_sync() {
+        caveats.push("this node has just started and is still syncing with its peers".to_owned());
     }
+    if peers.is_failover_suspended(env.handled) {
+        caveats.push("failover is suspended because this node may be isolated".to_owned());
+    }
+    for node in env.view.members().unheard(env.me, env.handled) {
+        caveats.push(format!("the tasks on {} are not known yet", env.view.node_name(node)));
+    }
+    caveats
 }
 
 fn claim_snapshot(node: NodeId, live: bool, claim: &Claim) -> ClaimSnapshot {

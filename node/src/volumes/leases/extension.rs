@@ -16,7 +16,12 @@ use membership::message::{Message, VolumeLeaseRequest};
 use membership::time::{Instant, Millis};
 
 use crate::desired::writer_terms::WriterTerm;
-use crate::node::Node;
+use crate::env::Env;
+use crate::peers::state::Peers;
+use crate::tasks::Tasks;
+use crate::view::View;
+use crate::volumes::leases::peers_with;
+use crate::volumes::{VolumeReconciler, Volumes};
 
 #[derive(Debug, Default)]
 pub(super) struct LeaseExtension {
@@ -30,80 +35,114 @@ pub(super) struct LeaseExtension {
     cleared: BTreeSet<u128>,
 }
 
-impl Node {
-    /// The documented time for a restart, plus the time in which a new process gets its first lease.
-    fn longest_hold(&self) -> Millis {
-        self.settings.timing.gone_grace + self.settings.lease_term * 2
-    }
-
-    /// How long a member must honour a lease that its holder relies on for `hold`.
-    fn term_for(&self, hold: Millis) -> Millis {
-        hold + Millis(self.settings.lease_term.0.saturating_sub(self.settings.lease_hold.0))
-    }
-
-    fn is_writer(&self, node: NodeId, volume: u128) -> bool {
-        WriterTerm::by_id(self.view.registers(), volume).is_some_and(|term| term.writer == node)
-    }
-
+impl Volumes {
     /// Prepares for this process to exit and be replaced by another. May be called repeatedly.
-    pub(crate) fn prepare_restart(&mut self, at: Instant) {
-        if !self.is_preparing_restart(at) {
-            self.volumes.leases.extension.restart = Some(at);
-            self.extend_leases(at);
+    pub(crate) fn prepare_restart(&mut self, env: &mut Env, peers: &Peers, at: Instant) {
+        if !self.is_preparing_restart(env, at) {
+            self.leases.extension.restart = Some(at);
+            self.extend_leases(env, at);
         }
-        for peer in self.peers_with(Feature::LeaseExtensions.since()..) {
-            self.send(peer, Message::Restarting);
+        for peer in peers_with(&env.view, peers, Feature::LeaseExtensions.since()..) {
+            env.send(peer, Message::Restarting);
         }
     }
 
-    pub(super) fn is_preparing_restart(&self, at: Instant) -> bool {
-        let since = self.volumes.leases.extension.restart;
-        since.is_some_and(|since| at < since + self.settings.lease_term)
+    pub(super) fn is_preparing_restart(&self, env: &Env, at: Instant) -> bool {
+        let since = self.leases.extension.restart;
+        since.is_some_and(|since| at < since + env.settings.lease_term)
     }
 
     /// The steps that are still pending before this process should exit for a restart.
-    pub(crate) fn pending_for_restart(&self) -> Vec<String> {
-        let (leases, at) = (&self.volumes.leases, self.handled);
+    pub(crate) fn pending_for_restart(&self, env: &Env) -> Vec<String> {
+        let (leases, at) = (&self.leases, env.handled);
         let since = leases.extension.restart.unwrap_or(at);
-        if at >= since + self.settings.lease_hold {
+        if at >= since + env.settings.lease_hold {
             return Vec::new();
         }
-        let is_short = |id: &u128| (at..leases.extension.until).contains(&self.lease_expiry(*id));
+        let is_short =
+            |id: &u128| (at..leases.extension.until).contains(&self.lease_expiry(&env.view, *id));
         let own =
             leases.last_reported.keys().filter(|volume| is_short(&WriterTerm::key(volume).id));
         let mut pending: Vec<String> =
             own.map(|volume| format!("the lease of volume {volume} is not extended yet")).collect();
-        let has_grants = leases.granted.values().any(|(to, until)| *to != self.me && *until > at);
-        if has_grants && at < since + self.settings.lease_renew_interval {
+        let has_grants = leases.granted.values().any(|(to, until)| *to != env.me && *until > at);
+        if has_grants && at < since + env.settings.lease_renew_interval {
             pending.push("other members may need their leases extended".to_owned());
         }
         pending
     }
 
     /// Handles a member's restart announcement by extending the leases that would lack a majority without it.
-    pub(crate) fn on_member_restarting(&mut self, member: NodeId, at: Instant) {
-        let (hold, term) = (self.longest_hold(), self.settings.lease_term);
-        let leases = &mut self.volumes.leases;
+    pub(crate) fn on_member_restarting(&mut self, env: &Env, member: NodeId, at: Instant) {
+        let (hold, term) = (longest_hold(env), env.settings.lease_term);
+        let leases = &mut self.leases;
         let restarting = &mut leases.extension.restarting;
         restarting.retain(|_, since| at < *since + hold);
         restarting.insert(member, at);
         // Do not count the extended grant of a member that is restarting, because it will not be renewed.
         let stays =
             |(id, until): &(&NodeId, &Instant)| **until > at && !restarting.contains_key(id);
-        let members = self.view.members();
+        let members = env.view.members();
         let mut grants = leases.received.values();
         let at_risk = grants
             .any(|received| !members.is_majority(received.iter().filter(stays).map(|(id, _)| *id)));
         if at_risk && leases.extension.until + Millis(term.0 / 2) < at + hold {
-            self.extend_leases(at);
+            self.extend_leases(env, at);
         }
     }
 
-    fn extend_leases(&mut self, at: Instant) {
-        self.volumes.leases.extension.until = at + self.longest_hold();
-        self.volumes.leases.wake = Some(at);
+    fn extend_leases(&mut self, env: &Env, at: Instant) {
+        self.leases.extension.until = at + longest_hold(env);
+        self.leases.wake = Some(at);
     }
 
+    /// Notes that a writer that renews an ordinary lease, or releases one, relies on no extension.
+    pub(super) fn note_ordinary_request(
+        &mut self,
+        env: &Env,
+        from: NodeId,
+        requests: &[VolumeLeaseRequest],
+        released: &[u128],
+        at: Instant,
+    ) {
+        if !may_have_forgotten(env, at) {
+            self.leases.extension.cleared.clear();
+            return;
+        }
+        let renewed =
+            requests.iter().filter(|request| request.has_it).map(|request| request.volume);
+        let volumes = renewed.chain(released.iter().copied());
+        let cleared: Vec<u128> = volumes.filter(|id| is_writer(&env.view, from, *id)).collect();
+        self.leases.extension.cleared.extend(cleared);
+    }
+
+    /// Whether an earlier process of this node may have extended the writer's lease beyond now.
+    pub(super) fn may_be_extended(
+        &self,
+        env: &Env,
+        tasks: &Tasks,
+        request: &VolumeLeaseRequest,
+        writer: NodeId,
+        at: Instant,
+    ) -> bool {
+        let leases = &self.leases;
+        let is_cleared = if writer == env.me {
+            self.is_unused(tasks, request.volume)
+        } else {
+            let profile = env.view.members().get(writer).and_then(|known| known.profile.as_ref());
+            profile.is_some_and(|profile| !profile.supports(Feature::LeaseExtensions))
+        };
+        let is_cleared = is_cleared || leases.extension.cleared.contains(&request.volume);
+        may_have_forgotten(env, at) && !request.has_it && !is_cleared
+    }
+
+    /// Whether no container on this host needs a lease on the volume.
+    fn is_unused(&self, tasks: &Tasks, volume: u128) -> bool {
+        tasks.has_listed() && !self.stale && !self.leases.received.contains_key(&volume)
+    }
+}
+
+impl VolumeReconciler<'_> {
     /// While an extension is needed, requests it instead of an ordinary lease. Returns the requests that do not
     /// qualify.
     pub(super) fn request_extensions(
@@ -113,18 +152,19 @@ impl Node {
     ) -> Vec<VolumeLeaseRequest> {
         let until = self.volumes.leases.extension.until;
         let hold = until.since(at);
-        if hold <= self.settings.lease_hold {
+        if hold <= self.env.settings.lease_hold {
             return requests;
         }
-        let (requests, others): (Vec<VolumeLeaseRequest>, Vec<VolumeLeaseRequest>) = requests
-            .into_iter()
-            .partition(|request| request.has_it && self.is_writer(self.me, request.volume));
+        let (requests, others): (Vec<VolumeLeaseRequest>, Vec<VolumeLeaseRequest>) =
+            requests.into_iter().partition(|request| {
+                request.has_it && is_writer(&self.env.view, self.env.me, request.volume)
+            });
         if !requests.is_empty() {
-            let seq = self.register_request(until);
-            let own = self.on_extension_request(self.me, &requests, hold, at);
-            self.on_leases_granted(self.me, seq, &own);
-            for peer in self.peers_with(Feature::LeaseExtensions.since()..) {
-                self.send(peer, Message::Extend { seq, wishes: requests.clone(), hold });
+            let seq = self.volumes.register_request(until);
+            let own = self.on_extension_request(self.env.me, &requests, hold, at);
+            self.volumes.on_leases_granted(self.env, self.env.me, seq, &own);
+            for peer in peers_with(&self.env.view, self.peers, Feature::LeaseExtensions.since()..) {
+                self.env.send(peer, Message::Extend { seq, wishes: requests.clone(), hold });
             }
         }
         others
@@ -138,61 +178,14 @@ impl Node {
         hold: Millis,
         at: Instant,
     ) -> Vec<u128> {
-        if hold > self.longest_hold() {
+        if hold > longest_hold(self.env) {
             return Vec::new();
         }
-        let own =
-            requests.iter().filter(|request| request.has_it && self.is_writer(to, request.volume));
+        let own = requests
+            .iter()
+            .filter(|request| request.has_it && is_writer(&self.env.view, to, request.volume));
         let requests: Vec<VolumeLeaseRequest> = own.cloned().collect();
-        self.grant(to, &requests, self.term_for(hold), at)
-    }
-
-    /// Notes that a writer that renews an ordinary lease, or releases one, relies on no extension.
-    pub(super) fn note_ordinary_request(
-        &mut self,
-        from: NodeId,
-        requests: &[VolumeLeaseRequest],
-        released: &[u128],
-        at: Instant,
-    ) {
-        if !self.may_have_forgotten(at) {
-            self.volumes.leases.extension.cleared.clear();
-            return;
-        }
-        let renewed =
-            requests.iter().filter(|request| request.has_it).map(|request| request.volume);
-        let volumes = renewed.chain(released.iter().copied());
-        let cleared: Vec<u128> = volumes.filter(|id| self.is_writer(from, *id)).collect();
-        self.volumes.leases.extension.cleared.extend(cleared);
-    }
-
-    fn may_have_forgotten(&self, at: Instant) -> bool {
-        at < self.started.at + self.term_for(self.longest_hold())
-    }
-
-    /// Whether an earlier process of this node may have extended the writer's lease beyond now.
-    pub(super) fn may_be_extended(
-        &self,
-        request: &VolumeLeaseRequest,
-        writer: NodeId,
-        at: Instant,
-    ) -> bool {
-        let leases = &self.volumes.leases;
-        let is_cleared = if writer == self.me {
-            self.is_unused(request.volume)
-        } else {
-            let profile = self.view.members().get(writer).and_then(|known| known.profile.as_ref());
-            profile.is_some_and(|profile| !profile.supports(Feature::LeaseExtensions))
-        };
-        let is_cleared = is_cleared || leases.extension.cleared.contains(&request.volume);
-        self.may_have_forgotten(at) && !request.has_it && !is_cleared
-    }
-
-    /// Whether no container on this host needs a lease on the volume.
-    fn is_unused(&self, volume: u128) -> bool {
-        self.tasks.has_listed()
-            && !self.volumes.stale
-            && !self.volumes.leases.received.contains_key(&volume)
+        self.grant(to, &requests, term_for(self.env, hold), at)
     }
 
     /// Called when the recorded writer has granted a lease to a member that is still waiting for a majority. Repeats
@@ -205,14 +198,36 @@ impl Node {
     ) {
         let waiting =
             requests.iter().filter(|request| !request.has_it && granted.contains(&request.volume));
-        let unused =
-            |id: &u128| to != self.me && self.is_unused(*id) && self.is_writer(self.me, *id);
+        let unused = |id: &u128| {
+            to != self.env.me
+                && self.volumes.is_unused(self.tasks, *id)
+                && is_writer(&self.env.view, self.env.me, *id)
+        };
         let released: Vec<u128> = waiting.map(|request| request.volume).filter(unused).collect();
         if released.is_empty() {
             return;
         }
-        for peer in self.peers_with(Feature::LeaseExtensions.since()..) {
-            self.send(peer, Message::Borrow { seq: 0, wishes: Vec::new(), back: released.clone() });
+        for peer in peers_with(&self.env.view, self.peers, Feature::LeaseExtensions.since()..) {
+            self.env
+                .send(peer, Message::Borrow { seq: 0, wishes: Vec::new(), back: released.clone() });
         }
     }
+}
+
+/// The documented time for a restart, plus the time in which a new process gets its first lease.
+fn longest_hold(env: &Env) -> Millis {
+    env.settings.timing.gone_grace + env.settings.lease_term * 2
+}
+
+/// How long a member must honour a lease that its holder relies on for `hold`.
+fn term_for(env: &Env, hold: Millis) -> Millis {
+    hold + Millis(env.settings.lease_term.0.saturating_sub(env.settings.lease_hold.0))
+}
+
+fn is_writer(view: &View, node: NodeId, volume: u128) -> bool {
+    WriterTerm::by_id(view.registers(), volume).is_some_and(|term| term.writer == node)
+}
+
+fn may_have_forgotten(env: &Env, at: Instant) -> bool {
+    at < env.started.at + term_for(env, longest_hold(env))
 }

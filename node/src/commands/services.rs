@@ -1,0 +1,286 @@
+//! Commands that create, update, roll back and remove services.
+
+use membership::id::ServiceId;
+use membership::record::{Key, Kind, Record};
+use membership::time::Now;
+use rand::RngExt;
+use serde_json::Value;
+
+use crate::commands::autoscaled::{accept_count, keep_count};
+use crate::commands::drafter::Drafter;
+use crate::commands::groups::accept_volumes;
+use crate::commands::networks::allocate_endpoint;
+use crate::desired::rollout::{NoopUpdate, Rollout};
+use crate::desired::services::{BODY_VERSION, JobBody, ScaleBody, Service, ServiceBody};
+use crate::io::command::{CommandError, CommandErrorKind, Outcome, Reply, done, refused};
+use crate::io::{Effect, Notice};
+use crate::network::routed::route_warnings;
+use crate::records::json_body;
+use crate::records::queue::{Batch, Origin};
+use crate::slots::misplaced::unsatisfiable_constraints_warning;
+use crate::spec::networks::EndpointAllocation;
+use crate::spec::registry_auth::{AuthChange, RegistryAuth};
+use crate::spec::{Mode, ServiceSpec, labels, scale, with_replicas};
+use crate::tasks::placeholders::check_templates;
+use crate::view::View;
+
+impl Drafter<'_> {
+    pub(super) fn create_service(
+        &mut self,
+        spec: Value,
+        auth: Option<RegistryAuth>,
+        now: Now,
+    ) -> Outcome {
+        let mut parsed = parse_spec(&spec)?;
+        self.env.view.assets().check(&spec)?;
+        if let Some(other) = self.env.view.services().named(&parsed.name) {
+            let text = format!(
+                "name conflicts with an existing object: service {} already exists ({})",
+                parsed.name, other.id
+            );
+            return Err(refused(CommandErrorKind::Conflict, text));
+        }
+        let id = ServiceId(self.env.rng.random());
+        let chosen = allocate_endpoint(self.env, id, &mut parsed, &EndpointAllocation::default())?;
+        let mut warnings = route_warnings(&self.env.view, id, &spec, &parsed);
+        let volumes = accept_volumes(&self.env.view, id, &parsed, &spec)?;
+        warnings.extend(volumes.warnings);
+        warnings.extend(labels::warnings(&spec).into_iter().chain(scale::warning(&spec)));
+        warnings.extend(accept_count(&self.env.view, &mut parsed, None, &spec)?);
+        let created = self.store.stamp(self.env, self.peers, now);
+        let body = ServiceBody {
+            v: BODY_VERSION,
+            created_ms: created.ms,
+            created_counter: created.counter,
+            spec,
+            previous: None,
+            registry_auth: auth,
+            previous_registry_auth: None,
+            chosen,
+            job: parsed.mode.is_job().then_some(JobBody { iteration: 0, executed_ms: created.ms }),
+            partition: volumes.partition,
+        };
+        let mut records = Vec::new();
+        records.extend(self.decide_ingress(&parsed, now)?);
+        records.extend(self.draft(Kind::Service, id.0, json_body(&body)?, now)?);
+        if parsed.mode == Mode::Replicated {
+            let scale = ScaleBody::manual(parsed.replicas);
+            records.extend(self.draft(Kind::Scale, id.0, json_body(&scale)?, now)?);
+        }
+        Ok((records, Reply::Created { id, warnings }))
+    }
+
+    /// Updates the spec, the replica count, or both. They are separate registers, so that a deploy never conflicts with
+    /// the autoscaler.
+    pub(super) fn update_service(
+        &mut self,
+        service: &Service,
+        spec: Value,
+        auth: AuthChange,
+        now: Now,
+    ) -> Outcome {
+        let mut parsed = parse_spec(&spec)?;
+        self.env.view.assets().check(&spec)?;
+        if parsed.name != service.name() {
+            return Err(refused(
+                CommandErrorKind::NotSupported,
+                "renaming services is not supported",
+            ));
+        }
+        let old = service.spec.as_ref().ok();
+        if old.is_some_and(|old| old.mode != parsed.mode) {
+            return Err(refused(CommandErrorKind::Invalid, "service mode change is not allowed"));
+        }
+        let chosen = allocate_endpoint(self.env, service.id, &mut parsed, &service.body.chosen)?;
+        let mut warnings = route_warnings(&self.env.view, service.id, &spec, &parsed);
+        warnings.extend(labels::warnings(&spec).into_iter().chain(scale::warning(&spec)));
+        warnings.extend(accept_count(&self.env.view, &mut parsed, old, &spec)?);
+        warnings.extend(unsatisfiable_constraints_warning(
+            &self.env.view,
+            service.id,
+            old,
+            &parsed,
+        ));
+        let volumes = accept_volumes(&self.env.view, service.id, &parsed, &spec)?;
+        warnings.extend(volumes.warnings);
+        let mut records = Vec::new();
+        records.extend(self.decide_ingress(&parsed, now)?);
+        records.extend(self.clear_completions(service, &parsed, now)?);
+        let count = old.map_or(0, |old| old.replicas);
+        // The replica count has its own register, so compare the specs without it.
+        let changed = with_replicas(&spec, count) != *service.api_spec;
+        let current = &*service.body;
+        let auth = match auth {
+            AuthChange::Keep => current.registry_auth.clone(),
+            AuthChange::FromPrevious => current.previous_registry_auth.clone(),
+            AuthChange::Set(auth) => auth,
+        };
+        if changed || auth != current.registry_auth {
+            // New credentials alone are not a spec change, so the rollback target stays the same.
+            let (previous, previous_auth) = if changed {
+                (Some((*service.api_spec).clone()), current.registry_auth.clone())
+            } else {
+                (current.previous.clone(), current.previous_registry_auth.clone())
+            };
+            let body = ServiceBody {
+                v: BODY_VERSION,
+                created_ms: service.created.ms,
+                created_counter: service.created.counter,
+                spec: spec.clone(),
+                previous,
+                registry_auth: auth,
+                previous_registry_auth: previous_auth,
+                chosen,
+                job: if changed { next_execution(service, &parsed, now) } else { current.job },
+                partition: volumes.partition,
+            };
+            records.extend(self.draft(Kind::Service, service.id.0, json_body(&body)?, now)?);
+        }
+        let scaled = parsed.mode == Mode::Replicated && parsed.replicas != count;
+        if scaled {
+            let scale = ScaleBody::manual(parsed.replicas);
+            records.extend(self.draft(Kind::Scale, service.id.0, json_body(&scale)?, now)?);
+        }
+        if changed && !parsed.mode.is_job() {
+            let rolls = old.is_none_or(|old| old.template != parsed.template);
+            let rollout = rolls
+                .then(|| Rollout::begin(parsed.template, false, "update in progress", now.wall));
+            records.extend(self.draft_rollout(service, rollout.as_ref(), now)?);
+        }
+        if !changed && !scaled {
+            records.extend(self.draft_noop_update(service, now)?);
+        }
+        Ok((records, Reply::Done { warnings }))
+    }
+
+    /// Drafts a new rollout. Without one, deletes the last finished rollout, whose status does not apply to the new
+    /// spec.
+    fn draft_rollout(
+        &mut self,
+        service: &Service,
+        rollout: Option<&Rollout>,
+        now: Now,
+    ) -> Result<Option<Record>, CommandError> {
+        let body = match rollout {
+            Some(rollout) => json_body(rollout)?,
+            None if service.rollout.as_ref().is_none_or(Rollout::is_running) => return Ok(None),
+            None => None,
+        };
+        self.draft(Kind::Rollout, service.id.0, body, now)
+    }
+
+    /// Records an update that changes nothing. The version must still advance, because clients check it to see that the
+    /// update was accepted. As in Swarm, this clears the last rollout's status and restarts a paused rollout.
+    fn draft_noop_update(
+        &mut self,
+        service: &Service,
+        now: Now,
+    ) -> Result<Option<Record>, CommandError> {
+        let taken = Some(self.store.stamp_after(self.env, self.peers, service.stamp, now));
+        let body = match &service.rollout {
+            Some(running) if running.is_running() => {
+                json_body(&Rollout { noop_update: taken, ..running.clone() })?
+            }
+            _ => json_body(&NoopUpdate { v: 1, noop_update: taken })?,
+        };
+        self.draft(Kind::Rollout, service.id.0, body, now)
+    }
+
+    pub(super) fn rollback_records(
+        &mut self,
+        service: &Service,
+        reason: &str,
+        now: Now,
+    ) -> Result<Vec<Record>, CommandError> {
+        let Some(previous) = service.body.previous.clone() else {
+            let text = format!("service {} does not have a previous spec", service.name());
+            return Err(refused(CommandErrorKind::Invalid, text));
+        };
+        let mut parsed = parse_spec(&previous)?;
+        self.env.view.assets().check(&previous)?;
+        let chosen = allocate_endpoint(self.env, service.id, &mut parsed, &service.body.chosen)?;
+        keep_count(&mut parsed, service.spec.as_ref().ok());
+        let body = ServiceBody {
+            v: BODY_VERSION,
+            created_ms: service.created.ms,
+            created_counter: service.created.counter,
+            spec: previous,
+            previous: Some((*service.api_spec).clone()),
+            registry_auth: service.body.previous_registry_auth.clone(),
+            previous_registry_auth: service.body.registry_auth.clone(),
+            chosen,
+            job: next_execution(service, &parsed, now),
+            partition: service.body.partition.clone(),
+        };
+        let mut records = Vec::new();
+        records.extend(self.decide_ingress(&parsed, now)?);
+        records.extend(self.clear_completions(service, &parsed, now)?);
+        records.extend(self.draft(Kind::Service, service.id.0, json_body(&body)?, now)?);
+        if parsed.mode == Mode::Replicated {
+            let scale = ScaleBody::manual(parsed.replicas);
+            records.extend(self.draft(Kind::Scale, service.id.0, json_body(&scale)?, now)?);
+        }
+        if parsed.mode.is_job() {
+            return Ok(records);
+        }
+        let rollout = Rollout::begin(parsed.template, true, reason, now.wall);
+        records.extend(self.draft_rollout(service, Some(&rollout), now)?);
+        Ok(records)
+    }
+
+    pub(super) fn remove_service(&mut self, id: ServiceId, now: Now) -> Outcome {
+        if self.env.view.services().get(id).is_none() {
+            return Err(refused(CommandErrorKind::NotFound, format!("service {id} not found")));
+        }
+        let mut records = Vec::new();
+        for kind in [Kind::Service, Kind::Scale, Kind::Rollout] {
+            let key = Key { kind, id: id.0 };
+            if self.env.view.registers().get(&key).is_some_and(|r| !r.is_tombstone()) {
+                records.extend(self.draft(kind, id.0, None, now)?);
+            }
+        }
+        Ok((records, done()))
+    }
+
+    /// Rolls a service back automatically. The coordinator calls this after too many task failures.
+    pub(crate) fn roll_back(&mut self, id: ServiceId, reason: &str, now: Now) {
+        let Some(service) = self.env.view.services().get(id).cloned() else { return };
+        match self.rollback_records(&service, reason, now) {
+            Ok(records) => self.store.push(Batch { records, origin: Origin::Own }),
+            Err(error) => {
+                let text =
+                    format!("service {}: automatic rollback failed: {error}", service.name());
+                self.env.out.push(Effect::Notice(Notice::Warning { text }));
+            }
+        }
+    }
+}
+
+pub(super) fn service_at(
+    view: &View,
+    id: ServiceId,
+    version: u64,
+) -> Result<Service, CommandError> {
+    let service = view
+        .services()
+        .get(id)
+        .ok_or_else(|| refused(CommandErrorKind::NotFound, format!("service {id} not found")))?;
+    if service.version() != version {
+        return Err(refused(CommandErrorKind::OutOfSequence, "update out of sequence"));
+    }
+    Ok(service.clone())
+}
+
+fn parse_spec(spec: &Value) -> Result<ServiceSpec, CommandError> {
+    check_templates(spec).map_err(|e| refused(CommandErrorKind::Invalid, e.to_string()))?;
+    let parsed = ServiceSpec::parse(spec)?;
+    parsed.check_single_writer(&spec["TaskTemplate"])?;
+    Ok(parsed)
+}
+
+/// Returns a job's next iteration. As in Swarm, every spec change reruns the job.
+fn next_execution(service: &Service, parsed: &ServiceSpec, now: Now) -> Option<JobBody> {
+    let before = service.body.job.unwrap_or_default();
+    let next = JobBody { iteration: before.iteration + 1, executed_ms: now.wall.0 };
+    parsed.mode.is_job().then_some(next)
+}

@@ -1,0 +1,100 @@
+//! Queries that a single component answers.
+
+use std::sync::Arc;
+
+use membership::time::{Instant, Wall};
+use serde_json::Value;
+
+use crate::certificates::order::list_certificates;
+use crate::commands::cluster::cluster_spec;
+use crate::commands::leave::{check_can_switch_cluster, is_untouched};
+use crate::desired::assets::Asset;
+use crate::desired::volumes;
+use crate::hosts::provisioned_hosts;
+use crate::io::answers::{AssetInfo, VolumeInfo, WriterTermInfo};
+use crate::io::certificates::CertificateInfo;
+use crate::io::command::{CommandError, Maintenance};
+use crate::io::hosts::HostsInfo;
+use crate::io::network::config::DesiredNetworkConfig;
+use crate::network::routed::closed_routes;
+use crate::node::Node;
+use crate::spec::files::AssetKind;
+use crate::what_if::{Snapshot, snapshot};
+
+impl Node {
+    /// Lists all secrets or all configs.
+    pub fn assets(&self, kind: AssetKind) -> Vec<AssetInfo> {
+        self.env.view.assets().of_kind(kind).map(Asset::view).collect()
+    }
+
+    /// Lists the shared volumes.
+    pub fn volumes(&self) -> Vec<VolumeInfo> {
+        volumes::all(self.env.view.registers())
+    }
+
+    /// Returns the status of every name that has or requests a certificate.
+    pub fn certificates(&self, wall: Wall) -> Vec<CertificateInfo> {
+        list_certificates(&self.env.view, wall)
+    }
+
+    /// Checks that this node can abandon its cluster and join another without losing anything: the cluster must have no
+    /// other members and no user-created objects.
+    ///
+    /// # Errors
+    /// Fails if there are other members, objects or tasks, or if a write or leave is in progress.
+    pub fn check_can_switch_cluster(&self) -> Result<(), CommandError> {
+        check_can_switch_cluster(&self.env, &self.tasks, &self.peers, &self.store)
+    }
+
+    /// Whether this node is unused: it has always been the only member and has no user-created records. Docker clients
+    /// see such a node as not being part of a swarm.
+    pub fn is_untouched(&self) -> bool {
+        is_untouched(&self.env)
+    }
+
+    /// Returns the steps that the maintenance is still waiting for. Empty when it may go ahead.
+    pub fn pending(&self, maintenance: Maintenance) -> Vec<String> {
+        self.commands.pending_maintenance(
+            &self.env,
+            &self.tasks,
+            &self.peers,
+            &self.volumes,
+            maintenance,
+        )
+    }
+
+    /// Returns the version and content of the stored cluster spec.
+    pub fn cluster_spec(&self) -> (u64, Option<Arc<Value>>) {
+        cluster_spec(&self.env.view)
+    }
+
+    /// Returns the provisioning status, for operators.
+    pub fn provisioned_hosts(&self) -> HostsInfo {
+        provisioned_hosts(&self.env.view)
+    }
+
+    /// The most recently emitted network config.
+    pub fn network_config(&self) -> Arc<DesiredNetworkConfig> {
+        self.networking.config()
+    }
+
+    /// Messages for operators about routes that reject all requests.
+    pub fn closed_routes(&self) -> Vec<String> {
+        closed_routes(&self.env.view)
+    }
+
+    /// The local tasks that are frozen because a lease has expired, as `SERVICE.SLOT`.
+    pub fn tasks_without_lease(&self, at: Instant) -> Vec<String> {
+        self.volumes.tasks_without_lease(&self.env.view, &self.tasks, at)
+    }
+
+    /// Lists the replicated volumes.
+    pub fn replicated_volumes(&self) -> Vec<WriterTermInfo> {
+        self.volumes.replicated_volumes(&self.env.view)
+    }
+
+    /// Copies the state needed for what-if plans. Takes time linear in the number of claims.
+    pub fn snapshot(&self) -> Snapshot {
+        snapshot(&self.env, &self.peers, &self.store)
+    }
+}
